@@ -4,9 +4,9 @@
 
 SmolLM2-135M on E2E restaurant descriptions (`LMRAY_BENCH_DATA` names the folder that holds `e2e_nlg/`), dealt out by
 meaning representation: evenly, or skewed by the restaurants' names (Dirichlet, 0.5). The sites have 1, 1/2, 1/4 and 1/4
-of a core and connections of 100 Mbit/s. Virtual time is measured CPU-seconds over that share, and bytes over bandwidth;
-a round takes as long as its slowest site. Every arm has as many rounds as come to about the same time, and is a
-federation of its own in FOLDER: run again, the bench goes on.
+of a core and of 8 GB, and connections of 100 Mbit/s. Virtual time is measured CPU-seconds over that share, and bytes
+over bandwidth; a round takes as long as its slowest site. Every arm has as many rounds as come to about the same time,
+and is a federation of its own in FOLDER: run again, the bench goes on.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ sys.path.insert(0, str(HERE))
 from machine import describe  # noqa: E402
 
 SHARES = {"one": 1.0, "half": 0.5, "quarter": 0.25, "fourth": 0.25}
-STEPS, BATCH, HELD_OUT, OTHERS = 16, 4, 48, 256
+STEPS, BATCH, HELD_OUT, OTHERS, MEMORY_GB = 16, 4, 48, 256, 8
 ROUNDS = {"planned": 15, "uniform": 4, "strong": 8, "factors": 15, "central": 16, "alone": 1}
 """Whose slowest site takes a little longer, four times as long, twice, a little longer and as long as the strongest."""
 ARMS = {
@@ -97,7 +97,8 @@ def federation(folder: Path, arm: str, seed: int) -> list[FederateJob]:
 
     def site(name: str, data: str = "") -> dict[str, Any]:
         source = str(folder / f"{data or name}.jsonl")
-        return {"name": name, "cpus": SHARES[name], "bandwidth_mbps": 100, "data": [{"source": source}]}
+        means = {"cpus": SHARES[name], "memory_gb": MEMORY_GB * SHARES[name], "bandwidth_mbps": 100}
+        return {"name": name, **means, "data": [{"source": source}]}
 
     whole = {"sites": [site(name) for name in SHARES], "protect": {"patience": None}}
     trees = {
