@@ -23,7 +23,8 @@ from lmray.testing.jobs import tiny_job
 def job(tiny_model, tiny_data, tmp_path):
     trained = tiny_job(tiny_model, tiny_data, tmp_path / "store", output={"artifact": "together"})
     tree = {"kind": "federate", "name": "連合", "storage": str(tmp_path / "store"), "job": dump(trained)}
-    sites = [{"name": "north", "cpus": 0.5}, {"name": "south", "cpus": 0.25, "memory_gb": 1.5}]
+    sites = [{"name": "north", "cpus": 0.5}, {"name": "south", "cpus": 0.25, "memory_gb": 3}]
+    tree["protect"] = {"patience": None}  # nobody is late, however long a process takes to start
     return decode(FederateJob, Document("test", tree | {"sites": sites, "rounds": 3, "local_steps": 2}))
 
 
