@@ -97,17 +97,21 @@ def federate(job: FederateJob, sites: Sites, setting: Setting) -> Result:
     rounds = Rounds(job, sites, setting, folder)
     write_json(folder / PLAN, {"sites": [asdict(one) for one in rounds.plans.values()]})
     setting.say("\n".join(plan_lines(rounds.plans, setting.means)))
+    for name in sorted({site.name for site in job.sites} - rounds.plans.keys()):
+        setting.say(f"site `{name}` has not come: it takes part if it is there when the same command is run again")
     if before is not None and before.rounds != job.rounds:
         rounds.lengthen()
     is_whole = rounds.finish()
     return conclude(job, folder, sites, setting, is_whole=is_whole, seconds=time.monotonic() - started)
 
 
-def _begun_plans(folder: Path) -> dict[str, SitePlan]:
-    """Those that an earlier attempt began with: sites may have begun by them, and speeds are measured anew."""
+def _first_plans(job: FederateJob, setting: Setting, folder: Path) -> dict[str, SitePlan]:
+    """Of all sites that have ever come. Those of an earlier attempt stay: sites may have begun by them, and speeds are
+    measured anew."""
     path = folder / PLAN
     found = read_json(path, hint="remove it, and sites are planned again") if path.is_file() else {"sites": ()}
-    return {one["site"]: SitePlan(**one) for one in found["sites"]}
+    begun = {one["site"]: SitePlan(**one) for one in found["sites"]}
+    return begun if all(one.site.name in begun for one in setting.means) else plan_sites(job, setting.means) | begun
 
 
 class Rounds:
@@ -117,14 +121,15 @@ class Rounds:
         self.job, self.sites, self.setting, self.folder = job, sites, setting, folder
         self.way, done = way_of(job), read_rounds(folder)
         self.last = done[-1] if done else Round(0, False, None, 0)
-        plans = _begun_plans(folder) or plan_sites(job, setting.means)
+        plans = _first_plans(job, setting, folder)
         self.standing = {
             name: self.last.standing.get(name) or Standing(plan=asdict(plan)) for name, plan in plans.items()
         }
         self.norms = [part.numbers["norm"] for part in self.last.sites.values() if part.state == "counted"]
         self.at_work: dict[str, tuple[Ask, Future[Answer]]] = {}
         self.empty = 0
-        self.by_name = {site.name: site for site in job.sites}
+        told = {one.site.name: one.site for one in setting.means}  # of other organisations the job has names alone
+        self.by_name = {site.name: told.get(site.name, site) for site in job.sites if site.name in plans}
 
     @property
     def plans(self) -> dict[str, SitePlan]:

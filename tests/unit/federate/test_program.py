@@ -343,3 +343,35 @@ def test_no_site_and_no_good_round_end_it_with_a_reason(job):
             other,
             Toy(other, lambda site, ask, answer: changed(answer, turned)),
         )
+
+
+def test_sites_are_timed_by_the_means_that_they_tell(make):
+    """Behind a Flower server the job has their names alone. A row takes as many CPU-seconds at both."""
+
+    def timed(site, ask, answer):
+        steps = ask.ends - ask.begins
+        seconds = steps * (1.0 if site == "site0" else 4.0)
+        own = {"steps": steps, "seconds": seconds, "step_seconds": seconds, "cpu_seconds": 8.0 * steps}
+        return dataclasses.replace(answer, numbers=answer.numbers | own)
+
+    job, said = make(count=2, plan={}, local_steps=16, send_dtype="float32"), []
+    told = setting(job, said)
+    told.means = tuple(
+        dataclasses.replace(one, site=one.site.model_copy(update={"cpus": cpus}), row_s=2 / cpus)
+        for one, cpus in zip(told.means, (8, 2), strict=True)
+    )
+    run_home(job).folder.mkdir(parents=True)
+    rounds = read_rounds(Path(federate(job, Toy(job, timed), told).run))
+    assert [one.virtual_seconds for one in rounds] == [16.0] * 3
+    assert not any("planned again" in line for line in said)
+
+
+def test_it_begins_without_a_site_that_has_not_come_which_joins_when_it_goes_on(make):
+    job, said = make(count=3, rounds=2, plan={}, send_dtype="float32"), []
+    sites, fewer = Toy(job), setting(job, said)
+    fewer.means = fewer.means[:2]
+    run_home(job).folder.mkdir(parents=True)
+    federate(job, sites, fewer)
+    assert any(line.startswith("site `site2` has not come") for line in said)
+    rounds = read_rounds(Path(ran(job.model_copy(update={"rounds": 3}), sites).run))
+    assert [sum(part.state == "counted" for part in one.sites.values()) for one in rounds] == [2, 2, 3]
