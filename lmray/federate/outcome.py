@@ -33,7 +33,10 @@ class Measures(Protocol):
 
 def look_at(folder: Path | None, plans: Mapping[str, SitePlan], *, is_last: bool = False) -> Look:
     """The adapter in `folder`; None: the model without one. `plans`: by which sites hold the model."""
-    weights = {name: one.weights for name, one in plans.items() if one.weights}
+    weights = {
+        name: {key: value for key, value in one.weights.items() if key.startswith("model.")}
+        for name, one in plans.items()
+    }
     if folder is None:
         return Look(b"", {}, is_last, weights)
     config = json.loads((folder / CONFIG).read_text(encoding="utf-8"))

@@ -50,7 +50,7 @@ class Means:
     bits: int = 0
     """Of a frozen weight."""
     weights: Mapping[str, Any] = field(default_factory=dict)
-    """How the site holds them, as dotted keys of the job, where its memory does not take them as the job says."""
+    """How the site holds them and what layers compute, as dotted keys of the job, where that takes too much memory."""
 
     @property
     def fits(self) -> bool:

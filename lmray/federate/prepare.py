@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
@@ -17,18 +17,12 @@ from lmray.federate.setting import Setting
 from lmray.job import FederateJob, Privacy, Site, TrainJob
 from lmray.models.changes import PREFIX
 from lmray.models.machine import Machine
+from lmray.models.precision import common_dtype
 from lmray.models.shape import read_shape
 from lmray.models.source import FoundModel, model_of
 from lmray.train.plan import TrainPlan, make_plan
 from lmray.train.prepare import prepare_training
 from lmray.train.program import BASE
-
-FEWER_BITS: Sequence[dict[str, Any]] = (
-    {"model.dtype": "bfloat16"},
-    {"model.dtype": "bfloat16", "model.quantization": "int8"},
-    {"model.dtype": "bfloat16", "model.quantization": "nf4"},
-)
-"""What a site whose memory does not take the model's weights may hold them in."""
 
 
 @dataclass(frozen=True)
@@ -57,14 +51,27 @@ def look_at_site(job: FederateJob, site: Site, machines: Sequence[Machine]) -> K
 
     plan, means = look({})
     if job.plan is not None and not means.fits:
-        plan, means = _with_fewer_bits(look) or (plan, means)
+        plan, means = _first_that_fits(look, _savings(site, machines)) or (plan, means)
     base = {name: plan.model[name] for name in BASE if name in plan.model}
     return Known(means, base, base_digest(trained, ready.model), ready.tokenizer, plan)
 
 
-def _with_fewer_bits(look: Callable[[dict[str, Any]], tuple[TrainPlan, Means]]) -> tuple[TrainPlan, Means] | None:
-    """What `look` gives of the most bits with which the site can train, if there are any."""
-    for weights in FEWER_BITS:
+def _savings(site: Site, machines: Sequence[Machine]) -> Iterator[dict[str, Any]]:
+    """Ways to train in less memory, those first that change least of what is learned. Without the hardware for it
+    bfloat16 is none of them: its products took 47 times as long on a CPU with AVX2."""
+    less: dict[str, Any] = {"train.gradient_checkpointing": True}
+    yield less
+    if common_dtype("auto", machines, on_gpu=site.gpus > 0)[0] == "bfloat16":
+        less = less | {"model.dtype": "bfloat16"}
+        yield less
+    yield from (less | {"model.quantization": one} for one in ("int8", "nf4"))
+
+
+def _first_that_fits(
+    look: Callable[[dict[str, Any]], tuple[TrainPlan, Means]], savings: Iterable[dict[str, Any]]
+) -> tuple[TrainPlan, Means] | None:
+    """What `look` gives of the first of `savings` with which the site can train, if there is one."""
+    for weights in savings:
         with suppress(ConfigError):  # of a library that is not there, or of widths that cannot be quantised
             plan, means = look(weights)
             if means.fits:

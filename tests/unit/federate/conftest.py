@@ -66,8 +66,8 @@ def make(tiny_model, tmp_path):
 def run():
     """Runs a federation to its end; gives the result and who was asked what."""
 
-    def to_the_end(job, said=None, **how):
-        setting = prepare_federation(job, [MACHINE])
+    def to_the_end(job, said=None, machine=MACHINE, **how):
+        setting = prepare_federation(job, [machine])
         setting.say = (said if said is not None else []).append
         run_home(job).folder.mkdir(parents=True, exist_ok=True)
         if job.dealt:

@@ -22,6 +22,7 @@ from lmray.job import Planning
 from lmray.models import quantised
 from lmray.ops.low_rank_mean import LowRank
 from lmray.train.plan import make_plan
+from tests.unit.federate.conftest import MACHINE
 
 
 @pytest.fixture
@@ -72,14 +73,16 @@ def test_little_memory_makes_forward_passes_smaller_not_steps(job):
 
 @pytest.fixture
 def large(monkeypatch):
-    """As if the weights of tiny models took 4 GiB in float32; gives what planning was asked for."""
+    """As if the weights of tiny models took 4 GiB in float32, and what layers keep 1 GiB; gives what planning was
+    asked for."""
     asked = []
 
     def planned(job, *arguments, **how):
         asked.append(job.model)
         plan = make_plan(job, *arguments, **how)
         weights = 2**30 * BITS[job.model.quantization or plan.dtype] // 8
-        return replace(plan, memory_bytes={"total": 2**29 + weights})
+        kept = 0 if job.train.gradient_checkpointing else 2**30
+        return replace(plan, memory_bytes={"total": 2**29 + weights + kept})
 
     monkeypatch.setattr(prepare, "make_plan", planned)
     return asked
@@ -94,7 +97,7 @@ def test_a_site_whose_memory_the_model_does_not_fit_holds_it_in_fewer_bits(make,
 
     monkeypatch.setattr(seat, "prepare_evaluation", prepared)
     sites = [one.model_copy(update={"memory_gb": size}) for one, size in zip(job.sites, (None, 4, 4), strict=True)]
-    result, asked = run(job.model_copy(update={"sites": tuple(sites)}), said)
+    result, asked = run(job.model_copy(update={"sites": tuple(sites)}), said, replace(MACHINE, cpu_bfloat16="AMX"))
     dtypes = {name: ask.changes.get("model.dtype") for name, ask in asked}
     assert dtypes == {"site0": None, "site1": "bfloat16", "site2": "bfloat16"}
     assert judged == {("site0", "float32"), ("site1", "bfloat16"), ("site2", "bfloat16")}
@@ -105,6 +108,22 @@ def test_a_site_whose_memory_the_model_does_not_fit_holds_it_in_fewer_bits(make,
     assert all(one.counts for one in rounds) and rounds[-1].best < rounds[0].best
 
 
+def test_layers_are_computed_again_before_weights_lose_bits(make, large):
+    job = make(plan={})
+    means = prepare.look_at_site(job, job.sites[0].model_copy(update={"memory_gb": 6}), [MACHINE]).means
+    assert (means.bits, means.weights) == (32, {"train.gradient_checkpointing": True})
+
+
+@pytest.mark.parametrize(("memory_gb", "bits"), [(4, 8), (1.5, 4)])
+def test_a_site_that_cannot_multiply_in_bfloat16_quantises(make, run, large, wide_model, memory_gb, bits):
+    pytest.importorskip("bitsandbytes", reason="needs bitsandbytes, which `make test-full` installs")
+    job = make(count=2, plan={}, job={"model__source": str(wide_model)})
+    small = job.sites[1].model_copy(update={"memory_gb": memory_gb})
+    rounds = read_rounds(Path(run(job.model_copy(update={"sites": (job.sites[0], small)}))[0].run))
+    assert rounds[-1].standing["site1"].plan["bits"] == bits and rounds[-1].best < rounds[0].best
+    assert all(one.sites["site1"].state == "counted" for one in rounds)
+
+
 @pytest.mark.parametrize("plan", [{}, None])
 def test_a_site_that_no_bits_help_is_refused(make, run, large, plan, monkeypatch):
     monkeypatch.setattr(quantised, "is_installed", lambda name: False)  # which is what 8 and 4 bits take
@@ -113,6 +132,7 @@ def test_a_site_that_no_bits_help_is_refused(make, run, large, plan, monkeypatch
     with pytest.raises(CapacityError, match=r"site `site1`: takes .* GiB with one row"):
         run(job)
     assert {one.quantization for one in large} == ({None, "int8", "nf4"} if plan == {} else {None})
+    assert {one.dtype for one in large} == {"float32"}, "its CPU would take many times as long in bfloat16"
 
 
 def test_a_slow_connection_lowers_the_rank(job):
