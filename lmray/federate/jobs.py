@@ -63,6 +63,7 @@ def site_job(job: FederateJob, site: Site) -> TrainJob:
         "evaluate": {"tasks": [], "base": False},
         "resources.cpus_per_worker": max(1, int(site.cpus)),
         "resources.gpus_per_worker": site.gpus,
+        "resources.on_oom": "halve",
         "train.max_steps": job.steps,
     }
     changes |= dict.fromkeys(("train.eval_steps", "train.early_stopping_patience"))

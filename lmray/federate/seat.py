@@ -48,10 +48,11 @@ class _Ready:
 
 
 class Seat:
-    """A site's process. `place`: where its runs are, in the store of the jobs it is given."""
+    """A site's process. `place`: where its runs are, in the store of the jobs it is given. `memory_bytes`: what its
+    steps are held to."""
 
-    def __init__(self, place: str, way: Way, machine: Machine | None = None):
-        self._place, self._way = place, way
+    def __init__(self, place: str, way: Way, machine: Machine | None = None, *, memory_bytes: int | None = None):
+        self._place, self._way, self._memory_bytes = place, way, memory_bytes
         self._machines = (machine,) if machine else ()
         self._ready: _Ready | None = None
 
@@ -84,7 +85,7 @@ class Seat:
         began, cpu = time.monotonic(), time.process_time()
         ready = self._made_ready(job, place)
         with placed_here(job, place, has_report=False, waits=True) as context:
-            given = self._way.given(ask, own, context.scratch / "given")
+            given = self._way.given(ask, own, context.scratch / "given") | {"max_memory_bytes": self._memory_bytes}
             part = Part(ask.begins, ask.ends, left, before=own if ask.begins == 0 else None, **given)
             result = run(job, context, plan=ready.plan, prepared=ready.prepared, part=part)
         free_memory()  # a run that is left holds itself until then
@@ -121,6 +122,7 @@ class Seat:
                 found = run(job, context, prepared=ready)
         finally:
             shutil.rmtree(folder, ignore_errors=True)
+        free_memory()  # else the next round has two models
         base = found.details["targets"].get("base", {})
         metrics = {name.replace("eval.", "base.", 1): value for name, value in base.items()} | dict(found.metrics)
         return {"rows": len(ready.held_out.examples), **metrics}

@@ -29,7 +29,7 @@ class Site(Config):
     for a site that is four times as slow."""
     gpus: Annotated[float, Field(ge=0.0)] = 0
     memory_gb: Annotated[float, Field(gt=0.0)] | None = None
-    """What it may take, in 10^9 bytes. Empty: its machine's."""
+    """What its steps may take, of its GPU if it has one, in 10^9 bytes. Empty: its machine's."""
     bandwidth_mbps: Annotated[float, Field(gt=0.0)] | None = None
     """Of its connection, in 10^6 bits a second. Empty: sending takes no time."""
 

@@ -69,10 +69,10 @@ def federate(job: FederateJob, *, progress: bool = True) -> Result:
 
 def _check_room(job: FederateJob) -> None:
     """Raises CapacityError where the cluster can never hold all sites at once."""
-    nodes = [[node.cpus, node.gpus] for node in cluster_resources().nodes]
-    for site in sorted(job.sites, key=lambda one: (one.gpus, one.cpus), reverse=True):
-        room = next((one for one in nodes if one[0] >= site.cpus and one[1] >= site.gpus), None)
-        if room is None:
+    nodes = [[node.cpus, node.gpus, node.memory_bytes] for node in cluster_resources().nodes]
+    for site in sorted(job.sites, key=lambda one: (one.gpus, one.cpus, _reserved_bytes(one)), reverse=True):
+        rooms, memory = [one for one in nodes if one[0] >= site.cpus and one[1] >= site.gpus], _reserved_bytes(site)
+        if not rooms:
             asked = f"{sum(one.cpus for one in job.sites):g} cores and {sum(one.gpus for one in job.sites):g} GPU(s)"
             found = (
                 f"its {site.cpus:g} core(s) and {site.gpus:g} GPU(s) are not left beside the others', {asked} in all"
@@ -80,7 +80,17 @@ def _check_room(job: FederateJob) -> None:
             there = cluster_resources()
             allowed = f"{there.cpus:g} cores and {there.gpus:g} GPU(s)"
             raise CapacityError(f"site `{site.name}`", found, allowed=allowed, hint="lower `cpus` of the sites")
-        room[0], room[1] = room[0] - site.cpus, room[1] - site.gpus
+        room = next((one for one in rooms if one[2] >= memory), None)
+        if room is None:
+            found = f"its {site.memory_gb:g} GB of memory are not left beside the others'"
+            allowed = f"{max(one[2] for one in rooms) // 1e8 / 10:g} GB"
+            raise CapacityError(f"site `{site.name}`", found, allowed=allowed, hint="lower `memory_gb` of the sites")
+        room[:] = room[0] - site.cpus, room[1] - site.gpus, room[2] - memory
+
+
+def _reserved_bytes(site: Site) -> int:
+    """Of its node's memory; that of a GPU comes with the GPU."""
+    return 0 if site.gpus else site.memory_bytes or 0
 
 
 class Actors:
@@ -143,8 +153,8 @@ class Actors:
                 raise RemoteError(f"site `{site.name}`", "is asked after the federation's end")
             if site.name not in self._actors:
                 how: dict[str, Any] = {"num_cpus": site.cpus, "num_gpus": site.gpus}
-                if site.memory_bytes:
-                    how["memory"] = site.memory_bytes
+                if memory := _reserved_bytes(site):
+                    how["memory"] = memory
                 own = (
                     os.getcwd(),
                     site_place(self._job, site.name),

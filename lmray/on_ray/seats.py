@@ -26,7 +26,7 @@ class RaySeat:
         machine = this_machine()
         own = {"name": site.name, "cpus": max(1, int(site.cpus)), "gpus": site.gpus}
         machine = replace(machine, **own, memory_bytes=site.memory_bytes or machine.memory_bytes)
-        self._folder, self._seat = folder, Seat(place, way, machine)
+        self._folder, self._seat = folder, Seat(place, way, machine, memory_bytes=site.memory_bytes)
 
     def pid(self) -> int:
         return os.getpid()

@@ -8,6 +8,7 @@ from pathlib import Path
 from lmray.artifacts.files import move_folder, temporary_beside
 from lmray.models.changes import Changes
 from lmray.train.loop import Loop
+from lmray.train.peak import check_memory
 
 STATE = "state"
 """Beside the adapter that a part leaves: what its optimizer knows."""
@@ -29,9 +30,13 @@ class Part:
     """The folder of an adapter of the same shape whose weights it goes on with, in the place of its own."""
     before: Path | None = None
     """What a part of another run left, whose optimizer it goes on with."""
+    max_memory_bytes: int | None = None
+    """A step that holds more, at any layer, has run out of memory."""
 
     def begin(self, loop: Loop) -> None:
         """Where the part was begun before, and a checkpoint of it is there, it goes on with that."""
+        if self.max_memory_bytes is not None:
+            _hold(loop, self.max_memory_bytes)
         if loop.progress.step != self.begins:
             return
         if self.before is not None and (self.before / STATE).is_dir():
@@ -48,3 +53,14 @@ class Part:
         (scratch / STATE).mkdir()
         loop.policy.placed.save(scratch / STATE)
         move_folder(scratch, self.left)
+
+
+def _hold(loop: Loop, max_bytes: int) -> None:
+    before, device = loop.policy.passes, loop.ctx.device
+
+    def passes() -> None:
+        check_memory(max_bytes, device)
+        if before is not None:
+            before()
+
+    loop.policy.passes = passes

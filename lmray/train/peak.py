@@ -1,4 +1,4 @@
-"""How much memory this process needed at most."""
+"""How much memory this process needed at most, and whether it takes more than it may."""
 
 from __future__ import annotations
 
@@ -6,7 +6,11 @@ import resource
 import sys
 from pathlib import Path
 
+import psutil
 import torch
+
+from lmray.models.machine import release_heap
+from lmray.units import human_bytes
 
 _STATUS = Path("/proc/self/status")
 
@@ -27,3 +31,20 @@ def _peak_resident_bytes() -> int:
                 return int(line.split()[1]) * 1024
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     return peak if sys.platform == "darwin" else peak * 1024
+
+
+def check_memory(max_bytes: int, device: str) -> None:
+    """Raises MemoryError where this process holds more than `max_bytes` on `device`."""
+    if _held_bytes(device) <= max_bytes:
+        return
+    release_heap()
+    if (held := _held_bytes(device)) > max_bytes:
+        raise MemoryError(f"it holds {human_bytes(held)}, and `memory_gb` allows {human_bytes(max_bytes)}")
+
+
+def _held_bytes(device: str) -> int:
+    """Without files that are mapped, as libraries and weights are: the system takes those back when it is short."""
+    if device.startswith("cuda"):
+        return torch.cuda.memory_allocated(device)
+    now = psutil.Process().memory_info()
+    return now.rss - getattr(now, "shared", 0)

@@ -15,6 +15,7 @@ from lmray.federate.jobs import site_place
 from lmray.federate.record import read_rounds
 from lmray.job import FederateJob
 from lmray.on_ray import federate as on_ray
+from lmray.on_ray.cluster import cluster_resources
 from lmray.on_ray.run import run
 from lmray.testing.jobs import tiny_job
 
@@ -50,6 +51,13 @@ def test_sites_that_there_is_no_room_for_are_named(ray_cluster, job):
     sites = tuple(site.model_copy(update={"cpus": 64.0}) for site in job.sites)
     with pytest.raises(CapacityError, match=r"site `north`: its 64 core\(s\)"):
         run(job.model_copy(update={"name": "large", "sites": sites}))
+
+
+def test_memory_that_no_node_has_left_is_not_waited_for(ray_cluster, job):
+    most = 0.6 * cluster_resources().nodes[0].memory_bytes / 1e9
+    sites = tuple(site.model_copy(update={"memory_gb": most}) for site in job.sites)
+    with pytest.raises(CapacityError, match=r"site `south`: its \S+ GB of memory are not left beside the others'"):
+        on_ray._check_room(job.model_copy(update={"sites": sites}))
 
 
 def test_who_was_asked_to_stop_works_again_for_the_next_attempt(job):

@@ -29,7 +29,7 @@ class Here:
         self.site, place = policy.site, policy.storage
         way = way_of(job)
         self.job = job.model_copy(update={"sites": (policy.site,), "superlink": None, "storage": place})
-        self.seat = Seat(site_place(self.job, policy.site.name), way)
+        self.seat = Seat(site_place(self.job, policy.site.name), way, memory_bytes=policy.site.memory_bytes)
 
     def known(self, asked: dict[str, Any], body: bytes) -> Said:
         """What the coordinator plans with."""

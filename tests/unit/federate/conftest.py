@@ -23,11 +23,15 @@ MACHINE = Machine("here", 2, 0, 8 * 2**30, flops_per_s={"float32": 1e9}, librari
 
 
 class Seats:
-    """A `lmray.federate.program.Sites`. `amiss` may change what a site answers, or raise."""
+    """A `lmray.federate.program.Sites`. `amiss` may change what a site answers, or raise; `held`: bytes that sites
+    are held to, by their names."""
 
-    def __init__(self, job, amiss=lambda site, ask, answer: answer):
+    def __init__(self, job, amiss=lambda site, ask, answer: answer, held=()):
         self.job, self.amiss, self.asked, self._lock = job, amiss, [], threading.Lock()
-        self.seats = {site.name: Seat(site_place(job, site.name), way_of(job), MACHINE) for site in job.sites}
+        self.seats = {
+            site.name: Seat(site_place(job, site.name), way_of(job), MACHINE, memory_bytes=dict(held).get(site.name))
+            for site in job.sites
+        }
 
     def train(self, site, ask):
         with self._lock:
