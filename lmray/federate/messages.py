@@ -6,6 +6,13 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+PLANNED = frozenset(
+    {"model.dtype", "model.quantization", "adapter.r", "adapter.rank_pattern", "adapter.target_modules"}
+    | {"train.per_device_train_batch_size", "train.gradient_accumulation_steps", "train.gradient_checkpointing"}
+    | {"train.max_steps", "train.learning_rate", "train.warmup_ratio", "train.seed"}
+)
+"""The keys of a job that a plan sets. A site of another organisation takes no others."""
+
 
 @dataclass(frozen=True)
 class Ask:

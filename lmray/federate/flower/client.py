@@ -36,7 +36,7 @@ def _here(head: Mapping[str, Any]) -> Any:
     """This site, for the federation of a message. Raises ConfigError for what it does not agree to."""
     policy = read_policy(os.environ[POLICY])
     job = decode(FederateJob, Document("the federation", head["job"]))
-    policy.check(job, round_=head.get("asked", {}).get("round", 1))
+    policy.check(job, head.get("asked"))
     return import_module("lmray.federate.flower.site").Here(policy, job)  # which brings in torch
 
 

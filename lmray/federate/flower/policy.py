@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Mapping
 from datetime import datetime
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 from pydantic import Field
 
 from lmray.config import Config, HoldsPath, decode, read_document
 from lmray.config.paths import found_beside
 from lmray.errors import ConfigError
+from lmray.federate.messages import PLANNED
 from lmray.job import FederateJob, Site, Superlink, TrainJob
 from lmray.job.base import Job
 
 POLICY = "LMRAY_SITE"
 """The variable by which the processes of a site know its file."""
+OWN = re.compile(r"(from-\d+/left/\d+)?")
+"""Where a site leaves adapters within its place for one federation."""
 Hour = Annotated[int, Field(ge=0, le=23)]
 
 
@@ -45,14 +50,21 @@ class SitePolicy(Job):
     """Which the server knows the site by. Empty: anyone who reaches the server may say to be this site."""
     agrees: Agreement
 
-    def check(self, job: FederateJob, *, round_: int = 1, now: datetime | None = None) -> None:
-        """Raises ConfigError for what the site does not agree to."""
+    def check(self, job: FederateJob, asked: Mapping[str, Any] | None = None, *, now: datetime | None = None) -> None:
+        """Raises ConfigError for what the site does not agree to. `asked`: the fields of an `Ask` or a `Look`, which
+        need not keep to `job`."""
         trained: TrainJob = job.job
+        asked = asked or {}
+        rounds = max(job.rounds, asked.get("round", 1))
+        steps = max(job.local_steps, asked.get("ends", 0) - asked.get("begins", 0))
+        unplanned = sorted({*asked.get("changes", ()), *asked.get("weights", {}).get(self.site.name, ())} - PLANNED)
         refusals = {
             f"trains model `{trained.model.source}`": trained.model.source not in self.agrees.models,
             "runs code that comes with a model": trained.model.trust_remote_code,
-            f"has {job.rounds} rounds": max(job.rounds, round_) > self.agrees.max_rounds,
-            f"has {job.local_steps} steps a round": job.local_steps > self.agrees.max_local_steps,
+            f"has {rounds} rounds": rounds > self.agrees.max_rounds,
+            f"has {steps} steps a round": steps > self.agrees.max_local_steps,
+            f"sets `{'`, `'.join(unplanned)}` in its plan": bool(unplanned),
+            "asks for an adapter that is not its own": not OWN.fullmatch(asked.get("own", "")),
             "would see what the site learned": self.agrees.only_in_sums and not job.protect.secure_aggregation,
             "asks outside the site's hours": not self._works_at((now or datetime.now()).hour),
         }

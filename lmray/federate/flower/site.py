@@ -8,8 +8,10 @@ from typing import Any
 from safetensors.torch import load_file
 
 from lmray.artifacts.files import read_json
+from lmray.artifacts.store import open_store
+from lmray.errors import ConfigError
 from lmray.federate.flower.policy import SitePolicy
-from lmray.federate.jobs import judging_job, site_job, site_place
+from lmray.federate.jobs import judges_apart, judging_job, site_job, site_place
 from lmray.federate.messages import Ask, Look
 from lmray.federate.prepare import look_at_site
 from lmray.federate.seat import Seat
@@ -26,7 +28,7 @@ class Here:
     """This site, asked by a federation."""
 
     def __init__(self, policy: SitePolicy, job: FederateJob):
-        self.site, place = policy.site, policy.storage
+        self.site, place = policy.site, open_store(policy.storage).place  # never one that the job names
         way = way_of(job)
         self.job = job.model_copy(update={"sites": (policy.site,), "superlink": None, "storage": place})
         self.seat = Seat(site_place(self.job, policy.site.name), way, memory_bytes=policy.site.memory_bytes)
@@ -50,5 +52,9 @@ class Here:
         return [tensors[name].float().numpy() for name in sorted(tensors)], int(read_json(numbers, hint="")["samples"])
 
     def measure(self, look: dict[str, Any], adapter: bytes) -> Said:
+        """Raises ConfigError for other rows than those that the site holds out of its own data."""
+        if not judges_apart(self.job):
+            found = "is asked to measure on data that the federation names"
+            raise ConfigError(f"site `{self.site.name}`", found, allowed="`job.data.eval.split` of its own data")
         tasks = self.job.job.evaluate.tasks
         return self.seat.measure(judging_job(self.job, self.site), Look(adapter=adapter, **look), tasks), b""
