@@ -48,7 +48,7 @@ def test_sites_share_data_and_one_that_dies_is_asked_again(ray_cluster, job, mon
 
 
 def test_sites_that_there_is_no_room_for_are_named(ray_cluster, job):
-    sites = tuple(site.model_copy(update={"cpus": 64.0}) for site in job.sites)
+    sites = (job.sites[0].model_copy(update={"cpus": 64.0}), job.sites[1])
     with pytest.raises(CapacityError, match=r"site `north`: its 64 core\(s\)"):
         run(job.model_copy(update={"name": "large", "sites": sites}))
 
