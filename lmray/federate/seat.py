@@ -85,8 +85,9 @@ class Seat:
         began, cpu = time.monotonic(), time.process_time()
         ready = self._made_ready(job, place)
         with placed_here(job, place, has_report=False, waits=True) as context:
-            given = self._way.given(ask, own, context.scratch / "given") | {"max_memory_bytes": self._memory_bytes}
-            part = Part(ask.begins, ask.ends, left, before=own if ask.begins == 0 else None, **given)
+            given = self._way.given(ask, own, context.scratch / "given")
+            before = own if ask.begins == 0 else None
+            part = Part(ask.begins, ask.ends, left, before=before, max_memory_bytes=self._memory_bytes, **given)
             result = run(job, context, plan=ready.plan, prepared=ready.prepared, part=part)
         free_memory()  # a run that is left holds itself until then
         if not left.is_dir():
