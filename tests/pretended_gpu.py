@@ -86,8 +86,7 @@ def _check_together(name: str, found: list[torch.Tensor]) -> None:
 
 
 def _tensor(data: Any, *, device: Any = None, **how: Any) -> torch.Tensor:
-    made = _MAKE(data, **how)
-    return made if device is None else made.to(device)
+    return _MAKE(data, **how) if device is None else _MAKE(data, device="cpu", **how).to(device)
 
 
 backend_registration._setup_privateuseone_for_python_backend("pretended", backend_module=_Module())
