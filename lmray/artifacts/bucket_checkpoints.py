@@ -20,6 +20,7 @@ from lmray.artifacts.checkpoints import (
     REJECTED,
     checkpoint_name,
     first_good,
+    is_part_manifest,
     part_manifest,
     whole_manifest,
 )
@@ -125,6 +126,9 @@ class BucketCheckpoints:
             self._remove(name)
         where = f"{self._store.place}/{self._prefix}"
         found = first_good(committed, lambda name: self.here(name, again=True), self._set_aside, say, run=where)
+        if found is not None:  # a commit may have been killed right after its manifest
+            below = self._key(found, "")
+            self._store.remove(*(key for key in self._store.list(below) if is_part_manifest(key.removeprefix(below))))
         self.remove_old()
         return found
 

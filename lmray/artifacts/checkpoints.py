@@ -9,6 +9,7 @@ from __future__ import annotations
 import errno
 import json
 import os
+import re
 import shutil
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -88,6 +89,11 @@ def commit_parts(staging: Path, folder: Path, step: int, *, num_parts: int) -> N
 def part_manifest(rank: int) -> str:
     """Under which name the manifest of a rank's part lies beside the others."""
     return f"part-{rank:05d}.json"
+
+
+def is_part_manifest(file: str) -> bool:
+    """Whether `file` of a checkpoint has such a name."""
+    return re.fullmatch(r"part-\d+\.json", file) is not None
 
 
 def whole_manifest(parts: Sequence[bytes]) -> bytes:

@@ -102,7 +102,8 @@ def test_a_kill_at_any_request_loses_nothing_and_leaves_nothing(
     asked = requests(monkeypatch, lambda: run_here(whole, machine("whole")))
     expected = curve(whole)
     assert len(asked) > count
-    for kill in range(1, len(asked) + 1, -(-len(asked) // count)):
+    committed = max(at for at, what in enumerate(asked, 1) if what.startswith("removing") and "/part-" in what)
+    for kill in sorted({committed, *range(1, len(asked) + 1, -(-len(asked) // count))}):
         one = make(f"kill{kill}")
         with pytest.raises(Killed):
             requests(monkeypatch, lambda one=one: run_here(one, machine("one")), kill_at=kill)
