@@ -22,6 +22,7 @@ import yaml
 from lmray.cli import main
 from lmray.config import dump
 from lmray.testing.jobs import tiny_job
+from tests.on_ray.local import BESIDE_OTHER_TESTS
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -120,7 +121,7 @@ def shell(tmp_path) -> Iterator[Shell]:
     (tmp_path / "home").mkdir()
     folder = tmp_path / "work"
     folder.mkdir()
-    shell = Shell(folder, kept | own)
+    shell = Shell(folder, kept | own | BESIDE_OTHER_TESTS)
     yield shell
     for process in shell.started:
         for left in shell.alive(process):

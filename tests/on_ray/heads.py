@@ -18,6 +18,7 @@ from ray._raylet import AuthenticationTokenLoader
 from lmray.testing.listening import free_port
 from lmray.testing.waiting import wait_until
 from tests.buckets import NO_CLOUD
+from tests.on_ray.local import BESIDE_OTHER_TESTS
 
 TOKEN = "a" * 64
 PORTS = ("port", "dashboard-port", "dashboard-agent-listen-port", "dashboard-agent-grpc-port")
@@ -36,7 +37,7 @@ def head(tmp_path_factory, bucket_server):
     environment |= {"HOME": str(root), "PATH": f"{Path(sys.executable).parent}{os.pathsep}{environment['PATH']}"}
     environment |= {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": TOKEN, "RAY_USAGE_STATS_ENABLED": "0"}
     environment |= {"OMP_NUM_THREADS": "1", "LMRAY_CACHE": str(root / "cache"), "LMRAY_STORE": str(root / "store")}
-    environment |= {**NO_CLOUD, "AWS_ENDPOINT_URL": bucket_server.url}
+    environment |= {**NO_CLOUD, **BESIDE_OTHER_TESTS, "AWS_ENDPOINT_URL": bucket_server.url}
     command = [str(Path(sys.executable).parent / "ray"), "start", "--head", "--block", "--num-cpus=2"]
     command += [f"--{name}={port}" for name, port in ports.items()]
     command += ["--object-store-memory=104857600", "--temp-dir", state]
@@ -69,9 +70,10 @@ def no_token_of_other_tests():
 
 
 @pytest.fixture
-def token(monkeypatch, tmp_path):
-    """The head's token in a file, as a user has it."""
-    path = tmp_path / "token"
+def token(monkeypatch, tmp_path_factory):
+    """The head's token in a file, as a user has it. The file outlasts the test: a Ray that this process is connected to
+    reads it at any moment, and ends the process where it is missing or empty."""
+    path = tmp_path_factory.mktemp("token") / "token"
     path.write_text(TOKEN + "\n")
     for name in ("RAY_AUTH_TOKEN", "RAY_ADDRESS", "RAY_API_SERVER_ADDRESS"):
         monkeypatch.delenv(name, raising=False)

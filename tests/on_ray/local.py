@@ -10,6 +10,8 @@ import pytest
 import ray
 
 OBJECT_STORE_BYTES = 100 * 2**20
+BESIDE_OTHER_TESTS = {"RAY_worker_niceness": "5"}
+"""At Ray's 15 a worker gets a thirtieth of a core that another test uses, and takes minutes to start."""
 
 
 @contextmanager
@@ -21,8 +23,7 @@ def local_ray(root: Path) -> Iterator[None]:
         "OMP_NUM_THREADS": "1",
         "RAY_DEDUP_LOGS": "0",
         "RAY_prestart_worker_first_driver": "0",
-        # At Ray's 15 a worker gets a thirtieth of a core that another test uses, and takes minutes to start.
-        "RAY_worker_niceness": "5",
+        **BESIDE_OTHER_TESTS,
         # A replica that is slow to say how much it does is not passed over: a busy machine is no reason to move.
         "RAY_SERVE_QUEUE_LENGTH_RESPONSE_DEADLINE_S": "30",
         "RAY_SERVE_MAX_QUEUE_LENGTH_RESPONSE_DEADLINE_S": "30",

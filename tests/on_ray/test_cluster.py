@@ -163,9 +163,9 @@ def test_the_users_token_is_found_where_ray_looks(monkeypatch, tmp_path):
 
 
 def test_a_token_file_that_is_named_must_be_there(monkeypatch, tmp_path):
-    monkeypatch.delenv("RAY_AUTH_TOKEN", raising=False)
-    monkeypatch.setenv("RAY_AUTH_TOKEN_PATH", str(tmp_path / "gone"))
-    with pytest.raises(ConfigError, match="gone"):
+    with monkeypatch.context() as patch, pytest.raises(ConfigError, match="gone"):
+        # For Python alone: a connected Ray would end the process.
+        patch.setattr(os, "environ", {"RAY_AUTH_TOKEN_PATH": str(tmp_path / "gone")})
         user_token()
 
 

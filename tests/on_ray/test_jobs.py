@@ -21,7 +21,7 @@ import yaml
 import lmray
 from lmray.artifacts.artifact import Artifacts
 from lmray.artifacts.checkpoints import committed
-from lmray.artifacts.files import MANIFEST
+from lmray.artifacts.files import MANIFEST, write_atomic
 from lmray.artifacts.store import open_store, run_folder
 from lmray.config import Document, decode, dump
 from lmray.context import Result
@@ -311,7 +311,7 @@ def test_without_a_token_the_error_says_what_to_set(head, monkeypatch, tmp_path)
 
 
 def test_a_wrong_token_is_refused(head, token):
-    token.write_text("b" * 64)
+    write_atomic(token, "b" * 64)
     with pytest.raises(RemoteError, match="was refused") as caught:
         list_jobs(head.url)
     assert "bbbb" not in str(caught.value)
