@@ -6,6 +6,7 @@ safetensors. Errors go as their text, which may name files of the site, but no c
 
 from __future__ import annotations
 
+import gc
 import os
 from collections.abc import Mapping
 from importlib import import_module
@@ -35,9 +36,14 @@ def _answered(message: Any, what: str) -> Any:
 def _here(head: Mapping[str, Any]) -> Any:
     """This site, for the federation of a message. Raises ConfigError for what it does not agree to."""
     policy = read_policy(os.environ[POLICY])
-    job = decode(FederateJob, Document("the federation", head["job"]))
-    policy.check(job, head.get("asked"))
-    return import_module("lmray.federate.flower.site").Here(policy, job)  # which brings in torch
+    gc.disable()  # torch comes in here, for each message anew: no cycles are looked for among it, now or at the end
+    try:
+        job = decode(FederateJob, Document("the federation", head["job"]))
+        policy.check(job, head.get("asked"))
+        return import_module("lmray.federate.flower.site").Here(policy, job)
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 @app.query()
