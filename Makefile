@@ -52,7 +52,8 @@ test: $(READY)  ## lint and every test but the slow ones and those that need a G
 test-full: $(READY)  ## lint and every test but those that need a GPU, with the packages only some of them need
 	$(STYLE)
 	@$(INSTALL) --editable ".[dev,quant,optimizers]"
-	@$(PYTEST) -m "not gpu"
+	@$(PYTEST) -m "not gpu and not solo"
+	@$(BIN)/python -m pytest -m solo
 	@[ -x $(FLOWER)/python ] || $(BIN)/python -m venv .venv/flower
 	@$(FLOWER)/python -m pip --disable-pip-version-check install --quiet --progress-bar off --editable ".[federated]" \
 	  pytest hypothesis

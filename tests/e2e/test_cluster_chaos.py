@@ -26,16 +26,14 @@ from lmray.on_ray.train import train
 from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl
 from lmray.testing.waiting import wait_until
 from tests.e2e.conftest import last_step
-from tests.on_ray.local import BESIDE_OTHER_TESTS
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(580)]
+pytestmark = [pytest.mark.slow, pytest.mark.solo, pytest.mark.timeout(580)]
 
 STEPS, KILLS, SEED = 240, 5, 0
 NODE = {"num_cpus": 1, "object_store_memory": 80 * 2**20}
 DRAIN_S = 5.0
 """From a notice until the node is taken away."""
 SETTINGS = {
-    **BESIDE_OTHER_TESTS,
     "OMP_NUM_THREADS": "1",
     "RAY_USAGE_STATS_ENABLED": "0",
     "RAY_TRAIN_HEALTH_CHECK_INTERVAL_S": "0.2",
