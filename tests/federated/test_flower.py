@@ -213,8 +213,9 @@ def test_a_sum_of_what_nobody_sees_is_the_mean(there):
     for name in NAMES:
         there.site(name)
     there.start("run", sys.executable, "-m", "lmray", "run", "across.yaml")
-    assert there.running["run"].wait(PATIENCE_S) == 0, there.log("run")[-3000:]
     run = there.folder / "store" / "runs" / "across"
+    until(lambda: rounds(run) or there.running["run"].poll() is not None, "first round")
+    assert there.running["run"].wait(PATIENCE_S) == 0, there.log("run")[-3000:]
     assert all(one["sites"][name]["state"] == "counted" for one in rounds(run) for name in NAMES)
     assert not [path for name in NAMES for path in run.rglob(f"{name}*")]
     seen["protect"] = {**job["protect"], "secure_aggregation": False}
