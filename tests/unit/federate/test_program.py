@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 import math
 import random
-import threading
 from itertools import pairwise
 from pathlib import Path
 
@@ -19,12 +18,21 @@ from lmray.federate.messages import Added
 from lmray.federate.program import federate, finished
 from lmray.federate.record import read_rounds
 from lmray.models.changes import factors_of, read_changes, scaled
+from tests.unit.federate.clock import Clock
 from tests.unit.federate.toy import LAYER, OUTPUTS, KilledError, Toy, setting
 
 
 @pytest.fixture
 def job(make):
     return make(count=4, rounds=8, send_dtype="float32", job={"output": {"artifact": "toy"}})
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    clock = Clock()
+    monkeypatch.setattr(program, "time", clock)
+    monkeypatch.setattr(program, "wait", clock.wait)
+    return clock
 
 
 def ran(job, sites, said=None):
@@ -87,20 +95,17 @@ def test_what_is_amiss_at_a_site_is_said_and_does_no_harm(job):
     assert begun["site3", 2] == 1, "who failed goes on"
 
 
-def test_a_third_may_be_missing_while_others_are_slow_or_send_nonsense(make, monkeypatch):
+def test_a_third_may_be_missing_while_others_are_slow_or_send_nonsense(make, clock):
     """Ten sites: three more are away in each round, one takes ten rounds for one, one always sends numbers that are
     none, one a thousand times what it learned."""
-    monkeypatch.setattr(program, "LEAST_WAIT_S", 0.0)
     job = make(count=10, rounds=12, send_dtype="float32", protect={"patience": 1.0})
-    drawn, latest, turn = random.Random(0), [1], threading.Condition()
+    drawn, begun = random.Random(0), set()
     away = {at: drawn.sample([f"site{at}" for at in range(3, 10)], 3) for at in range(1, job.rounds + 1)}
 
     def amiss(site, ask, answer):
-        with turn:
-            latest[0] = max(latest[0], ask.round)
-            turn.notify_all()
-            if site == "site0":
-                assert turn.wait_for(lambda: latest[0] >= min(ask.round + 10, job.rounds), 60)
+        begun.add(ask.round)
+        if site == "site0":
+            clock.block_until(lambda: min(ask.round + 10, job.rounds) in begun)
         if site in away[ask.round]:
             raise RemoteError(f"site `{site}`", "does not answer")
         change = {"site1": math.nan, "site2": 1000}.get(site)
@@ -197,13 +202,12 @@ def test_what_nobody_sees_counts_by_its_sum(make):
     assert all(one.counts for one in rounds) and not [*Path(result.run).rglob("site*.safetensors")]
 
 
-def test_who_is_late_counts_in_a_later_round(job, monkeypatch):
-    monkeypatch.setattr(program, "LEAST_WAIT_S", 0.0)
+def test_who_is_late_counts_in_a_later_round(job, clock):
     job = job.model_copy(update={"protect": job.protect.model_copy(update={"patience": 1.0})})
 
     def amiss(site, ask, answer):
         if (site, ask.round) == ("site0", 2):
-            assert sites.released.wait(60)
+            clock.block_until(sites.released.is_set)
         if ask.round == 4:
             sites.released.set()
         return answer
@@ -211,7 +215,7 @@ def test_who_is_late_counts_in_a_later_round(job, monkeypatch):
     sites = Toy(job, amiss)
     rounds = read_rounds(Path(ran(job, sites).run))
     states = [one.sites["site0"].state for one in rounds]
-    assert states[:3] == ["counted", "late", "late"] and "counted" in states[3:]
+    assert states[:4] == ["counted", "late", "late", "counted"]
     assert all(later.best <= before.best for before, later in pairwise(rounds))
 
 
