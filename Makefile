@@ -51,7 +51,7 @@ test: $(READY)  ## lint and every test but the slow ones and those that need a G
 
 test-full: $(READY)  ## lint and every test but those that need a GPU, with the packages only some of them need
 	$(STYLE)
-	@$(INSTALL) --editable ".[dev,quant,optimizers]"
+	@$(INSTALL) --editable ".[dev,optimizers]"
 	@$(PYTEST) -m "not gpu and not solo"
 	@$(BIN)/python -m pytest -m solo
 	@[ -x $(FLOWER)/python ] || $(BIN)/python -m venv .venv/flower
@@ -62,7 +62,7 @@ test-full: $(READY)  ## lint and every test but those that need a GPU, with the 
 
 # 77: there is no GPU, which it has said.
 test-gpu: $(READY)  ## whether lmray works on this machine's GPU, in ten minutes at most, a line a check
-	@[ ! -e /dev/nvidiactl ] || $(INSTALL) --editable ".[dev,quant,gpu]"
+	@[ ! -e /dev/nvidiactl ] || $(INSTALL) --editable ".[dev,gpu]"
 	@$(BIN)/python tests/gpu || [ $$? = 77 ]
 
 dashboards:  ## Prometheus and Grafana over what runs on this machine, until Ctrl-C

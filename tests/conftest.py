@@ -154,7 +154,7 @@ def matrix_model(tiny_model, wide_model) -> Callable[[str], Path]:
     def model(adapter: str) -> Path:
         if adapter != "qlora":
             return tiny_model
-        pytest.importorskip("bitsandbytes", reason="needs bitsandbytes, which `make test-full` installs")
+        pytest.importorskip("bitsandbytes", reason="needs bitsandbytes, of the extra `dev`")
         return wide_model
 
     return model

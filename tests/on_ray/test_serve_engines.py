@@ -47,7 +47,7 @@ def test_a_server_answers_for_a_replica_without_weights(tiny_model, tmp_path):
 
 @pytest.mark.parametrize(("quantization", "layer"), [("nf4", "Linear4bit"), ("int8", "Linear8bitLt")])
 def test_a_replica_loads_quantised_weights(wide_model, tmp_path, quantization, layer):
-    pytest.importorskip("bitsandbytes", reason="needs bitsandbytes, which `make test-full` installs")
+    pytest.importorskip("bitsandbytes", reason="needs bitsandbytes, of the extra `dev`")
     engine = {"name": "native", "max_length": 128}
     found, forward = answer(tmp_path, wide_model, engine, quantization=quantization)
     assert layer in forward

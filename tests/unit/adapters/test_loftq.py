@@ -32,7 +32,7 @@ WEIGHTS = "adapter_model.safetensors"
 
 @pytest.fixture
 def _library():
-    pytest.importorskip("bitsandbytes", reason="needs bitsandbytes, which `make test-full` installs")
+    pytest.importorskip("bitsandbytes", reason="needs bitsandbytes, of the extra `dev`")
 
 
 needs_library = pytest.mark.usefixtures("_library")

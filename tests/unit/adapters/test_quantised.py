@@ -28,9 +28,7 @@ from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.train import plan
 from lmray.train.plan import make_plan
 
-needs_library = pytest.mark.skipif(
-    find_spec("bitsandbytes") is None, reason="needs bitsandbytes, which `make test-full` installs"
-)
+needs_library = pytest.mark.skipif(find_spec("bitsandbytes") is None, reason="needs bitsandbytes, of the extra `dev`")
 IDS = torch.tensor([[5, 6, 7, 8, 9]])
 
 

@@ -13,7 +13,7 @@ from lmray.models.load import load_model
 from lmray.testing.tiny import tiny_adapter_folder
 from tests.unit.engines.conftest import NUM_NEW, STOP, greedy
 
-pytest.importorskip("bitsandbytes", reason="needs bitsandbytes, which `make test-full` installs")
+pytest.importorskip("bitsandbytes", reason="needs bitsandbytes, of the extra `dev`")
 
 
 @pytest.fixture(scope="module")

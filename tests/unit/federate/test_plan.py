@@ -116,7 +116,7 @@ def test_layers_are_computed_again_before_weights_lose_bits(make, large):
 
 @pytest.mark.parametrize(("memory_gb", "bits"), [(4, 8), (1.5, 4)])
 def test_a_site_that_cannot_multiply_in_bfloat16_quantises(make, run, large, wide_model, memory_gb, bits):
-    pytest.importorskip("bitsandbytes", reason="needs bitsandbytes, which `make test-full` installs")
+    pytest.importorskip("bitsandbytes", reason="needs bitsandbytes, of the extra `dev`")
     job = make(count=2, plan={}, job={"model__source": str(wide_model)})
     small = job.sites[1].model_copy(update={"memory_gb": memory_gb})
     rounds = read_rounds(Path(run(job.model_copy(update={"sites": (job.sites[0], small)}))[0].run))

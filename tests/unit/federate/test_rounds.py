@@ -82,7 +82,7 @@ def test_shared_data_is_dealt_out_by_question_and_none_is_held_out_too(make, run
 
 @pytest.mark.parametrize("quantization", ["nf4", "int8"])
 def test_sites_learn_beside_quantised_weights_that_stay(make, run, wide_model, quantization):
-    pytest.importorskip("bitsandbytes", reason="needs bitsandbytes, which `make test-full` installs")
+    pytest.importorskip("bitsandbytes", reason="needs bitsandbytes, of the extra `dev`")
     job = make(count=2, job={"model__source": str(wide_model), "model__quantization": quantization})
     rounds = read_rounds(Path(run(job)[0].run))
     assert all(one.counts for one in rounds) and rounds[-1].best < rounds[0].best

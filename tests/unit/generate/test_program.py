@@ -95,7 +95,7 @@ def test_tokens_that_were_said_are_said_less(job, run, penalty):
 
 @pytest.mark.parametrize("quantization", ["nf4", "int8"])
 def test_a_quantised_model_answers_as_the_engine_over_it(wide_model, questions, tmp_path, run, quantization):
-    pytest.importorskip("bitsandbytes", reason="needs bitsandbytes, which `make test-full` installs")
+    pytest.importorskip("bitsandbytes", reason="needs bitsandbytes, of the extra `dev`")
     told = {"model__quantization": quantization, "sampling__max_tokens": 8}
     quantised = tiny_generate_job(wide_model, questions, tmp_path / "store", **told)
     run(quantised)
