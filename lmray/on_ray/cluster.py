@@ -21,6 +21,7 @@ from typing import Any
 
 import psutil
 import ray
+from ray._private import services
 from ray._private.authentication import authentication_token_setup
 from ray.exceptions import AuthenticationError
 
@@ -160,7 +161,7 @@ def _start_local(num_cpus: int | None, num_gpus: int | None) -> None:
     others = set(psutil.Process().children())
     for _ in range(START_ATTEMPTS):
         try:
-            with _own_token(), _deaf_to_sigterm():
+            with _own_token(), _without_api_server(), _deaf_to_sigterm():
                 ray.init(
                     address="local",
                     num_cpus=num_cpus,
@@ -178,6 +179,18 @@ def _start_local(num_cpus: int | None, num_gpus: int | None) -> None:
             _end_ray_processes(others)
     hint = "is the machine busy? RAY_ADDRESS names a Ray that runs already"
     raise RemoteError("this machine's own Ray", f"did not start within {RAY_WAITS_S} s, twice", hint=hint)
+
+
+@contextmanager
+def _without_api_server() -> Iterator[None]:
+    """Without a dashboard, Ray's API server runs only the usage statistics module, which queries the clouds' metadata
+    addresses even when statistics are off. Ray has no switch for that, and works without the process."""
+    start = services.start_api_server
+    services.start_api_server = lambda *_, **__: ("", None)
+    try:
+        yield
+    finally:
+        services.start_api_server = start
 
 
 @contextmanager

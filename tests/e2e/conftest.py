@@ -22,6 +22,7 @@ import yaml
 from lmray.cli import main
 from lmray.config import dump
 from lmray.testing.jobs import tiny_job
+from tests.homes import make_home
 from tests.on_ray.local import BESIDE_OTHER_TESTS
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -110,7 +111,7 @@ def _hear_interrupts() -> None:
 def shell(tmp_path) -> Iterator[Shell]:
     kept = {name: value for name, value in os.environ.items() if not name.startswith(("RAY_", "LMRAY_", "HF_"))}
     own = {
-        "HOME": str(tmp_path / "home"),
+        "HOME": make_home(tmp_path / "home"),
         "LMRAY_STORE": str(tmp_path / "store"),
         "LMRAY_CACHE": str(tmp_path / "cache"),
         "OMP_NUM_THREADS": "1",
@@ -118,7 +119,6 @@ def shell(tmp_path) -> Iterator[Shell]:
         "RAY_prestart_worker_first_driver": "0",
         "PYTHONIOENCODING": "utf-8",
     }
-    (tmp_path / "home").mkdir()
     folder = tmp_path / "work"
     folder.mkdir()
     shell = Shell(folder, kept | own | BESIDE_OTHER_TESTS)

@@ -19,6 +19,7 @@ from lmray.models.load import load_tokenizer
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.testing.listening import listening
 from lmray.testing.tiny import CHATML, tiny_model_folder
+from tests.homes import make_home
 from tests.unit.serve.servers import EngineBackend
 
 pytestmark = pytest.mark.slow
@@ -61,7 +62,7 @@ def url(tmp_path_factory) -> Iterator[str]:
 def test_a_conversation_with_tools(python, url, client, tmp_path):
     script = Path(__file__).with_name("conversations.py")
     command = [str(python), str(script), url, client.replace("-", "_")]
-    env = {"PATH": os.environ["PATH"], "HOME": str(tmp_path), "NO_PROXY": "*"}
+    env = {"PATH": os.environ["PATH"], "HOME": make_home(tmp_path), "NO_PROXY": "*"}
     ended = subprocess.run(command, capture_output=True, text=True, env=env, timeout=300, check=False)
     assert ended.returncode == 0, ended.stderr[-3000:]
     whole, streamed = json.loads(ended.stdout.splitlines()[-1])

@@ -26,6 +26,7 @@ from lmray.on_ray.train import train
 from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl
 from lmray.testing.waiting import wait_until
 from tests.e2e.conftest import last_step
+from tests.homes import make_home
 
 pytestmark = [pytest.mark.slow, pytest.mark.solo, pytest.mark.timeout(580)]
 
@@ -53,7 +54,7 @@ def ray_cluster(tmp_path_factory) -> Iterator[Cluster]:
     root = tmp_path_factory.mktemp("cluster")
     with pytest.MonkeyPatch.context() as patch:
         patch.delenv("RAY_ADDRESS", raising=False)
-        for name, value in (SETTINGS | {"HOME": str(root), "LMRAY_CACHE": str(root / "cache")}).items():
+        for name, value in (SETTINGS | {"HOME": make_home(root), "LMRAY_CACHE": str(root / "cache")}).items():
             patch.setenv(name, value)
         cluster = Cluster(
             initialize_head=True, connect=False, head_node_args={**NODE, "num_cpus": 0, "include_dashboard": False}

@@ -18,6 +18,7 @@ from ray._raylet import AuthenticationTokenLoader
 from lmray.testing.listening import free_port
 from lmray.testing.waiting import wait_until
 from tests.buckets import NO_CLOUD
+from tests.homes import make_home
 from tests.on_ray.local import BESIDE_OTHER_TESTS
 
 TOKEN = "a" * 64
@@ -34,7 +35,7 @@ def head(tmp_path_factory, bucket_server):
         numbers.add(free_port())
     ports = dict(zip(PORTS, numbers, strict=True))
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("RAY_", "LMRAY_"))}
-    environment |= {"HOME": str(root), "PATH": f"{Path(sys.executable).parent}{os.pathsep}{environment['PATH']}"}
+    environment |= {"HOME": make_home(root), "PATH": f"{Path(sys.executable).parent}{os.pathsep}{environment['PATH']}"}
     environment |= {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": TOKEN, "RAY_USAGE_STATS_ENABLED": "0"}
     environment |= {"OMP_NUM_THREADS": "1", "LMRAY_CACHE": str(root / "cache"), "LMRAY_STORE": str(root / "store")}
     environment |= {**NO_CLOUD, **BESIDE_OTHER_TESTS, "AWS_ENDPOINT_URL": bucket_server.url}

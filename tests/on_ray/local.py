@@ -9,6 +9,8 @@ from pathlib import Path
 import pytest
 import ray
 
+from tests.homes import make_home
+
 OBJECT_STORE_BYTES = 100 * 2**20
 BESIDE_OTHER_TESTS = {"RAY_worker_niceness": "5"}
 """At Ray's 15 a worker gets a thirtieth of a core that another test uses, and takes minutes to start."""
@@ -17,7 +19,7 @@ BESIDE_OTHER_TESTS = {"RAY_worker_niceness": "5"}
 @contextmanager
 def local_ray(root: Path) -> Iterator[None]:
     settings = {
-        "HOME": str(root),
+        "HOME": make_home(root),
         "LMRAY_CACHE": str(root / "cache"),
         "LMRAY_STORE": str(root / "store"),
         "OMP_NUM_THREADS": "1",

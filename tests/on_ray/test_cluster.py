@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+import threading
+from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 import ray
@@ -14,6 +16,8 @@ from lmray.job import Resources
 from lmray.on_ray import cluster
 from lmray.on_ray.cluster import ClusterResources, Node, check_resources, cluster_resources, connected, user_token
 from lmray.on_ray.failures import error_inside, reason, unwrapped
+from tests.homes import BOOTSTRAP, make_home
+from tests.on_ray.local import BESIDE_OTHER_TESTS
 
 
 def test_a_connection_that_is_there_is_used_and_left_alone(ray_cluster):
@@ -109,13 +113,50 @@ assert "RAY_TRAIN_ENABLE_PREEMPTION_WATCHER" not in os.environ
 
 def test_a_local_ray_has_a_token_and_leaves_nothing_behind(tmp_path):
     environment = {name: value for name, value in os.environ.items() if not name.startswith("RAY_")}
-    environment |= {"HOME": str(tmp_path)}
+    environment |= {"HOME": make_home(tmp_path)}
     done = subprocess.run(
         [sys.executable, "-c", LOCAL], env=environment, capture_output=True, text=True, check=False, cwd=tmp_path
     )
     assert done.returncode == 0, done.stderr
     assert done.stdout.split() == ["token", "64", "0", "interrupted"]
-    assert list(tmp_path.iterdir()) == []
+    assert [one.name for one in tmp_path.iterdir()] == [BOOTSTRAP]
+
+
+PROXIED = """
+import os, psutil, ray
+from requests.utils import get_environ_proxies
+from lmray.on_ray.cluster import connected
+
+assert get_environ_proxies("http://169.254.169.254/")["http"] == os.environ["HTTP_PROXY"], "nothing is to get out"
+with connected(num_cpus=1):
+    assert ray.get(ray.remote(lambda: os.environ["HOME"]).remote()) == os.environ["HOME"]
+    print(sum(word.endswith("dashboard.py") for one in psutil.Process().children() for word in one.cmdline()))
+"""
+
+
+def test_a_local_ray_contacts_nobody_and_writes_nothing_into_the_home(tmp_path):
+    """In a user's home, which has no bootstrap file; every HTTP request ends at this test's proxy."""
+    requested = []
+
+    class Proxy(BaseHTTPRequestHandler):
+        def do_GET(self):
+            requested.append(self.path)
+            self.send_error(502)
+
+        do_POST = do_CONNECT = do_GET
+
+    with HTTPServer(("127.0.0.1", 0), Proxy) as proxy:
+        threading.Thread(target=proxy.serve_forever, daemon=True).start()
+        inherited = {name: value for name, value in os.environ.items() if not name.startswith("RAY_")}
+        environment = {name: value for name, value in inherited.items() if not name.lower().endswith("_proxy")}
+        environment |= dict.fromkeys(("HTTP_PROXY", "HTTPS_PROXY"), f"http://127.0.0.1:{proxy.server_port}")
+        environment |= {"HOME": str(tmp_path), **BESIDE_OTHER_TESTS}
+        command = [sys.executable, "-c", PROXIED]
+        done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False, cwd=tmp_path)
+        proxy.shutdown()
+    assert done.returncode == 0, done.stderr
+    assert requested == [] and list(tmp_path.iterdir()) == []
+    assert done.stdout.strip() == "0", "no process is left that could ask later"
 
 
 @pytest.mark.parametrize("failures", [0, 1, 2])

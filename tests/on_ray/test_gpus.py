@@ -10,6 +10,7 @@ import pytest
 import ray
 
 from lmray.on_ray.folder import in_folder
+from tests.homes import make_home
 
 FOUR = """
 import os, ray
@@ -26,7 +27,7 @@ def test_a_local_ray_hides_the_gpus_from_who_asked_for_none(tmp_path):
     """From the start: libraries may look for one as they are imported."""
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("RAY_", "CUDA_"))}
     command = [sys.executable, "-c", FOUR]
-    environment |= {"HOME": str(tmp_path)}
+    environment |= {"HOME": make_home(tmp_path)}
     done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     assert done.stdout.strip() in ("['', '0,1']", "['', '2,3']")

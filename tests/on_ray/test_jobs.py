@@ -37,6 +37,7 @@ from lmray.programs import in_this_process
 from lmray.testing.jobs import tiny_job
 from lmray.testing.listening import free_port
 from lmray.testing.waiting import wait_until
+from tests.homes import make_home
 from tests.on_ray.heads import TOKEN
 
 pytestmark = pytest.mark.usefixtures("no_token_of_other_tests")
@@ -288,7 +289,7 @@ with connected() as offered:
 @pytest.mark.slow
 def test_a_driver_from_outside_brings_its_package(head, token, tmp_path):
     environment = {name: value for name, value in os.environ.items() if name != "RAY_AUTH_MODE"}
-    environment |= {"HOME": str(tmp_path), "RAY_ADDRESS": head.address}
+    environment |= {"HOME": make_home(tmp_path), "RAY_ADDRESS": head.address}
     command = [sys.executable, "-c", JOINED]
     done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False, cwd=tmp_path)
     assert done.returncode == 0, done.stderr

@@ -24,6 +24,7 @@ from lmray.metrics.events import read_attempts, read_events
 from lmray.on_ray.sweep import sweep
 from lmray.testing.jobs import run_here, tiny_job
 from lmray.testing.waiting import wait_until
+from tests.homes import make_home
 
 STEPS = 8
 
@@ -124,7 +125,10 @@ def test_a_killed_driver_and_a_killed_worker_cost_no_finished_trial(make, folder
     job = make(search={"num_trials": 5}, scheduler={"name": "none"}, max_concurrent_trials=1)
     path = tmp_path / "sweep.yaml"
     path.write_text(yaml.safe_dump(dump(job), allow_unicode=True), encoding="utf-8")
-    command, environment = [sys.executable, "-m", "lmray", "run", str(path)], {**os.environ, "HOME": str(tmp_path)}
+    command, environment = (
+        [sys.executable, "-m", "lmray", "run", str(path)],
+        {**os.environ, "HOME": make_home(tmp_path)},
+    )
     first = subprocess.Popen(command, env=environment)
     wait_until(lambda: len(list(folder.glob("trials/*/result.json"))) == 2, "two trials")
     first.kill()
