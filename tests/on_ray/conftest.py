@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from tests.homes import make_home
 from tests.on_ray.heads import head, no_token_of_other_tests, token  # noqa: F401  fixtures
 from tests.on_ray.local import local_ray
 
@@ -13,3 +14,10 @@ def ray_cluster(tmp_path_factory):
     """A cluster of four logical CPUs in the tests' own home, cache and store."""
     with local_ray(tmp_path_factory.mktemp("ray")):
         yield
+
+
+@pytest.fixture(autouse=True)
+def _own_home(request, monkeypatch, tmp_path_factory):
+    """Many of Ray's functions start a head by themselves where there is none."""
+    if "ray_cluster" not in request.fixturenames:
+        monkeypatch.setenv("HOME", make_home(tmp_path_factory.getbasetemp() / "home"))

@@ -1,4 +1,4 @@
-"""A replica with engines of every kind: what it loads for each. It runs here without a cluster."""
+"""A replica with engines of every kind: what it loads for each. It runs in this process."""
 
 from __future__ import annotations
 
@@ -13,6 +13,8 @@ from lmray.on_ray.replicas import EngineReplica
 from lmray.serve.prepare import prepare_endpoint
 from lmray.testing.listening import listening
 from tests.unit.engines.vllm_server import NAME, VllmServer
+
+pytestmark = pytest.mark.usefixtures("ray_cluster")  # a replica asks Ray for its GPUs
 
 PROMPT, NUM_NEW = (5, 6, 7, 8, 9), 12
 
