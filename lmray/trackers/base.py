@@ -10,9 +10,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, ClassVar, Protocol
+from typing import Annotated, Any, ClassVar, Protocol, Self
 
-from lmray.config import MemberConfig
+from lmray.config import Later, MemberConfig, Name
 from lmray.errors import ConfigError
 
 
@@ -58,6 +58,13 @@ class Tracker(MemberConfig):
 
     package: ClassVar[str] = ""
     """The optional package it needs; empty where lmray brings it."""
+
+    group: Annotated[Name | None, Later()] = None
+    """Runs of a group are shown side by side, with their hyperparameters. Empty: for a trial, the name of its sweep."""
+
+    def with_group(self, group: str) -> Self:
+        """This tracker in `group`, unless it names one."""
+        return self.model_copy(update={"group": self.group or group})
 
     def check(self) -> None:
         """Raises ConfigError where the package it needs is not installed."""

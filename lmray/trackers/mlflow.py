@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import nullcontext
 from typing import Annotated, Any, ClassVar
 from urllib.parse import urlsplit
 
+from filelock import FileLock
 from pydantic import AfterValidator
 
 from lmray.trackers.base import Session, TrackedRun, Tracker
@@ -36,15 +38,30 @@ class Mlflow(Tracker):
     def open(self, run: TrackedRun, *, session_id: str | None, after: int) -> Session:
         from mlflow import MlflowClient
 
-        client = MlflowClient(tracking_uri=self.tracking_uri or f"sqlite:///{run.store / 'mlflow.db'}")
-        if session_id is not None:
-            client.update_run(session_id, status="RUNNING")
-            return _Session(client, session_id)
-        experiment = client.get_experiment_by_name(self.experiment)
-        place = experiment.experiment_id if experiment else client.create_experiment(self.experiment)
-        made: str = client.create_run(place, run_name=run.name, tags={"lmray.run": str(run.folder)}).info.run_id
+        # Trials start together, and each would create the database's tables.
+        with nullcontext() if self.tracking_uri else FileLock(run.store / ".mlflow.lock"):
+            client = MlflowClient(tracking_uri=self.tracking_uri or f"sqlite:///{run.store / 'mlflow.db'}")
+            if session_id is not None:
+                client.update_run(session_id, status="RUNNING")
+                return _Session(client, session_id)
+            experiment_id = _ensure_experiment(client, self.experiment)
+        tags = {"lmray.run": str(run.folder)} | ({"lmray.group": self.group} if self.group else {})
+        name = run.name if not self.group or run.name.startswith(self.group) else f"{self.group}/{run.name}"
+        made: str = client.create_run(experiment_id, run_name=name, tags=tags).info.run_id
         _log_params(client, made, run.fields)
         return _Session(client, made)
+
+
+def _ensure_experiment(client: Any, name: str) -> str:
+    from mlflow.exceptions import MlflowException
+
+    if (experiment := client.get_experiment_by_name(name)) is None:
+        try:
+            return client.create_experiment(name)
+        except MlflowException:  # another run may have created it meanwhile
+            if (experiment := client.get_experiment_by_name(name)) is None:
+                raise
+    return experiment.experiment_id
 
 
 def _log_params(client: Any, run_id: str, fields: Mapping[str, Any]) -> None:

@@ -5,9 +5,10 @@ from __future__ import annotations
 import secrets
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 from tensorboardX import SummaryWriter
+from tensorboardX.summary import hparams
 
 from lmray.config import HoldsPath
 from lmray.trackers.base import Session, TrackedRun, Tracker
@@ -17,11 +18,16 @@ class Tensorboard(Tracker):
     """Event files in the run folder, or in a folder for all runs."""
 
     logdir: Annotated[str | None, HoldsPath(is_made=True)] = None
-    """A folder that gets one of the run's name. Empty: `tensorboard` in the run folder."""
+    """A folder that gets one of the run's name, within one of its `group`. Empty: `tensorboard` in the run folder."""
 
     def open(self, run: TrackedRun, *, session_id: str | None, after: int) -> Session:
-        folder = Path(self.logdir).expanduser() / run.name if self.logdir else run.folder / "tensorboard"
-        return _Session(folder, run, after=after, goes_on=session_id is not None)
+        shared = Path(self.logdir or "", self.group or "", run.name).expanduser()
+        session = _Session(
+            shared if self.logdir else run.folder / "tensorboard", run, after=after, goes_on=session_id is not None
+        )
+        if self.group and session_id is None:
+            session.log_hyperparameters(run.fields)
+        return session
 
 
 class _Session:
@@ -36,6 +42,13 @@ class _Session:
         self._writer = SummaryWriter(self.id, purge_step=after + 1 if goes_on else None, filename_suffix=suffix)
         if not goes_on:
             self._writer.add_text("job", f"```yaml\n{run.job}\n```", 0)
+
+    def log_hyperparameters(self, fields: Mapping[str, Any]) -> None:
+        """For the HParams tab. Only the session's start is written: TensorBoard then finds the metrics itself."""
+        plain = {key: value if isinstance(value, int | float | str) else str(value) for key, value in fields.items()}
+        _, session_start, _ = hparams(plain, {})
+        assert self._writer.file_writer is not None
+        self._writer.file_writer.add_summary(session_start)
 
     def log(self, step: int, time_s: float, metrics: Mapping[str, float]) -> None:
         for name, value in metrics.items():

@@ -28,6 +28,7 @@ class Wandb(Tracker):
             project=self.project,
             entity=self.entity,
             name=run.name,
+            group=self.group,
             id=session_id,
             resume="allow" if session_id else None,
             dir=str(run.folder),
