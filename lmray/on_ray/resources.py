@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Sequence
 from dataclasses import replace
@@ -31,7 +32,8 @@ def cluster_machines(*, on_gpu: bool, speed_in: str | None = None) -> tuple[Mach
     """
     nodes = [facts for facts in ray.nodes() if facts["Alive"] and facts["Resources"].get("CPU")]
     nodes = [facts for facts in nodes if on_gpu and facts["Resources"].get("GPU")] or nodes
-    answers = zip(nodes, _asked(nodes, speed_in, on_gpu), strict=True)
+    cwd, answers = os.getcwd(), zip(nodes, _asked(nodes, speed_in, on_gpu), strict=True)
+    os.chdir(cwd)  # a second node on this machine unpacks a submitted job's working directory again, in the same place
     found = [_offered(facts, machine) for facts, machine in answers if machine is not None]
     if nodes and not found:
         names = ", ".join(facts["NodeManagerAddress"] for facts in nodes)
