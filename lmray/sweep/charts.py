@@ -62,11 +62,12 @@ class Axis:
         return cls(name, low - room, high + room, whole=whole)
 
     @classmethod
-    def of(cls, name: str, space: Space) -> Axis:
-        """Of a key that was searched."""
+    def of(cls, name: str, space: Space, tried: Sequence[Any] = ()) -> Axis:
+        """Of a key that was searched. `tried`: the trials' values, of which some may lie outside a narrowed space."""
         if space.choice is not None:
-            return cls(name, choices=[shown(value) for value in space.choice])
-        return cls.over(name, space.bounds or (), log=bool(space.loguniform or space.loginteger))
+            return cls(name, choices=[*dict.fromkeys(shown(value) for value in (*space.choice, *tried))])
+        numbers = [value for value in tried if isinstance(value, int | float)]
+        return cls.over(name, [*(space.bounds or ()), *numbers], log=bool(space.loguniform or space.loginteger))
 
     def at(self, value: Any) -> float | None:
         """None for what has no place, as of a key that was not varied."""

@@ -42,7 +42,9 @@ def plot_sweep(path: Path, sweep: SweepJob, trials: Sequence[Trial]) -> None:
 
 
 def _plot_key(axis: Axes, key: str, space: Space, trials: Sequence[Trial], metric: str) -> None:
-    choices = [shown(value) for value in space.choice or ()]
+    tried = [trial.values[key] for trial in trials]  # also in a space that has changed since
+    is_range = space.choice is None and all(isinstance(value, int | float) for value in tried)
+    choices = [] if is_range else [*dict.fromkeys(shown(value) for value in (*(space.choice or ()), *tried))]
     axis.set_xlabel(key)
     axis.grid(alpha=0.25)
     for side in ("top", "right"):
