@@ -43,6 +43,13 @@ def in_named_process(name: str, function: Callable[..., Any], *arguments: Any, *
         sys.stderr.write("".join(f"{name}: {line}\n" for line in text.splitlines()))
         sys.stderr.flush()
 
+    return in_logged_process(say, function, *arguments, **environment)
+
+
+def in_logged_process(
+    say: Callable[[str], None], function: Callable[..., Any], *arguments: Any, **environment: str
+) -> Any:
+    """The same, with every line that it and its children print passed to `say`."""
     read, write = os.pipe()
 
     def listen() -> None:
@@ -50,7 +57,7 @@ def in_named_process(name: str, function: Callable[..., Any], *arguments: Any, *
             for line in lines:
                 say(line)
 
-    listener = threading.Thread(target=listen, name=f"lmray-{name}", daemon=True)
+    listener = threading.Thread(target=listen, name="lmray-output", daemon=True)
     listener.start()
     try:
         return _outcome(outlasted(_starting(environment, write), sys.path, (function, arguments), say=say))

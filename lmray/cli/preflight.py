@@ -94,6 +94,7 @@ def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> Found:
     """How many trials there are, what they take together, and the plan of the largest."""
     from lmray.artifacts.home import brought
     from lmray.artifacts.store import check_place
+    from lmray.config.search import BUILT_IN
     from lmray.job.space import with_values
     from lmray.sweep.estimate import largest_trial, steps_of_all
     from lmray.sweep.jobs import check_sweep as check_folder
@@ -102,6 +103,10 @@ def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> Found:
     from lmray.units import human_bytes, human_seconds
 
     check_folder(job, brought(job))
+    if job.search.name not in BUILT_IN:
+        from lmray.on_ray.searchers import check_searcher
+
+        check_searcher(job)
     check_place(job)
     values = largest_trial(job)
     found = check_train(with_values(job_of(job), values), cluster=cluster, examples=examples, trial=True)
@@ -110,15 +115,17 @@ def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> Found:
     alone = job.job.resources.gpus_per_worker > 0  # trials on CPUs share the cores of a machine
     sharing = 1.0 if alone else max(1.0, together / len(flight["machines"]))
     longest = -(-trials // together) * sharing * flight["total_seconds"][1]
-    expected = longest * steps_of_all(trials, steps, job.scheduler if job.halves else None) / (trials * steps)
+    expected = longest * steps_of_all(trials, steps, job.scheduler if job.stops_early else None) / (trials * steps)
     hours = expected * together * job.job.resources.workers.max / 3600
-    early = f", {human_seconds(longest)} if none were left half way" if job.halves else ""
+    early = f", {human_seconds(longest)} without early stopping" if job.stops_early else ""
     lines = [
         f"sweep      {trials} trials, {together} side by side, over {', '.join(job.space)}",
         f"           {_objectives(job)}; search {job.search.name}, early stopping {_stopping(job)}",
         f"           about {human_seconds(expected)}{early}: {hours:.2g} worker-hours",
         f"largest    {', '.join(f'{key}={shown(value)}' for key, value in values.items())}; below, its plan",
     ]
+    if job.time_budget_s is not None:
+        lines.insert(3, f"           at most {human_seconds(job.time_budget_s)} by `time_budget_s`")
     needed, there = together * found.value["memory_bytes"]["total"], flight["worker_memory_bytes"]
     if there is not None and len(flight["machines"]) == 1 and needed > there:
         warning = f"{together} trials side by side take about {human_bytes(needed)} of {human_bytes(there)}"
@@ -166,9 +173,9 @@ def _objectives(job: SweepJob) -> str:
 
 
 def _stopping(job: SweepJob) -> str:
-    if job.halves or job.scheduler.name == "none":
+    if job.stops_early or job.scheduler.name == "none":
         return job.scheduler.name
-    return "none: half way only eval.loss is known"
+    return "none: it needs eval.loss as the only objective"
 
 
 def check_evaluate(job: EvaluateJob, *, cluster: bool, examples: int) -> Found:

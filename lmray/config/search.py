@@ -6,16 +6,26 @@ import math
 from collections.abc import Sequence
 from typing import Annotated, Any, Literal
 
-from pydantic import Field, model_validator
+from pydantic import Field, field_validator, model_validator
 
 from lmray.config.base import Config
 from lmray.config.marks import Later
+from lmray.errors import did_you_mean
 
 Seed = Annotated[int, Field(ge=0, lt=2**32)]
 """What torch, numpy and optuna all take."""
 RANGES = ("uniform", "loguniform", "integer", "loginteger")
 MANY = 10_000
 """More values than that are not listed."""
+BUILT_IN = ("optuna", "random")
+SEARCHERS = {
+    "ax": ("ray.tune.search.ax.AxSearch", "ax-platform"),
+    "bayesopt": ("ray.tune.search.bayesopt.BayesOptSearch", "bayesian-optimization==1.4.3"),
+    "hebo": ("ray.tune.search.hebo.HEBOSearch", "HEBO"),
+    "hyperopt": ("ray.tune.search.hyperopt.HyperOptSearch", "hyperopt"),
+    "zoopt": ("ray.tune.search.zoopt.ZOOptSearch", "zoopt"),
+}
+"""Ray Tune's short names: import path, and the package to install."""
 
 
 class Space(Config):
@@ -85,6 +95,23 @@ class Space(Config):
         count = math.floor((high - low) / self.step * (1 + 1e-9)) + 1
         return [round(low + index * self.step, 12) for index in range(count)] if count <= MANY else None
 
+    def contains(self, value: Any) -> bool:
+        if self.choice is not None:
+            return value in self.choice
+        is_number = isinstance(value, int | float) and not isinstance(value, bool)
+        return is_number and math.isclose(self.nearest(value), value, rel_tol=1e-9, abs_tol=1e-12)
+
+    def nearest(self, value: Any) -> Any:
+        """The value of a range that is closest to `value`; of a `choice`, the entry that equals it."""
+        if self.choice is not None:
+            return self.choice[self.choice.index(value)]
+        low, high = self.bounds or (0, 0)
+        value = min(max(value, low), high)
+        if self.step is not None:
+            last = math.floor((high - low) / self.step * (1 + 1e-9))
+            value = low + min(round((value - low) / self.step), last) * self.step
+        return round(value) if self.integer or self.loginteger else round(float(value), 12)
+
     @property
     def corners(self) -> Sequence[Any]:
         """What a job that is wrong somewhere in the space is likely wrong with: all of a list, the ends of a range."""
@@ -93,21 +120,67 @@ class Space(Config):
         return [self.values[0], self.values[-1]] if self.values else list(self.bounds or ())
 
 
-class Search(Config):
-    name: Literal["optuna", "random"] = "optuna"
-    """`optuna` learns from the trials before, by a tree-structured Parzen estimator."""
+class Plateau(Config):
+    """Ray Tune's `ExperimentPlateauStopper` over the finished trials: on a plateau no more trials are started."""
+
+    top: Annotated[int, Field(ge=2)] = 4
+    """How many of the best trials are compared."""
+    std: Annotated[float, Field(gt=0.0)] = 0.001
+    """The standard deviation of their objective at or below which they are alike."""
+    patience: Annotated[int, Field(ge=0)] = 0
+    """Finished trials in a row for which that must hold."""
+
+
+class _Named(Config):
+    """A section that can be written as its name alone: `scheduler: median`."""
+
+    @classmethod
+    def __get_pydantic_json_schema__(cls, schema: Any, handler: Any) -> dict[str, Any]:
+        return {"anyOf": [{"type": "string"}, super().__get_pydantic_json_schema__(schema, handler)]}
+
+    @model_validator(mode="before")
+    @classmethod
+    def _expand_name(cls, value: Any):
+        return {"name": value} if isinstance(value, str) else value
+
+
+class Search(_Named):
+    name: Annotated[str, Field(examples=[*BUILT_IN, *SEARCHERS])] = "optuna"
+    """`optuna` (a tree-structured Parzen estimator), `random`, or a Searcher of Ray Tune: by its short name, such as
+    `hyperopt`, or by its import path, such as `ray.tune.search.hyperopt.HyperOptSearch`."""
+    args: Annotated[dict[str, Any], Later()] = Field(default_factory=dict)
+    """Keyword arguments of that Searcher, other than `space`, `metric` and `mode`."""
     num_trials: Annotated[int, Field(ge=1)] = 8
     """More than before, under the same name, extends a sweep."""
     seed: Seed = 0
+    plateau: Annotated[Plateau | None, Later()] = None
+    """Ends the search once its best trials are alike. Empty: all `num_trials` run."""
+
+    @field_validator("name")
+    @classmethod
+    def _check_name(cls, name: str):
+        names, parts = (*BUILT_IN, *SEARCHERS), name.replace(":", ".", 1).split(".")
+        if name not in names and (len(parts) < 2 or not all(map(str.isidentifier, parts))):
+            hint = did_you_mean(name.lower(), names) or f"write an import path like `{SEARCHERS['hyperopt'][0]}`"
+            raise ValueError(f"unknown searcher `{name}`; allowed: {', '.join(names)}, or an import path; hint: {hint}")
+        return name
+
+    @model_validator(mode="after")
+    def _check_args(self):
+        if self.args and self.name in BUILT_IN:
+            hint = "for Tune's own, set `name: ray.tune.search.optuna.OptunaSearch`"
+            raise ValueError(f"`{self.name}` takes no `args`; hint: {hint}")
+        return self
 
 
-class Scheduler(Config):
-    name: Literal["asha", "none"] = "asha"
-    """`asha`: every trial trains for `grace_steps`, the better ones go on, and of these the better ones again."""
+class Scheduler(_Named):
+    name: Literal["asha", "median", "none"] = "asha"
+    """Ray Tune's scheduler, which stops trials early by their `eval.loss`. `asha`: at each rung the best one in
+    `reduction_factor` continues. `median`: a trial stops where it is worse than the median of the others."""
     grace_steps: Annotated[int, Field(ge=1)] = 20
-    """Optimizer steps before a trial may be stopped."""
+    """The first rung: optimizer steps before a trial may be stopped."""
     reduction_factor: Annotated[int, Field(ge=2)] = 2
-    """One in this many trials goes on at each rung."""
+    """Each rung lies at this multiple of the one before."""
 
 
 class Pick(Config):

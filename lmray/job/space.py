@@ -47,7 +47,14 @@ def value_of(job: TrainJob, key: str, values: Values) -> Any:
     found: Any = job
     for name in key.split("."):
         found = found.get(name) if isinstance(found, Mapping) else getattr(found, name, None)
-    return dump(found) if isinstance(found, Config) else found
+    return _to_tree(found)
+
+
+def _to_tree(value: Any) -> Any:
+    """`value` as a job file would give it."""
+    if isinstance(value, tuple):
+        return [_to_tree(one) for one in value]
+    return dump(value) if isinstance(value, Config) else value
 
 
 def is_varied(job: TrainJob, space: Space, values: Values) -> bool:

@@ -39,6 +39,9 @@ class SweepJob(Job):
     search: Search = Search()
     scheduler: Scheduler = Scheduler()
     max_concurrent_trials: Annotated[int, Field(ge=1)] = 2
+    time_budget_s: Annotated[Annotated[float, Field(gt=0.0)] | None, Later()] = None
+    """Wall-clock seconds for each start of the sweep. Then running trials are saved, and the best finished one is
+    kept. Empty: no limit."""
 
     @property
     def bounds(self) -> tuple[Gate, ...]:
@@ -46,9 +49,11 @@ class SweepJob(Job):
         return tuple(Gate.parse(f"{name} {text}") for name, text in self.constraints.items())
 
     @property
-    def halves(self) -> bool:
+    def stops_early(self) -> bool:
         """Whether trials may be stopped early: only where the one objective is known half way."""
         return self.scheduler.name != "none" and [*self.objectives] == [HALVED]
+
+    halves = stops_early  # its name in earlier releases
 
     @property
     def num_trials(self) -> int:
@@ -77,6 +82,8 @@ class SweepJob(Job):
                 wrong = text
             if wrong:
                 yield f'`constraints`: `{name}: {text}` is no comparison; hint: write it like `{name}: "<= 60e6"`'
+        if self.search.plateau is not None and len(self.objectives) > 1:
+            yield "`search.plateau` needs a single objective; hint: remove it, or end the sweep by `time_budget_s`"
         for name in self.pick.weights.keys() - self.objectives.keys():
             yield f"`pick` weighs `{name}`, which is no objective; hint: one of {', '.join(self.objectives)}"
 

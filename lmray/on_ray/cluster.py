@@ -82,13 +82,18 @@ def joins() -> bool:
 
 @contextmanager
 def connected(
-    job: Any = None, *, num_cpus: int | None = None, num_gpus: int | None = None
+    job: Any = None,
+    *,
+    num_cpus: int | None = None,
+    num_gpus: int | None = None,
+    runtime_env: dict[str, Any] | None = None,
 ) -> Iterator[ClusterResources]:
     """Connects this process to Ray for the length of the block and gives what the cluster offers.
 
     A connection that exists already is used and left alone. The metrics of a cluster tell of `job` meanwhile.
-    `num_cpus`, `num_gpus` are what a local Ray pretends to have; by default what the machine has. Raises RemoteError
-    for a cluster that does not answer, ConfigError for an address of another kind.
+    `num_cpus`, `num_gpus` are what a local Ray pretends to have; by default what the machine has. `runtime_env`: that
+    of the workers on a cluster that is joined; by default it sends this package. Raises RemoteError for a cluster that
+    does not answer, ConfigError for an address of another kind.
     """
     if ray.is_initialized():
         yield cluster_resources()
@@ -98,7 +103,7 @@ def connected(
         if local:
             _start_local(num_cpus, num_gpus)
         else:
-            _join(os.environ["RAY_ADDRESS"])
+            _join(os.environ["RAY_ADDRESS"], runtime_env)
     try:
         with _unwatched() if local else told(job) if job is not None else nullcontext():
             yield cluster_resources()
@@ -276,7 +281,7 @@ def user_token() -> str | None:
         raise ConfigError(f"RAY_AUTH_TOKEN_PATH `{named}`", f"cannot be read: {error.strerror}") from None
 
 
-def _join(address: str) -> None:
+def _join(address: str, runtime_env: dict[str, Any] | None = None) -> None:
     where = f"RAY_ADDRESS `{address}`"
     if "://" in address:
         hint = "`lmray submit CONFIG --address http://HOST:8265` runs a job there; unset RAY_ADDRESS to run it here"
@@ -284,7 +289,7 @@ def _join(address: str) -> None:
     if address != "auto":
         _probe(address, where)
     # A submitted job brought its package; a driver from outside brings it here, so that workers run the same code.
-    brought = None if JOB_VARIABLE in os.environ else package_environment()
+    brought = runtime_env if runtime_env is not None or JOB_VARIABLE in os.environ else package_environment()
     for name in ("ray._private.runtime_env.packaging", authentication_token_setup.__name__):
         logging.getLogger(name).setLevel(logging.ERROR)
     # Before 2.61 Ray does this for `ray start`, but lets a driver that joins send no token although the user has one.

@@ -78,7 +78,8 @@ def train(job: TrainJob, *, progress: bool = True, place: str | None = None, unt
             print("\n".join(plan.head()), file=sys.stderr, flush=True)
         _say_room(job.resources)
         with home.only_writer(), heard(home.place), home.followed(), follow(folder) if progress else nullcontext():
-            home.forget_stop()
+            if place is None:  # else the request is its sweep's
+                home.forget_stop()
             with answer_workers(job, plan) as names:
                 return _fit(job, _work(job, plan, place, until=until, names=names), home).seen_in(folder)
 
@@ -98,7 +99,7 @@ def _say_room(resources: Resources) -> None:
 
 class _Trainer(DataParallelTrainer):
     """Without the actors that a run here has no use for, each a process of three seconds of CPU time: of data sets by
-    Ray Data, which no worker asks for, and of reservations of killed controllers, which `_free_bundles` gives back. And
+    Ray Data, which no worker asks for, and of reservations of killed controllers, which `free_bundles` gives back. And
     without what moves each worker into a folder of Ray Train's, from which relative paths lead nowhere."""
 
     UNUSED: ClassVar[frozenset[str]] = frozenset(
@@ -247,7 +248,7 @@ def _outlasting_controllers(
         except RayActorError as error:
             if left is not None and left.is_set():  # asking Ray for anything would start another one
                 raise
-            _free_bundles(taken)
+            free_bundles(taken)
             if attempt == job.resources.max_failures:
                 hint = "the same command goes on from the last checkpoint; `resources.max_failures` allows more"
                 raise RemoteError(f"run {job.name}", f"lost its controller: {_first_line(error)}", hint=hint) from None
@@ -255,7 +256,7 @@ def _outlasting_controllers(
     raise AssertionError("unreachable")
 
 
-def _free_bundles(taken: set[str]) -> None:
+def free_bundles(taken: set[str]) -> None:
     """Gives back what a killed controller had reserved beyond `taken`, else after a few deaths no worker would fit any
     more. (Ray Train's own cleaner left it reserved.) An id ends with that of the job it belongs to."""
     own = ray.get_runtime_context().get_job_id()

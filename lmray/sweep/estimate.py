@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from itertools import islice
 from typing import Any
 
@@ -9,8 +10,8 @@ from lmray.config.search import Scheduler, Space
 from lmray.job import SweepJob
 from lmray.job.space import every, with_values
 from lmray.models.machine import Machine
-from lmray.sweep.halving import rung_after
 from lmray.sweep.jobs import job_of
+from lmray.sweep.rungs import rung_after
 from lmray.train.plan import make_plan
 
 MOST_PLANS = 8
@@ -41,5 +42,7 @@ def steps_of_all(trials: int, steps: int, scheduler: Scheduler | None) -> float:
     while done < steps:
         rung = min(steps, rung_after(scheduler, done))
         total += left * (rung - done)
-        done, left = rung, max(1.0, left / scheduler.reduction_factor)
+        factor = scheduler.reduction_factor if scheduler.name == "asha" else 2
+        # Early arrivals meet few rivals, so more than one in `factor` continue.
+        done, left = rung, min(left, max(1.0, left / factor + math.log(left) * (1 - 1 / factor)))
     return total

@@ -15,9 +15,12 @@ from lmray.job.space import check_space, with_values
 from lmray.models.workers import ONE
 from lmray.sweep.record import Trial
 
-PLACEMENT = ("name", "storage", "max_concurrent_trials", "job.name", "job.storage", "job.resources", "job.output")
+PLACEMENT = (
+    *("name", "storage", "max_concurrent_trials"),
+    *("job.name", "job.storage", "job.resources", "job.output", "job.report_to"),
+)
 """Fields of a sweep that do not change what its trials compute."""
-WIDENING = ("space", "search", "scheduler", "constraints", "pick")
+WIDENING = ("space", "search", "scheduler", "constraints", "pick", "time_budget_s")
 """Fields that may be others when the same sweep goes on: what is known of its trials stays true."""
 
 
@@ -45,7 +48,14 @@ def trial_job(sweep: SweepJob, values: Mapping[str, Any], trial_id: str) -> Trai
     asked = {*sweep.objectives, *sweep.constraints}
     tasks = [dump(task) for task in sweep.job.evaluate.tasks if not task.alone and _gives(task, asked)]
     changes = {"name": f"trial-{trial_id}", "output": None, "evaluate.tasks": tasks, "evaluate.base": False}
-    return with_values(job_of(sweep), values).changed(changes)
+    job = with_values(job_of(sweep), values).changed(changes)
+    return job.model_copy(update={"report_to": tuple(one.with_group(sweep.name) for one in job.report_to)})
+
+
+def timed_metrics(sweep: SweepJob) -> set[str]:
+    """The objectives and constraints that are measured after all trials."""
+    tasks = [task for task in sweep.job.evaluate.tasks if task.alone]
+    return {name for name in (*sweep.objectives, *sweep.constraints) if any(_gives(task, {name}) for task in tasks)}
 
 
 def _gives(task: Any, asked: set[str]) -> bool:

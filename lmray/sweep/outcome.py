@@ -18,6 +18,7 @@ from lmray.artifacts.files import write_atomic, write_json
 from lmray.config import dump
 from lmray.errors import LmrayError
 from lmray.job import SweepJob
+from lmray.sweep.baseline import find_baseline
 from lmray.sweep.choice import excess, front, nearest, picked
 from lmray.sweep.jobs import best_job
 from lmray.sweep.picture import plot_sweep
@@ -38,6 +39,7 @@ def write_outcome(folder: Path, job: SweepJob, trials: Sequence[Trial], *, statu
         "mode": mode,
         "objectives": dict(job.objectives),
         "best": best.id if best else None,
+        "baseline": baseline.id if (baseline := find_baseline(job, trials)) else None,
         "front": [one.id for one in front(job, trials)],
         "artifact": artifact,
         "worker_seconds": round(sum(one.seconds for one in trials) * job.job.resources.workers.max, 3),

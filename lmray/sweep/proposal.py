@@ -6,6 +6,7 @@ Optuna's samplers see every trial again each time, in the space as it is now: a 
 from __future__ import annotations
 
 import logging
+import random
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -32,7 +33,9 @@ MIN_FOR_IMPORTANCE = 4
 
 def next_values(job: SweepJob, trials: Sequence[Trial]) -> dict[str, Any] | None:
     """Values that no trial has had. None where there are none left."""
-    fixed = _next_of_grid(job, trials)
+    if not trials:
+        return _first_values(job)
+    fixed = next_of_grid(job, trials)
     if fixed is None or len(fixed) == len(job.space):
         return fixed
     job = _known_so_far(job, trials)
@@ -66,15 +69,28 @@ def importances(job: SweepJob, trials: Sequence[Trial]) -> dict[str, dict[str, f
     return found
 
 
-def _next_of_grid(job: SweepJob, trials: Sequence[Trial]) -> dict[str, Any] | None:
+def next_of_grid(job: SweepJob, trials: Sequence[Trial]) -> dict[str, Any] | None:
     """Of the keys that are to be tried in every combination the one that fewest trials had, which may be empty; None
     where all keys are such, and every combination was."""
     grid = {key: one.values or () for key, one in job.space.items() if one.grid}
     if not grid:
         return {}
     had = [{key: value for key, value in one.values.items() if key in grid} for one in trials]
-    found = min(every(job.job, job.space, grid), key=had.count)
+    # Shuffled: along an order in which trials get better, a scheduler would stop none.
+    combinations = list(every(job.job, job.space, grid))
+    random.Random(job.search.seed).shuffle(combinations)
+    found = min(combinations, key=had.count)
     return None if found in had and len(grid) == len(job.space) else found
+
+
+def _first_values(job: SweepJob) -> dict[str, Any]:
+    """The job's own values, for each key whose space holds it."""
+    points, values = Halton(len(job.space), scramble=True, rng=job.search.seed).random(1)[0], dict[str, Any]()
+    for (key, space), point in zip(job.space.items(), points, strict=True):
+        if is_varied(job.job, space, values):
+            own = value_of(job.job, key, {})
+            values[key] = space.nearest(own) if space.contains(own) else _at(space, float(point))
+    return values
 
 
 def _known_so_far(job: SweepJob, trials: Sequence[Trial]) -> SweepJob:
@@ -151,7 +167,7 @@ def _study(job: SweepJob, trials: Sequence[Trial]) -> list[FrozenTrial]:
     worst = [max(values) for values in zip(*good, strict=True)]
     known = []
     for one in trials:
-        if job.halves and one.state == "stopped":
+        if job.stops_early and one.state == "stopped":
             known.append(_known(job, one, [*job.space], None))
         elif one.state == "finished" and (found := costs(job, one)) is not None and not excess(job, one):
             known.append(_known(job, one, [*job.space], found))
@@ -186,9 +202,12 @@ def _distribution(space: Space) -> BaseDistribution:
         return CategoricalDistribution(range(len(space.choice)))
     if space.integer or space.loginteger:
         low, high = space.integer or space.loginteger or (0, 0)
+        high = space.nearest(high)  # Optuna warns of an end that is no step
         return IntDistribution(low, high, log=space.loginteger is not None, step=int(space.step or 1))
     low, high = space.uniform or space.loguniform or (0.0, 0.0)
-    return FloatDistribution(low, high, log=space.loguniform is not None, step=space.step)
+    return FloatDistribution(
+        low, space.nearest(high) if space.step else high, log=space.loguniform is not None, step=space.step
+    )
 
 
 def _value(space: Space, drawn: Any) -> Any:
@@ -199,10 +218,9 @@ def _value(space: Space, drawn: Any) -> Any:
 
 def _place(space: Space, value: Any) -> Any:
     """`value` as `_distribution` has it; None where that does not hold it."""
-    if space.choice is not None:
-        return space.choice.index(value) if value in space.choice else None
-    low, high = space.bounds or (0, 0)
-    return value if isinstance(value, int | float) and low <= value <= high else None
+    if not space.contains(value):
+        return None
+    return space.choice.index(value) if space.choice is not None else value
 
 
 logging.getLogger("optuna").setLevel(logging.ERROR)  # which tells of every study that is made

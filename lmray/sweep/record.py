@@ -2,7 +2,7 @@
 
 Below the sweep's run folder, `trials/ID/` is the run folder of a training, or of several parts of one, with
 `trial.json` in it (its values, how far it is to go, the time it took), and one of `result.json` (it finished),
-`stopped.json` (it was left half way, and may go on), `error.json` (what ended it).
+`stopped.json` (the scheduler stopped it early), `error.json` (what ended it).
 """
 
 from __future__ import annotations
@@ -41,13 +41,19 @@ class Trial:
     """In which it had a worker."""
     error: str = ""
     is_final: bool = True
-    """Of a failed one: whether the same would happen again."""
+    """Of a failed one: whether the same would happen again. Of a stopped one: whether a scheduler decided so; earlier
+    releases also stored trials that way while they waited for promotion."""
     until: int | None = None
     """The step that it was last sent to; None: its end."""
     losses: Mapping[int, float] = field(default_factory=dict)
     """Held-out losses by step."""
     details: Mapping[str, Any] | None = None
     """Of a finished trial: `kind`, the folder under that name, `base`, `run_key`."""
+
+    @property
+    def is_open(self) -> bool:
+        """Whether a start of the sweep trains it on."""
+        return self.state == "unfinished" or (self.state == "failed" and not self.is_final)
 
 
 def open_trial(folder: Path, values: Mapping[str, Any], *, until: int | None = None) -> None:
@@ -65,8 +71,8 @@ def add_seconds(folder: Path, seconds: float) -> None:
 
 
 def mark_stopped(folder: Path, step: int) -> None:
-    """Notes that the trial in `folder` was left after `step`."""
-    write_json(folder / STOPPED, {"step": step})
+    """Notes that the trial in `folder` was stopped early, after `step`."""
+    write_json(folder / STOPPED, {"step": step, "final": True})
 
 
 def mark_failed(folder: Path, error: str, *, state: State = "failed", is_final: bool = True) -> None:
@@ -84,25 +90,28 @@ def read_trial(folder: Path) -> Trial:
     events, own = read_events(folder / "events.jsonl"), _json(folder / TRIAL) or {}
     result, error = _json(folder / RESULT), _json(folder / ERROR) or {}
     last = {name: value for event in events for name, value in event.items() if "." in name}
+    stopped = None if result or error else _json(folder / STOPPED)
     later = _json(folder / MEASURED) or {}
     spent = events[-1]["time"] - events[0]["time"] if events else 0.0
     return Trial(
         id=folder.name,
         values=own.get("values", {}),
-        state="finished" if result else error.get("state", "failed") if error else _between(folder),
+        state="finished"
+        if result
+        else error.get("state", "failed")
+        if error
+        else "stopped"
+        if stopped
+        else "unfinished",
         metrics=(result["metrics"] if result else last) | later,
         step=events[-1]["step"] if events else 0,
         seconds=own.get("seconds", round(spent, 3)),
         error=error.get("error", ""),
-        is_final=error.get("final", True),
+        is_final=stopped.get("final", False) if stopped else error.get("final", True),
         until=own.get("until"),
         losses={event["step"]: event["eval.loss"] for event in events if "eval.loss" in event},
         details=_details(result, folder) if result else None,
     )
-
-
-def _between(folder: Path) -> State:
-    return "stopped" if (folder / STOPPED).is_file() else "unfinished"
 
 
 def _details(result: Mapping[str, Any], folder: Path) -> Mapping[str, Any] | None:

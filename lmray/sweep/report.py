@@ -11,6 +11,7 @@ from lmray.metrics.events import read_events
 from lmray.metrics.names import metric
 from lmray.metrics.page import Cell, cards, heading, number, page, paragraph, table
 from lmray.metrics.plots import series, smoothed
+from lmray.sweep.baseline import describe_gain
 from lmray.sweep.charts import COLOURS, Axis, Mark, bars, curves, parallel, scatter
 from lmray.sweep.choice import front, picked
 from lmray.sweep.proposal import importances
@@ -35,7 +36,7 @@ marks.forEach(one => {
 });
 </script>
 """
-ENDINGS = {"finished": "finished", "stopped": "left half way", "failed": "failed", "oom": "out of memory"}
+ENDINGS = {"finished": "finished", "stopped": "stopped early", "failed": "failed", "oom": "out of memory"}
 
 
 def write_report(path: Path, job: SweepJob, trials: Sequence[Trial]) -> None:
@@ -52,10 +53,15 @@ def _body(folder: Path, job: SweepJob, trials: Sequence[Trial]) -> Iterator[str]
         yield cards((shown(best.metrics.get(name)), name) for name in (*job.objectives, *job.constraints))
         words = ", ".join(f"{key} {shown(value)}" for key, value in best.values.items())
         yield paragraph(f"Kept: trial {best.id} with {words}. best.yaml beside this page trains it again.")
+    if (gain := describe_gain(job, trials)) is not None:
+        yield paragraph(gain)
     yield _legend(trials)
     yield from _objectives(job, trials, marks)
     yield heading("All values")
-    axes = [Axis.of(key, space) for key, space in job.space.items()]
+    axes = [
+        Axis.of(key, space, [one.values[key] for one in trials if key in one.values])
+        for key, space in job.space.items()
+    ]
     done = [one for one in trials if one.state == "finished"]
     axes += [Axis.over(name, [one.metrics[name] for one in done if name in one.metrics]) for name in job.objectives]
     values = [[*(one.values.get(key) for key in job.space), *_measured(job, one)] for one in trials]

@@ -2,15 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
-
 from lmray.artifacts.home import Home, home_of, run_home
 from lmray.artifacts.store import open_store
 from lmray.job import SweepJob
-from lmray.metrics.looking import looking
-
-LOOK_S = 5.0
 
 
 class Trials:
@@ -33,12 +27,3 @@ class Trials:
         if not self._is_shared:
             for identity in open_store(self._place).folders(self._prefix):
                 self.home(identity).look()
-
-    @contextmanager
-    def followed(self) -> Iterator[None]:
-        """Within the block this machine sees how they stand, a few seconds late."""
-        if self._is_shared:
-            yield
-            return
-        with looking(self.bring, every_s=LOOK_S, name="lmray-trials"):
-            yield

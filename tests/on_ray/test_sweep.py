@@ -1,30 +1,35 @@
-"""Sweeps on a real Ray. What a sweep decides is tested without it, in tests/unit/sweep."""
+"""Sweeps on a real Ray. What a sweep decides is tested without a cluster, in test_sweep_decisions.py."""
 
 from __future__ import annotations
 
 import json
 import os
+import pickle
 import signal
-import subprocess
-import sys
-from contextlib import suppress
 
-import psutil
+import numpy
 import pytest
-import yaml
+from mlflow import MlflowClient
+from peft import PeftConfig
+from ray import tune
+from ray.tune.schedulers import ASHAScheduler, HyperBandScheduler
+from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+from tensorboard.plugins.hparams.metadata import SESSION_START_INFO_TAG, parse_session_start_info_plugin_data
 
+import lmray
 from lmray.artifacts.artifact import Artifacts
 from lmray.artifacts.files import write_json
 from lmray.artifacts.store import open_store
 from lmray.config import Document, decode, dump
 from lmray.context import Result
-from lmray.errors import CapacityError
+from lmray.errors import CapacityError, ConfigError, OutOfMemoryError
 from lmray.job import SweepJob, load
 from lmray.metrics.events import read_attempts, read_events
 from lmray.on_ray.sweep import sweep
+from lmray.programs import run
+from lmray.sweep.record import read_trials
 from lmray.testing.jobs import run_here, tiny_job
-from lmray.testing.waiting import wait_until
-from tests.homes import make_home
+from tests.contracts.test_trackers import wandb_records
 
 STEPS = 8
 
@@ -43,15 +48,6 @@ def make(tiny_model, tiny_data, tmp_path):
     return job
 
 
-def _at_work(driver: int) -> list[psutil.Process]:
-    """Workers of a local Ray that have a trial."""
-    found = []
-    for one in psutil.Process(driver).children(recursive=True):
-        with suppress(psutil.Error):
-            found += [one] if any("TrialWorker.run" in word for word in one.cmdline()) else []
-    return found
-
-
 @pytest.fixture
 def folder(tmp_path):
     return tmp_path / "store" / "runs" / "探索"
@@ -68,32 +64,41 @@ def test_a_store_that_is_a_file_is_told_before_ray_starts(make, tmp_path, monkey
         sweep(make(storage=str(tmp_path / "file")))
 
 
-def test_workers_stay_and_one_that_dies_is_replaced(ray_cluster, make, folder, tmp_path):
+def test_tune_reuses_workers_retries_a_dead_one_and_gives_a_result_grid(ray_cluster, make, folder, tmp_path):
     def learn(job, ctx, *, until, machines):
-        """Learns at once. One trial's process is killed."""
+        """Learns at once. One trial's process is killed at its second rung, another trial runs out of memory."""
         with open(tmp_path / "asked", "a") as file:
-            file.write(f"{job.name} {os.getpid()}\n")
-        if job.name == "trial-002" and not (tmp_path / "killed").exists():
+            file.write(f"{job.name} {until} {os.getpid()}\n")
+        if job.name == "trial-001" and until == 8 and not (tmp_path / "killed").exists():
             (tmp_path / "killed").touch()
             os.kill(os.getpid(), signal.SIGKILL)
-        ctx.report(STEPS, {"eval.loss": job.train.learning_rate})
-        write_json(ctx.folder / "adapter" / "adapter_config.json", {"r": job.adapter.r})
-        (ctx.folder / "adapter" / "adapter_model.safetensors").write_bytes(b"")
-        details = {"adapter": str(ctx.folder / "adapter"), "kind": "adapter", "base": {}, "parents": (), "run_key": "k"}
-        result = Result("succeeded", str(ctx.folder), metrics={"eval.loss": job.train.learning_rate}, details=details)
-        write_json(ctx.folder / "result.json", result.to_json())
-        return result
+        if job.name == "trial-002":
+            raise OutOfMemoryError("run `trial-002`", "ran out of memory")
+        metrics = {"eval.loss": job.train.learning_rate}
+        ctx.report(until, metrics)
+        if until == STEPS:
+            write_json(ctx.folder / "adapter" / "adapter_config.json", {"r": job.adapter.r})
+            (ctx.folder / "adapter" / "adapter_model.safetensors").write_bytes(b"")
+            details = {"adapter": str(ctx.folder / "adapter"), "kind": "adapter", "base": {}, "parents": ()}
+            result = Result("succeeded", str(ctx.folder), metrics=metrics, details=details | {"run_key": "k"})
+            write_json(ctx.folder / "result.json", result.to_json())
 
-    job = make(search={"num_trials": 3}, max_concurrent_trials=1)
+    space = {"train.learning_rate": {"choice": [0.01, 0.02, 0.03]}}
+    job = make(space=space, scheduler={"grace_steps": 4}, max_concurrent_trials=1)
     result = sweep(job, train=learn, progress=False)
-    trials = outcome(folder)["trials"]
-    assert [one["state"] for one in trials] == ["finished"] * 3
     asked = [line.split() for line in (tmp_path / "asked").read_text().splitlines()]
-    assert [name for name, _ in asked] == ["trial-001", "trial-002", "trial-002", "trial-003"]
-    first, killed, other, last = (process for _, process in asked)
-    assert first == killed != other == last, "a worker stays from trial to trial"
-    assert result.metrics["eval.loss"] == min(one["metrics"]["eval.loss"] for one in trials)
+    assert [(name[-1], until) for name, until, _ in asked if name != "trial-001"] == [("2", "4"), ("3", "4")]
+    assert [until for name, until, _ in asked if name == "trial-001"] == ["4", "8", "4", "8"], "4 only to be sure of it"
+    assert len({process for *_, process in asked}) == 2, "a worker stays from trial to trial"
     assert Artifacts(open_store(job.storage)).find("関数").ref == result.artifact
+    for grid in (result.result_grid, sweep(job).result_grid):  # Tune's own, and one replayed for a finished sweep
+        assert isinstance(grid, tune.ResultGrid)
+        states = {one.config["trial"]: one.metrics["state"] for one in grid}
+        assert states == {"001": "finished", "002": "oom", "003": "stopped"}
+        best = grid.get_best_result()
+        assert best.config == {"trial": "001", "train.learning_rate": 0.01} and best.metrics["eval.loss"] == 0.01
+        assert set(best.metrics_dataframe["step"]) == {4, 8} and len(grid.get_dataframe()) == 3
+    assert not [*folder.rglob("*.pkl")] and type(pickle.loads(pickle.dumps(result))) is Result
 
 
 @pytest.mark.slow
@@ -112,32 +117,116 @@ def test_trials_learn_what_their_jobs_learn_alone(ray_cluster, make, folder, tmp
 
 @pytest.mark.slow
 def test_a_trial_may_have_several_workers(ray_cluster, make, folder):
-    job = make(job={"resources__workers": 2, "sharding": "ddp"}, search={"num_trials": 2}, max_concurrent_trials=1)
+    fields = {"space": {"train.learning_rate": {"choice": [0.01, 1e-5]}}, "scheduler": {"grace_steps": 4}}
+    job = make(job={"resources__workers": 2, "sharding": "ddp"}, max_concurrent_trials=1, **fields)
     result = sweep(job, progress=False)
     trials = outcome(folder)["trials"]
     assert result.status == "succeeded" and {one["state"] for one in trials} == {"finished", "stopped"}
     attempts = read_attempts(folder / "trials" / result.details["best"])
-    assert len(attempts) == 3 and all(one.world_size == 2 for one in attempts), "left after steps 2 and 4"
+    assert len(attempts) == 2 and all(one.world_size == 2 for one in attempts), "one for each rung"
 
 
 @pytest.mark.slow
-def test_a_killed_driver_and_a_killed_worker_cost_no_finished_trial(make, folder, tmp_path):
-    job = make(search={"num_trials": 5}, scheduler={"name": "none"}, max_concurrent_trials=1)
-    path = tmp_path / "sweep.yaml"
-    path.write_text(yaml.safe_dump(dump(job), allow_unicode=True), encoding="utf-8")
-    command, environment = (
-        [sys.executable, "-m", "lmray", "run", str(path)],
-        {**os.environ, "HOME": make_home(tmp_path)},
-    )
-    first = subprocess.Popen(command, env=environment)
-    wait_until(lambda: len(list(folder.glob("trials/*/result.json"))) == 2, "two trials")
-    first.kill()
-    first.wait()
-    ended = {path: path.stat().st_mtime_ns for path in folder.glob("trials/*/result.json")}
-    second = subprocess.Popen(command, env=environment)
-    wait_until(lambda: len(list(folder.glob("trials/*/result.json"))) > len(ended), "another trial")
-    wait_until(lambda: _at_work(second.pid), "a worker at the next trial")
-    _at_work(second.pid)[0].kill()
-    assert second.wait() == 0
-    assert {path: path.stat().st_mtime_ns for path in ended} == ended, "none is run twice"
-    assert len(outcome(folder)["trials"]) == 5
+def test_a_trial_whose_worker_keeps_dying_fails_and_the_sweep_goes_on(ray_cluster, make, folder):
+    def die_or_train(job, ctx, **how):
+        if job.name == "trial-001":
+            os.kill(os.getpid(), signal.SIGKILL)
+        return run(job, ctx, **how)
+
+    job = make(job={"resources__max_failures": 1}, search={"num_trials": 2})
+    result = sweep(job, train=die_or_train, progress=False)
+    first, second = read_trials(folder)
+    assert (first.state, first.is_final, second.state) == ("failed", False, "finished") and "died" in first.error
+    [error] = result.result_grid.errors
+    assert isinstance(error, str) and "Failure # 2" in error, "Tune's text, not its pickle"
+
+
+@pytest.mark.slow
+def test_speed_is_measured_after_the_trials_and_is_in_the_result_grid(ray_cluster, make):
+    objectives = {"eval.loss": "min", "eval.decode_tokens_per_s": "max"}
+    job = make(job={"evaluate__tasks": ["decode_speed"]}, search={"num_trials": 2}, objectives=objectives)
+    speeds = sweep(job, progress=False).result_grid.get_dataframe()["eval.decode_tokens_per_s"]
+    assert len(speeds) == 2 and (speeds > 0).all()
+
+
+@pytest.mark.slow
+def test_trials_are_side_by_side_in_the_trackers(ray_cluster, make, tmp_path):
+    trackers = [
+        {"name": "tensorboard", "logdir": str(tmp_path / "logs")},
+        "mlflow",
+        {"name": "wandb", "mode": "offline"},
+    ]
+    sweep(make(job={"report_to": trackers}, search={"num_trials": 3}), progress=False)
+    trials = read_trials(tmp_path / "store" / "runs" / "探索")
+    client = MlflowClient(tracking_uri=f"sqlite:///{tmp_path / 'store' / 'mlflow.db'}")
+    runs = client.search_runs([client.get_experiment_by_name("lmray").experiment_id], "tags.`lmray.group` = '探索'")
+    found = {
+        one.info.run_name: (float(one.data.params["train.learning_rate"]), one.data.metrics["eval.loss"])
+        for one in runs
+    }
+    assert found == {
+        f"探索/trial-{one.id}": (one.values["train.learning_rate"], one.metrics["eval.loss"]) for one in trials
+    }
+    for trial in trials:
+        events = EventAccumulator(str(tmp_path / "logs" / "探索" / f"trial-{trial.id}")).Reload()
+        start = parse_session_start_info_plugin_data(events.PluginTagToContent("hparams")[SESSION_START_INFO_TAG])
+        assert start.hparams["train.learning_rate"].number_value == trial.values["train.learning_rate"]
+        assert [one.step for one in events.Scalars("train/loss")] == list(range(1, trial.step + 1))
+        files = (tmp_path / "store/runs/探索/trials" / trial.id).glob("wandb/offline-run-*/*.wandb")
+        records = [record for path in files for kind, record in wandb_records(path.read_bytes()) if kind == "run"]
+        assert {one.run.run_group for one in records} == {"探索"}
+
+
+def test_a_trial_requests_its_jobs_resources(ray_cluster, make):
+    def request(config, **resources):
+        return lmray.trainable(make(job={"resources": resources}).job).default_resource_request(config).bundles
+
+    assert request({}, gpus_per_worker=0.5, cpus_per_worker=2) == [{"CPU": 2, "GPU": 0.5}]
+    assert request({"resources.cpus_per_worker": numpy.int64(3)}) == [{"CPU": 3}]
+    [bundle] = request({"sharding": "ddp", "resources.workers": 2}, gpus_per_worker=1)
+    assert not {"CPU", "GPU"} & bundle.keys(), "Ray Train reserves those"
+
+
+def test_a_trainable_refuses_what_is_no_training_job_and_unknown_keys(make):
+    with pytest.raises(ConfigError, match="got a job of kind `sweep`"):
+        lmray.trainable(make())
+    with pytest.raises(ConfigError, match="`report_steps` is 0"):
+        lmray.trainable(make().job, report_steps=0)
+    with pytest.raises(ConfigError, match="learning_rate"):
+        lmray.trainable(make().job).default_resource_request({"train.learning_rat": 0.1})
+
+
+@pytest.mark.slow
+def test_a_users_own_tuner_trains_what_the_job_trains_alone(ray_cluster, make, tmp_path):
+    job = make(job={"train__eval_steps": 2}).job
+    grid = tune.Tuner(
+        lmray.trainable(job),
+        param_space={"train.learning_rate": tune.grid_search([0.01, 1e-5]), "adapter.r": 2, "adapter.alpha_over_r": 4},
+        tune_config=tune.TuneConfig(
+            metric="eval.loss",
+            mode="min",
+            scheduler=ASHAScheduler(time_attr="step", grace_period=2),
+            max_concurrent_trials=1,
+            reuse_actors=True,
+        ),
+        run_config=tune.RunConfig(storage_path=str(tmp_path / "tune"), verbose=0),
+    ).fit()
+    assert not grid.errors and [one.metrics["step"] for one in grid] == [STEPS, 2]
+    best = grid.get_best_result()
+    assert list(best.metrics_dataframe["step"]) == [2, 4, 6, 8]
+    alone = run_here(job.changed({"adapter.r": 2, "adapter.lora_alpha": 8}), tmp_path / "scratch")
+    assert best.metrics["eval.loss"] == alone.metrics["eval.loss"]
+    assert PeftConfig.from_pretrained(best.metrics["adapter"]).r == 2
+
+
+@pytest.mark.slow
+def test_a_users_scheduler_may_pause_trials(ray_cluster, make, tmp_path):
+    scheduler = HyperBandScheduler(time_attr="step", max_t=STEPS, reduction_factor=2)
+    grid = tune.Tuner(
+        lmray.trainable(make().job, report_steps=1),
+        param_space={"train.learning_rate": tune.grid_search([0.01, 1e-5])},
+        tune_config=tune.TuneConfig(metric="eval.loss", mode="min", scheduler=scheduler, reuse_actors=True),
+        run_config=tune.RunConfig(storage_path=str(tmp_path / "tune"), verbose=0),
+    ).fit()
+    steps = list(grid.get_best_result().metrics_dataframe["step"])
+    assert not grid.errors and steps == list(range(1, STEPS + 1))

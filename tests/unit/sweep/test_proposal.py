@@ -37,13 +37,27 @@ def test_ranges_lists_and_steps_are_kept_to(make):
 
 def test_the_search_comes_closer_than_chance(make):
     def loss(values):
-        return abs(values["train.learning_rate"] - 0.01) + 0.01 * (values["adapter.r"] == 2)
+        return abs(values["train.learning_rate"] - 0.02) + 0.01 * (values["adapter.r"] == 2)
 
     def best(name, seed):
         job = make(search={"name": name, "num_trials": 40, "seed": seed})
         return min(one.metrics["eval.loss"] for one in drawn(job, 40, loss))
 
     assert sum(best("optuna", seed) for seed in range(5)) < sum(best("random", seed) for seed in range(5))
+
+
+def test_the_first_trial_has_the_jobs_own_values_where_the_space_holds_them(make):
+    space = {
+        "adapter.r": {"integer": [2, 8], "step": 2},
+        "adapter.alpha_over_r": {"choice": [1, 2], "grid": True},
+        "adapter.target_modules": {"choice": [["v_proj"], ["q_proj"]]},
+        "train.learning_rate": {"uniform": [0.003, 0.02], "step": 0.005},
+    }
+    for search in ("optuna", "random"):
+        *own, rate = next_values(
+            make(job={"adapter__target_modules": ["q_proj"]}, space=space, search=search), []
+        ).values()
+        assert own == [4, 2, ["q_proj"]] and rate in (0.003, 0.008, 0.013, 0.018)
 
 
 def test_what_comes_next_hangs_on_the_trials_alone(make):

@@ -1,0 +1,41 @@
+"""The baseline of a sweep: the trial with the job's own values, which shows what the search gained."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from lmray.job import SweepJob
+from lmray.job.space import is_varied, value_of
+from lmray.sweep.choice import picked
+from lmray.sweep.record import Trial
+from lmray.sweep.words import shown
+
+
+def is_baseline(job: SweepJob, trial: Trial) -> bool:
+    """Whether the trial trains the job as it was given."""
+    return all(value == value_of(job.job, key, {}) for key, value in trial.values.items())
+
+
+def find_baseline(job: SweepJob, trials: Sequence[Trial]) -> Trial | None:
+    """The baseline, where it has finished."""
+    return next((one for one in trials if one.state == "finished" and is_baseline(job, one)), None)
+
+
+def describe_gain(job: SweepJob, trials: Sequence[Trial]) -> str | None:
+    """A sentence that compares the best trial with the baseline, or says why there is none."""
+    best, baseline = picked(job, trials), find_baseline(job, trials)
+    if best is None:
+        return None
+    if baseline is None:
+        own = {key: value_of(job.job, key, {}) for key, space in job.space.items() if is_varied(job.job, space, {})}
+        outside = [f"{key}={shown(value)}" for key, value in own.items() if not job.space[key].contains(value)]
+        return f"No baseline: the job's own {', '.join(outside)} is outside the space." if outside else None
+    if baseline.id == best.id:
+        return f"No trial beat the job's own values (trial {baseline.id})."
+    changes = [_describe_change(name, baseline.metrics.get(name), best.metrics[name]) for name in job.objectives]
+    return f"From the job's own values (trial {baseline.id}) to trial {best.id}: {', '.join(changes)}."
+
+
+def _describe_change(name: str, before: float | None, after: float) -> str:
+    change = f" ({(after - before) / abs(before):+.1%})" if before else ""
+    return f"{name} {shown(before)} to {shown(after)}{change}"

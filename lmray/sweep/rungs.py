@@ -1,0 +1,17 @@
+"""Rungs: the optimizer steps at which a trial is evaluated, checkpointed and judged by the scheduler."""
+
+from __future__ import annotations
+
+from lmray.config.search import Scheduler
+
+
+def rung_after(scheduler: Scheduler, step: int) -> int:
+    """The first rung beyond `step`."""
+    rung = scheduler.grace_steps
+    while rung <= step:
+        rung *= scheduler.reduction_factor
+    return rung
+
+
+def is_rung(scheduler: Scheduler, step: int) -> bool:
+    return rung_after(scheduler, step - 1) == step

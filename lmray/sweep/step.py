@@ -1,0 +1,84 @@
+"""One step of a trial as Ray Tune sees it: training up to the next rung. Runs in the trial's worker.
+
+A rung that the trial's folder already holds is replayed instead of trained, so a new Tuner, and a worker that replaces
+a dead one, hear the whole history.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Any, Protocol
+
+from lmray.artifacts.patience import Patience
+from lmray.errors import LmrayError, OutOfMemoryError
+from lmray.job import SweepJob, TrainJob
+from lmray.sweep.jobs import trial_job
+from lmray.sweep.record import Trial, mark_failed, open_trial, read_trial
+from lmray.sweep.rungs import is_rung, rung_after
+from lmray.sweep.trials import Trials
+
+Report = dict[str, Any]
+"""A result for Tune: metrics by name, `step`, `done`, `replayed`, and `state`, which is `running` at a rung and the
+trial's state otherwise. A failed trial adds `error`."""
+
+
+class Train(Protocol):
+    def __call__(self, job: TrainJob, place: str, until: int | None, /) -> object:
+        """Trains `job` in the folder `place` of its store, up to optimizer step `until` or to its end."""
+        ...
+
+
+def advance(job: SweepJob, trial_id: str, reported_step: int, train: Train) -> Report:
+    """The trial's next report after `reported_step`. Raises the errors that a new worker may not meet again."""
+    trials = Trials(job)
+    home = trials.home(trial_id)
+    home.bring()
+    trial = read_trial(home.folder)
+    for report in replay_reports(job, trial):
+        if report["step"] > reported_step or report["done"]:
+            return report
+    # A step is logged before its checkpoint is committed, so the last logged rung is asked for again.
+    until = rung_after(job.scheduler, max(reported_step, trial.step - 1)) if job.stops_early else None
+    with home.kept(Patience()):
+        open_trial(home.folder, trial.values, until=until)
+    try:
+        if not home.is_asked_to_stop():
+            train(trial_job(job, trial.values, trial_id), trials.place(trial_id), until)
+    except Exception as error:
+        is_final = isinstance(error, LmrayError) and error.final
+        state = "oom" if isinstance(error, OutOfMemoryError) else "failed"
+        with home.kept(Patience()):
+            mark_failed(home.folder, str(error) or type(error).__name__, state=state, is_final=is_final)
+        if not is_final:
+            raise
+    trial = read_trial(home.folder)
+    if trial.state == "unfinished" and until is not None and trial.step >= until:
+        return _report_rung(trial, until) | {"replayed": False}
+    return report_outcome(job, trial) | {"replayed": False}
+
+
+def replay_reports(job: SweepJob, trial: Trial) -> list[Report]:
+    """The reports that the trial's folder holds. The last one is `done` unless the trial can train on."""
+    rungs = [step for step in sorted(trial.losses) if step < trial.step and is_rung(job.scheduler, step)]
+    reports = [_report_rung(trial, step) for step in rungs if job.stops_early]
+    if awaits_verdict(job, trial):
+        return [*reports, report_outcome(job, trial) | {"done": False}]
+    return reports if trial.is_open else [*reports, report_outcome(job, trial)]
+
+
+def awaits_verdict(job: SweepJob, trial: Trial) -> bool:
+    """Whether an earlier release left the trial at a rung, from where it might have been promoted."""
+    return trial.state == "stopped" and not trial.is_final and job.stops_early and is_rung(job.scheduler, trial.step)
+
+
+def report_outcome(job: SweepJob, trial: Trial) -> Report:
+    """The last report of a trial. Objectives that it has no value for are NaN, which Tune never picks as the best."""
+    metrics: Mapping[str, Any] = {"error": trial.error} if trial.state in ("failed", "oom") else trial.metrics
+    facts = {"step": trial.step, "state": trial.state, "done": True, "replayed": True}
+    return {**dict.fromkeys(job.objectives, math.nan), **metrics, **facts}
+
+
+def _report_rung(trial: Trial, step: int) -> Report:
+    loss = trial.losses.get(step, math.nan)
+    return {"eval.loss": loss, "step": step, "state": "running", "done": False, "replayed": True}
