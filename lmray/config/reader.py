@@ -18,10 +18,23 @@ from lmray.config.tree import Document, Path_, at, merge, set_value
 from lmray.errors import ConfigError
 
 CHECK = "check indentation, brackets and quotes"
+MAX_BYTES, MAX_NODES, MAX_DEPTH = 2**20, 100_000, 64
+"""Of a job file; nodes and depth count with all aliases expanded."""
+_SEPARATING = re.compile(r"^[ \t]*(?:#.*)?$|\S.*", re.MULTILINE)
+"""Blank lines, comments, and what follows a line's indentation."""
 
 
 class _Loader(yaml.SafeLoader):
-    """YAML 1.2 scalars on PyYAML's safe loader."""
+    """YAML 1.2 scalars and tabs on PyYAML's safe loader."""
+
+    def __init__(self, text: str):
+        super().__init__(text)
+        self._spaced = _SEPARATING.sub(lambda found: found[0].replace("\t", " "), text) + "\0"
+        self.num_nodes = 0
+
+    def peek(self, index: int = 0) -> str:
+        """The scanner sees a space for a tab that does not indent; values are still taken from the text itself."""
+        return self._spaced[self.pointer + index]
 
 
 _Loader.yaml_implicit_resolvers = {
@@ -45,8 +58,10 @@ def read_document(path: str | Path) -> Document:
 def parse_value(text: str, origin: str) -> Any:
     """The value of a command-line override `key=TEXT`, read as YAML would read it. Raises ConfigError at `origin`."""
     try:
-        return yaml.load(text, _Loader)
-    except (yaml.YAMLError, ValueError) as error:
+        loader = _Loader(text)
+        node = loader.get_single_node()
+        return None if node is None else _plain(node, (), Document(origin, {}), loader)
+    except (yaml.YAMLError, ValueError, RecursionError) as error:
         reason = getattr(error, "problem", None) or error
         raise ConfigError(origin, f"malformed YAML: {reason}", hint="quote it as your shell and YAML need it") from None
 
@@ -54,11 +69,14 @@ def parse_value(text: str, origin: str) -> Any:
 def _read(path: Path, children: tuple[Path, ...]) -> Document:
     document = Document(str(path), {})
     try:
-        text = path.read_text(encoding="utf-8")
+        with open(path, encoding="utf-8") as file:
+            text = file.read(MAX_BYTES + 1)
     except UnicodeDecodeError as error:
         raise ConfigError(str(path), f"is not UTF-8 at byte {error.start}", hint="save it as UTF-8") from None
     except OSError as error:
         raise ConfigError(str(path), f"cannot be read: {error.strerror}", hint="give the path of a job file") from None
+    if len(text) > MAX_BYTES:
+        raise ConfigError(str(path), "is too large for a job file", allowed="1 MiB", hint="is it the data file?")
     loader = _loader(text, path)
     try:
         node = loader.get_single_node()
@@ -74,7 +92,7 @@ def _read(path: Path, children: tuple[Path, ...]) -> Document:
     except (yaml.YAMLError, ValueError) as error:
         raise ConfigError(str(path), f"malformed YAML: {error}") from None
     except RecursionError:
-        raise ConfigError(str(path), "malformed YAML: a value contains itself", hint="remove the alias") from None
+        raise _too_deep(f"{path}:{loader.line + 1}") from None
     finally:
         loader.dispose()
     if not isinstance(document.tree, dict):
@@ -91,23 +109,51 @@ def _loader(text: str, path: Path) -> _Loader:
         raise ConfigError(f"{path}:{line}", found, hint="remove it") from None
 
 
-def _plain(node: yaml.Node, path: Path_, document: Document, loader: _Loader) -> Any:
-    document.lines.setdefault(path, f"{document.source}:{node.start_mark.line + 1}")
+def _too_deep(where: str) -> ConfigError:
+    found = "malformed YAML: a value is nested too deeply, or contains itself"
+    return ConfigError(where, found, allowed=f"{MAX_DEPTH} levels", hint="remove the alias, or the brackets")
+
+
+def _plain(node: yaml.Node, path: Path_, document: Document, loader: _Loader, *, depth: int = 0) -> Any:
+    where = document.lines.setdefault(path, f"{document.source}:{node.start_mark.line + 1}")
+    loader.num_nodes += 1
+    if loader.num_nodes > MAX_NODES:
+        raise ConfigError(where, "has too many values once its aliases are expanded", allowed=f"{MAX_NODES:,}")
+    if depth > MAX_DEPTH:
+        raise _too_deep(where)
     if isinstance(node, yaml.SequenceNode):
-        return [_plain(item, (*path, index), document, loader) for index, item in enumerate(node.value)]
+        return [_plain(one, (*path, at), document, loader, depth=depth + 1) for at, one in enumerate(node.value)]
     if not isinstance(node, yaml.MappingNode):
-        return loader.construct_object(node)
-    tree: dict[str, Any] = {}
+        return _construct_scalar(node, loader, where)
+    tree, merged = dict[str, Any](), list[yaml.Node]()
     for key_node, value_node in node.value:
-        key, line = str(loader.construct_object(key_node)), key_node.start_mark.line + 1
+        here = f"{document.source}:{key_node.start_mark.line + 1}"
+        if not isinstance(key_node, yaml.ScalarNode):
+            raise ConfigError(here, "malformed YAML: a key is a list or a mapping", hint=CHECK)
+        key = str(_construct_scalar(key_node, loader, here))
+        if key == "<<" and key_node.style is None:
+            merged += value_node.value if isinstance(value_node, yaml.SequenceNode) else [value_node]
+            continue
         if key in tree:
-            first = document.lines[(*path, key)]
             raise ConfigError(
-                f"{document.source}:{line}", f"`{key}` is given twice", hint=f"it stands at {first} already"
+                here, f"`{key}` is given twice", hint=f"it stands at {document.lines[(*path, key)]} already"
             )
-        document.lines[(*path, key)] = f"{document.source}:{line}"
-        tree[key] = _plain(value_node, (*path, key), document, loader)
+        document.lines[(*path, key)] = here
+        tree[key] = _plain(value_node, (*path, key), document, loader, depth=depth + 1)
+    for one in merged:  # a mapping's own keys win, then those of the earlier one
+        if not isinstance(one, yaml.MappingNode):
+            raise ConfigError(where, "`<<` merges what is no mapping", hint="write `<<: *ANCHOR`")
+        other = Document(document.source, {})
+        tree = _plain(one, path, other, loader, depth=depth + 1) | tree
+        document.lines = other.lines | document.lines
     return tree
+
+
+def _construct_scalar(node: yaml.Node, loader: _Loader, where: str) -> Any:
+    try:
+        return loader.construct_object(node, deep=True)
+    except (LookupError, AttributeError, TypeError):  # PyYAML's own, for a value that does not fit its tag
+        raise ConfigError(where, f"malformed YAML: the value does not fit its tag `{node.tag}`", hint=CHECK) from None
 
 
 def _over_parents(document: Document, path: Path, children: tuple[Path, ...]) -> Document:

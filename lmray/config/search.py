@@ -65,7 +65,7 @@ class Space(Config):
         if self.step is not None:
             self._check_step(given[0])
         if self.grid and self.values is None:
-            found = f"every value of `{given[0]}` cannot be tried"
+            found = f"every value of `{given[0]}` cannot be tried, at most {MANY:,}"
             raise ValueError(f"`grid`: {found}; hint: give a `choice`, or a range with a `step`")
         return self
 
@@ -88,11 +88,11 @@ class Space(Config):
         if self.integer is not None or self.loginteger is not None:
             low, high = self.integer or self.loginteger or (0, 0)
             found = range(low, high + 1, int(self.step or 1))
-            return found if len(found) <= MANY else None
+            return None if found[MANY:] else found
         if self.uniform is None or self.step is None:
             return None
         low, high = self.uniform
-        count = math.floor((high - low) / self.step * (1 + 1e-9)) + 1
+        count = math.floor(min(MANY, (high - low) / self.step * (1 + 1e-9))) + 1
         return [round(low + index * self.step, 12) for index in range(count)] if count <= MANY else None
 
     def contains(self, value: Any) -> bool:

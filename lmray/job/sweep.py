@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Iterator
 from fnmatch import fnmatchcase
 from typing import Annotated, Any, Literal
@@ -9,7 +10,7 @@ from typing import Annotated, Any, Literal
 from pydantic import Field, model_validator
 
 from lmray.config import Later, dump
-from lmray.config.search import Pick, Scheduler, Search, Space
+from lmray.config.search import MANY, Pick, Scheduler, Search, Space
 from lmray.errors import ConfigError, did_you_mean
 from lmray.job.base import Job
 from lmray.job.gate import Gate
@@ -88,6 +89,8 @@ class SweepJob(Job):
             yield f"`pick` weighs `{name}`, which is no objective; hint: one of {', '.join(self.objectives)}"
 
     def _wrong_space(self) -> Iterator[str]:
+        if (size := math.prod(len(one.values or ()) for one in self.space.values() if one.grid)) > MANY:
+            yield f"`space` has a grid of {size:,} combinations; allowed: {MANY:,}; hint: remove `grid` from a key"
         keys = [*self.space]
         for place, (key, space) in enumerate(self.space.items()):
             if later := [one for one in space.when if one in keys[place:]]:

@@ -59,6 +59,8 @@ def test_of_a_large_space_every_two_keys_are_looked_at(job):
 @pytest.mark.parametrize(
     ("space", "said"),
     [
+        ({key: {"integer": [1, 1000], "grid": True} for key in ("adapter.r", "train.seed")}, "allowed: 10,000"),
+        ({"adapter.r": {"integer": [1, 10**20], "grid": True}}, "at most 10,000"),
         ({"adapter.r": {}}, "needs exactly one of"),
         ({"adapter.r": {"choice": [1], "integer": [1, 2]}}, "needs exactly one of"),
         ({"adapter.r": {"choice": []}}, "is empty"),
