@@ -93,6 +93,8 @@ def check_config(config: Mapping[str, Any], says: Mapping[str, tuple[Any, str]],
         elif key in FIXED:
             expected = FIXED[key]
             allowed = f'{json.dumps(expected)}, "auto", or no such key'
+        elif section == "fp16" and key != "fp16.enabled":  # loss scaling, which stock files list beside `"auto"`
+            continue
         elif section in DECIDED:
             expected, allowed = AUTO, '"auto", or no such key'
         else:
