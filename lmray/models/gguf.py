@@ -10,6 +10,7 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from lmray.artifacts.files import replace_folder
+from lmray.models.gguf_rope import read_rope_scaling
 from lmray.models.quiet import quiet
 
 
@@ -26,6 +27,8 @@ def convert_gguf(gguf: Path, folder: Path) -> None:
         config_fields = read.config.to_dict()
         config_fields.pop("quantization_config", None)
         config_fields.pop("_name_or_path", None)
+        if (rope := config_fields.get("rope_parameters") or {}).get("rope_type") == "default":
+            config_fields["rope_parameters"] = rope | read_rope_scaling(gguf, rope["rope_theta"])
         config = type(read.config).from_dict(config_fields)
         with torch.device("meta"):
             model = type(read)(config)

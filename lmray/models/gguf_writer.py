@@ -32,7 +32,7 @@ from lmray.pulse import PULSE
 
 ARCHITECTURES = {"llama": "llama", "mistral": "llama", "qwen2": "qwen2", "qwen3": "qwen3"}
 """GGUF's name of what `model_type` says."""
-ROTATIONS = ("default", "linear", "llama3")
+ROTATIONS = ("default", "linear", "llama3", "yarn")
 """Of positions, by `rope_type`."""
 
 
@@ -111,13 +111,28 @@ def _add_sizes(writer: GGUFWriter, config: Any, folder: Path) -> None:
     writer.add_rope_dimension_count(head_dim)
     rope = config.rope_parameters
     writer.add_rope_freq_base(rope["rope_theta"])
-    if rope["rope_type"] not in ROTATIONS:
-        found = f"has positions scaled by `{rope['rope_type']}`, which cannot be written as GGUF"
+    _add_rope_scaling(writer, config, folder)
+
+
+def _add_rope_scaling(writer: GGUFWriter, config: Any, folder: Path) -> None:
+    rope = config.rope_parameters
+    kind, allowed = rope["rope_type"], [one for one in ROTATIONS if one != "llama3" or writer.arch == "llama"]
+    custom = [key for key in ("attention_factor", "mscale", "mscale_all_dim") if rope.get(key) is not None]
+    custom += ["truncate"] if rope.get("truncate") is False else []
+    if kind not in allowed or custom:
+        with_custom = f" with `{custom[0]}`" if custom else ""
+        found = f"has positions scaled by `{kind}`{with_custom}, which cannot be written as GGUF"
         hint = "`--format hf` exports it"
-        raise ArtifactError(f"model folder {folder}", found, allowed=", ".join(ROTATIONS), hint=hint)
-    if rope["rope_type"] == "linear":
-        writer.add_rope_scaling_type(gguf.RopeScalingType.LINEAR)
+        raise ArtifactError(f"model folder {folder}", found, allowed=", ".join(allowed), hint=hint)
+    if kind in ("linear", "yarn"):
+        writer.add_rope_scaling_type(gguf.RopeScalingType(kind))
         writer.add_rope_scaling_factor(rope["factor"])
+    if kind == "yarn":
+        original = rope.get("original_max_position_embeddings") or config.max_position_embeddings
+        writer.add_rope_scaling_orig_ctx_len(original)
+        for key in ("beta_fast", "beta_slow"):
+            if rope.get(key) is not None:
+                getattr(writer, f"add_rope_scaling_yarn_{key}")(rope[key])
 
 
 def _write_tensors(writer: GGUFWriter, model: Any, how: Type, progress: Progress) -> None:

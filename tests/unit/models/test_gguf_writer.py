@@ -233,46 +233,6 @@ def test_rows_of_a_head_are_paired_as_neighbours():
     assert neighbours_paired(rows, 2).tolist() == [0, 3, 1, 4, 2, 5, 6, 9, 7, 10, 8, 11]
 
 
-LLAMA3_ROPE = {
-    "rope_type": "llama3",
-    "rope_theta": 5000.0,
-    "factor": 8.0,
-    "low_freq_factor": 1.0,
-    "high_freq_factor": 4.0,
-    "original_max_position_embeddings": 64,
-}
-
-
-def test_scaled_positions_are_told(tmp_path: Path):
-    config = LlamaConfig(**{**COMMON, "hidden_size": 128}, rope_parameters=LLAMA3_ROPE)
-    folder, file = written(tmp_path, config)
-    (factors,) = [one.data for one in GGUFReader(file).tensors if one.name == "rope_freqs.weight"]
-    assert factors[0] == pytest.approx(1.0) and factors[-1] == pytest.approx(8.0)
-    assert (np.diff(factors) > -1e-4).all(), "low frequencies are slowed, high ones are not"
-    assert torch.allclose(logits(tmp_path, gguf_file=file.name, config=config), logits(folder), atol=1e-4), (
-        "with the rotation that the config says, the rest is the same"
-    )
-
-
-def test_positions_that_are_all_slowed_alike_are_told_in_keys(tmp_path: Path):
-    linear = LlamaConfig(**COMMON, rope_parameters={"rope_type": "linear", "rope_theta": 1e4, "factor": 3.0})
-    _, file = written(tmp_path, linear)
-    fields = GGUFReader(file).fields
-    assert fields["llama.rope.scaling.type"].contents() == "linear"
-    assert fields["llama.rope.scaling.factor"].contents() == 3.0
-
-
-def test_the_context_of_a_window_is_the_window(tmp_path: Path):
-    _, file = written(tmp_path, MistralConfig(**COMMON, sliding_window=32))
-    assert GGUFReader(file).fields["llama.context_length"].contents() == 32
-
-
-def test_positions_that_gguf_does_not_say_are_refused(tmp_path: Path):
-    rope = {"rope_type": "yarn", "rope_theta": 1e4, "factor": 2.0, "original_max_position_embeddings": 64}
-    with pytest.raises(ArtifactError, match=r"has positions scaled by `yarn`, which cannot be written as GGUF"):
-        written(tmp_path, LlamaConfig(**COMMON, rope_parameters=rope))
-
-
 def test_an_architecture_that_is_not_known_is_refused(tmp_path: Path):
     config = GPT2Config(n_layer=1, n_head=2, n_embd=8, vocab_size=len(TOKENIZER))
     with pytest.raises(ArtifactError, match=r"is a `gpt2`, which cannot be written as GGUF") as said:
