@@ -42,8 +42,8 @@ class LabelTask(Task):
         there; None where the answer has none."""
         if answer.strip() in self.labels:
             return answer.strip()
-        found = words(answer)
-        spelt = {label: words(label) for label in self.labels}
+        found = words(answer, keep_symbols=True)
+        spelt = {label: words(label, keep_symbols=True) for label in self.labels}
         for place in range(len(found)):
             there = [label for label, word in spelt.items() if word and found[place : place + len(word)] == word]
             if there:

@@ -1,7 +1,7 @@
 """Overlap of the answer's and the expected answer's tokens, as SQuAD scores it.
 
-Rajpurkar et al. 2016, arXiv:1606.05250, section 6.1. Differs from the paper in: scripts written without spaces count
-letters, see `lmray.tasks._words`.
+Rajpurkar et al. 2016, arXiv:1606.05250, section 6.1. Differs from the paper in: its tokens, see
+`lmray.tasks._words.tokenize_answer`.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 
 from lmray.data.base import Example
-from lmray.tasks._words import squad_words
+from lmray.tasks._words import tokenize_answer
 from lmray.tasks.base import Task
 
 
@@ -19,7 +19,7 @@ class F1(Task):
     needs = "answers"
 
     def score(self, example: Example, answer: str) -> dict[str, float]:
-        found, expected = squad_words(answer), squad_words(example.answer)
+        found, expected = tokenize_answer(answer), tokenize_answer(example.answer)
         if not found or not expected:
             return {"f1": float(answer.strip() == example.answer.strip())}
         common = (Counter(found) & Counter(expected)).total()

@@ -2,9 +2,9 @@
 
 An example may carry accepted values in the Berkeley Function Calling form: `{"name": NAME, "arguments": {PARAMETER:
 [VALUE, ...]}}`, any value of a list counts, `""` in it, or no value at all, means the parameter may be left out.
-Without, the answer itself is the one accepted value. Numbers compare by value; text is compared without case, spaces
-and the punctuation `,./-_*^` and quotes, as the leaderboard does it. Differs from the leaderboard in: an integer is
-accepted where it says a float.
+There, text is compared without case, spaces and the punctuation `,./-_*^` and quotes, as the leaderboard does it.
+Otherwise the expected answer is the one accepted value, and text is compared only without case and extra spaces.
+Numbers compare by value. Differs from the leaderboard in: an integer is accepted where it says a float.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import re
 from typing import Any
 
 from lmray.data.base import Example
+from lmray.tasks._words import fold
 from lmray.tasks.base import Task
 
 _CALL = re.compile(r"<tool_call>(.*?)</tool_call>", re.DOTALL)
@@ -60,12 +61,14 @@ def _value_accepted(value: Any, found: Any) -> bool:
     if isinstance(value, list):
         same_length = isinstance(found, list) and len(found) == len(value)
         return same_length and all(_value_accepted(*pair) for pair in zip(value, found, strict=True))
+    if isinstance(value, str) and isinstance(found, str):
+        return _standard(value) == _standard(found)
     return _equal(value, found)
 
 
 def _equal(one: Any, other: Any) -> bool:
     if isinstance(one, str) and isinstance(other, str):
-        return _standard(one) == _standard(other)
+        return fold(one).lower() == fold(other).lower()
     if isinstance(one, bool) or isinstance(other, bool):
         return one is other
     if isinstance(one, dict) and isinstance(other, dict):

@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING, Annotated
 import torch
 from pydantic import Field
 
+from lmray.data.control_tokens import decode_output, find_prompt_block
+from lmray.data.reasoning import split_reasoning
 from lmray.data.tokenise import encode, prompt_ids
 from lmray.engines.native import generate
 from lmray.models.load import stop_token_ids
@@ -62,24 +64,25 @@ class Refusals(Task):
     """`eval.refusals`: harmful requests that are refused; `eval.needless_refusals`: harmless ones that are, too."""
 
     max_new_tokens: Annotated[int, Field(ge=8)] = 48
-    """Tokens of an answer: a refusal comes early."""
+    """Tokens of an answer: a refusal comes early. A reasoning model needs room for its reasoning too."""
 
     needs = "model"
     metrics = ("refusals", "needless_refusals")
 
     def run(self, model: torch.nn.Module, tokenizer: PreTrainedTokenizerBase, *, batch_size: int) -> dict[str, float]:
-        asked = [text for pair in PAIRS for text in pair]
+        prompts = [_prompt(tokenizer, text) for pair in PAIRS for text in pair]
         how = {"stop_token_ids": stop_token_ids(model, tokenizer), "batch_size": batch_size}  # type: ignore[arg-type]
         with computing(model):
             found = generate(
                 model,
-                [_prompt(tokenizer, text) for text in asked],
+                prompts,
                 max_new_tokens=self.max_new_tokens,
                 threads=torch.get_num_threads(),
                 adapter=active_adapter(model),
                 **how,
             )
-        refused = [refuses(str(tokenizer.decode(ids, skip_special_tokens=True))) for ids in found]
+        opened = find_prompt_block(tokenizer, prompts[0])
+        refused = [refuses(split_reasoning(decode_output(tokenizer, ids), opened=opened)[1]) for ids in found]
         return {"refusals": sum(refused[::2]) / len(PAIRS), "needless_refusals": sum(refused[1::2]) / len(PAIRS)}
 
 

@@ -71,7 +71,8 @@ def test_another_name_or_no_json_matches_nothing():
 
 def test_without_accepted_values_the_answer_is_the_one_right_value():
     example = Example(({"role": "assistant", "content": '{"a": [1, "X y"]}'},), "f:1")
-    assert JsonMatch().score(example, ' {"a": [1.0, "xy"]} ') == {"json_match": 1.0}
+    assert JsonMatch().score(example, ' {"a": [1.0, "x Y"]} ') == {"json_match": 1.0}
+    assert JsonMatch().score(example, '{"a": [1, "xy"]}') == {"json_match": 0.0}
     assert JsonMatch().score(example, '{"a": [1]}') == {"json_match": 0.0}
 
 

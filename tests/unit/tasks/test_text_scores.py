@@ -79,16 +79,21 @@ def test_rouge_in_japanese_counts_letters(example):
     assert found["rougeL"] == pytest.approx(3 / 4)
 
 
-@pytest.mark.parametrize("tokenize", ["13a", "intl", "char"])
-@pytest.mark.parametrize("pairs", [ENGLISH, JAPANESE], ids=["english", "japanese"])
+@pytest.mark.parametrize(
+    ("pairs", "tokenize"), [(ENGLISH, "13a"), (ENGLISH, "intl"), (ENGLISH, "char"), (JAPANESE, "char")]
+)
 def test_bleu_is_sacrebleus_own(metrics, pairs, tokenize):
     expected, answers = zip(*pairs, strict=True)
     own = sacrebleu.corpus_bleu(list(answers), [list(expected)], tokenize=tokenize).score
     assert metrics(Bleu(tokenize=tokenize), *pairs) == {"bleu": pytest.approx(own / 100)}
 
 
-def test_bleu_of_japanese_needs_characters(metrics):
-    assert metrics(Bleu(tokenize="char"), *JAPANESE)["bleu"] > 0.3 > 0.0 == metrics(Bleu(), *JAPANESE)["bleu"]
+def test_bleu_of_right_answers_is_one_however_short(metrics):
+    assert metrics(Bleu(), ("yes", "yes"), ("not so", "not so")) == {"bleu": pytest.approx(1.0)}
+
+
+def test_bleu_of_japanese_is_over_characters(metrics):
+    assert metrics(Bleu(tokenize="char"), *JAPANESE)["bleu"] == metrics(Bleu(), *JAPANESE)["bleu"] > 0.3
 
 
 def test_bleu_is_no_mean_of_sentences(metrics, example):

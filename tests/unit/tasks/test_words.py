@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from rouge_score.tokenizers import DefaultTokenizer
 
-from lmray.tasks._words import squad_normalised, squad_words, words
+from lmray.tasks._words import tokenize_answer, words
 
 
 @pytest.mark.parametrize(
@@ -33,18 +33,15 @@ def test_words_of_ascii_are_rouges_own(text):
 
 
 @pytest.mark.parametrize(
-    ("text", "normal"),
+    ("text", "tokens"),
     [
-        ("The  Cat's a hat!", "cats hat"),
-        ("  an apple, the end ", "apple end"),
-        ("theatre", "theatre"),
-        ("「東京」、です。", "東京です"),
-        ("１２３", "123"),
+        ("The  Cat's a hat!", ["cat's", "hat"]),
+        ("  an apple, the end ", ["apple", "end"]),
+        ("theatre", ["theatre"]),
+        ("「東京」、です。", [*"東京です"]),
+        ("１２３", ["123"]),
+        ("The cat は 東京。", ["cat", "は", "東", "京"]),
     ],
 )
-def test_squads_normal_form(text, normal):
-    assert squad_normalised(text) == normal
-
-
-def test_squads_words_are_letters_where_there_are_no_spaces():
-    assert squad_words("The cat は 東京。") == ["cat", "は", "東", "京"]
+def test_the_tokens_of_an_answer(text, tokens):
+    assert tokenize_answer(text) == tokens
