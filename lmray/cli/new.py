@@ -14,6 +14,7 @@ from lmray.cli.output import clean_stdout, say
 if TYPE_CHECKING:
     from lmray.config.writer import Draft
 
+DEFAULT_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 app = typer.Typer(no_args_is_help=True, help="Write a job file for your own data or artifacts.")
 Named = Annotated[
     str | None, typer.Option("--name", help="Name of the run and its artifact. Default: that of the data.")
@@ -24,8 +25,8 @@ Named = Annotated[
 def train(
     data: Annotated[list[str], typer.Argument(metavar="DATA...", help="Files, folders, URLs or hf:OWNER/NAME.")],
     model: Annotated[
-        str, typer.Option(help="Model to train: a name of `lmray show models`, a folder or a Hub id.")
-    ] = "smollm2-135m",
+        str, typer.Option(help="Model to train: an id of the Hugging Face Hub, or a folder.")
+    ] = DEFAULT_MODEL,
     name: Named = None,
 ) -> None:
     """Write a job that trains on your data.

@@ -10,9 +10,9 @@ import jsonschema
 import pytest
 
 import lmray
+from lmray.cli.new import DEFAULT_MODEL
 from lmray.config import Document, decode, dump, read_document
 from lmray.job import KINDS
-from lmray.models.catalogue import CATALOGUE
 from tests.architecture.source import ROOT, files, name_of
 
 CONFIGS = [path for path in files() if ROOT / "configs" in path.parents and path.name != "README.md"]
@@ -46,12 +46,12 @@ def test_a_config_starts_with_a_comment_saying_what_it_is_for(path):
 
 
 @pytest.mark.parametrize("path", CONFIGS, ids=name_of)
-def test_a_config_refers_to_catalogue_names_packages_and_files_of_the_repository_only(path):
+def test_a_config_refers_to_known_models_packages_and_files_of_the_repository_only(path):
     for where, value in strings(read_document(path).tree):
         assert "://" not in value, f"{where}: a URL"
         assert not value.startswith(("/", "~")), f"{where}: a path of one machine"
         if where.endswith("model.source"):
-            allowed = HUB if path.stem.endswith("-8b") else {*CATALOGUE, *KEPT}
+            allowed = HUB if path.stem.endswith("-8b") else {DEFAULT_MODEL, *KEPT}
             assert value in allowed, f"{where}: `{value}`, allowed: {', '.join(allowed)}"
         elif where.endswith("source"):
             assert value.startswith(("pypi:", "python:")) or (ROOT / value).exists(), f"{where}: `{value}` is not here"

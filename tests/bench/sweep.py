@@ -43,6 +43,7 @@ def sweep_of(steps: int, space: dict[str, Any], **more: Any) -> dict[str, Any]:
     job = load(HERE.parents[1] / "configs" / "train" / "demo.yaml").changed(
         {
             **_data(),
+            "model.source": "smollm2-135m",  # as in the other benchmarks
             "data.packing": False,
             "train.per_device_train_batch_size": 1,
             "train.max_steps": steps,
