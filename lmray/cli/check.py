@@ -94,13 +94,14 @@ def _graph(job: Any) -> str:
 
 
 def _show_models(as_json: bool) -> None:
-    """Every model that is found by name alone, with where it comes from and under which licence."""
+    """The default model. The JSON also has the short names of earlier releases, by which stored runs name theirs."""
+    from lmray.cli.new import DEFAULT_MODEL
     from lmray.models.catalogue import CATALOGUE
 
-    head = ("name", "licence", "sha256", "origin", "source")
-    rows = [(one.name, one.licence, one.sha256, one.origin, one.source) for one in CATALOGUE.values()]
-    models = {row[0]: dict(zip(head[1:], row[1:], strict=True)) for row in rows}
-    emit({"models": models}, table(head, [(*row[:2], row[2][:16], *row[3:]) for row in rows]), as_json=as_json)
+    fields = ("licence", "sha256", "origin", "source")
+    models = {name: {field: getattr(one, field) for field in fields} for name, one in CATALOGUE.items()}
+    text = f"{DEFAULT_MODEL} (Apache-2.0) is the default. `model.source` takes any causal language model of the Hub."
+    emit({"default": DEFAULT_MODEL, "models": models}, text, as_json=as_json)
 
 
 def schema(

@@ -41,6 +41,9 @@ def evaluate(
         float | None, typer.Option(help="Measure on this fraction of the data alone. Default: all of it.")
     ] = None,
     by: Annotated[str | None, typer.Option(help="Column by which --split keeps rows together.")] = None,
+    by_prompt: Annotated[
+        bool, typer.Option("--by-prompt", help="--split keeps rows with one prompt together.")
+    ] = False,
     max_examples: MaxExamples = None,
     max_new_tokens: Annotated[int | None, typer.Option(min=1, help="Longest answer in tokens.")] = None,
     name: Annotated[str | None, typer.Option(help="Name of the run. Default: made from the targets.")] = None,
@@ -62,7 +65,19 @@ def evaluate(
     else:
         from lmray.cli.run import in_own_process
 
-        given = (targets or (), tasks, data or (), model, mapping, split, by, max_examples, max_new_tokens, name)
+        given = (
+            targets or (),
+            tasks,
+            data or (),
+            model,
+            mapping,
+            split,
+            by,
+            max_examples,
+            max_new_tokens,
+            name,
+            by_prompt,
+        )
         in_own_process(lambda _: _measure(given, as_json=as_json), {"kind": "evaluate"}, as_json=as_json)
 
 

@@ -70,6 +70,8 @@ def check_train(job: TrainJob, *, cluster: bool, examples: int, trial: bool = Fa
         if here is not None:
             check_resources(job.resources, here)
         ready = prepare_training(job)
+        for reward in job.method.asking.rewards if job.method.asking else ():
+            reward.try_out(ready.examples.train[0])
         before = None if trial else begun(job, ready, brought(job))
         machines = look(on_gpu=on_gpu, cluster=cluster, speed_in=before["dtype"] if before else job.model.dtype)
         plan = make_plan(job, ready, machines=machines, before=before)
@@ -185,7 +187,8 @@ def check_evaluate(job: EvaluateJob, *, cluster: bool, examples: int) -> Found:
     from lmray.evaluate.program import prepare_evaluation
 
     ready = prepare_evaluation(job)
-    left_out = read_examples(job.data).left_out if job.data else None  # out of the cache
+    read = read_examples(job.data) if job.data else None  # out of the cache
+    left_out, empty = read and read.left_out, read and read.findings["empty_rows"]
     check_place(job)
     args = job.evaluate
     held_out = len(ready.held_out.examples)
@@ -198,6 +201,7 @@ def check_evaluate(job: EvaluateJob, *, cluster: bool, examples: int) -> Found:
         f"evaluate   {len(job.targets)} target(s): {', '.join(target.label for target in job.targets)}",
         f"data       {held_out} held out, {answered} answered for {tasks}" if job.data else f"data       of {tasks}",
         *([f"warning    {left_out}"] if left_out else []),
+        *([f"warning    rows with an empty completion are left out, such as {empty[0]}"] if empty else []),
     ]
     value = {
         "targets": [target.label for target in job.targets],

@@ -97,7 +97,9 @@ def in_process(target: str, **sampling: Any) -> Iterator[Speaker]:
     dtype, _ = resolve_dtype("auto", device)
     loaded: Any = load_model(found.folder, dtype, device=device, rope_scaling=RopeScaling.of(base))
     tokenizer = load_tokenizer(found.folder)
-    config = Native(max_batch_size=1, max_adapters=1, max_length=min(MAX_LENGTH, loaded.config.max_position_embeddings))
+    window = getattr(loaded.config, "sliding_window", None) or MAX_LENGTH  # the engine does not slide it
+    max_length = min(MAX_LENGTH, loaded.config.max_position_embeddings, window)
+    config = Native(max_batch_size=1, max_adapters=1, max_length=max_length)
     stops = stop_token_ids(loaded, tokenizer)
     engine = config.start(loaded, stop_token_ids=stops, threads=len(os.sched_getaffinity(0)))
     with asyncio.Runner() as runner:

@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 from pydantic import Field, model_validator
 
 from lmray.config.base import Config
-from lmray.config.marks import HoldsPath
+from lmray.config.marks import HoldsPath, Later
 
 Seconds = Annotated[float, Field(gt=0)]
 
@@ -37,6 +37,8 @@ class Http(Config):
     """The same for `/admin`, with other keys. Empty: there is no `/admin`."""
     page: bool = True
     """Whether there is a page at `/` to chat with the models and to watch the load."""
+    separate_reasoning: Annotated[bool, Later()] = False
+    """Return a model's reasoning as `reasoning_content`, apart from `content`. False: both are in `content`."""
     limits: HttpLimits = HttpLimits()
     stream_interval_s: Annotated[float, Field(ge=0.0, le=10.0)] = 0.1
     """An answer's first token is sent at once, and then so often what came meanwhile: a message between the endpoint's

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from lmray.config import MemberConfig
+from lmray.data.reasoning import split_reasoning
 from lmray.errors import DataError
 
 
@@ -47,6 +48,13 @@ class Example:
         return self.rejected is not None or self.label is not None
 
     @property
+    def is_unanswered(self) -> bool:
+        """Whether it is a conversation whose last turn says nothing, and that is not an unwanted answer."""
+        if not self.messages or self.label is False or self.messages[-1]["content"].strip():
+            return False
+        return not (self.messages[-1].get("tool_calls") or self.messages[-1].get("reasoning_content"))
+
+    @property
     def num_chars(self) -> int:
         """Of what is said in it."""
         return len(self.text or "") + sum(len(turn["content"]) for turn in self.messages)
@@ -62,18 +70,25 @@ class Example:
 
     @property
     def answer(self) -> str:
-        """The text of the last turn; where that only calls functions, the call as JSON, several as an array."""
+        """The last turn after its reasoning; where it only calls functions, the call as JSON, several as an array."""
         self._check_conversation()
         last = self.messages[-1]
         calls = [call["function"] for call in last.get("tool_calls", ())]
-        if last["content"] or not calls:
-            return last["content"]
+        final = split_reasoning(last["content"])[1]
+        if final or not calls:
+            return final
         return json.dumps(calls[0] if len(calls) == 1 else calls, ensure_ascii=False)
 
     def _check_conversation(self) -> None:
         if not self.messages:
             hint = "evaluate plain text by its loss, and give answers to compare as conversations"
             raise DataError(self.where, "is plain text: there is no prompt and no answer in it", hint=hint)
+
+
+def check_sides_differ(example: Example) -> None:
+    """Raises DataError for a pair whose chosen and rejected conversations are the same."""
+    if example.rejected == example.messages:
+        raise DataError(example.where, "has the same answer as the better and as the worse one", hint="take it out")
 
 
 @dataclass(frozen=True)

@@ -18,6 +18,7 @@ import transformers
 
 from lmray.artifacts.files import folder_digests, sha256_json
 from lmray.data.base import Example
+from lmray.data.control_tokens import get_control_tokens
 from lmray.data.entries import entry, map_arrays, save_arrays
 from lmray.data.rules import Rules
 from lmray.data.stored import examples_digest, once, places
@@ -27,7 +28,7 @@ from lmray.data.tokenise import TokenisedData, tokenised_parts
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
-VERSION = 2
+VERSION = 3
 """A new number where the same input becomes other tokens, or they are kept in another way."""
 PART_TOKENS = 4_000_000
 """A part is closed when it has so many tokens; about 32 MB."""
@@ -39,7 +40,7 @@ def tokenise_cached(tokenizer: PreTrainedTokenizerBase, examples: Sequence[Examp
     if not examples:
         return TokenisedData(Table([]))
     different, order = once(examples)
-    digests = [tokenizer_digest(tokenizer), examples_digest(different)]
+    digests = [tokenizer_digest(tokenizer), examples_digest(different), sorted(get_control_tokens(tokenizer).texts)]
     key = sha256_json([VERSION, transformers.__version__, tokenizers.__version__, *digests, vars(rules)])
 
     def make(folder: Path) -> dict[str, int]:

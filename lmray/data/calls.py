@@ -2,10 +2,28 @@
 
 from __future__ import annotations
 
+from itertools import islice, takewhile
 from typing import Any
 
-from lmray.data.values import kind, parse_list
+from lmray.data.values import drop_nulls, kind, parse_list
 from lmray.errors import DataError
+
+ARGUMENT_KEYS = ("arguments", "parameters", "args", "input", "params", "kwargs")
+_OTHER_KEYS = ("name", "id", "call_id", "type", "index")
+
+
+def order_results(messages: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """`messages` with the results of parallel calls in the order of the calls, where all name theirs: most chat
+    templates show no ids."""
+    ordered = list(messages)
+    for place, message in enumerate(messages):
+        if len(calls := message.get("tool_calls") or ()) > 1:
+            ids = [call.get("id") for call in calls]
+            results = list(takewhile(lambda one: one["role"] == "tool", islice(messages, place + 1, None)))
+            if None not in ids and all(one.get("tool_call_id") in ids for one in results):
+                results.sort(key=lambda one: ids.index(one["tool_call_id"]))
+                ordered[place + 1 : place + 1 + len(results)] = results
+    return ordered
 
 
 def read_calls(value: Any, where: str) -> list[dict[str, Any]]:
@@ -22,8 +40,11 @@ def _read_call(call: Any, where: str) -> dict[str, Any]:
     if not isinstance(function, dict) or not isinstance(function.get("name"), str):
         found = f"the call {str(call)[:60]!r} names no function"
         raise DataError(where, found, allowed='{"name": ..., "arguments": {...}}, or that as JSON text')
-    arguments = function.get("arguments")
-    arguments = {} if arguments in (None, "") else parse_list(arguments, where)
+    arguments = next((function[key] for key in ARGUMENT_KEYS if function.get(key) not in (None, "")), None)
+    if arguments is None and (odd := [key for key, one in function.items() if one and key not in _OTHER_KEYS]):
+        allowed = f"arguments under {', '.join(f'`{key}`' for key in ARGUMENT_KEYS)}"
+        raise DataError(where, f"the call of `{function['name']}` has `{odd[0]}`", allowed=allowed)
+    arguments = {} if arguments is None else parse_list(arguments, where)
     if not isinstance(arguments, dict):
         found = f"the arguments of `{function['name']}` are {kind(arguments)}"
         raise DataError(where, found, allowed="an object, or its JSON text")
@@ -50,4 +71,8 @@ def _read_tool(tool: Any, where: str) -> dict[str, Any]:
         raise DataError(where, found, allowed='{"type": "function", "function": {"name", "parameters"}}')
     if "input_schema" in function and "parameters" not in function:  # as Anthropic names them
         function = {{"input_schema": "parameters"}.get(key, key): value for key, value in function.items()}
+    schema = function.get("parameters")
+    properties = schema.get("properties") if isinstance(schema, dict) else None
+    if isinstance(properties, dict) and None in properties.values():  # no schema is null: Arrow has filled it in
+        function = drop_nulls(function)
     return {"type": "function", "function": function}

@@ -10,7 +10,7 @@ from lmray.errors import DataError
 
 _TEXTS = {None: "text", "text": "text", "input_text": "text", "output_text": "text", "refusal": "refusal"}
 """Type of a part -> the field that holds its text."""
-_MEDIA = {
+MEDIA = {
     column: f"<{column.removesuffix('s')}>" for column in ("image", "images", "video", "videos", "audio", "audios")
 }
 """Column -> what stands in turns for what it holds."""
@@ -40,7 +40,7 @@ def _read_part(part: Any, content: Any, where: str) -> str:
 
 def check_text_alone(columns: Mapping[str, Any], messages: Sequence[Mapping[str, Any]], where: str) -> None:
     """Raises DataError where turns refer to images, sounds or films that stand in a column of their own."""
-    for column, mark in _MEDIA.items():
+    for column, mark in MEDIA.items():
         if columns.get(column) and any(mark in turn["content"] for turn in messages):
             hint = "lmray learns from text; leave such rows out"
             raise DataError(f"{where}: column `{column}`", f"is what `{mark}` in a turn stands for", hint=hint)

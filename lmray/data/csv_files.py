@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import csv
 import json
-import sys
 from ast import literal_eval
 from collections.abc import Iterator
 from contextlib import suppress
@@ -16,6 +15,7 @@ from typing import Any
 from lmray.data.base import Row
 from lmray.data.data_file import DataFile
 from lmray.data.encodings import lines
+from lmray.data.limits import MAX_ROW_BYTES, make_size_error
 from lmray.errors import DataError
 
 DELIMITERS = (",", ";", "\t", "|")
@@ -44,20 +44,25 @@ class Style:
 
 def csv_rows(file: DataFile, style: Style | None = None) -> Iterator[Row]:
     """The rows of `file`, each with its line. Records without a word in them are none."""
-    csv.field_size_limit(sys.maxsize)  # the default of 128 KiB is shorter than a document
+    csv.field_size_limit(MAX_ROW_BYTES)  # the default of 128 KiB is shorter than a document
     style = style or style_of(file)
     with file.open() as opened:
         text = lines(opened, file.name)
         reader = csv.reader(text, delimiter=style.delimiter, skipinitialspace=style.spaced, strict=True)
-        header, records = _header(_records(reader, file), file)
-        names = _names(header, file) if header else []
-        for where, record in _with_json(records):
-            try:
-                row = Row(where, _cells(names, record, where, style.delimiter))
-            except DataError as error:
-                file.bad_row(error)
-            else:
-                yield row
+        yield from record_rows(_records(reader, file), file, style.delimiter)
+
+
+def record_rows(records: Iterator[Record], file: DataFile, delimiter: str) -> Iterator[Row]:
+    """The rows of a table whose header is among the first `records`."""
+    header, records = _header(records, file)
+    names = _names(header, file) if header else []
+    for where, record in _with_json(records):
+        try:
+            row = Row(where, _cells(names, record, where, delimiter))
+        except DataError as error:
+            file.bad_row(error)
+        else:
+            yield row
 
 
 def style_of(file: DataFile) -> Style:
@@ -97,6 +102,8 @@ def _records(reader: Any, file: DataFile) -> Iterator[Record]:
         try:
             record = next(reader, None)
         except csv.Error as error:
+            if "field limit" in str(error):
+                raise make_size_error(where) from None
             problem = _malformed(where, error, reader.line_num - line)
             if "end of data" in str(error):  # of the whole rest of the file nothing is known
                 raise problem from None

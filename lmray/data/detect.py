@@ -105,8 +105,10 @@ def _fitting(value: dict[str, Any], answered: bool) -> Iterator[Mapping]:
         preference = _preference(value)
         asked = preference.prompt
         yield preference
+    elif {"input", "preferred_output", "non_preferred_output"} <= value.keys():
+        yield Preference(prompt="input", chosen="preferred_output", rejected="non_preferred_output")
     elif {"prompt", "completion", "label"} <= value.keys() and label_of(value["label"]) is not None:
-        yield Preference()
+        yield Preference(system="system")
     for column in ("messages", "conversations"):
         if column in value and column != asked:
             yield from _conversations(column, value[column])
@@ -121,10 +123,9 @@ def _fitting(value: dict[str, Any], answered: bool) -> Iterator[Mapping]:
 
 
 def _preference(value: dict[str, Any]) -> Preference:
-    for column in ("prompt", "conversations", "messages"):
-        if column in value:
-            return Preference(prompt=column)
-    return Preference(prompt="instruction", input="input") if "instruction" in value else Preference()
+    columns = ("prompt", "conversations", "messages", "instruction", "question", "query", "input")
+    prompt = next((one for one in columns if one in value), "prompt")
+    return Preference(prompt=prompt, input="input" if prompt == "instruction" else None, system="system")
 
 
 def _conversations(column: str, value: Any) -> Iterator[Mapping]:

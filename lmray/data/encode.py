@@ -1,6 +1,6 @@
 """Texts to token ids: one, or the pieces of many documents together in flat arrays.
 
-Shapes: D documents, N tokens of all of them.
+Shapes: D documents, P their pieces, N tokens of all of them.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from transformers import PreTrainedTokenizerFast
 
+from lmray.data.control_tokens import is_escaped
 from lmray.data.pieces import Document, encode
 from lmray.data.table import IGNORED
 
@@ -35,13 +36,18 @@ class Encoded:
     """int64, one more than there are documents: where each starts, and the end."""
     is_torn_D: np.ndarray
     """bool: whether a piece starts in the middle of a token, which holds the end of its context."""
+    is_escaped_D: np.ndarray
+    """bool: whether a message holds the text of a control token."""
 
 
 def encode_documents(tokenizer: PreTrainedTokenizerBase, documents: Sequence[Document]) -> Encoded:
     """The pieces of `documents`, each encoded by itself after its context. Raises TypeError for what is no text."""
     pieces = list(chain.from_iterable(documents))
     contexts = {context: encode(tokenizer, context) for context in {piece.context for piece in pieces}}
-    ids = encode_all(tokenizer, [piece.context + piece.text for piece in pieces])
+    texts = [piece.context + piece.text for piece in pieces]
+    ids, is_escaped_P = encode_all(tokenizer, texts), np.fromiter(map(is_escaped, texts), bool, len(texts))
+    for place in np.flatnonzero(is_escaped_P):
+        ids[place] = encode(tokenizer, texts[place])
     is_torn = np.zeros(len(pieces), dtype=bool)
     for place, piece in enumerate(pieces):
         if context := contexts[piece.context]:
@@ -53,7 +59,9 @@ def encode_documents(tokenizer: PreTrainedTokenizerBase, documents: Sequence[Doc
     ends = np.cumsum([0, *map(len, documents)])
     before = np.concatenate([np.zeros(1, np.int64), np.cumsum(lengths)])
     torn = np.concatenate([np.zeros(1, np.int64), np.cumsum(is_torn)])
-    return Encoded(joined, np.where(supervised, joined, np.int32(IGNORED)), before[ends], np.diff(torn[ends]) > 0)
+    escaped = np.concatenate([np.zeros(1, np.int64), np.cumsum(is_escaped_P)])
+    labels = np.where(supervised, joined, np.int32(IGNORED))
+    return Encoded(joined, labels, before[ends], np.diff(torn[ends]) > 0, np.diff(escaped[ends]) > 0)
 
 
 def encode_all(tokenizer: PreTrainedTokenizerBase, texts: list[str]) -> list[list[int]]:

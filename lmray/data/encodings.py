@@ -19,6 +19,7 @@ from typing import Any, BinaryIO
 
 import pyarrow as pa
 
+from lmray.data.limits import read_lines
 from lmray.errors import DataError
 
 BLANK = b" \t\r\n"
@@ -117,7 +118,7 @@ def _is_utf8(path: Path) -> bool:
 
 def lines(file: BinaryIO, name: str) -> Iterator[str]:
     """Every line of `file`, which stands in messages as `name`."""
-    return (utf8(line, f"{name}:{number}") for number, line in enumerate(file, start=1))
+    return (utf8(line, f"{name}:{number}") for number, line in read_lines(file, name))
 
 
 def utf8(line: bytes, where: str) -> str:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache
 from itertools import chain, islice
 from pathlib import Path
@@ -18,22 +18,25 @@ import numpy as np
 from lmray.artifacts.files import sha256_file, sha256_json
 from lmray.config import dump
 from lmray.data.bad_rows import BadRows, BadRowsFound, LeftOut
-from lmray.data.base import Example, Row
+from lmray.data.base import Example, Row, check_sides_differ
 from lmray.data.base import Mapping as RowMapping
 from lmray.data.contents import check_text_alone
 from lmray.data.detect import NUM_ROWS, Reading, check_alike, reading_of
 from lmray.data.digests import whole
 from lmray.data.entries import entry, map_arrays, save_arrays
-from lmray.data.marks import is_unwanted
+from lmray.data.folder_splits import Split
+from lmray.data.marks import find_label_columns, is_unwanted
 from lmray.data.sources import OpenSource, open_source
 from lmray.data.spec import DataSource, DataSpec, EvalData
 from lmray.data.split import group_number, held_out, weighted
 from lmray.data.stored import Pool, PoolMaker, StoredExamples, learned
 from lmray.data.template import CALLED, OFFERED, RESULT, beyond_text
+from lmray.data.unused_columns import UnusedColumns
 from lmray.errors import DataError
 from lmray.metrics.counter import Counter
 
 PARTS = "parts.safetensors"
+MAX_NAMED = 3
 
 
 @dataclass(frozen=True)
@@ -59,6 +62,13 @@ class Examples:
     summary: Summary | None = None
     left_out: LeftOut | None = None
     """Rows that cannot be read, where the job goes on without them."""
+    num_read: int = 0
+    """Rows in all sources."""
+    dropped: Mapping[str, int] = field(default_factory=dict)
+    """By reason, those of them that are in neither part."""
+    findings: Mapping[str, Any] = field(default_factory=dict)
+    """`unused_columns` by source, `empty_rows`, `notes` on what is not read, `commits` of Hub datasets by source, and
+    `overlap`: held-out rows whose prompt occurs in training."""
 
     @property
     def digest(self) -> str:
@@ -101,7 +111,17 @@ def _read(folder: Path, facts: Mapping[str, Any]) -> Examples:
     mixture = tuple((name, count) for name, count in facts["mixture"])
     summary = Summary(facts["digest"], facts["has_chats"], frozenset(facts["held"]))
     left_out = LeftOut.of(facts["bad_rows"]) if facts["bad_rows"]["count"] else None
-    return Examples(train, held, tuple(facts["formats"]), mixture, summary, left_out)
+    return Examples(
+        train,
+        held,
+        tuple(facts["formats"]),
+        mixture,
+        summary,
+        left_out,
+        facts["read"],
+        facts["dropped"],
+        facts["findings"],
+    )
 
 
 @dataclass
@@ -116,6 +136,9 @@ class _Count:
     """Rows whose answer is marked as a bad one."""
     left_out: int = 0
     """Rows that cannot be read."""
+    empty: int = 0
+    """Of `taken`, rows without an answer. They take part in the split, which so stays the same, and go after it."""
+    unused_columns: Sequence[str] = ()
     has_tools: bool = False
     unread: str | None = None
     """What the mapping leaves out, in words."""
@@ -144,11 +167,16 @@ class _Reader:
         self.train, self.own, self.split = train, own, split
         self.preferences, self.answered = preferences, answered
         self.bad = BadRowsFound(bad_rows)
+        parts: tuple[tuple[Sequence[DataSource], Split], ...] = ((train, "train"), (own, "validation"))
         self.opened = [
-            open_source(source.source, source.mapping, encoding=source.encoding, bad_row=self.bad.add)
-            for source in (*train, *own)
+            open_source(
+                one.source, one.mapping, encoding=one.encoding, bad_row=self.bad.add, sheet=one.sheet, split=part
+            )
+            for sources, part in parts
+            for one in sources
         ]
         self.groups, self.has_chats, self.held = array("Q"), False, set[str]()
+        self.prompts, self.empty, self.empty_rows = array("q"), array("q"), list[str]()
 
     def key(self) -> str:
         """Of all that decides what is read and what becomes of it."""
@@ -167,6 +195,7 @@ class _Reader:
             self.counter.at(len(maker))
             self.bad.check(good=len(maker))
             parts, told = self._parts(counts)
+            told |= self._account(counts, parts)
             facts, digest = maker.facts(), maker.digest(parts.values())
         save_arrays(parts, folder / PARTS)
         found = {"digest": digest, "has_chats": self.has_chats, "held": sorted(self.held)}
@@ -182,20 +211,53 @@ class _Reader:
         mapping = count.reading.mapping
         count.unread = next(filter(None, map(mapping.unread, head)), None)
         maker.begin(mapping, assistant_only_loss=source.assistant_only_loss, answered=self.answered)
+        read = mapping.example if self.answered else mapping.asked
+        used = [*find_label_columns(head[0].value), *filter(None, [self.split and self.split.by])]
+        columns = UnusedColumns(read, used=used)
         for row, example in self._good(chain(head, opened.rows), count, is_detected=opened.mapping is None):
             example = learned(example, assistant_only_loss=source.assistant_only_loss)
             count.taken += 1
+            columns.add(row)
+            self._note(example, len(maker), count)
             held = beyond_text(example.messages, example.tools)
             count.has_tools = count.has_tools or not held.isdisjoint((OFFERED, CALLED, RESULT))
             self.has_chats = self.has_chats or example.text is None
             self.held |= held
             maker.add(row, example)
             self.counter.at(len(maker))
-        count.left_out = self.bad.count - before
-        if not count.taken:
+        count.left_out, count.unused_columns = self.bad.count - before, columns.names
+        if count.taken == count.empty:
             self.bad.check(good=0)
             raise _nothing(source, count)
         return count
+
+    def _note(self, example: Example, place: int, count: _Count) -> None:
+        if self.split or self.own:
+            asked = (example.text, *(turn["content"].strip() for turn in example.messages[:-1]))
+            self.prompts.append(hash(asked))
+        if self.answered and example.is_unanswered:
+            count.empty += 1
+            self.empty.append(place)
+            self.empty_rows += [example.where][: MAX_NAMED - len(self.empty_rows)]
+
+    def _account(self, counts: Sequence[_Count], parts: Mapping[str, np.ndarray]) -> dict[str, Any]:
+        """What `Examples` says of the rows that were read."""
+        reasons = {"passed_over": "not taken by the mapping", "unwanted": "labeled as bad", "left_out": "unreadable"}
+        dropped = {reason: sum(getattr(one, name) for one in counts) for name, reason in reasons.items()}
+        num_taken, num_used = sum(one.taken for one in counts), len(np.unique(parts["train"])) + len(parts["eval"])
+        read = num_taken + sum(dropped.values())
+        dropped |= {"empty completion": len(self.empty), "by a weight below 1": num_taken - len(self.empty) - num_used}
+        prompts, names = np.array(self.prompts), [one.source for one in (*self.train, *self.own)]
+        findings = {
+            "unused_columns": {
+                name: one.unused_columns for name, one in zip(names, counts, strict=True) if one.unused_columns
+            },
+            "empty_rows": self.empty_rows,
+            "notes": list(dict.fromkeys(note for one in self.opened for note in one.notes)),
+            "commits": {name: one.commit for name, one in zip(names, self.opened, strict=True) if one.commit},
+            "overlap": int(np.isin(prompts[parts["eval"]], prompts[parts["train"]]).sum()) if len(prompts) else 0,
+        }
+        return {"read": read, "dropped": dropped, "findings": findings}
 
     def _good(self, rows: Iterable[Row], count: _Count, *, is_detected: bool) -> Iterator[tuple[Row, Example]]:
         """Those of `rows` that become examples."""
@@ -211,7 +273,9 @@ class _Reader:
                 if not self.preferences and is_unwanted(example, mapping):
                     count.unwanted += 1
                     continue
-                if not self.preferences:
+                if self.preferences:
+                    check_sides_differ(example)
+                else:
                     _check_supervised(example)
                 self.groups.append(group_number(example, self.split) if self.split else 0)
             except DataError as error:
@@ -228,17 +292,22 @@ class _Reader:
         is_held = np.zeros(ends[-1] - num_own, dtype=bool)
         if self.split:
             is_held = held_out(np.array(self.groups, dtype=np.uint64)[: len(is_held)], self.split)
-        train, formats, mixture = [], [], []
+        train, formats, mixture, empty = [], [], [], np.array(self.empty, dtype=np.int64)
         for count, source, end in zip(counts, self.train, ends, strict=False):
-            left = np.flatnonzero(~is_held[end - count.taken : end]) + end - count.taken
+            left = np.setdiff1d(np.flatnonzero(~is_held[end - count.taken : end]) + end - count.taken, empty)
             train.append(weighted(left, source))
             mixture.append((source.source, len(np.unique(train[-1]))))
-            formats.append(_line(count, source, num_held_out=count.taken - len(left), num_seen=len(train[-1])))
+            formats.append(
+                _line(count, source, num_held_out=count.taken - count.empty - len(left), num_seen=len(train[-1]))
+            )
         if not sum(map(len, train)):
             raise DataError("data.train", "no example is left to train on", hint="lower `eval.split` or add data")
         for count, source in zip(counts[len(self.train) :], self.own, strict=True):
-            formats.append(_line(count, source, num_held_out=count.taken, num_seen=0))
-        held = np.concatenate([np.flatnonzero(is_held), np.arange(len(is_held), ends[-1])])
+            formats.append(_line(count, source, num_held_out=count.taken - count.empty, num_seen=0))
+        held = np.setdiff1d(np.concatenate([np.flatnonzero(is_held), np.arange(len(is_held), ends[-1])]), empty)
+        if self.split and not len(held):
+            found, hint = "every row that it holds out has an empty completion", "raise `split`, or change `seed`"
+            raise DataError("data.eval", found, hint=hint)
         return {"train": np.concatenate(train), "eval": held}, {"formats": formats, "mixture": mixture}
 
 
@@ -271,7 +340,9 @@ def _check_supervised(example: Example) -> None:
 
 
 def _nothing(source: DataSource, count: _Count) -> DataError:
-    if count.unwanted:
+    if count.empty:
+        found, hint = f"has an empty completion in all {count.empty} rows", "name the column of answers in `mapping`"
+    elif count.unwanted:
         found, hint = f"marks all {count.unwanted} answers as bad ones", "add rows whose label is true"
     else:
         found, hint = f"has no row that the mapping `{count.reading.mapping.name}` takes", "see whether they are blank"
@@ -280,6 +351,8 @@ def _nothing(source: DataSource, count: _Count) -> DataError:
 
 def _line(count: _Count, source: DataSource, *, num_held_out: int, num_seen: int) -> str:
     parts = [f"{count.taken} rows"]
+    if count.empty:
+        parts.append(f"{count.empty} of them without an answer left out")
     if count.passed_over:
         parts.append(f"{count.passed_over} more passed over")
     if count.unwanted:

@@ -1,4 +1,4 @@
-"""Rows out of files, one at a time: JSON, CSV and its kin, Parquet, plain text; packed or not.
+"""Rows out of files, one at a time: JSON, CSV and its kin, Parquet, Arrow, Excel, plain text; packed or not.
 
 JSON that is no lines is in memory as a whole while it is read; of the others, a row or a batch of them is.
 """
@@ -19,13 +19,17 @@ from lmray.data.csv_files import Style, csv_rows, style_of
 from lmray.data.data_file import COLUMNS, DataFile, refuse
 from lmray.data.encodings import BROKEN, lines, own_encoding
 from lmray.data.json_files import json_rows
+from lmray.data.limits import MAX_ROW_BYTES, make_size_error
+from lmray.data.sheets import sheet_rows
+from lmray.data.values import drop_nulls
 from lmray.errors import DataError
 
-TABLES = (".jsonl", ".ndjson", ".json", ".csv", ".tsv", ".parquet")
+TABLES = (".jsonl", ".ndjson", ".json", ".csv", ".tsv", ".parquet", ".arrow", ".xlsx")
 TEXTS = (".txt", ".text", ".md")
-SHEETS, SHEET = (".xlsx", ".xls", ".ods", ".numbers"), "save the sheet as CSV UTF-8"
+SHEETS, SHEET = (".xls", ".ods", ".numbers"), "save the sheet as .xlsx or CSV UTF-8"
 ARCHIVES = (".zip", ".tar", ".tgz", ".7z", ".rar")
 SUFFIXES = (*TABLES, *TEXTS)
+BATCH_ROWS = 1024
 PIECE = 65_536
 """Characters of a text after which the next blank line ends the row; where there is none, a line does after four
 times as many."""
@@ -38,6 +42,8 @@ def read_rows(
     encoding: str | None = None,
     columns: tuple[str, ...] = (),
     bad_row: Callable[[DataError], None] = refuse,
+    sheet: str | None = None,
+    note: Callable[[str], None] = lambda text: None,
 ) -> Iterator[Row]:
     """Every record of `path` with its place: `file:line` for JSON lines, text and CSV, else `file:row`.
 
@@ -46,7 +52,9 @@ def read_rows(
     PIECE is cut at blank lines, so that a corpus in one file can be split and is never in memory as a whole. Raises
     DataError; of single rows that cannot be read, `bad_row` is told, and where it returns, the next is read.
     """
-    file = DataFile(path, shown or str(path), encoding, (*COLUMNS, *columns), bad_row)
+    file = DataFile(path, shown or str(path), encoding, (*COLUMNS, *columns), bad_row, sheet, note)
+    if sheet is not None and file.kind != ".xlsx":
+        raise DataError(file.name, f"has no sheet `{sheet}`: it is no .xlsx file", hint="leave `sheet` out")
     read = _READERS.get(file.kind)
     if read is None:
         hint = SHEET if file.kind in SHEETS else "unpack it" if file.kind in ARCHIVES else None
@@ -97,31 +105,46 @@ def _table_style(file: DataFile) -> Style | None:
 
 
 def _parquet_rows(data: DataFile) -> Iterator[Row]:
+    return _batch_rows(data, "Parquet", lambda: pq.ParquetFile(data.path).iter_batches(batch_size=BATCH_ROWS))
+
+
+def _arrow_rows(data: DataFile) -> Iterator[Row]:
+    """`datasets` writes Arrow's stream format, pandas and Polars its file format."""
+
+    def read_batches() -> Iterator[pa.RecordBatch]:
+        with pa.memory_map(str(data.path)) as source:
+            if source.read_at(min(6, source.size()), 0) == b"ARROW1":
+                reader = pa.ipc.open_file(source)
+                batches = map(reader.get_batch, range(reader.num_record_batches))
+            else:
+                batches = pa.ipc.open_stream(source)
+            for batch in batches:
+                batch.validate(full=True)  # Arrow trusts the offsets in a file
+                yield from (batch.slice(first, BATCH_ROWS) for first in range(0, len(batch), BATCH_ROWS))
+
+    return _batch_rows(data, "Arrow", read_batches)
+
+
+def _batch_rows(data: DataFile, kind: str, read_batches: Callable[[], Iterator[pa.RecordBatch]]) -> Iterator[Row]:
     number, name = 0, data.name
     try:
-        file = pq.ParquetFile(data.path)
-        nested = any(pa.types.is_nested(field.type) for field in file.schema_arrow)
-        for batch in file.iter_batches(batch_size=1024):
+        for batch in read_batches():
+            for row in range(len(batch)) if batch.nbytes > MAX_ROW_BYTES else ():
+                if batch.slice(row, 1).nbytes > MAX_ROW_BYTES:
+                    raise make_size_error(f"{name}:{number + row + 1}")
+            nested = any(pa.types.is_nested(field.type) for field in batch.schema)
             for value in batch.to_pylist():
                 number += 1
                 yield Row(f"{name}:{number}", without_gaps(value) if nested else value)
     except (pa.ArrowException, OSError) as error:
-        found = f"is no readable Parquet file: {error}" if number == 0 else f"is damaged after row {number}: {error}"
+        found = f"is no readable {kind} file: {error}" if number == 0 else f"is damaged after row {number}: {error}"
         raise DataError(name, found, hint="write the file again; it may have been cut off while copied") from None
 
 
 def without_gaps(value: dict[str, Any]) -> dict[str, Any]:
     """A row of an Arrow table whose nested objects lose the keys that hold nothing: Arrow gives every object in a
     column the keys of all others."""
-    return {column: _filled(inner) for column, inner in value.items()}
-
-
-def _filled(value: Any) -> Any:
-    if isinstance(value, list):
-        return [_filled(item) for item in value]
-    if isinstance(value, dict):
-        return {key: _filled(item) for key, item in value.items() if item is not None}
-    return value
+    return {column: drop_nulls(inner) for column, inner in value.items()}
 
 
 _READERS = {
@@ -131,5 +154,7 @@ _READERS = {
     ".csv": csv_rows,
     ".tsv": csv_rows,
     ".parquet": _parquet_rows,
+    ".arrow": _arrow_rows,
+    ".xlsx": sheet_rows,
     **dict.fromkeys(TEXTS, _text_rows),
 }

@@ -54,6 +54,7 @@ def fitted(chunk: Chunk, rules: Rules, *, bos: Any) -> Part:
         dropped_S=over if rules.over_long == "drop" else NONE,
         truncated_S=over if rules.over_long == "truncate" else NONE,
         empty_S=sources_D[document_K[~is_kept]],
+        escaped_S=sources_D[encoded.is_escaped_D],
     )
 
 

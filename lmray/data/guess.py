@@ -37,7 +37,7 @@ ANSWERED = """
 def guess_source(source: str) -> tuple[DataSource, str]:
     """`source` as a supervised job would have it, with a `mapping` where its format does not tell; and for people, what
     its columns were taken as. Raises DataError where there is nothing to learn from."""
-    opened = open_source(source, None)
+    opened = open_source(source, None, split="train")
     head = list(islice(opened.rows, NUM_ROWS))
     if not head:
         raise DataError(f"data source `{source}`", "is empty: no row in it")

@@ -14,6 +14,7 @@ from lmray.data.base import Row
 from lmray.data.data_file import DataFile
 from lmray.data.encodings import BLANK, decoded, utf8
 from lmray.data.json_tables import is_lmflow, table_rows
+from lmray.data.limits import MAX_DEPTH, check_depth, read_lines
 from lmray.errors import DataError
 
 _DECODER = json.JSONDecoder(parse_constant=lambda name: None if name == "NaN" else float(name))
@@ -26,8 +27,7 @@ def json_rows(file: DataFile) -> Iterator[Row]:
     """The rows of `file`, each with its line, or with its number where they are no lines."""
     first, second, *_ = [*file.first_lines(2), b"", b""]
     if first.startswith(b"["):
-        with file.open() as opened:
-            yield from _numbered(file, _json(decoded(opened.read(), file.name), f"{file.name}:1"))
+        yield from _numbered(file, _json(decoded(file.read_whole(), file.name), f"{file.name}:1"))
     elif second and _is_spread(file, first):
         yield from _objects(file)
     else:
@@ -42,6 +42,8 @@ def _is_spread(file: DataFile, first: bytes) -> bool:
         json.loads(first)
     except ValueError:
         return True
+    except RecursionError:
+        return False
     return False
 
 
@@ -49,12 +51,14 @@ def _lines(file: DataFile, *, alone: bool) -> Iterator[Row]:
     """An object a line; one that is `alone` may hold a whole table, and any may be LMFlow's with instances in it."""
     name = file.name
     with file.open() as opened:
-        for number, line in enumerate(opened, start=1):
+        for number, line in read_lines(opened, name):
             if not line.strip(BLANK):
                 continue
             where = f"{name}:{number}"
             try:
-                row = _row(where, _json(utf8(line, where), where))
+                row = _row(
+                    where, _json(utf8(line, where), where), may_be_deep=line.count(b"[") + line.count(b"{") > MAX_DEPTH
+                )
                 is_table = alone or (len(row.value) == 2 and is_lmflow(row.value))
                 rows = table_rows(row.value, file, name if alone else where) if is_table else None
             except DataError as error:
@@ -70,8 +74,7 @@ def _lines(file: DataFile, *, alone: bool) -> Iterator[Row]:
 
 def _objects(file: DataFile) -> Iterator[Row]:
     """Objects one after the other, however many lines each takes; or one that holds a table."""
-    with file.open() as opened:
-        text = decoded(opened.read(), file.name)
+    text = decoded(file.read_whole(), file.name)
     values, place = [], _next(text, 0)
     while place < len(text):
         try:
@@ -117,8 +120,10 @@ def _malformed(where: str, error: Exception) -> DataError:
     return DataError(where, f"malformed JSON: {error}", hint=hint)
 
 
-def _row(where: str, value: Any) -> Row:
+def _row(where: str, value: Any, *, may_be_deep: bool = True) -> Row:
     if not isinstance(value, dict):
         hint = RECORDS if isinstance(value, list) else None
         raise DataError(where, f"a row is a {type(value).__name__}", allowed="a JSON object with columns", hint=hint)
+    if may_be_deep:
+        check_depth(value, where)
     return Row(where, value)

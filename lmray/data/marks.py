@@ -67,3 +67,8 @@ def up_to_learned(messages: tuple[Turn, ...]) -> tuple[Turn, ...]:
         return messages
     learned = (index for index, one in enumerate(messages) if one["role"] == "assistant" and not is_read_only(one))
     return messages[: max(learned, default=len(messages) - 1) + 1]
+
+
+def find_label_columns(columns: dict[str, Any]) -> list[str]:
+    """Those of a row's columns that say whether its answer is a good one."""
+    return [name for name in _LABELS if truth(columns.get(name)) is not None]

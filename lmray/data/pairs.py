@@ -35,4 +35,8 @@ def _is_pair(example: Example) -> bool:
     if example.text is not None:
         return True
     roles = [turn["role"] for turn in example.messages]
-    return roles == ["user", "assistant"] and not example.has_tools and example.answer in example.columns.values()
+    return (
+        roles == ["user", "assistant"]
+        and not example.has_tools
+        and example.messages[-1]["content"] in example.columns.values()
+    )

@@ -13,8 +13,11 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from lmray.data.base import Example
+from lmray.data.control_tokens import encode_escaped, get_control_tokens, is_escaped
 from lmray.data.marks import is_read_only, unmarked
-from lmray.data.template import Messages, Tools, render
+from lmray.data.reasoning import MARKER_TOKENS
+from lmray.data.reasoning_turns import restore_reasoning
+from lmray.data.template import Messages, Tools, fix_date, render
 from lmray.data.unseen import check_seen
 from lmray.errors import DataError
 
@@ -66,6 +69,8 @@ class Conventions:
 
 def encode(tokenizer: PreTrainedTokenizerBase, text: str) -> list[int]:
     """Ids of `text`, whose special tokens are written out; nothing is added."""
+    if is_escaped(text):
+        return encode_escaped(tokenizer, text)
     return tokenizer(text, add_special_tokens=False)["input_ids"]  # type: ignore[return-value]
 
 
@@ -84,7 +89,7 @@ def _conversations(example: Example, turns: Sequence[Turn], conventions: Convent
     done, last, first, all_learned = "", "", 0, not example.assistant_only_loss
     for turn in turns:
         if not turn.answered.startswith(turn.asked):
-            hint = "the chat template does not go on from its own generation prompt; mend it"
+            hint = "the chat template does not go on from its own generation prompt; set `model.chat_template=chatml`"
             raise DataError(turn.where, "its place in the template cannot be told exactly", hint=hint)
         if not turn.asked.startswith(done):
             yield tuple(pieces)
@@ -126,9 +131,13 @@ def rendered_turns(
     asked = _render_all(tokenizer, [(examples[number], index) for number, index in places], ask=True)
     answered = _render_all(tokenizer, [(examples[number], index + 1) for number, index in places], ask=False)
     turns: list[list[Turn]] = [[] for _ in examples]
-    final = dict(places)
+    final, template, control = dict(places), str(tokenizer.chat_template), get_control_tokens(tokenizer)
+    reasons = any(token in template for token in MARKER_TOKENS)
     for (number, index), before, through in zip(places, asked, answered, strict=True):
         where = f"{examples[number].where}, turn {index + 1}"
+        if reasons:
+            (message,) = control.escape_messages(examples[number].messages[index : index + 1])
+            through = restore_reasoning(template, before, through, message, where)
         turns[number].append(Turn(before, through, index, where, not mask_history or index == final[number]))
     for example, its_turns in zip(examples, turns, strict=True):
         if its_turns:
@@ -138,9 +147,11 @@ def rendered_turns(
 
 def _render_all(tokenizer: PreTrainedTokenizerBase, parts: Sequence[tuple[Example, int]], *, ask: bool) -> list[str]:
     """The first messages of each example in the template; together where no tools differ, which is faster."""
-    plain = [list(unmarked(example.messages[:end])) for example, end in parts if example.tools is None]
+    escape = get_control_tokens(tokenizer).escape_messages
+    plain = [escape(unmarked(example.messages[:end])) for example, end in parts if example.tools is None]
     try:
-        together: Any = tokenizer.apply_chat_template(plain, tokenize=False, add_generation_prompt=ask) if plain else ()
+        how: Any = {"add_generation_prompt": ask, **fix_date(tokenizer)}
+        together: Any = tokenizer.apply_chat_template(plain, tokenize=False, **how) if plain else ()
     except Exception:
         together = (None for _ in plain)  # one by one, to name the example
     known = iter(together)
@@ -153,9 +164,9 @@ def _render_all(tokenizer: PreTrainedTokenizerBase, parts: Sequence[tuple[Exampl
 
 def _render_one(tokenizer: PreTrainedTokenizerBase, example: Example, end: int, *, ask: bool) -> str:
     try:
-        return render(tokenizer, example.messages[:end], ask=ask, tools=example.tools)
+        return render(tokenizer, example.messages[:end], ask=ask, tools=example.tools, fixed_date=True)
     except Exception as error:  # a template is a program of the model's own
-        hint = "change the conversation (order of roles, system message, content), or the model's chat template"
+        hint = "change the conversation (order of roles, system message, content), or set `model.chat_template=chatml`"
         raise DataError(
             f"{example.where}, turn {end}", f"the chat template refuses the conversation: {error}", hint=hint
         ) from None
@@ -166,11 +177,13 @@ def _through_stop(stops: Mapping[str, int], turn: Turn) -> tuple[str, str]:
     text = turn.answered[len(turn.asked) :]
     end, stop = max(((text.rfind(stop), stop) for stop in stops), default=(-1, ""))
     if not text.strip():
-        hint = "the model would learn nothing; give it a chat template that renders assistant turns"
+        hint = "the model would learn nothing; set `model.chat_template=chatml`, which renders assistant turns"
         raise DataError(turn.where, "the chat template leaves the assistant's turn out", hint=hint)
     if end < 0:
         named = ", ".join(map(repr, stops)) or "(the tokenizer names none)"
-        hint = "a model trained so would never stop; mend the chat template or the tokenizer's `eos_token`"
+        hint = (
+            "a model trained so would never stop; mend the tokenizer's `eos_token`, or set `model.chat_template=chatml`"
+        )
         raise DataError(turn.where, f"the template ends the assistant's turn without the stop token {named}", hint=hint)
     return text[: end + len(stop)], stop
 

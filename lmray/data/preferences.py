@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from itertools import takewhile
 
 import numpy as np
 
-from lmray.data.base import Example
+from lmray.data.base import Example, check_sides_differ
 from lmray.data.batch import PackedRows
 from lmray.data.lazy import LazySequence
+from lmray.data.marks import MARK, Turn
 from lmray.data.table import Table
 from lmray.data.tokenise import TokenisedData
 from lmray.errors import DataError
@@ -34,10 +36,17 @@ class Sides(_Twice):
         if pair.rejected is None:
             hint = "give rows with `prompt`, `chosen` and `rejected`, or train with `method: sft`"
             raise DataError(pair.where, "is no pair of a better and a worse answer", hint=hint)
-        if pair.rejected == pair.messages:
-            raise DataError(pair.where, "has the same answer as the better and as the worse one", hint="take it out")
-        better = replace(pair, rejected=None)
-        return better if index % 2 == 0 else replace(better, messages=pair.rejected)
+        check_sides_differ(pair)
+        sides = zip(pair.messages[:-1], pair.rejected[:-1], strict=False)
+        num_shared = len(list(takewhile(lambda both: both[0] == both[1], sides)))
+        messages = pair.messages if index % 2 == 0 else pair.rejected
+        return replace(pair, rejected=None, messages=_mask_prompt(messages, num_shared))
+
+
+def _mask_prompt(messages: tuple[Turn, ...], length: int) -> tuple[Turn, ...]:
+    """Assistant turns among the first `length` messages are context: a preference is about what follows them."""
+    prompt = ({**one, MARK: 0} if one["role"] == "assistant" else one for one in messages[:length])
+    return (*prompt, *messages[length:])
 
 
 class Mismatched(_Twice):
@@ -49,10 +58,9 @@ class Mismatched(_Twice):
         if one.label is None:
             hint = "give rows with `prompt`, `completion` and `label`; for pairs take `method: dpo`"
             raise DataError(one.where, "does not say whether its answer is wanted", hint=hint)
-        if index % 2 == 0:
-            return one
-        other = self.examples[(index // 2 + 1) % len(self.examples)]
-        return replace(one, messages=(*one.messages[:-1], other.messages[-1]))
+        answer = self.examples[(index // 2 + index % 2) % len(self.examples)].messages[-1]
+        length = max((place for place, turn in enumerate(one.messages) if turn["role"] == "user"), default=0)
+        return replace(one, messages=_mask_prompt((*one.messages[:-1], answer), length))
 
     def marked(self, sides: TokenisedData) -> TokenisedData:
         """`sides`, which were made of these, with their marks."""
@@ -65,12 +73,15 @@ def whole_pairs(sides: TokenisedData) -> TokenisedData:
     """Those of `sides`, which were made of `Sides`, of which both are there: of the others one was too long. Raises
     DataError where none is."""
     sources = sides.examples.sources
+    if len(split := sources[1:][np.diff(sources) == 0]):
+        found = "its response has several turns, and the chat template rewrites the earlier ones"
+        raise DataError(sides.examples.places[int(split[0])], found, hint="set `data.mask_history=true`")
     pairs, counts = np.unique(sources // 2, return_counts=True)
     found = sides.examples.only(np.isin(sources // 2, pairs[counts == 2]))
     if not len(found):
         hint = "raise `data.max_length`, or set `data.over_long: truncate`"
         raise DataError("data", "no pair has two answers that fit into `data.max_length`", hint=hint)
-    return replace(sides, examples=found)
+    return replace(sides, examples=found, num_dropped=len(np.unique(found.collect("dropped_S") // 2)))
 
 
 def pair_rows(pairs: Table) -> PackedRows:

@@ -78,7 +78,10 @@ class Questions(LazySequence[Question]):
 def read_questions(spec: PromptSpec) -> Questions:
     """All rows that `spec` asks for. Raises DataError for missing, malformed or empty data, naming file, row and
     column; CapacityError where the cache cannot be written."""
-    opened = [open_source(source.source, source.mapping, encoding=source.encoding) for source in spec.sources]
+    opened = [
+        open_source(source.source, source.mapping, encoding=source.encoding, sheet=source.sheet)
+        for source in spec.sources
+    ]
     key = sha256_json([code_digest(), dump(spec), [one.inputs for one in opened]])
     return entry("prompts", key, make=lambda folder: _Reader(spec, folder).make(opened), read=Questions)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from difflib import get_close_matches
 from importlib import import_module
 from itertools import chain
@@ -20,13 +20,14 @@ from lmray.data.dataset_info import is_entry, read_entry
 from lmray.data.downloads import download, is_url
 from lmray.data.encodings import kind_of
 from lmray.data.files import SUFFIXES, TABLES, TEXTS, read_rows
+from lmray.data.folder_splits import Split, select_split
 from lmray.data.modules import PREFIX as MODULE_PREFIX
 from lmray.data.modules import module_file, module_texts
 from lmray.errors import ArtifactError, DataError
 
 HUB = "hf:"
 """What an id of a data set on the Hub begins with."""
-DESCRIPTIONS = ("dataset_info.json", "dataset_infos.json")
+DESCRIPTIONS = ("dataset_info.json", "dataset_infos.json", "dataset_dict.json")
 """Files in data folders that are not data."""
 
 
@@ -39,6 +40,10 @@ class OpenSource:
     """How they become examples, where the job or the source says so."""
     inputs: tuple[Any, ...]
     """What decides the rows, as JSON types: names and digests of files, or the fingerprint of a data set."""
+    notes: list[str] = field(default_factory=list)
+    """Files and sheets that are not read; complete once all rows are."""
+    commit: str | None = None
+    """Of a dataset of the Hub."""
 
 
 def open_source(
@@ -48,24 +53,31 @@ def open_source(
     encoding: str | None = None,
     columns: tuple[str, ...] = (),
     bad_row: Callable[[DataError], None] = refuse,
+    sheet: str | None = None,
+    split: Split | None = None,
 ) -> OpenSource:
-    """`source` ready to read with the job's `mapping`; the others as for `read_rows`. Raises DataError where there is
-    nothing."""
+    """`source` ready to read with the job's `mapping`; `split`: what to read of a folder that has several; the
+    others as for `read_rows`. Raises DataError where there is nothing."""
     if is_entry(source):
         entry = read_entry(source, mapping)
         reading = {"encoding": encoding, "columns": _columns(entry.mapping, entry.definition), "bad_row": bad_row}
-        there = open_source(entry.source, None, **reading)
+        there = open_source(entry.source, None, **reading, sheet=sheet, split=split)
         inputs = (*there.inputs, entry.definition, dump(entry.mapping))
-        return OpenSource(map(entry.adapt, there.rows), entry.mapping, inputs)
+        return OpenSource(map(entry.adapt, there.rows), entry.mapping, inputs, there.notes, there.commit)
     if source.startswith(HUB):
         hub = import_module("lmray.data.hub")  # on use: `datasets` takes long to import, and most jobs read files
-        rows, fingerprint = hub.open_dataset(source)
-        return OpenSource(rows, mapping, (fingerprint,))
+        rows, fingerprint, commit = hub.open_dataset(source)
+        return OpenSource(rows, mapping, (fingerprint, commit), commit=commit)
     if source.startswith(MODULE_PREFIX):
         path = module_file(source)
         return OpenSource(module_texts(source, path), mapping, (source, _digest(path, None)))
     shown = download(source) if is_url(source) else dict.fromkeys(find_files(source, mapping))
-    files = tuple(shown)
+    files, notes, folder = tuple(shown), list[str](), Path(source).expanduser()
+    if split is not None and not is_url(source) and folder.is_dir():
+        files = tuple(select_split(folder, files, split))
+        if others := [str(one.relative_to(folder)) for one in shown if one not in set(files)]:
+            named = ", ".join(others[:4]) + (f" and {len(others) - 4} more" if len(others) > 4 else "")
+            notes.append(f"{source}: read as `{split}` split, without {named}")
     known = mapping.reads(files) if mapping else files
     inputs = tuple((shown.get(path) or str(path), _digest(path, shown.get(path))) for path in known)
 
@@ -73,10 +85,10 @@ def open_source(
 
     def read(path: Path) -> Iterator[Row]:
         assert path in known, f"`reads` of the mapping leaves out {path}"
-        return read_rows(path, shown.get(path), **reading)
+        return read_rows(path, shown.get(path), **reading, sheet=sheet, note=notes.append)
 
     rows = mapping.rows(files, read) if mapping else chain.from_iterable(map(read, files))
-    return OpenSource(iter(rows), mapping, inputs)
+    return OpenSource(iter(rows), mapping, (*inputs, *notes), notes)
 
 
 def _columns(mapping: Mapping | None, definition: dict[str, Any] | None = None) -> tuple[str, ...]:
@@ -118,10 +130,20 @@ def find_files(source: str, mapping: Mapping | None) -> tuple[Path, ...]:
 
 def _in_folder(folder: Path) -> list[Path]:
     def shown(file: Path) -> bool:
-        return file.is_file() and not any(part.startswith(".") for part in file.relative_to(folder).parts)
+        return file.is_file() and not any(part.startswith((".", "~$")) for part in file.relative_to(folder).parts)
 
     files = sorted(file for file in folder.rglob("*") if shown(file) and file.name not in DESCRIPTIONS)
+    saved = {file.parent for file in files if file.name == "state.json" and any(file.parent.glob("*.arrow"))}
+    # Beside the rows of `save_to_disk` lie its state, and the cached results of `map`.
+    files = [
+        one
+        for one in files
+        if one.parent not in saved or (one.suffix == ".arrow" and not one.name.startswith("cache-"))
+    ]
     tables = [file for file in files if kind_of(file) in TABLES]
+    tables = [
+        file for file in tables if kind_of(file) != ".xlsx"
+    ] or tables  # beside others, a workbook is their source
     return tables or [file for file in files if kind_of(file) in TEXTS]
 
 

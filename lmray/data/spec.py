@@ -30,10 +30,11 @@ Encoding = Annotated[str, AfterValidator(_known)]
 
 class DataSource(Config):
     source: Annotated[str, HoldsPath()]
-    """A file or a glob (`.jsonl .json .csv .tsv .parquet .txt .md`, packed as `.gz .bz2 .xz .zst` or not), a folder, a
-    URL of one (http, s3, ...), `hf:OWNER/NAME[:CONFIG][:SPLIT]`, `pypi:PACKAGE[==VERSION][/PATH IN THE WHEEL]`, a data
-    set of a LLaMA-Factory folder, `PATH/dataset_info.json:NAME`, or the texts in a module of Python's standard library,
-    `python:MODULE`. Read row by row, so that it may be far larger than memory; JSON that is no lines is read whole."""
+    """A file or a glob (`.jsonl .json .csv .tsv .parquet .arrow .xlsx .txt .md`; text files may be packed as
+    `.gz .bz2 .xz .zst`), a folder, a URL of one (http, s3, ...), `hf:OWNER/NAME[@REVISION][:CONFIG][:SPLIT]`,
+    `pypi:PACKAGE[==VERSION][/PATH IN THE WHEEL]`, a data set of a LLaMA-Factory folder, `PATH/dataset_info.json:NAME`,
+    or the texts in a module of Python's standard library, `python:MODULE`. Read row by row, so that it may be far
+    larger than memory; JSON that is no lines is read whole."""
     mapping: Annotated[Mapping, Member(MAPPINGS, default="columns")] | None = None
     """How a row becomes an example: a mapping's name, or columns like `{prompt: question, completion: answer}`.
     Empty: told from the columns of the first rows; the plan says what was found."""
@@ -46,6 +47,8 @@ class DataSource(Config):
     encoding: Annotated[Encoding | None, Later()] = None
     """Code page of files that neither are UTF-8 nor say what they are, like `cp1252` or `gb18030`. Empty: such a file
     is refused, and its words are shown in some of them."""
+    sheet: Annotated[str | None, Later()] = None
+    """The sheet of an `.xlsx` file. Empty: the first visible one."""
 
 
 class EvalData(Config):
@@ -53,6 +56,8 @@ class EvalData(Config):
     """Fraction of the training rows held out. Empty where `sources` are given."""
     by: str | None = None
     """Column whose values are kept whole: rows that share one go to the same side. Empty: split by row."""
+    by_prompt: Annotated[bool, Later()] = False
+    """Rows with the same prompt go to the same side. Where no prompt repeats, this is the split by row."""
     sources: tuple[DataSource, ...] = ()
     """Held-out data of its own, instead of a split."""
     seed: int = 0
@@ -62,6 +67,10 @@ class EvalData(Config):
     def _one_of(self):
         if (self.split is None) == (not self.sources):
             raise ValueError("needs either `split` or `sources`; hint: `eval: {split: 0.1}` holds out a tenth")
+        if self.by_prompt and (self.by is not None or self.split is None):
+            raise ValueError(
+                "`by_prompt` goes with `split` and without `by`; hint: `eval: {split: 0.1, by_prompt: true}`"
+            )
         if any(source.weight != 1.0 for source in self.sources):
             raise ValueError("held-out data has no weights; hint: every held-out row is measured once")
         return self
@@ -93,6 +102,8 @@ class PromptSource(Config):
     from the columns of the first rows."""
     encoding: Annotated[Encoding | None, Later()] = None
     """As that of training data."""
+    sheet: Annotated[str | None, Later()] = None
+    """The sheet of an `.xlsx` file. Empty: the first visible one."""
 
 
 class PromptSpec(Config):

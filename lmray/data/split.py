@@ -21,7 +21,7 @@ def group_number(example: Example, spec: EvalData) -> int:
     """The group of `example`, as 64 bits of a digest: examples of one group go to the same side. Raises ConfigError
     where it has no column `spec.by`."""
     if spec.by is None:
-        return _number(example.where)
+        return question_group(example, None) if spec.by_prompt else _number(example.where)
     if spec.by not in example.columns:
         raise ConfigError(
             "data.eval.by", f"no column `{spec.by}` in {example.where}", allowed=", ".join(example.columns)

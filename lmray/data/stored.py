@@ -22,6 +22,7 @@ from lmray.data.base import Mapping as RowMapping
 from lmray.data.digests import DIGEST_BYTES, Contents, said, tokenised
 from lmray.data.entries import map_arrays, save_arrays
 from lmray.data.lazy import LazySequence
+from lmray.data.limits import MAX_ROW_BYTES, make_size_error
 from lmray.data.places import Places, PlacesMaker
 from lmray.registry import MAPPINGS
 
@@ -139,6 +140,8 @@ class PoolMaker:
     def add(self, row: Row, example: Example) -> None:
         """`example`, which the mapping makes of `row`."""
         line = _compact(row.value).encode("utf-8", "surrogatepass") + b"\n"
+        if len(line) > MAX_ROW_BYTES:
+            raise make_size_error(row.where)
         self._file.write(line)
         self._starts.append(self._starts[-1] + len(line))
         self._places.add(row.where)

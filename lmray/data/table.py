@@ -75,6 +75,8 @@ class Part:
     """of what was cut,"""
     empty_S: np.ndarray
     """and of what was left out for having no supervised token: no answer, or cut off before it."""
+    escaped_S: np.ndarray
+    """Such places of what holds the text of a control token, which was encoded as text."""
 
     @classmethod
     def of(cls, examples: Sequence[Tokenised], sources: Sequence[int]) -> Part:
@@ -96,6 +98,7 @@ class Part:
         dropped_S: np.ndarray = NONE,
         truncated_S: np.ndarray = NONE,
         empty_S: np.ndarray = NONE,
+        escaped_S: np.ndarray = NONE,
     ) -> Part:
         """With what follows from the tokens."""
         starts, ends = offsets_M[:-1], offsets_M[1:]
@@ -105,7 +108,9 @@ class Part:
         second = np.where(ends - starts > 1, ids_N[np.minimum(starts + 1, ends - 1)], -1)
         borders = np.stack([ids_N[starts], second, labels_N[ends - 1]], axis=1).astype(np.int32)
         supervised = np.diff(before[offsets_M])
-        return cls(ids_N, labels_N, offsets_M, supervised, borders, sources_M, dropped_S, truncated_S, empty_S)
+        return cls(
+            ids_N, labels_N, offsets_M, supervised, borders, sources_M, dropped_S, truncated_S, empty_S, escaped_S
+        )
 
     @classmethod
     def joined(cls, parts: Sequence[Part]) -> Part:
@@ -164,6 +169,10 @@ class Table(LazySequence[Tokenised]):
     def sources(self) -> np.ndarray:
         """The place of each example among what was tokenised, int64."""
         return self.column(lambda part: part.sources_M)
+
+    def collect(self, name: str) -> np.ndarray:
+        """The places in the array `name` of all parts."""
+        return np.concatenate([NONE, *(getattr(part, name) for part in self.parts)])
 
     def column(self, of: Callable[[Part], np.ndarray]) -> np.ndarray:
         """One number for each example: what `of` says of a part's, one part at a time."""

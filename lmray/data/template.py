@@ -8,10 +8,14 @@ first question. The template is kept with what is trained, so that the model is 
 
 from __future__ import annotations
 
+import json
+import re
 from collections.abc import Collection, Iterator, Sequence
+from datetime import datetime
 from itertools import combinations
 from typing import TYPE_CHECKING, Any
 
+from lmray.data.control_tokens import get_control_tokens
 from lmray.data.marks import Turn, unmarked
 from lmray.data.room import PREAMBLES
 from lmray.data.turns import THOUGHTS
@@ -27,19 +31,43 @@ SYSTEM, OFFERED, CALLED, SEVERAL, RESULT, THOUGHT = "system", "tools", "tool_cal
 NAME = "name"
 """Of who asks, where several do. There is no room to make for it: how a template would write it is its own."""
 _WORDS = {one: f"word{one.replace('_', '')}" for one in (SYSTEM, OFFERED, CALLED, SEVERAL, RESULT, THOUGHT, NAME)}
+FIXED_DATE = datetime(2025, 1, 1)
+_CLOCK = re.compile(r"""strftime_now\(\s*(['"])([^'"]*)\1\s*\)""")
 _PLAIN = {"role", "content"}
 _ASKED, _GIVEN = "wordasked", "wordgiven"
 _IDS = {CALLED: "a1b2c3d4e", SEVERAL: "f6g7h8i9j"}
 
 
+def fix_date(tokenizer: PreTrainedTokenizerBase, tools: Any = None) -> dict[str, str]:
+    """Options of `apply_chat_template` with which a template prints `FIXED_DATE` for today's, so that a training row
+    has the same tokens on every worker and every day."""
+    template = tokenizer.get_chat_template(None, tools)
+    if "strftime_now" not in template:
+        return {}
+    fixed = _CLOCK.sub(lambda call: json.dumps(FIXED_DATE.strftime(call[2]), ensure_ascii=False), template)
+    return {"chat_template": fixed}
+
+
 def render(
-    tokenizer: PreTrainedTokenizerBase, messages: Messages, *, ask: bool, tools: Tools = None, **told: Any
+    tokenizer: PreTrainedTokenizerBase,
+    messages: Messages,
+    *,
+    ask: bool,
+    tools: Tools = None,
+    fixed_date: bool = False,
+    **told: Any,
 ) -> str:
     """`messages` in the tokenizer's chat template, which is `told` more; `ask` adds the opening of the assistant's
-    turn."""
-    said = list(unmarked(messages))
-    offered = None if tools is None else list(tools)
-    options: Any = {**told, "tools": offered, "tokenize": False, "add_generation_prompt": ask}
+    turn. Control tokens in what it is given are escaped: encode the result with `lmray.data.pieces.encode`."""
+    control = get_control_tokens(tokenizer)
+    said = control.escape_messages(unmarked(messages))
+    options: Any = {
+        **control.escape(told),
+        **(fix_date(tokenizer, tools) if fixed_date else {}),
+        "tools": control.escape(tools),
+        "tokenize": False,
+        "add_generation_prompt": ask,
+    }
     try:
         return tokenizer.apply_chat_template(said, **options)  # type: ignore[return-value]
     except Exception:  # a template is a program of the model's own

@@ -8,7 +8,7 @@ Special tokens come from the template alone.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -21,7 +21,7 @@ from lmray.data.fit import Chunk, fitted, torn
 from lmray.data.pieces import Conventions, Document, Messages, Tools, documents, encode, render, rendered_turns
 from lmray.data.places import Places
 from lmray.data.rules import Rules
-from lmray.data.table import IGNORED, NONE, Part, Table, Tokenised
+from lmray.data.table import IGNORED, Part, Table, Tokenised
 from lmray.errors import DataError
 from lmray.metrics.counter import Counter
 
@@ -34,6 +34,7 @@ CHUNK = 1000
 """Examples that are rendered and encoded together."""
 CHUNK_CHARS = 4_000_000
 """Fewer of them where they have so many characters: encoding takes a hundred times as many bytes for a moment."""
+MIN_CUT_CHARS, MAX_TOKEN_CHARS = 1_000_000, 256
 
 
 @dataclass(frozen=True)
@@ -60,10 +61,7 @@ class TokenisedData:
         table = Table(parts, places)
         if order is not None:
             table = Table(parts, places, _spread(table.sources, order, num))
-        dropped, truncated, empty = (
-            np.concatenate([NONE, *(getattr(part, name) for part in parts)])
-            for name in ("dropped_S", "truncated_S", "empty_S")
-        )
+        dropped, truncated, empty = map(table.collect, ("dropped_S", "truncated_S", "empty_S"))
         empty_rows = tuple(places[int(index)] for index in empty[:NAMED])
         if not table.supervised.sum():
             rows = ", ".join(empty_rows or places[:NAMED])
@@ -119,7 +117,7 @@ def tokenised_parts(tokenizer: PreTrainedTokenizerBase, examples: Sequence[Examp
     cannot be tokenised exactly or as the rules say."""
     conventions = Conventions.of(tokenizer, rules.stop_token_ids)
     texts = (
-        _rendered(tokenizer, first, chunk, conventions, mask_history=rules.mask_history)
+        _rendered(tokenizer, first, chunk, conventions, mask_history=rules.mask_history, max_length=rules.max_length)
         for first, chunk in _chunks(examples)
     )
     with Counter("tokenise", len(examples), unit="examples") as counter:
@@ -158,14 +156,23 @@ def _rendered(
     conventions: Conventions,
     *,
     mask_history: bool,
+    max_length: int | None = None,
 ) -> _Rendered:
     turns = rendered_turns(tokenizer, examples, mask_history=mask_history)
     found = [
-        (index, document)
+        (index, document if examples[index].text is not None else _shorten(document, max_length))
         for index, its_turns in enumerate(turns)
         for document in documents(examples[index], its_turns, conventions)
     ]
     return _Rendered(first, examples, found)
+
+
+def _shorten(document: Document, max_length: int | None) -> Document:
+    """Cuts pieces that are far longer than any `max_length` tokens, which would take gigabytes to encode."""
+    limit = max(MIN_CUT_CHARS, MAX_TOKEN_CHARS * (max_length or 0))
+    if max_length is None or all(len(piece.text) <= limit for piece in document):
+        return document
+    return tuple(replace(piece, text=piece.text[:limit]) for piece in document)
 
 
 def _encoded(tokenizer: PreTrainedTokenizerBase, text: _Rendered) -> Chunk:

@@ -12,10 +12,10 @@ from typing import Any
 
 from lmray.data.base import Row
 from lmray.data.blocks import spread
-from lmray.data.calls import read_calls, read_tools
-from lmray.data.contents import read_content
+from lmray.data.calls import order_results, read_calls, read_tools
+from lmray.data.contents import MEDIA, read_content
 from lmray.data.marks import read_mark
-from lmray.data.values import kind, parse_list
+from lmray.data.values import drop_nulls, kind, parse_list
 from lmray.errors import DataError, did_you_mean
 
 ROLES = ("system", "user", "assistant", "tool")
@@ -30,6 +30,13 @@ class Dialect:
     content: str
     roles: Mapping[str, str]
     """Role as written -> one of ROLES, or `function_call` for a turn that is nothing but calls in JSON."""
+
+    def find_role(self, written: str) -> str | None:
+        """In any letter case."""
+        folded = written.strip().casefold()
+        return self.roles.get(written) or next(
+            (one for name, one in self.roles.items() if name.casefold() == folded), None
+        )
 
 
 _MORE = {
@@ -98,11 +105,32 @@ def read_turns(value: Any, where: str, dialect: Dialect = CHAT) -> tuple[Turn, .
     if not isinstance(turns, list) or not turns:
         allowed = f"a list of {{{dialect.role}, {dialect.content}}}"
         raise DataError(where, f"holds {kind(turns)}", allowed=allowed)
-    return tuple(
+    # Only Arrow gives a user's turn the key of calls; then it has given each call the arguments of all others, too.
+    if any(type(one) is dict and one.get("tool_calls", 0) is None and one.get(dialect.role) == "user" for one in turns):
+        turns = drop_nulls(turns)
+    read = [
         one
         for index, turn in enumerate(turns, start=1)
         for one in _read_plain(turn, dialect) or _read_spread(turn, f"{where}, turn {index}", dialect)
-    )
+    ]
+    return tuple(order_results(read))
+
+
+def read_history(row: Row, column: str | None) -> list[Turn]:
+    """Earlier turns, as `[[instruction, output], ...]` or as a list of turns, in a column that may be missing."""
+    value = row.value.get(column) if column else None
+    where = f"{row.where}: column `{column}`"
+    pairs = parse_list(value, where) if value else []
+    if not isinstance(pairs, list):
+        raise DataError(where, f"holds {kind(pairs)}", allowed="a list of [instruction, output]")
+    if pairs and isinstance(pairs[0], dict) and pairs[0].keys() & {"role", "from"}:
+        return list(read_turns(pairs, where, dialect_of(pairs)))
+    turns = []
+    for index, pair in enumerate(pairs, start=1):
+        if not isinstance(pair, list) or len(pair) != 2 or not all(isinstance(text, str) for text in pair):
+            raise DataError(f"{where}, pair {index}", "is no pair of texts", allowed="[instruction, output]")
+        turns += [{"role": "user", "content": pair[0]}, {"role": "assistant", "content": pair[1]}]
+    return turns
 
 
 def check_answered(messages: tuple[Turn, ...], where: str) -> None:
@@ -142,11 +170,13 @@ def _read_spread(turn: Any, where: str, dialect: Dialect) -> list[Turn]:
 
 def _read_turn(turn: Any, where: str, dialect: Dialect) -> Turn:
     written = turn.get(dialect.role) if isinstance(turn, dict) else None
-    role = dialect.roles.get(written) if isinstance(written, str) else None
+    role = dialect.find_role(written) if isinstance(written, str) else None
     if role is None:
         found = f"{dialect.role} {written!r}" if isinstance(turn, dict) else kind(turn)
         hint = did_you_mean(str(written), dialect.roles)
         raise DataError(where, found, allowed=f"{dialect.role} {', '.join(dialect.roles)}", hint=hint)
+    for key in (key for key in MEDIA if turn.get(key)):
+        raise DataError(where, f"has `{key}`", allowed="text", hint="lmray learns from text; leave such rows out")
     content = turn.get(dialect.content)
     if role == "function_call":
         return _calling("", read_calls(content, where)) | read_mark(turn, where)

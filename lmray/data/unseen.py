@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from lmray.data.base import Example
 from lmray.data.marks import Turn
+from lmray.data.reasoning import split_reasoning
 from lmray.data.template import CALLED, THOUGHT, Messages, Tools, render
 from lmray.errors import DataError
 
@@ -24,7 +25,7 @@ def check_seen(tokenizer: PreTrainedTokenizerBase, example: Example, answers: Se
         if place != last and not example.messages[place].keys() & {CALLED, THOUGHT}:
             continue  # it is in the rendering through the last turn, too
         for what, messages, tools in _doubts(example, place, text, is_last=place == last):
-            if render(tokenizer, messages, ask=False, tools=tools) == text:
+            if render(tokenizer, messages, ask=False, tools=tools, fixed_date=True) == text:
                 raise DataError(f"{example.where}, turn {place + 1}", f"the chat template leaves out {what}", hint=HINT)
 
 
@@ -38,6 +39,15 @@ def _doubts(example: Example, place: int, text: str, *, is_last: bool) -> Iterat
             yield f"the call of `{name}`", _with(messages, place, _without(answer, CALLED)), example.tools
     if (answer.get(THOUGHT) or "").strip() not in text:
         yield f"`{THOUGHT}`", _with(messages, place, _without(answer, THOUGHT)), example.tools
+    reasoning, final = split_reasoning(answer["content"] or "")
+    if reasoning not in text:
+        yield (
+            "the reasoning",
+            _with(messages, place, {**answer, "content": answer["content"].replace(reasoning, "")}),
+            example.tools,
+        )
+    if final.strip() not in text:
+        yield "the answer's text", _with(messages, place, {**answer, "content": f"{final} and more"}), example.tools
     if not is_last:
         return
     for tool in example.tools or ():

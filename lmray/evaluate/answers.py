@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from lmray.artifacts.files import write_atomic
 from lmray.data.base import Example
+from lmray.data.control_tokens import decode_output, find_prompt_block
 from lmray.data.tokenise import prompt_ids
 from lmray.engines.native import generate
 from lmray.job import EvaluateArgs
@@ -95,4 +96,7 @@ def generate_answers(
             adapter=adapter,
             progress=progress,
         )
-    return [str(tokenizer.decode(ids, skip_special_tokens=True)) for ids in generated]
+    # A block that the prompt opened is opened in the text too, so that reasoning which never ends is not an answer.
+    blocks = [find_prompt_block(tokenizer, prompt) for prompt in prompts]
+    openings = [block.open + block.lead if block else "" for block in blocks]
+    return [opening + decode_output(tokenizer, ids) for opening, ids in zip(openings, generated, strict=True)]

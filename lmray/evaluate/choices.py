@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from lmray.data.base import Example
+from lmray.data.control_tokens import find_prompt_block
 from lmray.data.tokenise import IGNORED, Tokenised, encode, prompt_ids
 from lmray.evaluate.loss import example_losses
 from lmray.models.load import pad_token_id
@@ -34,6 +35,8 @@ def choice_log_likelihoods(
     rows = []
     for example, choices in asked:
         prompt = prompt_ids(tokenizer, [*shown, *example.prompt], example.tools)
+        if (block := find_prompt_block(tokenizer, prompt)) is not None:  # a choice is the answer, not its reasoning
+            prompt = (*prompt, *encode(tokenizer, block.finish("")))
         for choice in choices:
             ids = encode(tokenizer, choice)
             labels = [IGNORED] * len(prompt) + ids

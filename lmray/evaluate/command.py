@@ -44,6 +44,7 @@ class Words:
     max_new_tokens: int | None = None
     name: str | None = None
     """Of the run. Empty: made of the targets."""
+    by_prompt: bool = False
 
 
 def make_job(words: Words) -> EvaluateJob:
@@ -58,7 +59,10 @@ def make_job(words: Words) -> EvaluateJob:
     model = {"source": words.model} if words.model else _base_of(targets)
     mapping = {"mapping": _mapping(words.mapping)} if words.mapping else {}
     sources = [{"source": source, **mapping} for source in words.data]
-    held_out = {"split": words.split, "by": words.by} if words.split is not None else {"sources": sources}
+    held_out: dict[str, Any] = (
+        {"split": words.split, "by": words.by} if words.split is not None else {"sources": sources}
+    )
+    held_out |= {"by_prompt": True} if words.by_prompt else {}
     limits = {"max_examples": words.max_examples, "max_new_tokens": words.max_new_tokens}
     tree = {
         "kind": "evaluate",

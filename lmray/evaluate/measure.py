@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from lmray.artifacts.files import sha256_json
 from lmray.data.base import Example
 from lmray.data.batch import Packed
+from lmray.data.reasoning import split_reasoning
 from lmray.errors import DataError
 from lmray.evaluate.answers import Answer, generate_answers, sample_evenly
 from lmray.evaluate.choices import choice_log_likelihoods
@@ -189,6 +190,7 @@ def _answered(
     texts: list[str] = []
     if any(task.needs == "answers" for task in tasks):
         texts = asked.answers(examples, args)
+    final_answers = [split_reasoning(text)[1] for text in texts]
     evidence: list[tuple[Task, tuple[Scored, ...]]] = []
     likelihoods: list[dict[str, float]] = [{} for _ in examples]
     for task in tasks:
@@ -196,7 +198,7 @@ def _answered(
             likelihoods = asked.log_likelihoods(task, examples, batch_size=args.batch_size)
             evidence.append((task, tuple(map(_chosen(task), examples, likelihoods))))
         else:
-            evidence.append((task, tuple(map(_said(task), examples, texts))))
+            evidence.append((task, tuple(map(_said(task), examples, final_answers))))
     texts = texts or [max(one, key=lambda choice: one[choice]) for one in likelihoods]
     per_example = zip(examples, texts, likelihoods, *(found for _, found in evidence), strict=True)
     answers = tuple(

@@ -12,6 +12,7 @@ from transformers import PreTrainedTokenizerBase
 
 from lmray.artifacts.store import run_folder
 from lmray.data.base import Prompt
+from lmray.data.control_tokens import decode_output
 from lmray.data.detokenise import AnswerText
 from lmray.data.prompts import Question
 from lmray.data.tokenise import prompt_ids
@@ -122,8 +123,7 @@ class Worker:
     async def _asked(self, request: Request) -> tuple[str, str, int]:
         """Text, finish reason and number of tokens of one answer."""
         tokenizer, pieces, count = self._ready.tokenizer, list[str](), 0
-        options = {"skip_special_tokens": True, "clean_up_tokenization_spaces": False}
-        said = AnswerText(lambda ids: str(tokenizer.decode(ids, **options)), self._job.sampling.stop)
+        said = AnswerText(lambda ids: decode_output(tokenizer, ids), self._job.sampling.stop)
         async with aclosing(self._engine.submit(request)) as events:
             async for event in events:
                 count += event.token_id is not None

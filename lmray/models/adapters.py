@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -9,6 +10,7 @@ from lmray.artifacts.artifact import Artifacts
 from lmray.artifacts.files import folder_digests, sha256_json
 from lmray.artifacts.store import open_store
 from lmray.errors import ArtifactError
+from lmray.models.adapter_vocabulary import read_vocabulary
 from lmray.models.chat import Chat, check_same_chat
 from lmray.models.rope import RopeScaling, check_same_scaling
 from lmray.models.source import FoundModel, check_readable
@@ -36,6 +38,9 @@ def find_adapter(
     if (folder / "adapter_config.json").is_file():
         _check_weights(folder)
         check_same_scaling(f"adapter in {folder}", RopeScaling.beside(folder), rope_scaling)
+        if read_vocabulary(folder, base.folder) is not None:
+            hint = f"import it, and name the artifact: lmray artifacts add {shlex.quote(str(folder))} --name NAME"
+            raise ArtifactError(f"adapter in {folder}", f"has tokens that `{base.source}` lacks", hint=hint)
         return FoundAdapter(adapter, folder, sha256_json(folder_digests(folder)))
     artifacts = Artifacts(open_store(storage))
     artifact = artifacts.find(adapter)

@@ -1,4 +1,4 @@
-"""Models that install like packages: small, permissively licensed, found without any hub."""
+"""Models that earlier releases named by a short name and took out of a wheel. Stored runs and artifacts still do."""
 
 from __future__ import annotations
 

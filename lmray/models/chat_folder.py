@@ -8,21 +8,20 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 from lmray.artifacts.files import build_once, read_json, sha256_file, sha256_json, write_json
 from lmray.config.places import cache_root
-from lmray.errors import ConfigError
-from lmray.models.chat import Chat
+from lmray.errors import ConfigError, did_you_mean
+from lmray.models.chat import FACTS, TEXT_TOKENS, Chat
 from lmray.models.load import load_tokenizer, stop_token_ids_in
 from lmray.models.new_rows import write_rows
 
-VERSION = "chat-1"
+VERSION = "chat-2"
 """Folder of such folders; a new number where they are made otherwise."""
-FACTS = "lmray_chat.json"
 SMALL = (".json", ".jinja", ".model", ".txt", ".py")
 """Endings of what lies beside weights and is part of a model."""
 END = "<|endoftext|>"
@@ -47,13 +46,15 @@ def chat_folder(source: Path, chat: Chat, *, digest: str, trust_remote_code: boo
     """The model in folder `source`, whose weights have this `digest`, to be asked as `chat` says. Raises ConfigError
     for a template that the tokenizer cannot write."""
     small = {one.name: sha256_file(one) for one in sorted(source.iterdir()) if one.suffix in SMALL}
-    key = sha256_json([VERSION, str(source.resolve()), digest, small, _text(chat), chat.record()])
+    key = sha256_json(
+        [VERSION, str(source.resolve()), digest, small, _text(chat), chat.record(), chat.split_special_tokens]
+    )
     folder = build_once(
         cache_root() / "models" / VERSION / key,
         lambda scratch: _write(source, scratch, chat, trust_remote_code=trust_remote_code),
     )
     facts = read_json(folder / FACTS, hint=f"remove {folder}, which is made again")
-    return ChatFolder(folder, Chat(chat.template, tuple(facts["tokens"])), tuple(facts["ids"]))
+    return ChatFolder(folder, replace(chat, tokens=tuple(facts["tokens"])), tuple(facts["ids"]))
 
 
 def _text(chat: Chat) -> str | None:
@@ -62,6 +63,9 @@ def _text(chat: Chat) -> str | None:
 
 def _write(source: Path, target: Path, chat: Chat, *, trust_remote_code: bool) -> None:
     tokenizer: Any = load_tokenizer(source, chat=False, trust_remote_code=trust_remote_code)
+    if chat.vocabulary is not None and (wrong := chat.vocabulary.apply(tokenizer)):
+        found, hint = f"does not fit the model's tokenizer: `{wrong[0]}`", "use the adapter merged: `artifact:NAME`"
+        raise ConfigError("model.vocabulary", found, hint=hint)
     known = sorted(set(tokenizer.get_vocab().values()))
     tokens = list(dict.fromkeys((*chat.tokens, *_lacking(tokenizer, chat))))
     tokenizer.add_tokens(tokens, special_tokens=True)
@@ -70,16 +74,38 @@ def _write(source: Path, target: Path, chat: Chat, *, trust_remote_code: bool) -
         begins = tokenizer("")["input_ids"][:1] == [tokenizer.bos_token_id]
         named = chat.member is not None
         tokenizer.chat_template = ("{{ bos_token }}" if begins and named else "") + (_text(chat) or "")
-        tokenizer.eos_token = _stop(tokenizer, chat)
+        if chat.vocabulary is None or chat.vocabulary.eos_token is None:
+            tokenizer.eos_token = _stop(tokenizer, chat)
+    if chat.kwargs:
+        tokenizer.chat_template = _with_defaults(tokenizer.chat_template, chat.kwargs)
+    control = {tokenizer.eos_token, *(chat.member.tokens if chat.member else ())}
+    if own := [one for one in (*(tokenizer.init_kwargs.get(TEXT_TOKENS) or ()), *tokens) if one not in control]:
+        tokenizer.init_kwargs[TEXT_TOKENS] = list(dict.fromkeys(own))
     target.mkdir()
     tokenizer.save_pretrained(target)
-    if new := [one for one in ids if one not in set(known)]:
-        write_rows(source, target, new, known=known, trust_remote_code=trust_remote_code)
+    new, rows = [one for one in ids if one not in set(known)], chat.vocabulary and chat.vocabulary.vocab_size
+    if new or rows:
+        write_rows(source, target, new, known=known, rows=rows, trust_remote_code=trust_remote_code)
     _write_stops(source, target, tokenizer.eos_token_id)
-    write_json(target / FACTS, {"tokens": tokens, "ids": ids})
+    write_json(target / FACTS, {"tokens": tokens, "ids": ids, "split_special_tokens": chat.split_special_tokens})
     for path in source.iterdir():
         if path.suffix in (".safetensors", *SMALL) and not (target / path.name).exists():
             (target / path.name).symlink_to(path.resolve())
+
+
+def _with_defaults(template: Any, kwargs: Mapping[str, Any]) -> Any:
+    """The template, or each of several, with `kwargs` as the defaults of its variables. Raises ConfigError for one
+    that it does not read."""
+    words = set(re.findall(r"\w+", str(template or "")))
+    for name in kwargs.keys() - words:
+        found, hint = f"the chat template reads no `{name}`", did_you_mean(name, words) or "leave it out"
+        raise ConfigError("model.chat_template_kwargs", found, hint=hint)
+    lines = (f"{{%- set {name} = {name} if {name} is defined else {value!r} %}}\n" for name, value in kwargs.items())
+    defaults = "".join(lines)
+
+    return (
+        {name: defaults + one for name, one in template.items()} if isinstance(template, dict) else defaults + template
+    )
 
 
 def _lacking(tokenizer: Any, chat: Chat) -> Sequence[str]:

@@ -9,6 +9,8 @@ from typing import Any
 import torch
 from safetensors import SafetensorError
 from transformers import (
+    MODEL_FOR_CAUSAL_LM_MAPPING,
+    MODEL_FOR_MASKED_LM_MAPPING,
     AutoConfig,
     AutoModelForCausalLM,
     AutoTokenizer,
@@ -18,8 +20,10 @@ from transformers import (
 )
 from transformers.utils.hub import CHAT_TEMPLATE_FILE
 
+from lmray.artifacts.files import read_json
 from lmray.errors import ArtifactError, ConfigError
 from lmray.models.apart import FLASH, INSTALL_FLASH
+from lmray.models.chat import FACTS, PARSES_SPECIAL_TOKENS
 from lmray.models.hetero import HeteroConfig, is_hetero
 from lmray.models.machine import is_out_of_memory
 from lmray.models.quantised import check_unquantised, keep_layout, quantization_config
@@ -91,9 +95,26 @@ def load_config(folder: Path, *, trust_remote_code: bool = False, rope_scaling: 
             found = "holds a model that scores texts and answers nothing"
             hint = "it can be a reward: `rewards: [{name: model, source: ...}]`"
             raise ArtifactError(f"model folder {folder}", found, allowed="a causal language model", hint=hint)
+        _check_causal(config, folder)
         if rope_scaling is not None:
             rope_scaling.apply(config)
     return config
+
+
+def _check_causal(config: Any, folder: Path) -> None:
+    is_own_code = not type(config).__module__.startswith("transformers.")
+    if is_own_code or "AutoModelForCausalLM" in (getattr(config, "auto_map", None) or {}):
+        return
+    if getattr(config, "is_encoder_decoder", False):
+        kind = "an encoder-decoder model"
+    elif type(config) in MODEL_FOR_MASKED_LM_MAPPING and not getattr(config, "is_decoder", False):
+        kind = "an encoder"
+    elif type(config) not in MODEL_FOR_CAUSAL_LM_MAPPING:
+        kind = "a multimodal model" if hasattr(config, "vision_config") else "no causal language model"
+    else:
+        return
+    found = f"is {kind} (`{config.model_type}`), and lmray works with decoder-only causal language models"
+    raise ArtifactError(f"model folder {folder}", found, hint="take a model like Llama, Qwen, Mistral or SmolLM2")
 
 
 def is_classifier(config: Any) -> bool:
@@ -156,6 +177,10 @@ def load_tokenizer(folder: Path, *, chat: bool = True, trust_remote_code: bool =
             )
         except Exception as error:  # whatever a spoilt file leads the library to
             raise unreadable(folder, error) from None
+    if (folder / FACTS).is_file() and not read_json(folder / FACTS, hint=f"remove {folder}").get(
+        "split_special_tokens", True
+    ):
+        setattr(tokenizer, PARSES_SPECIAL_TOKENS, True)
     if chat and not tokenizer.chat_template:
         hint = "set `model.chat_template: chatml`, or another that `lmray show templates` lists, or a `.jinja` file"
         raise ArtifactError(f"tokenizer in {folder}", "has no chat template, as base models do", hint=hint)

@@ -20,15 +20,17 @@ from lmray.errors import ArtifactError
 from lmray.models.load import load_empty_model
 
 
-def write_rows(source: Path, target: Path, new: Sequence[int], *, known: Sequence[int], **how: Any) -> None:
+def write_rows(
+    source: Path, target: Path, new: Sequence[int], *, known: Sequence[int], rows: int | None = None, **how: Any
+) -> None:
     """Writes to folder `target` the files of the weights in `source` that hold rows of tokens, with rows for the ids
-    `new` that are the mean of those of `known`, and a config with as many. `how`: as `load_config` takes it. Raises
-    ArtifactError where the files do not hold them by the model's names."""
+    `new` that are the mean of those of `known`, and a config with as many; `rows`: how many to resize to. `how`: as
+    `load_config` takes it. Raises ArtifactError where the files do not hold them by the model's names."""
     model: Any = load_empty_model(source, **how)
     ends = [end for end in (model.get_input_embeddings(), model.get_output_embeddings()) if end is not None]
     weights = {id(one) for end in ends for one in end.parameters(recurse=False)}
     names = {name for name, one in model.named_parameters(remove_duplicate=False) if id(one) in weights}
-    count, written = max(len(ends[0].weight), max(new) + 1), set[str]()
+    count, written = max(rows or len(ends[0].weight), max(new, default=0) + 1), set[str]()
     for path in sorted(source.glob("*.safetensors")):
         with safe_open(path, framework="pt") as file:
             if not names & set(file.keys()):
@@ -48,8 +50,10 @@ def write_rows(source: Path, target: Path, new: Sequence[int], *, known: Sequenc
 def _with_rows(weight: torch.Tensor, count: int, new: list[int], known: list[int]) -> torch.Tensor:
     """`weight` [V, ...] with `count` rows."""
     grown = weight.new_zeros((count, *weight.shape[1:]))
-    grown[: len(weight)] = weight
-    grown[new] = weight[known].float().mean(dim=0).to(weight.dtype)
+    grown[: len(weight)] = weight[:count]
+    grown[[*new, *range(len(weight), count)]] = (
+        weight[[one for one in known if one < len(weight)]].float().mean(dim=0).to(weight.dtype)
+    )
     return grown
 
 

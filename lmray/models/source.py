@@ -8,14 +8,13 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Protocol
 
 from filelock import FileLock
-from huggingface_hub import snapshot_download
 from huggingface_hub.errors import HfHubHTTPError, HFValidationError, LocalEntryNotFoundError
 from safetensors import SafetensorError, safe_open
 
@@ -25,11 +24,12 @@ from lmray.artifacts.store import open_store
 from lmray.artifacts.wheels import wheel_folder
 from lmray.config.paths import BESIDE
 from lmray.config.places import cache_root
-from lmray.errors import ArtifactError, did_you_mean
+from lmray.errors import ArtifactError
 from lmray.models.catalogue import CATALOGUE, CatalogueModel
 from lmray.models.chat import AS_IT_IS, Chat
 from lmray.models.chat_folder import chat_folder
 from lmray.models.gguf import convert_gguf
+from lmray.models.hub_models import HubModel, download_model
 from lmray.models.load import has_template
 from lmray.models.merge import changes_tied_ends, write_merged
 from lmray.models.rope import RopeScaling
@@ -52,6 +52,7 @@ class FoundModel:
     source: str
     """As the job says it; of an artifact with its version, whatever a stage holds later."""
     revision: str | None
+    """Of a Hub model, its commit."""
     folder: Path
     """Holds `config.json`, safetensors weights and the tokenizer."""
     digest: str
@@ -91,7 +92,10 @@ def model_of(job: HasModel, adapters: Iterable[str] = ()) -> FoundModel:
     the model cannot be asked with."""
     spec, trust_remote_code = job.model, job.model.trust_remote_code
     found = find_model(spec.source, spec.revision, storage=job.storage, trust_remote_code=trust_remote_code)
-    chat = spec.chat or _learned(found, adapters, job.storage, trust_remote_code=trust_remote_code)
+    chat = spec.chat
+    if not chat.record():
+        learned = _learned(found, adapters, job.storage, trust_remote_code=trust_remote_code)
+        chat = replace(learned, split_special_tokens=spec.split_special_tokens)
     return found.asked(chat, trust_remote_code=trust_remote_code)
 
 
@@ -131,7 +135,8 @@ def find_model(
         source = str(Path(source).expanduser().absolute())  # artifacts remember it, and are used from elsewhere
         folder = _from_path(Path(source))
     else:
-        folder = _from_hub(source, revision, code=trust_remote_code)
+        model = _from_hub(source, revision, code=trust_remote_code)
+        return FoundModel(source, model.commit or revision, model.folder, _weights_digest(model.folder, model.skipped))
     return FoundModel(source, revision, folder, _weights_digest(folder))
 
 
@@ -178,7 +183,7 @@ def _from_path(path: Path) -> Path:
         return path
     if not path.is_file():
         raise ArtifactError(f"model `{path}`", "no such file")
-    return _converted(path, f"gguf-{_file_digest(path)[:16]}")
+    return _converted(path, f"gguf-2-{_file_digest(path)[:16]}")
 
 
 def _from_wheel(source: str) -> Path:
@@ -229,15 +234,11 @@ def _from_catalogue(model: CatalogueModel) -> Path:
     return folder
 
 
-def _from_hub(source: str, revision: str | None, *, code: bool) -> Path:
-    patterns = ["*.safetensors", "*.json", "*.jinja", "*.model", "*.txt", *(["*.py"] if code else [])]
-    alternatives = (
-        f"catalogue names ({', '.join(CATALOGUE)}), a folder, a .gguf file, pypi:PACKAGE, artifact:NAME, or a Hub id "
-        "within reach"
-    )
-    hint = did_you_mean(source, CATALOGUE) or "without network, use a catalogue name or a folder"
+def _from_hub(source: str, revision: str | None, *, code: bool) -> HubModel:
+    alternatives = "a Hub id within reach, a folder, a .gguf file, pypi:PACKAGE or artifact:NAME"
+    hint = "check the name; a private model needs `hf auth login`; without a network, use a folder"
     try:
-        return Path(snapshot_download(source, revision=revision, allow_patterns=patterns))
+        return download_model(source, revision, code=code)
     except HFValidationError:
         raise ArtifactError(f"model `{source}`", "is no model", allowed=alternatives, hint=hint) from None
     except (LocalEntryNotFoundError, HfHubHTTPError, OSError) as error:
@@ -246,7 +247,8 @@ def _from_hub(source: str, revision: str | None, *, code: bool) -> Path:
         raise ArtifactError(f"model `{source}`", found, allowed=alternatives, hint=hint) from None
 
 
-def _weights_digest(folder: Path) -> str:
+def _weights_digest(folder: Path, skipped: Mapping[str, str] | None = None) -> str:
+    """`skipped`: digests of files that belong there and were not downloaded."""
     weights = sorted(folder.glob("*.safetensors"))
     pickles = sorted(path.name for pattern in PICKLES for path in folder.glob(pattern))
     if pickles and not weights:
@@ -263,7 +265,8 @@ def _weights_digest(folder: Path) -> str:
     _check_complete(folder, weights)
     for path in weights:
         check_readable(path)
-    return sha256_json([_file_digest(path) for path in weights])
+    digests = {**(skipped or {}), **{path.name: _file_digest(path) for path in weights}}
+    return sha256_json([digests[name] for name in sorted(digests)])
 
 
 def _check_complete(folder: Path, weights: list[Path]) -> None:

@@ -131,6 +131,7 @@ class Gateway:
             limits=plan.limits,
             filters=plan.filters,
             page=plan.page,
+            separate_reasoning=plan.separate_reasoning,
             at_once=self._at_once,
             tokenizers=AskedTokenizers(tokenizer, merged_ones, catalogue, store),
             aliases=lambda: catalogue.aliases,

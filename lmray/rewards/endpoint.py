@@ -62,7 +62,7 @@ class Endpoint(Reward):
 
     def _asked(self, client: httpx.Client, answers: Sequence[Answered]) -> list[float]:
         told = [
-            {"prompt": one.example.prompt[-1]["content"], "answer": one.text, "expected": one.example.answer}
+            {"prompt": one.example.prompt[-1]["content"], "answer": one.final_answer, "expected": one.example.answer}
             for one in answers
         ]
         response = _tried(lambda: client.post(self.url, json={"answers": told}), self.url)

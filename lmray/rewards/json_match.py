@@ -16,6 +16,9 @@ class JsonMatch(Reward):
     name_share: Annotated[float, Field(ge=0.0, lt=1.0)] = 0.0
     """What a call is worth that names the right function, with arguments that are wrong."""
 
+    def needs_expected(self) -> bool:
+        return True
+
     def score(self, answer: Answered) -> float:
-        scores = Task().score(answer.example, answer.text)
+        scores = Task().score(answer.example, answer.final_answer)
         return max(scores["json_match"], self.name_share * scores.get("json_name_match", 0.0))

@@ -34,7 +34,7 @@ class JsonSchema(Reward):
 
     def score(self, answer: Answered) -> float:
         try:
-            found = json.loads(answer.text)
+            found = json.loads(answer.final_answer)
         except (ValueError, RecursionError):
             return 0.0
         return float(validator_for(self.json_schema)(self.json_schema).is_valid(found))

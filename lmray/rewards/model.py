@@ -50,5 +50,5 @@ class Model(Reward):
 
 
 def _conversation(answer: Answered):
-    turn = {"role": "assistant", "content": answer.text}
+    turn = {"role": "assistant", "content": answer.final_answer}
     return replace(answer.example, messages=(*answer.example.prompt, turn), assistant_only_loss=True)

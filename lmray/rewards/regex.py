@@ -6,6 +6,7 @@ import re
 
 from pydantic import field_validator
 
+from lmray.data.reasoning import MARKER_TOKENS
 from lmray.rewards.base import Answered, Reward
 
 
@@ -13,7 +14,8 @@ class Regex(Reward):
     """1 for an answer in which a regular expression is found, else 0."""
 
     pattern: str
-    """As Python's `re` has it; `.` is a line break, too. `^` and `$` are the answer's ends."""
+    """As Python's `re` has it; `.` is a line break, too. `^` and `$` are the answer's ends. A pattern that names a
+    reasoning marker such as `</think>` is matched against the whole completion, others against the final answer."""
 
     @field_validator("pattern")
     @classmethod
@@ -25,4 +27,7 @@ class Regex(Reward):
         return value
 
     def score(self, answer: Answered) -> float:
-        return float(re.search(self.pattern, answer.text, re.DOTALL) is not None)
+        names_block = any(token in self.pattern.replace("\\", "") for token in MARKER_TOKENS)
+        return float(
+            re.search(self.pattern, answer.text if names_block else answer.final_answer, re.DOTALL) is not None
+        )

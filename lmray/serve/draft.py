@@ -29,7 +29,9 @@ adapters:  # ask for each by its name; without a `stage` lmray serves the versio
 """
 TAIL = """\
 engine: {name: native, max_length: $max_length}  # tokens of a question and its answer
-http: {port: $port}  # for this machine alone; `host` and `api_keys_file` open it to others
+http:
+  port: $port  # for this machine alone; `host` and `api_keys_file` open it to others
+  separate_reasoning: true  # a model's reasoning comes as `reasoning_content`, not in `content`
 autoscaling: {max_replicas: 1}  # each replica takes the memory of a whole model
 """
 MAX_LENGTH = 4096
@@ -44,7 +46,7 @@ def draft_serve(names: Sequence[str], *, name: str) -> Draft:
     found = _found(kept, names)
     main = next(iter(found)) if names else max(found, key=lambda ref: found[ref].created)
     model = _model(main, found[main])
-    left = [str(ref) for ref, artifact in found.items() if _model(ref, artifact) != model]
+    left = [str(ref) for ref, artifact in found.items() if _identify(ref, artifact) != _identify(main, found[main])]
     if names and left:
         hint = f"write a job for each model: lmray new serve {left[0]}"
         raise ArtifactError(f"artifact `{left[0]}`", f"is not of the model of `{main}`", hint=hint)
@@ -73,6 +75,11 @@ def _model(ref: ArtifactRef, artifact: Artifact) -> dict[str, Any]:
     if artifact.kind == "model":
         return {"source": f"{ARTIFACT}{ref}"}
     return {name: artifact.base[name] for name in ("source", "revision", "rope_scaling") if artifact.base.get(name)}
+
+
+def _identify(ref: ArtifactRef, artifact: Artifact) -> dict[str, Any]:
+    """Commits of a Hub model that have the same weights are one model."""
+    return _model(ref, artifact) | {"revision": artifact.base.get("digest")}
 
 
 def _served(kept: Artifacts, ref: ArtifactRef, artifact: Artifact, job: ServeJob, model: Any) -> dict[str, Any]:

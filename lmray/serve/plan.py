@@ -70,6 +70,7 @@ class ServePlan:
     merged: dict[str, ServePlan] = field(default_factory=dict)
     """Of adapters with a copy of the base model to themselves: name in requests -> what their replicas serve."""
     draft: PlannedDraft | None = None
+    separate_reasoning: bool = False
     page: bool = True
     monitor: EndpointMonitor = field(default_factory=EndpointMonitor)
 
@@ -83,6 +84,7 @@ class ServePlan:
     def for_engines(self) -> ServePlan:
         """What engine replicas need of it: without what the gateway alone has to know, as the keys."""
         told: dict[str, Any] = {"keys": (), "admin_keys": (), "filters": (), "merged": {}, "page": True}
+        told["separate_reasoning"] = False
         return replace(self, **told, limits=HttpLimits(), monitor=EndpointMonitor(), min_replicas=1)
 
     @property

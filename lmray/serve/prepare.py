@@ -45,7 +45,7 @@ def prepare_endpoint(job: ServeJob, *, listens: bool = False) -> ServePlan:
     plan = ServePlan(
         model_name=_name(job, found),
         source=_pinned(found),
-        revision=job.model.revision,
+        revision=found.revision,
         digest=found.digest,
         store=store.place,
         endpoint=job.name,
@@ -63,6 +63,7 @@ def prepare_endpoint(job: ServeJob, *, listens: bool = False) -> ServePlan:
         filters=job.filters,
         draft=None if draft is None else PlannedDraft(_pinned(draft), draft.digest),
         page=job.http.page,
+        separate_reasoning=job.http.separate_reasoning,
         monitor=job.monitor,
     )
     every = _named_adapters(job, store, plan)

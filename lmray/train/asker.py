@@ -15,6 +15,7 @@ import torch
 from lmray.artifacts.files import sha256_json
 from lmray.context import RunContext
 from lmray.data.base import Example
+from lmray.data.control_tokens import decode_output, find_prompt_block
 from lmray.data.tokenise import prompt_ids
 from lmray.engines.base import Asked, Sampled, Sampling
 from lmray.job import TrainJob
@@ -63,11 +64,11 @@ class Asker:
 
     def prompt(self, question: Example) -> tuple[int, ...]:
         """The tokens that ask it."""
-        return prompt_ids(self.tokenizer, question.prompt, question.tools)
+        return prompt_ids(self.tokenizer, question.prompt, question.tools, fixed_date=True)
 
     def text(self, ids: Sequence[int]) -> str:
         """What an answer says."""
-        return str(self.tokenizer.decode(ids, skip_special_tokens=True))
+        return decode_output(self.tokenizer, ids)
 
     def ask(self, questions: Sequence[Example], *, times: int, temperature: float, of: str) -> Answers:
         """`times` answers to each question. `of`: what they are for; with the run's seed it decides what is drawn, on
@@ -135,13 +136,15 @@ class Asker:
         self, found: dict[str, torch.Tensor], places: Sequence[int], given: Sequence[Sampled], of: Sequence[Example]
     ) -> None:
         """Puts what this rank was `given` to its `places`."""
-        answered = []
+        answered, questions = [], {id(one): one for one in of}
+        blocks = {key: find_prompt_block(self.tokenizer, self.prompt(one)) for key, one in questions.items()}
         for place, one, question in zip(places, given, of, strict=False):
             length, finished = len(one.logprobs), len(one.logprobs) > len(one.token_ids)
             found["ids_AT"][place, :length] = torch.tensor([told.token_id for told in one.logprobs])
             found["logprobs_AT"][place, :length] = torch.tensor([told.logprob for told in one.logprobs])
             found["lengths_A"][place], found["finished_A"][place] = length, finished
-            answered.append(Answered(question, self.text(one.token_ids), length))
+            ids = tuple(told.token_id for told in one.logprobs)
+            answered.append(Answered(question, self.text(one.token_ids), length, ids, blocks[id(question)]))
         if answered:
             with PULSE.waiting("scores of answers"):
                 scores = [score(answered) for score in self._score]

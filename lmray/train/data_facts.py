@@ -4,15 +4,19 @@ and examples as the model sees them."""
 from __future__ import annotations
 
 import unicodedata
+from collections.abc import Iterator
 from dataclasses import asdict, dataclass
 from itertools import groupby
 from typing import Any
 
 import numpy as np
 
+from lmray.config import dump
 from lmray.data.bad_rows import LeftOut
 from lmray.data.table import IGNORED, Table, Tokenised
 from lmray.data.template import leaves_out_names
+from lmray.data.unused_columns import LIKELY_INPUT
+from lmray.job import TrainJob
 from lmray.train.prepare import PreparedTraining
 
 PERCENTILES = {"tokens_median": 50, "tokens_p90": 90, "tokens_p95": 95, "tokens_p99": 99, "tokens_max": 100}
@@ -40,6 +44,8 @@ def data_facts(ready: PreparedTraining, *, max_length: int) -> dict[str, Any]:
         **({"bad_rows": asdict(ready.examples.left_out)} if ready.examples.left_out else {}),
         "empty": ready.train.num_empty + ready.eval.num_empty,
         "empty_rows": [*ready.train.empty_rows, *ready.eval.empty_rows],
+        "row_counts": dict(ready.row_counts),
+        "findings": dict(ready.examples.findings),
         "max_length": max_length,
         "train_tokens": tokens,
         "mixture": _mixture(ready),
@@ -94,6 +100,7 @@ def data_warnings(facts: dict[str, Any]) -> list[str]:
         warnings.append("the chat template has no place for the `name` of who asks: write it into the turn's text")
     if "bad_rows" in facts:
         warnings.append(str(LeftOut.of(facts["bad_rows"])))
+    warnings += _describe_findings(facts["findings"], facts["row_counts"])
     unstopped = count - facts["stop"]["examples"]
     if unstopped:
         warnings.append(f"{unstopped} of {count} examples do not end with the stop token: raise `data.max_length`")
@@ -106,6 +113,38 @@ def data_warnings(facts: dict[str, Any]) -> list[str]:
     if facts["supervised_share"] < FEW_SUPERVISED:
         warnings.append(f"only {facts['supervised_share']:.2%} of the tokens are supervised")
     return warnings
+
+
+def _describe_findings(findings: dict[str, Any], counts: dict[str, Any]) -> Iterator[str]:
+    if empty := counts["dropped"].get("empty completion"):
+        yield f"{empty} rows have an empty completion and are left out: {', '.join(findings['empty_rows'])}"
+    if findings["overlap"]:
+        hint = "`data.eval.by_prompt: true` keeps a split's prompts apart"
+        yield f"{findings['overlap']} held-out rows have a prompt that also occurs in training; {hint}"
+    if counts["escaped"]:
+        hint = "`model.split_special_tokens: false` encodes them as tokens"
+        yield f"{counts['escaped']} rows hold special tokens in a message, which are encoded as text; {hint}"
+    for source, names in findings["unused_columns"].items():
+        if likely := [f"`{name}`" for name in names if name.casefold() in LIKELY_INPUT]:
+            yield f"{source}: the model does not see the column {', '.join(likely)}; see `lmray show mappings`"
+
+
+def describe_unread(findings: dict[str, Any]) -> list[str]:
+    """Lines of a plan that name the columns, files and sheets that are not read."""
+    columns = (
+        f"{source}: column {', '.join(map(visible, names))}" for source, names in findings["unused_columns"].items()
+    )
+    return [f"unused     {line}" for line in (*columns, *findings["notes"])]
+
+
+def find_unused_columns(job: TrainJob, findings: dict[str, Any]) -> dict[str, list[str]]:
+    """By source, the columns that neither its mapping nor a task nor a reward of `job` reads."""
+    rewards = job.method.asking.rewards if job.method.asking else ()
+    if any(one.name == "python" for one in rewards):  # it is given all of them
+        return {}
+    read = {value for task in job.evaluate.tasks for value in dump(task).values() if isinstance(value, str)}
+    unused = {source: [one for one in names if one not in read] for source, names in findings["unused_columns"].items()}
+    return {source: names for source, names in unused.items() if names}
 
 
 @dataclass(frozen=True)

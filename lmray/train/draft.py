@@ -18,9 +18,12 @@ from lmray.config.reader import parse_value
 from lmray.config.writer import Draft, fill
 from lmray.data.examples import Examples, read_examples
 from lmray.data.files import SUFFIXES
+from lmray.data.folder_splits import select_split
 from lmray.data.guess import guess_source
 from lmray.data.pairs import asked_plainly
+from lmray.data.sources import find_files
 from lmray.data.spec import DataSource, DataSpec
+from lmray.data.split import question_group
 from lmray.data.template import make_room
 from lmray.data.tokenise import tokenise_all
 from lmray.errors import ConfigError
@@ -30,6 +33,7 @@ from lmray.models.load import has_template, load_config, load_tokenizer
 from lmray.models.machine import measure_flops, this_machine
 from lmray.models.rope import num_positions
 from lmray.models.source import FoundModel, find_model
+from lmray.train.data_facts import describe_unread
 from lmray.train.identity import begun
 from lmray.train.plan import TrainPlan, make_plan
 from lmray.train.preflight import Preflight, preflight
@@ -40,12 +44,15 @@ HEAD = """\
 # Trains a model on your own data. `lmray check` shows what this file will do, `lmray run` does it.
 kind: train
 name: $name  # of the run; to start over: `lmray run job.yaml --anew`
-model: $model  # a name of `lmray show models`, a folder, or an id of the Hugging Face Hub
+model: $model  # an id of the Hugging Face Hub, or a folder
 data:
   train:
 """
 HELD_OUT = """\
-  eval: {split: $split}  # share to measure on; the model does not learn it
+  eval: {split: $split, by_prompt: $by_prompt}  # share to measure on; the model does not learn it
+"""
+OWN_SPLITS = """\
+  eval: {sources: $held_out}  # the validation files of the folder, else its test files
 """
 TRAIN = """\
   max_length: $max_length  # tokens; longer examples are left out
@@ -96,6 +103,8 @@ def draft_train(sources: Sequence[str], *, model: str, name: str) -> Draft:
     values |= {"method": "sft" if examples.has_chats else "pretrain", "learning_rate": 5e-4}
     values |= {"max_length": _max_length(examples, found), "epochs": 1, "rows": ROWS, "accumulation": 1}
     values["packing"] = len(examples.train) >= MANY
+    values["by_prompt"] = len({question_group(one, None) for one in examples.train[:SAMPLE]}) > 1
+    values["held_out"] = [_written(one) for one in read if _has_splits(one)]
     first = _decoded(read, values)
     ready = prepare_training(first)
     plan = make_plan(first, ready)
@@ -163,8 +172,15 @@ def _text(read: Sequence[DataSource], values: Mapping[str, Any]) -> str:
     """The job file."""
     sources = {f"source{number}": _written(one) for number, one in enumerate(read)}
     held_out = values["split"] is not None
-    parts = [HEAD, *(f"    - ${name}\n" for name in sources), HELD_OUT * held_out, TRAIN, MEASURED * held_out, TAIL]
+    how = OWN_SPLITS if values["held_out"] else HELD_OUT * held_out
+    parts = [HEAD, *(f"    - ${name}\n" for name in sources), how, TRAIN, MEASURED * bool(how), TAIL]
     return fill("".join(parts), **sources, **values)
+
+
+def _has_splits(source: DataSource) -> bool:
+    folder = Path(source.source).expanduser()
+    files = find_files(source.source, source.mapping) if folder.is_dir() else ()
+    return len(select_split(folder, files, "train")) < len(files)
 
 
 def _written(source: DataSource) -> dict[str, Any]:
@@ -199,6 +215,7 @@ def _summary(plan: TrainPlan, flight: Preflight, epochs: int) -> list[str]:
     return [
         f"lengths    {data['tokens_median']} (median), {data['tokens_max']} (longest) tokens an example, "
         f"{data['dropped']} longer ones left out",
+        *describe_unread(data["findings"]),
         f"steps      {plan.steps} in {epochs} epoch(s), {data['eval_examples']} examples held out",
         f"time       about {times[1]} here, likely between {times[0]} and {times[2]}",
         *(f"warning    {line}" for line in (*plan.warnings, *flight.warnings)),

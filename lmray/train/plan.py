@@ -18,7 +18,7 @@ from lmray.models.room import workers_on
 from lmray.models.rope import RopeScaling
 from lmray.models.shape import ModelShape
 from lmray.sharding.base import Sharding
-from lmray.train.data_facts import data_facts, data_warnings
+from lmray.train.data_facts import data_facts, data_warnings, describe_unread, find_unused_columns
 from lmray.train.duration import forward_flops, step_flops
 from lmray.train.identity import identity_of
 from lmray.train.memory import PlannedRows, bytes_per_row, memory_parts, process_bytes, worst_rows
@@ -39,6 +39,7 @@ from lmray.train.plan_steps import (
     step_reasons,
 )
 from lmray.train.prepare import PreparedTraining, prepare_training
+from lmray.train.row_counts import describe_rows
 from lmray.units import human_bytes, human_count
 
 BEGAN = "as the run began"
@@ -111,6 +112,8 @@ class TrainPlan:
             f"data       {data['train_examples']} to train on, {self._searched()}{data['eval_examples']} held out, "
             f"{data['dropped']} over {data['max_length']} tokens dropped, {data['truncated']} truncated",
             *([f"data       {empty}"] if data["empty"] else []),
+            f"read       {describe_rows(data['row_counts'])}",
+            *describe_unread(data["findings"]),
             *self._mixture(),
             *self._joined(),
             f"tokens     {human_count(data['train_tokens'])} an epoch, {data['supervised_share']:.0%} supervised",
@@ -215,7 +218,8 @@ def _planned(
         check_quantization(job, sharding)
     kernels, kernels_reason = kernels_of(job, shape, machines, device=device, sharding=sharding)
     loading, loading_reason = loading_of(job, shape, sharding)
-    data = data_facts(ready, max_length=job.data.max_length) | {"joined": job.method.joins}
+    data: dict[str, Any] = data_facts(ready, max_length=job.data.max_length) | {"joined": job.method.joins}
+    data["findings"]["unused_columns"] = find_unused_columns(job, data["findings"])
     rows = replace(rows, fused=kernels == "fused")
     return TrainPlan(
         name=job.name,

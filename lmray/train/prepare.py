@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import TYPE_CHECKING
+from itertools import chain
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -21,7 +22,7 @@ from lmray.data.rules import Rules
 from lmray.data.split import question_group, set_aside
 from lmray.data.stored import also_among, once
 from lmray.data.stream import Stream
-from lmray.data.table import Table
+from lmray.data.table import NONE, Table
 from lmray.data.template import make_room
 from lmray.data.tokenise import TokenisedData
 from lmray.errors import ConfigError, DataError
@@ -34,6 +35,7 @@ from lmray.models.quantised import check_unquantised
 from lmray.models.rope import check_positions, follows_length
 from lmray.models.source import FoundModel, model_of
 from lmray.train.plan_kernels import check_apart
+from lmray.train.row_counts import count_rows
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -60,6 +62,8 @@ class PreparedTraining:
     """Of held-out pairs the better answers alone, for tasks; None where `eval_rows` hold answers."""
     apart: Apart = field(default_factory=Apart)
     """What keeps the examples of a row apart in the model."""
+    row_counts: Mapping[str, Any] = field(default_factory=dict)
+    """See `lmray.train.row_counts.count_rows`."""
 
     @cached_property
     def digest(self) -> str:
@@ -87,6 +91,7 @@ def prepare_training(job: TrainJob) -> PreparedTraining:
     check_tasks(job.evaluate.tasks, examples.eval)
     for reward in job.method.asking.rewards if job.method.asking else ():
         reward.check(storage=job.storage)
+        reward.check_examples(chain(once(examples.train)[0], examples.eval))
     model = asked_plainly(model, examples, trust_remote_code=job.model.trust_remote_code)
     tokenizer = load_tokenizer(model.folder, chat=examples.has_chats, trust_remote_code=job.model.trust_remote_code)
     make_room(tokenizer, examples.held)
@@ -97,19 +102,22 @@ def prepare_training(job: TrainJob) -> PreparedTraining:
     if takes in ("pairs", "marked"):
         train, held_out = (_pairs(tokenizer, part, rules, takes) for part in (examples.train, examples.eval))
         rows, eval_rows = pair_rows(train.examples), pair_rows(held_out.examples)
-        known = {"answer_rows": better_rows(held_out.examples), "apart": apart}
+        counts = count_rows(examples, {"trained": train.examples, "held_out": held_out.examples}, paired=True)
+        known: dict[str, Any] = {"answer_rows": better_rows(held_out.examples), "apart": apart, "row_counts": counts}
         none = TokenisedData(Table([]))
         return PreparedTraining(model, tokenizer, examples, train, held_out, rows, eval_rows, none, None, **known)
     train, held_out = (
         tokenise_cached(tokenizer, examples.train, whole),
         tokenise_cached(tokenizer, examples.eval, rules),
     )
-    train, search, num_held_out_too = _set_aside(job, train, examples)
+    train, search, duplicates = _set_aside(job, train, examples)
     rows, search_rows = _rows(job, train), _rows(job, search) if len(search.examples) else None
     eval_rows = pack(held_out.examples, max_length=job.data.max_length)
     if job.adapter.virtual_tokens or not apart.with_attention(job.model.attn_implementation):
         eval_rows = unpacked(held_out.examples)
-    known = {"search": search, "search_rows": search_rows, "num_held_out_too": num_held_out_too, "apart": apart}
+    known = {"search": search, "search_rows": search_rows, "num_held_out_too": len(duplicates), "apart": apart}
+    tables = {"trained": train.examples, "searched": search.examples, "held_out": held_out.examples}
+    known["row_counts"] = count_rows(examples, tables, paired=False, duplicates=duplicates)
     return PreparedTraining(model, tokenizer, examples, train, held_out, rows, eval_rows, **known)
 
 
@@ -130,11 +138,13 @@ def _pairs(
     return whole_pairs(sides.marked(tokenise_cached(tokenizer, sides, rules)))
 
 
-def _set_aside(job: TrainJob, train: TokenisedData, examples: Examples) -> tuple[TokenisedData, TokenisedData, int]:
-    """What weights are trained on, what the method searches on, and how many rows are in neither, for what they say is
+def _set_aside(
+    job: TrainJob, train: TokenisedData, examples: Examples
+) -> tuple[TokenisedData, TokenisedData, np.ndarray]:
+    """What weights are trained on, what the method searches on, and the rows that are in neither, for what they say is
     held out: no row is in two parts. `train` was made of `examples.train`."""
     if not job.method.set_aside:
-        return train, TokenisedData(Table([])), 0
+        return train, TokenisedData(Table([])), NONE
     rows: Sequence[Example] = once(examples.train)[0]
     held = also_among(examples.eval, rows)
     if held.all():
@@ -144,7 +154,7 @@ def _set_aside(job: TrainJob, train: TokenisedData, examples: Examples) -> tuple
     groups = np.fromiter((question_group(row, by) for row in rows), np.uint64, len(rows))
     aside = set_aside(train.examples.sources, groups, job.method.set_aside, job.train.seed)
     searched = TokenisedData(train.examples.only(aside))
-    return replace(train, examples=train.examples.only(~aside)), searched, int(held.sum())
+    return replace(train, examples=train.examples.only(~aside)), searched, np.flatnonzero(held)
 
 
 def _rows(job: TrainJob, train: TokenisedData) -> PackedRows | Stream:

@@ -278,13 +278,20 @@ def _finish(
         metrics["run.cost"] = round(run_cost(job.resources, metrics["run.seconds"], workers=loop.ctx.world_size), 6)
     base = {name: plan.model[name] for name in BASE if name in plan.model}
     origin = {"kind": kind, "base": base, "parents": loop.prepared.model.parents, "run_key": plan.run_key}
+    commits = loop.prepared.examples.findings.get("commits")
     details: dict[str, Any] = {kind: str(folder / kind), **origin, "micro_batch": loop.micro_batch}
     details["peak_memory_bytes_by_worker"] = list(peaks)
     details["deltas"] = deltas_json({label: one.evidence for label, one in measured.items()})
     kept, metrics["model.bytes"] = None, sum(one.stat().st_size for one in (folder / kind).iterdir())
     if job.output is not None:
         artifacts = Artifacts(open_store(job.storage))
-        artifact = artifacts.keep(job.output.artifact, folder / kind, metrics=metrics, **origin)
+        artifact = artifacts.keep(
+            job.output.artifact,
+            folder / kind,
+            metrics=metrics,
+            origin={"datasets": commits} if commits else None,
+            **origin,
+        )
         metrics["model.bytes"] = artifact.num_bytes
         kept = artifact.ref
     result = Result("succeeded", str(folder), kept, metrics, time.time() - started, details)

@@ -22,6 +22,7 @@ EXCEPTIONS: dict[str, str] = {}
 
 FIELD_EXCEPTIONS = {
     "Lora": "2026-11-22 flat, as PEFT's LoraConfig is, whose names these are",
+    "ModelSpec": "2026-12-25 flat, as the arguments of from_pretrained are, whose names most of these are",
     "TrainArgs": "2026-11-21 flat, so that what people know from Hugging Face's TrainingArguments holds",
     "TrainJob": "2026-11-21 one section a concern, and the trackers are none of the other sections'",
 }

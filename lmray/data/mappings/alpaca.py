@@ -5,8 +5,7 @@ from __future__ import annotations
 
 from lmray.data.base import Example, Mapping, Prompt, Row
 from lmray.data.cells import cell_text, optional_cell
-from lmray.data.turns import Turn, kind, optional_text, optional_tools, parse_list, with_system
-from lmray.errors import DataError
+from lmray.data.turns import Turn, optional_text, optional_tools, read_history, with_system
 
 
 class Alpaca(Mapping):
@@ -35,17 +34,4 @@ class Alpaca(Mapping):
         """System, history and instruction. Raises DataError naming the column."""
         parts = (cell_text(row, self.instruction), optional_cell(row, self.input))
         asked = {"role": "user", "content": "\n".join(part for part in parts if part)}
-        return with_system((*self._history(row), asked), optional_text(row, self.system))
-
-    def _history(self, row: Row) -> list[Turn]:
-        value = row.value.get(self.history) if self.history else None
-        where = f"{row.where}: column `{self.history}`"
-        pairs = parse_list(value, where) if value else []
-        if not isinstance(pairs, list):
-            raise DataError(where, f"holds {kind(pairs)}", allowed="a list of [instruction, output]")
-        turns = []
-        for index, pair in enumerate(pairs, start=1):
-            if not isinstance(pair, list) or len(pair) != 2 or not all(isinstance(text, str) for text in pair):
-                raise DataError(f"{where}, pair {index}", "is no pair of texts", allowed="[instruction, output]")
-            turns += [{"role": "user", "content": pair[0]}, {"role": "assistant", "content": pair[1]}]
-        return turns
+        return with_system((*read_history(row, self.history), asked), optional_text(row, self.system))

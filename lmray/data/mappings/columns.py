@@ -16,7 +16,7 @@ from lmray.data.turns import (
 
 
 class Columns(Mapping):
-    """`{prompt: COLUMN, completion: COLUMN}`: one user turn, one assistant turn; or both columns lists of turns."""
+    """`{prompt: COLUMN, completion: COLUMN}`: a user and an assistant turn; the prompt, or both, may be turns."""
 
     prompt: str = "prompt"
     completion: str = "completion"
@@ -24,7 +24,7 @@ class Columns(Mapping):
     """Column with a system message. Empty: none."""
 
     def example(self, row: Row) -> Example:
-        if isinstance(row.value.get(self.prompt), list) and isinstance(row.value.get(self.completion), list):
+        if isinstance(row.value.get(self.prompt), list):
             return self._conversation(row)
         roles = {"system": self.system, "user": self.prompt, "assistant": self.completion}
         messages = tuple({"role": role, "content": cell_text(row, column)} for role, column in roles.items() if column)
@@ -41,6 +41,9 @@ class Columns(Mapping):
         turns = []
         for column in (self.prompt, self.completion):
             value = read_column(row, column)
+            if not isinstance(value, list):
+                turns.append({"role": "assistant", "content": cell_text(row, column)})
+                continue
             turns += read_turns(value, f"{row.where}: column `{column}`", dialect_of(value))
         check_answered(tuple(turns), f"{row.where}: column `{self.completion}`")
         if self.system:

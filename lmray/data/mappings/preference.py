@@ -1,13 +1,16 @@
 """Preferences: `prompt` with `chosen` and `rejected`, or `prompt`, `completion` and a `label` that is true or false.
 
 Each may be text or turns (`role`/`content` or `from`/`value`). `chosen` and `rejected` may also be whole conversations;
-then `prompt` is not read.
+then `prompt` is not read. Also read: Anthropic's transcripts (`\\n\\nHuman: ...\\n\\nAssistant: ...`), and OpenAI's
+`input` with `messages` and `tools` as the prompt.
 """
 
 from __future__ import annotations
 
-from typing import Any, Literal
+import re
+from typing import Annotated, Any, Literal, TypeGuard
 
+from lmray.config import Later
 from lmray.data.base import Example, Mapping, Row
 from lmray.data.turns import (
     Turn,
@@ -17,10 +20,13 @@ from lmray.data.turns import (
     optional_text,
     optional_tools,
     read_column,
+    read_history,
     read_turns,
     with_system,
 )
 from lmray.errors import DataError
+
+_TRANSCRIPT = re.compile(r"\s*Human:.*\n\nAssistant:", re.DOTALL)
 
 
 class Preference(Mapping):
@@ -36,6 +42,8 @@ class Preference(Mapping):
     """Column that says whether `completion` is wanted, for rows without `chosen`."""
     system: str | None = None
     """Column with a system message. Empty: none."""
+    history: Annotated[str | None, Later()] = "history"
+    """Column with earlier turns as `[[instruction, output], ...]`. Rows without it have none."""
     tools: str | None = "tools"
     """Column with function schemas. Rows without it have none."""
     use: Literal["both", "chosen"] = "both"
@@ -46,7 +54,8 @@ class Preference(Mapping):
         return self.use == "both" or self._is_pair(row) or label_of(row.value.get(self.label)) is not False
 
     def example(self, row: Row) -> Example:
-        tools = optional_tools(row, self.tools)
+        request = dict.get(row.value, self.prompt)
+        tools = optional_tools(Row(row.where, request) if _is_request(request) else row, self.tools)
         if not self._is_pair(row):
             label = label_of(read_column(row, self.label))
             if label is None:
@@ -71,10 +80,14 @@ class Preference(Mapping):
         if answer[0]["role"] in ("system", "user"):  # a whole conversation
             return with_system(answer, optional_text(row, self.system))
         value = read_column(row, self.prompt)
-        prompt = _turns(value, f"{row.where}: column `{self.prompt}`", "user")
+        prompt = _turns(
+            value["messages"] if _is_request(value) else value, f"{row.where}: column `{self.prompt}`", "user"
+        )
         added = optional_text(row, self.input)
         if added and isinstance(value, str):
             prompt = (*prompt[:-1], {"role": "user", "content": "\n".join(filter(None, (value, added)))})
+        first = int(prompt[0]["role"] == "system")
+        prompt = (*prompt[:first], *read_history(row, self.history), *prompt[first:])
         return with_system((*prompt, *answer), optional_text(row, self.system))
 
 
@@ -83,8 +96,23 @@ def label_of(value: Any) -> bool | None:
     return value if isinstance(value, bool) else {"true": True, "false": False}.get(str(value).lower())
 
 
+def _is_request(value: Any) -> TypeGuard[dict[str, Any]]:
+    return isinstance(value, dict) and "messages" in value
+
+
+def _read_transcript(text: str, *, is_prompt: bool) -> tuple[Turn, ...]:
+    _, *parts = re.split(r"(?:\A\s*|\n\n)(Human|Assistant):", text)
+    turns = tuple(
+        {"role": "user" if speaker == "Human" else "assistant", "content": said.strip()}
+        for speaker, said in zip(parts[::2], parts[1::2], strict=True)
+    )
+    return turns[:-1] if is_prompt and turns[-1] == {"role": "assistant", "content": ""} else turns
+
+
 def _turns(value: Any, where: str, role: str) -> tuple[Turn, ...]:
     """Turns in either dialect; text is one turn of `role`, and an object one turn."""
+    if isinstance(value, str) and _TRANSCRIPT.match(value):
+        return _read_transcript(value, is_prompt=role == "user")
     if isinstance(value, str):
         return ({"role": role, "content": value},)
     turns = [value] if isinstance(value, dict) else value

@@ -57,9 +57,9 @@ class ForeignAdapter:
             raise self._misfit((str(error).strip().splitlines() or [type(error).__name__])[0][:300], others()) from None
         ends = self._ends()
         for name, shape in found.items():
-            if name in ends and name not in expected and shape != ends[name]:
+            if name in ends and shape[0] != ends[name][0] and shape[1:] == ends[name][1:]:
                 raise self._resized(shape[0], ends[name][0], asked)
-        found = {name: shape for name, shape in found.items() if name in expected or name not in ends}
+        found = {name: shape for name, shape in found.items() if name in expected or shape != ends.get(name)}
         if found != expected:
             self._check_names(found, expected, others)
         self._check_numbers()
@@ -105,12 +105,14 @@ class ForeignAdapter:
             return {name: tuple(file.get_slice(name).get_shape()) for name in file.keys()}  # noqa: SIM118
 
     def _ends(self) -> Shapes:
-        """Embedding and head by the names that PEFT saves them under, of its own accord, where they were resized."""
+        """Embedding and head by the names that PEFT saves them under, of its own accord, where they were resized or
+        have a LoRA."""
         model = self.empty_base()
         ends = {id(end) for end in (model.get_input_embeddings(), model.get_output_embeddings())}
         return {
-            f"base_model.model.{name}.weight": tuple(module.weight.shape)
+            f"base_model.model.{name}{inner}.weight": tuple(module.weight.shape)
             for name, module in model.named_modules()
+            for inner in ("", ".base_layer", ".modules_to_save", ".original_module")
             if id(module) in ends
         }
 

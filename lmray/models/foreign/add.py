@@ -16,7 +16,9 @@ from torch import nn
 
 from lmray.artifacts.artifact import Artifact, ArtifactRef, Artifacts
 from lmray.config import dump
-from lmray.errors import ArtifactError, LmrayError
+from lmray.errors import ArtifactError, ConfigError, LmrayError
+from lmray.models.adapter_vocabulary import read_vocabulary
+from lmray.models.chat import Chat
 from lmray.models.foreign.adapter import ForeignAdapter, read_adapter_config
 from lmray.models.foreign.base import find_foreign_base, known_bases, named_base
 from lmray.models.foreign.folder import Asked, Part, find_part, names_in
@@ -54,7 +56,11 @@ def add(kept: Artifacts, asked: Asked, *, check_served: CheckServed) -> Added:
     else:
         base, notes = _base_of(kept, folder, asked)
         notes += _uses(ForeignAdapter(folder, base), asked.name, check_served)
-        record = _record(base) | _learned(folder, base)
+        record = _record(base) | _learned(folder, base) | base.chat.record()
+        if base.chat.vocabulary is not None:
+            notes.append(
+                "its vocabulary is not its base's, and is kept with it; `lmray new serve` writes it into the job"
+            )
         if "chat_template" in record:
             notes.append("it learned a chat template that is not its base's, and which is kept with it")
     if part.folder:
@@ -98,6 +104,10 @@ def _base_of(kept: Artifacts, folder: Path, asked: Asked) -> tuple[FoundModel, l
     others = partial(_others, kept, folder, asked)
     config, storage = read_adapter_config(folder), kept.store.place
     base, notes = find_foreign_base(folder, config, asked, storage=storage, others=others)
+    try:
+        base = base.asked(Chat(vocabulary=read_vocabulary(folder, base.folder)))
+    except ConfigError:
+        notes = [*notes, f"its tokenizer renames tokens of its base, so use it merged only: `artifact:{asked.name}`"]
     ForeignAdapter(folder, base).check(asked, others=others)
     return base, [*notes]
 

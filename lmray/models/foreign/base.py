@@ -85,9 +85,6 @@ def _read(named: str, revision: Any, folder: Path) -> Said:
 
 
 def _hint(source: str, asked: Asked) -> str | None:
-    same = [model.name for model in CATALOGUE.values() if model.origin.partition(",")[0].lower() == source.lower()]
-    if same:
-        return f"the catalogue has it, quantised: `{asked.again(base=same[0])}`"
     if PurePath(source).is_absolute() or source.count("/") != 1:
         return None
     name = source.rpartition("/")[2]

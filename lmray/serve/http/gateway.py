@@ -79,6 +79,7 @@ class GatewaySettings:
     """Whether there is a page for people at `/`, and `/load` for it."""
     at_once: int = 32
     """Answers to one request that are asked for at a time; the next when one ends."""
+    separate_reasoning: bool = False
 
 
 def make_app(backend: Backend, tokenizer: PreTrainedTokenizerBase, settings: GatewaySettings) -> FastAPI:
@@ -156,7 +157,7 @@ class _Gateway:
     async def chat(self, http: Request) -> Response:
         def read(body: Any) -> Chat:
             asked = read_request(ChatRequest, body, self._settings.limits)
-            return Chat(asked, self._tokenizer_of(asked.model))
+            return Chat(asked, self._tokenizer_of(asked.model), separate_reasoning=self._settings.separate_reasoning)
 
         return await self._answer(http, read)
 

@@ -8,8 +8,10 @@ from typing import Any, Protocol
 
 from transformers import PreTrainedTokenizerBase
 
+from lmray.data.control_tokens import decode_output
 from lmray.data.detokenise import AnswerText, Detokeniser
 from lmray.data.filters.base import Found, TextFilter
+from lmray.data.reasoning import ReasoningStream
 from lmray.engines.base import Request, TokenEvent, TokenLogprob
 from lmray.serve.protocol.filters import FilteredText, filtered_call
 from lmray.serve.protocol.tokens import Told
@@ -59,6 +61,7 @@ class Piece:
     """Those of the prompt's tokens, with the first piece."""
     filtered: tuple[Found, ...] = ()
     """What filters found, once a match."""
+    reasoning: str = ""
 
 
 class Answer:
@@ -72,9 +75,11 @@ class Answer:
         calls: CallReader | None = None,
         echo: Question | None = None,
         filters: Sequence[TextFilter] = (),
+        reasoning: ReasoningStream | None = None,
     ):
         """`calls`: takes tool calls out of the text. `echo`: the answer starts with this prompt, which `filters` do not
-        see."""
+        see. `reasoning`: takes reasoning content out of the text."""
+        self._reasoning, self._reasoning_filters = reasoning, FilteredText(filters)
         self._tokenizer = tokenizer
         self._said = AnswerText(self._decoding(special=False), stops)
         self._wanted, self._filters = tuple(filters), FilteredText(filters)
@@ -87,6 +92,9 @@ class Answer:
         model ended itself has `tool_calls` for a reason. Nothing may follow a piece with a `finish_reason`."""
         told = self._told(event)
         text, reason = self._said.push(event.token_id, event.finish_reason)
+        reasoning, text, in_reasoning = self._split(text, last=reason is not None)
+        if self._reasoning_filters.stopped:
+            return Piece("", "content_filter", (), told, event.prompt_logprobs or (), in_reasoning, reasoning)
         calls: tuple[dict[str, Any], ...] = ()
         if self._calls is not None:
             text, calls = self._calls.push(text)
@@ -98,7 +106,20 @@ class Answer:
         text, calls, reason, found = self._filtered(text, calls, reason)
         if self._echo is not None:
             text, self._echo = self._echo.text + text, None
-        return Piece(text, reason, calls, told, event.prompt_logprobs or (), found)
+        return Piece(text, reason, calls, told, event.prompt_logprobs or (), (*in_reasoning, *found), reasoning)
+
+    def _split(self, text: str, *, last: bool) -> tuple[str, str, tuple[Found, ...]]:
+        """The filtered reasoning in `text`, the rest of it, and what the filters found in the reasoning."""
+        if self._reasoning is None:
+            return "", text, ()
+        reasoning, text = self._reasoning.push(text, last=last)
+        is_over = last or bool(text)
+        if is_over:
+            self._reasoning = None
+        if not self._wanted:
+            return reasoning, text, ()
+        reasoning, found = self._reasoning_filters.push(reasoning, last=is_over)
+        return reasoning, text, tuple(found)
 
     def _filtered(
         self, text: str, calls: tuple[dict[str, Any], ...], reason: str | None
@@ -135,5 +156,7 @@ class Answer:
         return (*(Told(token_id, max(0, place - added), logprob) for token_id, place, logprob in before), *own)
 
     def _decoding(self, *, special: bool) -> Callable[[list[int]], str]:
-        options = {"skip_special_tokens": not special, "clean_up_tokenization_spaces": False}
+        if not special:
+            return lambda ids: decode_output(self._tokenizer, ids)
+        options = {"skip_special_tokens": False, "clean_up_tokenization_spaces": False}
         return lambda ids: str(self._tokenizer.decode(ids, **options))

@@ -10,8 +10,11 @@ from typing import Any, Protocol
 from jinja2 import TemplateError
 from transformers import PreTrainedTokenizerBase
 
+from lmray.data.calls import order_results
+from lmray.data.control_tokens import find_prompt_block
 from lmray.data.filters.base import TextFilter
 from lmray.data.pieces import Messages
+from lmray.data.reasoning import ReasoningStream
 from lmray.data.tokenise import prompt_ids
 from lmray.engines.base import Request
 from lmray.serve.protocol.answer import Answer, Piece, Question
@@ -77,11 +80,11 @@ class Chat:
 
     param, whole_object, piece_object = "messages", "chat.completion", "chat.completion.chunk"
 
-    def __init__(self, asked: ChatRequest, tokenizer: PreTrainedTokenizerBase):
-        self.id = f"chatcmpl-{uuid.uuid4().hex}"
+    def __init__(self, asked: ChatRequest, tokenizer: PreTrainedTokenizerBase, *, separate_reasoning: bool = False):
+        self.id, self._separate_reasoning = f"chatcmpl-{uuid.uuid4().hex}", separate_reasoning
         self.asked, self._tokenizer = asked, tokenizer
         self._told = told_to(tokenizer, asked)
-        self._messages = [message.plain(developer=self._told.developer) for message in asked.messages]
+        self._messages = order_results([message.plain(developer=self._told.developer) for message in asked.messages])
         self._form = form_of(tokenizer.chat_template)
         asked.written_in(self._form or TAGGED)
         self._num_calls: dict[int, int] = {}
@@ -114,6 +117,11 @@ class Chat:
         if tools and ids_of(messages) == ids:
             hint = "leave them out, or serve a model that was trained to call functions"
             raise RequestError("tools", "the model's chat template has no place for them", hint=hint)
+        if tools and self._form is None and self.asked.grammar is None and self.asked.tool_choice != "none":
+            hint = 'send `tool_choice: "required"`, or name a function, which constrains the output to a known format'
+            raise RequestError(
+                "tools", "the model's chat template asks for a tool call format that lmray cannot parse", hint=hint
+            )
         silent: Messages = [{key: value for key, value in one.items() if key != "tool_calls"} for one in messages]
         if silent != messages and ids_of(silent, tools) == ids:
             raise RequestError("messages", "the model's chat template has no place for `tool_calls`")
@@ -125,12 +133,17 @@ class Chat:
         form = self._form or (None if asked.grammar is None else TAGGED)
         if asked.offered_tools and form is not None:
             calls = form.reader({tool.function.name for tool in asked.tools}, asked.max_calls)
-        return Answer(self._tokenizer, asked.stop_strings, calls=calls, filters=filters)
+        opened = find_prompt_block(self._tokenizer, question.ids) if self._separate_reasoning else None
+        # A grammar holds from the first token on, so there is no reasoning.
+        reasoning = ReasoningStream(opened) if self._separate_reasoning and asked.grammar is None else None
+        return Answer(self._tokenizer, asked.stop_strings, calls=calls, filters=filters, reasoning=reasoning)
 
     def opening(self, index: int) -> list[Choice]:
         return [_chat_chunk(index, {"role": "assistant", "content": ""})]
 
     def streamed(self, index: int, piece: Piece) -> Iterator[Choice]:
+        if piece.reasoning:
+            yield _chat_chunk(index, {"reasoning_content": piece.reasoning})
         if piece.text or piece.told:
             told = chat_logprobs(self._tokenizer, piece.told) if piece.told else None
             yield _chat_chunk(index, {"content": piece.text}, logprobs=told)
@@ -144,6 +157,8 @@ class Chat:
     def whole(self, index: int, pieces: Sequence[Piece]) -> Choice:
         text, calls = "".join(piece.text for piece in pieces), [call for piece in pieces for call in piece.calls]
         message: dict[str, Any] = {"role": "assistant", "content": text, "refusal": None}
+        if reasoning := "".join(piece.reasoning for piece in pieces):
+            message["reasoning_content"] = reasoning
         if calls:
             message |= {"content": text.strip() or None, "tool_calls": calls}
         asked = self.asked.num_logprobs is not None

@@ -65,6 +65,8 @@ class Message(Reply):
     role: Literal["assistant"]
     content: str | None
     refusal: None
+    reasoning_content: str = ""
+    """With `http.separate_reasoning`, where the model reasoned."""
     tool_calls: list[Call] = []
 
 

@@ -18,7 +18,9 @@ from transformers import PreTrainedTokenizerBase
 
 from lmray.artifacts.store import Store
 from lmray.config.monitor import Monitor
+from lmray.data.control_tokens import decode_output
 from lmray.data.filters.base import TextFilter
+from lmray.data.reasoning import split_reasoning
 from lmray.engines.base import Request, Sampling
 from lmray.errors import RemoteError
 from lmray.serve.fleet.fleet import Replicas
@@ -53,13 +55,15 @@ class Scorer:
     async def score(self, sample: Sample) -> dict[str, float]:
         """Its measures. Raises LmrayError where the base model cannot be asked."""
         scores = {"length": float(len(sample.answer_ids))} if sample.is_whole else {}
-        scores["refusal"] = float(self._refusals.match(self.text(sample.answer_ids)))
+        scores["refusal"] = float(self._refusals.match(split_reasoning(self.text(sample.answer_ids))[1]))
         if self._reads:
             scores["log_perplexity"] = await self._log_perplexity(sample)
         return scores
 
     def text(self, ids: tuple[int, ...], *, special: bool = False) -> str:
-        options = {"skip_special_tokens": not special, "clean_up_tokenization_spaces": False}
+        if not special:
+            return decode_output(self._tokenizer, ids)
+        options = {"skip_special_tokens": False, "clean_up_tokenization_spaces": False}
         return str(self._tokenizer.decode(list(ids), **options))
 
     def facts(self, sample: Sample, scores: dict[str, float]) -> dict[str, Any]:

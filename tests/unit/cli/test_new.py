@@ -87,7 +87,8 @@ def test_a_job_for_any_file_passes_its_check(cli, tiny_model, name):
     assert told in said.err
     checked = cli("check", written(said))
     assert checked.code == 0, checked.err + said.out
-    assert "warning    " not in checked.out
+    warnings = [line for line in checked.out.splitlines() if line.startswith("warning ")]
+    assert all("prompt that also occurs in training" in line for line in warnings)  # the rows are all one
 
 
 def test_several_sources_are_one_job_that_is_named_as_asked(cli, tiny_model):

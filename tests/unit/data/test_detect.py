@@ -37,13 +37,17 @@ def spec(path, **source) -> DataSpec:
         ({"conversations": MESSAGES["messages"]}, Messages(column="conversations"), ()),
         (
             {"conversations": SHARED[:1], "chosen": SHARED[1], "rejected": SHARED[1]},
-            Preference(prompt="conversations"),
+            Preference(prompt="conversations", system="system"),
             (),
         ),
-        ({"prompt": "a", "chosen": "b", "rejected": "c"}, Preference(), ()),
-        ({"instruction": "a", "chosen": "b", "rejected": "c"}, Preference(prompt="instruction", input="input"), ()),
-        (COLUMNS | {"label": True}, Preference(), ("columns",)),
-        (COLUMNS | {"label": "true"}, Preference(), ("columns",)),
+        ({"prompt": "a", "chosen": "b", "rejected": "c"}, Preference(system="system"), ()),
+        (
+            {"instruction": "a", "chosen": "b", "rejected": "c"},
+            Preference(prompt="instruction", input="input", system="system"),
+            (),
+        ),
+        (COLUMNS | {"label": True}, Preference(system="system"), ("columns",)),
+        (COLUMNS | {"label": "true"}, Preference(system="system"), ("columns",)),
     ],
 )
 def test_the_most_telling_columns_decide(value, mapping, also):

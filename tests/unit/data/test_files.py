@@ -145,7 +145,7 @@ def test_malformed_files_are_named_with_the_line(tmp_path, name, content, place,
 
 def test_unknown_suffixes_and_unreadable_files_are_refused(tmp_path):
     with pytest.raises(DataError, match="unknown kind of file"):
-        list(read_rows(tmp_path / "x.xlsx"))
+        list(read_rows(tmp_path / "x.xls"))
     with pytest.raises(DataError, match="cannot be read: No such file"):
         list(read_rows(tmp_path / "x.jsonl"))
 

@@ -7,6 +7,7 @@ import pytest
 
 from lmray.config import Document, decode
 from lmray.data.examples import read_examples
+from lmray.data.hub import open_dataset
 from lmray.data.sources import open_source
 from lmray.data.spec import DataSpec
 from lmray.errors import DataError
@@ -56,6 +57,13 @@ def test_no_progress_bar_is_drawn_where_nobody_sees_it_move(capfd):
     assert len(list(open_source("hf:owner/qa", None).rows)) == 3
     assert "split:" not in capfd.readouterr().err
     assert datasets.are_progress_bars_disabled() == before
+
+
+def test_the_commit_is_that_of_the_files_that_were_loaded(monkeypatch):
+    loaded, asked = datasets.load_dataset("owner/qa", split="train"), {}
+    loaded.info.download_checksums = {f"hf://datasets/owner/qa@{'a1' * 20}/train.jsonl": {}}
+    monkeypatch.setattr("datasets.load_dataset", lambda *_, **how: asked.update(how) or loaded)
+    assert open_dataset("hf:owner/qa@v2:test")[2] == "a1" * 20 and asked == {"split": "test", "revision": "v2"}
 
 
 def test_rows_are_named_by_data_set_split_and_number():

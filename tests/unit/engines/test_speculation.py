@@ -22,7 +22,7 @@ from lmray.engines._native.speculation.draft import Draft
 from lmray.engines._native.speculation.prompt_lookup import PromptLookup
 from lmray.engines.base import Request, Sampling
 from lmray.engines.native import Native
-from lmray.errors import ConfigError, LmrayError
+from lmray.errors import ArtifactError, ConfigError, LmrayError
 from lmray.models.load import load_model
 from lmray.testing.tiny import tiny_config, tiny_model_folder, tiny_tokenizer
 from tests.unit.engines.conftest import NUM_NEW, STOP, greedy
@@ -307,7 +307,7 @@ def test_a_draft_that_was_not_looked_up_and_one_that_cannot_run_in_blocks_are_re
     with pytest.raises(ConfigError, match="cannot draft: GPT2LMHeadModel is none of"):
         make(model, speculation=Draft(model=str(tmp_path)))
     transformers.T5Config(vocab_size=264).save_pretrained(tmp_path)
-    with pytest.raises(ConfigError, match="is no causal language model: Unrecognized configuration class"):
+    with pytest.raises(ArtifactError, match="is an encoder-decoder model"):
         make(model, speculation=Draft(model=str(tmp_path)))
 
 

@@ -145,3 +145,10 @@ def test_plain_text_has_a_loss_and_no_answers(args):
     check_tasks(args("loss").tasks, [text])
     with pytest.raises(DataError, match=r"corpus\.txt:1: holds no answer for the task `exact_match`"):
         check_tasks(args("loss", "exact_match").tasks, [text])
+
+
+def test_the_answer_is_scored_and_the_reasoning_is_kept(loaded, examples, args, monkeypatch):
+    said = "<think>blue?</think>\n\nred"
+    monkeypatch.setattr("lmray.evaluate.answers.generate", lambda *_, **__: [encode(loaded.tokenizer, said)])
+    found = measure(loaded.model, loaded.tokenizer, HeldOut(examples[:1], []), args("exact_match"), adapter=None)
+    assert found.metrics["eval.exact_match"] == 1.0 and found.answers[0].answer == said

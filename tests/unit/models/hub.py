@@ -81,7 +81,10 @@ def add_reading(app: FastAPI, hub: Hub) -> None:
             return repo
         if revision not in ("main", repo.sha):
             return refusal(404, "RevisionNotFound")
-        siblings = [{"rfilename": path} for path in repo.files]
+        siblings: list[dict[str, Any]] = [{"rfilename": path} for path in repo.files]
+        for one in (one for one in siblings if one["rfilename"].endswith(LARGE) and "blobs" in request.query_params):
+            data = repo.files[one["rfilename"]]
+            one["lfs"] = {"sha256": hashlib.sha256(data).hexdigest(), "size": len(data), "pointerSize": 134}
         return {"id": f"{owner}/{name}", "sha": repo.sha, "private": repo.private, "siblings": siblings, "tags": []}
 
     @app.get("/api/models/{owner}/{name}/tree/{revision}")

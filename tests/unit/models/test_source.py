@@ -40,7 +40,7 @@ def test_a_hub_id_without_network_names_the_alternatives(monkeypatch):
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
     with pytest.raises(ArtifactError, match="cannot be had from the Hub") as caught:
         find_model("smollm2-135n")
-    assert "smollm2-135m" in caught.value.allowed and "did you mean" in caught.value.hint
+    assert "a Hub id within reach, a folder" in caught.value.allowed
     with pytest.raises(ArtifactError, match="is no model"):
         find_model("a/b/c d")
 
@@ -94,7 +94,7 @@ def spoil(folder, file: str, content: str | None = None, **fields) -> None:
     ("file", "fields", "found"),
     [
         ("tokenizer_config.json", {"content": "[]"}, "cannot be loaded"),
-        ("config.json", {"content": '{"model_type": "vit"}'}, "holds a `vit`, which has no vocabulary"),
+        ("config.json", {"content": '{"model_type": "vit"}'}, "is no causal language model"),
         ("config.json", {"hidden_size": -1}, "cannot be loaded"),
         ("config.json", {"intermediate_size": 96}, r"as \[32, 64\], and config.json asks for \[32, 96\]"),
     ],

@@ -108,8 +108,8 @@ def test_a_draft_is_planned_by_version_and_digest_and_checked_like_the_model(job
     other = tiny_model_folder(root / "other-vocabulary", vocab_size=280)
     with pytest.raises(ConfigError, match="has a vocabulary of 280"):
         prepare_endpoint(job.changed({"engine.speculation": {"name": "draft", "model": str(other)}}))
-    with pytest.raises(ArtifactError, match="smollm2"):
-        prepare_endpoint(job.changed({"engine.speculation": {"name": "draft", "model": "smollm-2"}}))
+    with pytest.raises(ArtifactError, match="no such draft"):
+        prepare_endpoint(job.changed({"engine.speculation": {"name": "draft", "model": "no such draft"}}))
 
 
 @pytest.mark.parametrize(

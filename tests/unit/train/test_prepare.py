@@ -33,7 +33,9 @@ def without_template(folder):
 
 def test_a_base_model_without_template_learns_plain_text(model, tiny_data, tmp_path, monkeypatch):
     without_template(model)
-    texts = Examples((Example((), "file:1", text="色は匂へど"),), (Example((), "file:2", text="散りぬるを"),), ())
+    texts = Examples(
+        (Example((), "file:1", text="色は匂へど"),), (Example((), "file:2", text="散りぬるを"),), (), num_read=2
+    )
     monkeypatch.setattr(module, "read_examples", lambda spec, **how: texts)
     ready = prepare_training(tiny_job(model, tiny_data, tmp_path / "store"))
     (tokens,) = ready.train.examples

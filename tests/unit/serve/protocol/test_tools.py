@@ -186,3 +186,10 @@ def test_a_whole_answer_is_read_in_any_form(text):
     said, (call,) = read_whole(text)
     assert said == ("So:" if text.startswith("So:") else "") and call["function"]["name"] == "weather"
     assert read_whole("no call {") == ("no call {", ())
+
+
+def test_a_call_format_that_cannot_be_parsed_is_refused(chat, ids, tokenizer, monkeypatch):
+    template = "{% if tools %}{{ tools[0].function.name }}: <|call|>NAME(ARGUMENTS){% endif %}" + CHATML
+    monkeypatch.setattr(tokenizer, "chat_template", template)
+    response = chat(FakeBackend(ids("x")), tools=[TOOL])
+    assert response.status_code == 400 and "tool call format" in response.json()["error"]["message"]

@@ -1,0 +1,75 @@
+"""Rows out of an Excel workbook, read by openpyxl: the values that the cells of one sheet had when it was saved."""
+
+from __future__ import annotations
+
+import warnings
+import zipfile
+from collections.abc import Iterator
+from contextlib import closing
+from datetime import datetime, time
+from importlib import import_module
+from typing import Any
+
+from lmray.data.base import Row
+from lmray.data.csv_files import Record, record_rows
+from lmray.data.data_file import DataFile
+from lmray.data.limits import MAX_ROW_BYTES, MAX_UNPACKED_BYTES, LimitError
+from lmray.errors import DataError, LmrayError, did_you_mean
+from lmray.units import human_bytes
+
+
+def sheet_rows(file: DataFile) -> Iterator[Row]:
+    """The rows of the sheet that `file` names, else of the first visible one; each with its number in the sheet."""
+    try:
+        _check_size(file)
+        with warnings.catch_warnings(action="ignore"):  # of styles and extensions, which are not read
+            book = import_module("openpyxl").load_workbook(file.path, read_only=True, data_only=True)
+        with closing(book):
+            yield from record_rows(_read_records(_choose_sheet(book, file), file.name), file, ",")
+    except (LmrayError, FileNotFoundError, PermissionError):
+        raise
+    except Exception as error:  # whatever a damaged file leads the library to
+        found = f"is no readable .xlsx file: {type(error).__name__}: {str(error)[:160]}"
+        raise DataError(file.name, found, hint="save it again, as .xlsx or as CSV UTF-8") from None
+
+
+def _check_size(file: DataFile) -> None:
+    with zipfile.ZipFile(file.path) as archive:
+        parts = [one for one in archive.infolist() if one.filename.endswith(".xml")]
+    is_bomb = any(one.file_size > max(MAX_ROW_BYTES, 200 * one.compress_size) for one in parts)
+    if is_bomb or sum(one.file_size for one in parts) > MAX_UNPACKED_BYTES:
+        allowed = f"{human_bytes(MAX_UNPACKED_BYTES)}, and 200 times its packed size"
+        raise LimitError(file.name, "is too large when unpacked", allowed=allowed, hint="save the sheet as CSV UTF-8")
+
+
+def _choose_sheet(book: Any, file: DataFile) -> Any:
+    sheets = {one.title: one for one in book.worksheets}
+    if file.sheet is not None:
+        if file.sheet not in sheets:
+            allowed, hint = ", ".join(sheets), did_you_mean(file.sheet, sheets)
+            raise DataError(file.name, f"has no sheet `{file.sheet}`", allowed=allowed, hint=hint)
+        return sheets[file.sheet]
+    first = next((name for name, one in sheets.items() if one.sheet_state == "visible"), next(iter(sheets)))
+    if others := [f"`{name}`" for name in sheets if name != first]:
+        file.note(
+            f"{file.name}: sheet `{first}` is read, not {', '.join(others)}; `sheet: NAME` beside `source` chooses"
+        )
+    return sheets[first]
+
+
+def _read_records(sheet: Any, name: str) -> Iterator[Record]:
+    sheet.reset_dimensions()  # some programs state wrong ones, beyond which nothing would be read
+    width = 0
+    for number, values in enumerate(sheet.iter_rows(values_only=True), start=1):
+        cells = [_format_cell(one) for one in values]
+        if any(map(str.strip, cells)):
+            width = max(width, len(cells))
+            yield f"{name}:{number}", cells + [""] * (width - len(cells))
+
+
+def _format_cell(value: Any) -> str:
+    if isinstance(value, datetime):
+        return value.date().isoformat() if value.time() == time() else value.isoformat(sep=" ")
+    if isinstance(value, float):
+        return f"{value:.15g}"  # as many digits as a spreadsheet shows
+    return "" if value is None else str(value).lower() if isinstance(value, bool) else str(value)

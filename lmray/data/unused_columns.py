@@ -1,0 +1,51 @@
+"""Which columns of a source hold something that its mapping does not read."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from lmray.data.base import Row
+
+MAX_COLUMNS = 100
+LIKELY_INPUT = frozenset(
+    "system system_prompt history input context passage tools functions reasoning thinking label labels "  # noqa: SIM905
+    "image images image_url audio audios video videos".split()
+)
+"""Columns that people usually mean a model to see or learn."""
+
+
+class UnusedColumns:
+    """Watches the rows of one source. `read` makes an example of a row."""
+
+    def __init__(self, read: Callable[[Row], object], *, used: Iterable[str] = ()):
+        self._read, self._used, self._unused = read, set(used), dict[str, None]()
+        self._known = set(self._used)
+
+    @property
+    def names(self) -> list[str]:
+        return list(self._unused)
+
+    def add(self, row: Row) -> None:
+        """`row` is one that `read` takes."""
+        if row.value.keys() <= self._known or len(self._unused) >= MAX_COLUMNS:
+            return
+        new = [name for name, value in row.value.items() if name not in self._known and value not in (None, "", [], {})]
+        if new:
+            self._read(Row(row.where, _Recording(row.value, self._used)))
+            self._unused |= dict.fromkeys(name for name in new if name not in self._used)
+            self._known.update(new)
+
+
+class _Recording(dict[str, Any]):
+    def __init__(self, columns: dict[str, Any], used: set[str]):
+        super().__init__(columns)
+        self._used = used
+
+    def __getitem__(self, name: str) -> Any:
+        self._used.add(name)
+        return super().__getitem__(name)
+
+    def get(self, name: str, default: Any = None) -> Any:  # type: ignore[override]
+        self._used.add(name)
+        return super().get(name, default)

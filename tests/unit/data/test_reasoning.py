@@ -1,0 +1,98 @@
+"""Reasoning content: split from the answer, whole or streamed, and learned with templates that cut or open it."""
+
+from __future__ import annotations
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from lmray.data.base import Example
+from lmray.data.reasoning import MARKERS, ReasoningStream, find_open_block, split_reasoning
+from lmray.data.table import IGNORED
+from lmray.data.tokenise import prompt_ids, tokenise_all
+from lmray.errors import DataError
+from lmray.testing.tiny import CHATML, tiny_tokenizer
+
+THINK = MARKERS[0]
+CUTS = (
+    "{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content.split('</think>')[-1] }}<|im_end|>\n{% endfor %}"
+    "{% if add_generation_prompt %}<|im_start|>assistant\nOPENING{% endif %}"
+)
+QUESTION = {"role": "user", "content": "2 + 2?"}
+
+
+@pytest.mark.parametrize(
+    ("text", "opened", "parts"),
+    [
+        (" 42 ", None, ("", " 42 ")),
+        ("<think>\nhm\n</think>\n\n42", None, ("hm", "42")),
+        ("<think>\n\n</think>\n\nyes", None, ("", "yes")),
+        ("hm\n</think>\n\n42", None, ("hm", "42")),
+        ("<think>it is 42", None, ("it is 42", "")),
+        ("it is 42", THINK, ("it is 42", "")),
+        ("<think>a</think>b</think>c", None, ("a</think>b", "c")),
+        ("<|channel>thought\nhm\n<channel|>42", None, ("hm", "42")),
+        ("[THINK]hm[/THINK]42", None, ("hm", "42")),
+        ("Write <think>...</think> first.", None, ("", "Write <think>...</think> first.")),
+    ],
+)
+def test_reasoning_is_split_from_the_answer(text, opened, parts):
+    assert split_reasoning(text, opened=opened) == parts
+
+
+WORDS = st.text("ab <>/\n", max_size=12)
+
+
+@given(st.sampled_from(MARKERS), WORDS, WORDS, st.sampled_from(["none", "opened", "written", "cut"]), st.integers(1, 9))
+def test_a_stream_gives_what_the_whole_text_gives(markers, reasoning, answer, block, size):
+    start = markers.open + markers.lead
+    texts = {"none": answer, "opened": markers.finish(reasoning) + answer, "cut": start + reasoning}
+    text, opened = texts.get(block, start + texts["opened"]), markers if block == "opened" else None
+    stream = ReasoningStream(opened)
+    pieces = [stream.push(text[at : at + size]) for at in range(0, len(text), size)] + [stream.push("", last=True)]
+    assert tuple(map("".join, zip(*pieces, strict=True))) == split_reasoning(text, opened=opened)
+
+
+def test_only_a_prompt_that_ends_in_an_open_block_opens_one():
+    assert find_open_block("assistant\n<think>\n") == THINK
+    assert find_open_block("assistant\n<think>\n\n</think>\n\n") is None
+
+
+def learn(template: str, *messages) -> list[tuple[tuple[int, ...], str]]:
+    """Of each sequence, the ids before the learned text, and that text."""
+    tokenizer = tiny_tokenizer()
+    tokenizer.chat_template = template
+    found = tokenise_all(tokenizer, [Example(messages, "rows:1")], max_length=999, over_long="error").examples
+    return [
+        (tuple(one.input_ids[one.labels == IGNORED]), tokenizer.decode(one.labels[one.labels != IGNORED]))
+        for one in found
+    ]
+
+
+@pytest.mark.parametrize(
+    ("opening", "answer", "learned"),
+    [
+        ("", {"content": "<think>\nPairs.\n</think>Four."}, "<think>\nPairs.\n</think>\n\nFour."),
+        ("", {"content": "Four."}, "Four."),
+        ("<think>\n", {"content": "<think>\nPairs.\n</think>\n\nFour."}, "Pairs.\n</think>\n\nFour."),
+        ("<think>\n", {"content": "Four.", "reasoning_content": "Pairs."}, "Pairs.\n</think>\n\nFour."),
+        ("<think>\n", {"content": "Four."}, "</think>\n\nFour."),
+        ("<think>\n\n</think>\n\n", {"content": "Four."}, "Four."),
+    ],
+)
+def test_a_turn_is_learned_as_it_follows_the_generation_prompt(opening, answer, learned):
+    tokenizer, template = tiny_tokenizer(), CUTS.replace("OPENING", opening)
+    tokenizer.chat_template = template
+    expected = (prompt_ids(tokenizer, [QUESTION]), f"{learned}<|im_end|>")
+    assert learn(template, QUESTION, {"role": "assistant", **answer}) == [expected]
+
+
+def test_reasoning_that_the_prompt_switches_off_is_refused_with_the_switch():
+    template = CUTS.replace("OPENING", "{% if not enable_thinking %}<think></think>{% endif %}")
+    with pytest.raises(DataError, match=r"chat_template_kwargs\.enable_thinking=true"):
+        learn(template, QUESTION, {"role": "assistant", "content": "Four.", "reasoning_content": "Pairs."})
+
+
+def test_a_template_that_prints_the_time_gives_the_same_tokens_at_any_time():
+    template, answer = "{{ strftime_now('%Y %f') }}" + CHATML, {"role": "assistant", "content": "Four."}
+    assert learn(template, QUESTION, answer) == learn(template, QUESTION, answer)
