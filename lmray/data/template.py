@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from lmray.data.control_tokens import get_control_tokens
 from lmray.data.marks import Turn, unmarked
+from lmray.data.reasoning import MARKERS
 from lmray.data.room import PREAMBLES
 from lmray.data.turns import THOUGHTS
 
@@ -116,6 +117,8 @@ def make_room(tokenizer: PreTrainedTokenizerBase, held: Collection[str]) -> None
     template, held = tokenizer.chat_template, set(held) - {NAME}
     if not held or not isinstance(template, str):
         return
+    if any(one.close in template for one in MARKERS[1:]):  # its own block, not `<think>`: see `restore_reasoning`
+        held.discard(THOUGHT)
     for preamble in _fewest_first():
         if _shows(tokenizer, preamble + template, held):
             tokenizer.chat_template = preamble + template

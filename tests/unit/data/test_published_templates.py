@@ -10,7 +10,7 @@ from lmray.artifacts.wheels import wheel_folder
 from lmray.data.base import Example
 from lmray.data.reasoning import MARKER_TOKENS
 from lmray.data.table import IGNORED
-from lmray.data.template import FIXED_DATE, beyond_text, make_room, render
+from lmray.data.template import beyond_text, make_room, render
 from lmray.data.tokenise import prompt_ids, tokenise_all
 from lmray.errors import DataError
 from lmray.models.templates.chatml import Chatml
@@ -55,7 +55,7 @@ def check(template, messages):
     assert "QUESTION" not in learned and learned.endswith(tokenizer.eos_token), learned
     for word in ("ANSWER", "REASONS"):
         assert learned.count(word) == str(messages).count(word), learned
-    prompt = tokenizer.decode(prompt_ids(tokenizer, messages[:-1], **FIXED_DATE))
+    prompt = tokenizer.decode(prompt_ids(tokenizer, messages[:-1], fixed_date=True))
     assert tokenizer.decode(sequences[-1].input_ids).startswith(prompt), "it is trained as it is asked"
 
 
