@@ -26,7 +26,7 @@ def read_content(content: Any, where: str) -> str:
 
 def _read_part(part: Any, content: Any, where: str) -> str:
     if isinstance(part, dict):
-        said = part.get(_TEXTS.get(part.get("type"), ""))
+        said = part.get(_TEXTS.get(str(part.get("type")), ""))
         if isinstance(said, str):
             return said
         if isinstance(part.get("type"), str):

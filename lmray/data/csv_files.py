@@ -71,8 +71,9 @@ def style_of(file: DataFile) -> Style:
     with file.open() as opened:
         sample = opened.read(_SAMPLE)
     text = sample.decode("utf-8", "replace")
-    if text[: len(_SAID)].lower() == _SAID and text[len(_SAID) + 1 :].lstrip(text[len(_SAID)])[:1] in ("\r", "\n"):
-        return Style(text[len(_SAID)])
+    said = text[len(_SAID) : len(_SAID) + 1]
+    if text[: len(_SAID)].lower() == _SAID and text[len(_SAID) + 1 :].lstrip(said)[:1] in ("\r", "\n"):
+        return Style(said)
     usual = "\t" if file.kind == ".tsv" else ","
     is_cut = len(sample) == _SAMPLE
     styles = [_tried(text, one, file, is_cut) for one in sorted(DELIMITERS, key=lambda one: one != usual)]

@@ -46,7 +46,7 @@ def _parts(value: Any) -> Any:
 
 def _read(content: Any, where: str) -> list[Turn]:
     """`content` as turns that the rest of lmray reads: what each function gave is a turn of its own."""
-    role = ROLES.get(content.get("role") or "user") if isinstance(content, dict) else None
+    role = ROLES.get(str(content.get("role") or "user")) if isinstance(content, dict) else None
     if role is None:
         found = f"role {content.get('role')!r}" if isinstance(content, dict) else kind(content)
         raise DataError(where, found, allowed=f"role {', '.join(ROLES)}")

@@ -43,6 +43,11 @@ def test_unicode_text_of_excel_is_a_table(tmp_path, suffix):
     assert read(tmp_path / f"x{suffix}", text) == [{"Frage": "a", "Antwort": "b"}]
 
 
+def test_a_file_that_ends_within_its_first_line_has_no_rows(tmp_path):
+    (tmp_path / "cut.csv").write_text("sep=", encoding="utf-8")
+    assert list(read_rows(tmp_path / "cut.csv")) == []
+
+
 def test_text_with_tabs_stays_text(tmp_path):
     assert read(tmp_path / "x.txt", b"en\tde\ncat\tKatze\n") == [{"text": "en\tde\ncat\tKatze\n"}]
     assert read(tmp_path / "y.txt", "Ein Text\nin UTF-16".encode("utf-16")) == [{"text": "Ein Text\nin UTF-16"}]

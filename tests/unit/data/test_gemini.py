@@ -38,6 +38,7 @@ def test_parts_calls_and_answers_have_the_one_form():
     [
         ([], "an empty list"),
         ([turn("assistant", {"text": "a"})], "role 'assistant'"),
+        ([turn(["user"], {"text": "a"})], r"role \[.user.\]"),
         ([turn("user", {"inlineData": {"mimeType": "image/png"}})], "a part with inlineData"),
         ([turn("user", {"text": "a"})], "ends with a turn of `user`"),
     ],
