@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from pathlib import Path, PurePosixPath
+from pathlib import Path, PurePath, PurePosixPath
 
 from huggingface_hub import HfApi, constants, snapshot_download
 from huggingface_hub.errors import (
@@ -33,6 +33,7 @@ SILENCE = (ConnectionError, TimeoutError, LocalEntryNotFoundError)
 CLIENTS = ("httpx", "httpcore", "requests")
 """Whose errors say the same: which of them `huggingface_hub` asks through differs by its version."""
 _PLACE = re.compile(r"(?P<repo>[\w.\-]+/[\w.\-]+)(?P<folder>(/[\w.\-]+)*)(@(?P<revision>[^@\s]+))?", re.ASCII)
+_SNAPSHOT = re.compile(r"models--(?P<owner>.+?)--(?P<name>.+)")
 
 
 @dataclass(frozen=True)
@@ -111,3 +112,9 @@ def _refused(place: HubPlace, error: Exception) -> LmrayError:
     if isinstance(error, RepositoryNotFoundError) or status == 404:
         return ArtifactError(str(place), f"{constants.ENDPOINT} has no such repository (404)", hint="check its name")
     return RemoteError(str(place), f"{constants.ENDPOINT} failed: {status}", hint="try again later")
+
+
+def cached_id(path: PurePath) -> str | None:
+    """The Hub id of the model whose files are in folder `path` of the Hub's cache on some machine."""
+    found = _SNAPSHOT.fullmatch(path.parent.parent.name) if path.parent.name == "snapshots" else None
+    return f"{found['owner']}/{found['name']}" if found else None

@@ -25,6 +25,7 @@ from lmray.errors import ArtifactError, ConfigError
 from lmray.models.apart import FLASH, INSTALL_FLASH
 from lmray.models.chat import FACTS, PARSES_SPECIAL_TOKENS
 from lmray.models.hetero import HeteroConfig, is_hetero
+from lmray.models.hub import cached_id
 from lmray.models.machine import is_out_of_memory
 from lmray.models.quantised import check_unquantised, keep_layout, quantization_config
 from lmray.models.quiet import quiet
@@ -114,7 +115,8 @@ def _check_causal(config: Any, folder: Path) -> None:
     else:
         return
     found = f"is {kind} (`{config.model_type}`), and lmray works with decoder-only causal language models"
-    raise ArtifactError(f"model folder {folder}", found, hint="take a model like Llama, Qwen, Mistral or SmolLM2")
+    where = f"model `{repo}`" if (repo := cached_id(folder)) else f"model folder {folder}"
+    raise ArtifactError(where, found, hint="take a model like Llama, Qwen, Mistral or SmolLM2")
 
 
 def is_classifier(config: Any) -> bool:

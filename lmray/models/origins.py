@@ -9,11 +9,10 @@ from pathlib import Path, PurePath
 from lmray.artifacts.artifact import Artifacts
 from lmray.errors import ArtifactError
 from lmray.models.catalogue import CATALOGUE
-from lmray.models.hub import HUB, HubPlace
+from lmray.models.hub import HUB, HubPlace, cached_id
 from lmray.models.source import ARTIFACT, CONVERTED
 
 _ID = re.compile(r"[\w.\-]+/[\w.\-]+", re.ASCII)
-_SNAPSHOT = re.compile(r"models--(?P<owner>.+?)--(?P<name>.+)")
 
 
 @dataclass(frozen=True)
@@ -50,12 +49,6 @@ def public_model(source: str | None, kept: Artifacts) -> PublicModel:
     if _ID.fullmatch(source) and not Path(source).exists():
         return PublicModel(source, source)
     return PublicModel()
-
-
-def cached_id(path: PurePath) -> str | None:
-    """The Hub id of the model whose files are in folder `path` of the Hub's cache on some machine."""
-    found = _SNAPSHOT.fullmatch(path.parent.parent.name) if path.parent.name == "snapshots" else None
-    return f"{found['owner']}/{found['name']}" if found else None
 
 
 def _kept(ref: str, kept: Artifacts) -> PublicModel:

@@ -14,7 +14,7 @@ from lmray.config.places import cache_root
 from lmray.errors import ArtifactError, LmrayError
 from lmray.models.catalogue import CATALOGUE
 from lmray.models.foreign.folder import Asked
-from lmray.models.origins import cached_id
+from lmray.models.hub import cached_id
 from lmray.models.source import CONVERTED, FoundModel, find_model
 
 ALLOWED = "a folder, a catalogue name, a Hub id, artifact:NAME"

@@ -69,6 +69,7 @@ def test_a_rate_limit_is_waited_out_as_the_hub_says(published, monkeypatch, num_
 
 @pytest.mark.parametrize(("config", "kind"), [(T5Config, "an encoder-decoder model"), (BertConfig, "an encoder")])
 def test_a_model_that_is_no_decoder_gets_one_sentence(tmp_path, config, kind):
-    config().save_pretrained(tmp_path)
-    with pytest.raises(ArtifactError, match=f"is {kind} .*decoder-only causal language models"):
-        load_config(tmp_path)
+    folder = tmp_path / "models--acme--other" / "snapshots" / "commit"
+    config().save_pretrained(folder)
+    with pytest.raises(ArtifactError, match=f"model `acme/other`: is {kind} .*decoder-only causal language models"):
+        load_config(folder)
