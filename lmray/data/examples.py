@@ -233,7 +233,7 @@ class _Reader:
 
     def _note(self, example: Example, place: int, count: _Count) -> None:
         if self.split or self.own:
-            asked = (example.text, *(turn["content"].strip() for turn in example.messages[:-1]))
+            asked = (example.text, *((turn["content"] or "").strip() for turn in example.messages[:-1]))
             self.prompts.append(hash(asked))
         if self.answered and example.is_unanswered:
             count.empty += 1

@@ -73,11 +73,12 @@ def open_source(
         return OpenSource(module_texts(source, path), mapping, (source, _digest(path, None)))
     shown = download(source) if is_url(source) else dict.fromkeys(find_files(source, mapping))
     files, notes, folder = tuple(shown), list[str](), Path(source).expanduser()
-    if split is not None and not is_url(source) and folder.is_dir():
-        files = tuple(select_split(folder, files, split))
-        if others := [str(one.relative_to(folder)) for one in shown if one not in set(files)]:
-            named = ", ".join(others[:4]) + (f" and {len(others) - 4} more" if len(others) > 4 else "")
-            notes.append(f"{source}: read as `{split}` split, without {named}")
+    if not is_url(source) and folder.is_dir():
+        files = files if split is None else tuple(select_split(folder, files, split))
+        if others := sorted(shown.keys() - files):
+            notes.append(f"{source}: read as `{split}` split, without {_name_files(others, folder)}")
+        if books := [one for one in _list_files(folder) if kind_of(one) == ".xlsx" and one not in shown]:
+            notes.append(f"{source}: beside other tables, workbooks are not read: {_name_files(books, folder)}")
     known = mapping.reads(files) if mapping else files
     inputs = tuple((shown.get(path) or str(path), _digest(path, shown.get(path))) for path in known)
 
@@ -89,6 +90,11 @@ def open_source(
 
     rows = mapping.rows(files, read) if mapping else chain.from_iterable(map(read, files))
     return OpenSource(iter(rows), mapping, (*inputs, *notes), notes)
+
+
+def _name_files(files: list[Path], folder: Path) -> str:
+    named = ", ".join(str(one.relative_to(folder)) for one in files[:4])
+    return named + (f" and {len(files) - 4} more" if len(files) > 4 else "")
 
 
 def _columns(mapping: Mapping | None, definition: dict[str, Any] | None = None) -> tuple[str, ...]:
@@ -128,11 +134,15 @@ def find_files(source: str, mapping: Mapping | None) -> tuple[Path, ...]:
     return tuple(found)
 
 
-def _in_folder(folder: Path) -> list[Path]:
+def _list_files(folder: Path) -> list[Path]:
     def shown(file: Path) -> bool:
         return file.is_file() and not any(part.startswith((".", "~$")) for part in file.relative_to(folder).parts)
 
-    files = sorted(file for file in folder.rglob("*") if shown(file) and file.name not in DESCRIPTIONS)
+    return sorted(file for file in folder.rglob("*") if shown(file) and file.name not in DESCRIPTIONS)
+
+
+def _in_folder(folder: Path) -> list[Path]:
+    files = _list_files(folder)
     saved = {file.parent for file in files if file.name == "state.json" and any(file.parent.glob("*.arrow"))}
     # Beside the rows of `save_to_disk` lie its state, and the cached results of `map`.
     files = [
@@ -141,10 +151,8 @@ def _in_folder(folder: Path) -> list[Path]:
         if one.parent not in saved or (one.suffix == ".arrow" and not one.name.startswith("cache-"))
     ]
     tables = [file for file in files if kind_of(file) in TABLES]
-    tables = [
-        file for file in tables if kind_of(file) != ".xlsx"
-    ] or tables  # beside others, a workbook is their source
-    return tables or [file for file in files if kind_of(file) in TEXTS]
+    plain = [file for file in tables if kind_of(file) != ".xlsx"]  # beside them, a workbook is their source
+    return plain or tables or [file for file in files if kind_of(file) in TEXTS]
 
 
 def _neighbour(path: Path) -> str | None:

@@ -133,6 +133,13 @@ def test_a_prompt_of_turns_takes_an_answer_of_text(example):
     assert found.messages == (user("1 + 41?"), assistant("42"))
 
 
+def test_a_workbook_that_is_not_read_is_named(tmp_path):
+    (folder := tmp_path / "rows").mkdir()
+    write_jsonl(folder / "rows.jsonl", ROWS)
+    openpyxl.Workbook().save(folder / "more.xlsx")
+    assert read(folder).findings["notes"] == [f"{folder}: beside other tables, workbooks are not read: more.xlsx"]
+
+
 def test_a_workbook_is_read_by_sheet(tmp_path):
     book, path = openpyxl.Workbook(), tmp_path / "faq.xlsx"
     for row in (
