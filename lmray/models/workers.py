@@ -3,6 +3,7 @@ and what each of them takes."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Annotated, Any, Literal
 
@@ -76,6 +77,21 @@ def _whole_or_share(value: float) -> float:
     return int(value) if value == int(value) else value
 
 
+_LABEL = r"(?:[A-Za-z0-9](?:[\w.-]{0,61}[A-Za-z0-9])?)"
+_LABEL_KEY = re.compile(rf"(?:[a-z0-9.-]{{1,253}}/)?{_LABEL}", re.ASCII)
+_LABEL_CONDITION = re.compile(rf"!?(?:{_LABEL}?|in\({_LABEL}?(?:, ?{_LABEL}?)*\))", re.ASCII)
+
+
+def _check_selector(selector: dict[str, str]) -> dict[str, str]:
+    for key, condition in selector.items():
+        if not _LABEL_KEY.fullmatch(key):
+            raise ValueError(f"`{key}` is not a label key; hint: a name like `zone` or `ray.io/market-type`")
+        if not _LABEL_CONDITION.fullmatch(condition):
+            hint = "write `value`, `!value`, `in(a,b)` or `!in(a,b)`"
+            raise ValueError(f"`{condition}` is not a condition on label `{key}`; hint: {hint}")
+    return selector
+
+
 class Resources(Config):
     workers: Workers = ONE
     """A number, or a range within which a training run follows the machines that there are."""
@@ -84,6 +100,13 @@ class Resources(Config):
     runs of one worker that others are to have a GPU with: trials of a sweep."""
     cpus_per_worker: Annotated[int, Field(ge=1)] | None = None
     """CPU cores a worker reserves and computes with. Empty: the cores of the smallest node, shared evenly."""
+    memory_per_worker_gib: Annotated[Annotated[float, Field(gt=0)] | None, Later()] = None
+    """Host memory that Ray reserves for a worker, in GiB. It decides where workers are placed, and is not a limit."""
+    accelerator_type: Annotated[Annotated[str, Field(pattern=r"^[\w.-]+$")] | None, Later()] = None
+    """The kind of GPU, as Ray names it: `H100`, `A100-80G`, `L4`. Empty: any."""
+    label_selector: Annotated[dict[str, str], AfterValidator(_check_selector), Later()] = Field(default_factory=dict)
+    """Labels that a worker's node must have, in Ray's syntax: `{ray.io/market-type: spot, zone: "in(a,b)", pool:
+    "!serving"}`."""
     answer_workers: Annotated[Annotated[int, Field(ge=0)], Later()] = 0
     """Training by a model's own answers: so many more workers, each as large as one that trains, only draw them. 0:
     those that train do it in turn with their steps."""
@@ -113,6 +136,23 @@ class Resources(Config):
             found = f"{self.workers} workers cannot share GPUs with each other"
             raise ValueError(f"{found}; hint: `gpus_per_worker: 1`, or `workers: 1`")
         return self
+
+    @model_validator(mode="after")
+    def _check_accelerator(self):
+        if self.accelerator_type and not self.gpus_per_worker:
+            found = f"`accelerator_type` is {self.accelerator_type}, but a worker has no GPU"
+            raise ValueError(f"{found}; hint: `gpus_per_worker: 1`, or `accelerator_type: null`")
+        return self
+
+    @property
+    def memory_bytes(self) -> int:
+        """Host memory reserved for a worker; 0: none."""
+        return int((self.memory_per_worker_gib or 0) * 2**30)
+
+    @property
+    def selects_nodes(self) -> bool:
+        """Whether only some nodes of a cluster may run a worker, whatever their size."""
+        return bool(self.accelerator_type or self.label_selector)
 
     @property
     def gpu_share(self) -> float:
