@@ -10,7 +10,8 @@ import socket
 import urllib.request
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from threading import Lock, Thread
+from contextlib import suppress
+from threading import Event, Lock, Thread
 from typing import Any
 
 import pytest
@@ -29,9 +30,9 @@ NO_CLOUD = {
     "GCE_METADATA_IP": "127.0.0.1:1",
     "IDENTITY_ENDPOINT": NOWHERE,
 }
-Trouble = int | str | None
-"""How a request goes wrong: a status, `drop` (the connection ends without a word) or `lost` (it is done, and the answer
-is a 500); None: it does not."""
+Trouble = int | tuple[int, str] | str | None
+"""How a request goes wrong: a status, a status with S3's error code, `drop` (the connection ends without a word),
+`silent` (no response until `healthy`) or `lost` (it is done, and the answer is a 500); None: it does not."""
 
 
 class BucketServer:
@@ -47,6 +48,9 @@ class BucketServer:
         self._trouble: deque[Trouble] = deque()
         self.down: Trouble = None
         """While it is set, every request goes wrong like this."""
+        self.ignored_headers: list[str] = []
+        """Request headers that it does not implement."""
+        self._healthy = Event()
         self.requests: list[str] = []
         """`METHOD PATH?QUERY` of all, oldest first."""
         self._server = serving.make_server("127.0.0.1", 0, self._answer, threaded=True, request_handler=quiet)
@@ -67,7 +71,9 @@ class BucketServer:
     def healthy(self) -> None:
         """No request goes wrong any more."""
         self._trouble.clear()
-        self.down = None
+        self.down, self.ignored_headers = None, []
+        self._healthy.set()
+        self._healthy = Event()
 
     def stop(self) -> None:
         self._server.shutdown()
@@ -76,6 +82,9 @@ class BucketServer:
     def _answer(self, environ: dict[str, Any], start: Callable[..., Any]) -> Iterable[bytes]:
         query = f"?{environ['QUERY_STRING']}" if environ["QUERY_STRING"] else ""
         self.requests.append(f"{environ['REQUEST_METHOD']} {environ['PATH_INFO']}{query}")
+        for header in self.ignored_headers:
+            environ.pop(f"HTTP_{header.upper().replace('-', '_')}", None)
+        healthy = self._healthy
         trouble = self.down or (self._trouble.popleft() if self._trouble else None)
         if trouble is None:
             return self._do(environ, start)
@@ -84,11 +93,17 @@ class BucketServer:
             trouble = 500
         else:
             environ["wsgi.input"].read(int(environ.get("CONTENT_LENGTH") or 0))
-        if trouble == "drop":
-            environ["werkzeug.socket"].shutdown(socket.SHUT_RDWR)
+        if trouble == "silent":
+            healthy.wait(120)
+        if trouble in ("drop", "silent"):
+            with suppress(OSError):
+                environ["werkzeug.socket"].shutdown(socket.SHUT_RDWR)
+            start("500 TROUBLE", [])
             return []
-        start(f"{trouble} TROUBLE", [("Content-Type", "text/plain"), ("Content-Length", "0")])
-        return []
+        status, code = trouble if isinstance(trouble, tuple) else (trouble, "")
+        body = f"<Error><Code>{code}</Code></Error>".encode() if code else b""
+        start(f"{status} TROUBLE", [("Content-Type", "text/plain"), ("Content-Length", str(len(body)))])
+        return [body]
 
     def _do(self, environ: dict[str, Any], start: Callable[..., Any]) -> Iterable[bytes]:
         if environ["REQUEST_METHOD"] != "PUT":

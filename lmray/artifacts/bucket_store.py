@@ -9,7 +9,7 @@ import hashlib
 import os
 import re
 import tempfile
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
@@ -21,10 +21,11 @@ import obstore
 from obstore.exceptions import AlreadyExistsError, BaseError, PreconditionError
 from obstore.store import from_url
 
-from lmray.artifacts.bucket_errors import explained, is_no_bucket
+from lmray.artifacts.bucket_errors import explained, is_no_bucket, is_unanswered
+from lmray.artifacts.bucket_upload import request_timeout_s, run_while_alive
 from lmray.artifacts.patience import Patience
 from lmray.config.places import cache_root
-from lmray.errors import ConfigError, did_you_mean
+from lmray.errors import CapacityError, ConfigError, did_you_mean
 from lmray.pulse import PULSE
 
 if TYPE_CHECKING:
@@ -37,12 +38,19 @@ SCHEMES = ("s3", "gs", "az")
 PART_BYTES = 16 * 2**20
 """Larger files travel in parts of this size, CONNECTIONS of them at a time."""
 CONNECTIONS = 8
+SMALL_UPLOAD_BYTES = 256 * 2**10
+"""Up to this size an upload is an ordinary request, which READ_TIMEOUT limits; see `bucket_upload` for larger ones."""
+READ_TIMEOUT = "30s"
 COPIED_BYTES = 5 * 10**9
 """S3 copies no larger object in one request."""
 MOST_PARTS = 9000
 """A cloud takes 10,000 at most."""
 ENDPOINTS = ("AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT", "AZURE_STORAGE_ENDPOINT", "AZURE_ENDPOINT")
 WAITING = Patience()
+MARK = ".lmray"
+"""The object on which conditional writes are tested."""
+_REACHED: set[str] = set()
+"""Places at which a request of this process has succeeded."""
 
 
 class BucketStore:
@@ -54,6 +62,8 @@ class BucketStore:
         self.place = checked_url(url)
         self.root = cache_root() / "buckets" / hashlib.sha256(self.place.encode()).hexdigest()[:16]
         self._patience, self._retries = patience, retries
+        self._upload_clients: dict[int, ObjectStore] = {}
+        self._is_checked = False
 
     def get(self, key: str) -> bytes | None:
         held = self._ask(f"reading {self.place}/{key}", lambda: self._held(key))
@@ -62,11 +72,28 @@ class BucketStore:
     def put(self, key: str, content: bytes | Path) -> None:
         size = len(content) if isinstance(content, bytes) else content.stat().st_size
         part = max(PART_BYTES, -(-size // MOST_PARTS))
-        PULSE.beat(f"writing {self.place}/{key}")
-        self._ask(
-            f"writing {self.place}/{key}",
-            lambda: obstore.put(self._bucket, key, content, chunk_size=part, max_concurrency=CONNECTIONS),
+        what = f"writing {self.place}/{key}"
+        PULSE.beat(what)
+        if size <= SMALL_UPLOAD_BYTES:
+            self._ask(what, lambda: obstore.put(self._bucket, key, content))
+            return
+        client = self._upload_client(min(size, part * CONNECTIONS))
+        self._upload(
+            what, lambda: obstore.put_async(client, key, content, chunk_size=part, max_concurrency=CONNECTIONS)
         )
+
+    def _upload(self, what: str, request: Callable[[], Awaitable[object]]) -> None:
+        """Runs a request whose response may take long, for as long as the server answers other requests."""
+
+        async def is_alive() -> bool:
+            PULSE.beat(what)
+            try:
+                await obstore.head_async(self._bucket_once, MARK)
+            except (BaseError, OSError) as error:
+                return not is_unanswered(error)
+            return True
+
+        self._ask(what, lambda: run_while_alive(request, is_alive, place=self.place))
 
     def fetch(self, key: str, path: Path) -> bool:
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -103,6 +130,10 @@ class BucketStore:
         """The keys of `list`, each with what is another whenever it holds something else."""
         return {one["path"]: one["e_tag"] or "" for one in self._below(prefix) if not _is_hidden(one["path"])}
 
+    def list_all(self, prefix: str) -> Sequence[str]:
+        """The keys of `list` and the hidden ones."""
+        return sorted(one["path"] for one in self._below(prefix))
+
     def listed(self, prefix: str) -> Listing:
         return Listing({one["path"]: _stamp(one) for one in self._below(prefix)})
 
@@ -135,7 +166,10 @@ class BucketStore:
 
     def compare_and_swap(self, key: str, expected: bytes | None, content: bytes) -> bool:
         """Where an answer is lost, the write is asked for again, and what is there then counts as its own if it is
-        equal: `content` that two may write at once must say whose it is."""
+        equal: `content` that two may write at once must say whose it is. Raises CapacityError where the server ignores
+        conditional writes."""
+        if not self._is_checked:
+            self.check_writable()
         tries = 0
 
         def swap() -> bool:
@@ -156,8 +190,9 @@ class BucketStore:
 
     def copy(self, key: str, target: str) -> None:
         """Sets `target` to what `key` holds; the content stays where it is, unless it is more than a cloud copies."""
-        if int((self.stamp(key) or [0])[-1]) <= COPIED_BYTES:
-            self._ask(f"copying {self.place}/{key}", lambda: obstore.copy(self._bucket, key, target))
+        if (size := int((self.stamp(key) or [0])[-1])) <= COPIED_BYTES:
+            client = self._upload_client(min(size, PART_BYTES * CONNECTIONS))  # a server may answer only at the end
+            self._upload(f"copying {self.place}/{key}", lambda: obstore.copy_async(client, key, target))
             return
         with tempfile.TemporaryDirectory(prefix="lmray-") as scratch:
             if self.fetch(key, Path(scratch) / "object"):
@@ -182,14 +217,31 @@ class BucketStore:
             self._ask(f"removing {self.place}/{found[0]}", ask)
 
     def check_writable(self) -> None:
-        self._ask(f"writing to {self.place}", self._write_mark)
+        self._ask(f"writing to {self.place}", self._check_conditional_writes)
+        self._is_checked = True
 
-    def _write_mark(self) -> None:
-        """The one request that needs all: the server, the bucket, the right to write, conditional writes."""
-        try:
-            obstore.put(self._bucket_once, ".lmray", b"a store of lmray\n", mode="create")
-        except AlreadyExistsError:
+    def _check_conditional_writes(self) -> None:
+        """Needs the server, the bucket and the right to write, and demands a refusal for each kind of condition."""
+        if self._write_mark("create") and self._write_mark("create"):
+            ignored = "If-None-Match"
+        elif self._write_mark({"e_tag": f'"{"0" * 32}"', "version": "1"}):
+            ignored = "If-Match"
+        else:
             return
+        raise CapacityError(
+            self.place,
+            f"the server ignores `{ignored}` on writes, so two writers of one run or stage would overwrite each other",
+            allowed="a server with conditional writes (If-None-Match and If-Match)",
+            hint="upgrade the server, or set `storage` in the job, or LMRAY_STORE, to a folder that all nodes share",
+        )
+
+    def _write_mark(self, condition: Any) -> bool:
+        """Whether the server accepted the write."""
+        try:
+            obstore.put(self._bucket_once, MARK, b"a store of lmray\n", mode=condition)
+        except (AlreadyExistsError, PreconditionError):
+            return False
+        return True
 
     def _held(self, key: str) -> tuple[bytes, ObjectMeta] | None:
         found = self._found(key)
@@ -233,9 +285,11 @@ class BucketStore:
 
         def explaining() -> T:
             try:
-                return request()
+                result = request()
             except (BaseError, FileNotFoundError) as error:
-                raise explained(error, self.place) from None
+                raise explained(error, self.place, had_credentials=self.place in _REACHED) from None
+            _REACHED.add(self.place)
+            return result
 
         if self._patience is None:
             return explaining()
@@ -250,11 +304,23 @@ class BucketStore:
         """For conditional writes: one that is asked for again unseen would be refused by what it wrote itself."""
         return self._connect(0)
 
-    def _connect(self, retries: int) -> ObjectStore:
+    def _upload_client(self, bytes_in_flight: int) -> ObjectStore:
+        timeout_s = request_timeout_s(bytes_in_flight)
+        if timeout_s not in self._upload_clients:
+            self._upload_clients[timeout_s] = self._connect(self._retries, upload_timeout_s=timeout_s)
+        return self._upload_clients[timeout_s]
+
+    def _connect(self, retries: int, *, upload_timeout_s: int | None = None) -> ObjectStore:
+        options = client_options(os.environ)
         backoff: Any = {"init_backoff": timedelta(milliseconds=100), "max_backoff": timedelta(seconds=1), "base": 2}
         config: RetryConfig = {"max_retries": retries, "retry_timeout": timedelta(seconds=30), "backoff": backoff}
+        if upload_timeout_s is not None:
+            options.pop("read_timeout")
+            options["timeout"] = timedelta(seconds=upload_timeout_s)
+            # A slow part that fails is sent again, not the whole file; longer, and its signature could expire.
+            config["retry_timeout"] = timedelta(minutes=4)
         try:
-            return from_url(self.place, client_options=client_options(os.environ), retry_config=config)
+            return from_url(self.place, client_options=options, retry_config=config)
         except BaseError as error:
             raise explained(error, self.place) from None
 
@@ -281,7 +347,8 @@ class Listing:
 def client_options(environment: Mapping[str, str]) -> ClientConfig:
     """How to connect: limits that notice a server that fell silent, and not one that sends much. Raises ConfigError for
     an endpoint that is no URL."""
-    options: ClientConfig = {"connect_timeout": "5s", "read_timeout": "30s", "timeout": "1h", "allow_http": False}
+    options: ClientConfig = {"connect_timeout": "5s", "read_timeout": READ_TIMEOUT, "allow_http": False}
+    options["timeout"] = "30days"  # obstore cannot turn it off, and `digest` reads an object of any size in one request
     for name in ENDPOINTS:
         endpoint = environment.get(name) or "https://"
         if not re.match(r"https?://", endpoint):

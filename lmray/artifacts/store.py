@@ -87,7 +87,7 @@ class Store(Listed, Protocol):
         ...
 
     def check_writable(self) -> None:
-        """Raises CapacityError where nothing can be written. Asks a bucket once."""
+        """Raises CapacityError where nothing can be written, or a bucket ignores conditional writes."""
         ...
 
 

@@ -6,6 +6,7 @@ import pytest
 
 from lmray.artifacts.bucket_errors import explained
 from lmray.artifacts.bucket_store import BucketStore, client_options
+from lmray.artifacts.home import home_of
 from lmray.artifacts.patience import Patience, StoreAwayError, passing
 from lmray.artifacts.store import open_store
 from lmray.config.places import cache_root
@@ -50,6 +51,7 @@ def test_every_verb_waits_for_a_bucket_that_is_away_and_says_so(verb, trouble, w
     time = Time(then=bucket_server.healthy)
     store = time.store(bucket)
     store.put("a", b"1")
+    store.check_writable()
     bucket_server.down = trouble
     assert VERBS[verb](store, tmp_path)
     first, last = time.said
@@ -99,6 +101,7 @@ def test_a_single_failure_is_not_worth_a_word(bucket, bucket_server):
 def test_a_swap_whose_answer_was_lost_counts_once(expected, bucket, bucket_server):
     time = Time()
     store = time.store(bucket)
+    store.check_writable()
     if expected:
         store.put("a", expected)
         bucket_server.trouble(None)  # it reads what is there first
@@ -184,13 +187,37 @@ def test_credentials_that_cannot_be_used_are_told_before_anything_is_asked(url, 
     assert name in str(caught.value.hint) and time.said == []
 
 
-def test_a_check_costs_one_request_and_is_right_the_second_time(bucket, bucket_server):
+def test_a_check_costs_few_requests_and_is_right_the_second_time(bucket, bucket_server):
     store = Time().store(bucket)
-    for _ in range(2):
+    for num_requests in (3, 2):
         before = len(bucket_server.requests)
         store.check_writable()
-        assert len(bucket_server.requests) == before + 1
+        assert len(bucket_server.requests) == before + num_requests
     assert store.list("") == []
+
+
+@pytest.mark.parametrize("header", ["If-None-Match", "If-Match"])
+def test_a_server_that_ignores_a_condition_is_refused_before_a_lease_is_taken(header, bucket, bucket_server):
+    bucket_server.ignored_headers = [header]
+    store = Time().store(bucket)
+    for _ in range(2):  # without the mark and with it
+        with pytest.raises(CapacityError, match=f"ignores `{header}`"):
+            store.check_writable()
+    with pytest.raises(CapacityError, match=f"ignores `{header}`"), home_of(store, "runs/r").only_writer():
+        pass
+    with pytest.raises(CapacityError, match=f"ignores `{header}`"):
+        store.compare_and_swap("artifacts/a/stages.json", None, b"[]")
+    assert store.list_all("") == [".lmray"]
+
+
+@pytest.mark.parametrize("verb", ["put", "create", "get"])
+def test_a_request_timeout_with_status_400_is_retried(verb, bucket, bucket_server, tmp_path):
+    time = Time(then=bucket_server.healthy)
+    store = time.store(bucket)
+    assert store.compare_and_swap("a", None, b"1")
+    bucket_server.down = (400, "RequestTimeout")
+    assert VERBS[verb](store, tmp_path)
+    assert "400 Bad Request (RequestTimeout)" in time.said[0] and time.pauses == 3
 
 
 @pytest.mark.parametrize(

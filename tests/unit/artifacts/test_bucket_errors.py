@@ -1,0 +1,98 @@
+"""A credential service that fails for a moment is waited for; a machine that has none is told so at once."""
+
+from __future__ import annotations
+
+import json
+import threading
+from collections.abc import Iterator
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+import pytest
+
+from lmray.artifacts import bucket_store
+from lmray.artifacts.bucket_store import BucketStore
+from lmray.artifacts.patience import StoreAwayError
+from lmray.errors import CapacityError
+from tests.buckets import NOWHERE
+from tests.unit.artifacts.test_bucket_store import Time
+
+ROLE = {"AccessKeyId": "id", "SecretAccessKey": "not-to-be-seen", "Token": "t", "Expiration": "2100-01-01T00:00:00Z"}
+
+
+class CredentialService(ThreadingHTTPServer):
+    """A mock of EC2's instance metadata service, on loopback."""
+
+    failure: int | str | None = None
+    """A status, `drop` or `silent`."""
+
+    def __init__(self):
+        super().__init__(("127.0.0.1", 0), _Handler)
+        self.closed = threading.Event()
+
+
+class _Handler(BaseHTTPRequestHandler):
+    server: CredentialService
+
+    def do_GET(self) -> None:
+        failure = self.server.failure
+        if failure == "silent":
+            self.server.closed.wait(60)
+        if isinstance(failure, str):
+            return
+        body = json.dumps(ROLE).encode() if self.path.endswith("/role") else b"role"
+        self.send_response(failure or 200)
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body)
+
+    def do_PUT(self) -> None:
+        self.do_GET()
+
+    def log_message(self, *_: object) -> None:
+        return
+
+
+@pytest.fixture
+def service(bucket, monkeypatch) -> Iterator[CredentialService]:
+    with CredentialService() as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        monkeypatch.setenv("AWS_METADATA_ENDPOINT", f"http://127.0.0.1:{server.server_port}")
+        monkeypatch.delenv("AWS_ACCESS_KEY_ID")
+        monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
+        yield server
+        server.closed.set()
+        server.shutdown()
+
+
+@pytest.mark.parametrize(
+    ("failure", "words"),
+    [(429, "answers 429"), (500, "answers 500"), ("drop", "does not answer"), ("silent", "answer (timed out)")],
+)
+def test_a_credential_service_that_fails_for_a_moment_is_retried(failure, words, service, bucket, monkeypatch):
+    if failure == "silent":
+        monkeypatch.setattr(bucket_store, "READ_TIMEOUT", "300ms")
+    service.failure = failure
+    time = Time(then=lambda: setattr(service, "failure", None), after=1)
+    store = time.store(bucket)
+    store.put("a", b"1")
+    assert f"the credential service for {bucket}" in time.said[0] and words in time.said[0]
+    assert store.get("a") == b"1"
+
+
+def test_a_machine_without_a_role_is_told_at_once(service, bucket):
+    service.failure = 404
+    with pytest.raises(CapacityError, match="no credentials for it were found"):
+        Time().store(bucket).get("a")
+
+
+def test_a_service_that_refuses_connections_is_down_only_if_it_once_worked(service, bucket, monkeypatch):
+    def read_without_service() -> None:
+        with monkeypatch.context() as patch:
+            patch.setenv("AWS_METADATA_ENDPOINT", NOWHERE)
+            BucketStore(bucket, patience=None, retries=0).get("a")
+
+    with pytest.raises(CapacityError, match="no credentials for it were found"):
+        read_without_service()
+    BucketStore(bucket).put("a", b"1")
+    with pytest.raises(StoreAwayError, match=r"credential service .* does not answer \(Connection refused"):
+        read_without_service()

@@ -1,0 +1,81 @@
+"""A slow link is not a dead server. The timeouts are scaled down from seconds to tenths of one."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import os
+
+import pytest
+
+from lmray.artifacts import bucket_store, bucket_upload
+from lmray.artifacts.bucket_store import BucketStore
+from lmray.artifacts.patience import StoreAwayError
+from lmray.pulse import PULSE
+from tests.slow_link import slow_link
+
+CONTENT = os.urandom(2**20)
+BITS_PER_S = 8 * len(CONTENT) / 1.2
+"""CONTENT takes more than twice the read timeout of `store`."""
+
+
+@pytest.fixture
+def store(bucket, monkeypatch) -> BucketStore:
+    """It connects at its first request."""
+    BucketStore(bucket).put("there", CONTENT)
+    monkeypatch.setattr(bucket_store, "READ_TIMEOUT", "500ms")
+    monkeypatch.setattr(bucket_upload, "PROBE_INTERVAL_S", 0.05)
+    return BucketStore(bucket, patience=None, retries=0)
+
+
+def test_an_upload_may_take_longer_than_every_timeout_while_the_server_answers(store, bucket_server, monkeypatch):
+    monkeypatch.setattr(bucket_upload, "MAX_SILENCE_S", 0.9)
+    beats = PULSE.beats
+    with slow_link(bucket_server.url, bits_per_s=BITS_PER_S) as url, monkeypatch.context() as patch:
+        patch.setenv("AWS_ENDPOINT_URL", url)
+        store.put("large", CONTENT)
+    assert PULSE.beats > beats + 2, "the hang watchdog sees progress"
+    assert BucketStore(store.place).get("large") == CONTENT
+
+
+@pytest.mark.slow
+def test_a_download_may_take_longer_than_the_read_timeout(store, bucket_server, monkeypatch, tmp_path):
+    with slow_link(bucket_server.url, bits_per_s=BITS_PER_S) as url:
+        monkeypatch.setenv("AWS_ENDPOINT_URL", url)
+        assert store.get("there") == CONTENT
+        assert store.digest("there") == hashlib.sha256(CONTENT).hexdigest()
+        monkeypatch.setattr(bucket_store, "PART_BYTES", len(CONTENT) // 4)
+        assert store.fetch("there", tmp_path / "copy") and (tmp_path / "copy").read_bytes() == CONTENT
+
+
+@pytest.mark.parametrize("verb", ["put", "get"])
+def test_a_silent_server_is_noticed(verb, store, bucket_server, monkeypatch):
+    monkeypatch.setattr(bucket_upload, "MAX_SILENCE_S", 0.2)
+    bucket_server.down = "silent"
+    with pytest.raises(StoreAwayError, match=r"does not answer \(" + ("silent for" if verb == "put" else "timed out")):
+        store.put("large", CONTENT) if verb == "put" else store.get("there")
+
+
+@pytest.mark.slow
+def test_one_stalled_connection_to_a_live_server_times_out(store, bucket_server, monkeypatch):
+    monkeypatch.setattr(bucket_store, "request_timeout_s", lambda _: 1)
+    monkeypatch.setattr(bucket_upload, "PROBE_INTERVAL_S", 0.5)
+    bucket_server.trouble("silent")
+    with pytest.raises(StoreAwayError, match="timed out"):
+        store.put("large", CONTENT)
+
+
+@pytest.mark.parametrize("size", [0, 300_000, 2**24 + 1, 2**27])
+def test_the_timeout_of_a_request_suffices_at_the_slowest_rate(size):
+    needed_s = size / bucket_upload.MIN_BYTES_PER_S
+    assert needed_s < bucket_upload.request_timeout_s(size) <= 30 + 2 * needed_s
+
+
+def test_an_upload_works_inside_an_event_loop(bucket):
+    store = BucketStore(bucket)
+
+    async def upload() -> None:
+        store.put("large", CONTENT)
+
+    asyncio.run(upload())
+    assert store.get("large") == CONTENT
