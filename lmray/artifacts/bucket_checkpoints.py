@@ -154,7 +154,7 @@ class BucketCheckpoints:
         return [one for one in sorted(self._names()) if self._store.get(self._key(one, MANIFEST)) is not None]
 
     def _set_aside(self, name: str) -> None:
-        for key in self._store.list(self._key(name, "")):
+        for key in self._store.list_all(self._key(name, "")):
             self._store.copy(key, key.replace(f"/{name}/", f"/{REJECTED}{name}/", 1))
         self._remove(name)
 

@@ -22,6 +22,7 @@ EVERY_S = 3.0
 """Between two looks at a bucket; longer where a look takes long."""
 SHARE = 0.05
 """Of the time that looks may take at most."""
+MAX_PAUSE_S = 60.0
 
 
 class BucketHome:
@@ -55,8 +56,9 @@ class BucketHome:
         other = self.beside(name)
 
         def copy() -> None:
-            for key in self._store.list(f"{self._prefix}/"):
-                self._store.copy(key, f"{other._prefix}{key.removeprefix(self._prefix)}")
+            for key in self._store.list_all(f"{self._prefix}/"):  # a sharded checkpoint has a `.metadata`
+                if not key.endswith(".lock"):
+                    self._store.copy(key, f"{other._prefix}{key.removeprefix(self._prefix)}")
             self._store.remove(f"{self._prefix}/")
 
         self._waited("moving", copy)
@@ -72,7 +74,7 @@ class BucketHome:
             self._waited("writing to", lambda: lease.take(wait_s=wait_s))
             before = self._lease
             try:
-                with Renewing(lease) as self._lease:
+                with Renewing(lease, say=self._patience.say) as self._lease:
                     yield
             finally:
                 self._lease = before
@@ -81,7 +83,10 @@ class BucketHome:
     def kept(self, patience: Patience, *, attempt: str | None = None) -> Iterator[None]:
         attempt = attempt or secrets.token_hex(8)
         self._waited("reading", lambda: self._copy.bring(attempt=attempt), patience)
-        with _Beside(self._pass_on, say=patience.say, what=f"writing {self.place}"):
+        with (  # two threads: an upload that is slow or fails must not hold up a stop
+            _Beside(lambda: self._copy.send(passing=True), say=patience.say, what=f"writing {self.place}"),
+            _Beside(self._poll_stop, say=patience.say, what=f"reading {self.place}/{STOP}", reports_outages=False),
+        ):
             try:
                 yield
             except BaseException:
@@ -101,15 +106,15 @@ class BucketHome:
         except Exception as error:
             patience.say(f"warning: what {self.folder} tells of the failure is not in {self.place}: {error}")
 
-    def _pass_on(self) -> None:
-        self._copy.send(passing=True)
+    def _poll_stop(self) -> None:
         if self._store.get(f"{self._prefix}/{STOP}") is not None:
             (self.folder / STOP).touch()
 
     @contextmanager
     def followed(self) -> Iterator[None]:
+        say, what = self._patience.say, f"reading {self.place}"
         try:
-            with _Beside(lambda: self._copy.bring(passing=True)):
+            with _Beside(lambda: self._copy.bring(passing=True), say=say, what=what, reports_outages=False):
                 yield
         finally:
             self.look()
@@ -178,11 +183,11 @@ class BucketHome:
 
 
 class _Beside:
-    """Does `act` now and then beside the length of a block. `say` hears once that a bucket is away, and once that it is
-    back; what no waiting mends shows when the work itself needs the bucket."""
+    """Does `act` now and then beside the length of a block, whatever it raises. `say` is told once of an error that is
+    not transient and, with `reports_outages`, of one that is; and once that it is over."""
 
-    def __init__(self, act: Callable[[], None], *, say: Callable[[str], None] = lambda _: None, what: str = ""):
-        self._act, self._say, self._what = act, say, what
+    def __init__(self, act: Callable[[], None], *, say: Callable[[str], None], what: str, reports_outages: bool = True):
+        self._act, self._say, self._what, self._reports_outages = act, say, what, reports_outages
         self._over = threading.Event()
         self._thread = threading.Thread(target=self._work, name="lmray-copy", daemon=True)
 
@@ -194,23 +199,30 @@ class _Beside:
         self._thread.join()
 
     def _work(self) -> None:
-        pause_s, away = EVERY_S, False
+        pause_s, reported = EVERY_S, set[str]()
         while not self._over.wait(pause_s):
             began = time.monotonic()
             try:
                 self._act()
             except Exception as error:
-                trouble = passing(error)
-                if trouble is None:
-                    return
-                if not away:
-                    self._say(f"{self._what} failed: {trouble}; the run goes on, its files wait")
-                away = True
+                self._report(error, reported)
+                pause_s = EVERY_S
             else:
-                if away:
+                if reported:
                     self._say(f"{self._what}: done, no file is missing")
-                away = False
-            pause_s = max(EVERY_S, (time.monotonic() - began) / SHARE)
+                reported.clear()
+                pause_s = min(max(EVERY_S, (time.monotonic() - began) / SHARE), MAX_PAUSE_S)
+
+    def _report(self, error: Exception, reported: set[str]) -> None:
+        trouble = passing(error)
+        kind = "outage" if trouble else type(error).__name__
+        if kind in reported or (trouble and not self._reports_outages):
+            return
+        reported.add(kind)
+        if trouble:
+            self._say(f"{self._what} failed: {trouble}; the run goes on, its files wait")
+        else:
+            self._say(f"warning: {self._what} failed and is retried: {error}")
 
 
 def _is_written(folder: Path) -> bool:

@@ -33,6 +33,10 @@ KERNEL, PROCESSES = Path("/proc/sys/kernel/random/boot_id"), Path("/proc/self/ns
 """Linux's names for a machine since it was switched on, and for those of its processes that see each other."""
 
 
+class LeaseHeldError(CapacityError):
+    """The lease belongs to another process."""
+
+
 class Objects(Protocol):
     """What a lease asks of a bucket."""
 
@@ -110,18 +114,18 @@ class Lease:
         self._written = content
         return True
 
-    def _busy(self, owner: dict[str, Any]) -> CapacityError:
+    def _busy(self, owner: dict[str, Any]) -> LeaseHeldError:
         who = f" ({_name(owner)})" if owner else ""
         hint = "wait for it, stop it, or choose another `name`"
-        return CapacityError(self._place, f"another process is running this run{who}", hint=hint)
+        return LeaseHeldError(self._place, f"another process is running this run{who}", hint=hint)
 
 
 class Renewing:
-    """Renews `lease` beside the length of a block, and gives it back after it. What goes wrong meanwhile shows at the
-    next `renew` that somebody waits for."""
+    """Renews `lease` beside the length of a block, and gives it back after it. Only the loss of the lease ends
+    the renewals; `say` gets a warning for that, and one for each other error that is not transient."""
 
-    def __init__(self, lease: Lease):
-        self._lease, self._over = lease, threading.Event()
+    def __init__(self, lease: Lease, *, say: Callable[[str], None] = say_on_stderr):
+        self._lease, self._say, self._over = lease, say, threading.Event()
         self._thread = threading.Thread(target=self._work, name="lmray-lease", daemon=True)
 
     def __enter__(self) -> Lease:
@@ -138,14 +142,19 @@ class Renewing:
                 raise
 
     def _work(self) -> None:
+        reported = None
         while not self._over.wait(RENEW_S):
             try:
                 self._lease.renew()
-            except CapacityError:
+            except LeaseHeldError as error:
+                self._say(f"warning: lost the lease on {error.where}: {error.found}")
                 return
             except Exception as error:
-                if passing(error) is None:
-                    raise
+                if passing(error) is None and str(error) != reported:
+                    reported = str(error)
+                    self._say(f"warning: renewing the lease failed and is retried: {error}")
+            else:
+                reported = None
 
 
 def _owner(held: bytes | None) -> dict[str, Any] | None:

@@ -15,6 +15,7 @@ from lmray.artifacts.lease import FREE
 from lmray.artifacts.patience import Patience, StoreAwayError
 from lmray.artifacts.store import open_store
 from lmray.errors import CapacityError, CheckpointError
+from lmray.testing.waiting import wait_until
 from tests.unit.artifacts.test_home import commit, part
 
 
@@ -102,3 +103,39 @@ def test_the_failure_of_the_work_is_not_hidden_by_that_of_the_bucket(home, bucke
         bucket_server.down = 503
         _ = 1 / 0
     assert "tells of the failure is not in s3://" in said[0]
+
+
+@pytest.mark.parametrize("status", [400, 403])
+def test_a_stop_arrives_after_an_error_that_is_not_transient(status, home, bucket, bucket_server, monkeypatch):
+    monkeypatch.setattr(bucket_home, "EVERY_S", 0.01)
+    said = []
+    with home.kept(Patience(say=said.append)):
+        bucket_server.down = status
+        wait_until(lambda: said, "a warning", timeout_s=20)
+        bucket_server.healthy()
+        open_store(bucket).put("runs/r/stop", b"")
+        wait_until(home.is_asked_to_stop, "the stop", timeout_s=20)
+    assert said[0].startswith(f"warning: reading {home.place}/stop failed and is retried") and str(status) in said[0]
+
+
+def test_a_stop_arrives_while_an_upload_hangs(home, bucket, monkeypatch):
+    monkeypatch.setattr(bucket_home, "EVERY_S", 0.01)
+    sending = []
+
+    def send(*, passing: bool = False) -> None:
+        sending.append(passing)
+        wait_until(home.is_asked_to_stop, "the stop", timeout_s=20)
+
+    monkeypatch.setattr(home._copy, "send", send)
+    with home.kept(Patience()):
+        wait_until(lambda: sending, "an upload", timeout_s=20)
+        open_store(bucket).put("runs/r/stop", b"")
+        wait_until(home.is_asked_to_stop, "the stop", timeout_s=10)
+
+
+def test_a_renamed_run_keeps_the_hidden_files_of_its_checkpoints_and_no_lease(home, bucket):
+    store, metadata = open_store(bucket), f"{checkpoint_name(2)}/shards/.metadata"
+    store.put(f"runs/r/{metadata}", b"1")
+    with home.only_writer():
+        home.move("r.1")
+    assert store.list_all("runs") == [f"runs/r.1/{metadata}"]

@@ -9,7 +9,9 @@ import pytest
 
 from lmray.artifacts import lease
 from lmray.artifacts.lease import LOST_S, Lease, Renewing
+from lmray.artifacts.patience import StoreAwayError
 from lmray.errors import CapacityError
+from lmray.testing.waiting import wait_until
 
 
 class Objects(dict):
@@ -136,3 +138,36 @@ def test_it_is_renewed_beside_a_block_and_given_back_after_it(make, monkeypatch)
         while len(renewed) < 3:
             pass
     assert make.store["lock"] == lease.FREE
+
+
+@pytest.mark.parametrize(
+    ("error", "num_warnings"),
+    [(StoreAwayError("503"), 0), (CapacityError("s3://b", "access is refused"), 1), (ValueError("a bug"), 1)],
+)
+def test_no_error_ends_the_renewals(error, num_warnings, make, monkeypatch):
+    monkeypatch.setattr(lease, "RENEW_S", 0.001)
+    one, errors, swap = make(), [error] * 3, make.store.compare_and_swap
+    one.take()
+    taken = make.store["lock"]
+
+    def failing(*arguments) -> bool:
+        if errors:
+            raise errors.pop()
+        return swap(*arguments)
+
+    make.store.compare_and_swap = failing
+    with Renewing(one, say=make.said.append):
+        wait_until(lambda: make.store["lock"] != taken, "a renewal after the errors", timeout_s=20)
+    assert make.said == [f"warning: renewing the lease failed and is retried: {error}"] * num_warnings
+
+
+def test_a_lost_lease_is_reported_and_left_to_its_new_owner(make, monkeypatch):
+    monkeypatch.setattr(lease, "RENEW_S", 0.001)
+    one = make()
+    one.take()
+    elsewhere(make.store, token="another")
+    taken = make.store["lock"]
+    with Renewing(one, say=make.said.append):
+        wait_until(lambda: make.said, "a warning", timeout_s=20)
+    (warning,) = make.said
+    assert "lost the lease on s3://b/runs/one" in warning and "node-7" in warning and make.store["lock"] == taken
