@@ -207,7 +207,7 @@ def shortest(examples: Any, count: int) -> list[Any]:
 def _model_of(job: EvaluateJob, target: Target, model: FoundModel) -> FoundModel:
     if target.model is None:
         return model
-    return find_model(target.model, storage=job.storage, trust_remote_code=job.model.trust_remote_code)
+    return find_model(target.model, storage=job.storage, trust_remote_code=job.model.trust_remote_code, weights=False)
 
 
 def _check_tokenizer(found: FoundModel, tokenizer: Any, model: FoundModel, *, trust_remote_code: bool) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,7 @@ from lmray.artifacts.files import build_once, read_json, sha256_file, sha256_jso
 from lmray.config.places import cache_root
 from lmray.errors import ConfigError, did_you_mean
 from lmray.models.chat import FACTS, TEXT_TOKENS, Chat
+from lmray.models.hub_models import list_weight_files
 from lmray.models.load import load_tokenizer, stop_token_ids_in
 from lmray.models.new_rows import write_rows
 
@@ -53,6 +55,9 @@ def chat_folder(source: Path, chat: Chat, *, digest: str, trust_remote_code: boo
         cache_root() / "models" / VERSION / key,
         lambda scratch: _write(source, scratch, chat, trust_remote_code=trust_remote_code),
     )
+    for name in list_weight_files(source):  # links to shards that are not downloaded yet, for `fetch_weights`
+        with suppress(FileExistsError):
+            (folder / name).symlink_to((source / name).resolve())
     facts = read_json(folder / FACTS, hint=f"remove {folder}, which is made again")
     return ChatFolder(folder, replace(chat, tokens=tuple(facts["tokens"])), tuple(facts["ids"]))
 
@@ -89,7 +94,7 @@ def _write(source: Path, target: Path, chat: Chat, *, trust_remote_code: bool) -
     _write_stops(source, target, tokenizer.eos_token_id)
     write_json(target / FACTS, {"tokens": tokens, "ids": ids, "split_special_tokens": chat.split_special_tokens})
     for path in source.iterdir():
-        if path.suffix in (".safetensors", *SMALL) and not (target / path.name).exists():
+        if path.suffix in (".safetensors", *SMALL) and path.exists() and not (target / path.name).exists():
             (target / path.name).symlink_to(path.resolve())
 
 

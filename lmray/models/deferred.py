@@ -6,7 +6,6 @@ are in no file, and what the model's own code makes them.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
@@ -21,6 +20,7 @@ from transformers import GenerationConfig
 from transformers.conversion_mapping import get_model_conversion_mapping
 from transformers.core_model_loading import WeightConverter
 
+from lmray.models.hub_models import fetch_weights, list_shards, read_headers
 from lmray.models.load import load_config, make_model, unreadable
 from lmray.models.quiet import quiet
 from lmray.models.rope import RopeScaling
@@ -34,8 +34,8 @@ def reads_whole(model: Any, folder: Path) -> str | None:
     """Why the weights of `model`, which is on the meta device, cannot be read one by one as they lie in `folder`, or
     None. `transformers` may join, split, rename, leave out or keep in another type what it reads."""
     try:
-        files = open_weights(folder)
-        stored = {name: file.get_slice(name) for name, file in files.items()}
+        headers = read_headers(folder, _list_files(folder))
+        stored = {name: header for tensors in headers.values() for name, header in tensors.items()}
     except (SafetensorError, OSError, ValueError, KeyError) as error:
         return f"its files say nothing of single weights: {error}".splitlines()[0]
     if any(isinstance(one, WeightConverter) for one in get_model_conversion_mapping(model)):
@@ -51,7 +51,7 @@ def reads_whole(model: Any, folder: Path) -> str | None:
                 return f"`{name}` is in its files and tied to `{tied[name]}`"
         elif name not in stored:
             return f"`{name}` is not in its files by this name"
-        elif tuple(stored[name].get_shape()) != tuple(weight.shape) or stored[name].get_dtype() not in FLOATS:
+        elif stored[name].shape != tuple(weight.shape) or stored[name].dtype not in FLOATS:
             return f"`{name}` is not in its files as the model has it"
     return None
 
@@ -59,12 +59,13 @@ def reads_whole(model: Any, folder: Path) -> str | None:
 def open_weights(folder: Path) -> dict[str, Any]:
     """By the name of each tensor in `folder` the open file that holds it. Bytes are read when they are asked for, and
     not mapped: mapped ones would count as this process's memory as long as the file is open."""
-    if (folder / WEIGHTS).is_file():
-        files = [WEIGHTS]
-    else:
-        files = sorted(set(json.loads((folder / INDEX).read_text(encoding="utf-8"))["weight_map"].values()))
-    opened = [safe_open(folder / name, framework="pt", backend="pread") for name in files]
+    fetch_weights(folder)
+    opened = [safe_open(folder / name, framework="pt", backend="pread") for name in _list_files(folder)]
     return {name: file for file in opened for name in file.keys()}  # noqa: SIM118
+
+
+def _list_files(folder: Path) -> list[str]:
+    return [WEIGHTS] if (folder / WEIGHTS).is_file() else list_shards(folder)
 
 
 class Deferred:
@@ -80,7 +81,7 @@ class Deferred:
         trust_remote_code: bool = False,
         rope_scaling: RopeScaling | None = None,
     ):
-        self.folder, self.dtype = folder, getattr(torch, dtype)
+        self.folder, self.dtype = fetch_weights(folder), getattr(torch, dtype)
         config = load_config(folder, trust_remote_code=trust_remote_code, rope_scaling=rope_scaling)
         with quiet(), _weights_on_meta():
             self.model = make_model(

@@ -1,31 +1,49 @@
-"""A model of the Hugging Face Hub on this machine: one commit, and of its weights only the files that are loaded."""
+"""A model of the Hugging Face Hub on this machine: one commit, and of its weights only the files that are loaded.
+
+Planning needs config, tokenizer and the Hub's metadata. The process that loads the weights downloads them.
+"""
 
 from __future__ import annotations
 
 import json
+import platform
 import re
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, NamedTuple, TypeVar
 
-from huggingface_hub import HfApi, constants, snapshot_download
+from huggingface_hub import HfApi, RepoFile, constants, snapshot_download
 from huggingface_hub.errors import GatedRepoError
 from huggingface_hub.utils.tqdm import are_progress_bars_disabled, disable_progress_bars, enable_progress_bars
+from safetensors import safe_open
 
 from lmray.artifacts.files import read_json, write_json
 from lmray.artifacts.patience import say_on_stderr
 from lmray.config.places import cache_root
-from lmray.errors import ArtifactError, RemoteError
+from lmray.errors import ArtifactError, LmrayError, RemoteError
+from lmray.models.disk import DiskNeed, check_disk, count_bytes
 from lmray.models.hub import LOG_IN
 
 T = TypeVar("T")
 SMALL = ("*.json", "*.jinja", "*.model", "*.txt")
 INDEX, SINGLE = "model.safetensors.index.json", "model.safetensors"
 NUM_TRIES, MAX_WAIT_S = 5, 300.0
+_SNAPSHOT = re.compile(r"/models--(?P<repo>[^/]+)/snapshots/(?P<commit>[0-9a-f]{40})/[^/]+$")
+
+
+class TensorHeader(NamedTuple):
+    dtype: str
+    """As safetensors writes it: `BF16`."""
+    shape: tuple[int, ...]
+
+
+class Download(NamedTuple):
+    total_bytes: int
+    missing_bytes: int
 
 
 @dataclass(frozen=True)
@@ -35,49 +53,183 @@ class HubModel:
     skipped: dict[str, str]
     """SHA-256 by name of other copies of the weights in the repository's top folder. They are not downloaded, and are
     part of the model's digest all the same, because stored artifacts name their base by it."""
+    digests: dict[str, str] = field(default_factory=dict)
+    """SHA-256 by name of the weight files that the Hub names one for, downloaded or not. These need no hashing."""
 
 
-def download_model(repo: str, revision: str | None, *, code: bool) -> HubModel:
-    """Raises ArtifactError for a gated repository, RemoteError where the Hub stays overloaded, and the library's own
+def download_model(repo: str, revision: str | None, *, code: bool, weights: bool = True) -> HubModel:
+    """Downloads config and tokenizer. Without `weights`, the shards are left to `fetch_weights`, unless the Hub does
+    not name their digests.
+
+    Raises ArtifactError for a gated repository, RemoteError where the Hub stays overloaded, and the library's own
     errors otherwise."""
-
-    def download(at: str | None, patterns: Sequence[str]) -> Path:
-        return Path(_retry(repo, lambda: snapshot_download(repo, revision=at, allow_patterns=list(patterns))))
-
+    patterns = [*SMALL, *(["*.py"] if code else [])]
     with _hide_progress(True):
-        folder = download(revision, [*SMALL, *(["*.py"] if code else [])])
+        folder = Path(_retry(repo, lambda: snapshot_download(repo, revision=revision, allow_patterns=patterns)))
     commit = folder.name if re.fullmatch("[0-9a-f]{40}", folder.name) else None
-    shards = _list_shards(folder)
-    if not all((folder / name).is_file() for name in shards):
-        say_on_stderr(f"downloading {repo}")
-        with _hide_progress(not sys.stderr.isatty()):
-            download(commit or revision, shards)
-    return HubModel(folder, commit, _find_skipped(repo, commit, shards) if commit else {})
+    shards, listed = list_shards(folder), _list_lfs_files(repo, commit) if commit else {}
+    missing = [name for name in shards if not (folder / name).is_file()]
+    if missing and (weights or constants.HF_HUB_OFFLINE or not listed.keys() >= set(missing)):
+        _download_shards(repo, commit or revision, missing)
+    digests = {name: listed[name]["sha256"] for name in missing if name in listed and not (folder / name).is_file()}
+    for path in folder.glob("*.safetensors"):
+        # Behind a mirror, a blob may be named by another hash than the file's.
+        blob = _read_blob_name(path)
+        if blob and (blob == listed[path.name]["sha256"] if path.name in listed else constants.HF_HUB_OFFLINE):
+            digests[path.name] = blob
+    return HubModel(folder, commit, _find_skipped(repo, commit, shards) if commit else {}, digests)
 
 
-def _list_shards(folder: Path) -> list[str]:
+def fetch_weights(folder: Path, names: Collection[str] | None = None) -> Path:
+    """Downloads the shards, or those in `names`, that `folder` lacks; does nothing unless it is a Hub model's, or links
+    to one. Returns `folder`. Raises ArtifactError, CapacityError where the cache is too small, and RemoteError."""
+    missing = [name for name in list_shards(folder) if not (folder / name).is_file()]
+    missing = [name for name in missing if names is None or name in names]
+    if not missing or (snapshot := _find_snapshot(folder / missing[0])) is None:
+        return folder
+    try:
+        _download_shards(*snapshot, missing)
+    except LmrayError:
+        raise
+    except Exception as error:  # whichever HTTP client the library uses
+        reason = (str(error).strip().splitlines() or [type(error).__name__])[0][:160]
+        found = f"its weights cannot be downloaded on {platform.node()}: {reason}"
+        hint = f"workers need access to the Hub, or an HF_HOME filled by `hf download {' --revision '.join(snapshot)}`"
+        raise ArtifactError(f"model `{snapshot[0]}`", found, hint=hint) from None
+    return folder
+
+
+def read_headers(folder: Path, names: Iterable[str]) -> dict[str, dict[str, TensorHeader]]:
+    """By file and name, dtype and shape of the tensors in the files `names` of `folder`. Of a shard that is not
+    downloaded, only the header is read from the Hub. Raises what `safe_open` and `fetch_weights` raise."""
+    headers = {}
+    for name in names:
+        if (remote := None if (folder / name).is_file() else _fetch_header(folder / name)) is not None:
+            headers[name] = {key: TensorHeader(dtype, tuple(shape)) for key, (dtype, shape) in remote.items()}
+            continue
+        with safe_open(fetch_weights(folder, [name]) / name, framework="pt") as file:
+            slices = {key: file.get_slice(key) for key in file.keys()}  # noqa: SIM118
+            headers[name] = {key: TensorHeader(one.get_dtype(), tuple(one.get_shape())) for key, one in slices.items()}
+    return headers
+
+
+def list_weight_files(folder: Path) -> list[str]:
+    """The safetensors files of `folder`, including the shards of a Hub model that are not downloaded yet."""
+    pending = (name for name in list_shards(folder) if _find_snapshot(folder / name))
+    return sorted({*pending, *(path.name for path in folder.glob("*.safetensors"))})
+
+
+def list_shards(folder: Path) -> list[str]:
+    """The weight files that the model in `folder` is loaded from."""
+    return sorted(set(read_weight_map(folder).values())) or [SINGLE]
+
+
+def read_weight_map(folder: Path) -> dict[str, str]:
+    """Tensor name -> shard, by the index in `folder`; empty without one."""
     with suppress(OSError, ValueError, KeyError, TypeError, AttributeError):  # a damaged index is reported later
-        return sorted(set(json.loads((folder / INDEX).read_text(encoding="utf-8"))["weight_map"].values()))
-    return [SINGLE]
+        return {key: str(name) for key, name in json.loads((folder / INDEX).read_bytes())["weight_map"].items()}
+    return {}
+
+
+def count_download(folder: Path) -> Download:
+    """The size of the model in `folder` on the Hub, and what of it this machine lacks; zero for other models, and where
+    the Hub gave no sizes."""
+    shards = list_shards(folder)
+    snapshot = next(filter(None, (_find_snapshot(folder / name) for name in shards)), None)
+    return Download(0, 0) if snapshot is None else count_shards(*snapshot)
+
+
+def count_shards(repo: str, commit: str, names: Iterable[str] | None = None) -> Download:
+    """`count_download` by Hub id and commit, of all shards or those in `names`. Asks no server."""
+    root = Path(constants.HF_HUB_CACHE) / f"models--{repo.replace('/', '--')}"
+    folder, memo = root / "snapshots" / commit, _lfs_memo(commit)
+    listed = read_json(memo, hint="remove it") if memo.is_file() else {}
+    sizes = {name: listed[name]["size"] for name in names or list_shards(folder) if name in listed}
+    # Partial files first: one that another process completes meanwhile must not count as missing.
+    partial = count_bytes(root.glob("blobs/*.incomplete"))
+    missing = sum(size for name, size in sizes.items() if not (folder / name).is_file())
+    return Download(sum(sizes.values()), max(0, missing - partial))
+
+
+def need_for_download(num_bytes: int) -> DiskNeed:
+    """So many bytes in the Hub's cache on this machine."""
+    return DiskNeed("the model's download", Path(constants.HF_HUB_CACHE), num_bytes, "set HF_HOME to a larger volume")
+
+
+def _download_shards(repo: str, revision: str | None, names: Sequence[str]) -> None:
+    check_disk(lambda: [need_for_download(count_shards(repo, revision, names).missing_bytes)] if revision else [])
+    say_on_stderr(f"downloading {repo}")
+    with _hide_progress(not sys.stderr.isatty()):
+        _retry(repo, lambda: snapshot_download(repo, revision=revision, allow_patterns=list(names)))
+
+
+def _find_snapshot(path: Path) -> tuple[str, str] | None:
+    """Hub id and commit of a file in the Hub's cache, or of the file that `path` links to. It need not exist."""
+    for one in (path, *([path.parent / path.readlink()] if path.is_symlink() else [])):
+        if found := _SNAPSHOT.search(one.as_posix()):
+            return found["repo"].replace("--", "/"), found["commit"]
+    return None
+
+
+def _read_blob_name(path: Path) -> str | None:
+    """The name of the LFS blob that `path` links to, which the Hub's cache takes from its SHA-256."""
+    found = re.search(r"/blobs/([0-9a-f]{64})$", path.readlink().as_posix()) if path.is_symlink() else None
+    return found[1] if found else None
+
+
+def _lfs_memo(commit: str) -> Path:
+    return cache_root() / "hub" / f"{commit}.lfs.json"
+
+
+def _list_lfs_files(repo: str, commit: str) -> dict[str, dict[str, Any]]:
+    """`sha256` and `size` of the safetensors files in the top folder, where the Hub names them. Asked once a commit."""
+
+    def request() -> dict[str, Any]:
+        files = (one for one in HfApi().list_repo_tree(repo, revision=commit) if isinstance(one, RepoFile))
+        weights = (one for one in files if re.fullmatch(r"[^/]+\.safetensors", one.path))
+        return {one.path: {"sha256": one.lfs.sha256, "size": one.lfs.size} for one in weights if one.lfs}
+
+    return _ask_once(_lfs_memo(commit), repo, request) or {}
+
+
+def _fetch_header(path: Path) -> dict[str, Any] | None:
+    """Name -> dtype and shape of the tensors in a shard on the Hub, by a range request; None where that fails."""
+    if (snapshot := _find_snapshot(path)) is None:
+        return None
+    repo, commit = snapshot
+
+    def request() -> dict[str, Any]:
+        tensors = HfApi().parse_safetensors_file_metadata(repo, path.name, revision=commit).tensors
+        return {name: [one.dtype, one.shape] for name, one in tensors.items()}
+
+    return _ask_once(cache_root() / "hub" / f"{commit}.{path.name}.json", repo, request)
+
+
+def _ask_once(memo: Path, repo: str, request: Callable[[], dict[str, Any]]) -> dict[str, Any] | None:
+    """The Hub's answer, cached in the file `memo`; None offline, and where the Hub gives none."""
+    if memo.is_file():
+        return read_json(memo, hint="remove it")
+    if constants.HF_HUB_OFFLINE:
+        return None
+    try:
+        answer = _retry(repo, request)
+    except RemoteError:
+        raise
+    except Exception:  # whichever HTTP client the library uses
+        return None
+    write_json(memo, answer)
+    return answer
 
 
 def _find_skipped(repo: str, commit: str, shards: Sequence[str]) -> dict[str, str]:
     """Asked once for each commit. Without a network, the copies that are in the Hub's cache count."""
-    memo = cache_root() / "hub" / f"{commit}.json"
-    if memo.is_file():
-        return read_json(memo, hint="remove it")
-    if constants.HF_HUB_OFFLINE:
-        return {}
-    try:
-        files = _retry(repo, lambda: HfApi().model_info(repo, revision=commit, files_metadata=True)).siblings or ()
-    except RemoteError:
-        raise
-    except Exception:  # whichever HTTP client the library uses
-        return {}
-    weights = (one for one in files if re.fullmatch(r"[^/]+\.safetensors", one.rfilename))
-    skipped = {one.rfilename: one.lfs.sha256 for one in weights if one.lfs and one.rfilename not in shards}
-    write_json(memo, skipped)
-    return skipped
+
+    def request() -> dict[str, str]:
+        files = HfApi().model_info(repo, revision=commit, files_metadata=True).siblings or ()
+        weights = (one for one in files if re.fullmatch(r"[^/]+\.safetensors", one.rfilename))
+        return {one.rfilename: one.lfs.sha256 for one in weights if one.lfs and one.rfilename not in shards}
+
+    return _ask_once(cache_root() / "hub" / f"{commit}.json", repo, request) or {}
 
 
 def _retry(repo: str, request: Callable[[], T]) -> T:

@@ -26,6 +26,7 @@ from lmray.models.apart import FLASH, INSTALL_FLASH
 from lmray.models.chat import FACTS, PARSES_SPECIAL_TOKENS
 from lmray.models.hetero import HeteroConfig, is_hetero
 from lmray.models.hub import cached_id
+from lmray.models.hub_models import fetch_weights
 from lmray.models.machine import is_out_of_memory
 from lmray.models.quantised import check_unquantised, keep_layout, quantization_config
 from lmray.models.quiet import quiet
@@ -45,7 +46,8 @@ def load_model(
 ) -> PreTrainedModel:
     """The causal language model in `folder` with weights of `dtype` (`float32`, `bfloat16`) on `device`, its positions
     scaled where asked for; with `quantization` (`nf4`, `int8`) its linear layers are quantised. On a GPU each weight is
-    read from its file straight to there: main memory never holds the model.
+    read from its file straight to there: main memory never holds the model. Missing weights of a Hub model are
+    downloaded first.
 
     Raises ArtifactError for weights or a config that cannot be read, or that need code which is not trusted, and
     ConfigError for positions that cannot be scaled, weights that were saved quantised, and an attention that is not to
@@ -53,6 +55,7 @@ def load_model(
     """
     config = load_config(folder, trust_remote_code=trust_remote_code, rope_scaling=rope_scaling)
     check_unquantised(config, folder)
+    fetch_weights(folder)
     more: dict[str, Any] = {"device_map": {"": device}} if quantization or device != "cpu" else {}
     if quantization:
         more["quantization_config"] = quantization_config(quantization, dtype)

@@ -17,6 +17,7 @@ from safetensors.torch import save_file
 
 from lmray.artifacts.files import write_json
 from lmray.errors import ArtifactError
+from lmray.models.hub_models import fetch_weights, read_weight_map
 from lmray.models.load import load_empty_model
 
 
@@ -31,7 +32,8 @@ def write_rows(
     weights = {id(one) for end in ends for one in end.parameters(recurse=False)}
     names = {name for name, one in model.named_parameters(remove_duplicate=False) if id(one) in weights}
     count, written = max(rows or len(ends[0].weight), max(new, default=0) + 1), set[str]()
-    for path in sorted(source.glob("*.safetensors")):
+    fetch_weights(source, {file for name, file in read_weight_map(source).items() if name in names} or None)
+    for path in sorted(one for one in source.glob("*.safetensors") if one.is_file()):
         with safe_open(path, framework="pt") as file:
             if not names & set(file.keys()):
                 continue

@@ -11,13 +11,13 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from safetensors import safe_open
 
 from lmray.errors import ArtifactError
 from lmray.models import liger
 from lmray.models.deferred import reads_whole
 from lmray.models.fused import unfit
 from lmray.models.head import plain_head
+from lmray.models.hub_models import list_weight_files, read_headers
 from lmray.models.layers import decoder_layers
 from lmray.models.load import load_config, make_model
 from lmray.models.quantised import saved_bytes
@@ -174,13 +174,12 @@ def _check_weights(folder: Path, model: Any) -> None:
     if getattr(model.config, "quantization_config", None) is not None:
         return
     wanted = {name: tuple(tensor.shape) for name, tensor in model.state_dict().items()}
-    for path in sorted(folder.glob("*.safetensors")):
-        with safe_open(path, framework="pt") as file:
-            for name in sorted(wanted.keys() & set(file.keys())):
-                found = tuple(file.get_slice(name).get_shape())
-                if found != wanted[name]:
-                    what = f"holds `{name}` as {list(found)}, and config.json asks for {list(wanted[name])}"
-                    raise ArtifactError(str(path), what, hint="one of them is another model's: download both again")
+    for file, tensors in read_headers(folder, list_weight_files(folder)).items():
+        for name in sorted(wanted.keys() & tensors.keys()):
+            if (found := tensors[name].shape) != wanted[name]:
+                what = f"holds `{name}` as {list(found)}, and config.json asks for {list(wanted[name])}"
+                hint = "one of them is another model's: download both again"
+                raise ArtifactError(str(folder / file), what, hint=hint)
 
 
 def _ends(model: Any) -> list[Any]:

@@ -7,8 +7,8 @@ Digest: over the weights' files, so that a run knows whether its base changed.
 from __future__ import annotations
 
 import json
-import os
 from collections.abc import Iterable, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -19,7 +19,7 @@ from huggingface_hub.errors import HfHubHTTPError, HFValidationError, LocalEntry
 from safetensors import SafetensorError, safe_open
 
 from lmray.artifacts.artifact import Artifact, Artifacts
-from lmray.artifacts.files import build_once, sha256_file, sha256_json
+from lmray.artifacts.files import build_once, sha256_file, sha256_json, write_atomic
 from lmray.artifacts.store import open_store
 from lmray.artifacts.wheels import wheel_folder
 from lmray.config.paths import BESIDE
@@ -29,7 +29,7 @@ from lmray.models.catalogue import CATALOGUE, CatalogueModel
 from lmray.models.chat import AS_IT_IS, Chat
 from lmray.models.chat_folder import chat_folder
 from lmray.models.gguf import convert_gguf
-from lmray.models.hub_models import HubModel, download_model
+from lmray.models.hub_models import HubModel, download_model, list_shards
 from lmray.models.load import has_template
 from lmray.models.merge import changes_tied_ends, write_merged
 from lmray.models.rope import RopeScaling
@@ -43,6 +43,8 @@ MERGED_APART = "merged-2"
 """In the digest of a merged model whose embedding and head were one and are two, for earlier ones are other models."""
 ARTIFACT = "artifact:"
 """What a source begins with that is kept in the store."""
+NUM_HASHERS = 4
+"""Files that are hashed at a time."""
 
 
 @dataclass(frozen=True)
@@ -54,7 +56,8 @@ class FoundModel:
     revision: str | None
     """Of a Hub model, its commit."""
     folder: Path
-    """Holds `config.json`, safetensors weights and the tokenizer."""
+    """Holds `config.json`, safetensors weights and the tokenizer. A Hub model's weights may be missing until
+    `lmray.models.hub_models.fetch_weights` is called, as `load_model` does."""
     digest: str
     """Of the weights: equal digests mean equal base models."""
     parents: tuple[str, ...] = ()
@@ -88,10 +91,12 @@ class HasModel(Protocol):
 
 def model_of(job: HasModel, adapters: Iterable[str] = ()) -> FoundModel:
     """The model that `job` names, to be asked as it says. Where neither it nor the model says how, as all of `adapters`
-    (`NAME`, `NAME@STAGE`, `NAME@VERSION`) learned. Raises what `find_model` raises, and ConfigError for a template that
-    the model cannot be asked with."""
+    (`NAME`, `NAME@STAGE`, `NAME@VERSION`) learned. A Hub model's weights are downloaded when they are loaded. Raises
+    what `find_model` raises, and ConfigError for a template that the model cannot be asked with."""
     spec, trust_remote_code = job.model, job.model.trust_remote_code
-    found = find_model(spec.source, spec.revision, storage=job.storage, trust_remote_code=trust_remote_code)
+    found = find_model(
+        spec.source, spec.revision, storage=job.storage, trust_remote_code=trust_remote_code, weights=False
+    )
     chat = spec.chat
     if not chat.record():
         learned = _learned(found, adapters, job.storage, trust_remote_code=trust_remote_code)
@@ -112,10 +117,15 @@ def _learned(found: FoundModel, adapters: Iterable[str], storage: str | None, *,
 
 
 def find_model(
-    source: str, revision: str | None = None, *, storage: str | None = None, trust_remote_code: bool = False
+    source: str,
+    revision: str | None = None,
+    *,
+    storage: str | None = None,
+    trust_remote_code: bool = False,
+    weights: bool = True,
 ) -> FoundModel:
     """The model that `source` names, downloaded and converted where needed; artifacts are looked up in the store at
-    `storage` (a job's field of that name).
+    `storage` (a job's field of that name). Without `weights`, those of a Hub model are not downloaded yet.
 
     Raises ArtifactError: unknown and no network, corrupted, pickled, or a folder that holds no model; it names
     alternatives.
@@ -135,8 +145,10 @@ def find_model(
         source = str(Path(source).expanduser().absolute())  # artifacts remember it, and are used from elsewhere
         folder = _from_path(Path(source))
     else:
-        model = _from_hub(source, revision, code=trust_remote_code)
-        return FoundModel(source, model.commit or revision, model.folder, _weights_digest(model.folder, model.skipped))
+        model = _from_hub(source, revision, code=trust_remote_code, weights=weights)
+        absent = {name: digest for name, digest in model.skipped.items() if not (model.folder / name).is_file()}
+        digest = _weights_digest(model.folder, absent | model.digests)
+        return FoundModel(source, model.commit or revision, model.folder, digest)
     return FoundModel(source, revision, folder, _weights_digest(folder))
 
 
@@ -145,10 +157,12 @@ def _is_path(source: str) -> bool:
 
 
 def find_base(kept: Artifacts, artifact: Artifact, *, trust_remote_code: bool = False) -> FoundModel:
-    """The model that `artifact` was trained from, to be asked as it learned. Raises ArtifactError where it is another
-    now."""
+    """The model that `artifact` was trained from, to be asked as it learned; a Hub model's weights are downloaded
+    when they are loaded. Raises ArtifactError where it is another now."""
     base, storage = artifact.base, kept.store.place
-    found = find_model(base["source"], base.get("revision"), storage=storage, trust_remote_code=trust_remote_code)
+    found = find_model(
+        base["source"], base.get("revision"), storage=storage, trust_remote_code=trust_remote_code, weights=False
+    )
     if found.digest != base["digest"]:
         allowed = f"{base['digest'][:12]}, the base of artifact `{artifact.ref}`"
         raise ArtifactError(f"model `{base['source']}`", f"has digest {found.digest[:12]}", allowed=allowed)
@@ -164,7 +178,9 @@ def _from_store(kept: Artifacts, source: str, *, trust_remote_code: bool) -> Fou
     pinned = f"{ARTIFACT}{artifact.ref}"
     if artifact.kind == "model":
         folder = kept.checkout(artifact)
-        return FoundModel(pinned, None, folder, _weights_digest(folder), (artifact.ref,))
+        verified = {name: facts["sha256"] for name, facts in artifact.files.items() if "/" not in name}
+        known = {name: digest for name, digest in verified.items() if name.endswith(".safetensors")}
+        return FoundModel(pinned, None, folder, _weights_digest(folder, known), (artifact.ref,))
     base = find_base(kept, artifact, trust_remote_code=trust_remote_code)
     adapter, scaling = kept.checkout(artifact), RopeScaling.of(artifact.base)
     how = MERGED_APART if changes_tied_ends(base.folder, adapter) else MERGED
@@ -183,7 +199,7 @@ def _from_path(path: Path) -> Path:
         return path
     if not path.is_file():
         raise ArtifactError(f"model `{path}`", "no such file")
-    return _converted(path, f"gguf-2-{_file_digest(path)[:16]}")
+    return _converted(path, f"gguf-2-{_hash_files([path])[path.name][:16]}")
 
 
 def _from_wheel(source: str) -> Path:
@@ -234,11 +250,11 @@ def _from_catalogue(model: CatalogueModel) -> Path:
     return folder
 
 
-def _from_hub(source: str, revision: str | None, *, code: bool) -> HubModel:
+def _from_hub(source: str, revision: str | None, *, code: bool, weights: bool) -> HubModel:
     alternatives = "a Hub id within reach, a folder, a .gguf file, pypi:PACKAGE or artifact:NAME"
     hint = "check the name; a private model needs `hf auth login`; without a network, use a folder"
     try:
-        return download_model(source, revision, code=code)
+        return download_model(source, revision, code=code, weights=weights)
     except HFValidationError:
         raise ArtifactError(f"model `{source}`", "is no model", allowed=alternatives, hint=hint) from None
     except (LocalEntryNotFoundError, HfHubHTTPError, OSError) as error:
@@ -247,29 +263,30 @@ def _from_hub(source: str, revision: str | None, *, code: bool) -> HubModel:
         raise ArtifactError(f"model `{source}`", found, allowed=alternatives, hint=hint) from None
 
 
-def _weights_digest(folder: Path, skipped: Mapping[str, str] | None = None) -> str:
-    """`skipped`: digests of files that belong there and were not downloaded."""
-    weights = sorted(folder.glob("*.safetensors"))
+def _weights_digest(folder: Path, known: Mapping[str, str] | None = None) -> str:
+    """`known`: by name, digests of weight files that need no hashing, and need not be downloaded."""
+    weights, known = sorted(folder.glob("*.safetensors")), known or {}
+    names = {path.name for path in weights} | (known.keys() & set(list_shards(folder)))
     pickles = sorted(path.name for pattern in PICKLES for path in folder.glob(pattern))
-    if pickles and not weights:
+    if pickles and not names:
         hint = (
             "a pickle can run code while it is read; where you trust it, convert it once: "
             "`AutoModelForCausalLM.from_pretrained(FOLDER).save_pretrained(NEW_FOLDER)`"
         )
         found = f"holds pickled weights: {', '.join(pickles[:3])}"
         raise ArtifactError(f"model folder {folder}", found, allowed="*.safetensors", hint=hint)
-    if not (folder / "config.json").is_file() or not weights:
+    if not (folder / "config.json").is_file() or not names:
         found = ", ".join(sorted(path.name for path in folder.glob("*"))[:6]) if folder.is_dir() else "nothing"
         allowed = "a folder with config.json, *.safetensors and a tokenizer"
         raise ArtifactError(f"model folder {folder}", f"holds no model, found {found or 'nothing'}", allowed=allowed)
-    _check_complete(folder, weights)
+    _check_complete(folder, names)
     for path in weights:
         check_readable(path)
-    digests = {**(skipped or {}), **{path.name: _file_digest(path) for path in weights}}
+    digests = {**known, **_hash_files([path for path in weights if path.name not in known])}
     return sha256_json([digests[name] for name in sorted(digests)])
 
 
-def _check_complete(folder: Path, weights: list[Path]) -> None:
+def _check_complete(folder: Path, names: set[str]) -> None:
     """Every shard that the index names is there."""
     index = folder / "model.safetensors.index.json"
     if not index.is_file():
@@ -278,7 +295,7 @@ def _check_complete(folder: Path, weights: list[Path]) -> None:
         shards = set(json.loads(index.read_text(encoding="utf-8"))["weight_map"].values())
     except (ValueError, KeyError, TypeError, AttributeError):
         raise ArtifactError(str(index), "is no index of weights", hint="download the model again") from None
-    missing = sorted(shards - {path.name for path in weights})
+    missing = sorted(shards - names)
     if missing:
         found = f"lacks {len(missing)} of {len(shards)} files of weights: {', '.join(missing[:3])}"
         raise ArtifactError(f"model folder {folder}", found, hint="download the model again")
@@ -296,17 +313,20 @@ def check_readable(path: Path) -> None:
         ) from None
 
 
-def _file_digest(path: Path) -> str:
-    """Digest of a large file, remembered by size and time of change, so that a start does not read gigabytes again."""
-    status = os.stat(path)
+def _hash_files(paths: list[Path]) -> dict[str, str]:
+    """SHA-256 by file name, cached by path, size and mtime: the processes of a machine read each file once in all."""
+    if not paths:
+        return {}
+    keys = {path: f"{path.resolve()} {path.stat().st_size} {path.stat().st_mtime_ns}" for path in paths}
     memory = cache_root() / "digests.json"
-    key = f"{path.resolve()} {status.st_size} {status.st_mtime_ns}"
     memory.parent.mkdir(parents=True, exist_ok=True)
     with FileLock(memory.with_name(".digests.lock")):
         known = json.loads(memory.read_text(encoding="utf-8")) if memory.is_file() else {}
-        if key not in known:
-            known[key] = sha256_file(path)
-            temporary = memory.with_name(f".digests.{os.getpid()}.tmp")
-            temporary.write_text(json.dumps(known, ensure_ascii=False), encoding="utf-8")
-            os.replace(temporary, memory)
-    return known[key]
+        new, pool = [path for path in paths if keys[path] not in known], ThreadPoolExecutor(NUM_HASHERS)
+        try:
+            for path, digest in zip(new, pool.map(sha256_file, new), strict=True):
+                known[keys[path]] = digest
+                write_atomic(memory, json.dumps(known, ensure_ascii=False))
+        finally:
+            pool.shutdown(wait=False, cancel_futures=True)
+    return {path.name: known[key] for path, key in keys.items()}

@@ -94,8 +94,10 @@ class ServePlan:
 
 
 def check_out(plan: ServePlan) -> Path:
-    """The model of `plan` as a folder of this node. Raises ArtifactError where it is another model here."""
-    return _same(find_model(plan.source, plan.revision, storage=plan.store).asked(plan.chat), plan.digest)
+    """The model of `plan` as a folder of this node; a Hub model's weights are downloaded when they are loaded, so
+    never by the gateway. Raises ArtifactError where it is another model here."""
+    found = find_model(plan.source, plan.revision, storage=plan.store, weights=False)
+    return _same(found.asked(plan.chat), plan.digest)
 
 
 def check_out_engine(plan: ServePlan, config: EngineConfig) -> EngineConfig:

@@ -150,7 +150,7 @@ def steps_of(num_rows: int, fitting: int | None, *, on_gpu: bool) -> dict[str, A
 def _asked(examples: Examples, source: str) -> tuple[dict[str, Any], FoundModel]:
     """What the job says of the model `source`, and the model: with a chat template where it has none and `examples`
     need one."""
-    found = asked_plainly(find_model(source), examples)
+    found = asked_plainly(find_model(source, weights=False), examples)
     if not examples.has_chats or has_template(found.folder):
         return {"source": source}, found
     return {"source": source, "chat_template": TEMPLATE}, found.asked(Chat(TEMPLATE))

@@ -44,6 +44,21 @@ class Hub:
     repos: dict[str, Repo] = field(default_factory=dict)
     large: dict[str, bytes] = field(default_factory=dict)
     gated: set[str] = field(default_factory=set)
+    has_metadata: bool = True
+    """False: a mirror that names no SHA-256 of large files."""
+    has_ranges: bool = True
+    """False: a mirror that refuses range requests."""
+    sizes: dict[str, int] = field(default_factory=dict)
+    """By file name, the size that is claimed for weights of which only the header is here."""
+    downloads: list[str] = field(default_factory=list)
+    """The large files that were sent whole."""
+
+    def describe_lfs(self, path: str, data: bytes, key: str) -> dict[str, Any]:
+        """The `lfs` entry of a file, with its SHA-256 under `key`."""
+        if not (self.has_metadata and path.endswith(LARGE)):
+            return {}
+        size = self.sizes.get(path, len(data))
+        return {"lfs": {key: hashlib.sha256(data).hexdigest(), "size": size, "pointerSize": 134}}
 
     def put(self, name: str, files: dict[str, bytes], *, private: bool = False) -> None:
         """A repository that is there already."""
@@ -82,9 +97,8 @@ def add_reading(app: FastAPI, hub: Hub) -> None:
         if revision not in ("main", repo.sha):
             return refusal(404, "RevisionNotFound")
         siblings: list[dict[str, Any]] = [{"rfilename": path} for path in repo.files]
-        for one in (one for one in siblings if one["rfilename"].endswith(LARGE) and "blobs" in request.query_params):
-            data = repo.files[one["rfilename"]]
-            one["lfs"] = {"sha256": hashlib.sha256(data).hexdigest(), "size": len(data), "pointerSize": 134}
+        for one in siblings if "blobs" in request.query_params else ():
+            one |= hub.describe_lfs(one["rfilename"], repo.files[one["rfilename"]], "sha256")
         return {"id": f"{owner}/{name}", "sha": repo.sha, "private": repo.private, "siblings": siblings, "tags": []}
 
     @app.get("/api/models/{owner}/{name}/tree/{revision}")
@@ -94,6 +108,7 @@ def add_reading(app: FastAPI, hub: Hub) -> None:
             return repo
         return [
             {"type": "file", "path": path, "size": len(data), "oid": hashlib.sha1(data).hexdigest()}
+            | hub.describe_lfs(path, data, "oid")
             for path, data in repo.files.items()
         ]
 
@@ -105,7 +120,16 @@ def add_reading(app: FastAPI, hub: Hub) -> None:
         if path not in repo.files:
             return refusal(404, "EntryNotFound")
         data = repo.files[path]
-        told = {"ETag": f'"{hashlib.sha1(data).hexdigest()}"', "X-Repo-Commit": repo.sha}
+        etag = hashlib.sha1(data).hexdigest()
+        if path.endswith(LARGE):  # a mirror may pass on the ETag of its storage, which is another hash of that length
+            etag = (hashlib.sha256 if hub.has_metadata else hashlib.blake2s)(data).hexdigest()
+        told = {"ETag": f'"{etag}"', "X-Repo-Commit": repo.sha}
+        if asked := request.headers.get("range"):
+            first, last = asked.removeprefix("bytes=").split("-")
+            part = data[int(first) : int(last or len(data)) + 1]
+            return Response(part, 206, headers=told) if hub.has_ranges else refusal(400, "NoRanges")
+        if request.method == "GET" and path.endswith(LARGE):
+            hub.downloads.append(path)
         return Response(data, headers=told, media_type="application/octet-stream")
 
 
