@@ -19,6 +19,7 @@ from pydantic import Field, model_validator
 from lmray.config import Config, decode, read_document
 from lmray.errors import ConfigError
 
+API_FIELD, ADMIN_FIELD = "http.api_keys_file", "http.admin_keys_file"
 Limit = Annotated[int, Field(ge=1)] | None
 
 
@@ -55,7 +56,16 @@ class KeyFile(Config):
         return self
 
 
-def read_keys(path: str | None, *, field: str = "http.api_keys_file") -> tuple[ApiKey, ...]:
+class FileKeys(tuple[ApiKey, ...]):
+    """Keys that remember their file, so that the gateway can reload it."""
+
+    path: Path
+    """Absolute, with symlinks unresolved: Kubernetes updates a mounted Secret by swapping one."""
+    field: str
+    """The job's field that names the file."""
+
+
+def read_keys(path: str | None, *, field: str = API_FIELD) -> tuple[ApiKey, ...]:
     """The keys in a file: YAML (`.yaml`, `.yml`, `.json`), else text with a key a line, where blank lines and lines
     with `#` in front do not count.
 
@@ -64,17 +74,43 @@ def read_keys(path: str | None, *, field: str = "http.api_keys_file") -> tuple[A
     """
     if path is None:
         return ()
-    file = Path(path).expanduser()
-    if file.suffix in (".yaml", ".yml", ".json"):
-        return decode(KeyFile, read_document(file)).keys
+    file = Path(path).expanduser().absolute()
+    keys = FileKeys(parse_keys(file, field=field))
+    if not keys:
+        hint = "list them under `keys`" if has_names(file) else "write one key a line into it"
+        raise ConfigError(field, f"{path} holds no key", hint=hint)
+    keys.path, keys.field = file, field
+    return keys
+
+
+def parse_keys(file: Path, *, field: str) -> tuple[ApiKey, ...]:
+    """The keys in `file`, which may be none. Raises ConfigError where it is unreadable or invalid."""
+    keys = _parse_yaml(file) if has_names(file) else _parse_lines(file, field)
+    for key in keys if field == ADMIN_FIELD else ():
+        if limits := sorted(key.model_fields_set - {"name", "sha256", "metrics"}):
+            hint = "leave it out: who may administer an endpoint may do so without limit"
+            found = f"key `{key.name}` has {', '.join(limits)}, which `/admin` does not know"
+            raise ConfigError(field, found, hint=hint)
+    return keys
+
+
+def has_names(file: Path) -> bool:
+    """Whether `file` is YAML, which names its keys; those of a text file are numbered."""
+    return file.suffix in (".yaml", ".yml", ".json")
+
+
+def _parse_yaml(file: Path) -> tuple[ApiKey, ...]:
+    document = read_document(file)
+    return () if document.tree in ({}, {"keys": None}, {"keys": []}) else decode(KeyFile, document).keys
+
+
+def _parse_lines(file: Path, field: str) -> tuple[ApiKey, ...]:
     try:
         lines = file.read_text(encoding="utf-8").splitlines()
     except (OSError, UnicodeDecodeError) as error:
-        found = f"{path} cannot be read: {getattr(error, 'strerror', None) or 'not UTF-8'}"
+        found = f"{file} cannot be read: {getattr(error, 'strerror', None) or 'not UTF-8'}"
         raise ConfigError(field, found, hint="write one key a line into it") from None
     found = [line.strip() for line in lines if line.strip() and not line.lstrip().startswith("#")]
-    if not found:
-        raise ConfigError(field, f"{path} holds no key", hint="write one key a line into it")
     return tuple(ApiKey(name=f"key-{place}", sha256=_hash(key), metrics=True) for place, key in enumerate(found, 1))
 
 

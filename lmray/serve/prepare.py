@@ -17,7 +17,7 @@ from lmray.job import ScheduledEvaluation, ServeJob
 from lmray.models.load import load_empty_model, load_tokenizer
 from lmray.models.quantised import check_quantised, check_unquantised
 from lmray.models.source import ARTIFACT, FoundModel, find_model, model_of
-from lmray.serve.keys import ApiKey, check_exposure, read_keys
+from lmray.serve.keys import ADMIN_FIELD, ApiKey, check_exposure, read_keys
 from lmray.serve.models.fit import StoredAdapters
 from lmray.serve.plan import PlannedDraft, ServePlan
 
@@ -132,16 +132,10 @@ def check_port(host: str, port: int) -> None:
 
 
 def _admin_keys(job: ServeJob, keys: tuple[ApiKey, ...]) -> tuple[ApiKey, ...]:
-    field = "http.admin_keys_file"
-    found = read_keys(job.http.admin_keys_file, field=field)
-    for key in found:
-        told = sorted(key.model_fields_set - {"name", "sha256", "metrics"})
-        if told:
-            hint = "leave it out: who may administer an endpoint may do so without limit"
-            raise ConfigError(field, f"key `{key.name}` has {', '.join(told)}, which `/admin` does not know", hint=hint)
+    found = read_keys(job.http.admin_keys_file, field=ADMIN_FIELD)
     if {key.sha256 for key in found} & {key.sha256 for key in keys}:
         hint = "give those who administer the endpoint keys of their own"
-        raise ConfigError(field, "holds a key of `http.api_keys_file`", hint=hint)
+        raise ConfigError(ADMIN_FIELD, "holds a key of `http.api_keys_file`", hint=hint)
     return found
 
 

@@ -18,7 +18,7 @@ from lmray.artifacts.store import open_store
 from lmray.errors import ArtifactError, did_you_mean
 from lmray.serve.fleet.fleet import Fleet
 from lmray.serve.http.account import Account
-from lmray.serve.keys import find_key
+from lmray.serve.http.keyring import Keyring
 from lmray.serve.models.pins import Pins
 from lmray.serve.plan import ServePlan
 from lmray.serve.watch.drift import Drift
@@ -53,6 +53,7 @@ class _Admin:
     def __init__(self, fleet: Fleet, plan: ServePlan, drift: Drift | None):
         store = open_store(plan.store, patience=None)
         self._fleet, self._plan, self._drift = fleet, plan, drift
+        self._keyring = Keyring(plan.admin_keys)
         self._artifacts, self._pins = Artifacts(store), Pins(store, plan.endpoint)
 
     async def list(self, http: Request) -> Response:
@@ -159,8 +160,9 @@ class _Admin:
         scheme, _, key = http.headers.get("authorization", "").partition(" ")
         account: Account = http.state.account
         account.path = http.scope["route"].path
-        known = find_key(key.strip(), self._plan.admin_keys) if scheme.lower() == "bearer" else None
-        if known is not None:
+        known = self._keyring.find(key.strip()) if scheme.lower() == "bearer" else None
+        # The two files are reloaded separately, so a key may come to be in both: then it is a client's.
+        if known is not None and http.app.state.keyring.find(key.strip()) is None:
             account.key = known.name
             return None
         found = "wrong admin key" if key else "no admin key; send `Authorization: Bearer KEY`"

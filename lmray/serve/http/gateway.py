@@ -30,10 +30,11 @@ from lmray.serve.http.body import decode, read_body
 from lmray.serve.http.disconnect import ClientGoneError, unless_gone, until_gone
 from lmray.serve.http.envelope import CLIENT_CLOSED, answer_failures
 from lmray.serve.http.generate import Siblings, answer_pieces, side_by_side
+from lmray.serve.http.keyring import Keyring
 from lmray.serve.http.page import add_page
 from lmray.serve.http.prompt_filters import PromptFilters
 from lmray.serve.http.quotas import Quotas
-from lmray.serve.keys import ApiKey, find_key
+from lmray.serve.keys import ApiKey
 from lmray.serve.openapi import openapi_document
 from lmray.serve.protocol.answer import Backend, Piece, Question
 from lmray.serve.protocol.failures import AnswerError, error_body, failure_of
@@ -65,7 +66,7 @@ class GatewaySettings:
     max_length: int
     """Longest sequence of the engine, prompt and answer together, in tokens."""
     keys: tuple[ApiKey, ...] = ()
-    """Those that are let in. Empty: no key is asked for."""
+    """Those that are let in. Empty: no key is asked for. Those from `read_keys` follow their file."""
     limits: HttpLimits = field(default_factory=HttpLimits)
     filters: tuple[TextFilter, ...] = ()
     aliases: Callable[[], Mapping[str, tuple[str, str]]] = dict
@@ -87,7 +88,7 @@ def make_app(backend: Backend, tokenizer: PreTrainedTokenizerBase, settings: Gat
     `/openapi.json`, which describes them."""
     app = FastAPI(docs_url=None, redoc_url=None, openapi_url=None)
     gateway = _Gateway(backend, tokenizer, settings)
-    app.state.metrics = gateway.metrics
+    app.state.metrics, app.state.keyring = gateway.metrics, gateway.keyring
     app.add_api_route("/health", _health, methods=["GET"])
     app.add_api_route("/openapi.json", gateway.described, methods=["GET"])
     app.add_api_route("/ready", gateway.ready, methods=["GET"])
@@ -113,6 +114,7 @@ class _Gateway:
         self._backend, self._tokenizer, self._settings = backend, tokenizer, settings
         self._created = int(time.time())
         self._filters = PromptFilters(settings.filters, tokenizer)
+        self.keyring = Keyring(settings.keys)
         self._quotas = Quotas(settings.keys, time.monotonic)
         self._readers = ThreadPoolExecutor(READERS, thread_name_prefix="lmray-tokenise")
         for one in settings.filters:
@@ -252,10 +254,10 @@ class _Gateway:
         account = _account(http)
         account.path = http.scope["route"].path
         VISITOR.set("")
-        if not self._settings.keys:
+        if not self._settings.keys:  # the keys at the start decide: a file that was emptied since admits nobody
             return None
         scheme, _, given = http.headers.get("authorization", "").partition(" ")
-        key = find_key(given.strip(), self._settings.keys) if scheme.lower() == "bearer" else None
+        key = self.keyring.find(given.strip()) if scheme.lower() == "bearer" else None
         if key is None:
             found = "wrong API key" if given else "no API key; send `Authorization: Bearer KEY`"
             raise AnswerError(401, error_body(found, code="invalid_api_key"), {"WWW-Authenticate": "Bearer"})

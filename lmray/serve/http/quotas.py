@@ -52,12 +52,16 @@ class Quota:
     """What one key has used."""
 
     def __init__(self, key: ApiKey):
-        self._most_at_once = key.max_concurrent_requests
         self._running = 0
-        self._requests = _windows(("requests_per_minute", key.requests_per_minute, MINUTE_S))
-        self._tokens = _windows(
-            ("tokens_per_minute", key.tokens_per_minute, MINUTE_S), ("tokens_per_day", key.tokens_per_day, DAY_S)
-        )
+        self._requests: dict[str, Window] = {}
+        self._tokens: dict[str, Window] = {}
+        self.set_limits(key)
+
+    def set_limits(self, key: ApiKey) -> None:
+        """Applies the limits of `key`. Usage so far counts against a changed limit; a new limit starts at zero."""
+        self._most_at_once = key.max_concurrent_requests
+        self._requests = _update_windows(self._requests, key, requests_per_minute=MINUTE_S)
+        self._tokens = _update_windows(self._tokens, key, tokens_per_minute=MINUTE_S, tokens_per_day=DAY_S)
 
     def enter(self, now_s: float) -> None:
         """Counts a request in. Raises AnswerError (429) where the key has used what it may."""
@@ -90,7 +94,7 @@ class Quota:
 
 
 class Quotas:
-    """Those of all keys, by name."""
+    """Those of all keys, by name, so that they outlast a reload of the keys file and a key's rotation."""
 
     def __init__(self, keys: tuple[ApiKey, ...], clock: Callable[[], float]):
         self._quotas, self._clock = {key.name: Quota(key) for key in keys}, clock
@@ -102,7 +106,10 @@ class Quotas:
         if key is None:
             yield lambda num_tokens: None
             return
+        if key.name not in self._quotas:
+            self._quotas[key.name] = Quota(key)
         quota = self._quotas[key.name]
+        quota.set_limits(key)
         quota.enter(self._clock())
         try:
             yield lambda num_tokens: quota.take(self._clock(), num_tokens)
@@ -110,8 +117,14 @@ class Quotas:
             quota.leave(self._clock(), num_answer_tokens())
 
 
-def _windows(*limits: tuple[str, int | None, float]) -> dict[str, Window]:
-    return {name: Window(limit, span_s) for name, limit, span_s in limits if limit is not None}
+def _update_windows(windows: dict[str, Window], key: ApiKey, **spans_s: float) -> dict[str, Window]:
+    """A window for each limit among `spans_s` that `key` has, reusing those in `windows`."""
+    updated = {}
+    for name, span_s in spans_s.items():
+        if (limit := getattr(key, name)) is not None:
+            updated[name] = windows.get(name) or Window(limit, span_s)
+            updated[name].limit = limit
+    return updated
 
 
 def _used_up(name: str, limit: int, wait_s: float) -> AnswerError:
