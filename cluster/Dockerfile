@@ -1,34 +1,61 @@
 # The image of every pod: docker build -f cluster/Dockerfile -t REGISTRY/lmray:0.1.0-cpu .
-# For GPUs of NVIDIA: --build-arg DEVICE=cuda, tag 0.1.0-cuda. The driver is the machine's.
 #
-# An image for CPUs is 5 GB smaller with --build-arg PIP_EXTRA_INDEX_URL=..., the index of PyTorch's builds for CPUs:
-# pytorch.org names it under "Get Started".
+# Build arguments (docs/kubernetes.md, "The image"):
+#   DEVICE               cpu; cuda (CUDA 13, NVIDIA driver 580 or later); cuda12 (CUDA 12.6, driver 525 or later)
+#   PIP_EXTRA_INDEX_URL  one of PyTorch's indexes, which pytorch.org names under "Get Started". cuda12 needs the one
+#                        for CUDA 12.6; the one for CPUs makes a CPU image 5 GB smaller.
+#   EXTRAS               lmray's extras, in place of the device's default, like guided,gpu,quant,deepspeed,trackers
+#   VLLM                 what to install into /opt/vllm for `engine: vllm`, like vllm==0.32.0 or a wheel's URL
 FROM python:3.11-slim-bookworm
 
-# KubeRay asks for an endpoint's health with wget, pods that end look for their runs with pgrep, and gcc compiles
-# kernels where a job asks for that.
+# KubeRay probes with wget, the preStop hook needs pgrep, Triton and torch.compile need compilers, NCCL loads
+# libibverbs for RDMA.
 RUN apt-get update \
- && apt-get install --yes --no-install-recommends gcc libc6-dev procps wget \
+ && apt-get install --yes --no-install-recommends g++ gcc ibverbs-providers libc6-dev libibverbs1 procps wget \
  && rm -rf /var/lib/apt/lists/* \
  && useradd --uid 1000 --create-home lmray
+
+ARG DEVICE=cpu
+ARG PIP_EXTRA_INDEX_URL
+
+# vLLM pins its own torch and transformers, so it gets its own environment. lmray finds the command on the PATH.
+ARG VLLM
+RUN if [ -n "$VLLM" ]; then \
+      python -m venv /opt/vllm \
+      && /opt/vllm/bin/pip install --no-cache-dir $VLLM \
+      && ln -s /opt/vllm/bin/vllm /usr/local/bin/vllm; \
+    fi
 
 WORKDIR /opt/lmray
 COPY constraints.txt pyproject.toml README.md LICENSE ./
 COPY lmray/__init__.py lmray/__init__.py
 
 # The packages come before the code, so that a change of code sends no packages again.
-ARG DEVICE=cpu
-ARG PIP_EXTRA_INDEX_URL
+ARG EXTRAS
 RUN case "$DEVICE" in \
       cpu) extras=guided ;; \
-      cuda) extras=guided,gpu,quant ;; \
-      *) echo "DEVICE is '$DEVICE'; allowed: cpu, cuda" >&2; exit 1 ;; \
+      cuda | cuda12) extras=guided,gpu,quant,deepspeed ;; \
+      *) echo "DEVICE is '$DEVICE'; allowed: cpu, cuda, cuda12" >&2; exit 1 ;; \
     esac \
- && pip install --no-cache-dir --constraint constraints.txt --editable ".[$extras]"
+ && pip install --no-cache-dir --constraint constraints.txt --editable ".[${EXTRAS:-$extras}]"
+
+# With the wrong index, pip installs another build of torch without a word.
+RUN case "$DEVICE" in cuda) wanted=13 ;; cuda12) wanted=12 ;; *) exit 0 ;; esac; \
+    for python in python ${VLLM:+/opt/vllm/bin/python}; do \
+      found=$($python -c 'import torch; print(torch.version.cuda)'); \
+      [ "${found%%.*}" = "$wanted" ] && continue; \
+      echo "$python has torch for CUDA $found; allowed with DEVICE=$DEVICE: $wanted.x" >&2; \
+      echo "hint: set PIP_EXTRA_INDEX_URL to PyTorch's index for that CUDA version" >&2; \
+      exit 1; \
+    done
 
 COPY lmray lmray
 COPY jobs jobs
 COPY configs configs
 
+# GKE mounts the node's driver at /usr/local/nvidia; NVIDIA's container toolkit goes by the capabilities.
+ENV LD_LIBRARY_PATH=/usr/local/nvidia/lib64:/usr/local/nvidia/lib \
+    PATH=$PATH:/usr/local/nvidia/bin \
+    NVIDIA_DRIVER_CAPABILITIES=compute,utility
 ENV PYTHONUNBUFFERED=1 RAY_USAGE_STATS_ENABLED=0
 USER 1000

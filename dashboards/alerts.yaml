@@ -1,7 +1,24 @@
 # Alerts on endpoints, runs and jobs, as Prometheus reads rules: `rule_files: [alerts.yaml]`.
+# They expect the scrape jobs `ray` (Ray's exporters) and `lmray` (endpoints).
 groups:
   - name: lmray-serve
     rules:
+      - alert: LmrayEndpointDown
+        expr: up{job="lmray"} == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Endpoint {{ $labels.instance }} does not answer, or refuses Prometheus' key"
+      - alert: LmrayNoReplicas
+        # Without requests, no replica is normal: the endpoint may have scaled to zero.
+        expr: >-
+          max by (instance) (lmray_serve_replicas) == 0
+          and on (instance) (sum by (instance) (lmray_serve_running_requests) > 0
+          or sum by (instance) (increase(lmray_serve_requests_total{status=~"5.."}[5m])) > 0)
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "Endpoint {{ $labels.instance }} has had requests but no replica for ten minutes"
       - alert: LmrayErrors
         expr: >-
           sum by (model) (rate(lmray_serve_requests_total{status=~"5.."}[5m]))
@@ -18,11 +35,16 @@ groups:
         annotations:
           summary: "{{ $labels.model }}: one request in ten waits {{ $value | humanizeDuration }} for its first token"
       - alert: LmrayEngineEnded
-        expr: max by (replica) (lmray_serve_engine_failed) > 0
-        for: 2m
-        labels: {severity: critical}
+        # A replica exits within seconds of its engine, so Ray Serve's counter is the only trace. Its series begins at
+        # 1, which increase() would miss.
+        expr: >-
+          sum by (application) (
+          ray_serve_health_check_failures_total{deployment="engine"}
+          unless ray_serve_health_check_failures_total{deployment="engine"} offset 10m
+          or increase(ray_serve_health_check_failures_total{deployment="engine"}[10m])) > 0
+        labels: {severity: warning}
         annotations:
-          summary: "The engine of replica {{ $labels.replica }} ended and is not started again"
+          summary: "An engine replica of {{ $labels.application }} failed in the last ten minutes; its log says why"
       - alert: LmrayBlocksRunOut
         expr: rate(lmray_serve_preemptions_total[10m]) > 0.1
         for: 10m
@@ -52,6 +74,25 @@ groups:
           summary: "Evaluation {{ $labels.evaluation }} of {{ $labels.model }}@{{ $labels.version }} is not made"
   - name: lmray-cluster
     rules:
+      - alert: LmrayRayDown
+        expr: absent(up{job="ray"} == 1)
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "No Ray node answers"
+      - alert: LmrayRayNodeDown
+        expr: up{job="ray"} == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Ray node {{ $labels.instance }} does not answer"
+      - alert: LmrayWaitingForNodes
+        # Ray's head exports this, so it needs no running driver, as LmrayJobWaits does.
+        expr: sum by (instance) (ray_placement_groups{State=~"PENDING|RESCHEDULING"}) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Placement groups on {{ $labels.instance }} have waited for 15 minutes; `ray status` lists the demand"
       - alert: LmrayRunStandsStill
         expr: >-
           changes(max by (run) (ray_lmray_train_step)[30m:1m]) == 0

@@ -19,6 +19,8 @@ HERE = Path(__file__).resolve().parent
 FOLDER = HERE.parent / "build" / "dashboards"
 RAY = "/tmp/ray/prom_metrics_service_discovery.json"
 """Where a Ray with a dashboard names its exporters."""
+EXPORTER = os.environ.get("LMRAY_RAY_EXPORTER")
+"""`HOST:PORT` of Ray's exporter where that file is out of sight, as under `cluster/machines/lmray.service`."""
 ENDPOINT = "127.0.0.1:8000"
 PORTS = {"prometheus": 9090, "grafana": 3000}
 SERVERS = "/usr/sbin"
@@ -32,8 +34,9 @@ END_S, LOOK_S = 10, 0.2
 
 def prometheus_settings(*, discovery: str = RAY, interval: str = "5s") -> str:
     """Prometheus' configuration. JSON is YAML."""
+    discovered = {"file_sd_configs": [{"files": [discovery], "refresh_interval": interval}]}
     jobs = [
-        {"job_name": "ray", "file_sd_configs": [{"files": [discovery], "refresh_interval": interval}]},
+        {"job_name": "ray", **({"static_configs": [{"targets": [EXPORTER]}]} if EXPORTER else discovered)},
         {"job_name": "lmray", "static_configs": [{"targets": [ENDPOINT]}]},
     ]
     told = {"scrape_interval": interval, "evaluation_interval": interval}
@@ -134,7 +137,7 @@ def main() -> int:
     for number in (signal.SIGINT, signal.SIGTERM):  # a shell may have had them ignored
         signal.signal(number, signal.default_int_handler)
     print(f"dashboards: http://127.0.0.1:{PORTS['grafana']}/dashboards; Ctrl-C ends them", file=sys.stderr, flush=True)
-    if not Path(RAY).exists():
+    if not EXPORTER and not Path(RAY).exists():
         hint = "`ray start --head`, then `lmray submit CONFIG`"
         print(f"dashboards: no Ray runs here yet, so they are empty\n  hint: {hint}", file=sys.stderr, flush=True)
     commands = {"prometheus": prometheus, "grafana": grafana_command(programs["grafana"])}

@@ -13,7 +13,8 @@ auth:
 file_mounts:
   ~/lmray: .
   ~/.ray/auth_token: ~/.ray/auth_token
-rsync_exclude: [.git, .venv, "**/__pycache__"]
+# Secrets in the checkout stay here. The patterns apply to all of `file_mounts`, so none may match auth_token.
+rsync_exclude: [.git, .venv, "**/__pycache__", "*.key", "*.token", "*.pem", keys.yaml, .env]
 
 # `ray up`, `exec` and `down` find `ray` by the PATH of ~/.bashrc.
 setup_commands:

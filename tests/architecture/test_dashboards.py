@@ -24,6 +24,8 @@ RULES = yaml.safe_load((ROOT / "dashboards" / "alerts.yaml").read_text(encoding=
 NAME = re.compile(r"\b(?:ray_)?lmray_\w+")
 KNOWN = SERVE | {f"ray_{name}": metric for name, metric in CLUSTER.items()}
 """As Prometheus knows them: Ray puts its name before those that it exports."""
+FOREIGN = re.compile(r"\bup\{|\bray_(?:placement_groups|serve_health_check_failures_total)\{")
+"""Metrics of Prometheus and Ray, for what lmray's processes cannot report: that they are gone, or not there yet."""
 ELSEWHERE = {"replica", "version", "measure", "evaluation", "target", "le"}
 """Labels of metrics that the gateway does not count itself."""
 LABELS_OF = {"model", "key", "path", "status", "filter", "on", "kind", "action", *ELSEWHERE}
@@ -53,7 +55,7 @@ def labels_of(expression: str) -> set[str]:
 @pytest.mark.parametrize("expression", expressions())
 def test_what_is_asked_for_exists(expression):
     names = set(NAME.findall(expression))
-    assert names
+    assert names or FOREIGN.search(expression)
     for name in names:
         if name.startswith("ray_"):
             assert name in KNOWN, f"{name} is not in lmray/metrics/names.py"
@@ -64,7 +66,7 @@ def test_what_is_asked_for_exists(expression):
         assert (plain != name) == (SERVE[plain].unit == "s"), f"{name}: histograms are told as buckets, sum and count"
         asks_change = any(one in expression for one in ("rate(", "increase(", "label_values("))
         assert asks_change or not name.endswith("_total"), f"{name}: a counter, of which only the change says something"
-        assert labels_of(expression) <= LABELS_OF
+        assert labels_of(expression) <= LABELS_OF | {"instance"}
     assert all(expression.count(one) == expression.count(other) for one, other in ("()", "{}", "[]"))
 
 

@@ -24,6 +24,7 @@ UNSAFE_LOADS = re.compile(
 TOP_LEVEL = """
     pyproject.toml cluster lmray jobs configs docs tests dashboards
     README.md CHANGELOG.md CONTRIBUTING.md LICENSE Makefile constraints.txt .ci .github .gitignore .gitattributes
+    .dockerignore
 """
 TEXTS = [path for path in text_files() if path != Path(__file__)]
 

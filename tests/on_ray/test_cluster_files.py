@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 import yaml
 from ray.autoscaler._private import util
 from ray.autoscaler._private.kuberay.autoscaling_config import _derive_autoscaling_config_from_ray_cr
 
-from tests.unit.cluster.manifests import KUBERAY, bytes_of, clusters, composed
+from tests.unit.cluster.manifests import KUBERAY, WITH_RAY, bytes_of, clusters, composed
 
 ROOT = KUBERAY.parents[1]
 
 
-@pytest.mark.parametrize("folder", ["cpu", "gpu", "job", "service"])
+@pytest.mark.parametrize("folder", WITH_RAY)
 def test_the_autoscaler_sees_what_pods_have(folder):
     (cluster,) = clusters(composed(KUBERAY / folder))
     made = {"metadata": {"name": "lmray", "namespace": "lmray"}, "spec": cluster}
@@ -25,6 +27,31 @@ def test_the_autoscaler_sees_what_pods_have(folder):
         assert seen["resources"]["CPU"] == int(limits["cpu"])
         assert seen["resources"]["memory"] == bytes_of(limits["memory"])
         assert seen["resources"].get("GPU", 0) == int(limits.get("nvidia.com/gpu", 0))
+
+
+@pytest.mark.parametrize(("folder", "name"), [("gpu", "L4"), ("gpu-8x", "H100"), ("gpu-8x-rdma", "H100")])
+def test_the_autoscaler_knows_the_gpus_of_a_group_without_pods(folder, name):
+    (cluster,) = clusters(composed(KUBERAY / folder))
+    made = {"metadata": {"name": "lmray", "namespace": "lmray"}, "spec": cluster}
+    seen = _derive_autoscaling_config_from_ray_cr(made)["available_node_types"]["gpu"]
+    assert seen["min_workers"] == 0 and seen["labels"]["ray.io/accelerator-type"] == name
+    assert [one for one in seen["resources"] if one.startswith("accelerator_type:")] == [f"accelerator_type:{name}"]
+    (product,) = cluster["workerGroupSpecs"][1]["template"]["spec"]["nodeSelector"].values()
+    assert name in product.split("-"), "the pods would claim a GPU that their node may not have"
+
+
+def test_a_pod_that_ends_waits_for_every_kind_of_worker_and_for_nothing_else():
+    (cluster,) = clusters(composed(KUBERAY / "cpu"))
+    (container,) = cluster["workerGroupSpecs"][0]["template"]["spec"]["containers"]
+    (names,) = re.findall(r"workers='(.*?)'", container["lifecycle"]["preStop"]["exec"]["command"][-1])
+    source = "\n".join(path.read_text(encoding="utf-8") for path in (ROOT / "lmray" / "on_ray").glob("*.py"))
+    actors = re.findall(r"^@ray\.remote.*\nclass (\w+)", source, re.MULTILINE)
+    trials = re.findall(r'type\("(\w+)", \(\w+Trial,\)', source)
+    tasks = re.findall(r"ray\.remote\(.*\)\((\w+)\)$", source, re.MULTILINE)
+    assert actors and trials and tasks
+    of_ray = ["RayTrainWorker", "ServeReplica:assistants:engine", "MapWorker(MapBatches(_Answers))"]
+    assert [one for one in (*actors, *trials, *tasks, *of_ray) if not re.match(names, one)] == []
+    assert not any(re.match(names, one) for one in ("IDLE", "ProxyActor", "DashboardAgent", "RuntimeEnvAgent"))
 
 
 def test_ray_up_takes_the_file_for_machines(monkeypatch):

@@ -37,23 +37,32 @@ spec:
             env: &env
               - {name: LMRAY_STORE, value: /store}
               - {name: HF_HOME, value: /store/huggingface}
+              # Shared, so that weights are hashed and data is tokenized once. With a bucket store, use /scratch/cache:
+              # the cache then holds each node's own copy of its runs.
+              - {name: LMRAY_CACHE, value: /store/cache}
+              - {name: TMPDIR, value: /scratch}  # checkpoints are written here first
+              - {name: RAY_TMPDIR, value: /tmp}  # KubeRay shares /tmp/ray with the autoscaler; Ray would follow TMPDIR
               - {name: RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO, value: "1"}  # hides GPUs from processes that asked for none
               # Endpoints of a RayService let go of clients that read nothing for a minute.
               - {name: RAY_SERVE_HTTP_PROXY_CALLBACK_IMPORT_PATH, value: lmray.on_ray.proxy.middlewares}
               - {name: LMRAY_SEND_TIMEOUT_S, value: "60"}
             resources:  # the driver of every job runs here and takes up to 2 GiB
-              requests: {cpu: "2", memory: 8Gi}
+              requests: {cpu: "2", memory: 8Gi, ephemeral-storage: 10Gi}
               limits: {cpu: "2", memory: 8Gi}
             volumeMounts: &mounts
               - {name: store, mountPath: /store}
+              - {name: scratch, mountPath: /scratch}
               - {name: shm, mountPath: /dev/shm}
-              - {name: keys, mountPath: /etc/lmray, readOnly: true}
+              - {name: keys, mountPath: /etc/lmray, readOnly: true}  # no subPath: such a mount is never updated
         volumes: &volumes
           - {name: store, persistentVolumeClaim: {claimName: store}}
+          # On the node's disk; `ephemeral-storage` reserves it. No limit: a pod over it is evicted in mid-checkpoint.
+          - {name: scratch, emptyDir: {}}
           - {name: shm, emptyDir: {medium: Memory, sizeLimit: 4Gi}}  # counts as memory of the pod
           - {name: keys, secret: {secretName: keys, optional: true}}  # of endpoints
   workerGroupSpecs:
     - groupName: cpu
+      labels: {pool: cpu}  # a Ray node label, for `resources.label_selector` and the gateway of ../service
       minReplicas: 1
       maxReplicas: 4
       rayStartParams: {object-store-memory: "1000000000"}
@@ -67,7 +76,8 @@ spec:
               securityContext: *container
               env: *env
               lifecycle: &saves
-                # Tells the runs on this pod that it is taken away; they save the last finished step meanwhile.
+                # Drains the Ray node, then waits up to two minutes for lmray's workers on it: training saves a
+                # checkpoint, replicas finish their requests. If the drain fails, the pod still waits.
                 preStop:
                   exec:
                     command:
@@ -76,14 +86,15 @@ spec:
                       - >-
                         ray drain-node --reason DRAIN_NODE_REASON_PREEMPTION --reason-message "the pod ends"
                         --deadline-remaining-seconds 120;
-                        for second in {1..120}; do pgrep -f 'ray::([R]ayTrainWorker|[S]erveReplica)' || break; sleep 1; done
+                        workers='RayTrainWorker|ServeReplica|SweepTrial|LmrayTrial|RaySeat|AnswerWorker|MapWorker|in_folder';
+                        for second in {1..120}; do pgrep -f "^ray::($workers)" || break; sleep 1; done
               resources:
-                requests: {cpu: "4", memory: 16Gi}
+                requests: {cpu: "4", memory: 16Gi, ephemeral-storage: 20Gi}
                 limits: {cpu: "4", memory: 16Gi}
               volumeMounts: *mounts
           volumes: *volumes
     - groupName: gpu
-      minReplicas: 1
+      minReplicas: 0
       maxReplicas: 4
       rayStartParams: {object-store-memory: "1000000000"}
       template:
@@ -99,7 +110,7 @@ spec:
               env: *env
               lifecycle: *saves
               resources:
-                requests: {cpu: "8", memory: 64Gi, nvidia.com/gpu: "1"}
+                requests: {cpu: "8", memory: 64Gi, nvidia.com/gpu: "1", ephemeral-storage: 40Gi}
                 limits: {cpu: "8", memory: 64Gi, nvidia.com/gpu: "1"}
               volumeMounts: *mounts
           volumes: *volumes

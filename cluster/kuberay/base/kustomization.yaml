@@ -1,3 +1,3 @@
-# What the overlays ../../cpu and ../../gpu have in common. Apply one of those.
+# The RayCluster that the overlays start from. Apply one of those, after ../setup.
 namespace: lmray
-resources: [namespace.yaml, storage.yaml, network.yaml, cluster.yaml]
+resources: [cluster.yaml]

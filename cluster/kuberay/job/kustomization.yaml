@@ -1,7 +1,7 @@
-# One job on a cluster of its own, which goes when the job is done: kubectl apply -k cluster/kuberay/job
-# It goes on from its last checkpoint when the cluster is lost, for the store stays.
+# One job on a cluster of its own, which ends with the job: kubectl apply -k cluster/kuberay/job
+# If the cluster is lost, KubeRay starts another and the run resumes from its last checkpoint in the store.
 namespace: lmray
-resources: [../cpu, job.yaml]  # or ../gpu
+resources: [../cpu, job.yaml]  # or ../gpu, ../gpu-8x
 replacements:  # its cluster is like that of the overlay,
   - source: {kind: RayCluster, name: lmray, fieldPath: spec}
     targets:

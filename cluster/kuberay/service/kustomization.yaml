@@ -1,7 +1,9 @@
 # An endpoint on a cluster of its own: kubectl apply -k cluster/kuberay/service
-# When you change it, KubeRay starts a new cluster beside the old one and moves the requests once it answers.
+# A change of `serveConfigV2` in service.yaml is applied in place: Ray Serve replaces the gateway and all replicas.
+# A change of the pods (image, resources) starts a second cluster, and KubeRay moves the traffic once that is ready.
+# A change of the Secret `keys` needs neither: the gateway reloads the file.
 namespace: lmray
-resources: [../cpu, service.yaml]  # or ../gpu
+resources: [../cpu, service.yaml]  # or ../gpu, ../gpu-8x
 replacements:  # its cluster is like that of the overlay,
   - source: {kind: RayCluster, name: lmray, fieldPath: spec}
     targets:

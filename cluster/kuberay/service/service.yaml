@@ -14,4 +14,8 @@ spec:
           http.api_keys_file: /etc/lmray/keys
           resources.cpus_per_worker: 3
           autoscaling.max_replicas: 2
+        deployments:
+          - name: gateway
+            # Off the head, so that it can outlast it, and off GPU pods, so that they can scale down.
+            ray_actor_options: {num_cpus: 0, label_selector: {pool: cpu}}
   rayClusterDeletionDelaySeconds: 300  # answers that have begun end on the old cluster

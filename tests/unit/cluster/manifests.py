@@ -14,6 +14,9 @@ import yaml
 KUBERAY = Path(__file__).parents[3] / "cluster" / "kuberay"
 Manifest = dict[str, Any]
 LEFT_OUT = "config.kubernetes.io/local-config"
+FOLDERS = sorted(path.parent.name for path in KUBERAY.glob("*/kustomization.yaml") if path.parent.name != "base")
+"""All that a user applies."""
+WITH_RAY = [name for name in FOLDERS if name not in ("setup", "redis", "monitoring")]
 KNOWN = {"resources", "images", "namespace", "patches", "replacements"}
 
 
@@ -23,7 +26,7 @@ def composed(folder: Path) -> list[Manifest]:
     assert set(told) <= KNOWN, f"{folder.name}: compose {set(told) - KNOWN} here, too"
     found = [one for name in told["resources"] for one in _resource(folder / name)]
     for patch in told.get("patches", ()):
-        for one in [one for one in found if one["kind"] == patch["target"]["kind"]]:
+        for one in [one for one in found if _is_target(one, patch["target"])]:
             _patch(one, yaml.safe_load(patch["patch"]))
     for one in found:
         if one["kind"] == "Namespace":
@@ -65,6 +68,10 @@ def bytes_of(quantity: str) -> int:
     return int(number) * {"Gi": 2**30, "Mi": 2**20}[unit]
 
 
+def _is_target(manifest: Manifest, target: dict[str, str]) -> bool:
+    return target.items() <= {"kind": manifest["kind"], "group": manifest["apiVersion"].partition("/")[0]}.items()
+
+
 def _resource(path: Path) -> list[Manifest]:
     if path.is_dir():
         return composed(path)
@@ -80,7 +87,7 @@ def _unshared(tree: Any) -> Any:
 
 def _patch(manifest: Manifest, operations: list[dict[str, Any]]) -> None:
     for one in operations:
-        *way, last = [int(part) if part.isdigit() else part for part in one["path"].split("/")[1:]]
+        *way, last = [int(part) if part.isdigit() else part.replace("~1", "/") for part in one["path"].split("/")[1:]]
         place: Any = manifest
         for part in way:
             place = place[part]
@@ -88,6 +95,8 @@ def _patch(manifest: Manifest, operations: list[dict[str, Any]]) -> None:
             assert place[last] == one["value"], f"{one['path']} is {place[last]}"
         elif one["op"] == "remove":
             del place[last]
+        elif (one["op"], last) == ("add", "-"):
+            place.append(one["value"])
         else:
             assert one["op"] == ("replace" if last in place else "add"), one
             place[last] = one["value"]

@@ -14,11 +14,21 @@ import pytest
 import yaml
 
 import lmray
-from tests.unit.cluster.manifests import KUBERAY, Manifest, bytes_of, clusters, composed, containers, of_kind
+from tests.unit.cluster.manifests import (
+    FOLDERS,
+    KUBERAY,
+    WITH_RAY,
+    Manifest,
+    bytes_of,
+    clusters,
+    composed,
+    containers,
+    of_kind,
+)
 
 ROOT = KUBERAY.parents[1]
 CRDS = ROOT.parent / "shared" / "kuberay"
-APPLIED = ("cpu", "gpu", "job", "service")
+SETUP = composed(KUBERAY / "setup")
 RAY = next(
     line.strip().partition("==")[2]
     for line in (ROOT / "constraints.txt").read_text().splitlines()
@@ -26,7 +36,7 @@ RAY = next(
 )
 
 
-@pytest.fixture(params=APPLIED)
+@pytest.fixture(params=WITH_RAY)
 def applied(request) -> list[Manifest]:
     return composed(KUBERAY / request.param)
 
@@ -35,15 +45,13 @@ def groups(cluster: dict[str, Any]) -> list[dict[str, Any]]:
     return [cluster["headGroupSpec"], *cluster["workerGroupSpecs"]]
 
 
-def test_kubernetes_knows_every_field(applied):
-    version = kubernetes_validate.latest_version()
-    for one in applied:
-        if not one["apiVersion"].startswith("ray.io/"):
-            kubernetes_validate.validate(one, version, strict=True)
-    for cluster in clusters(applied):
-        for group in groups(cluster):
-            pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "pod"}, "spec": group["template"]["spec"]}
-            kubernetes_validate.validate(pod, version, strict=True)
+def test_kubernetes_knows_every_field():
+    manifests = [one for folder in FOLDERS for one in composed(KUBERAY / folder)]
+    specs = [group["template"]["spec"] for cluster in clusters(manifests) for group in groups(cluster)]
+    manifests += [{"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "pod"}, "spec": spec} for spec in specs]
+    for one in {repr(one): one for one in manifests}.values():
+        if not one["apiVersion"].startswith(("ray.io/", "monitoring.coreos.com/")):
+            kubernetes_validate.validate(one, kubernetes_validate.latest_version(), strict=True)
 
 
 def test_kuberay_knows_every_field(tmp_path, monkeypatch, capsys):
@@ -51,11 +59,11 @@ def test_kuberay_knows_every_field(tmp_path, monkeypatch, capsys):
         pytest.skip(f"KubeRay's CRDs are not at {CRDS}")
     monkeypatch.setattr(yaml, "SafeLoader", yaml.CSafeLoader)  # the CRDs have 60,000 lines
     path = tmp_path / "manifests.yaml"
-    path.write_text(yaml.safe_dump_all([one for folder in APPLIED for one in composed(KUBERAY / folder)]))
+    path.write_text(yaml.safe_dump_all([one for folder in WITH_RAY for one in composed(KUBERAY / folder)]))
     assert runpy.run_path(str(CRDS / "check.py"))["main"]([path]) == 0, capsys.readouterr().out
 
 
-@pytest.mark.parametrize("folder", APPLIED)
+@pytest.mark.parametrize("folder", FOLDERS)
 def test_kustomize_composes_the_same(folder):
     if shutil.which("kubectl") is None:
         pytest.skip("there is no kubectl")
@@ -75,14 +83,21 @@ def test_overlays_have_their_groups():
     assert names == {"cpu": ["cpu"], "gpu": ["cpu", "gpu"]}
 
 
-@pytest.mark.parametrize("folder", ["job", "service"])
+@pytest.mark.parametrize("folder", [name for name in FOLDERS if name != "setup"])
+def test_deleting_an_overlay_deletes_nothing_of_the_setup(folder):
+    names = {(one["kind"], one["metadata"]["name"]) for one in composed(KUBERAY / folder)}
+    assert not names & {(one["kind"], one["metadata"]["name"]) for one in SETUP}
+    assert not {kind for kind, _ in names} & {"Namespace", "PersistentVolumeClaim"}
+
+
+@pytest.mark.parametrize("folder", ["job", "service", "ha-service"])
 def test_a_job_or_an_endpoint_leaves_the_cluster_alone(folder):
     """It may be another overlay's, with other pods."""
     assert "RayCluster" not in {one["kind"] for one in composed(KUBERAY / folder)}
 
 
 def test_pods_are_as_a_restricted_namespace_asks(applied):
-    assert of_kind(applied, "Namespace")["metadata"]["labels"]["pod-security.kubernetes.io/enforce"] == "restricted"
+    assert of_kind(SETUP, "Namespace")["metadata"]["labels"]["pod-security.kubernetes.io/enforce"] == "restricted"
     for cluster in clusters(applied):
         assert cluster["autoscalerOptions"]["securityContext"]["capabilities"] == {"drop": ["ALL"]}
         for group in groups(cluster):
@@ -93,16 +108,20 @@ def test_pods_are_as_a_restricted_namespace_asks(applied):
 
 
 def test_pods_keep_their_memory_and_share_the_store(applied):
-    claim = of_kind(applied, "PersistentVolumeClaim")
+    claim = of_kind(SETUP, "PersistentVolumeClaim")
     assert claim["spec"]["accessModes"] == ["ReadWriteMany"]
     for group in [group for cluster in clusters(applied) for group in groups(cluster)]:
         pod = group["template"]["spec"]
         (ray,) = pod["containers"]
-        assert ray["resources"]["requests"] == ray["resources"]["limits"]
+        requests = dict(ray["resources"]["requests"])
+        assert requests.pop("ephemeral-storage") and requests == ray["resources"]["limits"]
         volumes = {one["name"]: one for one in pod["volumes"]}
         paths = {one["mountPath"]: volumes[one["name"]] for one in ray["volumeMounts"]}
         variables = {one["name"]: one["value"] for one in ray["env"]}
         assert paths[variables["LMRAY_STORE"]]["persistentVolumeClaim"]["claimName"] == claim["metadata"]["name"]
+        assert Path(variables["LMRAY_CACHE"]).parent == Path(variables["LMRAY_STORE"])
+        assert paths[variables["TMPDIR"]]["emptyDir"] == {} and variables["RAY_TMPDIR"] == "/tmp"
+        assert not any("subPath" in one for one in ray["volumeMounts"]), "the keys would never be updated"
         shared = bytes_of(paths["/dev/shm"]["emptyDir"]["sizeLimit"])
         assert (
             int(group["rayStartParams"]["object-store-memory"])
@@ -119,9 +138,47 @@ def test_a_worker_has_time_to_save(applied):
         assert int(given) == int(waited) < pod["terminationGracePeriodSeconds"]
 
 
+def test_the_head_is_protected_and_finds_redis():
+    redis = composed(KUBERAY / "redis")
+    service, (server,) = of_kind(redis, "Service"), containers(redis)
+    for folder in ("ha-cluster", "ha-service"):
+        manifests = composed(KUBERAY / folder)
+        (cluster,) = clusters(manifests)
+        options = cluster["gcsFaultToleranceOptions"]
+        assert options["redisAddress"] == f"{service['metadata']['name']}:{service['spec']['ports'][0]['port']}"
+        assert options["redisPassword"]["valueFrom"] == server["env"][0]["valueFrom"]
+        labels = cluster["headGroupSpec"]["template"].get("metadata", {}).get("labels", {})
+        labels |= {"ray.io/node-type": "head"}  # KubeRay sets these two
+        if folder == "ha-cluster":
+            labels["ray.io/cluster"] = of_kind(manifests, "RayCluster")["metadata"]["name"]
+        assert of_kind(manifests, "PodDisruptionBudget")["spec"]["selector"]["matchLabels"] == labels
+
+
+def test_the_gateway_selects_a_group_that_is_always_there():
+    service = of_kind(composed(KUBERAY / "service"), "RayService")["spec"]
+    (gateway,) = yaml.safe_load(service["serveConfigV2"])["applications"][0]["deployments"]
+    selector = gateway["ray_actor_options"]["label_selector"]
+    (group,) = (one for one in groups(service["rayClusterConfig"]) if selector.items() <= one.get("labels", {}).items())
+    assert group["minReplicas"] >= 1
+
+
+def test_the_prometheus_rule_is_a_copy_of_the_alerts():
+    alerts = yaml.safe_load((ROOT / "dashboards" / "alerts.yaml").read_text(encoding="utf-8"))
+    manifests = composed(KUBERAY / "monitoring")
+    assert of_kind(manifests, "PrometheusRule")["spec"] == alerts, "hint: the command in monitoring/rules.yaml"
+    scrapes = [
+        of_kind(manifests, "ScrapeConfig")["spec"],
+        *of_kind(manifests, "PodMonitor")["spec"]["podMetricsEndpoints"],
+    ]
+    jobs = {
+        one["replacement"] for scrape in scrapes for one in scrape["relabelings"] if one.get("targetLabel") == "job"
+    }
+    assert jobs == set(re.findall(r'job="(\w+)"', str(alerts)))
+
+
 def test_ray_asks_for_a_token_and_lets_in_who_is_named(applied):
     assert all(cluster["authOptions"] == {"mode": "token"} for cluster in clusters(applied))
-    policy = of_kind(applied, "NetworkPolicy")["spec"]
+    policy = of_kind(SETUP, "NetworkPolicy")["spec"]
     assert policy["podSelector"] == {"matchLabels": {"ray.io/is-ray-node": "yes"}} and policy["policyTypes"] == [
         "Ingress"
     ]

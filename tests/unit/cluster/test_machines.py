@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import configparser
+import os
 import re
 import shutil
 import subprocess
 import tomllib
+from fnmatch import fnmatch
 
 import pytest
 import yaml
@@ -43,6 +45,8 @@ def test_the_service_runs_as_its_own_user_with_a_token():
     assert service["User"] == "lmray" and service["Restart"] == "always" and service["NoNewPrivileges"] == "yes"
     assert "RAY_AUTH_MODE=token RAY_AUTH_TOKEN_PATH=" in UNIT.read_text(encoding="utf-8")
     assert "--dashboard-host=127.0.0.1" in service["ExecStart"]
+    assert not {"ProtectClock", "PrivateDevices", "DeviceAllow", "DevicePolicy"} & set(service), "they hide the GPUs"
+    assert "--metrics-export-port=" in service["ExecStart"], "PrivateTmp hides Ray's file of exporters"
 
 
 def test_systemd_takes_the_service(tmp_path):
@@ -58,12 +62,46 @@ def test_the_image_has_the_versions_that_lmray_is_tested_with():
     text = (CLUSTER / "Dockerfile").read_text(encoding="utf-8")
     settings = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
     assert re.findall(r"^FROM python:(\d+\.\d+)-", text, re.MULTILINE) == [settings["tool"]["pyright"]["pythonVersion"]]
-    installs = re.findall(r"pip install[^&]*", text)
+    installs = re.findall(r"(?<!/opt/vllm/bin/)pip install[^&]*", text)
     assert installs and all("--constraint constraints.txt" in one for one in installs)
     assert not re.findall(r"(?:torch|ray)[=<>]+\d", text), "versions stand in constraints.txt"
     assert f"lmray:{lmray.__version__}-cpu" in text and text.rstrip().endswith("USER 1000")
 
 
 def test_everything_that_the_image_copies_is_there():
+    sent = re.findall(r"^!(.*)", (ROOT / ".dockerignore").read_text(encoding="utf-8"), re.MULTILINE)
     for line in re.findall(r"^COPY (.*)", (CLUSTER / "Dockerfile").read_text(encoding="utf-8"), re.MULTILINE):
-        assert all((ROOT / one).exists() for one in line.split()[:-1]), line
+        assert all((ROOT / one).exists() and one.partition("/")[0] in sent for one in line.split()[:-1]), line
+
+
+@pytest.mark.parametrize("name", ["ray.token", "endpoint.key", "metrics.key", "site.pem", "keys.yaml", ".env"])
+def test_a_secret_in_the_checkout_reaches_neither_git_nor_the_image_nor_other_machines(machines, name):
+    git, docker = ((ROOT / one).read_text(encoding="utf-8").splitlines() for one in (".gitignore", ".dockerignore"))
+    assert any(fnmatch(name, pattern) for pattern in git)
+    assert any(fnmatch(f"configs/{name}", pattern) for pattern in docker if pattern.startswith("**/"))
+    assert any(fnmatch(name, pattern) for pattern in machines["rsync_exclude"])
+    assert not any(fnmatch("auth_token", pattern) for pattern in machines["rsync_exclude"])
+
+
+@pytest.mark.parametrize(
+    ("arguments", "cuda", "outcome"),
+    [
+        ({"DEVICE": "cpu"}, "None", "--editable .[guided]"),
+        ({"DEVICE": "cuda"}, "13.0", "--editable .[guided,gpu,quant,deepspeed]"),
+        ({"DEVICE": "cuda12", "EXTRAS": "quant,trackers"}, "12.6", "--editable .[quant,trackers]"),
+        ({"DEVICE": "cuda12"}, "13.0", "has torch for CUDA 13.0"),
+        ({"DEVICE": "cuda"}, "None", "has torch for CUDA None"),
+        ({"DEVICE": "rocm"}, "None", "allowed: cpu, cuda, cuda12"),
+    ],
+)
+def test_build_arguments_choose_extras_and_a_wrong_torch_fails_the_build(tmp_path, arguments, cuda, outcome):
+    """Runs the Dockerfile's own shell, with stand-ins for pip and python."""
+    for name, script in (("pip", 'echo "$@"'), ("python", f"echo {cuda}")):
+        (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")
+        (tmp_path / name).chmod(0o755)
+    text = (CLUSTER / "Dockerfile").read_text(encoding="utf-8").replace("\\\n", "")
+    script = " && ".join(f"({one})" for one in re.findall(r"^RUN (case .*)", text, re.MULTILINE))
+    environment = {"PATH": f"{tmp_path}{os.pathsep}{os.defpath}", **arguments}
+    built = subprocess.run(["sh", "-c", script], env=environment, capture_output=True, text=True, check=False)
+    assert outcome in built.stdout + built.stderr
+    assert (built.returncode == 0) == outcome.startswith("--editable")
