@@ -1,7 +1,7 @@
 """A run's checkpoints in a bucket: the same promises as `checkpoints` gives for a folder, without a rename.
 
 Each rank uploads its own part, and the manifest comes last: a checkpoint without one was never committed, or is about
-to go. What a machine needs of one it fetches once, and checks against the manifest.
+to go. A node fetches only the files that its ranks read, each once, and checks them against the manifest.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import os
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 
@@ -24,12 +24,14 @@ from lmray.artifacts.checkpoints import (
     part_manifest,
     whole_manifest,
 )
-from lmray.artifacts.files import MANIFEST, sha256_file, write_atomic
+from lmray.artifacts.files import MANIFEST, sha256_file, sha256_json, write_atomic
 from lmray.artifacts.run_copy import Bucket
 from lmray.errors import ArtifactError
 from lmray.pulse import PULSE
 
 LOCK = ".checkpoints.lock"
+FILE_LOCKS = ".fetching"
+"""Holds a lock per file: ranks of one node fetch different files in parallel, and a shared one once."""
 
 
 class BucketCheckpoints:
@@ -39,6 +41,10 @@ class BucketCheckpoints:
         self._store, self._prefix, self._folder = store, prefix, folder
         self._uploaded = set[tuple[str, int, int, int]]()
         """Files of the last checkpoint that are there already: an upload that failed half-way goes on."""
+        self._verified = set[tuple[Path, str, int, int]]()
+        """Local files that this process has hashed: path, digest, modification time and inode."""
+        self._damaged = dict[str, ArtifactError]()
+        """By name, checkpoints of which a file that `fetch_file` was asked for is damaged."""
 
     def begin(self, step: int) -> str:
         """The name of the checkpoint of `step`, which does not count any more where there was one."""
@@ -48,6 +54,7 @@ class BucketCheckpoints:
 
     def add_part(self, part: Path, name: str, rank: int) -> None:
         """Uploads the sealed folder `part` of `rank`; done again, it gives the same."""
+        self._damaged.pop(name, None)
         self._uploaded = {one for one in self._uploaded if one[0].startswith(self._key(name, ""))}
         for path in sorted(one for one in part.rglob("*") if one.is_file()):
             file, facts = path.relative_to(part).as_posix(), path.stat()
@@ -87,50 +94,87 @@ class BucketCheckpoints:
     def here(self, name: str, *, again: bool = False) -> Path:
         """The folder of checkpoint `name` on this machine, whole. `again`: checked though it was before. Raises
         ArtifactError where it is not what its manifest says."""
+        if again:
+            self._verified.clear()
+        return self.fetch(name, lambda files: files)
+
+    def fetch(self, name: str, select: Callable[[Iterable[str]], Iterable[str]]) -> Path:
+        """The local folder of checkpoint `name`, with its manifest and the files that `select` picks from it, verified.
+        Raises ArtifactError where one of them is damaged, or `fetch_file` found another one to be."""
+        if name in self._damaged:
+            raise self._damaged[name]
+        digests = self._fetch_manifest(name)
+        for file in select(digests):
+            self._bring(name, file, digests[file])
+        return self._folder / name
+
+    def fetch_file(self, name: str, file: str) -> Path:
+        """One more file of a checkpoint that was fetched in part. Raises ArtifactError where it is damaged."""
+        try:
+            digests = json.loads((self._folder / name / MANIFEST).read_bytes())["files"]
+            self._bring(name, file, digests[file]["sha256"])
+        except ArtifactError as error:
+            self._damaged[name] = error
+            raise
+        return self._folder / name / file
+
+    def _fetch_manifest(self, name: str) -> dict[str, str]:
+        """The digest of each file. Removes local files that it does not list: another attempt wrote them."""
         folder, where = self._folder / name, f"{self._store.place}/{self._prefix}/{name}"
         content = self._store.get(self._key(name, MANIFEST))
         if content is None:
             raise ArtifactError(where, "has no manifest", hint="it was not finished")
         try:
-            files = dict(json.loads(content)["files"])
+            digests = {file: facts["sha256"] for file, facts in dict(json.loads(content)["files"]).items()}
         except (ValueError, TypeError, KeyError) as error:
             found = f"no readable manifest: {error}"
             raise ArtifactError(f"{where}/{MANIFEST}", found, hint="it was not finished") from None
+        listed = {MANIFEST, *digests}
         with FileLock(self._folder / LOCK):
-            manifest = folder / MANIFEST
-            if again or not manifest.is_file() or manifest.read_bytes() != content:
-                manifest.unlink(missing_ok=True)
-                for file, facts in files.items():
-                    self._bring(name, file, facts["sha256"])
-                write_atomic(manifest, content)
-        return folder
+            write_atomic(folder / MANIFEST, content)
+            for path in list(folder.rglob("*")):
+                if path.is_file() and path.relative_to(folder).as_posix() not in listed:
+                    path.unlink()
+        return digests
 
     def _bring(self, name: str, file: str, digest: str) -> None:
         """Fetches `file` unless it is here already."""
-        path = self._folder / name / file
-        if path.is_file() and sha256_file(path) == digest:
-            return
-        path.parent.mkdir(parents=True, exist_ok=True)
-        PULSE.beat(f"fetching {file}")
-        key = self._key(name, file)
-        path.unlink(missing_ok=True)
-        if not self._store.fetch(key, path) or sha256_file(path) != digest:
-            hint = "restore it, or remove the checkpoint"
-            raise ArtifactError(f"{self._store.place}/{key}", "is missing or not what its manifest says", hint=hint)
+        path, key = self._folder / name / file, self._key(name, file)
+        with PULSE.waiting(f"fetching {file}"), FileLock(self._folder / FILE_LOCKS / sha256_json(file)):
+            if self._is_intact(path, digest):
+                return
+            path.unlink(missing_ok=True)
+            if not self._store.fetch(key, path) or not self._is_intact(path, digest):
+                found, hint = "is missing or not what its manifest says", "restore it, or remove the checkpoint"
+                raise ArtifactError(f"{self._store.place}/{key}", found, hint=hint)
+
+    def _is_intact(self, path: Path, digest: str) -> bool:
+        if not path.is_file():
+            return False
+        facts = path.stat()
+        known = (path, digest, facts.st_mtime_ns, facts.st_ino)
+        if known not in self._verified and sha256_file(path) == digest:
+            self._verified.add(known)
+        return known in self._verified
 
     def newest_good(self, say: Callable[[str], None]) -> str | None:
         """The newest checkpoint that is what its manifest says, fetched; see `checkpoints.newest_good`. To be called by
         the run's only writer: what was not finished goes."""
+        where = f"{self._store.place}/{self._prefix}"
+        found = first_good(self.tidy(), lambda name: self.here(name, again=True), self.set_aside, say, run=where)
+        self.remove_old()
+        return found
+
+    def tidy(self) -> list[str]:
+        """Removes what killed commits left, and lists the committed checkpoints, oldest first. To be called by the
+        run's only writer."""
         committed = self._committed()
         for name in self._names() - {*committed}:
             self._remove(name)
-        where = f"{self._store.place}/{self._prefix}"
-        found = first_good(committed, lambda name: self.here(name, again=True), self._set_aside, say, run=where)
-        if found is not None:  # a commit may have been killed right after its manifest
-            below = self._key(found, "")
+        for name in committed:  # a commit may have been killed right after its manifest
+            below = self._key(name, "")
             self._store.remove(*(key for key in self._store.list(below) if is_part_manifest(key.removeprefix(below))))
-        self.remove_old()
-        return found
+        return committed
 
     def remove_old(self) -> None:
         """See `checkpoints.remove_old`; here and in the bucket."""
@@ -153,7 +197,8 @@ class BucketCheckpoints:
         """Those that carry their manifest, oldest first."""
         return [one for one in sorted(self._names()) if self._store.get(self._key(one, MANIFEST)) is not None]
 
-    def _set_aside(self, name: str) -> None:
+    def set_aside(self, name: str) -> None:
+        """Renames a damaged checkpoint."""
         for key in self._store.list_all(self._key(name, "")):
             self._store.copy(key, key.replace(f"/{name}/", f"/{REJECTED}{name}/", 1))
         self._remove(name)

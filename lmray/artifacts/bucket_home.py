@@ -35,7 +35,7 @@ class BucketHome:
         self._store, self._prefix, self._patience = store, prefix, patience or Patience()
         self._copy = RunCopy(store, prefix)
         self.folder, self.place = self._copy.folder, f"{store.place}/{prefix}"
-        self._checkpoints = BucketCheckpoints(store, prefix, self.folder)
+        self.checkpoints = BucketCheckpoints(store, prefix, self.folder)
         self._lease: Lease | None = None
 
     def bring(self) -> None:
@@ -144,42 +144,46 @@ class BucketHome:
         self._waited("writing to", lambda: self._store.remove(f"{self._prefix}/{STOP}"))
 
     def begin(self, step: int) -> str:
-        return self._checkpoints.begin(step)
+        return self.checkpoints.begin(step)
 
     def add_part(self, part: Path, name: str, rank: int) -> None:
-        self._checkpoints.add_part(part, name, rank)
+        self.checkpoints.add_part(part, name, rank)
 
     def commit_parts(self, name: str, step: int, *, num_parts: int) -> None:
         """What was reported up to `step`, and its best weights, are in the bucket before it."""
         self._copy.send()
-        self._checkpoints.commit(name, num_parts=num_parts, check=self._check)
+        self.checkpoints.commit(name, num_parts=num_parts, check=self._check)
 
     def adopt(self, part: Path, name: str) -> None:
-        self._checkpoints.adopt(part, name)
+        self.checkpoints.adopt(part, name)
 
     def commit(self, source: Path, step: int) -> None:
         name = self.begin(step)
         self.add_part(source, name, 0)
         self.commit_parts(name, step, num_parts=1)
-        self._checkpoints.adopt(source, name, whole=True)
+        self.checkpoints.adopt(source, name, whole=True)
 
     def _check(self) -> None:
         if self._lease is not None:
             self._lease.renew()
 
     def newest_good(self, say: Callable[[str], None]) -> Path | None:
-        name = self._checkpoints.newest_good(say)
+        name = self.checkpoints.newest_good(say)
         return None if name is None else self.folder / name
 
     def here(self, folder: Path) -> Path:
         name = folder.name
+        if folder.is_relative_to(self.folder) and folder.parent != self.folder:
+            checkpoint, _, file = folder.relative_to(self.folder).as_posix().partition("/")
+            if checkpoint.startswith("checkpoint-"):
+                return self.checkpoints.fetch_file(checkpoint, file)
         if name.startswith("checkpoint-"):
-            return self._checkpoints.here(name)
+            return self.checkpoints.here(name)
         self._copy.bring(below=f"{name}/")
         return self.folder / name
 
     def remove_old(self) -> None:
-        self._checkpoints.remove_old()
+        self.checkpoints.remove_old()
 
 
 class _Beside:

@@ -102,7 +102,8 @@ class Home(Protocol):
         ...
 
     def here(self, folder: Path) -> Path:
-        """`folder`, which lies in the run folder, once this machine has all of it."""
+        """`folder`, which lies in the run folder, once this machine has all of it; or one file of the checkpoint that
+        the run resumes from. Raises ArtifactError where a checkpoint's file is damaged."""
         ...
 
     def remove_old(self) -> None: ...

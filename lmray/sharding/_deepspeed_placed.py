@@ -2,7 +2,7 @@
 
 A checkpoint holds whole tensors, those of one parameter in the file of one rank, so that it loads at any world size
 and stage: `NAME/weight`, `NAME/KEY` of the optimizer's state (`exp_avg`), and `KEY` alone for a number of the whole
-optimizer (`step`).
+optimizer (`step`). Each file is read by one rank, which broadcasts its tensors.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from typing import Any
 import torch
 from safetensors import safe_open
 
+from lmray.artifacts.shards import assign_files, list_files
 from lmray.errors import CheckpointError
 from lmray.models.tensors import save_tensors
 from lmray.sharding._ranks import of_first, sum_over_ranks, sum_tensor
@@ -121,29 +122,34 @@ class DeepspeedPlaced:
         numbers = {key: value for key, value in facts.items() if not torch.is_tensor(value) or value.dim() == 0}
         return [key for key in facts if key not in numbers], numbers
 
+    def list_shards(self, folder: Path) -> set[str]:
+        own_files = assign_files(list_files(folder), rank=self.rank, world_size=self.world_size)
+        return {file for file in own_files if file.startswith("deepspeed-")}
+
     def load(self, folder: Path) -> None:
         if self._on_disk:  # DeepSpeed 0.19 went on with wrong weights
             found = "cannot be gone on with while weights or the optimizer's state lie on a disk"
             raise CheckpointError(str(folder), found, hint="offload to the `cpu` instead of `nvme`, or to nowhere")
-        files = sorted(folder.glob("deepspeed-*.safetensors"))
-        if not files:
+        if not any(file.startswith("deepspeed-") for file in list_files(folder)):
             hint = "go on with the `sharding` it began with"
             raise CheckpointError(str(folder), "was saved by another strategy than `deepspeed`", hint=hint)
+        paths = [folder / file for file in self.list_shards(folder)]
         with ExitStack() as stack:
-            opened = [stack.enter_context(safe_open(path, framework="pt")) for path in files]
-            found = {name: file for file in opened for name in file.keys()}  # noqa: SIM118
-            self._check(folder, {name.rpartition("/")[0] for name in found if "/" in name})
+            opened = [stack.enter_context(safe_open(path, framework="pt")) for path in paths]
+            found = _Broadcaster(opened, self.engine.device)
+            self._check(folder, {name.rpartition("/")[0] for name in found.index if "/" in name})
             for name, parameter in self.trained.items():
-                self._set_weight(parameter, found[f"{name}/{WEIGHT}"].get_tensor(f"{name}/{WEIGHT}"))
-            if len(found) > len(self.trained):  # it was saved after a step
+                self._set_weight(parameter, found.read(f"{name}/{WEIGHT}"))
+            if len(found.index) > len(self.trained):  # it was saved after a step
                 self._make_state()
             keys, numbers = self._state()
             for name, parameter in self.trained.items():
                 for key in keys:
-                    self._set(parameter, key, found[f"{name}/{key}"].get_tensor(f"{name}/{key}"))
+                    self._set(parameter, key, found.read(f"{name}/{key}"))
             for key in numbers:
+                number = found.read(key)
                 for facts in self.optimizer.state.values():  # a tensor each: they count on
-                    facts[key] = found[key].get_tensor(key).to(facts[key].device, copy=True)
+                    facts[key] = number.to(facts[key].device, copy=True)
 
     def _check(self, folder: Path, names: set[str]) -> None:
         if other := sorted(names ^ set(self.trained)):
@@ -180,3 +186,25 @@ class DeepspeedPlaced:
         with torch.no_grad(), self._gathered(parameter, modifier_rank=0):
             parameter.copy_(value)
         self._set(parameter, WEIGHT, value)
+
+
+class _Broadcaster:
+    """The tensors of safetensors files of which each rank has opened some. All ranks make one and read together."""
+
+    def __init__(self, files: list[Any], device: torch.device):
+        self._device = device
+        self._own = {name: file for file in files for name in file.keys()}  # noqa: SIM118
+        of_ranks: list[Any] = [None] * torch.distributed.get_world_size()
+        torch.distributed.all_gather_object(of_ranks, list(self._own))
+        self.index = {name: rank for rank, names in enumerate(of_ranks) for name in names}
+        """The rank that has each tensor."""
+
+    def read(self, name: str) -> torch.Tensor:
+        source = self.index[name]
+        tensor = self._own[name].get_tensor(name).to(self._device) if name in self._own else None
+        header: list[Any] = [None if tensor is None else (tensor.shape, tensor.dtype)]
+        torch.distributed.broadcast_object_list(header, src=source)
+        if tensor is None:
+            tensor = torch.empty(header[0][0], dtype=header[0][1], device=self._device)
+        torch.distributed.broadcast(tensor, src=source)
+        return tensor

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import torch
 
-from lmray.sharding._state import load_state, save_whole, step_and_forget, trained_weights
+from lmray.sharding._state import list_shards, load_state, save_whole, step_and_forget, trained_weights
 
 
 @dataclass
@@ -53,6 +53,9 @@ class WholePlaced:
 
     def save(self, folder: Path) -> None:
         save_whole(self.model, self.optimizer, folder)
+
+    def list_shards(self, folder: Path) -> set[str]:
+        return list_shards(self.model, self.optimizer, folder)
 
     def load(self, folder: Path) -> None:
         load_state(self.model, self.optimizer, folder)

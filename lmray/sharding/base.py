@@ -84,6 +84,11 @@ class Placed(Protocol):
         ranks become one, so no two ranks write a file of the same name."""
         ...
 
+    def list_shards(self, folder: Path) -> set[str]:
+        """The per-rank files of the checkpoint in `folder` that `load` opens on this rank. Needs only the checkpoint's
+        shared files, and no other rank."""
+        ...
+
     def load(self, folder: Path) -> None:
         """Sets weights and optimizer to those in `folder`, which all ranks have saved, at whatever world size. Raises
         CheckpointError where it holds another model's or another strategy's."""

@@ -23,7 +23,7 @@ from torch.distributed.tensor import DTensor
 from lmray.errors import ConfigError
 from lmray.sharding._blocks import base_of, blocks_of
 from lmray.sharding._ranks import agree, have_group, of_first, sum_over_ranks, sum_tensor
-from lmray.sharding._state import load_state, save_shared, step_and_forget, trained_weights
+from lmray.sharding._state import list_shards, load_state, save_shared, step_and_forget, trained_weights
 from lmray.sharding.base import Fill, MakeOptimizer, Need, Part, Placed, Sharding
 
 
@@ -114,6 +114,9 @@ class _FsdpPlaced:
 
     def save(self, folder: Path) -> None:
         save_shared(self.model, self.optimizer, folder)
+
+    def list_shards(self, folder: Path) -> set[str]:
+        return list_shards(self.model, self.optimizer, folder)
 
     def load(self, folder: Path) -> None:
         load_state(self.model, self.optimizer, folder)

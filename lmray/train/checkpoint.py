@@ -17,7 +17,8 @@ import torch
 from safetensors.torch import load_file
 
 from lmray.adapters.base import Adapter
-from lmray.artifacts.files import read_sealed, write_json
+from lmray.artifacts.files import MANIFEST, read_json, read_sealed, write_json
+from lmray.artifacts.shards import list_files
 from lmray.context import RunContext
 from lmray.errors import ArtifactError, CheckpointError
 from lmray.methods.base import Companion
@@ -100,8 +101,8 @@ def load_checkpoint(
 ) -> Progress:
     """Sets model, optimizer, companion and random state to those in `folder`; called on all ranks together. Raises
     CheckpointError where a file is missing or not what the manifest says, or the checkpoint is another run's or another
-    strategy's."""
-    ctx.agreed(lambda: _check(folder, run_key))
+    strategy's. Where only now a file in a bucket proves damaged, loads the checkpoint before it."""
+    folder = _fetch_required(folder, run_key, placed, ctx)
     progress = Progress(**json.loads((folder / "progress.json").read_text(encoding="utf-8")))
     placed.load(folder)
     adapter.resume(placed.model, load_file(folder / ADAPTER), step=progress.step)
@@ -111,9 +112,28 @@ def load_checkpoint(
     return progress
 
 
-def _check(folder: Path, run_key: str) -> None:
+def _fetch_required(folder: Path, run_key: str, placed: Placed, ctx: RunContext) -> Path:
+    """The checkpoint to load, with every file that this rank reads. At another world size or with another strategy
+    those are more than `resume_from` has fetched."""
+    # Files from a bucket were verified as they were fetched, and no node has all of them.
+    ctx.agreed(lambda: _check(folder, run_key, verify=not ctx.uploads))
+    if not ctx.uploads:
+        return folder
     try:
-        manifest = read_sealed(folder)
+        with ctx.together():
+            for file in sorted({*placed.list_shards(folder), _random_file(ctx.rank)} & {*list_files(folder)}):
+                ctx.here(folder / file)
+    except ArtifactError:  # the rank that verified this file had a good copy in its cache
+        older = ctx.resume_from()
+        if older is None or older == folder:
+            raise
+        return _fetch_required(older, run_key, placed, ctx)
+    return folder
+
+
+def _check(folder: Path, run_key: str, *, verify: bool) -> None:
+    try:
+        manifest = read_sealed(folder) if verify else read_json(folder / MANIFEST, hint="")
     except ArtifactError as error:
         raise CheckpointError(
             error.where, error.found, hint="remove this checkpoint; the run goes on from the one before"

@@ -14,16 +14,21 @@ import tempfile
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
 import torch
 import torch.distributed as dist
 
-from lmray.artifacts.checkpoints import checkpoint_name
+from lmray.artifacts.bucket_checkpoints import BucketCheckpoints
+from lmray.artifacts.bucket_home import BucketHome
+from lmray.artifacts.checkpoints import checkpoint_name, first_good
 from lmray.artifacts.files import temporary_beside
+from lmray.artifacts.shards import assign_files
 from lmray.context import LocalContext
 from lmray.errors import ConfigError, LmrayError
+from lmray.metrics.events import EventLog
 from lmray.pulse import PULSE
 
 T = TypeVar("T")
@@ -63,10 +68,34 @@ class GroupContext(LocalContext):
         self.home.commit_parts(checkpoint.name, step, num_parts=self.world_size)
 
     def resume_from(self) -> Path | None:
-        name = self.agreed(lambda: (found := super(GroupContext, self).resume_from()) and found.name)
-        with self.together():
-            self._last = self.here(self.folder / name) if name else None
+        """From a bucket, each rank has only the files that `assign_files` gives it; `here` fetches any other."""
+        if isinstance(self.home, BucketHome):
+            name = self._fetch_newest_intact(self.home.checkpoints)
+            self._events = EventLog(self._events.path)  # as in `LocalContext.resume_from`
+        else:
+            name = self.agreed(lambda: (found := super(GroupContext, self).resume_from()) and found.name)
+        self._last = self.folder / name if name else None
         return self._last
+
+    def _fetch_newest_intact(self, checkpoints: BucketCheckpoints) -> str | None:
+        """The ranks fetch in parallel and between them verify every file; damage on one makes all fall back."""
+        own_files = partial(assign_files, rank=self.rank, world_size=self.world_size)
+
+        def retry(act: Callable[[], T]) -> T:
+            return self.patience(f"reading {self.home.place}", act, hint=self.standing())
+
+        def fetch(name: str) -> None:
+            with self.together():
+                retry(lambda: checkpoints.fetch(name, own_files))
+
+        def set_aside(name: str) -> None:
+            self.agreed(lambda: retry(lambda: checkpoints.set_aside(name)))
+
+        names = self.agreed(lambda: retry(checkpoints.tidy))
+        say = self.patience.say if self.rank == 0 else lambda _: None
+        found = first_good(names, fetch, set_aside, say, run=self.home.place)
+        self.agreed(lambda: retry(checkpoints.remove_old))
+        return found
 
     def keep(self, held: ExitStack) -> None:
         """What the ranks write into the run folder lasts, from here on to the end of `held`; all of them ask together.

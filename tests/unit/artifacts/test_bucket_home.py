@@ -57,7 +57,7 @@ def test_an_upload_that_failed_half_way_goes_on_where_it_was(home, bucket_server
         if key.endswith("shards/0"):
             bucket_server.down = 503
 
-    home._checkpoints._store = SimpleNamespace(put=fails)
+    home.checkpoints._store = SimpleNamespace(put=fails)
     with pytest.raises(StoreAwayError):
         home.add_part(source, name, 0)
     bucket_server.healthy()
@@ -139,3 +139,12 @@ def test_a_renamed_run_keeps_the_hidden_files_of_its_checkpoints_and_no_lease(ho
     with home.only_writer():
         home.move("r.1")
     assert store.list_all("runs") == [f"runs/r.1/{metadata}"]
+
+
+def test_a_fetch_replaces_what_another_attempt_left_of_the_same_step(home, tmp_path):
+    commit(home, tmp_path, 2)
+    shards = home.folder / checkpoint_name(2) / "shards"
+    for name in ("0", ".metadata"):
+        (shards / name).write_text("stale", encoding="utf-8")
+    home.checkpoints.fetch(checkpoint_name(2), lambda files: files)
+    assert {path.name: path.read_text(encoding="utf-8") for path in shards.iterdir()} == {"0": "2"}
