@@ -222,6 +222,14 @@ class EngineConfig(MemberConfig):
         """Differs once what a running engine took from elsewhere than its fields is another."""
         return ""
 
+    def choose_gpu_dtype(self, dtype: str, config: Any) -> tuple[str, str]:
+        """What it computes in on GPUs when asked for `dtype`, and why if that differs. `config` is the model's."""
+        return dtype, ""
+
+    def count_gpus(self, available: int, config: Any) -> int:
+        """How many of a replica's GPUs each hold a part of the model. Raises ConfigError where it cannot be split."""
+        return 1
+
     def check_spec(self, model: ModelSpec) -> None:
         """Raises ValueError for what a job wants of its model that this engine does not do."""
         for name in ("quantization", "rope_scaling"):

@@ -8,6 +8,29 @@ import asyncio
 import json
 import os
 import sys
+from pathlib import Path
+
+CLI = f"""\
+import importlib.metadata, runpy
+importlib.metadata.version("vllm")  # as vLLM's own does
+if __name__ == "__main__":
+    runpy.run_path({__file__!r}, run_name="__main__")
+"""
+
+
+def install(folder, distribution):
+    """The interpreter of an environment in `folder` that has this as `vllm.entrypoints.cli.main`."""
+    files = {
+        "vllm/entrypoints/cli/main.py": CLI,
+        f"{distribution}-1.dist-info/METADATA": f"Name: {distribution}\nVersion: 1\n",
+        f"{distribution}-1.dist-info/top_level.txt": "vllm\n",
+        "python": f'#!/bin/sh\nPYTHONPATH="{folder}" exec "{sys.executable}" -S "$@"\n',
+    }
+    for name, text in files.items():
+        Path(folder, name).parent.mkdir(parents=True, exist_ok=True)
+        Path(folder, name).write_text(text)
+    Path(folder, "python").chmod(0o755)
+    return Path(folder, "python")
 
 
 async def forward(reader, writer):

@@ -1,0 +1,43 @@
+"""The dtype and memory of a model that generates, for each GPU that holds a part of it. Reads no weights."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from lmray.engines.base import EngineConfig
+from lmray.models.load import load_config
+from lmray.models.machine import Machine
+from lmray.models.precision import common_dtype
+from lmray.models.shape import read_shape
+
+
+@dataclass(frozen=True)
+class Footprint:
+    dtype: str
+    reason: str
+    """Why that dtype."""
+    num_gpus: int
+    """Among which the model is split; 1 where it is not."""
+    weights_bytes: int
+    cache_bytes: int
+    """Of a full KV cache."""
+
+
+def estimate_footprint(job: Any, folder: Path, machines: Sequence[Machine], *, rows: int, tokens: int) -> Footprint:
+    """Of the model in `folder` as `job` runs it on `machines`, for `rows` sequences of `tokens` tokens. `job` has
+    `model`, `resources` and maybe `engine`. Raises ConfigError where the engine cannot run it on those GPUs."""
+    engine: EngineConfig | None = getattr(job, "engine", None)
+    gpus, trust_remote_code = job.resources.gpus_per_worker, job.model.trust_remote_code
+    planned, reason = common_dtype(job.model.dtype, machines, on_gpu=gpus > 0)
+    dtype, num_gpus = planned, 1
+    if engine is not None and gpus:
+        config = load_config(folder, trust_remote_code=trust_remote_code).get_text_config()
+        (dtype, why), num_gpus = engine.choose_gpu_dtype(planned, config), engine.count_gpus(int(gpus), config)
+        reason = f"in place of {planned} ({reason}): {why}" if why else reason
+    sized_as = "bfloat16" if dtype == "float16" else dtype
+    shape = read_shape(folder, dtype=sized_as, quantization=job.model.quantization, trust_remote_code=trust_remote_code)
+    cache = shape.cache_bytes(sized_as, rows=rows, tokens=tokens)
+    return Footprint(dtype, reason, num_gpus, -(-shape.weights_bytes // num_gpus), -(-cache // num_gpus))
