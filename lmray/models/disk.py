@@ -51,6 +51,12 @@ def count_bytes(paths: Iterable[Path]) -> int:
     return total
 
 
+def share_disk(first: Path, second: Path) -> bool:
+    """Whether two folders are known to be on one file system."""
+    one, other = _read_space(first), _read_space(second)
+    return one is not None and other is not None and one[0] == other[0]
+
+
 def _read_space(folder: Path) -> tuple[int, int] | None:
     """Device and free bytes of the file system that `folder` is, or will be, on. None where that does not say, as some
     FUSE mounts."""

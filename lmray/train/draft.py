@@ -108,7 +108,7 @@ def draft_train(sources: Sequence[str], *, model: str, name: str) -> Draft:
     first = _decoded(read, values)
     ready = prepare_training(first)
     plan = make_plan(first, ready)
-    flight = preflight(first, plan, (here,), flops_per_s=measure_flops(plan.dtype, plan.device))
+    flight = preflight(first, plan, (here,), flops_per_s=measure_flops(plan.dtype, plan.device), disk=False)
     values |= steps_of(plan.data["rows"], flight.max_micro_batch, on_gpu=here.gpus > 0)
     settled = _settled(read, values, ready)
     return Draft(_text(read, values | {"name": settled.name}), (*told, *_summary(settled, flight, values["epochs"])))

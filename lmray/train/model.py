@@ -166,7 +166,8 @@ class Learnt:
             model: Any = round_weights(self.whole(), self._kept_in())
             with quiet():
                 model.save_pretrained(folder)
-            self.kept.record(folder, model, self.plan.model)
+            parent = {name: value for name, value in self.plan.model.items() if name != "disk_bytes"}
+            self.kept.record(folder, model, parent)
         elif isinstance(self.found, torch.nn.Module):
             self.job.adapter.save(self.found, folder)
         else:

@@ -19,6 +19,7 @@ from lmray.models.rope import RopeScaling
 from lmray.models.shape import ModelShape
 from lmray.sharding.base import Sharding
 from lmray.train.data_facts import data_facts, data_warnings, describe_unread, find_unused_columns
+from lmray.train.disk import describe_disk, estimate_disk
 from lmray.train.duration import forward_flops, step_flops
 from lmray.train.identity import identity_of
 from lmray.train.memory import PlannedRows, bytes_per_row, memory_parts, process_bytes, worst_rows
@@ -26,6 +27,7 @@ from lmray.train.plan_kernels import attention_of, kernels_of
 from lmray.train.plan_shape import shape_of
 from lmray.train.plan_steps import (
     chat_reason,
+    check_evaluation_fits,
     check_goes_on,
     check_layers,
     check_placed,
@@ -55,7 +57,7 @@ class TrainPlan:
     """The job's semantic fields, flat, by dotted path: what `run_key` is made of."""
     model: Mapping[str, Any]
     """`source`, `revision`, `digest`, `parameters`, `trainable_parameters`; `rope_scaling` where there is one; where it
-    is not asked as its source says, `chat_template`, `add_tokens` and their `token_ids`."""
+    is not asked as its source says, `chat_template`, `add_tokens` and their `token_ids`; `disk_bytes`."""
     data: Mapping[str, Any]
     """`digest`, `formats`, counts of examples, rows and tokens, lengths, stop token and BOS."""
     machines: tuple[str, ...]
@@ -84,6 +86,12 @@ class TrainPlan:
     `total` (all steps, all passes)."""
     warnings: tuple[str, ...]
     """What is no error and yet likely not meant."""
+
+    @property
+    def disk_bytes(self) -> Mapping[str, int]:
+        """See `lmray.train.disk.estimate_disk`; empty in plans of earlier versions. It lies in `model` because those
+        versions cannot read a plan with a field that they do not know."""
+        return self.model.get("disk_bytes", {})
 
     def to_json(self) -> dict[str, Any]:
         return asdict(self)
@@ -121,6 +129,7 @@ class TrainPlan:
             f"{data['tokens_p99']} (p99), {data['tokens_max']} (longest) tokens an example",
             *self._special_tokens(),
             f"memory     {human_bytes(memory['total'])} a worker: {parts}",
+            *describe_disk(self.disk_bytes),
             *(f"warning    {line}" for line in self.warnings),
         ]
 
@@ -212,6 +221,7 @@ def _planned(
     sharding, sharding_reason = sharding_of(job, shape, rows, settings, machines)
     check_placed(job, sharding)
     check_start(job, shape)
+    check_evaluation_fits(job, shape, sharding, machines, dtype=dtype)
     check_goes_on(job, sharding)
     check_pruned(job, sharding)
     if job.model.quantization:
@@ -221,11 +231,12 @@ def _planned(
     data: dict[str, Any] = data_facts(ready, max_length=job.data.max_length) | {"joined": job.method.joins}
     data["findings"]["unused_columns"] = find_unused_columns(job, data["findings"])
     rows = replace(rows, fused=kernels == "fused")
+    disk = estimate_disk(job, shape, sharding, dtype=dtype, steps=steps, folder=ready.model.folder)
     return TrainPlan(
         name=job.name,
         run_key=before["run_key"] if before else same["run_key"],  # the same data may lie elsewhere by now
         fields=before["fields"] if before else same["fields"],
-        model=_model_facts(job, ready, shape),
+        model=_model_facts(job, ready, shape) | {"disk_bytes": disk},
         data=data,
         machines=described(machines),
         device=device,

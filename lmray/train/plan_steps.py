@@ -6,14 +6,16 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from lmray.config import dump
-from lmray.errors import ConfigError
+from lmray.errors import CapacityError, ConfigError
 from lmray.job import TrainArgs, TrainJob
 from lmray.models.chat import Chat, is_named
 from lmray.models.machine import Machine, worker_memory
 from lmray.models.quantised import check_library
-from lmray.models.shape import ModelShape
+from lmray.models.shape import WIDTH, ModelShape
 from lmray.sharding.base import Need, Sharding
+from lmray.sharding.ddp import Ddp
 from lmray.train.memory import USABLE, PlannedRows, memory_parts
+from lmray.units import human_bytes
 
 QUANTISED = {
     "nf4": "nf4 with double quantisation in the linear layers, frozen",
@@ -67,7 +69,23 @@ def sharding_of(
     total = memory_parts(shape, rows, **settings)["total"]
     room = worker_memory(machines, workers=workers, on_gpu=settings["device"] == "cuda")
     fits = room is None or total <= USABLE * room
+    if job.sharding.name == "auto" and job.model.quantization and workers > 1 and not fits:
+        return Ddp(), "quantized weights cannot be sharded, so each worker holds them all"
     return job.sharding.resolve(workers=workers, need=Need(job.adapter.kept == "adapter", fits))
+
+
+def check_evaluation_fits(
+    job: TrainJob, shape: ModelShape, sharding: Sharding, machines: Sequence[Machine], *, dtype: str
+) -> None:
+    """Raises CapacityError where a sharded model is evaluated after training, which rank 0 does alone, and its weights
+    exceed one GPU: the run would fail after its last step, before it has saved its result."""
+    if not (job.evaluate.tasks and job.resources.gpus_per_worker and "weights" in sharding.divides):
+        return
+    weights, room = shape.base * WIDTH[dtype], worker_memory(machines, workers=job.resources.workers.max, on_gpu=True)
+    if room is not None and weights > room:
+        found = f"run on one GPU after training, and the unsharded weights take {human_bytes(weights)}"
+        hint = "set `evaluate.tasks=[]`; the held-out loss is still computed, by all workers together"
+        raise CapacityError("evaluate.tasks", found, allowed=f"{human_bytes(room)} a GPU", hint=hint)
 
 
 def loading_of(job: TrainJob, shape: ModelShape, sharding: Sharding) -> tuple[str, dict[str, str]]:

@@ -11,6 +11,7 @@ from lmray.job import Resources, TrainJob
 from lmray.models.machine import Machine, worker_memory
 from lmray.models.room import check_room, cores_for, room_for, workers_on
 from lmray.models.source import model_of
+from lmray.train.disk import check_planned_disk
 from lmray.train.duration import EFFICIENCY, FORMULA, seconds
 from lmray.train.memory import USABLE, largest_micro_batch
 from lmray.train.plan import TrainPlan
@@ -71,8 +72,11 @@ class Preflight:
         return lines + [f"warning    {line}" for line in self.warnings]
 
 
-def preflight(job: TrainJob, plan: TrainPlan, machines: Sequence[Machine], *, flops_per_s: float) -> Preflight:
-    """Puts `plan` on `machines`. Raises CapacityError where the workers, or the weights alone, can never fit."""
+def preflight(
+    job: TrainJob, plan: TrainPlan, machines: Sequence[Machine], *, flops_per_s: float, disk: bool = True
+) -> Preflight:
+    """Puts `plan` on `machines`. Raises CapacityError where the workers, the model with its training state, or, with
+    `disk`, its checkpoints can never fit."""
     resources = job.resources
     on_gpu = resources.gpus_per_worker > 0
     check_resources(resources, machines)
@@ -87,8 +91,12 @@ def preflight(job: TrainJob, plan: TrainPlan, machines: Sequence[Machine], *, fl
         )
         fewest = worker_memory(machines, workers=resources.workers.min, on_gpu=on_gpu, share=resources.gpu_share)
         check_weights(plan.memory_bytes["weights"], fewest or memory)
+        _check_state(job, plan, fewest or memory)
         if plan.memory_bytes["total"] > USABLE * memory:
             warnings.append(_too_large(plan, memory, most, count))
+    warnings += _host_warnings(job, plan, machines) if on_gpu else []
+    if disk:
+        check_planned_disk(job, plan, machines)
     speed = workers * flops_per_s * (1.0 if on_gpu else _share_of_cores(resources, machines))
     total = seconds(plan.flops["total"], speed)
     price = resources.price_per_worker_hour
@@ -144,6 +152,29 @@ def check_weights(weights_bytes: int, memory_bytes: int) -> None:
         hint = "use a smaller model, `model.dtype: bfloat16`, or a machine with more memory"
         found = f"the weights alone take {human_bytes(weights_bytes)}"
         raise CapacityError("model", found, allowed=f"{human_bytes(memory_bytes)} a worker", hint=hint)
+
+
+def _check_state(job: TrainJob, plan: TrainPlan, memory_bytes: int) -> None:
+    """Raises CapacityError where what stays on a GPU at any batch size exceeds it."""
+    offloads = any(value not in (False, "none") for key, value in plan.sharding.items() if "offload" in key)
+    if plan.device != "cuda" or offloads or plan.sharding.get("config") or job.train.optim.name.startswith("paged"):
+        return
+    state = sum(plan.memory_bytes.get(part, 0) for part in ("weights", "gradients", "optimizer", "masters"))
+    if state > memory_bytes:
+        found = f"weights, gradients and optimizer state take {human_bytes(state)} a worker at any batch size"
+        hint = "shard them over more GPUs, offload them (`sharding: {name: fsdp2, cpu_offload: true}`), or train LoRA"
+        raise CapacityError("model", found, allowed=f"{human_bytes(memory_bytes)} a worker", hint=hint)
+
+
+def _host_warnings(job: TrainJob, plan: TrainPlan, machines: Sequence[Machine]) -> list[str]:
+    """Rank 0 gathers sharded weights in host memory, as they are trained, and rounds them there to be saved."""
+    gathered, there = plan.disk_bytes.get("gathered", 0), min(one.memory_bytes for one in machines)
+    if gathered and plan.dtype != "float32" and getattr(job.adapter, "master_weights", None) == "auto":
+        gathered += 4 * plan.model["trainable_parameters"]
+    if gathered <= there:
+        return []
+    found = f"rank 0 gathers the result in host memory, about {human_bytes(gathered)}"
+    return [f"{found}, and a node has {human_bytes(there)}: the run may fail after its last step"]
 
 
 def _too_large(plan: TrainPlan, memory: int, most: int, count: int) -> str:

@@ -33,6 +33,7 @@ from lmray.models.chat import RECORDED
 from lmray.models.layers import decoder_layers
 from lmray.models.machine import Machine, keep_few_products
 from lmray.trackers.base import TrackedRun
+from lmray.train.disk import check_worker_disk
 from lmray.train.hang import set_aside, watched
 from lmray.train.identity import begun
 from lmray.train.lookout import now_and_then, passing
@@ -94,6 +95,8 @@ def train(
         return found
     with ctx.together():
         _check_same_data(found, prepared, ctx)
+        if part is None:  # a federation's round keeps no result
+            check_worker_disk(job, found, ctx)
     until = part.ends if part else until
     attempt = partial(_attempt, job, found, prepared, ctx, until=until, started=started, part=part)
     return with_smaller_batches(job, found, prepared, ctx, attempt)
