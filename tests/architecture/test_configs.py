@@ -18,8 +18,8 @@ from tests.architecture.source import ROOT, files, name_of
 CONFIGS = [path for path in files() if ROOT / "configs" in path.parents and path.name != "README.md"]
 KEPT = {f"artifact:{kept}" for path in CONFIGS if (kept := read_document(path).tree.get("output", {}).get("artifact"))}
 """What other configs keep."""
-HUB = {"Qwen/Qwen3-8B"}
-"""Models for GPUs, which no package holds."""
+HUB = {"8b": {"Qwen/Qwen3-8B"}, "70b": {"meta-llama/Llama-3.3-70B-Instruct"}}
+"""Models for GPUs, by how the names of their files end."""
 
 
 def test_every_kind_has_a_demo_in_its_folder():
@@ -51,7 +51,7 @@ def test_a_config_refers_to_known_models_packages_and_files_of_the_repository_on
         assert "://" not in value, f"{where}: a URL"
         assert not value.startswith(("/", "~")), f"{where}: a path of one machine"
         if where.endswith("model.source"):
-            allowed = HUB if path.stem.endswith("-8b") else {DEFAULT_MODEL, *KEPT}
+            allowed = HUB.get(path.stem.rpartition("-")[2], {DEFAULT_MODEL, *KEPT})
             assert value in allowed, f"{where}: `{value}`, allowed: {', '.join(allowed)}"
         elif where.endswith("source"):
             assert value.startswith(("pypi:", "python:")) or (ROOT / value).exists(), f"{where}: `{value}` is not here"

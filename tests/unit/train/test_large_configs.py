@@ -1,0 +1,168 @@
+"""The 8B and 70B configs, planned for the hardware that they name and for hardware that is too small.
+
+The Hub's stand-in has each model's published dimensions, a byte tokenizer, and only the headers of its weights.
+"""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import torch
+from transformers import AutoModelForCausalLM, LlamaConfig, Qwen3Config
+
+import lmray
+from lmray.engines._footprint import estimate_footprint
+from lmray.errors import CapacityError, ConfigError
+from lmray.models import disk
+from lmray.models.machine import Machine
+from lmray.serve.plan import check_out
+from lmray.serve.prepare import prepare_endpoint
+from lmray.testing.jobs import write_jsonl
+from lmray.testing.tiny import tiny_tokenizer
+from lmray.train.plan import make_plan
+from lmray.train.preflight import check_weights, preflight
+from tests.unit.models.hub import standing_in
+
+pytestmark = pytest.mark.slow
+
+CONFIGS, GB, GIB = Path(__file__).parents[3] / "configs", 10**9, 2**30
+GPUS = {"H100": 79 * GIB, "L40S": 44 * GIB, "L4": 22 * GIB, "T4": int(14.6 * GIB)}
+"""Memory as CUDA reports it, rounded down."""
+SHARED = {"num_key_value_heads": 8, "head_dim": 128, "tie_word_embeddings": False, "dtype": "bfloat16"}
+MODELS = {
+    "Qwen/Qwen3-8B": Qwen3Config(
+        hidden_size=4096, intermediate_size=12288, num_hidden_layers=36, num_attention_heads=32, vocab_size=151936,
+        max_position_embeddings=40960, **SHARED,
+    ),
+    "meta-llama/Llama-3.3-70B-Instruct": LlamaConfig(
+        hidden_size=8192, intermediate_size=28672, num_hidden_layers=80, num_attention_heads=64, vocab_size=128256,
+        max_position_embeddings=131072, **SHARED,
+    ),
+}  # fmt: skip
+
+
+def publish(hub, repo: str, config, folder: Path) -> None:
+    with torch.device("meta"):
+        tensors = AutoModelForCausalLM.from_config(config).state_dict()
+    header, end, shard = {}, 0, f"{config.model_type}.safetensors"
+    for name, tensor in tensors.items():
+        header[name] = {"dtype": "BF16", "shape": list(tensor.shape), "data_offsets": [end, end + 2 * tensor.numel()]}
+        end += 2 * tensor.numel()
+    tokenizer, text = tiny_tokenizer(), json.dumps(header).encode()
+    tokenizer.chat_template += "{% if enable_thinking %}{% endif %}"
+    tokenizer.save_pretrained(folder)
+    config.save_pretrained(folder)
+    files = {one.name: one.read_bytes() for one in folder.iterdir()}
+    index = json.dumps({"weight_map": dict.fromkeys(header, shard)}).encode()
+    hub.put(repo, files | {"model.safetensors.index.json": index, shard: len(text).to_bytes(8, "little") + text})
+    hub.sizes[shard] = end
+
+
+@pytest.fixture(scope="module")
+def load(tmp_path_factory):
+    """Loads a config, with rows that fill its `max_length` and a disk of 4 TB."""
+    root = tmp_path_factory.mktemp("large")
+    rows = [{"prompt": f"{index:04d}", "completion": "x" * 4060} for index in range(70)]
+    data = ("data.train=" + json.dumps([{"source": str(write_jsonl(root / "rows.jsonl", rows))}]), "data.eval.by=null")
+
+    def load_config(name: str, *overrides: str):
+        own = data if name.startswith("train/") else ("adapters=[]",)
+        return lmray.load(CONFIGS / f"{name}.yaml", f"storage={root / 'store'}", *own, *overrides)
+
+    with pytest.MonkeyPatch.context() as patch, standing_in(patch, root / "hub") as hub:
+        patch.setenv("LMRAY_CACHE", str(root / "cache"))
+        patch.setattr(disk.shutil, "disk_usage", lambda path: SimpleNamespace(total=4000 * GB, free=4000 * GB))
+        for repo, config in MODELS.items():
+            publish(hub, repo, config, root / config.model_type)
+        yield load_config
+        assert hub.downloads == []
+
+
+def make_nodes(gpu: str, *, gpus: int, nodes: int = 1, memory_bytes: int = 1000 * GB) -> list[Machine]:
+    facts = {"gpu_bfloat16": gpu != "T4", "libraries": ("bitsandbytes",)}
+    return [Machine(f"node-{index}", 96, gpus, memory_bytes, GPUS[gpu], **facts) for index in range(nodes)]
+
+
+def check(job, machines):
+    return preflight(job, make_plan(job, machines=machines), machines, flops_per_s=1e15)
+
+
+@pytest.mark.parametrize(
+    ("name", "nodes", "gpus", "parameters", "sharding"),
+    [
+        ("sft-8b", 1, 1, 8_190_735_360, "single"),
+        ("qlora-70b", 1, 4, 70_553_706_496, "ddp"),
+        ("full-70b", 4, 8, 70_553_706_496, "fsdp2"),
+    ],
+)
+def test_a_training_config_fits_its_hardware(load, name, nodes, gpus, parameters, sharding):
+    job = load(f"train/{name}")
+    found = check(job, make_nodes(job.resources.accelerator_type, gpus=gpus, nodes=nodes))
+    plan, added = found.plan, found.plan.model["trainable_parameters"] * (job.kept == "adapter")
+    assert plan.model["parameters"] - added == parameters and plan.data["tokens_max"] > 4000
+    assert (plan.dtype, plan.sharding["name"], found.warnings) == ("bfloat16", sharding, ())
+    assert found.max_micro_batch >= job.train.per_device_train_batch_size
+    assert plan.disk_bytes["download"] == 2 * parameters
+
+
+@pytest.mark.parametrize(
+    ("name", "gpu", "nodes", "gpus", "problem"),
+    [
+        ("sft-8b", "T4", 1, 1, "the weights alone"),
+        ("qlora-70b", "L4", 1, 4, "the weights alone"),
+        ("full-70b", "L4", 4, 8, "weights, gradients and optimizer state"),
+        ("full-70b", "H100", 2, 8, "there is room for 16"),
+    ],
+)
+def test_a_training_config_is_refused_on_smaller_hardware(load, name, gpu, nodes, gpus, problem):
+    with pytest.raises(CapacityError, match=problem):
+        check(load(f"train/{name}"), make_nodes(gpu, gpus=gpus, nodes=nodes))
+
+
+def test_offloaded_state_is_not_held_against_the_gpus(load):
+    assert check(load("train/full-70b", "sharding.cpu_offload=true"), make_nodes("L4", gpus=8, nodes=4))
+
+
+def test_full_70b_takes_the_disk_that_its_comment_names(load, monkeypatch):
+    job, nodes = load("train/full-70b", "train.max_steps=1000"), make_nodes("H100", gpus=8, nodes=4)
+    plan = check(job, nodes).plan
+    sizes = plan.disk_bytes
+    assert plan.loading == "by part"
+    assert [sizes["checkpoint"], sizes["store"]] == pytest.approx([850 * GB, 2800 * GB], rel=0.01)
+    monkeypatch.setattr(disk.shutil, "disk_usage", lambda path: SimpleNamespace(total=200 * GIB, free=200 * GIB))
+    with pytest.raises(CapacityError, match="for checkpoints and result"):
+        check(job, nodes)
+
+
+def test_what_would_fail_after_the_last_step_is_told_before_the_first(load):
+    with pytest.raises(CapacityError, match=r"evaluate.tasks: run on one GPU(.|\n)*evaluate.tasks=\[\]"):
+        make_plan(load("train/full-70b", "evaluate.tasks=[loss]"), machines=make_nodes("H100", gpus=8, nodes=4))
+    (warning,) = check(load("train/full-70b"), make_nodes("H100", gpus=8, nodes=4, memory_bytes=256 * GB)).warnings
+    assert "gathers the result in host memory" in warning
+
+
+def estimate_replica(job, gpu: str):
+    folder, nodes = check_out(prepare_endpoint(job, listens=True)), make_nodes(gpu, gpus=8)
+    return estimate_footprint(job, folder, nodes, rows=job.engine.max_batch_size, tokens=job.engine.max_length)
+
+
+@pytest.mark.parametrize(("name", "num_gpus", "small"), [("vllm-8b", 1, "T4"), ("vllm-70b", 4, "L4")])
+def test_a_serving_config_fits_its_hardware_and_no_small_one(load, name, num_gpus, small):
+    job = load(f"serve/{name}")
+    gpu = job.resources.accelerator_type
+    found = estimate_replica(job, gpu)
+    assert (found.dtype, found.num_gpus) == ("bfloat16", num_gpus)
+    assert found.weights_bytes + found.cache_bytes < 0.9 * GPUS[gpu]
+    with pytest.raises(CapacityError, match="the weights alone"):
+        check_weights(estimate_replica(job, small).weights_bytes, GPUS[small])
+
+
+def test_the_plan_of_vllm_follows_dtype_and_parallelism(load):
+    found = estimate_replica(load("serve/vllm-8b", "resources.gpus_per_worker=4", "engine.arguments=[-tp=2]"), "T4")
+    assert (found.dtype, found.num_gpus, found.weights_bytes) == ("float16", 2, 8_190_735_360)
+    assert "LoRA kernels have no float32" in found.reason
+    with pytest.raises(ConfigError, match="3 devices cannot share 64 query"):
+        estimate_replica(load("serve/vllm-70b", "resources.gpus_per_worker=3"), "H100")
