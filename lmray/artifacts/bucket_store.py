@@ -148,11 +148,8 @@ class BucketStore:
         return self._ask(f"listing {self.place}/{prefix}", ask)
 
     def folders(self, prefix: str) -> list[str]:
-        def ask() -> list[str]:
-            found = obstore.list_with_delimiter(self._bucket, prefix.strip("/") or None)
-            return sorted(path.rpartition("/")[2] for path in found["common_prefixes"])
-
-        return self._ask(f"listing {self.place}/{prefix}", ask)
+        """From the keys: a listing by delimiter still names emptied folders on servers with real ones (SeaweedFS)."""
+        return [*self.listed(prefix).folders(prefix)]
 
     def stamp(self, key: str) -> tuple[int | str, ...] | None:
         def ask() -> tuple[int | str, ...] | None:
@@ -339,7 +336,7 @@ class Listing:
         return sorted(key for key in self._stamps if key.startswith(below) and not _is_hidden(key))
 
     def folders(self, prefix: str) -> Sequence[str]:
-        below = prefix.rstrip("/") + "/"
+        below = f"{prefix.strip('/')}/".lstrip("/")
         found = (key.removeprefix(below) for key in self._stamps if key.startswith(below))
         return sorted({rest.partition("/")[0] for rest in found if "/" in rest})
 

@@ -52,6 +52,16 @@ def test_folders_are_those_right_below(store):
     assert store.folders("a") == ["b", "c"]
 
 
+@pytest.mark.slow
+def test_listings_and_removals_go_beyond_a_page_of_a_thousand_keys(store):
+    names = [f"{number:04d}" for number in range(1050)]
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(lambda name: store.put(f"many/{name}/key", b"1"), names))
+    assert store.list("many") == [f"many/{name}/key" for name in names] and store.folders("many") == names
+    store.remove("many/")
+    assert store.list("many") == []
+
+
 def test_a_file_comes_whole_and_one_that_is_missing_leaves_none(store, tmp_path, monkeypatch):
     monkeypatch.setattr(bucket_store, "PART_BYTES", 5 * 2**20)  # S3 takes no smaller ones
     content = os.urandom(11 * 2**20 + 7)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -19,6 +20,8 @@ from lmray.testing.waiting import wait_until
 from lmray.train.group import torchrun_context
 from lmray.train.program import train
 from tests.buckets import NO_CLOUD
+
+pytestmark = pytest.mark.slow
 
 OLDER, NEWEST = "checkpoint-00000002", "checkpoint-00000004"
 SHARED = {"adapter.safetensors", "progress.json"}
@@ -40,7 +43,15 @@ class Seen:
         return set(found)
 
 
-def _train(rank: int, job: TrainJob, environment: dict[str, str], caches: list[Path], stop_at: int | None) -> Seen:
+def _train(
+    rank: int,
+    job: TrainJob,
+    environment: dict[str, str],
+    caches: list[Path],
+    stop_at: int | None,
+    kill_at: int | None = None,
+) -> Seen:
+    """`kill_at`: rank 1 is killed at that step, once NEWEST is committed."""
     os.environ |= {**environment, "LMRAY_CACHE": str(caches[rank])}
     seen, fetch = Seen([], []), BucketStore.fetch
     began = [cache.with_name(f"{cache.name}-began") for cache in caches]
@@ -56,6 +67,15 @@ def _train(rank: int, job: TrainJob, environment: dict[str, str], caches: list[P
     asked, home = iter(range(1, 10**9)), run_home(job)
     stop = lambda: stop_at is not None and next(asked) >= stop_at  # noqa: E731
     with torchrun_context(home.folder, home=home, stop=stop, patience=Patience(say=seen.messages.append)) as ctx:
+        report = ctx.report
+
+        def report_or_die(step: int, metrics) -> None:
+            if rank == 1 and step == kill_at:
+                wait_until(lambda: BucketStore(job.storage).get(f"runs/tiny/{NEWEST}/manifest.json"), "the commit")
+                os.kill(os.getpid(), signal.SIGKILL)
+            report(step, metrics)
+
+        ctx.report = report_or_die
         assert train(job, ctx).status == ("stopped" if stop_at else "succeeded")
     return seen
 
@@ -98,17 +118,13 @@ def run(tiny_model, tiny_data, bucket, tmp_path) -> Run:
     return Run(tiny_model, tiny_data, bucket, tmp_path)
 
 
-def _slow(*values):
-    return pytest.param(*values, marks=pytest.mark.slow)
-
-
 @pytest.mark.parametrize(
     ("sharding", "files"),
     [
         ("fsdp2", [{"shards/.metadata", SHARDS[rank]} for rank in (0, 1)]),
-        _slow("ddp", [WHOLE, WHOLE]),
-        _slow({"name": "deepspeed", "stage": 2}, [{f"deepspeed-0000{rank}.safetensors"} for rank in (0, 1)]),
-        _slow({"name": "deepspeed", "stage": 3}, [{f"deepspeed-0000{rank}.safetensors"} for rank in (0, 1)]),
+        ("ddp", [WHOLE, WHOLE]),
+        ({"name": "deepspeed", "stage": 2}, [{f"deepspeed-0000{rank}.safetensors"} for rank in (0, 1)]),
+        ({"name": "deepspeed", "stage": 3}, [{f"deepspeed-0000{rank}.safetensors"} for rank in (0, 1)]),
     ],
 )
 def test_each_rank_fetches_its_own_shard_and_the_shared_files(run, sharding, files):
@@ -118,7 +134,6 @@ def test_each_rank_fetches_its_own_shard_and_the_shared_files(run, sharding, fil
     run.check_curve()
 
 
-@pytest.mark.slow
 def test_ranks_of_one_node_fetch_a_shared_file_once(run):
     run.train("ddp", "a b", stop_at=4)
     first, second = (seen.files() for seen in run.train("ddp", "c c"))
@@ -126,7 +141,6 @@ def test_ranks_of_one_node_fetch_a_shared_file_once(run):
     run.check_curve()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "sharding", "shards"),
     [
@@ -144,7 +158,6 @@ def test_another_world_size_or_strategy_fetches_the_shards_that_it_reads(run, be
     run.check_curve()
 
 
-@pytest.mark.slow
 def test_deepspeed_at_another_world_size_fetches_each_file_once(run):
     run.train("deepspeed", "a b", stop_at=4)
     found = [file for seen in run.train("deepspeed", "new-0 new-1 new-2 new-3") for file in seen.files()]
@@ -152,7 +165,6 @@ def test_deepspeed_at_another_world_size_fetches_each_file_once(run):
     run.check_curve()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("sharding", "nodes"),
     [("fsdp2", "new-0 new-1"), ("ddp", "a b")],
@@ -171,7 +183,6 @@ def test_all_ranks_fall_back_when_one_finds_a_damaged_shard(run, sharding, nodes
     run.check_curve()
 
 
-@pytest.mark.slow
 def test_all_ranks_fail_alike_when_no_checkpoint_is_intact(run):
     run.train("fsdp2", "a b", stop_at=4)
     run.damage(NEWEST, SHARDS[1])
