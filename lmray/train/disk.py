@@ -12,7 +12,7 @@ import platform
 import tempfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import Any, Protocol
 
 from lmray.artifacts.checkpoints import CHECKPOINTS_KEPT, checkpoint_name
 from lmray.artifacts.store import run_folder
@@ -26,10 +26,20 @@ from lmray.models.shape import WIDTH, ModelShape
 from lmray.sharding.base import Sharding
 from lmray.units import human_bytes
 
-if TYPE_CHECKING:
-    from lmray.train.plan import TrainPlan
-
 SMALLER = "train an adapter, or with a smaller optimizer state (`train.optim`)"
+
+
+class DiskPlan(Protocol):
+    """The part of a `TrainPlan` that the checks read."""
+
+    @property
+    def disk_bytes(self) -> Mapping[str, int]: ...
+
+    @property
+    def model(self) -> Mapping[str, Any]: ...
+
+    @property
+    def steps(self) -> int: ...
 
 
 def estimate_disk(
@@ -68,7 +78,7 @@ def describe_disk(sizes: Mapping[str, int]) -> list[str]:
     ]
 
 
-def check_planned_disk(job: TrainJob, plan: TrainPlan, machines: Sequence[Machine]) -> None:
+def check_planned_disk(job: TrainJob, plan: DiskPlan, machines: Sequence[Machine]) -> None:
     """Raises CapacityError where a file store lacks space; or this machine, if it is the only one of `machines`."""
     folder, is_here = run_folder(job), [one.name for one in machines] == [platform.node()]
     if not plan.disk_bytes or (folder / "result.json").is_file():
@@ -81,7 +91,7 @@ def check_planned_disk(job: TrainJob, plan: TrainPlan, machines: Sequence[Machin
     check_disk(list_needs)
 
 
-def check_worker_disk(job: TrainJob, plan: TrainPlan, ctx: RunContext) -> None:
+def check_worker_disk(job: TrainJob, plan: DiskPlan, ctx: RunContext) -> None:
     """Raises CapacityError where this worker's node lacks space for all workers on it; on rank 0 also for the store."""
     if not plan.disk_bytes:
         return
@@ -122,7 +132,7 @@ def _count_scratch(job: TrainJob, sizes: Mapping[str, int], *, share: float, fir
     return max(min(sizes["num_saves"], 1 + is_async) * snapshot, first * sizes["gathered"])
 
 
-def _list_store_needs(job: TrainJob, plan: TrainPlan, folder: Path) -> list[DiskNeed]:
+def _list_store_needs(job: TrainJob, plan: DiskPlan, folder: Path) -> list[DiskNeed]:
     """What is still to be written into a file store: what the run has there already is paid for."""
     if _uses_bucket(job):
         return []
@@ -136,7 +146,7 @@ def _list_store_needs(job: TrainJob, plan: TrainPlan, folder: Path) -> list[Disk
 
 
 def _list_node_needs(
-    job: TrainJob, plan: TrainPlan, scratch: Path, folder: Path, *, share: float, first: bool
+    job: TrainJob, plan: DiskPlan, scratch: Path, folder: Path, *, share: float, first: bool
 ) -> list[DiskNeed]:
     """Of a node whose workers write `share` of a checkpoint; `first`: rank 0 is among them."""
     sizes, source, commit = plan.disk_bytes, plan.model["source"], plan.model["revision"]
