@@ -86,7 +86,8 @@ class RunContext(Protocol):
         ...
 
     def resume_from(self) -> Path | None:
-        """The last committed checkpoint's folder, or None at a fresh start."""
+        """The last committed checkpoint's folder, or None at a fresh start. From a bucket a rank may have only its own
+        files; `here` fetches another."""
         ...
 
     def here(self, folder: Path) -> Path:

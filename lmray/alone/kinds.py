@@ -23,7 +23,7 @@ def runs_alone(job: Any) -> bool:
     """Whether `job` needs no Ray: it has one worker, and no part of it is defined in a script, which only Ray sends."""
     if job.kind not in PROGRAMS or not names_no_ray():
         return False
-    if job.resources.workers.max != 1 or job.resources.answer_workers:
+    if job.resources.workers.max != 1 or job.resources.answer_workers or job.resources.selects_nodes:
         return False
     try:
         return b"__main__" not in pickle.dumps(job)
@@ -39,4 +39,5 @@ def runs_in_fork(tree: Mapping[str, Any]) -> bool:
         return False
     there = os.environ.get("CUDA_VISIBLE_DEVICES") != "" and any(DEVICES.glob("nvidia[0-9]*"))
     hides = there and not resources.get("gpus_per_worker")
-    return resources.get("workers", 1) == 1 and not resources.get("answer_workers") and not hides
+    needs_ray = any(resources.get(name) for name in ("answer_workers", "accelerator_type", "label_selector"))
+    return resources.get("workers", 1) == 1 and not needs_ray and not hides

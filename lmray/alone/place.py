@@ -28,7 +28,7 @@ def placed(job: Any, places: Sequence[Place] = ()) -> Any:
         cores = cores_for(places, workers=workers, gpus=resources.gpus_per_worker)
         resources = resources.model_copy(update={"cpus_per_worker": cores})
     cpus, gpus = resources.cpus_per_worker, resources.gpus_per_worker
-    check_room(places, workers=resources.workers, cpus=cpus, gpus=gpus)
+    check_room(places, workers=resources.workers, cpus=cpus, gpus=gpus, memory_bytes=resources.memory_bytes)
     return job.model_copy(update={"storage": open_store(job.storage).place, "resources": resources})
 
 

@@ -8,7 +8,7 @@ from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from lmray.job import EvaluateJob, FederateJob, GenerateJob, PipelineJob, ServeJob, SweepJob, TrainJob
+    from lmray.job import EvaluateJob, FederateJob, GenerateJob, PipelineJob, Resources, ServeJob, SweepJob, TrainJob
     from lmray.models.machine import Machine
     from lmray.train.data_facts import Piece
 
@@ -30,13 +30,17 @@ def wants_cluster(asked: bool) -> bool:
     return asked or os.environ.get("RAY_ADDRESS", "") not in ("", "local")
 
 
-def look(*, on_gpu: bool, cluster: bool, speed_in: str | None = None) -> tuple[Machine, ...]:
+def look(
+    *, on_gpu: bool, cluster: bool, speed_in: str | None = None, resources: Resources | None = None
+) -> tuple[Machine, ...]:
     """The machines a job would run on, with their speed where it is asked; this one, or the nodes of the cluster."""
     if cluster:
         from lmray.on_ray.cluster import connected
-        from lmray.on_ray.resources import cluster_machines
+        from lmray.on_ray.resources import cluster_machines, survey_machines
 
         with connected():
+            if resources is not None:
+                return survey_machines(resources, speed_in=speed_in)
             return cluster_machines(on_gpu=on_gpu, speed_in=speed_in)
     from lmray.models.cuda import check_cuda
     from lmray.models.machine import this_machine
@@ -44,6 +48,10 @@ def look(*, on_gpu: bool, cluster: bool, speed_in: str | None = None) -> tuple[M
 
     if on_gpu:
         check_cuda()
+    if resources is not None and resources.selects_nodes:
+        from lmray.cli.output import say
+
+        say("note: planned for this machine; `--cluster` plans for the nodes that `resources` selects")
     return (measured(this_machine(), speed_in, on_gpu=on_gpu) if speed_in else this_machine(),)
 
 
@@ -73,7 +81,8 @@ def check_train(job: TrainJob, *, cluster: bool, examples: int, trial: bool = Fa
         for reward in job.method.asking.rewards if job.method.asking else ():
             reward.try_out(ready.examples.train[0])
         before = None if trial else begun(job, ready, brought(job))
-        machines = look(on_gpu=on_gpu, cluster=cluster, speed_in=before["dtype"] if before else job.model.dtype)
+        dtype = before["dtype"] if before else job.model.dtype
+        machines = look(on_gpu=on_gpu, cluster=cluster, speed_in=dtype, resources=job.resources)
         plan = make_plan(job, ready, machines=machines, before=before)
     except LmrayError:
         check_parts(job, here)
@@ -219,7 +228,7 @@ def check_serve(job: ServeJob, *, cluster: bool, examples: int) -> Found:
     from lmray.serve.prepare import prepare_endpoint
 
     plan = prepare_endpoint(job)
-    folder = find_model(plan.source, plan.revision, storage=plan.store).folder
+    folder = find_model(plan.source, plan.revision, storage=plan.store, weights=False).folder
     rows = {"rows": job.engine.max_batch_size, "tokens": job.engine.max_length}
     replicas = max(1, job.autoscaling.min_replicas) * (1 + len(plan.merged))  # a merged model has its own
     memory, lines = _generation(job, folder, cluster=cluster, replicas=replicas, **rows)
@@ -283,29 +292,31 @@ def _generation(
 ) -> tuple[dict[str, Any], list[str]]:
     """Memory of a worker that answers `rows` sequences of `tokens` tokens side by side; of an endpoint, of each of the
     fewest `replicas` that run. Raises CapacityError."""
-    from lmray.models.precision import common_dtype
-    from lmray.models.shape import read_shape
+    from lmray.engines._footprint import estimate_footprint
     from lmray.train.memory import CUDA_PROCESS_BYTES, process_bytes
     from lmray.train.preflight import check_resources, check_weights, worker_memory
     from lmray.units import human_bytes
 
     on_gpu = job.resources.gpus_per_worker > 0
-    machines = look(on_gpu=on_gpu, cluster=cluster)
-    dtype, reason = common_dtype(job.model.dtype, machines, on_gpu=on_gpu)
-    shape = read_shape(folder, dtype=dtype, trust_remote_code=job.model.trust_remote_code)
+    machines = look(on_gpu=on_gpu, cluster=cluster, resources=job.resources)
+    found = estimate_footprint(job, folder, machines, rows=rows, tokens=tokens)
+    dtype, reason = found.dtype, found.reason
     check_resources(job.resources, machines)
     parts = {
-        "weights": shape.weights_bytes,
-        "cache": shape.cache_bytes(dtype, rows=rows, tokens=tokens),
+        "weights": found.weights_bytes,
+        "cache": found.cache_bytes,
         "process": CUDA_PROCESS_BYTES if on_gpu else process_bytes(),
     }
     workers = replicas or job.resources.workers.max
     total, there = sum(parts.values()), worker_memory(machines, workers=workers, on_gpu=on_gpu)
     whole = f", {human_bytes(workers * total)} for {workers} of them" if workers > 1 else ""
+    each = "a worker"
+    if found.num_gpus > 1:
+        each, whole = f"on each of a worker's {found.num_gpus} GPUs", ""
     text = ", ".join(f"{part} {human_bytes(size)}" for part, size in parts.items())
     lines = [
         f"precision  {dtype}: {reason}",
-        f"memory     at most {human_bytes(total)} a worker{whole}: {text}; the cache is of {rows} rows of {tokens}"
+        f"memory     at most {human_bytes(total)} {each}{whole}: {text}; the cache is of {rows} rows of {tokens}"
         " tokens",
         *_machines(machines),
     ]

@@ -178,6 +178,9 @@ class FederateJob(Job):
             raise ValueError(f"sites learn from answers, not by `{job.method.name}`; hint: `job.method: sft`")
         if job.resources.workers.max > 1:
             raise ValueError("a site trains with one worker; hint: `job.resources.workers: 1`, and larger sites")
+        if job.resources.selects_nodes or job.resources.memory_bytes:
+            hint = "leave them out: each site has its own `cpus`, `gpus` and `memory_gb`"
+            raise ValueError(f"`job.resources` has an accelerator type, labels or memory; hint: {hint}")
         if self.protect.min_sites > len(self.sites):
             raise ValueError(f"`protect.min_sites` is {self.protect.min_sites} of {len(self.sites)} sites")
         return self

@@ -18,6 +18,9 @@ class Place(Protocol):
     @property
     def gpus(self) -> float: ...
 
+    @property
+    def memory_bytes(self) -> float: ...
+
 
 P = TypeVar("P", bound=Place)
 
@@ -42,12 +45,14 @@ def cores_for(places: Sequence[Place], *, workers: int, gpus: float) -> int:
     return max(1, min((int(one.cpus // count) for one, count in shares(places, workers=workers, gpus=gpus)), default=1))
 
 
-def room_for(places: Sequence[Place], *, cpus: float, gpus: float) -> int:
+def room_for(places: Sequence[Place], *, cpus: float, gpus: float, memory_bytes: float = 0) -> int:
     """How many workers of that size fit, each whole on one place."""
-    return sum(_fits(place, cpus, gpus) for place in places)
+    return sum(_fits(place, cpus, gpus, memory_bytes) for place in places)
 
 
-def check_room(places: Sequence[Place], *, workers: Workers, cpus: int | None, gpus: float) -> None:
+def check_room(
+    places: Sequence[Place], *, workers: Workers, cpus: int | None, gpus: float, memory_bytes: int = 0
+) -> None:
     """Raises CapacityError where not even the fewest `workers`, with so many cores and GPUs each, can ever run side by
     side."""
     cores, all_gpus = sum(one.cpus for one in places), sum(one.gpus for one in places)
@@ -64,8 +69,12 @@ def check_room(places: Sequence[Place], *, workers: Workers, cpus: int | None, g
         smaller = "lower `resources.cpus_per_worker`" + (" or `gpus_per_worker`" if gpus else "")
         hint = f"lower `{field}` to {room}" if room else smaller
         raise CapacityError("resources", f"{wanted} do not fit; there is room for {room}", allowed=there, hint=hint)
+    if memory_bytes and (room := room_for(places, cpus=cpus or 1, gpus=gpus, memory_bytes=memory_bytes)) < workers.min:
+        found = f"{workers.min} worker(s) with {memory_bytes / 2**30:g} GiB each do not fit; there is room for {room}"
+        allowed = f"{max(one.memory_bytes for one in places) / 2**30:.1f} GiB on the largest machine"
+        raise CapacityError("resources.memory_per_worker_gib", found, allowed=allowed, hint="lower it, or add machines")
 
 
-def _fits(place: Place, cpus: float, gpus: float) -> int:
-    shares = [offered // wanted for offered, wanted in ((place.cpus, cpus), (place.gpus, gpus)) if wanted > 0]
-    return int(min(shares, default=0))
+def _fits(place: Place, cpus: float, gpus: float, memory_bytes: float) -> int:
+    sizes = ((place.cpus, cpus), (place.gpus, gpus), (place.memory_bytes, memory_bytes))
+    return int(min((offered // wanted for offered, wanted in sizes if wanted > 0), default=0))

@@ -8,6 +8,7 @@ from typing import Any
 
 from ray.job_submission import JobSubmissionClient
 
+from lmray.artifacts.patience import say_on_stderr
 from lmray.errors import RemoteError
 from lmray.on_ray.job_client import ask
 from lmray.on_ray.parent import check_fits
@@ -18,6 +19,9 @@ VERSIONS, STATUS = "/api/v0/cluster_metadata", "/api/cluster_status"
 OLDEST = {"Python": ("pythonVersion", "3.11"), "Ray": ("rayVersion", "2.60")}
 """That lmray runs on. Sent are the job and the package, which run with what the cluster has: its versions need not be
 those of this machine."""
+
+NEWEST_RAY = "2.61"
+"""The newest minor version that is tested."""
 
 
 def check_cluster(client: JobSubmissionClient, needs: Needs) -> None:
@@ -33,7 +37,9 @@ def check_cluster(client: JobSubmissionClient, needs: Needs) -> None:
 
 
 def check_versions(where: str, found: Mapping[str, Any]) -> None:
-    """Raises RemoteError where lmray does not run with what the cluster has."""
+    """Raises RemoteError where lmray does not run with what the cluster has; warns of a Ray that is not tested."""
+    if _number(version := found.get("rayVersion", NEWEST_RAY)) > _number(NEWEST_RAY):
+        say_on_stderr(f"warning: {where} runs Ray {version}; lmray is tested with {OLDEST['Ray'][1]} to {NEWEST_RAY}")
     for name, (key, oldest) in OLDEST.items():
         if _number(found.get(key, oldest)) < _number(oldest):
             hint = "the job runs there with the cluster's own packages: update them, or submit to another cluster"

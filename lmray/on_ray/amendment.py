@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import json
 from typing import Any
-
-from ray._private.ray_constants import KV_NAMESPACE_JOB
-from ray.dashboard.modules.job.common import JobInfoStorageClient
 
 from lmray.errors import ConfigError
 from lmray.job import load
+from lmray.on_ray.private import update_job_metadata
 from lmray.policies.queue import Needs, needs
 
 
@@ -20,10 +17,5 @@ def tell_needs(client: Any, id: str, config: str, overrides: tuple[str, ...]) ->
         job = load(config, *overrides)
     except ConfigError:
         return Needs()
-    # Ray has no call for that. It writes the record itself when the job begins and ends, and keeps the rest.
-    key = JobInfoStorageClient.JOB_DATA_KEY.format(job_id=id).encode()
-    record = json.loads(client.internal_kv_get(key, KV_NAMESPACE_JOB))
-    told = {"lmray.kind": job.kind, "lmray.name": job.name, **needs(job).told()}
-    record["metadata"] = {**(record.get("metadata") or {}), **told}
-    client.internal_kv_put(key, json.dumps(record).encode(), True, KV_NAMESPACE_JOB)
+    update_job_metadata(client, id, {"lmray.kind": job.kind, "lmray.name": job.name, **needs(job).told()})
     return needs(job)

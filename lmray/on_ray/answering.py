@@ -15,11 +15,12 @@ import ray
 from ray.exceptions import RayActorError
 
 from lmray.engines.base import Asked, Sampled
-from lmray.errors import CapacityError, LmrayError, RemoteError
+from lmray.errors import LmrayError, RemoteError
 from lmray.job import TrainJob
 from lmray.models.cuda import device_for
-from lmray.on_ray.cluster import cluster_resources
 from lmray.on_ray.folder import in_folder
+from lmray.on_ray.placement import to_options
+from lmray.policies.queue import to_needs
 from lmray.train.answerer import Answerer
 from lmray.train.plan import TrainPlan
 
@@ -55,16 +56,11 @@ class AnswerWorker:
 
 @contextmanager
 def answer_workers(job: TrainJob, plan: TrainPlan) -> Iterator[Sequence[str]]:
-    """Names of the workers that only answer, for the length of the block. Raises CapacityError where the cluster has no
-    room for them beside those that train."""
-    resources = job.resources
-    cpus, gpus, count = resources.cpus_per_worker or 1, resources.gpus_per_worker, resources.answer_workers
-    if count and (room := cluster_resources().room_for(cpus=cpus, gpus=gpus)) < resources.workers.min + count:
-        found = f"{count} beside {resources.workers} that train, and there is room for {room} in all"
-        raise CapacityError("resources.answer_workers", found, hint="ask for fewer, or for smaller ones")
+    """Names of the workers that only answer, for the length of the block."""
+    own, count = to_needs(job.resources), job.resources.answer_workers
     names = [f"lmray-answers-{secrets.token_hex(8)}" for _ in range(count)]
     workers: list[Any] = [
-        AnswerWorker.options(name=name, num_cpus=cpus, num_gpus=gpus).remote(os.getcwd(), job, plan.dtype)  # type: ignore[attr-defined]
+        AnswerWorker.options(name=name, **to_options(own)).remote(os.getcwd(), job, plan.dtype)  # type: ignore[attr-defined]
         for name in names
     ]
     try:

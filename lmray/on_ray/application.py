@@ -18,7 +18,9 @@ from ray.serve import Application
 
 from lmray.errors import ConfigError
 from lmray.job import ServeJob, load
+from lmray.on_ray.cluster import read_cluster
 from lmray.on_ray.deployments import endpoint_application
+from lmray.policies.queue import count_cores, needs
 from lmray.serve.prepare import prepare_endpoint
 
 ANYWHERE = "0.0.0.0"
@@ -28,8 +30,8 @@ def endpoint(args: dict[str, Any]) -> Application:
     """The endpoint of `args`. Raises what `prepare_endpoint` raises, and ConfigError for what only `lmray run` does."""
     job = _job(args)
     plan = prepare_endpoint(job, listens=True)
-    # The cluster may grow for the replicas, so the cores that it has at this moment say nothing.
-    return endpoint_application(job, plan, job.resources.cpus_per_worker or 1)
+    # The nodes may not be there yet: then the autoscaler's node types say how many cores they have.
+    return endpoint_application(job, plan, count_cores(needs(job), read_cluster().all()))
 
 
 def _job(args: dict[str, Any]) -> ServeJob:

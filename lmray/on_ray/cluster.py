@@ -13,25 +13,26 @@ import signal
 import socket
 import threading
 from _thread import interrupt_main
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
 import psutil
 import ray
-from ray._private import services
-from ray._private.authentication import authentication_token_setup
 from ray.exceptions import AuthenticationError
 
 import lmray
-from lmray.errors import ConfigError, RemoteError
+from lmray.errors import CapacityError, ConfigError, RemoteError
 from lmray.job import Resources
 from lmray.models.room import check_room, room_for
+from lmray.on_ray import private
+from lmray.on_ray.autoscaler import read_autoscaler
 from lmray.on_ray.gpus import HIDES
 from lmray.on_ray.metrics import told
-from lmray.on_ray.parent import JOB_VARIABLE
+from lmray.on_ray.records import to_machine
+from lmray.policies.queue import Cluster, to_needs
 
 PROBE_TIMEOUT_S = 5.0
 OBJECT_STORE_BYTES = 256 * 2**20
@@ -40,10 +41,10 @@ START_ATTEMPTS = 2
 LISTEN_S = 0.2
 RAY_WAITS_S = 30
 """For a local Ray's own processes to start; set in Ray."""
-_TOO_SLOW = "timed out during startup"
-WATCHER = "RAY_TRAIN_ENABLE_PREEMPTION_WATCHER"
 TOKEN_HINT = "where it asks for a token, set RAY_AUTH_MODE=token and RAY_AUTH_TOKEN_PATH to a file with it"
 _TOKEN = secrets.token_hex(32)
+_IS_LOCAL = threading.Event()
+"""Set while this process is connected to a Ray that it started."""
 
 
 @dataclass(frozen=True)
@@ -54,6 +55,8 @@ class Node:
     cpus: float
     gpus: float
     memory_bytes: float
+    accelerator_type: str | None = None
+    labels: Mapping[str, str] = field(default_factory=dict, hash=False)
 
 
 @dataclass(frozen=True)
@@ -70,9 +73,24 @@ class ClusterResources:
     def gpus(self) -> float:
         return sum(node.gpus for node in self.nodes)
 
-    def room_for(self, *, cpus: float, gpus: float) -> int:
+    def room_for(self, *, cpus: float, gpus: float, memory_bytes: float = 0) -> int:
         """How many workers of that size fit, each whole on one node."""
-        return room_for(self.nodes, cpus=cpus, gpus=gpus)
+        return room_for(self.nodes, cpus=cpus, gpus=gpus, memory_bytes=memory_bytes)
+
+    def select(self, resources: Resources) -> ClusterResources:
+        """The nodes with the accelerator type and labels of `resources`. Raises CapacityError where there is none."""
+        own = to_needs(resources)
+        if (selected := tuple(filter(own.selects, self.nodes))) or not resources.selects_nodes:
+            return ClusterResources(selected)
+        types = sorted({node.accelerator_type for node in self.nodes if node.accelerator_type})
+        if own.accelerator_type and own.accelerator_type not in types:
+            found, allowed = f"no node has {own.accelerator_type} GPUs", ", ".join(types) or "no node has a known GPU"
+            hint = f"set `resources.accelerator_type={types[0] if types else 'null'}`, or add such a node"
+            raise CapacityError("resources.accelerator_type", found, allowed=allowed, hint=hint)
+        there = {f"{key}={node.labels[key]}" for node in self.nodes for key in own.label_selector if key in node.labels}
+        found, allowed = f"no node fits {own.describe()}", ", ".join(sorted(there)) or "no node has these labels"
+        hint = "`ray start --labels KEY=VALUE` labels a node"
+        raise CapacityError("resources.label_selector", found, allowed=allowed, hint=hint)
 
 
 def joins() -> bool:
@@ -105,7 +123,7 @@ def connected(
         else:
             _join(os.environ["RAY_ADDRESS"], runtime_env)
     try:
-        with _unwatched() if local else told(job) if job is not None else nullcontext():
+        with _as_local() if local else told(job) if job is not None else nullcontext():
             yield cluster_resources()
     finally:
         if local:
@@ -114,16 +132,18 @@ def connected(
 
 
 @contextmanager
-def _unwatched() -> Iterator[None]:
-    """Nobody gives notice of taking this machine's own Ray away: a process less that listens for it."""
-    if WATCHER in os.environ:
-        yield
-        return
-    os.environ[WATCHER] = "0"
+def _as_local() -> Iterator[None]:
+    """This machine's own Ray has no autoscaler, and needs no process that listens for preemption notices."""
+    name = private.PREEMPTION_WATCHER_VARIABLE
+    is_set = name in os.environ
+    os.environ.setdefault(name, "0")
+    _IS_LOCAL.set()
     try:
         yield
     finally:
-        os.environ.pop(WATCHER, None)
+        _IS_LOCAL.clear()
+        if not is_set:
+            os.environ.pop(name, None)
 
 
 def cluster_resources() -> ClusterResources:
@@ -133,20 +153,27 @@ def cluster_resources() -> ClusterResources:
 
 
 def _node(facts: dict) -> Node:
-    offered = facts["Resources"]
-    return Node(
-        facts["NodeManagerAddress"], offered.get("CPU", 0.0), offered.get("GPU", 0.0), offered.get("memory", 0.0)
-    )
+    return Node(facts["NodeManagerAddress"], **asdict(to_machine(facts["Resources"], facts.get("Labels"))))
+
+
+def read_cluster() -> Cluster:
+    """The connected cluster's nodes, and those that its autoscaler may add."""
+    machines = tuple(to_machine(facts["Resources"], facts.get("Labels")) for facts in ray.nodes() if facts["Alive"])
+    if _IS_LOCAL.is_set():
+        return Cluster(machines)
+    autoscaler = read_autoscaler(private.connect_gcs(ray.get_runtime_context().gcs_address))
+    return Cluster(machines, autoscaler.added, autoscaler.grows)
 
 
 def check_resources(resources: Resources) -> None:
     """Raises CapacityError where the connected cluster can never place the workers, or the fewest of a range, that
     `resources` asks for."""
     check_room(
-        cluster_resources().nodes,
+        cluster_resources().select(resources).nodes,
         workers=resources.workers,
         cpus=resources.cpus_per_worker,
         gpus=resources.gpus_per_worker,
+        memory_bytes=resources.memory_bytes,
     )
 
 
@@ -166,7 +193,7 @@ def _start_local(num_cpus: int | None, num_gpus: int | None) -> None:
     others = set(psutil.Process().children())
     for _ in range(START_ATTEMPTS):
         try:
-            with _own_token(), _without_api_server(), _deaf_to_sigterm():
+            with _own_token(), private.disable_api_server(), _deaf_to_sigterm():
                 ray.init(
                     address="local",
                     num_cpus=num_cpus,
@@ -178,24 +205,12 @@ def _start_local(num_cpus: int | None, num_gpus: int | None) -> None:
                 )
             return
         except Exception as error:
-            if _TOO_SLOW not in str(error):  # Ray has no class of its own for that
+            if private.STARTUP_TIMEOUT_TEXT not in str(error):
                 raise
             ray.shutdown()
             _end_ray_processes(others)
     hint = "is the machine busy? RAY_ADDRESS names a Ray that runs already"
     raise RemoteError("this machine's own Ray", f"did not start within {RAY_WAITS_S} s, twice", hint=hint)
-
-
-@contextmanager
-def _without_api_server() -> Iterator[None]:
-    """Without a dashboard, Ray's API server runs only the usage statistics module, which queries the clouds' metadata
-    addresses even when statistics are off. Ray has no switch for that, and works without the process."""
-    start = services.start_api_server
-    services.start_api_server = lambda *_, **__: ("", None)
-    try:
-        yield
-    finally:
-        services.start_api_server = start
 
 
 @contextmanager
@@ -289,13 +304,10 @@ def _join(address: str, runtime_env: dict[str, Any] | None = None) -> None:
     if address != "auto":
         _probe(address, where)
     # A submitted job brought its package; a driver from outside brings it here, so that workers run the same code.
-    brought = runtime_env if runtime_env is not None or JOB_VARIABLE in os.environ else package_environment()
-    for name in ("ray._private.runtime_env.packaging", authentication_token_setup.__name__):
-        logging.getLogger(name).setLevel(logging.ERROR)
-    # Before 2.61 Ray does this for `ray start`, but lets a driver that joins send no token although the user has one.
-    enable = getattr(authentication_token_setup, "maybe_enable_token_auth_if_token_available", None)
-    if enable is not None:
-        enable(warn_if_disabled=False)
+    is_submitted = private.JOB_CONFIG_VARIABLE in os.environ
+    brought = runtime_env if runtime_env is not None or is_submitted else package_environment()
+    logging.getLogger(private.PACKAGING_LOGGER).setLevel(logging.ERROR)
+    private.enable_token_auth()
     try:
         ray.init(address=address, log_to_driver=False, logging_level=logging.ERROR, runtime_env=brought)
     except AuthenticationError:

@@ -11,10 +11,13 @@ from ray import serve as ray_serve
 from ray.serve.config import AutoscalingConfig, AutoscalingPolicy, RequestRouterConfig
 
 from lmray.job import ServeJob
-from lmray.on_ray.cluster import cluster_resources
+from lmray.on_ray.cluster import read_cluster
+from lmray.on_ray.placement import MARKER_SHARE, to_options
+from lmray.on_ray.private import HEAD_NODE_RESOURCE, set_deployment_version
 from lmray.on_ray.replicas import ENGINE, EngineReplica, Gateway
 from lmray.on_ray.routing import AdapterRouter
 from lmray.policies.autoscaling import TokenPolicy, autoscaling_arguments, shutdown_s
+from lmray.policies.queue import Needs, needs
 from lmray.serve.plan import ServePlan
 
 QUEUED_PER_ROW = 4
@@ -38,11 +41,14 @@ def endpoint_application(job: ServeJob, plan: ServePlan, num_cpus: int, *, num_l
     """The gateway, before the base model's replicas. `num_lost`: as `engine_version` has it."""
     rows = job.engine.max_batch_size * job.autoscaling.max_replicas * (1 + len(plan.merged))
     most = rows * (2 + QUEUED_PER_ROW) + SPARE_SLOTS
+    # On a worker node it would keep that node from being scaled down, and may not see the keys files that it reloads.
+    needs_head = not job.autoscaling.min_replicas or plan.keys or plan.admin_keys
+    on_head = {"resources": {HEAD_NODE_RESOURCE: MARKER_SHARE}} if needs_head else {}
     gateway = ray_serve.deployment(
         ray_serve.ingress()(Gateway),
         name="gateway",
         max_ongoing_requests=most,  # replicas push back, with an answer that clients understand; the gateway does not
-        ray_actor_options={"num_cpus": 0},  # thin: a core of its own would cost a small machine a replica
+        ray_actor_options={"num_cpus": 0, **on_head},  # thin: a core of its own would cost a small machine a replica
         max_surge_percent=SURGE_PERCENT,
         **_lasting(job),
     )
@@ -65,12 +71,11 @@ def engine_application(job: ServeJob, plan: ServePlan, num_cpus: int, *, num_los
         max_queued_requests=rows * QUEUED_PER_ROW,
         autoscaling_config=_autoscaling(job),
         request_router_config=RequestRouterConfig(**router),
-        ray_actor_options={"num_cpus": num_cpus, "num_gpus": num_gpus},
+        ray_actor_options=to_options(to_replica_needs(job, num_cpus)),
         max_surge_percent=surge_percent(job, num_cpus),
         **_lasting(job),
     )
-    # By itself Ray Serve takes each deployment for another version, and replaces all replicas.
-    engines = engines.options(version=engine_version(job, plan, num_cpus, num_lost=num_lost), _internal=True)
+    engines = set_deployment_version(engines, engine_version(job, plan, num_cpus, num_lost=num_lost))
     return engines.bind(plan.for_engines, job.engine, job.model.dtype, num_cpus, num_gpus)
 
 
@@ -80,8 +85,8 @@ def engine_version(job: ServeJob, plan: ServePlan, num_cpus: int, *, num_lost: i
     Serve does not try a second time."""
     served = [(one.artifact, one.stage, one.merged, one.canary and one.canary.stage) for one in plan.served]
     model = replace(plan.for_engines, served=(), adapters={})
-    told = (model, served, job.engine, job.engine.stamp(), job.model.dtype, job.resources.gpus_per_worker)
-    return hashlib.sha256(repr((*told, num_cpus, num_lost)).encode()).hexdigest()
+    told = (model, served, job.engine, job.engine.stamp(), job.model.dtype)
+    return hashlib.sha256(repr((*told, to_options(to_replica_needs(job, num_cpus)), num_lost)).encode()).hexdigest()
 
 
 def _lasting(job: ServeJob) -> dict[str, Any]:
@@ -94,10 +99,16 @@ def _lasting(job: ServeJob) -> dict[str, Any]:
 
 
 def surge_percent(job: ServeJob, num_cpus: int) -> int:
-    """Of replicas that may run besides during an update. None where one more than the most does not fit: the update
-    would wait for it for ever."""
-    room = cluster_resources().room_for(cpus=num_cpus, gpus=job.resources.gpus_per_worker)
-    return SURGE_PERCENT if room > job.autoscaling.max_replicas * num_models(job) else 0
+    """Of replicas that may run besides during an update. None where one more than the most does not fit, with the nodes
+    that an autoscaler may add: the update would wait for it for ever."""
+    cluster = read_cluster()
+    room = sum(map(to_replica_needs(job, num_cpus).count_workers, cluster.all()))
+    return SURGE_PERCENT if cluster.is_open or room > job.autoscaling.max_replicas * num_models(job) else 0
+
+
+def to_replica_needs(job: ServeJob, num_cpus: int) -> Needs:
+    """Of the fewest replicas, with so many cores each."""
+    return replace(needs(job), cpus=num_cpus)
 
 
 def num_models(job: ServeJob) -> int:

@@ -13,12 +13,16 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from lmray.artifacts.files import check_writable
 from lmray.artifacts.home import run_home
 from lmray.context import Result
+from lmray.errors import RemoteError
 from lmray.evaluate.program import prepare_evaluation
 from lmray.job import EvaluateJob
 from lmray.metrics.progress import follow
-from lmray.on_ray.cluster import connected
+from lmray.on_ray.cluster import connected, read_cluster
 from lmray.on_ray.folder import in_folder
-from lmray.on_ray.train import placed
+from lmray.on_ray.placement import to_options
+from lmray.on_ray.records import to_machine
+from lmray.on_ray.reservation import has_nodes, placed, reserve_workers
+from lmray.policies.queue import Needs, to_needs
 from lmray.programs import in_this_process
 
 POLL_S = 1.0
@@ -40,22 +44,33 @@ def evaluate(
     if ended():
         return Result("stopped", run=str(folder))
     with connected(job):
-        job = placed(job)
-        options: dict[str, Any] = {"num_cpus": job.resources.cpus_per_worker}
-        if not reserves:
-            options = {"num_cpus": 0, "scheduling_strategy": _where_cores_are()}
-        options["num_gpus"] = job.resources.gpus_per_worker
+        try:
+            job = _await_nodes(job, reserves=reserves, ended=ended)
+        except RemoteError:
+            if not ended():
+                raise
+            return Result("stopped", run=str(folder))
+        own = to_needs(job.resources)
+        options = to_options(own) if reserves else _place_unreserved(own)
         task: Any = ray.remote(**options, max_retries=job.resources.max_failures)(in_folder)
         with home.only_writer(), home.followed(), follow(folder) if progress else nullcontext():
             result = _outcome(task.remote(os.getcwd(), in_this_process, job), ended)
         return result.seen_in(folder) if result else Result("stopped", run=str(folder))
 
 
-def _where_cores_are() -> NodeAffinitySchedulingStrategy:
-    """Ray would take any node for what reserves no core, such as a head that offers none."""
-    nodes = [one for one in ray.nodes() if one["Alive"]]
-    largest = max(nodes, key=lambda one: one["Resources"].get("CPU", 0.0))
-    return NodeAffinitySchedulingStrategy(largest["NodeID"], soft=True)
+def _await_nodes(job: EvaluateJob, *, reserves: bool, ended: Callable[[], bool]) -> EvaluateJob:
+    """The job as placed. One that `reserves` no core waits for missing nodes only, not for busy ones."""
+    if not reserves and has_nodes(to_needs(job.resources), read_cluster()):
+        return placed(job)
+    with reserve_workers(job, run_home(job), ended=ended) as job:
+        return job
+
+
+def _place_unreserved(own: Needs) -> dict[str, Any]:
+    """Options of a task without a reserved core, which Ray would put on any node, even a head that offers none."""
+    nodes = [(to_machine(one["Resources"], one.get("Labels")), one["NodeID"]) for one in ray.nodes() if one["Alive"]]
+    _, largest = max(nodes, key=lambda node: (own.count_workers(node[0]) > 0, node[0].cpus))
+    return to_options(own) | {"num_cpus": 0, "scheduling_strategy": NodeAffinitySchedulingStrategy(largest, soft=True)}
 
 
 def _outcome(running: ray.ObjectRef, ended: Callable[[], bool]) -> Result | None:

@@ -6,6 +6,7 @@ import os
 import threading
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from importlib import import_module
 from typing import Any
 
@@ -30,8 +31,10 @@ from lmray.models.machine import this_machine
 from lmray.models.precision import measured
 from lmray.on_ray.cluster import cluster_resources, connected, joins
 from lmray.on_ray.failures import error_inside, reason
+from lmray.on_ray.reservation import reserve
 from lmray.on_ray.resources import cluster_machines
 from lmray.on_ray.seats import RaySeat
+from lmray.policies.queue import needs
 
 
 def federate(job: FederateJob, *, progress: bool = True) -> Result:
@@ -52,8 +55,11 @@ def federate(job: FederateJob, *, progress: bool = True) -> Result:
         setting = prepare_federation(job, machines)
     check_writable(home.folder)
     with connected(job):
-        _check_room(job)
-        setting = setting or prepare_federation(job, cluster_machines(on_gpu=on_gpu, speed_in=job.job.model.dtype))
+        bundles = [{"CPU": site.cpus, "GPU": site.gpus, "memory": _reserved_bytes(site)} for site in job.sites]
+        largest = replace(needs(job), workers=1, most=1)
+        with reserve(largest, check=lambda: _check_room(job), bundles=bundles, home=home):
+            if setting is None:
+                setting = prepare_federation(job, cluster_machines(on_gpu=on_gpu, speed_in=job.job.model.dtype))
         if not progress:
             setting.say = _say_nothing
         placed = job.model_copy(update={"storage": open_store(job.storage).place})  # a site's own may be another

@@ -35,7 +35,9 @@ from lmray.metrics.display import make_display
 from lmray.models.cuda import device_for
 from lmray.on_ray.cluster import connected
 from lmray.on_ray.folder import in_folder
-from lmray.on_ray.train import placed
+from lmray.on_ray.placement import to_options
+from lmray.on_ray.reservation import reserve_workers
+from lmray.policies.queue import to_needs
 
 
 def generate(job: GenerateJob, *, progress: bool = True) -> Result:
@@ -52,7 +54,8 @@ def generate(job: GenerateJob, *, progress: bool = True) -> Result:
     if (done := finished(job, plan)) is not None:
         return done
     with connected(job):
-        job = placed(job)
+        with reserve_workers(job, home) as job:
+            pass  # the pool holds the nodes from here on
         with ExitStack() as held:
             display = held.enter_context(closing(make_display())) if progress else None
             for one in (home.only_writer(), home.kept(Patience(), attempt=attempt), home.followed()):
@@ -73,8 +76,7 @@ def _pool(job: GenerateJob, plan: GeneratePlan, shards: Sequence[int], *, attemp
                 max_size=min(resources.workers.max, len(shards)),
                 max_tasks_in_flight_per_actor=1,  # a shard that waits for one worker could be done by another
             ),
-            num_cpus=resources.cpus_per_worker or 1,
-            num_gpus=resources.gpus_per_worker or None,
+            **to_options(to_needs(resources)),
             fn_constructor_kwargs={"job": job, "plan": plan, "folder": os.getcwd(), "attempt": attempt},
         )
         for batch in records.iter_batches(batch_size=None, prefetch_batches=0):

@@ -20,13 +20,14 @@ from ray.exceptions import AuthenticationError
 from ray.job_submission import JobSubmissionClient
 
 from lmray.errors import ConfigError, RemoteError
+from lmray.on_ray import private
 from lmray.on_ray.cluster import user_token
 
 DEFAULT_URL = "http://127.0.0.1:8265"
 CONNECT_TIMEOUT_S, ANSWER_TIMEOUT_S = 4.0, 30.0
-STARTING, STARTING_S, AGAIN_S = "No available agent to submit job", 60.0, 1.0
-"""What Ray says while a cluster starts, how long it is believed, and how often it is asked again."""
-CHATTY = ("ray.dashboard.modules.dashboard_sdk", "ray.dashboard.modules.job.sdk", "ray._private.runtime_env.packaging")
+STARTING_S, AGAIN_S = 60.0, 1.0
+"""How long a cluster that is starting may have no job agent, and how often it is asked again."""
+CHATTY = ("ray.dashboard.modules.dashboard_sdk", "ray.dashboard.modules.job.sdk", private.PACKAGING_LOGGER)
 """Loggers of Ray that tell every upload and every end of a stream."""
 _TOKEN_HINT = (
     "put the cluster's token into a file only you can read, then set RAY_AUTH_MODE=token and RAY_AUTH_TOKEN_PATH=FILE"
@@ -65,7 +66,7 @@ def ask(client: JobSubmissionClient, path: str) -> Any | None:
     """What the cluster's dashboard answers at `path`: JSON as it is, else text; None where it does not. Ray's own
     functions for that find the dashboard by a connection to the cluster, which a client outside has not."""
     try:
-        answer = client._do_request("GET", path, timeout=ANSWER_TIMEOUT_S)
+        answer = private.request_dashboard(client, path, timeout_s=ANSWER_TIMEOUT_S)
         if not answer.ok:
             return None
         is_json = "json" in answer.headers.get("Content-Type", "")
@@ -125,14 +126,14 @@ def start_job(client: JobSubmissionClient, **told: Any) -> None:
             client.submit_job(**told)
             return
         except RuntimeError as error:
-            if STARTING not in str(error) or time.monotonic() > deadline:
+            if private.NO_JOB_AGENT_TEXT not in str(error) or time.monotonic() > deadline:
                 raise
             time.sleep(AGAIN_S)
 
 
 def _was_refused(error: AuthenticationError) -> bool:
     """Whether a token was sent: Ray says so in words only."""
-    return str(error).startswith("Authentication failed")
+    return str(error).startswith(private.TOKEN_REFUSED_TEXT)
 
 
 def _first_line(error: Exception) -> str:

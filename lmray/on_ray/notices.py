@@ -8,10 +8,9 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-from ray.experimental.internal_kv import _internal_kv_del, _internal_kv_get, _internal_kv_list, _internal_kv_put
-
 from lmray.artifacts.patience import say_on_stderr
 from lmray.metrics.looking import looking
+from lmray.on_ray.private import pop_messages, put_message
 
 POLL_S = 1.0
 NAMESPACE = b"lmray"
@@ -25,16 +24,12 @@ def say_to_driver(run: str, text: str) -> None:
     """Says `text` of `run`: here, into the worker's log, and at the driver."""
     say_on_stderr(text)
     key = f"{_prefix(run)}{time.time():017.6f}-{secrets.token_hex(4)}"
-    _internal_kv_put(key.encode(), text.encode(), namespace=NAMESPACE)
+    put_message(NAMESPACE, key, text)
 
 
 def notices(run: str) -> list[str]:
     """What was said of `run` since the last call, in order."""
-    said = []
-    for key in sorted(_internal_kv_list(_prefix(run).encode(), namespace=NAMESPACE)):
-        said.append((_internal_kv_get(key, namespace=NAMESPACE) or b"").decode())
-        _internal_kv_del(key, namespace=NAMESPACE)
-    return said
+    return pop_messages(NAMESPACE, _prefix(run))
 
 
 @contextmanager

@@ -24,20 +24,19 @@ from lmray.alone.fork import in_fork, may_fork
 from lmray.alone.parent import RAN_OUT, Began, Ending
 from lmray.alone.spawn import in_new_process
 from lmray.errors import CapacityError, RemoteError
+from lmray.on_ray.private import JOB_CONFIG_VARIABLE
 from lmray.on_ray.records import JOBS, NODES, before, machines
 from lmray.policies.queue import TURN, WAITS, Cluster, Machine, Needs, offered, refusal, turn
 from lmray.units import human_seconds
 
-JOB_VARIABLE = "RAY_JOB_CONFIG_JSON_ENV_VAR"
-"""Set by Ray in what it starts for a submission."""
 RETRIES, DEFAULT_RETRIES = "lmray.retries", 3
 """In a submission's metadata: how often another driver follows one that died without a word."""
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 1.0, 10.0
 ANSWER_TIMEOUT_S = 30.0
 SPARES = 20
 """A cluster with a long history takes a while to answer: it is left alone for so many times that."""
-GROW_EVERY, MOST_LOOKS = 6, 180
-"""How often an autoscaler is asked again, and how often a job looks for new machines before it gives up, in pauses."""
+NODE_TIMEOUT_S = 1800.0
+"""How long a job waits for nodes that the cluster does not have. For busy nodes it waits without limit."""
 
 
 @dataclass(frozen=True)
@@ -71,7 +70,7 @@ class Enrolled:
 def submission() -> Submission | None:
     """The one that this process was started for; None where it was not, and in a driver that has a parent already."""
     try:
-        metadata = json.loads(os.environ.get(JOB_VARIABLE, "{}")).get("metadata") or {}
+        metadata = json.loads(os.environ.get(JOB_CONFIG_VARIABLE, "{}")).get("metadata") or {}
     except ValueError:
         return None
     id = metadata.get("job_submission_id")
@@ -81,7 +80,7 @@ def submission() -> Submission | None:
 def drive(own: Submission, work: Callable[[int], None], config: str, overrides: Sequence[str]) -> Ending:
     """How the driver ended that does `work`, given the number of the attempt, once it is the turn of the job in file
     `config`. Raises CapacityError for one that can never run there."""
-    has_grown = _stood_in_line(own, config, overrides)
+    _stand_in_line(own, config, overrides)
     if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:  # as of what a shell runs in the background
         signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.signal(signal.SIGUSR1, _pass_on)
@@ -92,41 +91,26 @@ def drive(own: Submission, work: Callable[[int], None], config: str, overrides: 
             Child.own.tell(Began(own.id, "", own.retries, saves=False, is_told=True))
         work(attempt)
 
-    ending = in_fork(driver)
-    if has_grown:
-        _grow(Needs())  # or the autoscaler would keep the machines for ever
-    return ending
+    return in_fork(driver)
 
 
-def _stood_in_line(own: Submission, config: str, overrides: Sequence[str]) -> bool:
-    """Returns when the job may begin: whether an autoscaler was asked for machines."""
+def _stand_in_line(own: Submission, config: str, overrides: Sequence[str]) -> None:
+    """Returns when the job may begin."""
     try:
         enrolled = in_new_process(_enrol, own.id, own.metadata, config, tuple(overrides))
     except Exception as error:  # whatever Ray raises, which may be another one: it is no reason not to run
         _say(f"warning: begins without waiting for its turn: {error}")
-        return False
-    line = Line(enrolled.needs, lambda: _look(own.id, enrolled), _grow)
-    await_turn(line)
-    return line.has_grown
+        return
+    await_turn(Line(enrolled.needs, lambda: _look(own.id, enrolled)))
 
 
 class Line:
-    """Where a job stands that needs `own`. `look` gives the needs of those before it, and the cluster; `grow` asks an
-    autoscaler for the machines of a job whose turn it is."""
+    """Where a job stands that needs `own`. `look` gives the needs of those before it, and the cluster. Nodes that an
+    autoscaler may add count as there: the driver asks for them, after it has prepared the job."""
 
-    def __init__(
-        self,
-        own: Needs,
-        look: Callable[[], tuple[Sequence[Needs | None], Cluster]],
-        grow: Callable[[Needs], None] = lambda own: None,
-    ):
-        self.own, self._look, self._grow = own, look, grow
-        self._num_looks = self._num_grown = 0
-
-    @property
-    def has_grown(self) -> bool:
-        """Whether it asked for machines."""
-        return self._num_grown > 0
+    def __init__(self, own: Needs, look: Callable[[], tuple[Sequence[Needs | None], Cluster]]):
+        self.own, self._look = own, look
+        self._num_looks, self._lacked_s = 0, 0.0
 
     def waits(self) -> tuple[str, float] | None:
         """For what it waits, and how many seconds until it looks again; None once it may begin. Raises CapacityError
@@ -139,23 +123,14 @@ class Line:
         if not self._num_looks:  # later a machine may only have gone for a while
             check_fits(self.own, cluster)
         self._num_looks += 1
-        if refusal(self.own, cluster) is None and (waits := turn(self.own, earlier, cluster)) is not None:
-            pause = min(FIRST_PAUSE_S * (1 + waits.before), LONGEST_PAUSE_S)
-            return str(waits), max(pause, (time.monotonic() - began) * SPARES)
-        return self._machines(cluster)
-
-    def _machines(self, cluster: Cluster) -> tuple[str, float] | None:
-        """The driver plans for machines that are there, and an autoscaler adds what it is asked for, by whoever asked
-        last."""
-        if (lacks := refusal(self.own, cluster.now())) is None:
+        if refusal(self.own, cluster) is not None:
+            check_node_timeout(self.own, cluster, waited_s=self._lacked_s)
+            self._lacked_s += LONGEST_PAUSE_S
+            return f"{WAITS}nodes for {self.own.describe()}", LONGEST_PAUSE_S
+        if (waits := turn(self.own, earlier, cluster)) is None:
             return None
-        if self._num_grown == MOST_LOOKS:
-            found = f"no machine came in {human_seconds(MOST_LOOKS * LONGEST_PAUSE_S)}: {lacks}"
-            raise CapacityError("resources", found, allowed=offered(cluster))
-        if cluster.grows and self._num_grown % GROW_EVERY == 0:
-            self._grow(self.own)
-        self._num_grown += 1
-        return f"{WAITS}machines that are large enough", LONGEST_PAUSE_S
+        pause = min(FIRST_PAUSE_S * (1 + waits.before), LONGEST_PAUSE_S)
+        return str(waits), max(pause, (time.monotonic() - began) * SPARES)
 
 
 def await_turn(
@@ -176,6 +151,16 @@ def check_fits(own: Needs, cluster: Cluster) -> None:
     """Raises CapacityError where what needs `own` can never run on `cluster`."""
     if (found := refusal(own, cluster)) is not None:
         hint = "lower `resources`, or add machines to the cluster"
+        if own.accelerator_type or own.label_selector:
+            hint += "; an autoscaler's node type must declare its labels and the resource `accelerator_type:NAME`"
+        raise CapacityError("resources", found, allowed=offered(cluster), hint=hint)
+
+
+def check_node_timeout(own: Needs, cluster: Cluster, *, waited_s: float) -> None:
+    """Raises CapacityError once a job has waited too long for nodes that the cluster does not have."""
+    if waited_s >= NODE_TIMEOUT_S:
+        found = f"no nodes came in {human_seconds(NODE_TIMEOUT_S)} for {own.describe()}"
+        hint = "`ray status` shows what the autoscaler tried; it starts only node types that declare what is asked for"
         raise CapacityError("resources", found, allowed=offered(cluster), hint=hint)
 
 
@@ -198,18 +183,6 @@ def _look(id: str, enrolled: Enrolled) -> tuple[Sequence[Needs | None], Cluster]
 
     cluster = Cluster(machines(ask(NODES)), enrolled.added, enrolled.grows)
     return before(id, ask(JOBS), now_ms=time.time() * 1000), cluster
-
-
-def _grow(own: Needs) -> None:
-    worker = {"CPU": own.cpus or 1, "GPU": own.gpus}
-    try:
-        in_new_process(_ask_for, [{name: number for name, number in worker.items() if number}] * own.workers)
-    except Exception as error:  # whatever Ray raises: it is asked again
-        _say(f"warning: the autoscaler could not be asked: {error}")
-
-
-def _ask_for(workers: list[dict[str, float]]) -> None:
-    import_module("lmray.on_ray.autoscaler").ask_for(workers)
 
 
 _DIRECT = urllib.request.build_opener(urllib.request.ProxyHandler({}))

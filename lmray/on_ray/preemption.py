@@ -6,21 +6,15 @@ import time
 from collections.abc import Callable
 
 from ray.train import PreemptionInfo
-from ray.train.v2._internal.execution.context import get_train_context
 
+from lmray.on_ray.private import get_preemption_info
 from lmray.units import human_seconds
-
-
-def told() -> PreemptionInfo | None:
-    """What this worker was told last. Ray Train's watcher tells every worker of a group, so one that asks for all of
-    them reads its own memory; `ray.train.get_preemption_info` makes all of them meet in an actor at every step."""
-    return get_train_context().preemption_context.preemption_info
 
 
 class PreemptionNotice:
     """True once for each notice: the first time it is asked after that came. `say` hears of it."""
 
-    def __init__(self, say: Callable[[str], None], *, told: Callable[[], PreemptionInfo | None] = told):
+    def __init__(self, say: Callable[[str], None], *, told: Callable[[], PreemptionInfo | None] = get_preemption_info):
         self._say, self._told = say, told
         self._heard: PreemptionInfo | None = None
 

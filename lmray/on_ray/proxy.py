@@ -10,6 +10,7 @@ import os
 from starlette.middleware import Middleware
 
 from lmray.config.endpoint import HttpLimits
+from lmray.on_ray.private import PROXY_CALLBACK_VARIABLE
 from lmray.serve.http.slow_clients import SlowClients
 
 SEND_TIMEOUT = "LMRAY_SEND_TIMEOUT_S"
@@ -18,7 +19,7 @@ SEND_TIMEOUT = "LMRAY_SEND_TIMEOUT_S"
 def proxy_environment(limits: HttpLimits) -> dict[str, str]:
     """Variables of Ray Serve's controller, which the proxies inherit."""
     call = f"{middlewares.__module__}.{middlewares.__qualname__}"
-    return {"RAY_SERVE_HTTP_PROXY_CALLBACK_IMPORT_PATH": call, SEND_TIMEOUT: str(limits.send_timeout_s)}
+    return {PROXY_CALLBACK_VARIABLE: call, SEND_TIMEOUT: str(limits.send_timeout_s)}
 
 
 def middlewares() -> list[Middleware]:

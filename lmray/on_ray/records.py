@@ -8,7 +8,11 @@ from typing import Any
 
 from lmray.policies.queue import Machine, Needs, read_needs
 
-JOBS, NODES = "/api/jobs/", "/api/v0/nodes?detail=true"
+JOBS = "/api/jobs/"
+NODES = "/api/v0/nodes?detail=true&limit=10000&filter_keys=state&filter_predicates=%3D&filter_values=ALIVE"
+"""Without limit and filter Ray returns 100 nodes in arbitrary order, of which most may be dead."""
+ACCELERATOR_PREFIX = "accelerator_type:"
+"""Of the resource by which Ray marks a node's kind of GPU."""
 ENDED = ("SUCCEEDED", "FAILED", "STOPPED")
 RUNS_LMRAY = re.compile(r"\blmray\b|\bjobs/run\.py\b")
 TELLS_WITHIN_MS = 60_000
@@ -17,8 +21,16 @@ TELLS_WITHIN_MS = 60_000
 
 def machines(answer: Mapping[str, Any]) -> tuple[Machine, ...]:
     """The nodes that are alive, of an answer to NODES."""
-    alive = [node["resources_total"] for node in answer["data"]["result"]["result"] if node["state"] == "ALIVE"]
-    return tuple(Machine(offered.get("CPU", 0.0), offered.get("GPU", 0.0)) for offered in alive)
+    alive = [node for node in answer["data"]["result"]["result"] if node["state"] == "ALIVE"]
+    return tuple(to_machine(node["resources_total"], node.get("labels")) for node in alive)
+
+
+def to_machine(resources: Mapping[str, float], labels: Mapping[str, str] | None = None) -> Machine:
+    """A node, or a node type of the autoscaler, from Ray's resources and labels."""
+    types = (name.removeprefix(ACCELERATOR_PREFIX) for name in resources if name.startswith(ACCELERATOR_PREFIX))
+    sizes = (resources.get(name, 0.0) for name in ("CPU", "GPU", "memory"))
+    # A placement group adds resources like `accelerator_type:L4_group_...`.
+    return Machine(*sizes, accelerator_type=min(types, key=len, default=None), labels=dict(labels or {}))
 
 
 def is_autoscaled(report: Mapping[str, Any] | None) -> bool:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import gc
 import logging
-import logging.handlers
 import os
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
@@ -31,6 +30,7 @@ from lmray.models.precision import resolve_dtype
 from lmray.models.source import ARTIFACT
 from lmray.on_ray.failures import error_inside, reason
 from lmray.on_ray.gpus import keep_to_own_gpus
+from lmray.on_ray.private import AppBuilder, get_replica_log_handlers
 from lmray.on_ray.waiting import WaitsForAdapter, waits, waits_no_more
 from lmray.serve.fleet.fleet import Fleet
 from lmray.serve.http.account import ACCESS_LOG, FILTERS_LOG
@@ -105,7 +105,7 @@ class EngineReplica:
             os._exit(1)
 
 
-class Gateway:
+class Gateway(AppBuilder):
     """The ingress. Its app is built in the replica, where the tokenizer's folder is."""
 
     def __init__(
@@ -116,7 +116,7 @@ class Gateway:
         self._plan, self._max_length, self._engines, self._merged = plan, max_length, engines, merged
         self._at_once = at_once
 
-    def __serve_build_asgi_app__(self) -> FastAPI:
+    def build_app(self) -> FastAPI:
         _log_requests()
         plan = self._plan
         store = open_store(plan.store, patience=None)
@@ -197,7 +197,7 @@ class RoutedReplicas:
 def _log_requests() -> None:
     """Writes what is told of requests into this replica's file among Ray Serve's logs, and not to the driver's
     terminal."""
-    files = [one for one in _LOG.handlers if isinstance(one, logging.handlers.MemoryHandler)]
+    files = get_replica_log_handlers()
     for log in (logging.getLogger(ACCESS_LOG), logging.getLogger(FILTERS_LOG)):
         log.setLevel(logging.INFO)
         log.propagate, log.handlers = False, list(files)

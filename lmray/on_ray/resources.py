@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from typing import Any
 
@@ -14,17 +15,42 @@ from ray.exceptions import RayError, RayTaskError
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from lmray.errors import CapacityError, RemoteError
+from lmray.job import Resources
 from lmray.models.cuda import with_cuda
 from lmray.models.machine import Machine, this_machine
 from lmray.models.precision import measured
+from lmray.models.room import room_for
+from lmray.on_ray.cluster import check_resources, read_cluster
+from lmray.on_ray.parent import check_fits
+from lmray.on_ray.private import KEEP_GPUS_VISIBLE_VARIABLE
+from lmray.on_ray.records import to_machine
+from lmray.on_ray.reservation import has_nodes, reserve
+from lmray.policies.queue import Needs, to_needs
 
 PROBE_TIMEOUT_S = 60.0
-SEES_ALL = "RAY_EXPERIMENTAL_NOSET_CUDA_VISIBLE_DEVICES"
-"""Read by Ray in a worker: with it a task sees all GPUs of its node."""
 
 
-def cluster_machines(*, on_gpu: bool, speed_in: str | None = None) -> tuple[Machine, ...]:
-    """Every node that can run a worker, `on_gpu` those with GPUs, in a stable order; with its speed in
+def survey_machines(resources: Resources, *, speed_in: str | None = None) -> tuple[Machine, ...]:
+    """The nodes that a job would run on, for a check. Where an autoscaler has yet to add them, it is asked for one,
+    which stands for the others. Raises what `cluster_machines` and `reserve` raise."""
+    own, cluster = to_needs(resources), read_cluster()
+    how: dict[str, Any] = {"on_gpu": own.gpus > 0, "speed_in": speed_in, "resources": resources}
+    if has_nodes(own, cluster):
+        return cluster_machines(**how)
+    check_fits(own, cluster) if cluster.grows else check_resources(resources)
+    one = replace(own, workers=1, most=1)
+    with nullcontext() if has_nodes(one, cluster) else reserve(one, check=lambda: check_resources(resources)):
+        machines = list(cluster_machines(**how))
+    size: dict[str, Any] = {"cpus": own.cpus or 1, "gpus": own.gpus, "memory_bytes": own.memory_bytes}
+    model = max(machines, key=lambda machine: room_for([machine], **size))
+    each, missing = max(1, room_for([model], **size)), own.workers - room_for(machines, **size)
+    return (*machines, *[replace(model, name="to be added")] * -(-missing // each))
+
+
+def cluster_machines(
+    *, on_gpu: bool, speed_in: str | None = None, resources: Resources | None = None
+) -> tuple[Machine, ...]:
+    """Every node that can run a worker of `resources`, `on_gpu` those with GPUs, in a stable order; with its speed in
     `speed_in` (`float32`, `bfloat16`, or `auto`: what it is fast in), where that is asked. One that has gone meanwhile
     is left out, and one that is silent, which people are told.
 
@@ -32,6 +58,10 @@ def cluster_machines(*, on_gpu: bool, speed_in: str | None = None) -> tuple[Mach
     """
     nodes = [facts for facts in ray.nodes() if facts["Alive"] and facts["Resources"].get("CPU")]
     nodes = [facts for facts in nodes if on_gpu and facts["Resources"].get("GPU")] or nodes
+    own = Needs() if resources is None else to_needs(resources)
+    nodes = [
+        facts for facts in nodes if own.count_workers(to_machine(facts["Resources"], facts.get("Labels")))
+    ] or nodes
     cwd, answers = os.getcwd(), zip(nodes, _asked(nodes, speed_in, on_gpu), strict=True)
     os.chdir(cwd)  # a second node on this machine unpacks a submitted job's working directory again, in the same place
     found = [_offered(facts, machine) for facts, machine in answers if machine is not None]
@@ -49,7 +79,7 @@ def _asked(nodes: Sequence[dict], speed_in: str | None, on_gpu: bool) -> list[Ma
     if len(nodes) == 1 and _is_here(nodes[0]) and (not on_gpu or torch.cuda.is_available()):
         return [_look(speed_in, on_gpu)]  # spares a process that imports torch
     # Without a share of a GPU, which may be taken; a cluster may hide the GPUs from such tasks.
-    how: Any = {"num_cpus": 0} | ({"runtime_env": {"env_vars": {SEES_ALL: "1"}}} if on_gpu else {})
+    how: Any = {"num_cpus": 0} | ({"runtime_env": {"env_vars": {KEEP_GPUS_VISIBLE_VARIABLE: "1"}}} if on_gpu else {})
     probes = [_probe.options(**how, scheduling_strategy=_there(facts)).remote(speed_in, on_gpu) for facts in nodes]
     _, waiting = ray.wait(probes, num_returns=len(probes), timeout=PROBE_TIMEOUT_S)
     for facts, probe in zip(nodes, probes, strict=True):

@@ -5,22 +5,18 @@ Runs wherever requests start, that is in the gateway. Calls that are no requests
 
 from __future__ import annotations
 
-import uuid
-from dataclasses import replace
 from typing import Any
 
-from ray.serve.experimental.consistent_hash_router import ConsistentHashRouter
 from ray.serve.request_router import PendingRequest, RunningReplica
 
 from lmray.engines.base import Request
 from lmray.on_ray import waiting  # the module: Ray Serve makes this class anew from its code, with copies of values
+from lmray.on_ray.private import make_router_base
 from lmray.policies.placement import key_of, ranked
 
 
-class AdapterRouter(ConsistentHashRouter):
-    """Tries replicas in the order of the request's adapter, or of the beginning of its prompt. Ray's own router of
-    this kind keeps a request with the order that was chosen for it, however many wait, which Serve's default does
-    not; its hash ring is not used."""
+class AdapterRouter(make_router_base()):
+    """Tries replicas in the order of the request's adapter, or of the beginning of its prompt."""
 
     def initialize_state(self, *, rows: int, light: int = 1, **told: Any) -> None:
         """`rows`: requests that a replica gets at a time, fewer than calls of all kinds that it takes; besides those
@@ -36,17 +32,7 @@ class AdapterRouter(ConsistentHashRouter):
     def _limit(self, replica: RunningReplica) -> None:
         most = self._rows + min(waiting.COUNTS[replica.replica_id.unique_id], self._rows)
         if replica.max_ongoing_requests != most:
-            replica.update_replica_info(replace(replica._replica_info, max_ongoing_requests=most))
-
-    async def _choose_replica_for_request(
-        self, pending_request: PendingRequest, *, is_retry: bool = False
-    ) -> RunningReplica:
-        """Gives the call an id of its own. All calls made for one HTTP request come with that request's, and calls that
-        wait are found by their ids: of several at a time one would be given a replica, and the others never."""
-        if not is_retry:
-            told = replace(pending_request.metadata, internal_request_id=str(uuid.uuid4()))
-            pending_request.metadata = told
-        return await super()._choose_replica_for_request(pending_request, is_retry=is_retry)
+            self.set_max_ongoing_requests(replica, most)
 
     async def choose_replicas(
         self, candidate_replicas: list[RunningReplica], pending_request: PendingRequest | None = None
@@ -59,11 +45,10 @@ class AdapterRouter(ConsistentHashRouter):
         by_name = {replica.replica_id.unique_id: replica for replica in candidate_replicas}
         lengths = self.replica_queue_len_cache
         loads = {name: lengths.get(replica.replica_id) or 0 for name, replica in by_name.items()}
-        return [[by_name[name]] for name in ranked(_key(pending_request), loads, light=self._light)]
+        return [[by_name[name]] for name in ranked(self._key(pending_request), loads, light=self._light)]
 
-
-def _key(pending: PendingRequest) -> str:
-    asked = pending.args[0] if pending.args else None
-    if isinstance(asked, Request):
-        return key_of(asked.adapter, asked.prompt_ids, asked.cache_salt)
-    return pending.metadata.internal_request_id
+    def _key(self, pending: PendingRequest) -> str:
+        asked = pending.args[0] if pending.args else None
+        if isinstance(asked, Request):
+            return key_of(asked.adapter, asked.prompt_ids, asked.cache_salt)
+        return self.get_call_id(pending)

@@ -13,7 +13,7 @@ from ray.job_submission import JobDetails
 
 from lmray.metrics.standing import Standing, read_line
 from lmray.on_ray.job_client import ask, connect
-from lmray.policies.queue import TURN, is_waiting
+from lmray.policies.queue import PLACED, TURN, is_waiting
 
 NUM_LINES = 40
 """Of each log: a run that has ended says more after its last step."""
@@ -40,7 +40,7 @@ def read_log(text: str) -> Said:
     for line in reversed(text.splitlines()):
         if found.standing is None and is_waiting(line):
             return Said(waits=line)
-        if line == TURN:
+        if line in (TURN, PLACED):
             break
         if (standing := read_line(line)) is not None:
             loss = _LOSS.search(standing.facts)

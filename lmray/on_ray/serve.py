@@ -14,21 +14,23 @@ from contextlib import suppress
 from typing import Any
 
 import httpx
-import ray
 from ray import serve as ray_serve
 from ray.exceptions import GetTimeoutError, RayActorError, RayError
-from ray.serve.context import _get_global_client
 from ray.serve.exceptions import RayServeException
 from ray.serve.schema import ApplicationStatus, ApplicationStatusOverview
 
 from lmray.alone.child import Child
 from lmray.errors import CapacityError, ConfigError, RemoteError
 from lmray.job import ServeJob
-from lmray.on_ray.cluster import cluster_resources
-from lmray.on_ray.deployments import endpoint_application, engine_application, merged_application, num_models
+from lmray.on_ray import private
+from lmray.on_ray.cluster import cluster_resources, read_cluster
+from lmray.on_ray.deployments import endpoint_application, engine_application, merged_application, to_replica_needs
 from lmray.on_ray.evaluations import make_evaluator
+from lmray.on_ray.parent import check_fits
 from lmray.on_ray.proxy import proxy_environment
+from lmray.on_ray.reservation import reserve
 from lmray.policies.autoscaling import shutdown_s
+from lmray.policies.queue import count_cores, needs
 from lmray.serve.fleet.merged import MergedModels
 from lmray.serve.fleet.rollout import Rollout, Serving
 from lmray.serve.plan import ServePlan
@@ -40,15 +42,13 @@ START_TIMEOUT_S = 600.0
 READY_TIMEOUT_S = 60.0
 STOP_TIMEOUT_S = 30.0
 """For Ray Serve to end, besides the answers that were begun."""
-CONTROLLER, NAMESPACE = "SERVE_CONTROLLER_ACTOR", "serve"
-"""Where Ray Serve's own actor is found."""
 _RAISED = re.compile(r"^[A-Za-z_][\w.]*: (.*(?:\n  \w+: .*)*)", re.MULTILINE)
 """An exception as a traceback ends with it, with the lines `allowed:` and `hint:` below."""
 _START_ERRORS = (RayError, RayServeException, RuntimeError, TimeoutError)
 _QUIET = {"log_level": "WARNING", "enable_access_log": False}
 _CONTROLLER = {
-    "RAY_SERVE_PROXY_READY_CHECK_TIMEOUT_S": f"{READY_TIMEOUT_S:.0f}",
-    "RAY_SERVE_CONTROL_LOOP_INTERVAL_S": "0.25",
+    private.PROXY_READY_TIMEOUT_VARIABLE: f"{READY_TIMEOUT_S:.0f}",
+    private.CONTROL_LOOP_INTERVAL_VARIABLE: "0.25",
 }
 """For Ray Serve's controller, which else kills a proxy that takes 5 s to start, as one does on a busy machine, and
 looks at its replicas ten times a second, which took a third of what an idle endpoint costs."""
@@ -102,7 +102,7 @@ class Service:
         self._ends.set()
         with self._rollout.turn:
             for name in ray_serve.status().applications:
-                ray_serve.delete(name, _blocking=False)  # which would wait for a minute at most
+                private.delete_application(name)
             answer_timeout_s = self._rollout.serving.job.http.limits.answer_timeout_s
             deadline = time.monotonic() + shutdown_s(answer_timeout_s) + STOP_TIMEOUT_S
             while ray_serve.status().applications and time.monotonic() < deadline:
@@ -137,7 +137,7 @@ class _Applications:
             raise RemoteError(f"endpoint `{name}`", f"did not start: {error}") from None
 
     def remove(self, merged: str) -> None:
-        ray_serve.delete(merged_application(self._endpoint, merged), _blocking=False)
+        private.delete_application(merged_application(self._endpoint, merged))
 
     def _await_running(self, name: str, job: ServeJob) -> None:
         one_s = START_TIMEOUT_S + shutdown_s(job.http.limits.answer_timeout_s)
@@ -163,8 +163,9 @@ def serve(job: ServeJob, *, ended: Callable[[], bool] = lambda: False) -> Servic
     """
     if Child.own is not None and Child.own.attempt and job.name in ray_serve.status().applications:
         _end_ray_serve()  # its replicas outlive the driver that died, and hold port and machines
-    service = Service(Serving(job, prepare_endpoint(job), _cpus_per_replica(job)), ended=ended)
+    plan = prepare_endpoint(job)
     _check_free(job)
+    service = Service(Serving(job, plan, _await_nodes(job, ended)), ended=ended)
     logging.getLogger("ray.serve").setLevel(logging.WARNING)
     try:
         _start_ray_serve(job)
@@ -188,31 +189,33 @@ def _start_ray_serve(job: ServeJob) -> None:
 
 
 def _end_ray_serve() -> None:
-    """`serve.shutdown()` whose call to the controller, which the controller's end answers, is not tried again: Ray
-    prints of each such call that it failed."""
     with suppress(ValueError, RayActorError, GetTimeoutError):  # a controller that is slow to end is ended below
-        controller: Any = ray.get_actor(CONTROLLER, NAMESPACE)
-        client: Any = _get_global_client()
-        client.shutdown_cached_handles()  # or they would start another Ray once this one is gone
-        ray.get(controller.graceful_shutdown.options(max_task_retries=0).remote(), timeout=STOP_TIMEOUT_S)
+        private.stop_serve_controller(timeout_s=STOP_TIMEOUT_S)
     ray_serve.shutdown()
+
+
+def _await_nodes(job: ServeJob, ended: Callable[[], bool]) -> int:
+    """Waits for room for the fewest replicas, and returns the cores of each."""
+    how: dict[str, Any] = {"check": lambda: _cpus_per_replica(job), "ended": ended}
+    with reserve(needs(job), **how):
+        num_cpus = _cpus_per_replica(job)
+    with reserve(to_replica_needs(job, num_cpus), **how):
+        return num_cpus
 
 
 def _cpus_per_replica(job: ServeJob, *, running: int = 0) -> int:
     """Cores a replica reserves and computes with; `running`: those of the endpoint's replicas now. Raises CapacityError
-    where the fewest replicas do not fit."""
-    offered = cluster_resources()
-    smallest = min((node.cpus for node in offered.nodes), default=0.0)
-    share = int(smallest) // (job.autoscaling.max_replicas * num_models(job))
-    num_cpus = job.resources.cpus_per_worker or running or max(1, share)
-    num_gpus, fewest = job.resources.gpus_per_worker, max(job.autoscaling.min_replicas, 1) * num_models(job)
-    room = offered.room_for(cpus=num_cpus, gpus=num_gpus)
-    if room < fewest:
-        size = f"{num_cpus} CPU(s) and {num_gpus} GPU(s)"
-        found = f"{fewest} replica(s) with {size} each do not fit; there is room for {room}"
+    where the fewest replicas can never fit."""
+    cluster = read_cluster()
+    own = to_replica_needs(job, job.resources.cpus_per_worker or running or count_cores(needs(job), cluster.machines))
+    if cluster.grows:
+        check_fits(own, cluster)
+    elif (room := sum(map(own.count_workers, cluster.machines))) < own.workers:
+        offered = cluster_resources().select(job.resources)
+        found = f"{own.describe().replace('worker', 'replica', 1)} cannot be placed; there is room for {room}"
         allowed = f"{offered.cpus:g} CPUs and {offered.gpus:g} GPUs on {len(offered.nodes)} node(s)"
         raise CapacityError("autoscaling.min_replicas", found, allowed=allowed, hint="lower it, or `resources`")
-    return num_cpus
+    return own.cpus or 1
 
 
 def _check_free(job: ServeJob) -> None:
@@ -220,7 +223,7 @@ def _check_free(job: ServeJob) -> None:
     for name in ray_serve.status().applications:
         raise CapacityError(where, f"Ray Serve already runs `{name}`", hint=hint)
     with suppress(ValueError):
-        ray.get_actor(CONTROLLER, NAMESPACE)
+        private.get_serve_controller()
         hint = "end it with `serve shutdown`, or serve from another cluster"
         raise CapacityError(where, "Ray Serve already runs there, with an address and limits of its own", hint=hint)
 

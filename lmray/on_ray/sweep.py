@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, fields
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, field, fields, replace
 from functools import cached_property
 from typing import Any
 
@@ -16,16 +17,19 @@ from lmray.artifacts.home import run_home
 from lmray.artifacts.patience import Patience
 from lmray.artifacts.store import open_store
 from lmray.context import Result
-from lmray.job import EvaluateJob, SweepJob
+from lmray.job import EvaluateJob, Resources, SweepJob
 from lmray.models.machine import Machine, this_machine
 from lmray.on_ray import tuner
-from lmray.on_ray.cluster import check_resources, cluster_resources, connected, joins
+from lmray.on_ray.cluster import check_resources, connected, joins, read_cluster
 from lmray.on_ray.folder import in_folder
 from lmray.on_ray.metrics import SweepGauges
 from lmray.on_ray.notices import heard
+from lmray.on_ray.placement import to_options
+from lmray.on_ray.reservation import report_waiting, reserve
 from lmray.on_ray.resources import cluster_machines
 from lmray.on_ray.searchers import check_searcher, make_proposer
-from lmray.on_ray.trials import Program, SweepTrial
+from lmray.on_ray.trials import Program, SweepTrial, needs_ray_train
+from lmray.policies.queue import Needs, to_needs
 from lmray.programs import placed_here, run
 from lmray.sweep.choice import picked
 from lmray.sweep.jobs import check_sweep, job_of
@@ -72,17 +76,18 @@ def sweep(job: SweepJob, *, progress: bool = True, train: Program | None = None)
         make_plan(job_of(job), machines=machines)
     check_writable(home.folder)
     with connected(job):
-        check_resources(job.job.resources)
-        if not machines:
-            machines = cluster_machines(on_gpu=job.job.resources.gpus_per_worker > 0)
-            make_plan(job_of(job), machines=machines)
-        engine, gauges = TuneEngine(placed, machines, train), SweepGauges(job.name)
+        resources = job.job.resources
+        with reserve(to_needs(resources), check=lambda: check_resources(resources), home=home):
+            if not machines:
+                machines = cluster_machines(on_gpu=resources.gpus_per_worker > 0, resources=resources)
+                make_plan(job_of(job), machines=machines)
+            engine, gauges = TuneEngine(placed, machines, train), SweepGauges(job.name)
 
         def report(trials: Sequence[Trial]) -> None:
             best = picked(job, trials)
             gauges.report([one.state for one in trials], best.metrics[next(iter(job.objectives))] if best else None)
 
-        with home.only_writer(), home.kept(Patience()), heard(home.place):
+        with home.only_writer(), home.kept(Patience()), heard(home.place), engine.report_waiting():
             result = sweep_program(placed, engine, progress=progress, on_change=report)
     grid = engine.grid if engine.grid is not None and len(engine.grid) == result.details["trials"] else None
     return SweepResult(*_get_fields(result), load_grid=lambda: _replay(placed) if grid is None else grid)
@@ -93,10 +98,20 @@ class TuneEngine:
 
     def __init__(self, job: SweepJob, machines: Sequence[Machine], program: Program | None = None):
         self._job, self._machines, self._program = job, machines, program
-        smallest = min((node.cpus for node in cluster_resources().nodes if node.cpus), default=1.0)  # a head may have 0
-        self._cpus = job.job.resources.cpus_per_worker or max(1, int(smallest // job.max_concurrent_trials))
+        resources, nodes = job.job.resources, read_cluster().machines
+        own = to_needs(resources)
+        smallest = min((node.cpus for node in nodes if own.count_workers(node)), default=1.0)
+        self._cpus = resources.cpus_per_worker or max(1, int(smallest // job.max_concurrent_trials))
         self.grid: tune.ResultGrid | None = None
         """Tune's result, while it says what the trial folders say."""
+
+    def report_waiting(self) -> AbstractContextManager[None]:
+        """Trials of several workers report for themselves."""
+        resources = self._job.job.resources
+        return nullcontext() if needs_ray_train(resources) else report_waiting(self._to_needs(resources))
+
+    def _to_needs(self, resources: Resources) -> Needs:
+        return replace(to_needs(resources), cpus=self._cpus)
 
     def make_proposer(self, log: Callable[[str], None]) -> Propose:
         return make_proposer(self._job, log)
@@ -108,8 +123,7 @@ class TuneEngine:
 
     def evaluate(self, job: EvaluateJob, place: str) -> Result:
         self.grid, resources = None, job.resources
-        options = {"num_cpus": self._cpus, "num_gpus": resources.gpus_per_worker, "max_retries": resources.max_failures}
-        task: Any = ray.remote(**options)(in_folder)
+        task: Any = ray.remote(**to_options(self._to_needs(resources)), max_retries=resources.max_failures)(in_folder)
         return ray.get(task.remote(os.getcwd(), _evaluate_here, job, place, self._cpus))
 
 

@@ -12,18 +12,17 @@ import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, wait
 from contextlib import nullcontext
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import Any
 
 import ray.train
-from ray._raylet import PlacementGroupID
 from ray.exceptions import RayActorError
 from ray.train.torch import get_device
-from ray.train.v2.api.data_parallel_trainer import DataParallelTrainer
-from ray.util.placement_group import PlacementGroup, placement_group_table, remove_placement_group
+from ray.util.placement_group import placement_group_table
 
 from lmray.alone.parent import STOPPING
-from lmray.alone.place import placed as placed_on
 from lmray.artifacts.files import check_writable
 from lmray.artifacts.home import Home, run_home
 from lmray.context import Result
@@ -33,14 +32,18 @@ from lmray.metrics.events import read_attempts
 from lmray.metrics.progress import follow
 from lmray.models.cuda import device_for
 from lmray.on_ray.answering import Asks, answer_workers
-from lmray.on_ray.cluster import cluster_resources, connected, joins
+from lmray.on_ray.cluster import connected, joins
 from lmray.on_ray.context import RayContext
 from lmray.on_ray.failures import error_inside
 from lmray.on_ray.folder import in_folder
 from lmray.on_ray.notices import heard
 from lmray.on_ray.out_of_memory import EndsOutOfMemory, with_new_workers
+from lmray.on_ray.placement import count_workers, free_bundles, to_bundle
+from lmray.on_ray.private import make_trainer
 from lmray.on_ray.rendezvous import Rendezvous
+from lmray.on_ray.reservation import report_waiting, reserve_workers
 from lmray.on_ray.resources import cluster_machines
+from lmray.policies.queue import Needs, to_needs
 from lmray.programs import run
 from lmray.train.group import join_process_group
 from lmray.train.hang import hang_error
@@ -70,52 +73,40 @@ def train(job: TrainJob, *, progress: bool = True, place: str | None = None, unt
     check_writable(folder)
     plan = None if joins() else make_plan(job, ready, before=before)
     with connected(job):
-        job = placed(job)
-        if plan is None:
-            on_gpu = job.resources.gpus_per_worker > 0
-            plan = make_plan(job, ready, machines=cluster_machines(on_gpu=on_gpu), before=before)
+        with reserve_workers(job, home) as job:
+            if plan is None:
+                machines = cluster_machines(on_gpu=job.resources.gpus_per_worker > 0, resources=job.resources)
+                plan = make_plan(job, ready, machines=machines, before=before)
+            _say_room(job.resources)
         if progress:
             print("\n".join(plan.head()), file=sys.stderr, flush=True)
-        _say_room(job.resources)
         with home.only_writer(), heard(home.place), home.followed(), follow(folder) if progress else nullcontext():
             if place is None:  # else the request is its sweep's
                 home.forget_stop()
-            with answer_workers(job, plan) as names:
+            with answer_workers(job, plan) as names, report_waiting(_to_train_needs(job.resources)):
                 return _fit(job, _work(job, plan, place, until=until, names=names), home).seen_in(folder)
 
 
-def placed(job: Any) -> Any:
-    """`job` as the connected cluster runs it. Raises CapacityError where that has no room for the workers."""
-    return placed_on(job, cluster_resources().nodes)
+def _to_train_needs(resources: Resources) -> Needs:
+    """Of the worker group alone, without the workers that only generate."""
+    return replace(to_needs(resources), workers=resources.workers.min, most=resources.workers.max)
 
 
 def _say_room(resources: Resources) -> None:
-    """Says on stderr where the cluster has no room for all workers of a range: more machines may come."""
-    room = cluster_resources().room_for(cpus=resources.cpus_per_worker or 1, gpus=resources.gpus_per_worker)
-    if room < resources.workers.max:
-        text = f"note: {resources.workers} workers, room for {room} now; the run grows as machines come"
-        print(text, file=sys.stderr, flush=True)
+    """Says on stderr where an elastic run starts with fewer workers than it may have."""
+    room = count_workers(to_needs(resources)) - resources.answer_workers
+    if resources.workers.elastic and room < resources.workers.max:
+        text = f"note: {resources.workers} workers, room for {resources.workers.within(room)} now"
+        print(f"{text}; the run grows as nodes come or are freed", file=sys.stderr, flush=True)
 
 
-class _Trainer(DataParallelTrainer):
-    """Without the actors that a run here has no use for, each a process of three seconds of CPU time: of data sets by
-    Ray Data, which no worker asks for, and of reservations of killed controllers, which `free_bundles` gives back. And
-    without what moves each worker into a folder of Ray Train's, from which relative paths lead nowhere."""
-
-    UNUSED: ClassVar[frozenset[str]] = frozenset(
-        {"DatasetsCallback", "PlacementGroupCleanerCallback", "WorkingDirectorySetupCallback"}
-    )
-
-    def _create_default_callbacks(self) -> list[Any]:
-        return [one for one in super()._create_default_callbacks() if type(one).__name__ not in self.UNUSED]
-
-
-def _trainer(job: TrainJob, work: Work, folder: Path) -> DataParallelTrainer:
+def _trainer(job: TrainJob, work: Work, folder: Path) -> Any:
     """The controller unpickles all of it but the workers' function, which it hands on: the job is bound to that, for
     unpickling a job imports torch, transformers and peft."""
     resources = job.resources
-    return _Trainer(
+    return make_trainer(
         work,
+        count_workers=partial(count_workers, _to_train_needs(resources)),
         backend_config=Rendezvous(),
         scaling_config=_scaling(resources),
         run_config=ray.train.RunConfig(
@@ -147,7 +138,8 @@ def _scaling(resources: Resources) -> ray.train.ScalingConfig:
         num_workers=(workers.min, workers.max) if workers.elastic else workers.max,
         elastic_resize_monitor_interval_s=workers.resize_interval_s,
         use_gpu=resources.gpus_per_worker > 0,
-        resources_per_worker={"CPU": resources.cpus_per_worker or 1, "GPU": resources.gpus_per_worker},
+        resources_per_worker=to_bundle(to_needs(resources)),
+        label_selector=resources.label_selector or None,
         placement_strategy="PACK" if resources.gpus_per_worker else "SPREAD",  # as memory and cores are planned
     )
 
@@ -254,15 +246,6 @@ def _outlasting_controllers(
                 raise RemoteError(f"run {job.name}", f"lost its controller: {_first_line(error)}", hint=hint) from None
             print("warning: the run's controller died; going on from the last checkpoint", file=sys.stderr, flush=True)
     raise AssertionError("unreachable")
-
-
-def free_bundles(taken: set[str]) -> None:
-    """Gives back what a killed controller had reserved beyond `taken`, else after a few deaths no worker would fit any
-    more. (Ray Train's own cleaner left it reserved.) An id ends with that of the job it belongs to."""
-    own = ray.get_runtime_context().get_job_id()
-    for identity, facts in placement_group_table().items():
-        if identity not in taken and identity.endswith(own) and facts["state"] != "REMOVED":
-            remove_placement_group(PlacementGroup(PlacementGroupID(bytes.fromhex(identity))))
 
 
 def _first_line(error: Exception) -> str:

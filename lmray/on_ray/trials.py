@@ -10,6 +10,7 @@ import os
 from _thread import interrupt_main
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from importlib import import_module
 from pathlib import Path
@@ -33,6 +34,8 @@ from lmray.models.machine import Machine, settle
 from lmray.on_ray.cluster import connected, way_here
 from lmray.on_ray.folder import in_folder
 from lmray.on_ray.notices import say_to_driver
+from lmray.on_ray.placement import to_bundle
+from lmray.policies.queue import to_needs
 from lmray.programs import placed_here, run
 from lmray.sweep.step import advance
 from lmray.train.model import free_memory
@@ -57,11 +60,15 @@ class _Training(tune.Trainable):
         self.setup(new_config)
         return True
 
+    def get_machines(self, job: TrainJob) -> Sequence[Machine]:
+        """Those that `job` is planned for; none: the worker's own."""
+        return self.machines
+
     def run_training(self, job: TrainJob, place: str, until: int | None, *, driver: str = "") -> Result:
         """Trains up to step `until`. `driver`: the run at which a driver listens for warnings."""
         if needs_ray_train(job.resources):
             return _run_ray_train(job, place, until, driver=driver)
-        how: dict[str, Any] = {"machines": self.machines, "until": until}
+        how: dict[str, Any] = {"machines": self.get_machines(job), "until": until}
         program = type(self).program
         if program is None:
             how["prepared"] = self._prepare(job)
@@ -90,6 +97,11 @@ class SweepTrial(_Training):
         with suppress(ConfigError):  # the worker records it as the trial's failure
             job = with_values(job, values) if values else job
         return request_resources(job.resources, default_cpus=cls.default_cpus)
+
+    def get_machines(self, job: TrainJob) -> Sequence[Machine]:
+        own, shared = job.resources, self.sweep.job.resources
+        same_nodes = (own.accelerator_type, own.label_selector) == (shared.accelerator_type, shared.label_selector)
+        return self.machines if same_nodes else ()
 
     def setup(self, config: dict[str, Any]) -> None:
         self._trial_id, self._reported_step = config[TRIAL_KEY], 0
@@ -179,8 +191,9 @@ def request_resources(resources: Resources, *, default_cpus: int) -> tune.Placem
     """What Tune reserves for a trial; called in the driver."""
     if needs_ray_train(resources):
         return request_driver_node()
-    cpus = resources.cpus_per_worker or default_cpus
-    return tune.PlacementGroupFactory([{"CPU": cpus, "GPU": resources.gpus_per_worker}])
+    own = replace(to_needs(resources), cpus=resources.cpus_per_worker or default_cpus)
+    labels: dict[str, Any] = {"bundle_label_selector": [resources.label_selector]} if resources.label_selector else {}
+    return tune.PlacementGroupFactory([to_bundle(own)], **labels)
 
 
 def request_driver_node() -> tune.PlacementGroupFactory:

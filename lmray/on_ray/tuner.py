@@ -9,7 +9,6 @@ from __future__ import annotations
 import logging
 import math
 import os
-import re
 import shutil
 import tempfile
 import threading
@@ -29,7 +28,8 @@ from ray.tune.stopper import Stopper, TimeoutStopper
 from ray.util.placement_group import placement_group_table
 
 from lmray.job import SweepJob
-from lmray.on_ray.train import free_bundles
+from lmray.on_ray.placement import free_bundles
+from lmray.on_ray.private import OUT_OF_MEMORY_TEXTS
 from lmray.on_ray.trials import TRIAL_KEY, request_driver_node
 from lmray.sweep.record import Trial
 from lmray.sweep.search import Search
@@ -38,8 +38,6 @@ from lmray.sweep.step import replay_reports, report_outcome
 POLL_S = 0.2
 MAX_STEPS = 2**40
 """ASHA needs a last rung; trials end by themselves."""
-LOW_ON_MEMORY = re.compile("NODE_OUT_OF_MEMORY|node running low on memory|node was running low on memory")
-"""In the error of an actor that Ray's memory monitor killed."""
 TUNE_VARIABLES = {"RAY_AIR_NEW_OUTPUT": "0", "RAY_CHDIR_TO_TRIAL_DIR": "0", "TUNE_DISABLE_AUTO_CALLBACK_LOGGERS": "1"}
 """The sweep prints its own table, trials keep the working directory, and `report_to` feeds the trackers."""
 
@@ -151,7 +149,7 @@ class Recorder(_NotSaved, tune.Callback):
             text = Path(trial.error_file).read_text(encoding="utf-8")  # type: ignore[arg-type]
         with suppress(OSError, TypeError):  # the ResultGrid would unpickle it; it takes the text instead
             Path(trial.pickled_error_file).unlink()  # type: ignore[arg-type]
-        is_oom = LOW_ON_MEMORY.search(text) is not None
+        is_oom = any(one in text for one in OUT_OF_MEMORY_TEXTS)
         self._search.record_failure(trial.config[TRIAL_KEY], is_oom=is_oom, is_last=is_last)
 
 

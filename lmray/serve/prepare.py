@@ -40,7 +40,7 @@ def prepare_endpoint(job: ServeJob, *, listens: bool = False) -> ServePlan:
         one.check()
     found = model_of(job, _beside(job))
     load_tokenizer(found.folder)
-    draft = None if job.engine.draft is None else find_model(job.engine.draft, storage=job.storage)
+    draft = None if job.engine.draft is None else find_model(job.engine.draft, storage=job.storage, weights=False)
     store = open_store(job.storage)
     plan = ServePlan(
         model_name=_name(job, found),

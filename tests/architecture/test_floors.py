@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import re
 from collections.abc import Iterator
 
 from tests.architecture.source import (
@@ -17,7 +18,7 @@ from tests.architecture.source import (
     tree_of,
 )
 
-RAY_MAY_BE_IMPORTED_IN = ("lmray/on_ray/", "jobs/", "tests/on_ray/", "tests/e2e/", "tests/bench/")
+RAY_MAY_BE_IMPORTED_IN = ("lmray/on_ray/", "jobs/", "tests/on_ray/", "tests/e2e/", "tests/cluster/", "tests/bench/")
 
 
 def test_the_contracts_of_pyproject_are_kept():
@@ -59,3 +60,15 @@ def test_the_rule_sees_every_way_to_import_ray():
     code = 'import ray\nfrom ray.data import x\nimport_module("ray.serve")\nimportlib.import_module("ray")\n'
     code += 'def f():\n    __import__("ray")\nimport rays\nopen("ray")'
     assert sorted(one[:6] for one in imports_ray(ast.parse(code))) == [f"line {number}" for number in (1, 2, 3, 4, 6)]
+
+
+def test_private_parts_of_ray_are_imported_in_one_module():
+    odd = [
+        f"{name_of(path)}: line {node.lineno}: {name}"
+        for path in python_files("lmray", "jobs")
+        if name_of(path) != "lmray/on_ray/private.py"
+        for node in nodes_of(tree_of(path))
+        for name in imported(node)
+        if name.startswith("ray.") and re.search(r"\._|\.(experimental|dashboard|v2)\b", name)
+    ]
+    assert_none(odd, "hint: use a public API, or add it to lmray/on_ray/private.py with a test")

@@ -154,7 +154,8 @@ def test_imports_inside_functions_are_for_the_command_line_and_optional_extras()
         top = name.partition(".")[0]
         return bool(optional & {one.replace("-", "_") for one in (top, *providers().get(top, []))})
 
-    files = [path for path in python_files("lmray", "jobs") if not name_of(path).startswith("lmray/cli/")]
+    exempt = ("lmray/cli/", "lmray/on_ray/private.py")  # there, a name that Ray drops breaks one feature only
+    files = [path for path in python_files("lmray", "jobs") if not name_of(path).startswith(exempt)]
     lazy = {f"{name_of(path)}:{line}": name for path in files for line, name in lazy_imports(tree_of(path))}
     assert any(is_optional(name) for name in lazy.values())
     odd = (f"{where}: {name}" for where, name in lazy.items() if not is_optional(name))

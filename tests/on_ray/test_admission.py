@@ -10,7 +10,7 @@ import pytest
 
 from lmray.errors import CapacityError, RemoteError
 from lmray.on_ray import admission, job_client
-from lmray.on_ray.admission import OLDEST, check_cluster, check_versions
+from lmray.on_ray.admission import NEWEST_RAY, OLDEST, check_cluster, check_versions
 from lmray.on_ray.job_client import connect
 from lmray.policies.queue import Needs
 
@@ -62,6 +62,12 @@ def test_a_cluster_that_is_too_old(answers, key, version, found):
 def test_other_versions_than_here_do(answers):
     check_versions(WHERE, {"pythonVersion": "3.13.1", "rayVersion": "2.61.0"})
     check_versions(WHERE, {})
+
+
+def test_a_ray_that_is_not_tested_is_warned_of(capfd):
+    check_versions(WHERE, {"rayVersion": f"{NEWEST_RAY}.3"})
+    check_versions(WHERE, {"rayVersion": "2.99.0"})
+    assert capfd.readouterr().err == f"warning: {WHERE} runs Ray 2.99.0; lmray is tested with 2.60 to {NEWEST_RAY}\n"
 
 
 def test_the_oldest_versions_are_those_of_the_package():

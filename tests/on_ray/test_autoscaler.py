@@ -10,7 +10,7 @@ max_workers: 3
 available_node_types:
   head: {resources: {CPU: 4}, max_workers: 0}
   cpu: {resources: {CPU: 8}}
-  gpu: {resources: {CPU: 16, GPU: 4}, max_workers: 2}
+  gpu: {resources: {CPU: 16, GPU: 4, "accelerator_type:L4": 1}, labels: {pool: a}, max_workers: 2}
 """
 
 
@@ -20,7 +20,9 @@ def test_kinds_of_machines_of_a_cluster_that_ray_up_made(monkeypatch, tmp_path):
     monkeypatch.delenv("RAY_CLUSTER_NAME", raising=False)
     assert autoscaler.read_kinds() == ()
     path.write_text(CONFIG)
-    assert autoscaler.read_kinds() == ((Machine(8), 3), (Machine(16, 4), 2))
+    assert autoscaler.read_kinds() == ((Machine(8), 3), (Machine(16, 4, 0, "L4", {"pool": "a"}), 2))
+    path.write_text("{max_workers: 3, available_node_types: {local.cluster.node: {resources: {}}}}")
+    assert autoscaler.read_kinds() == (), "SSH hosts say what they have once they have joined"
     path.write_text("available_node_types: [")
     assert autoscaler.read_kinds() == (), "then the autoscaler itself is asked"
 
@@ -51,4 +53,4 @@ def test_kinds_of_machines_of_kuberay(monkeypatch, tmp_path):
     monkeypatch.setattr(autoscaler, "NAMESPACE", tmp_path / "namespace")
     (tmp_path / "namespace").write_text("ml")
     monkeypatch.setenv("RAY_CLUSTER_NAME", "models")
-    assert autoscaler.read_kinds() == ((Machine(8, 2), 5),) and asked == ["ml", "rayclusters/models"]
+    assert autoscaler.read_kinds() == ((Machine(8, 2, 8 * 2**30), 5),) and asked == ["ml", "rayclusters/models"]

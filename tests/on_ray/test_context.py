@@ -19,7 +19,7 @@ from lmray.artifacts.home import FolderHome
 from lmray.context import STOP
 from lmray.errors import CapacityError, CheckpointError, HangError, RemoteError
 from lmray.metrics.events import EventLog
-from lmray.on_ray import cluster, context, preemption, train
+from lmray.on_ray import context, reservation, train
 from lmray.on_ray.cluster import ClusterResources, Node
 from lmray.on_ray.context import RayContext
 from lmray.testing.jobs import tiny_job
@@ -36,7 +36,7 @@ def told():
 def ctx(tmp_path, monkeypatch, told):
     place = SimpleNamespace(get_world_rank=lambda: 0, get_world_size=lambda: 1)
     monkeypatch.setattr(ray.train, "get_context", lambda: place)
-    monkeypatch.setattr(preemption, "get_train_context", lambda: told)
+    monkeypatch.setattr("ray.train.v2._internal.execution.context.get_train_context", lambda: told)
     made = RayContext(tmp_path / "run", device="cpu", threads=1)
     yield made
     made.close()
@@ -80,15 +80,15 @@ def test_a_range_is_handed_to_ray_train_as_one(tmp_path, workers, asked):
 
 def test_a_range_beyond_the_cluster_is_said(tmp_path, monkeypatch, capfd):
     nodes = ClusterResources((Node("head", 0, 0, 1e9), Node("a", 2, 0, 1e9)))
-    for module in (train, cluster):
-        monkeypatch.setattr(module, "cluster_resources", lambda: nodes)
+    monkeypatch.setattr(reservation, "cluster_resources", lambda: nodes)
+    monkeypatch.setattr(train, "count_workers", lambda own: 2)
     for workers in (2, {"min": 1, "max": 2}, {"min": 1, "max": 3}):
-        job = train.placed(tiny_job(tmp_path, tmp_path, tmp_path, resources={"workers": workers}))
+        job = reservation.placed(tiny_job(tmp_path, tmp_path, tmp_path, resources={"workers": workers}))
         assert job.resources.cpus_per_worker == 1, "a head without cores counts for nothing"
         train._say_room(job.resources)
-    assert capfd.readouterr().err == "note: 1 to 3 workers, room for 2 now; the run grows as machines come\n"
+    assert capfd.readouterr().err == "note: 1 to 3 workers, room for 2 now; the run grows as nodes come or are freed\n"
     with pytest.raises(CapacityError, match="at least 3 worker"):
-        train.placed(tiny_job(tmp_path, tmp_path, tmp_path, resources={"workers": {"min": 3, "max": 4}}))
+        reservation.placed(tiny_job(tmp_path, tmp_path, tmp_path, resources={"workers": {"min": 3, "max": 4}}))
 
 
 class DyingTrainer:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
+import ray
 from ray import cloudpickle
-from ray.train.v2._internal.execution.failure_handling import create_failure_policy
-from ray.train.v2._internal.execution.scaling_policy import create_scaling_policy
 from ray.train.v2.api.data_parallel_trainer import DataParallelTrainer
 
-from lmray.on_ray.train import _Trainer, _trainer, _work
+from lmray.on_ray.private import UNUSED_TRAIN_CALLBACKS
+from lmray.on_ray.train import _trainer, _work
 from lmray.testing.jobs import tiny_job
 from lmray.train.plan import make_plan
 from tests.architecture.source import python
@@ -25,21 +27,27 @@ print(*sorted(set(sys.modules) - before))
 
 
 @pytest.mark.parametrize("workers", [2, {"min": 1, "max": 2}])
-def test_the_controller_imports_neither_torch_nor_what_a_job_needs(tiny_model, tiny_data, tmp_path, workers):
+def test_the_controller_imports_neither_torch_nor_what_a_job_needs(
+    tiny_model, tiny_data, tmp_path, monkeypatch, workers
+):
     job = tiny_job(tiny_model, tiny_data, tmp_path / "store", resources={"workers": workers}, sharding="ddp")
     trainer = _trainer(job, _work(job, make_plan(job)), tmp_path)
-    given = {
-        "scaling_policy": create_scaling_policy(trainer.scaling_config),
-        "failure_policy": create_failure_policy(trainer.run_config.failure_config),
-        "train_run_context": trainer.train_run_context,
-        "callbacks": trainer._create_default_callbacks(),
-    }
+    given = {}
+
+    def start(self, *, train_fn_ref, **arguments):
+        given.update(arguments)
+        return SimpleNamespace(error=None)
+
+    monkeypatch.setattr(DataParallelTrainer, "_initialize_and_run_controller", start)
+    monkeypatch.setattr(ray, "put", lambda value: None)
+    trainer.fit()
     path = tmp_path / "given"
     path.write_bytes(cloudpickle.dumps(given))
     done = python(CONTROLLER, str(path))
     assert done.returncode == 0, done.stderr
     found = set(done.stdout.split())
     assert "lmray.on_ray.rendezvous" in found, "else this test says nothing"
+    assert ("lmray.on_ray.placement" in found) == (workers != 2), "an elastic run counts what is free"
     assert sorted(found & HEAVY) == []
 
 
@@ -47,4 +55,4 @@ def test_no_process_is_started_for_what_no_run_uses(tiny_model, tiny_data, tmp_p
     job = tiny_job(tiny_model, tiny_data, tmp_path / "store")
     trainer = _trainer(job, _work(job, make_plan(job)), tmp_path)
     made, own = DataParallelTrainer._create_default_callbacks(trainer), trainer._create_default_callbacks()
-    assert {type(one).__name__ for one in made} - {type(one).__name__ for one in own} == _Trainer.UNUSED
+    assert {type(one).__name__ for one in made} - {type(one).__name__ for one in own} == UNUSED_TRAIN_CALLBACKS

@@ -15,7 +15,8 @@ import pytest
 import lmray.cli.run
 from lmray.alone.parent import Began, Outcome, _followed
 from lmray.errors import CapacityError
-from lmray.on_ray.parent import GROW_EVERY, JOB_VARIABLE, LONGEST_PAUSE_S, MOST_LOOKS, Line, await_turn, submission
+from lmray.on_ray.parent import LONGEST_PAUSE_S, NODE_TIMEOUT_S, Line, await_turn, submission
+from lmray.on_ray.private import JOB_CONFIG_VARIABLE
 from lmray.on_ray.records import before, is_autoscaled, machines
 from lmray.policies.queue import Cluster, Machine, Needs
 
@@ -23,7 +24,7 @@ ONE, TWO = Needs(1, 1, 1), Needs(1, 1, 2)
 CLUSTER = Cluster((Machine(2),))
 
 
-def waited(own, *looks, grow=lambda own: None):
+def waited(own, *looks):
     """What it says and how long it pauses until its turn; each look gives the needs before it, with another cluster or
     without, or raises."""
     said, pauses, found = [], [], iter(looks)
@@ -34,7 +35,7 @@ def waited(own, *looks, grow=lambda own: None):
             raise answer
         return answer if isinstance(answer, tuple) else (answer, CLUSTER)
 
-    await_turn(Line(own, look, grow), say=said.append, sleep=pauses.append)
+    await_turn(Line(own, look), say=said.append, sleep=pauses.append)
     assert next(found, None) is None, "it looks no more than it has to"
     return said, pauses
 
@@ -57,20 +58,18 @@ def test_what_can_never_run_is_refused_with_the_numbers():
     assert "1 machine(s), the largest: 1 with 2 CPUs" in str(caught.value)
 
 
-def test_an_autoscaler_is_asked_for_the_machines_of_whose_turn_it_is():
-    small, large = Machine(0), Machine(2)
-    few, grown = Cluster((small,), ((large, 4),), grows=True), Cluster((small, large), ((large, 4),), grows=True)
-    asked = []
-    said, _ = waited(TWO, *[([], few)] * (GROW_EVERY + 1), ([], grown), grow=asked.append)
-    assert said == ["waits for machines that are large enough", "its turn has come"] and asked == [TWO] * 2
-    with pytest.raises(CapacityError, match=r"no machine came in 30 min 00 s: 1 worker with 2 CPUs each can never"):
-        waited(TWO, *[([], Cluster((small,), grows=True))] * (MOST_LOOKS + 1))
+def test_a_job_leaves_the_queue_before_the_autoscaler_has_added_its_nodes():
+    head = (Machine(0),)
+    for cluster in (Cluster(head, ((Machine(2), 4),), grows=True), Cluster(head, grows=True)):
+        assert waited(TWO, ([], cluster)) == ([], [])
 
 
 def test_a_machine_that_is_gone_for_a_while_is_waited_for():
-    asked = []
-    said, _ = waited(TWO, [ONE], ([ONE], Cluster((Machine(1),))), [], grow=asked.append)
-    assert said[1:] == ["waits for machines that are large enough", "its turn has come"] and not asked
+    gone = ([ONE], Cluster((Machine(1),)))
+    said, _ = waited(TWO, [ONE], gone, [])
+    assert said[1:] == ["waits for nodes for 1 worker with 2 CPUs each", "its turn has come"]
+    with pytest.raises(CapacityError, match="no nodes came in 30 min 00 s for 1 worker with 2 CPUs"):
+        waited(TWO, [ONE], *[gone] * (int(NODE_TIMEOUT_S / LONGEST_PAUSE_S) + 1))
 
 
 def record(id, at_ms=0, status="RUNNING", needs=ONE, entrypoint="exec python -m lmray run job.yaml"):
@@ -102,11 +101,11 @@ def test_a_submission_of_plain_ray_has_a_while_to_say_what_it_needs():
 
 def test_nodes_that_are_alive():
     nodes = [
-        {"state": "ALIVE", "resources_total": {"CPU": 4.0, "GPU": 1.0, "memory": 1.0}},
+        {"state": "ALIVE", "resources_total": {"CPU": 4.0, "GPU": 1.0, "accelerator_type:L4": 1}, "labels": {"a": "b"}},
         {"state": "ALIVE", "resources_total": {"memory": 1.0}},
         {"state": "DEAD", "resources_total": {"CPU": 4.0}},
     ]
-    assert machines({"data": {"result": {"result": nodes}}}) == (Machine(4, 1), Machine(0))
+    assert machines({"data": {"result": {"result": nodes}}}) == (Machine(4, 1, 0, "L4", {"a": "b"}), Machine(0, 0, 1))
 
 
 @pytest.mark.parametrize(
@@ -124,16 +123,16 @@ def test_whether_an_autoscaler_is_there(report, grows):
 
 def test_a_command_looks_for_the_same_variable():
     """Without importing what it needs on a cluster only."""
-    assert lmray.cli.run.JOB_VARIABLE == JOB_VARIABLE
+    assert lmray.cli.run.JOB_VARIABLE == JOB_CONFIG_VARIABLE
 
 
 def test_a_process_knows_the_submission_it_was_started_for(monkeypatch):
     monkeypatch.setattr("lmray.on_ray.parent.may_fork", lambda: True)
     for text in ("{}", "broken", json.dumps({"metadata": None})):
-        monkeypatch.setenv(JOB_VARIABLE, text)
+        monkeypatch.setenv(JOB_CONFIG_VARIABLE, text)
         assert submission() is None
     for told, retries in (({}, 3), ({"lmray.retries": "0"}, 0), ({"lmray.retries": "many"}, 3)):
-        monkeypatch.setenv(JOB_VARIABLE, json.dumps({"metadata": {"job_submission_id": "x", **told}}))
+        monkeypatch.setenv(JOB_CONFIG_VARIABLE, json.dumps({"metadata": {"job_submission_id": "x", **told}}))
         own = submission()
         assert own is not None and (own.id, own.retries) == ("x", retries)
 

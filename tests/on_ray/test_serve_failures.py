@@ -7,7 +7,6 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-import ray
 import torch
 from ray import serve as ray_serve
 from ray.exceptions import ActorDiedError, ActorUnavailableError, RayTaskError
@@ -19,9 +18,10 @@ from lmray.errors import CapacityError, DataError, RemoteError
 from lmray.job import ServeJob
 from lmray.on_ray import deployments
 from lmray.on_ray import serve as module
-from lmray.on_ray.cluster import ClusterResources, Node
+from lmray.on_ray.private import get_serve_controller
 from lmray.on_ray.replicas import RoutedReplicas, as_lmray_error
 from lmray.on_ray.serve import serve
+from lmray.policies.queue import Cluster, Machine
 from lmray.testing.listening import free_port
 from lmray.testing.tiny import tiny_model_folder
 
@@ -63,7 +63,7 @@ def test_ray_serve_that_does_not_start_is_named_and_ended(job, monkeypatch):
     with pytest.raises(RemoteError, match="Ray Serve did not start: HTTP proxies not available"):
         serve(job)
     with pytest.raises(ValueError, match="Failed to look up actor"):
-        ray.get_actor(module.CONTROLLER, module.NAMESPACE)
+        get_serve_controller()
 
 
 @pytest.mark.slow
@@ -72,7 +72,7 @@ def test_an_idle_ray_serve_of_somebody_elses_is_left_alone(job):
     try:
         with pytest.raises(CapacityError, match="already runs there, with an address and limits of its own"):
             serve(job)
-        assert ray.get_actor(module.CONTROLLER, module.NAMESPACE)
+        assert get_serve_controller()
     finally:
         ray_serve.shutdown()
 
@@ -119,10 +119,20 @@ def test_an_endpoint_on_all_addresses_is_asked_at_loopback(host, asked):
     assert module._reachable(host) == asked
 
 
-@pytest.mark.parametrize(("cpus", "percent"), [(1.0, 0), (2.0, 0), (3.0, 20)])
-def test_new_replicas_start_beside_the_old_ones_where_there_is_room_for_one_more(monkeypatch, tmp_path, cpus, percent):
-    node = Node("here", cpus, 0.0, 0.0)
-    monkeypatch.setattr(deployments, "cluster_resources", lambda: ClusterResources((node,)))
+@pytest.mark.parametrize(
+    ("cluster", "percent"),
+    [
+        (Cluster((Machine(2),)), 0),
+        (Cluster((Machine(3),)), 20),
+        (Cluster((Machine(0), Machine(1)), ((Machine(1), 2),), grows=True), 0),
+        (Cluster((Machine(0), Machine(1)), ((Machine(1), 3),), grows=True), 20),
+        (Cluster((Machine(0), Machine(1)), grows=True), 20),
+    ],
+)
+def test_new_replicas_start_beside_the_old_ones_where_there_is_room_for_one_more(
+    monkeypatch, tmp_path, cluster, percent
+):
+    monkeypatch.setattr(deployments, "read_cluster", lambda: cluster)
     job = ServeJob.model_validate(
         {
             "name": "endpoint",
@@ -133,6 +143,15 @@ def test_new_replicas_start_beside_the_old_ones_where_there_is_room_for_one_more
         }
     )
     assert deployments.surge_percent(job, 1) == percent, "the base and the merged model take a core each"
+
+
+def test_a_replica_shares_the_cores_of_the_nodes_that_can_run_it(monkeypatch):
+    nodes = (Machine(0), Machine(2), Machine(8, 1, accelerator_type="L4"), Machine(96, 8, accelerator_type="H100"))
+    monkeypatch.setattr(module, "read_cluster", lambda: Cluster(nodes))
+    job = ServeJob.model_validate({"name": "endpoint", "model": {"source": "x"}, "engine": "native"})
+    job = job.changed({"resources.gpus_per_worker": 1, "autoscaling.max_replicas": 4})
+    assert module._cpus_per_replica(job) == 8
+    assert module._cpus_per_replica(job.changed({"resources.accelerator_type": "H100"})) == 12
 
 
 class Answers:
@@ -186,8 +205,8 @@ def test_what_fails_while_ray_serve_itself_starts_leaves_nothing_running(monkeyp
         done.append("start")
         raise error
 
-    for name, given in (("prepare_endpoint", None), ("_cpus_per_replica", 1), ("_check_free", None)):
-        monkeypatch.setattr(module, name, lambda job, given=given: given)
+    for name, given in (("prepare_endpoint", None), ("_await_nodes", 1), ("_check_free", None)):
+        monkeypatch.setattr(module, name, lambda *_, given=given: given)
     monkeypatch.setattr(module.ray_serve, "start", start)
     monkeypatch.setattr(module.Service, "stop", lambda self: done.append("stop"))
     own = ServeJob.model_validate({"name": "endpoint", "model": {"source": "x"}, "engine": "native"})

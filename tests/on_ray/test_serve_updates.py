@@ -15,8 +15,8 @@ from ray.serve.schema import ApplicationStatus
 from lmray.errors import ConfigError, RemoteError
 from lmray.job import ServeJob
 from lmray.on_ray import serve as module
-from lmray.on_ray.cluster import ClusterResources, Node
 from lmray.on_ray.serve import Service
+from lmray.policies.queue import Cluster, Machine
 from lmray.serve.fleet import merged
 from lmray.serve.fleet.rollout import Serving
 from tests.unit.serve.rollouts import merged_version, merging_job, serving_of
@@ -61,13 +61,13 @@ class FakeServe:
 def ray_serve(monkeypatch) -> FakeServe:
     """What is deployed is told as `gateway@max_length:num_cpus` and `source:num_cpus`."""
     fake = FakeServe()
-    node = Node("here", 8.0, 0.0, 0.0)
     monkeypatch.setattr(module, "ray_serve", fake)
     monkeypatch.setattr(module, "POLL_S", 0.001)
     monkeypatch.setattr(merged, "EVERY_S", 0.001)
     monkeypatch.setattr(merged, "merged_source", lambda served, plan: f"{served.artifact}@1")
     monkeypatch.setattr(module, "_end_ray_serve", lambda: None)
-    monkeypatch.setattr(module, "cluster_resources", lambda: ClusterResources((node,)))
+    monkeypatch.setattr(module, "read_cluster", lambda: Cluster((Machine(8),)))
+    monkeypatch.setattr("ray.serve.delete", fake.delete)
     monkeypatch.setattr(module, "prepare_endpoint", lambda job, listens=True: serving_of(job).plan)
     gateway = lambda job, plan, num_cpus, **told: f"gateway@{job.engine.max_length}:{num_cpus}"  # noqa: E731
     monkeypatch.setattr(module, "endpoint_application", gateway)

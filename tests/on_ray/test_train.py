@@ -265,7 +265,7 @@ def test_workers_do_what_was_planned_whatever_the_driver_is_like(ray_cluster, jo
     """The faked nodes are fast in another type than this machine."""
     wanted = "float32" if this_machine().cpu_bfloat16 else "bfloat16"
     nodes = [Machine(f"node-{one}", 2, 0, 2**36, cpu_bfloat16="AMX" if wanted == "bfloat16" else None) for one in "ab"]
-    monkeypatch.setattr(on_ray, "cluster_machines", lambda *, on_gpu: nodes)
+    monkeypatch.setattr(on_ray, "cluster_machines", lambda **_: nodes)
     worker = on_ray._worker
 
     def noting(job, plan, *where):

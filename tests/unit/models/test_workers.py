@@ -104,3 +104,22 @@ def test_gpus_that_nothing_computes_on_are_told():
     assert "one of its 8 GPUs" in str(resources(gpus_per_worker=8).idle_gpus(shared=False))
     assert resources(gpus_per_worker=8).idle_gpus(shared=True) is None
     assert resources(workers=8, gpus_per_worker=1).idle_gpus(shared=False) is None
+
+
+@pytest.mark.parametrize(
+    ("asked", "found"),
+    [
+        ({"accelerator_type": "H100"}, "gpus_per_worker: 1"),
+        ({"label_selector": {"my zone": "a"}}, "`my zone` is not a label key"),
+        ({"label_selector": {"zone": "a or b"}}, r"`a or b` is not a condition on label `zone`(?s:.*)in\(a,b\)"),
+    ],
+)
+def test_hardware_that_ray_could_not_select_is_refused(asked, found):
+    with pytest.raises(ConfigError, match=found):
+        resources(**asked)
+
+
+def test_workers_need_their_memory_on_one_machine():
+    asked = resources(workers=2, memory_per_worker_gib=0.6 * FOUR.memory_bytes / 2**30)
+    with pytest.raises(CapacityError, match=r"memory_per_worker_gib: 2 worker.* room for 1"):
+        check_room((FOUR,), workers=asked.workers, cpus=1, gpus=0, memory_bytes=asked.memory_bytes)

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 import lmray.policies.queue
 from lmray.job import load
 from lmray.models.room import cores_for
-from lmray.policies.queue import Cluster, Machine, Needs, _cores, needs, offered, read_needs, refusal, turn
+from lmray.policies.queue import Cluster, Machine, Needs, count_cores, needs, offered, read_needs, refusal, turn
 
 
 def takes(cpus, gpus=0, *, workers=1, most=None):
@@ -70,7 +70,9 @@ def test_workers_without_a_number_of_cores_share_the_smallest_machine():
 
 @given(MACHINES, st.integers(1, 5), st.integers(0, 2))
 def test_they_share_as_a_run_plans_it(machines, workers, gpus):
-    assert _cores(takes(None, gpus, workers=workers), machines) == cores_for(machines, workers=workers, gpus=gpus) or (
+    assert count_cores(takes(None, gpus, workers=workers), machines) == cores_for(
+        machines, workers=workers, gpus=gpus
+    ) or (
         not any(one.cpus and one.gpus >= gpus for one in machines)  # nothing runs there
     )
 
@@ -156,3 +158,30 @@ def test_it_needs_the_standard_library_only():
         node.module.partition(".")[0] for node in ast.walk(tree) if isinstance(node, ast.ImportFrom) if node.module
     }
     assert found <= set(sys.stdlib_module_names)
+
+
+L4, H100 = Machine(8, 1, 30 * 2**30, "L4", {"zone": "a"}), Machine(8, 1, 90 * 2**30, "H100", {"zone": "b"})
+
+
+@pytest.mark.parametrize(
+    ("selector", "selected"),
+    [("a", [L4]), ("!a", [H100, Machine(1)]), ("in(a, b)", [L4, H100]), ("!in(a,b)", [Machine(1)]), ("c", [])],
+)
+def test_labels_select_nodes_as_in_ray(selector, selected):
+    assert list(filter(Needs(label_selector={"zone": selector}).selects, (L4, H100, Machine(1)))) == selected
+
+
+def test_jobs_queue_for_the_hardware_they_name():
+    cluster, large = Cluster((L4, H100)), Needs(1, 1, 1, 1, accelerator_type="H100")
+    assert turn(Needs(1, 1, 1, 1, accelerator_type="L4"), [large], cluster) is None
+    assert str(turn(large, [large], cluster)) == "waits for 1 H100 GPU; next in line"
+    hungry = Needs(1, 1, 1, memory_bytes=60 * 2**30, label_selector={"zone": "in(a,b)"})
+    assert str(turn(hungry, [hungry], cluster)) == "waits for 60 GiB of memory; next in line"
+    assert read_needs(hungry.told()) == hungry and read_needs(large.told() | {"lmray.hardware": "[1]"}) is None
+    assert refusal(large, Cluster((L4,))) == "1 worker with 1 CPU and 1 H100 GPU each can never run there"
+    assert "1 with 8 CPUs and 1 L4 GPU" in offered(Cluster((L4,)))
+
+
+def test_a_running_node_counts_as_one_of_the_type_that_declares_less():
+    kinds = ((Machine(8, 1, labels={"zone": "a"}), 2), (Machine(8, 1, accelerator_type="H100"), 1))
+    assert Cluster((L4, H100), kinds, grows=True).all() == (L4, H100, kinds[0][0])

@@ -1,0 +1,254 @@
+"""Every private or experimental part of Ray that lmray uses, because Ray has no public API for it.
+
+Each is imported where it is called, so a Ray release that drops one breaks that feature only, and importing this module
+imports no Ray. `tests/on_ray/test_private.py` has a test for each: run it first when Ray is upgraded.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import logging.handlers
+import uuid
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import Any
+
+# Environment variables that Ray does not document.
+JOB_CONFIG_VARIABLE = "RAY_JOB_CONFIG_JSON_ENV_VAR"
+"""Set by Ray in the entrypoint of a submission."""
+PREEMPTION_WATCHER_VARIABLE = "RAY_TRAIN_ENABLE_PREEMPTION_WATCHER"
+KEEP_GPUS_VISIBLE_VARIABLE = "RAY_EXPERIMENTAL_NOSET_CUDA_VISIBLE_DEVICES"
+PROXY_CALLBACK_VARIABLE = "RAY_SERVE_HTTP_PROXY_CALLBACK_IMPORT_PATH"
+PROXY_READY_TIMEOUT_VARIABLE = "RAY_SERVE_PROXY_READY_CHECK_TIMEOUT_S"
+CONTROL_LOOP_INTERVAL_VARIABLE = "RAY_SERVE_CONTROL_LOOP_INTERVAL_S"
+
+# Parts of error messages for which Ray has no exception class.
+STARTUP_TIMEOUT_TEXT = "timed out during startup"
+NO_JOB_AGENT_TEXT = "No available agent to submit job"
+TOKEN_REFUSED_TEXT = "Authentication failed"
+OUT_OF_MEMORY_TEXTS = ("NODE_OUT_OF_MEMORY", "node running low on memory", "node was running low on memory")
+
+HEAD_NODE_RESOURCE = "node:__internal_head__"
+PACKAGING_LOGGER = "ray._private.runtime_env.packaging"
+UNUSED_TRAIN_CALLBACKS = frozenset(
+    {"DatasetsCallback", "PlacementGroupCleanerCallback", "WorkingDirectorySetupCallback"}
+)
+"""The first two start an actor each, at three seconds of CPU time; the third changes the workers' working directory."""
+
+
+# Ray Core
+
+
+@contextmanager
+def disable_api_server() -> Iterator[None]:
+    """Without a dashboard, Ray's API server runs only the usage statistics module, which queries the clouds' metadata
+    addresses even when statistics are off. Ray has no switch for that, and works without the process."""
+    from ray._private import services
+
+    start = services.start_api_server
+    services.start_api_server = lambda *_, **__: ("", None)
+    try:
+        yield
+    finally:
+        services.start_api_server = start
+
+
+def enable_token_auth() -> None:
+    """Makes a driver that joins a cluster send the user's token, which Ray does by itself from 2.61 on."""
+    from ray._private.authentication import authentication_token_setup as setup
+
+    logging.getLogger(setup.__name__).setLevel(logging.ERROR)
+    if (enable := getattr(setup, "maybe_enable_token_auth_if_token_available", None)) is not None:
+        enable(warn_if_disabled=False)
+
+
+def get_auth_headers() -> dict[str, str]:
+    """HTTP headers with the cluster's token, if it asks for one."""
+    from ray._private.authentication.http_token_authentication import get_auth_headers_if_auth_enabled
+
+    return get_auth_headers_if_auth_enabled({})
+
+
+def get_available_resources() -> dict[str, dict[str, float]]:
+    """Node id -> what is free there. `ray.available_resources` gives the cluster's sum only."""
+    from ray._private.state import available_resources_per_node
+
+    return available_resources_per_node()
+
+
+def put_message(namespace: bytes, key: str, text: str) -> None:
+    """Into the cluster's key-value store."""
+    from ray.experimental.internal_kv import _internal_kv_put
+
+    _internal_kv_put(key.encode(), text.encode(), namespace=namespace)
+
+
+def pop_messages(namespace: bytes, prefix: str) -> list[str]:
+    """Removes and returns the messages whose keys start with `prefix`, in the order of their keys."""
+    from ray.experimental.internal_kv import _internal_kv_del, _internal_kv_get, _internal_kv_list
+
+    texts = []
+    for key in sorted(_internal_kv_list(prefix.encode(), namespace=namespace)):
+        texts.append((_internal_kv_get(key, namespace=namespace) or b"").decode())
+        _internal_kv_del(key, namespace=namespace)
+    return texts
+
+
+# The GCS, the Jobs API and the autoscaler
+
+
+def connect_gcs(address: str) -> Any:
+    """A client of the GCS, which unlike `ray.init` starts no driver."""
+    from ray._raylet import GcsClient  # type: ignore[attr-defined]
+
+    return GcsClient(address=address)
+
+
+def read_dashboard_address(gcs: Any) -> str | None:
+    from ray._private.ray_constants import DASHBOARD_ADDRESS, KV_NAMESPACE_DASHBOARD
+
+    return (gcs.internal_kv_get(DASHBOARD_ADDRESS.encode(), KV_NAMESPACE_DASHBOARD) or b"").decode() or None
+
+
+def read_autoscaler_report(gcs: Any) -> dict[str, Any] | None:
+    """What `ray status` prints; None until Ray's monitor has written one."""
+    from ray._private.ray_constants import DEBUG_AUTOSCALING_STATUS
+
+    return json.loads(gcs.internal_kv_get(DEBUG_AUTOSCALING_STATUS.encode(), None) or b"{}").get("autoscaler_report")
+
+
+def update_job_metadata(gcs: Any, submission_id: str, metadata: Mapping[str, str]) -> None:
+    """Adds to a submission's record. Ray rewrites the record when the job starts and ends, and keeps the metadata."""
+    from ray._private.ray_constants import KV_NAMESPACE_JOB
+    from ray.dashboard.modules.job.common import JobInfoStorageClient
+
+    key = JobInfoStorageClient.JOB_DATA_KEY.format(job_id=submission_id).encode()
+    record = json.loads(gcs.internal_kv_get(key, KV_NAMESPACE_JOB))
+    record["metadata"] = {**(record.get("metadata") or {}), **metadata}
+    gcs.internal_kv_put(key, json.dumps(record).encode(), True, KV_NAMESPACE_JOB)
+
+
+def read_kuberay_config(cluster_name: str, namespace: str) -> dict[str, Any]:
+    """The autoscaler config that Ray derives from a RayCluster resource."""
+    from ray.autoscaler._private.kuberay.autoscaling_config import AutoscalingConfigProducer
+
+    return AutoscalingConfigProducer(cluster_name, namespace)()
+
+
+def request_dashboard(client: Any, path: str, *, timeout_s: float) -> Any:
+    """A GET with the address, token, cookies and certificates of a `JobSubmissionClient`."""
+    return client._do_request("GET", path, timeout=timeout_s)
+
+
+# Ray Train
+
+
+def get_preemption_info() -> Any:
+    """From this worker's memory. `ray.train.get_preemption_info` makes all workers meet in an actor at every call."""
+    from ray.train.v2._internal.execution.context import get_train_context
+
+    return get_train_context().preemption_context.preemption_info
+
+
+def make_trainer(train_fn: Callable[[], Any], *, count_workers: Callable[[], int], **config: Any) -> Any:
+    """A `DataParallelTrainer` without `UNUSED_TRAIN_CALLBACKS`, whose elastic worker group is never larger than
+    `count_workers()`, called in the controller. (`TorchTrainer` would import torch there.)"""
+    from ray.train.v2.api.data_parallel_trainer import DataParallelTrainer
+
+    class Trainer(DataParallelTrainer):
+        def _create_default_callbacks(self) -> list[Any]:
+            callbacks = super()._create_default_callbacks()
+            return [one for one in callbacks if type(one).__name__ not in UNUSED_TRAIN_CALLBACKS]
+
+        def _initialize_and_run_controller(self, **arguments: Any) -> Any:
+            if self.scaling_config.elasticity_enabled:
+                arguments["scaling_policy"] = make_elastic_policy(self.scaling_config, count_workers)
+            return super()._initialize_and_run_controller(**arguments)
+
+    return Trainer(train_fn, **config)
+
+
+def make_elastic_policy(scaling_config: Any, count_workers: Callable[[], int]) -> Any:
+    """Ray's own policy counts the nodes' total resources, whatever actors and tasks hold, and ignores labels."""
+    from ray.train.v2._internal.execution.scaling_policy.elastic import ElasticScalingPolicy
+
+    class Policy(ElasticScalingPolicy):
+        def _count_possible_workers(self, reserved_resources: Any) -> int:
+            return min(super()._count_possible_workers(reserved_resources), count_workers())
+
+    return Policy(scaling_config)
+
+
+# Ray Serve
+
+
+def set_deployment_version(deployment: Any, version: str) -> Any:
+    """Without a version, Ray Serve replaces all replicas at every deployment."""
+    return deployment.options(version=version, _internal=True)
+
+
+def delete_application(name: str) -> None:
+    """Returns at once; `serve.delete` waits, and fails after a minute."""
+    from ray import serve
+
+    serve.delete(name, _blocking=False)
+
+
+def get_serve_controller() -> Any:
+    """Raises ValueError where Ray Serve does not run."""
+    import ray
+    from ray.serve._private.constants import SERVE_CONTROLLER_NAME, SERVE_NAMESPACE
+
+    return ray.get_actor(SERVE_CONTROLLER_NAME, SERVE_NAMESPACE)
+
+
+def stop_serve_controller(*, timeout_s: float) -> None:
+    """As in `serve.shutdown`, but without retries: Ray would log a failure for each, as the controller's exit is the
+    answer. Raises ValueError, RayActorError or GetTimeoutError."""
+    import ray
+    from ray.serve.context import _get_global_client
+
+    controller = get_serve_controller()
+    client: Any = _get_global_client()
+    client.shutdown_cached_handles()  # or they would start another Ray once this one is gone
+    ray.get(controller.graceful_shutdown.options(max_task_retries=0).remote(), timeout=timeout_s)
+
+
+def get_replica_log_handlers() -> list[logging.Handler]:
+    """Those that write to this replica's log file, and not to the driver's terminal."""
+    return [one for one in logging.getLogger("ray.serve").handlers if isinstance(one, logging.handlers.MemoryHandler)]
+
+
+class AppBuilder:
+    """Base of an ingress whose ASGI app is built in the replica."""
+
+    def build_app(self) -> Any:
+        raise NotImplementedError
+
+    def __serve_build_asgi_app__(self) -> Any:
+        return self.build_app()
+
+
+def make_router_base() -> Any:
+    """Base of a request router that keeps the replica order chosen for a request however many requests wait, which
+    Ray's consistent hash router does and its default router does not. The hash ring is not used."""
+    from ray.serve.experimental.consistent_hash_router import ConsistentHashRouter
+
+    class OrderedRouter(ConsistentHashRouter):
+        async def _choose_replica_for_request(self, pending_request: Any, *, is_retry: bool = False) -> Any:
+            # All calls for one HTTP request share its id, and waiting calls are found by id: only one would be routed.
+            if not is_retry:
+                pending_request.metadata = replace(pending_request.metadata, internal_request_id=str(uuid.uuid4()))
+            return await super()._choose_replica_for_request(pending_request, is_retry=is_retry)
+
+        @staticmethod
+        def get_call_id(pending_request: Any) -> str:
+            return pending_request.metadata.internal_request_id
+
+        @staticmethod
+        def set_max_ongoing_requests(replica: Any, limit: int) -> None:
+            replica.update_replica_info(replace(replica._replica_info, max_ongoing_requests=limit))
+
+    return OrderedRouter

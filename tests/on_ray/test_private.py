@@ -1,0 +1,135 @@
+"""One test for each private part of Ray that lmray uses: what fails here after an upgrade names what has moved."""
+
+from __future__ import annotations
+
+import inspect
+import logging.handlers
+from functools import cache
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import ray
+import ray.train
+from ray import serve
+from ray._private import services
+from ray.job_submission import JobSubmissionClient
+
+from lmray.on_ray import private
+from lmray.testing.waiting import wait_until
+from tests.architecture.source import python
+
+RAY = Path(ray.__file__).parent
+SOURCES = {
+    private.JOB_CONFIG_VARIABLE: "_private/runtime_env/constants.py",
+    private.PREEMPTION_WATCHER_VARIABLE: "train/v2/_internal/constants.py",
+    private.KEEP_GPUS_VISIBLE_VARIABLE: "_private/accelerators/nvidia_gpu.py",
+    private.PROXY_CALLBACK_VARIABLE: "serve/_private/constants.py",
+    private.PROXY_READY_TIMEOUT_VARIABLE: "serve/_private/constants.py",
+    private.CONTROL_LOOP_INTERVAL_VARIABLE: "serve/_private/constants.py",
+    private.STARTUP_TIMEOUT_TEXT: "_private/node.py",
+    private.NO_JOB_AGENT_TEXT: "dashboard/modules/job/job_head.py",
+    private.TOKEN_REFUSED_TEXT: "_private/authentication/http_token_authentication.py",
+    private.OUT_OF_MEMORY_TEXTS[0]: "core/generated/common_pb2.py",
+    "__serve_build_asgi_app__": "serve/api.py",
+    "MemoryHandler": "serve/_private/logging_utils.py",
+    "getLogger(__name__)": private.PACKAGING_LOGGER.removeprefix("ray.").replace(".", "/") + ".py",
+}
+"""A text that lmray relies on -> the file of Ray that has it."""
+
+
+@cache
+def read_source(name):
+    return (RAY / name).read_text(encoding="utf-8")
+
+
+def test_importing_it_imports_no_ray():
+    assert python("import sys, lmray.on_ray.private; assert 'ray' not in sys.modules").returncode == 0
+
+
+def test_variables_messages_and_hooks_are_still_in_rays_source():
+    assert [text for text, name in SOURCES.items() if text not in read_source(name)] == []
+
+
+def test_the_api_server_is_started_through_the_function_that_is_replaced():
+    start = services.start_api_server
+    with private.disable_api_server():
+        assert services.start_api_server("anything", port=1) == ("", None)
+    assert services.start_api_server is start and "services.start_api_server(" in read_source("_private/node.py")
+
+
+def test_a_token_that_the_user_has_is_sent(token, monkeypatch):
+    """In a process of its own: Ray reads the mode once."""
+    monkeypatch.delenv("RAY_AUTH_MODE", raising=False)
+    code = "from lmray.on_ray import private; private.enable_token_auth(); print(*private.get_auth_headers().values())"
+    assert python(code).stdout.split() == ["Bearer", token.read_text().strip()]
+
+
+def test_free_resources_are_told_by_node(ray_cluster):
+    (node,) = ray.nodes()
+    assert private.HEAD_NODE_RESOURCE in private.get_available_resources()[node["NodeID"]]
+
+
+def test_messages_come_once_and_in_order(ray_cluster):
+    for key, text in (("a:2", "later"), ("a:1", "先"), ("b:1", "another's")):
+        private.put_message(b"test", key, text)
+    assert private.pop_messages(b"test", "a:") == ["先", "later"] and private.pop_messages(b"test", "a:") == []
+
+
+def test_the_gcs_names_the_dashboard_and_the_autoscalers_report(ray_cluster):
+    gcs = private.connect_gcs(ray.get_runtime_context().gcs_address)
+    assert private.read_dashboard_address(gcs).rpartition(":")[2].isdecimal()
+    wait_until(lambda: private.read_autoscaler_report(gcs), "the monitor's report")
+    assert ray.nodes()[0]["NodeID"] in private.read_autoscaler_report(gcs)["node_type_mapping"]
+
+
+def test_the_job_client_makes_requests():
+    inspect.signature(JobSubmissionClient._do_request).bind(None, "GET", "/api/version", timeout=1)
+
+
+def test_the_elastic_policy_takes_no_more_workers_than_there_is_room_for():
+    scaling, reserved = ray.train.ScalingConfig(num_workers=(1, 4)), {"node": {"CPU": 3}}
+    for free, expected in ((2, 2), (9, 3)):
+        policy = private.make_elastic_policy(scaling, lambda free=free: free)
+        policy._maybe_send_resource_request, policy._get_reserved_resources = lambda: None, lambda: reserved
+        assert policy.make_decision_for_non_running_worker_group().num_workers == expected
+
+
+def test_a_deployment_keeps_its_version():
+    assert private.set_deployment_version(serve.deployment(SimpleNamespace), "one")._version == "one"
+
+
+def test_serve_has_what_ends_it_quietly(ray_cluster):
+    from ray.serve._private.client import ServeControllerClient  # noqa: PLC0415
+    from ray.serve._private.controller import ServeController  # noqa: PLC0415
+    from ray.serve.context import _get_global_client  # noqa: F401, PLC0415
+
+    inspect.signature(serve.delete).bind("name", _blocking=False)
+    inspect.signature(ServeController.graceful_shutdown).bind(None)
+    inspect.signature(ServeControllerClient.shutdown_cached_handles).bind(None)
+    with pytest.raises(ValueError, match="SERVE_CONTROLLER_ACTOR"):
+        private.stop_serve_controller(timeout_s=1)
+
+
+def test_the_handlers_of_a_replicas_file_are_told_from_the_others(monkeypatch):
+    file = logging.handlers.MemoryHandler(1)
+    monkeypatch.setattr(logging.getLogger("ray.serve"), "handlers", [logging.StreamHandler(), file])
+    assert private.get_replica_log_handlers() == [file]
+
+
+def test_the_others_are_tested_where_they_are_used():
+    """A function that is added here needs a test."""
+    elsewhere = {
+        "update_job_metadata": "test_amendment.py",
+        "read_kuberay_config": "test_autoscaler.py",
+        "get_preemption_info": "test_context.py",
+        "make_trainer": "test_controller.py",
+        "make_router_base": "test_routing.py",
+        "request_dashboard": "test_jobs.py",
+        "delete_application": "test_serve_updates.py",
+        "get_serve_controller": "test_serve_failures.py",
+    }
+    own = Path(__file__).read_text(encoding="utf-8")
+    names = [name for name, one in vars(private).items() if getattr(one, "__module__", None) == private.__name__]
+    untested = [name for name in names if f"private.{name}(" not in own and name not in {*elsewhere, "AppBuilder"}]
+    assert untested == [] and all(Path(__file__).with_name(name).is_file() for name in elsewhere.values())

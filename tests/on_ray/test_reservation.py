@@ -1,0 +1,145 @@
+"""Waiting for nodes, and the hardware that every kind of worker asks Ray for."""
+
+from __future__ import annotations
+
+import threading
+from contextlib import contextmanager
+
+import pytest
+import ray
+from ray.util.placement_group import placement_group, remove_placement_group
+
+from lmray.artifacts.home import run_home
+from lmray.errors import CapacityError, RemoteError
+from lmray.job import Resources
+from lmray.metrics.events import read_attempts
+from lmray.on_ray import reservation, resources
+from lmray.on_ray.cluster import ClusterResources, Node
+from lmray.on_ray.placement import count_workers, get_own_groups, to_options
+from lmray.on_ray.rendezvous import find_interface
+from lmray.on_ray.reservation import report_waiting, reserve, reserve_workers
+from lmray.on_ray.train import _scaling, train
+from lmray.on_ray.trials import request_resources
+from lmray.policies.queue import PLACED, Cluster, Machine, Needs, to_needs
+from lmray.testing.jobs import tiny_job
+from lmray.testing.waiting import wait_until
+
+H100 = {"gpus_per_worker": 1, "accelerator_type": "H100", "memory_per_worker_gib": 2, "label_selector": {"zone": "a"}}
+
+
+@ray.remote
+class Holder:
+    def ready(self):
+        return True
+
+
+@contextmanager
+def held_cores(count):
+    holder = Holder.options(num_cpus=count).remote()
+    try:
+        ray.get(holder.ready.remote())
+        wait_until(lambda: count_workers(Needs(1, 1, 1)) == 4 - count, "Ray's view of resources")
+        yield holder
+    finally:
+        ray.kill(holder)
+
+
+@pytest.fixture
+def said(monkeypatch):
+    lines = []
+    monkeypatch.setattr(reservation, "say_on_stderr", lines.append)
+    monkeypatch.setattr(reservation, "QUIET_S", 0.0)
+    return lines
+
+
+def test_every_kind_of_worker_asks_for_the_hardware():
+    asked = Resources(**H100, cpus_per_worker=3)
+    bundle = {"CPU": 3, "GPU": 1, "memory": 2 * 2**30, "accelerator_type:H100": 0.001}
+    scaling, trial = _scaling(asked), request_resources(asked, default_cpus=1)
+    assert (scaling.resources_per_worker, scaling.label_selector) == (bundle, {"zone": "a"})
+    assert trial.bundles == [bundle] and "{'zone': 'a'}" in repr(trial)
+    options = {"num_cpus": 3, "num_gpus": 1, "memory": 2 * 2**30, "accelerator_type": "H100"}
+    assert to_options(to_needs(asked)) == options | {"label_selector": {"zone": "a"}}
+
+
+def test_hardware_that_no_node_has_is_named_with_what_there_is():
+    nodes = ClusterResources((Node("a", 8, 1, 9e9, "L4", {"zone": "a"}), Node("b", 8, 1, 9e9, "H100", {"zone": "b"})))
+    assert [one.address for one in nodes.select(Resources(label_selector={"zone": "!a"})).nodes] == ["b"]
+    with pytest.raises(CapacityError, match=r"(?s)accelerator_type: no node has A100 GPUs.*H100, L4"):
+        nodes.select(Resources(gpus_per_worker=1, accelerator_type="A100"))
+    with pytest.raises(CapacityError, match=r"(?s)label_selector: no node fits .*H100.*zone=a.*zone=a, zone=b"):
+        nodes.select(Resources(**H100))
+
+
+def test_a_job_waits_for_busy_cores_and_says_so(ray_cluster, said):
+    def work():
+        with reserve(Needs(2, 2, 2), check=lambda: None):
+            said.append([one["state"] for one in get_own_groups().values()])
+
+    with held_cores(1):
+        thread = threading.Thread(target=work, daemon=True)
+        thread.start()
+        wait_until(lambda: said, "the reason")
+    thread.join(60)
+    assert said == ["waits for 2 workers with 2 CPUs each: other jobs use the nodes that fit", PLACED, ["CREATED"]]
+    assert get_own_groups() == {}
+
+
+def test_a_wait_that_ends_leaves_no_request(ray_cluster, said, monkeypatch, tiny_model, tiny_data, tmp_path):
+    monkeypatch.setattr(reservation, "read_cluster", lambda: Cluster((Machine(4),), grows=True))
+    job = tiny_job(tiny_model, tiny_data, tmp_path, resources=H100)
+    with pytest.raises(RemoteError, match="stopped"), reserve_workers(job, run_home(job), ended=lambda: bool(said)):
+        pass
+    assert said[0].endswith("1 H100 GPU and 2 GiB each on nodes with zone=a: the autoscaler is asked for nodes")
+    with run_home(job).only_writer(), pytest.raises(CapacityError, match="another process"):
+        reserve_workers(job, run_home(job)).__enter__()
+    monkeypatch.setattr("lmray.on_ray.parent.NODE_TIMEOUT_S", 0.0)
+    with pytest.raises(CapacityError, match="no nodes came in"), reserve_workers(job, run_home(job)):
+        pass
+    assert get_own_groups() == {}
+
+
+@pytest.mark.parametrize(
+    ("asked", "found"),
+    [({"memory_per_worker_gib": 9000}, "memory_per_worker_gib"), ({"label_selector": {"zone": "a"}}, "label_selector")],
+)
+def test_what_a_cluster_without_autoscaler_lacks_is_refused(ray_cluster, said, tmp_path, asked, found):
+    job = tiny_job(tmp_path, tmp_path, tmp_path, resources=asked)
+    with pytest.raises(CapacityError, match=f"resources.{found}"), reserve_workers(job, run_home(job)):
+        pass
+
+
+def test_a_check_plans_for_the_nodes_to_come(ray_cluster, monkeypatch):
+    monkeypatch.setattr(resources, "read_cluster", lambda: Cluster((Machine(4),), ((Machine(4), 3),), grows=True))
+    machines = resources.survey_machines(Resources(workers=5, cpus_per_worker=2))
+    assert [(one.name == "to be added", one.cpus) for one in machines] == [(False, 4), (True, 4), (True, 4)]
+    with pytest.raises(CapacityError, match="7 workers with 2 CPUs each can never run"):
+        resources.survey_machines(Resources(workers=7, cpus_per_worker=2))
+
+
+def test_room_counts_what_is_free_and_what_the_job_holds(ray_cluster, said):
+    with held_cores(2) as holder:
+        group = placement_group([{"CPU": 2}])
+        assert group.wait(60)
+        wait_until(lambda: "CPU" not in ray.available_resources(), "Ray's view of resources")
+        assert count_workers(Needs(1, 1, 1)) == 2 and count_workers(Needs(1, 1, 1, label_selector={"a": "b"})) == 0
+        remove_placement_group(group)
+        with report_waiting(Needs(3, 3, 1), every_s=0.05):
+            wait_until(lambda: said, "the reason")
+            ray.kill(holder)
+            wait_until(lambda: PLACED in said, "the end of the wait")
+    assert said[0].startswith("waits for 3 workers")
+
+
+@pytest.mark.slow
+def test_an_elastic_run_starts_with_what_is_free(ray_cluster, tiny_model, tiny_data, tmp_path, capfd):
+    asked = {"workers": {"min": 1, "max": 2}, "cpus_per_worker": 2}
+    job = tiny_job(tiny_model, tiny_data, tmp_path, resources=asked, sharding="ddp")
+    with held_cores(1):
+        assert train(job, progress=False).status == "succeeded"
+    assert [one.world_size for one in read_attempts(run_home(job).folder)] == [1]
+    assert "1 to 2 workers, room for 1 now" in capfd.readouterr().err
+
+
+def test_an_address_is_found_at_its_interface():
+    assert (find_interface("127.0.0.1"), find_interface("203.0.113.7")) == ("lo", None)
