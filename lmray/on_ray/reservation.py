@@ -68,9 +68,8 @@ def reserve(
     in `home` already; RemoteError once the job has `ended`.
     """
     _check_capacity(own, read_cluster(), check)
-    asked = [{name: amount for name, amount in one.items() if amount} for one in bundles] or [
-        to_bundle(own)
-    ] * own.workers
+    asked = [{name: amount for name, amount in one.items() if amount} for one in bundles]
+    asked = asked or [to_bundle(own)] * own.workers
     selectors: Any = [dict(own.label_selector)] * len(asked) if own.label_selector else None
     group = placement_group(asked, strategy="PACK", bundle_label_selector=selectors)
     try:
@@ -122,11 +121,8 @@ def has_nodes(own: Needs, cluster: Cluster) -> bool:
 
 
 def describe_wait(own: Needs, cluster: Cluster) -> str:
-    if has_nodes(own, cluster):
-        return f"{WAITS}{own.describe()}: other jobs use the nodes that fit"
-    return f"{WAITS}{own.describe()}: " + (
-        "the autoscaler is asked for nodes" if cluster.grows else "nodes are missing"
-    )
+    missing = "the autoscaler is asked for nodes" if cluster.grows else "nodes are missing"
+    return f"{WAITS}{own.describe()}: {'other jobs use the nodes that fit' if has_nodes(own, cluster) else missing}"
 
 
 def _check_capacity(own: Needs, cluster: Cluster, check: Callable[[], object]) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import nullcontext
 from dataclasses import dataclass, field, fields, replace
 from functools import cached_property
 from typing import Any
@@ -87,7 +87,7 @@ def sweep(job: SweepJob, *, progress: bool = True, train: Program | None = None)
             best = picked(job, trials)
             gauges.report([one.state for one in trials], best.metrics[next(iter(job.objectives))] if best else None)
 
-        with home.only_writer(), home.kept(Patience()), heard(home.place), engine.report_waiting():
+        with home.only_writer(), home.kept(Patience()), heard(home.place):
             result = sweep_program(placed, engine, progress=progress, on_change=report)
     grid = engine.grid if engine.grid is not None and len(engine.grid) == result.details["trials"] else None
     return SweepResult(*_get_fields(result), load_grid=lambda: _replay(placed) if grid is None else grid)
@@ -105,11 +105,6 @@ class TuneEngine:
         self.grid: tune.ResultGrid | None = None
         """Tune's result, while it says what the trial folders say."""
 
-    def report_waiting(self) -> AbstractContextManager[None]:
-        """Trials of several workers report for themselves."""
-        resources = self._job.job.resources
-        return nullcontext() if needs_ray_train(resources) else report_waiting(self._to_needs(resources))
-
     def _to_needs(self, resources: Resources) -> Needs:
         return replace(to_needs(resources), cpus=self._cpus)
 
@@ -119,7 +114,9 @@ class TuneEngine:
     def fit(self, search: Search) -> None:
         attributes = {"sweep": self._job, "machines": self._machines, "program": self._program}
         attributes |= {"default_cpus": self._cpus, "cwd": os.getcwd()}
-        self.grid = tuner.fit(search, type("SweepTrial", (SweepTrial,), attributes))
+        resources = self._job.job.resources  # trials of several workers report their own waiting
+        with nullcontext() if needs_ray_train(resources) else report_waiting(self._to_needs(resources)):
+            self.grid = tuner.fit(search, type("SweepTrial", (SweepTrial,), attributes))
 
     def evaluate(self, job: EvaluateJob, place: str) -> Result:
         self.grid, resources = None, job.resources
