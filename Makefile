@@ -21,6 +21,11 @@ endif
 # The package flwr excludes versions in constraints.txt.
 FLOWER := .venv/flower/bin
 
+# What tests/cluster runs, and the newest Ray that pyproject.toml allows, beside the pinned one.
+PROGRAMS := .venv/cluster
+CONDA_PACKAGES := kubernetes-server kubernetes-client etcd seaweedfs
+NEWEST_RAY := 2.61.0
+
 # Three processes of tests, for those with Ray wait much: one begins with `on_ray`, another with `e2e`
 # (tests/conftest.py).
 PYTEST := $(BIN)/python -m pytest --numprocesses 3 --dist loadscope --no-loadscope-reorder
@@ -34,10 +39,10 @@ define STYLE
 @$(BIN)/lint-imports --no-logo --no-cache
 endef
 
-.PHONY: help venv demo test test-full test-gpu dashboards lint
+.PHONY: help venv demo test test-cluster test-full test-gpu dashboards lint
 
 help:  ## this list
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-10s %s\n", $$1, $$2}' Makefile
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-13s %s\n", $$1, $$2}' Makefile
 
 venv: $(READY)  ## sets up .venv with lmray and everything it needs
 
@@ -48,6 +53,28 @@ test: $(READY)  ## lint and every test but the slow ones and those that need a G
 	$(STYLE)
 	@$(PYTEST) -m "not slow and not gpu"
 	@echo "make test: the deselected tests above are marked slow (make test-full runs them) or gpu (they need a GPU)"
+
+test-cluster: $(READY) $(PROGRAMS)/bin/promtool .venv/ray-$(NEWEST_RAY)  ## against Kubernetes, an autoscaler, two hosts, S3
+	@$(BIN)/python -m pytest --numprocesses 2 --dist loadscope --no-loadscope-reorder tests/cluster \
+	  tests/distributed/test_bucket_resume.py tests/unit/train/test_large_configs.py
+	@echo "test-cluster: Ray $(NEWEST_RAY)"
+	@PYTHONPATH=$(CURDIR)/.venv/ray-$(NEWEST_RAY) $(BIN)/python -m pytest -m "not slow" \
+	  $(patsubst %,tests/on_ray/test_%.py,private amendment autoscaler context controller routing train serve)
+
+$(PROGRAMS)/bin/weed:
+	@command -v micromamba > /dev/null || { echo "test-cluster: needs micromamba; or, with conda:" \
+	  "conda create --prefix $(PROGRAMS) --channel conda-forge $(CONDA_PACKAGES)" >&2; exit 1; }
+	@micromamba create --quiet --yes --prefix $(CURDIR)/$(PROGRAMS) --channel conda-forge $(CONDA_PACKAGES)
+
+# conda-forge has no promtool. Debian's package is unpacked, not installed, so no service starts.
+$(PROGRAMS)/bin/promtool: | $(PROGRAMS)/bin/weed
+	@if command -v promtool > /dev/null; then ln -s "$$(command -v promtool)" $@; else \
+	  cd $(PROGRAMS) && apt-get download -qq prometheus && dpkg-deb --fsys-tarfile prometheus_*.deb \
+	    | tar --extract --strip-components=3 --directory bin ./usr/bin/promtool && rm prometheus_*.deb \
+	  || { echo "test-cluster: needs promtool on the PATH (it comes with Prometheus), or \`apt-get update\`" >&2; exit 1; }; fi
+
+.venv/ray-$(NEWEST_RAY): | $(READY)
+	@$(BIN)/python -m pip --disable-pip-version-check install --quiet --no-deps --target $@ ray==$(NEWEST_RAY)
 
 test-full: $(READY)  ## lint and every test but those that need a GPU, with the packages only some of them need
 	$(STYLE)

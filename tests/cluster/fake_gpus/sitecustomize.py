@@ -1,0 +1,46 @@
+"""On the PYTHONPATH of a cluster whose GPUs are fake: what asks for one computes on the CPU.
+
+A driver also stops in the preparation and in the planning of a run until the test creates a file of that name in the
+folder `$TEST_GATES`, as it would for a large model.
+"""
+
+import importlib.machinery
+import os
+import sys
+import threading
+from pathlib import Path
+
+
+def gate(function, name):
+    def gated(*arguments, **named):
+        if folder := os.environ.get("TEST_GATES"):
+            Path(folder, f"{name}-began").touch()
+            while not Path(folder, name).exists():
+                threading.Event().wait(0.05)
+        return function(*arguments, **named)
+
+    return gated
+
+
+def patch_driver(module):
+    module.prepare_training = gate(module.prepare_training, "prepare")
+    module.make_plan = gate(module.make_plan, "plan")
+
+
+PATCHES = {
+    "lmray.on_ray.train": patch_driver,
+    "lmray.models.cuda": lambda module: setattr(module, "device_for", lambda num_gpus: "cpu"),
+    "lmray.on_ray.resources": lambda module: setattr(module, "_check_gpus", lambda *_, **__: None),
+}
+
+
+class Patcher:
+    def find_spec(self, name, path, target=None):
+        spec = importlib.machinery.PathFinder.find_spec(name, path) if name in PATCHES else None
+        if spec is not None:
+            execute = spec.loader.exec_module
+            spec.loader.exec_module = lambda module: (execute(module), PATCHES[name](module))
+        return spec
+
+
+sys.meta_path.insert(0, Patcher())

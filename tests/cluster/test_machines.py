@@ -1,0 +1,102 @@
+"""Several machines: two network namespaces whose host names resolve to loopback, and nodes that have come and gone."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import subprocess
+import sys
+from contextlib import ExitStack
+
+import grpc
+import httpx
+import pytest
+from ray.core.generated import gcs_pb2, gcs_service_pb2, gcs_service_pb2_grpc
+
+from lmray.artifacts.store import run_folder
+from lmray.on_ray.records import NODES, machines
+from lmray.testing.jobs import curve, run_here, tiny_job
+from lmray.testing.waiting import wait_until
+from tests.cluster.nodes import make_environment, start_node, write_job
+from tests.cluster.programs import require_program
+from tests.on_ray.heads import TOKEN, head  # noqa: F401  fixture
+
+pytestmark = [pytest.mark.slow, pytest.mark.solo]
+
+ADDRESSES = ("10.213.0.1", "10.213.0.2")
+"""They exist only inside the two namespaces, which are linked to nothing else."""
+AS_HOST = 'mount --bind "$1" /etc/hosts && hostname "$2" && shift 2 && exec "$@"'
+
+
+@pytest.fixture
+def hosts(tmp_path):
+    """For each host, the words before a command that is to run there."""
+    ip, names = require_program("ip"), [f"lmray-{os.getpid()}-{letter}" for letter in "ab"]
+    with ExitStack() as made:
+        for name in names:
+            if subprocess.run([ip, "netns", "add", name], capture_output=True, check=False).returncode:
+                pytest.skip("needs the right to make network namespaces: run it as root")
+            made.callback(subprocess.run, [ip, "netns", "delete", name], check=False)
+        commands = [f"-n {names[0]} link add eth0 type veth peer name eth0 netns {names[1]}"]
+        for name, own, other in zip(names, ADDRESSES, reversed(ADDRESSES), strict=True):
+            steps = (
+                f"addr add {own}/24 dev eth0",
+                "link set eth0 up",
+                "link set lo up",
+                f"route add default via {other}",
+            )
+            commands += [f"-n {name} {step}" for step in steps]
+            (tmp_path / name).write_text(f"127.0.0.1 localhost\n127.0.1.1 {name}\n")  # as Debian's installer writes it
+        for command in commands:
+            subprocess.run([ip, *command.split()], check=True)
+        unshare = [require_program("unshare"), "--uts", "--mount", "sh", "-c", AS_HOST, "sh"]
+        yield [[ip, "netns", "exec", name, *unshare, str(tmp_path / name), name] for name in names]
+
+
+def test_fsdp2_on_two_machines_has_the_curve_of_one_worker(hosts, tiny_model, tiny_data, tmp_path):
+    environment, address = make_environment(tmp_path), f"{ADDRESSES[0]}:6379"
+    resolved = [*hosts[1], sys.executable, "-c", "import socket; print(socket.gethostbyname(socket.gethostname()))"]
+    assert subprocess.run(resolved, capture_output=True, text=True, check=True).stdout == "127.0.1.1\n"
+    shared = {"adapter": "full", "train__learning_rate": 1e-3}
+    alone = tiny_job(tiny_model, tiny_data, tmp_path / "store", name="alone", **shared)
+    shared |= {
+        "sharding": "fsdp2",
+        "train__per_device_train_batch_size": 2,
+        "resources": {"workers": 2, "max_failures": 0},
+    }
+    job = tiny_job(tiny_model, tiny_data, tmp_path / "store", **shared)
+    with ExitStack() as nodes:
+        for host, own, role in zip(hosts, ADDRESSES, ("--head", f"--address={address}"), strict=True):
+            log, options = tmp_path / f"{own}.log", [role, "--num-cpus=1", f"--node-ip-address={own}"]
+            node = nodes.enter_context(start_node(options, environment, log, host))
+            wait_until(lambda log=log, node=node: "will now block" in log.read_text() or node.poll(), "the node")
+            assert node.poll() is None, log.read_text()
+        command = [*hosts[0], sys.executable, "-m", "lmray", "run", write_job(job, tmp_path)]
+        joining = environment | {"RAY_ADDRESS": address}
+        done = subprocess.run(command, env=joining, capture_output=True, text=True, check=False, timeout=400)
+    assert done.returncode == 0, done.stderr
+    assert json.loads((run_folder(job) / "plan.json").read_text())["machines"][0].startswith("2 with 1 cores")
+    run_here(alone, tmp_path / "scratch")
+    assert len(curve(job)) == 6 and curve(job) == pytest.approx(curve(alone), abs=1e-5)
+
+
+def test_dead_nodes_do_not_hide_live_ones(head):  # noqa: F811
+    token = {"authorization": f"Bearer {TOKEN}"}
+
+    def get_cores(path):
+        answer = httpx.get(head.url + path, headers=token, trust_env=False, timeout=60)
+        return [one.cpus for one in machines(answer.json())]
+
+    wait_until(lambda: get_cores(NODES), "the head's node")
+    with grpc.insecure_channel(head.address) as channel, socket.create_server(("127.0.0.1", 0)) as silent:
+        gcs, metadata = gcs_service_pb2_grpc.NodeInfoGcsServiceStub(channel), list(token.items())
+        for number in range(1, 301):
+            place = {"node_manager_address": "127.0.0.1", "node_manager_port": silent.getsockname()[1]}
+            node = gcs_pb2.GcsNodeInfo(node_id=number.to_bytes(28, "big"), **place)  # listed before any real id
+            gcs.RegisterNode(gcs_service_pb2.RegisterNodeRequest(node_info=node), metadata=metadata, timeout=30)
+            gcs.UnregisterNode(
+                gcs_service_pb2.UnregisterNodeRequest(node_id=node.node_id), metadata=metadata, timeout=30
+            )
+    assert get_cores("/api/v0/nodes?detail=true") == [], "else this test says nothing"
+    assert get_cores(NODES) == [2]
