@@ -55,7 +55,7 @@ def load_model(
     """
     config = load_config(folder, trust_remote_code=trust_remote_code, rope_scaling=rope_scaling)
     check_unquantised(config, folder)
-    fetch_weights(folder)
+    fetch_weights(Path(folder))
     more: dict[str, Any] = {"device_map": {"": device}} if quantization or device != "cpu" else {}
     if quantization:
         more["quantization_config"] = quantization_config(quantization, dtype)

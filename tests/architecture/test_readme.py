@@ -25,7 +25,7 @@ from tests.architecture.source import ROOT, files, name_of
 PAGES = [path for path in files() if path.suffix == ".md"]
 BENCHES = ROOT / "tests" / "bench"
 FOLDERS = ("cluster", "lmray", "jobs", "configs", "docs", "tests", "dashboards")
-TARGETS = {"help", "venv", "demo", "test", "test-full", "test-gpu", "lint", "bench", "dashboards"}
+TARGETS = {"help", "venv", "demo", "test", "test-cluster", "test-full", "test-gpu", "lint", "bench", "dashboards"}
 SHELL = ("", "sh", "bash", "shell", "console")
 FENCE = re.compile(r"^```(\w*)\n(.*?)^```", re.DOTALL | re.MULTILINE)
 OPERATORS = ("&&", "||", "|", ";", "&", "(", ")", ">", ">>", "<", "2>", "then", "do")

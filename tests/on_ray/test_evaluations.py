@@ -63,7 +63,7 @@ def test_one_that_ends_while_it_waits_for_room_is_cancelled(ray_cluster, serving
     looks = iter((False, False, True))
     job = one.job.model_copy(update={"resources": one.job.resources.model_copy(update={"cpus_per_worker": 4})})
     with occupied(cpus=1):
-        assert evaluate(job, progress=False, ended=lambda: next(looks)).status == "stopped"
+        assert evaluate(job, progress=False, ended=lambda: next(looks, True)).status == "stopped"
     assert not (tmp_path / "store" / "runs" / "nightly" / "result.json").exists()
 
 

@@ -78,7 +78,7 @@ def test_an_idle_ray_serve_of_somebody_elses_is_left_alone(job):
 
 
 def test_replicas_that_can_never_be_placed_are_refused(job):
-    with pytest.raises(CapacityError, match=r"1 replica\(s\) with 64 CPU\(s\) and 0 GPU\(s\) each do not fit"):
+    with pytest.raises(CapacityError, match=r"1 replica with 64 CPUs each cannot be placed; there is room for 0"):
         serve(job.changed({"resources.cpus_per_worker": 64}))
 
 

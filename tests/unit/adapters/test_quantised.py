@@ -152,13 +152,20 @@ def test_widths_that_blocks_do_not_divide_are_refused(job, tiny_model):
 
 
 @pytest.mark.usefixtures("_as_if_installed")
-@pytest.mark.parametrize("sharding", ["fsdp2", {"name": "deepspeed", "stage": 3}, "auto"])
-def test_weights_that_workers_would_share_are_refused(job, sharding, monkeypatch):
-    small = replace(this_machine(), memory_bytes=2**20)  # so that `auto` would share them
-    monkeypatch.setattr(plan, "this_machine", lambda: small)
+@pytest.mark.parametrize("sharding", ["fsdp2", {"name": "deepspeed", "stage": 3}])
+def test_weights_that_workers_would_share_are_refused(job, sharding):
     with pytest.raises(ConfigError, match="divides weights, which quantised ones cannot be") as caught:
         make_plan(job(sharding=sharding, resources={"workers": 2}))
     assert "ddp" in caught.value.problems[0].allowed
+
+
+@pytest.mark.usefixtures("_as_if_installed")
+def test_auto_does_not_shard_them_however_small_the_memory(job, monkeypatch):
+    small = replace(this_machine(), memory_bytes=2**20)
+    monkeypatch.setattr(plan, "this_machine", lambda: small)
+    assert "ddp: quantized weights cannot be sharded" in "\n".join(
+        make_plan(job(sharding="auto", resources={"workers": 2})).lines()
+    )
 
 
 def test_without_the_library_it_is_refused(job, monkeypatch):

@@ -56,7 +56,8 @@ def test_it_fits_the_gpus_that_the_job_asks_for(path, model, tmp_path):
         rows = [{"topic": row["topic"], "prompt": "q", "chosen": row["completion"], "rejected": "no"} for row in rows]
     data = [{"source": str(write_jsonl(tmp_path / "rows.jsonl", rows))}]
     changed = job.changed({"model.source": str(model), "data.train": data, "data.eval.by": "topic"})
-    plan = make_plan(changed, machines=(NODE,))
+    plain = changed.model.model_copy(update={"chat_template_kwargs": {}})  # the tests' template reads none
+    plan = make_plan(changed.model_copy(update={"model": plain}), machines=(NODE,))
     assert plan.model["parameters"] > 7e9 and plan.model["trainable_parameters"] < 2e8
     assert (plan.dtype, plan.device) == ("bfloat16", "cuda") and plan.steps > 1
     assert 15 * GIB < plan.memory_bytes["total"] < 72 * GIB
