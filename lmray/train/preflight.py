@@ -136,7 +136,8 @@ def run_cost(resources: Resources, num_seconds: float, *, workers: int) -> float
 
 def check_resources(resources: Resources, machines: Sequence[Machine]) -> None:
     """Raises CapacityError where `machines` can never hold the workers, or the fewest of a range."""
-    check_room(machines, workers=resources.workers, cpus=resources.cpus_per_worker, gpus=resources.gpus_per_worker)
+    cpus, gpus = resources.cpus_per_worker, resources.gpus_per_worker
+    check_room(machines, workers=resources.workers, cpus=cpus, gpus=gpus, memory_bytes=resources.memory_bytes)
 
 
 def workers_now(resources: Resources, machines: Sequence[Machine]) -> int:

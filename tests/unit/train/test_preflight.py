@@ -105,3 +105,9 @@ def test_a_run_with_a_price_says_what_it_cost(job, tmp_path):
     assert run_cost(resources, 2.0, workers=1) == 2.0 and run_cost(resources, 2.0, workers=3) == 6.0
     metrics = run_here(job(resources={"price_per_worker_hour": 3600.0}), tmp_path / "scratch").metrics
     assert metrics["run.cost"] == pytest.approx(metrics["run.seconds"], rel=1e-3)
+
+
+def test_reserved_memory_that_no_machine_has_is_refused():
+    check_resources(Resources(memory_per_worker_gib=BIG.memory_bytes / 2**30), (BIG,))
+    with pytest.raises(CapacityError, match="memory_per_worker_gib"):
+        check_resources(Resources(memory_per_worker_gib=2 * BIG.memory_bytes / 2**30), (BIG,))
