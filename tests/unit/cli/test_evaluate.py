@@ -89,7 +89,7 @@ def test_how_far_it_is_goes_to_stderr(cli, monkeypatch, tiny_model, tiny_data):
     done = {"wait": lambda refs, timeout: (refs, []), "get": lambda result: result}
     monkeypatch.setattr(on_ray, "ray", SimpleNamespace(remote=lambda **_: _called_at_once, **done))
     monkeypatch.setattr(on_ray, "connected", nullcontext)
-    monkeypatch.setattr(on_ray, "placed", lambda job: job)
+    monkeypatch.setattr(on_ray, "reserve_workers", lambda job, *_, **__: nullcontext(job))
     words = ["base", "--model", tiny_model, "--tasks", "f1", "--data", tiny_data, "--max-new-tokens", "2"]
     said = cli("evaluate", *words, "--max-examples", "3")
     assert said.code == 0, said.err
