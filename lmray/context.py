@@ -18,7 +18,7 @@ from lmray.artifacts.files import seal
 from lmray.artifacts.home import FolderHome, Home
 from lmray.artifacts.patience import Patience, passing
 from lmray.metrics.events import EventLog
-from lmray.metrics.standing import ProgressFile
+from lmray.metrics.progress_state import ProgressFile
 
 T = TypeVar("T")
 Wish = Literal["go on", "save", "stop"]

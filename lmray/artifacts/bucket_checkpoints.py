@@ -27,7 +27,7 @@ from lmray.artifacts.checkpoints import (
 from lmray.artifacts.files import MANIFEST, sha256_file, sha256_json, write_atomic
 from lmray.artifacts.run_copy import Bucket
 from lmray.errors import ArtifactError
-from lmray.pulse import PULSE
+from lmray.heartbeat import PULSE
 
 LOCK = ".checkpoints.lock"
 FILE_LOCKS = ".fetching"

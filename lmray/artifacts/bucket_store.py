@@ -26,7 +26,7 @@ from lmray.artifacts.bucket_upload import request_timeout_s, run_while_alive
 from lmray.artifacts.patience import Patience
 from lmray.config.places import cache_root
 from lmray.errors import CapacityError, ConfigError, did_you_mean
-from lmray.pulse import PULSE
+from lmray.heartbeat import PULSE
 
 if TYPE_CHECKING:
     from obstore import GetResult, ObjectMeta

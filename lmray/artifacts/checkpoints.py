@@ -16,7 +16,7 @@ from pathlib import Path
 
 from lmray.artifacts.files import MANIFEST, fsync, read_sealed, replace_folder, temporary_beside, to_json, write_atomic
 from lmray.errors import ArtifactError, CheckpointError
-from lmray.pulse import PULSE
+from lmray.heartbeat import PULSE
 
 CHECKPOINTS_KEPT = 2
 """Older committed checkpoints of a run are removed."""

@@ -17,7 +17,7 @@ from typing import Any
 from filelock import FileLock, Timeout
 
 from lmray.errors import ArtifactError, CapacityError
-from lmray.pulse import PULSE
+from lmray.heartbeat import PULSE
 
 MANIFEST = "manifest.json"
 STOP = "stop"

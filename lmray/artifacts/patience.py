@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from lmray.errors import CheckpointError
-from lmray.pulse import PULSE
+from lmray.heartbeat import PULSE
 from lmray.units import human_seconds
 
 T = TypeVar("T")

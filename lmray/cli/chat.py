@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from lmray.cli.chat_backends import Speaker, endpoint, in_process
 from lmray.cli.output import AsJson, clean_stdout, emit, say
-from lmray.cli.speakers import Speaker, endpoint, in_process
 from lmray.errors import ConfigError, LmrayError, did_you_mean
 
 if TYPE_CHECKING:

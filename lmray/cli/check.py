@@ -70,9 +70,9 @@ def show(
     if what == "models":
         _show_models(as_json)
         return
+    from lmray.components import FAMILIES
     from lmray.config import dump
     from lmray.job import load
-    from lmray.registry import FAMILIES
 
     if what in FAMILIES:
         members = {name: _member(FAMILIES[what].load(name)) for name in FAMILIES[what].names()}
@@ -142,7 +142,7 @@ def _allow_file(step: dict[str, Any]) -> None:
 
 
 def _member(cls: Any) -> dict[str, Any]:
-    from lmray.config.strings import field_strings
+    from lmray.config.field_docs import field_strings
 
     fields, strings = {}, field_strings(cls)
     for name, field in cls.model_fields.items():

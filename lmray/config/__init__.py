@@ -1,8 +1,8 @@
 """Job files: reading YAML with its lines, and decoding it into frozen objects with every problem named at once."""
 
+from lmray.config.annotations import HoldsPath, Later, identity
 from lmray.config.base import Config, Member, MemberConfig, Name, checked_name, is_name
 from lmray.config.decode import decode, dump, with_overrides
-from lmray.config.marks import HoldsPath, Later, identity
 from lmray.config.reader import read_document
 from lmray.config.tree import Document, set_value
 

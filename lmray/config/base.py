@@ -19,9 +19,9 @@ from pydantic import (
 )
 from pydantic_core import PydanticCustomError, PydanticKnownError, core_schema
 
-from lmray.config.strings import field_strings
+from lmray.components import Family
+from lmray.config.field_docs import field_strings
 from lmray.errors import ConfigError
-from lmray.registry import Family
 
 
 class Config(BaseModel):

@@ -6,8 +6,8 @@ from typing import Annotated, Literal
 
 from pydantic import Field, model_validator
 
+from lmray.config.annotations import HoldsPath, Later
 from lmray.config.base import Config
-from lmray.config.marks import HoldsPath, Later
 
 Seconds = Annotated[float, Field(gt=0)]
 
@@ -47,7 +47,7 @@ class Http(Config):
 
 class Autoscaling(Config):
     preset: Literal["cheap", "balanced", "fast"] = "balanced"
-    """How fast replicas come and go; see `lmray.policies.autoscaling`."""
+    """How fast replicas come and go; see `lmray.scheduling.autoscaling`."""
     min_replicas: Annotated[int, Field(ge=0)] = 1
     """0: while nothing is asked no replica runs, and the next request waits for one to start."""
     max_replicas: Annotated[int, Field(ge=1)] = 1

@@ -6,8 +6,8 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field, model_validator
 
+from lmray.config.annotations import HoldsPath
 from lmray.config.base import Config
-from lmray.config.marks import HoldsPath
 
 MAX_ANSWERS = 128
 """To one prompt."""

@@ -22,7 +22,7 @@ class Monitor(Config):
     """Whether each version is compared with its own first answers, or all versions of an adapter with those of the
     first one: a promotion that changes the answers is drift then."""
     false_alarms: Annotated[float, Field(gt=0.0, lt=1.0)] = 0.001
-    """Largest share of windows that may raise an alert by chance alone; see `lmray.policies.drift`."""
+    """Largest share of windows that may raise an alert by chance alone; see `lmray.scheduling.drift`."""
     perplexity: bool = True
     """Also how likely the base model finds the answers; it reads each once more, while no request waits. With
     `min_replicas: 0` that starts a replica of it, also for answers of merged models."""

@@ -10,8 +10,8 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from pathlib import Path
 
+from lmray.config.annotations import HoldsPath, marked
 from lmray.config.base import Config
-from lmray.config.marks import HoldsPath, marked
 from lmray.config.reader import Document
 
 FETCHED = ("pypi:", "hf:", "python:", "artifact:", "${")

@@ -8,8 +8,8 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field, field_validator, model_validator
 
+from lmray.config.annotations import Later
 from lmray.config.base import Config
-from lmray.config.marks import Later
 from lmray.errors import did_you_mean
 
 Seed = Annotated[int, Field(ge=0, lt=2**32)]

@@ -7,10 +7,10 @@ from typing import Annotated, Literal
 
 from pydantic import AfterValidator, Field, model_validator
 
+from lmray.components import MAPPINGS
 from lmray.config import Config, HoldsPath, Later, Member
 from lmray.data.bad_rows import BadRows
 from lmray.data.base import Mapping
-from lmray.registry import MAPPINGS
 
 Joined = Literal["through", "apart"]
 """How examples that are joined to full rows see each other: those before them in the row, or only themselves."""

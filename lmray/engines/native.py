@@ -21,6 +21,7 @@ import torch
 from peft import PeftModel
 from pydantic import Field, model_validator
 
+from lmray.components import SPECULATIONS
 from lmray.config import Member
 from lmray.engines._native.core import Core, Sampler
 from lmray.engines._native.decoder import unfit
@@ -43,7 +44,6 @@ from lmray.engines.base import (
 from lmray.errors import ConfigError, LmrayError
 from lmray.models.adapter_folder import read_adapter_folder
 from lmray.models.spec import ModelSpec
-from lmray.registry import SPECULATIONS
 
 
 class Native(EngineConfig):

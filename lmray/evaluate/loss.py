@@ -7,12 +7,12 @@ from collections.abc import Callable, Iterator, Sequence
 import torch
 
 from lmray.data.batch import Batch, Packed, collate, in_one
+from lmray.heartbeat import PULSE
 from lmray.models.apart import takes_one_row
 from lmray.models.precision import computing
 from lmray.models.rope import follows_length
 from lmray.models.sizes import row_sizes
 from lmray.models.supervised import supervised_losses
-from lmray.pulse import PULSE
 
 
 @torch.no_grad()

@@ -17,7 +17,7 @@ from lmray.evaluate.choices import choice_log_likelihoods
 from lmray.evaluate.kept import KeptMeasures
 from lmray.evaluate.loss import example_losses
 from lmray.job import EvaluateArgs
-from lmray.metrics.standing import Progress, untold
+from lmray.metrics.progress_state import Progress, untold
 from lmray.models.load import pad_token_id
 from lmray.tasks.base import Scored, Task
 

@@ -31,7 +31,7 @@ from lmray.evaluate.kept import KeptMeasures, forget, kept_path
 from lmray.evaluate.measure import HeldOut, Measured, check_tasks, measure
 from lmray.evaluate.recheck import pinned, recheck, versions
 from lmray.job import EvaluateJob, Target
-from lmray.metrics.standing import labelled
+from lmray.metrics.progress_state import labelled
 from lmray.models.adapters import find_adapter
 from lmray.models.apart import read_apart
 from lmray.models.load import load_config, load_model, load_tokenizer

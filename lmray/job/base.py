@@ -6,8 +6,8 @@ from typing import Annotated, Any
 
 from pydantic import Field, field_validator
 
+from lmray.components import TASKS
 from lmray.config import Config, Document, HoldsPath, Member, Name, decode, dump, set_value
-from lmray.registry import TASKS
 from lmray.tasks.base import Task
 
 

@@ -8,11 +8,11 @@ from typing import Annotated, Any, Literal, cast
 from pydantic import Field, field_validator, model_validator
 
 from lmray.aggregators.base import Aggregator
+from lmray.components import AGGREGATORS
 from lmray.config import Config, HoldsPath, Member, Name
 from lmray.data.spec import DataSource
 from lmray.job.base import Job
 from lmray.job.train import TrainJob
-from lmray.registry import AGGREGATORS
 
 MBIT = 1e6 / 8
 """Bytes."""

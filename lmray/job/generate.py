@@ -6,6 +6,7 @@ from typing import Annotated, Literal
 
 from pydantic import model_validator
 
+from lmray.components import ENGINES
 from lmray.config import HoldsPath, Member
 from lmray.config.generation import AnswerFiles, SamplingArgs
 from lmray.data.spec import PromptSpec
@@ -13,7 +14,6 @@ from lmray.engines.base import EngineConfig
 from lmray.job.base import Job
 from lmray.models.spec import ModelSpec
 from lmray.models.workers import WHOLE_GPUS, Resources
-from lmray.registry import ENGINES
 
 
 class GenerateJob(Job):

@@ -12,10 +12,10 @@ from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from typing import Any
 
+from lmray.components import TASKS
 from lmray.errors import did_you_mean
 from lmray.job.gate import Gate
 from lmray.metrics.names import is_metric
-from lmray.registry import TASKS
 
 REFERENCE = re.compile(r"\$\{([^{}]*)\}")
 ACTIONS = ("promote", "export")

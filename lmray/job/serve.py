@@ -7,6 +7,7 @@ from typing import Annotated, Literal
 from pydantic import Field, field_validator, model_validator
 
 from lmray.artifacts.served import AdapterCache, ServedAdapter
+from lmray.components import ENGINES, FILTERS
 from lmray.config import Config, Member
 from lmray.config.endpoint import Autoscaling, Http
 from lmray.config.monitor import Monitor
@@ -16,7 +17,6 @@ from lmray.job.base import Job
 from lmray.job.evaluate import EvaluateJob
 from lmray.models.spec import ModelSpec
 from lmray.models.workers import WHOLE_GPUS, Resources
-from lmray.registry import ENGINES, FILTERS
 
 
 class ScheduledEvaluation(Config):

@@ -9,6 +9,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field, model_validator
 
+from lmray.components import TASKS
 from lmray.config import Later, dump
 from lmray.config.search import MANY, Pick, Scheduler, Search, Space
 from lmray.errors import ConfigError, did_you_mean
@@ -18,7 +19,6 @@ from lmray.job.graph import measured
 from lmray.job.space import combinations_of, with_values
 from lmray.job.train import TrainJob
 from lmray.metrics.names import METRICS, is_metric
-from lmray.registry import TASKS
 
 HALVED = "eval.loss"
 """What trials are compared by half way: the one metric of theirs that is known then."""

@@ -7,6 +7,7 @@ from typing import Annotated, Any, Literal, cast
 from pydantic import Field, field_validator, model_validator
 
 from lmray.adapters.base import Adapter
+from lmray.components import ADAPTERS, METHODS, OPTIMIZERS, SCHEDULES, SHARDINGS, TRACKERS
 from lmray.config import Config, Member
 from lmray.config.search import Seed
 from lmray.data.spec import DataSpec
@@ -15,7 +16,6 @@ from lmray.methods.base import Method
 from lmray.models.spec import ModelSpec
 from lmray.models.workers import Resources
 from lmray.optim.base import OptimizerConfig
-from lmray.registry import ADAPTERS, METHODS, OPTIMIZERS, SCHEDULES, SHARDINGS, TRACKERS
 from lmray.schedules.base import Schedule
 from lmray.sharding.base import Sharding
 from lmray.trackers.base import Tracker

@@ -6,10 +6,10 @@ from typing import Annotated, Any, ClassVar, cast
 
 from pydantic import Field
 
+from lmray.components import ENGINES, REWARDS
 from lmray.config import Member
 from lmray.engines.base import EngineConfig
 from lmray.methods.base import Asking, Method, Takes
-from lmray.registry import ENGINES, REWARDS
 from lmray.rewards.base import Reward
 
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import TextIO
 
 from lmray.metrics.display import DELAY_S, make_display
-from lmray.metrics.standing import Standing
+from lmray.metrics.progress_state import Standing
 
 
 class Counter:

@@ -11,9 +11,9 @@ from typing import Protocol, TextIO
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TaskID, TextColumn, TimeElapsedColumn
 
-from lmray.metrics.looking import looking
-from lmray.metrics.standing import Pace, Standing
-from lmray.metrics.standing import Progress as Told
+from lmray.metrics.polling import looking
+from lmray.metrics.progress_state import Pace, Standing
+from lmray.metrics.progress_state import Progress as Told
 
 POLL_S = 0.5
 DELAY_S = 3.0

@@ -13,7 +13,7 @@ from typing import Any, TextIO
 
 from lmray.metrics.display import followed
 from lmray.metrics.events import metrics_of
-from lmray.metrics.standing import Standing, ToldTail
+from lmray.metrics.progress_state import Standing, ToldTail
 
 
 class EventTail:

@@ -10,11 +10,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from lmray.components import TEMPLATES
 from lmray.config.paths import found
 from lmray.errors import ArtifactError, did_you_mean
 from lmray.models.templates.base import ChatTemplate
 from lmray.models.vocabulary import Vocabulary
-from lmray.registry import TEMPLATES
 
 RECORDED = ("chat_template", "add_tokens", "chat_template_kwargs", "vocabulary")
 """What of a base model says it, in plans and artifacts."""

@@ -9,7 +9,7 @@ from pathlib import Path
 from lmray.artifacts.artifact import Artifact, Artifacts
 from lmray.artifacts.files import move_folder
 from lmray.errors import ArtifactError
-from lmray.metrics.standing import Progress, untold
+from lmray.metrics.progress_state import Progress, untold
 from lmray.models.gguf_writer import TYPES, check_architecture, write_gguf
 from lmray.models.merge import PRUNING, write_merged
 from lmray.models.rope import RopeScaling

@@ -12,7 +12,7 @@ from peft import PeftModel
 from safetensors import SafetensorError, safe_open
 
 from lmray.errors import ArtifactError
-from lmray.metrics.standing import Progress, untold
+from lmray.metrics.progress_state import Progress, untold
 from lmray.models.load import load_config, load_model, load_tokenizer
 from lmray.models.machine import is_out_of_memory
 from lmray.models.merged import merged

@@ -12,7 +12,7 @@ from huggingface_hub import HfApi, constants, get_token
 from lmray.artifacts.artifact import Artifact, Artifacts
 from lmray.artifacts.files import write_json
 from lmray.errors import ArtifactError
-from lmray.metrics.standing import Progress, untold
+from lmray.metrics.progress_state import Progress, untold
 from lmray.models.card import Card
 from lmray.models.export import check_words, export
 from lmray.models.foreign.folder import KINDS, TOKENIZER

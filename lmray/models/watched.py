@@ -10,8 +10,8 @@ from typing import Any
 from peft.tuners.tuners_utils import BaseTunerLayer
 from transformers.utils import logging
 
-from lmray.metrics.looking import looking
-from lmray.metrics.standing import Progress
+from lmray.metrics.polling import looking
+from lmray.metrics.progress_state import Progress
 
 LOOK_S = 0.5
 MIB = 2**20

@@ -13,7 +13,7 @@ from lmray.errors import RemoteError
 from lmray.on_ray.job_client import ask
 from lmray.on_ray.parent import check_fits
 from lmray.on_ray.records import NODES, is_autoscaled, machines
-from lmray.policies.queue import Cluster, Needs
+from lmray.scheduling.queue import Cluster, Needs
 
 VERSIONS, STATUS = "/api/v0/cluster_metadata", "/api/cluster_status"
 OLDEST = {"Python": ("pythonVersion", "3.11"), "Ray": ("rayVersion", "2.60")}

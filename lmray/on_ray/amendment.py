@@ -7,7 +7,7 @@ from typing import Any
 from lmray.errors import ConfigError
 from lmray.job import load
 from lmray.on_ray.private import update_job_metadata
-from lmray.policies.queue import Needs, needs
+from lmray.scheduling.queue import Needs, needs
 
 
 def tell_needs(client: Any, id: str, config: str, overrides: tuple[str, ...]) -> Needs:

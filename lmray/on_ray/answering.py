@@ -20,7 +20,7 @@ from lmray.job import TrainJob
 from lmray.models.cuda import device_for
 from lmray.on_ray.folder import in_folder
 from lmray.on_ray.placement import to_options
-from lmray.policies.queue import to_needs
+from lmray.scheduling.queue import to_needs
 from lmray.train.answerer import Answerer
 from lmray.train.plan import TrainPlan
 

@@ -20,7 +20,7 @@ from lmray.errors import ConfigError
 from lmray.job import ServeJob, load
 from lmray.on_ray.cluster import read_cluster
 from lmray.on_ray.deployments import endpoint_application
-from lmray.policies.queue import count_cores, needs
+from lmray.scheduling.queue import count_cores, needs
 from lmray.serve.prepare import prepare_endpoint
 
 ANYWHERE = "0.0.0.0"

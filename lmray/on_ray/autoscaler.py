@@ -12,7 +12,7 @@ import yaml
 
 from lmray.on_ray import private
 from lmray.on_ray.records import is_autoscaled, to_machine
-from lmray.policies.queue import Cluster, Machine
+from lmray.scheduling.queue import Cluster, Machine
 
 OF_RAY_UP = Path("~/ray_bootstrap_config.yaml")
 """On the head of a cluster that `ray up` made."""

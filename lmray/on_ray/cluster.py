@@ -32,7 +32,7 @@ from lmray.on_ray.autoscaler import read_autoscaler
 from lmray.on_ray.gpus import HIDES
 from lmray.on_ray.metrics import told
 from lmray.on_ray.records import to_machine
-from lmray.policies.queue import Cluster, to_needs
+from lmray.scheduling.queue import Cluster, to_needs
 
 PROBE_TIMEOUT_S = 5.0
 OBJECT_STORE_BYTES = 256 * 2**20

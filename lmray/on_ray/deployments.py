@@ -16,8 +16,8 @@ from lmray.on_ray.placement import MARKER_SHARE, to_options
 from lmray.on_ray.private import HEAD_NODE_RESOURCE, set_deployment_version
 from lmray.on_ray.replicas import ENGINE, EngineReplica, Gateway
 from lmray.on_ray.routing import AdapterRouter
-from lmray.policies.autoscaling import TokenPolicy, autoscaling_arguments, shutdown_s
-from lmray.policies.queue import Needs, needs
+from lmray.scheduling.autoscaling import TokenPolicy, autoscaling_arguments, shutdown_s
+from lmray.scheduling.queue import Needs, needs
 from lmray.serve.plan import ServePlan
 
 QUEUED_PER_ROW = 4

@@ -13,7 +13,7 @@ from lmray.errors import RemoteError
 from lmray.on_ray import private
 from lmray.on_ray.autoscaler import read_autoscaler
 from lmray.on_ray.parent import Enrolled
-from lmray.policies.queue import read_needs
+from lmray.scheduling.queue import read_needs
 
 
 def enrol(id: str, metadata: Mapping[str, str], config: str, overrides: tuple[str, ...]) -> Enrolled:

@@ -22,8 +22,8 @@ from lmray.on_ray.folder import in_folder
 from lmray.on_ray.placement import to_options
 from lmray.on_ray.records import to_machine
 from lmray.on_ray.reservation import has_nodes, placed, reserve_workers
-from lmray.policies.queue import Needs, to_needs
 from lmray.programs import in_this_process
+from lmray.scheduling.queue import Needs, to_needs
 
 POLL_S = 1.0
 STOP_TIMEOUT_S = 10.0

@@ -34,7 +34,7 @@ from lmray.on_ray.failures import error_inside, reason
 from lmray.on_ray.reservation import reserve
 from lmray.on_ray.resources import cluster_machines
 from lmray.on_ray.seats import RaySeat
-from lmray.policies.queue import needs
+from lmray.scheduling.queue import needs
 
 
 def federate(job: FederateJob, *, progress: bool = True) -> Result:

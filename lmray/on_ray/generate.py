@@ -37,7 +37,7 @@ from lmray.on_ray.cluster import connected
 from lmray.on_ray.folder import in_folder
 from lmray.on_ray.placement import to_options
 from lmray.on_ray.reservation import reserve_workers
-from lmray.policies.queue import to_needs
+from lmray.scheduling.queue import to_needs
 
 
 def generate(job: GenerateJob, *, progress: bool = True) -> Result:

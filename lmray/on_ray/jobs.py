@@ -30,7 +30,7 @@ from lmray.on_ray.cluster import package_environment
 from lmray.on_ray.job_client import connect, speaking, start_job
 from lmray.on_ray.parent import DEFAULT_RETRIES, RETRIES
 from lmray.on_ray.portable import portable
-from lmray.policies.queue import needs
+from lmray.scheduling.queue import needs
 
 ENTRYPOINT = "exec python -m lmray run job.yaml --json"
 STOP_WAIT_S = 120

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 from lmray.artifacts.patience import say_on_stderr
-from lmray.metrics.looking import looking
+from lmray.metrics.polling import looking
 from lmray.on_ray.private import pop_messages, put_message
 
 POLL_S = 1.0

@@ -26,7 +26,7 @@ from lmray.alone.spawn import in_new_process
 from lmray.errors import CapacityError, RemoteError
 from lmray.on_ray.private import JOB_CONFIG_VARIABLE
 from lmray.on_ray.records import JOBS, NODES, before, machines
-from lmray.policies.queue import TURN, WAITS, Cluster, Machine, Needs, offered, refusal, turn
+from lmray.scheduling.queue import TURN, WAITS, Cluster, Machine, Needs, offered, refusal, turn
 from lmray.units import human_seconds
 
 RETRIES, DEFAULT_RETRIES = "lmray.retries", 3

@@ -14,7 +14,7 @@ from ray.util.placement_group import PlacementGroup, placement_group_table, remo
 
 from lmray.on_ray.private import get_available_resources
 from lmray.on_ray.records import ACCELERATOR_PREFIX, to_machine
-from lmray.policies.queue import Needs
+from lmray.scheduling.queue import Needs
 
 MARKER_SHARE = 0.001
 """What Ray takes of a resource that only marks a node."""

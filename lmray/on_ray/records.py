@@ -1,4 +1,4 @@
-"""What a cluster says of its submissions and nodes over HTTP, as facts for `lmray.policies.queue`. Without Ray."""
+"""What a cluster says of its submissions and nodes over HTTP, as facts for `lmray.scheduling.queue`. Without Ray."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from lmray.policies.queue import Machine, Needs, read_needs
+from lmray.scheduling.queue import Machine, Needs, read_needs
 
 JOBS = "/api/jobs/"
 NODES = "/api/v0/nodes?detail=true&limit=10000&filter_keys=state&filter_predicates=%3D&filter_values=ALIVE"

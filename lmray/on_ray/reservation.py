@@ -19,11 +19,11 @@ from lmray.alone.place import placed as placed_on
 from lmray.artifacts.home import Home
 from lmray.artifacts.patience import say_on_stderr
 from lmray.errors import CapacityError, RemoteError
-from lmray.metrics.looking import looking
+from lmray.metrics.polling import looking
 from lmray.on_ray.cluster import cluster_resources, read_cluster
 from lmray.on_ray.parent import check_fits, check_node_timeout
 from lmray.on_ray.placement import count_workers, to_bundle
-from lmray.policies.queue import PLACED, WAITS, Cluster, Needs, to_needs
+from lmray.scheduling.queue import PLACED, WAITS, Cluster, Needs, to_needs
 
 POLL_S = 1
 QUIET_S = 3.0

@@ -25,7 +25,7 @@ from lmray.on_ray.parent import check_fits
 from lmray.on_ray.private import KEEP_GPUS_VISIBLE_VARIABLE
 from lmray.on_ray.records import to_machine
 from lmray.on_ray.reservation import has_nodes, reserve
-from lmray.policies.queue import Needs, to_needs
+from lmray.scheduling.queue import Needs, to_needs
 
 PROBE_TIMEOUT_S = 60.0
 

@@ -1,4 +1,4 @@
-"""Ray Serve's request router for engine replicas: asks `lmray.policies.placement` and converts types.
+"""Ray Serve's request router for engine replicas: asks `lmray.scheduling.placement` and converts types.
 
 Runs wherever requests start, that is in the gateway. Calls that are no requests to generate are spread.
 """
@@ -12,7 +12,7 @@ from ray.serve.request_router import PendingRequest, RunningReplica
 from lmray.engines.base import Request
 from lmray.on_ray import waiting  # the module: Ray Serve makes this class anew from its code, with copies of values
 from lmray.on_ray.private import make_router_base
-from lmray.policies.placement import key_of, ranked
+from lmray.scheduling.placement import key_of, ranked
 
 
 class AdapterRouter(make_router_base()):

@@ -11,9 +11,9 @@ from urllib.parse import urlencode
 
 from ray.job_submission import JobDetails
 
-from lmray.metrics.standing import Standing, read_line
+from lmray.metrics.progress_state import Standing, read_line
 from lmray.on_ray.job_client import ask, connect
-from lmray.policies.queue import PLACED, TURN, is_waiting
+from lmray.scheduling.queue import PLACED, TURN, is_waiting
 
 NUM_LINES = 40
 """Of each log: a run that has ended says more after its last step."""

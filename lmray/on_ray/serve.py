@@ -29,8 +29,8 @@ from lmray.on_ray.evaluations import make_evaluator
 from lmray.on_ray.parent import check_fits
 from lmray.on_ray.proxy import proxy_environment
 from lmray.on_ray.reservation import reserve
-from lmray.policies.autoscaling import shutdown_s
-from lmray.policies.queue import count_cores, needs
+from lmray.scheduling.autoscaling import shutdown_s
+from lmray.scheduling.queue import count_cores, needs
 from lmray.serve.fleet.merged import MergedModels
 from lmray.serve.fleet.rollout import Rollout, Serving
 from lmray.serve.plan import ServePlan

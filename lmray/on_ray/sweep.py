@@ -29,8 +29,8 @@ from lmray.on_ray.reservation import report_waiting, reserve
 from lmray.on_ray.resources import cluster_machines
 from lmray.on_ray.searchers import check_searcher, make_proposer
 from lmray.on_ray.trials import Program, SweepTrial, needs_ray_train
-from lmray.policies.queue import Needs, to_needs
 from lmray.programs import placed_here, run
+from lmray.scheduling.queue import Needs, to_needs
 from lmray.sweep.choice import picked
 from lmray.sweep.jobs import check_sweep, job_of
 from lmray.sweep.program import finished

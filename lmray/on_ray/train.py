@@ -43,8 +43,8 @@ from lmray.on_ray.private import make_trainer
 from lmray.on_ray.rendezvous import Rendezvous
 from lmray.on_ray.reservation import report_waiting, reserve_workers
 from lmray.on_ray.resources import cluster_machines
-from lmray.policies.queue import Needs, to_needs
 from lmray.programs import run
+from lmray.scheduling.queue import Needs, to_needs
 from lmray.train.group import join_process_group
 from lmray.train.hang import hang_error
 from lmray.train.identity import begun

@@ -29,14 +29,14 @@ from lmray.errors import ConfigError
 from lmray.job import Resources, SweepJob, TrainJob
 from lmray.job.space import with_values
 from lmray.metrics.events import metrics_of, read_events
-from lmray.metrics.looking import looking
+from lmray.metrics.polling import looking
 from lmray.models.machine import Machine, settle
 from lmray.on_ray.cluster import connected, way_here
 from lmray.on_ray.folder import in_folder
 from lmray.on_ray.notices import say_to_driver
 from lmray.on_ray.placement import to_bundle
-from lmray.policies.queue import to_needs
 from lmray.programs import placed_here, run
+from lmray.scheduling.queue import to_needs
 from lmray.sweep.step import advance
 from lmray.train.model import free_memory
 from lmray.train.prepare import PreparedTraining, prepare_training, prepared_by

@@ -10,8 +10,8 @@ from typing import Any
 from lmray.config import dump
 from lmray.errors import ConfigError
 from lmray.job import EvaluateJob, SweepJob, Target, TrainJob
-from lmray.job.begun import begun_job, check_same
 from lmray.job.space import check_space, with_values
+from lmray.job.stored import begun_job, check_same
 from lmray.models.workers import ONE
 from lmray.sweep.record import Trial
 

@@ -14,7 +14,7 @@ from rich.text import Text
 
 from lmray.job import SweepJob
 from lmray.metrics.display import followed
-from lmray.metrics.standing import Pace, Standing
+from lmray.metrics.progress_state import Pace, Standing
 from lmray.sweep.choice import picked, ranked
 from lmray.sweep.record import Trial, read_trials
 from lmray.sweep.words import rows, shown

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable
 
-from lmray.pulse import PULSE
+from lmray.heartbeat import PULSE
 from lmray.train import lookout
 
 

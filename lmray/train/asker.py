@@ -18,10 +18,10 @@ from lmray.data.base import Example
 from lmray.data.control_tokens import decode_output, find_prompt_block
 from lmray.data.tokenise import prompt_ids
 from lmray.engines.base import Asked, Sampled, Sampling
+from lmray.heartbeat import PULSE
 from lmray.job import TrainJob
 from lmray.methods.base import Asking
 from lmray.models.load import stop_token_ids
-from lmray.pulse import PULSE
 from lmray.rewards.base import Answered
 from lmray.train.lookout import GivenUpError, now_and_then
 from lmray.train.policy import Policy

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from lmray.artifacts.files import replace_folder
 from lmray.context import RunContext
-from lmray.pulse import PULSE
+from lmray.heartbeat import PULSE
 from lmray.train.checkpoint import Progress
 
 

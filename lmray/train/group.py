@@ -28,8 +28,8 @@ from lmray.artifacts.files import temporary_beside
 from lmray.artifacts.shards import assign_files
 from lmray.context import LocalContext
 from lmray.errors import ConfigError, LmrayError
+from lmray.heartbeat import PULSE
 from lmray.metrics.events import EventLog
-from lmray.pulse import PULSE
 
 T = TypeVar("T")
 

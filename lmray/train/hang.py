@@ -1,6 +1,6 @@
 """Ends a rank that makes no progress, and leaves the stacks of its threads: a hung collective is an error, no stall.
 
-Every rank has a watchdog, a thread that looks at the process's pulse (`lmray/pulse.py`). It runs while the rank waits
+Every rank has a watchdog, a thread that looks at the process's pulse (`lmray/heartbeat.py`). It runs while the rank waits
 in a collective or for a GPU, for both let go of Python's lock. Code that never does would stop the watchdog too: for
 that there is `faulthandler`'s timer, which needs no lock and is wound up again at every look.
 
@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING
 
 from lmray.artifacts.files import write_atomic
 from lmray.errors import CheckpointError, HangError
-from lmray.pulse import PULSE, Pulse
+from lmray.heartbeat import PULSE, Pulse
 from lmray.units import human_seconds
 
 if TYPE_CHECKING:

@@ -20,10 +20,10 @@ from lmray.context import RunContext
 from lmray.data.sampler import Sampler
 from lmray.errors import DivergenceError
 from lmray.evaluate.loss import held_out_batches, held_out_loss
+from lmray.heartbeat import PULSE
 from lmray.job import TrainJob
 from lmray.metrics.names import metric
 from lmray.models.load import pad_token_id
-from lmray.pulse import PULSE
 from lmray.schedules.base import learning_rate
 from lmray.train.checkpoint import Progress, Write, load_checkpoint, save_checkpoint, save_weights
 from lmray.train.commits import Commits, Snapshot, best_folder

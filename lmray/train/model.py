@@ -12,6 +12,7 @@ from typing import Any
 import torch
 
 from lmray.artifacts.files import replace_folder
+from lmray.components import SHARDINGS
 from lmray.config import Member
 from lmray.context import RunContext
 from lmray.job import TrainJob
@@ -25,7 +26,6 @@ from lmray.models.load import load_config, load_model
 from lmray.models.machine import map_large_tensors, release_heap
 from lmray.models.precision import round_weights, stored_dtype
 from lmray.models.quiet import quiet
-from lmray.registry import SHARDINGS
 from lmray.train.plan import TrainPlan
 from lmray.train.plan_shape import adapter_of
 from lmray.train.policy import Policy

@@ -20,6 +20,7 @@ from lmray.adapters.base import Adapter
 from lmray.data.batch import Batch, Packed, in_one
 from lmray.engines.base import Asked, Sampled
 from lmray.engines.native import sample
+from lmray.heartbeat import PULSE
 from lmray.methods.base import Companion, Objective
 from lmray.models.apart import takes_one_row
 from lmray.models.fused import Fused
@@ -30,7 +31,6 @@ from lmray.models.rope import follows_length
 from lmray.models.sizes import row_sizes
 from lmray.models.supervised import supervised_logprobs, supervised_losses
 from lmray.optim.base import use_average
-from lmray.pulse import PULSE
 from lmray.sharding.base import Placed
 from lmray.train.checkpoint import random_state, set_random_state
 from lmray.train.lookout import GivenUpError, passing

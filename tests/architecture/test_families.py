@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from lmray.components import FAMILIES, class_name
 from lmray.config import Member
-from lmray.registry import FAMILIES, class_name
 from tests.architecture.source import ROOT, assert_none, name_of, python_files, tree_of
 
 BASES = {

@@ -29,7 +29,7 @@ def test_the_contracts_of_pyproject_are_kept():
 
 def test_the_floors_stand_in_the_order_of_the_design():
     heights = {name: -height for height, layer in enumerate(floors()) for name in layer}
-    order = "units errors registry config ops models data methods job evaluate train sweep on_ray cli __main__"
+    order = "units errors components config ops models data methods job evaluate train sweep on_ray cli __main__"
     found = [heights[name] for name in order.split()]
     assert found == sorted(found)
     assert heights["train"] == heights["serve"] == heights["generate"]

@@ -164,12 +164,12 @@ def test_imports_inside_functions_are_for_the_command_line_and_optional_extras()
 
 def test_policies_are_standard_library_only():
     """Ray pickles a policy by value, so whatever it imports must be on every node's Python."""
-    lines = {(name, name_of(path)) for path in python_files("lmray/policies") for name in imports_of(tree_of(path))}
+    lines = {(name, name_of(path)) for path in python_files("lmray/scheduling") for name in imports_of(tree_of(path))}
     assert lines
     odd = {
         (name, path)
         for name, path in lines
-        if name.partition(".")[0] not in sys.stdlib_module_names and not name.startswith("lmray.policies")
+        if name.partition(".")[0] not in sys.stdlib_module_names and not name.startswith("lmray.scheduling")
     }
     assert_none(odd)
 

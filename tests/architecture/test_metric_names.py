@@ -15,9 +15,9 @@ from typing import Any
 import pytest
 
 import lmray
+from lmray.components import TASKS
 from lmray.config import dump, read_document
 from lmray.metrics.names import METRICS
-from lmray.registry import TASKS
 from tests.architecture.source import ROOT, assert_none, docstrings, files, name_of, nodes_of, python_files, tree_of
 
 PREFIXES = sorted({name.partition(".")[0] for name in METRICS} | {"base"})

@@ -11,8 +11,8 @@ import re
 import pytest
 
 from lmray import job
+from lmray.components import FAMILIES
 from lmray.config import Config
-from lmray.registry import FAMILIES
 from tests.architecture.source import name_of, python_files, tree_of
 
 FUNCTION_LINES, FILE_LINES, PARAMETERS, FIELDS = 60, 400, 5, 12

@@ -41,7 +41,7 @@ from lmray.models.load import load_model
 from lmray.models.source import find_model
 from lmray.on_ray.cluster import connected
 from lmray.on_ray.serve import serve
-from lmray.policies.autoscaling import PRESETS
+from lmray.scheduling.autoscaling import PRESETS
 from lmray.serve.fleet.fleet import Fleet
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.serve.models.canaries import Canaries

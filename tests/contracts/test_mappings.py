@@ -6,12 +6,12 @@ from copy import deepcopy
 
 import pytest
 
+from lmray.components import MAPPINGS
 from lmray.config import Document, decode, dump
 from lmray.data.base import Row
 from lmray.data.spec import DataSource
 from lmray.data.turns import ROLES
 from lmray.errors import DataError
-from lmray.registry import MAPPINGS
 
 ASKED, ANSWERED = {"role": "user", "content": "2+2?"}, {"role": "assistant", "content": "4"}
 ROWS = {

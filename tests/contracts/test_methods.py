@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 
 from lmray.adapters.lora import Lora
+from lmray.components import METHODS
 from lmray.data.batch import collate
 from lmray.data.tokenise import Tokenised
 from lmray.models.load import load_model
-from lmray.registry import METHODS
 from lmray.rewards.length import Length
 from lmray.sharding.single import Single
 from lmray.train.policy import Policy

@@ -9,6 +9,7 @@ import pytest
 import torch
 
 from lmray.adapters.full import Full
+from lmray.components import OPTIMIZERS
 from lmray.data.batch import collate
 from lmray.data.tokenise import Tokenised
 from lmray.errors import CheckpointError, ConfigError
@@ -16,7 +17,6 @@ from lmray.methods.sft import Sft
 from lmray.models.load import load_model
 from lmray.optim._state import load_optimizer, save_optimizer
 from lmray.optim.base import OptimizerConfig
-from lmray.registry import OPTIMIZERS
 from lmray.sharding.single import Single
 from lmray.testing.tiny import tiny_model_folder
 from lmray.train.policy import Policy

@@ -6,8 +6,8 @@ import math
 
 import pytest
 
+from lmray.components import REWARDS
 from lmray.data.base import Example
-from lmray.registry import REWARDS
 from lmray.rewards.base import Answered
 
 SETTINGS = {

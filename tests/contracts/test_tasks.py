@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from lmray.components import TASKS
 from lmray.data.base import Example
 from lmray.metrics.names import METRICS
-from lmray.registry import TASKS
 from lmray.tasks.base import Scored
 
 EXAMPLE = Example(

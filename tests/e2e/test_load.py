@@ -14,7 +14,7 @@ from safetensors.torch import load_file, save_file
 from lmray.errors import RemoteError
 from lmray.job import ServeJob
 from lmray.on_ray.serve import serve
-from lmray.policies.autoscaling import PRESETS
+from lmray.scheduling.autoscaling import PRESETS
 from lmray.testing.tiny import tiny_model_folder
 from lmray.testing.waiting import wait_until
 from tests.on_ray.endpoints import Load, ask, kill_replica, replica_actors, resident_by_process, resident_bytes

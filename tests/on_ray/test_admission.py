@@ -12,7 +12,7 @@ from lmray.errors import CapacityError, RemoteError
 from lmray.on_ray import admission, job_client
 from lmray.on_ray.admission import NEWEST_RAY, OLDEST, check_cluster, check_versions
 from lmray.on_ray.job_client import connect
-from lmray.policies.queue import Needs
+from lmray.scheduling.queue import Needs
 
 WHERE = "http://there:8265"
 NODES = {"data": {"result": {"result": [{"state": "ALIVE", "resources_total": {"CPU": 2.0}}]}}}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 from lmray.on_ray.amendment import tell_needs
-from lmray.policies.queue import Needs, read_needs
+from lmray.scheduling.queue import Needs, read_needs
 
 
 class Records:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from lmray.on_ray import autoscaler
-from lmray.policies.queue import Machine
+from lmray.scheduling.queue import Machine
 
 CONFIG = """
 max_workers: 3

@@ -32,8 +32,8 @@ from lmray.on_ray import job_client
 from lmray.on_ray.job_client import api_url, connect, speaking
 from lmray.on_ray.jobs import Run, find, last_result, list_jobs, submission_stem, submit
 from lmray.on_ray.said import said
-from lmray.policies.queue import Needs, read_needs
 from lmray.programs import in_this_process
+from lmray.scheduling.queue import Needs, read_needs
 from lmray.testing.jobs import tiny_job
 from lmray.testing.listening import free_port
 from lmray.testing.waiting import wait_until

@@ -18,7 +18,7 @@ from lmray.errors import CapacityError
 from lmray.on_ray.parent import LONGEST_PAUSE_S, NODE_TIMEOUT_S, Line, await_turn, submission
 from lmray.on_ray.private import JOB_CONFIG_VARIABLE
 from lmray.on_ray.records import before, is_autoscaled, machines
-from lmray.policies.queue import Cluster, Machine, Needs
+from lmray.scheduling.queue import Cluster, Machine, Needs
 
 ONE, TWO = Needs(1, 1, 1), Needs(1, 1, 2)
 CLUSTER = Cluster((Machine(2),))
@@ -141,7 +141,7 @@ DRIVEN = """
 import os, signal, sys, threading
 from lmray.on_ray import parent
 from lmray.errors import CapacityError, RemoteError
-from lmray.policies.queue import Cluster, Machine, Needs
+from lmray.scheduling.queue import Cluster, Machine, Needs
 assert not {{"ray", "torch", "transformers", "pydantic"}} & set(sys.modules), "it is light"
 
 def until(condition):

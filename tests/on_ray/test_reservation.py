@@ -20,7 +20,7 @@ from lmray.on_ray.rendezvous import find_interface
 from lmray.on_ray.reservation import report_waiting, reserve, reserve_workers
 from lmray.on_ray.train import _scaling, train
 from lmray.on_ray.trials import request_resources
-from lmray.policies.queue import PLACED, Cluster, Machine, Needs, to_needs
+from lmray.scheduling.queue import PLACED, Cluster, Machine, Needs, to_needs
 from lmray.testing.jobs import tiny_job
 from lmray.testing.waiting import wait_until
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from lmray.metrics.standing import Standing
+from lmray.metrics.progress_state import Standing
 from lmray.on_ray.said import Said, read_log
 
 STEP = Standing("step", 12, 1200, "loss 2.3401  lr 2.00e-04  1,234 tokens/s", 65.0)

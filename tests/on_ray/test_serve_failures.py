@@ -21,7 +21,7 @@ from lmray.on_ray import serve as module
 from lmray.on_ray.private import get_serve_controller
 from lmray.on_ray.replicas import RoutedReplicas, as_lmray_error
 from lmray.on_ray.serve import serve
-from lmray.policies.queue import Cluster, Machine
+from lmray.scheduling.queue import Cluster, Machine
 from lmray.testing.listening import free_port
 from lmray.testing.tiny import tiny_model_folder
 

@@ -16,7 +16,7 @@ from lmray.errors import ConfigError, RemoteError
 from lmray.job import ServeJob
 from lmray.on_ray import serve as module
 from lmray.on_ray.serve import Service
-from lmray.policies.queue import Cluster, Machine
+from lmray.scheduling.queue import Cluster, Machine
 from lmray.serve.fleet import merged
 from lmray.serve.fleet.rollout import Serving
 from tests.unit.serve.rollouts import merged_version, merging_job, serving_of

@@ -20,7 +20,7 @@ import torch
 from ray.util.placement_group import placement_group_table
 from safetensors.torch import load_file
 
-from lmray import pulse
+from lmray import heartbeat
 from lmray.artifacts.store import run_folder
 from lmray.context import STOP, Result
 from lmray.errors import CapacityError, ConfigError, HangError, OutOfMemoryError
@@ -78,7 +78,7 @@ def waiting_at(step: int, gate: Path):
         loss = sft.sft_loss
 
         def waits(model, batch):
-            if pulse.PULSE.step == step:
+            if heartbeat.PULSE.step == step:
                 wait_until(gate.exists, "the test")
             return loss(model, batch)
 
@@ -179,7 +179,7 @@ def hanging_at(step: int, until: int):
         loss, look, folder, hangs = sft.sft_loss, hang.Watchdog.look, run_folder(job), threading.Event()
 
         def never_comes_back(model, batch):
-            if pulse.PULSE.step == step and len(read_attempts(folder)) < until:
+            if heartbeat.PULSE.step == step and len(read_attempts(folder)) < until:
                 hangs.set()
                 threading.Event().wait()
             return loss(model, batch)

@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from lmray.pulse import Pulse
+from lmray.heartbeat import Pulse
 
 
 def test_a_beat_says_what_is_done_and_keeps_the_step():

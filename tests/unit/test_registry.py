@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
+from lmray.components import ADAPTERS, FAMILIES, METHODS, Family, class_name
 from lmray.errors import ConfigError
-from lmray.registry import ADAPTERS, FAMILIES, METHODS, Family, class_name
 
 
 def test_a_member_is_found_by_its_files_name():
@@ -45,7 +45,7 @@ def test_a_close_name_is_hinted_at():
 
 def test_listing_all_families_imports_no_member():
     code = (
-        "import sys; from lmray.registry import FAMILIES; [family.names() for family in FAMILIES.values()];"
+        "import sys; from lmray.components import FAMILIES; [family.names() for family in FAMILIES.values()];"
         "print([name for name in ('torch', 'lmray.adapters.lora') if name in sys.modules])"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)

@@ -19,7 +19,7 @@ from lmray.artifacts.artifact import Artifact
 from lmray.artifacts.served import Canary
 from lmray.artifacts.store import Store
 from lmray.errors import ArtifactError, DataError
-from lmray.policies.canary import Rule, Tally, objection, takes_canary
+from lmray.scheduling.canary import Rule, Tally, objection, takes_canary
 from lmray.serve.models.catalogue import Line
 
 Arm = Literal["current", "canary"]

@@ -1,4 +1,4 @@
-"""What one replica has to do and how it fares, in the numbers that `lmray.policies.autoscaling` decides by."""
+"""What one replica has to do and how it fares, in the numbers that `lmray.scheduling.autoscaling` decides by."""
 
 from __future__ import annotations
 

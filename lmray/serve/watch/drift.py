@@ -1,7 +1,7 @@
 """What is known of the answers of each version of an endpoint: baselines, windows, and what came of comparing them.
 
 Numbers only. A version's first answers, kept in the store, are the baseline; after them every full window is compared
-with it (`lmray.policies.drift`) and a new one begins. A change of the outcome is logged and kept as an event of the
+with it (`lmray.scheduling.drift`) and a new one begins. A change of the outcome is logged and kept as an event of the
 endpoint. Runs in the gateway.
 """
 
@@ -24,7 +24,7 @@ from lmray.artifacts.store import Store
 from lmray.config.monitor import Monitor
 from lmray.errors import DataError, did_you_mean
 from lmray.metrics.names import SERVE
-from lmray.policies.drift import Difference, compare
+from lmray.scheduling.drift import Difference, compare
 
 T = TypeVar("T")
 MAX_VERSIONS = 1000

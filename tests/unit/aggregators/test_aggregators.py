@@ -11,9 +11,9 @@ from lmray.aggregators.median import Median
 from lmray.aggregators.stack import Stack
 from lmray.aggregators.svd import Svd
 from lmray.aggregators.trimmed_mean import TrimmedMean
+from lmray.components import AGGREGATORS
 from lmray.errors import ConfigError
 from lmray.ops.low_rank_mean import LowRank, compressed
-from lmray.registry import AGGREGATORS
 
 OUTPUTS, INPUTS = 12, 20
 

@@ -22,7 +22,7 @@ import os, signal, sys, threading
 def disturbed():
     from lmray.alone.child import Child
     from lmray.methods import sft
-    from lmray.pulse import PULSE
+    from lmray.heartbeat import PULSE
     real = sft.sft_loss
 
     def loss(model, batch):

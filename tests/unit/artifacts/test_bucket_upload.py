@@ -11,7 +11,7 @@ import pytest
 from lmray.artifacts import bucket_store, bucket_upload
 from lmray.artifacts.bucket_store import BucketStore
 from lmray.artifacts.patience import StoreAwayError
-from lmray.pulse import PULSE
+from lmray.heartbeat import PULSE
 from tests.slow_link import slow_link
 
 CONTENT = os.urandom(2**20)

@@ -11,7 +11,7 @@ from peft import LoraConfig, PeftModel, get_peft_model
 from transformers import AutoModelForCausalLM
 
 from lmray.artifacts.store import run_folder
-from lmray.cli.speakers import in_process
+from lmray.cli.chat_backends import in_process
 from lmray.context import LocalContext
 from lmray.evaluate.command import Words, make_job
 from lmray.evaluate.program import evaluate

@@ -11,7 +11,7 @@ import lmray.on_ray.jobs
 import lmray.on_ray.said
 from lmray.context import Result
 from lmray.errors import ConfigError, RemoteError
-from lmray.metrics.standing import Standing
+from lmray.metrics.progress_state import Standing
 from lmray.on_ray.said import Said
 
 

@@ -11,6 +11,7 @@ import pytest
 from pydantic import Field, ValidationError
 
 import lmray
+from lmray.components import MAPPINGS, Family
 from lmray.config import (
     Config,
     Document,
@@ -26,7 +27,6 @@ from lmray.config import (
 from lmray.data.base import Mapping
 from lmray.errors import ConfigError
 from lmray.job import KINDS, TrainJob
-from lmray.registry import MAPPINGS, Family
 
 JOB = """\
 kind: train

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Annotated, Any
 
 from lmray.config import Config, HoldsPath, Later, dump, identity
-from lmray.config.marks import marked
+from lmray.config.annotations import marked
 
 
 class Inner(Config):

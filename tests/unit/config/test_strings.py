@@ -1,5 +1,5 @@
 from lmray.config import Config
-from lmray.config.strings import field_strings
+from lmray.config.field_docs import field_strings
 
 
 class Parent(Config):

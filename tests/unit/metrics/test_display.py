@@ -7,7 +7,7 @@ import io
 import pytest
 
 from lmray.metrics.display import Bar, Lines, followed, make_display, shown
-from lmray.metrics.standing import Standing
+from lmray.metrics.progress_state import Standing
 
 
 class Clock:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 
-from lmray.metrics.looking import looking
+from lmray.metrics.polling import looking
 
 NEVER_S = 3600.0
 

@@ -7,7 +7,7 @@ import json
 
 from lmray.metrics.events import EventLog
 from lmray.metrics.progress import EventTail, Followed, Steps, follow
-from lmray.metrics.standing import ProgressFile
+from lmray.metrics.progress_state import ProgressFile
 
 
 def event(step, **metrics):

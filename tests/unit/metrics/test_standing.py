@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from lmray.metrics.standing import FILE, Pace, ProgressFile, Standing, ToldTail, read_line
+from lmray.metrics.progress_state import FILE, Pace, ProgressFile, Standing, ToldTail, read_line
 
 
 class Clock:

@@ -13,10 +13,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lmray import policies
+from lmray import scheduling
 from lmray.config.endpoint import Autoscaling
-from lmray.policies import autoscaling
-from lmray.policies.autoscaling import (
+from lmray.scheduling import autoscaling
+from lmray.scheduling.autoscaling import (
     PRESETS,
     Demand,
     TokenPolicy,
@@ -111,7 +111,7 @@ def test_a_job_knows_exactly_the_presets_there_are():
     assert set(typing.get_args(Autoscaling.model_fields["preset"].annotation)) == set(PRESETS)
 
 
-@pytest.mark.parametrize("path", sorted(Path(policies.__file__).parent.glob("*.py")), ids=lambda path: path.name)
+@pytest.mark.parametrize("path", sorted(Path(scheduling.__file__).parent.glob("*.py")), ids=lambda path: path.name)
 def test_policies_import_the_standard_library_only(path):
     for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
         names = [alias.name for alias in node.names] if isinstance(node, ast.Import) else []

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lmray.policies.canary import Moments, Rule, Tally, objection, takes_canary
+from lmray.scheduling.canary import Moments, Rule, Tally, objection, takes_canary
 
 RULE = Rule(min_requests=50)
 

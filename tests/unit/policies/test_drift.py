@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from scipy import stats
 
-from lmray.policies.drift import FEWEST, compare, kolmogorov_smirnov, limit, log_fisher
+from lmray.scheduling.drift import FEWEST, compare, kolmogorov_smirnov, limit, log_fisher
 
 
 def answers(source: random.Random, count: int, *, length: float = 40.0, refusal: float = 0.03, loss: float = 2.0):

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lmray.policies.placement import PREFIX, key_of, ranked
+from lmray.scheduling.placement import PREFIX, key_of, ranked
 
 LOADS = st.dictionaries(st.text(min_size=1, max_size=4), st.integers(0, 50), min_size=1, max_size=8)
 

@@ -11,10 +11,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-import lmray.policies.queue
+import lmray.scheduling.queue
 from lmray.job import load
 from lmray.models.room import cores_for
-from lmray.policies.queue import Cluster, Machine, Needs, count_cores, needs, offered, read_needs, refusal, turn
+from lmray.scheduling.queue import Cluster, Machine, Needs, count_cores, needs, offered, read_needs, refusal, turn
 
 
 def takes(cpus, gpus=0, *, workers=1, most=None):
@@ -153,7 +153,7 @@ def test_a_pipeline_needs_what_its_largest_step_does():
 
 
 def test_it_needs_the_standard_library_only():
-    tree = ast.parse(Path(lmray.policies.queue.__file__).read_text(encoding="utf-8"))
+    tree = ast.parse(Path(lmray.scheduling.queue.__file__).read_text(encoding="utf-8"))
     found = {
         node.module.partition(".")[0] for node in ast.walk(tree) if isinstance(node, ast.ImportFrom) if node.module
     }

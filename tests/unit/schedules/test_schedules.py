@@ -6,7 +6,7 @@ import pytest
 import torch
 from transformers import optimization
 
-from lmray.registry import SCHEDULES
+from lmray.components import SCHEDULES
 from lmray.schedules.base import learning_rate
 from lmray.schedules.inverse_sqrt import InverseSqrt
 from lmray.schedules.polynomial import Polynomial

@@ -8,8 +8,8 @@ import sys
 import pytest
 import torch
 
+from lmray.components import SHARDINGS
 from lmray.errors import CapacityError, ConfigError
-from lmray.registry import SHARDINGS
 from lmray.sharding._deepspeed_config import MAX_BUCKET, check_config, engine_config, job_says
 from lmray.sharding.deepspeed import Deepspeed
 from lmray.testing.jobs import tiny_job

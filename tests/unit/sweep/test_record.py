@@ -9,7 +9,7 @@ import json
 import pytest
 
 from lmray.metrics.events import EventLog
-from lmray.metrics.standing import Pace
+from lmray.metrics.progress_state import Pace
 from lmray.sweep.choice import ranked
 from lmray.sweep.live import board, standing
 from lmray.sweep.outcome import write_outcome

@@ -6,7 +6,7 @@ import pytest
 import sacrebleu
 from rouge_score.rouge_scorer import RougeScorer
 
-from lmray.registry import TASKS
+from lmray.components import TASKS
 from lmray.tasks.bleu import Bleu
 from lmray.tasks.chrf import Chrf
 from lmray.tasks.exact_match import ExactMatch
