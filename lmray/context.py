@@ -11,14 +11,14 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal, Protocol, TypeVar
 
-from lmray.artifacts.checkpoints import checkpoint_name
-from lmray.artifacts.files import STOP as STOP
-from lmray.artifacts.files import WRITER_LOCK as WRITER_LOCK
-from lmray.artifacts.files import seal
-from lmray.artifacts.home import FolderHome, Home
-from lmray.artifacts.patience import Patience, passing
 from lmray.metrics.events import EventLog
 from lmray.metrics.progress_state import ProgressFile
+from lmray.runs.checkpoints import checkpoint_name
+from lmray.runs.storage import FolderHome, Home
+from lmray.storage.files import STOP as STOP
+from lmray.storage.files import WRITER_LOCK as WRITER_LOCK
+from lmray.storage.files import seal
+from lmray.storage.retry import Patience, passing
 
 T = TypeVar("T")
 Wish = Literal["go on", "save", "stop"]

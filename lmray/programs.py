@@ -15,10 +15,10 @@ from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
-from lmray.artifacts.anew import set_aside
-from lmray.artifacts.home import run_home
 from lmray.context import WRITER_LOCK, WRITER_WAIT_S, LocalContext, Result, RunContext
 from lmray.errors import ConfigError
+from lmray.runs.archive import set_aside
+from lmray.runs.storage import run_home
 
 if TYPE_CHECKING:
     from lmray.job import Job

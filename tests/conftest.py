@@ -17,10 +17,10 @@ from hypothesis import HealthCheck, settings
 from matplotlib.figure import Figure
 from xdist.scheduler import LoadScopeScheduling
 
-from lmray.artifacts.files import write_json
 from lmray.metrics import plots
 from lmray.models import precision
 from lmray.models.machine import measure_flops
+from lmray.storage.files import write_json
 from lmray.testing.base_model import base_model_folder
 from lmray.testing.jobs import tiny_rows, write_jsonl
 from lmray.testing.pictures import draw_nothing

@@ -15,10 +15,10 @@ from peft import PeftConfig, get_peft_model, get_peft_model_state_dict, set_peft
 from safetensors.torch import load_file
 
 from lmray.adapters.base import Adapter
-from lmray.artifacts.files import write_json
 from lmray.errors import ConfigError
 from lmray.models.precision import keep_masters
 from lmray.models.tensors import check_same_shapes, save_tensors
+from lmray.storage.files import write_json
 
 CONFIG, WEIGHTS = "adapter_config.json", "adapter_model.safetensors"
 HANDLE = "default"

@@ -17,8 +17,8 @@ from types import FrameType
 from typing import ClassVar, TypeVar
 
 from lmray.alone.parent import AGAIN, Began, Outcome, Said
-from lmray.artifacts.patience import say_on_stderr
 from lmray.errors import CheckpointError, LmrayError
+from lmray.storage.retry import say_on_stderr
 
 T = TypeVar("T")
 _PR_SET_PDEATHSIG = 1

@@ -8,15 +8,15 @@ from lmray.alone.child import Child
 from lmray.alone.parent import Began
 from lmray.alone.place import placed, without_gpus
 from lmray.alone.spawn import in_new_process
-from lmray.artifacts.files import check_writable
-from lmray.artifacts.home import run_home
-from lmray.artifacts.patience import Patience
 from lmray.context import LocalContext, Result
 from lmray.evaluate.program import PreparedEvaluation, prepare_evaluation
 from lmray.job import EvaluateJob
 from lmray.metrics.progress import follow
 from lmray.models.cuda import device_for
 from lmray.programs import run
+from lmray.runs.storage import run_home
+from lmray.storage.files import check_writable
+from lmray.storage.retry import Patience
 
 
 def evaluate(job: EvaluateJob, *, progress: bool = True) -> Result:

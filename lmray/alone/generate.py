@@ -10,8 +10,6 @@ from lmray.alone.child import Child
 from lmray.alone.parent import Began
 from lmray.alone.place import placed, without_gpus
 from lmray.alone.spawn import in_new_process
-from lmray.artifacts.home import run_home
-from lmray.artifacts.patience import Patience
 from lmray.context import Result
 from lmray.generate.plan import GeneratePlan, check_begin, continued, make_plan, prepare_answers
 from lmray.generate.program import finished, in_this_process
@@ -19,6 +17,8 @@ from lmray.generate.program import generate as generate_program
 from lmray.generate.shards import ShardRecord
 from lmray.job import GenerateJob
 from lmray.metrics.display import make_display
+from lmray.runs.storage import run_home
+from lmray.storage.retry import Patience
 
 
 def generate(job: GenerateJob, *, progress: bool = True) -> Result:

@@ -9,10 +9,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from lmray.artifacts.store import open_store
 from lmray.job import Resources
 from lmray.models.machine import this_machine
 from lmray.models.room import Place, check_room, cores_for
+from lmray.storage.store import open_store
 
 QUOTA = Path("/sys/fs/cgroup/cpu.max")
 """Where Linux says how much of its cores a container may use: `QUOTA PERIOD`, or `max PERIOD`."""

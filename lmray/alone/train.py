@@ -11,14 +11,14 @@ from lmray.alone.child import Child
 from lmray.alone.parent import Began
 from lmray.alone.place import placed, without_gpus
 from lmray.alone.spawn import in_new_process
-from lmray.artifacts.files import check_writable
-from lmray.artifacts.home import Home, run_home
-from lmray.artifacts.patience import Patience
 from lmray.context import WRITER_LOCK, WRITER_WAIT_S, LocalContext, Result
 from lmray.job import TrainJob
 from lmray.metrics.progress import follow
 from lmray.models.cuda import device_for
 from lmray.programs import run
+from lmray.runs.storage import Home, run_home
+from lmray.storage.files import check_writable
+from lmray.storage.retry import Patience
 from lmray.train.identity import begun
 from lmray.train.plan import TrainPlan, make_plan
 from lmray.train.prepare import PreparedTraining, prepare_training

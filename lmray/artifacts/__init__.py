@@ -1,1 +1,1 @@
-"""What is kept: immutable, content-addressed artifacts with lineage and stages, in a store behind one small port."""
+"""The model registry: immutable versions, stages, evaluations and garbage collection."""

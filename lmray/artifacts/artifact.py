@@ -17,14 +17,14 @@ from typing import Any
 
 from pydantic import TypeAdapter, ValidationError
 
-from lmray.artifacts.files import build_once, folder_digests, sha256_json
+from lmray.artifacts.gc_guard import undisturbed
 from lmray.artifacts.objects import Objects
-from lmray.artifacts.removing import undisturbed
 from lmray.artifacts.stages import STAGES, StageLog, as_document, check_stage, spoilt
-from lmray.artifacts.store import Store
 from lmray.config import Name
 from lmray.config.places import cache_root
 from lmray.errors import ArtifactError, did_you_mean
+from lmray.storage.files import build_once, folder_digests, sha256_json
+from lmray.storage.store import Store
 
 KINDS = {"adapter": ("adapter_config.json",), "model": ("config.json", "*.safetensors", "tokenizer_config.json")}
 """What an artifact may be, with the files that make it one: an adapter in PEFT's layout, a whole model with its

@@ -7,8 +7,8 @@ import time
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, field
 
-from lmray.artifacts.store import Store
 from lmray.errors import ArtifactError
+from lmray.storage.store import Store
 
 
 @dataclass(frozen=True)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from lmray.artifacts.files import sha256_file
-from lmray.artifacts.store import Store
+from lmray.storage.files import sha256_file
+from lmray.storage.store import Store
 
 FOLDER = "objects"
 

@@ -9,8 +9,8 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
-from lmray.artifacts.store import Store
 from lmray.errors import ArtifactError, did_you_mean
+from lmray.storage.store import Store
 
 STAGES = ("candidate", "staging", "production")
 

@@ -27,7 +27,7 @@ StoreFolder = Annotated[
 
 def _artifacts(store: str | None) -> Artifacts:
     from lmray.artifacts.artifact import Artifacts
-    from lmray.artifacts.store import open_store
+    from lmray.storage.store import open_store
 
     return Artifacts(open_store(store))
 
@@ -152,8 +152,8 @@ def remove(
     as_json: AsJson = False,
 ) -> None:
     """Remove versions that no stage, run or other artifact names. Says how much it frees, and asks."""
-    from lmray.artifacts.removal import find_removal
-    from lmray.artifacts.removal import remove as take
+    from lmray.artifacts.gc import find_removal
+    from lmray.artifacts.gc import remove as take
 
     kept = _artifacts(store)
     found = find_removal(kept, artifacts or ())

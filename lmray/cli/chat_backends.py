@@ -173,7 +173,7 @@ def _adapter(ref: str, base: FoundModel) -> tuple[Path, Mapping[str, Any]]:
     """The files of artifact `ref`, and its entry of its base. Raises ArtifactError where it was trained on another
     model."""
     from lmray.artifacts.artifact import Artifacts
-    from lmray.artifacts.store import open_store
+    from lmray.storage.store import open_store
 
     kept = Artifacts(open_store())
     artifact = kept.find(ref)

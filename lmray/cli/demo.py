@@ -10,7 +10,6 @@ import time
 from pathlib import Path
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.artifacts.store import open_store, run_folder
 from lmray.cli.output import say, table
 from lmray.config.shipped import shipped_jobs
 from lmray.context import Result
@@ -24,6 +23,7 @@ from lmray.on_ray.cluster import connected
 from lmray.on_ray.run import run
 from lmray.on_ray.serve import serve
 from lmray.serve.client import chat_stream
+from lmray.storage.store import open_store, run_folder
 from lmray.units import human_seconds
 
 COLUMNS = (("json_match", "JSON match"), ("json_name_match", "name match"), ("loss", "held-out loss"))

@@ -100,7 +100,7 @@ def _cluster() -> str:
 
 
 def _bucket() -> str:
-    from lmray.artifacts.store import open_store
+    from lmray.storage.store import open_store
 
     store = open_store(patience=None)
     store.check_writable()

@@ -10,7 +10,7 @@ import typer
 from lmray.cli.output import AsJson, clean_stdout, emit, say, yaml_text
 
 if TYPE_CHECKING:
-    from lmray.artifacts.home import Home
+    from lmray.runs.storage import Home
 
 Targets = Annotated[
     list[str] | None,
@@ -119,9 +119,9 @@ def _votes(votes: Path, runs: list[str], *, as_json: bool) -> None:
 
 def _run_home(run: str) -> Home:
     """Of a run given as a folder or by its name."""
-    from lmray.artifacts.home import FolderHome, named_run
-    from lmray.artifacts.store import open_store
     from lmray.errors import ArtifactError, did_you_mean
+    from lmray.runs.storage import FolderHome, named_run
+    from lmray.storage.store import open_store
 
     there = Path(run).expanduser()
     if (home := FolderHome(there) if there.is_dir() else named_run(run)) is not None:

@@ -58,12 +58,12 @@ def look(
 def check_train(job: TrainJob, *, cluster: bool, examples: int, trial: bool = False) -> Found:
     """The plan, the machines beside it, and examples with their loss mask; of a sweep's `trial`, which has no run
     folder yet, no more than that."""
-    from lmray.artifacts.home import brought
-    from lmray.artifacts.store import check_place
     from lmray.errors import LmrayError
     from lmray.models.cuda import check_cuda
     from lmray.models.machine import this_machine
     from lmray.models.room import workers_on
+    from lmray.runs.storage import brought
+    from lmray.storage.store import check_place
     from lmray.train.data_facts import preview
     from lmray.train.identity import begun
     from lmray.train.plan import make_plan
@@ -103,10 +103,10 @@ def _slowest(dtype: str, machines: Sequence[Machine]) -> float:
 
 def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> Found:
     """How many trials there are, what they take together, and the plan of the largest."""
-    from lmray.artifacts.home import brought
-    from lmray.artifacts.store import check_place
     from lmray.config.search import BUILT_IN
     from lmray.job.space import with_values
+    from lmray.runs.storage import brought
+    from lmray.storage.store import check_place
     from lmray.sweep.estimate import largest_trial, steps_of_all
     from lmray.sweep.jobs import check_sweep as check_folder
     from lmray.sweep.jobs import job_of
@@ -149,11 +149,11 @@ def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> Found:
 
 def check_federate(job: FederateJob, *, cluster: bool, examples: int) -> Found:
     """What each site does in a round, and what keeps it from doing more."""
-    from lmray.artifacts.home import brought
-    from lmray.artifacts.store import check_place
     from lmray.federate.jobs import check_federation
     from lmray.federate.plan import plan_lines, plan_sites
     from lmray.federate.prepare import check_rule, prepare_federation
+    from lmray.runs.storage import brought
+    from lmray.storage.store import check_place
     from lmray.units import human_bytes, human_seconds
 
     check_federation(job, brought(job))
@@ -191,9 +191,9 @@ def _stopping(job: SweepJob) -> str:
 
 def check_evaluate(job: EvaluateJob, *, cluster: bool, examples: int) -> Found:
     """The targets, the held-out data, and the memory that answering takes."""
-    from lmray.artifacts.store import check_place
     from lmray.data.examples import read_examples
     from lmray.evaluate.program import prepare_evaluation
+    from lmray.storage.store import check_place
 
     ready = prepare_evaluation(job)
     read = read_examples(job.data) if job.data else None  # out of the cache

@@ -45,8 +45,8 @@ def report(runs: Runs, out: Out = None, store: StoreFolder = None, as_json: AsJs
 
 def _folder(run: str, store: str | None) -> Path:
     """A folder that is there, else the run of that name in the store."""
-    from lmray.artifacts.home import named_run
-    from lmray.artifacts.store import open_store
+    from lmray.runs.storage import named_run
+    from lmray.storage.store import open_store
 
     if Path(run).is_dir():
         return Path(run)

@@ -100,8 +100,8 @@ def ended(job: Any, *, again: Callable[[], Any] | None = None, anew: bool = Fals
 
 def interrupted(job: Any) -> Result:
     """What is said of a run that was ended before it could say anything itself."""
-    from lmray.artifacts.store import run_folder
     from lmray.context import Result
+    from lmray.storage.store import run_folder
 
     folder = run_folder(job)
     return Result("stopped", run=str(folder) if folder.is_dir() else "")

@@ -14,7 +14,7 @@ from lmray.errors import CapacityError
 from lmray.units import human_bytes
 
 if TYPE_CHECKING:
-    from lmray.artifacts.runs import RunFacts
+    from lmray.runs.listing import RunFacts
 
 app = typer.Typer(help="List, show and remove the runs of a store.", no_args_is_help=True)
 HEAD = ("name", "kind", "state", "step", "loss", "size", "when")
@@ -23,8 +23,8 @@ HEAD = ("name", "kind", "state", "step", "loss", "size", "when")
 @app.command("list")
 def list_(store: StoreFolder = None, as_json: AsJson = False) -> None:
     """List every run, the one that wrote last at the end."""
-    from lmray.artifacts.runs import list_runs
-    from lmray.artifacts.store import open_store
+    from lmray.runs.listing import list_runs
+    from lmray.storage.store import open_store
 
     found = list_runs(open_store(store))
     text = table(HEAD, [[_words(run)[key] for key in HEAD] for run in found]) if found else "nothing ran there yet"
@@ -38,8 +38,8 @@ def show(
     as_json: AsJson = False,
 ) -> None:
     """Show how far a run came, its metrics and the artifact it kept."""
-    from lmray.artifacts.runs import find_run
-    from lmray.artifacts.store import open_store
+    from lmray.runs.listing import find_run
+    from lmray.storage.store import open_store
 
     opened = open_store(store)
     found = find_run(opened, run)
@@ -58,8 +58,8 @@ def remove(
     as_json: AsJson = False,
 ) -> None:
     """Remove runs with their checkpoints. Says how much it frees, and asks. Artifacts that they kept stay."""
-    from lmray.artifacts.runs import find_run, remove_run
-    from lmray.artifacts.store import open_store
+    from lmray.runs.listing import find_run, remove_run
+    from lmray.storage.store import open_store
 
     opened = open_store(store)
     found = [find_run(opened, name) for name in dict.fromkeys(runs)]

@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING
 import tokenizers
 import transformers
 
-from lmray.artifacts.files import folder_digests, sha256_json
 from lmray.data.base import Example
 from lmray.data.control_tokens import get_control_tokens
 from lmray.data.entries import entry, map_arrays, save_arrays
@@ -24,6 +23,7 @@ from lmray.data.rules import Rules
 from lmray.data.stored import examples_digest, once, places
 from lmray.data.table import Part, Table
 from lmray.data.tokenise import TokenisedData, tokenised_parts
+from lmray.storage.files import folder_digests, sha256_json
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

@@ -12,11 +12,11 @@ from urllib.parse import unquote, urlsplit
 import fsspec
 from filelock import FileLock
 
-from lmray.artifacts.files import temporary_beside
 from lmray.config.places import cache_root
 from lmray.data.encodings import kind_of
 from lmray.data.files import SUFFIXES, TABLES
 from lmray.errors import DataError
+from lmray.storage.files import temporary_beside
 
 _URL = re.compile(r"[a-z][a-z0-9+.-]*://", re.IGNORECASE)
 _VERSION_KEYS = ("ETag", "etag", "Content-MD5", "md5Hash", "Last-Modified", "LastModified", "mtime", "size")

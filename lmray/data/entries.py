@@ -18,10 +18,10 @@ import torch
 from filelock import FileLock
 from safetensors import SafetensorError, safe_open
 
-from lmray.artifacts.files import fsync, read_sealed, seal, temporary_beside
 from lmray.config.places import cache_root
 from lmray.errors import ArtifactError, CapacityError
 from lmray.models.tensors import save_tensors
+from lmray.storage.files import fsync, read_sealed, seal, temporary_beside
 
 Found = TypeVar("Found")
 

@@ -15,7 +15,6 @@ from typing import Any
 
 import numpy as np
 
-from lmray.artifacts.files import sha256_file, sha256_json
 from lmray.config import dump
 from lmray.data.bad_rows import BadRows, BadRowsFound, LeftOut
 from lmray.data.base import Example, Row, check_sides_differ
@@ -34,6 +33,7 @@ from lmray.data.template import CALLED, OFFERED, RESULT, beyond_text
 from lmray.data.unused_columns import UnusedColumns
 from lmray.errors import DataError
 from lmray.metrics.counter import Counter
+from lmray.storage.files import sha256_file, sha256_json
 
 PARTS = "parts.safetensors"
 MAX_NAMED = 3

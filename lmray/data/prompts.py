@@ -17,7 +17,6 @@ from typing import Any
 
 import numpy as np
 
-from lmray.artifacts.files import sha256_json
 from lmray.config import dump
 from lmray.data.base import Mapping as RowMapping
 from lmray.data.base import Prompt, Row
@@ -32,6 +31,7 @@ from lmray.data.template import beyond_text
 from lmray.data.turns import kind, read_column
 from lmray.errors import DataError
 from lmray.metrics.counter import Counter
+from lmray.storage.files import sha256_json
 
 ROWS, STARTS = "prompts.jsonl", "starts.safetensors"
 

@@ -10,8 +10,6 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
-from lmray.artifacts.files import sha256_file
-from lmray.artifacts.wheels import wheel_folder
 from lmray.config import dump
 from lmray.config.paths import BESIDE, files_matching, is_relative
 from lmray.data.base import Mapping, Row
@@ -24,6 +22,8 @@ from lmray.data.folder_splits import Split, select_split
 from lmray.data.modules import PREFIX as MODULE_PREFIX
 from lmray.data.modules import module_file, module_texts
 from lmray.errors import ArtifactError, DataError
+from lmray.storage.files import sha256_file
+from lmray.storage.wheels import wheel_folder
 
 HUB = "hf:"
 """What an id of a data set on the Hub begins with."""

@@ -8,7 +8,6 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
-from lmray.artifacts.files import write_atomic
 from lmray.data.base import Example
 from lmray.data.control_tokens import decode_output, find_prompt_block
 from lmray.data.tokenise import prompt_ids
@@ -16,6 +15,7 @@ from lmray.engines.native import generate
 from lmray.job import EvaluateArgs
 from lmray.models.load import stop_token_ids
 from lmray.models.precision import computing
+from lmray.storage.files import write_atomic
 
 if TYPE_CHECKING:
     import torch

@@ -9,8 +9,6 @@ from pathlib import Path
 from typing import Any
 
 from lmray.artifacts.artifact import KINDS, Artifacts
-from lmray.artifacts.files import read_json
-from lmray.artifacts.store import open_store
 from lmray.config import Document, decode, dump
 from lmray.config.reader import parse_value
 from lmray.errors import ArtifactError, ConfigError
@@ -18,6 +16,8 @@ from lmray.job import EvaluateJob
 from lmray.models.chat import Chat
 from lmray.models.rope import RopeScaling
 from lmray.models.source import ARTIFACT
+from lmray.storage.files import read_json
+from lmray.storage.store import open_store
 
 BASE = "base"
 """The target that is the base model alone."""

@@ -6,12 +6,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from lmray.artifacts.files import write_atomic
 from lmray.context import Result
 from lmray.evaluate.answers import Answer
 from lmray.evaluate.page import INTERVALS, answer_block, delta_text, shade, shown_names, value_text
 from lmray.metrics.names import metric
 from lmray.metrics.page import Cell, heading, number, page, paragraph, table
+from lmray.storage.files import write_atomic
 from lmray.units import human_seconds
 
 NUM_ANSWERS = 50

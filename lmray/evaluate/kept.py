@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from lmray.artifacts.files import sha256_json, write_json
+from lmray.storage.files import sha256_json, write_json
 
 FILES = "measured-*.json"
 

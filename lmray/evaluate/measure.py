@@ -7,7 +7,6 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from lmray.artifacts.files import sha256_json
 from lmray.data.base import Example
 from lmray.data.batch import Packed
 from lmray.data.reasoning import split_reasoning
@@ -19,6 +18,7 @@ from lmray.evaluate.loss import example_losses
 from lmray.job import EvaluateArgs
 from lmray.metrics.progress_state import Progress, untold
 from lmray.models.load import pad_token_id
+from lmray.storage.files import sha256_json
 from lmray.tasks.base import Scored, Task
 
 if TYPE_CHECKING:

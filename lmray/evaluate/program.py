@@ -13,7 +13,6 @@ import torch
 import yaml
 from peft import PeftModel
 
-from lmray.artifacts.files import folder_digests, write_atomic, write_json
 from lmray.config import dump, identity
 from lmray.context import Result, RunContext
 from lmray.data.base import Example
@@ -40,6 +39,7 @@ from lmray.models.precision import resolve_dtype
 from lmray.models.quantised import check_unquantised
 from lmray.models.rope import RopeScaling, check_positions
 from lmray.models.source import FoundModel, find_model, model_of
+from lmray.storage.files import folder_digests, write_atomic, write_json
 
 RESULT = "result.json"
 

@@ -12,13 +12,13 @@ from pathlib import Path
 
 from lmray.artifacts.artifact import Artifacts
 from lmray.artifacts.evaluations import Evaluation, Evaluations
-from lmray.artifacts.files import sha256_json
-from lmray.artifacts.store import open_store
 from lmray.config import identity
 from lmray.errors import ConfigError, did_you_mean
 from lmray.job import EvaluateJob, Target
 from lmray.metrics.names import metric
 from lmray.models.source import ARTIFACT
+from lmray.storage.files import sha256_json
+from lmray.storage.store import open_store
 
 AHEAD_S = 3600.0
 """So far clocks of a cluster may lie apart."""

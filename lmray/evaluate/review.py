@@ -17,11 +17,11 @@ from importlib.resources import files
 from pathlib import Path
 from typing import Any
 
-from lmray.artifacts.files import sha256_json, write_atomic, write_json
 from lmray.errors import ArtifactError, DataError
 from lmray.evaluate.answers import Answer, read_answers, sample_evenly
 from lmray.evaluate.confidence import reference_label
 from lmray.metrics.page import page
+from lmray.storage.files import sha256_json, write_atomic, write_json
 
 KEY = "review-key.json"
 RESULT = "result.json"

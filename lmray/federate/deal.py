@@ -6,13 +6,13 @@ import json
 from collections.abc import Sequence
 from typing import Any
 
-from lmray.artifacts.files import write_atomic
 from lmray.data.base import Example
 from lmray.data.examples import read_examples
 from lmray.data.split import question_group
 from lmray.errors import DataError
 from lmray.federate.jobs import dealt_file
 from lmray.job import FederateJob
+from lmray.storage.files import write_atomic
 
 
 def deal(job: FederateJob) -> None:

@@ -8,13 +8,13 @@ from pathlib import Path
 from typing import Any
 
 from lmray.aggregators.base import Aggregator
-from lmray.artifacts.home import run_home
 from lmray.components import AGGREGATORS, TASKS
 from lmray.config import dump
 from lmray.errors import LmrayError
 from lmray.job import EvaluateJob, FederateJob, Site, Target, TrainJob
 from lmray.job.stored import begun_job, check_same
 from lmray.models.workers import ONE
+from lmray.runs.storage import run_home
 
 FILE = "job.yaml"
 PLACEMENT = ("name", "storage", "rounds", "protect", "job.name", "job.storage", "job.output", "job.evaluate")

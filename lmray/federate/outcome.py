@@ -8,8 +8,6 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.artifacts.files import replace_folder, sha256_json, write_json
-from lmray.artifacts.store import open_store
 from lmray.config import identity
 from lmray.context import Result
 from lmray.errors import LmrayError
@@ -21,6 +19,8 @@ from lmray.federate.report import write_report
 from lmray.federate.setting import Setting
 from lmray.job import FederateJob
 from lmray.models.changes import CONFIG, WEIGHTS
+from lmray.storage.files import replace_folder, sha256_json, write_json
+from lmray.storage.store import open_store
 
 RESULT = "result.json"
 

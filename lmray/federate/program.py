@@ -21,8 +21,6 @@ from typing import Any, Protocol
 import yaml
 
 from lmray.aggregators.base import Update
-from lmray.artifacts.files import read_json, write_atomic, write_json
-from lmray.artifacts.home import run_home
 from lmray.config import dump
 from lmray.context import Result
 from lmray.errors import LmrayError
@@ -47,6 +45,8 @@ from lmray.federate.setting import Setting
 from lmray.federate.standing import Heard, asked, next_standing
 from lmray.federate.together import Sent, named, way_of
 from lmray.job import FederateJob, Site
+from lmray.runs.storage import run_home
+from lmray.storage.files import read_json, write_atomic, write_json
 from lmray.units import human_seconds
 
 PLAN = "plan.json"

@@ -13,7 +13,7 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal
 
-from lmray.artifacts.files import write_json
+from lmray.storage.files import write_json
 
 ROUNDS, ROUND, TOGETHER, ADAPTER = "rounds", "round.json", "together", "adapter"
 State = Literal["counted", "refused", "failed", "late"]

@@ -8,7 +8,6 @@ from pathlib import Path
 from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator
 
-from lmray.artifacts.files import write_atomic
 from lmray.context import Result
 from lmray.federate.plan import plans_in
 from lmray.federate.privacy import epsilon
@@ -16,6 +15,7 @@ from lmray.federate.record import Part, Round
 from lmray.job import FederateJob
 from lmray.metrics.page import Cell, cards, heading, number, page, paragraph, picture, table
 from lmray.metrics.plots import png_of, set_fonts
+from lmray.storage.files import write_atomic
 from lmray.units import human_bytes, human_seconds
 
 STATES = {"counted": "", "refused": "refused", "failed": "failed", "late": "late"}

@@ -12,8 +12,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from lmray.artifacts.files import read_json, sha256_json, write_atomic, write_json
-from lmray.artifacts.home import run_home
 from lmray.data.cache import tokenizer_digest
 from lmray.errors import RemoteError
 from lmray.evaluate.program import prepare_evaluation
@@ -26,6 +24,8 @@ from lmray.models.load import load_tokenizer
 from lmray.models.machine import Machine, settle
 from lmray.models.source import FoundModel
 from lmray.programs import placed_here, run
+from lmray.runs.storage import run_home
+from lmray.storage.files import read_json, sha256_json, write_atomic, write_json
 from lmray.train.identity import begun
 from lmray.train.model import free_memory
 from lmray.train.part import Part

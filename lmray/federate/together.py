@@ -23,7 +23,6 @@ import torch
 from safetensors.torch import load, load_file, save
 
 from lmray.aggregators.base import Aggregator, Update
-from lmray.artifacts.files import write_atomic, write_json
 from lmray.federate.jobs import rule_of
 from lmray.federate.messages import Ask
 from lmray.federate.privacy import noisy_mean
@@ -40,6 +39,7 @@ from lmray.models.changes import (
     write_changes,
 )
 from lmray.ops.low_rank_mean import LowRank, stacked
+from lmray.storage.files import write_atomic, write_json
 
 
 @dataclass(frozen=True)

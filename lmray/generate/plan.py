@@ -8,10 +8,6 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, TypeGuard
 
-from lmray.artifacts.anew import HINT
-from lmray.artifacts.files import check_writable, read_json, sha256_json
-from lmray.artifacts.same_plan import check_same_plan, is_same_plan
-from lmray.artifacts.store import run_folder
 from lmray.config import identity
 from lmray.data.prompts import Questions, read_questions
 from lmray.data.template import make_room
@@ -23,6 +19,10 @@ from lmray.models.adapters import FoundAdapter, find_adapter
 from lmray.models.load import load_empty_model, load_tokenizer
 from lmray.models.quantised import check_quantised, check_unquantised
 from lmray.models.source import FoundModel, model_of
+from lmray.runs.archive import HINT
+from lmray.runs.resume_check import check_same_plan, is_same_plan
+from lmray.storage.files import check_writable, read_json, sha256_json
+from lmray.storage.store import run_folder
 
 PLAN = "plan.json"
 OWNER = "run.json"

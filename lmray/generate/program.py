@@ -11,8 +11,6 @@ from typing import Any
 
 import yaml
 
-from lmray.artifacts.files import MANIFEST, read_json, sha256_json, write_atomic, write_json
-from lmray.artifacts.store import run_folder
 from lmray.config import dump
 from lmray.context import Result, RunContext
 from lmray.errors import LmrayError
@@ -32,6 +30,8 @@ from lmray.job import GenerateJob
 from lmray.metrics.display import Display, Standing
 from lmray.metrics.events import EventLog
 from lmray.models.cuda import device_for
+from lmray.storage.files import MANIFEST, read_json, sha256_json, write_atomic, write_json
+from lmray.storage.store import run_folder
 
 RESULT = "result.json"
 Workers = Callable[[GenerateJob, GeneratePlan, Sequence[int]], Iterator[ShardRecord]]

@@ -18,8 +18,8 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from lmray.artifacts.files import remove_abandoned, sha256_file, write_atomic, write_json
 from lmray.errors import LmrayError
+from lmray.storage.files import remove_abandoned, sha256_file, write_atomic, write_json
 
 SCHEMA = pa.schema(
     [

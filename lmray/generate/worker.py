@@ -10,7 +10,6 @@ from typing import Any
 
 from transformers import PreTrainedTokenizerBase
 
-from lmray.artifacts.store import run_folder
 from lmray.data.base import Prompt
 from lmray.data.control_tokens import decode_output
 from lmray.data.detokenise import AnswerText
@@ -34,6 +33,7 @@ from lmray.job import GenerateJob
 from lmray.models.load import stop_token_ids
 from lmray.models.machine import keep_few_products
 from lmray.models.precision import resolve_dtype
+from lmray.storage.store import run_folder
 
 PAUSES_S = (1.0, 5.0, 15.0, 45.0)
 """Before a server that is busy is asked again."""

@@ -8,10 +8,10 @@ from typing import Any, TypeVar
 
 import yaml
 
-from lmray.artifacts.anew import HINT
 from lmray.config import Document, decode, identity
 from lmray.errors import ConfigError
 from lmray.job.base import Job
+from lmray.runs.archive import HINT
 
 AnyJob = TypeVar("AnyJob", bound=Job)
 

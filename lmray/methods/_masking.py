@@ -14,7 +14,6 @@ from typing import Any, ClassVar
 
 import torch
 
-from lmray.artifacts.files import sha256_json
 from lmray.data.batch import Batch
 from lmray.methods._distill import distilled
 from lmray.methods.base import Companion, Gradients, Objective, Policy, Ranks
@@ -26,6 +25,7 @@ from lmray.pruning.record import Counts, KeptUnits, record_of
 from lmray.pruning.search import Decider
 from lmray.pruning.shrink import num_parameters, shrunk
 from lmray.pruning.structure import KINDS, Structure
+from lmray.storage.files import sha256_json
 
 RECORDED = {
     "remaining": "prune.remaining",

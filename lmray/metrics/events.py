@@ -14,7 +14,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from lmray.artifacts.files import write_atomic, write_json
+from lmray.storage.files import write_atomic, write_json
 
 ATTEMPTS = "attempts.json"
 FACTS = ("step", "time", "attempt", "world_size", "replayed")

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from lmray.artifacts.files import temporary_beside
+from lmray.storage.files import temporary_beside
 from lmray.units import human_seconds, read_seconds
 
 FILE = "progress.json"

@@ -7,13 +7,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.artifacts.files import folder_digests, sha256_json
-from lmray.artifacts.store import open_store
 from lmray.errors import ArtifactError
 from lmray.models.adapter_vocabulary import read_vocabulary
 from lmray.models.chat import Chat, check_same_chat
 from lmray.models.rope import RopeScaling, check_same_scaling
 from lmray.models.source import FoundModel, check_readable
+from lmray.storage.files import folder_digests, sha256_json
+from lmray.storage.store import open_store
 
 WEIGHTS = "adapter_model.safetensors"
 

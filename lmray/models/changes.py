@@ -14,10 +14,10 @@ from peft.utils.other import get_pattern_key
 from safetensors.torch import load, load_file, save
 from torch.nn.functional import linear, pad
 
-from lmray.artifacts.files import write_json
 from lmray.errors import ArtifactError
 from lmray.models.tensors import save_tensors
 from lmray.ops.low_rank_mean import LowRank
+from lmray.storage.files import write_json
 
 CONFIG, WEIGHTS = "adapter_config.json", "adapter_model.safetensors"
 PREFIX = "base_model.model."

@@ -14,13 +14,13 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from lmray.artifacts.files import build_once, read_json, sha256_file, sha256_json, write_json
 from lmray.config.places import cache_root
 from lmray.errors import ConfigError, did_you_mean
 from lmray.models.chat import FACTS, TEXT_TOKENS, Chat
 from lmray.models.hub_models import list_weight_files
 from lmray.models.load import load_tokenizer, stop_token_ids_in
 from lmray.models.new_rows import write_rows
+from lmray.storage.files import build_once, read_json, sha256_file, sha256_json, write_json
 
 VERSION = "chat-2"
 """Folder of such folders; a new number where they are made otherwise."""

@@ -7,7 +7,6 @@ import tempfile
 from pathlib import Path
 
 from lmray.artifacts.artifact import Artifact, Artifacts
-from lmray.artifacts.files import move_folder
 from lmray.errors import ArtifactError
 from lmray.metrics.progress_state import Progress, untold
 from lmray.models.gguf_writer import TYPES, check_architecture, write_gguf
@@ -15,6 +14,7 @@ from lmray.models.merge import PRUNING, write_merged
 from lmray.models.rope import RopeScaling
 from lmray.models.source import find_base
 from lmray.models.watched import writing
+from lmray.storage.files import move_folder
 
 FORMATS = ("hf", "peft", "gguf")
 DTYPES = ("auto", "float32", "bfloat16")

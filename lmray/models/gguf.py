@@ -9,9 +9,9 @@ from pathlib import Path
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from lmray.artifacts.files import replace_folder
 from lmray.models.gguf_rope import read_rope_scaling
 from lmray.models.quiet import quiet
+from lmray.storage.files import replace_folder
 
 
 def convert_gguf(gguf: Path, folder: Path) -> None:

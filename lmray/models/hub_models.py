@@ -21,12 +21,12 @@ from huggingface_hub.errors import GatedRepoError
 from huggingface_hub.utils.tqdm import are_progress_bars_disabled, disable_progress_bars, enable_progress_bars
 from safetensors import safe_open
 
-from lmray.artifacts.files import read_json, write_json
-from lmray.artifacts.patience import say_on_stderr
 from lmray.config.places import cache_root
 from lmray.errors import ArtifactError, LmrayError, RemoteError
 from lmray.models.disk import DiskNeed, check_disk, count_bytes
 from lmray.models.hub import LOG_IN
+from lmray.storage.files import read_json, write_json
+from lmray.storage.retry import say_on_stderr
 
 T = TypeVar("T")
 SMALL = ("*.json", "*.jinja", "*.model", "*.txt")

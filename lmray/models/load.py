@@ -20,7 +20,6 @@ from transformers import (
 )
 from transformers.utils.hub import CHAT_TEMPLATE_FILE
 
-from lmray.artifacts.files import read_json
 from lmray.errors import ArtifactError, ConfigError
 from lmray.models.apart import FLASH, INSTALL_FLASH
 from lmray.models.chat import FACTS, PARSES_SPECIAL_TOKENS
@@ -32,6 +31,7 @@ from lmray.models.quantised import check_unquantised, keep_layout, quantization_
 from lmray.models.quiet import quiet
 from lmray.models.rope import RopeScaling
 from lmray.models.rope_by_example import follow_examples
+from lmray.storage.files import read_json
 
 
 def load_model(

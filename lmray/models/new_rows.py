@@ -15,10 +15,10 @@ import torch
 from safetensors import safe_open
 from safetensors.torch import save_file
 
-from lmray.artifacts.files import write_json
 from lmray.errors import ArtifactError
 from lmray.models.hub_models import fetch_weights, read_weight_map
 from lmray.models.load import load_empty_model
+from lmray.storage.files import write_json
 
 
 def write_rows(

@@ -10,13 +10,13 @@ from typing import Any
 from huggingface_hub import HfApi, constants, get_token
 
 from lmray.artifacts.artifact import Artifact, Artifacts
-from lmray.artifacts.files import write_json
 from lmray.errors import ArtifactError
 from lmray.metrics.progress_state import Progress, untold
 from lmray.models.card import Card
 from lmray.models.export import check_words, export
 from lmray.models.foreign.folder import KINDS, TOKENIZER
 from lmray.models.hub import HUB, LOG_IN, XET, HubPlace, told
+from lmray.storage.files import write_json
 
 WRITTEN = (*(name for kind in KINDS for name in (kind.config, *kind.kept)), *TOKENIZER, "*.gguf")
 """What a push may write, and removes where an earlier one left it."""

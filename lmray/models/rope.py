@@ -19,9 +19,9 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field, ValidationInfo, field_validator, model_validator
 
-from lmray.artifacts.files import write_json
 from lmray.config import Config
 from lmray.errors import ArtifactError, ConfigError
+from lmray.storage.files import write_json
 
 DYNAMIC, LONGROPE = "dynamic", "longrope"
 """Types whose frequencies depend on the length of a sequence."""

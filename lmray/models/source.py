@@ -19,9 +19,6 @@ from huggingface_hub.errors import HfHubHTTPError, HFValidationError, LocalEntry
 from safetensors import SafetensorError, safe_open
 
 from lmray.artifacts.artifact import Artifact, Artifacts
-from lmray.artifacts.files import build_once, sha256_file, sha256_json, write_atomic
-from lmray.artifacts.store import open_store
-from lmray.artifacts.wheels import wheel_folder
 from lmray.config.paths import BESIDE
 from lmray.config.places import cache_root
 from lmray.errors import ArtifactError
@@ -34,6 +31,9 @@ from lmray.models.load import has_template
 from lmray.models.merge import changes_tied_ends, write_merged
 from lmray.models.rope import RopeScaling
 from lmray.models.spec import ModelSpec
+from lmray.storage.files import build_once, sha256_file, sha256_json, write_atomic
+from lmray.storage.store import open_store
+from lmray.storage.wheels import wheel_folder
 
 WEIGHTS = (".gguf", ".safetensors")
 PICKLES = ("*.bin", "*.pt", "*.pth", "*.pkl", "*.ckpt")

@@ -12,8 +12,8 @@ from typing import Any
 import torch
 from safetensors.torch import load_file, save_file
 
-from lmray.artifacts.files import fsync, temporary_beside, write_json
 from lmray.errors import CheckpointError
+from lmray.storage.files import fsync, temporary_beside, write_json
 
 
 def save_tensors(tensors: Mapping[str, torch.Tensor], path: Path) -> None:

@@ -8,12 +8,12 @@ from typing import Any
 
 from ray.job_submission import JobSubmissionClient
 
-from lmray.artifacts.patience import say_on_stderr
 from lmray.errors import RemoteError
 from lmray.on_ray.job_client import ask
 from lmray.on_ray.parent import check_fits
 from lmray.on_ray.records import NODES, is_autoscaled, machines
 from lmray.scheduling.queue import Cluster, Needs
+from lmray.storage.retry import say_on_stderr
 
 VERSIONS, STATUS = "/api/v0/cluster_metadata", "/api/cluster_status"
 OLDEST = {"Python": ("pythonVersion", "3.11"), "Ray": ("rayVersion", "2.60")}

@@ -15,12 +15,12 @@ from pathlib import Path
 
 import ray.train
 
-from lmray.artifacts.home import FolderHome, Home
-from lmray.artifacts.patience import Patience
 from lmray.context import WRITER_LOCK, WRITER_WAIT_S
 from lmray.on_ray.metrics import RunGauges
 from lmray.on_ray.notices import say_to_driver
 from lmray.on_ray.preemption import PreemptionNotice
+from lmray.runs.storage import FolderHome, Home
+from lmray.storage.retry import Patience
 from lmray.train.group import GroupContext
 
 

@@ -10,8 +10,6 @@ from typing import Any
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from lmray.artifacts.files import check_writable
-from lmray.artifacts.home import run_home
 from lmray.context import Result
 from lmray.errors import RemoteError
 from lmray.evaluate.program import prepare_evaluation
@@ -23,7 +21,9 @@ from lmray.on_ray.placement import to_options
 from lmray.on_ray.records import to_machine
 from lmray.on_ray.reservation import has_nodes, placed, reserve_workers
 from lmray.programs import in_this_process
+from lmray.runs.storage import run_home
 from lmray.scheduling.queue import Needs, to_needs
+from lmray.storage.files import check_writable
 
 POLL_S = 1.0
 STOP_TIMEOUT_S = 10.0

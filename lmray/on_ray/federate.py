@@ -13,10 +13,6 @@ from typing import Any
 import ray
 from ray.exceptions import RayActorError, RayError
 
-from lmray.artifacts.files import check_writable
-from lmray.artifacts.home import Home, home_of, run_home
-from lmray.artifacts.patience import Patience
-from lmray.artifacts.store import open_store
 from lmray.context import Result
 from lmray.errors import CapacityError, RemoteError
 from lmray.federate.deal import deal
@@ -34,7 +30,11 @@ from lmray.on_ray.failures import error_inside, reason
 from lmray.on_ray.reservation import reserve
 from lmray.on_ray.resources import cluster_machines
 from lmray.on_ray.seats import RaySeat
+from lmray.runs.storage import Home, home_of, run_home
 from lmray.scheduling.queue import needs
+from lmray.storage.files import check_writable
+from lmray.storage.retry import Patience
+from lmray.storage.store import open_store
 
 
 def federate(job: FederateJob, *, progress: bool = True) -> Result:

@@ -21,8 +21,6 @@ import ray.data
 from ray.data import ActorPoolStrategy, DataContext
 
 from lmray import errors
-from lmray.artifacts.home import run_home
-from lmray.artifacts.patience import Patience
 from lmray.context import Result
 from lmray.errors import LmrayError
 from lmray.generate.plan import GeneratePlan, check_begin, continued, make_plan, prepare_answers
@@ -37,7 +35,9 @@ from lmray.on_ray.cluster import connected
 from lmray.on_ray.folder import in_folder
 from lmray.on_ray.placement import to_options
 from lmray.on_ray.reservation import reserve_workers
+from lmray.runs.storage import run_home
 from lmray.scheduling.queue import to_needs
+from lmray.storage.retry import Patience
 
 
 def generate(job: GenerateJob, *, progress: bool = True) -> Result:

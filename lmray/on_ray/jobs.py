@@ -20,7 +20,6 @@ import yaml
 from ray.job_submission import JobDetails, JobSubmissionClient, JobType
 
 import lmray
-from lmray.artifacts.files import sha256_json
 from lmray.config import dump
 from lmray.context import Result
 from lmray.errors import ConfigError, RemoteError, did_you_mean
@@ -31,6 +30,7 @@ from lmray.on_ray.job_client import connect, speaking, start_job
 from lmray.on_ray.parent import DEFAULT_RETRIES, RETRIES
 from lmray.on_ray.portable import portable
 from lmray.scheduling.queue import needs
+from lmray.storage.files import sha256_json
 
 ENTRYPOINT = "exec python -m lmray run job.yaml --json"
 STOP_WAIT_S = 120

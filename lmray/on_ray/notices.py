@@ -8,9 +8,9 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-from lmray.artifacts.patience import say_on_stderr
 from lmray.metrics.polling import looking
 from lmray.on_ray.private import pop_messages, put_message
+from lmray.storage.retry import say_on_stderr
 
 POLL_S = 1.0
 NAMESPACE = b"lmray"

@@ -18,9 +18,6 @@ import torch
 from lmray.alone.parent import signals_given
 from lmray.alone.place import cores_here
 from lmray.alone.spawn import in_named_process
-from lmray.artifacts.files import check_writable
-from lmray.artifacts.home import run_home
-from lmray.artifacts.patience import Patience
 from lmray.context import LocalContext, Result
 from lmray.job import Job, PipelineJob
 from lmray.on_ray.run import run
@@ -28,6 +25,9 @@ from lmray.pipeline.graph import graph_lines
 from lmray.pipeline.program import Surroundings
 from lmray.pipeline.program import pipeline as pipeline_program
 from lmray.pipeline.room import Share, fits, share_of
+from lmray.runs.storage import run_home
+from lmray.storage.files import check_writable
+from lmray.storage.retry import Patience
 
 
 def pipeline(job: PipelineJob, *, progress: bool = True) -> Result:

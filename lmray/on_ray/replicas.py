@@ -20,7 +20,6 @@ from ray.exceptions import RayActorError, RayError, RayTaskError
 from ray.serve.exceptions import BackPressureError, DeploymentUnavailableError, RayServeException
 from ray.serve.handle import DeploymentHandle
 
-from lmray.artifacts.store import open_store
 from lmray.engines._native.loading import load_for
 from lmray.engines.base import EngineConfig, Request, Sampling, TokenEvent
 from lmray.errors import CapacityError, LmrayError, RemoteError
@@ -43,6 +42,7 @@ from lmray.serve.plan import ServePlan, check_out, check_out_engine
 from lmray.serve.replica.gathered import gathered
 from lmray.serve.replica.live import LiveEngine
 from lmray.serve.watch.monitor import Monitoring
+from lmray.storage.store import open_store
 
 ENGINE = "engine"
 """Name of the deployment of engine replicas, in each application."""

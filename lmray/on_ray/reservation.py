@@ -16,14 +16,14 @@ from ray.util.placement_group import placement_group, remove_placement_group
 
 from lmray.alone.child import Child
 from lmray.alone.place import placed as placed_on
-from lmray.artifacts.home import Home
-from lmray.artifacts.patience import say_on_stderr
 from lmray.errors import CapacityError, RemoteError
 from lmray.metrics.polling import looking
 from lmray.on_ray.cluster import cluster_resources, read_cluster
 from lmray.on_ray.parent import check_fits, check_node_timeout
 from lmray.on_ray.placement import count_workers, to_bundle
+from lmray.runs.storage import Home
 from lmray.scheduling.queue import PLACED, WAITS, Cluster, Needs, to_needs
+from lmray.storage.retry import say_on_stderr
 
 POLL_S = 1
 QUIET_S = 3.0

@@ -17,12 +17,12 @@ from typing import Any
 
 from lmray.alone.child import Child
 from lmray.alone.kinds import runs_alone
-from lmray.artifacts.anew import set_aside
-from lmray.artifacts.home import Home, run_home
-from lmray.artifacts.patience import say_on_stderr
 from lmray.context import Result
 from lmray.job import Job
 from lmray.on_ray.failures import unwrapped
+from lmray.runs.archive import set_aside
+from lmray.runs.storage import Home, run_home
+from lmray.storage.retry import say_on_stderr
 
 
 def run(job: Job, *, progress: bool = True, again: Callable[[], Job] | None = None, anew: bool = False) -> Result:

@@ -11,13 +11,13 @@ from queue import SimpleQueue
 from typing import Any
 
 from lmray.alone.child import Child
-from lmray.artifacts.patience import say_on_stderr
 from lmray.context import Result
 from lmray.errors import ConfigError, LmrayError, RemoteError
 from lmray.job import Job, ServeJob
 from lmray.on_ray.cluster import connected
 from lmray.on_ray.run import handling
 from lmray.serve.prepare import prepare_endpoint
+from lmray.storage.retry import say_on_stderr
 
 _LOG = logging.getLogger(__name__)
 

@@ -12,10 +12,6 @@ from typing import Any
 import ray
 from ray import tune
 
-from lmray.artifacts.files import check_writable
-from lmray.artifacts.home import run_home
-from lmray.artifacts.patience import Patience
-from lmray.artifacts.store import open_store
 from lmray.context import Result
 from lmray.job import EvaluateJob, Resources, SweepJob
 from lmray.models.machine import Machine, this_machine
@@ -30,7 +26,11 @@ from lmray.on_ray.resources import cluster_machines
 from lmray.on_ray.searchers import check_searcher, make_proposer
 from lmray.on_ray.trials import Program, SweepTrial, needs_ray_train
 from lmray.programs import placed_here, run
+from lmray.runs.storage import run_home
 from lmray.scheduling.queue import Needs, to_needs
+from lmray.storage.files import check_writable
+from lmray.storage.retry import Patience
+from lmray.storage.store import open_store
 from lmray.sweep.choice import picked
 from lmray.sweep.jobs import check_sweep, job_of
 from lmray.sweep.program import finished

@@ -23,8 +23,6 @@ from ray.train.torch import get_device
 from ray.util.placement_group import placement_group_table
 
 from lmray.alone.parent import STOPPING
-from lmray.artifacts.files import check_writable
-from lmray.artifacts.home import Home, run_home
 from lmray.context import Result
 from lmray.errors import CheckpointError, LmrayError, OutOfMemoryError, RemoteError
 from lmray.job import Resources, TrainJob
@@ -44,7 +42,9 @@ from lmray.on_ray.rendezvous import Rendezvous
 from lmray.on_ray.reservation import report_waiting, reserve_workers
 from lmray.on_ray.resources import cluster_machines
 from lmray.programs import run
+from lmray.runs.storage import Home, run_home
 from lmray.scheduling.queue import Needs, to_needs
+from lmray.storage.files import check_writable
 from lmray.train.group import join_process_group
 from lmray.train.hang import hang_error
 from lmray.train.identity import begun

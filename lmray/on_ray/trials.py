@@ -21,9 +21,6 @@ import ray
 from ray import tune
 
 from lmray.alone.spawn import in_logged_process
-from lmray.artifacts.files import read_json, write_json
-from lmray.artifacts.home import run_home
-from lmray.artifacts.store import open_store
 from lmray.context import Result
 from lmray.errors import ConfigError
 from lmray.job import Resources, SweepJob, TrainJob
@@ -36,7 +33,10 @@ from lmray.on_ray.folder import in_folder
 from lmray.on_ray.notices import say_to_driver
 from lmray.on_ray.placement import to_bundle
 from lmray.programs import placed_here, run
+from lmray.runs.storage import run_home
 from lmray.scheduling.queue import to_needs
+from lmray.storage.files import read_json, write_json
+from lmray.storage.store import open_store
 from lmray.sweep.step import advance
 from lmray.train.model import free_memory
 from lmray.train.prepare import PreparedTraining, prepare_training, prepared_by

@@ -8,13 +8,13 @@ from contextlib import suppress
 from typing import Any
 
 from lmray.artifacts.artifact import Artifact, Artifacts
-from lmray.artifacts.store import open_store
 from lmray.errors import ConfigError
 from lmray.evaluate.recheck import recheck, standings, versions
 from lmray.job import EvaluateJob, Job, PipelineJob
 from lmray.job.gate import Gate
 from lmray.job.graph import artifact_of, references
 from lmray.pipeline.record import Verdict
+from lmray.storage.store import open_store
 
 STAGE = "production"
 

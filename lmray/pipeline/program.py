@@ -12,8 +12,6 @@ from typing import Any
 
 import yaml
 
-from lmray.artifacts.files import write_atomic, write_json
-from lmray.artifacts.patience import say_on_stderr
 from lmray.config import Config, dump
 from lmray.context import Result, RunContext
 from lmray.job import Job, PipelineJob
@@ -24,6 +22,8 @@ from lmray.pipeline.report import write_report
 from lmray.pipeline.resolve import filled, key_of, step_job
 from lmray.pipeline.step import Doing, described, do, passed_before
 from lmray.programs import Runner
+from lmray.storage.files import write_atomic, write_json
+from lmray.storage.retry import say_on_stderr
 from lmray.units import human_seconds
 
 LOOK_S = 0.2

@@ -8,9 +8,9 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from lmray.artifacts.anew import HINT
-from lmray.artifacts.files import read_json, write_json
 from lmray.errors import ArtifactError
+from lmray.runs.archive import HINT
+from lmray.storage.files import read_json, write_json
 
 STEPS = "steps"
 WAITING, RUNNING, SUCCEEDED, FAILED, STOPPED = "waiting", "running", "succeeded", "failed", "stopped"

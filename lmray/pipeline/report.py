@@ -8,13 +8,13 @@ from html import escape
 from pathlib import Path
 from urllib.parse import quote
 
-from lmray.artifacts.files import write_atomic
 from lmray.config import dump
 from lmray.job import PipelineJob
 from lmray.metrics.names import METRICS
 from lmray.metrics.page import Cell, heading, number, page, paragraph, table, verbatim
 from lmray.pipeline.graph import graph_lines, picture
 from lmray.pipeline.record import StepRecord
+from lmray.storage.files import write_atomic
 from lmray.units import human_seconds
 
 REPORTS = ("report.html", "comparison.html", "sweep.png")

@@ -7,13 +7,13 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, TypeVar
 
-from lmray.artifacts.files import sha256_json
-from lmray.artifacts.store import run_folder
 from lmray.config import Config, Document, decode, dump, identity
 from lmray.config.paths import entry_file, files_matching, paths
 from lmray.context import Result
 from lmray.job import Job, PipelineJob
 from lmray.job.graph import REFERENCE, references
+from lmray.storage.files import sha256_json
+from lmray.storage.store import run_folder
 
 C = TypeVar("C", bound=Config)
 PLACEMENT = ("name", "storage", "resources", "sharding", "report_to", "max_concurrent_trials")

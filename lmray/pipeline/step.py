@@ -7,9 +7,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from lmray.artifacts.anew import HINT, set_aside
 from lmray.artifacts.artifact import Artifacts
-from lmray.artifacts.store import open_store
 from lmray.config import Config
 from lmray.context import Result
 from lmray.errors import ConfigError
@@ -20,6 +18,8 @@ from lmray.pipeline.gates import judged, remember
 from lmray.pipeline.record import FAILED, RUNNING, STOPPED, SUCCEEDED, StepRecord
 from lmray.pipeline.resolve import export_folder, given_by
 from lmray.programs import Runner
+from lmray.runs.archive import HINT, set_aside
+from lmray.storage.store import open_store
 from lmray.units import human_seconds
 
 

@@ -8,11 +8,11 @@ from typing import Any, Literal
 
 from pydantic import Field, ValidationError, model_validator
 
-from lmray.artifacts.files import write_json
 from lmray.config import Config
 from lmray.errors import ArtifactError, ConfigError
 from lmray.models.merge import PRUNING
 from lmray.pruning.structure import KINDS, Kind, Sizes
+from lmray.storage.files import write_json
 
 KeptUnits = Mapping[Kind, Sequence[Sequence[int]]]
 """By kind and layer, the units that are kept, in order."""

@@ -6,7 +6,6 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from lmray.artifacts.artifact import Artifact, ArtifactRef, Artifacts
-from lmray.artifacts.store import open_store
 from lmray.config import Document
 from lmray.config.reader import parse_value
 from lmray.config.writer import Draft, fill
@@ -17,6 +16,7 @@ from lmray.models.load import load_empty_model
 from lmray.models.rope import num_positions
 from lmray.models.source import ARTIFACT, model_of
 from lmray.serve.prepare import check_port
+from lmray.storage.store import open_store
 
 HEAD = """\
 # Serves a model and its adapters by the OpenAI API. `lmray run` of this file starts it, Ctrl-C stops it.

@@ -10,7 +10,6 @@ from typing import Any
 
 from lmray.artifacts.artifact import Artifact, ArtifactRef, Artifacts
 from lmray.artifacts.served import ServedAdapter
-from lmray.artifacts.store import Store, open_store
 from lmray.errors import CapacityError, ConfigError, LmrayError
 from lmray.evaluate.program import prepare_evaluation
 from lmray.job import ScheduledEvaluation, ServeJob
@@ -20,6 +19,7 @@ from lmray.models.source import ARTIFACT, FoundModel, find_model, model_of
 from lmray.serve.keys import ADMIN_FIELD, ApiKey, check_exposure, read_keys
 from lmray.serve.models.fit import StoredAdapters
 from lmray.serve.plan import PlannedDraft, ServePlan
+from lmray.storage.store import Store, open_store
 
 
 def prepare_endpoint(job: ServeJob, *, listens: bool = False) -> ServePlan:

@@ -17,9 +17,9 @@ from typing import Any
 import torch
 from safetensors import safe_open
 
-from lmray.artifacts.shards import assign_files, list_files
 from lmray.errors import CheckpointError
 from lmray.models.tensors import save_tensors
+from lmray.runs.shards import assign_files, list_files
 from lmray.sharding._ranks import of_first, sum_over_ranks, sum_tensor
 
 WEIGHT = "weight"

@@ -22,10 +22,10 @@ from torch.distributed.checkpoint.state_dict_loader import load as load_distribu
 from torch.distributed.checkpoint.state_dict_saver import save as save_distributed
 from torch.distributed.tensor import DTensor, distribute_tensor
 
-from lmray.artifacts.shards import assign_files, list_files
 from lmray.errors import CheckpointError
 from lmray.models.tensors import check_same_shapes, save_tensors
 from lmray.optim._state import load_optimizer, save_optimizer
+from lmray.runs.shards import assign_files, list_files
 from lmray.sharding._optimizer_state import optimizer_tensors, set_optimizer_tensors
 
 WEIGHTS, SHARDS = "weights.safetensors", "shards"

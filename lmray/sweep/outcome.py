@@ -14,10 +14,10 @@ from typing import Any
 
 import yaml
 
-from lmray.artifacts.files import write_atomic, write_json
 from lmray.config import dump
 from lmray.errors import LmrayError
 from lmray.job import SweepJob
+from lmray.storage.files import write_atomic, write_json
 from lmray.sweep.baseline import find_baseline
 from lmray.sweep.choice import excess, front, nearest, picked
 from lmray.sweep.jobs import best_job

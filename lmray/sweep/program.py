@@ -19,14 +19,14 @@ from typing import Any, Protocol
 import yaml
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.artifacts.files import read_json, write_atomic, write_json
-from lmray.artifacts.home import run_home
-from lmray.artifacts.patience import Patience
-from lmray.artifacts.store import open_store
 from lmray.config import dump
 from lmray.context import Result
 from lmray.errors import LmrayError
 from lmray.job import EvaluateJob, SweepJob
+from lmray.runs.storage import run_home
+from lmray.storage.files import read_json, write_atomic, write_json
+from lmray.storage.retry import Patience
+from lmray.storage.store import open_store
 from lmray.sweep.baseline import describe_gain, find_baseline
 from lmray.sweep.choice import picked, ranked
 from lmray.sweep.jobs import measuring_job, read_sweep

@@ -13,9 +13,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal
 
-from lmray.artifacts.files import write_json
 from lmray.context import Result
 from lmray.metrics.events import read_events
+from lmray.storage.files import write_json
 
 State = Literal["finished", "stopped", "failed", "oom", "unfinished"]
 TRIAL, STOPPED, ERROR, RESULT = "trial.json", "stopped.json", "error.json", "result.json"

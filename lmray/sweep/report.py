@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-from lmray.artifacts.files import write_atomic
 from lmray.job import SweepJob
 from lmray.metrics.events import read_events
 from lmray.metrics.names import metric
 from lmray.metrics.page import Cell, cards, heading, number, page, paragraph, table
 from lmray.metrics.plots import series, smoothed
+from lmray.storage.files import write_atomic
 from lmray.sweep.baseline import describe_gain
 from lmray.sweep.charts import COLOURS, Axis, Mark, bars, curves, parallel, scatter
 from lmray.sweep.choice import front, picked

@@ -10,9 +10,9 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal
 
-from lmray.artifacts.home import run_home
-from lmray.artifacts.patience import Patience
 from lmray.job import SweepJob
+from lmray.runs.storage import run_home
+from lmray.storage.retry import Patience
 from lmray.sweep.baseline import is_baseline
 from lmray.sweep.choice import costs
 from lmray.sweep.record import Trial, add_seconds, mark_failed, mark_stopped, open_trial, read_trial, read_trials

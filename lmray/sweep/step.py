@@ -10,9 +10,9 @@ import math
 from collections.abc import Mapping
 from typing import Any, Protocol
 
-from lmray.artifacts.patience import Patience
 from lmray.errors import LmrayError, OutOfMemoryError
 from lmray.job import SweepJob, TrainJob
+from lmray.storage.retry import Patience
 from lmray.sweep.jobs import trial_job
 from lmray.sweep.record import Trial, mark_failed, open_trial, read_trial
 from lmray.sweep.rungs import is_rung, rung_after

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from lmray.artifacts.home import Home, home_of, run_home
-from lmray.artifacts.store import open_store
 from lmray.job import SweepJob
+from lmray.runs.storage import Home, home_of, run_home
+from lmray.storage.store import open_store
 
 
 class Trials:

@@ -6,13 +6,13 @@ import json
 from pathlib import Path
 from typing import Any, TypeVar
 
-from lmray.artifacts.home import run_home
-from lmray.artifacts.store import run_folder
 from lmray.config import Document, decode
 from lmray.config.tree import set_value
 from lmray.context import LocalContext, Result
 from lmray.job import GenerateJob, TrainJob
 from lmray.metrics.events import read_events
+from lmray.runs.storage import run_home
+from lmray.storage.store import run_folder
 from lmray.train.program import train
 
 J = TypeVar("J", TrainJob, GenerateJob)

@@ -17,9 +17,9 @@ from typing import Any
 
 import torch
 
-from lmray.artifacts.home import run_home
 from lmray.context import Result
 from lmray.job import TrainJob
+from lmray.runs.storage import run_home
 from lmray.testing.listening import free_port
 from lmray.testing.pictures import draw_nothing
 from lmray.train import lookout

@@ -12,7 +12,6 @@ from typing import Any
 
 import torch
 
-from lmray.artifacts.files import sha256_json
 from lmray.context import RunContext
 from lmray.data.base import Example
 from lmray.data.control_tokens import decode_output, find_prompt_block
@@ -23,6 +22,7 @@ from lmray.job import TrainJob
 from lmray.methods.base import Asking
 from lmray.models.load import stop_token_ids
 from lmray.rewards.base import Answered
+from lmray.storage.files import sha256_json
 from lmray.train.lookout import GivenUpError, now_and_then
 from lmray.train.policy import Policy
 

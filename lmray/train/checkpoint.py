@@ -17,13 +17,13 @@ import torch
 from safetensors.torch import load_file
 
 from lmray.adapters.base import Adapter
-from lmray.artifacts.files import MANIFEST, read_json, read_sealed, write_json
-from lmray.artifacts.shards import list_files
 from lmray.context import RunContext
 from lmray.errors import ArtifactError, CheckpointError
 from lmray.methods.base import Companion
 from lmray.models.tensors import save_tensors
+from lmray.runs.shards import list_files
 from lmray.sharding.base import Placed
+from lmray.storage.files import MANIFEST, read_json, read_sealed, write_json
 
 ADAPTER, COMPANION = "adapter.safetensors", "companion.safetensors"
 Write = Callable[[Callable[[], object]], object]

@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from itertools import cycle
 from pathlib import Path
 
-from lmray.artifacts.files import replace_folder
 from lmray.context import RunContext
 from lmray.heartbeat import PULSE
+from lmray.storage.files import replace_folder
 from lmray.train.checkpoint import Progress
 
 

@@ -12,12 +12,12 @@ from typing import Any
 
 import yaml
 
-from lmray.artifacts.files import write_atomic
 from lmray.evaluate.answers import Answer
 from lmray.evaluate.page import answer_block
 from lmray.metrics.names import METRICS, metric
 from lmray.metrics.page import Cell, heading, number, page, paragraph, picture, table
 from lmray.metrics.plots import Curve, plot_comparison, series
+from lmray.storage.files import write_atomic
 from lmray.train.record import Record
 from lmray.train.report import MAX_ANSWERS, shown
 

@@ -14,8 +14,6 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Protocol
 
-from lmray.artifacts.checkpoints import CHECKPOINTS_KEPT, checkpoint_name
-from lmray.artifacts.store import run_folder
 from lmray.config.places import store_place
 from lmray.context import RunContext
 from lmray.job import TrainJob
@@ -23,7 +21,9 @@ from lmray.models.disk import DiskNeed, check_disk, count_bytes, share_disk
 from lmray.models.hub_models import count_download, count_shards, need_for_download
 from lmray.models.machine import Machine
 from lmray.models.shape import WIDTH, ModelShape
+from lmray.runs.checkpoints import CHECKPOINTS_KEPT, checkpoint_name
 from lmray.sharding.base import Sharding
+from lmray.storage.store import run_folder
 from lmray.units import human_bytes
 
 SMALLER = "train an adapter, or with a smaller optimizer state (`train.optim`)"

@@ -12,7 +12,6 @@ from typing import Any
 
 import numpy as np
 
-from lmray.artifacts.store import run_folder
 from lmray.config import Document
 from lmray.config.reader import parse_value
 from lmray.config.writer import Draft, fill
@@ -33,6 +32,7 @@ from lmray.models.load import has_template, load_config, load_tokenizer
 from lmray.models.machine import measure_flops, this_machine
 from lmray.models.rope import num_positions
 from lmray.models.source import FoundModel, find_model
+from lmray.storage.store import run_folder
 from lmray.train.data_facts import describe_unread
 from lmray.train.identity import begun
 from lmray.train.plan import TrainPlan, make_plan

@@ -21,15 +21,15 @@ from typing import Any, TypeVar
 import torch
 import torch.distributed as dist
 
-from lmray.artifacts.bucket_checkpoints import BucketCheckpoints
-from lmray.artifacts.bucket_home import BucketHome
-from lmray.artifacts.checkpoints import checkpoint_name, first_good
-from lmray.artifacts.files import temporary_beside
-from lmray.artifacts.shards import assign_files
 from lmray.context import LocalContext
 from lmray.errors import ConfigError, LmrayError
 from lmray.heartbeat import PULSE
 from lmray.metrics.events import EventLog
+from lmray.runs.bucket_checkpoints import BucketCheckpoints
+from lmray.runs.bucket_storage import BucketHome
+from lmray.runs.checkpoints import checkpoint_name, first_good
+from lmray.runs.shards import assign_files
+from lmray.storage.files import temporary_beside
 
 T = TypeVar("T")
 

@@ -21,9 +21,9 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from lmray.artifacts.files import write_atomic
 from lmray.errors import CheckpointError, HangError
 from lmray.heartbeat import PULSE, Pulse
+from lmray.storage.files import write_atomic
 from lmray.units import human_seconds
 
 if TYPE_CHECKING:

@@ -6,12 +6,12 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from lmray.artifacts.anew import HINT
-from lmray.artifacts.files import read_json, sha256_json
-from lmray.artifacts.same_plan import check_same_plan
 from lmray.config import identity
 from lmray.errors import ArtifactError
 from lmray.job import TrainJob
+from lmray.runs.archive import HINT
+from lmray.runs.resume_check import check_same_plan
+from lmray.storage.files import read_json, sha256_json
 from lmray.train.prepare import PreparedTraining
 
 PLACEMENT = ("name", "storage", "sharding", "resources", "output", "report_to")

@@ -15,7 +15,6 @@ from functools import partial
 from pathlib import Path
 from typing import NoReturn
 
-from lmray.artifacts.files import write_json
 from lmray.context import RunContext
 from lmray.data.sampler import Sampler
 from lmray.errors import DivergenceError
@@ -25,6 +24,7 @@ from lmray.job import TrainJob
 from lmray.metrics.names import metric
 from lmray.models.load import pad_token_id
 from lmray.schedules.base import learning_rate
+from lmray.storage.files import write_json
 from lmray.train.checkpoint import Progress, Write, load_checkpoint, save_checkpoint, save_weights
 from lmray.train.commits import Commits, Snapshot, best_folder
 from lmray.train.feed import Feed, OnDemand

@@ -11,7 +11,6 @@ from typing import Any
 
 import torch
 
-from lmray.artifacts.files import replace_folder
 from lmray.components import SHARDINGS
 from lmray.config import Member
 from lmray.context import RunContext
@@ -26,6 +25,7 @@ from lmray.models.load import load_config, load_model
 from lmray.models.machine import map_large_tensors, release_heap
 from lmray.models.precision import round_weights, stored_dtype
 from lmray.models.quiet import quiet
+from lmray.storage.files import replace_folder
 from lmray.train.plan import TrainPlan
 from lmray.train.plan_shape import adapter_of
 from lmray.train.policy import Policy

@@ -21,11 +21,11 @@ from typing import Any, TypeVar
 
 import torch
 
-from lmray.artifacts.files import write_json
 from lmray.context import RunContext
 from lmray.errors import CheckpointError, LmrayError, OutOfMemoryError
 from lmray.job import TrainJob
 from lmray.models.machine import is_out_of_memory, release_heap, this_machine
+from lmray.storage.files import write_json
 from lmray.train.memory import USABLE, largest_micro_batch
 from lmray.train.peak import peak_memory_bytes
 from lmray.train.plan import TrainPlan, make_plan

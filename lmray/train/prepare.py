@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from lmray.artifacts.files import sha256_json
 from lmray.config import dump
 from lmray.data.base import Example
 from lmray.data.batch import PackedRows, pack, unpacked
@@ -34,6 +33,7 @@ from lmray.models.load import load_config, load_tokenizer
 from lmray.models.quantised import check_unquantised
 from lmray.models.rope import check_positions, follows_length
 from lmray.models.source import FoundModel, model_of
+from lmray.storage.files import sha256_json
 from lmray.train.plan_kernels import check_apart
 from lmray.train.row_counts import count_rows
 

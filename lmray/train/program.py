@@ -18,8 +18,6 @@ import torch
 import yaml
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.artifacts.files import read_json, write_atomic, write_json
-from lmray.artifacts.store import open_store
 from lmray.config import dump, identity
 from lmray.context import Result, RunContext
 from lmray.errors import CapacityError, DataError, DivergenceError
@@ -32,6 +30,8 @@ from lmray.metrics.events import EventLog
 from lmray.models.chat import RECORDED
 from lmray.models.layers import decoder_layers
 from lmray.models.machine import Machine, keep_few_products
+from lmray.storage.files import read_json, write_atomic, write_json
+from lmray.storage.store import open_store
 from lmray.trackers.base import TrackedRun
 from lmray.train.disk import check_worker_disk
 from lmray.train.hang import set_aside, watched

@@ -8,11 +8,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from lmray.artifacts.files import write_atomic
 from lmray.context import Result
 from lmray.errors import ArtifactError
 from lmray.evaluate.answers import Answer, read_answers
 from lmray.metrics.events import Attempt, metrics_of, read_attempts, read_events
+from lmray.storage.files import write_atomic
 from lmray.train.plan import TrainPlan
 
 RESULT, PLAN, JOB, DATA, DIVERGED = "result.json", "plan.json", "job.yaml", "data.json", "diverged.json"

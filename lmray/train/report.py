@@ -8,7 +8,6 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from lmray.artifacts.files import write_atomic
 from lmray.context import Result
 from lmray.evaluate.answers import Answer
 from lmray.evaluate.page import INTERVALS, answer_block, delta_text, shade, shown_names, value_text
@@ -17,6 +16,7 @@ from lmray.metrics.names import metric
 from lmray.metrics.page import Cell, cards, heading, number, page, paragraph, picture, split, table, verbatim
 from lmray.metrics.plots import SMALL, plot_lengths, plot_losses, plot_metric
 from lmray.metrics.pruning_plots import freeze_step, plot_kept, plot_search
+from lmray.storage.files import write_atomic
 from lmray.train.out_of_memory import shortage_text
 from lmray.train.record import DATA, Record, read_record
 from lmray.train.statistics import MAX_FILES

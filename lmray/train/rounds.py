@@ -22,7 +22,6 @@ import torch
 from safetensors import SafetensorError, safe_open
 from safetensors.torch import save
 
-from lmray.artifacts.files import sha256_json, write_atomic
 from lmray.context import RunContext
 from lmray.data.base import Example
 from lmray.data.batch import Packed
@@ -31,6 +30,7 @@ from lmray.data.stored import once
 from lmray.data.table import IGNORED, Tokenised
 from lmray.evaluate.answers import sample_evenly
 from lmray.job import TrainJob
+from lmray.storage.files import sha256_json, write_atomic
 from lmray.train.asker import Answers, Asker
 from lmray.train.plan import TrainPlan
 from lmray.train.policy import Policy

@@ -8,9 +8,9 @@ from typing import Any
 
 import numpy as np
 
-from lmray.artifacts.files import sha256_json
 from lmray.data.places import NO_ROW
 from lmray.data.table import Table
+from lmray.storage.files import sha256_json
 from lmray.train.prepare import PreparedTraining
 
 NUM_BINS = 20

@@ -16,10 +16,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from lmray.artifacts.files import write_json
 from lmray.context import Result
 from lmray.metrics.events import metrics_of, read_events
 from lmray.metrics.progress import EventTail
+from lmray.storage.files import write_json
 from lmray.trackers.base import Session, TrackedRun, Tracker
 
 POLL_S = 1.0

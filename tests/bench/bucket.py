@@ -23,8 +23,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from lmray.artifacts.files import write_atomic
 from lmray.metrics.events import read_events
+from lmray.storage.files import write_atomic
 from lmray.testing.jobs import tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_model_folder
 

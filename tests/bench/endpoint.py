@@ -34,7 +34,6 @@ from ray import serve as ray_serve
 from safetensors.torch import load_file, save_file
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.artifacts.store import open_store
 from lmray.engines.base import Request, Sampling
 from lmray.job import ServeJob
 from lmray.models.load import load_model
@@ -49,6 +48,7 @@ from lmray.serve.models.catalogue import Catalogue
 from lmray.serve.plan import ServePlan, check_out
 from lmray.serve.prepare import prepare_endpoint
 from lmray.serve.replica.live import LiveEngine
+from lmray.storage.store import open_store
 from lmray.testing.tiny import tiny_adapter_folder, tiny_tokenizer
 from lmray.testing.waiting import wait_until
 

@@ -6,8 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-from lmray.artifacts.files import build_once
 from lmray.config.places import cache_root
+from lmray.storage.files import build_once
 
 TORCH = "torch==2.13.0"
 INSTALLS = {

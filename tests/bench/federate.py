@@ -21,13 +21,13 @@ import time
 from pathlib import Path
 from typing import Any
 
-from lmray.artifacts.files import write_atomic
 from lmray.config import Document, decode
 from lmray.context import Result
 from lmray.federate.record import Round, read_rounds
 from lmray.job import EvaluateJob, FederateJob
 from lmray.on_ray.cluster import connected
 from lmray.on_ray.run import run
+from lmray.storage.files import write_atomic
 
 HERE = Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE))

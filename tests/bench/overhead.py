@@ -26,10 +26,10 @@ from typing import Any
 
 import psutil
 
-from lmray.artifacts.files import write_atomic
-from lmray.artifacts.store import run_folder
 from lmray.job import load
 from lmray.metrics.events import read_events
+from lmray.storage.files import write_atomic
+from lmray.storage.store import run_folder
 from lmray.testing.waiting import POLL_S
 from lmray.train.group import torchrun_context
 from lmray.train.program import train

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from lmray.artifacts.files import write_atomic
+from lmray.storage.files import write_atomic
 
 TRAIN, HELD_OUT, QUESTIONS = "train.jsonl", "held-out.jsonl", "questions.jsonl"
 LABELS = ("yes", "no", "maybe")

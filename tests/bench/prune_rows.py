@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from lmray.artifacts.files import write_atomic
 from lmray.evaluate.confidence import Delta, deltas
+from lmray.storage.files import write_atomic
 from lmray.tasks.base import Scored
 from lmray.tasks.loss import Loss
 

@@ -35,9 +35,9 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from lmray.artifacts.files import write_atomic
 from lmray.models.precision import resolve_dtype
 from lmray.models.source import find_model
+from lmray.storage.files import write_atomic
 
 HERE = Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE))

@@ -24,7 +24,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from lmray.artifacts.files import write_atomic
 from lmray.engines._native.paged import PagedStepper
 from lmray.engines._native.speculation.draft import Draft
 from lmray.engines._native.speculation.prompt_lookup import PromptLookup
@@ -34,6 +33,7 @@ from lmray.errors import LmrayError
 from lmray.models.load import load_empty_model, load_model, load_tokenizer, stop_token_ids
 from lmray.models.precision import resolve_dtype
 from lmray.models.source import find_model
+from lmray.storage.files import write_atomic
 
 sys.path.insert(0, str(Path(__file__).resolve().parent))
 from machine import describe

@@ -24,9 +24,9 @@ from typing import Any
 
 import yaml
 
-from lmray.artifacts.files import write_atomic
 from lmray.config import dump
 from lmray.job import load
+from lmray.storage.files import write_atomic
 from lmray.sweep.jobs import best_job
 from lmray.sweep.record import read_trials
 

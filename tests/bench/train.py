@@ -23,11 +23,11 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from lmray.artifacts.files import write_atomic
 from lmray.data.base import Example
 from lmray.data.tokenise import tokenise
 from lmray.models.load import load_tokenizer
 from lmray.models.source import find_model
+from lmray.storage.files import write_atomic
 
 HERE = Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE))

@@ -14,8 +14,8 @@ import httpx
 import pytest
 from ray.core.generated import gcs_pb2, gcs_service_pb2, gcs_service_pb2_grpc
 
-from lmray.artifacts.store import run_folder
 from lmray.on_ray.records import NODES, machines
+from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.waiting import wait_until
 from tests.cluster.nodes import make_environment, start_node, write_job

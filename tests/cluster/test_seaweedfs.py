@@ -11,8 +11,8 @@ from types import ModuleType
 import pytest
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.artifacts.bucket_store import BucketStore
-from lmray.artifacts.store import Store, open_store
+from lmray.storage.bucket_store import BucketStore
+from lmray.storage.store import Store, open_store
 from lmray.testing.ranks import RankDiedError, outcomes
 from tests.buckets import NO_CLOUD
 from tests.cluster.seaweedfs import SeaweedFS, run_seaweedfs

@@ -11,12 +11,12 @@ from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM
 
 from lmray.adapters.base import Adapter
-from lmray.artifacts.store import run_folder
 from lmray.components import ADAPTERS
 from lmray.errors import ArtifactError, CheckpointError
 from lmray.models.deferred import Deferred
 from lmray.models.load import load_model
 from lmray.models.merge import write_merged
+from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.tiny import tiny_model_folder
 

@@ -11,8 +11,8 @@ import pytest
 
 from lmray.artifacts.artifact import Artifact, Artifacts
 from lmray.artifacts.evaluations import Evaluation, Evaluations
-from lmray.artifacts.store import open_store
 from lmray.errors import ArtifactError
+from lmray.storage.store import open_store
 
 BASE = {"source": "tiny", "revision": None, "digest": "d" * 64}
 

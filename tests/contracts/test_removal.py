@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from lmray.artifacts import removal as removals
+from lmray.artifacts import gc as removals
 from lmray.artifacts.artifact import Artifact, Artifacts
-from lmray.artifacts.removal import find_removal, remove
-from lmray.artifacts.removing import KEY, LOST_S, at_rest, removing
-from lmray.artifacts.store import open_store
+from lmray.artifacts.gc import find_removal, remove
+from lmray.artifacts.gc_guard import KEY, LOST_S, at_rest, removing
 from lmray.errors import ArtifactError, CapacityError
+from lmray.storage.store import open_store
 
 BASE = {"source": "tiny", "revision": None, "digest": "d" * 64}
 

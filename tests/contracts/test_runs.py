@@ -7,10 +7,10 @@ from collections.abc import Sequence
 
 import pytest
 
-from lmray.artifacts.home import home_of
-from lmray.artifacts.runs import find_run, list_runs, remove_run, run_names
-from lmray.artifacts.store import Store, open_store
 from lmray.errors import ArtifactError, CapacityError
+from lmray.runs.listing import find_run, list_runs, remove_run, run_names
+from lmray.runs.storage import home_of
+from lmray.storage.store import Store, open_store
 
 
 @pytest.fixture(params=["folder", "bucket"])

@@ -8,8 +8,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from lmray.artifacts import bucket_store
-from lmray.artifacts.store import Store, open_store
+from lmray.storage import bucket_store
+from lmray.storage.store import Store, open_store
 
 
 @pytest.fixture(params=["folder", "bucket", "path of a bucket"])

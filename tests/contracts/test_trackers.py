@@ -11,9 +11,9 @@ from mlflow import MlflowClient
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 from wandb.proto import wandb_internal_pb2
 
-from lmray.artifacts.store import run_folder
 from lmray.components import TRACKERS
 from lmray.metrics.events import read_events
+from lmray.storage.store import run_folder
 from lmray.testing.jobs import run_here, tiny_job
 from lmray.testing.waiting import wait_until
 from lmray.trackers.base import TrackedRun

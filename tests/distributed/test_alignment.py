@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from lmray.artifacts.store import run_folder
 from lmray.errors import ConfigError
+from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, write_jsonl
 from lmray.testing.ranks import train_ranks
 from lmray.train.plan import make_plan

@@ -11,12 +11,12 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM
 
-from lmray.artifacts.store import run_folder
 from lmray.job import TrainJob
 from lmray.methods._masking import Masking
 from lmray.metrics.events import read_events
 from lmray.pruning.generator import Generator
 from lmray.pruning.structure import KINDS
+from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl
 from lmray.testing.matrix import STEP_ROWS, shared_by
 from lmray.testing.pruned import TINY_ATP

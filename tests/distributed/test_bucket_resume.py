@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from lmray.artifacts.bucket_store import BucketStore
-from lmray.artifacts.home import run_home
-from lmray.artifacts.patience import Patience
 from lmray.errors import CheckpointError
 from lmray.job import TrainJob
+from lmray.runs.storage import run_home
+from lmray.storage.bucket_store import BucketStore
+from lmray.storage.retry import Patience
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.ranks import outcomes, run_ranks
 from lmray.testing.waiting import wait_until

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 from safetensors.torch import load_file
 
-from lmray.artifacts.files import MANIFEST, read_sealed
-from lmray.artifacts.store import run_folder
 from lmray.metrics.events import read_events
+from lmray.storage.files import MANIFEST, read_sealed
+from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl
 from lmray.testing.matrix import ADAPTERS, sharding, shared_by
 from lmray.testing.ranks import train_ranks

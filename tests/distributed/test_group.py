@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from lmray.artifacts import checkpoints
-from lmray.artifacts.checkpoints import committed
-from lmray.artifacts.files import read_sealed
-from lmray.artifacts.home import run_home
-from lmray.artifacts.patience import Patience
-from lmray.artifacts.store import run_folder
 from lmray.errors import CapacityError, CheckpointError, ConfigError, DataError
 from lmray.metrics.events import read_events
+from lmray.runs import checkpoints
+from lmray.runs.checkpoints import committed
+from lmray.runs.storage import run_home
+from lmray.storage.files import read_sealed
+from lmray.storage.retry import Patience
+from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl
 from lmray.testing.ranks import RankDiedError, outcomes, run_ranks, train_ranks, train_until_killed
 from lmray.train import checkpoint

@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from lmray.artifacts.checkpoints import committed
-from lmray.artifacts.store import run_folder
 from lmray.context import Result
 from lmray.heartbeat import PULSE
 from lmray.methods import sft
 from lmray.metrics.events import read_attempts, read_events
+from lmray.runs.checkpoints import committed
+from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.ranks import outcomes, train_ranks
 from lmray.train import hang

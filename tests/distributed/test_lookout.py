@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from lmray.artifacts.checkpoints import committed
-from lmray.artifacts.store import run_folder
 from lmray.metrics.events import read_events
+from lmray.runs.checkpoints import committed
+from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, tiny_job
 from lmray.testing.ranks import run_ranks, train_ranks
 from lmray.testing.stops import look_everywhere, within

@@ -11,9 +11,9 @@ import psutil
 import pytest
 import torch
 
-from lmray.artifacts.store import run_folder
 from lmray.errors import OutOfMemoryError
 from lmray.metrics.events import read_events
+from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, write_jsonl
 from lmray.testing.ranks import outcomes, run_ranks
 from lmray.testing.tiny import tiny_model_folder

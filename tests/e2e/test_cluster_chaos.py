@@ -19,10 +19,10 @@ from ray._raylet import GcsClient
 from ray.cluster_utils import Cluster
 from ray.core.generated.autoscaler_pb2 import DrainNodeReason
 
-from lmray.artifacts.checkpoints import checkpoint_name, committed
-from lmray.artifacts.store import run_folder
 from lmray.job import TrainJob
 from lmray.on_ray.train import train
+from lmray.runs.checkpoints import checkpoint_name, committed
+from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl
 from lmray.testing.waiting import wait_until
 from tests.e2e.conftest import last_step

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.artifacts.store import open_store
+from lmray.storage.store import open_store
 from lmray.testing.waiting import wait_until
 from tests.e2e.conftest import Shell, last_step, one_json
 

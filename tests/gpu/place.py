@@ -16,10 +16,10 @@ import torch
 from transformers import LlamaForCausalLM
 
 import lmray
-from lmray.artifacts.files import build_once
-from lmray.artifacts.store import run_folder
 from lmray.context import LocalContext, Result
 from lmray.metrics.events import read_events
+from lmray.storage.files import build_once
+from lmray.storage.store import run_folder
 from lmray.testing.tiny import tiny_config, tiny_tokenizer
 from lmray.train.program import train
 

@@ -9,11 +9,11 @@ from types import SimpleNamespace
 
 from ray.tune.search import Searcher
 
-from lmray.artifacts.files import write_json
 from lmray.context import Result
 from lmray.metrics.events import EventLog, read_events
 from lmray.on_ray.searchers import make_proposer
 from lmray.on_ray.tuner import Recorder, ReplayScheduler, TrialSearcher
+from lmray.storage.files import write_json
 from lmray.sweep.program import sweep
 from lmray.sweep.step import advance
 

@@ -14,14 +14,14 @@ from ray.exceptions import ActorDiedError
 from ray.train import PreemptionInfo
 from ray.train.v2._internal.execution.preemption import PreemptionContext
 
-from lmray.artifacts.files import only_writer
-from lmray.artifacts.home import FolderHome
 from lmray.context import STOP
 from lmray.errors import CapacityError, CheckpointError, HangError, RemoteError
 from lmray.metrics.events import EventLog
 from lmray.on_ray import context, reservation, train
 from lmray.on_ray.cluster import ClusterResources, Node
 from lmray.on_ray.context import RayContext
+from lmray.runs.storage import FolderHome
+from lmray.storage.files import only_writer
 from lmray.testing.jobs import tiny_job
 from lmray.testing.waiting import wait_until
 

@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from lmray.artifacts.home import run_home
 from lmray.config import Document, decode, dump
 from lmray.errors import CapacityError, RemoteError
 from lmray.federate.jobs import site_place
@@ -17,6 +16,7 @@ from lmray.job import FederateJob
 from lmray.on_ray import federate as on_ray
 from lmray.on_ray.cluster import cluster_resources
 from lmray.on_ray.run import run
+from lmray.runs.storage import run_home
 from lmray.testing.jobs import tiny_job
 
 

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.artifacts.store import open_store
 from lmray.config import Document, decode, dump
 from lmray.job import KINDS
 from lmray.on_ray.run import run
+from lmray.storage.store import open_store
 from lmray.testing.jobs import tiny_generate_job, tiny_job
 
 pytestmark = pytest.mark.slow  # a run of every day that does so is in test_train

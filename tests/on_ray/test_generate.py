@@ -12,7 +12,6 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from lmray.artifacts.store import run_folder
 from lmray.context import Result
 from lmray.errors import ArtifactError, ConfigError
 from lmray.generate.plan import answers_folder, make_plan, prepare_answers
@@ -20,6 +19,7 @@ from lmray.generate.program import generate as generate_program
 from lmray.generate.program import in_this_process
 from lmray.on_ray.generate import generate
 from lmray.on_ray.portable import portable
+from lmray.storage.store import run_folder
 from lmray.testing.jobs import tiny_generate_job, tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_model_folder
 from lmray.testing.waiting import wait_until

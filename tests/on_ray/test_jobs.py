@@ -20,9 +20,6 @@ import yaml
 
 import lmray
 from lmray.artifacts.artifact import Artifacts
-from lmray.artifacts.checkpoints import committed
-from lmray.artifacts.files import MANIFEST, write_atomic
-from lmray.artifacts.store import open_store, run_folder
 from lmray.config import Document, decode, dump
 from lmray.context import Result
 from lmray.errors import CapacityError, ConfigError, RemoteError
@@ -33,7 +30,10 @@ from lmray.on_ray.job_client import api_url, connect, speaking
 from lmray.on_ray.jobs import Run, find, last_result, list_jobs, submission_stem, submit
 from lmray.on_ray.said import said
 from lmray.programs import in_this_process
+from lmray.runs.checkpoints import committed
 from lmray.scheduling.queue import Needs, read_needs
+from lmray.storage.files import MANIFEST, write_atomic
+from lmray.storage.store import open_store, run_folder
 from lmray.testing.jobs import tiny_job
 from lmray.testing.listening import free_port
 from lmray.testing.waiting import wait_until

@@ -22,11 +22,11 @@ from ray.dashboard.modules.job.pydantic_models import DriverInfo
 from ray.job_submission import JobDetails, JobStatus, JobType
 from ray.util import metrics as ray_metrics
 
-from lmray.artifacts.store import run_folder
 from lmray.context import STOP
 from lmray.metrics.names import CLUSTER
 from lmray.on_ray.metrics import Gauges, JobGauges, RunGauges, SweepGauges
 from lmray.on_ray.train import train
+from lmray.storage.store import run_folder
 from lmray.testing.jobs import tiny_job, tiny_rows, write_jsonl
 from lmray.testing.listening import free_port
 from lmray.testing.tiny import tiny_model_folder

@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.artifacts.store import open_store, run_folder
 from lmray.context import Result
 from lmray.errors import RemoteError
 from lmray.job import PipelineJob, Promotion, Step
@@ -18,6 +17,7 @@ from lmray.on_ray import pipeline as module
 from lmray.on_ray.jobs import Run
 from lmray.on_ray.pipeline import _Machine
 from lmray.on_ray.run import run
+from lmray.storage.store import open_store, run_folder
 from lmray.testing.jobs import tiny_job
 from lmray.testing.tiny import tiny_adapter_folder
 

@@ -9,7 +9,6 @@ import pytest
 import ray
 from ray.util.placement_group import placement_group, remove_placement_group
 
-from lmray.artifacts.home import run_home
 from lmray.errors import CapacityError, RemoteError
 from lmray.job import Resources
 from lmray.metrics.events import read_attempts
@@ -20,6 +19,7 @@ from lmray.on_ray.rendezvous import find_interface
 from lmray.on_ray.reservation import report_waiting, reserve, reserve_workers
 from lmray.on_ray.train import _scaling, train
 from lmray.on_ray.trials import request_resources
+from lmray.runs.storage import run_home
 from lmray.scheduling.queue import PLACED, Cluster, Machine, Needs, to_needs
 from lmray.testing.jobs import tiny_job
 from lmray.testing.waiting import wait_until

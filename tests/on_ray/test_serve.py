@@ -19,7 +19,6 @@ from ray.serve._private.logging_utils import get_serve_logs_dir
 
 from lmray.artifacts.artifact import Artifacts
 from lmray.artifacts.evaluations import Evaluations
-from lmray.artifacts.store import open_store
 from lmray.data.tokenise import prompt_ids
 from lmray.errors import CapacityError
 from lmray.job import ServeJob
@@ -27,6 +26,7 @@ from lmray.models.load import load_model, load_tokenizer
 from lmray.models.source import find_model
 from lmray.on_ray.serve import serve
 from lmray.serve.client import chat_stream, list_models
+from lmray.storage.store import open_store
 from lmray.testing.jobs import tiny_rows, write_jsonl
 from lmray.testing.listening import free_port, is_cut
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder

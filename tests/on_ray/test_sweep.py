@@ -18,8 +18,6 @@ from tensorboard.plugins.hparams.metadata import SESSION_START_INFO_TAG, parse_s
 
 import lmray
 from lmray.artifacts.artifact import Artifacts
-from lmray.artifacts.files import write_json
-from lmray.artifacts.store import open_store
 from lmray.config import Document, decode, dump
 from lmray.context import Result
 from lmray.errors import CapacityError, ConfigError, OutOfMemoryError
@@ -27,6 +25,8 @@ from lmray.job import SweepJob, load
 from lmray.metrics.events import read_attempts, read_events
 from lmray.on_ray.sweep import sweep
 from lmray.programs import run
+from lmray.storage.files import write_json
+from lmray.storage.store import open_store
 from lmray.sweep.record import read_trials
 from lmray.testing.jobs import run_here, tiny_job
 from tests.contracts.test_trackers import wandb_records

@@ -10,10 +10,10 @@ import pytest
 from ray.tune.stopper import TimeoutStopper
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.artifacts.files import write_json
-from lmray.artifacts.store import open_store
 from lmray.errors import DataError, LmrayError, OutOfMemoryError, RemoteError
 from lmray.job import load
+from lmray.storage.files import write_json
+from lmray.storage.store import open_store
 from lmray.sweep.jobs import check_sweep, trial_job
 from lmray.sweep.program import finished
 from lmray.sweep.record import read_trials

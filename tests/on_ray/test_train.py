@@ -21,7 +21,6 @@ from ray.util.placement_group import placement_group_table
 from safetensors.torch import load_file
 
 from lmray import heartbeat
-from lmray.artifacts.store import run_folder
 from lmray.context import STOP, Result
 from lmray.errors import CapacityError, ConfigError, HangError, OutOfMemoryError
 from lmray.methods import sft
@@ -30,6 +29,7 @@ from lmray.models.machine import Machine, this_machine
 from lmray.models.precision import compute_dtype
 from lmray.on_ray import train as on_ray
 from lmray.on_ray.train import train
+from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.matrix import ADAPTERS, sharding, shared_by
 from lmray.testing.waiting import wait_until

@@ -10,13 +10,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from lmray.artifacts.checkpoints import checkpoint_name, committed
-from lmray.artifacts.files import MANIFEST, read_sealed
-from lmray.artifacts.home import run_home
-from lmray.artifacts.patience import Patience
 from lmray.context import LocalContext, Result, RunContext
 from lmray.errors import CheckpointError
 from lmray.metrics.events import read_events
+from lmray.runs.checkpoints import checkpoint_name, committed
+from lmray.runs.storage import run_home
+from lmray.storage.files import MANIFEST, read_sealed
+from lmray.storage.retry import Patience
 
 
 @pytest.fixture(params=["folder", "bucket"])

@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from lmray.artifacts.store import run_folder
 from lmray.config import Document, decode, dump
 from lmray.errors import ConfigError
 from lmray.job import KINDS, EvaluateJob
 from lmray.programs import PROGRAMS, in_this_process, run
+from lmray.storage.store import run_folder
 from lmray.testing.jobs import tiny_generate_job, tiny_job
 
 

@@ -11,12 +11,12 @@ from typing import Any
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from lmray.artifacts.files import folder_digests, sha256_json
 from lmray.engines._remote.completions import Dialect
 from lmray.engines._remote.server import Server, failure, refusal
 from lmray.engines.base import Capabilities, Request, TokenEvent, check_loaded, check_new, check_request
 from lmray.errors import ArtifactError, LmrayError, RemoteError
 from lmray.models.adapter_folder import AdapterFolder, read_adapter_folder
+from lmray.storage.files import folder_digests, sha256_json
 
 LAST_BYTES_S = 1.0
 """For what a server sends behind the end of an answer."""

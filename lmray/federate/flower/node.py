@@ -13,10 +13,10 @@ from importlib import import_module
 from pathlib import Path
 from typing import NoReturn
 
-from lmray.artifacts.files import sha256_json, write_atomic
 from lmray.config.places import cache_root
 from lmray.federate.flower.library import flower
 from lmray.federate.flower.policy import POLICY, SitePolicy, read_policy
+from lmray.storage.files import sha256_json, write_atomic
 
 COMMAND = "flwr-clientapp"
 """What Flower starts for each message."""

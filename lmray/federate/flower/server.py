@@ -14,8 +14,6 @@ from dataclasses import asdict, replace
 from importlib import import_module
 from typing import Any
 
-from lmray.artifacts.home import run_home
-from lmray.artifacts.patience import Patience
 from lmray.config import Document, decode, dump
 from lmray.errors import ConfigError, RemoteError
 from lmray.federate.flower.library import flower
@@ -31,6 +29,8 @@ from lmray.federate.setting import Setting, say_on_stderr
 from lmray.federate.together import way_of
 from lmray.job import FederateJob, Site
 from lmray.models.source import model_of
+from lmray.runs.storage import run_home
+from lmray.storage.retry import Patience
 
 JOB = "job"
 """The app's setting that holds the federation, as JSON."""

@@ -7,8 +7,6 @@ from typing import Any
 
 from safetensors.torch import load_file
 
-from lmray.artifacts.files import read_json
-from lmray.artifacts.store import open_store
 from lmray.errors import ConfigError
 from lmray.federate.flower.policy import SitePolicy
 from lmray.federate.jobs import judges_apart, judging_job, site_job, site_place
@@ -20,6 +18,8 @@ from lmray.job import FederateJob
 from lmray.models.changes import WEIGHTS
 from lmray.models.machine import this_machine
 from lmray.models.precision import measured
+from lmray.storage.files import read_json
+from lmray.storage.store import open_store
 
 Said = tuple[dict[str, Any], bytes]
 

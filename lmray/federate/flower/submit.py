@@ -14,8 +14,6 @@ from dataclasses import replace
 from pathlib import Path
 
 import lmray
-from lmray.artifacts.home import run_home
-from lmray.artifacts.store import open_store
 from lmray.config import dump
 from lmray.context import Result
 from lmray.errors import LmrayError, RemoteError
@@ -23,6 +21,8 @@ from lmray.federate.flower.library import flower
 from lmray.federate.jobs import check_federation
 from lmray.federate.program import finished
 from lmray.job import FederateJob, Superlink
+from lmray.runs.storage import run_home
+from lmray.storage.store import open_store
 
 APP = """[build-system]
 requires = ["hatchling"]

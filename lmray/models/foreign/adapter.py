@@ -14,13 +14,13 @@ import torch
 from peft import PeftConfig, PeftType, get_peft_model, get_peft_model_state_dict
 from safetensors import safe_open
 
-from lmray.artifacts.files import read_json
 from lmray.errors import ArtifactError
 from lmray.models.foreign.folder import Asked, quoted
 from lmray.models.load import load_empty_model, load_model
 from lmray.models.quiet import quiet
 from lmray.models.rope import RopeScaling
 from lmray.models.source import FoundModel, check_readable
+from lmray.storage.files import read_json
 
 CONFIG, WEIGHTS = "adapter_config.json", "adapter_model.safetensors"
 TASK = "CAUSAL_LM"

@@ -14,7 +14,6 @@ from fastapi.responses import JSONResponse, Response
 from pydantic import BaseModel, ConfigDict, ValidationError
 
 from lmray.artifacts.artifact import ArtifactRef, Artifacts
-from lmray.artifacts.store import open_store
 from lmray.errors import ArtifactError, did_you_mean
 from lmray.serve.fleet.fleet import Fleet
 from lmray.serve.http.account import Account
@@ -22,6 +21,7 @@ from lmray.serve.http.keyring import Keyring
 from lmray.serve.models.pins import Pins
 from lmray.serve.plan import ServePlan
 from lmray.serve.watch.drift import Drift
+from lmray.storage.store import open_store
 
 
 class Judged(BaseModel):

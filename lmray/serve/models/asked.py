@@ -11,8 +11,8 @@ from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING
 
 from lmray.artifacts.artifact import Artifact, Artifacts
-from lmray.artifacts.store import Store
 from lmray.serve.models.catalogue import Catalogue
+from lmray.storage.store import Store
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

@@ -17,10 +17,10 @@ from typing import Any, Literal
 
 from lmray.artifacts.artifact import Artifact
 from lmray.artifacts.served import Canary
-from lmray.artifacts.store import Store
 from lmray.errors import ArtifactError, DataError
 from lmray.scheduling.canary import Rule, Tally, objection, takes_canary
 from lmray.serve.models.catalogue import Line
+from lmray.storage.store import Store
 
 Arm = Literal["current", "canary"]
 REMEMBERED = 10_000

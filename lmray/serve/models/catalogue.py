@@ -16,10 +16,10 @@ from fnmatch import fnmatchcase
 
 from lmray.artifacts.artifact import STAGES, Artifact, ArtifactRef, Artifacts
 from lmray.artifacts.served import Canary, ServedAdapter
-from lmray.artifacts.store import Listed, Store
 from lmray.config import is_name
 from lmray.errors import ArtifactError
 from lmray.serve.models.fit import Fit
+from lmray.storage.store import Listed, Store
 
 EVERY_S = 1.0
 """Changes in the store show after so long."""

@@ -10,11 +10,11 @@ from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 
 from lmray.artifacts.artifact import ALLOWED_FILES, Artifact, ArtifactRef, Artifacts
-from lmray.artifacts.store import Store
 from lmray.errors import ArtifactError
 from lmray.models.chat import Chat, check_same_chat
 from lmray.models.rope import RopeScaling, check_same_scaling
 from lmray.serve.models.adapter_cache import Candidate
+from lmray.storage.store import Store
 from lmray.units import human_bytes
 
 

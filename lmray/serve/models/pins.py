@@ -5,8 +5,8 @@ from __future__ import annotations
 
 import json
 
-from lmray.artifacts.store import Store
 from lmray.errors import ArtifactError
+from lmray.storage.store import Store
 
 
 class Pins:

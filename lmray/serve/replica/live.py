@@ -14,7 +14,6 @@ from contextlib import AsyncExitStack, aclosing
 from dataclasses import replace
 from typing import Any
 
-from lmray.artifacts.store import Store, open_store
 from lmray.engines.base import Engine, Request, TokenEvent
 from lmray.errors import ArtifactError, LmrayError, NoRoomError
 from lmray.serve.models.adapter_cache import AdapterCache, Candidate, Limits
@@ -23,6 +22,7 @@ from lmray.serve.models.fit import StoredAdapters
 from lmray.serve.models.pins import Pins
 from lmray.serve.plan import ServePlan
 from lmray.serve.replica.demand import Demand
+from lmray.storage.store import Store, open_store
 
 AHEAD_S = 60.0
 """How long a replica's start waits for what it can begin without."""

@@ -20,11 +20,11 @@ from typing import Any, Literal, TypeVar
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from lmray.artifacts.store import Store
 from lmray.config.monitor import Monitor
 from lmray.errors import DataError, did_you_mean
 from lmray.metrics.names import SERVE
 from lmray.scheduling.drift import Difference, compare
+from lmray.storage.store import Store
 
 T = TypeVar("T")
 MAX_VERSIONS = 1000

@@ -5,7 +5,6 @@ from __future__ import annotations
 from fastapi import FastAPI
 from transformers import PreTrainedTokenizerBase
 
-from lmray.artifacts.store import Store
 from lmray.serve.fleet.fleet import Fleet, Replicas
 from lmray.serve.plan import ServePlan
 from lmray.serve.watch.drift import Drift
@@ -14,6 +13,7 @@ from lmray.serve.watch.metrics import Metrics
 from lmray.serve.watch.replica_metrics import ReplicaMetrics
 from lmray.serve.watch.sampled import SampledReplicas, Scoring
 from lmray.serve.watch.samples import KeptAnswers, Scorer
+from lmray.storage.store import Store
 
 
 class Monitoring:

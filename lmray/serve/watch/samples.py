@@ -16,7 +16,6 @@ from typing import Any
 
 from transformers import PreTrainedTokenizerBase
 
-from lmray.artifacts.store import Store
 from lmray.config.monitor import Monitor
 from lmray.data.control_tokens import decode_output
 from lmray.data.filters.base import TextFilter
@@ -28,6 +27,7 @@ from lmray.serve.protocol.filters import FilteredText, filtered_call, of_answers
 from lmray.serve.protocol.tool_forms import read_whole
 from lmray.serve.protocol.tools_tagged import CLOSE, OPEN
 from lmray.serve.watch.refusals import Refusals
+from lmray.storage.store import Store
 
 MAX_CONTEXT_TOKENS, MAX_ANSWER_TOKENS = 256, 256
 """Of a prompt's end and of an answer's start, that the base model reads for one score."""

@@ -22,8 +22,6 @@ sys.path.insert(0, str(HERE.parent))
 from environments import peer_packages  # noqa: E402
 from prune_data import DATA, HELD_OUT, QUESTIONS, TRAIN, evenly  # noqa: E402
 
-from lmray.artifacts.files import build_once  # noqa: E402
-from lmray.artifacts.store import run_folder  # noqa: E402
 from lmray.config import Document, decode  # noqa: E402
 from lmray.config.reader import parse_value  # noqa: E402
 from lmray.context import LocalContext  # noqa: E402
@@ -41,6 +39,8 @@ from lmray.models.load import load_empty_model, load_model, load_tokenizer  # no
 from lmray.models.merge import write_merged  # noqa: E402
 from lmray.pruning.structure import structure_of  # noqa: E402
 from lmray.pruning.two_stage import write_pruned  # noqa: E402
+from lmray.storage.files import build_once  # noqa: E402
+from lmray.storage.store import run_folder  # noqa: E402
 from lmray.train.program import train  # noqa: E402
 
 Settings = dict[str, Any]

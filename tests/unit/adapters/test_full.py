@@ -11,10 +11,10 @@ from transformers import AutoModelForCausalLM
 
 from lmray.adapters.full import Full
 from lmray.artifacts.artifact import Artifacts
-from lmray.artifacts.store import open_store, run_folder
 from lmray.errors import CheckpointError, ConfigError
 from lmray.models.load import load_model
 from lmray.models.precision import computing
+from lmray.storage.store import open_store, run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.tiny import tiny_model_folder
 from lmray.train.plan import make_plan

@@ -7,7 +7,6 @@ import torch
 
 from lmray.adapters.full import Full
 from lmray.adapters.lisa import Lisa
-from lmray.artifacts.store import run_folder
 from lmray.data.batch import collate
 from lmray.errors import ConfigError
 from lmray.methods.sft import Sft
@@ -16,6 +15,7 @@ from lmray.optim.adamw_torch import AdamwTorch
 from lmray.sharding.ddp import Ddp
 from lmray.sharding.fsdp2 import Fsdp2
 from lmray.sharding.single import Single
+from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.tiny import tiny_model_folder
 from lmray.train.plan import make_plan

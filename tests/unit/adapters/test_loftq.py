@@ -14,13 +14,13 @@ from transformers import AutoModelForCausalLM
 
 from lmray.adapters.lora import Lora
 from lmray.artifacts.artifact import Artifacts
-from lmray.artifacts.store import open_store, run_folder
 from lmray.errors import ConfigError
 from lmray.models import quantised
 from lmray.models.deferred import open_weights
 from lmray.models.export import export
 from lmray.models.load import load_model
 from lmray.optim.adamw_torch import AdamwTorch
+from lmray.storage.store import open_store, run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.train import plan_steps
 from lmray.train.plan import make_plan

@@ -12,7 +12,6 @@ from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM
 
 from lmray.adapters.lora import Lora
-from lmray.artifacts.store import run_folder
 from lmray.data.batch import collate
 from lmray.data.tokenise import Tokenised
 from lmray.methods.sft import Sft
@@ -20,6 +19,7 @@ from lmray.models.load import load_model
 from lmray.models.merge import write_merged
 from lmray.optim.adamw_torch import AdamwTorch
 from lmray.sharding.single import Single
+from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.tiny import tiny_model_folder
 from lmray.train.plan import make_plan

@@ -15,7 +15,6 @@ from peft import PeftModel
 from transformers import AutoModelForCausalLM
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.artifacts.store import open_store, run_folder
 from lmray.errors import ConfigError
 from lmray.models import quantised
 from lmray.models.changes import add_changes
@@ -24,6 +23,7 @@ from lmray.models.load import load_model
 from lmray.models.machine import this_machine
 from lmray.models.shape import read_shape
 from lmray.ops.low_rank_mean import LowRank
+from lmray.storage.store import open_store, run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.train import plan
 from lmray.train.plan import make_plan

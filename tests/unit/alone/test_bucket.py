@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 import yaml
 
-from lmray.artifacts.files import MANIFEST
-from lmray.artifacts.store import open_store, run_folder
 from lmray.config import dump
 from lmray.metrics.events import read_events
+from lmray.storage.files import MANIFEST
+from lmray.storage.store import open_store, run_folder
 from lmray.testing.jobs import curve, run_here, tiny_generate_job, tiny_job
 from lmray.testing.waiting import wait_until
 

@@ -10,10 +10,10 @@ import pytest
 import yaml
 
 from lmray.alone.train import train
-from lmray.artifacts.store import run_folder
 from lmray.config import dump
 from lmray.errors import CapacityError
 from lmray.metrics.events import read_attempts, read_events
+from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 
 COMMAND = """

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from lmray.artifacts.anew import set_aside
-from lmray.artifacts.files import only_writer
 from lmray.errors import CapacityError
+from lmray.runs.archive import set_aside
+from lmray.storage.files import only_writer
 
 
 @pytest.fixture

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from lmray.artifacts.artifact import Artifact, ArtifactRef, Artifacts
-from lmray.artifacts.file_store import FileStore
 from lmray.errors import ArtifactError
+from lmray.storage.file_store import FileStore
 from lmray.testing.kills import Killed, file_operations
 
 BASE = {"source": "tiny", "revision": None, "digest": "d" * 64}
@@ -312,7 +312,7 @@ PROMOTE = """
 import sys
 from pathlib import Path
 from lmray.artifacts.artifact import Artifacts
-from lmray.artifacts.file_store import FileStore
+from lmray.storage.file_store import FileStore
 artifacts = Artifacts(FileStore(Path(sys.argv[1])))
 print("ready", flush=True)
 sys.stdin.readline()

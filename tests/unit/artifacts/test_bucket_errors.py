@@ -9,10 +9,10 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
-from lmray.artifacts import bucket_store
-from lmray.artifacts.bucket_store import BucketStore
-from lmray.artifacts.patience import StoreAwayError
 from lmray.errors import CapacityError
+from lmray.storage import bucket_store
+from lmray.storage.bucket_store import BucketStore
+from lmray.storage.retry import StoreAwayError
 from tests.buckets import NOWHERE
 from tests.unit.artifacts.test_bucket_store import Time
 

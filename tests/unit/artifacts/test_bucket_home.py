@@ -6,15 +6,15 @@ from types import SimpleNamespace
 
 import pytest
 
-from lmray.artifacts import bucket_home
-from lmray.artifacts.bucket_home import BucketHome
-from lmray.artifacts.checkpoints import checkpoint_name
-from lmray.artifacts.files import MANIFEST
-from lmray.artifacts.home import run_home
-from lmray.artifacts.lease import FREE
-from lmray.artifacts.patience import Patience, StoreAwayError
-from lmray.artifacts.store import open_store
 from lmray.errors import CapacityError, CheckpointError
+from lmray.runs import bucket_storage
+from lmray.runs.bucket_storage import BucketHome
+from lmray.runs.checkpoints import checkpoint_name
+from lmray.runs.lease import FREE
+from lmray.runs.storage import run_home
+from lmray.storage.files import MANIFEST
+from lmray.storage.retry import Patience, StoreAwayError
+from lmray.storage.store import open_store
 from lmray.testing.waiting import wait_until
 from tests.unit.artifacts.test_home import commit, part
 
@@ -76,7 +76,7 @@ def test_a_writer_that_lost_its_run_stops_before_the_next_manifest(home, bucket,
 
 
 def test_a_bucket_that_is_away_is_said_once_and_nothing_is_missing_after(home, bucket, bucket_server, monkeypatch):
-    monkeypatch.setattr(bucket_home, "EVERY_S", 0.01)
+    monkeypatch.setattr(bucket_storage, "EVERY_S", 0.01)
     said = []
     with home.kept(Patience(say=said.append)):
         bucket_server.down = 503
@@ -107,7 +107,7 @@ def test_the_failure_of_the_work_is_not_hidden_by_that_of_the_bucket(home, bucke
 
 @pytest.mark.parametrize("status", [400, 403])
 def test_a_stop_arrives_after_an_error_that_is_not_transient(status, home, bucket, bucket_server, monkeypatch):
-    monkeypatch.setattr(bucket_home, "EVERY_S", 0.01)
+    monkeypatch.setattr(bucket_storage, "EVERY_S", 0.01)
     said = []
     with home.kept(Patience(say=said.append)):
         bucket_server.down = status
@@ -119,7 +119,7 @@ def test_a_stop_arrives_after_an_error_that_is_not_transient(status, home, bucke
 
 
 def test_a_stop_arrives_while_an_upload_hangs(home, bucket, monkeypatch):
-    monkeypatch.setattr(bucket_home, "EVERY_S", 0.01)
+    monkeypatch.setattr(bucket_storage, "EVERY_S", 0.01)
     sending = []
 
     def send(*, passing: bool = False) -> None:

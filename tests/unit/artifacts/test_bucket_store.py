@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from lmray.artifacts.bucket_errors import explained
-from lmray.artifacts.bucket_store import BucketStore, client_options
-from lmray.artifacts.home import home_of
-from lmray.artifacts.patience import Patience, StoreAwayError, passing
-from lmray.artifacts.store import open_store
 from lmray.config.places import cache_root
 from lmray.errors import CapacityError, CheckpointError, ConfigError, RemoteError
+from lmray.runs.storage import home_of
+from lmray.storage.bucket_errors import explained
+from lmray.storage.bucket_store import BucketStore, client_options
+from lmray.storage.retry import Patience, StoreAwayError, passing
+from lmray.storage.store import open_store
 from tests.buckets import NO_CLOUD, NOWHERE
 
 

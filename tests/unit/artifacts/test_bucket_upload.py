@@ -8,10 +8,10 @@ import os
 
 import pytest
 
-from lmray.artifacts import bucket_store, bucket_upload
-from lmray.artifacts.bucket_store import BucketStore
-from lmray.artifacts.patience import StoreAwayError
 from lmray.heartbeat import PULSE
+from lmray.storage import bucket_store, bucket_upload
+from lmray.storage.bucket_store import BucketStore
+from lmray.storage.retry import StoreAwayError
 from tests.slow_link import slow_link
 
 CONTENT = os.urandom(2**20)

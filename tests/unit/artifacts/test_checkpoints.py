@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from lmray.artifacts.checkpoints import (
+from lmray.errors import CheckpointError
+from lmray.runs.checkpoints import (
     add_part,
     checkpoint_name,
     commit,
@@ -17,8 +18,7 @@ from lmray.artifacts.checkpoints import (
     staging_for,
     tidy,
 )
-from lmray.artifacts.files import MANIFEST, seal, write_json
-from lmray.errors import CheckpointError
+from lmray.storage.files import MANIFEST, seal, write_json
 
 
 def checkpoint(folder: Path, step: int) -> Path:

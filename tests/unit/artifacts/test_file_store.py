@@ -9,10 +9,10 @@ import sys
 
 import pytest
 
-from lmray.artifacts.file_store import FileStore
-from lmray.artifacts.files import temporary_beside
-from lmray.artifacts.store import open_store
 from lmray.config.places import cache_root, store_root
+from lmray.storage.file_store import FileStore
+from lmray.storage.files import temporary_beside
+from lmray.storage.store import open_store
 
 
 @pytest.fixture
@@ -62,7 +62,7 @@ def test_places_come_from_the_environment(tmp_path, monkeypatch):
 WRITE_MANY = """
 import sys
 from pathlib import Path
-from lmray.artifacts.file_store import FileStore
+from lmray.storage.file_store import FileStore
 store = FileStore(Path(sys.argv[1]))
 print("ready", flush=True)
 sys.stdin.readline()
@@ -75,7 +75,7 @@ for number in range(int(sys.argv[3])):
 DIE_LOCKED = """
 import os, signal, sys
 from pathlib import Path
-from lmray.artifacts.file_store import FileStore
+from lmray.storage.file_store import FileStore
 if sys.argv[2] == "before":
     FileStore.put = lambda *arguments: os.kill(os.getpid(), signal.SIGKILL)
 else:

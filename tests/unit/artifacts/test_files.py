@@ -11,8 +11,9 @@ import sys
 
 import pytest
 
-from lmray.artifacts import files
-from lmray.artifacts.files import (
+from lmray.errors import ArtifactError, CapacityError
+from lmray.storage import files
+from lmray.storage.files import (
     check_writable,
     folder_digests,
     only_writer,
@@ -24,7 +25,6 @@ from lmray.artifacts.files import (
     write_atomic,
     write_json,
 )
-from lmray.errors import ArtifactError, CapacityError
 
 EMPTY = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855"
 
@@ -62,7 +62,7 @@ def test_a_writer_killed_while_writing_leaves_the_old_content(tmp_path):
     path = tmp_path / "file"
     write_atomic(path, b"old")
     code = (
-        "import os, signal, sys; from pathlib import Path; from lmray.artifacts.files import write_atomic\n"
+        "import os, signal, sys; from pathlib import Path; from lmray.storage.files import write_atomic\n"
         "os.fsync = lambda descriptor: os.kill(os.getpid(), signal.SIGKILL)\n"  # all is written, nothing renamed
         "write_atomic(Path(sys.argv[1]), b'new' * 100000)"
     )
@@ -145,7 +145,7 @@ def test_a_killed_writers_lock_is_gone(tmp_path):
         [
             sys.executable,
             "-c",
-            "import sys, pathlib; from lmray.artifacts.files import only_writer\n"
+            "import sys, pathlib; from lmray.storage.files import only_writer\n"
             "with only_writer(pathlib.Path(sys.argv[1])): print('held', flush=True); sys.stdin.read()",
             str(tmp_path / "run"),
         ],

@@ -7,14 +7,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from lmray.artifacts import bucket_home, lease
-from lmray.artifacts.anew import set_aside
-from lmray.artifacts.checkpoints import checkpoint_name
-from lmray.artifacts.files import MANIFEST, read_sealed, seal
-from lmray.artifacts.home import Home, run_home
-from lmray.artifacts.patience import Patience
-from lmray.artifacts.store import open_store
 from lmray.errors import CapacityError, CheckpointError
+from lmray.runs import bucket_storage, lease
+from lmray.runs.archive import set_aside
+from lmray.runs.checkpoints import checkpoint_name
+from lmray.runs.storage import Home, run_home
+from lmray.storage.files import MANIFEST, read_sealed, seal
+from lmray.storage.retry import Patience
+from lmray.storage.store import open_store
 
 PATIENCE = Patience(total_s=0)
 
@@ -141,7 +141,7 @@ def test_a_second_writer_is_kept_out_on_each_machine(machine, monkeypatch):
 
 
 def test_a_stop_is_heard_on_every_machine_and_forgotten(machine, monkeypatch):
-    monkeypatch.setattr(bucket_home, "EVERY_S", 0.01)
+    monkeypatch.setattr(bucket_storage, "EVERY_S", 0.01)
     driver, worker = machine(), machine("other")
     for home in (driver, worker):
         home.folder.mkdir(parents=True, exist_ok=True)
@@ -156,7 +156,7 @@ def test_a_stop_is_heard_on_every_machine_and_forgotten(machine, monkeypatch):
 
 
 def test_a_driver_sees_what_a_worker_writes_and_a_worker_loses_nothing_of_it(machine, monkeypatch):
-    monkeypatch.setattr(bucket_home, "EVERY_S", 0.01)
+    monkeypatch.setattr(bucket_storage, "EVERY_S", 0.01)
     driver, worker = machine(), machine("other")
     driver.folder.mkdir(parents=True, exist_ok=True)
     with driver.followed(), worker.kept(PATIENCE):

@@ -7,10 +7,10 @@ import os
 
 import pytest
 
-from lmray.artifacts import lease
-from lmray.artifacts.lease import LOST_S, Lease, Renewing
-from lmray.artifacts.patience import StoreAwayError
 from lmray.errors import CapacityError
+from lmray.runs import lease
+from lmray.runs.lease import LOST_S, Lease, Renewing
+from lmray.storage.retry import StoreAwayError
 from lmray.testing.waiting import wait_until
 
 

@@ -8,8 +8,8 @@ import shutil
 
 import pytest
 
-from lmray.artifacts.patience import FIRST_PAUSE_S, LONGEST_PAUSE_S, TOTAL_S, Patience, passing
 from lmray.errors import CheckpointError
+from lmray.storage.retry import FIRST_PAUSE_S, LONGEST_PAUSE_S, TOTAL_S, Patience, passing
 
 AWAY = [errno.ENOSPC, errno.EIO, errno.ENOENT, errno.ESTALE, errno.EACCES, errno.EROFS, errno.EDQUOT]
 

@@ -7,8 +7,8 @@ import json
 import pytest
 
 from lmray.artifacts.artifact import Artifact, Artifacts
-from lmray.artifacts.file_store import FileStore
 from lmray.errors import ArtifactError
+from lmray.storage.file_store import FileStore
 
 
 @pytest.fixture

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from lmray.artifacts import run_copy
-from lmray.artifacts.bucket_store import BucketStore
-from lmray.artifacts.patience import StoreAwayError
-from lmray.artifacts.run_copy import RunCopy
+from lmray.runs import mirror
+from lmray.runs.mirror import RunCopy
+from lmray.storage.bucket_store import BucketStore
+from lmray.storage.retry import StoreAwayError
 
 
 @pytest.fixture
@@ -71,7 +71,7 @@ def test_what_says_that_others_are_whole_is_sent_after_them(machine, bucket_serv
 
 
 def test_in_passing_only_what_is_small_and_settles_nothing_is_sent(machine, monkeypatch):
-    monkeypatch.setattr(run_copy, "SMALL_BYTES", 3)
+    monkeypatch.setattr(mirror, "SMALL_BYTES", 3)
     one, other = machine("one"), machine("other")
     write(one, result_json="", events="123", weights="1234")
     one.send(passing=True)
@@ -158,7 +158,7 @@ def test_a_lost_index_costs_a_look_at_all_files(machine):
     one = machine("one")
     write(one, a="1")
     one.send()
-    Path(one.folder, run_copy.INDEX).write_text("{", encoding="utf-8")
+    Path(one.folder, mirror.INDEX).write_text("{", encoding="utf-8")
     os.utime(one.folder / "a")
     one.bring()
     one.send()

@@ -6,8 +6,8 @@ import json
 
 import pytest
 
-from lmray.artifacts.same_plan import check_same_plan
 from lmray.errors import ConfigError
+from lmray.runs.resume_check import check_same_plan
 
 
 def plan(key: str, source: str = "a.jsonl", *, steps: int = 4, digest: str = "d") -> dict:

@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from lmray.artifacts.shards import assign_files
+from lmray.runs.shards import assign_files
 
 SHARED = ["progress.json", "shards/.metadata", "weights.safetensors", "a-file-of-a-later-version-00001"]
 

@@ -8,7 +8,7 @@ import pytest
 import yaml
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.artifacts.store import open_store
+from lmray.storage.store import open_store
 
 
 @pytest.fixture(params=["folder", "bucket"])

@@ -10,11 +10,11 @@ import yaml
 from peft import LoraConfig, PeftModel, get_peft_model
 from transformers import AutoModelForCausalLM
 
-from lmray.artifacts.store import run_folder
 from lmray.cli.chat_backends import in_process
 from lmray.context import LocalContext
 from lmray.evaluate.command import Words, make_job
 from lmray.evaluate.program import evaluate
+from lmray.storage.store import run_folder
 from lmray.testing.jobs import run_here, tiny_job
 
 

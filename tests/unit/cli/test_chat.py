@@ -13,7 +13,6 @@ from collections.abc import Iterator
 import pytest
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.artifacts.store import open_store
 from lmray.config import dump
 from lmray.engines._native.worker import NativeEngine
 from lmray.engines.base import Request
@@ -25,6 +24,7 @@ from lmray.serve import client
 from lmray.serve.client import Said
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.serve.keys import ApiKey
+from lmray.storage.store import open_store
 from lmray.testing.listening import listening
 from lmray.testing.tiny import tiny_adapter_folder, tiny_tokenizer
 from tests.unit.serve.fakes import FakeBackend

@@ -8,11 +8,11 @@ import socket
 import pytest
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.artifacts.files import write_json
-from lmray.artifacts.store import open_store, run_folder
 from lmray.job import load
 from lmray.models.machine import Machine
 from lmray.models.source import find_model
+from lmray.storage.files import write_json
+from lmray.storage.store import open_store, run_folder
 from lmray.testing.jobs import write_jsonl
 from lmray.testing.tiny import tiny_adapter_folder
 from lmray.train.plan import make_plan

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from lmray.artifacts.store import run_folder
 from lmray.cli import demo
 from lmray.context import Result
 from lmray.errors import ConfigError
+from lmray.storage.store import run_folder
 from lmray.testing.jobs import tiny_job
 
 

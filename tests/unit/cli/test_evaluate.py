@@ -9,12 +9,12 @@ from types import SimpleNamespace
 import pytest
 
 import lmray.on_ray.run
-from lmray.artifacts.home import brought, run_home
-from lmray.artifacts.store import run_folder
 from lmray.context import LocalContext
 from lmray.evaluate.program import evaluate
 from lmray.evaluate.review import KEY
 from lmray.on_ray import evaluate as on_ray
+from lmray.runs.storage import brought, run_home
+from lmray.storage.store import run_folder
 from lmray.testing.tiny import tiny_adapter_folder
 
 

@@ -14,10 +14,10 @@ import pyarrow.parquet as pq
 import pytest
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.artifacts.store import open_store
 from lmray.errors import ArtifactError
 from lmray.job import load
 from lmray.models.source import find_model
+from lmray.storage.store import open_store
 from lmray.testing.tiny import tiny_adapter_folder
 
 ASKED, ANSWER = "Where is the red chair?", "In the hall."

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from lmray.artifacts.store import run_folder
+from lmray.storage.store import run_folder
 from lmray.testing.jobs import run_here, tiny_job
 
 

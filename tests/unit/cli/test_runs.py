@@ -7,8 +7,8 @@ import json
 import pytest
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.artifacts.files import only_writer
-from lmray.artifacts.store import open_store
+from lmray.storage.files import only_writer
+from lmray.storage.store import open_store
 
 
 @pytest.fixture(params=["folder", "bucket"])

@@ -6,7 +6,6 @@ import re
 
 import pytest
 
-from lmray.artifacts.wheels import wheel_folder
 from lmray.data.base import Example
 from lmray.data.reasoning import MARKER_TOKENS
 from lmray.data.table import IGNORED
@@ -14,6 +13,7 @@ from lmray.data.template import beyond_text, make_room, render
 from lmray.data.tokenise import prompt_ids, tokenise_all
 from lmray.errors import DataError
 from lmray.models.templates.chatml import Chatml
+from lmray.storage.wheels import wheel_folder
 from lmray.testing.tiny import tiny_tokenizer
 
 pytestmark = pytest.mark.slow

@@ -6,10 +6,10 @@ from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 import fsspec
 import pytest
 
-from lmray.artifacts import wheels
 from lmray.data.mappings.columns import Columns
 from lmray.data.sources import find_files, open_source
 from lmray.errors import ArtifactError, DataError
+from lmray.storage import wheels
 
 
 def test_folders_and_globs_are_read_in_order(tmp_path):

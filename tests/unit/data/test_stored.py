@@ -9,7 +9,6 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from lmray.artifacts.files import sha256_json
 from lmray.config import Document, decode
 from lmray.config.places import cache_root
 from lmray.data import cache, examples, sources
@@ -25,6 +24,7 @@ from lmray.data.spec import DataSpec
 from lmray.data.stored import Pool, PoolMaker
 from lmray.data.tokenise import tokenise_all
 from lmray.errors import CapacityError, DataError
+from lmray.storage.files import sha256_json
 from lmray.testing.jobs import tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_tokenizer
 

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.artifacts.store import open_store
 from lmray.errors import ArtifactError, ConfigError
 from lmray.evaluate.command import Words, make_job
+from lmray.storage.store import open_store
 from lmray.testing.tiny import tiny_adapter_folder
 
 

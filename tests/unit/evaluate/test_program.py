@@ -7,7 +7,6 @@ import json
 import pytest
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.artifacts.store import open_store, run_folder
 from lmray.config import Document, decode
 from lmray.context import LocalContext
 from lmray.errors import ArtifactError, ConfigError, DataError
@@ -15,6 +14,7 @@ from lmray.evaluate import measure as measuring
 from lmray.evaluate.kept import KeptMeasures
 from lmray.evaluate.program import evaluate, prepare_evaluation
 from lmray.job import EvaluateJob
+from lmray.storage.store import open_store, run_folder
 from lmray.testing.jobs import write_jsonl
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
 

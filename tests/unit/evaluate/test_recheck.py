@@ -9,7 +9,6 @@ import pytest
 
 from lmray.artifacts.artifact import Artifacts
 from lmray.artifacts.evaluations import Evaluations
-from lmray.artifacts.store import open_store, run_folder
 from lmray.cli.run import EXIT_CODES
 from lmray.config import Document, decode
 from lmray.context import LocalContext
@@ -18,6 +17,7 @@ from lmray.evaluate import program
 from lmray.evaluate.recheck import recheck, standings, versions
 from lmray.job import EvaluateJob, load
 from lmray.models.source import find_model
+from lmray.storage.store import open_store, run_folder
 from lmray.testing.tiny import tiny_adapter_folder
 
 PRODUCTION = Path(__file__).parents[3] / "configs/evaluate/production.yaml"

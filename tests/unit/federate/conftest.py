@@ -6,7 +6,6 @@ import threading
 
 import pytest
 
-from lmray.artifacts.home import run_home
 from lmray.config import Document, decode, dump
 from lmray.federate.deal import deal
 from lmray.federate.jobs import judging_job, measured_by, site_job, site_place
@@ -17,6 +16,7 @@ from lmray.federate.together import way_of
 from lmray.job import FederateJob
 from lmray.libraries import installed_here
 from lmray.models.machine import Machine
+from lmray.runs.storage import run_home
 from lmray.testing.jobs import tiny_job, tiny_rows, write_jsonl
 
 MACHINE = Machine("here", 2, 0, 8 * 2**30, flops_per_s={"float32": 1e9}, libraries=installed_here())

@@ -11,11 +11,11 @@ from lmray.aggregators.base import Update
 from lmray.aggregators.fedavg import Fedavg
 from lmray.aggregators.ffa import Ffa
 from lmray.aggregators.stack import Stack
-from lmray.artifacts.files import write_json
 from lmray.federate.messages import Ask
 from lmray.federate.together import Factors, Products, Sent
 from lmray.models.changes import CONFIG, WEIGHTS, norm, unpacked
 from lmray.ops.low_rank_mean import LowRank
+from lmray.storage.files import write_json
 
 OUTPUTS, INPUTS, LAYER = 12, 20, "model.layers.0.q_proj"
 RANKS = {"north": (2, 8.0, 300.0), "south": (5, 10.0, 100.0), "west": (3, 3.0, 50.0)}

@@ -8,13 +8,13 @@ import shutil
 import pytest
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.artifacts.files import write_json
-from lmray.artifacts.store import open_store, run_folder
 from lmray.errors import ArtifactError, CapacityError, ConfigError, DataError, LmrayError
 from lmray.generate.plan import answers_folder, check_begin, make_plan, prepare_answers
 from lmray.generate.program import in_this_process
 from lmray.generate.worker import Worker
 from lmray.models.source import find_model
+from lmray.storage.files import write_json
+from lmray.storage.store import open_store, run_folder
 from lmray.testing.jobs import write_jsonl
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
 

@@ -11,7 +11,6 @@ import torch
 from peft import PeftModel
 from transformers import AutoModelForCausalLM
 
-from lmray.artifacts.store import run_folder
 from lmray.data.tokenise import prompt_ids
 from lmray.engines._native.worker import NativeEngine
 from lmray.engines.native import generate as engine_generate
@@ -22,6 +21,7 @@ from lmray.generate.program import finished, in_this_process
 from lmray.generate.worker import Worker
 from lmray.metrics.events import read_events
 from lmray.models.load import load_model
+from lmray.storage.store import run_folder
 from lmray.testing.jobs import tiny_generate_job, write_jsonl
 from lmray.testing.kills import Killed
 from lmray.testing.listening import listening

@@ -17,7 +17,6 @@ from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM
 
 from lmray.adapters.lora import Lora
-from lmray.artifacts.store import run_folder as folder_of
 from lmray.config import dump
 from lmray.errors import DataError, DivergenceError
 from lmray.evaluate.loss import held_out_loss
@@ -31,6 +30,7 @@ from lmray.models.supervised import IGNORED
 from lmray.pruning.gates import Gates
 from lmray.pruning.record import Pruning
 from lmray.pruning.structure import structure_of
+from lmray.storage.store import run_folder as folder_of
 from lmray.testing.jobs import curve, run_here, tiny_rows, write_jsonl
 from lmray.testing.kills import Killed, file_operations
 from lmray.testing.tiny import tiny_model_folder

@@ -9,12 +9,12 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from lmray.artifacts.store import run_folder
 from lmray.data.batch import Batch
 from lmray.errors import ConfigError, LmrayError
 from lmray.methods.grpo import Grpo
 from lmray.methods.raft import Raft
 from lmray.rewards.regex import Regex
+from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, write_jsonl
 from lmray.train.plan import make_plan
 

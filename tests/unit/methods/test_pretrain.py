@@ -10,10 +10,10 @@ import pyarrow.parquet as pq
 import pytest
 import torch
 
-from lmray.artifacts.store import run_folder
 from lmray.data.batch import collate
 from lmray.methods.pretrain import Pretrain
 from lmray.models.load import load_model
+from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl
 from lmray.train.plan import make_plan
 from lmray.train.prepare import prepare_training

@@ -8,7 +8,6 @@ import pytest
 import torch
 from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
-from lmray.artifacts.store import run_folder
 from lmray.data.base import Example
 from lmray.data.batch import collate
 from lmray.data.table import Tokenised
@@ -19,6 +18,7 @@ from lmray.models.classifier import as_classifier, end_scores, with_score
 from lmray.models.load import load_model
 from lmray.rewards.base import Answered
 from lmray.rewards.model import Model
+from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.train.plan import make_plan
 

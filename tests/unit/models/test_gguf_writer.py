@@ -24,12 +24,12 @@ from transformers import (
 )
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.artifacts.store import open_store
 from lmray.errors import ArtifactError
 from lmray.models.export import export
 from lmray.models.gguf_writer import neighbours_paired, write_gguf
 from lmray.models.source import find_model
 from lmray.pruning.structure import structure_of
+from lmray.storage.store import open_store
 from lmray.testing.tiny import CHATML, tiny_adapter_folder
 from tests.unit.pruning.models import save
 

@@ -12,8 +12,6 @@ import torch
 from huggingface_hub import constants
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.artifacts.files import sha256_file, sha256_json
-from lmray.artifacts.store import open_store
 from lmray.config import Document
 from lmray.errors import ArtifactError, CapacityError
 from lmray.job import decode_job
@@ -25,6 +23,8 @@ from lmray.models.shape import read_shape
 from lmray.models.source import find_model
 from lmray.serve.plan import check_out
 from lmray.serve.prepare import prepare_endpoint
+from lmray.storage.files import sha256_file, sha256_json
+from lmray.storage.store import open_store
 from lmray.testing.jobs import run_here, tiny_job, tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_tokenizer
 from lmray.train.plan import make_plan

@@ -8,7 +8,6 @@ from peft import LoraConfig, PeftModel, get_peft_model
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.artifacts.store import open_store
 from lmray.data.tokenise import prompt_ids
 from lmray.errors import ArtifactError
 from lmray.models.adapters import find_adapter
@@ -16,6 +15,7 @@ from lmray.models.foreign.add import add
 from lmray.models.foreign.folder import Asked
 from lmray.models.load import load_model, load_tokenizer, stop_token_ids_in
 from lmray.models.source import find_base, find_model
+from lmray.storage.store import open_store
 from lmray.testing.tiny import tiny_model_folder
 
 QUESTION = [{"role": "user", "content": "Price of <sku>?"}]

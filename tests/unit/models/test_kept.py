@@ -10,10 +10,10 @@ from peft import PeftModel
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.artifacts.store import open_store
 from lmray.errors import ArtifactError
 from lmray.models.export import export
 from lmray.models.source import FoundModel, find_model
+from lmray.storage.store import open_store
 from lmray.testing.kills import Killed, file_operations
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.artifacts.store import open_store
 from lmray.models.card import data_name
 from lmray.models.origins import public_model
+from lmray.storage.store import open_store
 
 SMALL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 MODELS = {

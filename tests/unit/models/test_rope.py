@@ -15,7 +15,6 @@ from peft import PeftModel
 from transformers import AutoModelForCausalLM, GPT2Config, LlamaConfig
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.artifacts.store import open_store
 from lmray.config import Document, decode, dump
 from lmray.context import LocalContext
 from lmray.errors import ArtifactError, ConfigError
@@ -27,6 +26,7 @@ from lmray.models.load import load_model
 from lmray.models.rope import RopeScaling, check_positions, check_same_scaling, num_positions
 from lmray.models.spec import ModelSpec
 from lmray.serve.prepare import prepare_endpoint
+from lmray.storage.store import open_store
 from lmray.testing.jobs import run_here, tiny_job
 from lmray.testing.tiny import tiny_config, tiny_model_folder
 from lmray.train.plan import make_plan

@@ -6,7 +6,6 @@ import torch
 from transformers import AutoModelForCausalLM
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.artifacts.store import open_store
 from lmray.errors import ArtifactError
 from lmray.models import source
 from lmray.models.catalogue import CATALOGUE
@@ -15,6 +14,7 @@ from lmray.models.load import load_model, load_tokenizer, stop_token_ids, stop_t
 from lmray.models.precision import computing, resolve_dtype
 from lmray.models.source import find_model
 from lmray.models.supervised import IGNORED, supervised_logits
+from lmray.storage.store import open_store
 from lmray.testing.jobs import tiny_job
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
 from lmray.train.plan import make_plan

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from lmray.artifacts.anew import HINT
-from lmray.artifacts.store import run_folder
 from lmray.errors import ArtifactError, ConfigError, DataError
+from lmray.runs.archive import HINT
+from lmray.storage.store import run_folder
 from tests.unit.pipeline.conftest import EVALUATE, PROMOTE, TRAIN
 
 GATE = ["eval.exact_match >= production.eval.exact_match"]

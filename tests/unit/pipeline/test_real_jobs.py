@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.artifacts.store import open_store, run_folder
 from lmray.config import dump
 from lmray.context import LocalContext
 from lmray.pipeline.program import Surroundings, pipeline
 from lmray.programs import in_this_process
+from lmray.storage.store import open_store, run_folder
 from lmray.testing.jobs import tiny_generate_job, tiny_job
 
 

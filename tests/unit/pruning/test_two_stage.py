@@ -6,11 +6,11 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from lmray.artifacts.store import run_folder
 from lmray.errors import ConfigError
 from lmray.models.load import load_model
 from lmray.pruning.structure import structure_of
 from lmray.pruning.two_stage import IMPORTANCE, WAYS, smaller_model, write_pruned
+from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_model_folder
 

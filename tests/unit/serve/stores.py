@@ -8,12 +8,12 @@ from collections.abc import AsyncGenerator
 from pathlib import Path
 
 from lmray.artifacts.artifact import Artifact, Artifacts
-from lmray.artifacts.file_store import FileStore
 from lmray.artifacts.served import AdapterCache, ServedAdapter
 from lmray.engines.base import Capabilities, Request, TokenEvent
 from lmray.serve.keys import ApiKey
 from lmray.serve.models.fit import Fit
 from lmray.serve.plan import ServePlan
+from lmray.storage.file_store import FileStore
 
 BASE = {"source": "tiny", "revision": None, "digest": "d" * 64}
 FIT = Fit("tiny", BASE["digest"], None, max_adapter_bytes=10_000)

@@ -12,7 +12,6 @@ import pytest
 import torch
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.artifacts.store import open_store
 from lmray.data.filters import base as filters
 from lmray.errors import ArtifactError, CapacityError, ConfigError
 from lmray.job import ServeJob
@@ -21,6 +20,7 @@ from lmray.models.load import load_empty_model, load_model, load_tokenizer, stop
 from lmray.models.source import find_model
 from lmray.serve.plan import PlannedDraft, check_out, check_out_engine
 from lmray.serve.prepare import check_port, prepare_endpoint
+from lmray.storage.store import open_store
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
 
 

@@ -14,7 +14,6 @@ from lm_eval.models.huggingface import HFLM
 from lm_eval.tasks import TaskManager
 from peft import PeftModel
 
-from lmray.artifacts.store import run_folder
 from lmray.config import Document, decode
 from lmray.context import LocalContext
 from lmray.errors import ConfigError, DataError
@@ -23,6 +22,7 @@ from lmray.evaluate.measure import check_tasks
 from lmray.evaluate.program import evaluate
 from lmray.job import EvaluateJob
 from lmray.models.load import load_model, load_tokenizer
+from lmray.storage.store import run_folder
 from lmray.tasks.lm_eval import LmEval, metrics_of
 from lmray.testing.jobs import run_here, tiny_job, write_jsonl
 from lmray.testing.tiny import tiny_adapter_folder

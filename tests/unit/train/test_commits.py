@@ -12,14 +12,14 @@ from types import SimpleNamespace
 import pytest
 from safetensors.torch import load_file
 
-from lmray.artifacts import checkpoints
-from lmray.artifacts.checkpoints import committed
-from lmray.artifacts.files import read_sealed, write_json
-from lmray.artifacts.patience import Patience
-from lmray.artifacts.store import run_folder
 from lmray.context import LocalContext
 from lmray.errors import CheckpointError, DivergenceError
 from lmray.metrics.events import EventLog, read_events
+from lmray.runs import checkpoints
+from lmray.runs.checkpoints import committed
+from lmray.storage.files import read_sealed, write_json
+from lmray.storage.retry import Patience
+from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.kills import Killed, file_operations
 from lmray.testing.waiting import wait_until

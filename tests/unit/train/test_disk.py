@@ -9,13 +9,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from lmray.artifacts.checkpoints import committed
-from lmray.artifacts.store import run_folder
 from lmray.context import LocalContext
 from lmray.errors import CapacityError
 from lmray.models import disk
 from lmray.models.disk import DiskNeed, check_disk, count_bytes
 from lmray.models.machine import Machine, this_machine
+from lmray.runs.checkpoints import committed
+from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.ranks import train_ranks
 from lmray.testing.tiny import tiny_model_folder

@@ -5,10 +5,10 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from lmray.artifacts.files import write_json
-from lmray.artifacts.store import run_folder
 from lmray.config import is_name
 from lmray.job import load
+from lmray.storage.files import write_json
+from lmray.storage.store import run_folder
 from lmray.testing.jobs import write_jsonl
 from lmray.train.draft import draft_train, held_out_share, length_for, name_of, steps_of
 from lmray.train.plan import make_plan

@@ -6,11 +6,11 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
-from lmray.artifacts.checkpoints import committed
-from lmray.artifacts.store import run_folder
 from lmray.context import LocalContext
 from lmray.errors import CapacityError
 from lmray.models.machine import Machine
+from lmray.runs.checkpoints import committed
+from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.train.checkpoint import _set_random_state
 from lmray.train.plan import make_plan

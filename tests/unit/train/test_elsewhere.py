@@ -8,11 +8,11 @@ from dataclasses import replace
 import pytest
 import torch
 
-from lmray.artifacts.store import run_folder
 from lmray.context import LocalContext
 from lmray.errors import ConfigError
 from lmray.models.machine import Machine, described
 from lmray.models.precision import common_dtype, compute_dtype
+from lmray.storage.store import run_folder
 from lmray.testing.jobs import run_here, tiny_job
 from lmray.train import program
 from lmray.train.identity import begun

@@ -10,13 +10,13 @@ import numpy as np
 import pytest
 import torch
 
-from lmray.artifacts.store import run_folder
 from lmray.data.batch import collate
 from lmray.data.sampler import Sampler
 from lmray.data.tokenise import Tokenised
 from lmray.errors import DataError, DivergenceError
 from lmray.models.load import pad_token_id
 from lmray.models.sizes import eighths
+from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.train import loop as loops
 from lmray.train import shares

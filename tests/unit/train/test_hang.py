@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from lmray.artifacts.patience import Patience
-from lmray.artifacts.store import run_folder
 from lmray.context import LocalContext
 from lmray.errors import CheckpointError, ConfigError
 from lmray.heartbeat import PULSE, Pulse
 from lmray.job import TrainJob
+from lmray.storage.retry import Patience
+from lmray.storage.store import run_folder
 from lmray.testing.jobs import run_here, tiny_job
 from lmray.train.group import collective_timeout
 from lmray.train.hang import (

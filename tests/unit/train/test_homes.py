@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from lmray.artifacts import bucket_home
 from lmray.artifacts.artifact import Artifacts
-from lmray.artifacts.bucket_store import BucketStore
-from lmray.artifacts.files import MANIFEST
-from lmray.artifacts.store import open_store, run_folder
 from lmray.job import TrainJob
 from lmray.metrics.events import read_events
+from lmray.runs import bucket_storage
+from lmray.storage.bucket_store import BucketStore
+from lmray.storage.files import MANIFEST
+from lmray.storage.store import open_store, run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl
 
 
@@ -88,7 +88,7 @@ def requests(monkeypatch, run, *, kill_at: int | None = None) -> list[str]:
 def test_a_kill_at_any_request_loses_nothing_and_leaves_nothing(
     tiny_model, bucket, machine, tmp_path, monkeypatch, count
 ):
-    monkeypatch.setattr(bucket_home, "EVERY_S", 1e9)  # requests come in one order
+    monkeypatch.setattr(bucket_storage, "EVERY_S", 1e9)  # requests come in one order
     data = write_jsonl(tmp_path / "data.jsonl", tiny_rows(12))
 
     def make(name: str) -> TrainJob:

@@ -8,11 +8,11 @@ import json
 import pytest
 from safetensors.torch import load_file
 
-from lmray.artifacts.checkpoints import committed
-from lmray.artifacts.store import run_folder
 from lmray.context import LocalContext
 from lmray.heartbeat import PULSE
 from lmray.metrics.events import read_events
+from lmray.runs.checkpoints import committed
+from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.stops import look_everywhere, within
 from lmray.train import lookout

@@ -8,10 +8,10 @@ from peft import PeftModel
 from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM
 
-from lmray.artifacts.store import run_folder
 from lmray.data.batch import collate
 from lmray.errors import ConfigError
 from lmray.models.supervised import supervised_loss
+from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.train.plan import make_plan
 from lmray.train.prepare import prepare_training

@@ -7,12 +7,12 @@ from dataclasses import replace
 import pytest
 from transformers import LlamaConfig
 
-from lmray.artifacts.store import run_folder
 from lmray.context import LocalContext
 from lmray.errors import ConfigError
 from lmray.models import liger
 from lmray.models.apart import read_apart
 from lmray.models.machine import Machine
+from lmray.storage.store import run_folder
 from lmray.testing.flash_attention import flash_attention_here
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.train import model as models

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from lmray.artifacts.store import run_folder
+from lmray.storage.store import run_folder
 from lmray.testing.jobs import run_here, tiny_job, write_jsonl
 from lmray.testing.pruned import made_up_events, made_up_masks
 from lmray.train.report import write_report

@@ -10,11 +10,11 @@ from itertools import pairwise
 import numpy as np
 import pytest
 
-from lmray.artifacts.store import run_folder
 from lmray.data.places import NO_ROW
 from lmray.errors import ArtifactError, DivergenceError
 from lmray.metrics.names import metric
 from lmray.metrics.plots import plot_metric, series, tokens_at
+from lmray.storage.store import run_folder
 from lmray.testing.jobs import run_here, tiny_job, tiny_rows, write_jsonl
 from lmray.train import loop as loops
 from lmray.train.prepare import prepare_training

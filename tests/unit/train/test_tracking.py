@@ -7,8 +7,8 @@ import threading
 
 import pytest
 
-from lmray.artifacts.store import run_folder
 from lmray.errors import ConfigError
+from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.trackers import base
 from lmray.trackers.tensorboard import Tensorboard

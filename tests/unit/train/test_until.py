@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from lmray.artifacts.home import run_home
 from lmray.context import LocalContext
+from lmray.runs.storage import run_home
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.train.program import train
 

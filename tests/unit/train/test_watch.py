@@ -8,12 +8,12 @@ import math
 import pytest
 from safetensors.torch import load_file
 
-from lmray.artifacts import checkpoints
-from lmray.artifacts.store import run_folder
 from lmray.errors import ConfigError, DivergenceError
 from lmray.evaluate.loss import held_out_loss
 from lmray.job import TrainArgs
 from lmray.metrics.events import read_events
+from lmray.runs import checkpoints
+from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.train import loop as loops
 from lmray.train.plan import make_plan

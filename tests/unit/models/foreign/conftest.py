@@ -6,10 +6,10 @@ from peft import LoraConfig, get_peft_model
 from transformers import AutoModelForCausalLM
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.artifacts.store import open_store
 from lmray.models.adapter_folder import read_adapter_folder
 from lmray.models.foreign.add import add
 from lmray.models.foreign.folder import Asked
+from lmray.storage.store import open_store
 
 
 @pytest.fixture

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from lmray.artifacts.file_store import FileStore
 from lmray.errors import ArtifactError
 from lmray.serve.models.pins import Pins
+from lmray.storage.file_store import FileStore
 
 
 def test_pins_are_shared_and_last(tmp_path):

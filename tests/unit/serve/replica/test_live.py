@@ -12,7 +12,6 @@ import pytest
 
 from lmray.artifacts.artifact import Artifact, Artifacts
 from lmray.artifacts.served import AdapterCache, ServedAdapter
-from lmray.artifacts.store import open_store
 from lmray.engines.base import Request, Sampling
 from lmray.engines.native import Native
 from lmray.errors import ArtifactError, NoRoomError
@@ -22,6 +21,7 @@ from lmray.serve.models import catalogue
 from lmray.serve.models.pins import Pins
 from lmray.serve.plan import ServePlan
 from lmray.serve.replica.live import LiveEngine
+from lmray.storage.store import open_store
 from lmray.testing.tiny import tiny_adapter_folder
 
 PROMPT, MAX_TOKENS = (10, 20, 30), 12

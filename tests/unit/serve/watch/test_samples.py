@@ -10,7 +10,6 @@ from collections.abc import Sequence
 
 import pytest
 
-from lmray.artifacts.file_store import FileStore
 from lmray.config.monitor import Monitor
 from lmray.data.filters.regex import Regex
 from lmray.engines.base import Request, Sampling, TokenEvent, TokenLogprob
@@ -19,6 +18,7 @@ from lmray.serve.watch import sampled, samples
 from lmray.serve.watch.drift import Drift
 from lmray.serve.watch.sampled import SampledReplicas, Scoring
 from lmray.serve.watch.samples import KeptAnswers, Scorer
+from lmray.storage.file_store import FileStore
 
 VERSION = "helper@aaaaaaaaaaaa"
 SECRET = "the client's secret"

@@ -10,7 +10,6 @@ import pytest
 
 from lmray.artifacts.artifact import Artifacts
 from lmray.artifacts.evaluations import Evaluations
-from lmray.artifacts.store import open_store
 from lmray.config import dump
 from lmray.context import Result
 from lmray.errors import ConfigError, LmrayError, RemoteError
@@ -19,6 +18,7 @@ from lmray.job import EvaluateJob, ServeJob
 from lmray.serve.prepare import check_evaluations, prepare_endpoint
 from lmray.serve.watch import schedule as module
 from lmray.serve.watch.schedule import RETRY_S, Evaluator
+from lmray.storage.store import open_store
 from lmray.testing.waiting import wait_until
 from tests.unit.serve.stored_jobs import evaluated_job, keep_version
 

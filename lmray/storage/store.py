@@ -7,11 +7,11 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Protocol
 
-from lmray.artifacts.bucket_store import WAITING, BucketStore
-from lmray.artifacts.file_store import FileStore
-from lmray.artifacts.files import check_writable
-from lmray.artifacts.patience import Patience
 from lmray.config.places import store_place
+from lmray.storage.bucket_store import WAITING, BucketStore
+from lmray.storage.file_store import FileStore
+from lmray.storage.files import check_writable
+from lmray.storage.retry import Patience
 
 READERS = 16
 """Files of a store that are read at a time: a bucket takes its time for each."""

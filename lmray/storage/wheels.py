@@ -12,9 +12,9 @@ from pathlib import Path
 
 from filelock import FileLock
 
-from lmray.artifacts.files import replace_folder
 from lmray.config.places import cache_root
 from lmray.errors import ArtifactError
+from lmray.storage.files import replace_folder
 
 _PACKAGE = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*(==[A-Za-z0-9.!+_-]+)?")
 

@@ -9,9 +9,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from lmray.artifacts.anew import HINT
-from lmray.artifacts.files import read_json
 from lmray.errors import ConfigError
+from lmray.runs.archive import HINT
+from lmray.storage.files import read_json
 
 DIGESTED = ("model", "data")
 LONGER = ("train.max_steps:", "train.num_train_epochs:")

@@ -5,8 +5,8 @@ from __future__ import annotations
 
 import re
 
-from lmray.artifacts.patience import StoreAwayError
 from lmray.errors import CapacityError, LmrayError, RemoteError
+from lmray.storage.retry import StoreAwayError
 
 CREDENTIALS = {
     "s3": "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY (`aws configure export-credentials` prints a profile's)",

@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 
-from lmray.artifacts.patience import StoreAwayError
+from lmray.storage.retry import StoreAwayError
 from lmray.units import human_seconds
 
 PROBE_INTERVAL_S = 10.0

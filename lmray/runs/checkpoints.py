@@ -14,9 +14,9 @@ import shutil
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from lmray.artifacts.files import MANIFEST, fsync, read_sealed, replace_folder, temporary_beside, to_json, write_atomic
 from lmray.errors import ArtifactError, CheckpointError
 from lmray.heartbeat import PULSE
+from lmray.storage.files import MANIFEST, fsync, read_sealed, replace_folder, temporary_beside, to_json, write_atomic
 
 CHECKPOINTS_KEPT = 2
 """Older committed checkpoints of a run are removed."""

@@ -21,12 +21,12 @@ import obstore
 from obstore.exceptions import AlreadyExistsError, BaseError, PreconditionError
 from obstore.store import from_url
 
-from lmray.artifacts.bucket_errors import explained, is_no_bucket, is_unanswered
-from lmray.artifacts.bucket_upload import request_timeout_s, run_while_alive
-from lmray.artifacts.patience import Patience
 from lmray.config.places import cache_root
 from lmray.errors import CapacityError, ConfigError, did_you_mean
 from lmray.heartbeat import PULSE
+from lmray.storage.bucket_errors import explained, is_no_bucket, is_unanswered
+from lmray.storage.bucket_upload import request_timeout_s, run_while_alive
+from lmray.storage.retry import Patience
 
 if TYPE_CHECKING:
     from obstore import GetResult, ObjectMeta

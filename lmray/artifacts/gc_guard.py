@@ -14,8 +14,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from lmray.artifacts.store import Store
 from lmray.errors import CapacityError
+from lmray.storage.store import Store
 
 KEY = "objects/.removal.json"
 LOOK_S = 1.0

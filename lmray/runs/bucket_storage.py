@@ -1,4 +1,4 @@
-"""A run in a bucket, as `lmray.artifacts.home` describes one: a copy on each machine, leases for locks."""
+"""A run in a bucket, as `lmray.runs.storage` describes one: a copy on each machine, leases for locks."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from lmray.artifacts.bucket_checkpoints import BucketCheckpoints
-from lmray.artifacts.files import STOP, WRITER_LOCK, only_writer
-from lmray.artifacts.lease import Lease, Renewing
-from lmray.artifacts.patience import Patience, passing
-from lmray.artifacts.run_copy import Bucket, RunCopy
 from lmray.errors import CapacityError
+from lmray.runs.bucket_checkpoints import BucketCheckpoints
+from lmray.runs.lease import Lease, Renewing
+from lmray.runs.mirror import Bucket, RunCopy
+from lmray.storage.files import STOP, WRITER_LOCK, only_writer
+from lmray.storage.retry import Patience, passing
 
 EVERY_S = 3.0
 """Between two looks at a bucket; longer where a look takes long."""

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from filelock import FileLock
 
-from lmray.artifacts.files import (
+from lmray.storage.files import (
     check_writable,
     fsync,
     remove_abandoned,

@@ -13,12 +13,12 @@ from typing import Any
 
 import yaml
 
-from lmray.artifacts.file_store import FileStore
-from lmray.artifacts.files import WRITER_LOCK, only_writer
-from lmray.artifacts.home import home_of
-from lmray.artifacts.lease import FREE, LOST_S
-from lmray.artifacts.store import Store, read_all
 from lmray.errors import ArtifactError, CapacityError, did_you_mean
+from lmray.runs.lease import FREE, LOST_S
+from lmray.runs.storage import home_of
+from lmray.storage.file_store import FileStore
+from lmray.storage.files import WRITER_LOCK, only_writer
+from lmray.storage.store import Store, read_all
 
 FOLDER = "runs"
 LOCKS = (".lock", WRITER_LOCK)

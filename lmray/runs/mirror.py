@@ -16,7 +16,7 @@ from typing import Any, Protocol
 
 from filelock import FileLock, Timeout
 
-from lmray.artifacts.files import MANIFEST, temporary_beside
+from lmray.storage.files import MANIFEST, temporary_beside
 
 INDEX, LOCK = ".copy.json", ".copy.lock"
 """Hidden, as all that belongs to one machine alone."""
@@ -32,7 +32,7 @@ SMALL_BYTES = 16 * 2**20
 
 
 class Bucket(Protocol):
-    """What a run asks of a `lmray.artifacts.bucket_store.BucketStore`."""
+    """What a run asks of a `lmray.storage.bucket_store.BucketStore`."""
 
     root: Path
     place: str

@@ -15,7 +15,9 @@ from pathlib import Path
 
 from filelock import FileLock
 
-from lmray.artifacts.checkpoints import (
+from lmray.errors import ArtifactError
+from lmray.heartbeat import PULSE
+from lmray.runs.checkpoints import (
     CHECKPOINTS_KEPT,
     REJECTED,
     checkpoint_name,
@@ -24,10 +26,8 @@ from lmray.artifacts.checkpoints import (
     part_manifest,
     whole_manifest,
 )
-from lmray.artifacts.files import MANIFEST, sha256_file, sha256_json, write_atomic
-from lmray.artifacts.run_copy import Bucket
-from lmray.errors import ArtifactError
-from lmray.heartbeat import PULSE
+from lmray.runs.mirror import Bucket
+from lmray.storage.files import MANIFEST, sha256_file, sha256_json, write_atomic
 
 LOCK = ".checkpoints.lock"
 FILE_LOCKS = ".fetching"

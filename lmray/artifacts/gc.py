@@ -14,12 +14,12 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 
 from lmray.artifacts.artifact import Artifact, ArtifactRef, Artifacts, record_key
-from lmray.artifacts.files import ABANDONED_S
+from lmray.artifacts.gc_guard import removing
 from lmray.artifacts.objects import FOLDER
-from lmray.artifacts.removing import removing
 from lmray.artifacts.stages import as_document
-from lmray.artifacts.store import READERS, Store, read_all
 from lmray.errors import ArtifactError
+from lmray.storage.files import ABANDONED_S
+from lmray.storage.store import READERS, Store, read_all
 
 TELLING = ("result.json", "plan.json", "job.yaml")
 """Files of a run that name artifacts."""

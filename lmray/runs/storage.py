@@ -11,13 +11,13 @@ from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Protocol, cast
 
-from lmray.artifacts import checkpoints
-from lmray.artifacts.bucket_home import BucketHome
-from lmray.artifacts.file_store import FileStore
-from lmray.artifacts.files import STOP, fsync, only_writer
-from lmray.artifacts.patience import Patience
-from lmray.artifacts.run_copy import Bucket
-from lmray.artifacts.store import HasRuns, Store, open_store
+from lmray.runs import checkpoints
+from lmray.runs.bucket_storage import BucketHome
+from lmray.runs.mirror import Bucket
+from lmray.storage.file_store import FileStore
+from lmray.storage.files import STOP, fsync, only_writer
+from lmray.storage.retry import Patience
+from lmray.storage.store import HasRuns, Store, open_store
 
 
 class Home(Protocol):
@@ -47,7 +47,7 @@ class Home(Protocol):
         ...
 
     def only_writer(self, *, lock_name: str = ".lock", wait_s: float = 0) -> AbstractContextManager[None]:
-        """See `lmray.artifacts.files.only_writer`; over all machines."""
+        """See `lmray.storage.files.only_writer`; over all machines."""
         ...
 
     def kept(self, patience: Patience, *, attempt: str | None = None) -> AbstractContextManager[None]:
@@ -98,7 +98,7 @@ class Home(Protocol):
         ...
 
     def newest_good(self, say: Callable[[str], None]) -> Path | None:
-        """What `lmray.artifacts.checkpoints.newest_good` gives, after tidying. To be called by the only writer."""
+        """What `lmray.runs.checkpoints.newest_good` gives, after tidying. To be called by the only writer."""
         ...
 
     def here(self, folder: Path) -> Path:

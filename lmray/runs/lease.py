@@ -17,9 +17,9 @@ from functools import cache
 from pathlib import Path
 from typing import Any, Protocol
 
-from lmray.artifacts.files import is_running
-from lmray.artifacts.patience import passing, say_on_stderr
 from lmray.errors import CapacityError
+from lmray.storage.files import is_running
+from lmray.storage.retry import passing, say_on_stderr
 from lmray.units import human_seconds
 
 RENEW_S = 10.0

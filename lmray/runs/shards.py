@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterable
 from pathlib import Path
 
-from lmray.artifacts.files import MANIFEST
+from lmray.storage.files import MANIFEST
 
 _PER_RANK = re.compile(r"shards/__(\d+)_\d+\.distcp|deepspeed-(\d+)\.safetensors|rng(?:-(\d+))?\.safetensors")
 

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from itertools import count
 from pathlib import Path
 
-from lmray.artifacts.home import FolderHome, Home
+from lmray.runs.storage import FolderHome, Home
 
 HINT = "`--anew` sets the earlier run aside and starts over; or give the job another `name`"
 

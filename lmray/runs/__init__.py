@@ -1,0 +1,1 @@
+"""Run folders: checkpoints, write locks, and mirroring to an object store."""
