@@ -61,7 +61,7 @@ def placed_here(
 ) -> Iterator[LocalContext]:
     """The context of `job` in this process, whose run folder lies at `place` of its store. `cpus`: where the job names
     none. `waits`: another process may be about to let go of the folder, which nobody else writes meanwhile."""
-    device_for = import_module("lmray.models.cuda").device_for  # which brings in torch
+    device_for = import_module("lmray.resources.cuda").device_for  # which brings in torch
     home, scratch = run_home(job, place), Path(tempfile.mkdtemp(prefix="lmray-"))
     try:
         context = LocalContext(

@@ -19,7 +19,7 @@ from xdist.scheduler import LoadScopeScheduling
 
 from lmray.metrics import plots
 from lmray.models import precision
-from lmray.models.machine import measure_flops
+from lmray.resources.hardware import measure_flops
 from lmray.storage.files import write_json
 from lmray.testing.base_model import base_model_folder
 from lmray.testing.jobs import tiny_rows, write_jsonl

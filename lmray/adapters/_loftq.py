@@ -18,7 +18,7 @@ from peft.utils.integrations import dequantize_bnb_weight
 
 from lmray.adapters._peft import HANDLE
 from lmray.errors import ConfigError
-from lmray.models.deferred import open_weights
+from lmray.models.loading.sharded_load import open_weights
 
 
 @torch.no_grad()

@@ -14,7 +14,7 @@ import torch
 
 from lmray.adapters.base import Adapter
 from lmray.errors import ArtifactError, CheckpointError, ConfigError
-from lmray.models.load import load_model
+from lmray.models.loading.load import load_model
 from lmray.models.precision import compute_dtype, keep_masters
 from lmray.models.quiet import quiet
 from lmray.models.tensors import check_same_shapes

@@ -12,8 +12,8 @@ from lmray.context import LocalContext, Result
 from lmray.evaluate.program import PreparedEvaluation, prepare_evaluation
 from lmray.job import EvaluateJob
 from lmray.metrics.progress import follow
-from lmray.models.cuda import device_for
 from lmray.programs import run
+from lmray.resources.cuda import device_for
 from lmray.runs.storage import run_home
 from lmray.storage.files import check_writable
 from lmray.storage.retry import Patience

@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 from lmray.job import Resources
-from lmray.models.machine import this_machine
-from lmray.models.room import Place, check_room, cores_for
+from lmray.resources.capacity import Place, check_room, cores_for
+from lmray.resources.hardware import this_machine
 from lmray.storage.store import open_store
 
 QUOTA = Path("/sys/fs/cgroup/cpu.max")

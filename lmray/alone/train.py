@@ -14,8 +14,8 @@ from lmray.alone.spawn import in_new_process
 from lmray.context import WRITER_LOCK, WRITER_WAIT_S, LocalContext, Result
 from lmray.job import TrainJob
 from lmray.metrics.progress import follow
-from lmray.models.cuda import device_for
 from lmray.programs import run
+from lmray.resources.cuda import device_for
 from lmray.runs.storage import Home, run_home
 from lmray.storage.files import check_writable
 from lmray.storage.retry import Patience

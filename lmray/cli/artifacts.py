@@ -71,9 +71,9 @@ def add(
 ) -> None:
     """Add a model or adapter that another program made. Checks it against its base first."""
     from lmray.artifacts.artifact import check_stage
-    from lmray.models.adapter_folder import read_adapter_folder
-    from lmray.models.foreign.add import add as take
-    from lmray.models.foreign.folder import Asked
+    from lmray.models.importing.add import add as take
+    from lmray.models.importing.folder import Asked
+    from lmray.models.loading.adapter_folder import read_adapter_folder
 
     if stage is not None:
         check_stage(stage)
@@ -206,7 +206,7 @@ def export(
     how: dict[str, Any] = {"dtype": dtype, "gguf_type": gguf_type}
     if push is not None:
         from lmray.metrics.display import shown
-        from lmray.models.publish import publish
+        from lmray.models.exporting.publish import publish
 
         say(f"publishing {found.ref} as {push}")
         with clean_stdout(True), shown() as progress:
@@ -214,7 +214,7 @@ def export(
         emit({"artifact": found.ref, "repository": push, "url": url}, url, as_json=as_json)
         return
     from lmray.metrics.display import shown
-    from lmray.models.export import export as write
+    from lmray.models.exporting.export import export as write
 
     assert target is not None
     say(f"writing {found.ref} as {format or 'hf'} to {target}")

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
     from lmray.engines.base import Engine
-    from lmray.models.source import FoundModel
+    from lmray.models.loading.source import FoundModel
     from lmray.serve.client import Said
 
 Messages = Sequence[Mapping[str, str]]
@@ -79,11 +79,11 @@ def in_process(target: str, **sampling: Any) -> Iterator[Speaker]:
 
     from lmray.engines.native import Native
     from lmray.models.chat import Chat
-    from lmray.models.cuda import check_cuda
-    from lmray.models.load import load_model, load_tokenizer, stop_token_ids
+    from lmray.models.loading.load import load_model, load_tokenizer, stop_token_ids
+    from lmray.models.loading.source import find_model
     from lmray.models.precision import resolve_dtype
     from lmray.models.rope import RopeScaling
-    from lmray.models.source import find_model
+    from lmray.resources.cuda import check_cuda
 
     source, ref = _split(target)
     found = find_model(source)

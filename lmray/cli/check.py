@@ -96,7 +96,7 @@ def _graph(job: Any) -> str:
 def _show_models(as_json: bool) -> None:
     """The default model. The JSON also has the short names of earlier releases, by which stored runs name theirs."""
     from lmray.cli.new import DEFAULT_MODEL
-    from lmray.models.catalogue import CATALOGUE
+    from lmray.models.builtin import CATALOGUE
 
     fields = ("licence", "sha256", "origin", "source")
     models = {name: {field: getattr(one, field) for field in fields} for name, one in CATALOGUE.items()}

@@ -18,7 +18,7 @@ from lmray.errors import ConfigError
 from lmray.evaluate.answers import read_answers
 from lmray.job import EvaluateJob, TrainJob, load
 from lmray.metrics.display import shown
-from lmray.models.export import export
+from lmray.models.exporting.export import export
 from lmray.on_ray.cluster import connected
 from lmray.on_ray.run import run
 from lmray.on_ray.serve import serve

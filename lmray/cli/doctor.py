@@ -73,7 +73,7 @@ def _memory() -> tuple[bool, str]:
 def _gpus() -> str:
     import torch
 
-    from lmray.models.cuda import check_cuda
+    from lmray.resources.cuda import check_cuda
 
     check_cuda()
     names = [torch.cuda.get_device_name(index) for index in range(torch.cuda.device_count())]

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from lmray.job import EvaluateJob, FederateJob, GenerateJob, PipelineJob, Resources, ServeJob, SweepJob, TrainJob
-    from lmray.models.machine import Machine
+    from lmray.resources.hardware import Machine
     from lmray.train.data_facts import Piece
 
 BENCHMARK_TOKENS = 1024
@@ -42,9 +42,9 @@ def look(
             if resources is not None:
                 return survey_machines(resources, speed_in=speed_in)
             return cluster_machines(on_gpu=on_gpu, speed_in=speed_in)
-    from lmray.models.cuda import check_cuda
-    from lmray.models.machine import this_machine
     from lmray.models.precision import measured
+    from lmray.resources.cuda import check_cuda
+    from lmray.resources.hardware import this_machine
 
     if on_gpu:
         check_cuda()
@@ -59,9 +59,9 @@ def check_train(job: TrainJob, *, cluster: bool, examples: int, trial: bool = Fa
     """The plan, the machines beside it, and examples with their loss mask; of a sweep's `trial`, which has no run
     folder yet, no more than that."""
     from lmray.errors import LmrayError
-    from lmray.models.cuda import check_cuda
-    from lmray.models.machine import this_machine
-    from lmray.models.room import workers_on
+    from lmray.resources.capacity import workers_on
+    from lmray.resources.cuda import check_cuda
+    from lmray.resources.hardware import this_machine
     from lmray.runs.storage import brought
     from lmray.storage.store import check_place
     from lmray.train.data_facts import preview
@@ -224,7 +224,7 @@ def check_evaluate(job: EvaluateJob, *, cluster: bool, examples: int) -> Found:
 
 def check_serve(job: ServeJob, *, cluster: bool, examples: int) -> Found:
     """Adapters, keys and port, and the memory of weights and cache."""
-    from lmray.models.source import find_model
+    from lmray.models.loading.source import find_model
     from lmray.serve.prepare import prepare_endpoint
 
     plan = prepare_endpoint(job)

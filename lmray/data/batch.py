@@ -1,6 +1,6 @@
 """Rows and batches: several examples may share a row, each with positions of its own, so that none sees another.
 
-`transformers` builds the block-causal mask from `position_ids` that start again; `lmray.models.apart` says what else
+`transformers` builds the block-causal mask from `position_ids` that start again; `lmray.models.kernels.packing_support` says what else
 keeps them apart. Shapes: B rows, T tokens of the longest row, E examples.
 """
 
@@ -18,7 +18,7 @@ import torch
 
 from lmray.data.lazy import LazySequence
 from lmray.data.table import IGNORED, Table, Tokenised
-from lmray.models.apart import starting
+from lmray.models.kernels.packing_support import starting
 
 Packed = tuple[Tokenised, ...]
 """Examples that share a row."""

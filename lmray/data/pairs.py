@@ -9,8 +9,8 @@ from itertools import chain
 from lmray.data.base import Example
 from lmray.data.examples import Examples
 from lmray.data.stored import once
-from lmray.models.load import has_template
-from lmray.models.source import FoundModel
+from lmray.models.loading.load import has_template
+from lmray.models.loading.source import FoundModel
 
 PLAIN = "plain"
 """The template that writes them: prompt, completion, stop token."""

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from lmray.data.spec import DataSpec
-from lmray.models.load import embedding_rows, stop_token_ids_in
+from lmray.models.loading.load import embedding_rows, stop_token_ids_in
 
 
 @dataclass(frozen=True)

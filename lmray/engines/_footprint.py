@@ -8,10 +8,10 @@ from pathlib import Path
 from typing import Any
 
 from lmray.engines.base import EngineConfig
-from lmray.models.load import load_config
-from lmray.models.machine import Machine
+from lmray.models.loading.load import load_config
 from lmray.models.precision import common_dtype
 from lmray.models.shape import read_shape
+from lmray.resources.hardware import Machine
 
 
 @dataclass(frozen=True)

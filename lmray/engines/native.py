@@ -42,7 +42,7 @@ from lmray.engines.base import (
     check_request,
 )
 from lmray.errors import ConfigError, LmrayError
-from lmray.models.adapter_folder import read_adapter_folder
+from lmray.models.loading.adapter_folder import read_adapter_folder
 from lmray.models.spec import ModelSpec
 
 

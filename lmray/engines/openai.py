@@ -21,7 +21,7 @@ from lmray.engines._remote.engine import Remote, RemoteEngine
 from lmray.engines._remote.server import Address, Server, models_at, read_key
 from lmray.engines.base import Capabilities, EngineConfig, Request, check_length
 from lmray.errors import ConfigError, did_you_mean
-from lmray.models.adapter_folder import read_adapter_folder
+from lmray.models.loading.adapter_folder import read_adapter_folder
 
 
 class Openai(EngineConfig):

@@ -29,9 +29,9 @@ from lmray.engines._remote.process import ServerProcess
 from lmray.engines._remote.server import Address, Server
 from lmray.engines.base import Capabilities, EngineConfig, check_length
 from lmray.errors import CapacityError, ConfigError, LmrayError, RemoteError
-from lmray.models.adapter_folder import read_adapter_folder
 from lmray.models.hetero import HeteroConfig
-from lmray.models.hub_models import fetch_weights
+from lmray.models.loading.adapter_folder import read_adapter_folder
+from lmray.models.loading.hub_models import fetch_weights
 
 _BASE = "lmray-base"
 """The base model's name at the server."""

@@ -13,7 +13,7 @@ from lmray.data.control_tokens import decode_output, find_prompt_block
 from lmray.data.tokenise import prompt_ids
 from lmray.engines.native import generate
 from lmray.job import EvaluateArgs
-from lmray.models.load import stop_token_ids
+from lmray.models.loading.load import stop_token_ids
 from lmray.models.precision import computing
 from lmray.storage.files import write_atomic
 

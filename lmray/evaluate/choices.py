@@ -11,7 +11,7 @@ from lmray.data.base import Example
 from lmray.data.control_tokens import find_prompt_block
 from lmray.data.tokenise import IGNORED, Tokenised, encode, prompt_ids
 from lmray.evaluate.loss import example_losses
-from lmray.models.load import pad_token_id
+from lmray.models.loading.load import pad_token_id
 
 if TYPE_CHECKING:
     import torch

@@ -14,8 +14,8 @@ from lmray.config.reader import parse_value
 from lmray.errors import ArtifactError, ConfigError
 from lmray.job import EvaluateJob
 from lmray.models.chat import Chat
+from lmray.models.loading.source import ARTIFACT
 from lmray.models.rope import RopeScaling
-from lmray.models.source import ARTIFACT
 from lmray.storage.files import read_json
 from lmray.storage.store import open_store
 

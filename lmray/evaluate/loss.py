@@ -8,11 +8,11 @@ import torch
 
 from lmray.data.batch import Batch, Packed, collate, in_one
 from lmray.heartbeat import PULSE
-from lmray.models.apart import takes_one_row
+from lmray.models.kernels.length_buckets import row_sizes
+from lmray.models.kernels.lm_loss import supervised_losses
+from lmray.models.kernels.packing_support import takes_one_row
 from lmray.models.precision import computing
 from lmray.models.rope import follows_length
-from lmray.models.sizes import row_sizes
-from lmray.models.supervised import supervised_losses
 
 
 @torch.no_grad()

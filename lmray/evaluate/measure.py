@@ -17,7 +17,7 @@ from lmray.evaluate.kept import KeptMeasures
 from lmray.evaluate.loss import example_losses
 from lmray.job import EvaluateArgs
 from lmray.metrics.progress_state import Progress, untold
-from lmray.models.load import pad_token_id
+from lmray.models.loading.load import pad_token_id
 from lmray.storage.files import sha256_json
 from lmray.tasks.base import Scored, Task
 

@@ -31,14 +31,14 @@ from lmray.evaluate.measure import HeldOut, Measured, check_tasks, measure
 from lmray.evaluate.recheck import pinned, recheck, versions
 from lmray.job import EvaluateJob, Target
 from lmray.metrics.progress_state import labelled
-from lmray.models.adapters import find_adapter
-from lmray.models.apart import read_apart
-from lmray.models.load import load_config, load_model, load_tokenizer
-from lmray.models.machine import keep_few_products
+from lmray.models.kernels.packing_support import read_apart
+from lmray.models.loading.adapters import find_adapter
+from lmray.models.loading.load import load_config, load_model, load_tokenizer
+from lmray.models.loading.quantization import check_unquantised
+from lmray.models.loading.source import FoundModel, find_model, model_of
 from lmray.models.precision import resolve_dtype
-from lmray.models.quantised import check_unquantised
 from lmray.models.rope import RopeScaling, check_positions
-from lmray.models.source import FoundModel, find_model, model_of
+from lmray.resources.hardware import keep_few_products
 from lmray.storage.files import folder_digests, write_atomic, write_json
 
 RESULT = "result.json"

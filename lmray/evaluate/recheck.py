@@ -16,7 +16,7 @@ from lmray.config import identity
 from lmray.errors import ConfigError, did_you_mean
 from lmray.job import EvaluateJob, Target
 from lmray.metrics.names import metric
-from lmray.models.source import ARTIFACT
+from lmray.models.loading.source import ARTIFACT
 from lmray.storage.files import sha256_json
 from lmray.storage.store import open_store
 

@@ -13,7 +13,7 @@ from lmray.config import dump
 from lmray.errors import LmrayError
 from lmray.job import EvaluateJob, FederateJob, Site, Target, TrainJob
 from lmray.job.stored import begun_job, check_same
-from lmray.models.workers import ONE
+from lmray.resources.spec import ONE
 from lmray.runs.storage import run_home
 
 FILE = "job.yaml"

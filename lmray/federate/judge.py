@@ -12,7 +12,7 @@ from safetensors import SafetensorError
 from lmray.errors import ArtifactError
 from lmray.federate.messages import Answer
 from lmray.federate.together import Sent, Way
-from lmray.models.changes import Changes, norm
+from lmray.models.lora_delta import Changes, norm
 
 NUMBERS = ("samples", "steps", "seconds", "step_seconds", "cpu_seconds")
 """That an answer has to hold."""

@@ -18,7 +18,7 @@ from lmray.federate.record import ADAPTER, Round, read_rounds, round_folder
 from lmray.federate.report import write_report
 from lmray.federate.setting import Setting
 from lmray.job import FederateJob
-from lmray.models.changes import CONFIG, WEIGHTS
+from lmray.models.lora_delta import CONFIG, WEIGHTS
 from lmray.storage.files import replace_folder, sha256_json, write_json
 from lmray.storage.store import open_store
 

@@ -17,7 +17,7 @@ from typing import Any
 from lmray.errors import CapacityError
 from lmray.federate.record import Standing
 from lmray.job import FederateJob, Site
-from lmray.models.changes import Changes
+from lmray.models.lora_delta import Changes
 from lmray.train.duration import EFFICIENCY
 from lmray.train.memory import largest_micro_batch
 from lmray.train.plan import TrainPlan

@@ -15,11 +15,11 @@ from lmray.federate.privacy import epsilon
 from lmray.federate.seat import base_digest
 from lmray.federate.setting import Setting
 from lmray.job import FederateJob, Privacy, Site, TrainJob
-from lmray.models.changes import PREFIX
-from lmray.models.machine import Machine
+from lmray.models.loading.source import FoundModel, model_of
+from lmray.models.lora_delta import PREFIX
 from lmray.models.precision import common_dtype
 from lmray.models.shape import read_shape
-from lmray.models.source import FoundModel, model_of
+from lmray.resources.hardware import Machine
 from lmray.train.plan import TrainPlan, make_plan
 from lmray.train.prepare import prepare_training
 from lmray.train.program import BASE

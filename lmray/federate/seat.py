@@ -19,11 +19,11 @@ from lmray.federate.messages import Answer, Ask, Look
 from lmray.federate.together import Way
 from lmray.job import EvaluateJob, Target, TrainJob
 from lmray.metrics.events import read_events
-from lmray.models.changes import CONFIG, WEIGHTS
-from lmray.models.load import load_tokenizer
-from lmray.models.machine import Machine, settle
-from lmray.models.source import FoundModel
+from lmray.models.loading.load import load_tokenizer
+from lmray.models.loading.source import FoundModel
+from lmray.models.lora_delta import CONFIG, WEIGHTS
 from lmray.programs import placed_here, run
+from lmray.resources.hardware import Machine, settle
 from lmray.runs.storage import run_home
 from lmray.storage.files import read_json, sha256_json, write_atomic, write_json
 from lmray.train.identity import begun

@@ -27,7 +27,7 @@ from lmray.federate.jobs import rule_of
 from lmray.federate.messages import Ask
 from lmray.federate.privacy import noisy_mean
 from lmray.job import FederateJob, Privacy
-from lmray.models.changes import (
+from lmray.models.lora_delta import (
     CONFIG,
     PREFIX,
     WEIGHTS,

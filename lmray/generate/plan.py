@@ -15,10 +15,10 @@ from lmray.engines._native.grammar import grammar_fault, json_grammar
 from lmray.engines.base import Sampling
 from lmray.errors import ArtifactError, ConfigError
 from lmray.job import GenerateJob
-from lmray.models.adapters import FoundAdapter, find_adapter
-from lmray.models.load import load_empty_model, load_tokenizer
-from lmray.models.quantised import check_quantised, check_unquantised
-from lmray.models.source import FoundModel, model_of
+from lmray.models.loading.adapters import FoundAdapter, find_adapter
+from lmray.models.loading.load import load_empty_model, load_tokenizer
+from lmray.models.loading.quantization import check_quantised, check_unquantised
+from lmray.models.loading.source import FoundModel, model_of
 from lmray.runs.archive import HINT
 from lmray.runs.resume_check import check_same_plan, is_same_plan
 from lmray.storage.files import check_writable, read_json, sha256_json

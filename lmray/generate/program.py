@@ -29,7 +29,7 @@ from lmray.generate.worker import Worker, shards_of
 from lmray.job import GenerateJob
 from lmray.metrics.display import Display, Standing
 from lmray.metrics.events import EventLog
-from lmray.models.cuda import device_for
+from lmray.resources.cuda import device_for
 from lmray.storage.files import MANIFEST, read_json, sha256_json, write_atomic, write_json
 from lmray.storage.store import run_folder
 

@@ -30,9 +30,9 @@ from lmray.generate.plan import (
 )
 from lmray.generate.shards import Answered, ShardRecord, Shards
 from lmray.job import GenerateJob
-from lmray.models.load import stop_token_ids
-from lmray.models.machine import keep_few_products
+from lmray.models.loading.load import stop_token_ids
 from lmray.models.precision import resolve_dtype
+from lmray.resources.hardware import keep_few_products
 from lmray.storage.store import run_folder
 
 PAUSES_S = (1.0, 5.0, 15.0, 45.0)

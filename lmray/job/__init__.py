@@ -31,8 +31,8 @@ from lmray.job.sweep import SweepJob
 from lmray.job.train import Fraction, TrainArgs, TrainJob
 from lmray.methods.base import Method
 from lmray.models.spec import ModelSpec
-from lmray.models.workers import Resources
 from lmray.optim.base import OptimizerConfig
+from lmray.resources.spec import Resources
 from lmray.schedules.base import Schedule
 from lmray.sharding.base import Sharding
 from lmray.tasks.base import Task

@@ -11,7 +11,7 @@ from lmray.data.spec import DataSpec
 from lmray.job.base import EvaluateArgs, Job
 from lmray.metrics.names import metric
 from lmray.models.spec import MODEL_PATH, ModelSpec
-from lmray.models.workers import Resources
+from lmray.resources.spec import Resources
 
 
 class Target(Config):

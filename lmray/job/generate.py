@@ -13,7 +13,7 @@ from lmray.data.spec import PromptSpec
 from lmray.engines.base import EngineConfig
 from lmray.job.base import Job
 from lmray.models.spec import ModelSpec
-from lmray.models.workers import WHOLE_GPUS, Resources
+from lmray.resources.spec import WHOLE_GPUS, Resources
 
 
 class GenerateJob(Job):

@@ -16,7 +16,7 @@ from lmray.engines.base import EngineConfig
 from lmray.job.base import Job
 from lmray.job.evaluate import EvaluateJob
 from lmray.models.spec import ModelSpec
-from lmray.models.workers import WHOLE_GPUS, Resources
+from lmray.resources.spec import WHOLE_GPUS, Resources
 
 
 class ScheduledEvaluation(Config):

@@ -14,8 +14,8 @@ from lmray.data.spec import DataSpec
 from lmray.job.base import EvaluateArgs, Job, Output
 from lmray.methods.base import Method
 from lmray.models.spec import ModelSpec
-from lmray.models.workers import Resources
 from lmray.optim.base import OptimizerConfig
+from lmray.resources.spec import Resources
 from lmray.schedules.base import Schedule
 from lmray.sharding.base import Sharding
 from lmray.trackers.base import Tracker

@@ -13,7 +13,7 @@ import torch
 
 from lmray.data.batch import Batch
 from lmray.methods.base import Policy
-from lmray.models.supervised import supervised_logits
+from lmray.models.kernels.lm_loss import supervised_logits
 from lmray.ops.cross_entropy import cross_entropy_sum
 from lmray.pruning.gates import Gates
 

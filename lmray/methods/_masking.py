@@ -17,7 +17,7 @@ import torch
 from lmray.data.batch import Batch
 from lmray.methods._distill import distilled
 from lmray.methods.base import Companion, Gradients, Objective, Policy, Ranks
-from lmray.models.merged import fold
+from lmray.models.merge_in_memory import fold
 from lmray.models.precision import round_weights
 from lmray.pruning.gates import Gates, kept_units, shrink_removed
 from lmray.pruning.masks import Budget, Masks, budget_loss, remaining

@@ -18,8 +18,8 @@ from torch.nn.functional import logsigmoid
 
 from lmray.data.batch import Batch
 from lmray.methods.base import KeptModel, Method, Objective, Policy, Takes
-from lmray.models.classifier import as_classifier, end_scores, with_score
-from lmray.models.merged import fold
+from lmray.models.loading.classifier import as_classifier, end_scores, with_score
+from lmray.models.merge_in_memory import fold
 from lmray.models.precision import round_weights
 
 

@@ -10,7 +10,7 @@ import torch
 
 from lmray.data.batch import Batch
 from lmray.methods.base import Method, Objective, Policy
-from lmray.models.supervised import supervised_loss
+from lmray.models.kernels.lm_loss import supervised_loss
 
 
 class Sft(Method):

@@ -5,7 +5,7 @@
 The form was checked against what vLLM's class says of it, not by running vLLM, which asks for the config's code from
 the Hub too.
 
-`transformers` refuses such a folder, for it would build every layer as wide; `lmray.models.load` reads it. Nemotron-NAS
+`transformers` refuses such a folder, for it would build every layer as wide; `lmray.models.loading.load` reads it. Nemotron-NAS
 models that bring their own code are left to that.
 """
 

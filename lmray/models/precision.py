@@ -12,7 +12,7 @@ from peft import PeftModel
 from peft.helpers import disable_input_dtype_casting
 from peft.tuners.tuners_utils import BaseTunerLayer
 
-from lmray.models.machine import Machine, measure_flops, this_machine
+from lmray.resources.hardware import Machine, measure_flops, this_machine
 
 
 def resolve_dtype(dtype: str, device: str) -> tuple[str, str]:

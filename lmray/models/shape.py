@@ -13,14 +13,14 @@ from typing import Any
 import torch
 
 from lmray.errors import ArtifactError
-from lmray.models import liger
-from lmray.models.deferred import reads_whole
-from lmray.models.fused import unfit
-from lmray.models.head import plain_head
-from lmray.models.hub_models import list_weight_files, read_headers
+from lmray.models.kernels import liger
+from lmray.models.kernels.fused import unfit
+from lmray.models.kernels.head import plain_head
 from lmray.models.layers import decoder_layers
-from lmray.models.load import load_config, make_model
-from lmray.models.quantised import saved_bytes
+from lmray.models.loading.hub_models import list_weight_files, read_headers
+from lmray.models.loading.load import load_config, make_model
+from lmray.models.loading.quantization import saved_bytes
+from lmray.models.loading.sharded_load import reads_whole
 from lmray.models.quiet import quiet
 from lmray.models.rope import RopeScaling
 
@@ -80,11 +80,11 @@ class ModelShape:
     trained_norms: int = 0
     """Widths of all norms whose own weight is trained, summed."""
     unfit: str | None = None
-    """Why its training steps cannot run fused; see `lmray.models.fused`."""
+    """Why its training steps cannot run fused; see `lmray.models.kernels.fused`."""
     unfit_liger: str | None = None
-    """Why they cannot run by Liger's kernels; see `lmray.models.liger`."""
+    """Why they cannot run by Liger's kernels; see `lmray.models.kernels.liger`."""
     reads_whole: str | None = None
-    """Why a worker that keeps a part of the weights cannot read that part alone; see `lmray.models.deferred`."""
+    """Why a worker that keeps a part of the weights cannot read that part alone; see `lmray.models.loading.sharded_load`."""
 
     @property
     def total(self) -> int:

@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 from pydantic import AfterValidator, Field, JsonValue, field_validator
 
 from lmray.config import Config, HoldsPath, Later
-from lmray.models.catalogue import CATALOGUE
+from lmray.models.builtin import CATALOGUE
 from lmray.models.chat import Chat, read_template
 from lmray.models.rope import RopeScaling
 from lmray.models.vocabulary import Vocabulary

@@ -17,9 +17,9 @@ from ray.exceptions import RayActorError
 from lmray.engines.base import Asked, Sampled
 from lmray.errors import LmrayError, RemoteError
 from lmray.job import TrainJob
-from lmray.models.cuda import device_for
 from lmray.on_ray.folder import in_folder
 from lmray.on_ray.placement import to_options
+from lmray.resources.cuda import device_for
 from lmray.scheduling.queue import to_needs
 from lmray.train.answerer import Answerer
 from lmray.train.plan import TrainPlan

@@ -26,12 +26,12 @@ from ray.exceptions import AuthenticationError
 import lmray
 from lmray.errors import CapacityError, ConfigError, RemoteError
 from lmray.job import Resources
-from lmray.models.room import check_room, room_for
 from lmray.on_ray import private
 from lmray.on_ray.autoscaler import read_autoscaler
 from lmray.on_ray.gpus import HIDES
 from lmray.on_ray.metrics import told
 from lmray.on_ray.records import to_machine
+from lmray.resources.capacity import check_room, room_for
 from lmray.scheduling.queue import Cluster, to_needs
 
 PROBE_TIMEOUT_S = 5.0

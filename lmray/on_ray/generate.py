@@ -30,11 +30,11 @@ from lmray.generate.shards import ShardRecord
 from lmray.generate.worker import Worker
 from lmray.job import GenerateJob
 from lmray.metrics.display import make_display
-from lmray.models.cuda import device_for
 from lmray.on_ray.cluster import connected
 from lmray.on_ray.folder import in_folder
 from lmray.on_ray.placement import to_options
 from lmray.on_ray.reservation import reserve_workers
+from lmray.resources.cuda import device_for
 from lmray.runs.storage import run_home
 from lmray.scheduling.queue import to_needs
 from lmray.storage.retry import Patience

@@ -23,14 +23,14 @@ from ray.serve.handle import DeploymentHandle
 from lmray.engines._native.loading import load_for
 from lmray.engines.base import EngineConfig, Request, Sampling, TokenEvent
 from lmray.errors import CapacityError, LmrayError, RemoteError
-from lmray.models.cuda import device_for
-from lmray.models.load import load_tokenizer, stop_token_ids
+from lmray.models.loading.load import load_tokenizer, stop_token_ids
+from lmray.models.loading.source import ARTIFACT
 from lmray.models.precision import resolve_dtype
-from lmray.models.source import ARTIFACT
 from lmray.on_ray.failures import error_inside, reason
 from lmray.on_ray.gpus import keep_to_own_gpus
 from lmray.on_ray.private import AppBuilder, get_replica_log_handlers
 from lmray.on_ray.waiting import WaitsForAdapter, waits, waits_no_more
+from lmray.resources.cuda import device_for
 from lmray.serve.fleet.fleet import Fleet
 from lmray.serve.http.account import ACCESS_LOG, FILTERS_LOG
 from lmray.serve.http.admin import add_admin

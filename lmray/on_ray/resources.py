@@ -16,15 +16,15 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from lmray.errors import CapacityError, RemoteError
 from lmray.job import Resources
-from lmray.models.cuda import with_cuda
-from lmray.models.machine import Machine, this_machine
 from lmray.models.precision import measured
-from lmray.models.room import room_for
 from lmray.on_ray.cluster import check_resources, read_cluster
 from lmray.on_ray.parent import check_fits
 from lmray.on_ray.private import KEEP_GPUS_VISIBLE_VARIABLE
 from lmray.on_ray.records import to_machine
 from lmray.on_ray.reservation import has_nodes, reserve
+from lmray.resources.capacity import room_for
+from lmray.resources.cuda import with_cuda
+from lmray.resources.hardware import Machine, this_machine
 from lmray.scheduling.queue import Needs, to_needs
 
 PROBE_TIMEOUT_S = 60.0

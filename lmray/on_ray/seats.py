@@ -14,8 +14,8 @@ from lmray.federate.messages import Answer, Ask, Look
 from lmray.federate.seat import Seat
 from lmray.federate.together import Way
 from lmray.job import EvaluateJob, Site, TrainJob
-from lmray.models.machine import this_machine
 from lmray.on_ray.folder import in_folder
+from lmray.resources.hardware import this_machine
 
 
 @ray.remote(max_restarts=0)

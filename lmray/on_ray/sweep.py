@@ -14,7 +14,6 @@ from ray import tune
 
 from lmray.context import Result
 from lmray.job import EvaluateJob, Resources, SweepJob
-from lmray.models.machine import Machine, this_machine
 from lmray.on_ray import tuner
 from lmray.on_ray.cluster import check_resources, connected, joins, read_cluster
 from lmray.on_ray.folder import in_folder
@@ -26,6 +25,7 @@ from lmray.on_ray.resources import cluster_machines
 from lmray.on_ray.searchers import check_searcher, make_proposer
 from lmray.on_ray.trials import Program, SweepTrial, needs_ray_train
 from lmray.programs import placed_here, run
+from lmray.resources.hardware import Machine, this_machine
 from lmray.runs.storage import run_home
 from lmray.scheduling.queue import Needs, to_needs
 from lmray.storage.files import check_writable

@@ -28,7 +28,6 @@ from lmray.errors import CheckpointError, LmrayError, OutOfMemoryError, RemoteEr
 from lmray.job import Resources, TrainJob
 from lmray.metrics.events import read_attempts
 from lmray.metrics.progress import follow
-from lmray.models.cuda import device_for
 from lmray.on_ray.answering import Asks, answer_workers
 from lmray.on_ray.cluster import connected, joins
 from lmray.on_ray.context import RayContext
@@ -42,6 +41,7 @@ from lmray.on_ray.rendezvous import Rendezvous
 from lmray.on_ray.reservation import report_waiting, reserve_workers
 from lmray.on_ray.resources import cluster_machines
 from lmray.programs import run
+from lmray.resources.cuda import device_for
 from lmray.runs.storage import Home, run_home
 from lmray.scheduling.queue import Needs, to_needs
 from lmray.storage.files import check_writable

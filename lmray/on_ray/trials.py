@@ -27,12 +27,12 @@ from lmray.job import Resources, SweepJob, TrainJob
 from lmray.job.space import with_values
 from lmray.metrics.events import metrics_of, read_events
 from lmray.metrics.polling import looking
-from lmray.models.machine import Machine, settle
 from lmray.on_ray.cluster import connected, way_here
 from lmray.on_ray.folder import in_folder
 from lmray.on_ray.notices import say_to_driver
 from lmray.on_ray.placement import to_bundle
 from lmray.programs import placed_here, run
+from lmray.resources.hardware import Machine, settle
 from lmray.runs.storage import run_home
 from lmray.scheduling.queue import to_needs
 from lmray.storage.files import read_json, write_json

@@ -13,7 +13,7 @@ from lmray.context import Result
 from lmray.errors import ConfigError
 from lmray.job import EvaluateJob, Export, Job, PipelineJob, Promotion, SweepJob
 from lmray.job.graph import artifact_of
-from lmray.models.export import export
+from lmray.models.exporting.export import export
 from lmray.pipeline.gates import judged, remember
 from lmray.pipeline.record import FAILED, RUNNING, STOPPED, SUCCEEDED, StepRecord
 from lmray.pipeline.resolve import export_folder, given_by

@@ -10,7 +10,7 @@ from pydantic import Field, ValidationError, model_validator
 
 from lmray.config import Config
 from lmray.errors import ArtifactError, ConfigError
-from lmray.models.merge import PRUNING
+from lmray.models.loading.merge_to_disk import PRUNING
 from lmray.pruning.structure import KINDS, Kind, Sizes
 from lmray.storage.files import write_json
 

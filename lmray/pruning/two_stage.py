@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from lmray.errors import ConfigError, did_you_mean
-from lmray.models.load import load_config, load_model, load_tokenizer
+from lmray.models.loading.load import load_config, load_model, load_tokenizer
 from lmray.models.precision import round_weights, stored_dtype
 from lmray.pruning.depth import block_influence, layers_to_keep, shallower
 from lmray.pruning.gates import kept_units

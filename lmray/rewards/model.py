@@ -11,9 +11,9 @@ from pydantic import Field
 
 from lmray.config import HoldsPath
 from lmray.data.tokenise import tokenise
-from lmray.models.classifier import load_classifier, padding_of
-from lmray.models.load import load_tokenizer
-from lmray.models.source import find_model
+from lmray.models.loading.classifier import load_classifier, padding_of
+from lmray.models.loading.load import load_tokenizer
+from lmray.models.loading.source import find_model
 from lmray.rewards.base import Answered, Reward, Score
 
 

@@ -264,7 +264,7 @@ class _Free:
 
 
 def count_cores(one: Needs, machines: Sequence[Machine]) -> int:
-    """Of a worker; where its job names no number, as `lmray.models.room.cores_for` shares them out."""
+    """Of a worker; where its job names no number, as `lmray.resources.capacity.cores_for` shares them out."""
     if one.cpus is not None:
         return one.cpus
     able = [machine for machine in machines if one.count_workers(machine)]

@@ -12,9 +12,9 @@ from lmray.config.writer import Draft, fill
 from lmray.errors import ArtifactError, CapacityError
 from lmray.job import ServeJob, decode_job
 from lmray.models.chat import Chat
-from lmray.models.load import load_empty_model
+from lmray.models.loading.load import load_empty_model
+from lmray.models.loading.source import ARTIFACT, model_of
 from lmray.models.rope import num_positions
-from lmray.models.source import ARTIFACT, model_of
 from lmray.serve.prepare import check_port
 from lmray.storage.store import open_store
 

@@ -17,8 +17,8 @@ from lmray.engines.base import EngineConfig
 from lmray.errors import ArtifactError
 from lmray.job import EndpointMonitor
 from lmray.models.chat import AS_IT_IS, Chat
+from lmray.models.loading.source import FoundModel, find_model
 from lmray.models.rope import RopeScaling
-from lmray.models.source import FoundModel, find_model
 from lmray.serve.keys import ApiKey
 from lmray.serve.models.fit import Fit
 

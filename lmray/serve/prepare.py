@@ -13,9 +13,9 @@ from lmray.artifacts.served import ServedAdapter
 from lmray.errors import CapacityError, ConfigError, LmrayError
 from lmray.evaluate.program import prepare_evaluation
 from lmray.job import ScheduledEvaluation, ServeJob
-from lmray.models.load import load_empty_model, load_tokenizer
-from lmray.models.quantised import check_quantised, check_unquantised
-from lmray.models.source import ARTIFACT, FoundModel, find_model, model_of
+from lmray.models.loading.load import load_empty_model, load_tokenizer
+from lmray.models.loading.quantization import check_quantised, check_unquantised
+from lmray.models.loading.source import ARTIFACT, FoundModel, find_model, model_of
 from lmray.serve.keys import ADMIN_FIELD, ApiKey, check_exposure, read_keys
 from lmray.serve.models.fit import StoredAdapters
 from lmray.serve.plan import PlannedDraft, ServePlan

@@ -9,7 +9,7 @@ from typing import Any
 from lmray.config.search import Scheduler, Space
 from lmray.job import SweepJob
 from lmray.job.space import every, with_values
-from lmray.models.machine import Machine
+from lmray.resources.hardware import Machine
 from lmray.sweep.jobs import job_of
 from lmray.sweep.rungs import rung_after
 from lmray.train.plan import make_plan

@@ -12,7 +12,7 @@ from lmray.errors import ConfigError
 from lmray.job import EvaluateJob, SweepJob, Target, TrainJob
 from lmray.job.space import check_space, with_values
 from lmray.job.stored import begun_job, check_same
-from lmray.models.workers import ONE
+from lmray.resources.spec import ONE
 from lmray.sweep.record import Trial
 
 PLACEMENT = (

@@ -17,7 +17,7 @@ from lmray.data.control_tokens import decode_output, find_prompt_block
 from lmray.data.reasoning import split_reasoning
 from lmray.data.tokenise import encode, prompt_ids
 from lmray.engines.native import generate
-from lmray.models.load import stop_token_ids
+from lmray.models.loading.load import stop_token_ids
 from lmray.models.precision import computing
 from lmray.tasks._adapter import active_adapter
 from lmray.tasks.base import Task

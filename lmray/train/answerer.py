@@ -11,9 +11,9 @@ from lmray.engines._native.loading import load_for
 from lmray.engines._together import all_of
 from lmray.engines.base import Asked, Request, Sampled, TokenLogprob
 from lmray.job import TrainJob
-from lmray.models.load import load_tokenizer, stop_token_ids
-from lmray.models.machine import keep_few_products
-from lmray.models.source import model_of
+from lmray.models.loading.load import load_tokenizer, stop_token_ids
+from lmray.models.loading.source import model_of
+from lmray.resources.hardware import keep_few_products
 
 
 class Answerer:

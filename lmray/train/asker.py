@@ -20,7 +20,7 @@ from lmray.engines.base import Asked, Sampled, Sampling
 from lmray.heartbeat import PULSE
 from lmray.job import TrainJob
 from lmray.methods.base import Asking
-from lmray.models.load import stop_token_ids
+from lmray.models.loading.load import stop_token_ids
 from lmray.rewards.base import Answered
 from lmray.storage.files import sha256_json
 from lmray.train.lookout import GivenUpError, now_and_then

@@ -17,10 +17,10 @@ from typing import Any, Protocol
 from lmray.config.places import store_place
 from lmray.context import RunContext
 from lmray.job import TrainJob
-from lmray.models.disk import DiskNeed, check_disk, count_bytes, share_disk
-from lmray.models.hub_models import count_download, count_shards, need_for_download
-from lmray.models.machine import Machine
+from lmray.models.loading.hub_models import count_download, count_shards, need_for_download
 from lmray.models.shape import WIDTH, ModelShape
+from lmray.resources.disk import DiskNeed, check_disk, count_bytes, share_disk
+from lmray.resources.hardware import Machine
 from lmray.runs.checkpoints import CHECKPOINTS_KEPT, checkpoint_name
 from lmray.sharding.base import Sharding
 from lmray.storage.store import run_folder

@@ -28,10 +28,10 @@ from lmray.data.tokenise import tokenise_all
 from lmray.errors import ConfigError
 from lmray.job import TrainJob, decode_job
 from lmray.models.chat import Chat
-from lmray.models.load import has_template, load_config, load_tokenizer
-from lmray.models.machine import measure_flops, this_machine
+from lmray.models.loading.load import has_template, load_config, load_tokenizer
+from lmray.models.loading.source import FoundModel, find_model
 from lmray.models.rope import num_positions
-from lmray.models.source import FoundModel, find_model
+from lmray.resources.hardware import measure_flops, this_machine
 from lmray.storage.store import run_folder
 from lmray.train.data_facts import describe_unread
 from lmray.train.identity import begun

@@ -22,7 +22,7 @@ from lmray.evaluate.loss import held_out_batches, held_out_loss
 from lmray.heartbeat import PULSE
 from lmray.job import TrainJob
 from lmray.metrics.names import metric
-from lmray.models.load import pad_token_id
+from lmray.models.loading.load import pad_token_id
 from lmray.schedules.base import learning_rate
 from lmray.storage.files import write_json
 from lmray.train.checkpoint import Progress, Write, load_checkpoint, save_checkpoint, save_weights

@@ -50,7 +50,7 @@ class PlannedRows:
     packed: bool
     """Whether any row holds several examples."""
     fused: bool = False
-    """Whether steps run by `lmray.models.fused`."""
+    """Whether steps run by `lmray.models.kernels.fused`."""
     eager: bool = False
     """Whether attention keeps its weights, T numbers a token and head."""
     again: bool = False

@@ -16,15 +16,15 @@ from lmray.config import Member
 from lmray.context import RunContext
 from lmray.job import TrainJob
 from lmray.methods.base import KeptModel
-from lmray.models.apart import FLASH
-from lmray.models.changes import Changes, add_changes
-from lmray.models.deferred import Deferred
-from lmray.models.fused import Fused
-from lmray.models.liger import Liger
-from lmray.models.load import load_config, load_model
-from lmray.models.machine import map_large_tensors, release_heap
+from lmray.models.kernels.fused import Fused
+from lmray.models.kernels.liger import Liger
+from lmray.models.kernels.packing_support import FLASH
+from lmray.models.loading.load import load_config, load_model
+from lmray.models.loading.sharded_load import Deferred
+from lmray.models.lora_delta import Changes, add_changes
 from lmray.models.precision import round_weights, stored_dtype
 from lmray.models.quiet import quiet
+from lmray.resources.hardware import map_large_tensors, release_heap
 from lmray.storage.files import replace_folder
 from lmray.train.plan import TrainPlan
 from lmray.train.plan_shape import adapter_of

@@ -24,7 +24,7 @@ import torch
 from lmray.context import RunContext
 from lmray.errors import CheckpointError, LmrayError, OutOfMemoryError
 from lmray.job import TrainJob
-from lmray.models.machine import is_out_of_memory, release_heap, this_machine
+from lmray.resources.hardware import is_out_of_memory, release_heap, this_machine
 from lmray.storage.files import write_json
 from lmray.train.memory import USABLE, largest_micro_batch
 from lmray.train.peak import peak_memory_bytes

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from lmray.models.changes import Changes
+from lmray.models.lora_delta import Changes
 from lmray.storage.files import move_folder, temporary_beside
 from lmray.train.loop import Loop
 from lmray.train.peak import check_memory

@@ -9,7 +9,7 @@ from pathlib import Path
 import psutil
 import torch
 
-from lmray.models.machine import release_heap
+from lmray.resources.hardware import release_heap
 from lmray.units import human_bytes
 
 _STATUS = Path("/proc/self/status")

@@ -12,11 +12,11 @@ from lmray.data import batch
 from lmray.data.stream import Stream
 from lmray.job import TrainJob
 from lmray.libraries import installed
-from lmray.models.machine import Machine, described, this_machine
 from lmray.models.precision import common_dtype
-from lmray.models.room import workers_on
 from lmray.models.rope import RopeScaling
 from lmray.models.shape import ModelShape
+from lmray.resources.capacity import workers_on
+from lmray.resources.hardware import Machine, described, this_machine
 from lmray.sharding.base import Sharding
 from lmray.train.data_facts import data_facts, data_warnings, describe_unread, find_unused_columns
 from lmray.train.disk import describe_disk, estimate_disk
@@ -67,7 +67,7 @@ class TrainPlan:
     attention: str
     """How the model's own code computes it, by the name that `transformers` has."""
     kernels: str
-    """`fused`, `liger` or `plain`; see `lmray.models.fused` and `lmray.models.liger`."""
+    """`fused`, `liger` or `plain`; see `lmray.models.kernels.fused` and `lmray.models.kernels.liger`."""
     sharding: Mapping[str, Any]
     loading: str
     """`whole` or `by part`: what a worker reads of the weights at first."""

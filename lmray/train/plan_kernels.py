@@ -6,9 +6,9 @@ from collections.abc import Sequence
 
 from lmray.errors import ConfigError
 from lmray.job import TrainJob
-from lmray.models.apart import FLASH, INSTALL_FLASH, Apart
-from lmray.models.machine import Machine
+from lmray.models.kernels.packing_support import FLASH, INSTALL_FLASH, Apart
 from lmray.models.shape import ModelShape
+from lmray.resources.hardware import Machine
 from lmray.sharding.base import Sharding
 
 GPU_ATTENTION = {

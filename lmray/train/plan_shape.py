@@ -7,7 +7,7 @@ from typing import Any
 from lmray.adapters.base import Adapter
 from lmray.config import dump
 from lmray.job import TrainJob
-from lmray.models.apart import FLASH
+from lmray.models.kernels.packing_support import FLASH
 from lmray.models.shape import ModelShape, read_shape
 from lmray.storage.files import sha256_json
 from lmray.train.prepare import PreparedTraining

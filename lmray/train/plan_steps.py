@@ -9,9 +9,9 @@ from lmray.config import dump
 from lmray.errors import CapacityError, ConfigError
 from lmray.job import TrainArgs, TrainJob
 from lmray.models.chat import Chat, is_named
-from lmray.models.machine import Machine, worker_memory
-from lmray.models.quantised import check_library
+from lmray.models.loading.quantization import check_library
 from lmray.models.shape import WIDTH, ModelShape
+from lmray.resources.hardware import Machine, worker_memory
 from lmray.sharding.base import Need, Sharding
 from lmray.sharding.ddp import Ddp
 from lmray.train.memory import USABLE, PlannedRows, memory_parts

@@ -22,14 +22,14 @@ from lmray.engines.base import Asked, Sampled
 from lmray.engines.native import sample
 from lmray.heartbeat import PULSE
 from lmray.methods.base import Companion, Objective
-from lmray.models.apart import takes_one_row
-from lmray.models.fused import Fused
+from lmray.models.kernels.fused import Fused
+from lmray.models.kernels.length_buckets import row_sizes
+from lmray.models.kernels.lm_loss import supervised_logprobs, supervised_losses
+from lmray.models.kernels.packing_support import takes_one_row
 from lmray.models.layers import decoder_layers
 from lmray.models.precision import computing
 from lmray.models.reference import without_adapter
 from lmray.models.rope import follows_length
-from lmray.models.sizes import row_sizes
-from lmray.models.supervised import supervised_logprobs, supervised_losses
 from lmray.optim.base import use_average
 from lmray.sharding.base import Placed
 from lmray.train.checkpoint import random_state, set_random_state

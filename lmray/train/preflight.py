@@ -8,9 +8,9 @@ from typing import Any
 
 from lmray.errors import CapacityError, ConfigError, LmrayError, Problem
 from lmray.job import Resources, TrainJob
-from lmray.models.machine import Machine, worker_memory
-from lmray.models.room import check_room, cores_for, room_for, workers_on
-from lmray.models.source import model_of
+from lmray.models.loading.source import model_of
+from lmray.resources.capacity import check_room, cores_for, room_for, workers_on
+from lmray.resources.hardware import Machine, worker_memory
 from lmray.train.disk import check_planned_disk
 from lmray.train.duration import EFFICIENCY, FORMULA, seconds
 from lmray.train.memory import USABLE, largest_micro_batch

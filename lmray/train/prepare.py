@@ -28,11 +28,11 @@ from lmray.errors import ConfigError, DataError
 from lmray.evaluate.measure import check_tasks
 from lmray.job import TrainJob
 from lmray.methods.base import Takes
-from lmray.models.apart import Apart, read_apart
-from lmray.models.load import load_config, load_tokenizer
-from lmray.models.quantised import check_unquantised
+from lmray.models.kernels.packing_support import Apart, read_apart
+from lmray.models.loading.load import load_config, load_tokenizer
+from lmray.models.loading.quantization import check_unquantised
+from lmray.models.loading.source import FoundModel, model_of
 from lmray.models.rope import check_positions, follows_length
-from lmray.models.source import FoundModel, model_of
 from lmray.storage.files import sha256_json
 from lmray.train.plan_kernels import check_apart
 from lmray.train.row_counts import count_rows

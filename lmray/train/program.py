@@ -29,7 +29,7 @@ from lmray.job import TrainJob
 from lmray.metrics.events import EventLog
 from lmray.models.chat import RECORDED
 from lmray.models.layers import decoder_layers
-from lmray.models.machine import Machine, keep_few_products
+from lmray.resources.hardware import Machine, keep_few_products
 from lmray.storage.files import read_json, write_atomic, write_json
 from lmray.storage.store import open_store
 from lmray.trackers.base import TrackedRun

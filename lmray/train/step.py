@@ -9,10 +9,10 @@ from functools import partial
 import torch
 
 from lmray.job import TrainArgs
-from lmray.models.fused import Fused
+from lmray.models.kernels.fused import Fused
+from lmray.models.kernels.liger import Liger
+from lmray.models.kernels.neftune import noisy_embeddings
 from lmray.models.layers import Compiled, checkpoint_layers
-from lmray.models.liger import Liger
-from lmray.models.noise import noisy_embeddings
 from lmray.models.precision import computing
 from lmray.train.policy import Around
 

@@ -27,9 +27,9 @@ from lmray.data.tokenise import prompt_ids
 from lmray.engines.base import Sampling
 from lmray.engines.native import sample
 from lmray.metrics.events import read_events
-from lmray.models.load import load_model, load_tokenizer
+from lmray.models.loading.load import load_model, load_tokenizer
+from lmray.models.loading.source import find_model
 from lmray.models.precision import resolve_dtype
-from lmray.models.source import find_model
 
 HERE = Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE))

@@ -36,8 +36,8 @@ from safetensors.torch import load_file, save_file
 from lmray.artifacts.artifact import Artifacts
 from lmray.engines.base import Request, Sampling
 from lmray.job import ServeJob
-from lmray.models.load import load_model
-from lmray.models.source import find_model
+from lmray.models.loading.load import load_model
+from lmray.models.loading.source import find_model
 from lmray.on_ray.cluster import connected
 from lmray.on_ray.serve import serve
 from lmray.scheduling.autoscaling import PRESETS

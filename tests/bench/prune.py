@@ -35,8 +35,8 @@ from lmray.config.places import cache_root
 from lmray.metrics.page import heading, page, paragraph, picture, verbatim
 from lmray.metrics.page import table as page_table
 from lmray.metrics.pruning_plots import pareto
+from lmray.models.loading.source import find_model
 from lmray.models.precision import resolve_dtype
-from lmray.models.source import find_model
 from lmray.storage.files import build_once, sha256_json, write_atomic
 
 HERE = Path(__file__).resolve().parent

@@ -25,8 +25,8 @@ from lmray.data.cache import tokenise_cached
 from lmray.data.examples import read_examples
 from lmray.data.rules import Rules
 from lmray.data.spec import DataSource, DataSpec
-from lmray.models.load import load_tokenizer
-from lmray.models.source import find_model
+from lmray.models.loading.load import load_tokenizer
+from lmray.models.loading.source import find_model
 
 BATCH = 1000
 

@@ -23,10 +23,10 @@ from lmray.data.examples import read_examples
 from lmray.data.spec import DataSource, DataSpec
 from lmray.data.stream import Stream
 from lmray.data.tokenise import tokenise
-from lmray.models.load import load_config, load_model, load_tokenizer
+from lmray.models.loading.load import load_config, load_model, load_tokenizer
+from lmray.models.loading.source import find_model
 from lmray.models.precision import resolve_dtype
 from lmray.models.rope import RopeScaling, num_positions
-from lmray.models.source import find_model
 from lmray.ops.cross_entropy import cross_entropy_per_token
 
 sys.path.insert(0, str(Path(__file__).resolve().parent))

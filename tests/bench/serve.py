@@ -35,8 +35,8 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
+from lmray.models.loading.source import find_model
 from lmray.models.precision import resolve_dtype
-from lmray.models.source import find_model
 from lmray.storage.files import write_atomic
 
 HERE = Path(__file__).resolve().parent

@@ -30,9 +30,9 @@ from lmray.engines._native.speculation.prompt_lookup import PromptLookup
 from lmray.engines.base import Request, Sampling
 from lmray.engines.native import Native
 from lmray.errors import LmrayError
-from lmray.models.load import load_empty_model, load_model, load_tokenizer, stop_token_ids
+from lmray.models.loading.load import load_empty_model, load_model, load_tokenizer, stop_token_ids
+from lmray.models.loading.source import find_model
 from lmray.models.precision import resolve_dtype
-from lmray.models.source import find_model
 from lmray.storage.files import write_atomic
 
 sys.path.insert(0, str(Path(__file__).resolve().parent))

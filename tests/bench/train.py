@@ -25,8 +25,8 @@ from typing import Any
 
 from lmray.data.base import Example
 from lmray.data.tokenise import tokenise
-from lmray.models.load import load_tokenizer
-from lmray.models.source import find_model
+from lmray.models.loading.load import load_tokenizer
+from lmray.models.loading.source import find_model
 from lmray.storage.files import write_atomic
 
 HERE = Path(__file__).resolve().parent

@@ -18,7 +18,7 @@ from transformers import LlamaForCausalLM
 from lmray.components import ENGINES
 from lmray.engines.base import EngineConfig, Request, Sampling
 from lmray.errors import ArtifactError, ConfigError, DataError
-from lmray.models.load import load_empty_model, load_model, load_tokenizer, stop_token_ids
+from lmray.models.loading.load import load_empty_model, load_model, load_tokenizer, stop_token_ids
 from lmray.testing.listening import listening
 from lmray.testing.tiny import tiny_adapter_folder, tiny_config, tiny_model_folder
 from tests.unit.engines import vllm_command

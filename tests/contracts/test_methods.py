@@ -9,7 +9,7 @@ from lmray.adapters.lora import Lora
 from lmray.components import METHODS
 from lmray.data.batch import collate
 from lmray.data.tokenise import Tokenised
-from lmray.models.load import load_model
+from lmray.models.loading.load import load_model
 from lmray.rewards.length import Length
 from lmray.sharding.single import Single
 from lmray.train.policy import Policy

@@ -14,7 +14,7 @@ from lmray.data.batch import collate
 from lmray.data.tokenise import Tokenised
 from lmray.errors import CheckpointError, ConfigError
 from lmray.methods.sft import Sft
-from lmray.models.load import load_model
+from lmray.models.loading.load import load_model
 from lmray.optim._state import load_optimizer, save_optimizer
 from lmray.optim.base import OptimizerConfig
 from lmray.sharding.single import Single

@@ -12,7 +12,7 @@ from peft import PeftModel
 from lmray.components import SPECULATIONS
 from lmray.engines.base import Request, Sampling
 from lmray.engines.native import Native
-from lmray.models.load import load_model, load_tokenizer, stop_token_ids
+from lmray.models.loading.load import load_model, load_tokenizer, stop_token_ids
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
 
 NUM_NEW = 40

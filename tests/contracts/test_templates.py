@@ -8,8 +8,8 @@ from lmray.components import TEMPLATES
 from lmray.data.base import Example
 from lmray.data.tokenise import prompt_ids, tokenise
 from lmray.models.chat import Chat
-from lmray.models.load import load_model, load_tokenizer, stop_token_ids
-from lmray.models.source import find_model
+from lmray.models.loading.load import load_model, load_tokenizer, stop_token_ids
+from lmray.models.loading.source import find_model
 
 SAID = (
     {"role": "system", "content": "Be brief."},

@@ -14,8 +14,8 @@ from peft import LoraConfig, get_peft_model
 from safetensors.torch import load_file
 
 from lmray.errors import CheckpointError, ConfigError
-from lmray.models.deferred import Deferred
-from lmray.models.load import load_model
+from lmray.models.loading.load import load_model
+from lmray.models.loading.sharded_load import Deferred
 from lmray.optim.adamw_torch import AdamwTorch
 from lmray.sharding._deepspeed_nvme import check_async_io, load_async_io
 from lmray.sharding.base import Placed, Sharding

@@ -14,10 +14,10 @@ import torch.distributed as dist
 from lmray.adapters.full import Full
 from lmray.adapters.lora import Lora
 from lmray.adapters.partial import Partial
-from lmray.models import deferred as reading
-from lmray.models.deferred import Deferred
 from lmray.models.layers import checkpoint_layers
-from lmray.models.load import load_model
+from lmray.models.loading import sharded_load as reading
+from lmray.models.loading.load import load_model
+from lmray.models.loading.sharded_load import Deferred
 from lmray.models.precision import computing
 from lmray.sharding.fsdp2 import Fsdp2
 from lmray.sharding.single import Single

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from lmray.models.load import load_tokenizer
+from lmray.models.loading.load import load_tokenizer
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.testing.listening import listening
 from lmray.testing.tiny import CHATML, tiny_model_folder

@@ -15,8 +15,8 @@ from lmray.engines._native.speculation.draft import Draft
 from lmray.engines._native.speculation.prompt_lookup import PromptLookup
 from lmray.engines.base import Request, Sampling
 from lmray.errors import ArtifactError
-from lmray.models.load import load_model, load_tokenizer
-from lmray.models.source import find_model
+from lmray.models.loading.load import load_model, load_tokenizer
+from lmray.models.loading.source import find_model
 from lmray.pruning.depth import shallower
 from tests.unit.engines.conftest import NUM_NEW, STOP, greedy
 from tests.unit.engines.paged import in_company, make, run

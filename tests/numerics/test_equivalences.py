@@ -13,8 +13,8 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from lmray.artifacts.artifact import Artifacts
 from lmray.data.batch import collate
 from lmray.data.sampler import Sampler
-from lmray.models.export import export
-from lmray.models.supervised import supervised_loss
+from lmray.models.exporting.export import export
+from lmray.models.kernels.lm_loss import supervised_loss
 from lmray.storage.store import open_store, run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.train.prepare import prepare_training

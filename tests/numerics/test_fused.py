@@ -22,7 +22,7 @@ from lmray.data.batch import Packed, collate
 from lmray.data.tokenise import Tokenised
 from lmray.errors import ConfigError
 from lmray.methods.sft import Sft, sft_loss
-from lmray.models.fused import Fused, unfit
+from lmray.models.kernels.fused import Fused, unfit
 from lmray.models.rope import RopeScaling
 from lmray.models.rope_by_example import follow_examples
 from lmray.ops.lora_linear import lora_linear, make_group

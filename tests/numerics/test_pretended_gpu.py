@@ -10,7 +10,7 @@ import pytest
 
 from lmray.context import LocalContext
 from lmray.engines.native import generate
-from lmray.models.load import load_model
+from lmray.models.loading.load import load_model
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, tiny_job, tiny_rows, write_jsonl
 from lmray.testing.ranks import run_ranks

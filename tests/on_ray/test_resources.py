@@ -9,9 +9,9 @@ import ray
 
 from lmray.cli.preflight import look
 from lmray.errors import CapacityError, RemoteError
-from lmray.models.machine import this_machine
 from lmray.on_ray import resources
 from lmray.on_ray.resources import cluster_machines
+from lmray.resources.hardware import this_machine
 
 
 @pytest.mark.parametrize("here", [True, False])

@@ -22,8 +22,8 @@ from lmray.artifacts.evaluations import Evaluations
 from lmray.data.tokenise import prompt_ids
 from lmray.errors import CapacityError
 from lmray.job import ServeJob
-from lmray.models.load import load_model, load_tokenizer
-from lmray.models.source import find_model
+from lmray.models.loading.load import load_model, load_tokenizer
+from lmray.models.loading.source import find_model
 from lmray.on_ray.serve import serve
 from lmray.serve.client import chat_stream, list_models
 from lmray.storage.store import open_store

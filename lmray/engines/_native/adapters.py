@@ -10,7 +10,7 @@ from peft import PeftModel, get_peft_model, get_peft_model_state_dict, set_peft_
 from torch import nn
 
 from lmray.errors import ArtifactError
-from lmray.models.adapter_folder import WEIGHTS, AdapterFolder
+from lmray.models.loading.adapter_folder import WEIGHTS, AdapterFolder
 
 _BASE = "__base__"
 """PEFT's word for a row without adapter."""

@@ -13,7 +13,7 @@ from lmray.engines._native.grammar import Grammars
 from lmray.engines._native.slots import Row
 from lmray.engines.base import Capabilities, Request, TokenEvent
 from lmray.errors import LmrayError
-from lmray.models.adapter_folder import AdapterFolder
+from lmray.models.loading.adapter_folder import AdapterFolder
 
 Outcome = TokenEvent | LmrayError
 """What a step has for a request: a token, or why it ended without one."""

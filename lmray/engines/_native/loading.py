@@ -8,7 +8,7 @@ from typing import Any
 from transformers import PreTrainedModel
 
 from lmray.engines.base import EngineConfig
-from lmray.models.load import load_empty_model, load_model
+from lmray.models.loading.load import load_empty_model, load_model
 from lmray.models.rope import RopeScaling
 
 

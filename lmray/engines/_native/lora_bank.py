@@ -18,7 +18,7 @@ from torch import nn
 from lmray.engines._native.decoder import Decoder, Linears
 from lmray.engines._native.slot_space import SlotSpace
 from lmray.errors import ArtifactError
-from lmray.models.adapter_folder import WEIGHTS, AdapterFolder
+from lmray.models.loading.adapter_folder import WEIGHTS, AdapterFolder
 from lmray.ops.low_rank import num_slots
 
 PREFIX = "base_model.model."

@@ -19,7 +19,7 @@ import torch
 from lmray.engines._native.core import Adapters, Core, Outcome
 from lmray.engines.base import Request, TokenEvent, check_loaded, check_new, check_request
 from lmray.errors import ArtifactError, LmrayError
-from lmray.models.adapter_folder import AdapterFolder, read_adapter_folder
+from lmray.models.loading.adapter_folder import AdapterFolder, read_adapter_folder
 
 WHERE = "engine `native`"
 

@@ -15,7 +15,7 @@ from lmray.engines._remote.completions import Dialect
 from lmray.engines._remote.server import Server, failure, refusal
 from lmray.engines.base import Capabilities, Request, TokenEvent, check_loaded, check_new, check_request
 from lmray.errors import ArtifactError, LmrayError, RemoteError
-from lmray.models.adapter_folder import AdapterFolder, read_adapter_folder
+from lmray.models.loading.adapter_folder import AdapterFolder, read_adapter_folder
 from lmray.storage.files import folder_digests, sha256_json
 
 LAST_BYTES_S = 1.0

@@ -28,7 +28,7 @@ from lmray.federate.seat import Seat, base_digest, plain_tokenizer
 from lmray.federate.setting import Setting, say_on_stderr
 from lmray.federate.together import way_of
 from lmray.job import FederateJob, Site
-from lmray.models.source import model_of
+from lmray.models.loading.source import model_of
 from lmray.runs.storage import run_home
 from lmray.storage.retry import Patience
 

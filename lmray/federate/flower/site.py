@@ -15,9 +15,9 @@ from lmray.federate.prepare import look_at_site
 from lmray.federate.seat import Seat
 from lmray.federate.together import way_of
 from lmray.job import FederateJob
-from lmray.models.changes import WEIGHTS
-from lmray.models.machine import this_machine
+from lmray.models.lora_delta import WEIGHTS
 from lmray.models.precision import measured
+from lmray.resources.hardware import this_machine
 from lmray.storage.files import read_json
 from lmray.storage.store import open_store
 

@@ -15,7 +15,7 @@ from lmray.config import Document, decode
 from lmray.context import LocalContext
 from lmray.data.batch import collate
 from lmray.job import TrainJob
-from lmray.models.load import pad_token_id
+from lmray.models.loading.load import pad_token_id
 from lmray.train.model import make_policy
 from lmray.train.plan import make_plan
 from lmray.train.prepare import prepare_training

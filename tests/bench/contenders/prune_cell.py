@@ -35,8 +35,8 @@ from lmray.evaluate.measure import HeldOut, measure  # noqa: E402
 from lmray.job import EvaluateArgs, TrainJob  # noqa: E402
 from lmray.metrics.events import read_events  # noqa: E402
 from lmray.models.layers import decoder_layers  # noqa: E402
-from lmray.models.load import load_empty_model, load_model, load_tokenizer  # noqa: E402
-from lmray.models.merge import write_merged  # noqa: E402
+from lmray.models.loading.load import load_empty_model, load_model, load_tokenizer  # noqa: E402
+from lmray.models.loading.merge_to_disk import write_merged  # noqa: E402
 from lmray.pruning.structure import structure_of  # noqa: E402
 from lmray.pruning.two_stage import write_pruned  # noqa: E402
 from lmray.storage.files import build_once  # noqa: E402

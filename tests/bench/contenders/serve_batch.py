@@ -23,8 +23,8 @@ from transformers import ContinuousBatchingConfig, GenerationConfig
 from lmray.engines._native.paged import PagedStepper
 from lmray.engines.base import Request, Sampling
 from lmray.engines.native import Native
-from lmray.models.adapter_folder import WEIGHTS, read_adapter_folder
-from lmray.models.load import load_model
+from lmray.models.loading.adapter_folder import WEIGHTS, read_adapter_folder
+from lmray.models.loading.load import load_model
 
 Prompt = tuple[int, ...]
 Timed = tuple[float, float]

@@ -13,7 +13,7 @@ from transformers import AutoModelForCausalLM
 
 from lmray.adapters.adalora import Adalora
 from lmray.errors import ConfigError
-from lmray.models.load import load_model
+from lmray.models.loading.load import load_model
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.train.plan import make_plan

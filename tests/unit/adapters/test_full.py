@@ -12,7 +12,7 @@ from transformers import AutoModelForCausalLM
 from lmray.adapters.full import Full
 from lmray.artifacts.artifact import Artifacts
 from lmray.errors import CheckpointError, ConfigError
-from lmray.models.load import load_model
+from lmray.models.loading.load import load_model
 from lmray.models.precision import computing
 from lmray.storage.store import open_store, run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job

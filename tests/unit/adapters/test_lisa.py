@@ -10,7 +10,7 @@ from lmray.adapters.lisa import Lisa
 from lmray.data.batch import collate
 from lmray.errors import ConfigError
 from lmray.methods.sft import Sft
-from lmray.models.load import load_model
+from lmray.models.loading.load import load_model
 from lmray.optim.adamw_torch import AdamwTorch
 from lmray.sharding.ddp import Ddp
 from lmray.sharding.fsdp2 import Fsdp2

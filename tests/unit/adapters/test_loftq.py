@@ -15,10 +15,10 @@ from transformers import AutoModelForCausalLM
 from lmray.adapters.lora import Lora
 from lmray.artifacts.artifact import Artifacts
 from lmray.errors import ConfigError
-from lmray.models import quantised
-from lmray.models.deferred import open_weights
-from lmray.models.export import export
-from lmray.models.load import load_model
+from lmray.models.exporting.export import export
+from lmray.models.loading import quantization
+from lmray.models.loading.load import load_model
+from lmray.models.loading.sharded_load import open_weights
 from lmray.optim.adamw_torch import AdamwTorch
 from lmray.storage.store import open_store, run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
@@ -221,7 +221,7 @@ def test_beside_weights_that_are_not_quantised_it_is_refused(wide_model, job):
 
 @pytest.fixture
 def _as_if_installed(monkeypatch):
-    monkeypatch.setattr(quantised, "is_installed", lambda name: True)
+    monkeypatch.setattr(quantization, "is_installed", lambda name: True)
 
 
 @pytest.mark.usefixtures("_as_if_installed")

@@ -15,8 +15,8 @@ from lmray.adapters.lora import Lora
 from lmray.data.batch import collate
 from lmray.data.tokenise import Tokenised
 from lmray.methods.sft import Sft
-from lmray.models.load import load_model
-from lmray.models.merge import write_merged
+from lmray.models.loading.load import load_model
+from lmray.models.loading.merge_to_disk import write_merged
 from lmray.optim.adamw_torch import AdamwTorch
 from lmray.sharding.single import Single
 from lmray.storage.store import run_folder

@@ -9,7 +9,7 @@ from pydantic import ValidationError
 from lmray.adapters._whole import decoder_layers
 from lmray.adapters.partial import Partial
 from lmray.errors import ConfigError
-from lmray.models.load import load_model
+from lmray.models.loading.load import load_model
 from lmray.testing.jobs import run_here, tiny_job
 from lmray.train.plan import make_plan
 

@@ -11,7 +11,7 @@ from transformers import AutoModelForCausalLM
 from lmray.adapters.ia3 import Ia3
 from lmray.data.batch import collate
 from lmray.errors import ConfigError
-from lmray.models.supervised import supervised_loss
+from lmray.models.kernels.lm_loss import supervised_loss
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.train.plan import make_plan
 from lmray.train.prepare import prepare_training

@@ -16,13 +16,13 @@ from transformers import AutoModelForCausalLM
 
 from lmray.artifacts.artifact import Artifacts
 from lmray.errors import ConfigError
-from lmray.models import quantised
-from lmray.models.changes import add_changes
-from lmray.models.export import export
-from lmray.models.load import load_model
-from lmray.models.machine import this_machine
+from lmray.models.exporting.export import export
+from lmray.models.loading import quantization as quantised
+from lmray.models.loading.load import load_model
+from lmray.models.lora_delta import add_changes
 from lmray.models.shape import read_shape
 from lmray.ops.low_rank_mean import LowRank
+from lmray.resources.hardware import this_machine
 from lmray.storage.store import open_store, run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.train import plan

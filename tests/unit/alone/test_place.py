@@ -7,7 +7,7 @@ import pytest
 from lmray.alone import place
 from lmray.alone.place import placed
 from lmray.errors import CapacityError
-from lmray.models.machine import Machine
+from lmray.resources.hardware import Machine
 from lmray.testing.jobs import tiny_job
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from lmray.models.load import load_model
+from lmray.models.loading.load import load_model
 from lmray.testing.tiny import tiny_model_folder
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "bench"))

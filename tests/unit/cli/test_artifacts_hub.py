@@ -10,7 +10,7 @@ import yaml
 from huggingface_hub import constants
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.models.source import find_model
+from lmray.models.loading.source import find_model
 from lmray.storage.store import open_store
 from lmray.testing.jobs import run_here, tiny_job, write_jsonl
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder

@@ -17,9 +17,9 @@ from lmray.config import dump
 from lmray.engines._native.worker import NativeEngine
 from lmray.engines.base import Request
 from lmray.errors import CapacityError
-from lmray.models import load
+from lmray.models.loading import load
+from lmray.models.loading.source import find_model
 from lmray.models.rope import RopeScaling
-from lmray.models.source import find_model
 from lmray.serve import client
 from lmray.serve.client import Said
 from lmray.serve.http.gateway import GatewaySettings, make_app
@@ -297,7 +297,7 @@ def test_a_model_in_this_process(cli, tiny_model):
 
 
 def test_a_gpu_that_pytorch_cannot_use_is_told_and_the_cpu_answers(cli, tiny_model, monkeypatch, tmp_path):
-    monkeypatch.setattr("lmray.models.cuda.DEVICES", tmp_path)
+    monkeypatch.setattr("lmray.resources.cuda.DEVICES", tmp_path)
     (tmp_path / "nvidia0").touch()
     said = cli("chat", tiny_model, "hello", "--max-tokens", "4")
     assert said.code == 0 and said.out and "pip install torch==" in said.err

@@ -9,8 +9,8 @@ import pytest
 
 from lmray.artifacts.artifact import Artifacts
 from lmray.job import load
-from lmray.models.machine import Machine
-from lmray.models.source import find_model
+from lmray.models.loading.source import find_model
+from lmray.resources.hardware import Machine
 from lmray.storage.files import write_json
 from lmray.storage.store import open_store, run_folder
 from lmray.testing.jobs import write_jsonl
@@ -88,7 +88,7 @@ def test_a_gpu_where_there_is_none_is_wrong_input(cli, train_file, monkeypatch):
 
 
 def test_a_gpu_that_pytorch_cannot_use_is_told_with_what_mends_it(cli, train_file, monkeypatch, tmp_path):
-    monkeypatch.setattr("lmray.models.cuda.DEVICES", tmp_path)
+    monkeypatch.setattr("lmray.resources.cuda.DEVICES", tmp_path)
     (tmp_path / "nvidia0").touch()
     monkeypatch.setattr("torch.version.cuda", None)
     for command in (("check", train_file, "resources.gpus_per_worker=1"), ("doctor",)):
@@ -99,7 +99,7 @@ def test_a_gpu_that_pytorch_cannot_use_is_told_with_what_mends_it(cli, train_fil
 
 def test_weights_that_exceed_the_memory_are_an_error_and_the_rest_a_warning(cli, train_file, monkeypatch):
     def machine(memory: int) -> None:
-        monkeypatch.setattr("lmray.models.machine.this_machine", lambda: Machine("small", 2, 0, memory))
+        monkeypatch.setattr("lmray.resources.hardware.this_machine", lambda: Machine("small", 2, 0, memory))
 
     machine(10_000)
     said = cli("check", train_file)

@@ -16,7 +16,7 @@ import pytest
 from lmray.artifacts.artifact import Artifacts
 from lmray.errors import ArtifactError
 from lmray.job import load
-from lmray.models.source import find_model
+from lmray.models.loading.source import find_model
 from lmray.storage.store import open_store
 from lmray.testing.tiny import tiny_adapter_folder
 
@@ -67,7 +67,7 @@ FILES = {
 @pytest.fixture(autouse=True)
 def _quick(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    for module in ("lmray.train.draft", "lmray.models.machine"):
+    for module in ("lmray.train.draft", "lmray.resources.hardware"):
         monkeypatch.setattr(f"{module}.measure_flops", lambda *_, **__: 1e12)
 
 

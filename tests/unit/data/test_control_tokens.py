@@ -12,8 +12,8 @@ from lmray.data.control_tokens import decode_output
 from lmray.data.tokenise import encode, prompt_ids, render, tokenise
 from lmray.errors import ConfigError
 from lmray.models.chat import Chat
-from lmray.models.load import load_tokenizer
-from lmray.models.source import find_model
+from lmray.models.loading.load import load_tokenizer
+from lmray.models.loading.source import find_model
 from lmray.testing.tiny import CHATML, SPECIAL, tiny_model_folder, tiny_tokenizer
 
 TOKENIZER = tiny_tokenizer()

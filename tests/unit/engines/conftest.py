@@ -10,7 +10,7 @@ import torch
 from peft import PeftModel
 
 from lmray.engines import native
-from lmray.models.load import load_empty_model, load_model
+from lmray.models.loading.load import load_empty_model, load_model
 from lmray.testing.listening import listening
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
 from tests.unit.engines.vllm_server import VllmServer

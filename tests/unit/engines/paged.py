@@ -11,7 +11,7 @@ from lmray.engines._native.paged import PagedStepper
 from lmray.engines.base import Request, Sampling
 from lmray.engines.native import Native
 from lmray.errors import LmrayError
-from lmray.models.adapter_folder import read_adapter_folder
+from lmray.models.loading.adapter_folder import read_adapter_folder
 from tests.unit.engines.conftest import NUM_NEW, STOP
 
 Answers = dict[str, list[int]]

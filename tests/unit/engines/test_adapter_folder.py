@@ -12,7 +12,7 @@ from safetensors.torch import load_file, save_file
 
 from lmray.engines._native.adapters import AdapterBank
 from lmray.errors import ArtifactError
-from lmray.models.adapter_folder import CONFIG, MAX_RANK, WEIGHTS, read_adapter_folder
+from lmray.models.loading.adapter_folder import CONFIG, MAX_RANK, WEIGHTS, read_adapter_folder
 
 Q_PROJ = "base_model.model.model.layers.0.self_attn.q_proj.lora_{}.weight"
 

@@ -14,7 +14,7 @@ from lmray.engines._native.paged import PagedStepper
 from lmray.engines.base import Request, Sampling, TokenEvent
 from lmray.engines.native import Native
 from lmray.errors import ConfigError
-from lmray.models.adapter_folder import read_adapter_folder
+from lmray.models.loading.adapter_folder import read_adapter_folder
 from tests.unit.engines.conftest import NUM_NEW, STOP
 
 COMPILED = Native(max_batch_size=4, max_length=80, max_prefill_tokens=16, torch_compile=True)

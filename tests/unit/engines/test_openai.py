@@ -15,7 +15,7 @@ from lmray.engines.base import TokenEvent
 from lmray.engines.native import Native
 from lmray.engines.openai import Openai
 from lmray.errors import ArtifactError, CapacityError, ConfigError, DataError
-from lmray.models.load import load_model, load_tokenizer
+from lmray.models.loading.load import load_model, load_tokenizer
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.serve.protocol.guided import JsonSchema, ResponseFormat, grammar_of
 from lmray.testing.listening import listening

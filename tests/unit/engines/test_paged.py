@@ -14,8 +14,8 @@ from lmray.engines._native.paged import PagedStepper
 from lmray.engines.base import Request, Sampling, TokenEvent
 from lmray.engines.native import Native, generate
 from lmray.errors import LmrayError
-from lmray.models.adapter_folder import read_adapter_folder
-from lmray.models.load import load_model
+from lmray.models.loading.adapter_folder import read_adapter_folder
+from lmray.models.loading.load import load_model
 from lmray.models.rope import RopeScaling
 from lmray.ops.frozen_linear import FrozenLinear, can_pack
 from tests.unit.engines.conftest import NUM_NEW, STOP, greedy

@@ -9,7 +9,7 @@ from peft import PeftModel
 
 from lmray.engines.base import Request, Sampling
 from lmray.engines.native import Native
-from lmray.models.load import load_model
+from lmray.models.loading.load import load_model
 from lmray.testing.tiny import tiny_adapter_folder
 from tests.unit.engines.conftest import NUM_NEW, STOP, greedy
 

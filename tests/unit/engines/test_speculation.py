@@ -23,7 +23,7 @@ from lmray.engines._native.speculation.prompt_lookup import PromptLookup
 from lmray.engines.base import Request, Sampling
 from lmray.engines.native import Native
 from lmray.errors import ArtifactError, ConfigError, LmrayError
-from lmray.models.load import load_model
+from lmray.models.loading.load import load_model
 from lmray.testing.tiny import tiny_config, tiny_model_folder, tiny_tokenizer
 from tests.unit.engines.conftest import NUM_NEW, STOP, greedy
 from tests.unit.engines.paged import in_company, make, run

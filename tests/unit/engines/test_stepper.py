@@ -19,8 +19,8 @@ from lmray.engines._native.sampling import Chooser
 from lmray.engines.base import Request, Sampling
 from lmray.engines.native import Native, generate
 from lmray.errors import ArtifactError, ConfigError, DataError, LmrayError
-from lmray.models.adapter_folder import WEIGHTS, read_adapter_folder
-from lmray.models.load import load_model
+from lmray.models.loading.adapter_folder import WEIGHTS, read_adapter_folder
+from lmray.models.loading.load import load_model
 from lmray.testing.tiny import tiny_adapter_folder
 from tests.unit.engines.conftest import NUM_NEW, STOP, greedy
 

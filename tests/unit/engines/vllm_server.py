@@ -18,7 +18,7 @@ from lmray.engines.base import Request as EngineRequest
 from lmray.engines.base import Sampling, TokenEvent, TokenLogprob
 from lmray.engines.native import Native
 from lmray.errors import LmrayError
-from lmray.models.load import load_model
+from lmray.models.loading.load import load_model
 
 FIELDS = {
     "model", "prompt", "max_tokens", "temperature", "top_p", "top_k", "min_p", "seed", "repetition_penalty",

@@ -7,7 +7,7 @@ import pytest
 from lmray.config import Document, decode
 from lmray.data.base import Example
 from lmray.job import EvaluateArgs
-from lmray.models.load import load_model, load_tokenizer
+from lmray.models.loading.load import load_model, load_tokenizer
 
 
 @pytest.fixture

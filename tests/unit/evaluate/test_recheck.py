@@ -16,7 +16,7 @@ from lmray.errors import ArtifactError, ConfigError
 from lmray.evaluate import program
 from lmray.evaluate.recheck import recheck, standings, versions
 from lmray.job import EvaluateJob, load
-from lmray.models.source import find_model
+from lmray.models.loading.source import find_model
 from lmray.storage.store import open_store, run_folder
 from lmray.testing.tiny import tiny_adapter_folder
 

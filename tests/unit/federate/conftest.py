@@ -15,7 +15,7 @@ from lmray.federate.seat import Seat
 from lmray.federate.together import way_of
 from lmray.job import FederateJob
 from lmray.libraries import installed_here
-from lmray.models.machine import Machine
+from lmray.resources.hardware import Machine
 from lmray.runs.storage import run_home
 from lmray.testing.jobs import tiny_job, tiny_rows, write_jsonl
 

@@ -19,7 +19,7 @@ from lmray.federate.plan import BITS, TEMPER, Means, Took, plan_sites, ranks_by_
 from lmray.federate.record import Standing, read_rounds
 from lmray.federate.standing import asked
 from lmray.job import Planning
-from lmray.models import quantised
+from lmray.models.loading import quantization
 from lmray.ops.low_rank_mean import LowRank
 from lmray.train.plan import make_plan
 from tests.unit.federate.conftest import MACHINE
@@ -126,7 +126,7 @@ def test_a_site_that_cannot_multiply_in_bfloat16_quantises(make, run, large, wid
 
 @pytest.mark.parametrize("plan", [{}, None])
 def test_a_site_that_no_bits_help_is_refused(make, run, large, plan, monkeypatch):
-    monkeypatch.setattr(quantised, "is_installed", lambda name: False)  # which is what 8 and 4 bits take
+    monkeypatch.setattr(quantization, "is_installed", lambda name: False)  # which is what 8 and 4 bits take
     job = make(plan=plan)
     job = job.model_copy(update={"sites": (job.sites[0], job.sites[1].model_copy(update={"memory_gb": 2}))})
     with pytest.raises(CapacityError, match=r"site `site1`: takes .* GiB with one row"):

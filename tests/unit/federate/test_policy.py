@@ -16,7 +16,7 @@ from lmray.federate.plan import SitePlan
 from lmray.federate.prepare import _savings
 from lmray.federate.record import Standing
 from lmray.federate.standing import asked
-from lmray.models.machine import Machine
+from lmray.resources.hardware import Machine
 
 
 @pytest.fixture

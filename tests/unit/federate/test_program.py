@@ -16,7 +16,7 @@ from lmray.federate import program
 from lmray.federate.messages import Added
 from lmray.federate.program import federate, finished
 from lmray.federate.record import read_rounds
-from lmray.models.changes import factors_of, read_changes, scaled
+from lmray.models.lora_delta import factors_of, read_changes, scaled
 from lmray.runs.storage import run_home
 from tests.unit.federate.clock import Clock
 from tests.unit.federate.toy import LAYER, OUTPUTS, KilledError, Toy, setting

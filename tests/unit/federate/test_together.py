@@ -13,7 +13,7 @@ from lmray.aggregators.ffa import Ffa
 from lmray.aggregators.stack import Stack
 from lmray.federate.messages import Ask
 from lmray.federate.together import Factors, Products, Sent
-from lmray.models.changes import CONFIG, WEIGHTS, norm, unpacked
+from lmray.models.lora_delta import CONFIG, WEIGHTS, norm, unpacked
 from lmray.ops.low_rank_mean import LowRank
 from lmray.storage.files import write_json
 

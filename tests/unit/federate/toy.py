@@ -12,7 +12,7 @@ from lmray.adapters.lora import Lora
 from lmray.federate.messages import Answer
 from lmray.federate.plan import Means
 from lmray.federate.setting import Setting
-from lmray.models.changes import WEIGHTS, factors_of, scaled, unpacked
+from lmray.models.lora_delta import WEIGHTS, factors_of, scaled, unpacked
 from lmray.ops.low_rank_mean import LowRank, compressed
 
 LAYER, OUTPUTS, INPUTS = "model.layers.0.q_proj", 12, 16

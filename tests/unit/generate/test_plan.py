@@ -12,7 +12,7 @@ from lmray.errors import ArtifactError, CapacityError, ConfigError, DataError, L
 from lmray.generate.plan import answers_folder, check_begin, make_plan, prepare_answers
 from lmray.generate.program import in_this_process
 from lmray.generate.worker import Worker
-from lmray.models.source import find_model
+from lmray.models.loading.source import find_model
 from lmray.storage.files import write_json
 from lmray.storage.store import open_store, run_folder
 from lmray.testing.jobs import write_jsonl

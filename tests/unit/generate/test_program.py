@@ -20,7 +20,7 @@ from lmray.generate.plan import answers_folder, make_plan, prepare_answers
 from lmray.generate.program import finished, in_this_process
 from lmray.generate.worker import Worker
 from lmray.metrics.events import read_events
-from lmray.models.load import load_model
+from lmray.models.loading.load import load_model
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import tiny_generate_job, write_jsonl
 from lmray.testing.kills import Killed

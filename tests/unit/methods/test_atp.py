@@ -23,10 +23,10 @@ from lmray.evaluate.loss import held_out_loss
 from lmray.job import TrainJob
 from lmray.methods._distill import distilled
 from lmray.metrics.events import read_events
-from lmray.models.load import load_model
+from lmray.models.kernels.lm_loss import IGNORED
+from lmray.models.loading.load import load_model
 from lmray.models.precision import round_weights
 from lmray.models.shape import read_shape
-from lmray.models.supervised import IGNORED
 from lmray.pruning.gates import Gates
 from lmray.pruning.record import Pruning
 from lmray.pruning.structure import structure_of

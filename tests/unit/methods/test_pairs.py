@@ -16,7 +16,7 @@ from lmray.methods.dpo import Dpo
 from lmray.methods.kto import Kto
 from lmray.methods.orpo import Orpo
 from lmray.methods.simpo import Simpo
-from lmray.models.load import load_model
+from lmray.models.loading.load import load_model
 from lmray.sharding.single import Single
 from lmray.testing.jobs import curve, run_here, tiny_job, write_jsonl
 from lmray.train.plan import make_plan

@@ -12,7 +12,7 @@ import torch
 
 from lmray.data.batch import collate
 from lmray.methods.pretrain import Pretrain
-from lmray.models.load import load_model
+from lmray.models.loading.load import load_model
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl
 from lmray.train.plan import make_plan

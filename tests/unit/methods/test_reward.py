@@ -14,8 +14,8 @@ from lmray.data.table import Tokenised
 from lmray.data.tokenise import tokenise
 from lmray.errors import ArtifactError, ConfigError
 from lmray.methods.reward import Reward
-from lmray.models.classifier import as_classifier, end_scores, with_score
-from lmray.models.load import load_model
+from lmray.models.loading.classifier import as_classifier, end_scores, with_score
+from lmray.models.loading.load import load_model
 from lmray.rewards.base import Answered
 from lmray.rewards.model import Model
 from lmray.storage.store import run_folder

@@ -15,7 +15,7 @@ from transformers import (
     StableLmConfig,
 )
 
-from lmray.models.apart import Apart, read_apart
+from lmray.models.kernels.packing_support import Apart, read_apart
 
 SHAPE = {
     "vocab_size": 99,

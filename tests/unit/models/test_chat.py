@@ -11,8 +11,8 @@ import torch
 from lmray.config import dump, identity
 from lmray.errors import ArtifactError, ConfigError
 from lmray.models.chat import Chat, check_same_chat
-from lmray.models.load import load_model, load_tokenizer, stop_token_ids_in
-from lmray.models.source import find_model
+from lmray.models.loading.load import load_model, load_tokenizer, stop_token_ids_in
+from lmray.models.loading.source import find_model
 from lmray.models.spec import ModelSpec
 from lmray.testing.base_model import base_model_folder
 from lmray.testing.jobs import tiny_job

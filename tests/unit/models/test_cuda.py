@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from lmray.errors import CapacityError
-from lmray.models import cuda
+from lmray.resources import cuda
 
 
 @pytest.fixture

@@ -11,8 +11,8 @@ from safetensors.torch import load_file, save_file
 from transformers import AutoConfig, AutoModelForCausalLM
 
 from lmray.errors import ArtifactError
-from lmray.models.deferred import Deferred, reads_whole
-from lmray.models.load import load_config, load_model, make_model
+from lmray.models.loading.load import load_config, load_model, make_model
+from lmray.models.loading.sharded_load import Deferred, reads_whole
 from lmray.models.rope import RopeScaling
 from lmray.testing.tiny import tiny_model_folder
 

@@ -12,7 +12,7 @@ from gguf import GGUFReader
 from transformers import LlamaConfig, MistralConfig, Qwen2Config
 
 from lmray.errors import ArtifactError
-from lmray.models.source import find_model
+from lmray.models.loading.source import find_model
 from tests.unit.models.test_gguf_writer import COMMON, logits, written
 
 LLAMA3_ROPE = {

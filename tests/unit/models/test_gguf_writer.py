@@ -25,9 +25,9 @@ from transformers import (
 
 from lmray.artifacts.artifact import Artifacts
 from lmray.errors import ArtifactError
-from lmray.models.export import export
-from lmray.models.gguf_writer import neighbours_paired, write_gguf
-from lmray.models.source import find_model
+from lmray.models.exporting.export import export
+from lmray.models.exporting.gguf_writer import neighbours_paired, write_gguf
+from lmray.models.loading.source import find_model
 from lmray.pruning.structure import structure_of
 from lmray.storage.store import open_store
 from lmray.testing.tiny import CHATML, tiny_adapter_folder

@@ -9,9 +9,9 @@ import pytest
 from transformers import BertConfig, T5Config
 
 from lmray.errors import ArtifactError, RemoteError
-from lmray.models import hub_models
-from lmray.models.load import load_config
-from lmray.models.source import find_model
+from lmray.models.loading import hub_models
+from lmray.models.loading.load import load_config
+from lmray.models.loading.source import find_model
 from lmray.testing.tiny import tiny_model_folder
 from tests.unit.models.hub import standing_in
 

@@ -15,12 +15,13 @@ from lmray.artifacts.artifact import Artifacts
 from lmray.config import Document
 from lmray.errors import ArtifactError, CapacityError
 from lmray.job import decode_job
-from lmray.models import disk, source
 from lmray.models.chat import Chat
-from lmray.models.deferred import Deferred
-from lmray.models.load import load_model, load_tokenizer
+from lmray.models.loading import source
+from lmray.models.loading.load import load_model, load_tokenizer
+from lmray.models.loading.sharded_load import Deferred
+from lmray.models.loading.source import find_model
 from lmray.models.shape import read_shape
-from lmray.models.source import find_model
+from lmray.resources import disk
 from lmray.serve.plan import check_out
 from lmray.serve.prepare import prepare_endpoint
 from lmray.storage.files import sha256_file, sha256_json

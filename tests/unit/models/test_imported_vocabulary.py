@@ -10,11 +10,11 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from lmray.artifacts.artifact import Artifacts
 from lmray.data.tokenise import prompt_ids
 from lmray.errors import ArtifactError
-from lmray.models.adapters import find_adapter
-from lmray.models.foreign.add import add
-from lmray.models.foreign.folder import Asked
-from lmray.models.load import load_model, load_tokenizer, stop_token_ids_in
-from lmray.models.source import find_base, find_model
+from lmray.models.importing.add import add
+from lmray.models.importing.folder import Asked
+from lmray.models.loading.adapters import find_adapter
+from lmray.models.loading.load import load_model, load_tokenizer, stop_token_ids_in
+from lmray.models.loading.source import find_base, find_model
 from lmray.storage.store import open_store
 from lmray.testing.tiny import tiny_model_folder
 

@@ -11,8 +11,8 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from lmray.artifacts.artifact import Artifacts
 from lmray.errors import ArtifactError
-from lmray.models.export import export
-from lmray.models.source import FoundModel, find_model
+from lmray.models.exporting.export import export
+from lmray.models.loading.source import FoundModel, find_model
 from lmray.storage.store import open_store
 from lmray.testing.kills import Killed, file_operations
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
@@ -58,7 +58,7 @@ def test_an_adapter_is_merged_into_its_base_once(kept, tiny_model, tmp_path, mon
     assert (logits(found.folder) - logits(tiny_model)).abs().max() > 0.1, "the adapter must show"
     assert AutoTokenizer.from_pretrained(found.folder).chat_template
     assert found.parents == (kept.find("calls").ref,)
-    monkeypatch.setattr("lmray.models.source.write_merged", lambda *_, **__: pytest.fail("merged again"))
+    monkeypatch.setattr("lmray.models.loading.source.write_merged", lambda *_, **__: pytest.fail("merged again"))
     assert find_model("artifact:calls") == found
 
 

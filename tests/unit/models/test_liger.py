@@ -13,7 +13,7 @@ from transformers.models.llama import modeling_llama
 
 from lmray.adapters.lora import Lora
 from lmray.errors import ConfigError
-from lmray.models.liger import Liger, unfit
+from lmray.models.kernels.liger import Liger, unfit
 
 SHAPE = {"vocab_size": 64, "hidden_size": 32, "intermediate_size": 48, "num_hidden_layers": 2}
 SHAPE |= {"num_attention_heads": 4, "num_key_value_heads": 2}

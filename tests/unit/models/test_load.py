@@ -9,8 +9,8 @@ from transformers import PreTrainedModel
 from lmray.engines._native.loading import load_for
 from lmray.engines.native import Native
 from lmray.errors import ArtifactError
-from lmray.models import load
-from lmray.models.load import has_template, load_model
+from lmray.models.loading import load
+from lmray.models.loading.load import has_template, load_model
 
 
 @pytest.fixture

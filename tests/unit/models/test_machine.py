@@ -9,7 +9,7 @@ import sys
 import psutil
 import pytest
 
-from lmray.models.machine import keep_few_products, measure_flops, release_heap, this_machine
+from lmray.resources.hardware import keep_few_products, measure_flops, release_heap, this_machine
 
 
 def test_a_containers_limit_is_the_memory_there_is(tmp_path):
@@ -38,7 +38,7 @@ def test_released_memory_is_the_systems_again():
 
 MAPPED_BLOCKS = """
 import ctypes
-from lmray.models.machine import map_large_tensors
+from lmray.resources.hardware import map_large_tensors
 
 class Mallinfo2(ctypes.Structure):
     # Of glibc's malloc.h.

@@ -7,8 +7,8 @@ import torch
 from safetensors.torch import load_file, save_file
 
 from lmray.errors import ArtifactError
-from lmray.models import merge as module
-from lmray.models.merge import write_merged
+from lmray.models.loading import merge_to_disk as module
+from lmray.models.loading.merge_to_disk import write_merged
 from lmray.testing.tiny import tiny_adapter_folder
 
 SPOILT = {

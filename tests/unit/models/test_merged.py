@@ -8,9 +8,9 @@ from peft import LoraConfig, PeftModel, get_peft_model
 from transformers import AutoModelForCausalLM
 
 from lmray.errors import ArtifactError
-from lmray.models import merged as module
-from lmray.models.gguf_writer import write_gguf
-from lmray.models.merge import write_merged
+from lmray.models import merge_in_memory as module
+from lmray.models.exporting.gguf_writer import write_gguf
+from lmray.models.loading.merge_to_disk import write_merged
 
 ENDS = ["embed_tokens", "lm_head"]
 ADAPTERS = {

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.models.card import data_name
-from lmray.models.origins import public_model
+from lmray.models.exporting.card import data_name
+from lmray.models.exporting.public_ids import public_model
 from lmray.storage.store import open_store
 
 SMALL = "HuggingFaceTB/SmolLM2-135M-Instruct"

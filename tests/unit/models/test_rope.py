@@ -21,8 +21,8 @@ from lmray.errors import ArtifactError, ConfigError
 from lmray.evaluate.command import Words, make_job
 from lmray.evaluate.program import evaluate
 from lmray.job import EvaluateJob, ServeJob
-from lmray.models.export import export
-from lmray.models.load import load_model
+from lmray.models.exporting.export import export
+from lmray.models.loading.load import load_model
 from lmray.models.rope import RopeScaling, check_positions, check_same_scaling, num_positions
 from lmray.models.spec import ModelSpec
 from lmray.serve.prepare import prepare_endpoint

@@ -16,11 +16,11 @@ from lmray.engines.base import Request, Sampling
 from lmray.engines.native import Native
 from lmray.errors import ConfigError
 from lmray.evaluate.loss import example_losses
-from lmray.models.deferred import Deferred
-from lmray.models.load import load_model, make_model
+from lmray.models.kernels.lm_loss import supervised_loss
+from lmray.models.loading.load import load_model, make_model
+from lmray.models.loading.sharded_load import Deferred
 from lmray.models.rope import RopeScaling, num_positions
 from lmray.models.rope_by_example import example_lengths, follow_examples
-from lmray.models.supervised import supervised_loss
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.tiny import tiny_config, tiny_model_folder
 from lmray.train.plan import make_plan

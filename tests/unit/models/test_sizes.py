@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from transformers import PretrainedConfig
 
-from lmray.models.sizes import eighths, row_sizes
+from lmray.models.kernels.length_buckets import eighths, row_sizes
 
 
 @given(st.integers(1, 100_000))

@@ -7,13 +7,13 @@ from transformers import AutoModelForCausalLM
 
 from lmray.artifacts.artifact import Artifacts
 from lmray.errors import ArtifactError
-from lmray.models import source
-from lmray.models.catalogue import CATALOGUE
-from lmray.models.export import export
-from lmray.models.load import load_model, load_tokenizer, stop_token_ids, stop_token_ids_in
+from lmray.models.builtin import CATALOGUE
+from lmray.models.exporting.export import export
+from lmray.models.kernels.lm_loss import IGNORED, supervised_logits
+from lmray.models.loading import source
+from lmray.models.loading.load import load_model, load_tokenizer, stop_token_ids, stop_token_ids_in
+from lmray.models.loading.source import find_model
 from lmray.models.precision import computing, resolve_dtype
-from lmray.models.source import find_model
-from lmray.models.supervised import IGNORED, supervised_logits
 from lmray.storage.store import open_store
 from lmray.testing.jobs import tiny_job
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder

@@ -32,8 +32,8 @@ from transformers import (
 )
 
 from lmray.adapters.lora import Lora
-from lmray.models.head import plain_head
-from lmray.models.supervised import IGNORED, supervised_logits, supervised_loss, supervised_losses
+from lmray.models.kernels.head import plain_head
+from lmray.models.kernels.lm_loss import IGNORED, supervised_logits, supervised_loss, supervised_losses
 from lmray.ops.cross_entropy import cross_entropy_sum
 
 SHAPE = {

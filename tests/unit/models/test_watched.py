@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.models.export import export
-from lmray.models.source import find_model
+from lmray.models.exporting.export import export
+from lmray.models.loading.source import find_model
 from lmray.storage.store import open_store
 from lmray.testing.tiny import tiny_adapter_folder
 

@@ -6,9 +6,9 @@ from jsonschema import Draft202012Validator
 from lmray.config import Config, Document, decode, dump
 from lmray.errors import CapacityError, ConfigError
 from lmray.job import Resources, decode_job
-from lmray.models.machine import Machine, worker_memory
-from lmray.models.room import check_room, room_for
-from lmray.models.workers import ONE
+from lmray.resources.capacity import check_room, room_for
+from lmray.resources.hardware import Machine, worker_memory
+from lmray.resources.spec import ONE
 
 GIB = 2**30
 FOUR = Machine("four", 4, 0, 16 * GIB)

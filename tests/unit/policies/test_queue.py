@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 import lmray.scheduling.queue
 from lmray.job import load
-from lmray.models.room import cores_for
+from lmray.resources.capacity import cores_for
 from lmray.scheduling.queue import Cluster, Machine, Needs, count_cores, needs, offered, read_needs, refusal, turn
 
 

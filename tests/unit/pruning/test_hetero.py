@@ -14,7 +14,7 @@ from transformers import LlamaConfig, MistralConfig, Qwen2Config
 
 from lmray.engines.vllm import Vllm
 from lmray.errors import ArtifactError, ConfigError
-from lmray.models.load import load_config, load_empty_model, load_model
+from lmray.models.loading.load import load_config, load_empty_model, load_model
 from lmray.models.shape import read_shape
 from lmray.pruning.depth import shallower
 from lmray.pruning.record import Pruning

@@ -10,7 +10,7 @@ import pytest
 from lmray.engines._native.decoder import unfit
 from lmray.engines.base import Request, Sampling
 from lmray.engines.native import Native
-from lmray.models.load import load_model
+from lmray.models.loading.load import load_model
 from lmray.pruning.masks import Shape
 from lmray.pruning.record import KeptUnits
 from lmray.pruning.structure import structure_of

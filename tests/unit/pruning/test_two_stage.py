@@ -7,7 +7,7 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from lmray.errors import ConfigError
-from lmray.models.load import load_model
+from lmray.models.loading.load import load_model
 from lmray.pruning.structure import structure_of
 from lmray.pruning.two_stage import IMPORTANCE, WAYS, smaller_model, write_pruned
 from lmray.storage.store import run_folder

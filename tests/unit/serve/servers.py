@@ -9,7 +9,7 @@ from typing import Any
 
 from lmray.engines.base import Request
 from lmray.engines.native import Native
-from lmray.models.load import load_model, load_tokenizer, stop_token_ids
+from lmray.models.loading.load import load_model, load_tokenizer, stop_token_ids
 from lmray.serve.keys import ApiKey
 
 MAX_LENGTH = 512

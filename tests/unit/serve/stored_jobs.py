@@ -8,7 +8,7 @@ from typing import Any
 
 from lmray.artifacts.artifact import Artifacts
 from lmray.job import ServeJob
-from lmray.models.source import find_model
+from lmray.models.loading.source import find_model
 from lmray.storage.store import open_store
 from lmray.testing.listening import free_port
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder

@@ -15,9 +15,9 @@ from lmray.artifacts.artifact import Artifacts
 from lmray.data.filters import base as filters
 from lmray.errors import ArtifactError, CapacityError, ConfigError
 from lmray.job import ServeJob
-from lmray.models import quantised
-from lmray.models.load import load_empty_model, load_model, load_tokenizer, stop_token_ids
-from lmray.models.source import find_model
+from lmray.models.loading import quantization
+from lmray.models.loading.load import load_empty_model, load_model, load_tokenizer, stop_token_ids
+from lmray.models.loading.source import find_model
 from lmray.serve.plan import PlannedDraft, check_out, check_out_engine
 from lmray.serve.prepare import check_port, prepare_endpoint
 from lmray.storage.store import open_store
@@ -263,12 +263,12 @@ def test_a_merged_adapter_must_fit_the_base_and_have_a_name_of_its_own(job):
 
 
 def test_a_quantised_model_is_planned_where_it_can_be_quantised(job, monkeypatch):
-    monkeypatch.setattr(quantised, "is_installed", lambda name: True)
+    monkeypatch.setattr(quantization, "is_installed", lambda name: True)
     assert prepare_endpoint(job).quantization is None
     assert prepare_endpoint(job.changed({"model.quantization": "int8"})).quantization == "int8"
     with pytest.raises(ConfigError, match="`nf4` has blocks of 64 weights"):
         prepare_endpoint(job.changed({"model.quantization": "nf4"}))
-    monkeypatch.setattr(quantised, "is_installed", lambda name: False)
+    monkeypatch.setattr(quantization, "is_installed", lambda name: False)
     with pytest.raises(ConfigError, match="needs the library `bitsandbytes`"):
         prepare_endpoint(job.changed({"model.quantization": "int8"}))
 

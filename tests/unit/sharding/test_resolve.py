@@ -9,8 +9,8 @@ import torch
 
 from lmray.adapters.lora import Lora
 from lmray.errors import CapacityError, ConfigError
-from lmray.models.machine import this_machine
 from lmray.models.shape import read_shape
+from lmray.resources.hardware import this_machine
 from lmray.sharding.auto import Auto
 from lmray.sharding.base import Need
 from lmray.sharding.ddp import Ddp

@@ -6,7 +6,7 @@ import pytest
 from peft import LoraConfig, get_peft_model
 from transformers import AutoTokenizer
 
-from lmray.models.load import load_model
+from lmray.models.loading.load import load_model
 from lmray.tasks import decode_speed
 from lmray.tasks.decode_speed import DecodeSpeed
 

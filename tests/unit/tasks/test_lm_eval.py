@@ -21,7 +21,7 @@ from lmray.evaluate.comparison import comparison_rows, value_text
 from lmray.evaluate.measure import check_tasks
 from lmray.evaluate.program import evaluate
 from lmray.job import EvaluateJob
-from lmray.models.load import load_model, load_tokenizer
+from lmray.models.loading.load import load_model, load_tokenizer
 from lmray.storage.store import run_folder
 from lmray.tasks.lm_eval import LmEval, metrics_of
 from lmray.testing.jobs import run_here, tiny_job, write_jsonl

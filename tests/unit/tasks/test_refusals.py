@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from transformers import AutoTokenizer
 
-from lmray.models.load import load_model
+from lmray.models.loading.load import load_model
 from lmray.tasks import refusals
 from lmray.tasks.refusals import PAIRS, Refusals, refuses
 

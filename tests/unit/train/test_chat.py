@@ -10,9 +10,9 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from lmray.artifacts.artifact import Artifacts
 from lmray.errors import ArtifactError, ConfigError
 from lmray.metrics.events import read_events
-from lmray.models.adapters import find_adapter
-from lmray.models.load import load_model
-from lmray.models.source import find_base, find_model
+from lmray.models.loading.adapters import find_adapter
+from lmray.models.loading.load import load_model
+from lmray.models.loading.source import find_base, find_model
 from lmray.storage.store import open_store, run_folder
 from lmray.testing.base_model import base_model_folder
 from lmray.testing.jobs import run_here, tiny_job

@@ -11,9 +11,9 @@ import pytest
 
 from lmray.context import LocalContext
 from lmray.errors import CapacityError
-from lmray.models import disk
-from lmray.models.disk import DiskNeed, check_disk, count_bytes
-from lmray.models.machine import Machine, this_machine
+from lmray.resources import disk
+from lmray.resources.disk import DiskNeed, check_disk, count_bytes
+from lmray.resources.hardware import Machine, this_machine
 from lmray.runs.checkpoints import committed
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job

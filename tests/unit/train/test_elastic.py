@@ -8,7 +8,7 @@ from safetensors.torch import save_file
 
 from lmray.context import LocalContext
 from lmray.errors import CapacityError
-from lmray.models.machine import Machine
+from lmray.resources.hardware import Machine
 from lmray.runs.checkpoints import committed
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job

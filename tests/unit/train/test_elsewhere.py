@@ -10,8 +10,8 @@ import torch
 
 from lmray.context import LocalContext
 from lmray.errors import ConfigError
-from lmray.models.machine import Machine, described
 from lmray.models.precision import common_dtype, compute_dtype
+from lmray.resources.hardware import Machine, described
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import run_here, tiny_job
 from lmray.train import program

@@ -14,8 +14,8 @@ from lmray.data.batch import collate
 from lmray.data.sampler import Sampler
 from lmray.data.tokenise import Tokenised
 from lmray.errors import DataError, DivergenceError
-from lmray.models.load import pad_token_id
-from lmray.models.sizes import eighths
+from lmray.models.kernels.length_buckets import eighths
+from lmray.models.loading.load import pad_token_id
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.train import loop as loops

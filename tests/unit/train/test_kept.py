@@ -11,7 +11,7 @@ from safetensors.torch import load_file
 from lmray.adapters.base import Adapter
 from lmray.artifacts.artifact import Artifacts
 from lmray.errors import ConfigError
-from lmray.models.source import find_model
+from lmray.models.loading.source import find_model
 from lmray.storage.store import open_store, run_folder
 from lmray.testing.jobs import run_here, tiny_job
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder

@@ -16,8 +16,8 @@ from transformers import AutoModelForCausalLM, LlamaConfig, Qwen3Config
 import lmray
 from lmray.engines._footprint import estimate_footprint
 from lmray.errors import CapacityError, ConfigError
-from lmray.models import disk
-from lmray.models.machine import Machine
+from lmray.resources import disk
+from lmray.resources.hardware import Machine
 from lmray.serve.plan import check_out
 from lmray.serve.prepare import prepare_endpoint
 from lmray.testing.jobs import write_jsonl

@@ -14,11 +14,11 @@ from lmray.adapters.lora import Lora
 from lmray.adapters.partial import Partial
 from lmray.data.batch import collate, pack, unpacked
 from lmray.data.tokenise import IGNORED, Tokenised
-from lmray.models.fused import Fused
-from lmray.models.load import load_model
+from lmray.models.kernels.fused import Fused
+from lmray.models.kernels.lm_loss import supervised_loss
+from lmray.models.loading.load import load_model
 from lmray.models.precision import computing
 from lmray.models.shape import read_shape
-from lmray.models.supervised import supervised_loss
 from lmray.pruning.gates import Gates
 from lmray.pruning.structure import structure_of
 from lmray.sharding.deepspeed import Deepspeed

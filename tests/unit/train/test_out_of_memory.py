@@ -17,7 +17,7 @@ from lmray.context import LocalContext
 from lmray.errors import ConfigError, OutOfMemoryError
 from lmray.job import Resources
 from lmray.metrics.events import read_events
-from lmray.models.machine import is_out_of_memory
+from lmray.resources.hardware import is_out_of_memory
 from lmray.storage.retry import Patience
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job

@@ -9,9 +9,9 @@ from transformers import LlamaConfig
 
 from lmray.context import LocalContext
 from lmray.errors import ConfigError
-from lmray.models import liger
-from lmray.models.apart import read_apart
-from lmray.models.machine import Machine
+from lmray.models.kernels import liger
+from lmray.models.kernels.packing_support import read_apart
+from lmray.resources.hardware import Machine
 from lmray.storage.store import run_folder
 from lmray.testing.flash_attention import flash_attention_here
 from lmray.testing.jobs import curve, run_here, tiny_job

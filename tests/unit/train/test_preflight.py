@@ -4,8 +4,8 @@ import pytest
 
 from lmray.errors import CapacityError, ConfigError, DataError
 from lmray.job import Resources
-from lmray.models.machine import Machine
 from lmray.models.shape import read_shape
+from lmray.resources.hardware import Machine
 from lmray.testing.jobs import run_here, tiny_job
 from lmray.train.duration import forward_flops, seconds, step_flops
 from lmray.train.plan import make_plan

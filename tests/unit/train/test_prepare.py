@@ -8,7 +8,7 @@ from transformers import AutoTokenizer
 from lmray.data.base import Example
 from lmray.data.examples import Examples
 from lmray.errors import ArtifactError, ConfigError, DataError
-from lmray.models.load import embedding_rows, stop_token_ids_in
+from lmray.models.loading.load import embedding_rows, stop_token_ids_in
 from lmray.testing.jobs import tiny_job, write_jsonl
 from lmray.train import prepare as module
 from lmray.train.plan import make_plan

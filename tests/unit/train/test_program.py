@@ -8,7 +8,7 @@ from lmray.artifacts.artifact import Artifacts
 from lmray.errors import ArtifactError, CapacityError, CheckpointError, ConfigError, DataError
 from lmray.evaluate import measure as measuring
 from lmray.metrics.events import read_attempts, read_events
-from lmray.models.load import load_model
+from lmray.models.loading.load import load_model
 from lmray.runs import checkpoints
 from lmray.storage.store import open_store, run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl

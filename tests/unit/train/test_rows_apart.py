@@ -12,7 +12,7 @@ from lmray.config import Document, decode
 from lmray.errors import ConfigError
 from lmray.evaluate import program as evaluating
 from lmray.job import EvaluateJob
-from lmray.models.apart import read_apart
+from lmray.models.kernels.packing_support import read_apart
 from lmray.testing.jobs import tiny_job
 from lmray.testing.tiny import tiny_config, tiny_tokenizer
 from lmray.train.plan import make_plan

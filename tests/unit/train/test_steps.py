@@ -16,10 +16,10 @@ from lmray.data.tokenise import Tokenised
 from lmray.errors import ConfigError
 from lmray.job import TrainArgs
 from lmray.models import layers
-from lmray.models.load import load_model
-from lmray.models.noise import noisy_embeddings
+from lmray.models.kernels.lm_loss import supervised_loss
+from lmray.models.kernels.neftune import noisy_embeddings
+from lmray.models.loading.load import load_model
 from lmray.models.shape import read_shape
-from lmray.models.supervised import supervised_loss
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.tiny import tiny_model_folder
 from lmray.train.memory import PlannedRows, kept_bytes

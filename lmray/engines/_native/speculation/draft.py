@@ -16,8 +16,8 @@ from lmray.engines._native.decoder import Decoder, unfit
 from lmray.engines._native.schedule import Limits, Sequence
 from lmray.engines._native.speculation.base import Proposer, Speculation
 from lmray.errors import ConfigError
-from lmray.models.load import load_config, load_model, load_tokenizer, make_model
-from lmray.models.quantised import check_unquantised
+from lmray.models.loading.load import load_config, load_model, load_tokenizer, make_model
+from lmray.models.loading.quantization import check_unquantised
 from lmray.models.spec import MODEL_PATH
 
 _WHERE = "engine.speculation.model"

@@ -6,9 +6,9 @@ from peft import LoraConfig, get_peft_model
 from transformers import AutoModelForCausalLM
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.models.adapter_folder import read_adapter_folder
-from lmray.models.foreign.add import add
-from lmray.models.foreign.folder import Asked
+from lmray.models.importing.add import add
+from lmray.models.importing.folder import Asked
+from lmray.models.loading.adapter_folder import read_adapter_folder
 from lmray.storage.store import open_store
 
 

@@ -10,9 +10,9 @@ from peft import IA3Config, LoraConfig, PolyConfig, PromptTuningConfig, get_peft
 from safetensors.torch import load_file, save_file
 
 from lmray.errors import ArtifactError
-from lmray.models.foreign import adapter as module
-from lmray.models.merge import write_merged
-from lmray.models.source import find_model
+from lmray.models.importing import adapter as module
+from lmray.models.loading.merge_to_disk import write_merged
+from lmray.models.loading.source import find_model
 from lmray.testing.tiny import tiny_model_folder, tiny_tokenizer
 
 WEIGHTS = "adapter_model.safetensors"

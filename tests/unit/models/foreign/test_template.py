@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lmray.models.foreign.template import learned_template
+from lmray.models.importing.template import learned_template
 from lmray.testing.tiny import CHATML, tiny_tokenizer
 
 OTHER = "{% for message in messages %}[{{ message['role'] }}] {{ message['content'] }}\n{% endfor %}"

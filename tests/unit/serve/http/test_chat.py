@@ -7,7 +7,7 @@ import pytest
 from lmray.data.tokenise import prompt_ids
 from lmray.errors import ArtifactError
 from lmray.job import ServeJob
-from lmray.models.load import load_tokenizer
+from lmray.models.loading.load import load_tokenizer
 from lmray.serve.plan import check_out
 from lmray.serve.prepare import prepare_endpoint
 from lmray.testing.base_model import base_model_folder

@@ -14,7 +14,7 @@ import torch
 from pydantic import BaseModel
 
 from lmray.data.tokenise import prompt_ids
-from lmray.models.load import load_model, load_tokenizer
+from lmray.models.loading.load import load_model, load_tokenizer
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.testing.listening import listening
 from lmray.testing.tiny import tiny_model_folder

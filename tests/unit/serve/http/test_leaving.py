@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from lmray.engines.base import Request, Sampling
-from lmray.models.load import load_tokenizer
+from lmray.models.loading.load import load_tokenizer
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.testing.tiny import tiny_model_folder
 from tests.unit.serve.asgi import post

@@ -14,7 +14,7 @@ import torch
 import yaml
 from peft import PeftModel
 
-from lmray.models.load import load_model, load_tokenizer
+from lmray.models.loading.load import load_model, load_tokenizer
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.testing.jobs import write_jsonl
 from lmray.testing.listening import listening

@@ -11,7 +11,7 @@ import openai
 import pytest
 from pydantic import BaseModel
 
-from lmray.models.load import load_tokenizer
+from lmray.models.loading.load import load_tokenizer
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.testing.listening import listening
 from lmray.testing.tiny import tiny_model_folder

@@ -15,8 +15,8 @@ from lmray.artifacts.served import AdapterCache, ServedAdapter
 from lmray.engines.base import Request, Sampling
 from lmray.engines.native import Native
 from lmray.errors import ArtifactError, NoRoomError
-from lmray.models.load import load_model
-from lmray.models.source import find_model
+from lmray.models.loading.load import load_model
+from lmray.models.loading.source import find_model
 from lmray.serve.models import catalogue
 from lmray.serve.models.pins import Pins
 from lmray.serve.plan import ServePlan

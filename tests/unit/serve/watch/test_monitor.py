@@ -19,7 +19,7 @@ from safetensors.torch import load_file, save_file
 from lmray.artifacts.artifact import Artifact
 from lmray.config.monitor import Monitor
 from lmray.job import EndpointMonitor
-from lmray.models.load import load_model
+from lmray.models.loading.load import load_model
 from lmray.serve.fleet.fleet import Fleet
 from lmray.serve.http.admin import add_admin
 from lmray.serve.http.gateway import GatewaySettings, make_app

@@ -9,11 +9,11 @@ from pathlib import Path
 from lmray.artifacts.artifact import Artifact, Artifacts
 from lmray.errors import ArtifactError
 from lmray.metrics.progress_state import Progress, untold
-from lmray.models.gguf_writer import TYPES, check_architecture, write_gguf
-from lmray.models.merge import PRUNING, write_merged
+from lmray.models.exporting.gguf_writer import TYPES, check_architecture, write_gguf
+from lmray.models.loading.merge_to_disk import PRUNING, write_merged
+from lmray.models.loading.progress import writing
+from lmray.models.loading.source import find_base
 from lmray.models.rope import RopeScaling
-from lmray.models.source import find_base
-from lmray.models.watched import writing
 from lmray.storage.files import move_folder
 
 FORMATS = ("hf", "peft", "gguf")

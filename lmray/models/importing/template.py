@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from lmray.models.load import load_tokenizer
+from lmray.models.loading.load import load_tokenizer
 
 FILE = "chat_template.jinja"
 _TALKS = (

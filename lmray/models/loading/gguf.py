@@ -9,7 +9,7 @@ from pathlib import Path
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from lmray.models.gguf_rope import read_rope_scaling
+from lmray.models.loading.gguf_rope import read_rope_scaling
 from lmray.models.quiet import quiet
 from lmray.storage.files import replace_folder
 

@@ -15,11 +15,11 @@ from peft import PeftConfig, PeftType, get_peft_model, get_peft_model_state_dict
 from safetensors import safe_open
 
 from lmray.errors import ArtifactError
-from lmray.models.foreign.folder import Asked, quoted
-from lmray.models.load import load_empty_model, load_model
+from lmray.models.importing.folder import Asked, quoted
+from lmray.models.loading.load import load_empty_model, load_model
+from lmray.models.loading.source import FoundModel, check_readable
 from lmray.models.quiet import quiet
 from lmray.models.rope import RopeScaling
-from lmray.models.source import FoundModel, check_readable
 from lmray.storage.files import read_json
 
 CONFIG, WEIGHTS = "adapter_config.json", "adapter_model.safetensors"

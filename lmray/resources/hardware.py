@@ -16,7 +16,7 @@ import psutil
 import torch
 
 from lmray.libraries import installed_here
-from lmray.models.room import shares
+from lmray.resources.capacity import shares
 from lmray.units import human_bytes
 
 LIMITS = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")

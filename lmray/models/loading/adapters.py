@@ -8,10 +8,10 @@ from pathlib import Path
 
 from lmray.artifacts.artifact import Artifacts
 from lmray.errors import ArtifactError
-from lmray.models.adapter_vocabulary import read_vocabulary
 from lmray.models.chat import Chat, check_same_chat
+from lmray.models.loading.adapter_vocabulary import read_vocabulary
+from lmray.models.loading.source import FoundModel, check_readable
 from lmray.models.rope import RopeScaling, check_same_scaling
-from lmray.models.source import FoundModel, check_readable
 from lmray.storage.files import folder_digests, sha256_json
 from lmray.storage.store import open_store
 

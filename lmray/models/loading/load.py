@@ -21,16 +21,16 @@ from transformers import (
 from transformers.utils.hub import CHAT_TEMPLATE_FILE
 
 from lmray.errors import ArtifactError, ConfigError
-from lmray.models.apart import FLASH, INSTALL_FLASH
 from lmray.models.chat import FACTS, PARSES_SPECIAL_TOKENS
 from lmray.models.hetero import HeteroConfig, is_hetero
-from lmray.models.hub import cached_id
-from lmray.models.hub_models import fetch_weights
-from lmray.models.machine import is_out_of_memory
-from lmray.models.quantised import check_unquantised, keep_layout, quantization_config
+from lmray.models.kernels.packing_support import FLASH, INSTALL_FLASH
+from lmray.models.loading.hub import cached_id
+from lmray.models.loading.hub_models import fetch_weights
+from lmray.models.loading.quantization import check_unquantised, keep_layout, quantization_config
 from lmray.models.quiet import quiet
 from lmray.models.rope import RopeScaling
 from lmray.models.rope_by_example import follow_examples
+from lmray.resources.hardware import is_out_of_memory
 from lmray.storage.files import read_json
 
 

@@ -16,8 +16,8 @@ import yaml
 from lmray.artifacts.artifact import Artifact, Artifacts
 from lmray.artifacts.stages import read_document
 from lmray.metrics.names import METRICS
-from lmray.models.hub import HUB
-from lmray.models.origins import PublicModel, public_model
+from lmray.models.exporting.public_ids import PublicModel, public_model
+from lmray.models.loading.hub import HUB
 from lmray.units import human_count
 
 LIBRARIES = {"peft": "peft", "hf": "transformers", "gguf": "gguf"}

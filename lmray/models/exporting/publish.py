@@ -12,10 +12,10 @@ from huggingface_hub import HfApi, constants, get_token
 from lmray.artifacts.artifact import Artifact, Artifacts
 from lmray.errors import ArtifactError
 from lmray.metrics.progress_state import Progress, untold
-from lmray.models.card import Card
-from lmray.models.export import check_words, export
-from lmray.models.foreign.folder import KINDS, TOKENIZER
-from lmray.models.hub import HUB, LOG_IN, XET, HubPlace, told
+from lmray.models.exporting.card import Card
+from lmray.models.exporting.export import check_words, export
+from lmray.models.importing.folder import KINDS, TOKENIZER
+from lmray.models.loading.hub import HUB, LOG_IN, XET, HubPlace, told
 from lmray.storage.files import write_json
 
 WRITTEN = (*(name for kind in KINDS for name in (kind.config, *kind.kept)), *TOKENIZER, "*.gguf")

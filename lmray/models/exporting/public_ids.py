@@ -8,9 +8,9 @@ from pathlib import Path, PurePath
 
 from lmray.artifacts.artifact import Artifacts
 from lmray.errors import ArtifactError
-from lmray.models.catalogue import CATALOGUE
-from lmray.models.hub import HUB, HubPlace, cached_id
-from lmray.models.source import ARTIFACT, CONVERTED
+from lmray.models.builtin import CATALOGUE
+from lmray.models.loading.hub import HUB, HubPlace, cached_id
+from lmray.models.loading.source import ARTIFACT, CONVERTED
 
 _ID = re.compile(r"[\w.\-]+/[\w.\-]+", re.ASCII)
 

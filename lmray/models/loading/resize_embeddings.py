@@ -16,8 +16,8 @@ from safetensors import safe_open
 from safetensors.torch import save_file
 
 from lmray.errors import ArtifactError
-from lmray.models.hub_models import fetch_weights, read_weight_map
-from lmray.models.load import load_empty_model
+from lmray.models.loading.hub_models import fetch_weights, read_weight_map
+from lmray.models.loading.load import load_empty_model
 from lmray.storage.files import write_json
 
 

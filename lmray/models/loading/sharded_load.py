@@ -20,8 +20,8 @@ from transformers import GenerationConfig
 from transformers.conversion_mapping import get_model_conversion_mapping
 from transformers.core_model_loading import WeightConverter
 
-from lmray.models.hub_models import fetch_weights, list_shards, read_headers
-from lmray.models.load import load_config, make_model, unreadable
+from lmray.models.loading.hub_models import fetch_weights, list_shards, read_headers
+from lmray.models.loading.load import load_config, make_model, unreadable
 from lmray.models.quiet import quiet
 from lmray.models.rope import RopeScaling
 

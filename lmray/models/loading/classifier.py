@@ -15,8 +15,8 @@ import torch
 from transformers import AutoModelForSequenceClassification
 
 from lmray.errors import ArtifactError, ConfigError
-from lmray.models.head import plain_head
-from lmray.models.load import is_classifier, unreadable
+from lmray.models.kernels.head import plain_head
+from lmray.models.loading.load import is_classifier, unreadable
 from lmray.models.precision import resolve_dtype
 from lmray.models.quiet import quiet
 from lmray.models.tensors import copy_buffers

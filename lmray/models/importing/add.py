@@ -17,17 +17,17 @@ from torch import nn
 from lmray.artifacts.artifact import Artifact, ArtifactRef, Artifacts
 from lmray.config import dump
 from lmray.errors import ArtifactError, ConfigError, LmrayError
-from lmray.models.adapter_vocabulary import read_vocabulary
 from lmray.models.chat import Chat
-from lmray.models.foreign.adapter import ForeignAdapter, read_adapter_config
-from lmray.models.foreign.base import find_foreign_base, known_bases, named_base
-from lmray.models.foreign.folder import Asked, Part, find_part, names_in
-from lmray.models.foreign.template import learned_template
-from lmray.models.hub import HUB, HubPlace
-from lmray.models.load import load_config, load_tokenizer
+from lmray.models.importing.adapter import ForeignAdapter, read_adapter_config
+from lmray.models.importing.base import find_foreign_base, known_bases, named_base
+from lmray.models.importing.folder import Asked, Part, find_part, names_in
+from lmray.models.importing.template import learned_template
+from lmray.models.loading.adapter_vocabulary import read_vocabulary
+from lmray.models.loading.hub import HUB, HubPlace
+from lmray.models.loading.load import load_config, load_tokenizer
+from lmray.models.loading.source import FoundModel, find_model
 from lmray.models.rope import RopeScaling
 from lmray.models.shape import read_shape
-from lmray.models.source import FoundModel, find_model
 
 CheckServed = Callable[[Path, nn.Module], object]
 

@@ -10,7 +10,7 @@ from gguf import GGUFWriter, SpecialVocab, TokenType
 from transformers.integrations.gguf.gguf_tokenizer_mapping import GGUF_PRE_TOKENIZER_SPLITS
 
 from lmray.errors import ArtifactError
-from lmray.models.load import load_tokenizer
+from lmray.models.loading.load import load_tokenizer
 
 NAMES = {regex: name for name, regex in reversed(GGUF_PRE_TOKENIZER_SPLITS.items())}
 """By the pattern that text is split with before merging, the name that readers of GGUF know it by."""

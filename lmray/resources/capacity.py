@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Protocol, TypeVar
 
 from lmray.errors import CapacityError
-from lmray.models.workers import Resources, Workers
+from lmray.resources.spec import Resources, Workers
 
 
 class Place(Protocol):

@@ -22,13 +22,13 @@ from lmray.artifacts.artifact import Artifact, Artifacts
 from lmray.config.paths import BESIDE
 from lmray.config.places import cache_root
 from lmray.errors import ArtifactError
-from lmray.models.catalogue import CATALOGUE, CatalogueModel
+from lmray.models.builtin import CATALOGUE, CatalogueModel
 from lmray.models.chat import AS_IT_IS, Chat
-from lmray.models.chat_folder import chat_folder
-from lmray.models.gguf import convert_gguf
-from lmray.models.hub_models import HubModel, download_model, list_shards
-from lmray.models.load import has_template
-from lmray.models.merge import changes_tied_ends, write_merged
+from lmray.models.loading.chat_folder import chat_folder
+from lmray.models.loading.gguf import convert_gguf
+from lmray.models.loading.hub_models import HubModel, download_model, list_shards
+from lmray.models.loading.load import has_template
+from lmray.models.loading.merge_to_disk import changes_tied_ends, write_merged
 from lmray.models.rope import RopeScaling
 from lmray.models.spec import ModelSpec
 from lmray.storage.files import build_once, sha256_file, sha256_json, write_atomic
@@ -57,7 +57,7 @@ class FoundModel:
     """Of a Hub model, its commit."""
     folder: Path
     """Holds `config.json`, safetensors weights and the tokenizer. A Hub model's weights may be missing until
-    `lmray.models.hub_models.fetch_weights` is called, as `load_model` does."""
+    `lmray.models.loading.hub_models.fetch_weights` is called, as `load_model` does."""
     digest: str
     """Of the weights: equal digests mean equal base models."""
     parents: tuple[str, ...] = ()

@@ -17,9 +17,9 @@ from typing import Any
 from lmray.config.places import cache_root
 from lmray.errors import ConfigError, did_you_mean
 from lmray.models.chat import FACTS, TEXT_TOKENS, Chat
-from lmray.models.hub_models import list_weight_files
-from lmray.models.load import load_tokenizer, stop_token_ids_in
-from lmray.models.new_rows import write_rows
+from lmray.models.loading.hub_models import list_weight_files
+from lmray.models.loading.load import load_tokenizer, stop_token_ids_in
+from lmray.models.loading.resize_embeddings import write_rows
 from lmray.storage.files import build_once, read_json, sha256_file, sha256_json, write_json
 
 VERSION = "chat-2"

@@ -12,10 +12,10 @@ from typing import Any
 from lmray.artifacts.artifact import Artifacts
 from lmray.config.places import cache_root
 from lmray.errors import ArtifactError, LmrayError
-from lmray.models.catalogue import CATALOGUE
-from lmray.models.foreign.folder import Asked
-from lmray.models.hub import cached_id
-from lmray.models.source import CONVERTED, FoundModel, find_model
+from lmray.models.builtin import CATALOGUE
+from lmray.models.importing.folder import Asked
+from lmray.models.loading.hub import cached_id
+from lmray.models.loading.source import CONVERTED, FoundModel, find_model
 
 ALLOWED = "a folder, a catalogue name, a Hub id, artifact:NAME"
 FIELD = "base_model_name_or_path"

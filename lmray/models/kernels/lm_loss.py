@@ -1,7 +1,7 @@
 """Losses where they are taken only: at positions whose next token is supervised.
 
 The head is the widest layer of a small model (V tokens). The model's own forward runs, and its head is handed the
-supervised rows alone. Where nothing follows the head (`lmray.models.head`), it returns their loss, chunk by chunk, in
+supervised rows alone. Where nothing follows the head (`lmray.models.kernels.head`), it returns their loss, chunk by chunk, in
 place of logits; else it returns their logits, and whatever follows (soft caps, scales) stays the architecture's own.
 
 Shapes: B rows, T positions, D hidden width, N supervised tokens, V vocabulary.
@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from lmray.models.head import plain_head
+from lmray.models.kernels.head import plain_head
 from lmray.ops.cross_entropy import cross_entropy_per_token, cross_entropy_sum
 from lmray.ops.linear_cross_entropy import (
     linear_cross_entropy_each,

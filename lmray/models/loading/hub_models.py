@@ -23,8 +23,8 @@ from safetensors import safe_open
 
 from lmray.config.places import cache_root
 from lmray.errors import ArtifactError, LmrayError, RemoteError
-from lmray.models.disk import DiskNeed, check_disk, count_bytes
-from lmray.models.hub import LOG_IN
+from lmray.models.loading.hub import LOG_IN
+from lmray.resources.disk import DiskNeed, check_disk, count_bytes
 from lmray.storage.files import read_json, write_json
 from lmray.storage.retry import say_on_stderr
 

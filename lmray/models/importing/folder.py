@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Literal
 
 from lmray.errors import ArtifactError
-from lmray.models.hub import HUB, HubPlace
+from lmray.models.loading.hub import HUB, HubPlace
 
 TEMPLATES = "additional_chat_templates"
 TOKENIZER = (

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from safetensors import SafetensorError, safe_open
 
-from lmray.models.load import embedding_rows, load_empty_model, load_tokenizer, stop_token_ids_in
+from lmray.models.loading.load import embedding_rows, load_empty_model, load_tokenizer, stop_token_ids_in
 from lmray.models.vocabulary import Vocabulary, compare_vocabularies
 
 

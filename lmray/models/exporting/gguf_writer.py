@@ -25,10 +25,10 @@ from gguf.quants import quant_shape_to_byte_shape, quantize
 from lmray.errors import ArtifactError
 from lmray.heartbeat import PULSE
 from lmray.metrics.progress_state import Progress, untold
-from lmray.models.gguf_vocabulary import add_vocabulary
-from lmray.models.load import load_model
+from lmray.models.exporting.gguf_vocabulary import add_vocabulary
+from lmray.models.loading.load import load_model
+from lmray.models.loading.progress import reading
 from lmray.models.quiet import quiet
-from lmray.models.watched import reading
 
 ARCHITECTURES = {"llama": "llama", "mistral": "llama", "qwen2": "qwen2", "qwen3": "qwen3"}
 """GGUF's name of what `model_type` says."""

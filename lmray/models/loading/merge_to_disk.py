@@ -13,12 +13,12 @@ from safetensors import SafetensorError, safe_open
 
 from lmray.errors import ArtifactError
 from lmray.metrics.progress_state import Progress, untold
-from lmray.models.load import load_config, load_model, load_tokenizer
-from lmray.models.machine import is_out_of_memory
-from lmray.models.merged import merged
+from lmray.models.loading.load import load_config, load_model, load_tokenizer
+from lmray.models.loading.progress import merging, reading, writing
+from lmray.models.merge_in_memory import merged
 from lmray.models.quiet import quiet
 from lmray.models.rope import RopeScaling
-from lmray.models.watched import merging, reading, writing
+from lmray.resources.hardware import is_out_of_memory
 
 WEIGHTS = "adapter_model.safetensors"
 IN_A_LAYER = re.compile(r"\.\d+\.")
