@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from lmray.data.base import Row
-from lmray.data.turns import optional_text, read_text
+from lmray.data.chat.turns import optional_text, read_text
 
 
 def cell_text(row: Row, column: str) -> str:

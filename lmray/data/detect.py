@@ -8,7 +8,7 @@ from difflib import get_close_matches
 from typing import Any
 
 from lmray.data.base import Mapping, Row
-from lmray.data.data_file import COLUMNS
+from lmray.data.chat.turns import SHAREGPT, dialect_of, parse_list
 from lmray.data.mappings.alpaca import Alpaca
 from lmray.data.mappings.columns import Columns
 from lmray.data.mappings.gemini import Gemini
@@ -17,7 +17,7 @@ from lmray.data.mappings.messages import Messages
 from lmray.data.mappings.preference import Preference, label_of
 from lmray.data.mappings.sharegpt import Sharegpt
 from lmray.data.mappings.text import Text
-from lmray.data.turns import SHAREGPT, dialect_of, parse_list
+from lmray.data.readers.data_file import COLUMNS
 from lmray.errors import DataError
 
 NUM_ROWS = 20

@@ -19,17 +19,17 @@ from lmray.config import dump
 from lmray.data.bad_rows import BadRows, BadRowsFound, LeftOut
 from lmray.data.base import Example, Row, check_sides_differ
 from lmray.data.base import Mapping as RowMapping
-from lmray.data.contents import check_text_alone
+from lmray.data.caching.digests import whole
+from lmray.data.caching.entries import entry, map_arrays, save_arrays
+from lmray.data.caching.examples import Pool, PoolMaker, StoredExamples, learned
+from lmray.data.chat.contents import check_text_alone
+from lmray.data.chat.template import CALLED, OFFERED, RESULT, beyond_text
+from lmray.data.chat.turn_weights import find_label_columns, is_unwanted
 from lmray.data.detect import NUM_ROWS, Reading, check_alike, reading_of
-from lmray.data.digests import whole
-from lmray.data.entries import entry, map_arrays, save_arrays
-from lmray.data.folder_splits import Split
-from lmray.data.marks import find_label_columns, is_unwanted
-from lmray.data.sources import OpenSource, open_source
+from lmray.data.readers.folder_splits import Split
+from lmray.data.readers.sources import OpenSource, open_source
 from lmray.data.spec import DataSource, DataSpec, EvalData
 from lmray.data.split import group_number, held_out, weighted
-from lmray.data.stored import Pool, PoolMaker, StoredExamples, learned
-from lmray.data.template import CALLED, OFFERED, RESULT, beyond_text
 from lmray.data.unused_columns import UnusedColumns
 from lmray.errors import DataError
 from lmray.metrics.counter import Counter
@@ -46,7 +46,7 @@ class Summary:
     digest: str
     has_chats: bool
     held: frozenset[str] = frozenset()
-    """What conversations hold that a chat template may have no place for; see `lmray.data.template`."""
+    """What conversations hold that a chat template may have no place for; see `lmray.data.chat.template`."""
 
 
 @dataclass(frozen=True)
@@ -84,7 +84,7 @@ class Examples:
 
     @property
     def held(self) -> frozenset[str]:
-        """What conversations hold besides questions and answers, for `lmray.data.template.make_room`."""
+        """What conversations hold besides questions and answers, for `lmray.data.chat.template.make_room`."""
         if self.summary:
             return self.summary.held
         found = (beyond_text(example.messages, example.tools) for example in chain(self.train, self.eval))

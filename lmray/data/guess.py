@@ -8,6 +8,7 @@ from itertools import islice
 from typing import Any
 
 from lmray.data.base import Mapping, Row
+from lmray.data.chat.turns import SHAREGPT, dialect_of, parse_list
 from lmray.data.detect import NUM_ROWS, detect
 from lmray.data.mappings.alpaca import Alpaca
 from lmray.data.mappings.columns import Columns
@@ -15,9 +16,8 @@ from lmray.data.mappings.messages import Messages
 from lmray.data.mappings.preference import Preference
 from lmray.data.mappings.sharegpt import Sharegpt
 from lmray.data.mappings.text import Text
-from lmray.data.sources import open_source
+from lmray.data.readers.sources import open_source
 from lmray.data.spec import DataSource
-from lmray.data.turns import SHAREGPT, dialect_of, parse_list
 from lmray.errors import DataError
 
 ASKED = """

@@ -20,15 +20,15 @@ import numpy as np
 from lmray.config import dump
 from lmray.data.base import Mapping as RowMapping
 from lmray.data.base import Prompt, Row
-from lmray.data.contents import check_text_alone
+from lmray.data.caching.entries import entry, map_arrays, save_arrays
+from lmray.data.caching.lazy import LazySequence
+from lmray.data.chat.contents import check_text_alone
+from lmray.data.chat.template import beyond_text
+from lmray.data.chat.turns import kind, read_column
 from lmray.data.detect import NUM_ROWS, check_alike, detect
-from lmray.data.entries import entry, map_arrays, save_arrays
 from lmray.data.examples import code_digest
-from lmray.data.lazy import LazySequence
-from lmray.data.sources import OpenSource, open_source
+from lmray.data.readers.sources import OpenSource, open_source
 from lmray.data.spec import PromptSource, PromptSpec
-from lmray.data.template import beyond_text
-from lmray.data.turns import kind, read_column
 from lmray.errors import DataError
 from lmray.metrics.counter import Counter
 from lmray.storage.files import sha256_json
@@ -57,7 +57,7 @@ class Questions(LazySequence[Question]):
         self.has_chats: bool = facts["has_chats"]
         """Whether any is a conversation, which needs a chat template."""
         self.held = frozenset[str](facts["held"])
-        """What conversations hold besides questions and answers, for `lmray.data.template.make_room`."""
+        """What conversations hold besides questions and answers, for `lmray.data.chat.template.make_room`."""
         self.formats: tuple[str, ...] = tuple(facts["formats"])
         """For people, one line a source."""
         self.adapters: dict[str, str] = facts["adapters"]

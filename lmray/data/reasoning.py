@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from lmray.data.detokenise import num_unfinished
+from lmray.data.detokenize import num_unfinished
 
 
 @dataclass(frozen=True)

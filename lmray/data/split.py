@@ -12,7 +12,7 @@ from decimal import ROUND_HALF_UP, Decimal
 import numpy as np
 
 from lmray.data.base import Example
-from lmray.data.marks import unmarked
+from lmray.data.chat.turn_weights import unmarked
 from lmray.data.spec import DataSource, EvalData
 from lmray.errors import ConfigError, DataError
 

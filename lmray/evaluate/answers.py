@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
 from lmray.data.base import Example
-from lmray.data.control_tokens import decode_output, find_prompt_block
-from lmray.data.tokenise import prompt_ids
+from lmray.data.chat.control_tokens import decode_output, find_prompt_block
+from lmray.data.tokenization.tokenize import prompt_ids
 from lmray.engines.native import generate
 from lmray.job import EvaluateArgs
 from lmray.models.loading.load import stop_token_ids

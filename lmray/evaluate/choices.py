@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from lmray.data.base import Example
-from lmray.data.control_tokens import find_prompt_block
-from lmray.data.tokenise import IGNORED, Tokenised, encode, prompt_ids
+from lmray.data.chat.control_tokens import find_prompt_block
+from lmray.data.tokenization.tokenize import IGNORED, Tokenised, encode, prompt_ids
 from lmray.evaluate.loss import example_losses
 from lmray.models.loading.load import pad_token_id
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 import torch
 
-from lmray.data.batch import Batch, Packed, collate, in_one
+from lmray.data.batching.batch import Batch, Packed, collate, in_one
 from lmray.heartbeat import PULSE
 from lmray.models.kernels.length_buckets import row_sizes
 from lmray.models.kernels.lm_loss import supervised_losses

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from lmray.data.base import Example
-from lmray.data.batch import Packed
+from lmray.data.batching.batch import Packed
 from lmray.data.reasoning import split_reasoning
 from lmray.errors import DataError
 from lmray.evaluate.answers import Answer, generate_answers, sample_evenly

@@ -16,12 +16,12 @@ from peft import PeftModel
 from lmray.config import dump, identity
 from lmray.context import Result, RunContext
 from lmray.data.base import Example
-from lmray.data.batch import pack, unpacked
-from lmray.data.cache import examples_digest, tokenise_cached, tokenizer_digest
+from lmray.data.batching.batch import pack, unpacked
+from lmray.data.chat.template import make_room, without_room
 from lmray.data.examples import Examples, read_examples
-from lmray.data.pairs import asked_plainly
-from lmray.data.rules import Rules
-from lmray.data.template import make_room, without_room
+from lmray.data.prompt_completion import asked_plainly
+from lmray.data.tokenization.cache import examples_digest, tokenise_cached, tokenizer_digest
+from lmray.data.tokenization.options import Rules
 from lmray.errors import ArtifactError, DataError
 from lmray.evaluate.answers import answers_path, save_answers
 from lmray.evaluate.comparison import write_comparison

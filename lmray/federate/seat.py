@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from lmray.data.cache import tokenizer_digest
+from lmray.data.tokenization.cache import tokenizer_digest
 from lmray.errors import RemoteError
 from lmray.evaluate.program import prepare_evaluation
 from lmray.federate.messages import Answer, Ask, Look

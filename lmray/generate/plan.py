@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any, TypeGuard
 
 from lmray.config import identity
+from lmray.data.chat.template import make_room
 from lmray.data.prompts import Questions, read_questions
-from lmray.data.template import make_room
 from lmray.engines._native.grammar import grammar_fault, json_grammar
 from lmray.engines.base import Sampling
 from lmray.errors import ArtifactError, ConfigError

@@ -11,10 +11,10 @@ from typing import Any
 from transformers import PreTrainedTokenizerBase
 
 from lmray.data.base import Prompt
-from lmray.data.control_tokens import decode_output
-from lmray.data.detokenise import AnswerText
+from lmray.data.chat.control_tokens import decode_output
+from lmray.data.detokenize import AnswerText
 from lmray.data.prompts import Question
-from lmray.data.tokenise import prompt_ids
+from lmray.data.tokenization.tokenize import prompt_ids
 from lmray.engines._native.loading import load_for
 from lmray.engines._together import all_of
 from lmray.engines.base import Engine, Request

@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 import torch
 
-from lmray.data.batch import Batch
+from lmray.data.batching.batch import Batch
 from lmray.methods.base import Policy
 from lmray.models.kernels.lm_loss import supervised_logits
 from lmray.ops.cross_entropy import cross_entropy_sum

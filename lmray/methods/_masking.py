@@ -14,7 +14,7 @@ from typing import Any, ClassVar
 
 import torch
 
-from lmray.data.batch import Batch
+from lmray.data.batching.batch import Batch
 from lmray.methods._distill import distilled
 from lmray.methods.base import Companion, Gradients, Objective, Policy, Ranks
 from lmray.models.merge_in_memory import fold

@@ -13,7 +13,7 @@ from typing import ClassVar
 
 import torch
 
-from lmray.data.batch import Batch
+from lmray.data.batching.batch import Batch
 from lmray.methods.base import Method, Objective, Policy, Takes
 
 

@@ -20,7 +20,7 @@ from lmray.rewards.base import Reward
 if TYPE_CHECKING:
     import torch
 
-    from lmray.data.batch import Batch
+    from lmray.data.batching.batch import Batch
 
 Takes = Literal["answers", "pairs", "marked", "questions"]
 Gradients = Callable[[Sequence["torch.Tensor"]], tuple[float, "list[torch.Tensor]"]]

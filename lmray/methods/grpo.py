@@ -15,7 +15,7 @@ from typing import Annotated, Literal
 import torch
 from pydantic import Field
 
-from lmray.data.batch import Batch
+from lmray.data.batching.batch import Batch
 from lmray.methods._answers import OwnAnswers
 from lmray.methods.base import Objective, Policy
 

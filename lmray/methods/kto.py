@@ -14,7 +14,7 @@ from typing import Annotated, ClassVar
 import torch
 from pydantic import Field
 
-from lmray.data.batch import Batch
+from lmray.data.batching.batch import Batch
 from lmray.methods.base import Method, Objective, Policy, Takes
 
 

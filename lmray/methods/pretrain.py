@@ -1,6 +1,6 @@
 """Continual pre-training: next-token cross-entropy on every token of a corpus.
 
-Documents are joined, the tokenizer's end-of-document token between them, and cut into full rows (`lmray.data.stream`).
+Documents are joined, the tokenizer's end-of-document token between them, and cut into full rows (`lmray.data.batching.concat_chunk`).
 Conversations may be mixed in against forgetting; a source says whether they are learned whole or by their answers. Runs
 on every rank.
 Differs from the paper in: nothing; there is no one paper.

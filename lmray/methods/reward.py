@@ -16,7 +16,7 @@ import torch
 from pydantic import Field
 from torch.nn.functional import logsigmoid
 
-from lmray.data.batch import Batch
+from lmray.data.batching.batch import Batch
 from lmray.methods.base import KeptModel, Method, Objective, Policy, Takes
 from lmray.models.loading.classifier import as_classifier, end_scores, with_score
 from lmray.models.merge_in_memory import fold

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import torch
 
-from lmray.data.batch import Batch
+from lmray.data.batching.batch import Batch
 from lmray.methods.base import Method, Objective, Policy
 from lmray.models.kernels.lm_loss import supervised_loss
 

@@ -10,7 +10,7 @@ import torch
 from pydantic import Field
 
 from lmray.config import HoldsPath
-from lmray.data.tokenise import tokenise
+from lmray.data.tokenization.tokenize import tokenise
 from lmray.models.loading.classifier import load_classifier, padding_of
 from lmray.models.loading.load import load_tokenizer
 from lmray.models.loading.source import find_model

@@ -13,7 +13,7 @@ from pydantic import field_validator
 
 from lmray.config import Later
 from lmray.data.base import Example
-from lmray.data.marks import unmarked
+from lmray.data.chat.turn_weights import unmarked
 from lmray.errors import ConfigError
 from lmray.rewards.base import Answered, Reward, Score
 

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Annotated
 import torch
 from pydantic import Field
 
-from lmray.data.control_tokens import decode_output, find_prompt_block
+from lmray.data.chat.control_tokens import decode_output, find_prompt_block
 from lmray.data.reasoning import split_reasoning
-from lmray.data.tokenise import encode, prompt_ids
+from lmray.data.tokenization.tokenize import encode, prompt_ids
 from lmray.engines.native import generate
 from lmray.models.loading.load import stop_token_ids
 from lmray.models.precision import computing

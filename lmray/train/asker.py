@@ -14,8 +14,8 @@ import torch
 
 from lmray.context import RunContext
 from lmray.data.base import Example
-from lmray.data.control_tokens import decode_output, find_prompt_block
-from lmray.data.tokenise import prompt_ids
+from lmray.data.chat.control_tokens import decode_output, find_prompt_block
+from lmray.data.tokenization.tokenize import prompt_ids
 from lmray.engines.base import Asked, Sampled, Sampling
 from lmray.heartbeat import PULSE
 from lmray.job import TrainJob

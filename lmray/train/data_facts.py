@@ -13,8 +13,8 @@ import numpy as np
 
 from lmray.config import dump
 from lmray.data.bad_rows import LeftOut
-from lmray.data.table import IGNORED, Table, Tokenised
-from lmray.data.template import leaves_out_names
+from lmray.data.chat.template import leaves_out_names
+from lmray.data.tokenization.table import IGNORED, Table, Tokenised
 from lmray.data.unused_columns import LIKELY_INPUT
 from lmray.job import TrainJob
 from lmray.train.prepare import PreparedTraining

@@ -15,16 +15,16 @@ import numpy as np
 from lmray.config import Document
 from lmray.config.reader import parse_value
 from lmray.config.writer import Draft, fill
+from lmray.data.chat.template import make_room
 from lmray.data.examples import Examples, read_examples
-from lmray.data.files import SUFFIXES
-from lmray.data.folder_splits import select_split
 from lmray.data.guess import guess_source
-from lmray.data.pairs import asked_plainly
-from lmray.data.sources import find_files
+from lmray.data.prompt_completion import asked_plainly
+from lmray.data.readers.files import SUFFIXES
+from lmray.data.readers.folder_splits import select_split
+from lmray.data.readers.sources import find_files
 from lmray.data.spec import DataSource, DataSpec
 from lmray.data.split import question_group
-from lmray.data.template import make_room
-from lmray.data.tokenise import tokenise_all
+from lmray.data.tokenization.tokenize import tokenise_all
 from lmray.errors import ConfigError
 from lmray.job import TrainJob, decode_job
 from lmray.models.chat import Chat

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from lmray.context import RunContext
-from lmray.data.sampler import Sampler
+from lmray.data.batching.sampler import Sampler
 from lmray.errors import DivergenceError
 from lmray.evaluate.loss import held_out_batches, held_out_loss
 from lmray.heartbeat import PULSE

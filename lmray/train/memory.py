@@ -17,8 +17,8 @@ from dataclasses import dataclass, replace
 import numpy as np
 import psutil
 
-from lmray.data import batch
-from lmray.data.stream import Stream
+from lmray.data.batching import batch
+from lmray.data.batching.concat_chunk import Stream
 from lmray.models.shape import WIDTH, AdaptedLinear, ModelShape
 from lmray.ops.linear_cross_entropy import chunk_rows
 from lmray.sharding.base import Sharding

@@ -8,8 +8,8 @@ from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from lmray.config import dump
-from lmray.data import batch
-from lmray.data.stream import Stream
+from lmray.data.batching import batch
+from lmray.data.batching.concat_chunk import Stream
 from lmray.job import TrainJob
 from lmray.libraries import installed
 from lmray.models.precision import common_dtype

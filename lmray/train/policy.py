@@ -17,7 +17,7 @@ import torch
 from peft import PeftModel
 
 from lmray.adapters.base import Adapter
-from lmray.data.batch import Batch, Packed, in_one
+from lmray.data.batching.batch import Batch, Packed, in_one
 from lmray.engines.base import Asked, Sampled
 from lmray.engines.native import sample
 from lmray.heartbeat import PULSE

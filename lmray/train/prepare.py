@@ -12,18 +12,18 @@ import numpy as np
 
 from lmray.config import dump
 from lmray.data.base import Example
-from lmray.data.batch import PackedRows, pack, unpacked
-from lmray.data.cache import tokenise_cached, tokenizer_digest
+from lmray.data.batching.batch import PackedRows, pack, unpacked
+from lmray.data.batching.concat_chunk import Stream
+from lmray.data.batching.preference_pairs import Mismatched, Sides, better_rows, pair_rows, whole_pairs
+from lmray.data.caching.examples import also_among, once
+from lmray.data.chat.template import make_room
 from lmray.data.examples import Examples, read_examples
-from lmray.data.pairs import asked_plainly
-from lmray.data.preferences import Mismatched, Sides, better_rows, pair_rows, whole_pairs
-from lmray.data.rules import Rules
+from lmray.data.prompt_completion import asked_plainly
 from lmray.data.split import question_group, set_aside
-from lmray.data.stored import also_among, once
-from lmray.data.stream import Stream
-from lmray.data.table import NONE, Table
-from lmray.data.template import make_room
-from lmray.data.tokenise import TokenisedData
+from lmray.data.tokenization.cache import tokenise_cached, tokenizer_digest
+from lmray.data.tokenization.options import Rules
+from lmray.data.tokenization.table import NONE, Table
+from lmray.data.tokenization.tokenize import TokenisedData
 from lmray.errors import ConfigError, DataError
 from lmray.evaluate.measure import check_tasks
 from lmray.job import TrainJob

@@ -24,10 +24,10 @@ from safetensors.torch import save
 
 from lmray.context import RunContext
 from lmray.data.base import Example
-from lmray.data.batch import Packed
-from lmray.data.sampler import Sampler
-from lmray.data.stored import once
-from lmray.data.table import IGNORED, Tokenised
+from lmray.data.batching.batch import Packed
+from lmray.data.batching.sampler import Sampler
+from lmray.data.caching.examples import once
+from lmray.data.tokenization.table import IGNORED, Tokenised
 from lmray.evaluate.answers import sample_evenly
 from lmray.job import TrainJob
 from lmray.storage.files import sha256_json, write_atomic

@@ -9,9 +9,9 @@ from typing import Any
 import numpy as np
 
 from lmray.data.base import Example
+from lmray.data.caching.examples import StoredExamples
 from lmray.data.examples import Examples
-from lmray.data.stored import StoredExamples
-from lmray.data.table import NONE, Table
+from lmray.data.tokenization.table import NONE, Table
 
 
 def count_rows(

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from lmray.context import RunContext
-from lmray.data.batch import Batch, Packed, PackedRows, collate
-from lmray.data.stream import Stream
+from lmray.data.batching.batch import Batch, Packed, PackedRows, collate
+from lmray.data.batching.concat_chunk import Stream
 from lmray.train.policy import Policy, Share
 
 Rows = PackedRows | Stream | Sequence[Packed]

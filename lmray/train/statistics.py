@@ -8,8 +8,8 @@ from typing import Any
 
 import numpy as np
 
-from lmray.data.places import NO_ROW
-from lmray.data.table import Table
+from lmray.data.caching.row_locations import NO_ROW
+from lmray.data.tokenization.table import Table
 from lmray.storage.files import sha256_json
 from lmray.train.prepare import PreparedTraining
 

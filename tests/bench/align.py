@@ -23,7 +23,7 @@ import torch
 import lmray
 from lmray.adapters.lora import Lora
 from lmray.data.examples import read_examples
-from lmray.data.tokenise import prompt_ids
+from lmray.data.tokenization.tokenize import prompt_ids
 from lmray.engines.base import Sampling
 from lmray.engines.native import sample
 from lmray.metrics.events import read_events

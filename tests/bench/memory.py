@@ -21,7 +21,7 @@ from typing import Any
 import torch
 
 from lmray.context import LocalContext
-from lmray.data.batch import collate
+from lmray.data.batching.batch import collate
 from lmray.job import load
 from lmray.train.model import make_policy
 from lmray.train.plan import make_plan

@@ -21,10 +21,10 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from lmray.data.cache import tokenise_cached
 from lmray.data.examples import read_examples
-from lmray.data.rules import Rules
 from lmray.data.spec import DataSource, DataSpec
+from lmray.data.tokenization.cache import tokenise_cached
+from lmray.data.tokenization.options import Rules
 from lmray.models.loading.load import load_tokenizer
 from lmray.models.loading.source import find_model
 

@@ -19,10 +19,10 @@ from pathlib import Path
 
 import torch
 
+from lmray.data.batching.concat_chunk import Stream
 from lmray.data.examples import read_examples
 from lmray.data.spec import DataSource, DataSpec
-from lmray.data.stream import Stream
-from lmray.data.tokenise import tokenise
+from lmray.data.tokenization.tokenize import tokenise
 from lmray.models.loading.load import load_config, load_model, load_tokenizer
 from lmray.models.loading.source import find_model
 from lmray.models.precision import resolve_dtype

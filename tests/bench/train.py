@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any
 
 from lmray.data.base import Example
-from lmray.data.tokenise import tokenise
+from lmray.data.tokenization.tokenize import tokenise
 from lmray.models.loading.load import load_tokenizer
 from lmray.models.loading.source import find_model
 from lmray.storage.files import write_atomic

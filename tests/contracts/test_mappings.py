@@ -9,8 +9,8 @@ import pytest
 from lmray.components import MAPPINGS
 from lmray.config import Document, decode, dump
 from lmray.data.base import Row
+from lmray.data.chat.turns import ROLES
 from lmray.data.spec import DataSource
-from lmray.data.turns import ROLES
 from lmray.errors import DataError
 
 ASKED, ANSWERED = {"role": "user", "content": "2+2?"}, {"role": "assistant", "content": "4"}

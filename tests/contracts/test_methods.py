@@ -7,8 +7,8 @@ import pytest
 
 from lmray.adapters.lora import Lora
 from lmray.components import METHODS
-from lmray.data.batch import collate
-from lmray.data.tokenise import Tokenised
+from lmray.data.batching.batch import collate
+from lmray.data.tokenization.tokenize import Tokenised
 from lmray.models.loading.load import load_model
 from lmray.rewards.length import Length
 from lmray.sharding.single import Single

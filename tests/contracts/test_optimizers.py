@@ -10,8 +10,8 @@ import torch
 
 from lmray.adapters.full import Full
 from lmray.components import OPTIMIZERS
-from lmray.data.batch import collate
-from lmray.data.tokenise import Tokenised
+from lmray.data.batching.batch import collate
+from lmray.data.tokenization.tokenize import Tokenised
 from lmray.errors import CheckpointError, ConfigError
 from lmray.methods.sft import Sft
 from lmray.models.loading.load import load_model

@@ -6,7 +6,7 @@ import pytest
 
 from lmray.components import TEMPLATES
 from lmray.data.base import Example
-from lmray.data.tokenise import prompt_ids, tokenise
+from lmray.data.tokenization.tokenize import prompt_ids, tokenise
 from lmray.models.chat import Chat
 from lmray.models.loading.load import load_model, load_tokenizer, stop_token_ids
 from lmray.models.loading.source import find_model

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from lmray.data.batch import collate
+from lmray.data.batching.batch import collate
 from lmray.train import shares
 from tests.gpu.needs import missing
 

@@ -11,8 +11,8 @@ from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.data.batch import collate
-from lmray.data.sampler import Sampler
+from lmray.data.batching.batch import collate
+from lmray.data.batching.sampler import Sampler
 from lmray.models.exporting.export import export
 from lmray.models.kernels.lm_loss import supervised_loss
 from lmray.storage.store import open_store, run_folder

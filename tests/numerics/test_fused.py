@@ -18,8 +18,8 @@ from transformers import (
 )
 
 from lmray.adapters.lora import Lora
-from lmray.data.batch import Packed, collate
-from lmray.data.tokenise import Tokenised
+from lmray.data.batching.batch import Packed, collate
+from lmray.data.tokenization.tokenize import Tokenised
 from lmray.errors import ConfigError
 from lmray.methods.sft import Sft, sft_loss
 from lmray.models.kernels.fused import Fused, unfit

@@ -11,9 +11,9 @@ from transformers import AutoConfig, AutoModelForCausalLM, masking_utils
 from transformers.integrations.flex_attention import WrappedFlexAttention
 
 from lmray.adapters.lora import Lora
-from lmray.data.batch import collate, in_one, pack, unpacked
-from lmray.data.stream import Stream
-from lmray.data.table import Tokenised
+from lmray.data.batching.batch import collate, in_one, pack, unpacked
+from lmray.data.batching.concat_chunk import Stream
+from lmray.data.tokenization.table import Tokenised
 from lmray.evaluate.loss import example_losses, held_out_loss
 from lmray.methods.sft import Sft
 from lmray.models.rope import RopeScaling

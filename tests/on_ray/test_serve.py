@@ -19,7 +19,7 @@ from ray.serve._private.logging_utils import get_serve_logs_dir
 
 from lmray.artifacts.artifact import Artifacts
 from lmray.artifacts.evaluations import Evaluations
-from lmray.data.tokenise import prompt_ids
+from lmray.data.tokenization.tokenize import prompt_ids
 from lmray.errors import CapacityError
 from lmray.job import ServeJob
 from lmray.models.loading.load import load_model, load_tokenizer

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from lmray.data.base import Example, Mapping, Prompt, Row
 from lmray.data.cells import cell_text, optional_cell
-from lmray.data.turns import Turn, optional_text, optional_tools, read_history, with_system
+from lmray.data.chat.turns import Turn, optional_text, optional_tools, read_history, with_system
 
 
 class Alpaca(Mapping):

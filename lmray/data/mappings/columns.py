@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from lmray.data.base import Example, Mapping, Prompt, Row
 from lmray.data.cells import cell_text
-from lmray.data.turns import (
+from lmray.data.chat.turns import (
     Turn,
     check_answered,
     dialect_of,

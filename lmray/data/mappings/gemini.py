@@ -6,7 +6,7 @@ import json
 from typing import Any
 
 from lmray.data.base import Example, Mapping, Prompt, Row
-from lmray.data.turns import Turn, check_answered, kind, optional_tools, read_column, read_turns, without_answer
+from lmray.data.chat.turns import Turn, check_answered, kind, optional_tools, read_column, read_turns, without_answer
 from lmray.errors import DataError
 
 ROLES = {"user": "user", "model": "assistant", "system": "system", "function": "tool"}

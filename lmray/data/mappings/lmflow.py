@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from lmray.data.base import Example, Mapping, Row
+from lmray.data.chat.turns import optional_text, with_system
 from lmray.data.mappings.alpaca import Alpaca
 from lmray.data.mappings.messages import Messages
 from lmray.data.mappings.text import Text
-from lmray.data.turns import optional_text, with_system
 from lmray.errors import DataError, did_you_mean
 
 READ = {

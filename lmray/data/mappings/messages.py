@@ -8,8 +8,8 @@ not learned. A column `system` opens conversations that do not open with a syste
 from __future__ import annotations
 
 from lmray.data.base import Example, Mapping, Prompt, Row
-from lmray.data.marks import unmarked, up_to_learned
-from lmray.data.turns import (
+from lmray.data.chat.turn_weights import unmarked, up_to_learned
+from lmray.data.chat.turns import (
     Turn,
     check_answered,
     optional_tools,

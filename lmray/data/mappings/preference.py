@@ -12,7 +12,7 @@ from typing import Annotated, Any, Literal, TypeGuard
 
 from lmray.config import Later
 from lmray.data.base import Example, Mapping, Row
-from lmray.data.turns import (
+from lmray.data.chat.turns import (
     Turn,
     check_answered,
     dialect_of,

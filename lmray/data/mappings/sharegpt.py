@@ -6,8 +6,8 @@ from __future__ import annotations
 from functools import cache
 
 from lmray.data.base import Example, Mapping, Prompt, Row
-from lmray.data.marks import unmarked, up_to_learned
-from lmray.data.turns import (
+from lmray.data.chat.turn_weights import unmarked, up_to_learned
+from lmray.data.chat.turns import (
     SHAREGPT,
     Dialect,
     Turn,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from lmray.data.base import Example, Mapping, Row
-from lmray.data.turns import read_text
+from lmray.data.chat.turns import read_text
 
 
 class Text(Mapping):

@@ -1,6 +1,6 @@
 """Tokenizers by what is asked for: each adapter is asked in the chat template that was kept with it.
 
-Beside one base that is the base's own, or one that was given room for tools and calls (`lmray.data.template`); merged
+Beside one base that is the base's own, or one that was given room for tools and calls (`lmray.data.chat.template`); merged
 adapters bring a tokenizer of their own. Only reader threads ask.
 """
 

@@ -8,8 +8,8 @@ from typing import Any, Protocol
 
 from transformers import PreTrainedTokenizerBase
 
-from lmray.data.control_tokens import decode_output
-from lmray.data.detokenise import AnswerText, Detokeniser
+from lmray.data.chat.control_tokens import decode_output
+from lmray.data.detokenize import AnswerText, Detokeniser
 from lmray.data.filters.base import Found, TextFilter
 from lmray.data.reasoning import ReasoningStream
 from lmray.engines.base import Request, TokenEvent, TokenLogprob

@@ -10,12 +10,12 @@ from typing import Any, Protocol
 from jinja2 import TemplateError
 from transformers import PreTrainedTokenizerBase
 
-from lmray.data.calls import order_results
-from lmray.data.control_tokens import find_prompt_block
+from lmray.data.chat.control_tokens import find_prompt_block
+from lmray.data.chat.tool_calls import order_results
 from lmray.data.filters.base import TextFilter
-from lmray.data.pieces import Messages
 from lmray.data.reasoning import ReasoningStream
-from lmray.data.tokenise import prompt_ids
+from lmray.data.tokenization.spans import Messages
+from lmray.data.tokenization.tokenize import prompt_ids
 from lmray.engines.base import Request
 from lmray.serve.protocol.answer import Answer, Piece, Question
 from lmray.serve.protocol.failures import RequestError

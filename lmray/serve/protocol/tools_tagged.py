@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Any
 
-from lmray.data.detokenise import num_unfinished
+from lmray.data.detokenize import num_unfinished
 from lmray.serve.protocol.tools import DECODER, CallForm, CallReader, Calls, quoted, wire
 
 OPEN, CLOSE = "<tool_call>", "</tool_call>"

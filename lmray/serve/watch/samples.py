@@ -17,7 +17,7 @@ from typing import Any
 from transformers import PreTrainedTokenizerBase
 
 from lmray.config.monitor import Monitor
-from lmray.data.control_tokens import decode_output
+from lmray.data.chat.control_tokens import decode_output
 from lmray.data.filters.base import TextFilter
 from lmray.data.reasoning import split_reasoning
 from lmray.engines.base import Request, Sampling

@@ -13,7 +13,7 @@ import torch
 
 from lmray.config import Document, decode
 from lmray.context import LocalContext
-from lmray.data.batch import collate
+from lmray.data.batching.batch import collate
 from lmray.job import TrainJob
 from lmray.models.loading.load import pad_token_id
 from lmray.train.model import make_policy

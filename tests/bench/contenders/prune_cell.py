@@ -25,12 +25,12 @@ from prune_data import DATA, HELD_OUT, QUESTIONS, TRAIN, evenly  # noqa: E402
 from lmray.config import Document, decode  # noqa: E402
 from lmray.config.reader import parse_value  # noqa: E402
 from lmray.context import LocalContext  # noqa: E402
-from lmray.data.batch import pack  # noqa: E402
-from lmray.data.cache import tokenise_cached  # noqa: E402
+from lmray.data.batching.batch import pack  # noqa: E402
 from lmray.data.examples import read_examples  # noqa: E402
-from lmray.data.rules import Rules  # noqa: E402
 from lmray.data.spec import DataSpec  # noqa: E402
-from lmray.data.tokenise import TokenisedData  # noqa: E402
+from lmray.data.tokenization.cache import tokenise_cached  # noqa: E402
+from lmray.data.tokenization.options import Rules  # noqa: E402
+from lmray.data.tokenization.tokenize import TokenisedData  # noqa: E402
 from lmray.evaluate.measure import HeldOut, measure  # noqa: E402
 from lmray.job import EvaluateArgs, TrainJob  # noqa: E402
 from lmray.metrics.events import read_events  # noqa: E402

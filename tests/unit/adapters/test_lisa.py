@@ -7,7 +7,7 @@ import torch
 
 from lmray.adapters.full import Full
 from lmray.adapters.lisa import Lisa
-from lmray.data.batch import collate
+from lmray.data.batching.batch import collate
 from lmray.errors import ConfigError
 from lmray.methods.sft import Sft
 from lmray.models.loading.load import load_model

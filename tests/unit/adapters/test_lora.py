@@ -12,8 +12,8 @@ from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM
 
 from lmray.adapters.lora import Lora
-from lmray.data.batch import collate
-from lmray.data.tokenise import Tokenised
+from lmray.data.batching.batch import collate
+from lmray.data.tokenization.tokenize import Tokenised
 from lmray.methods.sft import Sft
 from lmray.models.loading.load import load_model
 from lmray.models.loading.merge_to_disk import write_merged

@@ -9,7 +9,7 @@ from pydantic import ValidationError
 from transformers import AutoModelForCausalLM
 
 from lmray.adapters.ia3 import Ia3
-from lmray.data.batch import collate
+from lmray.data.batching.batch import collate
 from lmray.errors import ConfigError
 from lmray.models.kernels.lm_loss import supervised_loss
 from lmray.testing.jobs import curve, run_here, tiny_job

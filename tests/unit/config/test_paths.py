@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import lmray
-from lmray.data.sources import find_files
+from lmray.data.readers.sources import find_files
 from lmray.errors import DataError
 
 JOB = """\

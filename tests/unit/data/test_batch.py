@@ -2,9 +2,9 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lmray.data.batch import collate, pack
-from lmray.data.sampler import Sampler
-from lmray.data.tokenise import IGNORED, Tokenised
+from lmray.data.batching.batch import collate, pack
+from lmray.data.batching.sampler import Sampler
+from lmray.data.tokenization.tokenize import IGNORED, Tokenised
 
 
 def example(length: int, start: int = 10) -> Tokenised:

@@ -3,8 +3,8 @@ import json
 import pytest
 
 from lmray.data.base import Row
-from lmray.data.files import read_rows
 from lmray.data.mappings.bfcl import Bfcl
+from lmray.data.readers.files import read_rows
 from lmray.errors import DataError
 from lmray.tasks.json_match import JsonMatch
 

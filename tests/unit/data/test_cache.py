@@ -7,12 +7,12 @@ import pytest
 from transformers import ByT5Tokenizer
 
 from lmray.config.places import cache_root
-from lmray.data import cache
 from lmray.data.base import Example
-from lmray.data.cache import tokenise_cached, tokenizer_digest
-from lmray.data.rules import Rules
-from lmray.data.stored import examples_digest
-from lmray.data.tokenise import tokenise_all
+from lmray.data.caching.examples import examples_digest
+from lmray.data.tokenization import cache
+from lmray.data.tokenization.cache import tokenise_cached, tokenizer_digest
+from lmray.data.tokenization.options import Rules
+from lmray.data.tokenization.tokenize import tokenise_all
 from lmray.errors import CapacityError, DataError
 from lmray.testing.jobs import tiny_job, tiny_rows, write_jsonl
 from lmray.testing.tiny import CHATML, tiny_tokenizer
@@ -178,7 +178,7 @@ def test_data_that_is_refused_leaves_nothing_behind():
 
 def test_many_parts_are_one_table_mapped_into_memory(monkeypatch):
     monkeypatch.setattr(cache, "PART_TOKENS", 40)
-    monkeypatch.setattr("lmray.data.tokenise.CHUNK", 1)
+    monkeypatch.setattr("lmray.data.tokenization.tokenize.CHUNK", 1)
     found = tokenise_cached(tiny_tokenizer(), EXAMPLES, RULES)
     assert len(list(entry().glob("part-*.safetensors"))) > 1
     assert list(found.examples) == list(

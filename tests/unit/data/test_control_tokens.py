@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 from tokenizers import AddedToken
 
 from lmray.data.base import Example
-from lmray.data.control_tokens import decode_output
-from lmray.data.tokenise import encode, prompt_ids, render, tokenise
+from lmray.data.chat.control_tokens import decode_output
+from lmray.data.tokenization.tokenize import encode, prompt_ids, render, tokenise
 from lmray.errors import ConfigError
 from lmray.models.chat import Chat
 from lmray.models.loading.load import load_tokenizer

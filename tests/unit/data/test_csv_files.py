@@ -6,7 +6,7 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from lmray.data.files import read_rows
+from lmray.data.readers.files import read_rows
 from lmray.errors import DataError
 
 ROWS = [{"prompt": "Hauptstadt, bitte?", "completion": "Köln"}, {"prompt": "1+1", "completion": "2,5"}]

@@ -138,7 +138,9 @@ def test_descriptions_that_are_none(tmp_path, content, message):
 
 def test_an_entry_on_the_hub_is_asked_for_by_its_id(folder, monkeypatch):
     asked = []
-    monkeypatch.setattr("lmray.data.hub.open_dataset", lambda source: asked.append(source) or (iter(()), "", None))
+    monkeypatch.setattr(
+        "lmray.data.readers.hub.open_dataset", lambda source: asked.append(source) or (iter(()), "", None)
+    )
     with pytest.raises(DataError, match="is empty"):
         read(folder, ":hub")
     assert asked == ["hf:owner/set:part:test"]

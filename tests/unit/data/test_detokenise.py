@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from transformers.convert_slow_tokenizer import bytes_to_unicode
 
-from lmray.data.detokenise import REPLACEMENT, Detokeniser, StopStrings
+from lmray.data.detokenize import REPLACEMENT, Detokeniser, StopStrings
 from lmray.testing.tiny import tiny_tokenizer
 
 TOKENIZER = tiny_tokenizer()

@@ -4,7 +4,7 @@ import pytest
 from tokenizers import processors
 
 from lmray.data.base import Example
-from lmray.data.tokenise import tokenise, tokenise_all
+from lmray.data.tokenization.tokenize import tokenise, tokenise_all
 from lmray.errors import DataError
 from lmray.testing.tiny import tiny_tokenizer
 

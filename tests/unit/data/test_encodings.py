@@ -8,8 +8,8 @@ import pyarrow as pa
 import pytest
 
 from lmray.config import Document, decode
-from lmray.data.encodings import kind_of
-from lmray.data.files import read_rows
+from lmray.data.readers.encodings import kind_of
+from lmray.data.readers.files import read_rows
 from lmray.data.spec import DataSource
 from lmray.errors import ConfigError, DataError
 

@@ -7,7 +7,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from lmray.data.base import Row
-from lmray.data.files import read_rows
+from lmray.data.readers.files import read_rows
 from lmray.errors import DataError
 
 ROWS = [{"prompt": "赤は?", "completion": "red"}, {"prompt": "b", "completion": "c"}]

@@ -7,8 +7,8 @@ import pytest
 
 from lmray.config import Document, decode
 from lmray.data.examples import read_examples
-from lmray.data.hub import open_dataset
-from lmray.data.sources import open_source
+from lmray.data.readers.hub import open_dataset
+from lmray.data.readers.sources import open_source
 from lmray.data.spec import DataSpec
 from lmray.errors import DataError
 from lmray.testing.jobs import write_jsonl

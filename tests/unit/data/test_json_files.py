@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from lmray.data.files import read_rows
+from lmray.data.readers.files import read_rows
 from lmray.errors import DataError
 
 ROWS = [{"prompt": "a", "completion": "ä"}, {"prompt": "c", "completion": "d"}]

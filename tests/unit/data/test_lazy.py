@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from lmray.data.lazy import LazySequence
+from lmray.data.caching.lazy import LazySequence
 
 
 class Squares(LazySequence[int]):

@@ -7,7 +7,7 @@ import pytest
 
 from lmray.config import Document, decode
 from lmray.data.examples import read_examples
-from lmray.data.sources import open_source
+from lmray.data.readers.sources import open_source
 from lmray.data.spec import DataSpec
 from lmray.errors import DataError
 

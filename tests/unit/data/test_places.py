@@ -1,7 +1,7 @@
 import numpy as np
 import pytest
 
-from lmray.data.places import Places
+from lmray.data.caching.row_locations import Places
 
 TEXTS = ["a.jsonl:1", "a.jsonl:20", "hf:owner/name:train:3", "資料.csv:7", "a:007", "a:-1", "a:٣", "whole", ":5", ""]
 

@@ -7,10 +7,10 @@ import pytest
 from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import PreTrainedTokenizerFast
 
-from lmray.data import tokenise
 from lmray.data.base import Example
-from lmray.data.rules import Rules
-from lmray.data.tokenise import IGNORED, Tokenised, tokenised_parts
+from lmray.data.tokenization import tokenize
+from lmray.data.tokenization.options import Rules
+from lmray.data.tokenization.tokenize import IGNORED, Tokenised, tokenised_parts
 from lmray.errors import DataError
 from lmray.testing.tiny import CHATML, SPECIAL
 
@@ -107,7 +107,7 @@ def fitted(example: Example, ids: list[int], labels: list[int], rules: Rules) ->
     "template", [CHATML, TRIMMING, WITH_TOOLS, THINKING], ids=["plain", "trims", "tools", "thinks"]
 )
 def test_a_chunk_comes_to_what_its_examples_come_to_one_by_one(template, monkeypatch):
-    monkeypatch.setattr(tokenise, "CHUNK", 4)
+    monkeypatch.setattr(tokenize, "CHUNK", 4)
     tokenizer = merging_tokenizer(template)
     examples = [one for one in EXAMPLES if template == WITH_TOOLS or not one.tools]
     for max_length, over_long in product((None, 60), ("drop", "truncate")):
@@ -131,7 +131,7 @@ def test_a_chunk_comes_to_what_its_examples_come_to_one_by_one(template, monkeyp
 
 
 def test_of_two_bad_examples_the_first_is_named_though_the_second_is_met_before_it(monkeypatch):
-    monkeypatch.setattr(tokenise, "CHUNK", 1)
+    monkeypatch.setattr(tokenize, "CHUNK", 1)
     tokenizer = merging_tokenizer("{{ messages[0].content + 1 if messages[0].content == 'no' }}" + CHATML)
     long, refused = conversation(1, "a" * 90, "b"), conversation(2, "no", "b")
     with pytest.raises(DataError, match="tokens long"):

@@ -12,9 +12,9 @@ import pyarrow as pa
 import pytest
 from pyarrow import feather
 
+from lmray.data.batching.preference_pairs import Mismatched, Sides
 from lmray.data.examples import read_examples
 from lmray.data.limits import MAX_ROW_BYTES
-from lmray.data.preferences import Mismatched, Sides
 from lmray.data.spec import DataSpec
 from lmray.errors import DataError
 from lmray.testing.jobs import write_jsonl

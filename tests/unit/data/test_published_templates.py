@@ -7,10 +7,10 @@ import re
 import pytest
 
 from lmray.data.base import Example
+from lmray.data.chat.template import beyond_text, make_room, render
 from lmray.data.reasoning import MARKER_TOKENS
-from lmray.data.table import IGNORED
-from lmray.data.template import beyond_text, make_room, render
-from lmray.data.tokenise import prompt_ids, tokenise_all
+from lmray.data.tokenization.table import IGNORED
+from lmray.data.tokenization.tokenize import prompt_ids, tokenise_all
 from lmray.errors import DataError
 from lmray.models.templates.chatml import Chatml
 from lmray.storage.wheels import wheel_folder

@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 
 from lmray.data.base import Example
 from lmray.data.reasoning import MARKERS, ReasoningStream, find_open_block, split_reasoning
-from lmray.data.table import IGNORED
-from lmray.data.tokenise import prompt_ids, tokenise_all
+from lmray.data.tokenization.table import IGNORED
+from lmray.data.tokenization.tokenize import prompt_ids, tokenise_all
 from lmray.errors import DataError
 from lmray.testing.tiny import CHATML, tiny_tokenizer
 

@@ -14,8 +14,8 @@ from tokenizers import processors
 from transformers import AutoTokenizer
 
 from lmray.data.base import Example
-from lmray.data.batch import collate, unpacked
-from lmray.data.tokenise import IGNORED, prompt_ids, tokenise, tokenise_all
+from lmray.data.batching.batch import collate, unpacked
+from lmray.data.tokenization.tokenize import IGNORED, prompt_ids, tokenise, tokenise_all
 from lmray.errors import DataError
 from lmray.testing.jobs import run_here, tiny_job
 from lmray.testing.tiny import CHATML, tiny_tokenizer

@@ -7,7 +7,7 @@ import fsspec
 import pytest
 
 from lmray.data.mappings.columns import Columns
-from lmray.data.sources import find_files, open_source
+from lmray.data.readers.sources import find_files, open_source
 from lmray.errors import ArtifactError, DataError
 from lmray.storage import wheels
 
@@ -53,7 +53,7 @@ def wheel(tmp_path, monkeypatch):
     (folder / "package" / "data").mkdir(parents=True)
     (folder / "package" / "data" / "rows.jsonl").write_text("{}", encoding="utf-8")
     (tmp_path / "outside.jsonl").write_text("{}", encoding="utf-8")
-    monkeypatch.setattr("lmray.data.sources.wheel_folder", lambda package: folder)
+    monkeypatch.setattr("lmray.data.readers.sources.wheel_folder", lambda package: folder)
 
 
 def test_a_file_in_a_wheel(wheel):
@@ -156,7 +156,7 @@ def test_a_protocol_whose_library_is_missing(monkeypatch):
     def missing(url):
         raise ImportError("Install s3fs to access S3")
 
-    monkeypatch.setattr("lmray.data.downloads.fsspec.url_to_fs", missing)
+    monkeypatch.setattr("lmray.data.readers.downloads.fsspec.url_to_fs", missing)
     with pytest.raises(DataError, match="a library is missing: Install s3fs"):
         values("s3://bucket/x.jsonl")
 

@@ -11,18 +11,20 @@ import pytest
 
 from lmray.config import Document, decode
 from lmray.config.places import cache_root
-from lmray.data import cache, examples, sources
+from lmray.data import examples
 from lmray.data.base import Row
-from lmray.data.batch import pack
-from lmray.data.cache import tokenise_cached
+from lmray.data.batching.batch import pack
+from lmray.data.caching.examples import Pool, PoolMaker
 from lmray.data.examples import Examples, read_examples
 from lmray.data.mappings.bfcl import Bfcl
 from lmray.data.mappings.columns import Columns
-from lmray.data.rules import Rules
-from lmray.data.sources import OpenSource, open_source
+from lmray.data.readers import sources
+from lmray.data.readers.sources import OpenSource, open_source
 from lmray.data.spec import DataSpec
-from lmray.data.stored import Pool, PoolMaker
-from lmray.data.tokenise import tokenise_all
+from lmray.data.tokenization import cache
+from lmray.data.tokenization.cache import tokenise_cached
+from lmray.data.tokenization.options import Rules
+from lmray.data.tokenization.tokenize import tokenise_all
 from lmray.errors import CapacityError, DataError
 from lmray.storage.files import sha256_json
 from lmray.testing.jobs import tiny_rows, write_jsonl
@@ -221,7 +223,7 @@ def peak_bytes(count: int, monkeypatch) -> int:
 
 
 def test_memory_does_not_grow_with_the_data(monkeypatch):
-    monkeypatch.setattr("lmray.data.tokenise.CHUNK", 20)
+    monkeypatch.setattr("lmray.data.tokenization.tokenize.CHUNK", 20)
     monkeypatch.setattr(cache, "PART_TOKENS", 20_000)
     peak_bytes(1000, monkeypatch)  # what is made once, some of it with the first rows of a second call
     peak_bytes(200, monkeypatch)

@@ -3,9 +3,9 @@
 import numpy as np
 import pytest
 
-from lmray.data.batch import collate
-from lmray.data.stream import Stream
-from lmray.data.table import IGNORED, Part, Table, Tokenised
+from lmray.data.batching.batch import collate
+from lmray.data.batching.concat_chunk import Stream
+from lmray.data.tokenization.table import IGNORED, Part, Table, Tokenised
 
 LENGTHS = (7, 3, 25, 2, 11)
 

@@ -1,8 +1,8 @@
 import numpy as np
 import pytest
 
-from lmray.data.places import Places
-from lmray.data.table import IGNORED, Part, Table, Tokenised
+from lmray.data.caching.row_locations import Places
+from lmray.data.tokenization.table import IGNORED, Part, Table, Tokenised
 
 
 def example(*ids: int) -> Tokenised:

@@ -5,10 +5,10 @@ import json
 import pytest
 
 from lmray.data.base import Row
-from lmray.data.batch import collate, pack
+from lmray.data.batching.batch import collate, pack
+from lmray.data.chat.template import CALLED, OFFERED, SYSTEM, beyond_text, leaves_out_names, make_room, without_room
 from lmray.data.mappings.messages import Messages
-from lmray.data.template import CALLED, OFFERED, SYSTEM, beyond_text, leaves_out_names, make_room, without_room
-from lmray.data.tokenise import IGNORED, prompt_ids, tokenise_all
+from lmray.data.tokenization.tokenize import IGNORED, prompt_ids, tokenise_all
 from lmray.errors import DataError
 from lmray.serve.protocol.forms import Chat
 from lmray.serve.protocol.openai import ChatRequest

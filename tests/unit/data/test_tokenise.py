@@ -1,8 +1,8 @@
 import pytest
 
 from lmray.data.base import Example
-from lmray.data.rules import Rules
-from lmray.data.tokenise import IGNORED, prompt_ids, tokenise, tokenise_all, tokenised_parts
+from lmray.data.tokenization.options import Rules
+from lmray.data.tokenization.tokenize import IGNORED, prompt_ids, tokenise, tokenise_all, tokenised_parts
 from lmray.errors import DataError
 from lmray.testing.tiny import tiny_tokenizer
 
@@ -87,7 +87,7 @@ def test_nothing_to_learn_from_is_an_error_with_rows():
 
 
 def test_long_examples_are_encoded_fewer_at_a_time(monkeypatch):
-    monkeypatch.setattr("lmray.data.tokenise.CHUNK_CHARS", 100)
+    monkeypatch.setattr("lmray.data.tokenization.tokenize.CHUNK_CHARS", 100)
     texts = [Example((), f"file:{number}", text="x" * length) for number, length in enumerate((10, 89, 1, 300, 5), 1)]
     parts = list(tokenised_parts(tiny_tokenizer(), texts, Rules(max_length=1000)))
     assert [part.sources_M.tolist() for part in parts] == [[0, 1, 2], [3], [4]]

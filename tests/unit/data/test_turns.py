@@ -4,9 +4,9 @@ import pytest
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from transformers import PreTrainedTokenizerFast
 
-from lmray.data import tokenise as module
 from lmray.data.base import Example
-from lmray.data.tokenise import IGNORED, prompt_ids, tokenise, tokenise_all
+from lmray.data.tokenization import tokenize as module
+from lmray.data.tokenization.tokenize import IGNORED, prompt_ids, tokenise, tokenise_all
 from lmray.errors import DataError
 from lmray.testing.tiny import tiny_tokenizer
 

@@ -9,8 +9,8 @@ import pytest
 import torch
 
 from lmray.data.base import Example
-from lmray.data.batch import pack
-from lmray.data.tokenise import IGNORED, encode, prompt_ids, tokenise
+from lmray.data.batching.batch import pack
+from lmray.data.tokenization.tokenize import IGNORED, encode, prompt_ids, tokenise
 from lmray.errors import ConfigError, DataError
 from lmray.evaluate.answers import Answer, answers_path, read_answers, save_answers
 from lmray.evaluate.choices import choice_log_likelihoods

@@ -11,7 +11,7 @@ import torch
 from peft import PeftModel
 from transformers import AutoModelForCausalLM
 
-from lmray.data.tokenise import prompt_ids
+from lmray.data.tokenization.tokenize import prompt_ids
 from lmray.engines._native.worker import NativeEngine
 from lmray.engines.native import generate as engine_generate
 from lmray.errors import ArtifactError, CapacityError, DataError, LmrayError, RemoteError

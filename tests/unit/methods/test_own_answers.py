@@ -9,7 +9,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from lmray.data.batch import Batch
+from lmray.data.batching.batch import Batch
 from lmray.errors import ConfigError, LmrayError
 from lmray.methods.grpo import Grpo
 from lmray.methods.raft import Raft

@@ -8,8 +8,8 @@ import pytest
 import torch
 
 from lmray.adapters.lora import Lora
-from lmray.data.batch import collate
-from lmray.data.table import Tokenised
+from lmray.data.batching.batch import collate
+from lmray.data.tokenization.table import Tokenised
 from lmray.errors import ConfigError, DataError
 from lmray.methods._pairs import Sides
 from lmray.methods.dpo import Dpo

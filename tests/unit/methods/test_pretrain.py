@@ -10,7 +10,7 @@ import pyarrow.parquet as pq
 import pytest
 import torch
 
-from lmray.data.batch import collate
+from lmray.data.batching.batch import collate
 from lmray.methods.pretrain import Pretrain
 from lmray.models.loading.load import load_model
 from lmray.storage.store import run_folder

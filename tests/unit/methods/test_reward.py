@@ -9,9 +9,9 @@ import torch
 from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
 from lmray.data.base import Example
-from lmray.data.batch import collate
-from lmray.data.table import Tokenised
-from lmray.data.tokenise import tokenise
+from lmray.data.batching.batch import collate
+from lmray.data.tokenization.table import Tokenised
+from lmray.data.tokenization.tokenize import tokenise
 from lmray.errors import ArtifactError, ConfigError
 from lmray.methods.reward import Reward
 from lmray.models.loading.classifier import as_classifier, end_scores, with_score

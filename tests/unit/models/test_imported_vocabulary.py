@@ -8,7 +8,7 @@ from peft import LoraConfig, PeftModel, get_peft_model
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.data.tokenise import prompt_ids
+from lmray.data.tokenization.tokenize import prompt_ids
 from lmray.errors import ArtifactError
 from lmray.models.importing.add import add
 from lmray.models.importing.folder import Asked

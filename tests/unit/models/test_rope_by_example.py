@@ -10,8 +10,8 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM, LlamaConfig, LlamaForCausalLM
 
-from lmray.data.batch import collate, pack, unpacked
-from lmray.data.table import Tokenised
+from lmray.data.batching.batch import collate, pack, unpacked
+from lmray.data.tokenization.table import Tokenised
 from lmray.engines.base import Request, Sampling
 from lmray.engines.native import Native
 from lmray.errors import ConfigError

@@ -2,8 +2,8 @@ from __future__ import annotations
 
 import pytest
 
-from lmray.data.table import IGNORED, Table, Tokenised
-from lmray.data.tokenise import TokenisedData
+from lmray.data.tokenization.table import IGNORED, Table, Tokenised
+from lmray.data.tokenization.tokenize import TokenisedData
 from lmray.testing.jobs import tiny_job, write_jsonl
 from lmray.train.data_facts import data_facts, data_warnings, preview, visible
 from lmray.train.prepare import prepare_training

@@ -10,9 +10,9 @@ import numpy as np
 import pytest
 import torch
 
-from lmray.data.batch import collate
-from lmray.data.sampler import Sampler
-from lmray.data.tokenise import Tokenised
+from lmray.data.batching.batch import collate
+from lmray.data.batching.sampler import Sampler
+from lmray.data.tokenization.tokenize import Tokenised
 from lmray.errors import DataError, DivergenceError
 from lmray.models.kernels.length_buckets import eighths
 from lmray.models.loading.load import pad_token_id

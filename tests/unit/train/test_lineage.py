@@ -7,7 +7,7 @@ from collections import defaultdict
 import pytest
 
 from lmray.context import LocalContext
-from lmray.data.sampler import Sampler
+from lmray.data.batching.sampler import Sampler
 from lmray.metrics.events import read_events
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job

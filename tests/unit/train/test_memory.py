@@ -12,8 +12,8 @@ from lmray.adapters.base import Adapter
 from lmray.adapters.full import Full
 from lmray.adapters.lora import Lora
 from lmray.adapters.partial import Partial
-from lmray.data.batch import collate, pack, unpacked
-from lmray.data.tokenise import IGNORED, Tokenised
+from lmray.data.batching.batch import collate, pack, unpacked
+from lmray.data.tokenization.tokenize import IGNORED, Tokenised
 from lmray.models.kernels.fused import Fused
 from lmray.models.kernels.lm_loss import supervised_loss
 from lmray.models.loading.load import load_model

@@ -8,7 +8,7 @@ from peft import PeftModel
 from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM
 
-from lmray.data.batch import collate
+from lmray.data.batching.batch import collate
 from lmray.errors import ConfigError
 from lmray.models.kernels.lm_loss import supervised_loss
 from lmray.storage.store import run_folder

@@ -10,7 +10,7 @@ from itertools import pairwise
 import numpy as np
 import pytest
 
-from lmray.data.places import NO_ROW
+from lmray.data.caching.row_locations import NO_ROW
 from lmray.errors import ArtifactError, DivergenceError
 from lmray.metrics.names import metric
 from lmray.metrics.plots import plot_metric, series, tokens_at

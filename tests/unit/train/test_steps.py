@@ -11,8 +11,8 @@ import torch
 from transformers import modeling_utils
 
 from lmray.adapters.lora import Lora
-from lmray.data.batch import collate
-from lmray.data.tokenise import Tokenised
+from lmray.data.batching.batch import collate
+from lmray.data.tokenization.tokenize import Tokenised
 from lmray.errors import ConfigError
 from lmray.job import TrainArgs
 from lmray.models import layers

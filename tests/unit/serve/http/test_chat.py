@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lmray.data.tokenise import prompt_ids
+from lmray.data.tokenization.tokenize import prompt_ids
 from lmray.errors import ArtifactError
 from lmray.job import ServeJob
 from lmray.models.loading.load import load_tokenizer

@@ -13,7 +13,7 @@ import pytest
 import torch
 from pydantic import BaseModel
 
-from lmray.data.tokenise import prompt_ids
+from lmray.data.tokenization.tokenize import prompt_ids
 from lmray.models.loading.load import load_model, load_tokenizer
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.testing.listening import listening

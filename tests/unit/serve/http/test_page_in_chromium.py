@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 import httpx
 import pytest
 
-from lmray.data.tokenise import prompt_ids
+from lmray.data.tokenization.tokenize import prompt_ids
 from lmray.engines.base import Request
 from lmray.errors import CapacityError
 from lmray.serve.http.gateway import GatewaySettings, make_app

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from lmray.artifacts.served import ServedAdapter
-from lmray.data.template import OFFERED, make_room
+from lmray.data.chat.template import OFFERED, make_room
 from lmray.serve.models.asked import TEMPLATE, AskedTokenizers
 from lmray.serve.models.catalogue import Catalogue
 from lmray.testing.tiny import tiny_tokenizer

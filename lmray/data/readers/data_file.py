@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO
 
-from lmray.data.encodings import BLANK, kind_of, open_utf8
 from lmray.data.limits import MAX_ROW_BYTES, MAX_UNPACKED_BYTES, LimitError
+from lmray.data.readers.encodings import BLANK, kind_of, open_utf8
 from lmray.errors import DataError
 from lmray.units import human_bytes
 

@@ -9,11 +9,11 @@ from itertools import takewhile
 import numpy as np
 
 from lmray.data.base import Example, check_sides_differ
-from lmray.data.batch import PackedRows
-from lmray.data.lazy import LazySequence
-from lmray.data.marks import MARK, Turn
-from lmray.data.table import Table
-from lmray.data.tokenise import TokenisedData
+from lmray.data.batching.batch import PackedRows
+from lmray.data.caching.lazy import LazySequence
+from lmray.data.chat.turn_weights import MARK, Turn
+from lmray.data.tokenization.table import Table
+from lmray.data.tokenization.tokenize import TokenisedData
 from lmray.errors import DataError
 
 

@@ -13,12 +13,12 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from lmray.data.base import Example
-from lmray.data.control_tokens import encode_escaped, get_control_tokens, is_escaped
-from lmray.data.marks import is_read_only, unmarked
+from lmray.data.chat.control_tokens import encode_escaped, get_control_tokens, is_escaped
+from lmray.data.chat.reasoning_turns import restore_reasoning
+from lmray.data.chat.template import Messages, Tools, fix_date, render
+from lmray.data.chat.template_check import check_seen
+from lmray.data.chat.turn_weights import is_read_only, unmarked
 from lmray.data.reasoning import MARKER_TOKENS
-from lmray.data.reasoning_turns import restore_reasoning
-from lmray.data.template import Messages, Tools, fix_date, render
-from lmray.data.unseen import check_seen
 from lmray.errors import DataError
 
 if TYPE_CHECKING:

@@ -16,8 +16,8 @@ from typing import Any
 import numpy as np
 import torch
 
-from lmray.data.lazy import LazySequence
-from lmray.data.table import IGNORED, Table, Tokenised
+from lmray.data.caching.lazy import LazySequence
+from lmray.data.tokenization.table import IGNORED, Table, Tokenised
 from lmray.models.kernels.packing_support import starting
 
 Packed = tuple[Tokenised, ...]

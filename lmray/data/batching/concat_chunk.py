@@ -14,7 +14,7 @@ from typing import overload
 
 import numpy as np
 
-from lmray.data.table import Table, Tokenised
+from lmray.data.tokenization.table import Table, Tokenised
 
 
 class Stream(Sequence[tuple[Tokenised, ...]]):

@@ -6,9 +6,9 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from lmray.data.base import Example
-from lmray.data.marks import Turn
+from lmray.data.chat.template import CALLED, THOUGHT, Messages, Tools, render
+from lmray.data.chat.turn_weights import Turn
 from lmray.data.reasoning import split_reasoning
-from lmray.data.template import CALLED, THOUGHT, Messages, Tools, render
 from lmray.errors import DataError
 
 if TYPE_CHECKING:

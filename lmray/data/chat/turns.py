@@ -11,10 +11,10 @@ from dataclasses import dataclass
 from typing import Any
 
 from lmray.data.base import Row
-from lmray.data.blocks import spread
-from lmray.data.calls import order_results, read_calls, read_tools
-from lmray.data.contents import MEDIA, read_content
-from lmray.data.marks import read_mark
+from lmray.data.chat.anthropic_blocks import spread
+from lmray.data.chat.contents import MEDIA, read_content
+from lmray.data.chat.tool_calls import order_results, read_calls, read_tools
+from lmray.data.chat.turn_weights import read_mark
 from lmray.data.values import drop_nulls, kind, parse_list
 from lmray.errors import DataError, did_you_mean
 

@@ -7,8 +7,8 @@ from dataclasses import replace
 from itertools import chain
 
 from lmray.data.base import Example
+from lmray.data.caching.examples import once
 from lmray.data.examples import Examples
-from lmray.data.stored import once
 from lmray.models.loading.load import has_template
 from lmray.models.loading.source import FoundModel
 

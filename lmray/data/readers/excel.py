@@ -11,9 +11,9 @@ from importlib import import_module
 from typing import Any
 
 from lmray.data.base import Row
-from lmray.data.csv_files import Record, record_rows
-from lmray.data.data_file import DataFile
 from lmray.data.limits import MAX_ROW_BYTES, MAX_UNPACKED_BYTES, LimitError
+from lmray.data.readers.csv_files import Record, record_rows
+from lmray.data.readers.data_file import DataFile
 from lmray.errors import DataError, LmrayError, did_you_mean
 from lmray.units import human_bytes
 

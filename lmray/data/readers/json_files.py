@@ -11,10 +11,10 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from lmray.data.base import Row
-from lmray.data.data_file import DataFile
-from lmray.data.encodings import BLANK, decoded, utf8
-from lmray.data.json_tables import is_lmflow, table_rows
 from lmray.data.limits import MAX_DEPTH, check_depth, read_lines
+from lmray.data.readers.data_file import DataFile
+from lmray.data.readers.encodings import BLANK, decoded, utf8
+from lmray.data.readers.json_tables import is_lmflow, table_rows
 from lmray.errors import DataError
 
 _DECODER = json.JSONDecoder(parse_constant=lambda name: None if name == "NaN" else float(name))

@@ -17,12 +17,12 @@ import tokenizers
 import transformers
 
 from lmray.data.base import Example
-from lmray.data.control_tokens import get_control_tokens
-from lmray.data.entries import entry, map_arrays, save_arrays
-from lmray.data.rules import Rules
-from lmray.data.stored import examples_digest, once, places
-from lmray.data.table import Part, Table
-from lmray.data.tokenise import TokenisedData, tokenised_parts
+from lmray.data.caching.entries import entry, map_arrays, save_arrays
+from lmray.data.caching.examples import examples_digest, once, places
+from lmray.data.chat.control_tokens import get_control_tokens
+from lmray.data.tokenization.options import Rules
+from lmray.data.tokenization.table import Part, Table
+from lmray.data.tokenization.tokenize import TokenisedData, tokenised_parts
 from lmray.storage.files import folder_digests, sha256_json
 
 if TYPE_CHECKING:

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 import numpy as np
 
-from lmray.data.lazy import LazySequence
+from lmray.data.caching.lazy import LazySequence
 
 
 class Places(LazySequence[str]):

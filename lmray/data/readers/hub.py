@@ -11,7 +11,7 @@ from typing import Any
 import datasets
 
 from lmray.data.base import Row
-from lmray.data.files import without_gaps
+from lmray.data.readers.files import without_gaps
 from lmray.errors import DataError, did_you_mean
 
 _ID = re.compile(

@@ -20,11 +20,11 @@ import numpy as np
 from lmray.components import MAPPINGS
 from lmray.data.base import Example, Row
 from lmray.data.base import Mapping as RowMapping
-from lmray.data.digests import DIGEST_BYTES, Contents, said, tokenised
-from lmray.data.entries import map_arrays, save_arrays
-from lmray.data.lazy import LazySequence
+from lmray.data.caching.digests import DIGEST_BYTES, Contents, said, tokenised
+from lmray.data.caching.entries import map_arrays, save_arrays
+from lmray.data.caching.lazy import LazySequence
+from lmray.data.caching.row_locations import Places, PlacesMaker
 from lmray.data.limits import MAX_ROW_BYTES, make_size_error
-from lmray.data.places import Places, PlacesMaker
 
 ROWS, NUMBERS = "rows.jsonl", "numbers.safetensors"
 _compact = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), default=str).encode

@@ -15,13 +15,22 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from lmray.data.base import Example
-from lmray.data.beside import beside
-from lmray.data.encode import encode_documents
-from lmray.data.fit import Chunk, fitted, torn
-from lmray.data.pieces import Conventions, Document, Messages, Tools, documents, encode, render, rendered_turns
-from lmray.data.places import Places
-from lmray.data.rules import Rules
-from lmray.data.table import IGNORED, Part, Table, Tokenised
+from lmray.data.caching.row_locations import Places
+from lmray.data.tokenization.background import beside
+from lmray.data.tokenization.encode import encode_documents
+from lmray.data.tokenization.options import Rules
+from lmray.data.tokenization.spans import (
+    Conventions,
+    Document,
+    Messages,
+    Tools,
+    documents,
+    encode,
+    render,
+    rendered_turns,
+)
+from lmray.data.tokenization.table import IGNORED, Part, Table, Tokenised
+from lmray.data.tokenization.truncate import Chunk, fitted, torn
 from lmray.errors import DataError
 from lmray.metrics.counter import Counter
 

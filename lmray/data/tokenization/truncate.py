@@ -13,9 +13,9 @@ from typing import Any
 import numpy as np
 
 from lmray.data.base import Example
-from lmray.data.encode import Encoded
-from lmray.data.rules import Rules
-from lmray.data.table import IGNORED, NONE, Part
+from lmray.data.tokenization.encode import Encoded
+from lmray.data.tokenization.options import Rules
+from lmray.data.tokenization.table import IGNORED, NONE, Part
 from lmray.errors import DataError
 
 

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from transformers import PreTrainedTokenizerFast
 
-from lmray.data.control_tokens import is_escaped
-from lmray.data.pieces import Document, encode
-from lmray.data.table import IGNORED
+from lmray.data.chat.control_tokens import is_escaped
+from lmray.data.tokenization.spans import Document, encode
+from lmray.data.tokenization.table import IGNORED
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

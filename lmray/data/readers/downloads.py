@@ -13,8 +13,8 @@ import fsspec
 from filelock import FileLock
 
 from lmray.config.places import cache_root
-from lmray.data.encodings import kind_of
-from lmray.data.files import SUFFIXES, TABLES
+from lmray.data.readers.encodings import kind_of
+from lmray.data.readers.files import SUFFIXES, TABLES
 from lmray.errors import DataError
 from lmray.storage.files import temporary_beside
 

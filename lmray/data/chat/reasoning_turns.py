@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from lmray.data.chat.turns import THOUGHTS
 from lmray.data.reasoning import MARKERS, Markers, find_open_block, split_reasoning
-from lmray.data.turns import THOUGHTS
 from lmray.errors import DataError
 
 _OPENING_CHARS = 64

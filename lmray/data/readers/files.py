@@ -15,12 +15,12 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from lmray.data.base import Row
-from lmray.data.csv_files import Style, csv_rows, style_of
-from lmray.data.data_file import COLUMNS, DataFile, refuse
-from lmray.data.encodings import BROKEN, lines, own_encoding
-from lmray.data.json_files import json_rows
 from lmray.data.limits import MAX_ROW_BYTES, make_size_error
-from lmray.data.sheets import sheet_rows
+from lmray.data.readers.csv_files import Style, csv_rows, style_of
+from lmray.data.readers.data_file import COLUMNS, DataFile, refuse
+from lmray.data.readers.encodings import BROKEN, lines, own_encoding
+from lmray.data.readers.excel import sheet_rows
+from lmray.data.readers.json_files import json_rows
 from lmray.data.values import drop_nulls
 from lmray.errors import DataError
 

@@ -13,14 +13,14 @@ from typing import Any
 from lmray.config import dump
 from lmray.config.paths import BESIDE, files_matching, is_relative
 from lmray.data.base import Mapping, Row
-from lmray.data.data_file import refuse
-from lmray.data.dataset_info import is_entry, read_entry
-from lmray.data.downloads import download, is_url
-from lmray.data.encodings import kind_of
-from lmray.data.files import SUFFIXES, TABLES, TEXTS, read_rows
-from lmray.data.folder_splits import Split, select_split
-from lmray.data.modules import PREFIX as MODULE_PREFIX
-from lmray.data.modules import module_file, module_texts
+from lmray.data.readers.data_file import refuse
+from lmray.data.readers.dataset_info import is_entry, read_entry
+from lmray.data.readers.downloads import download, is_url
+from lmray.data.readers.encodings import kind_of
+from lmray.data.readers.files import SUFFIXES, TABLES, TEXTS, read_rows
+from lmray.data.readers.folder_splits import Split, select_split
+from lmray.data.readers.stdlib_source import PREFIX as MODULE_PREFIX
+from lmray.data.readers.stdlib_source import module_file, module_texts
 from lmray.errors import ArtifactError, DataError
 from lmray.storage.files import sha256_file
 from lmray.storage.wheels import wheel_folder
@@ -65,7 +65,9 @@ def open_source(
         inputs = (*there.inputs, entry.definition, dump(entry.mapping))
         return OpenSource(map(entry.adapt, there.rows), entry.mapping, inputs, there.notes, there.commit)
     if source.startswith(HUB):
-        hub = import_module("lmray.data.hub")  # on use: `datasets` takes long to import, and most jobs read files
+        hub = import_module(
+            "lmray.data.readers.hub"
+        )  # on use: `datasets` takes long to import, and most jobs read files
         rows, fingerprint, commit = hub.open_dataset(source)
         return OpenSource(rows, mapping, (fingerprint, commit), commit=commit)
     if source.startswith(MODULE_PREFIX):

@@ -15,11 +15,11 @@ from datetime import datetime
 from itertools import combinations
 from typing import TYPE_CHECKING, Any
 
-from lmray.data.control_tokens import get_control_tokens
-from lmray.data.marks import Turn, unmarked
+from lmray.data.chat.control_tokens import get_control_tokens
+from lmray.data.chat.template_shims import PREAMBLES
+from lmray.data.chat.turn_weights import Turn, unmarked
+from lmray.data.chat.turns import THOUGHTS
 from lmray.data.reasoning import MARKERS
-from lmray.data.room import PREAMBLES
-from lmray.data.turns import THOUGHTS
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -59,7 +59,7 @@ def render(
     **told: Any,
 ) -> str:
     """`messages` in the tokenizer's chat template, which is `told` more; `ask` adds the opening of the assistant's
-    turn. Control tokens in what it is given are escaped: encode the result with `lmray.data.pieces.encode`."""
+    turn. Control tokens in what it is given are escaped: encode the result with `lmray.data.tokenization.spans.encode`."""
     control = get_control_tokens(tokenizer)
     said = control.escape_messages(unmarked(messages))
     options: Any = {

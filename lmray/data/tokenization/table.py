@@ -12,8 +12,8 @@ from functools import cached_property
 
 import numpy as np
 
-from lmray.data.lazy import LazySequence
-from lmray.data.places import NOWHERE, Places
+from lmray.data.caching.lazy import LazySequence
+from lmray.data.caching.row_locations import NOWHERE, Places
 
 IGNORED = -100
 NONE = np.zeros(0, dtype=np.int64)

@@ -14,11 +14,11 @@ from typing import Any
 
 from lmray.config.paths import ENTRY, entry_file
 from lmray.data.base import Mapping, Row
+from lmray.data.chat.turns import kind, read_column, read_turns
 from lmray.data.mappings.alpaca import Alpaca
 from lmray.data.mappings.preference import Preference
 from lmray.data.mappings.sharegpt import Sharegpt
 from lmray.data.mappings.text import Text
-from lmray.data.turns import kind, read_column, read_turns
 from lmray.errors import DataError, did_you_mean
 
 _ALPACA = {"prompt": "instruction", "query": "input", "response": "output", "chosen": "chosen", "rejected": "rejected"}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from lmray.data.data_file import DataFile
+from lmray.data.readers.data_file import DataFile
 from lmray.errors import DataError
 
 _TURN = {"role", "from", "content", "value", "text", "type"}

@@ -15,8 +15,8 @@ from typing import Any
 import numpy as np
 
 from lmray.data.base import Example
-from lmray.data.marks import unmarked
-from lmray.data.template import CALLED, OFFERED, THOUGHT, beyond_text
+from lmray.data.chat.template import CALLED, OFFERED, THOUGHT, beyond_text
+from lmray.data.chat.turn_weights import unmarked
 
 DIGEST_BYTES = 16
 SHOWN = 2

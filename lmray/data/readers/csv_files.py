@@ -13,9 +13,9 @@ from itertools import chain, islice
 from typing import Any
 
 from lmray.data.base import Row
-from lmray.data.data_file import DataFile
-from lmray.data.encodings import lines
 from lmray.data.limits import MAX_ROW_BYTES, make_size_error
+from lmray.data.readers.data_file import DataFile
+from lmray.data.readers.encodings import lines
 from lmray.errors import DataError
 
 DELIMITERS = (",", ";", "\t", "|")

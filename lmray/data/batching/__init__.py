@@ -1,0 +1,1 @@
+"""Batching: packing, sampling and collation of tokenized examples."""

@@ -1,0 +1,1 @@
+"""The on-disk cache of parsed examples, and its digests."""

@@ -1,0 +1,1 @@
+"""Conversations: turns, tool calls, control tokens and chat templates."""

@@ -1,0 +1,1 @@
+"""Data sources and file readers: they yield records with their locations."""

@@ -1,0 +1,1 @@
+"""Tokenization: from examples to token ids with an exact loss mask."""
