@@ -25,7 +25,7 @@ from lmray.testing.base_model import base_model_folder
 from lmray.testing.jobs import tiny_rows, write_jsonl
 from lmray.testing.pictures import draw_nothing
 from lmray.testing.tiny import tiny_model_folder
-from lmray.train import draft, lookout
+from lmray.train import interrupts, scaffold
 from tests.buckets import NO_CLOUD, bucket, bucket_server  # noqa: F401  fixtures
 
 RAY_FOLDERS = ("on_ray", "e2e")
@@ -87,9 +87,9 @@ def _quick(tmp_path_factory):
     with pytest.MonkeyPatch.context() as patch:
         draw_nothing(patch.setattr)
         patch.setattr(os, "fsync", lambda descriptor: None)
-        for module in (precision, draft):
+        for module in (precision, scaffold):
             patch.setattr(module, "measure_flops", partial(measure_flops, seconds=0.01, size=256))
-        patch.setattr(lookout, "FIRST_LOOK_S", lookout.NEVER_S)
+        patch.setattr(interrupts, "FIRST_LOOK_S", interrupts.NEVER_S)
         for name, value in NO_CLOUD.items():  # no test asks a cloud, nor one's machines for credentials
             patch.setenv(name, value)
         for name in ("LMRAY_STORE", "LMRAY_CACHE"):

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from lmray.errors import LmrayError, RemoteError
-from lmray.train.hang import hang_error
+from lmray.train.watchdog import hang_error
 
 AGAIN = 75
 """Exit status of a child that another may succeed: `EX_TEMPFAIL`, with which a worker that hangs ends, too."""

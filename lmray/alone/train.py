@@ -19,9 +19,9 @@ from lmray.resources.cuda import device_for
 from lmray.runs.storage import Home, run_home
 from lmray.storage.files import check_writable
 from lmray.storage.retry import Patience
-from lmray.train.identity import begun
-from lmray.train.plan import TrainPlan, make_plan
-from lmray.train.prepare import PreparedTraining, prepare_training
+from lmray.train.planning.identity import begun
+from lmray.train.planning.plan import TrainPlan, make_plan
+from lmray.train.planning.prepare import PreparedTraining, prepare_training
 from lmray.train.program import finished
 
 

@@ -13,7 +13,7 @@ from lmray.cli.output import AsJson, Overrides, clean_stdout, emit, table, yaml_
 from lmray.cli.run import Config
 
 if TYPE_CHECKING:
-    from lmray.train.data_facts import Piece
+    from lmray.train.planning.data_facts import Piece
 
 
 def check(

@@ -33,7 +33,7 @@ def train(
 
     Example: lmray new train faq.csv > job.yaml"""
     with clean_stdout(True):
-        from lmray.train.draft import draft_train, name_of
+        from lmray.train.scaffold import draft_train, name_of
 
         draft = draft_train(data, model=model, name=name or name_of(data[0]))
     _show(draft, "job.yaml")

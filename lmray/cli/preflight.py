@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from lmray.job import EvaluateJob, FederateJob, GenerateJob, PipelineJob, Resources, ServeJob, SweepJob, TrainJob
     from lmray.resources.hardware import Machine
-    from lmray.train.data_facts import Piece
+    from lmray.train.planning.data_facts import Piece
 
 BENCHMARK_TOKENS = 1024
 """Taken for a question where the job has no data: benchmarks bring their own."""
@@ -64,11 +64,11 @@ def check_train(job: TrainJob, *, cluster: bool, examples: int, trial: bool = Fa
     from lmray.resources.hardware import this_machine
     from lmray.runs.storage import brought
     from lmray.storage.store import check_place
-    from lmray.train.data_facts import preview
-    from lmray.train.identity import begun
-    from lmray.train.plan import make_plan
-    from lmray.train.preflight import check_parts, check_resources, preflight
-    from lmray.train.prepare import prepare_training
+    from lmray.train.planning.data_facts import preview
+    from lmray.train.planning.identity import begun
+    from lmray.train.planning.plan import make_plan
+    from lmray.train.planning.preflight import check_parts, check_resources, preflight
+    from lmray.train.planning.prepare import prepare_training
 
     if job.resources.gpus_per_worker and not cluster:
         check_cuda()
@@ -293,8 +293,8 @@ def _generation(
     """Memory of a worker that answers `rows` sequences of `tokens` tokens side by side; of an endpoint, of each of the
     fewest `replicas` that run. Raises CapacityError."""
     from lmray.engines._footprint import estimate_footprint
-    from lmray.train.memory import CUDA_PROCESS_BYTES, process_bytes
-    from lmray.train.preflight import check_resources, check_weights, worker_memory
+    from lmray.train.planning.memory import CUDA_PROCESS_BYTES, process_bytes
+    from lmray.train.planning.preflight import check_resources, check_weights, worker_memory
     from lmray.units import human_bytes
 
     on_gpu = job.resources.gpus_per_worker > 0

@@ -10,7 +10,7 @@ import typer
 from lmray.cli.output import AsJson, clean_stdout, emit, say, table
 
 if TYPE_CHECKING:
-    from lmray.train.compare import Comparison
+    from lmray.train.reporting.compare import Comparison
 
 Runs = Annotated[list[str], typer.Argument(metavar="RUN ...", help="Training runs, by name or folder.")]
 Out = Annotated[Path | None, typer.Option(help="File for the page that compares several runs.")]
@@ -26,9 +26,9 @@ def report(runs: Runs, out: Out = None, store: StoreFolder = None, as_json: AsJs
     if len(runs) == 1 and out is not None:
         raise ConfigError("--out", "is for two or more runs", hint="the report of one is in its own folder")
     with clean_stdout(as_json):
-        from lmray.train.compare import Comparison, write_comparison
         from lmray.train.record import read_record
-        from lmray.train.report import write_report
+        from lmray.train.reporting.compare import Comparison, write_comparison
+        from lmray.train.reporting.report import write_report
 
         folders = [_folder(run, store) for run in runs]
         comparison = Comparison([read_record(folder) for folder in folders])

@@ -18,9 +18,9 @@ from lmray.errors import CapacityError
 from lmray.federate.record import Standing
 from lmray.job import FederateJob, Site
 from lmray.models.lora_delta import Changes
-from lmray.train.duration import EFFICIENCY
-from lmray.train.memory import largest_micro_batch
-from lmray.train.plan import TrainPlan
+from lmray.train.planning.duration import EFFICIENCY
+from lmray.train.planning.memory import largest_micro_batch
+from lmray.train.planning.plan import TrainPlan
 from lmray.units import human_bytes, human_seconds
 
 SENDING = 0.5

@@ -20,8 +20,8 @@ from lmray.models.lora_delta import PREFIX
 from lmray.models.precision import common_dtype
 from lmray.models.shape import read_shape
 from lmray.resources.hardware import Machine
-from lmray.train.plan import TrainPlan, make_plan
-from lmray.train.prepare import prepare_training
+from lmray.train.planning.plan import TrainPlan, make_plan
+from lmray.train.planning.prepare import prepare_training
 from lmray.train.program import BASE
 
 

@@ -26,11 +26,11 @@ from lmray.programs import placed_here, run
 from lmray.resources.hardware import Machine, settle
 from lmray.runs.storage import run_home
 from lmray.storage.files import read_json, sha256_json, write_atomic, write_json
-from lmray.train.identity import begun
+from lmray.train.local_round import Part
 from lmray.train.model import free_memory
-from lmray.train.part import Part
-from lmray.train.plan import TrainPlan, make_plan
-from lmray.train.prepare import PreparedTraining, prepare_training
+from lmray.train.planning.identity import begun
+from lmray.train.planning.plan import TrainPlan, make_plan
+from lmray.train.planning.prepare import PreparedTraining, prepare_training
 
 KEPT = 2
 """Adapters that a site keeps of its own, the last ones."""

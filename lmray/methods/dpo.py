@@ -14,7 +14,7 @@ import torch
 from pydantic import Field, model_validator
 from torch.nn.functional import logsigmoid
 
-from lmray.methods._pairs import Pairs, Sides
+from lmray.methods._preference import Pairs, Sides
 
 
 class Dpo(Pairs):

@@ -16,7 +16,7 @@ import torch
 from pydantic import Field
 
 from lmray.data.batching.batch import Batch
-from lmray.methods._answers import OwnAnswers
+from lmray.methods._online import OwnAnswers
 from lmray.methods.base import Objective, Policy
 
 SMALLEST_SPREAD = 1e-4

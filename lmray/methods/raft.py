@@ -12,7 +12,7 @@ from typing import Annotated, ClassVar
 import torch
 from pydantic import Field
 
-from lmray.methods._answers import OwnAnswers
+from lmray.methods._online import OwnAnswers
 from lmray.methods.base import Objective
 from lmray.methods.sft import sft_loss
 

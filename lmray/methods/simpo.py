@@ -13,7 +13,7 @@ import torch
 from pydantic import Field
 from torch.nn.functional import logsigmoid
 
-from lmray.methods._pairs import Pairs, Sides
+from lmray.methods._preference import Pairs, Sides
 
 
 class Simpo(Pairs):

@@ -21,8 +21,8 @@ from lmray.on_ray.folder import in_folder
 from lmray.on_ray.placement import to_options
 from lmray.resources.cuda import device_for
 from lmray.scheduling.queue import to_needs
-from lmray.train.answerer import Answerer
-from lmray.train.plan import TrainPlan
+from lmray.train.planning.plan import TrainPlan
+from lmray.train.rollouts.worker import Answerer
 
 LOOK_S = 1.0
 TRIES = 3

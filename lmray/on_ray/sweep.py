@@ -38,7 +38,7 @@ from lmray.sweep.program import sweep as sweep_program
 from lmray.sweep.record import Trial, read_trials
 from lmray.sweep.search import Propose, Search
 from lmray.sweep.trials import Trials
-from lmray.train.plan import make_plan
+from lmray.train.planning.plan import make_plan
 
 
 @dataclass(frozen=True)

@@ -46,11 +46,11 @@ from lmray.runs.storage import Home, run_home
 from lmray.scheduling.queue import Needs, to_needs
 from lmray.storage.files import check_writable
 from lmray.train.group import join_process_group
-from lmray.train.hang import hang_error
-from lmray.train.identity import begun
-from lmray.train.plan import TrainPlan, make_plan
-from lmray.train.prepare import prepare_training
+from lmray.train.planning.identity import begun
+from lmray.train.planning.plan import TrainPlan, make_plan
+from lmray.train.planning.prepare import prepare_training
 from lmray.train.program import finished
+from lmray.train.watchdog import hang_error
 
 RAY_FOLDER = "ray-train"
 """In the run folder: what Ray Train writes for itself."""

@@ -39,7 +39,7 @@ from lmray.storage.files import read_json, write_json
 from lmray.storage.store import open_store
 from lmray.sweep.step import advance
 from lmray.train.model import free_memory
-from lmray.train.prepare import PreparedTraining, prepare_training, prepared_by
+from lmray.train.planning.prepare import PreparedTraining, prepare_training, prepared_by
 
 TRIAL_KEY = "trial"
 """In the config of a sweep's trial, beside its values: the name of its folder."""

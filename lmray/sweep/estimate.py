@@ -12,7 +12,7 @@ from lmray.job.space import every, with_values
 from lmray.resources.hardware import Machine
 from lmray.sweep.jobs import job_of
 from lmray.sweep.rungs import rung_after
-from lmray.train.plan import make_plan
+from lmray.train.planning.plan import make_plan
 
 MOST_PLANS = 8
 

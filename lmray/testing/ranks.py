@@ -22,7 +22,7 @@ from lmray.job import TrainJob
 from lmray.runs.storage import run_home
 from lmray.testing.listening import free_port
 from lmray.testing.pictures import draw_nothing
-from lmray.train import lookout
+from lmray.train import interrupts
 from lmray.train.group import torchrun_context
 from lmray.train.program import train
 
@@ -90,7 +90,7 @@ def _be(pipe: Connection) -> None:
     torch.set_num_threads(1)
     draw_nothing()
     os.fsync = lambda descriptor: None  # no test has its machine lose power
-    lookout.FIRST_LOOK_S = lookout.NEVER_S  # what is asked at a step is asked there, however long the step takes
+    interrupts.FIRST_LOOK_S = interrupts.NEVER_S  # what is asked at a step is asked there, however long the step takes
     while True:
         try:
             (rank, count, port), act, args = pipe.recv()

@@ -6,12 +6,12 @@ import itertools
 from collections.abc import Callable
 
 from lmray.heartbeat import PULSE
-from lmray.train import lookout
+from lmray.train import interrupts
 
 
 def look_everywhere() -> None:
     """From now on this process looks at every place, in every step."""
-    lookout.FIRST_LOOK_S = lookout.LOOK_S = 0.0
+    interrupts.FIRST_LOOK_S = interrupts.LOOK_S = 0.0
     PULSE.step = 0
 
 

@@ -242,5 +242,5 @@ def backend_for(device: str) -> str:
 
 
 def collective_timeout(step_timeout_s: float | None) -> timedelta:
-    """How long a collective of the model waits: longer than the watchdog (`lmray/train/hang.py`), which says more."""
+    """How long a collective of the model waits: longer than the watchdog (`lmray/train/watchdog.py`), which says more."""
     return timedelta(seconds=max(COLLECTIVE_TIMEOUT_S, (step_timeout_s or 0.0) + 60.0))

@@ -26,11 +26,11 @@ from lmray.models.precision import round_weights, stored_dtype
 from lmray.models.quiet import quiet
 from lmray.resources.hardware import map_large_tensors, release_heap
 from lmray.storage.files import replace_folder
-from lmray.train.plan import TrainPlan
-from lmray.train.plan_shape import adapter_of
+from lmray.train.model_hooks import layers_and_noise
+from lmray.train.planning.plan import TrainPlan
+from lmray.train.planning.prepare import PreparedTraining
+from lmray.train.planning.shape import adapter_of
 from lmray.train.policy import Policy
-from lmray.train.prepare import PreparedTraining
-from lmray.train.step import layers_and_noise
 
 NO_CHANGES: Changes = {}
 

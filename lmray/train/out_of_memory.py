@@ -26,11 +26,11 @@ from lmray.errors import CheckpointError, LmrayError, OutOfMemoryError
 from lmray.job import TrainJob
 from lmray.resources.hardware import is_out_of_memory, release_heap, this_machine
 from lmray.storage.files import write_json
-from lmray.train.memory import USABLE, largest_micro_batch
-from lmray.train.peak import peak_memory_bytes
-from lmray.train.plan import TrainPlan, make_plan
-from lmray.train.preflight import worker_memory
-from lmray.train.prepare import PreparedTraining
+from lmray.train.peak_memory import peak_memory_bytes
+from lmray.train.planning.memory import USABLE, largest_micro_batch
+from lmray.train.planning.plan import TrainPlan, make_plan
+from lmray.train.planning.preflight import worker_memory
+from lmray.train.planning.prepare import PreparedTraining
 from lmray.train.record import MEMORY
 from lmray.units import human_bytes
 

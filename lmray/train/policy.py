@@ -33,7 +33,7 @@ from lmray.models.rope import follows_length
 from lmray.optim.base import use_average
 from lmray.sharding.base import Placed
 from lmray.train.checkpoint import random_state, set_random_state
-from lmray.train.lookout import GivenUpError, passing
+from lmray.train.interrupts import GivenUpError, passing
 
 Around = Callable[[Batch], AbstractContextManager[object]]
 FUSED_MULTIPLE = 64

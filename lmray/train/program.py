@@ -33,21 +33,21 @@ from lmray.resources.hardware import Machine, keep_few_products
 from lmray.storage.files import read_json, write_atomic, write_json
 from lmray.storage.store import open_store
 from lmray.trackers.base import TrackedRun
-from lmray.train.disk import check_worker_disk
-from lmray.train.hang import set_aside, watched
-from lmray.train.identity import begun
-from lmray.train.lookout import now_and_then, passing
-from lmray.train.loop import Loop
+from lmray.train.interrupts import now_and_then, passing
+from lmray.train.local_round import Part
 from lmray.train.model import Learnt, base_model, free_memory, make_policy, measures_base_again
 from lmray.train.out_of_memory import MEASURING, noticing_shortage, with_smaller_batches
-from lmray.train.part import Part
-from lmray.train.plan import TrainPlan, make_plan
-from lmray.train.preflight import run_cost
-from lmray.train.prepare import PreparedTraining, prepare_training
+from lmray.train.planning.disk import check_worker_disk
+from lmray.train.planning.identity import begun
+from lmray.train.planning.plan import TrainPlan, make_plan
+from lmray.train.planning.preflight import run_cost
+from lmray.train.planning.prepare import PreparedTraining, prepare_training
+from lmray.train.planning.statistics import data_statistics
 from lmray.train.record import DATA, DIVERGED, JOB, PLAN, RESULT
-from lmray.train.report import write_report
-from lmray.train.statistics import data_statistics
+from lmray.train.reporting.report import write_report
 from lmray.train.tracking import Tracking
+from lmray.train.trainer import Loop
+from lmray.train.watchdog import set_aside, watched
 
 BASE = ("source", "revision", "digest", "rope_scaling", *RECORDED)
 """What an artifact says of the model it belongs to."""

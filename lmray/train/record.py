@@ -13,7 +13,7 @@ from lmray.errors import ArtifactError
 from lmray.evaluate.answers import Answer, read_answers
 from lmray.metrics.events import Attempt, metrics_of, read_attempts, read_events
 from lmray.storage.files import write_atomic
-from lmray.train.plan import TrainPlan
+from lmray.train.planning.plan import TrainPlan
 
 RESULT, PLAN, JOB, DATA, DIVERGED = "result.json", "plan.json", "job.yaml", "data.json", "diverged.json"
 MEMORY = "memory.json"
@@ -41,7 +41,7 @@ class Record:
     memory: Mapping[str, Any] | None = None
     """Where it ran out of memory, if it did; see `lmray.train.out_of_memory`."""
     asked: Sequence[Mapping[str, Any]] = ()
-    """Of the last round of a run that learns from its own answers, the questions; see `lmray.train.rounds`."""
+    """Of the last round of a run that learns from its own answers, the questions; see `lmray.train.rollouts.buffer`."""
 
     @property
     def name(self) -> str:

@@ -19,7 +19,7 @@ import lmray
 from lmray.cli.app import app
 from lmray.errors import LmrayError
 from lmray.job import KINDS
-from lmray.train.identity import PLACEMENT
+from lmray.train.planning.identity import PLACEMENT
 from tests.architecture.source import ROOT, files, name_of
 
 PAGES = [path for path in files() if path.suffix == ".md"]

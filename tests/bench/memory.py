@@ -24,8 +24,8 @@ from lmray.context import LocalContext
 from lmray.data.batching.batch import collate
 from lmray.job import load
 from lmray.train.model import make_policy
-from lmray.train.plan import make_plan
-from lmray.train.prepare import prepare_training
+from lmray.train.planning.plan import make_plan
+from lmray.train.planning.prepare import prepare_training
 
 ROOT = Path(__file__).resolve().parents[2]
 CONFIG = ROOT / "configs" / "train" / "demo.yaml"

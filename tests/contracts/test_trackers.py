@@ -17,7 +17,7 @@ from lmray.storage.store import run_folder
 from lmray.testing.jobs import run_here, tiny_job
 from lmray.testing.waiting import wait_until
 from lmray.trackers.base import TrackedRun
-from lmray.train import loop
+from lmray.train import trainer
 
 CONFIGS = {"tensorboard": "tensorboard", "mlflow": "mlflow", "wandb": {"name": "wandb", "mode": "offline"}}
 Seen = dict[str, list[tuple[int, float]]]
@@ -131,17 +131,17 @@ def test_killed_after_steps_that_were_not_saved_every_step_is_there_once(job, tm
     class Killed(BaseException):
         pass
 
-    one, real = job("killed"), loop.Loop._report
+    one, real = job("killed"), trainer.Loop._report
 
     def dying(self, step, metrics, *, save):
         real(self, step, metrics, save=False if step == 4 else save)
         if step == 5:
             raise Killed
 
-    monkeypatch.setattr(loop.Loop, "_report", dying)
+    monkeypatch.setattr(trainer.Loop, "_report", dying)
     with pytest.raises(Killed):
         run_here(one, tmp_path / "scratch")
-    monkeypatch.setattr(loop.Loop, "_report", real)
+    monkeypatch.setattr(trainer.Loop, "_report", real)
     assert [path.name for path in run_folder(one).glob("checkpoint-*")] == ["checkpoint-00000002"]
     check_is_all_there(one, run_here(one, tmp_path / "scratch"))
 

@@ -17,7 +17,7 @@ from lmray.runs.checkpoints import committed
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.ranks import outcomes, train_ranks
-from lmray.train import hang
+from lmray.train import watchdog as hang
 from lmray.train.group import torchrun_context
 from lmray.train.program import train
 

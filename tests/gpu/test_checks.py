@@ -14,7 +14,7 @@ import pytest
 import torch
 
 from lmray.data.batching.batch import collate
-from lmray.train import shares
+from lmray.train import micro_batches
 from tests.gpu.needs import missing
 
 HERE = Path(__file__).parent
@@ -43,7 +43,7 @@ def test_rows_whose_examples_see_each_other_fail(packing, monkeypatch):
         shape = batch.position_ids_BT.shape
         return replace(batch, position_ids_BT=torch.arange(shape[1]).expand(shape))
 
-    monkeypatch.setattr(shares, "collate", one_example)
+    monkeypatch.setattr(micro_batches, "collate", one_example)
     monkeypatch.setattr(check, "attentions", lambda place: ["sdpa"])
     with pytest.raises(AssertionError, match="sdpa: packed rows are not what they are alone"):
         check.check(place)

@@ -17,7 +17,7 @@ from lmray.models.exporting.export import export
 from lmray.models.kernels.lm_loss import supervised_loss
 from lmray.storage.store import open_store, run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
-from lmray.train.prepare import prepare_training
+from lmray.train.planning.prepare import prepare_training
 
 
 @pytest.fixture

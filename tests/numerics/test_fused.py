@@ -32,7 +32,7 @@ from lmray.ops.swiglu import swiglu
 from lmray.optim.adamw_torch import AdamwTorch
 from lmray.sharding.single import Single
 from lmray.testing.jobs import tiny_job
-from lmray.train.plan import make_plan
+from lmray.train.planning.plan import make_plan
 from lmray.train.policy import Policy
 
 TOLERANCE = {torch.float32: 1e-5, torch.bfloat16: 2e-2}

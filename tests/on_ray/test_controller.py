@@ -12,7 +12,7 @@ from ray.train.v2.api.data_parallel_trainer import DataParallelTrainer
 from lmray.on_ray.private import UNUSED_TRAIN_CALLBACKS
 from lmray.on_ray.train import _trainer, _work
 from lmray.testing.jobs import tiny_job
-from lmray.train.plan import make_plan
+from lmray.train.planning.plan import make_plan
 from tests.architecture.source import python
 
 HEAVY = {"torch", "transformers", "peft", "matplotlib", "scipy", "sklearn", "lmray.job"}

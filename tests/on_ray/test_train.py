@@ -33,7 +33,7 @@ from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.matrix import ADAPTERS, sharding, shared_by
 from lmray.testing.waiting import wait_until
-from lmray.train import hang
+from lmray.train import watchdog as hang
 from lmray.train.policy import Policy
 
 

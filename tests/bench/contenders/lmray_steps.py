@@ -17,8 +17,8 @@ from lmray.data.batching.batch import collate
 from lmray.job import TrainJob
 from lmray.models.loading.load import pad_token_id
 from lmray.train.model import make_policy
-from lmray.train.plan import make_plan
-from lmray.train.prepare import prepare_training
+from lmray.train.planning.plan import make_plan
+from lmray.train.planning.prepare import prepare_training
 
 
 def main() -> None:

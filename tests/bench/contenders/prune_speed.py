@@ -13,7 +13,7 @@ import time
 import torch
 from transformers import AutoModelForCausalLM
 
-from lmray.train.peak import peak_memory_bytes
+from lmray.train.peak_memory import peak_memory_bytes
 
 PREFILL, DECODE = 256, 64
 

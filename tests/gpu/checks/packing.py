@@ -8,7 +8,7 @@ from typing import Any
 
 from place import WORDS, Place, curve, plan_of
 
-from lmray.train.plan import make_plan
+from lmray.train.planning.plan import make_plan
 
 ALLOWED = {"float32": 1e-4, "bfloat16": 5e-3}
 """Relative difference. An attention that has the examples of a row see each other is off by 2e-2."""

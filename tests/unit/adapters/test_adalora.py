@@ -16,7 +16,7 @@ from lmray.errors import ConfigError
 from lmray.models.loading.load import load_model
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
-from lmray.train.plan import make_plan
+from lmray.train.planning.plan import make_plan
 
 SETTINGS = {"name": "adalora", "init_r": 6, "target_r": 3, "tinit": 2, "tfinal": 3, "deltaT": 1}
 LAYERS = 14

@@ -6,7 +6,7 @@ import pytest
 
 from lmray.errors import ConfigError
 from lmray.testing.jobs import run_here, tiny_job
-from lmray.train.plan import make_plan
+from lmray.train.planning.plan import make_plan
 
 
 @pytest.mark.parametrize(

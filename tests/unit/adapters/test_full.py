@@ -17,7 +17,7 @@ from lmray.models.precision import computing
 from lmray.storage.store import open_store, run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.tiny import tiny_model_folder
-from lmray.train.plan import make_plan
+from lmray.train.planning.plan import make_plan
 
 IDS = torch.tensor([[5, 6, 7, 8, 9]])
 

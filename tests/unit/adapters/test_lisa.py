@@ -18,10 +18,10 @@ from lmray.sharding.single import Single
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.tiny import tiny_model_folder
-from lmray.train.plan import make_plan
-from lmray.train.plan_steps import check_placed
+from lmray.train.planning.plan import make_plan
+from lmray.train.planning.prepare import prepare_training
+from lmray.train.planning.steps import check_placed
 from lmray.train.policy import Policy
-from lmray.train.prepare import prepare_training
 
 
 @pytest.fixture(scope="module")

@@ -22,8 +22,8 @@ from lmray.models.loading.sharded_load import open_weights
 from lmray.optim.adamw_torch import AdamwTorch
 from lmray.storage.store import open_store, run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
-from lmray.train import plan_steps
-from lmray.train.plan import make_plan
+from lmray.train.planning import steps
+from lmray.train.planning.plan import make_plan
 
 IDS = torch.tensor([[5, 6, 7, 8, 9]])
 SETTINGS = {"name": "lora", "r": 8, "init_lora_weights": "loftq"}
@@ -232,9 +232,9 @@ def test_the_plan_counts_the_rank_that_is_trained(job):
 
 @pytest.mark.usefixtures("_as_if_installed")
 def test_weights_that_cannot_be_read_one_by_one_are_told(job, monkeypatch):
-    real = plan_steps.check_start
+    real = steps.check_start
     monkeypatch.setattr(
-        "lmray.train.plan.check_start",
+        "lmray.train.planning.plan.check_start",
         lambda one, shape: real(one, shape.__class__(**shape.__dict__ | {"reads_whole": "`transformers` converts"})),
     )
     with pytest.raises(ConfigError, match="reads every weight as it was, and cannot: `transformers` converts"):

@@ -22,7 +22,7 @@ from lmray.sharding.single import Single
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.tiny import tiny_model_folder
-from lmray.train.plan import make_plan
+from lmray.train.planning.plan import make_plan
 from lmray.train.policy import Policy
 
 IDS = torch.tensor([[5, 6, 7, 8, 9]])

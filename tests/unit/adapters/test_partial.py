@@ -11,7 +11,7 @@ from lmray.adapters.partial import Partial
 from lmray.errors import ConfigError
 from lmray.models.loading.load import load_model
 from lmray.testing.jobs import run_here, tiny_job
-from lmray.train.plan import make_plan
+from lmray.train.planning.plan import make_plan
 
 
 @pytest.fixture

@@ -13,8 +13,8 @@ from lmray.data.batching.batch import collate
 from lmray.errors import ConfigError
 from lmray.models.kernels.lm_loss import supervised_loss
 from lmray.testing.jobs import curve, run_here, tiny_job
-from lmray.train.plan import make_plan
-from lmray.train.prepare import prepare_training
+from lmray.train.planning.plan import make_plan
+from lmray.train.planning.prepare import prepare_training
 
 
 @pytest.fixture(params=["prompt_tuning", "prefix_tuning"])

@@ -25,8 +25,8 @@ from lmray.ops.low_rank_mean import LowRank
 from lmray.resources.hardware import this_machine
 from lmray.storage.store import open_store, run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
-from lmray.train import plan
-from lmray.train.plan import make_plan
+from lmray.train.planning import plan
+from lmray.train.planning.plan import make_plan
 
 needs_library = pytest.mark.skipif(find_spec("bitsandbytes") is None, reason="needs bitsandbytes, of the extra `dev`")
 IDS = torch.tensor([[5, 6, 7, 8, 9]])

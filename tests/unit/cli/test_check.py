@@ -15,7 +15,7 @@ from lmray.storage.files import write_json
 from lmray.storage.store import open_store, run_folder
 from lmray.testing.jobs import write_jsonl
 from lmray.testing.tiny import tiny_adapter_folder
-from lmray.train.plan import make_plan
+from lmray.train.planning.plan import make_plan
 
 
 @pytest.fixture

@@ -67,7 +67,7 @@ FILES = {
 @pytest.fixture(autouse=True)
 def _quick(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    for module in ("lmray.train.draft", "lmray.resources.hardware"):
+    for module in ("lmray.train.scaffold", "lmray.resources.hardware"):
         monkeypatch.setattr(f"{module}.measure_flops", lambda *_, **__: 1e12)
 
 

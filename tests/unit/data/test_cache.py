@@ -16,7 +16,7 @@ from lmray.data.tokenization.tokenize import tokenise_all
 from lmray.errors import CapacityError, DataError
 from lmray.testing.jobs import tiny_job, tiny_rows, write_jsonl
 from lmray.testing.tiny import CHATML, tiny_tokenizer
-from lmray.train.prepare import prepare_training
+from lmray.train.planning.prepare import prepare_training
 
 RULES = Rules(max_length=100)
 

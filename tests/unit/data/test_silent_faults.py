@@ -19,7 +19,7 @@ from lmray.data.tokenization.tokenize import IGNORED, prompt_ids, tokenise, toke
 from lmray.errors import DataError
 from lmray.testing.jobs import run_here, tiny_job
 from lmray.testing.tiny import CHATML, tiny_tokenizer
-from lmray.train.plan import make_plan
+from lmray.train.planning.plan import make_plan
 
 EXAMPLE = Example(
     (

@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from lmray.federate.record import read_rounds
-from lmray.train import peak
+from lmray.train import peak_memory
 from lmray.train.model import free_memory
 
 MIB = 2**20
@@ -24,7 +24,7 @@ def test_a_site_that_takes_too_much_goes_on_with_smaller_passes_and_learns_the_s
     def held_bytes(device):
         return 2 * MIB if (folder / "left").is_dir() and not (folder / "memory.json").is_file() else 0
 
-    monkeypatch.setattr(peak, "_held_bytes", held_bytes)
+    monkeypatch.setattr(peak_memory, "_held_bytes", held_bytes)
     free, held = (
         read_rounds(Path(run(make(count=2, name=name, send_dtype="float32"), held=limits)[0].run))
         for name, limits in (("free", {}), ("held", {"site1": MIB}))
@@ -47,12 +47,12 @@ def test_a_site_whose_memory_takes_no_row_is_named_and_the_others_go_on(make, ru
 def test_tensors_count_and_mapped_files_do_not(tmp_path):
     (tmp_path / "weights").write_bytes(bytes(128 * MIB))
     free_memory()
-    most = peak._held_bytes("cpu") + 64 * MIB
+    most = peak_memory._held_bytes("cpu") + 64 * MIB
     with open(tmp_path / "weights", "rb") as file, mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) as weights:
         assert weights.find(b"x") == -1  # reads all of it
-        peak.check_memory(most, "cpu")
+        peak_memory.check_memory(most, "cpu")
     tensor = torch.ones(128 * MIB, dtype=torch.uint8)
     with pytest.raises(MemoryError, match="`memory_gb` allows"):
-        peak.check_memory(most, "cpu")
+        peak_memory.check_memory(most, "cpu")
     del tensor
-    peak.check_memory(most, "cpu")
+    peak_memory.check_memory(most, "cpu")

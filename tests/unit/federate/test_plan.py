@@ -21,7 +21,7 @@ from lmray.federate.standing import asked
 from lmray.job import Planning
 from lmray.models.loading import quantization
 from lmray.ops.low_rank_mean import LowRank
-from lmray.train.plan import make_plan
+from lmray.train.planning.plan import make_plan
 from tests.unit.federate.conftest import MACHINE
 
 

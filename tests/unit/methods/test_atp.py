@@ -34,10 +34,10 @@ from lmray.storage.store import run_folder as folder_of
 from lmray.testing.jobs import curve, run_here, tiny_rows, write_jsonl
 from lmray.testing.kills import Killed, file_operations
 from lmray.testing.tiny import tiny_model_folder
-from lmray.train.memory import PlannedRows, bytes_per_row, memory_parts, searched_at_once
-from lmray.train.plan import make_plan
+from lmray.train.planning.memory import PlannedRows, bytes_per_row, memory_parts, searched_at_once
+from lmray.train.planning.plan import make_plan
+from lmray.train.planning.prepare import prepare_training
 from lmray.train.policy import Policy
-from lmray.train.prepare import prepare_training
 
 FEWER = {"method__layers": 1, "method__remaining": 0.4}
 

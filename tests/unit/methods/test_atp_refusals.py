@@ -20,7 +20,7 @@ from lmray.errors import ConfigError
 from lmray.methods.atp import Atp
 from lmray.pruning.masks import Budget
 from lmray.pruning.structure import structure_of
-from lmray.train.plan import make_plan
+from lmray.train.planning.plan import make_plan
 
 REFUSED: dict[str, tuple[dict[str, Any], str, str]] = {
     "a share above one": ({"method__remaining": 1.2}, "method.remaining", "than 0 and less than or equal to 1"),

@@ -16,7 +16,7 @@ from lmray.methods.raft import Raft
 from lmray.rewards.regex import Regex
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, write_jsonl
-from lmray.train.plan import make_plan
+from lmray.train.planning.plan import make_plan
 
 REWARDS = [[1.0, 0.0, 0.5, 0.0], [0.0, 0.0, 0.0, 0.0], [0.1, 0.1, 0.1, 0.1]]
 GIVEN = {"rewards": (Regex(pattern="a"),), "num_generations": 4}

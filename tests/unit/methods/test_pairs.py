@@ -11,7 +11,7 @@ from lmray.adapters.lora import Lora
 from lmray.data.batching.batch import collate
 from lmray.data.tokenization.table import Tokenised
 from lmray.errors import ConfigError, DataError
-from lmray.methods._pairs import Sides
+from lmray.methods._preference import Sides
 from lmray.methods.dpo import Dpo
 from lmray.methods.kto import Kto
 from lmray.methods.orpo import Orpo
@@ -19,7 +19,7 @@ from lmray.methods.simpo import Simpo
 from lmray.models.loading.load import load_model
 from lmray.sharding.single import Single
 from lmray.testing.jobs import curve, run_here, tiny_job, write_jsonl
-from lmray.train.plan import make_plan
+from lmray.train.planning.plan import make_plan
 from lmray.train.policy import Policy
 
 LEARNED, BEFORE, TOKENS = [(-12.0, -9.0), (-3.0, -14.0)], [(-14.0, -8.0), (-4.0, -4.0)], [(6, 3), (2, 7)]

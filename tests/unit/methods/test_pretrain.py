@@ -15,8 +15,8 @@ from lmray.methods.pretrain import Pretrain
 from lmray.models.loading.load import load_model
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl
-from lmray.train.plan import make_plan
-from lmray.train.prepare import prepare_training
+from lmray.train.planning.plan import make_plan
+from lmray.train.planning.prepare import prepare_training
 
 IROHA = "色は匂へど散りぬるを我が世誰ぞ常ならむ有為の奥山今日越えて浅き夢見じ酔ひもせず。"
 

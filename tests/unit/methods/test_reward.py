@@ -20,7 +20,7 @@ from lmray.rewards.base import Answered
 from lmray.rewards.model import Model
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
-from lmray.train.plan import make_plan
+from lmray.train.planning.plan import make_plan
 
 
 @pytest.fixture

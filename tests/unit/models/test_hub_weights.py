@@ -28,7 +28,7 @@ from lmray.storage.files import sha256_file, sha256_json
 from lmray.storage.store import open_store
 from lmray.testing.jobs import run_here, tiny_job, tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_tokenizer
-from lmray.train.plan import make_plan
+from lmray.train.planning.plan import make_plan
 from tests.unit.models.hub import standing_in
 
 REPO = "acme/sharded"

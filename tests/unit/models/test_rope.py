@@ -29,7 +29,7 @@ from lmray.serve.prepare import prepare_endpoint
 from lmray.storage.store import open_store
 from lmray.testing.jobs import run_here, tiny_job
 from lmray.testing.tiny import tiny_config, tiny_model_folder
-from lmray.train.plan import make_plan
+from lmray.train.planning.plan import make_plan
 
 POSITIONS, FACTOR = 64, 4.0
 TYPES = {

@@ -23,7 +23,7 @@ from lmray.models.rope import RopeScaling, num_positions
 from lmray.models.rope_by_example import example_lengths, follow_examples
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.tiny import tiny_config, tiny_model_folder
-from lmray.train.plan import make_plan
+from lmray.train.planning.plan import make_plan
 
 ORIGINAL, SCALING = 16, RopeScaling(rope_type="dynamic", factor=4.0)
 LENGTHS = (60, 5, 23, 16, 17, 40, 9, 33)

@@ -17,7 +17,7 @@ from lmray.models.precision import computing, resolve_dtype
 from lmray.storage.store import open_store
 from lmray.testing.jobs import tiny_job
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
-from lmray.train.plan import make_plan
+from lmray.train.planning.plan import make_plan
 
 
 def test_a_folder_is_found_and_its_digest_follows_the_weights(tiny_model, tmp_path):

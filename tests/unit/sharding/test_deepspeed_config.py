@@ -13,7 +13,7 @@ from lmray.errors import CapacityError, ConfigError
 from lmray.sharding._deepspeed_config import MAX_BUCKET, check_config, engine_config, job_says
 from lmray.sharding.deepspeed import Deepspeed
 from lmray.testing.jobs import tiny_job
-from lmray.train.plan import make_plan
+from lmray.train.planning.plan import make_plan
 
 TRAIN = {
     "per_device_train_batch_size": 4,

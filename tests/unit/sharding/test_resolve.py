@@ -18,9 +18,9 @@ from lmray.sharding.deepspeed import Deepspeed
 from lmray.sharding.fsdp2 import Fsdp2
 from lmray.sharding.single import Single
 from lmray.testing.jobs import tiny_job
-from lmray.train import plan
-from lmray.train.memory import PlannedRows, memory_parts
-from lmray.train.plan import make_plan
+from lmray.train.planning import plan
+from lmray.train.planning.memory import PlannedRows, memory_parts
+from lmray.train.planning.plan import make_plan
 
 
 @pytest.fixture

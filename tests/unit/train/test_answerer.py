@@ -6,7 +6,7 @@ import pytest
 
 from lmray.context import LocalContext
 from lmray.testing.jobs import curve, run_here, tiny_job
-from lmray.train.answerer import Answerer
+from lmray.train.rollouts.worker import Answerer
 
 
 def test_who_answers_changes_nothing(tiny_model, tiny_data, tmp_path, monkeypatch):

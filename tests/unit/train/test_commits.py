@@ -23,10 +23,10 @@ from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.kills import Killed, file_operations
 from lmray.testing.waiting import wait_until
-from lmray.train import loop as loops
 from lmray.train import program
+from lmray.train import trainer as loops
 from lmray.train.checkpoint import Progress, save_checkpoint
-from lmray.train.commits import Commits, Snapshot
+from lmray.train.checkpoint_writer import Commits, Snapshot
 from lmray.train.policy import Policy, StepReport
 
 LONG_S = 60.0

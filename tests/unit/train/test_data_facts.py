@@ -5,8 +5,8 @@ import pytest
 from lmray.data.tokenization.table import IGNORED, Table, Tokenised
 from lmray.data.tokenization.tokenize import TokenisedData
 from lmray.testing.jobs import tiny_job, write_jsonl
-from lmray.train.data_facts import data_facts, data_warnings, preview, visible
-from lmray.train.prepare import prepare_training
+from lmray.train.planning.data_facts import data_facts, data_warnings, preview, visible
+from lmray.train.planning.prepare import prepare_training
 
 
 @pytest.fixture

@@ -10,8 +10,8 @@ from lmray.job import load
 from lmray.storage.files import write_json
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import write_jsonl
-from lmray.train.draft import draft_train, held_out_share, length_for, name_of, steps_of
-from lmray.train.plan import make_plan
+from lmray.train.planning.plan import make_plan
+from lmray.train.scaffold import draft_train, held_out_share, length_for, name_of, steps_of
 
 
 @pytest.mark.parametrize(

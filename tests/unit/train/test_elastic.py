@@ -13,8 +13,8 @@ from lmray.runs.checkpoints import committed
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.train.checkpoint import _set_random_state
-from lmray.train.plan import make_plan
-from lmray.train.preflight import check_resources, preflight
+from lmray.train.planning.plan import make_plan
+from lmray.train.planning.preflight import check_resources, preflight
 from lmray.train.program import train
 
 GIB = 2**30

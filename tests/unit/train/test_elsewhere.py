@@ -15,9 +15,9 @@ from lmray.resources.hardware import Machine, described
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import run_here, tiny_job
 from lmray.train import program
-from lmray.train.identity import begun
-from lmray.train.plan import make_plan
-from lmray.train.prepare import prepare_training
+from lmray.train.planning.identity import begun
+from lmray.train.planning.plan import make_plan
+from lmray.train.planning.prepare import prepare_training
 
 GIB = 2**30
 A100 = Machine("a100-1", 16, 1, 256 * GIB, 80 * GIB, gpu_bfloat16=True, libraries=("bitsandbytes",))

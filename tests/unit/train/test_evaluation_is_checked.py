@@ -6,7 +6,7 @@ import pytest
 
 from lmray.errors import DataError
 from lmray.testing.jobs import tiny_job
-from lmray.train.prepare import prepare_training
+from lmray.train.planning.prepare import prepare_training
 
 
 def test_a_task_that_the_held_out_data_does_not_fit_stops_a_job_before_it_trains(tiny_model, tiny_data, tmp_path):

@@ -18,11 +18,11 @@ from lmray.models.kernels.length_buckets import eighths
 from lmray.models.loading.load import pad_token_id
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
-from lmray.train import loop as loops
-from lmray.train import shares
-from lmray.train.feed import Feed
+from lmray.train import micro_batches
+from lmray.train import trainer as loops
+from lmray.train.planning.prepare import prepare_training
 from lmray.train.policy import Policy
-from lmray.train.prepare import prepare_training
+from lmray.train.prefetch import Feed
 
 LONG_S = 60.0
 """What never happens has not happened by then."""
@@ -178,7 +178,7 @@ def test_rows_that_cannot_be_read_end_the_run_in_the_step_that_needs_them(job, t
 
     one = job()
     with monkeypatch.context() as patch, pytest.raises(DataError, match="cannot be read"):
-        patch.setattr(shares, "collate", at_step(4, collate, unreadable))
+        patch.setattr(micro_batches, "collate", at_step(4, collate, unreadable))
         run_here(one, tmp_path / "scratch")
     assert len(curve(one)) == 3 and own_threads() == []
     straight = job(name="straight")

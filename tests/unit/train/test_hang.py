@@ -16,7 +16,8 @@ from lmray.storage.retry import Patience
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import run_here, tiny_job
 from lmray.train.group import collective_timeout
-from lmray.train.hang import (
+from lmray.train.planning.plan import make_plan
+from lmray.train.watchdog import (
     GRACE_S,
     HUNG,
     LONGEST_LOOK_S,
@@ -27,7 +28,6 @@ from lmray.train.hang import (
     stacks,
     watched,
 )
-from lmray.train.plan import make_plan
 
 TIMEOUT_S = 20.0
 

@@ -15,7 +15,7 @@ from lmray.models.loading.source import find_model
 from lmray.storage.store import open_store, run_folder
 from lmray.testing.jobs import run_here, tiny_job
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
-from lmray.train.plan import make_plan
+from lmray.train.planning.plan import make_plan
 
 
 class Norms(Adapter):

@@ -15,7 +15,7 @@ from lmray.resources.hardware import Machine
 from lmray.sweep.estimate import largest_trial
 from lmray.testing.jobs import tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_tokenizer
-from lmray.train.plan import make_plan
+from lmray.train.planning.plan import make_plan
 
 GIB = 2**30
 NODE = Machine("node", 96, 4, 900 * GIB, 80 * GIB, gpu_bfloat16=True)

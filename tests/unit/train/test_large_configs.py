@@ -22,8 +22,8 @@ from lmray.serve.plan import check_out
 from lmray.serve.prepare import prepare_endpoint
 from lmray.testing.jobs import write_jsonl
 from lmray.testing.tiny import tiny_tokenizer
-from lmray.train.plan import make_plan
-from lmray.train.preflight import check_weights, preflight
+from lmray.train.planning.plan import make_plan
+from lmray.train.planning.preflight import check_weights, preflight
 from tests.unit.models.hub import standing_in
 
 pytestmark = pytest.mark.slow

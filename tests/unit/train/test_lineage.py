@@ -12,10 +12,10 @@ from lmray.metrics.events import read_events
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.kills import Killed
-from lmray.train.loop import Loop
+from lmray.train.micro_batches import Shares
 from lmray.train.record import read_record
-from lmray.train.report import write_report
-from lmray.train.shares import Shares
+from lmray.train.reporting.report import write_report
+from lmray.train.trainer import Loop
 
 
 @pytest.fixture(params=[False, True], ids=["between steps", "beside steps"])

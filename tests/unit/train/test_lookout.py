@@ -15,8 +15,8 @@ from lmray.runs.checkpoints import committed
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.stops import look_everywhere, within
-from lmray.train import lookout
-from lmray.train.lookout import GivenUpError, Lookout
+from lmray.train import interrupts
+from lmray.train.interrupts import GivenUpError, Lookout
 from lmray.train.program import train
 
 
@@ -33,7 +33,7 @@ def job(tiny_model, tiny_data, tmp_path):
 def looks(monkeypatch):
     """At every place."""
     for name in ("FIRST_LOOK_S", "LOOK_S"):
-        monkeypatch.setattr(lookout, name, getattr(lookout, name))
+        monkeypatch.setattr(interrupts, name, getattr(interrupts, name))
     look_everywhere()
 
 
@@ -142,7 +142,7 @@ def test_a_notice_within_a_long_step_saves_the_one_before_and_the_step_is_taken_
 
 @pytest.fixture
 def places(monkeypatch, tmp_path):
-    monkeypatch.setattr(lookout, "FIRST_LOOK_S", 2.0)
+    monkeypatch.setattr(interrupts, "FIRST_LOOK_S", 2.0)
     return lambda **wishes: Places(tmp_path, wishes)
 
 

@@ -24,7 +24,14 @@ from lmray.pruning.structure import structure_of
 from lmray.sharding.deepspeed import Deepspeed
 from lmray.sharding.fsdp2 import Fsdp2
 from lmray.testing.tiny import tiny_model_folder
-from lmray.train.memory import PlannedRows, bytes_per_row, kept_bytes, largest_micro_batch, memory_parts, worst_rows
+from lmray.train.planning.memory import (
+    PlannedRows,
+    bytes_per_row,
+    kept_bytes,
+    largest_micro_batch,
+    memory_parts,
+    worst_rows,
+)
 
 
 def example(length: int, supervised: int = 4) -> Tokenised:

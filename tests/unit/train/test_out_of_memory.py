@@ -21,8 +21,8 @@ from lmray.resources.hardware import is_out_of_memory
 from lmray.storage.retry import Patience
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
-from lmray.train import loop as loops
 from lmray.train import model, out_of_memory, program
+from lmray.train import trainer as loops
 from lmray.train.out_of_memory import (
     RanOutError,
     fitting,
@@ -30,9 +30,9 @@ from lmray.train.out_of_memory import (
     planned_bytes,
     smaller_micro_batch,
 )
-from lmray.train.plan import make_plan
+from lmray.train.planning.plan import make_plan
+from lmray.train.planning.prepare import prepare_training
 from lmray.train.policy import Policy
-from lmray.train.prepare import prepare_training
 
 HALVE = {"resources": {"on_oom": "halve"}}
 

@@ -17,7 +17,7 @@ from lmray.testing.flash_attention import flash_attention_here
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.train import model as models
 from lmray.train import program
-from lmray.train.plan import make_plan
+from lmray.train.planning.plan import make_plan
 
 GIB = 2**30
 FLASH = "flash_attention_2"

@@ -7,9 +7,9 @@ from lmray.job import Resources
 from lmray.models.shape import read_shape
 from lmray.resources.hardware import Machine
 from lmray.testing.jobs import run_here, tiny_job
-from lmray.train.duration import forward_flops, seconds, step_flops
-from lmray.train.plan import make_plan
-from lmray.train.preflight import check_resources, preflight, raise_all, run_cost, worker_memory
+from lmray.train.planning.duration import forward_flops, seconds, step_flops
+from lmray.train.planning.plan import make_plan
+from lmray.train.planning.preflight import check_resources, preflight, raise_all, run_cost, worker_memory
 
 GIB = 2**30
 BIG = Machine("big", 8, 2, 64 * GIB, 80 * GIB)

@@ -10,9 +10,9 @@ from lmray.data.examples import Examples
 from lmray.errors import ArtifactError, ConfigError, DataError
 from lmray.models.loading.load import embedding_rows, stop_token_ids_in
 from lmray.testing.jobs import tiny_job, write_jsonl
-from lmray.train import prepare as module
-from lmray.train.plan import make_plan
-from lmray.train.prepare import prepare_training
+from lmray.train.planning import prepare as module
+from lmray.train.planning.plan import make_plan
+from lmray.train.planning.prepare import prepare_training
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from lmray.storage.store import open_store, run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_model_folder
 from lmray.train import program
-from lmray.train.plan import make_plan
+from lmray.train.planning.plan import make_plan
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ import pytest
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import run_here, tiny_job, write_jsonl
 from lmray.testing.pruned import made_up_events, made_up_masks
-from lmray.train.report import write_report
+from lmray.train.reporting.report import write_report
 
 pytestmark = pytest.mark.draws
 

@@ -16,11 +16,11 @@ from lmray.metrics.names import metric
 from lmray.metrics.plots import plot_metric, series, tokens_at
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import run_here, tiny_job, tiny_rows, write_jsonl
-from lmray.train import loop as loops
-from lmray.train.prepare import prepare_training
+from lmray.train import trainer as loops
+from lmray.train.planning.prepare import prepare_training
+from lmray.train.planning.statistics import data_statistics, histogram, spans
 from lmray.train.record import read_record
-from lmray.train.report import _rows, before_and_after, write_report
-from lmray.train.statistics import data_statistics, histogram, spans
+from lmray.train.reporting.report import _rows, before_and_after, write_report
 
 pytestmark = pytest.mark.draws
 

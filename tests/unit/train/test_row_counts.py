@@ -14,8 +14,8 @@ from lmray.components import METHODS
 from lmray.errors import DataError
 from lmray.testing.jobs import tiny_job, tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_model_folder
-from lmray.train.plan import make_plan
-from lmray.train.prepare import prepare_training
+from lmray.train.planning.plan import make_plan
+from lmray.train.planning.prepare import prepare_training
 
 SETTINGS = {"grpo": {"rewards": [{"name": "regex", "pattern": "a"}]}, "atp": {"remaining": 0.9}}
 SETTINGS["raft"] = SETTINGS["grpo"]

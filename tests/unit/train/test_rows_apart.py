@@ -15,9 +15,9 @@ from lmray.job import EvaluateJob
 from lmray.models.kernels.packing_support import read_apart
 from lmray.testing.jobs import tiny_job
 from lmray.testing.tiny import tiny_config, tiny_tokenizer
-from lmray.train.plan import make_plan
-from lmray.train.plan_kernels import check_apart
-from lmray.train.prepare import prepare_training
+from lmray.train.planning.kernels import check_apart
+from lmray.train.planning.plan import make_plan
+from lmray.train.planning.prepare import prepare_training
 
 
 @pytest.fixture(scope="module")

@@ -22,10 +22,10 @@ from lmray.models.loading.load import load_model
 from lmray.models.shape import read_shape
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.tiny import tiny_model_folder
-from lmray.train.memory import PlannedRows, kept_bytes
-from lmray.train.plan import make_plan
-from lmray.train.plan_steps import check_layers
-from lmray.train.step import layers_and_noise
+from lmray.train.model_hooks import layers_and_noise
+from lmray.train.planning.memory import PlannedRows, kept_bytes
+from lmray.train.planning.plan import make_plan
+from lmray.train.planning.steps import check_layers
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.trackers import base
 from lmray.trackers.tensorboard import Tensorboard
 from lmray.train import tracking
-from lmray.train.plan import make_plan
+from lmray.train.planning.plan import make_plan
 
 
 @pytest.fixture

@@ -15,10 +15,10 @@ from lmray.metrics.events import read_events
 from lmray.runs import checkpoints
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
-from lmray.train import loop as loops
-from lmray.train.plan import make_plan
+from lmray.train import trainer as loops
+from lmray.train.loss_monitor import DIVERGED_STEPS, MIN_WINDOW_STEPS, WINDOW_STEPS, Watch
+from lmray.train.planning.plan import make_plan
 from lmray.train.policy import Policy, StepReport
-from lmray.train.watch import DIVERGED_STEPS, MIN_WINDOW_STEPS, WINDOW_STEPS, Watch
 
 REAL_STEP = Policy.step
 

@@ -18,14 +18,16 @@ from lmray.models.shape import ModelShape
 from lmray.resources.capacity import workers_on
 from lmray.resources.hardware import Machine, described, this_machine
 from lmray.sharding.base import Sharding
-from lmray.train.data_facts import data_facts, data_warnings, describe_unread, find_unused_columns
-from lmray.train.disk import describe_disk, estimate_disk
-from lmray.train.duration import forward_flops, step_flops
-from lmray.train.identity import identity_of
-from lmray.train.memory import PlannedRows, bytes_per_row, memory_parts, process_bytes, worst_rows
-from lmray.train.plan_kernels import attention_of, kernels_of
-from lmray.train.plan_shape import shape_of
-from lmray.train.plan_steps import (
+from lmray.train.planning.data_facts import data_facts, data_warnings, describe_unread, find_unused_columns
+from lmray.train.planning.disk import describe_disk, estimate_disk
+from lmray.train.planning.duration import forward_flops, step_flops
+from lmray.train.planning.identity import identity_of
+from lmray.train.planning.kernels import attention_of, kernels_of
+from lmray.train.planning.memory import PlannedRows, bytes_per_row, memory_parts, process_bytes, worst_rows
+from lmray.train.planning.prepare import PreparedTraining, prepare_training
+from lmray.train.planning.row_counts import describe_rows
+from lmray.train.planning.shape import shape_of
+from lmray.train.planning.steps import (
     chat_reason,
     check_evaluation_fits,
     check_goes_on,
@@ -40,8 +42,6 @@ from lmray.train.plan_steps import (
     sharding_of,
     step_reasons,
 )
-from lmray.train.prepare import PreparedTraining, prepare_training
-from lmray.train.row_counts import describe_rows
 from lmray.units import human_bytes, human_count
 
 BEGAN = "as the run began"
@@ -89,7 +89,7 @@ class TrainPlan:
 
     @property
     def disk_bytes(self) -> Mapping[str, int]:
-        """See `lmray.train.disk.estimate_disk`; empty in plans of earlier versions. It lies in `model` because those
+        """See `lmray.train.planning.disk.estimate_disk`; empty in plans of earlier versions. It lies in `model` because those
         versions cannot read a plan with a field that they do not know."""
         return self.model.get("disk_bytes", {})
 
@@ -193,7 +193,7 @@ def make_plan(
     before: Mapping[str, Any] | None = None,
 ) -> TrainPlan:
     """The plan of `job` on `machines`, by default this one; reads model config and data, loads no weights. `before`:
-    what the run began with (`lmray.train.identity.begun`). Raises what `prepare` raises, and ConfigError or
+    what the run began with (`lmray.train.planning.identity.begun`). Raises what `prepare` raises, and ConfigError or
     CapacityError for what does not fit."""
     for tracker in job.report_to:
         tracker.check()

@@ -14,7 +14,7 @@ from lmray.models.shape import WIDTH, ModelShape
 from lmray.resources.hardware import Machine, worker_memory
 from lmray.sharding.base import Need, Sharding
 from lmray.sharding.ddp import Ddp
-from lmray.train.memory import USABLE, PlannedRows, memory_parts
+from lmray.train.planning.memory import USABLE, PlannedRows, memory_parts
 from lmray.units import human_bytes
 
 QUANTISED = {

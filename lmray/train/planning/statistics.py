@@ -11,7 +11,7 @@ import numpy as np
 from lmray.data.caching.row_locations import NO_ROW
 from lmray.data.tokenization.table import Table
 from lmray.storage.files import sha256_json
-from lmray.train.prepare import PreparedTraining
+from lmray.train.planning.prepare import PreparedTraining
 
 NUM_BINS = 20
 MAX_NAMED = 100_000

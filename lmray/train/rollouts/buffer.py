@@ -31,12 +31,12 @@ from lmray.data.tokenization.table import IGNORED, Tokenised
 from lmray.evaluate.answers import sample_evenly
 from lmray.job import TrainJob
 from lmray.storage.files import sha256_json, write_atomic
-from lmray.train.asker import Answers, Asker
-from lmray.train.plan import TrainPlan
+from lmray.train.micro_batches import Shares
+from lmray.train.planning.plan import TrainPlan
+from lmray.train.planning.prepare import PreparedTraining
 from lmray.train.policy import Policy
-from lmray.train.prepare import PreparedTraining
 from lmray.train.record import ROUNDS
-from lmray.train.shares import Shares
+from lmray.train.rollouts.collector import Answers, Asker
 
 HELD_OUT = 4
 """Answers to each held-out question."""

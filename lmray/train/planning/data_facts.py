@@ -17,7 +17,7 @@ from lmray.data.chat.template import leaves_out_names
 from lmray.data.tokenization.table import IGNORED, Table, Tokenised
 from lmray.data.unused_columns import LIKELY_INPUT
 from lmray.job import TrainJob
-from lmray.train.prepare import PreparedTraining
+from lmray.train.planning.prepare import PreparedTraining
 
 PERCENTILES = {"tokens_median": 50, "tokens_p90": 90, "tokens_p95": 95, "tokens_p99": 99, "tokens_max": 100}
 MANY_DROPPED = 0.05

@@ -10,7 +10,7 @@ from lmray.job import TrainJob
 from lmray.models.kernels.packing_support import FLASH
 from lmray.models.shape import ModelShape, read_shape
 from lmray.storage.files import sha256_json
-from lmray.train.prepare import PreparedTraining
+from lmray.train.planning.prepare import PreparedTraining
 
 _KNOWN: dict[str, ModelShape] = {}
 """By a digest of all that decides them, those of this process: building a model takes a second."""

@@ -23,7 +23,7 @@ from lmray.methods.base import Asking
 from lmray.models.loading.load import stop_token_ids
 from lmray.rewards.base import Answered
 from lmray.storage.files import sha256_json
-from lmray.train.lookout import GivenUpError, now_and_then
+from lmray.train.interrupts import GivenUpError, now_and_then
 from lmray.train.policy import Policy
 
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 from lmray.models.lora_delta import Changes
 from lmray.storage.files import move_folder, temporary_beside
-from lmray.train.loop import Loop
-from lmray.train.peak import check_memory
+from lmray.train.peak_memory import check_memory
+from lmray.train.trainer import Loop
 
 STATE = "state"
 """Beside the adapter that a part leaves: what its optimizer knows."""

@@ -12,7 +12,7 @@ from lmray.job import TrainJob
 from lmray.runs.archive import HINT
 from lmray.runs.resume_check import check_same_plan
 from lmray.storage.files import read_json, sha256_json
-from lmray.train.prepare import PreparedTraining
+from lmray.train.planning.prepare import PreparedTraining
 
 PLACEMENT = ("name", "storage", "sharding", "resources", "output", "report_to")
 """Fields of a job that are not part of what it computes."""

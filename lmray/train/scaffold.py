@@ -33,11 +33,11 @@ from lmray.models.loading.source import FoundModel, find_model
 from lmray.models.rope import num_positions
 from lmray.resources.hardware import measure_flops, this_machine
 from lmray.storage.store import run_folder
-from lmray.train.data_facts import describe_unread
-from lmray.train.identity import begun
-from lmray.train.plan import TrainPlan, make_plan
-from lmray.train.preflight import Preflight, preflight
-from lmray.train.prepare import PreparedTraining, prepare_training
+from lmray.train.planning.data_facts import describe_unread
+from lmray.train.planning.identity import begun
+from lmray.train.planning.plan import TrainPlan, make_plan
+from lmray.train.planning.preflight import Preflight, preflight
+from lmray.train.planning.prepare import PreparedTraining, prepare_training
 from lmray.units import human_seconds
 
 HEAD = """\

@@ -19,7 +19,7 @@ from lmray.metrics.page import Cell, heading, number, page, paragraph, picture, 
 from lmray.metrics.plots import Curve, plot_comparison, series
 from lmray.storage.files import write_atomic
 from lmray.train.record import Record
-from lmray.train.report import MAX_ANSWERS, shown
+from lmray.train.reporting.report import MAX_ANSWERS, shown
 
 NOT_COMPARED = ("name", "storage")
 

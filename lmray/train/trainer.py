@@ -26,20 +26,20 @@ from lmray.models.loading.load import pad_token_id
 from lmray.schedules.base import learning_rate
 from lmray.storage.files import write_json
 from lmray.train.checkpoint import Progress, Write, load_checkpoint, save_checkpoint, save_weights
-from lmray.train.commits import Commits, Snapshot, best_folder
-from lmray.train.feed import Feed, OnDemand
-from lmray.train.lookout import GivenUpError, Lookout
-from lmray.train.memory import searched_at_once
+from lmray.train.checkpoint_writer import Commits, Snapshot, best_folder
+from lmray.train.interrupts import GivenUpError, Lookout
+from lmray.train.loss_monitor import Watch
+from lmray.train.micro_batches import Rows, Shares
 from lmray.train.model import measures_base_again
 from lmray.train.out_of_memory import noticing_shortage
-from lmray.train.peak import peak_memory_bytes
-from lmray.train.plan import TrainPlan, epoch_samples
+from lmray.train.peak_memory import peak_memory_bytes
+from lmray.train.planning.memory import searched_at_once
+from lmray.train.planning.plan import TrainPlan, epoch_samples
+from lmray.train.planning.prepare import PreparedTraining
 from lmray.train.policy import Policy, Share, StepReport
-from lmray.train.prepare import PreparedTraining
+from lmray.train.prefetch import Feed, OnDemand
 from lmray.train.record import DIVERGED, add_line
-from lmray.train.rounds import Rounds
-from lmray.train.shares import Rows, Shares
-from lmray.train.watch import Watch
+from lmray.train.rollouts.buffer import Rounds
 
 SEARCH = 2**32
 """Above all seeds: search rows come in an order of their own."""

@@ -34,8 +34,8 @@ from lmray.models.loading.quantization import check_unquantised
 from lmray.models.loading.source import FoundModel, model_of
 from lmray.models.rope import check_positions, follows_length
 from lmray.storage.files import sha256_json
-from lmray.train.plan_kernels import check_apart
-from lmray.train.row_counts import count_rows
+from lmray.train.planning.kernels import check_apart
+from lmray.train.planning.row_counts import count_rows
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -63,7 +63,7 @@ class PreparedTraining:
     apart: Apart = field(default_factory=Apart)
     """What keeps the examples of a row apart in the model."""
     row_counts: Mapping[str, Any] = field(default_factory=dict)
-    """See `lmray.train.row_counts.count_rows`."""
+    """See `lmray.train.planning.row_counts.count_rows`."""
 
     @cached_property
     def digest(self) -> str:

@@ -18,8 +18,8 @@ from lmray.metrics.plots import SMALL, plot_lengths, plot_losses, plot_metric
 from lmray.metrics.pruning_plots import freeze_step, plot_kept, plot_search
 from lmray.storage.files import write_atomic
 from lmray.train.out_of_memory import shortage_text
+from lmray.train.planning.statistics import MAX_FILES
 from lmray.train.record import DATA, Record, read_record
-from lmray.train.statistics import MAX_FILES
 from lmray.units import human_bytes, human_count, human_seconds
 
 MAX_ANSWERS = 8

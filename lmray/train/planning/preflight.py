@@ -11,11 +11,11 @@ from lmray.job import Resources, TrainJob
 from lmray.models.loading.source import model_of
 from lmray.resources.capacity import check_room, cores_for, room_for, workers_on
 from lmray.resources.hardware import Machine, worker_memory
-from lmray.train.disk import check_planned_disk
-from lmray.train.duration import EFFICIENCY, FORMULA, seconds
-from lmray.train.memory import USABLE, largest_micro_batch
-from lmray.train.plan import TrainPlan
-from lmray.train.prepare import examples_of
+from lmray.train.planning.disk import check_planned_disk
+from lmray.train.planning.duration import EFFICIENCY, FORMULA, seconds
+from lmray.train.planning.memory import USABLE, largest_micro_batch
+from lmray.train.planning.plan import TrainPlan
+from lmray.train.planning.prepare import examples_of
 from lmray.units import human_bytes, human_seconds
 
 

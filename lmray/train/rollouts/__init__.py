@@ -1,0 +1,1 @@
+"""Rollouts for online methods: sampling, scoring and buffering completions."""
