@@ -15,7 +15,7 @@ from lmray.config.shipped import shipped_jobs
 from lmray.context import Result
 from lmray.data.mappings.bfcl import SYSTEM
 from lmray.errors import ConfigError
-from lmray.evaluate.answers import read_answers
+from lmray.evaluate.completions import read_answers
 from lmray.job import EvaluateJob, TrainJob, load
 from lmray.metrics.display import shown
 from lmray.models.exporting.export import export

@@ -26,10 +26,10 @@ from lmray.config import Member
 from lmray.engines._native.core import Core, Sampler
 from lmray.engines._native.decoder import unfit
 from lmray.engines._native.grammar import Grammars
-from lmray.engines._native.paged import BLOCK_SIZE, PagedStepper
-from lmray.engines._native.schedule import Limits
+from lmray.engines._native.paged_core import BLOCK_SIZE, PagedStepper
+from lmray.engines._native.scheduler import Limits
+from lmray.engines._native.slot_core import Stepper, check_model
 from lmray.engines._native.speculation.base import Speculation
-from lmray.engines._native.stepper import Stepper, check_model
 from lmray.engines._native.worker import NativeEngine
 from lmray.engines.base import (
     Asked,

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from lmray.context import Result
-from lmray.evaluate.answers import Answer
+from lmray.evaluate.completions import Answer
 from lmray.evaluate.page import INTERVALS, answer_block, delta_text, shade, shown_names, value_text
 from lmray.metrics.names import metric
 from lmray.metrics.page import Cell, heading, number, page, paragraph, table

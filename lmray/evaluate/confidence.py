@@ -18,7 +18,7 @@ from lmray.tasks.base import Scored, Task
 NUM_RESAMPLES = 1000
 LEVEL = 0.95
 Evidence = Sequence[tuple[Task, Sequence[Scored]]]
-"""A target's tasks with what they made of each example; see `lmray.evaluate.measure.Measured`."""
+"""A target's tasks with what they made of each example; see `lmray.evaluate.evaluator.Measured`."""
 
 
 @dataclass(frozen=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from html import escape
 
-from lmray.evaluate.answers import Answer
+from lmray.evaluate.completions import Answer
 from lmray.metrics.names import metric
 from lmray.metrics.page import verbatim
 

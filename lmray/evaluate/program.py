@@ -23,12 +23,12 @@ from lmray.data.prompt_completion import asked_plainly
 from lmray.data.tokenization.cache import examples_digest, tokenise_cached, tokenizer_digest
 from lmray.data.tokenization.options import Rules
 from lmray.errors import ArtifactError, DataError
-from lmray.evaluate.answers import answers_path, save_answers
 from lmray.evaluate.comparison import write_comparison
+from lmray.evaluate.completions import answers_path, save_answers
 from lmray.evaluate.confidence import deltas_json, reference_label
-from lmray.evaluate.kept import KeptMeasures, forget, kept_path
-from lmray.evaluate.measure import HeldOut, Measured, check_tasks, measure
+from lmray.evaluate.evaluator import HeldOut, Measured, check_tasks, measure
 from lmray.evaluate.recheck import pinned, recheck, versions
+from lmray.evaluate.result_cache import KeptMeasures, forget, kept_path
 from lmray.job import EvaluateJob, Target
 from lmray.metrics.progress_state import labelled
 from lmray.models.kernels.packing_support import read_apart

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from lmray.errors import ArtifactError, DataError
-from lmray.evaluate.answers import Answer, read_answers, sample_evenly
+from lmray.evaluate.completions import Answer, read_answers, sample_evenly
 from lmray.evaluate.confidence import reference_label
 from lmray.metrics.page import page
 from lmray.storage.files import sha256_json, write_atomic, write_json

@@ -15,8 +15,8 @@ from lmray.data.chat.control_tokens import decode_output
 from lmray.data.detokenize import AnswerText
 from lmray.data.prompts import Question
 from lmray.data.tokenization.tokenize import prompt_ids
+from lmray.engines._gather import all_of
 from lmray.engines._native.loading import load_for
-from lmray.engines._together import all_of
 from lmray.engines.base import Engine, Request
 from lmray.errors import CapacityError, DataError, LmrayError
 from lmray.generate.plan import (

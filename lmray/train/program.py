@@ -21,10 +21,10 @@ from lmray.artifacts.artifact import Artifacts
 from lmray.config import dump, identity
 from lmray.context import Result, RunContext
 from lmray.errors import CapacityError, DataError, DivergenceError
-from lmray.evaluate.answers import answers_path, save_answers
+from lmray.evaluate.completions import answers_path, save_answers
 from lmray.evaluate.confidence import deltas_json
-from lmray.evaluate.kept import KeptMeasures, forget, kept_path
-from lmray.evaluate.measure import LOSSES, HeldOut, Measured, measure
+from lmray.evaluate.evaluator import LOSSES, HeldOut, Measured, measure
+from lmray.evaluate.result_cache import KeptMeasures, forget, kept_path
 from lmray.job import TrainJob
 from lmray.metrics.events import EventLog
 from lmray.models.chat import RECORDED

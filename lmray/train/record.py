@@ -10,7 +10,7 @@ from typing import Any
 
 from lmray.context import Result
 from lmray.errors import ArtifactError
-from lmray.evaluate.answers import Answer, read_answers
+from lmray.evaluate.completions import Answer, read_answers
 from lmray.metrics.events import Attempt, metrics_of, read_attempts, read_events
 from lmray.storage.files import write_atomic
 from lmray.train.planning.plan import TrainPlan

@@ -24,7 +24,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from lmray.engines._native.paged import PagedStepper
+from lmray.engines._native.paged_core import PagedStepper
 from lmray.engines._native.speculation.draft import Draft
 from lmray.engines._native.speculation.prompt_lookup import PromptLookup
 from lmray.engines.base import Request, Sampling

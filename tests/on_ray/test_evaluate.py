@@ -11,7 +11,7 @@ import pytest
 
 from lmray.config import Document, decode
 from lmray.errors import CapacityError
-from lmray.evaluate.kept import kept_path
+from lmray.evaluate.result_cache import kept_path
 from lmray.job import EvaluateJob
 from lmray.on_ray.evaluate import evaluate
 from lmray.testing.jobs import tiny_rows, write_jsonl

@@ -8,7 +8,7 @@ from typing import NamedTuple
 import torch
 
 from lmray.engines._native.decoder import Batch, Decoder
-from lmray.engines._native.schedule import Limits
+from lmray.engines._native.scheduler import Limits
 from lmray.ops.paged_attention import PagedAttention, make_groups, make_run
 
 

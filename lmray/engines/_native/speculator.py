@@ -7,9 +7,9 @@ from dataclasses import replace
 from time import perf_counter
 from typing import Any
 
-from lmray.engines._native.payoff import Payoff
-from lmray.engines._native.schedule import Chunk, Scheduler, StepPlan
+from lmray.engines._native.scheduler import Chunk, Scheduler, StepPlan
 from lmray.engines._native.speculation.base import Proposer
+from lmray.engines._native.speculation_cost import Payoff
 
 
 class Speculator:

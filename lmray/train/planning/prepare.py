@@ -25,7 +25,7 @@ from lmray.data.tokenization.options import Rules
 from lmray.data.tokenization.table import NONE, Table
 from lmray.data.tokenization.tokenize import TokenisedData
 from lmray.errors import ConfigError, DataError
-from lmray.evaluate.measure import check_tasks
+from lmray.evaluate.evaluator import check_tasks
 from lmray.job import TrainJob
 from lmray.methods.base import Takes
 from lmray.models.kernels.packing_support import Apart, read_apart

@@ -12,7 +12,7 @@ from typing import Any
 
 import yaml
 
-from lmray.evaluate.answers import Answer
+from lmray.evaluate.completions import Answer
 from lmray.evaluate.page import answer_block
 from lmray.metrics.names import METRICS, metric
 from lmray.metrics.page import Cell, heading, number, page, paragraph, picture, table

@@ -28,7 +28,7 @@ from lmray.data.batching.batch import Packed
 from lmray.data.batching.sampler import Sampler
 from lmray.data.caching.examples import once
 from lmray.data.tokenization.table import IGNORED, Tokenised
-from lmray.evaluate.answers import sample_evenly
+from lmray.evaluate.completions import sample_evenly
 from lmray.job import TrainJob
 from lmray.storage.files import sha256_json, write_atomic
 from lmray.train.micro_batches import Shares

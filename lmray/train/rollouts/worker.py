@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from contextlib import aclosing
 from pathlib import Path
 
+from lmray.engines._gather import all_of
 from lmray.engines._native.loading import load_for
-from lmray.engines._together import all_of
 from lmray.engines.base import Asked, Request, Sampled, TokenLogprob
 from lmray.job import TrainJob
 from lmray.models.loading.load import load_tokenizer, stop_token_ids

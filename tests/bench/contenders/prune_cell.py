@@ -31,7 +31,7 @@ from lmray.data.spec import DataSpec  # noqa: E402
 from lmray.data.tokenization.cache import tokenise_cached  # noqa: E402
 from lmray.data.tokenization.options import Rules  # noqa: E402
 from lmray.data.tokenization.tokenize import TokenisedData  # noqa: E402
-from lmray.evaluate.measure import HeldOut, measure  # noqa: E402
+from lmray.evaluate.evaluator import HeldOut, measure  # noqa: E402
 from lmray.job import EvaluateArgs, TrainJob  # noqa: E402
 from lmray.metrics.events import read_events  # noqa: E402
 from lmray.models.layers import decoder_layers  # noqa: E402

@@ -20,7 +20,7 @@ from peft import LoraConfig, PeftModel, get_peft_model
 from safetensors.torch import load_file, save_file
 from transformers import ContinuousBatchingConfig, GenerationConfig
 
-from lmray.engines._native.paged import PagedStepper
+from lmray.engines._native.paged_core import PagedStepper
 from lmray.engines.base import Request, Sampling
 from lmray.engines.native import Native
 from lmray.models.loading.adapter_folder import WEIGHTS, read_adapter_folder

@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from pathlib import Path
 
-from lmray.engines._native.paged import PagedStepper
+from lmray.engines._native.paged_core import PagedStepper
 from lmray.engines.base import Request, Sampling
 from lmray.engines.native import Native
 from lmray.errors import LmrayError

@@ -10,7 +10,7 @@ import torch
 from torch._dynamo.utils import counters
 
 from lmray.engines import native
-from lmray.engines._native.paged import PagedStepper
+from lmray.engines._native.paged_core import PagedStepper
 from lmray.engines.base import Request, Sampling, TokenEvent
 from lmray.engines.native import Native
 from lmray.errors import ConfigError

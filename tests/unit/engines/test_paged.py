@@ -10,7 +10,7 @@ from peft import PeftModel
 from torch import nn
 
 from lmray.engines._native.decoder import Decoder, unfit
-from lmray.engines._native.paged import PagedStepper
+from lmray.engines._native.paged_core import PagedStepper
 from lmray.engines.base import Request, Sampling, TokenEvent
 from lmray.engines.native import Native, generate
 from lmray.errors import LmrayError

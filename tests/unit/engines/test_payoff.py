@@ -6,7 +6,7 @@ from itertools import pairwise
 
 import pytest
 
-from lmray.engines._native.payoff import (
+from lmray.engines._native.speculation_cost import (
     FIRST_REST,
     MAX_REST,
     PLAIN_STEPS,

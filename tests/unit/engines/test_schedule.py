@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from lmray.engines._native.blocks import BlockPool, block_key
-from lmray.engines._native.schedule import Chunk, Limits, Scheduler, Sequence, StepPlan
+from lmray.engines._native.scheduler import Chunk, Limits, Scheduler, Sequence, StepPlan
 from lmray.engines._native.slot_space import SlotSpace
 from lmray.engines.base import Request, Sampling
 

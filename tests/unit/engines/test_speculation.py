@@ -14,7 +14,7 @@ import transformers
 from scipy.stats import chisquare
 
 from lmray.config import Document, decode
-from lmray.engines._native import payoff as _payoff
+from lmray.engines._native import speculation_cost as _payoff
 from lmray.engines._native import speculator as _speculator
 from lmray.engines._native.core import Sampler
 from lmray.engines._native.slots import Row

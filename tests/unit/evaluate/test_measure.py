@@ -12,10 +12,10 @@ from lmray.data.base import Example
 from lmray.data.batching.batch import pack
 from lmray.data.tokenization.tokenize import IGNORED, encode, prompt_ids, tokenise
 from lmray.errors import ConfigError, DataError
-from lmray.evaluate.answers import Answer, answers_path, read_answers, save_answers
 from lmray.evaluate.choices import choice_log_likelihoods
+from lmray.evaluate.completions import Answer, answers_path, read_answers, save_answers
+from lmray.evaluate.evaluator import HeldOut, check_tasks, measure
 from lmray.evaluate.loss import example_losses, held_out_loss
-from lmray.evaluate.measure import HeldOut, check_tasks, measure
 
 
 def naive_log_likelihood(model, prompt, answer) -> float:
@@ -127,7 +127,9 @@ def test_a_task_listed_twice_is_refused(args):
 
 def test_models_are_asked_with_the_tools_they_were_trained_with(loaded, examples, args, monkeypatch):
     asked = []
-    monkeypatch.setattr("lmray.evaluate.answers.generate", lambda model, prompts, **_: asked.extend(prompts) or [[0]])
+    monkeypatch.setattr(
+        "lmray.evaluate.completions.generate", lambda model, prompts, **_: asked.extend(prompts) or [[0]]
+    )
     loaded.tokenizer.chat_template = "{% for tool in tools or [] %}{{ tool.function.name }};{% endfor %}ask"
     tools = ({"type": "function", "function": {"name": "send_mail", "parameters": {}}},)
     measure(
@@ -149,6 +151,6 @@ def test_plain_text_has_a_loss_and_no_answers(args):
 
 def test_the_answer_is_scored_and_the_reasoning_is_kept(loaded, examples, args, monkeypatch):
     said = "<think>blue?</think>\n\nred"
-    monkeypatch.setattr("lmray.evaluate.answers.generate", lambda *_, **__: [encode(loaded.tokenizer, said)])
+    monkeypatch.setattr("lmray.evaluate.completions.generate", lambda *_, **__: [encode(loaded.tokenizer, said)])
     found = measure(loaded.model, loaded.tokenizer, HeldOut(examples[:1], []), args("exact_match"), adapter=None)
     assert found.metrics["eval.exact_match"] == 1.0 and found.answers[0].answer == said

@@ -10,9 +10,9 @@ from lmray.artifacts.artifact import Artifacts
 from lmray.config import Document, decode
 from lmray.context import LocalContext
 from lmray.errors import ArtifactError, ConfigError, DataError
-from lmray.evaluate import measure as measuring
-from lmray.evaluate.kept import KeptMeasures
+from lmray.evaluate import evaluator as measuring
 from lmray.evaluate.program import evaluate, prepare_evaluation
+from lmray.evaluate.result_cache import KeptMeasures
 from lmray.job import EvaluateJob
 from lmray.storage.store import open_store, run_folder
 from lmray.testing.jobs import write_jsonl

@@ -18,7 +18,7 @@ from lmray.config import Document, decode
 from lmray.context import LocalContext
 from lmray.errors import ConfigError, DataError
 from lmray.evaluate.comparison import comparison_rows, value_text
-from lmray.evaluate.measure import check_tasks
+from lmray.evaluate.evaluator import check_tasks
 from lmray.evaluate.program import evaluate
 from lmray.job import EvaluateJob
 from lmray.models.loading.load import load_model, load_tokenizer

@@ -6,7 +6,7 @@ import pytest
 
 from lmray.artifacts.artifact import Artifacts
 from lmray.errors import ArtifactError, CapacityError, CheckpointError, ConfigError, DataError
-from lmray.evaluate import measure as measuring
+from lmray.evaluate import evaluator as measuring
 from lmray.metrics.events import read_attempts, read_events
 from lmray.models.loading.load import load_model
 from lmray.runs import checkpoints

@@ -12,7 +12,7 @@ from typing import Annotated, Any, Protocol
 from pydantic import Field
 
 from lmray.config import MemberConfig
-from lmray.engines._native.schedule import Limits, Sequence
+from lmray.engines._native.scheduler import Limits, Sequence
 
 
 class Proposer(Protocol):

@@ -13,7 +13,7 @@ from transformers import PreTrainedModel
 
 from lmray.engines._native.batch import Pass, Read
 from lmray.engines._native.decoder import Decoder, unfit
-from lmray.engines._native.schedule import Limits, Sequence
+from lmray.engines._native.scheduler import Limits, Sequence
 from lmray.engines._native.speculation.base import Proposer, Speculation
 from lmray.errors import ConfigError
 from lmray.models.loading.load import load_config, load_model, load_tokenizer, make_model

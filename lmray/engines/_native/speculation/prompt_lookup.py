@@ -13,7 +13,7 @@ from weakref import WeakKeyDictionary
 
 from pydantic import Field
 
-from lmray.engines._native.schedule import Limits, Sequence
+from lmray.engines._native.scheduler import Limits, Sequence
 from lmray.engines._native.speculation.base import Proposer, Speculation
 
 _MIN_NGRAM_SIZE = 2

@@ -12,8 +12,8 @@ from collections import deque
 from dataclasses import dataclass, field
 
 from lmray.engines._native.blocks import BlockPool, block_key
-from lmray.engines._native.payoff import Chance
 from lmray.engines._native.slots import Row
+from lmray.engines._native.speculation_cost import Chance
 from lmray.engines.base import Request, TokenEvent, TokenLogprob
 
 

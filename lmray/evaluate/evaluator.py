@@ -11,10 +11,10 @@ from lmray.data.base import Example
 from lmray.data.batching.batch import Packed
 from lmray.data.reasoning import split_reasoning
 from lmray.errors import DataError
-from lmray.evaluate.answers import Answer, generate_answers, sample_evenly
 from lmray.evaluate.choices import choice_log_likelihoods
-from lmray.evaluate.kept import KeptMeasures
+from lmray.evaluate.completions import Answer, generate_answers, sample_evenly
 from lmray.evaluate.loss import example_losses
+from lmray.evaluate.result_cache import KeptMeasures
 from lmray.job import EvaluateArgs
 from lmray.metrics.progress_state import Progress, untold
 from lmray.models.loading.load import pad_token_id

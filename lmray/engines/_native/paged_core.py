@@ -17,7 +17,7 @@ from lmray.engines._native.batch import Pass, Read
 from lmray.engines._native.core import Outcome, Sampler, is_last, is_token
 from lmray.engines._native.decoder import Batch, Decoder
 from lmray.engines._native.lora_bank import LoraBank
-from lmray.engines._native.schedule import Chunk, Limits, Scheduler
+from lmray.engines._native.scheduler import Chunk, Limits, Scheduler
 from lmray.engines._native.speculation.base import Proposer
 from lmray.engines._native.speculator import Speculator
 from lmray.engines.base import Capabilities, Request
