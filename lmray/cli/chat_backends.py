@@ -141,8 +141,8 @@ class _Local:
 
     async def _pieces(self, name: str, messages: Messages) -> AsyncGenerator[Said, None]:
         from lmray.serve.client import Said
-        from lmray.serve.protocol.answer import Answer
-        from lmray.serve.protocol.forms import Chat, engine_requests
+        from lmray.serve.protocol.completion import Answer
+        from lmray.serve.protocol.formats import Chat, engine_requests
         from lmray.serve.protocol.openai import ChatRequest, read_request
 
         body = {"model": name, "messages": [dict(message) for message in messages], **self.sampling}

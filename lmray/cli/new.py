@@ -53,7 +53,7 @@ def serve(
 
     Example: lmray new serve faq > serve.yaml"""
     with clean_stdout(True):
-        from lmray.serve.draft import draft_serve
+        from lmray.serve.scaffold import draft_serve
 
         draft = draft_serve(artifacts or (), name=name)
     _show(draft, "serve.yaml")

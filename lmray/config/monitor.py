@@ -27,7 +27,7 @@ class Monitor(Config):
     """Also how likely the base model finds the answers; it reads each once more, while no request waits. With
     `min_replicas: 0` that starts a replica of it, also for answers of merged models."""
     refusals: tuple[str, ...] = ()
-    """What counts as a refusal besides the phrases that are known (`lmray.serve.watch.refusals`): regular expressions
+    """What counts as a refusal besides the phrases that are known (`lmray.serve.monitoring.refusals`): regular expressions
     as Python's `re` reads them, looked for at the start of an answer."""
 
     @field_validator("refusals")

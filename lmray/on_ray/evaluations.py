@@ -12,7 +12,7 @@ from lmray.errors import CapacityError
 from lmray.job import EvaluateJob, ServeJob
 from lmray.on_ray.evaluate import evaluate
 from lmray.on_ray.failures import reason
-from lmray.serve.watch.schedule import Evaluator
+from lmray.serve.monitoring.schedule import Evaluator
 
 
 def make_evaluator(serving: Callable[[], ServeJob], ends: threading.Event) -> Evaluator:

@@ -32,16 +32,16 @@ from lmray.on_ray.private import AppBuilder, get_replica_log_handlers
 from lmray.on_ray.waiting import WaitsForAdapter, waits, waits_no_more
 from lmray.resources.cuda import device_for
 from lmray.serve.fleet.fleet import Fleet
-from lmray.serve.http.account import ACCESS_LOG, FILTERS_LOG
 from lmray.serve.http.admin import add_admin
 from lmray.serve.http.gateway import GatewaySettings, make_app
-from lmray.serve.models.asked import AskedTokenizers
+from lmray.serve.http.request_stats import ACCESS_LOG, FILTERS_LOG
 from lmray.serve.models.canaries import Canaries
-from lmray.serve.models.catalogue import Catalogue
+from lmray.serve.models.catalog import Catalogue
+from lmray.serve.models.tokenizers import AskedTokenizers
+from lmray.serve.monitoring.monitor import Monitoring
 from lmray.serve.plan import ServePlan, check_out, check_out_engine
-from lmray.serve.replica.gathered import gathered
+from lmray.serve.replica.coalesce import gathered
 from lmray.serve.replica.live import LiveEngine
-from lmray.serve.watch.monitor import Monitoring
 from lmray.storage.store import open_store
 
 ENGINE = "engine"

@@ -32,7 +32,7 @@ from lmray.on_ray.reservation import reserve
 from lmray.scheduling.autoscaling import shutdown_s
 from lmray.scheduling.queue import count_cores, needs
 from lmray.serve.fleet.merged import MergedModels
-from lmray.serve.fleet.rollout import Rollout, Serving
+from lmray.serve.fleet.rolling_update import Rollout, Serving
 from lmray.serve.plan import ServePlan
 from lmray.serve.prepare import check_evaluations, prepare_endpoint
 

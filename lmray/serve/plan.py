@@ -20,7 +20,7 @@ from lmray.models.chat import AS_IT_IS, Chat
 from lmray.models.loading.source import FoundModel, find_model
 from lmray.models.rope import RopeScaling
 from lmray.serve.keys import ApiKey
-from lmray.serve.models.fit import Fit
+from lmray.serve.models.compatibility import Fit
 
 
 @dataclass(frozen=True)

@@ -17,7 +17,7 @@ from lmray.models.loading.load import load_empty_model, load_tokenizer
 from lmray.models.loading.quantization import check_quantised, check_unquantised
 from lmray.models.loading.source import ARTIFACT, FoundModel, find_model, model_of
 from lmray.serve.keys import ADMIN_FIELD, ApiKey, check_exposure, read_keys
-from lmray.serve.models.fit import StoredAdapters
+from lmray.serve.models.compatibility import StoredAdapters
 from lmray.serve.plan import PlannedDraft, ServePlan
 from lmray.storage.store import Store, open_store
 

@@ -13,8 +13,8 @@ import pytest
 import yaml
 
 from lmray.metrics.names import CLUSTER, METRICS, SERVE, TOLD
-from lmray.serve.watch.metrics import Metrics
-from lmray.serve.watch.replica_metrics import READ
+from lmray.serve.monitoring.metrics import Metrics
+from lmray.serve.monitoring.replica_metrics import READ
 from tests.architecture.source import ROOT, docstrings, name_of, python_files, tree_of
 
 BOARDS = {

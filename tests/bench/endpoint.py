@@ -44,7 +44,7 @@ from lmray.scheduling.autoscaling import PRESETS
 from lmray.serve.fleet.fleet import Fleet
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.serve.models.canaries import Canaries
-from lmray.serve.models.catalogue import Catalogue
+from lmray.serve.models.catalog import Catalogue
 from lmray.serve.plan import ServePlan, check_out
 from lmray.serve.prepare import prepare_endpoint
 from lmray.serve.replica.live import LiveEngine

@@ -18,7 +18,7 @@ from lmray.on_ray import serve as module
 from lmray.on_ray.serve import Service
 from lmray.scheduling.queue import Cluster, Machine
 from lmray.serve.fleet import merged
-from lmray.serve.fleet.rollout import Serving
+from lmray.serve.fleet.rolling_update import Serving
 from tests.unit.serve.rollouts import merged_version, merging_job, serving_of
 
 FAILS, PENDING = ApplicationStatus.DEPLOY_FAILED, ApplicationStatus.DEPLOYING

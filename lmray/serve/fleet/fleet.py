@@ -14,10 +14,10 @@ from typing import Any, Protocol
 
 from lmray.engines.base import Request, TokenEvent
 from lmray.errors import ArtifactError, CapacityError, DataError, LmrayError, NoRoomError, RemoteError, did_you_mean
-from lmray.serve.fleet.look import Look
-from lmray.serve.fleet.visitors import STAGE, VISITOR
+from lmray.serve.fleet.request_context import STAGE, VISITOR
+from lmray.serve.fleet.single_flight import Look
 from lmray.serve.models.canaries import Canaries, Comparison, answer_of
-from lmray.serve.models.catalogue import Catalogue, Line
+from lmray.serve.models.catalog import Catalogue, Line
 
 MAX_ATTEMPTS = 2
 """How often a request may be sent before its first token. No more: a request that ends every replica it meets is not to

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 
 from lmray.artifacts.served import ServedAdapter
 from lmray.errors import RemoteError
-from lmray.serve.fleet.rollout import Rollout, Serving
-from lmray.serve.models.catalogue import EVERY_S
+from lmray.serve.fleet.rolling_update import Rollout, Serving
+from lmray.serve.models.catalog import EVERY_S
 from lmray.serve.prepare import merged_plan, merged_source
 
 RETRY_S, LONGEST_RETRY_S = 60.0, 3600.0

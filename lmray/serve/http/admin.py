@@ -16,11 +16,11 @@ from pydantic import BaseModel, ConfigDict, ValidationError
 from lmray.artifacts.artifact import ArtifactRef, Artifacts
 from lmray.errors import ArtifactError, did_you_mean
 from lmray.serve.fleet.fleet import Fleet
-from lmray.serve.http.account import Account
 from lmray.serve.http.keyring import Keyring
+from lmray.serve.http.request_stats import Account
 from lmray.serve.models.pins import Pins
+from lmray.serve.monitoring.drift import Drift
 from lmray.serve.plan import ServePlan
-from lmray.serve.watch.drift import Drift
 from lmray.storage.store import open_store
 
 

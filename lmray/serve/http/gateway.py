@@ -24,27 +24,27 @@ from lmray.config.endpoint import HttpLimits
 from lmray.data.filters.base import TextFilter
 from lmray.engines.base import Request as EngineRequest
 from lmray.errors import LmrayError, did_you_mean
-from lmray.serve.fleet.visitors import STAGE, VISITOR
-from lmray.serve.http.account import Account
+from lmray.serve.fleet.request_context import STAGE, VISITOR
 from lmray.serve.http.body import decode, read_body
 from lmray.serve.http.disconnect import ClientGoneError, unless_gone, until_gone
-from lmray.serve.http.envelope import CLIENT_CLOSED, answer_failures
 from lmray.serve.http.generate import Siblings, answer_pieces, side_by_side
 from lmray.serve.http.keyring import Keyring
+from lmray.serve.http.middleware import CLIENT_CLOSED, answer_failures
 from lmray.serve.http.page import add_page
 from lmray.serve.http.prompt_filters import PromptFilters
 from lmray.serve.http.quotas import Quotas
+from lmray.serve.http.request_stats import Account
 from lmray.serve.keys import ApiKey
+from lmray.serve.monitoring.metrics import Metrics
 from lmray.serve.openapi import openapi_document
-from lmray.serve.protocol.answer import Backend, Piece, Question
+from lmray.serve.protocol.completion import Backend, Piece, Question
 from lmray.serve.protocol.failures import AnswerError, error_body, failure_of
 from lmray.serve.protocol.fields import ignored_header
 from lmray.serve.protocol.filters import of_answers
-from lmray.serve.protocol.forms import Chat, Completion, Form, engine_requests
+from lmray.serve.protocol.formats import Chat, Completion, Form, engine_requests
 from lmray.serve.protocol.guided import check_grammar
 from lmray.serve.protocol.json_text import json_parts
 from lmray.serve.protocol.openai import ChatRequest, CompletionRequest, read_request
-from lmray.serve.watch.metrics import Metrics
 
 T = TypeVar("T")
 Pieces = AsyncGenerator[tuple[int, Piece], None]

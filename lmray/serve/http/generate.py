@@ -11,8 +11,8 @@ from typing import Any, TypeVar
 
 from lmray.engines.base import Request, TokenEvent
 from lmray.errors import CapacityError, NoRoomError, RemoteError
-from lmray.serve.http.account import Account
-from lmray.serve.protocol.answer import Answer, Backend, Piece
+from lmray.serve.http.request_stats import Account
+from lmray.serve.protocol.completion import Answer, Backend, Piece
 
 T = TypeVar("T")
 RESEND_S = 0.25

@@ -8,11 +8,11 @@ from collections.abc import Iterable, Sequence
 from transformers import PreTrainedTokenizerBase
 
 from lmray.data.filters.base import TextFilter
-from lmray.serve.http.account import Account
-from lmray.serve.protocol.answer import Question
+from lmray.serve.http.request_stats import Account
+from lmray.serve.protocol.completion import Question
 from lmray.serve.protocol.failures import AnswerError, RequestError, error_body
 from lmray.serve.protocol.filters import FilteredText, of_answers, of_prompts
-from lmray.serve.protocol.forms import Form
+from lmray.serve.protocol.formats import Form
 
 
 class PromptFilters:

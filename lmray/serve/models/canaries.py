@@ -19,7 +19,7 @@ from lmray.artifacts.artifact import Artifact
 from lmray.artifacts.served import Canary
 from lmray.errors import ArtifactError, DataError
 from lmray.scheduling.canary import Rule, Tally, objection, takes_canary
-from lmray.serve.models.catalogue import Line
+from lmray.serve.models.catalog import Line
 from lmray.storage.store import Store
 
 Arm = Literal["current", "canary"]

@@ -19,7 +19,7 @@ from lmray.serve.protocol.failures import RequestError
 from lmray.serve.protocol.fields import MEANT, OTHER_NAMES, check_meant
 from lmray.serve.protocol.guided import ResponseFormat, check_format, check_schema, grammar_of, schema_field
 from lmray.serve.protocol.messages import ChatMessage, Inner, Items, NamedTool, Tool, Wire
-from lmray.serve.protocol.tool_forms import TAGGED
+from lmray.serve.protocol.tool_formats import TAGGED
 from lmray.serve.protocol.tools import CallForm
 
 MAX_CHOICES = 128

@@ -17,8 +17,8 @@ from typing import Any
 from lmray.engines.base import Engine, Request, TokenEvent
 from lmray.errors import ArtifactError, LmrayError, NoRoomError
 from lmray.serve.models.adapter_cache import AdapterCache, Candidate, Limits
-from lmray.serve.models.catalogue import Catalogue
-from lmray.serve.models.fit import StoredAdapters
+from lmray.serve.models.catalog import Catalogue
+from lmray.serve.models.compatibility import StoredAdapters
 from lmray.serve.models.pins import Pins
 from lmray.serve.plan import ServePlan
 from lmray.serve.replica.demand import Demand

@@ -10,9 +10,9 @@ from lmray.data.chat.template import CALLED, OFFERED, SYSTEM, beyond_text, leave
 from lmray.data.mappings.messages import Messages
 from lmray.data.tokenization.tokenize import IGNORED, prompt_ids, tokenise_all
 from lmray.errors import DataError
-from lmray.serve.protocol.forms import Chat
+from lmray.serve.protocol.formats import Chat
 from lmray.serve.protocol.openai import ChatRequest
-from lmray.serve.protocol.tool_forms import form_of, read_whole
+from lmray.serve.protocol.tool_formats import form_of, read_whole
 from lmray.testing.tiny import CHATML, tiny_tokenizer
 
 LONG = {"max_length": 100_000, "over_long": "error"}

@@ -7,7 +7,7 @@ from typing import Any
 
 from lmray.errors import RemoteError
 from lmray.job import ServeJob
-from lmray.serve.fleet.rollout import Rollout, Serving
+from lmray.serve.fleet.rolling_update import Rollout, Serving
 
 
 class FakeDeployments:

@@ -11,7 +11,7 @@ from lmray.artifacts.artifact import Artifact, Artifacts
 from lmray.artifacts.served import AdapterCache, ServedAdapter
 from lmray.engines.base import Capabilities, Request, TokenEvent
 from lmray.serve.keys import ApiKey
-from lmray.serve.models.fit import Fit
+from lmray.serve.models.compatibility import Fit
 from lmray.serve.plan import ServePlan
 from lmray.storage.file_store import FileStore
 

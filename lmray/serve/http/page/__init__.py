@@ -17,8 +17,8 @@ from typing import Any
 from fastapi import FastAPI, Request
 from fastapi.responses import HTMLResponse, JSONResponse, Response
 
-from lmray.serve.protocol.answer import Backend
-from lmray.serve.watch.metrics import Metrics
+from lmray.serve.monitoring.metrics import Metrics
+from lmray.serve.protocol.completion import Backend
 
 FILE = Path(__file__).with_name("index.html")
 

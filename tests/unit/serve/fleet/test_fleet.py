@@ -14,9 +14,9 @@ from lmray.engines.base import Request, Sampling, TokenEvent
 from lmray.errors import ArtifactError, CapacityError, DataError, LmrayError, NoRoomError, RemoteError
 from lmray.serve.fleet import fleet as fleet_module
 from lmray.serve.fleet.fleet import Fleet
-from lmray.serve.fleet.visitors import VISITOR
+from lmray.serve.fleet.request_context import VISITOR
 from lmray.serve.models.canaries import Canaries
-from lmray.serve.models.catalogue import Catalogue
+from lmray.serve.models.catalog import Catalogue
 from tests.unit.serve.stores import FIT, SmallStore
 
 

@@ -7,8 +7,8 @@ import asyncio
 import pytest
 
 from lmray.errors import RemoteError
-from lmray.serve.fleet import look as module
-from lmray.serve.fleet.look import FRESH_S, Look
+from lmray.serve.fleet import single_flight as module
+from lmray.serve.fleet.single_flight import FRESH_S, Look
 
 
 class Replicas:

@@ -6,7 +6,7 @@ import pytest
 
 from lmray.errors import RemoteError
 from lmray.job import ServeJob
-from lmray.serve.fleet.rollout import Rollout
+from lmray.serve.fleet.rolling_update import Rollout
 from tests.unit.serve.rollouts import FakeDeployments, merged_version, merging_job, serving_of, started
 
 

@@ -13,9 +13,9 @@ from lmray.artifacts.served import ServedAdapter
 from lmray.serve.fleet.fleet import Fleet, Replicas
 from lmray.serve.http.admin import add_admin
 from lmray.serve.http.gateway import GatewaySettings, make_app
-from lmray.serve.models import catalogue as module
+from lmray.serve.models import catalog as module
 from lmray.serve.models.canaries import Canaries
-from lmray.serve.models.catalogue import Catalogue
+from lmray.serve.models.catalog import Catalogue
 from lmray.serve.models.pins import Pins
 from lmray.serve.replica.live import LiveEngine
 from tests.unit.serve.stores import FakeEngine, SmallStore, plan_of

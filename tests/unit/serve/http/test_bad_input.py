@@ -16,7 +16,7 @@ from pydantic import ValidationError
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.serve.openapi import openapi_document
 from lmray.serve.protocol import openai
-from lmray.serve.protocol.forms import MAX_TOLD
+from lmray.serve.protocol.formats import MAX_TOLD
 from lmray.serve.protocol.openai import MAX_BIASES, ChatRequest
 from tests.unit.serve.conftest import MAX_LENGTH
 from tests.unit.serve.fakes import FakeBackend

@@ -11,11 +11,11 @@ import pytest
 from lmray.artifacts.served import Canary, ServedAdapter
 from lmray.engines.base import Request, TokenEvent
 from lmray.serve.fleet.fleet import Fleet
-from lmray.serve.fleet.visitors import VISITOR
+from lmray.serve.fleet.request_context import VISITOR
 from lmray.serve.http.admin import add_admin
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.serve.models.canaries import Canaries
-from lmray.serve.models.catalogue import Catalogue
+from lmray.serve.models.catalog import Catalogue
 from tests.unit.serve.http.test_envelope import api_key, metrics
 from tests.unit.serve.stores import FIT, SmallStore, plan_of
 

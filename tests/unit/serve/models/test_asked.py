@@ -6,8 +6,8 @@ import pytest
 
 from lmray.artifacts.served import ServedAdapter
 from lmray.data.chat.template import OFFERED, make_room
-from lmray.serve.models.asked import TEMPLATE, AskedTokenizers
-from lmray.serve.models.catalogue import Catalogue
+from lmray.serve.models.catalog import Catalogue
+from lmray.serve.models.tokenizers import TEMPLATE, AskedTokenizers
 from lmray.testing.tiny import tiny_tokenizer
 from tests.unit.serve.fakes import FakeBackend
 from tests.unit.serve.stores import FIT, SmallStore

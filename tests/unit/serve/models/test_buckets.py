@@ -8,8 +8,8 @@ import pytest
 
 from lmray.artifacts.artifact import Artifacts
 from lmray.artifacts.served import ServedAdapter
-from lmray.serve.models.catalogue import Catalogue
-from lmray.serve.models.fit import StoredAdapters
+from lmray.serve.models.catalog import Catalogue
+from lmray.serve.models.compatibility import StoredAdapters
 from lmray.storage.store import open_store
 from tests.unit.serve.stores import FIT, SmallStore
 

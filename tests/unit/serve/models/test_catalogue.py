@@ -10,8 +10,8 @@ import pytest
 from pydantic import ValidationError
 
 from lmray.artifacts.served import Canary, ServedAdapter
-from lmray.serve.models import catalogue as module
-from lmray.serve.models.catalogue import Catalogue
+from lmray.serve.models import catalog as module
+from lmray.serve.models.catalog import Catalogue
 from tests.unit.serve.stores import BASE, FIT, SmallStore
 
 

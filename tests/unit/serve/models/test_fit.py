@@ -8,7 +8,7 @@ import pytest
 
 from lmray.artifacts.served import AdapterCache
 from lmray.errors import ArtifactError
-from lmray.serve.models.fit import StoredAdapters
+from lmray.serve.models.compatibility import StoredAdapters
 from tests.unit.serve.stores import BASE, FIT, SmallStore, plan_of
 
 DIGEST = "0" * 64

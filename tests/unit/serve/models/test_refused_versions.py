@@ -9,8 +9,8 @@ import pytest
 from lmray.artifacts.served import Canary
 from lmray.engines.base import Request, Sampling
 from lmray.errors import ArtifactError
-from lmray.serve.fleet.visitors import STAGE
-from lmray.serve.models.catalogue import UNFIT_S
+from lmray.serve.fleet.request_context import STAGE
+from lmray.serve.models.catalog import UNFIT_S
 from tests.unit.serve.fleet.test_fleet import FakeReplicas, ask, make
 from tests.unit.serve.stores import SmallStore
 

@@ -7,7 +7,7 @@ import json
 import pytest
 from openai.types.chat import ChatCompletion, ChatCompletionChunk
 
-from lmray.serve.protocol.tool_forms import form_of, read_whole
+from lmray.serve.protocol.tool_formats import form_of, read_whole
 from lmray.serve.protocol.tools_bare import BareCalls, Llama, Mistral
 from lmray.serve.protocol.tools_tagged import Tagged, TaggedCalls
 from lmray.testing.tiny import CHATML

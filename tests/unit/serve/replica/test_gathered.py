@@ -7,7 +7,7 @@ from contextlib import aclosing
 
 import pytest
 
-from lmray.serve.replica.gathered import gathered
+from lmray.serve.replica.coalesce import gathered
 
 FOR_EVER = 1000.0
 

@@ -17,7 +17,7 @@ from lmray.engines.native import Native
 from lmray.errors import ArtifactError, NoRoomError
 from lmray.models.loading.load import load_model
 from lmray.models.loading.source import find_model
-from lmray.serve.models import catalogue
+from lmray.serve.models import catalog
 from lmray.serve.models.pins import Pins
 from lmray.serve.plan import ServePlan
 from lmray.serve.replica.live import LiveEngine
@@ -64,8 +64,8 @@ class Place:
 
 @pytest.fixture
 def place(tmp_path, tiny_model, monkeypatch) -> Iterator[Place]:
-    monkeypatch.setattr(catalogue, "EVERY_S", 0.0)
-    monkeypatch.setattr(catalogue, "PATIENCE_S", 10.0)
+    monkeypatch.setattr(catalog, "EVERY_S", 0.0)
+    monkeypatch.setattr(catalog, "PATIENCE_S", 10.0)
     before = set(threading.enumerate())
     yield Place(tmp_path, tiny_model)
     left = [one.name for one in threading.enumerate() if one not in before and one.name == "lmray-engine"]
@@ -146,7 +146,7 @@ def test_a_version_promoted_since_the_last_look_takes_the_room_of_the_one_it_rep
         live = place.start("helper", max_adapters=1)
         await live.start()
         old = await text(live, first.ref)
-        monkeypatch.setattr(catalogue, "EVERY_S", 1000.0)
+        monkeypatch.setattr(catalog, "EVERY_S", 1000.0)
         second = place.keep("helper", seed=2)
         assert await text(live, second.ref) != old
         with pytest.raises(NoRoomError, match="1 pinned adapter"):

@@ -14,8 +14,8 @@ from prometheus_client import CollectorRegistry, generate_latest
 from lmray.config.monitor import Monitor
 from lmray.errors import DataError
 from lmray.scheduling.drift import compare
-from lmray.serve.watch import drift as module
-from lmray.serve.watch.drift import Drift
+from lmray.serve.monitoring import drift as module
+from lmray.serve.monitoring.drift import Drift
 from lmray.storage.file_store import FileStore
 from tests.unit.serve.http.test_envelope import metrics as samples_of
 

@@ -11,7 +11,7 @@ from prometheus_client import CollectorRegistry
 
 from lmray.evaluate.recheck import recheck, versions
 from lmray.job import EvaluateJob, ScheduledEvaluation
-from lmray.serve.watch.evaluated import READ_S, Evaluated
+from lmray.serve.monitoring.evaluated import READ_S, Evaluated
 from tests.unit.serve.stores import SmallStore
 
 WORSE, DUE = "lmray_serve_evaluation_worse", "lmray_serve_evaluation_due"

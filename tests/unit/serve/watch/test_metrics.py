@@ -8,8 +8,8 @@ import pytest
 
 from lmray.engines.base import TokenEvent
 from lmray.metrics.names import SERVE
-from lmray.serve.http.account import Account
-from lmray.serve.watch.metrics import MAX_MODELS, MAX_PAIRS, OTHER, Metrics
+from lmray.serve.http.request_stats import Account
+from lmray.serve.monitoring.metrics import MAX_MODELS, MAX_PAIRS, OTHER, Metrics
 from tests.unit.serve.http.test_envelope import metrics as samples_of
 
 PATH = "/v1/chat/completions"

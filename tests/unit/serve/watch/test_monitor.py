@@ -24,12 +24,12 @@ from lmray.serve.fleet.fleet import Fleet
 from lmray.serve.http.admin import add_admin
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.serve.keys import ApiKey
-from lmray.serve.models import catalogue
+from lmray.serve.models import catalog
 from lmray.serve.models.canaries import Canaries
-from lmray.serve.models.catalogue import Catalogue
+from lmray.serve.models.catalog import Catalogue
+from lmray.serve.monitoring.monitor import Monitoring
+from lmray.serve.monitoring.samples import Sample, Scorer
 from lmray.serve.replica.live import LiveEngine
-from lmray.serve.watch.monitor import Monitoring
-from lmray.serve.watch.samples import Sample, Scorer
 from tests.unit.serve.http.test_envelope import metrics as samples_of
 from tests.unit.serve.replica.test_live import Place
 
@@ -39,8 +39,8 @@ ADMIN = {"Authorization": "Bearer operator"}
 
 @pytest.fixture
 def place(tmp_path, tiny_model, monkeypatch) -> Place:
-    monkeypatch.setattr(catalogue, "EVERY_S", 0.0)
-    monkeypatch.setattr(catalogue, "PATIENCE_S", 10.0)
+    monkeypatch.setattr(catalog, "EVERY_S", 0.0)
+    monkeypatch.setattr(catalog, "PATIENCE_S", 10.0)
     return Place(tmp_path, tiny_model)
 
 

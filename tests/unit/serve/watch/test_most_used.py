@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import random
 
-from lmray.serve.watch import most_used
-from lmray.serve.watch.most_used import MostUsed
+from lmray.serve.monitoring import most_used
+from lmray.serve.monitoring.most_used import MostUsed
 
 
 def test_the_first_names_have_places_and_later_ones_only_where_they_are_used_clearly_more():

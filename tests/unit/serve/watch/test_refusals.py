@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lmray.serve.watch.refusals import LOOKED_AT, Refusals
+from lmray.serve.monitoring.refusals import LOOKED_AT, Refusals
 
 
 @pytest.mark.parametrize(

@@ -7,8 +7,8 @@ from functools import partial
 
 from lmray.engines._remote.engine import METRICS
 from lmray.errors import RemoteError
-from lmray.serve.watch.metrics import Metrics
-from lmray.serve.watch.replica_metrics import ReplicaMetrics
+from lmray.serve.monitoring.metrics import Metrics
+from lmray.serve.monitoring.replica_metrics import ReplicaMetrics
 from tests.unit.serve.http.test_envelope import metrics as samples_of
 
 PAGED = {

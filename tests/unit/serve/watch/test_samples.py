@@ -14,10 +14,10 @@ from lmray.config.monitor import Monitor
 from lmray.data.filters.regex import Regex
 from lmray.engines.base import Request, Sampling, TokenEvent, TokenLogprob
 from lmray.errors import LmrayError, RemoteError
-from lmray.serve.watch import sampled, samples
-from lmray.serve.watch.drift import Drift
-from lmray.serve.watch.sampled import SampledReplicas, Scoring
-from lmray.serve.watch.samples import KeptAnswers, Scorer
+from lmray.serve.monitoring import sampled, samples
+from lmray.serve.monitoring.drift import Drift
+from lmray.serve.monitoring.sampled import SampledReplicas, Scoring
+from lmray.serve.monitoring.samples import KeptAnswers, Scorer
 from lmray.storage.file_store import FileStore
 
 VERSION = "helper@aaaaaaaaaaaa"

@@ -15,9 +15,9 @@ from lmray.context import Result
 from lmray.errors import ConfigError, LmrayError, RemoteError
 from lmray.evaluate.recheck import recheck, versions
 from lmray.job import EvaluateJob, ServeJob
+from lmray.serve.monitoring import schedule as module
+from lmray.serve.monitoring.schedule import RETRY_S, Evaluator
 from lmray.serve.prepare import check_evaluations, prepare_endpoint
-from lmray.serve.watch import schedule as module
-from lmray.serve.watch.schedule import RETRY_S, Evaluator
 from lmray.storage.store import open_store
 from lmray.testing.waiting import wait_until
 from tests.unit.serve.stored_jobs import evaluated_job, keep_version

@@ -18,7 +18,7 @@ from lmray.artifacts.artifact import STAGES, Artifact, ArtifactRef, Artifacts
 from lmray.artifacts.served import Canary, ServedAdapter
 from lmray.config import is_name
 from lmray.errors import ArtifactError
-from lmray.serve.models.fit import Fit
+from lmray.serve.models.compatibility import Fit
 from lmray.storage.store import Listed, Store
 
 EVERY_S = 1.0

@@ -16,7 +16,7 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, disa
 from prometheus_client.registry import Collector
 
 from lmray.metrics.names import SERVE
-from lmray.serve.watch.most_used import MostUsed
+from lmray.serve.monitoring.most_used import MostUsed
 
 T = TypeVar("T", Counter, Gauge, Histogram)
 FIRST_TOKEN_S = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0)

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING
 
 from lmray.artifacts.artifact import Artifact, Artifacts
-from lmray.serve.models.catalogue import Catalogue
+from lmray.serve.models.catalog import Catalogue
 from lmray.storage.store import Store
 
 if TYPE_CHECKING:

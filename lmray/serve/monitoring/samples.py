@@ -23,10 +23,10 @@ from lmray.data.reasoning import split_reasoning
 from lmray.engines.base import Request, Sampling
 from lmray.errors import RemoteError
 from lmray.serve.fleet.fleet import Replicas
+from lmray.serve.monitoring.refusals import Refusals
 from lmray.serve.protocol.filters import FilteredText, filtered_call, of_answers
-from lmray.serve.protocol.tool_forms import read_whole
+from lmray.serve.protocol.tool_formats import read_whole
 from lmray.serve.protocol.tools_tagged import CLOSE, OPEN
-from lmray.serve.watch.refusals import Refusals
 from lmray.storage.store import Store
 
 MAX_CONTEXT_TOKENS, MAX_ANSWER_TOKENS = 256, 256

@@ -6,13 +6,13 @@ from fastapi import FastAPI
 from transformers import PreTrainedTokenizerBase
 
 from lmray.serve.fleet.fleet import Fleet, Replicas
+from lmray.serve.monitoring.drift import Drift
+from lmray.serve.monitoring.evaluated import Evaluated
+from lmray.serve.monitoring.metrics import Metrics
+from lmray.serve.monitoring.replica_metrics import ReplicaMetrics
+from lmray.serve.monitoring.sampled import SampledReplicas, Scoring
+from lmray.serve.monitoring.samples import KeptAnswers, Scorer
 from lmray.serve.plan import ServePlan
-from lmray.serve.watch.drift import Drift
-from lmray.serve.watch.evaluated import Evaluated
-from lmray.serve.watch.metrics import Metrics
-from lmray.serve.watch.replica_metrics import ReplicaMetrics
-from lmray.serve.watch.sampled import SampledReplicas, Scoring
-from lmray.serve.watch.samples import KeptAnswers, Scorer
 from lmray.storage.store import Store
 
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 from lmray.data.filters.base import Found
 from lmray.engines.base import TokenEvent
-from lmray.serve.watch.metrics import Metrics
+from lmray.serve.monitoring.metrics import Metrics
 
 ACCESS_LOG, FILTERS_LOG = "lmray.serve.access", "lmray.serve.filters"
 """Loggers of requests and of what filters found."""

@@ -17,13 +17,13 @@ from lmray.data.reasoning import ReasoningStream
 from lmray.data.tokenization.spans import Messages
 from lmray.data.tokenization.tokenize import prompt_ids
 from lmray.engines.base import Request
-from lmray.serve.protocol.answer import Answer, Piece, Question
+from lmray.serve.protocol.completion import Answer, Piece, Question
 from lmray.serve.protocol.failures import RequestError
 from lmray.serve.protocol.json_text import changed_values
 from lmray.serve.protocol.openai import ChatRequest, CompletionRequest, GenerationRequest
 from lmray.serve.protocol.templates import told_to
 from lmray.serve.protocol.tokens import chat_logprobs, prompt_logprobs, text_logprobs
-from lmray.serve.protocol.tool_forms import TAGGED, form_of
+from lmray.serve.protocol.tool_formats import TAGGED, form_of
 
 Choice = dict[str, Any]
 """One entry of `choices`."""

@@ -18,8 +18,8 @@ from typing import Any
 from lmray.engines.base import Request, TokenEvent
 from lmray.errors import LmrayError
 from lmray.serve.fleet.fleet import Replicas
-from lmray.serve.watch.drift import Drift
-from lmray.serve.watch.samples import KeptAnswers, Sample, Scorer
+from lmray.serve.monitoring.drift import Drift
+from lmray.serve.monitoring.samples import KeptAnswers, Sample, Scorer
 
 MAX_PENDING = 32
 """Answers that wait to be scored; beyond them the oldest is dropped."""

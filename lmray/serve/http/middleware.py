@@ -13,10 +13,10 @@ from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect
 
 from lmray.errors import LmrayError
-from lmray.serve.http.account import Account
 from lmray.serve.http.disconnect import ClientGoneError
+from lmray.serve.http.request_stats import Account
+from lmray.serve.monitoring.metrics import Metrics
 from lmray.serve.protocol.failures import AnswerError, error_body, failure_of
-from lmray.serve.watch.metrics import Metrics
 
 CLIENT_CLOSED = 499
 """Nobody reads it; logs and metrics show that the client left."""
