@@ -108,9 +108,9 @@ def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> Found:
     from lmray.runs.storage import brought
     from lmray.storage.store import check_place
     from lmray.sweep.estimate import largest_trial, steps_of_all
+    from lmray.sweep.formatting import shown
     from lmray.sweep.jobs import check_sweep as check_folder
     from lmray.sweep.jobs import job_of
-    from lmray.sweep.words import shown
     from lmray.units import human_bytes, human_seconds
 
     check_folder(job, brought(job))

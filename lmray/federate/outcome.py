@@ -16,7 +16,7 @@ from lmray.federate.messages import Look
 from lmray.federate.plan import SitePlan, plans_in
 from lmray.federate.record import ADAPTER, Round, read_rounds, round_folder
 from lmray.federate.report import write_report
-from lmray.federate.setting import Setting
+from lmray.federate.setup import Setting
 from lmray.job import FederateJob
 from lmray.models.lora_delta import CONFIG, WEIGHTS
 from lmray.storage.files import replace_folder, sha256_json, write_json

@@ -12,8 +12,8 @@ from lmray.errors import ConfigError, LmrayError
 from lmray.federate.jobs import judges_apart, rule_of, site_job
 from lmray.federate.plan import Means
 from lmray.federate.privacy import epsilon
-from lmray.federate.seat import base_digest
-from lmray.federate.setting import Setting
+from lmray.federate.setup import Setting
+from lmray.federate.site_worker import base_digest
 from lmray.job import FederateJob, Privacy, Site, TrainJob
 from lmray.models.loading.source import FoundModel, model_of
 from lmray.models.lora_delta import PREFIX

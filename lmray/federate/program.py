@@ -24,8 +24,8 @@ from lmray.aggregators.base import Update
 from lmray.config import dump
 from lmray.context import Result
 from lmray.errors import LmrayError
+from lmray.federate.aggregation import Sent, named, way_of
 from lmray.federate.jobs import FILE, check_federation
-from lmray.federate.judge import Judged, judged, outsized, strange
 from lmray.federate.messages import Added, Answer, Ask, Look
 from lmray.federate.outcome import RESULT, conclude, look_at
 from lmray.federate.plan import SitePlan, Took, plan_lines, plan_sites, plans_in, ranks_by_use, rebalanced
@@ -41,9 +41,9 @@ from lmray.federate.record import (
     sent_file,
     write_round,
 )
-from lmray.federate.setting import Setting
-from lmray.federate.standing import Heard, asked, next_standing
-from lmray.federate.together import Sent, named, way_of
+from lmray.federate.setup import Setting
+from lmray.federate.site_state import Heard, asked, next_standing
+from lmray.federate.validate import Judged, judged, outsized, strange
 from lmray.job import FederateJob, Site
 from lmray.runs.storage import run_home
 from lmray.storage.files import read_json, write_atomic, write_json

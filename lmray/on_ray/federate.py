@@ -15,13 +15,13 @@ from ray.exceptions import RayActorError, RayError
 
 from lmray.context import Result
 from lmray.errors import CapacityError, RemoteError
-from lmray.federate.deal import deal
+from lmray.federate.aggregation import way_of
 from lmray.federate.jobs import check_federation, judging_job, measured_by, site_job, site_place
 from lmray.federate.messages import Answer, Ask, Look
+from lmray.federate.partition import deal
 from lmray.federate.prepare import prepare_federation
 from lmray.federate.program import federate as federation
 from lmray.federate.program import finished
-from lmray.federate.together import way_of
 from lmray.job import FederateJob, Site
 from lmray.models.precision import measured
 from lmray.on_ray.cluster import cluster_resources, connected, joins

@@ -21,10 +21,10 @@ from lmray.alone.spawn import in_named_process
 from lmray.context import LocalContext, Result
 from lmray.job import Job, PipelineJob
 from lmray.on_ray.run import run
+from lmray.pipeline.capacity import Share, fits, share_of
 from lmray.pipeline.graph import graph_lines
 from lmray.pipeline.program import Surroundings
 from lmray.pipeline.program import pipeline as pipeline_program
-from lmray.pipeline.room import Share, fits, share_of
 from lmray.runs.storage import run_home
 from lmray.storage.files import check_writable
 from lmray.storage.retry import Patience

@@ -21,10 +21,10 @@ from lmray.errors import ConfigError, LmrayError, did_you_mean
 from lmray.job import SweepJob
 from lmray.job.space import is_varied, value_of
 from lmray.on_ray.trials import to_python
-from lmray.sweep.choice import costs, eligible, excess
 from lmray.sweep.jobs import timed_metrics
-from lmray.sweep.proposal import TRIES, next_of_grid, next_values
+from lmray.sweep.pareto import costs, eligible, excess
 from lmray.sweep.record import Trial
+from lmray.sweep.sampler import TRIES, next_of_grid, next_values
 from lmray.sweep.search import Propose
 
 SEED_ARGUMENTS = ("seed", "random_state_seed", "random_state")

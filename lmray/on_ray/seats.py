@@ -10,9 +10,9 @@ from typing import Any
 
 import ray
 
+from lmray.federate.aggregation import Way
 from lmray.federate.messages import Answer, Ask, Look
-from lmray.federate.seat import Seat
-from lmray.federate.together import Way
+from lmray.federate.site_worker import Seat
 from lmray.job import EvaluateJob, Site, TrainJob
 from lmray.on_ray.folder import in_folder
 from lmray.resources.hardware import this_machine

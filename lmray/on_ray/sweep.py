@@ -31,8 +31,8 @@ from lmray.scheduling.queue import Needs, to_needs
 from lmray.storage.files import check_writable
 from lmray.storage.retry import Patience
 from lmray.storage.store import open_store
-from lmray.sweep.choice import picked
 from lmray.sweep.jobs import check_sweep, job_of
+from lmray.sweep.pareto import picked
 from lmray.sweep.program import finished
 from lmray.sweep.program import sweep as sweep_program
 from lmray.sweep.record import Trial, read_trials

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 
 from lmray.job import SweepJob
 from lmray.job.space import is_varied, value_of
-from lmray.sweep.choice import picked
+from lmray.sweep.formatting import shown
+from lmray.sweep.pareto import picked
 from lmray.sweep.record import Trial
-from lmray.sweep.words import shown
 
 
 def is_baseline(job: SweepJob, trial: Trial) -> bool:

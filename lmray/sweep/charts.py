@@ -11,7 +11,7 @@ from typing import Any
 from matplotlib.ticker import LogLocator, MaxNLocator
 
 from lmray.config.search import Space
-from lmray.sweep.words import shown
+from lmray.sweep.formatting import shown
 
 COLOURS = {"finished": "#1f4e8c", "stopped": "#9aa5b1", "failed": "#b03a2e", "oom": "#c98a1b", "unfinished": "#c9d0d8"}
 """By how a trial ended."""

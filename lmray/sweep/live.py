@@ -15,9 +15,9 @@ from rich.text import Text
 from lmray.job import SweepJob
 from lmray.metrics.display import followed
 from lmray.metrics.progress_state import Pace, Standing
-from lmray.sweep.choice import picked, ranked
+from lmray.sweep.formatting import rows, shown
+from lmray.sweep.pareto import picked, ranked
 from lmray.sweep.record import Trial, read_trials
-from lmray.sweep.words import rows, shown
 
 MOST = 12
 """Rows of the table: what runs, then the best."""

@@ -19,12 +19,12 @@ from lmray.errors import LmrayError
 from lmray.job import SweepJob
 from lmray.storage.files import write_atomic, write_json
 from lmray.sweep.baseline import find_baseline
-from lmray.sweep.choice import excess, front, nearest, picked
+from lmray.sweep.formatting import rows, shown
 from lmray.sweep.jobs import best_job
-from lmray.sweep.picture import plot_sweep
+from lmray.sweep.pareto import excess, front, nearest, picked
+from lmray.sweep.plot import plot_sweep
 from lmray.sweep.record import Trial
 from lmray.sweep.report import write_report
-from lmray.sweep.words import rows, shown
 
 
 def write_outcome(folder: Path, job: SweepJob, trials: Sequence[Trial], *, status: str, artifact: str | None) -> None:

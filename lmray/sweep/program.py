@@ -28,10 +28,10 @@ from lmray.storage.files import read_json, write_atomic, write_json
 from lmray.storage.retry import Patience
 from lmray.storage.store import open_store
 from lmray.sweep.baseline import describe_gain, find_baseline
-from lmray.sweep.choice import picked, ranked
 from lmray.sweep.jobs import measuring_job, read_sweep
 from lmray.sweep.live import shown_live
 from lmray.sweep.outcome import print_table, unmet, write_outcome
+from lmray.sweep.pareto import picked, ranked
 from lmray.sweep.record import MEASURED, RESULT, Trial, read_trials
 from lmray.sweep.search import Propose, Search, StopReason
 from lmray.sweep.trials import Trials

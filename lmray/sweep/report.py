@@ -13,10 +13,10 @@ from lmray.metrics.plots import series, smoothed
 from lmray.storage.files import write_atomic
 from lmray.sweep.baseline import describe_gain
 from lmray.sweep.charts import COLOURS, Axis, Mark, bars, curves, parallel, scatter
-from lmray.sweep.choice import front, picked
-from lmray.sweep.proposal import importances
+from lmray.sweep.formatting import rows, shown
+from lmray.sweep.pareto import front, picked
 from lmray.sweep.record import Trial
-from lmray.sweep.words import rows, shown
+from lmray.sweep.sampler import importances
 from lmray.units import human_seconds
 
 STYLE = """

@@ -14,11 +14,11 @@ from lmray.job import SweepJob
 from lmray.runs.storage import run_home
 from lmray.storage.retry import Patience
 from lmray.sweep.baseline import is_baseline
-from lmray.sweep.choice import costs
+from lmray.sweep.formatting import shown
+from lmray.sweep.pareto import costs
 from lmray.sweep.record import Trial, add_seconds, mark_failed, mark_stopped, open_trial, read_trial, read_trials
 from lmray.sweep.step import Report, awaits_verdict
 from lmray.sweep.trials import Trials
-from lmray.sweep.words import shown
 
 Propose = Callable[[Sequence[Trial]], Mapping[str, Any] | None]
 """The values of a new trial, given all trials so far; None where there are none before another trial ends."""

@@ -16,6 +16,7 @@ from typing import Any
 
 from lmray.config import Document, decode, dump
 from lmray.errors import ConfigError, RemoteError
+from lmray.federate.aggregation import way_of
 from lmray.federate.flower.library import flower
 from lmray.federate.flower.masks import Sum
 from lmray.federate.flower.wire import from_record, to_record
@@ -24,9 +25,8 @@ from lmray.federate.messages import Added, Answer, Ask, Look
 from lmray.federate.plan import Means
 from lmray.federate.prepare import check_rule, layers_of
 from lmray.federate.program import federate
-from lmray.federate.seat import Seat, base_digest, plain_tokenizer
-from lmray.federate.setting import Setting, say_on_stderr
-from lmray.federate.together import way_of
+from lmray.federate.setup import Setting, say_on_stderr
+from lmray.federate.site_worker import Seat, base_digest, plain_tokenizer
 from lmray.job import FederateJob, Site
 from lmray.models.loading.source import model_of
 from lmray.runs.storage import run_home

@@ -8,12 +8,12 @@ from typing import Any
 from safetensors.torch import load_file
 
 from lmray.errors import ConfigError
+from lmray.federate.aggregation import way_of
 from lmray.federate.flower.policy import SitePolicy
 from lmray.federate.jobs import judges_apart, judging_job, site_job, site_place
 from lmray.federate.messages import Ask, Look
 from lmray.federate.prepare import look_at_site
-from lmray.federate.seat import Seat
-from lmray.federate.together import way_of
+from lmray.federate.site_worker import Seat
 from lmray.job import FederateJob
 from lmray.models.lora_delta import WEIGHTS
 from lmray.models.precision import measured

@@ -7,12 +7,12 @@ import threading
 import pytest
 
 from lmray.config import Document, decode, dump
-from lmray.federate.deal import deal
+from lmray.federate.aggregation import way_of
 from lmray.federate.jobs import judging_job, measured_by, site_job, site_place
+from lmray.federate.partition import deal
 from lmray.federate.prepare import prepare_federation
 from lmray.federate.program import federate
-from lmray.federate.seat import Seat
-from lmray.federate.together import way_of
+from lmray.federate.site_worker import Seat
 from lmray.job import FederateJob
 from lmray.libraries import installed_here
 from lmray.resources.hardware import Machine

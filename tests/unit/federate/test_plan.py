@@ -14,10 +14,10 @@ from scipy.optimize import LinearConstraint, milp
 
 from lmray.errors import CapacityError
 from lmray.evaluate.program import prepare_evaluation
-from lmray.federate import prepare, seat
+from lmray.federate import prepare, site_worker
 from lmray.federate.plan import BITS, TEMPER, Means, Took, plan_sites, ranks_by_use, rebalanced
 from lmray.federate.record import Standing, read_rounds
-from lmray.federate.standing import asked
+from lmray.federate.site_state import asked
 from lmray.job import Planning
 from lmray.models.loading import quantization
 from lmray.ops.low_rank_mean import LowRank
@@ -95,7 +95,7 @@ def test_a_site_whose_memory_the_model_does_not_fit_holds_it_in_fewer_bits(make,
         judged.add((one.name, one.model.dtype))
         return prepare_evaluation(one)
 
-    monkeypatch.setattr(seat, "prepare_evaluation", prepared)
+    monkeypatch.setattr(site_worker, "prepare_evaluation", prepared)
     sites = [one.model_copy(update={"memory_gb": size}) for one, size in zip(job.sites, (None, 4, 4), strict=True)]
     result, asked = run(job.model_copy(update={"sites": tuple(sites)}), said, replace(MACHINE, cpu_bfloat16="AMX"))
     dtypes = {name: ask.changes.get("model.dtype") for name, ask in asked}

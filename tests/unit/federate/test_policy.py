@@ -15,7 +15,7 @@ from lmray.federate.jobs import site_job
 from lmray.federate.plan import SitePlan
 from lmray.federate.prepare import _savings
 from lmray.federate.record import Standing
-from lmray.federate.standing import asked
+from lmray.federate.site_state import asked
 from lmray.resources.hardware import Machine
 
 

@@ -11,8 +11,8 @@ from lmray.aggregators.base import Update
 from lmray.aggregators.fedavg import Fedavg
 from lmray.aggregators.ffa import Ffa
 from lmray.aggregators.stack import Stack
+from lmray.federate.aggregation import Factors, Products, Sent
 from lmray.federate.messages import Ask
-from lmray.federate.together import Factors, Products, Sent
 from lmray.models.lora_delta import CONFIG, WEIGHTS, norm, unpacked
 from lmray.ops.low_rank_mean import LowRank
 from lmray.storage.files import write_json

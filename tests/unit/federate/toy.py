@@ -11,7 +11,7 @@ from safetensors.torch import load, save
 from lmray.adapters.lora import Lora
 from lmray.federate.messages import Answer
 from lmray.federate.plan import Means
-from lmray.federate.setting import Setting
+from lmray.federate.setup import Setting
 from lmray.models.lora_delta import WEIGHTS, factors_of, scaled, unpacked
 from lmray.ops.low_rank_mean import LowRank, compressed
 

@@ -8,9 +8,9 @@ from xml.etree import ElementTree
 import pytest
 
 from lmray.config import dump
+from lmray.pipeline.capacity import Share, fits
 from lmray.pipeline.graph import graph_lines, picture
 from lmray.pipeline.record import FAILED, SUCCEEDED, StepRecord, Verdict
-from lmray.pipeline.room import Share, fits
 from tests.unit.pipeline.conftest import EVALUATE, PROMOTE, TRAIN
 
 GATE = ["eval.exact_match >= production.eval.exact_match + 0.01"]

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as some
 
 from lmray.config.search import Pick
-from lmray.sweep.choice import eligible, excess, front, nearest, picked, ranked
+from lmray.sweep.pareto import eligible, excess, front, nearest, picked, ranked
 from lmray.sweep.record import Trial
 
 TWO = {"eval.loss": "min", "model.parameters": "min"}

@@ -6,8 +6,8 @@ from itertools import product
 
 import pytest
 
-from lmray.sweep.proposal import importances, next_values
 from lmray.sweep.record import Trial
+from lmray.sweep.sampler import importances, next_values
 
 
 def drawn(job, count, loss=lambda values: 1.0):

@@ -10,9 +10,9 @@ import pytest
 
 from lmray.metrics.events import EventLog
 from lmray.metrics.progress_state import Pace
-from lmray.sweep.choice import ranked
 from lmray.sweep.live import board, standing
 from lmray.sweep.outcome import write_outcome
+from lmray.sweep.pareto import ranked
 from lmray.sweep.record import Trial, mark_failed, mark_stopped, open_trial, read_trials
 
 

@@ -12,8 +12,8 @@ from matplotlib.figure import Figure
 from lmray.config.search import Space
 from lmray.job import SweepJob
 from lmray.metrics.plots import set_fonts
+from lmray.sweep.formatting import shown
 from lmray.sweep.record import Trial
-from lmray.sweep.words import shown
 
 BLUE, RED = "#1f4e8c", "#b03a2e"
 MAX_COLUMNS = 3

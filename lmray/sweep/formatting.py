@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from lmray.job import SweepJob
-from lmray.sweep.choice import front
+from lmray.sweep.pareto import front
 from lmray.sweep.record import Trial
 
 

@@ -21,7 +21,7 @@ from scipy.stats.qmc import Halton
 from lmray.config.search import Space
 from lmray.job import SweepJob
 from lmray.job.space import combinations_of, every, is_varied, value_of
-from lmray.sweep.choice import costs, excess
+from lmray.sweep.pareto import costs, excess
 from lmray.sweep.record import Trial
 
 TRIES = 32

@@ -10,8 +10,8 @@ import torch
 from safetensors import SafetensorError
 
 from lmray.errors import ArtifactError
+from lmray.federate.aggregation import Sent, Way
 from lmray.federate.messages import Answer
-from lmray.federate.together import Sent, Way
 from lmray.models.lora_delta import Changes, norm
 
 NUMBERS = ("samples", "steps", "seconds", "step_seconds", "cpu_seconds")

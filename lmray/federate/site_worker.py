@@ -15,8 +15,8 @@ from typing import Any
 from lmray.data.tokenization.cache import tokenizer_digest
 from lmray.errors import RemoteError
 from lmray.evaluate.program import prepare_evaluation
+from lmray.federate.aggregation import Way
 from lmray.federate.messages import Answer, Ask, Look
-from lmray.federate.together import Way
 from lmray.job import EvaluateJob, Target, TrainJob
 from lmray.metrics.events import read_events
 from lmray.models.loading.load import load_tokenizer
