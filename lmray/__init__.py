@@ -10,18 +10,18 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from lmray.job import load as load
-    from lmray.on_ray.jobs import submit as submit
-    from lmray.on_ray.run import run as run
-    from lmray.on_ray.trials import trainable as trainable
+    from lmray.launcher.run import run as run
+    from lmray.on_ray.jobs.submission import submit as submit
+    from lmray.on_ray.tune.trainable import trainable as trainable
 
 __version__ = "0.1.0"
 __all__ = ["__version__", "load", "run", "submit", "trainable"]
 
 _HOME = {
     "load": "lmray.job",
-    "run": "lmray.on_ray.run",
-    "submit": "lmray.on_ray.jobs",
-    "trainable": "lmray.on_ray.trials",
+    "run": "lmray.launcher.run",
+    "submit": "lmray.on_ray.jobs.submission",
+    "trainable": "lmray.on_ray.tune.trainable",
 }
 
 

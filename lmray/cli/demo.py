@@ -17,11 +17,11 @@ from lmray.data.mappings.bfcl import SYSTEM
 from lmray.errors import ConfigError
 from lmray.evaluate.completions import read_answers
 from lmray.job import EvaluateJob, TrainJob, load
+from lmray.launcher.run import run
 from lmray.metrics.display import shown
 from lmray.models.exporting.export import export
 from lmray.on_ray.cluster import connected
-from lmray.on_ray.run import run
-from lmray.on_ray.serve import serve
+from lmray.on_ray.serve.endpoint import serve
 from lmray.serve.client import chat_stream
 from lmray.storage.store import open_store, run_folder
 from lmray.units import human_seconds

@@ -13,7 +13,7 @@ from lmray.cli.submit import print_logs
 from lmray.units import human_seconds
 
 if TYPE_CHECKING:
-    from lmray.on_ray.said import Said
+    from lmray.on_ray.jobs.log_tail import Said
 
 HEAD = ("id", "status", "kind", "name", "started", "seconds", "loss", "left", "doing")
 ENDED = ("succeeded", "failed", "stopped")
@@ -24,8 +24,8 @@ Id = Annotated[str, typer.Argument(metavar="ID", help="Id of a run, or its first
 @app.command("list")
 def list_(address: Address = None, as_json: AsJson = False) -> None:
     """List the runs of the cluster, oldest first: how far each is, or what it waits for."""
-    from lmray.on_ray.jobs import list_jobs
-    from lmray.on_ray.said import said
+    from lmray.on_ray.jobs.log_tail import said
+    from lmray.on_ray.jobs.submission import list_jobs
 
     found = list_jobs(address)
     told = said(found, address)
@@ -36,8 +36,8 @@ def list_(address: Address = None, as_json: AsJson = False) -> None:
 @app.command()
 def status(id: Id, address: Address = None, as_json: AsJson = False) -> None:
     """Show what a run is doing, or what it waits for."""
-    from lmray.on_ray.jobs import find
-    from lmray.on_ray.said import said
+    from lmray.on_ray.jobs.log_tail import said
+    from lmray.on_ray.jobs.submission import find
 
     info = find(id, address).info()
     told = said([info], address).get(str(info.submission_id))
@@ -53,7 +53,7 @@ def logs(
     follow: Annotated[bool, typer.Option("--follow", help="Show new lines until the run ends.")] = False,
 ) -> None:
     """Show what a run printed."""
-    from lmray.on_ray.jobs import find
+    from lmray.on_ray.jobs.submission import find
 
     run = find(id, address)
     if follow:
@@ -65,7 +65,7 @@ def logs(
 @app.command()
 def stop(id: Id, address: Address = None, as_json: AsJson = False) -> None:
     """Stop a run after it has saved. Waits for its end."""
-    from lmray.on_ray.jobs import find
+    from lmray.on_ray.jobs.submission import find
 
     run = find(id, address)
     if not run.stop():
@@ -77,7 +77,7 @@ def stop(id: Id, address: Address = None, as_json: AsJson = False) -> None:
 @app.command()
 def wait(id: Id, address: Address = None, as_json: AsJson = False) -> None:
     """Wait until a run ends. Prints its result and exits with its code."""
-    from lmray.on_ray.jobs import find
+    from lmray.on_ray.jobs.submission import find
 
     report(find(id, address).result(), as_json=as_json)
 

@@ -115,7 +115,7 @@ def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> Found:
 
     check_folder(job, brought(job))
     if job.search.name not in BUILT_IN:
-        from lmray.on_ray.searchers import check_searcher
+        from lmray.on_ray.tune.searchers import check_searcher
 
         check_searcher(job)
     check_place(job)

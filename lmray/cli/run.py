@@ -13,8 +13,8 @@ from lmray.cli.output import AsJson, Overrides, clean_stdout, emit, table
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from lmray.alone.parent import Ending
     from lmray.context import Result
+    from lmray.launcher.supervisor import Ending
 
 Config = Annotated[str, typer.Argument(metavar="CONFIG", help="A job file.")]
 Anew = Annotated[bool, typer.Option("--anew", help="Start over; an earlier run of this name is set aside.")]
@@ -39,7 +39,7 @@ def run(config: Config, overrides: Overrides = None, anew: Anew = False, as_json
         report(result, as_json=as_json)
 
     if JOB_VARIABLE in os.environ:
-        from lmray.on_ray.parent import died, drive, submission
+        from lmray.on_ray.jobs.supervisor import died, drive, submission
 
         if (own := submission()) is not None:
             left(drive(own, work, config, overrides or ()), lambda ending: died(own, ending), as_json=as_json)
@@ -64,8 +64,8 @@ def in_own_process(work: Callable[[int], None], content: Mapping[str, Any], *, a
     """Does `work`, given the number of the attempt, which runs the job of that `content` and leaves with an exit code.
 
     A copy of this process does it where the job needs no Ray: then what is heavy is imported once."""
-    from lmray.alone.fork import in_fork, may_fork
-    from lmray.alone.kinds import runs_in_fork
+    from lmray.launcher.fork import in_fork, may_fork
+    from lmray.launcher.select import runs_in_fork
 
     if not may_fork() or not runs_in_fork(content):
         return work(0)
@@ -84,8 +84,8 @@ def left(ending: Ending, error: Callable[[Ending], Exception], *, as_json: bool)
 
 
 def ended(job: Any, *, again: Callable[[], Any] | None = None, anew: bool = False) -> Result:
-    """Runs `job` to its end, also to the one that Ctrl-C makes. `again`, `anew`: see `lmray.on_ray.run.run`."""
-    from lmray.on_ray.run import run as run_job
+    """Runs `job` to its end, also to the one that Ctrl-C makes. `again`, `anew`: see `lmray.launcher.run.run`."""
+    from lmray.launcher.run import run as run_job
 
     over = {"anew": True} if anew else {}
     try:

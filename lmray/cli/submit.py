@@ -11,7 +11,7 @@ from lmray.cli.output import Address, AsJson, Overrides, emit, say
 from lmray.cli.run import Anew, Config, report
 
 if TYPE_CHECKING:
-    from lmray.on_ray.jobs import Run
+    from lmray.on_ray.jobs.submission import Run
 
 
 def submit(
@@ -31,7 +31,7 @@ def submit(
     from lmray.job import load
 
     job = load(config, *(overrides or ()))
-    from lmray.on_ray.jobs import submit as submit_job
+    from lmray.on_ray.jobs.submission import submit as submit_job
 
     given: dict[str, Any] = {"anew": True} if anew else {}
     given |= {} if retries is None else {"retries": retries}

@@ -19,7 +19,7 @@ from ray.serve import Application
 from lmray.errors import ConfigError
 from lmray.job import ServeJob, load
 from lmray.on_ray.cluster import read_cluster
-from lmray.on_ray.deployments import endpoint_application
+from lmray.on_ray.serve.deployments import endpoint_application
 from lmray.scheduling.queue import count_cores, needs
 from lmray.serve.prepare import prepare_endpoint
 

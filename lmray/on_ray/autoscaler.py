@@ -11,7 +11,7 @@ from typing import Any
 import yaml
 
 from lmray.on_ray import private
-from lmray.on_ray.records import is_autoscaled, to_machine
+from lmray.on_ray.cluster_state import is_autoscaled, to_machine
 from lmray.scheduling.queue import Cluster, Machine
 
 OF_RAY_UP = Path("~/ray_bootstrap_config.yaml")

@@ -28,9 +28,9 @@ from lmray.errors import CapacityError, ConfigError, RemoteError
 from lmray.job import Resources
 from lmray.on_ray import private
 from lmray.on_ray.autoscaler import read_autoscaler
+from lmray.on_ray.cluster_state import to_machine
 from lmray.on_ray.gpus import HIDES
 from lmray.on_ray.metrics import told
-from lmray.on_ray.records import to_machine
 from lmray.resources.capacity import check_room, room_for
 from lmray.scheduling.queue import Cluster, to_needs
 

@@ -16,10 +16,10 @@ from lmray.evaluate.program import prepare_evaluation
 from lmray.job import EvaluateJob
 from lmray.metrics.progress import follow
 from lmray.on_ray.cluster import connected, read_cluster
-from lmray.on_ray.folder import in_folder
+from lmray.on_ray.cluster_state import to_machine
 from lmray.on_ray.placement import to_options
-from lmray.on_ray.records import to_machine
 from lmray.on_ray.reservation import has_nodes, placed, reserve_workers
+from lmray.on_ray.workdir import in_folder
 from lmray.programs import in_this_process
 from lmray.runs.storage import run_home
 from lmray.scheduling.queue import Needs, to_needs

@@ -23,12 +23,12 @@ from lmray.federate.prepare import prepare_federation
 from lmray.federate.program import federate as federation
 from lmray.federate.program import finished
 from lmray.job import FederateJob, Site
+from lmray.launcher.failures import error_inside, reason
 from lmray.models.precision import measured
 from lmray.on_ray.cluster import cluster_resources, connected, joins
-from lmray.on_ray.failures import error_inside, reason
 from lmray.on_ray.reservation import reserve
 from lmray.on_ray.resources import cluster_machines
-from lmray.on_ray.seats import RaySeat
+from lmray.on_ray.site_actor import RaySeat
 from lmray.resources.hardware import this_machine
 from lmray.runs.storage import Home, home_of, run_home
 from lmray.scheduling.queue import needs

@@ -31,9 +31,9 @@ from lmray.generate.worker import Worker
 from lmray.job import GenerateJob
 from lmray.metrics.display import make_display
 from lmray.on_ray.cluster import connected
-from lmray.on_ray.folder import in_folder
 from lmray.on_ray.placement import to_options
 from lmray.on_ray.reservation import reserve_workers
+from lmray.on_ray.workdir import in_folder
 from lmray.resources.cuda import device_for
 from lmray.runs.storage import run_home
 from lmray.scheduling.queue import to_needs

@@ -155,7 +155,7 @@ class JobGauges:
 @contextmanager
 def told(job: Any) -> Iterator[None]:
     """Tells of the job that this process drives on a cluster, and of those that wait, for the length of the block."""
-    gauges, ends = JobGauges(lambda: import_module("lmray.on_ray.jobs").list_jobs()), threading.Event()
+    gauges, ends = JobGauges(lambda: import_module("lmray.on_ray.jobs.submission").list_jobs()), threading.Event()
 
     def look() -> None:
         while not ends.wait(LOOK_S):

@@ -15,12 +15,12 @@ from typing import Any
 
 import torch
 
-from lmray.alone.parent import signals_given
-from lmray.alone.place import cores_here
-from lmray.alone.spawn import in_named_process
 from lmray.context import LocalContext, Result
 from lmray.job import Job, PipelineJob
-from lmray.on_ray.run import run
+from lmray.launcher.resources import cores_here
+from lmray.launcher.run import run
+from lmray.launcher.spawn import in_named_process
+from lmray.launcher.supervisor import signals_given
 from lmray.pipeline.capacity import Share, fits, share_of
 from lmray.pipeline.graph import graph_lines
 from lmray.pipeline.program import Surroundings

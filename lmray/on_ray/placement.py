@@ -12,8 +12,8 @@ from typing import Any
 import ray
 from ray.util.placement_group import PlacementGroup, placement_group_table, remove_placement_group
 
+from lmray.on_ray.cluster_state import ACCELERATOR_PREFIX, to_machine
 from lmray.on_ray.private import get_available_resources
-from lmray.on_ray.records import ACCELERATOR_PREFIX, to_machine
 from lmray.scheduling.queue import Needs
 
 MARKER_SHARE = 0.001

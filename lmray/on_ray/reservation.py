@@ -14,12 +14,12 @@ from typing import Any
 
 from ray.util.placement_group import placement_group, remove_placement_group
 
-from lmray.alone.child import Child
-from lmray.alone.place import placed as placed_on
 from lmray.errors import CapacityError, RemoteError
+from lmray.launcher.resources import placed as placed_on
+from lmray.launcher.supervised import Child
 from lmray.metrics.polling import looking
 from lmray.on_ray.cluster import cluster_resources, read_cluster
-from lmray.on_ray.parent import check_fits, check_node_timeout
+from lmray.on_ray.jobs.supervisor import check_fits, check_node_timeout
 from lmray.on_ray.placement import count_workers, to_bundle
 from lmray.runs.storage import Home
 from lmray.scheduling.queue import PLACED, WAITS, Cluster, Needs, to_needs

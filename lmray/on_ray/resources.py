@@ -18,9 +18,9 @@ from lmray.errors import CapacityError, RemoteError
 from lmray.job import Resources
 from lmray.models.precision import measured
 from lmray.on_ray.cluster import check_resources, read_cluster
-from lmray.on_ray.parent import check_fits
+from lmray.on_ray.cluster_state import to_machine
+from lmray.on_ray.jobs.supervisor import check_fits
 from lmray.on_ray.private import KEEP_GPUS_VISIBLE_VARIABLE
-from lmray.on_ray.records import to_machine
 from lmray.on_ray.reservation import has_nodes, reserve
 from lmray.resources.capacity import room_for
 from lmray.resources.cuda import with_cuda

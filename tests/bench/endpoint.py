@@ -39,7 +39,7 @@ from lmray.job import ServeJob
 from lmray.models.loading.load import load_model
 from lmray.models.loading.source import find_model
 from lmray.on_ray.cluster import connected
-from lmray.on_ray.serve import serve
+from lmray.on_ray.serve.endpoint import serve
 from lmray.scheduling.autoscaling import PRESETS
 from lmray.serve.fleet.fleet import Fleet
 from lmray.serve.http.gateway import GatewaySettings, make_app

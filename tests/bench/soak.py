@@ -30,7 +30,7 @@ sys.path[:0] = [str(HERE), str(HERE.parents[1])]
 from machine import describe  # noqa: E402
 
 from lmray.job import ServeJob  # noqa: E402
-from lmray.on_ray.serve import Service, serve  # noqa: E402
+from lmray.on_ray.serve.endpoint import Service, serve  # noqa: E402
 from tests.on_ray.endpoints import (  # noqa: E402
     Load,
     Outcome,

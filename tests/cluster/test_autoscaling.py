@@ -16,7 +16,7 @@ import pytest
 from ray.autoscaler._private.fake_multi_node.node_provider import FAKE_HEAD_NODE_ID
 
 from lmray.job import ServeJob, SweepJob
-from lmray.on_ray.records import NODES, machines
+from lmray.on_ray.cluster_state import NODES, machines
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import tiny_generate_job, tiny_job
 from lmray.testing.listening import free_port

@@ -14,7 +14,7 @@ import httpx
 import pytest
 from ray.core.generated import gcs_pb2, gcs_service_pb2, gcs_service_pb2_grpc
 
-from lmray.on_ray.records import NODES, machines
+from lmray.on_ray.cluster_state import NODES, machines
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.waiting import wait_until

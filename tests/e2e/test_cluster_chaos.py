@@ -20,7 +20,7 @@ from ray.cluster_utils import Cluster
 from ray.core.generated.autoscaler_pb2 import DrainNodeReason
 
 from lmray.job import TrainJob
-from lmray.on_ray.train import train
+from lmray.on_ray.train.driver import train
 from lmray.runs.checkpoints import checkpoint_name, committed
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl

@@ -13,7 +13,7 @@ from safetensors.torch import load_file, save_file
 
 from lmray.errors import RemoteError
 from lmray.job import ServeJob
-from lmray.on_ray.serve import serve
+from lmray.on_ray.serve.endpoint import serve
 from lmray.scheduling.autoscaling import PRESETS
 from lmray.testing.tiny import tiny_model_folder
 from lmray.testing.waiting import wait_until

@@ -14,7 +14,7 @@ from place import WORDS, Place
 import lmray
 from lmray.artifacts.artifact import Artifacts
 from lmray.on_ray.cluster import connected
-from lmray.on_ray.serve import serve
+from lmray.on_ray.serve.endpoint import serve
 from lmray.serve.client import chat_events, chat_stream
 from lmray.storage.store import open_store
 from lmray.testing.listening import free_port

@@ -11,8 +11,8 @@ from ray.tune.search import Searcher
 
 from lmray.context import Result
 from lmray.metrics.events import EventLog, read_events
-from lmray.on_ray.searchers import make_proposer
-from lmray.on_ray.tuner import Recorder, ReplayScheduler, TrialSearcher
+from lmray.on_ray.tune.searchers import make_proposer
+from lmray.on_ray.tune.tuner import Recorder, ReplayScheduler, TrialSearcher
 from lmray.storage.files import write_json
 from lmray.sweep.program import sweep
 from lmray.sweep.step import advance

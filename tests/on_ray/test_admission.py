@@ -9,9 +9,10 @@ from pathlib import Path
 import pytest
 
 from lmray.errors import CapacityError, RemoteError
-from lmray.on_ray import admission, job_client
-from lmray.on_ray.admission import NEWEST_RAY, OLDEST, check_cluster, check_versions
-from lmray.on_ray.job_client import connect
+from lmray.on_ray.jobs import admission
+from lmray.on_ray.jobs import client as job_client
+from lmray.on_ray.jobs.admission import NEWEST_RAY, OLDEST, check_cluster, check_versions
+from lmray.on_ray.jobs.client import connect
 from lmray.scheduling.queue import Needs
 
 WHERE = "http://there:8265"

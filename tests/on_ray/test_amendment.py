@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from lmray.on_ray.amendment import tell_needs
+from lmray.on_ray.jobs.metadata import tell_needs
 from lmray.scheduling.queue import Needs, read_needs
 
 

@@ -11,7 +11,7 @@ import psutil
 import pytest
 
 from lmray.errors import CapacityError, ConfigError
-from lmray.on_ray.train import train
+from lmray.on_ray.train.driver import train
 from lmray.testing.jobs import curve, run_here, tiny_job
 
 METHOD = {"name": "grpo", "num_questions": 4, "num_generations": 4, "max_completion_length": 6}

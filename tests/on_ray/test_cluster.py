@@ -13,9 +13,9 @@ import ray
 
 from lmray.errors import CapacityError, ConfigError, DataError, RemoteError
 from lmray.job import Resources
+from lmray.launcher.failures import error_inside, reason, unwrapped
 from lmray.on_ray import cluster
 from lmray.on_ray.cluster import ClusterResources, Node, check_resources, cluster_resources, connected, user_token
-from lmray.on_ray.failures import error_inside, reason, unwrapped
 from tests.homes import BOOTSTRAP, make_home
 from tests.on_ray.local import BESIDE_OTHER_TESTS
 
@@ -90,7 +90,7 @@ LOCAL = """
 import os, ray, signal, subprocess, sys, threading
 from pathlib import Path
 from lmray.on_ray.cluster import connected
-from lmray.on_ray.run import sigterm_as_interrupt
+from lmray.launcher.run import sigterm_as_interrupt
 @ray.remote
 def token(): return os.environ.get("RAY_AUTH_MODE", "token"), len(os.environ["RAY_AUTH_TOKEN"])
 named = str(Path(ray.__file__).parent / "mine.py")

@@ -17,9 +17,10 @@ from ray.train.v2._internal.execution.preemption import PreemptionContext
 from lmray.context import STOP
 from lmray.errors import CapacityError, CheckpointError, HangError, RemoteError
 from lmray.metrics.events import EventLog
-from lmray.on_ray import context, reservation, train
+from lmray.on_ray import reservation
 from lmray.on_ray.cluster import ClusterResources, Node
-from lmray.on_ray.context import RayContext
+from lmray.on_ray.train import context, driver
+from lmray.on_ray.train.context import RayContext
 from lmray.runs.storage import FolderHome
 from lmray.storage.files import only_writer
 from lmray.testing.jobs import tiny_job
@@ -73,7 +74,7 @@ def test_each_notice_is_said_and_saves_once(ctx, told, monkeypatch):
 
 @pytest.mark.parametrize(("workers", "asked"), [(2, 2), ({"min": 1, "max": 4, "resize_interval_s": 5}, (1, 4))])
 def test_a_range_is_handed_to_ray_train_as_one(tmp_path, workers, asked):
-    scaling = train._scaling(tiny_job(tmp_path, tmp_path, tmp_path, resources={"workers": workers}).resources)
+    scaling = driver._scaling(tiny_job(tmp_path, tmp_path, tmp_path, resources={"workers": workers}).resources)
     assert scaling.num_workers == asked
     assert scaling.elastic_resize_monitor_interval_s == (60 if asked == 2 else 5)
 
@@ -81,11 +82,11 @@ def test_a_range_is_handed_to_ray_train_as_one(tmp_path, workers, asked):
 def test_a_range_beyond_the_cluster_is_said(tmp_path, monkeypatch, capfd):
     nodes = ClusterResources((Node("head", 0, 0, 1e9), Node("a", 2, 0, 1e9)))
     monkeypatch.setattr(reservation, "cluster_resources", lambda: nodes)
-    monkeypatch.setattr(train, "count_workers", lambda own: 2)
+    monkeypatch.setattr(driver, "count_workers", lambda own: 2)
     for workers in (2, {"min": 1, "max": 2}, {"min": 1, "max": 3}):
         job = reservation.placed(tiny_job(tmp_path, tmp_path, tmp_path, resources={"workers": workers}))
         assert job.resources.cpus_per_worker == 1, "a head without cores counts for nothing"
-        train._say_room(job.resources)
+        driver._say_room(job.resources)
     assert capfd.readouterr().err == "note: 1 to 3 workers, room for 2 now; the run grows as nodes come or are freed\n"
     with pytest.raises(CapacityError, match="at least 3 worker"):
         reservation.placed(tiny_job(tmp_path, tmp_path, tmp_path, resources={"workers": {"min": 3, "max": 4}}))
@@ -105,14 +106,14 @@ class DyingTrainer:
 @pytest.mark.parametrize("deaths", [2, 3])
 def test_the_run_outlasts_as_many_controllers_as_failures_are_allowed(tmp_path, monkeypatch, capfd, deaths):
     job, trainer = tiny_job(tmp_path, tmp_path, tmp_path, resources={"max_failures": 2}), DyingTrainer(deaths)
-    monkeypatch.setattr(train, "_trainer", lambda *_: trainer)
-    monkeypatch.setattr(train, "placement_group_table", dict)
-    monkeypatch.setattr(train, "free_bundles", lambda taken: None)
+    monkeypatch.setattr(driver, "_trainer", lambda *_: trainer)
+    monkeypatch.setattr(driver, "placement_group_table", dict)
+    monkeypatch.setattr(driver, "free_bundles", lambda taken: None)
     if deaths == 2:
-        assert train._outlasting_controllers(job, None, tmp_path) == "result"
+        assert driver._outlasting_controllers(job, None, tmp_path) == "result"
     else:
         with pytest.raises(RemoteError, match="lost its controller") as caught:
-            train._outlasting_controllers(job, None, tmp_path)
+            driver._outlasting_controllers(job, None, tmp_path)
         assert "same command goes on" in str(caught.value)
     assert capfd.readouterr().err.count("the run's controller died") == 2
 
@@ -134,9 +135,9 @@ def test_workers_that_hung_until_no_failure_was_left_are_an_error_of_that(
     if left:
         head = "rank 1 of 2 at step 7, its batches: no progress for 20.0 s"
         (tmp_path / "stacks-1.txt").write_text(f"{head}\n\nThread\n", encoding="utf-8")
-    monkeypatch.setattr(train, "_outlasting_controllers", fails)
+    monkeypatch.setattr(driver, "_outlasting_controllers", fails)
     with pytest.raises(expected, match=said) as caught:
-        train._fit(tiny_job(tmp_path, tmp_path, tmp_path), None, FolderHome(tmp_path))
+        driver._fit(tiny_job(tmp_path, tmp_path, tmp_path), None, FolderHome(tmp_path))
     assert expected is not HangError or str(tmp_path / "stacks-1.txt") in str(caught.value)
 
 
@@ -146,9 +147,9 @@ def fitting(tmp_path, monkeypatch):
     over = threading.Event()
 
     def fit(act):
-        monkeypatch.setattr(train, "LOOK_S", 0.01)
-        monkeypatch.setattr(train, "_outlasting_controllers", lambda job, plan, folder, left: (act(), over.wait(60)))
-        return train._fit(tiny_job(tmp_path, tmp_path, tmp_path), None, FolderHome(tmp_path))
+        monkeypatch.setattr(driver, "LOOK_S", 0.01)
+        monkeypatch.setattr(driver, "_outlasting_controllers", lambda job, plan, folder, left: (act(), over.wait(60)))
+        return driver._fit(tiny_job(tmp_path, tmp_path, tmp_path), None, FolderHome(tmp_path))
 
     yield fit
     over.set()
@@ -172,4 +173,4 @@ def test_interrupted_again_it_ends_though_the_workers_still_save(tmp_path, fitti
 
 def test_a_store_that_is_away_cannot_be_asked_to_stop(tmp_path):
     with pytest.raises(CheckpointError, match="end unasked"):
-        train._ask_to_stop(FolderHome(tmp_path / "away"))
+        driver._ask_to_stop(FolderHome(tmp_path / "away"))

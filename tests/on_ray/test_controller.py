@@ -10,7 +10,7 @@ from ray import cloudpickle
 from ray.train.v2.api.data_parallel_trainer import DataParallelTrainer
 
 from lmray.on_ray.private import UNUSED_TRAIN_CALLBACKS
-from lmray.on_ray.train import _trainer, _work
+from lmray.on_ray.train.driver import _trainer, _work
 from lmray.testing.jobs import tiny_job
 from lmray.train.planning.plan import make_plan
 from tests.architecture.source import python
@@ -46,7 +46,7 @@ def test_the_controller_imports_neither_torch_nor_what_a_job_needs(
     done = python(CONTROLLER, str(path))
     assert done.returncode == 0, done.stderr
     found = set(done.stdout.split())
-    assert "lmray.on_ray.rendezvous" in found, "else this test says nothing"
+    assert "lmray.on_ray.train.rendezvous" in found, "else this test says nothing"
     assert ("lmray.on_ray.placement" in found) == (workers != 2), "an elastic run counts what is free"
     assert sorted(found & HEAVY) == []
 

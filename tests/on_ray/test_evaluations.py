@@ -12,11 +12,11 @@ from ray.exceptions import RayTaskError
 from ray.util.placement_group import placement_group, remove_placement_group
 
 from lmray.errors import ArtifactError, CapacityError, ConfigError
-from lmray.on_ray import evaluations as module
-from lmray.on_ray.deployments import engine_version
+from lmray.launcher.failures import reason
 from lmray.on_ray.evaluate import evaluate
-from lmray.on_ray.failures import reason
-from lmray.on_ray.portable import portable
+from lmray.on_ray.jobs.absolute_paths import portable
+from lmray.on_ray.serve import evaluations as module
+from lmray.on_ray.serve.deployments import engine_version
 from lmray.serve.prepare import prepare_endpoint
 from tests.unit.serve.stored_jobs import evaluated_job
 

@@ -13,9 +13,9 @@ from lmray.errors import CapacityError, RemoteError
 from lmray.federate.jobs import site_place
 from lmray.federate.record import read_rounds
 from lmray.job import FederateJob
+from lmray.launcher.run import run
 from lmray.on_ray import federate as on_ray
 from lmray.on_ray.cluster import cluster_resources
-from lmray.on_ray.run import run
 from lmray.runs.storage import run_home
 from lmray.testing.jobs import tiny_job
 

@@ -18,7 +18,7 @@ from lmray.generate.plan import answers_folder, make_plan, prepare_answers
 from lmray.generate.program import generate as generate_program
 from lmray.generate.program import in_this_process
 from lmray.on_ray.generate import generate
-from lmray.on_ray.portable import portable
+from lmray.on_ray.jobs.absolute_paths import portable
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import tiny_generate_job, tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_model_folder

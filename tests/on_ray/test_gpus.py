@@ -9,7 +9,7 @@ import sys
 import pytest
 import ray
 
-from lmray.on_ray.folder import in_folder
+from lmray.on_ray.workdir import in_folder
 from tests.homes import make_home
 
 FOUR = """

@@ -25,10 +25,10 @@ from lmray.context import Result
 from lmray.errors import CapacityError, ConfigError, RemoteError
 from lmray.job import PipelineJob, ServeJob, TrainJob
 from lmray.metrics.events import read_events
-from lmray.on_ray import job_client
-from lmray.on_ray.job_client import api_url, connect, speaking
-from lmray.on_ray.jobs import Run, find, last_result, list_jobs, submission_stem, submit
-from lmray.on_ray.said import said
+from lmray.on_ray.jobs import client as job_client
+from lmray.on_ray.jobs.client import api_url, connect, speaking
+from lmray.on_ray.jobs.log_tail import said
+from lmray.on_ray.jobs.submission import Run, find, last_result, list_jobs, submission_stem, submit
 from lmray.programs import in_this_process
 from lmray.runs.checkpoints import committed
 from lmray.scheduling.queue import Needs, read_needs
@@ -197,7 +197,7 @@ def test_twenty_jobs_at_once_run_in_order_and_once(head, token, job, monkeypatch
     """Everything but the trainings themselves, each of which would import torch twice."""
     (tmp_path / "store").mkdir()
     (tmp_path / "stand_in.py").write_text(STAND_IN)
-    monkeypatch.setattr("lmray.on_ray.jobs.ENTRYPOINT", f"exec {sys.executable} {tmp_path / 'stand_in.py'}")
+    monkeypatch.setattr("lmray.on_ray.jobs.submission.ENTRYPOINT", f"exec {sys.executable} {tmp_path / 'stand_in.py'}")
     names = [f"job-{number:02d}" for number in range(20)]
     with ThreadPoolExecutor(5) as pool:
         runs = list(pool.map(lambda name: submit(job(name=name), address=head.url), names))

@@ -25,7 +25,7 @@ from ray.util import metrics as ray_metrics
 from lmray.context import STOP
 from lmray.metrics.names import CLUSTER
 from lmray.on_ray.metrics import Gauges, JobGauges, RunGauges, SweepGauges
-from lmray.on_ray.train import train
+from lmray.on_ray.train.driver import train
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import tiny_job, tiny_rows, write_jsonl
 from lmray.testing.listening import free_port

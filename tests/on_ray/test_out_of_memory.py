@@ -8,7 +8,7 @@ import pytest
 from ray.train import ControllerError, WorkerGroupError
 
 from lmray.errors import DataError, OutOfMemoryError
-from lmray.on_ray.out_of_memory import EndsOutOfMemory, with_new_workers
+from lmray.on_ray.train.out_of_memory import EndsOutOfMemory, with_new_workers
 
 
 def shortage(micro_batch: int | None) -> OutOfMemoryError:

@@ -13,11 +13,11 @@ from types import SimpleNamespace
 import pytest
 
 import lmray.cli.run
-from lmray.alone.parent import Began, Outcome, _followed
 from lmray.errors import CapacityError
-from lmray.on_ray.parent import LONGEST_PAUSE_S, NODE_TIMEOUT_S, Line, await_turn, submission
+from lmray.launcher.supervisor import Began, Outcome, _followed
+from lmray.on_ray.cluster_state import before, is_autoscaled, machines
+from lmray.on_ray.jobs.supervisor import LONGEST_PAUSE_S, NODE_TIMEOUT_S, Line, await_turn, submission
 from lmray.on_ray.private import JOB_CONFIG_VARIABLE
-from lmray.on_ray.records import before, is_autoscaled, machines
 from lmray.scheduling.queue import Cluster, Machine, Needs
 
 ONE, TWO = Needs(1, 1, 1), Needs(1, 1, 2)
@@ -127,7 +127,7 @@ def test_a_command_looks_for_the_same_variable():
 
 
 def test_a_process_knows_the_submission_it_was_started_for(monkeypatch):
-    monkeypatch.setattr("lmray.on_ray.parent.may_fork", lambda: True)
+    monkeypatch.setattr("lmray.on_ray.jobs.supervisor.may_fork", lambda: True)
     for text in ("{}", "broken", json.dumps({"metadata": None})):
         monkeypatch.setenv(JOB_CONFIG_VARIABLE, text)
         assert submission() is None

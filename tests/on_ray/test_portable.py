@@ -10,7 +10,7 @@ import yaml
 from lmray.config import Document, decode
 from lmray.errors import ConfigError
 from lmray.job import EvaluateJob, PipelineJob, Promotion, ServeJob, Step
-from lmray.on_ray.portable import portable
+from lmray.on_ray.jobs.absolute_paths import portable
 from lmray.testing.jobs import tiny_job
 
 

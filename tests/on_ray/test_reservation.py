@@ -15,10 +15,10 @@ from lmray.metrics.events import read_attempts
 from lmray.on_ray import reservation, resources
 from lmray.on_ray.cluster import ClusterResources, Node
 from lmray.on_ray.placement import count_workers, get_own_groups, to_options
-from lmray.on_ray.rendezvous import find_interface
 from lmray.on_ray.reservation import report_waiting, reserve, reserve_workers
-from lmray.on_ray.train import _scaling, train
-from lmray.on_ray.trials import request_resources
+from lmray.on_ray.train.driver import _scaling, train
+from lmray.on_ray.train.rendezvous import find_interface
+from lmray.on_ray.tune.trainable import request_resources
 from lmray.runs.storage import run_home
 from lmray.scheduling.queue import PLACED, Cluster, Machine, Needs, to_needs
 from lmray.testing.jobs import tiny_job
@@ -93,7 +93,7 @@ def test_a_wait_that_ends_leaves_no_request(ray_cluster, said, monkeypatch, tiny
     assert said[0].endswith("1 H100 GPU and 2 GiB each on nodes with zone=a: the autoscaler is asked for nodes")
     with run_home(job).only_writer(), pytest.raises(CapacityError, match="another process"):
         reserve_workers(job, run_home(job)).__enter__()
-    monkeypatch.setattr("lmray.on_ray.parent.NODE_TIMEOUT_S", 0.0)
+    monkeypatch.setattr("lmray.on_ray.jobs.supervisor.NODE_TIMEOUT_S", 0.0)
     with pytest.raises(CapacityError, match="no nodes came in"), reserve_workers(job, run_home(job)):
         pass
     assert get_own_groups() == {}

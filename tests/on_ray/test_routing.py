@@ -27,11 +27,11 @@ from lmray.engines.base import Request, Sampling, TokenEvent
 from lmray.engines.openai import Openai
 from lmray.errors import CapacityError, RemoteError
 from lmray.job import ServeJob
-from lmray.on_ray import waiting
-from lmray.on_ray.deployments import SPARE_SLOTS, engine_version
-from lmray.on_ray.replicas import RoutedReplicas
-from lmray.on_ray.routing import AdapterRouter
-from lmray.on_ray.waiting import WaitsForAdapter
+from lmray.on_ray.serve import pending_loads
+from lmray.on_ray.serve.deployments import SPARE_SLOTS, engine_version
+from lmray.on_ray.serve.pending_loads import WaitsForAdapter
+from lmray.on_ray.serve.replicas import RoutedReplicas
+from lmray.on_ray.serve.routing import AdapterRouter
 from lmray.serve.prepare import prepare_endpoint
 from lmray.testing.listening import free_port
 
@@ -66,7 +66,7 @@ def chosen(
         router = AdapterRouter(ENGINE, DeploymentHandleSource.REPLICA, use_replica_queue_len_cache=True)
         router.initialize_state(rows=ROWS, light=2)
         router.update_replicas([Replica(name, load) for name, load in loads.items()])
-        waiting.COUNTS.update(waits or {})
+        pending_loads.COUNTS.update(waits or {})
         told = RequestMetadata(request_id=internal, internal_request_id=internal)
         pending = PendingRequest([request], {}, told)
         for candidates in await router.choose_replicas(list(router.curr_replicas.values()), pending):
@@ -93,7 +93,7 @@ def test_no_request_takes_a_slot_that_is_for_calls_to_every_replica():
 )
 def test_requests_that_wait_for_their_adapter_keep_no_rows_from_others(monkeypatch, num_waiting, load, replica):
     """As many again as there are rows, and no more."""
-    monkeypatch.setattr(waiting, "COUNTS", Counter())
+    monkeypatch.setattr(pending_loads, "COUNTS", Counter())
     assert chosen(ADAPTED, "r", {"full": num_waiting}, full=load) == replica
     assert chosen(other=ROWS) is None
 
@@ -106,23 +106,23 @@ def test_who_sends_a_request_counts_it_as_waiting_until_its_first_token_or_its_e
         replicas = RoutedReplicas(FakeHandle(lists))  # type: ignore[arg-type]
         async with aclosing(replicas.stream(ADAPTED)) as events:
             async for _ in events:
-                seen.append(dict(waiting.COUNTS))
+                seen.append(dict(pending_loads.COUNTS))
 
-    asyncio.run(ask(first, lambda: seen.append(dict(waiting.COUNTS)), second))
+    asyncio.run(ask(first, lambda: seen.append(dict(pending_loads.COUNTS)), second))
     assert seen == [{"a": 1}, {}]
     with pytest.raises(RemoteError):
         asyncio.run(ask(first, ActorDiedError()))
-    assert not waiting.COUNTS
+    assert not pending_loads.COUNTS
 
     async def leave() -> None:
         ends = asyncio.ensure_future(ask(first, asyncio.Event()))
-        while not waiting.COUNTS:
+        while not pending_loads.COUNTS:
             await asyncio.sleep(0)
         ends.cancel()
         await asyncio.gather(ends, return_exceptions=True)
 
     asyncio.run(leave())
-    assert not waiting.COUNTS
+    assert not pending_loads.COUNTS
 
 
 def test_a_call_that_no_replica_took_fails_as_ray_serve_says_it_did():

@@ -12,8 +12,8 @@ import pytest
 
 from lmray.context import Result
 from lmray.errors import ConfigError, DataError, RemoteError
-from lmray.on_ray import service
-from lmray.on_ray.run import run, sigterm_as_interrupt
+from lmray.launcher.run import run, sigterm_as_interrupt
+from lmray.on_ray.serve import driver
 
 
 @pytest.fixture
@@ -21,7 +21,7 @@ def adapter(monkeypatch):
     """Puts a function in the place of the adapter of kind `train`."""
 
     def put(function):
-        monkeypatch.setitem(sys.modules, "lmray.on_ray.train", SimpleNamespace(train=function))
+        monkeypatch.setitem(sys.modules, "lmray.on_ray.train.driver", SimpleNamespace(train=function))
 
     return put
 
@@ -75,8 +75,8 @@ def test_a_service_runs_until_a_signal_and_is_taken_down(ray_cluster, monkeypatc
         threading.Thread(target=os.kill, args=(os.getpid(), number)).start()
         return SimpleNamespace(url="http://127.0.0.1:8000", stop=lambda: stopped.append(job.name))
 
-    monkeypatch.setattr(service, "prepare_endpoint", lambda job, listens: None)
-    monkeypatch.setitem(sys.modules, "lmray.on_ray.serve", SimpleNamespace(serve=serve))
+    monkeypatch.setattr(driver, "prepare_endpoint", lambda job, listens: None)
+    monkeypatch.setitem(sys.modules, "lmray.on_ray.serve.endpoint", SimpleNamespace(serve=serve))
     result = run(SimpleNamespace(kind="serve", name="x"))
     assert stopped == ["x"] and result.status == "stopped" and result.details == {"url": "http://127.0.0.1:8000"}
     assert "serving at http://127.0.0.1:8000" in capsys.readouterr().err
@@ -103,8 +103,8 @@ def test_a_service_reads_its_job_anew_at_a_signal_and_goes_on_where_that_cannot_
         changed = {"update": lambda job: told.append(job.name), "stop": lambda: stopped.append(job.name)}
         return SimpleNamespace(name=job.name, url="http://127.0.0.1:8000", **changed)
 
-    monkeypatch.setattr(service, "prepare_endpoint", lambda job, listens: None)
-    monkeypatch.setitem(sys.modules, "lmray.on_ray.serve", SimpleNamespace(serve=serve))
+    monkeypatch.setattr(driver, "prepare_endpoint", lambda job, listens: None)
+    monkeypatch.setitem(sys.modules, "lmray.on_ray.serve.endpoint", SimpleNamespace(serve=serve))
     assert run(SimpleNamespace(kind="serve", name="old"), again=again).status == "stopped"
     assert (told, stopped) == (["new"], ["old"])
     said = capsys.readouterr().err
@@ -120,8 +120,8 @@ def test_a_signal_ends_a_service_that_has_not_started_or_changed_yet(ray_cluster
         assert ended(), "while the main thread is busy"
         raise RemoteError("endpoint", "was stopped before it answered")
 
-    monkeypatch.setattr(service, "prepare_endpoint", lambda job, listens: None)
-    monkeypatch.setitem(sys.modules, "lmray.on_ray.serve", SimpleNamespace(serve=serve))
+    monkeypatch.setattr(driver, "prepare_endpoint", lambda job, listens: None)
+    monkeypatch.setitem(sys.modules, "lmray.on_ray.serve.endpoint", SimpleNamespace(serve=serve))
     assert run(SimpleNamespace(kind="serve", name="x")).status == "stopped"
 
 
@@ -129,8 +129,8 @@ def test_a_service_that_does_not_start_fails(ray_cluster, monkeypatch):
     def serve(job, ended):
         raise RemoteError("endpoint", "did not start")
 
-    monkeypatch.setattr(service, "prepare_endpoint", lambda job, listens: None)
-    monkeypatch.setitem(sys.modules, "lmray.on_ray.serve", SimpleNamespace(serve=serve))
+    monkeypatch.setattr(driver, "prepare_endpoint", lambda job, listens: None)
+    monkeypatch.setitem(sys.modules, "lmray.on_ray.serve.endpoint", SimpleNamespace(serve=serve))
     with pytest.raises(RemoteError, match="did not start"):
         run(SimpleNamespace(kind="serve", name="x"))
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from lmray.metrics.progress_state import Standing
-from lmray.on_ray.said import Said, read_log
+from lmray.on_ray.jobs.log_tail import Said, read_log
 
 STEP = Standing("step", 12, 1200, "loss 2.3401  lr 2.00e-04  1,234 tokens/s", 65.0)
 

@@ -7,8 +7,8 @@ from ray.tune.search import Searcher
 from ray.tune.search.hyperopt import HyperOptSearch, hyperopt_search
 
 from lmray.errors import ConfigError, LmrayError, OutOfMemoryError
-from lmray.on_ray.searchers import check_searcher
-from lmray.on_ray.sweep import sweep
+from lmray.on_ray.tune.driver import sweep
+from lmray.on_ray.tune.searchers import check_searcher
 from lmray.sweep.record import read_trials
 from tests.on_ray.sweeps import InProcess
 from tests.unit.sweep.conftest import make  # noqa: F401  fixture
@@ -130,7 +130,7 @@ SPEED = {"job": {"evaluate__tasks": ["decode_speed"]}, "objectives": {"eval.deco
     ],
 )
 def test_a_wrong_searcher_is_refused_before_ray_starts(make, folder, monkeypatch, search, fields, message):
-    monkeypatch.setattr("lmray.on_ray.sweep.connected", lambda job: pytest.fail("Ray started"))
+    monkeypatch.setattr("lmray.on_ray.tune.driver.connected", lambda job: pytest.fail("Ray started"))
     with pytest.raises(ConfigError, match=message):
         sweep(make(search=search, **fields))
     assert not folder.exists()

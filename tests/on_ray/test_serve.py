@@ -24,7 +24,7 @@ from lmray.errors import CapacityError
 from lmray.job import ServeJob
 from lmray.models.loading.load import load_model, load_tokenizer
 from lmray.models.loading.source import find_model
-from lmray.on_ray.serve import serve
+from lmray.on_ray.serve.endpoint import serve
 from lmray.serve.client import chat_stream, list_models
 from lmray.storage.store import open_store
 from lmray.testing.jobs import tiny_rows, write_jsonl

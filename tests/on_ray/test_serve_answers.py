@@ -14,7 +14,7 @@ import pytest
 from ray import serve as ray_serve
 
 from lmray.job import ServeJob
-from lmray.on_ray.serve import serve
+from lmray.on_ray.serve.endpoint import serve
 from lmray.testing.waiting import wait_until
 from tests.unit.serve.stored_jobs import make_job
 

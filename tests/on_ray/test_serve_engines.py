@@ -9,7 +9,7 @@ import pytest
 from lmray.engines.base import Request, Sampling
 from lmray.job import ServeJob
 from lmray.models.loading.load import load_model, load_tokenizer, stop_token_ids
-from lmray.on_ray.replicas import EngineReplica
+from lmray.on_ray.serve.replicas import EngineReplica
 from lmray.serve.prepare import prepare_endpoint
 from lmray.testing.listening import listening
 from tests.unit.engines.vllm_server import NAME, VllmServer

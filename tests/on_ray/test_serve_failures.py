@@ -16,11 +16,11 @@ from safetensors.torch import load_file, save_file
 
 from lmray.errors import CapacityError, DataError, RemoteError
 from lmray.job import ServeJob
-from lmray.on_ray import deployments
-from lmray.on_ray import serve as module
 from lmray.on_ray.private import get_serve_controller
-from lmray.on_ray.replicas import RoutedReplicas, as_lmray_error
-from lmray.on_ray.serve import serve
+from lmray.on_ray.serve import deployments
+from lmray.on_ray.serve import endpoint as module
+from lmray.on_ray.serve.endpoint import serve
+from lmray.on_ray.serve.replicas import RoutedReplicas, as_lmray_error
 from lmray.scheduling.queue import Cluster, Machine
 from lmray.testing.listening import free_port
 from lmray.testing.tiny import tiny_model_folder

@@ -13,7 +13,7 @@ from ray.exceptions import RayActorError
 
 from lmray.errors import ConfigError
 from lmray.job import ServeJob
-from lmray.on_ray.serve import serve
+from lmray.on_ray.serve.endpoint import serve
 from lmray.scheduling.autoscaling import PRESETS
 from lmray.testing.listening import free_port
 from lmray.testing.waiting import wait_until

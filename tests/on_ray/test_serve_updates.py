@@ -14,8 +14,8 @@ from ray.serve.schema import ApplicationStatus
 
 from lmray.errors import ConfigError, RemoteError
 from lmray.job import ServeJob
-from lmray.on_ray import serve as module
-from lmray.on_ray.serve import Service
+from lmray.on_ray.serve import endpoint as module
+from lmray.on_ray.serve.endpoint import Service
 from lmray.scheduling.queue import Cluster, Machine
 from lmray.serve.fleet import merged
 from lmray.serve.fleet.rolling_update import Serving

@@ -23,7 +23,7 @@ from lmray.context import Result
 from lmray.errors import CapacityError, ConfigError, OutOfMemoryError
 from lmray.job import SweepJob, load
 from lmray.metrics.events import read_attempts, read_events
-from lmray.on_ray.sweep import sweep
+from lmray.on_ray.tune.driver import sweep
 from lmray.programs import run
 from lmray.storage.files import write_json
 from lmray.storage.store import open_store
@@ -59,7 +59,7 @@ def outcome(folder) -> dict:
 
 def test_a_store_that_is_a_file_is_told_before_ray_starts(make, tmp_path, monkeypatch):
     (tmp_path / "file").write_text("", encoding="utf-8")
-    monkeypatch.setattr("lmray.on_ray.sweep.connected", lambda: pytest.fail("Ray started"))
+    monkeypatch.setattr("lmray.on_ray.tune.driver.connected", lambda: pytest.fail("Ray started"))
     with pytest.raises(CapacityError, match="is a file"):
         sweep(make(storage=str(tmp_path / "file")))
 

@@ -26,8 +26,8 @@ from lmray.errors import CapacityError, ConfigError, HangError, OutOfMemoryError
 from lmray.methods import sft
 from lmray.metrics.events import read_attempts, read_events
 from lmray.models.precision import compute_dtype
-from lmray.on_ray import train as on_ray
-from lmray.on_ray.train import train
+from lmray.on_ray.train import driver as on_ray
+from lmray.on_ray.train.driver import train
 from lmray.resources.hardware import Machine, this_machine
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job

@@ -17,7 +17,7 @@ import httpx
 
 from lmray.errors import RemoteError
 
-WATCH = Path(__file__).with_name("watch.py")
+WATCH = Path(__file__).with_name("watchdog.py")
 POLL_S = 0.1
 NUM_LINES, NUM_BYTES = 12, 8192
 """Of the log's end, in messages."""

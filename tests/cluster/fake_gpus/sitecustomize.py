@@ -28,7 +28,7 @@ def patch_driver(module):
 
 
 PATCHES = {
-    "lmray.on_ray.train": patch_driver,
+    "lmray.on_ray.train.driver": patch_driver,
     "lmray.resources.cuda": lambda module: setattr(module, "device_for", lambda num_gpus: "cpu"),
     "lmray.on_ray.resources": lambda module: setattr(module, "_check_gpus", lambda *_, **__: None),
 }

@@ -18,7 +18,7 @@ COMMAND = """
 import os, signal, sys
 
 def disturbed():
-    from lmray.alone.child import Child
+    from lmray.launcher.supervised import Child
     from lmray.generate.worker import Worker
     real = Worker.answer
 

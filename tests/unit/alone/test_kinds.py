@@ -6,9 +6,9 @@ import sys
 
 import pytest
 
-from lmray.alone import kinds
-from lmray.alone.kinds import runs_alone, runs_in_fork
 from lmray.config import dump
+from lmray.launcher import select
+from lmray.launcher.select import runs_alone, runs_in_fork
 from lmray.testing.jobs import tiny_job
 
 
@@ -16,7 +16,7 @@ from lmray.testing.jobs import tiny_job
 def _no_cluster_and_no_gpu(monkeypatch, tmp_path):
     for name in ("RAY_ADDRESS", "CUDA_VISIBLE_DEVICES"):
         monkeypatch.delenv(name, raising=False)
-    monkeypatch.setattr(kinds, "DEVICES", tmp_path)
+    monkeypatch.setattr(select, "DEVICES", tmp_path)
 
 
 @pytest.fixture

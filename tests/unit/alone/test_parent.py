@@ -10,15 +10,15 @@ import sys
 
 import pytest
 
-from lmray.alone.spawn import in_new_process
 from lmray.config import read_document
 from lmray.errors import ConfigError, RemoteError
+from lmray.launcher.spawn import in_new_process
 
 FORKED = """
 import os, signal, threading
-from lmray.alone.child import Child
-from lmray.alone.fork import in_fork
-from lmray.alone.parent import Began
+from lmray.launcher.supervised import Child
+from lmray.launcher.fork import in_fork
+from lmray.launcher.supervisor import Began
 from lmray.errors import DataError
 
 def until(condition):
@@ -127,8 +127,8 @@ def test_a_new_process_gives_and_raises_what_its_function_does():
 
 NAMED = """
 import os, signal, sys, threading
-from lmray.alone.parent import signals_given
-from lmray.alone.spawn import in_named_process
+from lmray.launcher.supervisor import signals_given
+from lmray.launcher.spawn import in_named_process
 sys.path.insert(0, {folder!r})
 from named import work
 

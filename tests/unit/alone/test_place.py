@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from lmray.alone import place
-from lmray.alone.place import placed
 from lmray.errors import CapacityError
+from lmray.launcher import resources
+from lmray.launcher.resources import placed
 from lmray.resources.hardware import Machine
 from lmray.testing.jobs import tiny_job
 
@@ -17,8 +17,8 @@ def test_a_worker_computes_on_the_cores_that_its_container_may_use(
 ):
     if limit is not None:
         (tmp_path / "cpu.max").write_text(limit)
-    monkeypatch.setattr(place, "QUOTA", tmp_path / "cpu.max")
-    monkeypatch.setattr(place, "this_machine", lambda: Machine("here", 8, 0, 2**36))
+    monkeypatch.setattr(resources, "QUOTA", tmp_path / "cpu.max")
+    monkeypatch.setattr(resources, "this_machine", lambda: Machine("here", 8, 0, 2**36))
     job = tiny_job(tiny_model, tiny_data, tmp_path / "store")
     assert placed(job).resources.cpus_per_worker == cores
     with pytest.raises(CapacityError, match="do not fit"):

@@ -9,9 +9,9 @@ import sys
 import pytest
 import yaml
 
-from lmray.alone.train import train
 from lmray.config import dump
 from lmray.errors import CapacityError
+from lmray.launcher.local.train import train
 from lmray.metrics.events import read_attempts, read_events
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
@@ -20,7 +20,7 @@ COMMAND = """
 import os, signal, sys, threading
 
 def disturbed():
-    from lmray.alone.child import Child
+    from lmray.launcher.supervised import Child
     from lmray.methods import sft
     from lmray.heartbeat import PULSE
     real = sft.sft_loss

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-import lmray.on_ray.run
+import lmray.launcher.run
 from lmray.context import LocalContext
 from lmray.evaluate.program import evaluate
 from lmray.evaluate.review import KEY
@@ -27,7 +27,7 @@ def here(monkeypatch, tmp_path):
         jobs.append(job)
         return evaluate(job, LocalContext(run_folder(job), scratch=tmp_path / "scratch"))
 
-    monkeypatch.setattr(lmray.on_ray.run, "run", run)
+    monkeypatch.setattr(lmray.launcher.run, "run", run)
     return jobs
 
 
@@ -125,6 +125,6 @@ def test_an_interrupted_evaluation_leaves_as_a_run_does(cli, monkeypatch, tiny_d
     def interrupted(job, again=None):
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(lmray.on_ray.run, "run", interrupted)
+    monkeypatch.setattr(lmray.launcher.run, "run", interrupted)
     said = cli("evaluate", "base", "--model", "smollm2-135m", "--tasks", "loss", "--data", tiny_data)
     assert said.code == 130 and "comparison" not in said.err

@@ -7,12 +7,12 @@ from types import SimpleNamespace
 
 import pytest
 
-import lmray.on_ray.jobs
-import lmray.on_ray.said
+import lmray.on_ray.jobs.log_tail
+import lmray.on_ray.jobs.submission
 from lmray.context import Result
 from lmray.errors import ConfigError, RemoteError
 from lmray.metrics.progress_state import Standing
-from lmray.on_ray.said import Said
+from lmray.on_ray.jobs.log_tail import Said
 
 
 def record(id="run-1", status="RUNNING", **fields):
@@ -73,10 +73,10 @@ def cluster(monkeypatch):
         return found.run
 
     listed = [record(), record("other", "SUCCEEDED", metadata=None, start_time=None, end_time=None)]
-    monkeypatch.setattr(lmray.on_ray.jobs, "submit", submit)
-    monkeypatch.setattr(lmray.on_ray.jobs, "find", find)
-    monkeypatch.setattr(lmray.on_ray.jobs, "list_jobs", lambda address=None: listed)
-    monkeypatch.setattr(lmray.on_ray.said, "said", lambda jobs, address=None: found.said)
+    monkeypatch.setattr(lmray.on_ray.jobs.submission, "submit", submit)
+    monkeypatch.setattr(lmray.on_ray.jobs.submission, "find", find)
+    monkeypatch.setattr(lmray.on_ray.jobs.submission, "list_jobs", lambda address=None: listed)
+    monkeypatch.setattr(lmray.on_ray.jobs.log_tail, "said", lambda jobs, address=None: found.said)
     return found
 
 

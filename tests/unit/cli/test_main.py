@@ -11,7 +11,7 @@ import sys
 import pytest
 
 import lmray
-import lmray.on_ray.run
+import lmray.launcher.run
 from lmray.cli import run as run_commands
 from lmray.cli.output import table
 from lmray.context import Result
@@ -80,7 +80,7 @@ def test_with_json_an_error_is_one_object_on_stdout_too(cli, train_file):
 
 @pytest.fixture
 def runner(monkeypatch):
-    """Puts another function in the place of `lmray.on_ray.run.run`; gives the jobs it was called with."""
+    """Puts another function in the place of `lmray.launcher.run.run`; gives the jobs it was called with."""
 
     def put(outcome):
         calls = []
@@ -92,7 +92,7 @@ def runner(monkeypatch):
                 raise outcome
             return outcome
 
-        monkeypatch.setattr(lmray.on_ray.run, "run", run)
+        monkeypatch.setattr(lmray.launcher.run, "run", run)
         return calls
 
     return put

@@ -1,0 +1,1 @@
+"""The local launcher: runs single-worker jobs without Ray."""

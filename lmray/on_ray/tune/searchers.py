@@ -1,0 +1,258 @@
+"""Where the values of new trials come from: lmray's Optuna and random samplers, or any Searcher of Ray Tune.
+
+A Searcher is asked and told from the trial folders, so it needs no state of its own to resume: stored trials are its
+`points_to_evaluate`. It sees the keys outside the grid; `when`, `step` and duplicates are applied to what it suggests.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from importlib import import_module
+from itertools import count
+from typing import Any
+
+from ray import tune
+from ray.tune.search import Searcher
+from ray.tune.stopper import ExperimentPlateauStopper
+
+from lmray.config.search import BUILT_IN, SEARCHERS, Space
+from lmray.errors import ConfigError, LmrayError, did_you_mean
+from lmray.job import SweepJob
+from lmray.job.space import is_varied, value_of
+from lmray.on_ray.tune.trainable import to_python
+from lmray.sweep.jobs import timed_metrics
+from lmray.sweep.pareto import costs, eligible, excess
+from lmray.sweep.record import Trial
+from lmray.sweep.sampler import TRIES, next_of_grid, next_values
+from lmray.sweep.search import Propose
+
+SEED_ARGUMENTS = ("seed", "random_state_seed", "random_state")
+POINTS = "points_to_evaluate"
+Values = dict[str, Any]
+
+
+def check_searcher(job: SweepJob) -> None:
+    """Raises ConfigError for a searcher that is unknown, not installed, or unfit for the space or the objectives."""
+    if job.search.name in BUILT_IN:
+        return
+    where = f"search `{job.search.name}`"
+    if timed := sorted(timed_metrics(job) & job.objectives.keys()):
+        found = f"cannot learn from `{timed[0]}`, which is measured after all trials"
+        raise ConfigError(where, found, hint="use `search.name=optuna`, or make it a constraint")
+    if not _free_space(job):
+        raise ConfigError(where, "has nothing to search: every key of `space` is a grid", hint="remove `search.name`")
+    _make_searcher(job, [], seed_offset=0)
+
+
+def make_proposer(job: SweepJob, log: Callable[[str], None]) -> Propose:
+    """The job's searcher, which proposes nothing more once the objective has reached a plateau."""
+    external, logged = None if job.search.name in BUILT_IN else _External(job, log), list[bool]()
+
+    def propose(trials: Sequence[Trial]) -> Values | None:
+        if _has_plateaued(job, trials):
+            if not logged:
+                log("plateau: the best trials are alike, so no more are started; `search.plateau=null` searches on")
+                logged.append(True)
+            return None
+        return external.propose(trials) if external and trials else next_values(job, trials)
+
+    return propose
+
+
+def _has_plateaued(job: SweepJob, trials: Sequence[Trial]) -> bool:
+    if (plateau := job.search.plateau) is None:
+        return False
+    metric, mode = next(iter(job.objectives.items()))
+    stopper = ExperimentPlateauStopper(metric, std=plateau.std, top=plateau.top, mode=mode, patience=plateau.patience)
+    return any(stopper(trial.id, dict(trial.metrics)) for trial in eligible(job, trials))
+
+
+class _External:
+    """A Searcher of Ray Tune behind the port `Propose`."""
+
+    def __init__(self, job: SweepJob, log: Callable[[str], None]):
+        self._job, self._log, self._ids = job, log, map(str, count())
+        self._searcher: Searcher | None = None
+        self._untold: dict[str, Values] = {}
+        """By the Searcher's id of a suggestion, the values of the trial whose result it waits for."""
+        self._spare: list[tuple[str, Values]] = []
+
+    def propose(self, trials: Sequence[Trial]) -> Values | None:
+        try:
+            return self._propose(trials)
+        except LmrayError:
+            raise
+        except Exception as error:  # whatever its library raises
+            hint = "the same command with `search.name=optuna` resumes from the trials so far"
+            raise LmrayError(f"search `{self._job.search.name}`", f"failed: {_describe(error)}", hint=hint) from error
+
+    def _propose(self, trials: Sequence[Trial]) -> Values | None:
+        job, tried = self._job, [dict(one.values) for one in trials]
+        if self._searcher is None:
+            self._start(trials)
+        fixed = next_of_grid(job, trials) or {}
+        for _ in range(TRIES):
+            self._tell(trials)
+            if (suggestion := self._spare.pop(0) if self._spare else self._ask()) is None:
+                return None
+            self._untold[suggestion[0]] = values = _decode(job, suggestion[1], fixed)
+            if values not in tried:
+                return values
+        return next_values(job, trials)  # it only repeats itself
+
+    def _start(self, trials: Sequence[Trial]) -> None:
+        known = [(point, one) for one in trials if (point := _encode(self._job, one.values)) is not None]
+        self._searcher = _make_searcher(self._job, [point for point, _ in known], seed_offset=len(trials) - 1)
+        if POINTS not in inspect.signature(type(self._searcher)).parameters:
+            self._log(f"warning: the searcher takes no `{POINTS}`, so it does not learn from the trials so far")
+            return
+        while known and (suggestion := self._ask()) is not None:
+            decoded = _decode(self._job, suggestion[1], {})
+            match = next((one for one in known if _decode(self._job, one[0], {}) == decoded), None)
+            if match is None:
+                self._spare.append(suggestion)
+                break
+            known.remove(match)
+            self._untold[suggestion[0]] = dict(match[1].values)
+            self._tell(trials)
+
+    def _ask(self) -> tuple[str, Values] | None:
+        assert self._searcher is not None
+        point = self._searcher.suggest(suggestion_id := next(self._ids))
+        return (suggestion_id, point) if isinstance(point, dict) else None
+
+    def _tell(self, trials: Sequence[Trial]) -> None:
+        """Trials that failed or broke a constraint get the worst result so far, so that fewer like them follow."""
+        assert self._searcher is not None
+        job = self._job
+        scored = [one for one in trials if one.state in ("finished", "stopped") and costs(job, one) is not None]
+        worst = {
+            name: (max if mode == "min" else min)((one.metrics[name] for one in scored), default=0.0)
+            for name, mode in job.objectives.items()
+        }
+        for suggestion_id, values in list(self._untold.items()):
+            trial = next((one for one in trials if one.values == values and one.state != "unfinished"), None)
+            if trial is None:
+                continue
+            del self._untold[suggestion_id]
+            is_good = trial in scored and (trial.state == "stopped" or not excess(job, trial))
+            result = {**(trial.metrics if is_good else worst), "training_iteration": 1, "step": trial.step}
+            self._searcher.on_trial_complete(suggestion_id, result if scored else None, error=not scored)
+
+
+def _make_searcher(job: SweepJob, points: Sequence[Values], *, seed_offset: int) -> Searcher:
+    """`seed_offset`: so that a resumed search does not draw its first points again."""
+    where, cls = f"search `{job.search.name}`", _import_searcher(job.search.name)
+    arguments = _make_arguments(job, cls, points, seed_offset=seed_offset)
+    metrics, modes = list(job.objectives), list(job.objectives.values())
+    try:
+        searcher = _construct(job, cls, {"metric": metrics[0], "mode": modes[0], **arguments})
+    except (ImportError, AssertionError, TypeError, ValueError, RuntimeError, NotImplementedError) as error:
+        if isinstance(error, ImportError) or "install" in str(error).lower():
+            package = next((package for path, package in SEARCHERS.values() if path.endswith(f".{cls.__name__}")), "")
+            hint = f"pip install {package}" if package else "install it where the sweep's driver runs"
+            raise ConfigError(where, f"needs a package that is not installed: {error}", hint=hint) from None
+        hint = "`search.name=optuna` takes every space"
+        raise ConfigError(where, f"refuses `space` or `search.args`: {_describe(error)}", hint=hint) from None
+    if len(metrics) == 1:
+        return searcher
+    with_lists = str(getattr(inspect.signature(cls).parameters.get("metric"), "annotation", "list")).lower()
+    try:
+        if any(word in with_lists for word in ("list", "sequence", "any", "empty")):
+            return _construct(job, cls, {"metric": metrics, "mode": modes, **arguments})
+    except (AssertionError, TypeError, ValueError):
+        pass
+    found = f"optimizes a single objective, and the sweep has {len(metrics)}: {', '.join(metrics)}"
+    raise ConfigError(where, found, hint="use `search.name=optuna`, or move all but one to `constraints`")
+
+
+def _construct(job: SweepJob, cls: type[Searcher], arguments: Values) -> Searcher:
+    searcher = cls(**arguments)
+    space = {key: _to_domain(one) for key, one in _free_space(job).items()}
+    if not searcher.set_search_properties(None, None, space):
+        raise ValueError("it takes no search space through `set_search_properties`")
+    searcher.set_max_concurrency(job.max_concurrent_trials)
+    return searcher
+
+
+def _make_arguments(job: SweepJob, cls: type[Searcher], points: Sequence[Values], *, seed_offset: int) -> Values:
+    parameters, arguments = inspect.signature(cls).parameters, dict(job.search.args)
+    allowed = [name for name in parameters if name not in ("space", "metric", "mode")]
+    takes_any = any(one.kind is one.VAR_KEYWORD for one in parameters.values())
+    for name in arguments:
+        if name in ("space", "metric", "mode") or (name not in allowed and not takes_any):
+            found, hint = f"`{cls.__name__}` takes no `{name}` here", did_you_mean(name, allowed)
+            raise ConfigError("search.args", found, allowed=", ".join(allowed), hint=hint)
+    seed = next((name for name in SEED_ARGUMENTS if name in parameters), None)
+    if seed is not None:
+        arguments.setdefault(seed, (job.search.seed + seed_offset) % 2**32)
+    elif job.search.seed:
+        raise ConfigError("search.seed", f"`{cls.__name__}` takes no seed", hint="remove `search.seed`")
+    points = list(points)
+    for values in arguments.get(POINTS) or ():
+        point = _encode(job, values) if isinstance(values, dict) and values.keys() <= job.space.keys() else None
+        if point is None:
+            raise ConfigError(f"search.args.{POINTS}", f"{values} is not in `space`", hint="widen `space`")
+        points += [point] if point not in points else []
+    return arguments | ({POINTS: [dict(one) for one in points]} if POINTS in parameters and points else {})
+
+
+def _import_searcher(name: str) -> type[Searcher]:
+    path = SEARCHERS[name][0] if name in SEARCHERS else name
+    module_name, _, class_name = path.replace(":", ".").rpartition(".")
+    where, allowed = f"search `{name}`", f"{', '.join((*BUILT_IN, *SEARCHERS))}, or the import path of a Searcher"
+    try:
+        module = import_module(module_name)
+    except Exception as error:  # whatever the module does
+        hint = "install its package, or put its folder into `PYTHONPATH`"
+        raise ConfigError(where, f"cannot be imported: {_describe(error)}", allowed=allowed, hint=hint) from None
+    cls = getattr(module, class_name, None)
+    if not (isinstance(cls, type) and issubclass(cls, Searcher)):
+        found = f"`{module_name}` has no subclass of `ray.tune.search.Searcher` named `{class_name}`"
+        raise ConfigError(where, found, allowed=allowed, hint=did_you_mean(class_name, set(dir(module)) - {class_name}))
+    return cls
+
+
+def _free_space(job: SweepJob) -> dict[str, Space]:
+    return {key: one for key, one in job.space.items() if not one.grid}
+
+
+def _is_indexed(space: Space) -> bool:
+    """Searchers cannot compare lists, mappings and nulls, so they choose among the indices of such a `choice`."""
+    return space.choice is not None and not all(isinstance(one, str | int | float) for one in space.choice)
+
+
+def _to_domain(space: Space) -> Any:
+    if space.choice is not None:
+        return tune.choice(list(range(len(space.choice)) if _is_indexed(space) else space.choice))
+    low, high = space.bounds or (0, 0)
+    if space.integer or space.loginteger:  # Tune's upper end is exclusive
+        return (tune.randint if space.integer else tune.lograndint)(int(low), int(high) + 1)
+    return (tune.uniform if space.uniform else tune.loguniform)(low, high)
+
+
+def _encode(job: SweepJob, values: Mapping[str, Any]) -> Values | None:
+    """A trial's values as the Searcher's point; None where they lie outside the space."""
+    point = {}
+    for key, space in _free_space(job).items():
+        value = value_of(job.job, key, values) if is_varied(job.job, space, values) else space.corners[0]
+        if not space.contains(value):
+            return None
+        point[key] = (space.choice or ()).index(value) if _is_indexed(space) else space.nearest(value)
+    return point
+
+
+def _decode(job: SweepJob, point: Mapping[str, Any], fixed: Mapping[str, Any]) -> Values:
+    values: Values = {}
+    for key, space in job.space.items():
+        if key in fixed:
+            values[key] = fixed[key]
+        elif not space.grid and is_varied(job.job, space, values):
+            value = to_python(point[key])
+            values[key] = (space.choice or ())[int(value)] if _is_indexed(space) else space.nearest(value)
+    return values
+
+
+def _describe(error: Exception) -> str:
+    return f"{type(error).__name__}: {error}"

@@ -1,0 +1,229 @@
+"""Ray Tune's Trainables: one for the trials of a sweep, one for a user's own Tuner. They run in Tune's workers.
+
+With `reuse_actors` a worker keeps its imports and the tokenized data from trial to trial. A trial of several workers
+reserves next to nothing itself and starts a Ray Train run, which reserves all of them together.
+"""
+
+from __future__ import annotations
+
+import os
+from _thread import interrupt_main
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from importlib import import_module
+from pathlib import Path
+from typing import Any, ClassVar
+
+import numpy as np
+import ray
+from ray import tune
+
+from lmray.context import Result
+from lmray.errors import ConfigError
+from lmray.job import Resources, SweepJob, TrainJob
+from lmray.job.space import with_values
+from lmray.launcher.spawn import in_logged_process
+from lmray.metrics.events import metrics_of, read_events
+from lmray.metrics.polling import looking
+from lmray.on_ray.cluster import connected, way_here
+from lmray.on_ray.driver_log import say_to_driver
+from lmray.on_ray.placement import to_bundle
+from lmray.on_ray.workdir import in_folder
+from lmray.programs import placed_here, run
+from lmray.resources.hardware import Machine, settle
+from lmray.runs.storage import run_home
+from lmray.scheduling.queue import to_needs
+from lmray.storage.files import read_json, write_json
+from lmray.storage.store import open_store
+from lmray.sweep.step import advance
+from lmray.train.model import free_memory
+from lmray.train.planning.prepare import PreparedTraining, prepare_training, prepared_by
+
+TRIAL_KEY = "trial"
+"""In the config of a sweep's trial, beside its values: the name of its folder."""
+POLL_S = 0.2
+Program = Callable[..., Result]
+
+
+class _Training(tune.Trainable):
+    """What both Trainables share. Subclasses are made per job, which they hold as class attributes."""
+
+    cwd: ClassVar[str]
+    machines: ClassVar[Sequence[Machine]] = ()
+    program: ClassVar[Program | None] = None
+    has_report: ClassVar[bool] = False
+    _prepared: tuple[str, PreparedTraining] | None = None
+
+    def reset_config(self, new_config: dict[str, Any]) -> bool:
+        self.setup(new_config)
+        return True
+
+    def get_machines(self, job: TrainJob) -> Sequence[Machine]:
+        """Those that `job` is planned for; none: the worker's own."""
+        return self.machines
+
+    def run_training(self, job: TrainJob, place: str, until: int | None, *, driver: str = "") -> Result:
+        """Trains up to step `until`. `driver`: the run at which a driver listens for warnings."""
+        if needs_ray_train(job.resources):
+            return _run_ray_train(job, place, until, driver=driver)
+        how: dict[str, Any] = {"machines": self.get_machines(job), "until": until}
+        program = type(self).program
+        if program is None:
+            how["prepared"] = self._prepare(job)
+        cpus = max(1, int(self.trial_resources.required_resources.get("CPU", 1)))  # type: ignore[union-attr]
+        # A worker of a driver that was killed may outlive it by seconds.
+        with placed_here(job, place, cpus=cpus, has_report=self.has_report, waits=True) as context:
+            return (program or run)(job, context, **how)
+
+    def _prepare(self, job: TrainJob) -> PreparedTraining:
+        key = prepared_by(job)
+        if self._prepared is None or self._prepared[0] != key:
+            self._prepared = key, prepare_training(job)
+            settle()
+        return self._prepared[1]
+
+
+class SweepTrial(_Training):
+    """A trial of a sweep; each iteration is one rung."""
+
+    sweep: ClassVar[SweepJob]
+    default_cpus: ClassVar[int]
+
+    @classmethod
+    def default_resource_request(cls, config: dict[str, Any]) -> tune.PlacementGroupFactory:
+        job, values = cls.sweep.job, {key: value for key, value in config.items() if key.startswith("resources")}
+        with suppress(ConfigError):  # the worker records it as the trial's failure
+            job = with_values(job, values) if values else job
+        return request_resources(job.resources, default_cpus=cls.default_cpus)
+
+    def get_machines(self, job: TrainJob) -> Sequence[Machine]:
+        own, shared = job.resources, self.sweep.job.resources
+        same_nodes = (own.accelerator_type, own.label_selector) == (shared.accelerator_type, shared.label_selector)
+        return self.machines if same_nodes else ()
+
+    def setup(self, config: dict[str, Any]) -> None:
+        self._trial_id, self._reported_step = config[TRIAL_KEY], 0
+
+    def step(self) -> dict[str, Any]:
+        train = partial(self.run_training, driver=run_home(self.sweep).place)
+        report = in_folder(self.cwd, advance, self.sweep, self._trial_id, self._reported_step, train)
+        self._reported_step = report["step"]
+        if report["state"] in ("failed", "oom") and not report["replayed"]:
+            free_memory()  # the next trial gets this process
+        return report
+
+
+class JobTrial(_Training):
+    """A trial of a user's Tuner: an ordinary run, named after the job and Tune's trial id."""
+
+    job: ClassVar[TrainJob]
+    report_steps: ClassVar[int | None]
+    has_report = True
+
+    @classmethod
+    def default_resource_request(cls, config: dict[str, Any]) -> tune.PlacementGroupFactory:
+        return request_resources(cls._apply(config).resources, default_cpus=1)
+
+    @classmethod
+    def _apply(cls, config: dict[str, Any]) -> TrainJob:
+        return with_values(cls.job, {key: to_python(value) for key, value in config.items()})
+
+    def setup(self, config: dict[str, Any]) -> None:
+        job = self._apply(config)
+        trackers = tuple(one.with_group(job.name) for one in job.report_to)
+        name = f"{job.name[: 63 - len(self.trial_id)]}-{self.trial_id}"
+        self._job = job.model_copy(update={"name": name, "output": None, "report_to": trackers})
+        self._reported_step = 0
+        has_gpu = self.trial_resources is not None and self.trial_resources.required_resources.get("GPU", 0) > 0
+        if has_gpu and not job.resources.gpus_per_worker:
+            hint = "set `resources.gpus_per_worker` in the job; `tune.with_resources` is not needed"
+            raise ConfigError("lmray.trainable", "the trial reserves a GPU, and its job trains on CPUs", hint=hint)
+
+    def step(self) -> dict[str, Any]:
+        until = self._reported_step + self.report_steps if self.report_steps else None
+        result = in_folder(self.cwd, self.run_training, self._job, f"runs/{self._job.name}", until)
+        events = read_events(Path(result.run) / "events.jsonl")
+        self._reported_step = events[-1]["step"] if events else 0
+        is_paused = result.status == "stopped" and until is not None and self._reported_step >= until
+        metrics = metrics_of(events[-1]) if events and result.status == "stopped" else result.metrics
+        paths = {name: result.details[name] for name in ("adapter", "model") if name in result.details}
+        return {**metrics, **paths, "run": result.run, "step": self._reported_step, "done": not is_paused}
+
+    def save_checkpoint(self, checkpoint_dir: str) -> None:
+        """Only a pointer: the weights are in the run's own checkpoints."""
+        write_json(Path(checkpoint_dir) / "run.json", {"name": self._job.name, "step": self._reported_step})
+
+    def load_checkpoint(self, checkpoint: Any) -> None:
+        pointer = read_json(Path(checkpoint) / "run.json", hint="start the trial again")
+        if pointer["name"] != self._job.name:
+            hint = "population based training is not supported; use ASHA, HyperBand or the median stopping rule"
+            raise ConfigError(f"run `{self._job.name}`", f"cannot resume from run `{pointer['name']}`", hint=hint)
+        self._reported_step = pointer["step"]
+
+
+def trainable(job: TrainJob, *, report_steps: int | None = None) -> type[tune.Trainable]:
+    """A Trainable for your own `tune.Tuner`, whose config keys are dotted fields of `job`. It requests the job's
+    `resources`, and reports its metrics with `step` every `report_steps` optimizer steps (default: `train.eval_steps`)
+    and at the end. Raises ConfigError for a job that is not a training job."""
+    if not isinstance(job, TrainJob):
+        found = f"got {f'a job of kind `{job.kind}`' if hasattr(job, 'kind') else type(job).__name__}"
+        hint = 'pass `lmray.load("train.yaml")`, or the field `job` of a sweep'
+        raise ConfigError("lmray.trainable", found, allowed="a job of kind `train`", hint=hint)
+    if report_steps is not None and report_steps < 1:
+        raise ConfigError("lmray.trainable", f"`report_steps` is {report_steps}", allowed="1 or more")
+    placed = job.model_copy(update={"storage": open_store(job.storage).place})  # a worker's default may be another
+    fields = {"job": placed, "report_steps": report_steps or job.train.eval_steps, "cwd": os.getcwd()}
+    return type("LmrayTrial", (JobTrial,), fields)
+
+
+def to_python(value: Any) -> Any:
+    """Searchers hand out NumPy scalars."""
+    return value.item() if isinstance(value, np.generic) else value
+
+
+def needs_ray_train(resources: Resources) -> bool:
+    return resources.workers.max > 1 or resources.answer_workers > 0
+
+
+def request_resources(resources: Resources, *, default_cpus: int) -> tune.PlacementGroupFactory:
+    """What Tune reserves for a trial; called in the driver."""
+    if needs_ray_train(resources):
+        return request_driver_node()
+    own = replace(to_needs(resources), cpus=resources.cpus_per_worker or default_cpus)
+    labels: dict[str, Any] = {"bundle_label_selector": [resources.label_selector]} if resources.label_selector else {}
+    return tune.PlacementGroupFactory([to_bundle(own)], **labels)
+
+
+def request_driver_node() -> tune.PlacementGroupFactory:
+    """A place beside the driver that takes no core from any worker."""
+    return tune.PlacementGroupFactory([{f"node:{ray.util.get_node_ip_address()}": 0.001}])
+
+
+def _run_ray_train(job: TrainJob, place: str, until: int | None, *, driver: str) -> Result:
+    """In a Ray driver of its own: what a dead Ray Train controller leaves reserved is told apart by its driver."""
+
+    def log(text: str) -> None:
+        lines = "\n".join(f"trial {Path(place).name}: {line}" for line in text.splitlines())
+        say_to_driver(driver, lines) if driver else print(lines, flush=True)
+
+    runtime_env = dict(ray.get_runtime_context().runtime_env)
+    try:
+        return in_logged_process(log, _drive_ray_train, job, place, until, runtime_env, **way_here())
+    except KeyboardInterrupt:
+        return Result("stopped", str(run_home(job, place).folder))
+
+
+def _drive_ray_train(job: TrainJob, place: str, until: int | None, runtime_env: dict[str, Any]) -> Result:
+    home, interrupted = run_home(job, place), list[bool]()
+
+    def forward_stop() -> None:
+        """Workers that still wait for resources cannot see the request."""
+        if not interrupted and home.is_asked_to_stop():
+            interrupted.append(True)
+            interrupt_main()
+
+    train = import_module("lmray.on_ray.train.driver").train  # workers of single trials do without Ray Train
+    with connected(job, runtime_env=runtime_env), looking(forward_stop, every_s=POLL_S, name="lmray-stop"):
+        return train(job, progress=False, place=place, until=until)

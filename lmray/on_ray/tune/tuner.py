@@ -1,0 +1,272 @@
+"""Runs a `lmray.sweep.search.Search` with `tune.Tuner`, which places, schedules and retries the trials. In the driver.
+
+Every start makes a new Tuner, and `Tuner.restore` is never used: Tune learns the history from replayed reports. Its own
+files lie in a private temporary folder that lives as long as the ResultGrid.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import shutil
+import tempfile
+import threading
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future, wait
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+from ray import tune
+from ray.tune.experiment import Trial as TuneTrial
+from ray.tune.logger import JsonLoggerCallback
+from ray.tune.schedulers import ASHAScheduler, FIFOScheduler, MedianStoppingRule, TrialScheduler
+from ray.tune.search import Searcher
+from ray.tune.stopper import Stopper, TimeoutStopper
+from ray.util.placement_group import placement_group_table
+
+from lmray.job import SweepJob
+from lmray.on_ray.placement import free_bundles
+from lmray.on_ray.private import OUT_OF_MEMORY_TEXTS
+from lmray.on_ray.tune.trainable import TRIAL_KEY, request_driver_node
+from lmray.sweep.record import Trial
+from lmray.sweep.search import Search
+from lmray.sweep.step import replay_reports, report_outcome
+
+POLL_S = 0.2
+MAX_STEPS = 2**40
+"""ASHA needs a last rung; trials end by themselves."""
+TUNE_VARIABLES = {"RAY_AIR_NEW_OUTPUT": "0", "RAY_CHDIR_TO_TRIAL_DIR": "0", "TUNE_DISABLE_AUTO_CALLBACK_LOGGERS": "1"}
+"""The sweep prints its own table, trials keep the working directory, and `report_to` feeds the trackers."""
+
+
+class _AbortError(BaseException):
+    """Leaves `Tuner.fit` without waiting for the workers."""
+
+
+class _NotSaved:
+    """Tune pickles its searcher, stopper and callbacks for a restore that never happens."""
+
+    def __reduce__(self) -> Any:
+        return object, ()
+
+
+class TrialSearcher(_NotSaved, Searcher):
+    """Suggests the trials that `next_trial` gives, until it has none and `is_idle`."""
+
+    def __init__(self, next_trial: Callable[[], Trial | None], is_idle: Callable[[], bool]):
+        super().__init__()
+        self._next_trial, self._is_idle = next_trial, is_idle
+
+    def suggest(self, trial_id: str) -> Any:
+        trial = self._next_trial()
+        if trial is None:
+            return Searcher.FINISHED if self._is_idle() else None
+        return {TRIAL_KEY: trial.id, **trial.values}
+
+    def on_trial_complete(self, trial_id: str, result: Any = None, error: bool = False) -> None:
+        """Results are read from the trial folders."""
+
+    def save(self, checkpoint_path: str) -> None:
+        """There is no state besides the trial folders."""
+
+
+class ReplayScheduler(_NotSaved, FIFOScheduler):
+    """Lets one of Tune's schedulers see each rung once, and overrules it where the trial has already trained on."""
+
+    def __init__(self, search: Search):
+        super().__init__()
+        self._search, self._inner = search, _make_scheduler(search.job)
+        self._seen_steps: dict[str, int] = {}
+
+    def on_trial_add(self, tune_controller: Any, trial: TuneTrial) -> None:
+        self._inner.on_trial_add(tune_controller, trial)
+
+    def on_trial_result(self, tune_controller: Any, trial: TuneTrial, result: dict[str, Any]) -> str:
+        if result["step"] <= self._seen_steps.get(trial.trial_id, 0):  # replayed by a restarted worker
+            return self.CONTINUE
+        self._seen_steps[trial.trial_id] = result["step"]
+        decision = self._inner.on_trial_result(tune_controller, trial, result)
+        is_past = result["replayed"] and result["state"] == "running"
+        if decision == self.CONTINUE or is_past or self._search.is_exempt(trial.config[TRIAL_KEY]):
+            return self.CONTINUE
+        return self.STOP
+
+    def on_trial_complete(self, tune_controller: Any, trial: TuneTrial, result: dict[str, Any]) -> None:
+        is_new = result.get("step", 0) > self._seen_steps.get(trial.trial_id, 0)
+        if is_new and result["state"] in ("finished", "stopped"):
+            self._inner.on_trial_complete(tune_controller, trial, result)
+
+
+def _make_scheduler(job: SweepJob) -> TrialScheduler:
+    if not job.stops_early:
+        return FIFOScheduler()
+    (metric, mode), settings = next(iter(job.objectives.items())), job.scheduler
+    shared: dict[str, Any] = {"time_attr": "step", "metric": metric, "mode": mode, "grace_period": settings.grace_steps}
+    if settings.name == "asha":
+        return ASHAScheduler(**shared, max_t=MAX_STEPS, reduction_factor=settings.reduction_factor)
+    # With `hard_stop` it refuses reports after a verdict that was overruled; without `min_time_slice` it pauses trials.
+    never: Any = math.inf
+    return MedianStoppingRule(**shared, hard_stop=False, min_time_slice=never)
+
+
+class Recorder(_NotSaved, tune.Callback):
+    """Passes Tune's events on to the search, and requests to stop from other threads."""
+
+    def __init__(self, search: Search):
+        self._search, budget_s = search, search.job.time_budget_s
+        # Not Tune's own `time_budget_s`, which kills trials before they can save.
+        self._budget = None if budget_s is None else TimeoutStopper(budget_s)
+        self.num_interrupts = 0
+
+    def on_step_begin(self, iteration: int, trials: list[TuneTrial], **info: Any) -> None:
+        if self.num_interrupts > 1:
+            raise _AbortError
+        if self.num_interrupts and self._search.stop_reason != "interrupt":
+            self._search.stop("interrupt")
+        elif self._search.stop_reason is None and self._budget is not None and self._budget.stop_all():
+            self._search.log("the time budget is spent: running trials are saved")
+            self._search.stop("time budget")
+
+    def on_trial_result(
+        self, iteration: int, trials: list[TuneTrial], trial: TuneTrial, result: dict[str, Any], **info: Any
+    ) -> None:
+        self._search.record_report(trial.config[TRIAL_KEY], result)
+        if result["done"] and result["state"] == "running":
+            result["state"] = "stopped"
+
+    def on_trial_recover(self, iteration: int, trials: list[TuneTrial], trial: TuneTrial, **info: Any) -> None:
+        self._record_failure(trial, is_last=False)
+
+    def on_trial_error(self, iteration: int, trials: list[TuneTrial], trial: TuneTrial, **info: Any) -> None:
+        self._record_failure(trial, is_last=True)
+
+    def _record_failure(self, trial: TuneTrial, *, is_last: bool) -> None:
+        text = ""
+        with suppress(OSError, TypeError):
+            text = Path(trial.error_file).read_text(encoding="utf-8")  # type: ignore[arg-type]
+        with suppress(OSError, TypeError):  # the ResultGrid would unpickle it; it takes the text instead
+            Path(trial.pickled_error_file).unlink()  # type: ignore[arg-type]
+        is_oom = any(one in text for one in OUT_OF_MEMORY_TEXTS)
+        self._search.record_failure(trial.config[TRIAL_KEY], is_oom=is_oom, is_last=is_last)
+
+
+class _AfterSaving(_NotSaved, Stopper, tune.Callback):
+    """Ends a search that was stopped once no trial runs any more; others may wait for resources for ever."""
+
+    def __init__(self, search: Search):
+        self._search, self.trials = search, list[TuneTrial]()
+
+    def on_step_begin(self, iteration: int, trials: list[TuneTrial], **info: Any) -> None:
+        self.trials = trials
+
+    def __call__(self, trial_id: str, result: dict[str, Any]) -> bool:
+        return False
+
+    def stop_all(self) -> bool:
+        return self._search.stop_reason is not None and all(one.status != TuneTrial.RUNNING for one in self.trials)
+
+
+def fit(search: Search, trainable: type[tune.Trainable]) -> tune.ResultGrid | None:
+    """Runs the search; None where it was stopped. The first interrupt has running trials save and end,
+    the second is raised at once."""
+    job, recorder, stopper = search.job, Recorder(search), _AfterSaving(search)
+    searcher = TrialSearcher(search.next_trial, lambda: search.is_idle)
+    config = _make_config(job, searcher, max_concurrent_trials=job.max_concurrent_trials)
+    config.scheduler = ReplayScheduler(search)
+    retries = tune.FailureConfig(max_failures=job.job.resources.max_failures)
+    future, taken = Future[tune.ResultGrid](), set(placement_group_table())
+
+    def work() -> None:
+        try:
+            future.set_result(_run_tuner(trainable, config, [recorder, stopper], stop=stopper, failure_config=retries))
+        except BaseException as error:
+            future.set_exception(error)
+
+    # In a thread, because Tune's own signal handler ends the workers before they can save.
+    threading.Thread(target=work, name="lmray-tune", daemon=True).start()
+    while not future.done():
+        try:
+            wait([future], timeout=POLL_S)
+        except KeyboardInterrupt:
+            recorder.num_interrupts += 1
+            if recorder.num_interrupts == 1:
+                search.log("stopping: running trials are saved; interrupt again to end at once")
+            elif recorder.num_interrupts > 2:
+                raise
+    if isinstance(future.exception(), _AbortError):
+        free_bundles(taken)
+        raise KeyboardInterrupt
+    if recorder.num_interrupts:
+        search.stop_reason = "interrupt"
+    grid = future.result() if stopper.trials or search.stop_reason is None else None  # Tune raises without a trial
+    return grid if search.stop_reason is None else None
+
+
+def replay(job: SweepJob, trials: Sequence[Trial]) -> tune.ResultGrid:
+    """A ResultGrid of stored trials; trains nothing and reserves no core."""
+    waiting, reports = list(trials), {}
+    for trial in trials:
+        rungs = [one for one in replay_reports(job, trial) if one["state"] == "running"]
+        reports[trial.id] = [*rungs, report_outcome(job, trial) | {"done": False}]
+    key = TRIAL_KEY
+
+    def report_stored(config: dict[str, Any]) -> None:
+        for report in reports[config[key]]:
+            tune.report(report)
+
+    searcher = TrialSearcher(lambda: waiting.pop(0) if waiting else None, lambda: True)
+    config = _make_config(job, searcher, max_concurrent_trials=1)
+    return _run_tuner(tune.with_resources(report_stored, request_driver_node()), config, [])
+
+
+def _make_config(job: SweepJob, searcher: Searcher, *, max_concurrent_trials: int) -> tune.TuneConfig:
+    metric, mode = next(iter(job.objectives.items()))
+    return tune.TuneConfig(
+        metric=metric,
+        mode=mode,
+        search_alg=searcher,
+        num_samples=-1,
+        max_concurrent_trials=max_concurrent_trials,
+        reuse_actors=True,
+        trial_name_creator=lambda trial: trial.config[TRIAL_KEY],
+        trial_dirname_creator=lambda trial: trial.trial_id,
+    )
+
+
+def _run_tuner(trainable: Any, config: tune.TuneConfig, callbacks: list[Any], **settings: Any) -> tune.ResultGrid:
+    folder = tempfile.mkdtemp(prefix="lmray-tune-")
+    run_config = tune.RunConfig(
+        name=Path(folder).name,
+        storage_path=folder,
+        verbose=0,
+        callbacks=[*callbacks, JsonLoggerCallback()],
+        checkpoint_config=tune.CheckpointConfig(checkpoint_at_end=False),
+        **settings,
+    )
+    try:
+        with _quiet_tune():
+            grid = tune.Tuner(trainable, tune_config=config, run_config=run_config).fit()
+    except BaseException:
+        shutil.rmtree(folder, ignore_errors=True)
+        raise
+    weakref.finalize(grid, shutil.rmtree, folder, ignore_errors=True)
+    return grid
+
+
+@contextmanager
+def _quiet_tune() -> Iterator[None]:
+    """Failures are told by the sweep, without Tune's tracebacks."""
+    logger, before = logging.getLogger("ray.tune"), {name: os.environ.get(name) for name in TUNE_VARIABLES}
+    level = logger.level
+    logger.setLevel(logging.CRITICAL)
+    os.environ.update(TUNE_VARIABLES)
+    try:
+        yield
+    finally:
+        logger.setLevel(level)
+        for name, value in before.items():
+            os.environ.pop(name, None)
+            os.environ.update({} if value is None else {name: value})
