@@ -1,0 +1,40 @@
+"""Logging: lmray's messages go to loggers below `lmray`, and from there to stderr until a program routes them.
+
+A program routes them by adding a handler to `logging.getLogger("lmray")`, or by `logging.basicConfig()`.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+
+ROOT = "lmray"
+
+
+class _DefaultHandler(logging.Handler):
+    """Writes plain lines to the current `sys.stderr`, unless the program has a handler of its own for them."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if _is_routed():
+            return
+        try:
+            prefix = "warning: " if record.levelno == logging.WARNING else ""
+            print(prefix + self.format(record), file=sys.stderr, flush=True)
+        except Exception:
+            self.handleError(record)
+
+
+def _is_routed() -> bool:
+    logger = logging.getLogger(ROOT)
+    inherited = logging.getLogger().handlers if logger.propagate else []
+    return len(logger.handlers) > 1 or any(getattr(one, "stream", None) is sys.stderr for one in inherited)
+
+
+def get_logger(name: str) -> logging.Logger:
+    """The logger of the module `name`."""
+    return logging.getLogger(name)
+
+
+logging.getLogger(ROOT).addHandler(_DefaultHandler())
+if logging.getLogger(ROOT).level == logging.NOTSET:
+    logging.getLogger(ROOT).setLevel(logging.INFO)
