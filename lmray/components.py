@@ -1,7 +1,8 @@
-"""Families: a folder where one file is one member, and the file's name is its name in YAML.
+"""Component types (methods, adapters, ...): a package in which each file is one implementation, named in YAML by its
+file name.
 
-`lmray/adapters/lora.py` holds `class Lora` and is written `adapter: {name: lora}`. Listing a family reads file names
-only; a member's module is imported when a job names it.
+`lmray/adapters/lora.py` holds `class Lora` and is written `adapter: {name: lora}`. Listing reads file names only; an
+implementation is imported when a job names it.
 """
 
 from __future__ import annotations
@@ -17,17 +18,17 @@ from lmray.errors import ConfigError, did_you_mean
 
 @dataclass(frozen=True)
 class Family:
-    """A folder of members: `package` is its dotted name, `word` what one member is called in messages."""
+    """A package of implementations: `package` is its dotted name, `label` what messages call one of them."""
 
     package: str
     word: str
 
     def names(self) -> tuple[str, ...]:
-        """Names of all members, sorted; imports none of them."""
+        """Names of all implementations, sorted; imports none of them."""
         return _names(self.package)
 
     def load(self, name: str) -> type:
-        """The class of member `name`. Raises ConfigError naming the members there are."""
+        """The class of the implementation `name`. Raises ConfigError, which lists the known ones."""
         if name not in self.names():
             allowed = ", ".join(self.names())
             raise ConfigError(
@@ -58,11 +59,11 @@ REWARDS = Family("lmray.rewards", "reward")
 TASKS = Family("lmray.tasks", "evaluation task")
 TRACKERS = Family("lmray.trackers", "tracker")
 ENGINES = Family("lmray.engines", "engine")
-SPECULATIONS = Family("lmray.engines._native.speculation", "speculation")
+SPECULATIONS = Family("lmray.engines._native.speculation", "speculative decoding method")
 OPTIMIZERS = Family("lmray.optim", "optimizer")
 SCHEDULES = Family("lmray.schedules", "learning-rate schedule")
 MAPPINGS = Family("lmray.data.mappings", "data mapping")
-FILTERS = Family("lmray.data.filters", "filter of texts")
+FILTERS = Family("lmray.data.filters", "content filter")
 TEMPLATES = Family("lmray.models.templates", "chat template")
 FAMILIES = {
     "methods": METHODS,

@@ -1,7 +1,7 @@
-"""One tree of errors, each saying where, what was found, what is allowed, and a hint.
+"""The error hierarchy. Each error says where, what was found, what is allowed, and gives a hint.
 
-The command line prints an error as it stands and leaves with its `exit_code`: 1 the job failed, 2 the input is wrong.
-Errors cross process borders (Ray pickles them), so every one can be rebuilt from its fields.
+The command line prints an error and exits with its `exit_code`: 1 if the job failed, 2 if the input is invalid. Errors
+cross process boundaries (Ray pickles them), so each can be rebuilt from its fields.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ class LmrayError(Exception):
 
     exit_code = 1
     final = False
-    """True where the same job would fail in the same way again: such a failure is not tried again."""
+    """True if the same job would fail the same way again, so it is not retried."""
 
     def __init_subclass__(cls) -> None:
         cls.final = cls.final or cls.exit_code == 2
@@ -50,7 +50,7 @@ def _rebuild(cls: type[LmrayError], fields: dict) -> LmrayError:
 
 @dataclass(frozen=True)
 class Problem:
-    """One thing wrong in a job file: `where` is `file:line: dotted.path`."""
+    """One problem in a job file; `where` is `file:line: dotted.path`."""
 
     where: str
     found: str
@@ -95,40 +95,39 @@ class ArtifactError(LmrayError):
 
 
 class CapacityError(LmrayError):
-    """Something asked for (GPUs, workers, a port) that is not there."""
+    """A requested resource (GPUs, workers, a port) is not available."""
 
     exit_code = 2
 
 
 class NoRoomError(CapacityError):
-    """An adapter for which those that must stay leave no room."""
+    """An adapter cannot be loaded because pinned and active adapters fill the cache."""
 
 
 class CheckpointError(LmrayError):
-    """A run's own state that cannot be written, read or trusted."""
+    """A checkpoint or other run state cannot be written, read or verified."""
 
 
 class DivergenceError(LmrayError):
-    """A training run whose loss is not finite any more, or ran away."""
+    """The training loss became NaN or infinite, or diverged."""
 
     final = True
 
 
 class OutOfMemoryError(LmrayError):
-    """A training step, or a model to train, that there was not memory enough for. Raised on the rank that ran out
-    alone."""
+    """Out of memory (OOM) while loading or training a model. Raised only on the affected rank."""
 
     final = True
     micro_batch: int | None = None
-    """Rows of a forward pass with which the run can go on from its last checkpoint; None where it ends with this."""
+    """The micro-batch size with which the run can resume from its last checkpoint; None if it cannot."""
 
 
 class HangError(LmrayError):
-    """A training run of which a step or a collective made no progress, again and again."""
+    """A training step or a collective hung repeatedly."""
 
 
 class RemoteError(LmrayError):
-    """A cluster or endpoint that does not answer, or answers with a failure."""
+    """A cluster or endpoint is unreachable or returns an error."""
 
 
 def did_you_mean(word: str, known: Iterable[str]) -> str | None:

@@ -1,6 +1,6 @@
-"""Whether this process makes progress, and at what: told by the code that does the work, read by what looks for hangs.
+"""Heartbeat for the hang watchdog: working code reports progress, and the watchdog reads it.
 
-A process is one rank of one run, so there is one pulse a process: `PULSE`.
+A process is one rank of one run, so it has one heartbeat: `HEARTBEAT`.
 """
 
 from __future__ import annotations
@@ -11,40 +11,39 @@ from threading import Lock
 
 
 class Pulse:
-    """Signs of life. Any thread may give them."""
+    """Progress signals of a process. Any thread may send them."""
 
     def __init__(self):
         self.beats = 0
-        """Grows with every sign of life."""
+        """Number of beats so far."""
         self.step = 0
-        """The optimizer step that is being taken."""
+        """The current optimizer step."""
         self.doing = "starting"
-        self._waits, self._lock = 0, Lock()
+        self._num_suspended, self._lock = 0, Lock()
 
-    def beat(self, doing: str, *, step: int | None = None) -> None:
-        """This process begins with `doing`, of the same optimizer step unless `step` names another."""
+    def beat(self, activity: str, *, step: int | None = None) -> None:
+        """Records that `activity` begins, in the same optimizer step unless `step` is given."""
         self.step = self.step if step is None else step
-        self.doing = doing
+        self.doing = activity
         self.beats += 1
 
     @property
     def waits(self) -> bool:
-        """Whether silence means nothing now."""
-        return self._waits > 0
+        """Whether the watchdog's timeout is suspended."""
+        return self._num_suspended > 0
 
     @contextmanager
-    def waiting(self, what: str) -> Iterator[None]:
-        """For the length of the block silence means nothing: `what` takes as long as it takes, or has a limit of its
-        own."""
-        self.beat(what)
+    def waiting(self, activity: str) -> Iterator[None]:
+        """Suspends the watchdog's timeout within the block: `activity` is unbounded, or has its own timeout."""
+        self.beat(activity)
         with self._lock:
-            self._waits += 1
+            self._num_suspended += 1
         try:
             yield
         finally:
             with self._lock:
-                self._waits -= 1
-            self.beat(f"after {what}")
+                self._num_suspended -= 1
+            self.beat(f"after {activity}")
 
 
 PULSE = Pulse()

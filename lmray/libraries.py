@@ -1,4 +1,4 @@
-"""Which optional packages there are where a job is to run: here, or on the machines that it is planned for."""
+"""Optional packages installed where a job runs: on this machine, or on the nodes that it is planned for."""
 
 from __future__ import annotations
 
@@ -16,26 +16,26 @@ OPTIONAL = (
     "liger_kernel",
     "schedulefree",
 )
-"""By the names they are imported by: those that a training plan hangs on."""
-_ELSEWHERE: ContextVar[Collection[str] | None] = ContextVar("libraries", default=None)
+"""Import names of the packages that a training plan depends on."""
+_REMOTE: ContextVar[Collection[str] | None] = ContextVar("libraries", default=None)
 
 
 def installed_here() -> tuple[str, ...]:
-    """Those of OPTIONAL that this process can import."""
+    """The packages of OPTIONAL that this process can import."""
     return tuple(name for name in OPTIONAL if find_spec(name) is not None)
 
 
 def is_installed(name: str) -> bool:
-    """Whether package `name`, one of OPTIONAL, is there where the job is to run."""
-    there = _ELSEWHERE.get()
-    return find_spec(name) is not None if there is None else name in there
+    """Whether the package `name`, one of OPTIONAL, is installed where the job runs."""
+    remote = _REMOTE.get()
+    return find_spec(name) is not None if remote is None else name in remote
 
 
 @contextmanager
 def installed(names: Collection[str]) -> Iterator[None]:
-    """Within the block `is_installed` answers for machines that have `names`."""
-    token = _ELSEWHERE.set(names)
+    """Within the block, `is_installed` answers for nodes that have the packages `names`."""
+    token = _REMOTE.set(names)
     try:
         yield
     finally:
-        _ELSEWHERE.reset(token)
+        _REMOTE.reset(token)

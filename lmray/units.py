@@ -1,4 +1,4 @@
-"""Numbers with units, for people."""
+"""Human-readable sizes, counts and durations."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def human_seconds(seconds: float) -> str:
 
 
 def read_seconds(text: str) -> float:
-    """What `human_seconds` was given, as exactly as that tells: `1 min 05 s` -> `65`."""
+    """The inverse of `human_seconds`, up to its rounding: `1 min 05 s` -> `65`."""
     words = text.split()
     return sum(
         float(number) * {"s": 1, "min": 60, "h": 3600}[unit]
