@@ -25,13 +25,12 @@ from gguf.quants import quant_shape_to_byte_shape, quantize
 from lmray.errors import ArtifactError
 from lmray.heartbeat import PULSE
 from lmray.metrics.progress_state import Progress, untold
+from lmray.models.architectures import get_architecture, list_model_types
 from lmray.models.exporting.gguf_vocabulary import add_vocabulary
 from lmray.models.loading.load import load_model
 from lmray.models.loading.progress import reading
 from lmray.models.quiet import quiet
 
-ARCHITECTURES = {"llama": "llama", "mistral": "llama", "qwen2": "qwen2", "qwen3": "qwen3"}
-"""GGUF's name of what `model_type` says."""
 ROTATIONS = ("default", "linear", "llama3", "yarn")
 """Of positions, by `rope_type`."""
 
@@ -62,7 +61,7 @@ def write_gguf(folder: Path, target: Path, *, type: str, name: str, progress: Pr
     model_type = check_architecture(folder)
     with quiet(), reading(progress):
         model: Any = load_model(folder, dtype_of(folder))
-    writer = GGUFWriter(target, ARCHITECTURES[model_type])
+    writer = GGUFWriter(target, str(get_architecture(model_type).gguf))
     how = TYPES[OWN[model.dtype] if type == "auto" else type]
     writer.add_name(name)
     _add_sizes(writer, model.config, folder)
@@ -78,12 +77,12 @@ def check_architecture(folder: Path) -> str:
         found = json.loads((folder / "config.json").read_text(encoding="utf-8"))["model_type"]
     except (OSError, ValueError, KeyError, TypeError):
         raise ArtifactError(f"model folder {folder}", "holds no config.json that can be read") from None
-    if found not in ARCHITECTURES:
+    if not get_architecture(found).gguf:
         hint = "`--format hf` exports it"
         if found == "nemotron-nas":
             hint = "prune it to `shape: uniform` or `padded`: layers of different widths have no GGUF that others read"
         what = f"is a `{found}`, which cannot be written as GGUF"
-        raise ArtifactError(f"model folder {folder}", what, allowed=", ".join(ARCHITECTURES), hint=hint)
+        raise ArtifactError(f"model folder {folder}", what, allowed=", ".join(list_model_types("gguf")), hint=hint)
     return found
 
 

@@ -17,12 +17,13 @@ import torch
 from peft import PeftModel, PeftType
 from peft.tuners.lora.layer import Linear as LoraLayer
 
+from lmray.models.architectures import list_class_prefixes
 from lmray.ops.lora_linear import LoraGroup, lora_linear, make_group
 from lmray.ops.packed_attention import Block, Heads, make_blocks, packed_attention
 from lmray.ops.rms_norm import rms_norm
 from lmray.ops.swiglu import swiglu
 
-FAMILIES = ("Llama", "Mistral", "Qwen2")
+FAMILIES = list_class_prefixes("fused_kernels")
 """Architectures whose attention, MLP and norm classes are known, by the start of their names."""
 MASKLESS = "lmray_packed"
 """An attention implementation that `transformers` has no mask for, so that it makes none; it is never called."""

@@ -17,10 +17,8 @@ import torch
 from peft import PeftModel
 
 from lmray.errors import ConfigError
+from lmray.models.architectures import get_architecture
 
-KNOWN = frozenset({"exaone4", "gemma", "gemma2", "gemma3_text", "granite", "llama", "mistral"})
-KNOWN |= {"olmo2", "olmo3", "phi3", "qwen2", "qwen3", "smollm3"}
-"""Architectures, by `model_type`, whose steps are compared with plain ones."""
 ACTIVATIONS = {"silu": "swiglu", "swish": "swiglu", "gelu_pytorch_tanh": "geglu"}
 """What the kernels for gated MLPs compute between the products."""
 PARTS = {"rope": True, "rms_norm": True, "cross_entropy": False, "fused_linear_cross_entropy": False}
@@ -29,7 +27,7 @@ PARTS = {"rope": True, "rms_norm": True, "cross_entropy": False, "fused_linear_c
 def unfit(model: torch.nn.Module) -> str | None:
     """Why Liger's kernels do not compute what `model` does, or None; needs no weights, nor the package."""
     base: Any = model.get_base_model() if isinstance(model, PeftModel) else model
-    if base.config.model_type not in KNOWN or _code(base) is None:
+    if not get_architecture(base.config.model_type).liger_kernels or _code(base) is None:
         return f"they are not known to compute what a `{base.config.model_type}` does"
     activation = _activation(base.config)
     return None if activation in ACTIVATIONS else f"they have no MLP with `{activation}`"

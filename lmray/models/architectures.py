@@ -1,0 +1,91 @@
+"""Supported features by model architecture: the one table behind the checks in the code and the matrix in the docs.
+
+An architecture that is not listed still trains and generates with the stock `transformers` code. A listed feature may
+have further conditions (no sliding window, no biases, ...), which the feature checks itself.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal
+
+Feature = Literal["fused_kernels", "liger_kernels", "paged_engine", "pruning", "hetero_pruning", "gguf", "vllm_float16"]
+
+
+@dataclass(frozen=True)
+class Architecture:
+    """Feature support of one `model_type`."""
+
+    model_type: str
+    class_prefix: str | None = None
+    """Prefix of its `transformers` class names (`Llama` in `LlamaAttention`), where a feature matches on them."""
+    fused_kernels: bool = False
+    """LoRA training can use lmray's fused CPU kernels."""
+    liger_kernels: bool = False
+    """Training can use Liger's GPU kernels."""
+    paged_engine: bool = False
+    """The native engine runs it with a paged KV cache, instead of the `transformers` forward pass."""
+    pruning: bool = False
+    """Structured pruning is verified, and may also drop whole layers."""
+    hetero_pruning: bool = False
+    """A pruned model can be saved with a different MLP width in each layer (`shape: hetero`)."""
+    gguf: str | None = None
+    """Its architecture name in GGUF; None if it cannot be exported."""
+    vllm_float16: bool = True
+    """False if vLLM 0.35 refuses to run it in float16."""
+
+
+_LLAMA_LIKE = {"liger_kernels": True, "paged_engine": True, "pruning": True}
+_ROWS = (
+    Architecture("llama", "Llama", fused_kernels=True, hetero_pruning=True, gguf="llama", **_LLAMA_LIKE),
+    Architecture("mistral", "Mistral", fused_kernels=True, hetero_pruning=True, gguf="llama", **_LLAMA_LIKE),
+    Architecture("qwen2", "Qwen2", fused_kernels=True, gguf="qwen2", **_LLAMA_LIKE),
+    Architecture("qwen3", "Qwen3", gguf="qwen3", **_LLAMA_LIKE),
+    Architecture("gemma", liger_kernels=True, pruning=True),
+    Architecture("gemma2", liger_kernels=True, pruning=True, vllm_float16=False),
+    Architecture("gemma3_text", liger_kernels=True, pruning=True, vllm_float16=False),
+    Architecture("exaone4", liger_kernels=True),
+    Architecture("granite", liger_kernels=True),
+    Architecture("olmo2", liger_kernels=True),
+    Architecture("olmo3", liger_kernels=True),
+    Architecture("phi3", liger_kernels=True),
+    Architecture("smollm3", liger_kernels=True),
+    Architecture("gemma3", vllm_float16=False),
+    Architecture("glm4", vllm_float16=False),
+    Architecture("shieldgemma2", vllm_float16=False),
+    # The result of `shape: hetero`. Its model class is lmray's own (`hetero.py`), built of Mistral's layers.
+    Architecture("nemotron-nas", paged_engine=True, hetero_pruning=True),
+)
+ARCHITECTURES = {row.model_type: row for row in _ROWS}
+_HEADINGS: dict[Feature, str] = {
+    "fused_kernels": "fused CPU kernels",
+    "liger_kernels": "Liger kernels",
+    "paged_engine": "paged KV cache (native engine)",
+    "pruning": "structured pruning (verified)",
+    "hetero_pruning": "`shape: hetero`",
+    "gguf": "GGUF export",
+    "vllm_float16": "vLLM in float16",
+}
+
+
+def get_architecture(model_type: str) -> Architecture:
+    """The table's row for `model_type`, or the defaults if it is not listed."""
+    return ARCHITECTURES.get(model_type) or Architecture(model_type)
+
+
+def list_model_types(feature: Feature) -> tuple[str, ...]:
+    """The listed model types that support `feature`, in table order."""
+    return tuple(row.model_type for row in _ROWS if getattr(row, feature))
+
+
+def list_class_prefixes(feature: Feature) -> tuple[str, ...]:
+    """The `transformers` class name prefixes of the architectures that support `feature`."""
+    return tuple(row.class_prefix for row in _ROWS if row.class_prefix and getattr(row, feature))
+
+
+def render_support_matrix() -> str:
+    """The table in Markdown, architecture by feature."""
+    rows = [["`model_type`", *_HEADINGS.values()], ["---", *[":-:"] * len(_HEADINGS)]]
+    for label, row in [*((f"`{row.model_type}`", row) for row in _ROWS), ("any other", Architecture(""))]:
+        rows.append([label, *("yes" if getattr(row, feature) else "no" for feature in _HEADINGS)])
+    return "".join(f"| {' | '.join(cells)} |\n" for cells in rows)
