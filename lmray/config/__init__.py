@@ -1,4 +1,4 @@
-"""Job files: reading YAML with its lines, and decoding it into frozen objects with every problem named at once."""
+"""Job files: reading YAML with line numbers, and decoding it into frozen objects, reporting all problems at once."""
 
 from lmray.config.annotations import HoldsPath, Later, identity
 from lmray.config.base import Config, Member, MemberConfig, Name, checked_name, is_name

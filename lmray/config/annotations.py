@@ -1,4 +1,4 @@
-"""What a field says of itself beyond its type: that it came later than stored runs, that it holds a path."""
+"""Field annotations: fields left out of the run key at their default, and fields that hold a path."""
 
 from __future__ import annotations
 
@@ -8,23 +8,33 @@ from typing import Any, TypeVar
 
 from lmray.config.base import Config
 from lmray.config.decode import dump
+from lmray.config.tree import YAML_NAMES
 
 
 @dataclass(frozen=True)
 class Later:
-    """The field came after runs were stored without it: at its default it is no part of what identifies a run."""
+    """The field was added after runs were stored without it, so its default is left out of the run key."""
+
+
+@dataclass(frozen=True)
+class Renamed:
+    name: str
+
+
+def get_yaml_name(name: str, field: Any = None) -> str:
+    return YAML_NAMES.get(name, name)
 
 
 @dataclass(frozen=True)
 class HoldsPath:
-    """The field holds a path, which may be relative, or nothing."""
+    """The field holds a path, possibly relative, or is empty."""
 
     or_name: bool = False
-    """It may be a name as well, of a model or an artifact."""
+    """The value may also be the name of a model or an artifact."""
     names: Collection[str] | None = None
-    """Those that are names whatever lies beside the job file. None: every text without a `/`."""
+    """Values that are names, whatever lies beside the job file. None: every value without a `/`."""
     is_made: bool = False
-    """It is written to, and need not be there yet."""
+    """The path is an output and need not exist yet."""
 
 
 Mark = TypeVar("Mark", Later, HoldsPath)
@@ -32,7 +42,7 @@ Place = tuple[str | int, ...]
 
 
 def marked(value: Any, kind: type[Mark], place: Place = ()) -> Iterator[tuple[Place, Any, Mark]]:
-    """Every field of `value`, and of what it holds, that has a mark of `kind`: its place, its value, the mark."""
+    """Key path, value and annotation of every field annotated with `kind`, recursively."""
     if isinstance(value, Config):
         for name, field in type(value).model_fields.items():
             inner = getattr(value, name)
@@ -47,7 +57,7 @@ def marked(value: Any, kind: type[Mark], place: Place = ()) -> Iterator[tuple[Pl
 
 
 def identity(config: Config) -> dict[str, Any]:
-    """`dump(config)` as it was before some fields came `Later`: without those of them that are at their default."""
+    """`dump(config)` without the `OmitDefaultFromRunKey` fields that are at their default."""
     tree = dump(config)
     for place, value, _ in marked(config, Later):
         holder, plain = config, tree

@@ -1,4 +1,4 @@
-"""The frozen base of every config object, and the annotation that lets a field name a member of a family."""
+"""The frozen base class of configs, and the annotation by which a field selects a component."""
 
 from __future__ import annotations
 
@@ -16,51 +16,69 @@ from pydantic import (
     ValidationInfo,
     field_validator,
     model_serializer,
+    model_validator,
 )
 from pydantic_core import PydanticCustomError, PydanticKnownError, core_schema
 
 from lmray.components import Family
 from lmray.config.field_docs import field_strings
+from lmray.config.tree import YAML_NAMES
 from lmray.errors import ConfigError
 
 
 class Config(BaseModel):
-    """Frozen, refuses unknown keys; the string under a field is its documentation and its JSON schema description."""
+    """Frozen, and refuses unknown keys. A field's docstring is its help text and its JSON schema description."""
 
     model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False, protected_namespaces=())
 
     @classmethod
     def __get_pydantic_json_schema__(cls, schema: Any, handler: Any) -> dict[str, Any]:
-        found = handler(schema)
-        describe(handler.resolve_ref_schema(found), cls)
-        return found
+        result = handler(schema)
+        describe(handler.resolve_ref_schema(result), cls)
+        return result
+
+    @model_validator(mode="before")
+    @classmethod
+    def _resolve_aliases(cls, value: Any) -> Any:
+        if not isinstance(value, Mapping):
+            return value
+        for field, alias in YAML_NAMES.items():
+            if alias in value and field in cls.model_fields:
+                if field in value:
+                    raise ValueError(f"`{alias}` and `{field}` are the same setting; hint: remove `{field}`")
+                value = {field if key == alias else key: item for key, item in value.items()}
+        return value
 
     @field_validator("*", mode="before")
     @classmethod
-    def _no_number(cls, value: Any, info: ValidationInfo) -> Any:
-        """To Python `true` is 1; to people it is not."""
-        types = set(_types(cls.model_fields[info.field_name or ""].annotation))
+    def _refuse_bool(cls, value: Any, info: ValidationInfo) -> Any:
+        """Python treats `true` as 1; a job file must not."""
+        types = set(_list_types(cls.model_fields[info.field_name or ""].annotation))
         if {int, float} & types and not {bool, Any} & types and _has_bool(value):
             raise PydanticKnownError("float_type" if float in types else "int_type")
         return value
 
 
 def describe(schema: dict[str, Any], cls: type) -> None:
-    """Gives the properties in the JSON schema of `cls` the strings under its fields."""
+    """Adds the field docstrings of `cls` to its JSON schema as descriptions, and its aliases as properties."""
     properties = schema.get("properties", {})
     for name, text in field_strings(cls).items():
         if name in properties:
             properties[name].setdefault("description", text)
+    for field, alias in YAML_NAMES.items():
+        if field in properties and alias not in properties:
+            properties[alias] = properties[field]
+            properties[field] = {**properties[field], "deprecated": True}
 
 
-def _types(annotation: Any) -> Iterator[Any]:
-    """What `annotation` is made of; of literals, their types."""
+def _list_types(annotation: Any) -> Iterator[Any]:
+    """The types that `annotation` is composed of; for literals, their types."""
     inner = typing.get_args(annotation)
     if typing.get_origin(annotation) is Literal:
         yield from map(type, inner)
     elif inner:
         for one in inner:
-            yield from _types(one)
+            yield from _list_types(one)
     else:
         yield annotation
 
@@ -70,7 +88,7 @@ def _has_bool(value: Any) -> bool:
 
 
 class MemberConfig(Config):
-    """Base of a family's members: the config is the object. Its `name` is its file's name and needs no field."""
+    """Base of component implementations: the config is the object. Its `name` is its file name."""
 
     @property
     def name(self) -> str:
@@ -82,7 +100,7 @@ class MemberConfig(Config):
 
 
 class Chooses:
-    """Base of annotations of fields whose value says which class it is of."""
+    """Base of the annotations of fields whose value selects its own class."""
 
     def member_class(self, value: Any) -> type[BaseModel] | None:
         """The class that `value` names, or None when it names none."""
@@ -90,9 +108,9 @@ class Chooses:
 
 
 class Member(Chooses):
-    """Annotation: the field holds a member of `family`, written `{name: MEMBER, ...}` or just `MEMBER`.
+    """Annotation: the field holds an implementation of `component_type`, written `{name: NAME, ...}` or just `NAME`.
 
-    A mapping without `name` means `default`, where one is given.
+    A mapping without `name` means `default`, if there is one.
     """
 
     def __init__(self, family: Family, *, default: str | None = None):
@@ -124,18 +142,18 @@ class Member(Chooses):
         return self.family.load(name) if name in self.family.names() else None
 
     def decode(self, value: Any, base: type = MemberConfig) -> MemberConfig:
-        """The member that `value` describes. A member made in Python passes where it is a `base`."""
+        """The implementation that `value` describes. One built in Python is accepted if it is a `base`."""
         if isinstance(value, MemberConfig) and isinstance(value, base):
             return value
         if isinstance(value, str):
             value = {"name": value}
         context = {"word": self.family.word, "allowed": ", ".join(self.family.names())}
         if not isinstance(value, Mapping):
-            raise PydanticCustomError("member", "names no {word}: neither a name nor a mapping with `name`", context)
+            raise PydanticCustomError("member", "expected a {word}: a name, or a mapping with `name`", context)
         fields = dict(value)
         name = fields.pop("name", self.default)
         if name is None:
-            raise PydanticCustomError("member", "names no {word}", context)
+            raise PydanticCustomError("member", "the {word}'s `name` is missing", context)
         try:
             cls = self.family.load(str(name))
         except ConfigError as error:
@@ -149,29 +167,31 @@ _NAME = re.compile(r"\w[\w.\-]{0,63}")
 
 
 def checked_name(value: str) -> str:
-    """`value` in normal form (NFC). Raises PydanticCustomError for what is no name."""
+    """`value` in Unicode normal form (NFC). Raises PydanticCustomError if it is not a valid name."""
     value = unicodedata.normalize("NFC", value)
     if not _NAME.fullmatch(value):
         raise PydanticCustomError(
             "name",
-            "not a name",
+            "not a valid name",
             {"allowed": "1 to 64 letters (of any script), digits, `.`, `_`, `-`, the first a letter or digit; no `/`"},
         )
     return value
 
 
 def is_name(value: str) -> bool:
-    """Whether `value` is a name as it stands."""
+    """Whether `value` is a valid name without normalization."""
     return unicodedata.is_normalized("NFC", value) and _NAME.fullmatch(value) is not None
 
 
-def _written(value: Any) -> Any:
-    """To YAML `name: 2024` is a number; to people it is a name."""
+def _number_to_name(value: Any) -> Any:
+    """YAML reads `name: 2024` as a number; the user means a name."""
     if type(value) is float:
         quoted = f'write it in quotes: "{value}"'
-        raise PydanticCustomError("name", "a number, and its last zeros are lost", {"allowed": "text", "hint": quoted})
+        raise PydanticCustomError(
+            "name", "a number, which loses its trailing zeros", {"allowed": "text", "hint": quoted}
+        )
     return str(value) if type(value) is int else value
 
 
-Name = Annotated[str, BeforeValidator(_written), AfterValidator(checked_name)]
-"""A name of a job, artifact or adapter: becomes part of a path, so it holds no separator and starts with no dot."""
+Name = Annotated[str, BeforeValidator(_number_to_name), AfterValidator(checked_name)]
+"""The name of a job, artifact or adapter. It becomes part of a path, so it has no separator and no leading dot."""

@@ -1,4 +1,4 @@
-"""From a plain tree to a frozen object, and back; all problems of a file in one error."""
+"""Decoding a plain tree into a frozen config and back, with all problems of a file in one error."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pydantic import BaseModel, ValidationError
 
 from lmray.config.base import Chooses, Config, MemberConfig
 from lmray.config.reader import parse_value
-from lmray.config.tree import Document, Path_, at, set_value
+from lmray.config.tree import YAML_NAMES, Document, Path_, at, set_value
 from lmray.errors import ConfigError, Problem, did_you_mean
 
 T = TypeVar("T", bound=Config)
@@ -21,7 +21,7 @@ BOUNDS = {
     "less_than": ("lt", "less than"),
     "less_than_equal": ("le", "less than or equal to"),
 }
-"""By Pydantic's type of an error: the end of a range as metadata calls it, and in words."""
+"""Pydantic's error type -> the bound's attribute in field metadata, and its wording."""
 
 
 def decode(cls: type[T], document: Document) -> T:
@@ -29,17 +29,19 @@ def decode(cls: type[T], document: Document) -> T:
     try:
         return cls.model_validate(document.tree)
     except ValidationError as error:
-        problems = [_problem(cls, document, one) for one in error.errors(include_url=False) if not _is_secondary(one)]
+        problems = [
+            _to_problem(cls, document, one) for one in error.errors(include_url=False) if not _is_secondary(one)
+        ]
         raise ConfigError.of(problems) from None
 
 
 def dump(config: Config) -> dict[str, Any]:
-    """The plain tree of `config`: JSON types only, every default written out; `decode` gives the same object back."""
+    """The plain tree of `config`, with JSON types only and every default written out. `decode` inverts it."""
     return config.model_dump(mode="json")
 
 
 def with_overrides(document: Document, overrides: Sequence[str]) -> Document:
-    """`document` with `a.b=value` laid over it. Raises ConfigError for text without `=` or an empty key."""
+    """`document` with each `a.b=value` applied. Raises ConfigError for text without `=` or with an empty key."""
     for override in overrides:
         key, equals, text = override.partition("=")
         parts = tuple(key.strip().split("."))
@@ -58,13 +60,14 @@ def _is_secondary(error: Any) -> bool:
     return error["type"] == "too_short" and len(error["input"]) >= context["min_length"]
 
 
-def _problem(cls: type[BaseModel], document: Document, error: Any) -> Problem:
+def _to_problem(cls: type[BaseModel], document: Document, error: Any) -> Problem:
     path: Path_ = tuple(error["loc"])
+    path = tuple(YAML_NAMES.get(key, key) if _is_alias(document, path[: n + 1]) else key for n, key in enumerate(path))  # type: ignore[arg-type]
     where = f"{document.where(path)}: {'.'.join(map(str, path))}" if path else document.source
     context = error.get("ctx") or {}
     if error["type"] == "extra_forbidden":
-        owner = _class_at(cls, document.tree, path[:-1])
-        known = _keys(owner) if owner else ()
+        owner = _find_class_at(cls, document.tree, path[:-1])
+        known = _list_keys(owner) if owner else ()
         return Problem(where, "unknown key", ", ".join(known) or None, did_you_mean(str(path[-1]), known))
     if error["type"] == "missing":
         return Problem(where, "is missing", None, f"add `{path[-1]}:`")
@@ -75,36 +78,45 @@ def _problem(cls: type[BaseModel], document: Document, error: Any) -> Problem:
         found = error["msg"] if error["type"] == "member" else f"{error['input']!r} is {error['msg']}"
         return Problem(where, found, context.get("allowed") or None, context.get("hint") or None)
     allowed = error["msg"].removeprefix("Input should be ")
-    if error["type"] == "model_type" and (owner := _class_at(cls, document.tree, path)) is not None:
-        allowed = f"a mapping with {', '.join(_keys(owner))}"
-    if error["type"] in BOUNDS and path and (owner := _class_at(cls, document.tree, path[:-1])) is not None:
-        field = owner.model_fields.get(str(path[-1]))
-        ends = _bounds([field.annotation, *field.metadata]) if field else []
+    if error["type"] == "model_type" and (owner := _find_class_at(cls, document.tree, path)) is not None:
+        allowed = f"a mapping with {', '.join(_list_keys(owner))}"
+    if error["type"] in BOUNDS and path and (owner := _find_class_at(cls, document.tree, path[:-1])) is not None:
+        field = owner.model_fields.get(str(error["loc"][-1]))
+        ends = _describe_bounds([field.annotation, *field.metadata]) if field else []
         allowed = " and ".join(dict.fromkeys(ends)) or allowed
-    return Problem(where, f"found {_shown(error['input'])}", allowed)
+    return Problem(where, f"found {_format_value(error['input'])}", allowed)
 
 
-def _bounds(parts: Sequence[Any]) -> list[str]:
-    """Both ends of what numbers may be, in words, where there are two."""
+def _is_alias(document: Document, path: Path_) -> bool:
+    """Whether the document spells the field at `path` by its alias."""
+    section = at(document.tree, [str(key) for key in path[:-1]])
+    return isinstance(section, dict) and YAML_NAMES.get(str(path[-1])) in section
+
+
+def _describe_bounds(parts: Sequence[Any]) -> list[str]:
+    """The bounds of a numeric field, in words."""
     found = []
     for part in parts:
         ends = [(words, getattr(part, sign, None)) for sign, words in BOUNDS.values()]
         found += [f"{words} {end:g}" for words, end in ends if isinstance(end, float)]
         found += [f"{words} {end}" for words, end in ends if isinstance(end, int)]
-        found += _bounds([*typing.get_args(part), *getattr(part, "__metadata__", ()), *getattr(part, "metadata", ())])
+        found += _describe_bounds(
+            [*typing.get_args(part), *getattr(part, "__metadata__", ()), *getattr(part, "metadata", ())]
+        )
     return found
 
 
-def _shown(value: Any) -> str:
+def _format_value(value: Any) -> str:
     text = repr(value)
     return f"{text if len(text) <= 60 else text[:57] + '...'} ({type(value).__name__})"
 
 
-def _keys(cls: type[BaseModel]) -> tuple[str, ...]:
-    return (("name",) if issubclass(cls, MemberConfig) else ()) + tuple(cls.model_fields)
+def _list_keys(cls: type[BaseModel]) -> tuple[str, ...]:
+    fields = tuple(YAML_NAMES.get(name, name) for name in cls.model_fields)
+    return ("name", *fields) if issubclass(cls, MemberConfig) else fields
 
 
-def _class_at(cls: type[BaseModel] | None, tree: Any, path: Path_) -> type[BaseModel] | None:
+def _find_class_at(cls: type[BaseModel] | None, tree: Any, path: Path_) -> type[BaseModel] | None:
     """The config class that decodes the mapping at `path` of `tree`."""
     is_key = False
     for depth, key in enumerate(path):
@@ -118,11 +130,11 @@ def _class_at(cls: type[BaseModel] | None, tree: Any, path: Path_) -> type[BaseM
         is_key = isinstance(value, dict) and typing.get_origin(field.annotation) is dict
         if is_key or isinstance(value, list):
             value = at(value, [str(part) for part in path[depth + 1 : depth + 2]])
-        cls = _field_class([field.annotation, *field.metadata], value)
+        cls = _find_field_class([field.annotation, *field.metadata], value)
     return cls
 
 
-def _field_class(parts: Sequence[Any], value: Any) -> type[BaseModel] | None:
+def _find_field_class(parts: Sequence[Any], value: Any) -> type[BaseModel] | None:
     for part in parts:
         if isinstance(part, Chooses):
             return part.member_class(value)
@@ -130,6 +142,6 @@ def _field_class(parts: Sequence[Any], value: Any) -> type[BaseModel] | None:
         if isinstance(part, type) and not isinstance(part, types.GenericAlias) and issubclass(part, BaseModel):
             return part
         inner = [*typing.get_args(part), *getattr(part, "__metadata__", ())]
-        if inner and (found := _field_class(inner, value)) is not None:
+        if inner and (found := _find_field_class(inner, value)) is not None:
             return found
     return None

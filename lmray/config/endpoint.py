@@ -1,4 +1,4 @@
-"""How an endpoint is reached and scaled."""
+"""HTTP and autoscaling settings of an endpoint."""
 
 from __future__ import annotations
 
@@ -15,45 +15,45 @@ Seconds = Annotated[float, Field(gt=0)]
 class HttpLimits(Config):
     max_body_bytes: Annotated[int, Field(ge=1)] = 2**20
     max_messages: Annotated[int, Field(ge=1)] = 2000
-    """Of one conversation."""
+    """Maximum number of messages in a conversation."""
     max_parts: Annotated[int, Field(ge=1)] = 2000
-    """Parts of text and calls of functions in all messages of one conversation together."""
+    """Maximum number of content parts and tool calls in a conversation."""
     body_timeout_s: Seconds = 30.0
-    """For a request's body to arrive."""
+    """Timeout for receiving a request's body."""
     answer_timeout_s: Seconds = 600.0
-    """For an answer, from the request to its last token; a replica that is to go has as long for those it has begun."""
+    """Timeout from a request to its last token. A draining replica gets as long to finish its requests."""
     send_timeout_s: Seconds = 60.0
-    """For a client to take a piece of its answer; one that takes longer is cut off, as if it had left. Kept by an
-    update."""
+    """Timeout for a client to read a streamed chunk; a slower client is disconnected. A rolling update does not change
+    it."""
 
 
 class Http(Config):
     host: str = "127.0.0.1"
     port: Annotated[int, Field(ge=1, le=65535)] = 8000
     api_keys_file: Annotated[str | None, HoldsPath()] = None
-    """File with one API key a line, or YAML with hashes and what each key may do (`lmray.serve.keys`). Empty: no key is
-    asked for, so keep `host` on loopback."""
+    """File with one API key per line, or YAML with key hashes, permissions and rate limits. Empty: no authentication,
+    so keep `host` on loopback."""
     admin_keys_file: Annotated[str | None, HoldsPath()] = None
-    """The same for `/admin`, with other keys. Empty: there is no `/admin`."""
+    """File with the keys for `/admin`, in the same format. Empty: `/admin` is disabled."""
     page: bool = True
-    """Whether there is a page at `/` to chat with the models and to watch the load."""
+    """Serve a web page at `/` to chat with the models and see the load."""
     separate_reasoning: Annotated[bool, Later()] = False
     """Return a model's reasoning as `reasoning_content`, apart from `content`. False: both are in `content`."""
     limits: HttpLimits = HttpLimits()
     stream_interval_s: Annotated[float, Field(ge=0.0, le=10.0)] = 0.1
-    """An answer's first token is sent at once, and then so often what came meanwhile: a message between the endpoint's
-    processes costs 2 to 3 ms of CPU time. 0: token by token."""
+    """Interval at which streamed tokens are coalesced; the first token is sent at once. Each message between the
+    endpoint's processes costs 2 to 3 ms of CPU time. 0: token by token."""
 
 
 class Autoscaling(Config):
     preset: Literal["cheap", "balanced", "fast"] = "balanced"
-    """How fast replicas come and go; see `lmray.scheduling.autoscaling`."""
+    """How fast replicas scale up and down."""
     min_replicas: Annotated[int, Field(ge=0)] = 1
-    """0: while nothing is asked no replica runs, and the next request waits for one to start."""
+    """0: scale to zero when idle; the next request waits for a replica to start."""
     max_replicas: Annotated[int, Field(ge=1)] = 1
 
     @model_validator(mode="after")
-    def _ordered(self):
+    def _check_order(self):
         if self.min_replicas > self.max_replicas:
             raise ValueError(f"min_replicas {self.min_replicas} is above max_replicas {self.max_replicas}")
         return self

@@ -1,4 +1,4 @@
-"""The strings under a config's fields, read from the source when somebody asks for them: a job that runs needs none."""
+"""Field docstrings of configs, read from the source on demand: running a job needs none."""
 
 from __future__ import annotations
 
@@ -10,20 +10,20 @@ from functools import cache
 
 @cache
 def field_strings(cls: type) -> dict[str, str]:
-    """Field -> the string under it, in `cls` or the nearest class that it is of."""
-    found: dict[str, str] = {}
-    for one in reversed(cls.__mro__):
-        own = vars(one).get("__annotations__", {})
-        found = {name: text for name, text in found.items() if name not in own}
-        if own and hasattr(one, "model_fields"):
-            found |= _under(one)
-    return found
+    """Field name -> docstring, from `cls` or its nearest base that declares the field."""
+    docs: dict[str, str] = {}
+    for base in reversed(cls.__mro__):
+        declared = vars(base).get("__annotations__", {})
+        docs = {name: text for name, text in docs.items() if name not in declared}
+        if declared and hasattr(base, "model_fields"):
+            docs |= _parse_docstrings(base)
+    return docs
 
 
-def _under(cls: type) -> dict[str, str]:
+def _parse_docstrings(cls: type) -> dict[str, str]:
     try:
         (tree,) = ast.parse(textwrap.dedent(inspect.getsource(cls))).body
-    except (OSError, TypeError):  # made where there is no source
+    except (OSError, TypeError):  # defined without source, as in a notebook
         return {}
     assert isinstance(tree, ast.ClassDef)
     return {

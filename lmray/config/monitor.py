@@ -1,4 +1,4 @@
-"""What is watched about the answers of an endpoint."""
+"""Drift detection settings of an endpoint."""
 
 from __future__ import annotations
 
@@ -12,23 +12,22 @@ from lmray.config.base import Config
 
 class Monitor(Config):
     sample_fraction: Annotated[float, Field(ge=0.0, le=1.0)] = 0.0
-    """Share of the answers that is scored and compared with earlier ones. 0: none is looked at."""
+    """Fraction of completions that are scored for drift detection. 0: off."""
     retention: Annotated[int, Field(ge=0, le=100_000)] = 0
-    """Scored answers that are kept in the store with their prompts, old ones giving way to new. 0: none; an answer is
-    dropped when it is scored, and nothing but numbers is kept."""
+    """Number of scored completions retained in the store with their prompts, the oldest replaced first. 0: only scores
+    are retained."""
     window: Annotated[int, Field(ge=20, le=10_000)] = 200
-    """Scored answers of a version that are compared at a time, and as many of them before that are its baseline."""
+    """Scored completions of a version per comparison window; its baseline has the same size."""
     baseline: Literal["version", "adapter"] = "version"
-    """Whether each version is compared with its own first answers, or all versions of an adapter with those of the
-    first one: a promotion that changes the answers is drift then."""
+    """`version`: each version is compared with its own first window. `adapter`: all versions are compared with the
+    first version's, so a promotion that changes the completions counts as drift."""
     false_alarms: Annotated[float, Field(gt=0.0, lt=1.0)] = 0.001
-    """Largest share of windows that may raise an alert by chance alone; see `lmray.scheduling.drift`."""
+    """Maximum false-positive rate: the fraction of windows that raise an alert by chance."""
     perplexity: bool = True
-    """Also how likely the base model finds the answers; it reads each once more, while no request waits. With
-    `min_replicas: 0` that starts a replica of it, also for answers of merged models."""
+    """Also score completions by the base model's perplexity, which costs one more forward pass while no request waits.
+    With `min_replicas: 0` it starts a base-model replica, also for merged models."""
     refusals: tuple[str, ...] = ()
-    """What counts as a refusal besides the phrases that are known (`lmray.serve.monitoring.refusals`): regular expressions
-    as Python's `re` reads them, looked for at the start of an answer."""
+    """Additional refusal patterns: Python regular expressions, matched at the start of a completion."""
 
     @field_validator("refusals")
     @classmethod
@@ -37,7 +36,7 @@ class Monitor(Config):
             try:
                 matches_nothing = re.compile(pattern).match("") is not None
             except re.error as error:
-                raise ValueError(f"`{pattern}` is no regular expression: {error}") from None
+                raise ValueError(f"`{pattern}` is not a valid regular expression: {error}") from None
             if matches_nothing:
-                raise ValueError(f"`{pattern}` matches the empty text, and so every answer")
+                raise ValueError(f"`{pattern}` matches the empty string, and so every completion")
         return value

@@ -1,4 +1,4 @@
-"""Where lmray keeps things on this machine: the only environment variables it reads besides Ray's own."""
+"""Default locations of the store and the cache on this machine."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ def store_place() -> str:
 
 
 def store_root() -> Path:
-    """The same where it is a folder."""
+    """The default store, as a folder."""
     return Path(os.environ.get("LMRAY_STORE") or Path.home() / ".lmray" / "store").expanduser().absolute()
 
 
 def cache_root() -> Path:
-    """`$LMRAY_CACHE`, else `$XDG_CACHE_HOME/lmray`, else `~/.cache/lmray`: what can be made again."""
+    """`$LMRAY_CACHE`, else `$XDG_CACHE_HOME/lmray`, else `~/.cache/lmray`: everything in it can be rebuilt."""
     cache = os.environ.get("LMRAY_CACHE")
     if cache:
         return Path(cache).expanduser().absolute()

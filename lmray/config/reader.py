@@ -1,7 +1,6 @@
-"""Reads one YAML file (and its one `extends:` parent) into a plain tree that remembers on which line each key stood.
+"""Reads a YAML file and its `extends:` parent into a plain tree with the line of each key.
 
-YAML as people write it in this field: `2e-4` is a number, `on`/`yes` are strings, a key given twice is an error.
-No interpolation, no environment variables.
+`2e-4` is a number, `on` and `yes` are strings, and a duplicate key is an error. Environment variables are not expanded.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from lmray.errors import ConfigError
 
 CHECK = "check indentation, brackets and quotes"
 MAX_BYTES, MAX_NODES, MAX_DEPTH = 2**20, 100_000, 64
-"""Of a job file; nodes and depth count with all aliases expanded."""
+"""Limits of a job file; nodes and depth are counted with aliases expanded."""
 _SEPARATING = re.compile(r"^[ \t]*(?:#.*)?$|\S.*", re.MULTILINE)
 """Blank lines, comments, and what follows a line's indentation."""
 
@@ -51,7 +50,7 @@ _Loader.add_implicit_resolver(
 
 
 def read_document(path: str | Path) -> Document:
-    """Reads `path` and lays it over its parent, if it names one. Raises ConfigError for anything unreadable."""
+    """Reads `path` and merges it over its parent, if any. Raises ConfigError if it is unreadable."""
     return _read(find_job(Path(path), path), children=())
 
 
@@ -60,7 +59,7 @@ def parse_value(text: str, origin: str) -> Any:
     try:
         loader = _Loader(text)
         node = loader.get_single_node()
-        return None if node is None else _plain(node, (), Document(origin, {}), loader)
+        return None if node is None else _to_tree(node, (), Document(origin, {}), loader)
     except (yaml.YAMLError, ValueError, RecursionError) as error:
         reason = getattr(error, "problem", None) or error
         raise ConfigError(origin, f"malformed YAML: {reason}", hint="quote it as your shell and YAML need it") from None
@@ -77,10 +76,10 @@ def _read(path: Path, children: tuple[Path, ...]) -> Document:
         raise ConfigError(str(path), f"cannot be read: {error.strerror}", hint="give the path of a job file") from None
     if len(text) > MAX_BYTES:
         raise ConfigError(str(path), "is too large for a job file", allowed="1 MiB", hint="is it the data file?")
-    loader = _loader(text, path)
+    loader = _make_loader(text, path)
     try:
         node = loader.get_single_node()
-        document.tree = _plain(node, (), document, loader) if node is not None else {}
+        document.tree = _to_tree(node, (), document, loader) if node is not None else {}
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
         where = f"{path}:{mark.line + 1}" if mark else str(path)
@@ -92,37 +91,37 @@ def _read(path: Path, children: tuple[Path, ...]) -> Document:
     except (yaml.YAMLError, ValueError) as error:
         raise ConfigError(str(path), f"malformed YAML: {error}") from None
     except RecursionError:
-        raise _too_deep(f"{path}:{loader.line + 1}") from None
+        raise _make_depth_error(f"{path}:{loader.line + 1}") from None
     finally:
         loader.dispose()
     if not isinstance(document.tree, dict):
         raise ConfigError(str(path), "a job file is a mapping of keys to values", hint="start it with `kind: train`")
-    return _over_parents(document, path, (*children, path.resolve()))
+    return _resolve_extends(document, path, (*children, path.resolve()))
 
 
-def _loader(text: str, path: Path) -> _Loader:
+def _make_loader(text: str, path: Path) -> _Loader:
     try:
         return _Loader(text)
     except ReaderError as error:
         line = text.count("\n", 0, error.position) + 1
-        found = f"malformed YAML: holds the control character {chr(error.character)!r}"
+        found = f"malformed YAML: contains the control character {chr(error.character)!r}"
         raise ConfigError(f"{path}:{line}", found, hint="remove it") from None
 
 
-def _too_deep(where: str) -> ConfigError:
+def _make_depth_error(where: str) -> ConfigError:
     found = "malformed YAML: a value is nested too deeply, or contains itself"
     return ConfigError(where, found, allowed=f"{MAX_DEPTH} levels", hint="remove the alias, or the brackets")
 
 
-def _plain(node: yaml.Node, path: Path_, document: Document, loader: _Loader, *, depth: int = 0) -> Any:
+def _to_tree(node: yaml.Node, path: Path_, document: Document, loader: _Loader, *, depth: int = 0) -> Any:
     where = document.lines.setdefault(path, f"{document.source}:{node.start_mark.line + 1}")
     loader.num_nodes += 1
     if loader.num_nodes > MAX_NODES:
         raise ConfigError(where, "has too many values once its aliases are expanded", allowed=f"{MAX_NODES:,}")
     if depth > MAX_DEPTH:
-        raise _too_deep(where)
+        raise _make_depth_error(where)
     if isinstance(node, yaml.SequenceNode):
-        return [_plain(one, (*path, at), document, loader, depth=depth + 1) for at, one in enumerate(node.value)]
+        return [_to_tree(one, (*path, at), document, loader, depth=depth + 1) for at, one in enumerate(node.value)]
     if not isinstance(node, yaml.MappingNode):
         return _construct_scalar(node, loader, where)
     tree, merged = dict[str, Any](), list[yaml.Node]()
@@ -136,15 +135,15 @@ def _plain(node: yaml.Node, path: Path_, document: Document, loader: _Loader, *,
             continue
         if key in tree:
             raise ConfigError(
-                here, f"`{key}` is given twice", hint=f"it stands at {document.lines[(*path, key)]} already"
+                here, f"`{key}` is given twice", hint=f"it is already set at {document.lines[(*path, key)]}"
             )
         document.lines[(*path, key)] = here
-        tree[key] = _plain(value_node, (*path, key), document, loader, depth=depth + 1)
+        tree[key] = _to_tree(value_node, (*path, key), document, loader, depth=depth + 1)
     for one in merged:  # a mapping's own keys win, then those of the earlier one
         if not isinstance(one, yaml.MappingNode):
-            raise ConfigError(where, "`<<` merges what is no mapping", hint="write `<<: *ANCHOR`")
+            raise ConfigError(where, "`<<` can only merge a mapping", hint="write `<<: *ANCHOR`")
         other = Document(document.source, {})
-        tree = _plain(one, path, other, loader, depth=depth + 1) | tree
+        tree = _to_tree(one, path, other, loader, depth=depth + 1) | tree
         document.lines = other.lines | document.lines
     return tree
 
@@ -156,22 +155,22 @@ def _construct_scalar(node: yaml.Node, loader: _Loader, where: str) -> Any:
         raise ConfigError(where, f"malformed YAML: the value does not fit its tag `{node.tag}`", hint=CHECK) from None
 
 
-def _over_parents(document: Document, path: Path, children: tuple[Path, ...]) -> Document:
-    """Resolves `extends:` at the top, in a nested `job:` and in those of a pipeline's steps, where the name of a file
-    means the same; a child's value replaces its parent's, mappings merge. Lays a step's `changes:` over its job."""
+def _resolve_extends(document: Document, path: Path, children: tuple[Path, ...]) -> Document:
+    """Resolves `extends:` at the top level, in a nested `job:` and in pipeline steps, where a file name means the same.
+    A child's value replaces its parent's, and mappings merge. Then applies each step's `changes:`."""
     for prefix in ((), ("job",)):
-        _over_parent(document, prefix, path, children)
+        _merge_parent(document, prefix, path, children)
     steps = document.tree.get("steps")
     for name, step in steps.items() if isinstance(steps, dict) else ():
         if isinstance(step, dict):
             if isinstance(step.get("job"), str):
                 step["job"] = {"extends": step["job"]}
-            _over_parent(document, ("steps", name, "job"), path, children)
-            document = _with_changes(document, name)
+            _merge_parent(document, ("steps", name, "job"), path, children)
+            document = _apply_changes(document, name)
     return document
 
 
-def _over_parent(document: Document, prefix: tuple[str, ...], path: Path, children: tuple[Path, ...]) -> None:
+def _merge_parent(document: Document, prefix: tuple[str, ...], path: Path, children: tuple[Path, ...]) -> None:
     holder = at(document.tree, prefix)
     if not isinstance(holder, dict) or "extends" not in holder:
         return
@@ -180,7 +179,7 @@ def _over_parent(document: Document, prefix: tuple[str, ...], path: Path, childr
     if parent.resolve() in children:
         raise ConfigError(document.where((*prefix, "extends")), f"`extends: {parent}` leads back to this file")
     if not parent.is_file():
-        raise ConfigError(document.where((*prefix, "extends")), f"`extends` names a file that is not there: {parent}")
+        raise ConfigError(document.where((*prefix, "extends")), f"`extends` names a file that does not exist: {parent}")
     base = _read(parent, children)
     merged = merge(base.tree, holder)
     document.lines = {prefix + where: line for where, line in base.lines.items()} | document.lines
@@ -190,13 +189,13 @@ def _over_parent(document: Document, prefix: tuple[str, ...], path: Path, childr
         document.tree = merged
 
 
-def _with_changes(document: Document, name: str) -> Document:
+def _apply_changes(document: Document, name: str) -> Document:
     step, place = document.tree["steps"][name], ("steps", name, "changes")
     changes = step.pop("changes", None)
     if changes is None:
         return document
     if not isinstance(changes, dict) or not isinstance(step.get("job"), dict):
-        found = "changes nothing: the step has no `job`" if isinstance(changes, dict) else "is no mapping"
+        found = "changes nothing: the step has no `job`" if isinstance(changes, dict) else "is not a mapping"
         hint = "write it like `changes: {train.max_steps: 20}`, beside `job`"
         raise ConfigError(f"{document.where(place)}: {'.'.join(place)}", found, hint=hint)
     for key, value in changes.items():

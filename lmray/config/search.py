@@ -1,4 +1,4 @@
-"""What a sweep varies, how it chooses, when it gives up, and which of several good trials it keeps."""
+"""Hyperparameter search settings: search space, searcher, scheduler, and selection of the best trial."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from lmray.config.base import Config
 from lmray.errors import did_you_mean
 
 Seed = Annotated[int, Field(ge=0, lt=2**32)]
-"""What torch, numpy and optuna all take."""
+"""The range that torch, numpy and optuna all accept."""
 RANGES = ("uniform", "loguniform", "integer", "loginteger")
 MANY = 10_000
-"""More values than that are not listed."""
+"""Maximum number of values that are enumerated."""
 BUILT_IN = ("optuna", "random")
 SEARCHERS = {
     "ax": ("ray.tune.search.ax.AxSearch", "ax-platform"),
@@ -29,28 +29,28 @@ SEARCHERS = {
 
 
 class Space(Config):
-    """Where one key's values come from: a list, or one of the ranges, both ends included."""
+    """The search space of one key: a list, or a range that includes both ends."""
 
     choice: tuple[Any, ...] | None = None
-    """Any of these."""
+    """Categorical: one of these values."""
     uniform: tuple[float, float] | None = None
-    """Any number between the two."""
+    """A float, uniform between the two."""
     loguniform: tuple[float, float] | None = None
-    """The same, where factors matter and not differences: learning rates."""
+    """A float, log-uniform between the two; for learning rates."""
     integer: Annotated[tuple[int, int] | None, Later()] = None
-    """Any whole number between the two."""
+    """An integer, uniform between the two."""
     loginteger: Annotated[tuple[int, int] | None, Later()] = None
-    """The same, where factors matter."""
+    """An integer, log-uniform between the two."""
     step: Annotated[float | None, Field(gt=0.0), Later()] = None
-    """Of `uniform` and `integer`: the lower end, and from there every so many."""
+    """Step size of `uniform` and `integer`, counted from the lower bound."""
     grid: Annotated[bool, Later()] = False
-    """Try every value, with every one of the other keys that say so: at least as many trials as there are combinations,
-    whatever `search.num_trials` says."""
+    """Grid search: try every combination with the other `grid` keys, even if that exceeds `search.num_trials`."""
     when: Annotated[dict[str, Any], Later()] = Field(default_factory=dict)
-    """Vary the key only where others are so: `{adapter.name: lora}`. A list stands for any of its values."""
+    """Conditional: vary the key only if other keys have these values, as in `{adapter.name: lora}`. A list means any of
+    its values."""
 
     @model_validator(mode="after")
-    def _one(self):
+    def _check_exclusive(self):
         given = [name for name in ("choice", *RANGES) if getattr(self, name) is not None]
         if len(given) != 1:
             allowed = ", ".join(f"`{name}`" for name in ("choice", *RANGES))
@@ -65,7 +65,7 @@ class Space(Config):
         if self.step is not None:
             self._check_step(given[0])
         if self.grid and self.values is None:
-            found = f"every value of `{given[0]}` cannot be tried, at most {MANY:,}"
+            found = f"cannot enumerate `{given[0]}` in at most {MANY:,} values"
             raise ValueError(f"`grid`: {found}; hint: give a `choice`, or a range with a `step`")
         return self
 
@@ -73,16 +73,16 @@ class Space(Config):
         if kind not in ("uniform", "integer"):
             raise ValueError(f"`step` goes with `uniform` and `integer`, not with `{kind}`")
         if kind == "integer" and self.step != int(self.step or 0):
-            raise ValueError(f"`step` of `integer` is {self.step}; hint: a whole number")
+            raise ValueError(f"`step` of `integer` is {self.step}; hint: use an integer")
 
     @property
     def bounds(self) -> tuple[float, float] | None:
-        """Of a range."""
+        """The bounds of a range; None for `choice`."""
         return next((found for name in RANGES if (found := getattr(self, name)) is not None), None)
 
     @property
     def values(self) -> Sequence[Any] | None:
-        """All of them; None where they cannot be counted, or are too many to list."""
+        """All values; None if they are continuous or too many."""
         if self.choice is not None:
             return self.choice
         if self.integer is not None or self.loginteger is not None:
@@ -102,7 +102,7 @@ class Space(Config):
         return is_number and math.isclose(self.nearest(value), value, rel_tol=1e-9, abs_tol=1e-12)
 
     def nearest(self, value: Any) -> Any:
-        """The value of a range that is closest to `value`; of a `choice`, the entry that equals it."""
+        """The value of the range closest to `value`; for `choice`, the entry equal to it."""
         if self.choice is not None:
             return self.choice[self.choice.index(value)]
         low, high = self.bounds or (0, 0)
@@ -114,7 +114,7 @@ class Space(Config):
 
     @property
     def corners(self) -> Sequence[Any]:
-        """What a job that is wrong somewhere in the space is likely wrong with: all of a list, the ends of a range."""
+        """The values most likely to make a job invalid: all of a list, or the bounds of a range."""
         if self.choice is not None:
             return self.choice
         return [self.values[0], self.values[-1]] if self.values else list(self.bounds or ())
@@ -124,11 +124,11 @@ class Plateau(Config):
     """Ray Tune's `ExperimentPlateauStopper` over the finished trials: on a plateau no more trials are started."""
 
     top: Annotated[int, Field(ge=2)] = 4
-    """How many of the best trials are compared."""
+    """Number of best trials that are compared."""
     std: Annotated[float, Field(gt=0.0)] = 0.001
-    """The standard deviation of their objective at or below which they are alike."""
+    """Standard deviation of their objective at or below which the search has plateaued."""
     patience: Annotated[int, Field(ge=0)] = 0
-    """Finished trials in a row for which that must hold."""
+    """Number of consecutive finished trials for which that must hold."""
 
 
 class _Named(Config):
@@ -151,10 +151,10 @@ class Search(_Named):
     args: Annotated[dict[str, Any], Later()] = Field(default_factory=dict)
     """Keyword arguments of that Searcher, other than `space`, `metric` and `mode`."""
     num_trials: Annotated[int, Field(ge=1)] = 8
-    """More than before, under the same name, extends a sweep."""
+    """Number of trials. Raising it under the same name extends a sweep."""
     seed: Seed = 0
     plateau: Annotated[Plateau | None, Later()] = None
-    """Ends the search once its best trials are alike. Empty: all `num_trials` run."""
+    """Stops the search once its best trials plateau. Empty: all `num_trials` run."""
 
     @field_validator("name")
     @classmethod
@@ -175,22 +175,22 @@ class Search(_Named):
 
 class Scheduler(_Named):
     name: Literal["asha", "median", "none"] = "asha"
-    """Ray Tune's scheduler, which stops trials early by their `eval.loss`. `asha`: at each rung the best one in
-    `reduction_factor` continues. `median`: a trial stops where it is worse than the median of the others."""
+    """Ray Tune's scheduler for early stopping of trials by `eval.loss`. `asha`: the best one in `reduction_factor`
+    continues at each rung. `median`: a trial stops if it is worse than the median of the others."""
     grace_steps: Annotated[int, Field(ge=1)] = 20
     """The first rung: optimizer steps before a trial may be stopped."""
     reduction_factor: Annotated[int, Field(ge=2)] = 2
-    """Each rung lies at this multiple of the one before."""
+    """Ratio between the steps of consecutive rungs."""
 
 
 class Pick(Config):
-    """Which trial is kept where several objectives leave more than one. By default the knee: nearest to the best of
-    every objective at once, each in parts of its range."""
+    """Selection of one trial from the Pareto front. Default: the knee, closest to the ideal point with each objective
+    normalized by its range."""
 
     within: Annotated[float, Field(ge=0.0)] | None = None
-    """Of those whose first objective is at most this share worse than the best one's, the best in the second."""
+    """Of the trials whose first objective is within this fraction of the best, select the best in the second."""
     weights: dict[str, Annotated[float, Field(ge=0.0)]] = Field(default_factory=dict)
-    """By objective, how much its range counts."""
+    """Weight of each objective's normalized range."""
 
     @classmethod
     def __get_pydantic_json_schema__(cls, schema: Any, handler: Any) -> dict[str, Any]:
@@ -198,11 +198,11 @@ class Pick(Config):
 
     @model_validator(mode="before")
     @classmethod
-    def _knee(cls, value: Any):
+    def _expand_knee(cls, value: Any):
         return {} if value == "knee" else value
 
     @model_validator(mode="after")
-    def _one(self):
+    def _check_exclusive(self):
         if self.within is not None and self.weights:
             raise ValueError("takes `within` or `weights`, not both")
         return self

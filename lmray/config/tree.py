@@ -1,4 +1,4 @@
-"""A plain tree that remembers where each part of it was written, and how one is laid over another."""
+"""A plain tree with the source line of each key, and merging of trees."""
 
 from __future__ import annotations
 
@@ -11,6 +11,17 @@ from typing import Any
 from lmray.errors import ConfigError
 
 Path_ = tuple[str | int, ...]
+YAML_NAMES = {
+    "answer_workers": "rollout_workers",
+    "num_questions": "num_prompts",
+    "detour": "max_loss_increase",
+    "raise_rate": "scale_learning_rate",
+    "off_by": "replan_threshold",
+    "only_in_sums": "require_secure_aggregation",
+}
+"""Field -> its documented alias. Both are accepted; stored jobs and run keys use the field's own name."""
+FIELD_NAMES = {alias: name for name, alias in YAML_NAMES.items()}
+_SYNONYMS = YAML_NAMES | FIELD_NAMES
 
 
 @dataclass
@@ -22,25 +33,39 @@ class Document:
     lines: dict[Path_, str] = field(default_factory=dict)
 
     def where(self, path: Path_) -> str:
-        """`file:line` of `path`, or of the closest parent that was written down."""
+        """`file:line` of `path`, or of its closest parent in the file."""
         for end in range(len(path), 0, -1):
             if path[:end] in self.lines:
                 return self.lines[path[:end]]
         return self.source
 
     def folder(self, path: Path_) -> Path | None:
-        """The folder of the file in which `path` was written down, else of the document's; None where it is no file."""
+        """The folder of the file that sets `path`, else of the document; None if that is not a file."""
         files = (Path(re.sub(r":\d+$", "", place)) for place in (self.where(path), self.source))
         return next((file.parent for file in files if file.is_file()), None)
 
 
 def merge(base: Any, over: Any) -> Any:
-    """`over` laid on `base`. A mapping with another `name` is another member, so it replaces instead of merging."""
+    """`over` merged over `base`. A mapping with another `name` selects another implementation, so it replaces the old
+    one."""
     if not (isinstance(base, dict) and isinstance(over, dict)):
         return over
     if "name" in over and "name" in base and over["name"] != base["name"] and not _is_job(base):
         return over
-    return {**base, **{key: merge(base[key], value) if key in base else value for key, value in over.items()}}
+    merged = {key: merge(base[key], value) if key in base else value for key, value in over.items()}
+    return _update(base, merged)
+
+
+def _update(base: dict[str, Any], changes: dict[str, Any]) -> dict[str, Any]:
+    """`base | changes`, in which a change also replaces the other spelling of its key."""
+    return {key: value for key, value in base.items() if _SYNONYMS.get(key) not in changes} | changes
+
+
+def to_yaml_names(tree: Any) -> Any:
+    """`tree` with the documented alias of each key, for display."""
+    if isinstance(tree, dict):
+        return {YAML_NAMES.get(key, key): to_yaml_names(value) for key, value in tree.items()}
+    return [to_yaml_names(item) for item in tree] if isinstance(tree, list) else tree
 
 
 def _is_job(tree: dict[str, Any]) -> bool:
@@ -48,27 +73,27 @@ def _is_job(tree: dict[str, Any]) -> bool:
 
 
 def set_value(document: Document, path: Sequence[str], value: Any, origin: str) -> Document:
-    """A copy of `document` in which dotted `path` holds `value`; `origin` stands for its line in messages."""
+    """A copy of `document` in which dotted `path` holds `value`; messages name `origin` in place of a line."""
     leaf: Any = value
     for depth in range(len(path) - 1, -1, -1):
         key = path[depth]
         parent = at(document.tree, path[:depth])
         if isinstance(parent, list):
-            leaf = _with_item(parent, key, leaf, origin)
+            leaf = _replace_item(parent, key, leaf, origin)
         else:
-            member = {"name": parent} if isinstance(parent, str) else {}  # `adapter: lora`, then `adapter.r=4`
-            laid = leaf if depth < len(path) - 1 else _laid(parent, key, leaf)
-            leaf = {**(parent if isinstance(parent, dict) else member), key: laid}
+            section = {"name": parent} if isinstance(parent, str) else {}  # `adapter: lora`, then `adapter.r=4`
+            merged = leaf if depth < len(path) - 1 else _merge_at(parent, key, leaf)
+            leaf = _update(parent if isinstance(parent, dict) else section, {key: merged})
     lines = {where: line for where, line in document.lines.items() if where[: len(path)] != tuple(path)}
     return Document(document.source, leaf, {**lines, tuple(path): origin})
 
 
-def _laid(parent: Any, key: str, value: Any) -> Any:
+def _merge_at(parent: Any, key: str, value: Any) -> Any:
     return merge(parent[key], value) if isinstance(parent, dict) and key in parent else value
 
 
 def at(tree: Any, path: Sequence[str]) -> Any:
-    """What `tree` holds at `path`, or None."""
+    """The value of `tree` at `path`, or None."""
     for key in path:
         if isinstance(tree, list):
             tree = tree[int(key)] if key.isdigit() and int(key) < len(tree) else None
@@ -77,7 +102,9 @@ def at(tree: Any, path: Sequence[str]) -> Any:
     return tree
 
 
-def _with_item(items: list, key: str, value: Any, origin: str) -> list:
+def _replace_item(items: list, key: str, value: Any, origin: str) -> list:
     if not key.isdigit() or int(key) >= len(items):
-        raise ConfigError(origin, f"`{key}` is no place in a list of {len(items)}", allowed=f"0 to {len(items) - 1}")
+        raise ConfigError(
+            origin, f"`{key}` is not an index of a list of {len(items)}", allowed=f"0 to {len(items) - 1}"
+        )
     return [value if index == int(key) else item for index, item in enumerate(items)]

@@ -1,4 +1,4 @@
-"""Writes job files: text for people with values in it, each as YAML that `reader` reads as what it was."""
+"""Writing job files: a commented template filled with values that `reader` reads back unchanged."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ from lmray.errors import ConfigError
 
 @dataclass(frozen=True)
 class Draft:
-    """A job file that was written for somebody, and what was found on the way to it, for people."""
+    """A generated job file, with the findings to show to the user."""
 
     text: str
     found: tuple[str, ...]
 
 
 class _Dumper(yaml.SafeDumper):
-    """Quotes every text that would be read as something else, and keeps each on its line."""
+    """Quotes every string that would be read as another type, and keeps each on one line."""
 
 
-def _text(dumper: _Dumper, value: str) -> yaml.Node:
+def _represent_str(dumper: _Dumper, value: str) -> yaml.Node:
     return dumper.represent_scalar("tag:yaml.org,2002:str", value, style=None if _is_plain(value) else '"')
 
 
@@ -35,15 +35,15 @@ def _is_plain(value: str) -> bool:
         return False
 
 
-_Dumper.add_representer(str, _text)
+_Dumper.add_representer(str, _represent_str)
 
 
 def inline(value: Any) -> str:
-    """`value` (JSON types) as YAML in one line, which may stand anywhere in a file."""
+    """`value` (JSON types) as one line of YAML that is valid anywhere in a file."""
     listed = yaml.dump([value], Dumper=_Dumper, default_flow_style=True, allow_unicode=True, sort_keys=False, width=1e9)
     return listed.rstrip()[1:-1]
 
 
 def fill(template: str, **values: Any) -> str:
-    """`template` with `inline` values in the places `$name`, which it names in lower case."""
+    """`template` with each `$name` replaced by its value as inline YAML."""
     return Template(template).substitute({name: inline(value) for name, value in values.items()})

@@ -1,7 +1,7 @@
-"""The job types: frozen descriptions of what to run, a file a kind. They compose the families' bases and nothing else.
+"""The job types: frozen descriptions of what to run, one file per kind, composed of the components' base classes.
 
-`kind:` selects one. A job is picklable, comparable, and decodes from the tree that `dump` gives of it. The types of its
-parts are at hand here, too.
+`kind:` selects one. A job is picklable and comparable, and decodes from the tree that `dump` returns. The types of its
+sections are re-exported here.
 """
 
 from __future__ import annotations
@@ -103,13 +103,13 @@ KINDS: dict[str, type[Job]] = {
 
 
 def load(path: str | Path, *overrides: str) -> Any:
-    """The job in file `path` with `a.b=value` overrides laid over it. Its relative paths lead from the current folder,
-    else from that of the file. Raises ConfigError with every problem."""
+    """Loads the job file `path` and applies the `a.b=value` overrides. Relative paths resolve against the working
+    directory, then the file's folder. Raises ConfigError with every problem."""
     document = with_overrides(read_document(path), overrides)
     with decoding_file_in(Path(path).parent):
         job = decode_job(document)
-    moved = found_beside(job, document)
-    return job.changed(moved) if moved else job
+    resolved = found_beside(job, document)
+    return job.changed(resolved) if resolved else job
 
 
 def decode_job(document: Document) -> Any:

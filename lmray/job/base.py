@@ -1,4 +1,4 @@
-"""What all jobs have, and what several kinds of them share."""
+"""The base class of jobs, and the sections that several kinds share."""
 
 from __future__ import annotations
 
@@ -13,43 +13,45 @@ from lmray.tasks.base import Task
 
 class EvaluateArgs(Config):
     tasks: tuple[Annotated[Task, Member(TASKS)], ...] = ()
+    """Evaluation tasks; see `lmray show tasks`."""
     base: bool = True
-    """Also measure the untouched model, as `base.*`."""
+    """Also evaluate the base model, as `base.*`."""
     max_examples: Annotated[int, Field(ge=1)] | None = None
-    """Held-out examples that answers are generated for, drawn evenly. Empty: all. The loss always uses all."""
+    """Validation examples to generate completions for, spread evenly. Empty: all. The loss always uses all."""
     max_new_tokens: Annotated[int, Field(ge=1)] = 128
     batch_size: Annotated[int, Field(ge=1)] = 16
-    """Sequences that are generated side by side."""
+    """Sequences that are generated concurrently."""
 
     @field_validator("tasks")
     @classmethod
-    def _each_once(cls, value: tuple[Task, ...]):
+    def _check_unique(cls, value: tuple[Task, ...]):
         names = [task.name for task in value]
-        if twice := sorted({name for name in names if names.count(name) > 1}):
-            raise ValueError(f"lists `{twice[0]}` more than once; its metrics have one name")
+        if duplicates := sorted({name for name in names if names.count(name) > 1}):
+            raise ValueError(f"lists `{duplicates[0]}` more than once; its metrics would collide")
         return value
 
     @property
     def needs_data(self) -> bool:
-        """A task measures on held-out examples."""
+        """Whether a task needs a validation set."""
         return any(task.needs != "model" for task in self.tasks)
 
 
 class Output(Config):
     artifact: Name
-    """The name under which the result is kept in the store."""
+    """The name under which the result is registered in the model registry."""
 
 
 class Job(Config):
-    """Base of all jobs. `name` is the run's: the same job under the same name goes on where it stopped."""
+    """Base of all jobs."""
 
     kind: str
     name: Name
+    """The run's name: the same job under the same name resumes."""
     storage: Annotated[str | None, HoldsPath(is_made=True)] = None
-    """Folder of runs and artifacts. Empty: `$LMRAY_STORE`, else `~/.lmray/store`."""
+    """Folder or bucket URL for runs and artifacts. Empty: `$LMRAY_STORE`, else `~/.lmray/store`."""
 
     def changed(self, values: dict[str, Any]) -> Any:
-        """This job with dotted keys set to other values, decoded afresh. Raises ConfigError as decoding does."""
+        """A copy of this job with dotted keys set to other values, validated again. Raises ConfigError."""
         document = Document(f"job `{self.name}`", dump(self))
         for key, value in values.items():
             document = set_value(document, key.split("."), value, f"job `{self.name}`")

@@ -1,6 +1,5 @@
-"""Comparisons that a step of a pipeline must pass: `METRIC OPERATOR NUMBER`, or `METRIC OPERATOR production.METRIC`, to
-which a number may be added or taken off. Parsed here, never evaluated.
-"""
+"""Gates of pipeline steps: `METRIC OPERATOR NUMBER`, or `METRIC OPERATOR production.METRIC` with an optional offset.
+They are parsed, never passed to `eval`."""
 
 from __future__ import annotations
 
@@ -9,7 +8,9 @@ import re
 from dataclasses import dataclass
 
 OPERATORS = {">=": operator.ge, "<=": operator.le, ">": operator.gt, "<": operator.lt}
-GRAMMAR = "METRIC, then >= <= > or <, then a number or `production.METRIC`, with `+ NUMBER` or `- NUMBER` behind it"
+GRAMMAR = (
+    "METRIC, then >= <= > or <, then a number or `production.METRIC`, optionally followed by `+ NUMBER` or `- NUMBER`"
+)
 PRODUCTION = "production."
 
 _METRIC, _NUMBER = r"[A-Za-z][\w.\-]*", r"\d+(?:\.\d*)?(?:[eE][+-]?\d+)?|\.\d+"
@@ -26,23 +27,23 @@ class Gate:
 
     text: str
     metric: str
-    """Of the step."""
+    """The step's metric."""
     operator: str
     number: float
-    """What it is compared with, or what is added to the metric of what is in production."""
+    """The threshold, or the offset added to the production metric."""
     production: str | None = None
-    """That metric; None where it is compared with the number alone."""
+    """The production version's metric; None for a plain threshold."""
 
     @classmethod
     def parse(cls, text: str) -> Gate:
-        """Raises ValueError for what is no comparison."""
-        found = _GATE.fullmatch(text)
-        if found is None:
+        """Raises ValueError if `text` is not a comparison."""
+        match = _GATE.fullmatch(text)
+        if match is None:
             hint = "write it like `eval.loss <= 1.2` or `eval.exact_match >= production.eval.exact_match - 0.01`"
-            raise ValueError(f"`{text}` is no comparison; hint: {hint}")
-        number = float(found["number"] or (found["sign"] or "") + (found["offset"] or "0"))
-        return cls(" ".join(text.split()), found["metric"], found["operator"], number, found["production"])
+            raise ValueError(f"`{text}` is not a comparison; hint: {hint}")
+        number = float(match["number"] or (match["sign"] or "") + (match["offset"] or "0"))
+        return cls(" ".join(text.split()), match["metric"], match["operator"], number, match["production"])
 
     def holds(self, value: float, held: float = 0.0) -> bool:
-        """Whether a step's `value` passes; `held` is what is in production. A value that is no number never does."""
+        """Whether `value` passes, given the production version's value. NaN never does."""
         return OPERATORS[self.operator](value, held + self.number)

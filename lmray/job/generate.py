@@ -1,4 +1,4 @@
-"""A job that answers the prompts of a data set."""
+"""The batch inference job: generates completions for the prompts of a dataset."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class GenerateJob(Job):
     kind: Literal["generate"] = "generate"
     model: ModelSpec
     adapter: Annotated[str | None, HoldsPath(or_name=True)] = None
-    """`NAME`, `NAME@STAGE` or `NAME@VERSION` of an artifact, or an adapter's folder. Empty: the model alone."""
+    """An artifact (`NAME`, `NAME@STAGE`, `NAME@VERSION`) or an adapter folder. Empty: no adapter."""
     data: PromptSpec
     engine: Annotated[EngineConfig, Member(ENGINES)]
     sampling: SamplingArgs = SamplingArgs()
@@ -28,9 +28,9 @@ class GenerateJob(Job):
     resources: Annotated[Resources, WHOLE_GPUS] = Resources()
 
     @model_validator(mode="after")
-    def _leaves_room(self):
+    def _check_length(self):
         self.engine.check_spec(self.model)
         if self.sampling.max_tokens >= self.engine.max_length:
-            found = f"`sampling.max_tokens` {self.sampling.max_tokens} leaves no room for a prompt"
+            found = f"`sampling.max_tokens` {self.sampling.max_tokens} leaves no tokens for a prompt"
             raise ValueError(f"{found}; hint: raise `engine.max_length`, which is {self.engine.max_length}")
         return self

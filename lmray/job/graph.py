@@ -1,7 +1,7 @@
-"""How the steps of a pipeline hang together, and all that is wrong with that: of plain trees, whatever else is wrong in
-them, so that a file's problems are told at once.
+"""The dependency graph of a pipeline, and its validation. It works on plain trees, so that all problems of a file are
+reported at once.
 
-`${steps.NAME.WHAT}` in a text of a step stands for what an earlier step gives, and makes that step come first.
+`${steps.NAME.OUTPUT}` in a step's string refers to an output of another step, and makes that step a dependency.
 """
 
 from __future__ import annotations
@@ -28,10 +28,9 @@ GIVES = {
     "promote": ("artifact",),
     "export": ("folder",),
 }
-"""By kind of step, what others may refer to: `NAME@VERSION` of what was kept, the folder of the run, of the answers, of
-what was exported."""
+"""Kind of step -> its outputs: the registered `NAME@VERSION`, the run folder, the completions' folder, the export."""
 TRAINS = ("train", "sweep", "federate")
-"""Kinds of job that keep what they trained."""
+"""Kinds of job that register an artifact."""
 ALWAYS = {
     "train": ("train.loss", "train.steps", "train.tokens_per_s", "train.peak_memory_bytes", "model.*", "run.*"),
     "sweep": (),
@@ -39,7 +38,7 @@ ALWAYS = {
     "evaluate": ("run.seconds",),
     "generate": ("generate.*", "run.seconds"),
 }
-"""By kind of job, what it measures whatever else it says, as patterns."""
+"""Kind of job -> patterns of the metrics that it always reports."""
 
 Tree = Mapping[str, Any]
 Place = tuple[str | int, ...]
@@ -47,7 +46,7 @@ Place = tuple[str | int, ...]
 
 @dataclass(frozen=True)
 class Fault:
-    """Something wrong, with its place below `steps`."""
+    """A problem, with its key path below `steps`."""
 
     place: Place
     found: str
@@ -56,14 +55,14 @@ class Fault:
 
 
 def kind_of(step: Tree) -> str:
-    """The kind of the step's job, else what else it does; empty where it says neither."""
+    """The kind of the step's job, else its action; empty if it has neither."""
     if isinstance(job := step.get("job"), Mapping):
         return str(job.get("kind", ""))
     return next((one for one in ACTIONS if step.get(one) is not None), "")
 
 
 def references(tree: Any, place: Place = ()) -> Iterator[tuple[Place, str]]:
-    """Every `${...}` in the texts of `tree`: its place, and what stands between the braces."""
+    """Key path and content of every `${...}` in the strings of `tree`."""
     if isinstance(tree, str):
         yield from ((place, found) for found in REFERENCE.findall(tree))
     elif isinstance(tree, Mapping):
@@ -74,41 +73,41 @@ def references(tree: Any, place: Place = ()) -> Iterator[tuple[Place, str]]:
             yield from references(value, (*place, index))
 
 
-def _parts(reference: str) -> tuple[str, str] | None:
-    """Step and what of it; None for what is no reference."""
+def _parse_reference(reference: str) -> tuple[str, str] | None:
+    """The step and output of a reference; None if it is malformed."""
     words = reference.strip().split(".")
     return (words[1], words[2]) if len(words) == 3 and words[0] == "steps" else None
 
 
 def needs(steps: Mapping[str, Tree]) -> dict[str, tuple[str, ...]]:
-    """By step, those that come before it: which it refers to, which its `after` names, and for a promotion every step
-    with a gate, but for those that need the promotion themselves."""
+    """Step -> its dependencies: the steps it refers to or names in `after`. A promotion also depends on every gated
+    step that does not depend on it."""
     found: dict[str, list[str]] = {}
     for name, step in steps.items():
-        named = [parts[0] for _, text in references(step) if (parts := _parts(text))]
+        named = [parts[0] for _, text in references(step) if (parts := _parse_reference(text))]
         after = step.get("after") or ()
         named += [str(one) for one in after] if isinstance(after, Sequence) else []
         found[name] = [one for one in dict.fromkeys(named) if one in steps]
     gated = [name for name, step in steps.items() if step.get("gate")]
     for name, step in steps.items():
         if kind_of(step) == "promote":
-            found[name] += [one for one in gated if one not in found[name] and name not in _all_before(one, found)]
+            found[name] += [one for one in gated if one not in found[name] and name not in _find_ancestors(one, found)]
     return {name: tuple(one) for name, one in found.items()}
 
 
-def _all_before(name: str, needed: Mapping[str, Sequence[str]]) -> set[str]:
-    found, left = set[str](), [name]
-    while left:
-        one = left.pop()
+def _find_ancestors(name: str, needed: Mapping[str, Sequence[str]]) -> set[str]:
+    found, remaining = set[str](), [name]
+    while remaining:
+        one = remaining.pop()
         if one not in found:
             found.add(one)
-            left += needed.get(one, ())
+            remaining += needed.get(one, ())
     return found
 
 
 def levels(steps: Mapping[str, Tree]) -> list[list[str]]:
-    """The steps in the order in which they can run; those of one level do not need each other. What is in a cycle, or
-    behind one, is left out."""
+    """The steps in topological order, grouped into levels of independent steps. Steps in or behind a cycle are left
+    out."""
     needed, done, found = needs(steps), set[str](), []
     while level := [name for name in steps if name not in done and done.issuperset(needed[name])]:
         found.append(level)
@@ -117,31 +116,30 @@ def levels(steps: Mapping[str, Tree]) -> list[list[str]]:
 
 
 def artifact_of(steps: Mapping[str, Tree], name: str) -> str | None:
-    """The name of the artifact that a step's metrics are of: what a training keeps, or what an evaluation measures
-    last."""
+    """The artifact that a step's metrics belong to: a training job's output, or an evaluation's last target."""
     job = steps[name].get("job")
     if not isinstance(job, Mapping):
         return None
     if kind_of(steps[name]) in TRAINS:
-        return _output(job)
+        return _get_output(job)
     targets = job.get("targets") or ()
     last = targets[-1] if isinstance(targets, Sequence) and targets else None
     text = (last.get("adapter") or last.get("model")) if isinstance(last, Mapping) else None
     if not isinstance(text, str):
         return None
     for _, reference in references(text):
-        parts = _parts(reference)
+        parts = _parse_reference(reference)
         return artifact_of(steps, parts[0]) if parts and parts[0] in steps and parts[0] != name else None
     return text.removeprefix("artifact:").partition("@")[0] if "/" not in text else None
 
 
-def _output(job: Tree) -> str | None:
+def _get_output(job: Tree) -> str | None:
     output = (job["job"] if isinstance(job.get("job"), Mapping) else job).get("output")
     return output.get("artifact") if isinstance(output, Mapping) else None
 
 
 def measured(job: Tree) -> tuple[str, ...]:
-    """Patterns of the metrics that a job ends with."""
+    """Patterns of the metrics that a job reports."""
     kind, args = str(job.get("kind", "")), job.get("evaluate")
     found = ALWAYS.get(kind, ())
     if kind == "sweep":
@@ -158,41 +156,43 @@ def measured(job: Tree) -> tuple[str, ...]:
 
 
 def faults(steps: Mapping[str, Tree]) -> list[Fault]:
-    """All that is wrong with how `steps` hang together."""
-    found = [fault for name, step in steps.items() for fault in (*_references(steps, name), *_after(steps, name))]
-    found += [fault for name, step in steps.items() for fault in _gates(steps, name)]
+    """All problems in the graph of `steps`."""
+    found = [
+        fault for name, step in steps.items() for fault in (*_check_references(steps, name), *_check_after(steps, name))
+    ]
+    found += [fault for name, step in steps.items() for fault in _check_gates(steps, name)]
     ordered = {name for level in levels(steps) for name in level}
-    if circle := _circle([name for name in steps if name not in ordered], needs(steps)):
-        words = " -> ".join(circle)
-        found.append(Fault((circle[0],), f"waits for itself: {words}", hint="take one reference or `after` out"))
+    if cycle := _find_cycle([name for name in steps if name not in ordered], needs(steps)):
+        words = " -> ".join(cycle)
+        found.append(Fault((cycle[0],), f"has a dependency cycle: {words}", hint="remove one reference or `after`"))
     return found
 
 
-def _circle(left: Sequence[str], needed: Mapping[str, Sequence[str]]) -> list[str]:
-    """One circle among steps that cannot be ordered, each needing the next."""
-    path: list[str] = list(left[:1])
+def _find_cycle(remaining: Sequence[str], needed: Mapping[str, Sequence[str]]) -> list[str]:
+    """One cycle among the steps that cannot be ordered, each depending on the next."""
+    path: list[str] = list(remaining[:1])
     while path and path[-1] not in path[:-1]:
-        path.append(next(one for one in needed[path[-1]] if one in left))
+        path.append(next(one for one in needed[path[-1]] if one in remaining))
     return path[path.index(path[-1]) :] if path else []
 
 
-def _references(steps: Mapping[str, Tree], name: str) -> Iterator[Fault]:
+def _check_references(steps: Mapping[str, Tree], name: str) -> Iterator[Fault]:
     for place, text in references(steps[name]):
-        where, parts = (name, *place), _parts(text)
+        where, parts = (name, *place), _parse_reference(text)
         if parts is None:
-            yield Fault(where, f"`${{{text}}}` refers to nothing", "${steps.NAME.artifact} and the like")
+            yield Fault(where, f"`${{{text}}}` is not a valid reference", "${steps.NAME.artifact} and the like")
         elif parts[0] not in steps:
             hint = did_you_mean(parts[0], steps)
             yield Fault(where, f"`${{{text}}}`: there is no step `{parts[0]}`", ", ".join(steps), hint)
         elif (kind := kind_of(steps[parts[0]])) in GIVES and parts[1] not in GIVES[kind]:
             allowed = ", ".join(f"${{steps.{parts[0]}.{one}}}" for one in GIVES[kind])
-            yield Fault(where, f"`{parts[0]}`, a step of kind {kind}, gives no `{parts[1]}`", allowed)
-        elif parts[1] == "artifact" and kind in TRAINS and not _output(steps[parts[0]]["job"]):
+            yield Fault(where, f"`{parts[0]}`, a step of kind {kind}, has no output `{parts[1]}`", allowed)
+        elif parts[1] == "artifact" and kind in TRAINS and not _get_output(steps[parts[0]]["job"]):
             hint = f"add `output: {{artifact: NAME}}` to the job of `{parts[0]}`"
-            yield Fault(where, f"`{parts[0]}` keeps no artifact", hint=hint)
+            yield Fault(where, f"`{parts[0]}` registers no artifact", hint=hint)
 
 
-def _after(steps: Mapping[str, Tree], name: str) -> Iterator[Fault]:
+def _check_after(steps: Mapping[str, Tree], name: str) -> Iterator[Fault]:
     after = steps[name].get("after") or ()
     for index, one in enumerate(after if isinstance(after, list | tuple) else ()):
         if one not in steps:
@@ -200,23 +200,23 @@ def _after(steps: Mapping[str, Tree], name: str) -> Iterator[Fault]:
             yield Fault((name, "after", index), f"there is no step `{one}`", ", ".join(steps), hint)
 
 
-def _gates(steps: Mapping[str, Tree], name: str) -> Iterator[Fault]:
+def _check_gates(steps: Mapping[str, Tree], name: str) -> Iterator[Fault]:
     job, gates = steps[name].get("job"), steps[name].get("gate")
     if not isinstance(job, Mapping) or not isinstance(gates, list | tuple):
         return
     for index, text in enumerate(gates):
         try:
             gate = Gate.parse(str(text))
-        except ValueError:  # which decoding tells
+        except ValueError:  # decoding reports it
             continue
-        there = measured(job)
+        reported = measured(job)
         for one in filter(None, (gate.metric, gate.production)):
-            if not any(fnmatchcase(one, pattern) for pattern in there) or not is_metric(one):
-                found = f"`{name}` does not measure `{one}`"
-                hint = did_you_mean(one, there) or "`evaluate.tasks` of its job say what is measured"
-                yield Fault((name, "gate", index), found, ", ".join(there), hint)
+            if not any(fnmatchcase(one, pattern) for pattern in reported) or not is_metric(one):
+                found = f"`{name}` does not report `{one}`"
+                hint = did_you_mean(one, reported) or "add a task to its job's `evaluate.tasks`"
+                yield Fault((name, "gate", index), found, ", ".join(reported), hint)
                 break
         else:
             if gate.production and artifact_of(steps, name) is None:
-                hint = "the last target of an evaluation, or the `output` of a training, is to be an artifact"
-                yield Fault((name, "gate", index), "compares with production, but of no artifact", hint=hint)
+                hint = "the last target of an evaluation, or the `output` of a training job, must be an artifact"
+                yield Fault((name, "gate", index), "compares with production, but names no artifact", hint=hint)

@@ -1,4 +1,4 @@
-"""A job made of jobs: named steps that run one after the other or side by side, gates between them, and promotions."""
+"""The pipeline job: a graph of named steps, with gates, promotions and exports."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ STEP_KINDS: dict[str, type[Job]] = {
     "federate": FederateJob,
     "generate": GenerateJob,
 }
-"""Kinds of jobs that end by themselves with a result."""
+"""Kinds of job that terminate with a result."""
 StepName = Annotated[str, StringConstraints(pattern=r"^\w[\w\-]{0,31}$")]
 
 
 class OfItsKind(Chooses):
-    """Annotation: the field holds a job, whose `kind` says of which type it is."""
+    """Annotation: the field holds a job, whose `kind` selects its type."""
 
     def __get_pydantic_core_schema__(self, source: type, handler: Any):
         return core_schema.no_info_plain_validator_function(
@@ -52,23 +52,23 @@ class OfItsKind(Chooses):
         return STEP_KINDS.get(str(value.get("kind"))) if isinstance(value, Mapping) else None
 
     def decode(self, value: Any) -> Job:
-        """The job that `value` describes; one made in Python passes."""
+        """The job that `value` describes; one built in Python is accepted."""
         if isinstance(value, tuple(STEP_KINDS.values())):
             return value
         if (cls := self.member_class(value)) is not None:
             return cls.model_validate(value)
         kind = getattr(value, "kind", None) or (value.get("kind") if isinstance(value, Mapping) else None)
-        found = f"is a job of kind `{kind}`, which is no step" if kind else "is no job: it has no `kind`"
+        found = f"is a job of kind `{kind}`, which cannot be a step" if kind else "is not a job: it has no `kind`"
         other = "`lmray run` it by itself" if kind in ("serve", "pipeline") else did_you_mean(str(kind), STEP_KINDS)
-        if isinstance(value, str):  # in the pipeline's own file it would have been read
-            found = f"`{value}` is a file, and only the pipeline's own file names those"
+        if isinstance(value, str):  # the reader has already expanded those in the pipeline's own file
+            found = f"`{value}` is a file, and only the pipeline's own file can name one"
             other = "write it there; a command changes single values, like `steps.train.job.train.max_steps=20`"
         hint = other or "name a job file, like `job: ../train/demo.yaml`"
-        raise _error(Fault((), found, ", ".join(STEP_KINDS), hint))
+        raise _to_error(Fault((), found, ", ".join(STEP_KINDS), hint))
 
 
 class Promotion(Config):
-    """Gives a version of an artifact a stage, as `lmray artifacts promote` does."""
+    """Promotes an artifact version to a stage, as `lmray artifacts promote` does."""
 
     artifact: str
     """`NAME@VERSION`, like `${steps.train.artifact}`."""
@@ -76,95 +76,99 @@ class Promotion(Config):
 
 
 class Export(Config):
-    """Writes an artifact for other programs, as `lmray artifacts export` does."""
+    """Exports an artifact, as `lmray artifacts export` does."""
 
     artifact: str
     folder: Annotated[str | None, HoldsPath(is_made=True)] = None
-    """Must be new or empty. Empty: one of the step's name in the pipeline's run folder."""
+    """Must be new or empty. Default: a folder with the step's name in the pipeline's run folder."""
     format: Literal["hf", "peft", "gguf"] = "hf"
-    """`hf`, `gguf`: the whole model; `peft`: the adapter alone."""
+    """`hf`, `gguf`: the merged model; `peft`: the adapter alone."""
 
 
 class Step(Config):
-    """One thing to do: a job, a promotion or an export."""
+    """One step: a job, a promotion or an export."""
 
     job: Annotated[Job, OfItsKind()] | None = None
-    """A job of any kind that ends by itself. Its texts may refer to what earlier steps gave: `${steps.train.artifact}`,
-    `${steps.train.run}`, `${steps.answer.answers}`."""
+    """A job of any kind but `serve` and `pipeline`. Its strings may refer to outputs of earlier steps:
+    `${steps.train.artifact}`, `${steps.train.run}`, `${steps.generate.answers}`."""
     promote: Promotion | None = None
-    """Comes after every step with a gate, unless that needs the promotion itself."""
+    """A promotion runs after every gated step that does not depend on it."""
     export: Export | None = None
     gate: tuple[str, ...] = ()
-    """What the job's metrics must fulfil, else the pipeline has failed: `eval.loss <= 1.2`, or compared with what is in
-    production, `eval.exact_match >= production.eval.exact_match`."""
+    """Conditions on the job's metrics, or the pipeline fails: `eval.loss <= 1.2`, or against the production version,
+    `eval.exact_match >= production.eval.exact_match`."""
     after: tuple[str, ...] = ()
-    """Steps that come first, besides those that this one refers to."""
+    """Dependencies besides the steps that this one refers to."""
 
     @field_validator("gate")
     @classmethod
-    def _compares(cls, value: tuple[str, ...]):
-        wrong = []
+    def _check_gates(cls, value: tuple[str, ...]):
+        problems = []
         for index, text in enumerate(value):
             try:
                 Gate.parse(text)
             except ValueError as error:
                 found, _, hint = str(error).partition("; hint: ")
-                wrong.append(Fault((index,), found, GRAMMAR, hint))
-        if wrong:
-            raise _errors(cls, wrong)
+                problems.append(Fault((index,), found, GRAMMAR, hint))
+        if problems:
+            raise _to_validation_error(cls, problems)
         return value
 
     @model_validator(mode="after")
-    def _one_thing(self):
+    def _check_action(self):
         given = [one for one in ("job", "promote", "export") if getattr(self, one) is not None]
         if len(given) != 1:
-            said = " and ".join(f"`{one}`" for one in given) or "nothing to do"
-            raise ValueError(f"has {said}; hint: give it one of `job`, `promote` and `export`")
+            actions = " and ".join(f"`{one}`" for one in given) or "nothing to do"
+            raise ValueError(f"has {actions}; hint: give it one of `job`, `promote` and `export`")
         if self.gate and self.job is None:
-            raise ValueError(f"has a gate, but a step with `{given[0]}` measures nothing; hint: put it at the job")
+            raise ValueError(
+                f"has a gate, but a step with `{given[0]}` reports no metrics; hint: move it to the job's step"
+            )
         return self
 
 
 class PipelineJob(Job):
     kind: Literal["pipeline"] = "pipeline"
     steps: Annotated[dict[StepName, Step], Field(min_length=1)]
-    """By name. The run of a step is called `PIPELINE.STEP`."""
+    """Steps by name. A step's run is called `PIPELINE.STEP`."""
     max_concurrent_steps: Annotated[int, Field(ge=1)] = 2
-    """Steps that do not need each other run side by side, as far as the machine or the cluster has room."""
+    """Independent steps run concurrently, up to this many and as far as the machine or cluster has capacity."""
 
     @model_validator(mode="wrap")
     @classmethod
-    def _whole(cls, value: Any, handler: Any):
-        """Tells what is wrong between the steps beside what is wrong within them."""
+    def _check_graph(cls, value: Any, handler: Any):
+        """Reports problems of the graph together with those within steps."""
         if isinstance(value, cls):
             return handler(value)
-        value = _with_names(value)
-        steps = _plain(value.get("steps")) if isinstance(value, Mapping) else None
+        value = _name_jobs(value)
+        steps = _to_tree(value.get("steps")) if isinstance(value, Mapping) else None
         steps = (
             {name: step for name, step in steps.items() if isinstance(step, dict)} if isinstance(steps, dict) else {}
         )
-        wrong = [_details(Fault(("steps", *one.place), one.found, one.allowed, one.hint)) for one in faults(steps)]
+        problems = [
+            _to_details(Fault(("steps", *one.place), one.found, one.allowed, one.hint)) for one in faults(steps)
+        ]
         try:
-            made = handler(value)
+            pipeline = handler(value)
         except ValidationError as error:
-            if not wrong:
+            if not problems:
                 raise
-            wrong = [*map(_again, error.errors(include_url=False)), *wrong]
-        if wrong:
-            raise ValidationError.from_exception_data(cls.__name__, wrong)
-        return made
+            problems = [*map(_restore_details, error.errors(include_url=False)), *problems]
+        if problems:
+            raise ValidationError.from_exception_data(cls.__name__, problems)
+        return pipeline
 
     @model_validator(mode="after")
-    def _one_store(self):
+    def _check_storage(self):
         for name, step in self.steps.items():
             if step.job is not None and step.job.storage not in (None, self.storage):
-                found = f"step `{name}` has a store of its own, and runs in the pipeline's"
-                raise ValueError(f"{found}; hint: leave out its `storage`")
+                found = f"step `{name}` has its own store, but runs in the pipeline's"
+                raise ValueError(f"{found}; hint: remove its `storage`")
         return self
 
 
-def _with_names(value: Any) -> Any:
-    """`value` with each step's job called by the pipeline's name and the step's."""
+def _name_jobs(value: Any) -> Any:
+    """`value` with each step's job named `PIPELINE.STEP`."""
     if not isinstance(value, Mapping) or not isinstance(value.get("steps"), Mapping):
         return value
     steps = {}
@@ -181,32 +185,32 @@ def _with_names(value: Any) -> Any:
     return {**value, "steps": steps}
 
 
-def _plain(value: Any) -> Any:
-    """`value` as a plain tree, whatever of it was made in Python."""
+def _to_tree(value: Any) -> Any:
+    """`value` as a plain tree, including the parts built in Python."""
     if isinstance(value, Config):
         return dump(value)
     if isinstance(value, Mapping):
-        return {key: _plain(inner) for key, inner in value.items()}
-    return [_plain(inner) for inner in value] if isinstance(value, list | tuple) else value
+        return {key: _to_tree(inner) for key, inner in value.items()}
+    return [_to_tree(inner) for inner in value] if isinstance(value, list | tuple) else value
 
 
-def _error(fault: Fault) -> PydanticCustomError:
+def _to_error(fault: Fault) -> PydanticCustomError:
     context = {"found": fault.found, "allowed": fault.allowed, "hint": fault.hint}
     return PydanticCustomError("member", "{found}", context)
 
 
-def _details(fault: Fault) -> InitErrorDetails:
-    return {"type": _error(fault), "loc": fault.place, "input": None}
+def _to_details(fault: Fault) -> InitErrorDetails:
+    return {"type": _to_error(fault), "loc": fault.place, "input": None}
 
 
-def _errors(cls: type, wrong: list[Fault]) -> ValidationError:
-    return ValidationError.from_exception_data(cls.__name__, [_details(one) for one in wrong])
+def _to_validation_error(cls: type, problems: list[Fault]) -> ValidationError:
+    return ValidationError.from_exception_data(cls.__name__, [_to_details(one) for one in problems])
 
 
-def _again(error: Any) -> InitErrorDetails:
-    """What was told of one error, to tell it among others."""
+def _restore_details(error: Any) -> InitErrorDetails:
+    """Converts a reported error back, to raise it together with others."""
     kind = error["type"]
     if kind in ("member", "name"):
-        kind = PydanticCustomError(kind, "{said}", {**error.get("ctx", {}), "said": error["msg"]})
+        kind = PydanticCustomError(kind, "{message}", {**error.get("ctx", {}), "message": error["msg"]})
     details = {"type": kind, "loc": error["loc"], "input": error["input"], "ctx": error.get("ctx") or {}}
     return cast(InitErrorDetails, details)

@@ -1,4 +1,4 @@
-"""A job that serves a model, and watches what it serves."""
+"""The serving job: an endpoint and its monitoring."""
 
 from __future__ import annotations
 
@@ -20,36 +20,36 @@ from lmray.resources.spec import WHOLE_GPUS, Resources
 
 
 class ScheduledEvaluation(Config):
-    """An evaluation of what is served, again and again."""
+    """A recurring evaluation of served artifacts."""
 
     job: EvaluateJob
-    """Its targets name stages, like `function-calls@production`; its `tolerances` say what counts as worse. It computes
-    on `cpus_per_worker` cores, one by default, that it does not reserve: replicas come first. GPUs must be free."""
+    """Its targets name stages, like `function-calls@production`, and its `tolerances` define a regression. It uses
+    `cpus_per_worker` cores (default 1) without reserving them, so replicas have priority; its GPUs must be free."""
     every_hours: Annotated[float, Field(gt=0.0)] = 24.0
-    """Besides at once for a version that was not measured yet, as after a promotion. What another run measured of a
-    version in the same way counts."""
+    """Interval between evaluations. A version without one, as after a promotion, is evaluated at once; an identical
+    evaluation by another run counts."""
 
     @model_validator(mode="after")
-    def _can_be_worse(self):
+    def _check_job(self):
         if not self.job.tolerances:
-            raise ValueError("`job` says nothing of what is worse; hint: `tolerances: {eval.loss: 0.05}`")
+            raise ValueError("`job` has no `tolerances`; hint: `tolerances: {eval.loss: 0.05}`")
         if self.job.storage is not None:
-            raise ValueError("`job` has a store of its own, and runs in the endpoint's; hint: leave out its `storage`")
+            raise ValueError("`job` has its own store, but runs in the endpoint's; hint: remove its `storage`")
         return self
 
     def at(self, storage: str | None) -> ScheduledEvaluation:
-        """As it is run in that store."""
+        """This evaluation as it runs in `storage`."""
         resources = self.job.resources.model_copy(update={"cpus_per_worker": self.job.resources.cpus_per_worker or 1})
         return self.model_copy(update={"job": self.job.model_copy(update={"storage": storage, "resources": resources})})
 
 
 class EndpointMonitor(Monitor):
     evaluations: tuple[ScheduledEvaluation, ...] = ()
-    """Run beside the replicas, one at a time."""
+    """Scheduled evaluations; they run beside the replicas, one at a time."""
 
     @field_validator("evaluations")
     @classmethod
-    def _names_differ(cls, value: tuple[ScheduledEvaluation, ...]):
+    def _check_names(cls, value: tuple[ScheduledEvaluation, ...]):
         if len({one.job.name for one in value}) < len(value):
             raise ValueError("two evaluations have the same name, and would share a run folder")
         return value
@@ -63,20 +63,20 @@ class ServeJob(Job):
     engine: Annotated[EngineConfig, Member(ENGINES)]
     http: Http = Http()
     filters: tuple[Annotated[TextFilter, Member(FILTERS)], ...] = ()
-    """Of prompts and answers, one after the other; see `lmray show filters`."""
+    """Content filters for prompts and completions, applied in order; see `lmray show filters`."""
     autoscaling: Autoscaling = Autoscaling()
     resources: Annotated[Resources, WHOLE_GPUS] = Resources()
     monitor: EndpointMonitor = EndpointMonitor()
-    """Whether answers stay what they were."""
+    """Drift detection and scheduled evaluations."""
 
     @property
     def evaluations(self) -> tuple[ScheduledEvaluation, ...]:
-        """Those of `monitor`, as they are run: in the endpoint's store, on one core where they name no number."""
+        """The scheduled evaluations as they run: in the endpoint's store, on one core by default."""
         return tuple(one.at(self.storage) for one in self.monitor.evaluations)
 
     @model_validator(mode="after")
-    def _read_elsewhere(self):
+    def _check_engine(self):
         self.engine.check_spec(self.model)
         if any(one.merged for one in self.adapters) and not self.engine.chooses_weights:
-            raise ValueError(f"engine `{self.engine.name}` asks a server for its own model; hint: leave out `merged`")
+            raise ValueError(f"engine `{self.engine.name}` uses a remote server's model; hint: remove `merged`")
         return self

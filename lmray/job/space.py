@@ -1,4 +1,4 @@
-"""What the values that a sweep draws make of the job that it varies, and which combinations that refuses."""
+"""Applying a trial's hyperparameters to a sweep's job, and validating the search space against the job's schema."""
 
 from __future__ import annotations
 
@@ -8,20 +8,21 @@ from typing import Any
 
 from lmray.config import Config, dump
 from lmray.config.search import MANY, Space
+from lmray.config.tree import FIELD_NAMES
 from lmray.errors import ConfigError
 from lmray.job.train import TrainJob
 
 RATIO = "adapter.alpha_over_r"
-"""A key of its own: `lora_alpha` as a multiple of `r`, so that the two are searched apart."""
+"""A virtual key: `lora_alpha` as a multiple of `r`, so that the two are searched independently."""
 MOST = 256
-"""Combinations that are looked at."""
+"""Maximum number of combinations that are validated."""
 
 Values = Mapping[str, Any]
 
 
 def with_values(job: TrainJob, values: Values) -> TrainJob:
-    """`job` with dotted keys set to others. A member of a family that is chosen by its name has its own defaults: what
-    the one before it was set to is not its. Raises ConfigError as decoding does."""
+    """`job` with dotted keys set to `values`. Setting a component's `name` resets its other fields to their defaults.
+    Raises ConfigError."""
     changes: dict[str, Any] = {}
     for key, value in values.items():
         owner, _, last = key.rpartition(".")
@@ -32,13 +33,13 @@ def with_values(job: TrainJob, values: Values) -> TrainJob:
         return changed
     rank = getattr(changed.adapter, "r", None)
     if rank is None:
-        hint = "vary it `when: {adapter.name: lora}`, or take it out of `space`"
+        hint = "vary it `when: {adapter.name: lora}`, or remove it from `space`"
         raise ConfigError(RATIO, f"adapter `{changed.adapter.name}` has no rank", hint=hint)
     return changed.changed({"adapter.lora_alpha": ratio * rank})
 
 
 def value_of(job: TrainJob, key: str, values: Values) -> Any:
-    """What a trial with `values` has at `key`, whether it is varied or not."""
+    """The value at `key` of a trial with `values`, whether or not it is varied."""
     if key in values:
         return values[key]
     if key == RATIO:
@@ -46,7 +47,7 @@ def value_of(job: TrainJob, key: str, values: Values) -> Any:
         return alpha / rank if alpha and rank else None
     found: Any = job
     for name in key.split("."):
-        found = found.get(name) if isinstance(found, Mapping) else getattr(found, name, None)
+        found = found.get(name) if isinstance(found, Mapping) else getattr(found, FIELD_NAMES.get(name, name), None)
     return _to_tree(found)
 
 
@@ -58,7 +59,7 @@ def _to_tree(value: Any) -> Any:
 
 
 def is_varied(job: TrainJob, space: Space, values: Values) -> bool:
-    """Whether a trial that has drawn `values` so far draws one of `space`, too."""
+    """Whether the `when` conditions of `space` hold for the `values` sampled so far."""
     for key, wanted in space.when.items():
         if value_of(job, key, values) not in (wanted if isinstance(wanted, list | tuple) else [wanted]):
             return False
@@ -66,11 +67,11 @@ def is_varied(job: TrainJob, space: Space, values: Values) -> bool:
 
 
 def every(job: TrainJob, space: Mapping[str, Space], of: Mapping[str, Sequence[Any]]) -> Iterator[dict[str, Any]]:
-    """Every combination of the values in `of`, by key, without those of keys that it does not vary."""
+    """Every distinct combination of the values in `of`, without the keys whose conditions do not hold."""
     seen = set[str]()
-    for drawn in product(*of.values()):
+    for combination in product(*of.values()):
         values: dict[str, Any] = {}
-        for key, value in zip(of, drawn, strict=True):
+        for key, value in zip(of, combination, strict=True):
             if is_varied(job, space[key], values):
                 values[key] = value
         if (shown := repr(values)) not in seen:
@@ -79,7 +80,7 @@ def every(job: TrainJob, space: Mapping[str, Space], of: Mapping[str, Sequence[A
 
 
 def combinations_of(job: TrainJob, space: Mapping[str, Space]) -> list[dict[str, Any]] | None:
-    """All there are; None where they cannot be counted, or are too many to list."""
+    """All combinations; None if they are continuous or too many."""
     size, listed = 1, dict[str, Sequence[Any]]()
     for key, one in space.items():
         if (values := one.values) is None or (size := size * len(values)) > MANY:
@@ -89,8 +90,7 @@ def combinations_of(job: TrainJob, space: Mapping[str, Space]) -> list[dict[str,
 
 
 def corners(job: TrainJob, space: Mapping[str, Space]) -> Iterator[dict[str, Any]]:
-    """Combinations of the ends of ranges and the values of lists; of a large space every two keys' with the first
-    values of the others."""
+    """Combinations of range bounds and list values; in a large space, pairwise with the other keys' first values."""
     ends = {key: one.corners for key, one in space.items()}
     found = list(islice(every(job, space, ends), MOST + 1))
     if len(found) <= MOST:
@@ -102,12 +102,12 @@ def corners(job: TrainJob, space: Mapping[str, Space]) -> Iterator[dict[str, Any
 
 
 def check_space(job: TrainJob, space: Mapping[str, Space]) -> None:
-    """Raises ConfigError for the first combination that the job's schema refuses, with what refuses it."""
+    """Raises ConfigError for the first combination that the job's schema rejects."""
     for values in corners(job, space):
         try:
             with_values(job, values)
         except ConfigError as error:
             problem = error.problems[0]
             shown = ", ".join(f"{key}={value}" for key, value in values.items())
-            found = f"a trial may get {shown}, which the job refuses: {problem.where}: {problem.found}"
+            found = f"a trial may get {shown}, which is invalid: {problem.where}: {problem.found}"
             raise ConfigError("space", found, allowed=problem.allowed, hint=problem.hint) from None

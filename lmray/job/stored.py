@@ -1,4 +1,4 @@
-"""The job of a run folder: what began there, and whether it is the same one."""
+"""The job stored in a run folder, and the check that a job matches it."""
 
 from __future__ import annotations
 
@@ -17,27 +17,27 @@ AnyJob = TypeVar("AnyJob", bound=Job)
 
 
 def begun_job(kind: type[AnyJob], path: Path) -> AnyJob | None:
-    """The job in file `path`, if there is one. Raises ConfigError where it is spoilt."""
+    """The job in the file `path`, if it exists. Raises ConfigError if it is corrupt."""
     if not path.is_file():
         return None
     try:
         return decode(kind, Document(str(path), yaml.safe_load(path.read_text(encoding="utf-8"))))
     except (yaml.YAMLError, ConfigError):
-        raise ConfigError(str(path), "is spoilt: it is no job", hint=HINT) from None
+        raise ConfigError(str(path), "is corrupt: not a valid job", hint=HINT) from None
 
 
 def check_same(what: str, before: Job | None, now: Job, *, but: Collection[str]) -> None:
-    """Raises ConfigError, naming `what`, where `now` would compute something else than `before` did; `but`: dotted keys
-    that may be others."""
-    if before is not None and (changed := sorted(_differences(identity(before), identity(now), "", but))):
-        raise ConfigError(what, f"is already there with another {', '.join(changed)}", hint=HINT)
+    """Raises ConfigError at `what` if `job` would compute something else than `stored`; the dotted keys in `ignore` may
+    differ."""
+    if before is not None and (changed := sorted(_find_differences(identity(before), identity(now), "", but))):
+        raise ConfigError(what, f"already exists with a different {', '.join(changed)}", hint=HINT)
 
 
-def _differences(before: Any, now: Any, key: str, but: Collection[str]) -> Iterator[str]:
+def _find_differences(before: Any, now: Any, key: str, but: Collection[str]) -> Iterator[str]:
     if key in but:
         return
     if isinstance(before, dict) and isinstance(now, dict):
         for name in {*before, *now}:
-            yield from _differences(before.get(name), now.get(name), f"{key}.{name}".lstrip("."), but)
+            yield from _find_differences(before.get(name), now.get(name), f"{key}.{name}".lstrip("."), but)
     elif before != now:
         yield key

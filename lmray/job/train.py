@@ -1,4 +1,4 @@
-"""A job that trains a model."""
+"""The training job."""
 
 from __future__ import annotations
 
@@ -25,51 +25,52 @@ Fraction = Annotated[float, Field(ge=0.0, le=1.0)]
 
 class TrainArgs(Config):
     per_device_train_batch_size: Annotated[int, Field(ge=1)] = 8
-    """Rows of one forward pass on one worker."""
+    """Micro-batch size: sequences per forward pass on one worker."""
     gradient_accumulation_steps: Annotated[int, Field(ge=1)] = 1
-    """Forward passes per optimizer step. The curve depends on the product with the batch size only."""
+    """Micro-batches per optimizer step. The loss curve depends only on the product with the micro-batch size."""
     optim: Annotated[OptimizerConfig, Member(OPTIMIZERS)] = Field(
         default=cast(Any, "adamw_torch"), validate_default=True
     )
-    """The optimizer, by the names of Hugging Face."""
+    """The optimizer, by its Hugging Face name; see `lmray show optim`."""
     learning_rate: Annotated[float, Field(gt=0.0)] = 2e-4
     lr_scheduler_type: Annotated[Schedule, Member(SCHEDULES)] = Field(
         default=cast(Any, "cosine"), validate_default=True
     )
-    """What the learning rate does after the warm-up."""
+    """The learning rate schedule after the warmup; see `lmray show schedules`."""
     warmup_ratio: Fraction = 0.05
-    """Share of all steps over which the learning rate rises from zero."""
+    """Fraction of all steps over which the learning rate rises from zero."""
     weight_decay: Annotated[float, Field(ge=0.0)] = 0.0
     max_grad_norm: Annotated[float, Field(gt=0.0)] = 1.0
+    """Gradient clipping: the maximum global L2 norm."""
     gradient_checkpointing: bool = False
-    """Keep the inputs of decoder layers only and run them again for their gradients: less memory, a third more time."""
+    """Recompute the decoder layers' activations in the backward pass: less memory, about a third more time."""
     neftune_noise_alpha: Annotated[float, Field(gt=0.0)] | None = None
-    """Noise on embeddings while training (NEFTune), 5 to 15 in its paper. Empty: none."""
+    """NEFTune noise on the embeddings during training; its paper uses 5 to 15. Empty: off."""
     torch_compile: bool = False
-    """Compile decoder layers when they first run: `train.compile_seconds` says how long that took."""
+    """Compile the decoder layers with `torch.compile`; `train.compile_seconds` reports the time."""
     num_train_epochs: Annotated[float, Field(gt=0.0)] = 1.0
     max_steps: Annotated[int, Field(ge=1)] | None = None
     """Optimizer steps; overrides `num_train_epochs`."""
     eval_steps: Annotated[int, Field(ge=1)] | None = None
-    """Held-out loss every this many steps, besides the end. Empty: at the end only."""
+    """Compute the validation loss every this many steps, and at the end. Empty: at the end only."""
     save_steps: Annotated[int, Field(ge=1)] = 50
-    """A checkpoint every this many steps, besides the end."""
+    """Save a checkpoint every this many steps, and at the end."""
     early_stopping_patience: Annotated[int, Field(ge=1)] | None = None
-    """Ends the run after so many held-out evaluations without improvement. Empty: it goes to its last step."""
+    """Early stopping after this many evaluations without improvement. Empty: off."""
     early_stopping_threshold: Annotated[float, Field(ge=0.0)] = 0.0
-    """Nats/token by which the best held-out loss so far must be beaten to count as an improvement."""
+    """Minimum decrease of the best validation loss that counts as an improvement, in nats/token."""
     load_best_model_at_end: bool = False
-    """The result is the model of the lowest held-out loss instead of the last."""
+    """Return the model with the lowest validation loss instead of the last."""
     divergence_factor: Annotated[float, Field(gt=1.0)] | None = 3.0
-    """The run fails once its loss was above this multiple of its running median for five steps in a row, and at least
-    one nat/token above it. Empty: it goes on however high the loss. A loss that is not finite always ends it."""
+    """The run fails if its loss exceeds this multiple of its running median, and by at least one nat/token, for five
+    consecutive steps. Empty: no limit. A NaN or infinite loss always fails it."""
     seed: Seed = 0
 
     @model_validator(mode="after")
-    def _watched(self):
+    def _check_eval_steps(self):
         for name in ("early_stopping_patience", "load_best_model_at_end"):
             if getattr(self, name) and not self.eval_steps:
-                raise ValueError(f"`{name}` needs held-out losses; hint: set `eval_steps`, like `eval_steps: 50`")
+                raise ValueError(f"`{name}` needs periodic evaluation; hint: set `eval_steps`, like `eval_steps: 50`")
         return self
 
 
@@ -85,39 +86,39 @@ class TrainJob(Job):
     resources: Resources = Resources()
     output: Output | None = None
     report_to: tuple[Annotated[Tracker, Member(TRACKERS)], ...] = ()
-    """Trackers that are shown the run besides its own report."""
+    """Experiment trackers, in addition to the run's own report; see `lmray show trackers`."""
 
     @property
     def kept(self) -> Literal["adapter", "model"]:
-        """What is kept: an adapter, or a whole model."""
+        """The kind of artifact that the job produces: an adapter or a full model."""
         return "model" if self.method.prunes or not self.method.answers else self.adapter.kept
 
     @field_validator("report_to")
     @classmethod
-    def _each_once(cls, value: tuple[Tracker, ...]):
+    def _check_unique(cls, value: tuple[Tracker, ...]):
         names = [tracker.name for tracker in value]
         if len(set(names)) < len(names):
             raise ValueError(f"names a tracker twice: {', '.join(names)}")
         return value
 
     @model_validator(mode="after")
-    def _answered(self):
-        asking, apart = self.method.asking, self.resources.answer_workers
-        if apart and (asking is None or self.adapter.kept == "model"):
-            found = (
-                f"`{self.method.name}` asks nobody" if asking is None else "they are sent adapters, not whole models"
-            )
-            raise ValueError(f"has `resources.answer_workers`, and {found}; hint: leave them out")
-        if asking is not None and asking.engine.name != "native" and not apart:
-            raise ValueError(f"`{asking.engine.name}` needs workers of its own; hint: `resources.answer_workers: 1`")
+    def _check_rollouts(self):
+        rollout, num_workers = self.method.asking, self.resources.answer_workers
+        if num_workers and rollout is None:
+            found = f"`resources.rollout_workers` needs an online method (`grpo`, `raft`), not `{self.method.name}`"
+            raise ValueError(f"{found}; hint: remove it")
+        if num_workers and self.adapter.kept == "model":
+            raise ValueError("`resources.rollout_workers` are sent adapters, not full models; hint: remove it")
+        if rollout is not None and rollout.engine.name != "native" and not num_workers:
+            raise ValueError(f"`{rollout.engine.name}` needs its own workers; hint: `resources.rollout_workers: 1`")
         return self
 
     @model_validator(mode="after")
-    def _held_out(self):
+    def _check_evaluation(self):
         if self.evaluate.tasks and not self.method.answers:
             raise ValueError(
-                f"`{self.method.name}` keeps a model that answers nothing; hint: `evaluate: {{tasks: []}}`"
+                f"`{self.method.name}` trains a model that does not generate text; hint: `evaluate: {{tasks: []}}`"
             )
         if self.data.eval is None and (self.evaluate.needs_data or self.train.eval_steps):
-            raise ValueError("evaluates but holds no data out; hint: add `eval: {split: 0.1}` under `data`")
+            raise ValueError("evaluates but has no validation set; hint: add `eval: {split: 0.1}` under `data`")
         return self
