@@ -1,4 +1,4 @@
-"""Errors say where, what, what is allowed and a hint, and survive the way through another process."""
+"""Errors say where, what was found, what is allowed and a hint, and survive pickling."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_exit_codes_tell_wrong_input_from_a_failed_job():
     }
 
 
-def test_every_error_is_of_one_tree():
+def test_every_error_derives_from_lmray_error():
     assert all(issubclass(cls, LmrayError) for cls in CLASSES)
     with pytest.raises(LmrayError):
         raise ArtifactError("artifact `x`", "unknown")
@@ -68,7 +68,7 @@ def test_a_hint_names_the_closest_word_or_nothing():
     assert did_you_mean("lora", []) is None
 
 
-def test_what_would_fail_again_is_final():
+def test_deterministic_failures_are_final():
     final = {cls.__name__ for cls in CLASSES if cls.final}
     assert final == {
         *("ConfigError", "DataError", "ArtifactError", "CapacityError", "DivergenceError", "OutOfMemoryError")

@@ -1,4 +1,4 @@
-"""From a plain tree to a frozen object, and back; all problems of a file in one error."""
+"""Decoding a plain tree into a frozen config and back; all problems of a file in one error."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ def test_all_problems_of_a_file_come_at_once_with_their_lines(tmp_path):
     found = problems(load, tmp_path, text)
     where = [problem.splitlines()[0].removeprefix(str(tmp_path)) for problem in found]
     assert where == [
-        "/job.yaml:2: name: '../test' is not a name",
+        "/job.yaml:2: name: '../test' is not a valid name",
         "/job.yaml:9: method: unknown method `sfft`",
         "/job.yaml:10: adapter.r: found 'zero' (str)",
         "/job.yaml:13: train.learning_rat: unknown key",
@@ -143,7 +143,7 @@ def test_a_missing_key_says_to_add_it(tmp_path):
         ({"many": []}, "many", "found [] (list)"),
         ({"many": "text"}, "many", "found 'text' (str)"),
         ({"inner": {"mapping": "colums"}}, "inner.mapping", "unknown data mapping `colums`"),
-        ({"inner": {"mapping": 3}}, "inner.mapping", "names no data mapping: neither a name nor a mapping with `name`"),
+        ({"inner": {"mapping": 3}}, "inner.mapping", "expected a data mapping: a name, or a mapping with `name`"),
         ({"inner": {"mapping": {"name": "{x}"}}}, "inner.mapping", "unknown data mapping `{x}`"),
     ],
 )
@@ -165,14 +165,14 @@ def test_a_wrong_value_is_shown_with_its_type_and_what_is_allowed(tree, where, f
         ("resources.step_timeout_s", True, "a valid number"),
     ],
 )
-def test_true_is_no_number(tmp_path, key, value, allowed):
+def test_true_is_not_a_number(tmp_path, key, value, allowed):
     job = load(tmp_path)
     with pytest.raises(ConfigError, match=rf"{key}: found .*(True|False)") as caught:
         job.changed({key: value})
     assert caught.value.problems[0].allowed == allowed
 
 
-def test_true_stays_what_it_is_where_it_may_stand():
+def test_true_is_accepted_where_a_bool_is_allowed():
     class One(Config):
         plain: bool
         either: bool | int
@@ -186,7 +186,7 @@ def test_true_stays_what_it_is_where_it_may_stand():
         One.model_validate({**found.model_dump(), "bounds": [False, True]})
 
 
-def test_text_where_a_mapping_belongs_is_told_its_keys():
+def test_a_string_in_place_of_a_mapping_lists_the_keys():
     assert of({"inner": "x"}) == ["file: inner: found 'x' (str)\n  allowed: a mapping with number, mapping"]
 
 
@@ -209,7 +209,7 @@ def test_names_may_be_of_any_script(name):
 @pytest.mark.parametrize("name", ["", "a/b", "../up", "..", ".hidden", "a b", "-x", "x" * 65, "a\n", "a\\b", "a:b"])
 def test_names_that_would_leave_their_folder_are_refused(name):
     (problem,) = of({"name": name})
-    assert "is not a name" in problem
+    assert "is not a valid name" in problem
     assert "allowed: 1 to 64 letters" in problem
 
 
@@ -219,7 +219,7 @@ def test_two_spellings_of_one_name_are_one():
     assert made[0] == made[1]
 
 
-def test_a_member_of_another_family_is_refused(tmp_path):
+def test_a_component_of_another_type_is_refused(tmp_path):
     job = load(tmp_path)
     with pytest.raises(ValidationError):
         TrainJob.model_validate({**dump(job), "method": job.adapter})
@@ -262,14 +262,14 @@ def test_an_unknown_kind_is_hinted_at(tmp_path):
         ("resources.workers=2", ("resources", "workers"), 2),
     ],
 )
-def test_an_override_is_laid_over_the_file(tmp_path, override, key, value):
+def test_an_override_replaces_the_files_value(tmp_path, override, key, value):
     tree: Any = dump(load(tmp_path, JOB, override))
     for part in key:
         tree = tree[part]
     assert tree == value
 
 
-def test_an_override_of_a_members_field_keeps_the_member(tmp_path):
+def test_an_override_of_a_components_field_keeps_the_component(tmp_path):
     job = load(tmp_path, JOB.replace("{name: lora, r: 8, lora_alpha: 16}", "lora"), "adapter.r=4")
     assert (job.adapter.name, job.adapter.r) == ("lora", 4)
     assert load(tmp_path, JOB, "adapter.r=2").adapter.lora_alpha == 16
@@ -291,7 +291,7 @@ def test_a_wrong_override_names_itself_as_the_place(tmp_path):
     (found,) = problems(load, tmp_path, JOB, "train.sed=3")
     assert found.startswith("override `train.sed=3`: train.sed: unknown key")
     (found,) = problems(load, tmp_path, JOB, "data.train.7.weight=3")
-    assert "`7` is no place in a list of 2" in found
+    assert "`7` is not an index of a list of 2" in found
 
 
 def test_overrides_leave_the_document_they_came_from_alone():
@@ -302,7 +302,7 @@ def test_overrides_leave_the_document_they_came_from_alone():
     assert set_value(document, ("a", "b"), [], "here").tree == {"a": {"b": []}}
 
 
-def test_changed_decodes_afresh(tmp_path):
+def test_changed_validates_again(tmp_path):
     job = load(tmp_path)
     assert job.changed({"adapter.r": 4, "train.seed": 5}).adapter.r == 4
     assert job.adapter.r == 8
@@ -337,6 +337,6 @@ def test_the_json_schema_of_a_member_with_parts_resolves(tmp_path, monkeypatch):
     assert not check.is_valid({"member": {"part": {"size": 3}}})
 
 
-def test_the_json_schema_carries_the_strings_under_fields():
+def test_the_json_schema_has_field_docstrings():
     schema = TrainJob.model_json_schema()
     assert "Optimizer steps" in schema["$defs"]["TrainArgs"]["properties"]["max_steps"]["description"]

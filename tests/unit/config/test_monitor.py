@@ -1,4 +1,4 @@
-"""The section of a serve job that says what is watched."""
+"""The `monitor` section of a serving job."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from lmray.config.monitor import Monitor
 from lmray.errors import ConfigError
 
 
-def test_nothing_is_watched_or_kept_unless_asked_for():
+def test_monitoring_and_retention_are_off_by_default():
     told = Monitor()
     assert (told.sample_fraction, told.retention) == (0.0, 0)
 
@@ -17,8 +17,8 @@ def test_nothing_is_watched_or_kept_unless_asked_for():
 @pytest.mark.parametrize(
     ("fields", "found"),
     [
-        ({"refusals": ["("]}, "is no regular expression"),
-        ({"refusals": ["x*"]}, "matches the empty text, and so every answer"),
+        ({"refusals": ["("]}, "regular expression"),
+        ({"refusals": ["x*"]}, "matches the empty string"),
         ({"sample_fraction": 1.5}, "sample_fraction"),
         ({"window": 5}, "window"),
         ({"false_alarms": 0}, "false_alarms"),
@@ -27,6 +27,6 @@ def test_nothing_is_watched_or_kept_unless_asked_for():
     ],
     ids=str,
 )
-def test_what_cannot_be_is_refused(fields, found):
+def test_invalid_settings_are_refused(fields, found):
     with pytest.raises(ConfigError, match=found):
         decode(Monitor, Document("test", fields))

@@ -1,4 +1,4 @@
-"""YAML as people write it in this field, and messages that lead to the line."""
+"""The YAML dialect of job files, and errors that name the line."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ def test_yaml_that_no_value_can_be_made_of_is_malformed(tmp_path, text):
 @pytest.mark.parametrize("character", ["\0", "\x1b", "\ufffe"])
 def test_a_control_character_is_named_with_its_line(tmp_path, character):
     path = write(tmp_path, f"kind: train\nname: a{character}b\n")
-    assert refused(path) == f"{path}:2: malformed YAML: holds the control character {character!r}\n  hint: remove it"
+    assert refused(path) == f"{path}:2: malformed YAML: contains the control character {character!r}\n  hint: remove it"
 
 
 def test_a_byte_order_mark_is_no_part_of_the_first_key(tmp_path):
@@ -105,7 +105,7 @@ def test_a_byte_order_mark_is_no_part_of_the_first_key(tmp_path):
 
 def test_a_key_given_twice_names_both_lines(tmp_path):
     path = write(tmp_path, "train:\n  seed: 1\n  learning_rate: 1\n  seed: 2\n")
-    assert refused(path) == f"{path}:4: `seed` is given twice\n  hint: it stands at {path}:2 already"
+    assert refused(path) == f"{path}:4: `seed` is given twice\n  hint: it is already set at {path}:2"
 
 
 @pytest.mark.parametrize("text", ["- a\n- b\n", "only text\n", "3\n"])
@@ -126,7 +126,7 @@ def test_a_file_that_cannot_be_read_says_why(tmp_path):
     assert refused(path) == f"{path}: is not UTF-8 at byte 9\n  hint: save it as UTF-8"
 
 
-def test_a_child_is_laid_over_its_parent(tmp_path):
+def test_a_child_is_merged_over_its_parent(tmp_path):
     write(tmp_path, "kind: train\nname: a\ntrain: {seed: 1, learning_rate: 2e-4}\nlist: [1, 2]\n", "base/parent.yaml")
     document = read_document(write(tmp_path, "extends: base/parent.yaml\nname: b\ntrain:\n  seed: 3\nlist: [9]\n"))
     assert document.tree == {"kind": "train", "name": "b", "train": {"seed": 3, "learning_rate": 2e-4}, "list": [9]}
@@ -134,7 +134,7 @@ def test_a_child_is_laid_over_its_parent(tmp_path):
     assert document.where(("train", "learning_rate")).endswith("parent.yaml:3")
 
 
-def test_another_member_replaces_the_parents_and_the_same_one_keeps_its_fields(tmp_path):
+def test_another_component_replaces_the_parents_and_the_same_one_merges(tmp_path):
     write(tmp_path, "method: {name: dpo, beta: 0.1}\nadapter: {name: lora, r: 8}\n", "parent.yaml")
     tree = read(tmp_path, "extends: parent.yaml\nmethod: {name: sft}\nadapter: {name: lora, lora_alpha: 4}\n")
     assert tree == {"method": {"name": "sft"}, "adapter": {"name": "lora", "r": 8, "lora_alpha": 4}}

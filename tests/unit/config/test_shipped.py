@@ -1,4 +1,4 @@
-"""The job files that come with lmray are found by the names that its pages use, from any folder."""
+"""The example jobs are found by their documented names, from any folder."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def _elsewhere(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-def test_a_shipped_job_is_read_by_its_name_and_said(capsys):
+def test_an_example_job_is_read_by_name_and_logged(capsys):
     assert lmray.load(DEMO) == lmray.load(shipped_jobs() / "train" / "demo.yaml")
     said = capsys.readouterr()
     assert said.out == "" and str(shipped_jobs() / "train" / "demo.yaml") in said.err
@@ -35,7 +35,7 @@ def test_a_job_may_extend_a_shipped_one(tmp_path, capsys):
     (tmp_path / "mine.yaml").write_text(f"extends: {DEMO}\nname: mine\n", encoding="utf-8")
     job = lmray.load("mine.yaml")
     assert (job.name, job.output.artifact) == ("mine", "function-calls")
-    assert f"{DEMO}: not in {tmp_path}, so lmray's own is read" in capsys.readouterr().err
+    assert f"{DEMO}: not in {tmp_path};" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("text", ["extends: configs/train/dmo.yaml", "kind: train"])

@@ -1,4 +1,4 @@
-"""What is written into a job file is read as what it was, whatever characters it has."""
+"""Values written into a job file are read back unchanged, whatever their characters."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def read(tmp_path, text: str):
 
 
 @pytest.mark.parametrize("value", ODD)
-def test_any_text_stays_what_it_was(tmp_path, value):
+def test_any_string_round_trips(tmp_path, value):
     template = "kind: train\nname: $value  # of $value\ndata:\n  - {a: $value, b: [$value]}\n  - more: $mapping\n"
     tree = read(tmp_path, fill(template, value=value, mapping={value: value}))
     assert tree == {"kind": "train", "name": value, "data": [{"a": value, "b": [value]}, {"more": {value: value}}]}
@@ -48,7 +48,7 @@ def test_any_text_stays_what_it_was(tmp_path, value):
         lambda inner: st.lists(inner) | st.dictionaries(TEXTS, inner),
     )
 )
-def test_any_value_stays_what_it_was(tmp_path_factory, value):
+def test_any_value_round_trips(tmp_path_factory, value):
     folder = tmp_path_factory.mktemp("any")
     assert "\n" not in inline(value)
     assert read(folder, f"value: {inline(value)}\n") == {"value": value}

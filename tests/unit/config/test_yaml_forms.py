@@ -36,7 +36,7 @@ def test_own_keys_win_over_merged_ones_and_earlier_over_later(read):
         (BOMB, r"job.yaml:\d+: has too many values"),
         ("a: " + "[" * 100 + "]" * 100, r"job.yaml:1: .*nested too deeply"),
         ("a: &a {<<: *a}", "contains itself"),
-        ("a: {<<: 1}", "merges what is no mapping"),
+        ("a: {<<: 1}", "`<<`.*mapping"),
         ("[a]: 1", "a key is a list"),
         ("a: !!bool maybe", "does not fit its tag"),
         ("#" * 2**21, "too large for a job file"),

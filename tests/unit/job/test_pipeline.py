@@ -1,4 +1,4 @@
-"""Pipelines as files: steps that name other files, references, and everything that is wrong told at once."""
+"""Pipeline files: steps that name other files, references, and all problems reported at once."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ def test_a_pipeline_extends_another_and_changes_its_steps(written):
     assert (train.train.max_steps, train.adapter.r) == (3, 2)
 
 
-def test_all_that_is_wrong_is_told_at_once(written):
+def test_all_problems_are_reported_at_once(written):
     found = problems(
         written("""
   train: {job: jobs/train.yaml, changes: {train.learning_rat: 1}}
@@ -103,35 +103,35 @@ def test_all_that_is_wrong_is_told_at_once(written):
 """)
     )
     assert "did you mean `learning_rate`" in found["steps.train.job.train.learning_rat"]
-    assert "does not measure `eval.rougeL`" in found["steps.evaluate.gate.1"]
-    assert "is no comparison" in found["steps.evaluate.gate.2"]
+    assert "does not report `eval.rougeL`" in found["steps.evaluate.gate.1"]
+    assert "not a comparison" in found["steps.evaluate.gate.2"]
     assert "there is no step `trian`" in found["steps.evaluate.after.0"]
     assert "did you mean `train`" in found["steps.gone.promote.artifact"]
-    assert "gives no `artifact`; ${steps.evaluate.run}" in found["steps.wrong.promote.artifact"]
-    assert "`kept` keeps no artifact" in found["steps.none.promote.artifact"]
-    assert "refers to nothing" in found["steps.odd.promote.artifact"]
-    assert "kind `serve`, which is no step" in found["steps.served.job"]
+    assert "has no output `artifact`; ${steps.evaluate.run}" in found["steps.wrong.promote.artifact"]
+    assert "`kept` registers no artifact" in found["steps.none.promote.artifact"]
+    assert "not a valid reference" in found["steps.odd.promote.artifact"]
+    assert "kind `serve`, cannot be a step" in found["steps.served.job"]
     assert "has nothing to do" in found["steps.idle"]
     assert "has `promote` and `export`" in found["steps.both"]
-    assert "measures nothing" in found["steps.judged"]
+    assert "no metrics" in found["steps.judged"]
     assert len(found) == 12
 
 
-def test_a_file_that_a_command_names_is_told_apart(written):
+def test_an_override_cannot_name_a_job_file(written):
     with pytest.raises(ConfigError, match=r"`other\.yaml` is a file.*\n.*\n.*steps\.train\.job\.train\.max_steps=20"):
         load(written("  train: {job: {kind: train}}\n"), "steps.train.job=other.yaml")
 
 
-def test_steps_that_wait_for_each_other_are_refused(written):
+def test_a_dependency_cycle_is_refused(written):
     found = problems(written("  a: {promote: {artifact: x}, after: [b]}\n  b: {promote: {artifact: x}, after: [a]}"))
-    assert found == {"steps.a": "waits for itself: a -> b -> a; None; take one reference or `after` out"}
+    assert found == {"steps.a": "has a dependency cycle: a -> b -> a; None; remove one reference or `after`"}
 
 
-def test_what_a_file_says_wrong_of_its_steps(written, tmp_path):
+def test_invalid_steps_are_reported_with_their_line(written, tmp_path):
     path = written("  train: {job: jobs/train.yaml}\n  train: {job: jobs/train.yaml}")
     with pytest.raises(ConfigError, match="`train` is given twice"):
         load(path)
-    with pytest.raises(ConfigError, match="names a file that is not there"):
+    with pytest.raises(ConfigError, match="names a file that does not exist"):
         load(written("  train: {job: nowhere.yaml}"))
     with pytest.raises(ConfigError, match="leads back to this file"):
         load(written("  train: {job: pipeline.yaml}"))
@@ -139,7 +139,7 @@ def test_what_a_file_says_wrong_of_its_steps(written, tmp_path):
         load(written("  a: {promote: {artifact: ${steps.train.artifact}}}"))
     with pytest.raises(ConfigError, match="the step has no `job`"):
         load(written("  a: {promote: {artifact: x}, changes: {stage: staging}}"))
-    with pytest.raises(ConfigError, match="is no mapping"):
+    with pytest.raises(ConfigError, match="not a mapping"):
         load(written("  a: {job: jobs/train.yaml, changes: [1]}"))
     assert "steps" in problems(written("  {}"))
     assert "its `storage`" in str(problems(written("  a: {job: jobs/train.yaml, changes: {storage: elsewhere}}")))
@@ -148,10 +148,10 @@ def test_what_a_file_says_wrong_of_its_steps(written, tmp_path):
 def test_a_gate_on_production_needs_an_artifact(written):
     gate = "gate: [eval.exact_match > production.eval.exact_match]"
     found = problems(written(f"  evaluate: {{job: jobs/evaluate.yaml, changes: {{targets: [{{label: a}}]}}, {gate}}}"))
-    assert "but of no artifact" in found["steps.evaluate.gate.0"]
+    assert "no artifact" in found["steps.evaluate.gate.0"]
 
 
-def test_what_sites_train_together_is_gated_and_promoted_like_any_other(written, tmp_path):
+def test_a_federation_step_is_gated_and_promoted(written, tmp_path):
     (tmp_path / "jobs" / "rows.jsonl").touch()
     sites = "sites: [{name: north}, {name: south}]"
     text = f"kind: federate\nname: any\njob: {{extends: train.yaml, evaluate: {{tasks: [exact_match]}}}}\n{sites}\n"
@@ -160,7 +160,7 @@ def test_what_sites_train_together_is_gated_and_promoted_like_any_other(written,
     steps = f"  all: {{job: jobs/federate.yaml, {gates}}}\n  use: {{promote: {{artifact: '${{steps.all.artifact}}'}}}}"
     assert levels(dump(load(written(steps)))["steps"]) == [["all"], ["use"]]
     wrong = problems(written(steps.replace("exact_match >", "accuracy >")))
-    assert "does not measure `eval.accuracy`" in wrong["steps.all.gate.0"]
+    assert "does not report `eval.accuracy`" in wrong["steps.all.gate.0"]
 
 
 @pytest.mark.parametrize(
@@ -180,8 +180,8 @@ def test_a_gate_compares(text, value, held, passes):
 
 
 @pytest.mark.parametrize("text", ["", "eval.loss", "1 < 2", "eval.loss < eval.loss", "eval.loss < 1 + 1", "f() < 1"])
-def test_what_is_no_comparison_is_refused(text):
-    with pytest.raises(ValueError, match="is no comparison"):
+def test_an_invalid_gate_is_refused(text):
+    with pytest.raises(ValueError, match="not a comparison"):
         Gate.parse(text)
 
 

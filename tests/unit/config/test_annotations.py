@@ -1,4 +1,4 @@
-"""What fields say of themselves: later than stored runs, a path."""
+"""Field annotations: defaults left out of the run key, and paths."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class Outer(Config):
     more: Annotated[Any, Later()] = ()
 
 
-def test_identity_leaves_out_later_fields_at_their_default_only():
+def test_the_run_key_omits_annotated_fields_only_at_their_default():
     one = Outer(inner=Inner(new=2), many=(Inner(), Inner(new=3)))
     assert identity(one) == {
         "inner": {"old": 0, "new": 2, "file": None},
@@ -29,7 +29,7 @@ def test_identity_leaves_out_later_fields_at_their_default_only():
     assert dump(one)["many"][0]["new"] == 1
 
 
-def test_marked_fields_are_found_wherever_they_are():
+def test_annotated_fields_are_found_recursively():
     one = Outer(inner=Inner(file="a"), many=(Inner(), Inner(file="b")))
     found = {place: value for place, value, _ in marked(one, HoldsPath)}
     assert found == {("inner", "file"): "a", ("many", 0, "file"): None, ("many", 1, "file"): "b"}

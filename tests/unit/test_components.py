@@ -1,4 +1,4 @@
-"""A family is a folder; listing it imports nothing."""
+"""A component type is a package; listing it imports nothing."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from lmray.components import ADAPTERS, FAMILIES, METHODS, Family, class_name
 from lmray.errors import ConfigError
 
 
-def test_a_member_is_found_by_its_files_name():
+def test_an_implementation_is_found_by_its_file_name():
     assert "lora" in ADAPTERS.names()
     assert ADAPTERS.load("lora").__name__ == "Lora"
     assert ADAPTERS.load("lora") is ADAPTERS.load("lora")
 
 
-def test_base_and_private_modules_are_no_members(tmp_path, monkeypatch):
+def test_base_and_private_modules_are_not_implementations(tmp_path, monkeypatch):
     folder = tmp_path / "family_for_this_test"
     folder.mkdir()
     for name in ("__init__", "base", "_private", "first", "second_one"):
@@ -31,7 +31,7 @@ def test_base_and_private_modules_are_no_members(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("name", ["lorra", "base", "", "../lora", "_private", "Lora"])
-def test_an_unknown_member_names_those_there_are(name):
+def test_an_unknown_name_lists_the_known_ones(name):
     with pytest.raises(ConfigError) as caught:
         ADAPTERS.load(name)
     assert f"unknown adapter `{name}`" in str(caught.value)
@@ -43,7 +43,7 @@ def test_a_close_name_is_hinted_at():
         METHODS.load("sftt")
 
 
-def test_listing_all_families_imports_no_member():
+def test_listing_imports_no_implementation():
     code = (
         "import sys; from lmray.components import FAMILIES; [family.names() for family in FAMILIES.values()];"
         "print([name for name in ('torch', 'lmray.adapters.lora') if name in sys.modules])"
@@ -52,7 +52,7 @@ def test_listing_all_families_imports_no_member():
     assert done.stdout.strip() == "[]"
 
 
-def test_words_and_packages_are_one_to_one():
+def test_labels_and_packages_are_one_to_one():
     assert len({family.package for family in FAMILIES.values()}) == len(FAMILIES)
     assert len({family.word for family in FAMILIES.values()}) == len(FAMILIES)
 
