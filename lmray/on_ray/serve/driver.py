@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import signal
 import time
 from collections.abc import Callable
@@ -15,11 +14,11 @@ from lmray.errors import ConfigError, LmrayError, RemoteError
 from lmray.job import Job, ServeJob
 from lmray.launcher.run import handling
 from lmray.launcher.supervised import Child
+from lmray.logs import get_logger
 from lmray.on_ray.cluster import connected
 from lmray.serve.prepare import prepare_endpoint
-from lmray.storage.retry import say_on_stderr
 
-_LOG = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 
 def serve(job: ServeJob, *, again: Callable[[], Job]) -> Result:
@@ -43,7 +42,7 @@ def serve(job: ServeJob, *, again: Callable[[], Job]) -> Result:
                 raise
             return Result("stopped", run="", seconds=time.monotonic() - started)
         try:
-            say_on_stderr(f"{job.name}: serving at {service.url}; Ctrl-C stops it")
+            logger.info("%s: serving at %s; Ctrl-C stops it", job.name, service.url)
             while not ends and heard.get() == signal.SIGUSR1:
                 _update(service, again)
         finally:
@@ -58,8 +57,8 @@ def _update(service: Any, again: Callable[[], Job]) -> None:
             raise ConfigError("kind", f"is `{job.kind}` now", allowed="serve")
         service.update(job)
     except LmrayError as error:
-        say_on_stderr(f"{service.name}: not updated; its job stays what it was\n{error}")
+        logger.error("%s: not updated; its job stays what it was\n%s", service.name, error)
     except Exception:  # a mistake of lmray's own ends no serving either
-        _LOG.exception("%s: not updated; its job stays what it was", service.name)
+        logger.exception("%s: not updated; its job stays what it was", service.name)
     else:
-        say_on_stderr(f"{service.name}: updated")
+        logger.info("%s: updated", service.name)

@@ -24,6 +24,7 @@ from lmray.engines._native.loading import load_for
 from lmray.engines.base import EngineConfig, Request, Sampling, TokenEvent
 from lmray.errors import CapacityError, LmrayError, RemoteError
 from lmray.launcher.failures import error_inside, reason
+from lmray.logs import get_logger
 from lmray.models.loading.load import load_tokenizer, stop_token_ids
 from lmray.models.loading.source import ARTIFACT
 from lmray.models.precision import resolve_dtype
@@ -40,7 +41,7 @@ from lmray.serve.models.catalog import Catalogue
 from lmray.serve.models.tokenizers import AskedTokenizers
 from lmray.serve.monitoring.monitor import Monitoring
 from lmray.serve.plan import ServePlan, check_out, check_out_engine
-from lmray.serve.replica.coalesce import gathered
+from lmray.serve.replica.coalesce import CoalescingBuffer
 from lmray.serve.replica.live import LiveEngine
 from lmray.storage.store import open_store
 
@@ -48,7 +49,7 @@ ENGINE = "engine"
 """Name of the deployment of engine replicas, in each application."""
 EVERYWHERE_TIMEOUT_S = 60.0
 """How long a call to every replica may take."""
-_LOG = logging.getLogger("ray.serve")
+logger = get_logger("ray.serve")
 
 
 class EngineReplica:
@@ -74,9 +75,9 @@ class EngineReplica:
         try:
             if not self._live.holds(request.adapter):
                 yield WaitsForAdapter(ray_serve.get_replica_context().replica_id.unique_id)
-            async with aclosing(gathered(self._live.stream(request), self._interval_s)) as lists:
-                async for first, *others in lists:
-                    yield [replace(first, version=version), *others]
+            async with aclosing(CoalescingBuffer(self._live.stream(request), self._interval_s)) as buffer:
+                while events := await buffer.drain():
+                    yield [replace(events[0], version=version), *events[1:]]
                     version = None
         except LmrayError:
             self._leave_with_engine()
@@ -101,7 +102,7 @@ class EngineReplica:
         """Ends this process where its engine has ended, before any request hears of it: those without a token go to
         another replica then, as from any replica that died, and nobody is sent here until a check of health fails."""
         if (failure := self._live.failure) is not None:
-            _LOG.error("this replica ends with its engine: %s", failure)
+            logger.error("this replica ends with its engine: %s", failure)
             os._exit(1)
 
 
@@ -138,12 +139,15 @@ class Gateway(AppBuilder):
             sends_request_id=False,  # Ray Serve sends it
         )
         canaries = Canaries(store, plan.endpoint)
-        monitoring = Monitoring(RoutedReplicas(self._engines), plan, tokenizer, store)
+        replicas = RoutedReplicas(self._engines)
+        monitoring = Monitoring(replicas, plan, tokenizer, store)
         merged = {
-            name: monitoring.merged(RoutedReplicas(ray_serve.get_deployment_handle(ENGINE, application)))
+            name: RoutedReplicas(ray_serve.get_deployment_handle(ENGINE, application))
             for name, application in self._merged.items()
         }
-        fleet = Fleet(monitoring.replicas, catalogue, canaries, merged=merged, min_replicas=plan.min_replicas)
+        fleet = Fleet(
+            replicas, catalogue, canaries, merged=merged, min_replicas=plan.min_replicas, observe=monitoring.observe
+        )
         app = make_app(fleet, tokenizer, settings)
         monitoring.add_to(app, fleet)
         add_admin(app, fleet, plan, monitoring.drift)

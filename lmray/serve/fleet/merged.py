@@ -3,7 +3,6 @@ that could not be served is tried again."""
 
 from __future__ import annotations
 
-import logging
 import math
 import threading
 import time
@@ -12,13 +11,14 @@ from dataclasses import dataclass
 
 from lmray.artifacts.served import ServedAdapter
 from lmray.errors import RemoteError
+from lmray.logs import get_logger
 from lmray.serve.fleet.rolling_update import Rollout, Serving
 from lmray.serve.models.catalog import EVERY_S
 from lmray.serve.prepare import merged_plan, merged_source
 
 RETRY_S, LONGEST_RETRY_S = 60.0, 3600.0
 """After so long a merged version that could not be served is tried again; each time twice as long, up to the second."""
-_LOG = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 
 @dataclass(frozen=True)
@@ -79,7 +79,7 @@ class MergedModels:
             else:  # the stage holds nothing that could be tried
                 self.refused.pop(name, None)
         if said and said != self._said.get(name) and not self._rollout.ended():
-            _LOG.warning("merged model `%s` stays as it is: %s", name, said)
+            logger.warning("merged model `%s` stays as it is: %s", name, said)
         self._said[name] = said
 
     def _is_due(self, name: str, source: str) -> bool:

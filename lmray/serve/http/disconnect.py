@@ -1,11 +1,12 @@
-"""Notices a client that left while its answer was being made, so that nobody generates for nobody, and one that is
-answered for too long."""
+"""Merges the completion streams of an HTTP request, and cancels them when the client disconnects or time runs out."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable
+import math
+from collections.abc import AsyncGenerator, Awaitable, Collection, Sequence
 from contextlib import aclosing
+from itertools import islice
 from typing import TypeVar
 
 from fastapi import Request
@@ -14,72 +15,79 @@ from lmray.serve.protocol.failures import AnswerError, error_body
 
 T = TypeVar("T")
 _CLOSING: set[asyncio.Future[None]] = set()
-"""What is being closed; the event loop itself would forget it."""
+"""Strong references to cleanup tasks; the event loop holds only weak ones."""
 
 
 class ClientGoneError(Exception):
     """The client closed the connection."""
 
 
-async def until_gone(
-    http: Request, items: AsyncIterator[T], *, timeout_s: float = float("inf")
-) -> AsyncGenerator[T, None]:
-    """`items` as they come. Raises ClientGoneError once the client has left, AnswerError (504) for an item that is not
-    there `timeout_s` after the first was asked for; `items` is closed in any case."""
+async def merge_streams(
+    http: Request,
+    streams: Sequence[AsyncGenerator[T, None]],
+    *,
+    max_concurrent: int | None = None,
+    timeout_s: float = math.inf,
+) -> AsyncGenerator[tuple[int, T], None]:
+    """Yields the items of `streams` as they arrive, each with its stream's index, and closes all streams at the end.
+
+    Raises ClientDisconnectedError once the client disconnects, and ApiError (504) `timeout_s` after the first read.
+    """
     loop = asyncio.get_running_loop()
     deadline_s = loop.time() + timeout_s
-    gone = asyncio.ensure_future(_gone(http))
-    coming: asyncio.Future[T] | None = None
+    disconnect = asyncio.ensure_future(_wait_for_disconnect(http))
+    queued = iter(range(len(streams)))
+    reads = {asyncio.ensure_future(_next(streams[index])): index for index in islice(queued, max_concurrent)}
+    done: list[asyncio.Task[T]] = []
     try:
-        while True:
-            coming = asyncio.ensure_future(_next(items))
-            left_s = None if timeout_s == float("inf") else max(0.0, deadline_s - loop.time())
-            await asyncio.wait({gone, coming}, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
-            if gone.done():  # also where the next item is there: items may come without a pause
+        while reads:
+            if not done:
+                left_s = None if timeout_s == math.inf else max(0.0, deadline_s - loop.time())
+                await asyncio.wait({disconnect, *reads}, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
+                done = sorted((read for read in reads if read.done()), key=reads.__getitem__)
+            if disconnect.done():  # even if an item is ready: items may arrive without a pause
                 raise ClientGoneError
-            if not coming.done() or loop.time() > deadline_s:
-                found = f"the answer was not done after {timeout_s:g} s"
-                raise AnswerError(504, error_body(found, kind="server_error", code="timeout"))
-            if isinstance(coming.exception(), StopAsyncIteration):
-                return
-            yield coming.result()
-    finally:  # a task of its own: a server that has seen the client leave cancels this one at every `await`
-        closing = asyncio.ensure_future(_close(gone, coming, items))
+            if not done or loop.time() > deadline_s:
+                message = f"the response was not complete after {timeout_s:g} s"
+                raise AnswerError(504, error_body(message, kind="server_error", code="timeout"))
+            read = done.pop(0)
+            index = reads.pop(read)
+            if isinstance(read.exception(), StopAsyncIteration):
+                index = next(queued, None)
+            else:
+                yield index, read.result()
+            if index is not None:
+                reads[asyncio.ensure_future(_next(streams[index]))] = index
+    finally:  # in its own task: after a disconnect, the server cancels this one at every `await`
+        closing = asyncio.ensure_future(_close([disconnect, *reads], streams))
         _CLOSING.add(closing)
         closing.add_done_callback(_CLOSING.discard)
         await asyncio.shield(closing)
 
 
-async def _close(gone: asyncio.Future, coming: asyncio.Future | None, items: AsyncIterator) -> None:
-    await _cancelled(gone)
-    if coming is not None:
-        await _cancelled(coming)
-    if (close := getattr(items, "aclose", None)) is not None:
-        await close()
-
-
 async def unless_gone(http: Request, work: Awaitable[T]) -> T:
-    """What `work` gives. Raises ClientGoneError once the client has left, and what `work` raises."""
+    """Awaits `work`. Raises ClientDisconnectedError once the client disconnects."""
 
-    async def alone() -> AsyncIterator[T]:
+    async def as_stream() -> AsyncGenerator[T, None]:
         yield await work
 
-    async with aclosing(until_gone(http, alone())) as found:
-        return await anext(found)
+    async with aclosing(merge_streams(http, [as_stream()])) as results:
+        return (await anext(results))[1]
 
 
-async def _gone(http: Request) -> None:
-    """Returns when the connection is closed; the body was read before."""
+async def _close(tasks: Collection[asyncio.Future], streams: Sequence[AsyncGenerator]) -> None:
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
+    for stream in streams:
+        await stream.aclose()
+
+
+async def _wait_for_disconnect(http: Request) -> None:
+    """The body must have been read already."""
     while (await http.receive())["type"] != "http.disconnect":
         pass
 
 
-async def _next(items: AsyncIterator[T]) -> T:
-    return await anext(items)
-
-
-async def _cancelled(task: asyncio.Future) -> None:
-    task.cancel()
-    await asyncio.wait({task})
-    if not task.cancelled():
-        task.exception()  # looked at, so that asyncio does not report it as lost
+async def _next(stream: AsyncGenerator[T, None]) -> T:
+    return await anext(stream)

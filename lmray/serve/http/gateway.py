@@ -23,11 +23,12 @@ from lmray import __version__
 from lmray.config.endpoint import HttpLimits
 from lmray.data.filters.base import TextFilter
 from lmray.engines.base import Request as EngineRequest
-from lmray.errors import LmrayError, did_you_mean
-from lmray.serve.fleet.request_context import STAGE, VISITOR
+from lmray.engines.base import TokenEvent
+from lmray.errors import LmrayError, RemoteError, did_you_mean
+from lmray.serve.fleet.fleet import Fleet
+from lmray.serve.fleet.retry import RequestGroup
 from lmray.serve.http.body import decode, read_body
-from lmray.serve.http.disconnect import ClientGoneError, unless_gone, until_gone
-from lmray.serve.http.generate import Siblings, answer_pieces, side_by_side
+from lmray.serve.http.disconnect import ClientGoneError, merge_streams, unless_gone
 from lmray.serve.http.keyring import Keyring
 from lmray.serve.http.middleware import CLIENT_CLOSED, answer_failures
 from lmray.serve.http.page import add_page
@@ -37,7 +38,7 @@ from lmray.serve.http.request_stats import Account
 from lmray.serve.keys import ApiKey
 from lmray.serve.monitoring.metrics import Metrics
 from lmray.serve.openapi import openapi_document
-from lmray.serve.protocol.completion import Backend, Piece, Question
+from lmray.serve.protocol.completion import Answer, Backend, Piece, Question
 from lmray.serve.protocol.failures import AnswerError, error_body, failure_of
 from lmray.serve.protocol.fields import ignored_header
 from lmray.serve.protocol.filters import of_answers
@@ -154,7 +155,8 @@ class _Gateway:
 
     async def model(self, http: Request, name: str) -> dict[str, Any]:
         key = self._key(http)
-        return self._card(name, await self._adapter(name, key))
+        adapter, _ = await self._adapter(name, key)
+        return self._card(name, adapter)
 
     async def chat(self, http: Request) -> Response:
         def read(body: Any) -> Chat:
@@ -183,19 +185,18 @@ class _Gateway:
         take = account.leaving.enter_context(self._quotas.using(key, lambda: account.num_answer_tokens))
         content = await read_body(http, limits)
         form = await self._beside(http, lambda: form_of(decode(content)))
-        adapter = await self._adapter(form.asked.model, key)
+        adapter, stage = await self._adapter(form.asked.model, key)
         account.model = adapter or self._settings.model
         requests = await self._beside(http, lambda: self._read(form, adapter, account))
         num_prompt_tokens = sum(len(request.prompt_ids) for request, _ in requests) // form.asked.n
         take(num_prompt_tokens)
         account.ask(num_prompt_tokens)
-        filters, siblings = of_answers(self._settings.filters), Siblings()
+        filters, group = of_answers(self._settings.filters), RequestGroup(stage, account.key)
         answers = [
-            answer_pieces(self._backend, request, form.answer(question, filters), account, siblings)
+            _decode_stream(self._stream(request, group), form.answer(question, filters), account)
             for request, question in requests
         ]
-        together = side_by_side(answers, at_once=self._settings.at_once)
-        pieces = until_gone(http, together, timeout_s=limits.answer_timeout_s)
+        pieces = merge_streams(http, answers, max_concurrent=self._settings.at_once, timeout_s=limits.answer_timeout_s)
         account.leaving.push_async_callback(pieces.aclose)
         head = {"id": form.id, "created": int(time.time()), "model": form.asked.model}
         headers = ignored_header(form.ignored)
@@ -203,8 +204,13 @@ class _Gateway:
             whole = await _whole(head, form, len(answers), pieces, account)
             return Response(whole, media_type="application/json", headers=headers)
         first = await anext(pieces)  # what fails before the first token is answered with a status, not in the stream
-        events = _events(head, form, len(answers), _with(first, pieces), account)
+        events = _events(head, form, len(answers), pieces, account, first=first)
         return StreamingResponse(events, media_type="text/event-stream", headers=headers)
+
+    def _stream(self, request: EngineRequest, group: RequestGroup) -> AsyncGenerator[TokenEvent, None]:
+        """Only a fleet routes and retries; any other backend is a single engine."""
+        backend = self._backend
+        return backend.stream(request, group) if isinstance(backend, Fleet) else backend.stream(request)
 
     async def _beside(self, http: Request, work: Callable[[], T]) -> T:
         """What `work` gives, of a reader's thread. Raises ClientGoneError once the client has left."""
@@ -229,14 +235,13 @@ class _Gateway:
             names |= {adapter: adapter, f"{base}:{adapter}": adapter}
         return {name: adapter for name, adapter in names.items() if key is None or key.may_ask(adapter or base)}
 
-    async def _adapter(self, model: str, key: ApiKey | None) -> str | None:
-        """The adapter behind `model` in a request with `key`; None is the base model. Raises AnswerError."""
+    async def _adapter(self, model: str, key: ApiKey | None) -> tuple[str | None, str]:
+        """The adapter (None: the base model) and the stage that `model` names. Raises ApiError."""
         base, adapters = self._settings.model, await self._backend.adapters()  # which brings aliases up to date as well
         plain = model.removeprefix(f"{base}:")
         adapter, stage = (None, "") if model == base else self._settings.aliases().get(plain, (plain, ""))
-        STAGE.set(stage)
         if (adapter is None or adapter in adapters) and (key is None or key.may_ask(adapter or base)):
-            return adapter
+            return adapter, stage
         names = await self._names(key)
         if key is not None and key.models:  # whether there is one of that name is not this key's to know
             found = f"this key may not ask `{model}`; it may ask: {_listed(names) or 'none that is served'}"
@@ -253,7 +258,6 @@ class _Gateway:
         """The request's key; None where none is asked for. Raises AnswerError (401) for none or a wrong one."""
         account = _account(http)
         account.path = http.scope["route"].path
-        VISITOR.set("")
         if not self._settings.keys:  # the keys at the start decide: a file that was emptied since admits nobody
             return None
         scheme, _, given = http.headers.get("authorization", "").partition(" ")
@@ -262,7 +266,6 @@ class _Gateway:
             found = "wrong API key" if given else "no API key; send `Authorization: Bearer KEY`"
             raise AnswerError(401, error_body(found, code="invalid_api_key"), {"WWW-Authenticate": "Bearer"})
         account.key = key.name
-        VISITOR.set(key.name)
         return key
 
 
@@ -274,6 +277,23 @@ def _listed(names: Iterable[str]) -> str:
 
 def _account(http: Request) -> Account:
     return http.state.account
+
+
+async def _decode_stream(
+    events: AsyncGenerator[TokenEvent, None], decoder: Answer, account: Account
+) -> AsyncGenerator[Piece, None]:
+    """Decodes `events` into deltas up to the finish reason. Closing it, or a stop string, cancels the request."""
+    previous_s = None
+    async with aclosing(events):
+        async for event in events:
+            previous_s = account.take(event, previous_s)
+            is_slow = event.prompt_logprobs is not None  # decoding a whole prompt would block the event loop
+            delta = await asyncio.to_thread(decoder.push, event) if is_slow else decoder.push(event)
+            account.find("answers", delta.filtered)
+            yield delta
+            if delta.finish_reason is not None:
+                return
+    raise RemoteError("endpoint", "the token stream ended without a finish reason")
 
 
 async def _whole(head: Mapping[str, Any], form: Form, num: int, pieces: Pieces, account: Account) -> bytes:
@@ -292,7 +312,7 @@ async def _whole(head: Mapping[str, Any], form: Form, num: int, pieces: Pieces, 
 
 
 async def _events(
-    head: Mapping[str, Any], form: Form, num: int, pieces: Pieces, account: Account
+    head: Mapping[str, Any], form: Form, num: int, pieces: Pieces, account: Account, *, first: tuple[int, Piece]
 ) -> AsyncIterator[str]:
     """Server-sent events of all answers; an error on the way is sent as an event, since the status is out."""
     told = form.asked.include_usage
@@ -302,9 +322,11 @@ async def _events(
             yield _sse({**frame, "choices": [choice]})
     try:
         async with aclosing(pieces):
-            async for index, piece in pieces:
-                for choice in form.streamed(index, piece):
+            item: tuple[int, Piece] | None = first
+            while item is not None:
+                for choice in form.streamed(*item):
                     yield _sse({**frame, "choices": [choice]})
+                item = await anext(pieces, None)
     except ClientGoneError:
         account.status = CLIENT_CLOSED
         return
@@ -323,14 +345,6 @@ async def _formed(form: Form, work: Callable[[], T]) -> T:
     asked = form.asked
     long = asked.num_logprobs is not None or asked.num_prompt_logprobs is not None
     return await asyncio.to_thread(work) if long else work()
-
-
-async def _with(first: tuple[int, Piece], pieces: Pieces) -> Pieces:
-    """`first` and what follows it."""
-    async with aclosing(pieces):
-        yield first
-        async for one in pieces:
-            yield one
 
 
 def _usage(account: Account) -> dict[str, int]:

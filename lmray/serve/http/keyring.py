@@ -5,18 +5,18 @@ Polling the content works on NFS and through the symlink that Kubernetes swaps, 
 
 from __future__ import annotations
 
-import logging
 import socket
 import threading
 import time
 import weakref
 
 from lmray.errors import ConfigError
+from lmray.logs import get_logger
 from lmray.serve.keys import ApiKey, FileKeys, find_key, has_names, parse_keys
 
 POLL_S = 5.0
 """A change applies once two reads in a row agree, so within twice this time; a half-written file never does."""
-_LOG = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 
 class Keyring:
@@ -52,7 +52,7 @@ class Keyring:
         keys = self._last_read if has_names(self._source.path) else tuple(map(self._rename, self._last_read))
         if set(keys) != set(self._keys):
             self._keys = keys
-            _LOG.warning("%s: reloaded %s, which has %d key(s)", self._source.field, self._source.path, len(keys))
+            logger.warning("%s: reloaded %s, which has %d key(s)", self._source.field, self._source.path, len(keys))
 
     def _read(self, source: FileKeys) -> tuple[ApiKey, ...] | None:
         """None where the file cannot be used, which is logged once for each cause."""
@@ -70,7 +70,7 @@ class Keyring:
         if cause != self._last_error:
             self._last_error = cause
             message = "%s: %s %s; the last %d good key(s) stay valid\n  hint: %s"
-            _LOG.error(message, source.field, source.path, cause, len(self._keys), hint)
+            logger.error(message, source.field, source.path, cause, len(self._keys), hint)
         return None
 
     def _rename(self, key: ApiKey) -> ApiKey:
@@ -90,5 +90,5 @@ def _watch(reference: weakref.ref[Keyring]) -> None:
         try:
             keyring.poll()
         except Exception:  # or no key could be revoked from here on
-            _LOG.exception("the keys file was not reloaded")
+            logger.exception("the keys file was not reloaded")
         del keyring

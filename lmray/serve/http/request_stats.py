@@ -11,10 +11,21 @@ from dataclasses import dataclass, field
 
 from lmray.data.filters.base import Found
 from lmray.engines.base import TokenEvent
+from lmray.logs import get_logger
 from lmray.serve.monitoring.metrics import Metrics
 
 ACCESS_LOG, FILTERS_LOG = "lmray.serve.access", "lmray.serve.filters"
-"""Loggers of requests and of what filters found."""
+"""Loggers of requests and of filter matches."""
+
+
+def _get_opt_in_logger(name: str) -> logging.Logger:
+    """A logger that ignores the default level of `lmray`: it logs only if its own level or the root's enables it."""
+    logger = get_logger(name)
+    logger.addFilter(lambda record: bool(logger.level) or logging.getLogger().isEnabledFor(record.levelno))
+    return logger
+
+
+access_logger, filters_logger = _get_opt_in_logger(ACCESS_LOG), _get_opt_in_logger(FILTERS_LOG)
 
 
 @dataclass
@@ -86,9 +97,7 @@ class Account:
     def _tell_found(self) -> None:
         for (label, on, action), kinds in list(self._found.items()):  # a reader may still be at it
             told = " ".join(f"{kind}={num}" for kind, num in sorted(kinds.copy().items()))
-            logging.getLogger(FILTERS_LOG).info(
-                "request=%s filter=%s on=%s action=%s %s", self.request_id, label, on, action, told
-            )
+            filters_logger.info("request=%s filter=%s on=%s action=%s %s", self.request_id, label, on, action, told)
 
     async def close(self) -> None:
         """Closes what the request holds, counts it and logs one line, and one for each filter that found something;
@@ -101,7 +110,7 @@ class Account:
         self.metrics.requests.labels(self.path, model, key, str(self.status)).inc()
         self.metrics.prompt_tokens.labels(model, key).inc(self.num_prompt_tokens)
         self.metrics.answer_tokens.labels(model, key).inc(self.num_answer_tokens)
-        logging.getLogger(ACCESS_LOG).info(
+        access_logger.info(
             "request=%s path=%s model=%s key=%s status=%d prompt_tokens=%d answer_tokens=%d seconds=%.3f",
             self.request_id,
             self.path,

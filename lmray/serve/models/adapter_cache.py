@@ -7,7 +7,6 @@ new content is another adapter and what is running keeps what it started with.
 from __future__ import annotations
 
 import asyncio
-import logging
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
 from contextlib import asynccontextmanager
@@ -16,8 +15,9 @@ from pathlib import Path
 from typing import Any, Literal, Protocol
 
 from lmray.errors import ArtifactError, LmrayError, NoRoomError
+from lmray.logs import get_logger
 
-_LOG = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 
 @dataclass(frozen=True)
@@ -189,7 +189,7 @@ class AdapterCache:
             await self._loader.load(entry.handle, found)
         except Exception as error:
             self.counts["failures"] += 1
-            _LOG.warning("adapter `%s` cannot be loaded: %s", entry.handle, error)
+            logger.warning("adapter `%s` cannot be loaded: %s", entry.handle, error)
             if isinstance(error, ArtifactError):
                 self._remember(entry.handle, error)
             del self._entries[entry.handle]
@@ -259,7 +259,7 @@ class AdapterCache:
         try:
             await self._loader.unload(entry.handle)
         except LmrayError as error:  # an engine that ended holds nothing any more
-            _LOG.warning("%s", error)
+            logger.warning("%s", error)
         finally:
             del self._entries[entry.handle]
             self._tell()

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-import logging
 import math
 import time
 from collections import OrderedDict
@@ -18,6 +17,7 @@ from typing import Any, Literal
 from lmray.artifacts.artifact import Artifact
 from lmray.artifacts.served import Canary
 from lmray.errors import ArtifactError, DataError
+from lmray.logs import get_logger
 from lmray.scheduling.canary import Rule, Tally, objection, takes_canary
 from lmray.serve.models.catalog import Line
 from lmray.storage.store import Store
@@ -27,7 +27,7 @@ REMEMBERED = 10_000
 """Answers that can still be given a score."""
 APART_S = 10.0
 """What a replica's end costs a version counts once in such a time: a replica takes along all it has."""
-_LOG = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 
 @dataclass
@@ -128,7 +128,7 @@ class Canaries:
             compared.taken_back = objection(compared.rule, compared.tallies["current"], compared.tallies["canary"])
             if compared.taken_back is not None:
                 self._taken_back[compared.canary] = compared.taken_back
-                _LOG.warning("`%s` is taken back: %s", compared.canary, compared.taken_back)
+                logger.warning("`%s` is taken back: %s", compared.canary, compared.taken_back)
                 writing = asyncio.ensure_future(asyncio.to_thread(self._write, compared.canary, compared.taken_back))
                 self._writing.add(writing)
                 writing.add_done_callback(self._writing.discard)

@@ -7,7 +7,6 @@ read again.
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 import time
 from collections.abc import Callable, Iterable, Sequence
@@ -18,6 +17,7 @@ from lmray.artifacts.artifact import STAGES, Artifact, ArtifactRef, Artifacts
 from lmray.artifacts.served import Canary, ServedAdapter
 from lmray.config import is_name
 from lmray.errors import ArtifactError
+from lmray.logs import get_logger
 from lmray.serve.models.compatibility import Fit
 from lmray.storage.store import Listed, Store
 
@@ -27,7 +27,7 @@ UNFIT_S = 60.0
 """After so long a version that replicas refused is tried once more: what kept it from loading may have passed."""
 PATIENCE_S = 0.05
 """A store that takes longer to answer is not waited for: what was known before holds until it has."""
-_LOG = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 
 @dataclass(frozen=True)
@@ -118,7 +118,7 @@ class Catalogue:
             changed = replace(line, refused=why, unfit=unfit, until_s=until_s)
             self._lines[name] = changed if earlier is None else replace(changed, current=earlier)
             serves = f"`{earlier.ref}` serves this name" if earlier is not None else "nothing earlier serves"
-            _LOG.warning("%s, for `%s` cannot be: %s", serves, version, why)
+            logger.warning("%s, for `%s` cannot be: %s", serves, version, why)
         return earlier
 
     def _earlier(self, name: str, unfit: frozenset[str]) -> Artifact | None:
@@ -131,7 +131,7 @@ class Catalogue:
                 versions = {one: versions[one] for one in reversed(log) if one in versions}
             return next((one for one in versions.values() if one.id not in unfit and self._fits(one)), None)
         except (ArtifactError, OSError, LookupError, TypeError, AttributeError, ValueError) as error:
-            _LOG.warning("what `%s` stood for before cannot be read: %s", name, error)
+            logger.warning("what `%s` stood for before cannot be read: %s", name, error)
             return None
 
     def _fits(self, artifact: Artifact) -> bool:
@@ -172,7 +172,7 @@ class Catalogue:
         try:
             self.refresh()
         except OSError as error:
-            _LOG.warning("the store cannot be read, what was known of it holds: %s", error)
+            logger.warning("the store cannot be read, what was known of it holds: %s", error)
 
     def _line(self, name: str, served: ServedAdapter, store: Listed | None = None) -> Line:
         """The line of `name`, read again where its stamp in `store` changed, by default as it is now. One that cannot
@@ -183,7 +183,7 @@ class Catalogue:
             holds = known is not None and known.stamp == stamp and self._clock() < known.until_s
             return known if known is not None and holds else self._read(name, served, stamp, known)
         except OSError as error:
-            _LOG.warning("artifact `%s` cannot be read, what was known of it holds: %s", name, error)
+            logger.warning("artifact `%s` cannot be read, what was known of it holds: %s", name, error)
             return known or Line(object(), None, f"artifact `{name}`: cannot be read: {error}")  # equals no stamp
 
     def _served_as(self, name: str) -> ServedAdapter | None:
@@ -200,7 +200,7 @@ class Catalogue:
         current, refused = self._version(name, served.stage)
         if refused is not None and known is not None and known.current is not None:
             current = known.current
-            _LOG.warning("`%s` stays what serves this name: %s", current.ref, refused)
+            logger.warning("`%s` stays what serves this name: %s", current.ref, refused)
         line = Line(stamp, current, refused)
         if served.canary is None or current is None:
             return line

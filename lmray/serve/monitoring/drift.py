@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import logging
 import time
 from collections import OrderedDict
 from collections.abc import Iterator, Mapping
@@ -22,6 +21,7 @@ from prometheus_client.registry import Collector
 
 from lmray.config.monitor import Monitor
 from lmray.errors import DataError, did_you_mean
+from lmray.logs import get_logger
 from lmray.metrics.names import SERVE
 from lmray.scheduling.drift import Difference, compare
 from lmray.storage.store import Store
@@ -31,7 +31,7 @@ MAX_VERSIONS = 1000
 """Versions that are watched at a time; those not answered for longest are forgotten, but for their baselines."""
 MAX_SHOWN = 50
 """Versions that metrics tell of, those with alerts first."""
-_LOG = logging.getLogger(__name__)
+logger = get_logger(__name__)
 Outcome = Literal["learning", "ok", "alert"]
 
 
@@ -147,9 +147,9 @@ class Drift(Collector):
         watched.alerts += bool(drifted)
         if drifted and before != "alert":
             told = "; ".join(f"{name} {one.before:.4g} -> {one.now:.4g}" for name, one in drifted.items())
-            _LOG.warning("answers of `%s` are not what they were: %s", version, told)
+            logger.warning("answers of `%s` are not what they were: %s", version, told)
         elif before == "alert" and not drifted:
-            _LOG.warning("answers of `%s` are again what they were", version)
+            logger.warning("answers of `%s` are again what they were", version)
         else:
             return
         event = {"event": "drift", "version": version, "outcome": watched.outcome, "answers": watched.answers}
@@ -175,7 +175,7 @@ class Drift(Collector):
             values = {str(name): [float(value) for value in found] for name, found in told.get("values", {}).items()}
             return Scored(int(told.get("count", 0)), values)
         except (ValueError, TypeError, AttributeError):
-            _LOG.warning("%s/%s is no baseline; it is learnt anew", self._store.place, key)
+            logger.warning("%s/%s is no baseline; it is learnt anew", self._store.place, key)
             return Scored()
 
     async def _write(self, key: str, value: Any) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import time
 from collections.abc import Callable, Iterator, Sequence
 
@@ -13,11 +12,12 @@ from prometheus_client.registry import Collector
 from lmray.errors import LmrayError
 from lmray.evaluate.recheck import Standing, standings
 from lmray.job import ScheduledEvaluation
+from lmray.logs import get_logger
 from lmray.metrics.names import SERVE, metric
 
 READ_S = 30.0
 """Records are read again after so long."""
-_LOG = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 
 class Evaluated(Collector):
@@ -62,7 +62,7 @@ class Evaluated(Collector):
             except (LmrayError, OSError) as error:
                 said[job.name] = str(error)
                 if said[job.name] != self._said.get(job.name):
-                    _LOG.warning("evaluation `%s` cannot be told: %s", job.name, error)
+                    logger.warning("evaluation `%s` cannot be told: %s", job.name, error)
         self._found, self._said = found, said
 
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 from fastapi import FastAPI
 from transformers import PreTrainedTokenizerBase
 
-from lmray.serve.fleet.fleet import Fleet, Replicas
+from lmray.serve.fleet.fleet import Fleet, Observer, Replicas
 from lmray.serve.monitoring.drift import Drift
 from lmray.serve.monitoring.evaluated import Evaluated
 from lmray.serve.monitoring.metrics import Metrics
 from lmray.serve.monitoring.replica_metrics import ReplicaMetrics
-from lmray.serve.monitoring.sampled import SampledReplicas, Scoring
+from lmray.serve.monitoring.sampled import CompletionSampler, Scoring
 from lmray.serve.monitoring.samples import KeptAnswers, Scorer
 from lmray.serve.plan import ServePlan
 from lmray.storage.store import Store
@@ -22,29 +22,20 @@ class Monitoring:
     def __init__(self, replicas: Replicas, plan: ServePlan, tokenizer: PreTrainedTokenizerBase, store: Store):
         """`replicas`: of the base model."""
         settings = plan.monitor
-        self._fraction = settings.sample_fraction
         self._evaluated = Evaluated([one.at(plan.store) for one in settings.evaluations])
         self.drift: Drift | None = None
-        """Nothing where no answer is sampled."""
         self.scoring: Scoring | None = None
-        """The same."""
+        self.observe: Observer | None = None
+        """The fleet's observer. Like `drift` and `scoring`, None if sampling is off."""
         if settings.sample_fraction:
             kept = None
             if settings.retention:
                 kept = KeptAnswers(store, plan.endpoint, settings.retention, plan.filters)
             self.drift = Drift(store, plan.endpoint, settings)
             self.scoring = Scoring(self.drift, Scorer(replicas, tokenizer, settings), kept=kept)
-        self.replicas = self._watched(replicas, name=f"{plan.model_name}@{plan.digest[:12]}")
-        """What the gateway asks instead."""
-
-    def merged(self, replicas: Replicas) -> Replicas:
-        """What the gateway asks instead of the `replicas` of a merged model."""
-        return self._watched(replicas, name=None)
-
-    def _watched(self, replicas: Replicas, *, name: str | None) -> Replicas:
-        if self.scoring is None:
-            return replicas
-        return SampledReplicas(replicas, self.scoring, name=name, fraction=self._fraction)
+            base_version = f"{plan.model_name}@{plan.digest[:12]}"
+            sampler = CompletionSampler(self.scoring, base_version=base_version, fraction=settings.sample_fraction)
+            self.observe = sampler.observe
 
     def add_to(self, app: FastAPI, fleet: Fleet) -> None:
         """Puts it on the metrics page of `app`, one of `make_app`."""

@@ -6,7 +6,6 @@ began anew.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -14,9 +13,10 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 
 from lmray.errors import LmrayError
+from lmray.logs import get_logger
 from lmray.metrics.names import SERVE
 
-_LOG = logging.getLogger(__name__)
+logger = get_logger(__name__)
 Stats = Mapping[str, Any]
 READ: dict[str, Callable[[Stats], float | None]] = {
     "lmray_serve_engine_failed": lambda stats: stats.get("failure") is not None,
@@ -63,7 +63,7 @@ class ReplicaMetrics(Collector):
             self._told = await self._ask()
         except LmrayError as error:
             self._told = []
-            _LOG.warning("the replicas do not tell their numbers: %s", error)
+            logger.warning("the replicas do not tell their numbers: %s", error)
 
     def collect(self) -> Iterator[Metric]:
         yield _family("lmray_serve_replicas", [((), len(self._told))])

@@ -7,23 +7,21 @@ tells with its answer which one it serves.
 from __future__ import annotations
 
 import asyncio
-import logging
 import random
 import traceback
 from collections import deque
-from collections.abc import AsyncGenerator
-from contextlib import aclosing
-from typing import Any
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
 from lmray.engines.base import Request, TokenEvent
 from lmray.errors import LmrayError
-from lmray.serve.fleet.fleet import Replicas
+from lmray.logs import get_logger
 from lmray.serve.monitoring.drift import Drift
 from lmray.serve.monitoring.samples import KeptAnswers, Sample, Scorer
 
 MAX_PENDING = 32
 """Answers that wait to be scored; beyond them the oldest is dropped."""
-_LOG = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 
 class Scoring:
@@ -71,55 +69,46 @@ class Scoring:
                     await asyncio.to_thread(self._kept.keep, self._scorer.facts(sample, scores))
             except Exception as error:  # whatever one answer runs into, the watch goes on
                 self._drift.missed += 1
-                _LOG.warning("an answer of `%s` is not scored: %s", sample.version, _told(error))
+                logger.warning("an answer of `%s` is not scored: %s", sample.version, _told(error))
 
 
-class SampledReplicas:
-    """`replicas`, and what is seen of a share of their answers goes to `scoring`."""
+class CompletionSampler:
+    """Passes a random `fraction` of the completions to `scoring`."""
 
-    def __init__(
-        self,
-        replicas: Replicas,
-        scoring: Scoring,
-        *,
-        name: str | None,
-        fraction: float,
-        draw: random.Random | None = None,
-    ):
-        """`name`: what answers without an adapter go by; None: by the version that the replica tells with them. `draw`:
-        which answers are sampled."""
-        self._replicas, self._scoring, self._name = replicas, scoring, name
-        self._fraction, self._draw = fraction, draw or random.Random()
+    def __init__(self, scoring: Scoring, *, base_version: str, fraction: float, rng: random.Random | None = None):
+        self._scoring, self._base_version = scoring, base_version
+        self._fraction, self._rng = fraction, rng or random.Random()
 
-    async def stream(self, request: Request) -> AsyncGenerator[TokenEvent, None]:
-        sampled = request.sampling.max_tokens > 0 and self._draw.random() < self._fraction
-        answer_ids: list[int] = []
-        version = request.adapter or self._name
-        started = is_whole = False
+    @contextmanager
+    def observe(self, request: Request, is_merged: bool) -> Iterator[Callable[[TokenEvent], None]]:
+        """Gives a callback for the events of `request`. A merged model's version arrives with its first event."""
+        is_sampled = request.sampling.max_tokens > 0 and self._rng.random() < self._fraction
+        completion_ids: list[int] = []
+        version = None if is_merged else request.adapter or self._base_version
+        has_started = is_complete = False
+
+        def on_event(event: TokenEvent) -> None:
+            nonlocal has_started, is_complete, version
+            if not has_started:
+                has_started, version = True, version or event.version
+                self._scoring.answered()
+            if is_sampled and event.token_id is not None:
+                completion_ids.append(event.token_id)
+            is_complete = event.finish_reason is not None
+
         self._scoring.waits()
         try:
-            async with aclosing(self._replicas.stream(request)) as events:
-                async for event in events:
-                    if not started:
-                        started, version = True, version or event.version
-                        self._scoring.answered()
-                    if sampled and event.token_id is not None:
-                        answer_ids.append(event.token_id)
-                    is_whole = event.finish_reason is not None
-                    yield event
+            yield on_event
         except GeneratorExit:  # a stop string ended it
             raise
-        except BaseException:  # it failed, or the client left
-            answer_ids.clear()
+        except BaseException:  # it failed, or the client disconnected
+            completion_ids.clear()
             raise
         finally:
-            if answer_ids and version is not None:
-                self._scoring.push(Sample(version, request.prompt_ids, tuple(answer_ids), is_whole))
-            if not started:
+            if completion_ids and version is not None:
+                self._scoring.push(Sample(version, request.prompt_ids, tuple(completion_ids), is_complete))
+            if not has_started:
                 self._scoring.answered()
-
-    async def everywhere(self, method: str, *arguments: Any) -> list[Any]:
-        return await self._replicas.everywhere(method, *arguments)
 
 
 def _told(error: Exception) -> str:

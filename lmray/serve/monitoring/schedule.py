@@ -6,7 +6,6 @@ worse is logged here, and told by the gateway's metrics.
 
 from __future__ import annotations
 
-import logging
 import threading
 import time
 from collections.abc import Callable, Mapping
@@ -16,12 +15,13 @@ from typing import Protocol
 from lmray.context import Result
 from lmray.evaluate.recheck import standings, versions
 from lmray.job import EvaluateJob, ScheduledEvaluation, ServeJob
+from lmray.logs import get_logger
 
 LOOK_S = 10.0
 """How often is looked whether one is due."""
 RETRY_S = 3600.0
 """After so long at most one that was tried is tried again, whatever came of it, unless it or its versions changed."""
-_LOG = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 
 class Run(Protocol):
@@ -93,7 +93,7 @@ class Evaluator:
             said = self._reason(error)
             self._tried[one.job.name] = _Tried(one.job, asked, self._clock())
         if said and said != self._said.get(one.job.name):
-            _LOG.warning("evaluation `%s` could not be made: %s", one.job.name, said)
+            logger.warning("evaluation `%s` could not be made: %s", one.job.name, said)
         self._said[one.job.name] = said
 
     def _is_due(self, one: ScheduledEvaluation, asked: Mapping[str, str]) -> bool:
@@ -110,4 +110,4 @@ class Evaluator:
         measured = result.details.get("versions", asked)  # a stage may have moved meanwhile
         self._tried[one.job.name] = _Tried(one.job, measured, self._clock())
         for worse in result.details.get("worse", ()):
-            _LOG.warning("evaluation `%s`: %s", one.job.name, worse)
+            logger.warning("evaluation `%s`: %s", one.job.name, worse)

@@ -7,7 +7,6 @@ what an operator pinned, is loaded ahead of requests, the next version as soon a
 from __future__ import annotations
 
 import asyncio
-import logging
 import time
 from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack, aclosing
@@ -16,6 +15,7 @@ from typing import Any
 
 from lmray.engines.base import Engine, Request, TokenEvent
 from lmray.errors import ArtifactError, LmrayError, NoRoomError
+from lmray.logs import get_logger
 from lmray.serve.models.adapter_cache import AdapterCache, Candidate, Limits
 from lmray.serve.models.catalog import Catalogue
 from lmray.serve.models.compatibility import StoredAdapters
@@ -26,7 +26,7 @@ from lmray.storage.store import Store, open_store
 
 AHEAD_S = 60.0
 """How long a replica's start waits for what it can begin without."""
-_LOG = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 
 class EngineLoader:
@@ -141,7 +141,7 @@ class LiveEngine:
         try:
             return (*self._named, *self._pins.names())
         except (ArtifactError, OSError) as error:
-            _LOG.warning("%s", error)
+            logger.warning("%s", error)
             return self._named
 
     def _wanted(self) -> set[str]:

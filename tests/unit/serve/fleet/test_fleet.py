@@ -12,9 +12,9 @@ import pytest
 from lmray.artifacts.served import Canary, ServedAdapter
 from lmray.engines.base import Request, Sampling, TokenEvent
 from lmray.errors import ArtifactError, CapacityError, DataError, LmrayError, NoRoomError, RemoteError
-from lmray.serve.fleet import fleet as fleet_module
+from lmray.serve.fleet import retry
 from lmray.serve.fleet.fleet import Fleet
-from lmray.serve.fleet.request_context import VISITOR
+from lmray.serve.fleet.retry import RequestGroup
 from lmray.serve.models.canaries import Canaries
 from lmray.serve.models.catalog import Catalogue
 from tests.unit.serve.stores import FIT, SmallStore
@@ -52,10 +52,12 @@ def make(small: SmallStore, replicas: FakeReplicas, canary: Canary | None = None
     return Fleet(replicas, catalogue, Canaries(small.store, "endpoint"), clock=lambda: float(next(now)), **told)
 
 
-def ask(fleet: Fleet, adapter: str | None = None, *, name: str = "r") -> list[int | None]:
+def ask(
+    fleet: Fleet, adapter: str | None = None, *, name: str = "r", stage: str = "", key: str = ""
+) -> list[int | None]:
     async def main():
         request = Request(name, (1,), Sampling(max_tokens=4), adapter)
-        tokens = [event.token_id async for event in fleet.stream(request)]
+        tokens = [event.token_id async for event in fleet.stream(request, RequestGroup(stage, key))]
         await asyncio.gather(*fleet.canaries._writing)
         return tokens
 
@@ -99,7 +101,7 @@ def test_nothing_is_sent_again_after_a_token_nor_for_ever(small, replicas, num_r
 
 
 def test_a_request_whose_replica_died_waits_for_room_on_the_others(small, monkeypatch):
-    monkeypatch.setattr(fleet_module, "RESEND_S", 0.0)
+    monkeypatch.setattr(retry, "RETRY_INTERVAL_S", 0.0)
     full = CapacityError("endpoint", "too many requests are waiting")
     replicas = FakeReplicas(DEAD, full, full, num_tokens=(0, 0, 0, 2))
     assert ask(make(small, replicas)) == [0, 1]
@@ -230,12 +232,10 @@ def test_a_visitor_with_a_key_always_gets_the_same_version(small, versions):
     replicas = FakeReplicas()
     fleet = make(small, replicas, Canary(share=0.5))
     seen = set()
-    for visitor in range(20):
-        token = VISITOR.set(f"visitor {visitor}")
+    for key in range(20):
         replicas.requests.clear()
         for index in range(5):
-            ask(fleet, "helper", name=f"r{index}")
-        VISITOR.reset(token)
+            ask(fleet, "helper", name=f"r{index}", key=f"key {key}")
         (version,) = {request.adapter for request in replicas.requests}
         seen.add(version)
     assert seen == set(versions)

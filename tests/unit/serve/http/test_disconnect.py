@@ -8,7 +8,7 @@ import anyio
 import pytest
 from fastapi import Request
 
-from lmray.serve.http.disconnect import until_gone
+from lmray.serve.http.disconnect import merge_streams
 
 
 @pytest.mark.parametrize("num_made", [0, 1])
@@ -32,7 +32,7 @@ def test_items_are_closed_where_the_server_cancels_at_every_await(num_made):
             await asyncio.Event().wait()
 
         async def answer() -> None:
-            async for _ in until_gone(Request({"type": "http"}, receive), items()):
+            async for _ in merge_streams(Request({"type": "http"}, receive), [items()]):
                 pass
 
         async with anyio.create_task_group() as group:

@@ -172,7 +172,7 @@ def test_an_answer_that_takes_too_long_ends(session, ids, stream):
     [response] = session(backend, chat("", stream=stream), limits=HttpLimits(answer_timeout_s=0.5))
     error = sse(response.text)[-1] if stream else response.json()
     assert response.status_code == (200 if stream else 504)
-    assert error["error"]["message"] == "the answer was not done after 0.5 s"
+    assert "after 0.5 s" in error["error"]["message"]
     assert backend.closed == [backend.requests[0].id]
 
 
@@ -188,3 +188,8 @@ def test_a_body_that_does_not_come_is_not_waited_for(tokenizer):
     asyncio.run(post(app, "/v1/chat/completions", [part], send=send))
     assert sent[0]["status"] == 408
     assert b"was not there after 0.05 s" in sent[1]["body"]
+
+
+def test_access_log_is_silent_unless_enabled(chat, ids, caplog, capsys):
+    assert chat(FakeBackend(ids("a"))).status_code == 200
+    assert "request=" not in caplog.text + capsys.readouterr().err

@@ -321,7 +321,7 @@ def test_a_failure_on_the_way_is_an_event_and_no_done(chat, ids):
 def test_an_answer_without_an_end_is_a_failure(chat):
     response = chat(FakeBackend(finish_reason="length"))
     assert response.status_code == 503
-    assert response.json()["error"]["message"] == "the answer broke off"
+    assert "finish reason" in response.json()["error"]["message"]
 
 
 def test_json_needs_the_library_that_reads_schemas(chat, monkeypatch):

@@ -11,7 +11,6 @@ import pytest
 from lmray.artifacts.served import Canary, ServedAdapter
 from lmray.engines.base import Request, TokenEvent
 from lmray.serve.fleet.fleet import Fleet
-from lmray.serve.fleet.request_context import VISITOR
 from lmray.serve.http.admin import add_admin
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.serve.models.canaries import Canaries
@@ -23,15 +22,14 @@ KEYS = (api_key("all", metrics=True), api_key("few", models=("helper",)))
 
 
 class Recording:
-    """Remembers requests, and who was the visitor when they came."""
+    """Records requests, and the key names that the fleet routed them by."""
 
     def __init__(self):
         self.requests: list[Request] = []
-        self.visitors: list[str] = []
+        self.keys: list[str] = []
 
     async def stream(self, request: Request):
         self.requests.append(request)
-        self.visitors.append(VISITOR.get())
         yield TokenEvent(request.id, 67)
         yield TokenEvent(request.id, None, "stop")
 
@@ -58,6 +56,13 @@ def session(small, tokenizer):
         replicas = Recording()
         own = {name: Recording() for name in merged}
         fleet = Fleet(replicas, catalogue, Canaries(small.store, "endpoint"), merged=own)
+        stream = fleet.stream
+
+        def record_key(request, group):
+            replicas.keys.append(group.key)
+            return stream(request, group)
+
+        fleet.stream = record_key  # type: ignore[method-assign]
         told = {"aliases": lambda: catalogue.aliases, "keys": keys, "sends_request_id": False}
         app = make_app(fleet, tokenizer, GatewaySettings("tiny", 256, **told))
         add_admin(app, fleet, plan_of(small, "*", admin_keys=("operator",)))
@@ -158,15 +163,15 @@ def test_the_visitor_is_known_wherever_an_answer_is_made(session, small, fields)
     (one, two), replicas = session(chat("few", "helper", **fields), chat("all", "helper", **fields))
     assert (one.status_code, two.status_code) == (200, 200)
     num = fields.get("n", 1)
-    assert replicas.visitors == ["few"] * num + ["all"] * num
+    assert replicas.keys == ["few"] * num + ["all"] * num
 
 
 def test_how_a_key_is_written_makes_no_other_visitor_and_without_keys_there_are_none(session, small):
     small.keep("helper", stage="production")
     _, replicas = session(chat("few", "helper"), chat(" few", "helper"))
-    assert replicas.visitors == ["few", "few"]
+    assert replicas.keys == ["few", "few"]
     (one, _), replicas = session(chat("dummy", "helper"), chat("other", "helper"), keys=())
-    assert one.status_code == 200 and replicas.visitors == ["", ""]
+    assert one.status_code == 200 and replicas.keys == ["", ""]
 
 
 def test_keys_share_no_beginnings_of_prompts(session, small):

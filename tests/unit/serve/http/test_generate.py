@@ -6,12 +6,17 @@ import asyncio
 from collections.abc import AsyncGenerator
 
 import pytest
+from fastapi import Request as HttpRequest
 
 from lmray.engines.base import Request, TokenEvent
 from lmray.errors import CapacityError, NoRoomError
-from lmray.serve.http import generate
-from lmray.serve.http.generate import side_by_side
+from lmray.serve.fleet import retry
+from lmray.serve.fleet.fleet import Fleet
+from lmray.serve.http.disconnect import merge_streams
+from lmray.serve.models.canaries import Canaries
+from lmray.serve.models.catalog import Catalogue
 from tests.unit.serve.fakes import FakeBackend
+from tests.unit.serve.stores import FIT, SmallStore
 
 FULL = CapacityError("endpoint", "too many requests are waiting")
 
@@ -36,9 +41,13 @@ class SmallBackend(FakeBackend):
             self.running -= 1
 
 
-@pytest.fixture(autouse=True)
-def _at_once(monkeypatch):
-    monkeypatch.setattr(generate, "RESEND_S", 0.0)
+@pytest.fixture
+def chat(chat, tmp_path, monkeypatch):
+    """Like the shared fixture, with a fleet between the gateway and the backend."""
+    monkeypatch.setattr(retry, "RETRY_INTERVAL_S", 0.0)
+    store = SmallStore(tmp_path).store
+    catalog, canaries = Catalogue(store, [], FIT), Canaries(store, "endpoint")
+    return lambda backend, **fields: chat(Fleet(backend, catalog, canaries), **fields)
 
 
 @pytest.mark.parametrize("stream", [False, True])
@@ -77,7 +86,8 @@ def test_no_more_are_made_at_once_than_allowed_and_each_ends():
         running -= 1
 
     async def main() -> list[tuple[int, int]]:
-        return [one async for one in side_by_side([stream(place % 3) for place in range(9)], at_once=2)]
+        http = HttpRequest({"type": "http"}, asyncio.Event().wait)  # type: ignore[arg-type]
+        return [item async for item in merge_streams(http, [stream(index % 3) for index in range(9)], max_concurrent=2)]
 
     said = asyncio.run(main())
     assert sorted(said) == [(place, number) for place in range(9) for number in range(place % 3)]

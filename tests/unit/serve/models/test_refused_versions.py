@@ -9,7 +9,6 @@ import pytest
 from lmray.artifacts.served import Canary
 from lmray.engines.base import Request, Sampling
 from lmray.errors import ArtifactError
-from lmray.serve.fleet.request_context import STAGE
 from lmray.serve.models.catalog import UNFIT_S
 from tests.unit.serve.fleet.test_fleet import FakeReplicas, ask, make
 from tests.unit.serve.stores import SmallStore
@@ -74,12 +73,8 @@ def test_a_next_version_that_was_asked_for_by_its_stage_is_refused_and_not_excha
     bad = small.keep("helper", "bad", stage="staging")
     replicas = Picky(bad.ref)
     fleet = make(small, replicas, Canary(share=0.0))
-    token = STAGE.set("staging")
-    try:
-        with pytest.raises(ArtifactError, match="uses DoRA"):
-            ask(fleet, "helper")
-    finally:
-        STAGE.reset(token)
+    with pytest.raises(ArtifactError, match="uses DoRA"):
+        ask(fleet, "helper", stage="staging")
     assert ask(fleet, "helper") == [0, 1] and fleet.canaries.report()[0]["canary"]["requests"] == 0
 
 

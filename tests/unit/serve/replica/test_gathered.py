@@ -7,7 +7,7 @@ from contextlib import aclosing
 
 import pytest
 
-from lmray.serve.replica.coalesce import gathered
+from lmray.serve.replica.coalesce import CoalescingBuffer
 
 FOR_EVER = 1000.0
 
@@ -23,9 +23,9 @@ def test_the_first_comes_at_once_and_what_follows_together():
                 yield number
 
         lists = []
-        async with aclosing(gathered(count(), FOR_EVER)) as found:
-            async for one in found:
-                lists.append(one)
+        async with aclosing(CoalescingBuffer(count(), FOR_EVER)) as buffer:
+            while batch := await buffer.drain():
+                lists.append(batch)
                 may_go_on.set()
         return lists
 
@@ -41,9 +41,9 @@ def test_without_an_interval_nothing_waits():
                 yield number
                 await gate.acquire()
 
-        lists = []
-        async for one in gathered(count(), 0.0):
-            lists.append(one)
+        lists, buffer = [], CoalescingBuffer(count(), 0.0)
+        while batch := await buffer.drain():
+            lists.append(batch)
             gate.release()
         return lists
 
@@ -58,10 +58,10 @@ def test_a_failure_comes_behind_what_came_before_it():
             yield 1
             raise ZeroDivisionError
 
-        lists = []
+        lists, buffer = [], CoalescingBuffer(fail(), FOR_EVER)
         with pytest.raises(ZeroDivisionError):
-            async for one in gathered(fail(), FOR_EVER):
-                lists.append(one)
+            while batch := await buffer.drain():
+                lists.append(batch)
         return lists
 
     assert asyncio.run(main()) == [[0], [1]]
@@ -78,8 +78,8 @@ def test_leaving_early_ends_what_is_gathered():
             finally:
                 closed.set()
 
-        async with aclosing(gathered(hang(), FOR_EVER)) as found:
-            assert await anext(found) == [0]
+        async with aclosing(CoalescingBuffer(hang(), FOR_EVER)) as buffer:
+            assert await buffer.drain() == [0]
         return closed.is_set()
 
     assert asyncio.run(main())
@@ -91,6 +91,6 @@ def test_nothing_at_all_is_no_list():
             return
             yield
 
-        return [one async for one in gathered(none(), 1.0)]
+        return await CoalescingBuffer(none(), 1.0).drain()
 
     assert asyncio.run(main()) == []

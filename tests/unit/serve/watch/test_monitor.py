@@ -67,8 +67,8 @@ class Endpoint:
         self.monitoring = Monitoring(Here(live), plan, tokenizer, place.store)
         adapters = Catalogue(place.store, plan.served, plan.fit, reserved="tiny")
         adapters.refresh()
-        fleet = Fleet(self.monitoring.replicas, adapters, Canaries(place.store, "endpoint"))
-        app = make_app(fleet, tokenizer, GatewaySettings("tiny", 64))
+        fleet = Fleet(Here(live), adapters, Canaries(place.store, "endpoint"), observe=self.monitoring.observe)
+        app = self.app = make_app(fleet, tokenizer, GatewaySettings("tiny", 64))
         self.monitoring.add_to(app, fleet)
         add_admin(app, fleet, plan, self.monitoring.drift)
         transport = httpx.ASGITransport(app, raise_app_exceptions=False)
@@ -172,7 +172,7 @@ def test_an_endpoint_that_samples_nothing_watches_nothing_and_still_tells_of_its
         return here, told, reset, found
 
     here, told, reset, found = asyncio.run(main())
-    assert isinstance(here.monitoring.replicas, Here)
+    assert here.monitoring.observe is None
     assert told.json() == {"versions": None} and reset.status_code == 404
     assert "monitor.sample_fraction" in reset.json()["error"]["message"]
     assert found["lmray_serve_replicas"] == 1 and not any(name.startswith("lmray_serve_drift") for name in found)

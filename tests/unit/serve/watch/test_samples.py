@@ -7,6 +7,8 @@ import dataclasses
 import json
 import random
 from collections.abc import Sequence
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
@@ -14,9 +16,11 @@ from lmray.config.monitor import Monitor
 from lmray.data.filters.regex import Regex
 from lmray.engines.base import Request, Sampling, TokenEvent, TokenLogprob
 from lmray.errors import LmrayError, RemoteError
+from lmray.serve.fleet.fleet import Fleet
+from lmray.serve.models.canaries import Canaries
 from lmray.serve.monitoring import sampled, samples
 from lmray.serve.monitoring.drift import Drift
-from lmray.serve.monitoring.sampled import SampledReplicas, Scoring
+from lmray.serve.monitoring.sampled import CompletionSampler, Scoring
 from lmray.serve.monitoring.samples import KeptAnswers, Scorer
 from lmray.storage.file_store import FileStore
 
@@ -67,12 +71,17 @@ class Place:
         self.drift.add = noted  # type: ignore[method-assign]
         kept = KeptAnswers(store, "endpoint", told.retention) if told.retention else None
         self.scoring = Scoring(self.drift, Scorer(replicas, tokenizer, told), kept=kept)
-        self.how = {"fraction": told.sample_fraction, "draw": random.Random(0)}
-        self.sampled = SampledReplicas(replicas, self.scoring, name="tiny@dddddddddddd", **self.how)
+        rng = random.Random(0)
+        sampler = CompletionSampler(
+            self.scoring, base_version="tiny@dddddddddddd", fraction=told.sample_fraction, rng=rng
+        )
+        entry = SimpleNamespace(current=SimpleNamespace(ref=VERSION), canary=None, settings=None)
+        catalog: Any = SimpleNamespace(line=lambda name: entry)
+        self.fleet = Fleet(replicas, catalog, Canaries(store, "endpoint"), observe=sampler.observe)
 
     async def ask(self, prompt_ids=(10, 11, 12), *, adapter: str | None = VERSION, take: int | None = None, num=9):
         """An answer, or its first `take` events."""
-        stream = self.sampled.stream(Request("r", tuple(prompt_ids), Sampling(max_tokens=num), adapter))
+        stream = self.fleet.stream(Request("r", tuple(prompt_ids), Sampling(max_tokens=num), adapter))
         seen = []
         async for event in stream:
             seen.append(event)
@@ -100,7 +109,6 @@ def test_an_answer_is_passed_on_whole_and_scored_by_its_version(place, ids):
         one = replicas.read[0]
         assert (one.adapter, one.prompt_ids) == (None, (10, 11, 12, *ids("abc")))
         assert one.cache_salt == one.id, "what is scored is in nobody's cache"
-        assert await here.sampled.everywhere("manage", "list") == ["manage", "list"]
 
     asyncio.run(main())
 
@@ -118,9 +126,9 @@ def test_an_answer_of_a_merged_model_goes_by_the_version_that_comes_with_it(plac
     async def main():
         base, own = Replicas(), Merged(ids("abc"))
         here = place(base)
-        here.sampled = SampledReplicas(own, here.scoring, name=None, **here.how)
+        here.fleet._merged = {"support": own}
         for own.version in ("support@aaaaaaaaaaaa", "support@bbbbbbbbbbbb", None):
-            await here.ask(adapter=None)
+            await here.ask(adapter="support")
             await here.scoring.settle()
         assert [version for version, _ in here.scores] == ["support@aaaaaaaaaaaa", "support@bbbbbbbbbbbb"]
         assert own.read == [] and len(base.read) == 2, "the perplexity is the base model's"
@@ -221,7 +229,7 @@ def test_nothing_is_scored_while_a_request_waits_and_the_oldest_give_way(place, 
         replicas.begins.clear()
         waits = asyncio.ensure_future(here.ask())
         await asyncio.sleep(0)
-        here.sampled._replicas = others
+        here.fleet.replicas = others
         for place_ in range(6):
             await here.ask(prompt_ids=(place_ + 20,))
         await here.scoring.settle()
