@@ -57,7 +57,7 @@ def test_a_large_space_is_validated_pairwise(job):
 
 
 @pytest.mark.parametrize(
-    ("space", "said"),
+    ("space", "expected"),
     [
         ({key: {"integer": [1, 1000], "grid": True} for key in ("adapter.r", "train.seed")}, "allowed: 10,000"),
         ({"adapter.r": {"integer": [1, 10**20], "grid": True}}, "at most 10,000"),
@@ -84,7 +84,7 @@ def test_a_wrong_space_is_named(job, space, expected):
 
 
 @pytest.mark.parametrize(
-    ("fields", "said"),
+    ("fields", "expected"),
     [
         ({"objectives": {"eval.rougeL": "max"}}, "add `rouge` to `job.evaluate.tasks`"),
         ({"objectives": {"eval.los": "min"}}, "did you mean `eval.loss`"),
