@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+from contextlib import AbstractContextManager, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 
@@ -11,39 +13,47 @@ import typer
 from lmray.cli.output import AsJson, Overrides, clean_stdout, emit, table
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Iterator, Mapping, Sequence
 
     from lmray.context import Result
     from lmray.launcher.supervisor import Ending
 
 Config = Annotated[str, typer.Argument(metavar="CONFIG", help="A job file.")]
-Anew = Annotated[bool, typer.Option("--anew", help="Start over; an earlier run of this name is set aside.")]
+Anew = Annotated[
+    bool, typer.Option("--restart", "--anew", help="Start from scratch; an earlier run of this name is archived.")
+]
 JOB_VARIABLE = "RAY_JOB_CONFIG_JSON_ENV_VAR"
 """Set by Ray in what it starts for a submission."""
 EXIT_CODES = {"succeeded": 0, "already-done": 0, "failed": 1, "stopped": 130}
 
 
-def run(config: Config, overrides: Overrides = None, anew: Anew = False, as_json: AsJson = False) -> None:
+def run(config: Config, overrides: Overrides = None, restart: Anew = False, as_json: AsJson = False) -> None:
     """Run a job to its end. On the cluster RAY_ADDRESS names, else on this machine.
 
     An endpoint reads its file anew at a SIGUSR1, and changes without a lost request."""
 
-    def work(attempt: int) -> None:
+    overrides = overrides or []
+
+    def read_job() -> Any:
         from lmray.job import load
 
-        def read() -> Any:
-            return load(config, *(overrides or ()))
+        return load(config, *overrides)
 
+    with _supervise_job(config, overrides, as_json=as_json) as attempt:
         with clean_stdout(as_json):
-            result = ended(read(), again=read, anew=anew and not attempt)
+            result = ended(read_job(), again=read_job, anew=restart and not attempt)
         report(result, as_json=as_json)
 
-    if JOB_VARIABLE in os.environ:
-        from lmray.on_ray.jobs.supervisor import died, drive, submission
 
-        if (own := submission()) is not None:
-            left(drive(own, work, config, overrides or ()), lambda ending: died(own, ending), as_json=as_json)
-    in_own_process(work, _content(config, overrides or ()), as_json=as_json)
+def _supervise_job(config: str, overrides: Sequence[str], *, as_json: bool) -> AbstractContextManager[int]:
+    """Supervises a submitted job as a queued driver, any other as a local job. The block gets the attempt number."""
+    if JOB_VARIABLE in os.environ:
+        from lmray.on_ray.jobs.supervisor import died, submission, supervise_driver
+
+        if (current := submission()) is not None:
+            on_exit = partial(left, error=partial(died, current), as_json=as_json)
+            return supervise_driver(current, config, overrides, on_exit=on_exit)
+    return _supervise_local(_content(config, overrides), as_json=as_json)
 
 
 def _content(config: str, overrides: Sequence[str]) -> Mapping[str, Any]:
@@ -60,16 +70,22 @@ def _content(config: str, overrides: Sequence[str]) -> Mapping[str, Any]:
         return {}
 
 
-def in_own_process(work: Callable[[int], None], content: Mapping[str, Any], *, as_json: bool) -> None:
-    """Does `work`, given the number of the attempt, which runs the job of that `content` and leaves with an exit code.
-
-    A copy of this process does it where the job needs no Ray: then what is heavy is imported once."""
-    from lmray.launcher.fork import in_fork, may_fork
+@contextmanager
+def _supervise_local(content: Mapping[str, Any], *, as_json: bool) -> Iterator[int]:
+    from lmray.launcher.fork import fork_supervised, may_fork
     from lmray.launcher.select import runs_in_fork
 
-    if not may_fork() or not runs_in_fork(content):
-        return work(0)
-    left(in_fork(work), lambda ending: ending.error(), as_json=as_json)
+    if may_fork() and runs_in_fork(content):
+        with fork_supervised(partial(left, error=lambda exit_info: exit_info.error(), as_json=as_json)) as child:
+            yield child.attempt
+    else:
+        yield 0
+
+
+def in_own_process(work: Callable[[int], None], content: Mapping[str, Any], *, as_json: bool) -> None:
+    """Calls `work(attempt)`, which runs the job file `content` and exits; in a supervised fork if the job is local."""
+    with _supervise_local(content, as_json=as_json) as attempt:
+        work(attempt)
 
 
 def left(ending: Ending, error: Callable[[Ending], Exception], *, as_json: bool) -> NoReturn:
@@ -87,7 +103,7 @@ def ended(job: Any, *, again: Callable[[], Any] | None = None, anew: bool = Fals
     """Runs `job` to its end, also to the one that Ctrl-C makes. `again`, `anew`: see `lmray.launcher.run.run`."""
     from lmray.launcher.run import run as run_job
 
-    over = {"anew": True} if anew else {}
+    over = {"restart": True} if anew else {}
     try:
         return run_job(job, again=again, **over)
     except KeyboardInterrupt:

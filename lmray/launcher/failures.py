@@ -1,11 +1,29 @@
-"""From what Ray raises back to the error that a worker raised. Ray wraps it once or several times on its way here."""
+"""Failure handling: unwraps a worker's error from Ray's wrappers, and decides whether an error is worth a retry.
+
+The restart mechanisms nest, outermost first. Each resumes from the last checkpoint.
+
+1. `launcher.supervisor.supervise` restarts a process that died: a submitted job's driver (`--retries` times), or a
+   local job's only worker (`resources.max_failures` times; a training also after a retryable error).
+2. `on_ray.train.out_of_memory.restart_on_oom` starts a new worker group with half the micro-batch size.
+3. `on_ray.train.driver._fit_with_controller_restarts` replaces a dead Ray Train controller (`max_failures` times).
+4. Ray Train's `FailureConfig` restarts the workers after a death or a retryable error (`max_failures` times), and
+   after a preemption (always).
+5. `train.out_of_memory` halves the micro-batch size within the process, if it is the only rank.
+
+A local job has only 1 and 5.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from lmray.errors import LmrayError
+from lmray.errors import CheckpointError, LmrayError
+
+
+def is_retryable(error: BaseException) -> bool:
+    """Not for wrong input, divergence or OOM, which recur, nor for a store that has exhausted its own retries."""
+    return not (isinstance(error, CheckpointError) or (isinstance(error, LmrayError) and error.final))
 
 
 @contextmanager

@@ -1,16 +1,20 @@
-"""A copy of this process does the work, while this one has brought in nothing heavy yet: then it is brought in once."""
+"""Forks a supervised process before the heavy imports, so that they happen only once."""
 
 from __future__ import annotations
 
+import logging
 import os
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from multiprocessing.connection import Connection
 from pathlib import Path
+from typing import NoReturn
 
 from lmray.launcher.supervised import Child
 from lmray.launcher.supervisor import Ending, Outcome, outlasted
+from lmray.logs import ROOT
 
 
 class Forked:
@@ -25,25 +29,31 @@ class Forked:
 
 
 def may_fork() -> bool:
-    """Whether a copy of this process is whole: threads are not copied, nor is what libraries know of them."""
+    """Whether forking is safe: threads are not copied, though libraries' state about them is."""
     return threading.active_count() == 1 and "torch" not in sys.modules
 
 
-def in_fork(work: Callable[[int], None]) -> Ending:
-    """How the process ended that did `work`, given the number of the attempt; it ends with it, and what `work` raises
-    goes up from here as it does without a fork."""
+@contextmanager
+def fork_supervised(on_exit: Callable[[Ending], NoReturn]) -> Iterator[Child]:
+    """Runs the block in a forked child, once per attempt. The child exits after it; exceptions propagate as usual.
+    The parent never enters the block: it supervises, then calls `on_exit`."""
     parent = os.getpid()
+    # With the default handler the child writes to stderr itself, in order with its progress display.
+    is_routed = len(logging.getLogger(ROOT).handlers) > 1 or bool(logging.getLogger().handlers)
 
-    def start(attempt: int, link: Connection, scratch: Path) -> Forked:
+    def start(attempt: int, link: Connection, scratch: Path) -> Forked | None:
         sys.stdout.flush()
         sys.stderr.flush()
         if pid := os.fork():
             return Forked(pid)
-        child = Child(link, parent=parent, attempt=attempt, scratch=scratch, talks=False)
-        try:
-            work(attempt)
-        finally:
-            child.ends(Outcome())  # it has said the rest itself
-        raise SystemExit(0)
+        Child(link, parent=parent, attempt=attempt, scratch=scratch, forwards_logs=is_routed)
+        return None
 
-    return outlasted(start)
+    if (exit_info := outlasted(start)) is not None:
+        on_exit(exit_info)
+    child = Child.get()
+    try:
+        yield child
+    finally:
+        child.ends(Outcome())  # it has printed its result itself
+    raise SystemExit(0)

@@ -1,29 +1,32 @@
-"""Which jobs run without Ray: told of a job, and of a file's content before anything heavy is there to decode it."""
+"""The choice between the local and the Ray launcher, and whether the command may fork for a local job."""
 
 from __future__ import annotations
 
 import os
 import pickle
+import sys
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from lmray.programs import PROGRAMS
+from lmray.launcher.kinds import JOB_KINDS, Launcher
 
 DEVICES = Path("/dev")
-"""Where Linux has a file for every GPU."""
+"""Holds a device file for every GPU."""
 
 
-def names_no_ray() -> bool:
-    """Whether nothing asks for Ray: RAY_ADDRESS names a cluster, or by `local` a Ray of this machine's own."""
-    return not os.environ.get("RAY_ADDRESS")
+def load_launcher(job: Any) -> Launcher:
+    """Chooses and imports the launcher of `job`. A process that is already connected to Ray uses it."""
+    kind, is_connected = JOB_KINDS[job.kind], "ray" in sys.modules and sys.modules["ray"].is_initialized()
+    if kind.load_local_launcher is not None and not is_connected and runs_alone(job):
+        return kind.load_local_launcher()
+    return kind.load_ray_launcher()
 
 
 def runs_alone(job: Any) -> bool:
-    """Whether `job` needs no Ray: it has one worker, and no part of it is defined in a script, which only Ray sends."""
-    if job.kind not in PROGRAMS or not names_no_ray():
-        return False
-    if job.resources.workers.max != 1 or job.resources.answer_workers or job.resources.selects_nodes:
+    """Whether `job` can run without Ray. Classes defined in a script cannot: only Ray pickles them by value."""
+    resources = job.resources
+    if not _is_local(job.kind, resources.workers.max, resources.answer_workers or resources.selects_nodes):
         return False
     try:
         return b"__main__" not in pickle.dumps(job)
@@ -32,12 +35,19 @@ def runs_alone(job: Any) -> bool:
 
 
 def runs_in_fork(tree: Mapping[str, Any]) -> bool:
-    """Whether the job that a file describes runs alone, and may be planned by the process that does it: a worker that
-    asked for no GPU is to see none, and a plan looks at them."""
+    """Whether an undecoded job file is local and one process may both plan and run it. It may not if it asks for no
+    GPU on a machine that has one: planning inspects the GPUs, and the worker must not see them."""
     resources = tree.get("resources") or {}
-    if tree.get("kind") not in PROGRAMS or not names_no_ray() or not isinstance(resources, Mapping):
+    if not isinstance(resources, Mapping):
         return False
-    there = os.environ.get("CUDA_VISIBLE_DEVICES") != "" and any(DEVICES.glob("nvidia[0-9]*"))
-    hides = there and not resources.get("gpus_per_worker")
-    needs_ray = any(resources.get(name) for name in ("answer_workers", "accelerator_type", "label_selector"))
-    return resources.get("workers", 1) == 1 and not needs_ray and not hides
+    has_gpus = os.environ.get("CUDA_VISIBLE_DEVICES") != "" and any(DEVICES.glob("nvidia[0-9]*"))
+    hides_gpus = has_gpus and not resources.get("gpus_per_worker")
+    ray_fields = ("rollout_workers", "answer_workers", "accelerator_type", "label_selector")
+    needs_ray = any(resources.get(name) for name in ray_fields)
+    return _is_local(tree.get("kind"), resources.get("workers", 1), needs_ray) and not hides_gpus
+
+
+def _is_local(kind: Any, num_workers: Any, needs_ray: Any) -> bool:
+    """Any RAY_ADDRESS asks for Ray, `local` included."""
+    has_launcher = any(kind == name and row.load_local_launcher for name, row in JOB_KINDS.items())
+    return has_launcher and num_workers == 1 and not needs_ray and not os.environ.get("RAY_ADDRESS")

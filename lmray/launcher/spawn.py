@@ -5,6 +5,7 @@ It is given a function and its arguments, and where this process finds modules; 
 
 from __future__ import annotations
 
+import logging
 import os
 import pickle
 import subprocess
@@ -13,12 +14,13 @@ import threading
 import traceback
 from collections.abc import Callable, Mapping
 from copy import copy
+from dataclasses import replace
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
 from lmray.launcher.supervised import Child
-from lmray.launcher.supervisor import Ending, Outcome, outlasted
+from lmray.launcher.supervisor import Ending, Outcome, Said, outlasted
 
 BEGIN = (
     "import sys; from multiprocessing.connection import Connection; link = Connection(int(sys.argv[1])); "
@@ -36,31 +38,39 @@ def in_new_process(function: Callable[..., Any], *arguments: Any, **environment:
 
 
 def in_named_process(name: str, function: Callable[..., Any], *arguments: Any, **environment: str) -> Any:
-    """The same, from any thread, with `name` before every line that it and its children print, on stderr here."""
+    """Like `call_in_subprocess`, from any thread; logs its messages and its output with `name` before each line."""
 
-    def say(text: str) -> None:
-        """Whole lines at once: several processes speak."""
-        sys.stderr.write("".join(f"{name}: {line}\n" for line in text.splitlines()))
-        sys.stderr.flush()
+    def log(line: Said) -> None:
+        replace(line, text="\n".join(f"{name}: {text}" for text in line.text.splitlines() or [""])).log()
 
-    return in_logged_process(say, function, *arguments, **environment)
+    return _call_capturing_output(log, function, arguments, environment)
 
 
 def in_logged_process(
     say: Callable[[str], None], function: Callable[..., Any], *arguments: Any, **environment: str
 ) -> Any:
-    """The same, with every line that it and its children print passed to `say`."""
+    """Like `call_in_subprocess`, from any thread; passes its messages and its output to the callback as plain text."""
+
+    def log(line: Said) -> None:
+        say("warning: " * (line.level == logging.WARNING) + line.text)
+
+    return _call_capturing_output(log, function, arguments, environment)
+
+
+def _call_capturing_output(
+    log: Callable[[Said], None], function: Callable[..., Any], arguments: tuple, environment: Mapping[str, str]
+) -> Any:
     read, write = os.pipe()
 
     def listen() -> None:
         with open(read, encoding="utf-8", errors="replace") as lines:
             for line in lines:
-                say(line)
+                log(Said(line))
 
     listener = threading.Thread(target=listen, name="lmray-output", daemon=True)
     listener.start()
     try:
-        return _outcome(outlasted(_starting(environment, write), sys.path, (function, arguments), say=say))
+        return _outcome(outlasted(_starting(environment, write), sys.path, (function, arguments), log=log))
     finally:
         os.close(write)
         listener.join(LAST_WORDS_S)
@@ -78,7 +88,8 @@ def _starting(environment: Mapping[str, str], output: int | None = None) -> Star
     return start
 
 
-def _outcome(ending: Ending) -> Any:
+def _outcome(ending: Ending | None) -> Any:
+    assert ending is not None
     if ending.outcome is None:
         raise KeyboardInterrupt if ending.num_signals else ending.error()
     if ending.outcome.error is not None:
@@ -88,7 +99,7 @@ def _outcome(ending: Ending) -> Any:
 
 def main(link: Connection, parent: str, attempt: str, scratch: str) -> None:
     """What the new process does."""
-    child = Child(link, parent=int(parent), attempt=int(attempt), scratch=Path(scratch), talks=True)
+    child = Child(link, parent=int(parent), attempt=int(attempt), scratch=Path(scratch), forwards_logs=True)
     try:
         function, arguments = link.recv()
         child.imported()

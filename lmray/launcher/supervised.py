@@ -7,20 +7,23 @@ from __future__ import annotations
 
 import ctypes
 import gc
+import logging
 import os
 import signal
 import threading
-from collections.abc import Callable
+from collections.abc import Iterator
+from contextlib import contextmanager
 from multiprocessing.connection import Connection
 from pathlib import Path
 from types import FrameType
-from typing import ClassVar, TypeVar
+from typing import ClassVar
 
-from lmray.errors import CheckpointError, LmrayError
+from lmray.errors import LmrayError
+from lmray.launcher.failures import is_retryable
 from lmray.launcher.supervisor import AGAIN, Began, Outcome, Said
-from lmray.storage.retry import say_on_stderr
+from lmray.logs import ROOT, get_logger
 
-T = TypeVar("T")
+logger = get_logger(__name__)
 _PR_SET_PDEATHSIG = 1
 """Its number in Linux's prctl.h."""
 
@@ -31,8 +34,8 @@ class Child:
     own: ClassVar[Child | None] = None
     """None in a process that is no such child."""
 
-    def __init__(self, link: Connection, *, parent: int, attempt: int, scratch: Path, talks: bool):
-        self.attempt, self.scratch, self._link, self._talks = attempt, scratch, link, talks
+    def __init__(self, link: Connection, *, parent: int, attempt: int, scratch: Path, forwards_logs: bool):
+        self.attempt, self.scratch, self._link = attempt, scratch, link
         self._lock = threading.Lock()
         self.asked = False
         """Whether it was asked to stop."""
@@ -44,6 +47,20 @@ class Child:
         self._hears()
         gc.disable()  # looking for cycles among what is imported takes a quarter of that time, and finds none
         Child.own = self
+        if forwards_logs:
+            root = logging.getLogger(ROOT)
+            root.handlers, root.propagate = [_ForwardingHandler()], False
+
+    @classmethod
+    def get(cls) -> Child:
+        """The instance of this process, which must be supervised."""
+        assert cls.own is not None
+        return cls.own
+
+    @classmethod
+    def is_restarted(cls) -> bool:
+        """Whether this process replaces one that failed."""
+        return cls.own is not None and cls.own.attempt > 0
 
     def imported(self) -> None:
         """What is heavy is there: cycles are looked for from here on, and not among that."""
@@ -69,30 +86,29 @@ class Child:
             signal.signal(number, signal.SIG_IGN)
         self.tell(outcome)
 
-    def say(self, text: str) -> None:
-        """One line for people, who may read elsewhere than at this process's stderr."""
-        if self._talks:
-            self.tell(Said(text))
-        else:
-            say_on_stderr(text)
-
     def tell(self, word: Began | Said | Outcome) -> None:
         """Says `word` to the parent, from any thread."""
         with self._lock:
             self._link.send(word)
 
-    def attempted(self, began: Began, work: Callable[[], T]) -> T:
-        """What `work` gives. Where it fails and another attempt may succeed, or this process dies, its parent starts
-        another, which is to go on."""
-        self._hears()  # whoever set other handlers meanwhile
-        self.tell(began)
+    @contextmanager
+    def restart_on_error(self, started: Began) -> Iterator[None]:
+        """Has the supervisor restart this process if it dies in the block, or the block raises a retryable error."""
+        self._hears()  # a library may have replaced them
+        self.tell(started)
         try:
-            return work()
+            yield
         except Exception as error:
-            # Wrong input stays wrong, a diverged run diverges again, and a store was waited for long enough.
-            lasting = isinstance(error, CheckpointError) or (isinstance(error, LmrayError) and error.final)
-            if lasting or self.asked or self.attempt >= began.max_failures:
+            if not is_retryable(error) or self.asked or self.attempt >= started.max_failures:
                 raise
-            found = str(error) if isinstance(error, LmrayError) else f"{type(error).__name__}: {error}"
-        self.say(f"warning: {found}\nanother goes on from what is saved")
-        raise SystemExit(AGAIN)
+            text = str(error) if isinstance(error, LmrayError) else f"{type(error).__name__}: {error}"
+            logger.warning(f"{text}\nanother goes on from what is saved")
+            raise SystemExit(AGAIN) from None
+
+
+class _ForwardingHandler(logging.Handler):
+    def emit(self, record: logging.LogRecord) -> None:
+        try:
+            Child.get().tell(Said(self.format(record), record.levelno, record.name))
+        except Exception:
+            self.handleError(record)

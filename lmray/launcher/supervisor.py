@@ -5,10 +5,10 @@ Brings in nothing heavy: a parent that does no more than this is there at once a
 
 from __future__ import annotations
 
+import logging
 import os
 import shutil
 import signal
-import sys
 import tempfile
 import threading
 from collections.abc import Callable, Iterator
@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from lmray.errors import LmrayError, RemoteError
+from lmray.logs import get_logger
 from lmray.train.watchdog import hang_error
 
 AGAIN = 75
@@ -59,6 +60,11 @@ class Said:
     """A line for people, who read at the parent."""
 
     text: str
+    level: int = logging.INFO
+    logger_name: str = __name__
+
+    def log(self) -> None:
+        get_logger(self.logger_name).log(self.level, self.text.rstrip("\n"))
 
 
 @dataclass(frozen=True)
@@ -105,59 +111,60 @@ class Ending:
 
 
 def outlasted(
-    start: Callable[[int, Connection, Path], Process], *given: Any, say: Callable[[str], None] | None = None
-) -> Ending:
-    """How the child ended that `start` makes of the number of the attempt, its end of a connection, and an empty folder
-    of its own; it is `given` what it waits for there. One that dies in the midst of its work is followed by another, as
-    often as it said.
-
-    The first SIGINT or SIGTERM asks the child to stop, the second ends it at once. `say`: what lines for people go to,
-    stderr by default."""
-    failures, say = 0, say or _say
+    start: Callable[[int, Connection, Path], Process | None], *inputs: Any, log: Callable[[Said], None] = Said.log
+) -> Ending | None:
+    """Starts a child with `start(attempt, connection, scratch)`, sends it `inputs`, and restarts it while it dies after
+    `Started`. The first SIGINT or SIGTERM asks it to stop, the second kills it. `start` may fork: in the forked child
+    it returns None, and so does this function."""
+    failures, pid = 0, os.getpid()
     with signals_given() as signals:
         for attempt in count():
             scratch = Path(tempfile.mkdtemp(prefix="lmray-"))
             here, there = Pipe()
             try:
-                child = start(attempt, there, scratch)
+                if (child := start(attempt, there, scratch)) is None:
+                    return None
                 there.close()
                 with suppress(OSError):  # it has ended already
-                    for one in given:
+                    for one in inputs:
                         here.send(one)
-                ending = _followed(child, here, signals, say)
+                ending = _followed(child, here, signals, log)
             finally:
                 here.close()
-                shutil.rmtree(scratch, ignore_errors=True)
+                if os.getpid() == pid:
+                    shutil.rmtree(scratch, ignore_errors=True)
             failures = 1 if ending.gets_on else failures + 1
             if not ending.died or signals or ending.began is None or failures > ending.began.max_failures:
                 return ending
             if ending.code != AGAIN:  # which it has given a reason for
-                say(f"warning: the run's process ended by {ending.by}; another goes on from what is saved")
+                log(
+                    Said(f"the run's process ended by {ending.by}; another goes on from what is saved", logging.WARNING)
+                )
     raise AssertionError("unreachable")
 
 
-def _followed(child: Process, link: Connection, signals: list[int], say: Callable[[str], None]) -> Ending:
-    """Hears what `child` says, and passes on what this process is told, until it ends."""
+def _followed(child: Process, link: Connection, signals: list[int], log: Callable[[Said], None]) -> Ending:
+    """Hears what `child` logs, and passes on what this process is told, until it ends."""
     ending, passed, silent = Ending(), 0, threading.Event()
     while (code := child.poll()) is None:
         if len(signals) > passed:
             passed = len(signals)
-            while _heard(link, ending, 0, say):  # what it said before
+            while _heard(link, ending, 0, log):  # what it said before
                 pass
             if passed == 1 and ending.began is not None and ending.began.saves:
-                say(STOPPING)
+                log(Said(STOPPING))
             if passed > 1 or ending.began is None or not ending.began.is_told:
                 with suppress(ProcessLookupError):
                     os.kill(child.pid, signal.SIGTERM if passed == 1 else signal.SIGKILL)
-        if not _heard(link, ending, LOOK_S, say):
+        if not _heard(link, ending, LOOK_S, log):
             silent.wait(LOOK_S / 10)  # it is about to end
-    while _heard(link, ending, 0, say):
+    while _heard(link, ending, 0, log):
         pass
     ending.code, ending.num_signals = code, len(signals)
     return ending
 
 
-def _heard(link: Connection, ending: Ending, wait_s: float, say: Callable[[str], None]) -> bool:
+def _heard(link: Connection, ending: Ending, wait_s: float, log: Callable[[Said], None]) -> bool:
     """Waits for the child's next word; False where there are no more."""
     try:
         if not link.poll(wait_s):
@@ -168,7 +175,7 @@ def _heard(link: Connection, ending: Ending, wait_s: float, say: Callable[[str],
     if isinstance(word, Began):
         ending.gets_on, ending.began = ending.began is not None, word
     elif isinstance(word, Said):
-        say(word.text)
+        log(word)
     else:
         ending.outcome = word
     return True
@@ -198,7 +205,3 @@ def signals_given() -> Iterator[list[int]]:
         if os.getpid() == here:  # else it is a fork, which has handlers of its own
             for number, handler in before.items():
                 signal.signal(number, handler)
-
-
-def _say(text: str) -> None:
-    print(text, file=sys.stderr, flush=True)

@@ -23,12 +23,12 @@ import psutil
 import ray
 from ray.exceptions import AuthenticationError
 
-import lmray
 from lmray.errors import CapacityError, ConfigError, RemoteError
 from lmray.job import Resources
 from lmray.on_ray import private
 from lmray.on_ray.autoscaler import read_autoscaler
 from lmray.on_ray.cluster_state import to_machine
+from lmray.on_ray.environment import package_environment, user_token
 from lmray.on_ray.gpus import HIDES
 from lmray.on_ray.metrics import told
 from lmray.resources.capacity import check_room, room_for
@@ -281,21 +281,6 @@ def way_here() -> dict[str, str]:
     return found | {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": user_token() or _TOKEN}
 
 
-def user_token() -> str | None:
-    """The token this user has for Ray clusters: `$RAY_AUTH_TOKEN`, the file `$RAY_AUTH_TOKEN_PATH` names, else
-    `~/.ray/auth_token`. Raises ConfigError for a file that is named and cannot be read."""
-    if token := os.environ.get("RAY_AUTH_TOKEN"):
-        return token
-    named = os.environ.get("RAY_AUTH_TOKEN_PATH")
-    path = Path(named) if named else Path.home() / ".ray" / "auth_token"
-    try:
-        return path.read_text(encoding="utf-8").strip() or None
-    except OSError as error:
-        if not named:
-            return None
-        raise ConfigError(f"RAY_AUTH_TOKEN_PATH `{named}`", f"cannot be read: {error.strerror}") from None
-
-
 def _join(address: str, runtime_env: dict[str, Any] | None = None) -> None:
     where = f"RAY_ADDRESS `{address}`"
     if "://" in address:
@@ -315,11 +300,6 @@ def _join(address: str, runtime_env: dict[str, Any] | None = None) -> None:
     except (ConnectionError, RuntimeError) as error:
         hint = "start it with `ray start --head`, or unset RAY_ADDRESS to run here; " + TOKEN_HINT
         raise RemoteError(where, f"no cluster to connect to: {error}", hint=hint) from None
-
-
-def package_environment() -> dict[str, Any]:
-    """The part of a runtime environment that sends this package: the folder it was imported from."""
-    return {"py_modules": [str(Path(lmray.__file__).parent)], "excludes": ["__pycache__"]}
 
 
 def _probe(address: str, where: str) -> None:

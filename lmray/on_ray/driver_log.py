@@ -10,7 +10,7 @@ from contextlib import contextmanager, suppress
 
 from lmray.metrics.polling import looking
 from lmray.on_ray.private import pop_messages, put_message
-from lmray.storage.retry import say_on_stderr
+from lmray.storage.retry import log_line
 
 POLL_S = 1.0
 NAMESPACE = b"lmray"
@@ -22,7 +22,7 @@ def _prefix(run: str) -> str:
 
 def say_to_driver(run: str, text: str) -> None:
     """Says `text` of `run`: here, into the worker's log, and at the driver."""
-    say_on_stderr(text)
+    log_line(text)
     key = f"{_prefix(run)}{time.time():017.6f}-{secrets.token_hex(4)}"
     put_message(NAMESPACE, key, text)
 
@@ -39,7 +39,7 @@ def heard(run: str) -> Iterator[None]:
     def listen() -> None:
         with suppress(Exception):  # the cluster is gone; the fit itself says so
             for text in notices(run):
-                say_on_stderr(text)
+                log_line(text)
 
     # A cluster that is gone may keep the last look waiting.
     with looking(listen, every_s=POLL_S, name="lmray-notices", wait_s=10 * POLL_S):

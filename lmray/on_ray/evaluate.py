@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from contextlib import nullcontext
 from typing import Any
 
 import ray
@@ -12,9 +11,8 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from lmray.context import Result
 from lmray.errors import RemoteError
-from lmray.evaluate.program import prepare_evaluation
 from lmray.job import EvaluateJob
-from lmray.metrics.progress import follow
+from lmray.launcher.preamble import EvaluatePreamble, lock_run
 from lmray.on_ray.cluster import connected, read_cluster
 from lmray.on_ray.cluster_state import to_machine
 from lmray.on_ray.placement import to_options
@@ -23,7 +21,6 @@ from lmray.on_ray.workdir import in_folder
 from lmray.programs import in_this_process
 from lmray.runs.storage import run_home
 from lmray.scheduling.queue import Needs, to_needs
-from lmray.storage.files import check_writable
 
 POLL_S = 1.0
 STOP_TIMEOUT_S = 10.0
@@ -37,10 +34,8 @@ def evaluate(
 
     `progress`: show it on stderr. `reserves`: it takes its CPU cores away from others; without, it needs no room.
     `ended` says whether to give up, for threads, which no signal interrupts: the result is `stopped` then."""
-    prepare_evaluation(job)
-    home = run_home(job)
-    folder = home.folder
-    check_writable(folder)
+    storage = EvaluatePreamble(job).storage
+    folder = storage.folder
     if ended():
         return Result("stopped", run=str(folder))
     with connected(job):
@@ -53,7 +48,7 @@ def evaluate(
         own = to_needs(job.resources)
         options = to_options(own) if reserves else _place_unreserved(own)
         task: Any = ray.remote(**options, max_retries=job.resources.max_failures)(in_folder)
-        with home.only_writer(), home.followed(), follow(folder) if progress else nullcontext():
+        with lock_run(storage, progress=progress, remote=True):
             result = _outcome(task.remote(os.getcwd(), in_this_process, job), ended)
         return result.seen_in(folder) if result else Result("stopped", run=str(folder))
 

@@ -10,9 +10,8 @@ import json
 import logging
 import os
 import secrets
-import sys
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, closing
+from contextlib import closing, nullcontext
 from dataclasses import asdict
 from functools import partial
 from typing import Any
@@ -23,12 +22,12 @@ from ray.data import ActorPoolStrategy, DataContext
 from lmray import errors
 from lmray.context import Result
 from lmray.errors import LmrayError
-from lmray.generate.plan import GeneratePlan, check_begin, continued, make_plan, prepare_answers
-from lmray.generate.program import finished
+from lmray.generate.plan import GeneratePlan
 from lmray.generate.program import generate as generate_program
 from lmray.generate.shards import ShardRecord
 from lmray.generate.worker import Worker
 from lmray.job import GenerateJob
+from lmray.launcher.preamble import GeneratePreamble, lock_run
 from lmray.metrics.display import make_display
 from lmray.on_ray.cluster import connected
 from lmray.on_ray.placement import to_options
@@ -45,22 +44,20 @@ def generate(job: GenerateJob, *, progress: bool = True) -> Result:
     that are missing. Raises what planning raises before Ray is started or anything written.
 
     `progress`: show it on stderr."""
-    home, attempt = run_home(job), secrets.token_hex(8)
-    home.bring()
-    plan = continued(job, make_plan(job, prepare_answers(job)))
-    check_begin(job, plan)
-    if progress:
-        print("\n".join(plan.lines()), file=sys.stderr, flush=True)
-    if (done := finished(job, plan)) is not None:
-        return done
+    preamble = GeneratePreamble(job, logs_plan=progress)
+    if preamble.result is not None:
+        return preamble.result
+    storage, attempt = preamble.storage, secrets.token_hex(8)
     with connected(job):
-        with reserve_workers(job, home) as job:
+        with reserve_workers(job, storage) as job:
             pass  # the pool holds the nodes from here on
-        with ExitStack() as held:
-            display = held.enter_context(closing(make_display())) if progress else None
-            for one in (home.only_writer(), home.kept(Patience(), attempt=attempt), home.followed()):
-                held.enter_context(one)
-            return generate_program(job, plan, partial(_pool, attempt=attempt), display=display)
+        with (
+            closing(make_display()) if progress else nullcontext() as display,
+            lock_run(storage),
+            storage.kept(Patience(), attempt=attempt),
+            storage.followed(),
+        ):
+            return generate_program(job, preamble.plan, partial(_pool, attempt=attempt), display=display)
 
 
 def _pool(job: GenerateJob, plan: GeneratePlan, shards: Sequence[int], *, attempt: str) -> Iterator[ShardRecord]:

@@ -11,7 +11,6 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from importlib import import_module
 from pathlib import Path
 from typing import Any, ClassVar
 from weakref import WeakSet
@@ -21,6 +20,7 @@ from ray.util import metrics as ray_metrics
 
 from lmray.metrics.names import CLUSTER, TOLD
 from lmray.metrics.progress import Steps, steps_of
+from lmray.on_ray.jobs.submission import list_jobs
 
 LOOK_S, AGAIN_S = 10.0, 5.0
 """How often a driver looks for jobs that wait, and what is told is said again."""
@@ -155,7 +155,7 @@ class JobGauges:
 @contextmanager
 def told(job: Any) -> Iterator[None]:
     """Tells of the job that this process drives on a cluster, and of those that wait, for the length of the block."""
-    gauges, ends = JobGauges(lambda: import_module("lmray.on_ray.jobs.submission").list_jobs()), threading.Event()
+    gauges, ends = JobGauges(list_jobs), threading.Event()
 
     def look() -> None:
         while not ends.wait(LOOK_S):

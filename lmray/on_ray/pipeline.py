@@ -5,17 +5,15 @@ runs its job, on the cluster that RAY_ADDRESS names, else on this machine.
 from __future__ import annotations
 
 import os
-import sys
-import tempfile
 import threading
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
-from pathlib import Path
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from functools import partial
 from typing import Any
 
 import torch
 
-from lmray.context import LocalContext, Result
+from lmray.context import Result
 from lmray.job import Job, PipelineJob
 from lmray.launcher.resources import cores_here
 from lmray.launcher.run import run
@@ -25,9 +23,10 @@ from lmray.pipeline.capacity import Share, fits, share_of
 from lmray.pipeline.graph import graph_lines
 from lmray.pipeline.program import Surroundings
 from lmray.pipeline.program import pipeline as pipeline_program
+from lmray.programs import placed_here
 from lmray.runs.storage import run_home
 from lmray.storage.files import check_writable
-from lmray.storage.retry import Patience
+from lmray.storage.retry import Patience, log_line
 
 
 def pipeline(job: PipelineJob, *, progress: bool = True) -> Result:
@@ -35,21 +34,19 @@ def pipeline(job: PipelineJob, *, progress: bool = True) -> Result:
     that run to save and end, the second ends them at once.
 
     `progress`: show it on stderr, what steps say with their names before it."""
-    home, say = run_home(job), _say if progress else _say_nothing
-    home.bring()
-    check_writable(home.folder)
-    if progress:
-        say("\n".join(graph_lines(job)))
-    patience = Patience(say=say)
-    with ExitStack() as stack:
-        stack.enter_context(home.only_writer())
-        signals = stack.enter_context(signals_given())
-        stack.enter_context(home.kept(patience))
-        how: dict[str, Any] = {"home": home, "patience": patience, "stop": lambda: bool(signals)}
-        how["scratch"] = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="lmray-")))
-        context = LocalContext(home.folder, **how)
+    storage, log = run_home(job), log_line if progress else lambda text: None
+    storage.bring()
+    check_writable(storage.folder)
+    log("\n".join(graph_lines(job)))
+    with (
+        storage.only_writer(),
+        signals_given() as signals,
+        placed_here(job, stop=lambda: bool(signals), retry=Patience(say=log)) as context,
+    ):
         machine = None if _on_cluster() else _Machine()
-        return pipeline_program(job, context, _surroundings(machine, say, progress))
+        run_step = partial(_run_step, machine=machine, progress=progress)
+        can_start = machine.fits if machine else lambda job, running: True
+        return pipeline_program(job, context, Surroundings(run_step, in_named_process, can_start, log))
 
 
 def _on_cluster() -> bool:
@@ -57,24 +54,10 @@ def _on_cluster() -> bool:
     return os.environ.get("RAY_ADDRESS", "") not in ("", "local")
 
 
-def _surroundings(machine: _Machine | None, say: Callable[[str], None], progress: bool) -> Surroundings:
-    def run_step(job: Job, /, *, anew: bool = False) -> Result:
-        name = job.name.rpartition(".")[2]
-        if machine is None:
-            return in_named_process(name, _run, job, progress, anew)
-        with machine.gpus_for(job) as variables:
-            return in_named_process(name, _run, job, progress, anew, **variables)
-
-    return Surroundings(run_step, in_named_process, machine.fits if machine else _fits_always, say)
-
-
-def _run(job: Job, progress: bool, anew: bool) -> Result:
-    """In a step's process."""
-    return run(job, progress=progress, anew=anew)
-
-
-def _fits_always(job: Job | None, running: Sequence[Job | None]) -> bool:
-    return True
+def _run_step(job: Job, /, *, machine: _Machine | None, progress: bool, anew: bool = False) -> Result:
+    with machine.gpus_for(job) if machine else nullcontext({}) as variables:
+        launch = partial(run, progress=progress, restart=anew)
+        return in_named_process(job.name.rpartition(".")[2], launch, job, **variables)
 
 
 class _Machine:
@@ -103,11 +86,3 @@ class _Machine:
         finally:
             with self._lock:
                 self._free += own
-
-
-def _say(text: str) -> None:
-    print(text, file=sys.stderr, flush=True)
-
-
-def _say_nothing(text: str) -> None:
-    pass

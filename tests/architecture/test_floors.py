@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import re
 from collections.abc import Iterator
+from graphlib import TopologicalSorter
 
 from tests.architecture.source import (
     ROOT,
@@ -34,6 +35,22 @@ def test_the_floors_stand_in_the_order_of_the_design():
     assert found == sorted(found)
     assert heights["train"] == heights["serve"] == heights["generate"]
     assert heights["testing"] == heights["on_ray"]
+
+
+def test_import_module_hides_no_cycle():
+    """import-linter sees import statements only. The exceptions are those of its contracts."""
+    graph: dict[str, set[str]] = {}
+    for path in python_files("lmray"):
+        names = graph[name_of(path).removesuffix(".py").removesuffix("/__init__").replace("/", ".")] = set()
+        for node in nodes_of(tree_of(path)):
+            if isinstance(node, ast.ImportFrom):
+                names |= {f"{node.module}.{alias.name}" for alias in node.names}
+            if isinstance(node, ast.Call) and "import_module" in ast.unparse(node.func):
+                names |= {str(arg.value) for arg in node.args if isinstance(arg, ast.Constant)}
+    graph = {module: {n if n in graph else n.rpartition(".")[0] for n in names} for module, names in graph.items()}
+    graph["lmray"] = set()
+    graph["lmray.launcher.kinds"] = {name for name in graph["lmray.launcher.kinds"] if "on_ray" not in name}
+    TopologicalSorter(graph).prepare()
 
 
 def imports_ray(tree: ast.Module) -> Iterator[str]:

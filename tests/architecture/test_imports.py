@@ -54,6 +54,11 @@ def test_the_types_of_jobs_import_nothing_heavy():
     assert sorted(modules_after("import lmray.job") & HEAVY) == []
 
 
+def test_modules_loaded_before_the_fork_are_light():
+    found = modules_after("import lmray.launcher.select, lmray.launcher.fork, lmray.on_ray.jobs.supervisor")
+    assert sorted(found & {*HEAVY, "pydantic"}) == []
+
+
 def test_the_help_of_the_command_line_brings_in_neither_torch_nor_ray():
     code = (
         "import sys, contextlib, io; sys.argv = ['lmray', '--help']\n"
@@ -155,6 +160,9 @@ def test_imports_inside_functions_are_for_the_command_line_and_optional_extras()
         return bool(optional & {one.replace("-", "_") for one in (top, *providers().get(top, []))})
 
     exempt = ("lmray/cli/", "lmray/on_ray/private.py")  # there, a name that Ray drops breaks one feature only
+    # These choose what a process loads: one kind of job, or in a queued job's supervisor nothing heavy.
+    exempt += ("lmray/launcher/kinds.py", "lmray/launcher/preamble.py", "lmray/programs.py")
+    exempt += ("lmray/on_ray/jobs/enqueue.py",)
     files = [path for path in python_files("lmray", "jobs") if not name_of(path).startswith(exempt)]
     lazy = {f"{name_of(path)}:{line}": name for path in files for line, name in lazy_imports(tree_of(path))}
     assert any(is_optional(name) for name in lazy.values())

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from lmray.on_ray.jobs.metadata import tell_needs
+from lmray.on_ray.jobs.enqueue import publish_request
 from lmray.scheduling.queue import Needs, read_needs
 
 
@@ -24,11 +24,11 @@ class Records:
 
 def test_the_record_says_what_the_job_needs_and_keeps_the_rest():
     records = Records()
-    needs = tell_needs(records, "x", "configs/train/demo.yaml", ("resources.cpus_per_worker=2",))
+    needs = publish_request(records, "x", "configs/train/demo.yaml", ("resources.cpus_per_worker=2",))
     (record,) = records.kept.values()
     assert needs == Needs(1, 1, 2) == read_needs(record["metadata"]) and record["status"] == "RUNNING"
     assert record["metadata"].items() >= {"by": "me", "lmray.kind": "train", "lmray.name": "function-calls"}.items()
 
 
 def test_a_file_that_is_wrong_is_told_of_by_its_driver(tmp_path):
-    assert tell_needs(Records(), "x", str(tmp_path / "none.yaml"), ()) == Needs()
+    assert publish_request(Records(), "x", str(tmp_path / "none.yaml"), ()) == Needs()

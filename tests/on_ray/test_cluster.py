@@ -15,7 +15,8 @@ from lmray.errors import CapacityError, ConfigError, DataError, RemoteError
 from lmray.job import Resources
 from lmray.launcher.failures import error_inside, reason, unwrapped
 from lmray.on_ray import cluster
-from lmray.on_ray.cluster import ClusterResources, Node, check_resources, cluster_resources, connected, user_token
+from lmray.on_ray.cluster import ClusterResources, Node, check_resources, cluster_resources, connected
+from lmray.on_ray.environment import user_token
 from tests.homes import BOOTSTRAP, make_home
 from tests.on_ray.local import BESIDE_OTHER_TESTS
 

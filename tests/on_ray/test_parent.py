@@ -24,52 +24,57 @@ ONE, TWO = Needs(1, 1, 1), Needs(1, 1, 2)
 CLUSTER = Cluster((Machine(2),))
 
 
-def waited(own, *looks):
-    """What it says and how long it pauses until its turn; each look gives the needs before it, with another cluster or
-    without, or raises."""
-    said, pauses, found = [], [], iter(looks)
+@pytest.fixture
+def wait(caplog):
+    """Waits in the queue; returns the messages and the pauses. A poll gives the requests ahead, or raises."""
 
-    def look():
-        answer = next(found)
-        if isinstance(answer, Exception):
-            raise answer
-        return answer if isinstance(answer, tuple) else (answer, CLUSTER)
+    def run(request, *polls):
+        pauses, remaining = [], iter(polls)
+        caplog.clear()
 
-    await_turn(Line(own, look), say=said.append, sleep=pauses.append)
-    assert next(found, None) is None, "it looks no more than it has to"
-    return said, pauses
+        def poll():
+            reply = next(remaining)
+            if isinstance(reply, Exception):
+                raise reply
+            return reply if isinstance(reply, tuple) else (reply, CLUSTER)
+
+        await_turn(Line(request, poll), sleep=pauses.append)
+        assert next(remaining, None) is None, "no more polls than needed"
+        return list(caplog.messages), pauses
+
+    return run
 
 
-def test_it_says_what_it_waits_for_when_that_changes():
-    said, pauses = waited(ONE, [TWO, ONE, ONE], [TWO, ONE], [TWO, ONE], [ONE])
+def test_it_says_what_it_waits_for_when_that_changes(wait):
+    said, pauses = wait(ONE, [TWO, ONE, ONE], [TWO, ONE], [TWO, ONE], [ONE])
     assert said == ["waits for 1 CPU; 2 before it", "waits for 1 CPU; 1 before it", "its turn has come"]
     assert pauses == [3.0, 2.0, 2.0], "who is next looks most often"
-    assert waited(ONE, []) == ([], [])
+    assert wait(ONE, []) == ([], [])
 
 
-def test_a_cluster_that_does_not_answer_is_asked_again():
-    said, pauses = waited(ONE, ConnectionRefusedError("refused"), KeyError("data"), [])
+def test_a_cluster_that_does_not_answer_is_asked_again(wait):
+    said, pauses = wait(ONE, ConnectionRefusedError("refused"), KeyError("data"), [])
     assert "waits for the cluster to say what runs: refused" in said and pauses == [LONGEST_PAUSE_S] * 2
 
 
-def test_what_can_never_run_is_refused_with_the_numbers():
+def test_what_can_never_run_is_refused_with_the_numbers(wait):
     with pytest.raises(CapacityError, match="2 workers with 2 CPUs each can never run there") as caught:
-        waited(Needs(2, 2, 2), [TWO])
+        wait(Needs(2, 2, 2), [TWO])
     assert "1 machine(s), the largest: 1 with 2 CPUs" in str(caught.value)
 
 
-def test_a_job_leaves_the_queue_before_the_autoscaler_has_added_its_nodes():
+def test_a_job_leaves_the_queue_before_the_autoscaler_has_added_its_nodes(wait):
     head = (Machine(0),)
     for cluster in (Cluster(head, ((Machine(2), 4),), grows=True), Cluster(head, grows=True)):
-        assert waited(TWO, ([], cluster)) == ([], [])
+        assert wait(TWO, ([], cluster)) == ([], [])
 
 
-def test_a_machine_that_is_gone_for_a_while_is_waited_for():
+def test_a_machine_that_is_gone_for_a_while_is_waited_for(wait):
     gone = ([ONE], Cluster((Machine(1),)))
-    said, _ = waited(TWO, [ONE], gone, [])
+    said, _ = wait(TWO, [ONE], gone, [])
     assert said[1:] == ["waits for nodes for 1 worker with 2 CPUs each", "its turn has come"]
     with pytest.raises(CapacityError, match="no nodes came in 30 min 00 s for 1 worker with 2 CPUs"):
-        waited(TWO, [ONE], *[gone] * (int(NODE_TIMEOUT_S / LONGEST_PAUSE_S) + 1))
+        wait(TWO, [ONE], *[gone] * (int(NODE_TIMEOUT_S / LONGEST_PAUSE_S) + 1))
 
 
 def record(id, at_ms=0, status="RUNNING", needs=ONE, entrypoint="exec python -m lmray run job.yaml"):
@@ -139,7 +144,7 @@ def test_a_process_knows_the_submission_it_was_started_for(monkeypatch):
 
 DRIVEN = """
 import os, signal, sys, threading
-from lmray.on_ray import parent
+from lmray.on_ray.jobs import supervisor
 from lmray.errors import CapacityError, RemoteError
 from lmray.scheduling.queue import Cluster, Machine, Needs
 assert not {{"ray", "torch", "transformers", "pydantic"}} & set(sys.modules), "it is light"
@@ -150,19 +155,21 @@ def until(condition):
 
 def enrol(*given):
     {enrol}
-parent.in_new_process = enrol
-parent._look = lambda *_: ([], Cluster((Machine(2),)))
+supervisor.in_new_process = enrol
+supervisor._look = lambda *_: ([], Cluster((Machine(2),)))
+current = supervisor.Submission("x", {{"lmray.retries": "2"}})
 
-def work(attempt):
+def on_exit(info):
+    print(info.code, info.died, info.num_signals, supervisor.died(current, info) if info.died else "")
+    raise SystemExit
+
+with supervisor.supervise_driver(current, "job.yaml", (), on_exit=on_exit) as attempt:
     print(attempt, flush=True)
     {work}
-own = parent.Submission("x", {{"lmray.retries": "2"}})
-ending = parent.drive(own, work, "job.yaml", ())
-print(ending.code, ending.died, ending.num_signals, parent.died(own, ending) if ending.died else "")
 """
 
 
-def driven(work, enrol="return parent.Enrolled(Needs(1, 1, 1), 'http://there')"):
+def driven(work, enrol="return supervisor.Enrolled(Needs(1, 1, 1), 'http://there')"):
     """What a parent and its drivers print that do `work`."""
     code = DRIVEN.format(work=work, enrol=enrol)
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
@@ -206,5 +213,5 @@ def test_where_the_cluster_cannot_be_asked_it_begins_all_the_same():
 
 
 def test_what_does_not_fit_begins_no_driver():
-    out, errors = driven("pass", enrol="return parent.Enrolled(Needs(1, 1, 8), 'http://there')")
+    out, errors = driven("pass", enrol="return supervisor.Enrolled(Needs(1, 1, 8), 'http://there')")
     assert out == [] and "1 worker with 8 CPUs each can never run there" in errors

@@ -36,8 +36,8 @@ def release(tiny_model, tmp_path, store):
 
 
 def test_a_pipeline_runs_goes_on_and_starts_over(release, capsys):
-    first, again, anew = run(release), run(release), run(release, anew=True)
-    assert [one.status for one in (first, again, anew)] == ["succeeded", "already-done", "succeeded"]
+    results = [run(release), run(release), run(release, restart=True), run(release, anew=True)]
+    assert [result.status for result in results] == ["succeeded", "already-done", "succeeded", "succeeded"]
     assert "promote: starts" in capsys.readouterr().err
     assert run_folder(release).with_name("release.1").is_dir()
     assert run(release, progress=False).status == "already-done" and capsys.readouterr().err == ""

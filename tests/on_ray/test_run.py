@@ -12,6 +12,7 @@ import pytest
 
 from lmray.context import Result
 from lmray.errors import ConfigError, DataError, RemoteError
+from lmray.launcher.kinds import JOB_KINDS
 from lmray.launcher.run import run, sigterm_as_interrupt
 from lmray.on_ray.serve import driver
 
@@ -133,6 +134,14 @@ def test_a_service_that_does_not_start_fails(ray_cluster, monkeypatch):
     monkeypatch.setitem(sys.modules, "lmray.on_ray.serve.endpoint", SimpleNamespace(serve=serve))
     with pytest.raises(RemoteError, match="did not start"):
         run(SimpleNamespace(kind="serve", name="x"))
+
+
+@pytest.mark.parametrize("kind", JOB_KINDS)
+def test_every_launcher_of_the_table_loads(kind):
+    row = JOB_KINDS[kind]
+    assert callable(row.load_ray_launcher()) and (
+        row.load_local_launcher is None or callable(row.load_local_launcher())
+    )
 
 
 def test_signals_are_left_alone_outside_the_main_thread(ray_cluster, adapter):

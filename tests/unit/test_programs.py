@@ -11,14 +11,14 @@ import pytest
 
 from lmray.config import Document, decode, dump
 from lmray.errors import ConfigError
-from lmray.job import KINDS, EvaluateJob
-from lmray.programs import PROGRAMS, in_this_process, run
+from lmray.job import EvaluateJob
+from lmray.launcher.kinds import JOB_KINDS
+from lmray.programs import in_this_process, run
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import tiny_generate_job, tiny_job
 
 
 def test_a_kind_that_one_process_runs_has_an_adapter_for_one_worker_and_one_on_ray():
-    assert PROGRAMS.keys() <= KINDS.keys()
     code = "import sys; from lmray.programs import run; sys.exit('torch' in sys.modules or 'ray' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
@@ -44,7 +44,7 @@ def test_a_run_that_starts_anew_leaves_the_earlier_one_aside(tiny_model, tiny_da
     assert run_folder(job).with_name("tiny.1").is_dir()
 
 
-@pytest.mark.parametrize("kind", sorted(KINDS.keys() - PROGRAMS.keys()))
+@pytest.mark.parametrize("kind", [name for name, kind in JOB_KINDS.items() if kind.load_local_launcher is None])
 def test_a_kind_that_no_one_process_runs_says_so(kind):
-    with pytest.raises(ConfigError, match=f"kind `{kind}` is more than one process runs"):
+    with pytest.raises(ConfigError, match=f"`{kind}` job cannot run"):
         run(SimpleNamespace(kind=kind, name="x"), SimpleNamespace())  # type: ignore[arg-type]

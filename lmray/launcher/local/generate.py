@@ -1,17 +1,17 @@
-"""Answers prompts with one worker, without Ray: here where this is a child forked for it, else in a new process."""
+"""Single-worker batch inference without Ray: in this process if it was forked for the job, else in a spawned one."""
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator, Sequence
 from contextlib import closing, nullcontext
 
 from lmray.context import Result
-from lmray.generate.plan import GeneratePlan, check_begin, continued, make_plan, prepare_answers
-from lmray.generate.program import finished, in_this_process
+from lmray.generate.plan import GeneratePlan
 from lmray.generate.program import generate as generate_program
+from lmray.generate.program import in_this_process
 from lmray.generate.shards import ShardRecord
 from lmray.job import GenerateJob
+from lmray.launcher.preamble import GeneratePreamble, lock_run
 from lmray.launcher.resources import placed, without_gpus
 from lmray.launcher.spawn import in_new_process
 from lmray.launcher.supervised import Child
@@ -22,36 +22,26 @@ from lmray.storage.retry import Patience
 
 
 def generate(job: GenerateJob, *, progress: bool = True) -> Result:
-    """Answers the prompts of `job` on this machine; after an interrupt or a failure the same job goes on with the
-    shards that are missing. Raises what planning raises before anything is written.
-
-    `progress`: show it on stderr."""
-    home = run_home(job)
-    home.bring()
-    plan = continued(job, make_plan(job, prepare_answers(job)))
-    check_begin(job, plan)
-    if progress and not (Child.own and Child.own.attempt):
-        print("\n".join(plan.lines()), file=sys.stderr, flush=True)
-    if (done := finished(job, plan)) is not None:
-        return done
+    """Runs batch inference on this machine. An interrupted or failed job resumes with the missing shards."""
+    preamble = GeneratePreamble(job, logs_plan=progress and not Child.is_restarted())
+    if preamble.result is not None:
+        return preamble.result
     job = placed(job)
-    with home.only_writer():
+    with lock_run(preamble.storage):
         if Child.own is not None:
-            return _generate(job, plan, progress)
-        return in_new_process(_generate, job, plan, progress, **without_gpus(job.resources))
+            return _generate_supervised(job, preamble.plan, progress)
+        return in_new_process(_generate_supervised, job, preamble.plan, progress, **without_gpus(job.resources))
 
 
-def _generate(job: GenerateJob, plan: GeneratePlan, progress: bool) -> Result:
-    """Answers in this process, whose parent starts it again where it dies; the shards that are done stay."""
-    child, home = Child.own, run_home(job)
-    assert child is not None
-    began = Began(job.name, str(home.folder), job.resources.max_failures, saves=False)
+def _generate_supervised(job: GenerateJob, plan: GeneratePlan, progress: bool) -> Result:
+    child, storage = Child.get(), run_home(job)
+    started = Began(job.name, str(storage.folder), job.resources.max_failures, saves=False)
 
-    def answered(job: GenerateJob, plan: GeneratePlan, shards: Sequence[int]) -> Iterator[ShardRecord]:
+    def run_shards(job: GenerateJob, plan: GeneratePlan, shards: Sequence[int]) -> Iterator[ShardRecord]:
         for record in in_this_process(job, plan, shards):
-            child.tell(began)  # again: what failed before this shard was done does not count any more
+            child.tell(started)  # a finished shard resets the failure count
             yield record
 
-    child.tell(began)
-    with home.kept(Patience(say=child.say)), closing(make_display()) if progress else nullcontext() as display:
-        return generate_program(job, plan, answered, display=display)
+    child.tell(started)
+    with storage.kept(Patience()), closing(make_display()) if progress else nullcontext() as display:
+        return generate_program(job, plan, run_shards, display=display)

@@ -21,7 +21,7 @@ from ray.job_submission import JobSubmissionClient
 
 from lmray.errors import ConfigError, RemoteError
 from lmray.on_ray import private
-from lmray.on_ray.cluster import user_token
+from lmray.on_ray.environment import user_token
 
 DEFAULT_URL = "http://127.0.0.1:8265"
 CONNECT_TIMEOUT_S, ANSWER_TIMEOUT_S = 4.0, 30.0

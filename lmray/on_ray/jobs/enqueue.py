@@ -1,28 +1,50 @@
-"""A submission takes its place in the line: learns where the Jobs API is, and which machines may come.
+"""Joins the queue: finds the Jobs API and the autoscaler's node types, and publishes the job's resource request.
 
-Runs in a process that ends with that, for it brings in Ray; and no more than it needs, for twenty may run at once.
+Runs in a short-lived process because it loads Ray, and loads no more than it must: twenty may run at once.
 """
 
 from __future__ import annotations
 
 import os
 from collections.abc import Mapping
-from importlib import import_module
+from dataclasses import dataclass, field
+from typing import Any
 
-from lmray.errors import RemoteError
+from lmray.errors import ConfigError, RemoteError
 from lmray.on_ray import private
 from lmray.on_ray.autoscaler import read_autoscaler
-from lmray.on_ray.jobs.supervisor import Enrolled
-from lmray.scheduling.queue import read_needs
+from lmray.scheduling.queue import Cluster, Needs, needs, read_needs
+
+
+@dataclass(frozen=True)
+class Enrolled:
+    """The facts that a submission needs to wait in the queue."""
+
+    needs: Needs
+    url: str
+    """Address of the Jobs API, as seen from this node."""
+    headers: Mapping[str, str] = field(default_factory=dict, repr=False)
+    """HTTP headers with the cluster's token, if it requires one."""
+    autoscaler: Cluster = field(default_factory=lambda: Cluster(()))
 
 
 def enrol(id: str, metadata: Mapping[str, str], config: str, overrides: tuple[str, ...]) -> Enrolled:
-    """Raises RemoteError where the cluster has no Jobs API, and what Ray raises."""
+    """Raises RemoteError if the cluster has no Jobs API; Ray's own errors pass through."""
     gcs = private.connect_gcs(os.environ["RAY_ADDRESS"])
     if (address := private.read_dashboard_address(gcs)) is None:
-        raise RemoteError("the cluster", "names no Jobs API")
-    own = read_needs(metadata)
-    if own is None:
-        own = import_module("lmray.on_ray.jobs.metadata").tell_needs(gcs, id, config, overrides)
-    cluster = read_autoscaler(gcs)
-    return Enrolled(own, f"http://{address}", private.get_auth_headers(), cluster.grows, cluster.added)
+        raise RemoteError("the cluster", "has no Jobs API address")
+    request = read_needs(metadata) or publish_request(gcs, id, config, overrides)
+    return Enrolled(request, f"http://{address}", private.get_auth_headers(), read_autoscaler(gcs))
+
+
+def publish_request(gcs: Any, id: str, config: str, overrides: tuple[str, ...]) -> Needs:
+    """Adds the metadata that `lmray submit` sets to a plain `ray job submit`, from the job file `config`. An invalid
+    file requests nothing: its driver reports the error."""
+    from lmray.job import load
+
+    try:
+        job = load(config, *overrides)
+    except ConfigError:
+        return Needs()
+    private.update_job_metadata(gcs, id, {"lmray.kind": job.kind, "lmray.name": job.name, **needs(job).told()})
+    return needs(job)

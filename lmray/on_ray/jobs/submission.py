@@ -24,7 +24,7 @@ from lmray.config import dump
 from lmray.context import Result
 from lmray.errors import ConfigError, RemoteError, did_you_mean
 from lmray.job import Job
-from lmray.on_ray.cluster import package_environment
+from lmray.on_ray.environment import package_environment
 from lmray.on_ray.jobs.absolute_paths import portable
 from lmray.on_ray.jobs.admission import check_cluster
 from lmray.on_ray.jobs.client import connect, speaking, start_job
@@ -109,7 +109,9 @@ class Run:
             return self.client.stop_job(self.id)
 
 
-def submit(job: Job, *, address: str | None = None, anew: bool = False, retries: int = DEFAULT_RETRIES) -> Run:
+def submit(
+    job: Job, *, address: str | None = None, restart: bool = False, retries: int = DEFAULT_RETRIES, anew: bool = False
+) -> Run:
     """Starts `job` on the cluster at `address` once it is its turn, or gives the run of it that is still going. `anew`:
     it starts over, and what was run under its name before is set aside. `retries`: how often its driver starts again
     where it died without a word, as one that was killed.
@@ -134,7 +136,7 @@ def submit(job: Job, *, address: str | None = None, anew: bool = False, retries:
             with speaking(client.get_address()):
                 start_job(
                     client,
-                    entrypoint=ENTRYPOINT + " --anew" * anew,
+                    entrypoint=ENTRYPOINT + " --restart" * (restart or anew),
                     submission_id=run_id,
                     runtime_env=_runtime_env(folder),
                     metadata=_metadata(job, retries),

@@ -10,24 +10,27 @@ from __future__ import annotations
 import json
 import os
 import signal
-import sys
 import time
 import urllib.request
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
-from importlib import import_module
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 from lmray.errors import CapacityError, RemoteError
-from lmray.launcher.fork import in_fork, may_fork
+from lmray.launcher.fork import fork_supervised, may_fork
 from lmray.launcher.spawn import in_new_process
 from lmray.launcher.supervised import Child
 from lmray.launcher.supervisor import RAN_OUT, Began, Ending
+from lmray.logs import get_logger
 from lmray.on_ray.cluster_state import JOBS, NODES, before, machines
+from lmray.on_ray.jobs.enqueue import Enrolled, enrol
 from lmray.on_ray.private import JOB_CONFIG_VARIABLE
-from lmray.scheduling.queue import TURN, WAITS, Cluster, Machine, Needs, offered, refusal, turn
+from lmray.scheduling.queue import TURN, WAITS, Cluster, Needs, offered, refusal, turn
 from lmray.units import human_seconds
+
+logger = get_logger(__name__)
 
 RETRIES, DEFAULT_RETRIES = "lmray.retries", 3
 """In a submission's metadata: how often another driver follows one that died without a word."""
@@ -52,21 +55,6 @@ class Submission:
         return int(told) if told.isdecimal() else DEFAULT_RETRIES
 
 
-@dataclass(frozen=True)
-class Enrolled:
-    """What a submission has to know to wait for its turn."""
-
-    needs: Needs
-    url: str
-    """Of the Jobs API, as this machine reaches it."""
-    headers: Mapping[str, str] = field(default_factory=dict, repr=False)
-    """With the cluster's token, where it asks for one."""
-    grows: bool = False
-    """Whether an autoscaler may add machines."""
-    added: tuple[tuple[Machine, int], ...] = ()
-    """Which, where that is known."""
-
-
 def submission() -> Submission | None:
     """The one that this process was started for; None where it was not, and in a driver that has a parent already."""
     try:
@@ -77,29 +65,28 @@ def submission() -> Submission | None:
     return Submission(id, metadata) if id and Child.own is None and may_fork() else None
 
 
-def drive(own: Submission, work: Callable[[int], None], config: str, overrides: Sequence[str]) -> Ending:
-    """How the driver ended that does `work`, given the number of the attempt, once it is the turn of the job in file
-    `config`. Raises CapacityError for one that can never run there."""
+@contextmanager
+def supervise_driver(
+    own: Submission, config: str, overrides: Sequence[str], *, on_exit: Callable[[Ending], NoReturn]
+) -> Iterator[int]:
+    """Waits in the queue, then runs the block as the driver, with the attempt number: see `fork_supervised`. Raises
+    CapacityError if the job in the file `config` can never fit."""
     _stand_in_line(own, config, overrides)
     if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:  # as of what a shell runs in the background
         signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.signal(signal.SIGUSR1, _pass_on)
-
-    def driver(attempt: int) -> None:
+    with fork_supervised(on_exit) as child:
         signal.signal(signal.SIGUSR1, signal.SIG_DFL)
-        if Child.own is not None:
-            Child.own.tell(Began(own.id, "", own.retries, saves=False, is_told=True))
-        work(attempt)
-
-    return in_fork(driver)
+        child.tell(Began(own.id, "", own.retries, saves=False, is_told=True))
+        yield child.attempt
 
 
 def _stand_in_line(own: Submission, config: str, overrides: Sequence[str]) -> None:
     """Returns when the job may begin."""
     try:
-        enrolled = in_new_process(_enrol, own.id, own.metadata, config, tuple(overrides))
+        enrolled = in_new_process(enrol, own.id, own.metadata, config, tuple(overrides))
     except Exception as error:  # whatever Ray raises, which may be another one: it is no reason not to run
-        _say(f"warning: begins without waiting for its turn: {error}")
+        logger.warning(f"begins without waiting for its turn: {error}")
         return
     await_turn(Line(enrolled.needs, lambda: _look(own.id, enrolled)))
 
@@ -133,18 +120,16 @@ class Line:
         return str(waits), max(pause, (time.monotonic() - began) * SPARES)
 
 
-def await_turn(
-    line: Line, *, say: Callable[[str], None] | None = None, sleep: Callable[[float], None] = time.sleep
-) -> None:
+def await_turn(line: Line, *, sleep: Callable[[float], None] = time.sleep) -> None:
     """Returns once the job may begin; says what it waits for whenever that changes."""
-    told, say = "", say or _say
+    told = ""
     while (waits := line.waits()) is not None:
         if waits[0] != told:
             told = waits[0]
-            say(told)
+            logger.info(told)
         sleep(waits[1])
     if told:
-        say(TURN)
+        logger.info(TURN)
 
 
 def check_fits(own: Needs, cluster: Cluster) -> None:
@@ -171,17 +156,13 @@ def died(own: Submission, ending: Ending) -> RemoteError:
     return RemoteError(f"run {own.id}", f"its driver ended by {ending.by}, {own.retries + 1} time(s)", hint=hint)
 
 
-def _enrol(id: str, metadata: Mapping[str, str], config: str, overrides: tuple[str, ...]) -> Enrolled:
-    return import_module("lmray.on_ray.jobs.enqueue").enrol(id, metadata, config, overrides)
-
-
 def _look(id: str, enrolled: Enrolled) -> tuple[Sequence[Needs | None], Cluster]:
     def ask(path: str) -> Any:
         request = urllib.request.Request(enrolled.url + path, headers=dict(enrolled.headers))
         with _DIRECT.open(request, timeout=ANSWER_TIMEOUT_S) as answer:
             return json.load(answer)
 
-    cluster = Cluster(machines(ask(NODES)), enrolled.added, enrolled.grows)
+    cluster = replace(enrolled.autoscaler, machines=machines(ask(NODES)))
     return before(id, ask(JOBS), now_ms=time.time() * 1000), cluster
 
 
@@ -193,7 +174,3 @@ def _pass_on(number: int, frame: Any) -> None:
     """To the driver: at a SIGUSR1 an endpoint reads its job anew."""
     for pid in Path(f"/proc/self/task/{os.getpid()}/children").read_text(encoding="ascii").split():
         os.kill(int(pid), number)
-
-
-def _say(text: str) -> None:
-    print(text, file=sys.stderr, flush=True)

@@ -1,17 +1,15 @@
 """Runs the training program under Ray Train: plans in the driver, trains in a worker group that outlives failures.
 
-The run folder alone says where a run stands (see `lmray.on_ray.train.context`), so the same command goes on from the last
-committed checkpoint. Ctrl-C asks the workers to save and end; a second one ends them at once.
+The run folder alone says where a run stands (see `lmray.on_ray.train.context`), so the same command goes on from the
+last committed checkpoint. Ctrl-C asks the workers to save and end; a second one ends them at once.
 """
 
 from __future__ import annotations
 
 import os
-import sys
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, wait
-from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -25,10 +23,11 @@ from ray.util.placement_group import placement_group_table
 from lmray.context import Result
 from lmray.errors import CheckpointError, LmrayError, OutOfMemoryError, RemoteError
 from lmray.job import Resources, TrainJob
-from lmray.launcher.failures import error_inside
+from lmray.launcher.failures import error_inside, is_retryable
+from lmray.launcher.preamble import TrainPreamble, lock_run
 from lmray.launcher.supervisor import STOPPING
+from lmray.logs import get_logger
 from lmray.metrics.events import read_attempts
-from lmray.metrics.progress import follow
 from lmray.on_ray.cluster import connected, joins
 from lmray.on_ray.driver_log import heard
 from lmray.on_ray.placement import count_workers, free_bundles, to_bundle
@@ -40,17 +39,15 @@ from lmray.on_ray.train.out_of_memory import EndsOutOfMemory, with_new_workers
 from lmray.on_ray.train.rendezvous import Rendezvous
 from lmray.on_ray.train.rollout_workers import Asks, answer_workers
 from lmray.on_ray.workdir import in_folder
-from lmray.programs import run
 from lmray.resources.cuda import device_for
 from lmray.runs.storage import Home, run_home
 from lmray.scheduling.queue import Needs, to_needs
-from lmray.storage.files import check_writable
 from lmray.train.group import join_process_group
-from lmray.train.planning.identity import begun
-from lmray.train.planning.plan import TrainPlan, make_plan
-from lmray.train.planning.prepare import prepare_training
-from lmray.train.program import finished
+from lmray.train.planning.plan import TrainPlan
+from lmray.train.program import train as train_program
 from lmray.train.watchdog import hang_error
+
+logger = get_logger(__name__)
 
 RAY_FOLDER = "ray-train"
 """In the run folder: what Ray Train writes for itself."""
@@ -64,27 +61,23 @@ def train(job: TrainJob, *, progress: bool = True, place: str | None = None, unt
     before anything is written, and before a Ray of this machine's own is started; CapacityError for resources that are
     not there, and what a worker raised once its failures exceed `resources.max_failures`. `place`: of its run folder in
     its store, where that is not its own; `until`: an optimizer step after which it stops."""
-    home = run_home(job, place)
-    home.bring()
-    folder, ready = home.folder, prepare_training(job)
-    before = begun(job, ready, folder)
-    if (done := finished(folder)) is not None:
-        return done
-    check_writable(folder)
-    plan = None if joins() else make_plan(job, ready, before=before)
+    preamble = TrainPreamble(job, place)
+    if preamble.result is not None:
+        return preamble.result
+    home, plan = preamble.storage, None if joins() else preamble.make_plan(job)
     with connected(job):
         with reserve_workers(job, home) as job:
             if plan is None:
                 machines = cluster_machines(on_gpu=job.resources.gpus_per_worker > 0, resources=job.resources)
-                plan = make_plan(job, ready, machines=machines, before=before)
+                plan = preamble.make_plan(job, machines)
             _say_room(job.resources)
         if progress:
-            print("\n".join(plan.head()), file=sys.stderr, flush=True)
-        with home.only_writer(), heard(home.place), home.followed(), follow(folder) if progress else nullcontext():
+            logger.info("\n".join(plan.head()))
+        with lock_run(home, progress=progress, remote=True), heard(home.place):
             if place is None:  # else the request is its sweep's
                 home.forget_stop()
             with answer_workers(job, plan) as names, report_waiting(_to_train_needs(job.resources)):
-                return _fit(job, _work(job, plan, place, until=until, names=names), home).seen_in(folder)
+                return _fit(job, _work(job, plan, place, until=until, names=names), home).seen_in(home.folder)
 
 
 def _to_train_needs(resources: Resources) -> Needs:
@@ -97,7 +90,7 @@ def _say_room(resources: Resources) -> None:
     room = count_workers(to_needs(resources)) - resources.answer_workers
     if resources.workers.elastic and room < resources.workers.max:
         text = f"note: {resources.workers} workers, room for {resources.workers.within(room)} now"
-        print(f"{text}; the run grows as nodes come or are freed", file=sys.stderr, flush=True)
+        logger.info(f"{text}; the run grows as nodes come or are freed")
 
 
 def _trainer(job: TrainJob, work: Work, folder: Path) -> Any:
@@ -157,17 +150,13 @@ def _worker(
     context.answering = Asks(names) if names else None
     try:
         context.open()
-        return run(job, context, plan=plan, until=until)
+        return train_program(job, context, plan=plan, until=until)
     except BaseException as error:
         ended = error
-        if not isinstance(error, LmrayError):
+        # OOM is raised to end the other workers, which wait for this one in a collective.
+        if not isinstance(error, LmrayError) or isinstance(error, OutOfMemoryError) or is_retryable(error):
             raise
-        alone = isinstance(error, OutOfMemoryError)  # the other workers wait for this one
-        if alone or (not error.final and not isinstance(error, CheckpointError)):
-            raise
-        # Wrong input stays wrong, a diverged run diverges again, and a store was waited for long enough: handed back
-        # instead of raised, so that it is not tried again.
-        return error
+        return error  # Ray Train would retry if it were raised
     finally:
         context.close(ended)
 
@@ -188,7 +177,7 @@ def _fit(job: TrainJob, work: Work, home: Home) -> Result:
         threading.Thread(target=fit, name="lmray-fit", daemon=True).start()
         _wait(future)
     except KeyboardInterrupt:
-        print(STOPPING, file=sys.stderr, flush=True)
+        logger.info(STOPPING)
         try:
             _ask_to_stop(home)
             _wait(future, when=lambda: len(read_attempts(folder)) > earlier)
@@ -244,7 +233,7 @@ def _outlasting_controllers(
             if attempt == job.resources.max_failures:
                 hint = "the same command goes on from the last checkpoint; `resources.max_failures` allows more"
                 raise RemoteError(f"run {job.name}", f"lost its controller: {_first_line(error)}", hint=hint) from None
-            print("warning: the run's controller died; going on from the last checkpoint", file=sys.stderr, flush=True)
+            logger.warning("the run's controller died; going on from the last checkpoint")
     raise AssertionError("unreachable")
 
 

@@ -7,7 +7,9 @@ import sys
 import pytest
 
 from lmray.config import dump
+from lmray.job import KINDS
 from lmray.launcher import select
+from lmray.launcher.kinds import JOB_KINDS
 from lmray.launcher.select import runs_alone, runs_in_fork
 from lmray.testing.jobs import tiny_job
 
@@ -22,6 +24,10 @@ def _no_cluster_and_no_gpu(monkeypatch, tmp_path):
 @pytest.fixture
 def job(tiny_model, tiny_data, tmp_path):
     return tiny_job(tiny_model, tiny_data, tmp_path / "store")
+
+
+def test_table_has_every_job_kind():
+    assert JOB_KINDS.keys() == KINDS.keys()
 
 
 def test_one_worker_needs_no_ray_unless_one_is_named(job, monkeypatch):

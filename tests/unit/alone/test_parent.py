@@ -16,8 +16,7 @@ from lmray.launcher.spawn import in_new_process
 
 FORKED = """
 import os, signal, threading
-from lmray.launcher.supervised import Child
-from lmray.launcher.fork import in_fork
+from lmray.launcher.fork import fork_supervised
 from lmray.launcher.supervisor import Began
 from lmray.errors import DataError
 
@@ -28,17 +27,17 @@ def until(condition):
 def tell_parent(number):
     os.kill(os.getppid(), number)
 
-def work(attempt):
-    def steps():
-        print(attempt, flush=True)
-        own.saves = True
-        {steps}
-    own = Child.own
-    {before}
-    own.attempted(Began("x", "/nowhere", 2), steps)
+def on_exit(exit_info):
+    print(exit_info.code, exit_info.num_signals, exit_info.error() if exit_info.died else "")
+    raise SystemExit
 
-ending = in_fork(work)
-print(ending.code, ending.num_signals, ending.error() if ending.died else "")
+with fork_supervised(on_exit) as child:
+    attempt = child.attempt
+    {before}
+    with child.restart_on_error(Began("x", "/nowhere", 2)):
+        print(attempt, flush=True)
+        child.saves = True
+        {steps}
 """
 
 
@@ -65,7 +64,7 @@ def test_a_child_that_ends_without_a_word_has_died():
 
 
 def test_deaths_are_counted_anew_once_the_work_gets_on():
-    done = "if attempt in (2, 4): own.tell(Began('x', '/nowhere', 2))"
+    done = "if attempt in (2, 4): child.tell(Began('x', '/nowhere', 2))"
     out, _ = family(f"{done}\n        os.kill(os.getpid(), signal.SIGKILL)")
     assert out[:7] == ["0", "1", "2", "3", "4", "5", "6"] and "ended by SIGKILL, 3 time(s)" in out[7]
 
@@ -85,7 +84,7 @@ def test_a_failure_that_may_pass_is_tried_again_and_wrong_input_is_not():
 
 
 def test_the_first_signal_asks_a_child_to_stop_and_the_second_ends_it():
-    asks = "tell_parent(signal.SIGTERM); until(lambda: own.asked)"
+    asks = "tell_parent(signal.SIGTERM); until(lambda: child.asked)"
     out, errors = family(asks)
     assert out == ["0", "0 1 "] and "stopping: the last finished step is saved" in errors
     out, _ = family(f"{asks}; tell_parent(signal.SIGINT); until(lambda: False)")

@@ -1,0 +1,113 @@
+"""The table of job kinds: the launchers of each, and the folders that it writes.
+
+Entries import on demand: the command reads this table before it forks, and a single-worker run never imports Ray.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+Launcher = Callable[..., Any]
+"""Runs a job to completion and returns its `Result`."""
+
+
+def _load_local_train() -> Launcher:
+    from lmray.launcher.local.train import train
+
+    return train
+
+
+def _load_local_evaluate() -> Launcher:
+    from lmray.launcher.local.evaluate import evaluate
+
+    return evaluate
+
+
+def _load_local_generate() -> Launcher:
+    from lmray.launcher.local.generate import generate
+
+    return generate
+
+
+def _load_ray_train() -> Launcher:
+    from lmray.on_ray.train.driver import train
+
+    return train
+
+
+def _load_ray_evaluate() -> Launcher:
+    from lmray.on_ray.evaluate import evaluate
+
+    return evaluate
+
+
+def _load_ray_generate() -> Launcher:
+    from lmray.on_ray.generate import generate
+
+    return generate
+
+
+def _load_sweep() -> Launcher:
+    from lmray.on_ray.tune.driver import sweep
+
+    return sweep
+
+
+def _load_serve() -> Launcher:
+    from lmray.on_ray.serve.driver import serve
+
+    return serve
+
+
+def _load_federate() -> Launcher:
+    from lmray.on_ray.federate import federate
+
+    return federate
+
+
+def _load_pipeline() -> Launcher:
+    from lmray.on_ray.pipeline import pipeline
+
+    return pipeline
+
+
+def _list_run_outputs(job: Any) -> list[Any]:
+    from lmray.runs.storage import run_home
+
+    return [run_home(job)]
+
+
+def _list_generate_outputs(job: Any) -> list[Any]:
+    from lmray.generate.plan import answers_folder, owner_of
+
+    (storage,), folder = _list_run_outputs(job), answers_folder(job)
+    return [storage, folder] if folder.parent != storage.folder and owner_of(folder) == job.name else [storage]
+
+
+def _list_pipeline_outputs(job: Any) -> list[Any]:
+    from lmray.pipeline.resolve import step_job
+
+    jobs = [step_job(job, name) for name, step in job.steps.items() if step.job is not None]
+    return _list_run_outputs(job) + [output for one in jobs for output in JOB_KINDS[one.kind].list_outputs(one)]
+
+
+class JobKind(NamedTuple):
+    """A row of the table."""
+
+    load_ray_launcher: Callable[[], Launcher]
+    load_local_launcher: Callable[[], Launcher] | None = None
+    """None for a kind that cannot run in a single process."""
+    list_outputs: Callable[[Any], list[Any]] = _list_run_outputs
+    """The run storages and folders that a job resumes from, which `--restart` archives."""
+
+
+JOB_KINDS = {
+    "train": JobKind(_load_ray_train, _load_local_train),
+    "evaluate": JobKind(_load_ray_evaluate, _load_local_evaluate),
+    "generate": JobKind(_load_ray_generate, _load_local_generate, _list_generate_outputs),
+    "sweep": JobKind(_load_sweep),
+    "serve": JobKind(_load_serve),
+    "federate": JobKind(_load_federate),
+    "pipeline": JobKind(_load_pipeline, list_outputs=_list_pipeline_outputs),
+}

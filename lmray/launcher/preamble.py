@@ -1,0 +1,78 @@
+"""The steps before a job starts, shared by the local and the Ray launcher: fetch, prepare, check, plan, lock.
+
+Nothing is written before the lock. Imports are local so that one kind of job does not load the libraries of another.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from typing import Any
+
+from lmray.job import EvaluateJob, GenerateJob, TrainJob
+from lmray.logs import get_logger
+from lmray.metrics.progress import follow
+from lmray.runs.storage import Home, run_home
+from lmray.storage.files import check_writable
+
+logger = get_logger(__name__)
+
+
+class TrainPreamble:
+    """Preamble of training. `result` is set if the run is already done. `place`: the run's key in its store."""
+
+    def __init__(self, job: TrainJob, place: str | None = None):
+        from lmray.train.planning.identity import begun
+        from lmray.train.planning.prepare import prepare_training
+        from lmray.train.program import finished
+
+        self.storage = run_home(job, place)
+        self.storage.bring()
+        self.prepared = prepare_training(job)
+        self._earlier_plan = begun(job, self.prepared, self.storage.folder)
+        self.result = finished(self.storage.folder)
+        if self.result is None:
+            check_writable(self.storage.folder)
+
+    def make_plan(self, job: TrainJob, machines: Sequence[Any] = ()) -> Any:
+        """Plans for `machines`, by default this one. A step of its own: on a cluster, the nodes may come later."""
+        from lmray.train.planning.plan import make_plan
+
+        return make_plan(job, self.prepared, machines=machines, before=self._earlier_plan)
+
+
+class EvaluatePreamble:
+    """Preamble of an evaluation."""
+
+    def __init__(self, job: EvaluateJob):
+        from lmray.evaluate.program import prepare_evaluation
+
+        self.prepared, self.storage = prepare_evaluation(job), run_home(job)
+        check_writable(self.storage.folder)
+
+
+class GeneratePreamble:
+    """Preamble of batch inference. `result` is set if the run is already done."""
+
+    def __init__(self, job: GenerateJob, *, logs_plan: bool):
+        from lmray.generate.plan import check_begin, continued, make_plan, prepare_answers
+        from lmray.generate.program import finished
+
+        self.storage = run_home(job)
+        self.storage.bring()
+        self.plan = continued(job, make_plan(job, prepare_answers(job)))
+        check_begin(job, self.plan)
+        if logs_plan:
+            logger.info("\n".join(self.plan.lines()))
+        self.result = finished(job, self.plan)
+
+
+@contextmanager
+def lock_run(storage: Home, *, progress: bool = False, remote: bool = False) -> Iterator[None]:
+    """Holds the run's write lock and displays its progress. `remote`: also syncs down what other nodes write."""
+    with (
+        storage.only_writer(),
+        storage.followed() if remote else nullcontext(),
+        follow(storage.folder) if progress else nullcontext(),
+    ):
+        yield

@@ -1,0 +1,28 @@
+"""The two things that every connection to a cluster brings: the user's token and this package."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Any
+
+from lmray.errors import ConfigError
+
+
+def user_token() -> str | None:
+    """`$RAY_AUTH_TOKEN`, else the file `$RAY_AUTH_TOKEN_PATH` (ConfigError if unreadable), else `~/.ray/auth_token`."""
+    if token := os.environ.get("RAY_AUTH_TOKEN"):
+        return token
+    configured = os.environ.get("RAY_AUTH_TOKEN_PATH")
+    path = Path(configured) if configured else Path.home() / ".ray" / "auth_token"
+    try:
+        return path.read_text(encoding="utf-8").strip() or None
+    except OSError as error:
+        if not configured:
+            return None
+        raise ConfigError(f"RAY_AUTH_TOKEN_PATH `{configured}`", f"cannot be read: {error.strerror}") from None
+
+
+def package_environment() -> dict[str, Any]:
+    """The runtime environment that uploads this package, from the folder it was imported from."""
+    return {"py_modules": [str(Path(__file__).parents[1])], "excludes": ["__pycache__"]}

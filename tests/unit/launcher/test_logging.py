@@ -1,0 +1,59 @@
+"""A child process's messages reach the handlers of the calling program's `lmray` logger, and not stderr."""
+
+from __future__ import annotations
+
+import logging
+import subprocess
+import sys
+from logging.handlers import BufferingHandler
+
+import pytest
+
+from lmray.launcher.spawn import in_named_process, in_new_process
+
+FORKED = """
+import logging
+from logging.handlers import BufferingHandler
+from lmray.launcher.fork import fork_supervised
+
+logging.getLogger("lmray").addHandler(handler := BufferingHandler(100))
+
+def on_exit(exit_info):
+    print([(record.name, record.levelname, record.getMessage()) for record in handler.buffer])
+    raise SystemExit
+
+with fork_supervised(on_exit):
+    logging.getLogger("lmray.example").warning("disk %d%% full", 90)
+"""
+WARN = logging.getLogger("lmray.example").warning
+EXPECTED = [("lmray.example", "WARNING", "disk 90% full")]
+
+
+@pytest.fixture
+def read_records():
+    handler, logger = BufferingHandler(100), logging.getLogger("lmray")
+    logger.addHandler(handler)
+    yield lambda: [(record.name, record.levelname, record.getMessage()) for record in handler.buffer]
+    logger.removeHandler(handler)
+
+
+def test_spawned_child_logs_through_the_parent(read_records, capfd):
+    in_new_process(WARN, "disk %d%% full", 90)
+    assert read_records() == EXPECTED and capfd.readouterr().err == ""
+
+
+def test_unrouted_message_reaches_stderr_once(capfd):
+    in_new_process(WARN, "disk %d%% full", 90)
+    assert capfd.readouterr().err == "warning: disk 90% full\n"
+
+
+def test_named_child_logs_messages_and_output_with_its_name(read_records, capfd):
+    in_named_process("step", WARN, "slow")
+    in_named_process("step", print, "50% done")
+    assert [record[1:] for record in read_records()] == [("WARNING", "step: slow"), ("INFO", "step: 50% done")]
+    assert capfd.readouterr().err == ""
+
+
+def test_forked_child_logs_through_the_parent():
+    process = subprocess.run([sys.executable, "-c", FORKED], capture_output=True, text=True, check=False)
+    assert (process.stdout.strip(), process.stderr) == (str(EXPECTED), "")
