@@ -1,1 +1,1 @@
-"""From sources to batches: read rows, map them to examples, tokenise with an exact mask, pack, sample."""
+"""The data pipeline: read rows, map them to examples, tokenize with an exact loss mask, pack and sample."""

@@ -1,4 +1,4 @@
-"""The example every row becomes, and the base of the mappings that make it."""
+"""Examples, prompts and rows, and the base class of the mappings that convert rows to examples."""
 
 from __future__ import annotations
 
@@ -17,31 +17,31 @@ from lmray.errors import DataError
 
 @dataclass(frozen=True)
 class Example:
-    """One conversation, or one piece of plain text. The last message is the answer that generation tasks compare
-    with."""
+    """One conversation or one plain text. The last message is the reference completion for generation tasks."""
 
     messages: tuple[dict[str, Any], ...]
-    """`{"role": ..., "content": ...}`; loss is taken on assistant turns. Empty where `text` is given.
+    """`{"role": ..., "content": ...}`; the loss is computed on assistant turns. Empty if `text` is set.
 
-    An assistant turn may carry `tool_calls` (`{"type": "function", "function": {"name", "arguments": {...}}}`, with its
-    `id` where the data has one); its content is then a text that may be empty. Turns of `tool` hold what came back.
-    `weight: 0` on an assistant turn: it is read and not learned."""
+    An assistant turn may have `tool_calls` (`{"type": "function", "function": {"name", "arguments": {...}}}`, plus `id`
+    if the data has one); its content may then be empty. `tool` turns hold the results. `weight: 0` masks an assistant
+    turn out of the loss.
+    """
     where: str
-    """`file:row`, for messages about it."""
+    """`file:row`, for error messages."""
     columns: Mapping_[str, Any] = field(default_factory=dict)
-    """Columns a split can group by."""
+    """The row's columns, which a split can group by."""
     accepted: Any = None
-    """What a task accepts as right, where that is more than the one answer; see `lmray.tasks.json_match`."""
+    """The answers a task accepts, if there is more than one; see `lmray.tasks.json_match`."""
     tools: tuple[dict[str, Any], ...] | None = None
-    """What the chat template takes as `tools`: `{"type": "function", "function": {...}}`."""
+    """The chat template's `tools` argument: `{"type": "function", "function": {...}}`."""
     text: str | None = None
-    """Plain text for continual pre-training: every token is supervised, no template is applied."""
+    """Plain text for continual pretraining: every token is supervised and no chat template is applied."""
     assistant_only_loss: bool = True
-    """False: loss is taken on every token of the conversation."""
+    """If False, the loss is computed on every token of the conversation."""
     rejected: tuple[dict[str, Any], ...] | None = None
-    """For preference methods: the conversation that is worse than `messages`, whole, prompt included."""
+    """For preference pairs: the full rejected conversation, including the prompt. `messages` is the chosen one."""
     label: bool | None = None
-    """For preference methods on single answers: whether the answer is a wanted one."""
+    """For unpaired preferences (KTO): whether the completion is desirable."""
 
     @property
     def is_preference(self) -> bool:
@@ -49,14 +49,13 @@ class Example:
 
     @property
     def is_unanswered(self) -> bool:
-        """Whether it is a conversation whose last turn says nothing, and that is not an unwanted answer."""
+        """True for a conversation whose last turn is empty, unless it is labeled undesirable."""
         if not self.messages or self.label is False or self.messages[-1]["content"].strip():
             return False
         return not (self.messages[-1].get("tool_calls") or self.messages[-1].get("reasoning_content"))
 
     @property
     def num_chars(self) -> int:
-        """Of what is said in it."""
         return len(self.text or "") + sum(len(turn["content"]) for turn in self.messages)
 
     @property
@@ -70,7 +69,7 @@ class Example:
 
     @property
     def answer(self) -> str:
-        """The last turn after its reasoning; where it only calls functions, the call as JSON, several as an array."""
+        """The last turn without its reasoning. If it only calls tools: the call as JSON, or an array of calls."""
         self._check_conversation()
         last = self.messages[-1]
         calls = [call["function"] for call in last.get("tool_calls", ())]
@@ -81,22 +80,22 @@ class Example:
 
     def _check_conversation(self) -> None:
         if not self.messages:
-            hint = "evaluate plain text by its loss, and give answers to compare as conversations"
-            raise DataError(self.where, "is plain text: there is no prompt and no answer in it", hint=hint)
+            hint = "evaluate plain text by its loss, or provide the reference completions as conversations"
+            raise DataError(self.where, "is plain text: it has no prompt and no completion", hint=hint)
 
 
 def check_sides_differ(example: Example) -> None:
     """Raises DataError for a pair whose chosen and rejected conversations are the same."""
     if example.rejected == example.messages:
-        raise DataError(example.where, "has the same answer as the better and as the worse one", hint="take it out")
+        raise DataError(example.where, "has identical chosen and rejected completions", hint="remove the row")
 
 
 @dataclass(frozen=True)
 class Prompt:
-    """What a model is asked: a conversation that waits for its next turn, or plain text to go on with."""
+    """Input for generation: a conversation awaiting its next turn, or plain text to continue."""
 
     messages: tuple[dict[str, Any], ...]
-    """As in `Example`, without the answer. Empty where `text` is given."""
+    """As in `Example`, without the completion. Empty if `text` is set."""
     where: str
     tools: tuple[dict[str, Any], ...] | None = None
     text: str | None = None
@@ -104,59 +103,57 @@ class Prompt:
 
 @dataclass(frozen=True)
 class Row:
-    """One record of a file, with where it stood."""
+    """One record of a file, with its location."""
 
     where: str
     value: dict[str, Any]
 
 
 class Mapping(MemberConfig):
-    """Base of `lmray/data/mappings/*.py`: turns rows into examples."""
+    """Base class of `lmray/data/mappings/*.py`: converts rows to examples."""
 
     def rows(self, files: tuple[Path, ...], read: Callable[[Path], Iterator[Row]]) -> Iterator[Row]:
-        """All rows of a source's files, in order; `read` gives those of one. A mapping that joins files overrides
-        this and `reads`."""
+        """Yields the rows of `files`; `read` reads one. To join files, override this and `list_input_files`."""
         for file in files:
             yield from read(file)
 
     def reads(self, files: tuple[Path, ...]) -> tuple[Path, ...]:
-        """All files that `rows` reads for `files`: where one changes, the source is read anew."""
+        """All files that `read_rows` opens for `files`. A change to any of them invalidates the cache."""
         return files
 
     def members(self) -> tuple[str, ...] | None:
-        """For a source that names an archive and no path in it: the paths to read. None: the path must be named."""
+        """Default paths to read from an archive. None: the source must name a path."""
         return None
 
     def takes(self, row: Row) -> bool:
-        """Whether `row` becomes an example at all: a mapping may pass over rows that hold nothing to learn from."""
+        """False for rows to skip because they hold nothing to train on."""
         return True
 
     def unread(self, row: Row) -> str | None:
-        """What of `row` is left out though it may be meant to be learned, in words."""
+        """A note on content of `row` that is ignored although it may be meant for training."""
         return None
 
     @abstractmethod
     def example(self, row: Row) -> Example:
-        """The example in `row`. Raises DataError naming file, row and column."""
+        """Converts `row`. Raises DataError with the file, row and column."""
         raise NotImplementedError
 
     def question(self, row: Row) -> Prompt:
-        """What `row` asks, its answer left out; plain text is gone on with. Where rows without an answer make sense, a
-        mapping overrides this. Raises DataError naming file, row and column."""
+        """The prompt of `row` without its completion; plain text is continued. Override this to accept rows that have
+        no completion. Raises DataError with the file, row and column."""
         example = self.example(row)
         if example.text is not None:
             return Prompt((), row.where, text=example.text)
         return Prompt(example.prompt, row.where, tools=example.tools)
 
     def asked(self, row: Row) -> Example:
-        """`example`; of a row without an answer, with an empty one. Raises DataError as `question` does, and for plain
-        text."""
+        """Like `to_example`, but a missing completion becomes an empty one. Raises DataError for plain text."""
         try:
-            found = self.example(row)
+            example = self.example(row)
         except DataError:
-            asked = self.question(row)
-            answer = {"role": "assistant", "content": ""}
-            found = Example((*asked.messages, answer), row.where, row.value, tools=asked.tools, text=asked.text)
-        if found.text is not None:
-            raise DataError(row.where, "is plain text, which asks nothing", hint="give conversations or prompts")
-        return found
+            prompt = self.question(row)
+            messages = (*prompt.messages, {"role": "assistant", "content": ""})
+            example = Example(messages, row.where, row.value, tools=prompt.tools, text=prompt.text)
+        if example.text is not None:
+            raise DataError(row.where, "is plain text, not a prompt", hint="provide conversations or prompts")
+        return example

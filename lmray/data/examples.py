@@ -1,6 +1,6 @@
-"""From a job's data section to examples: read every source, map its rows, hold some out, weigh the rest.
+"""Builds a job's dataset: reads every source, maps rows to examples, splits off the validation set, applies weights.
 
-Sources are read once, row by row, into an entry of the cache; what is held in memory is some forty bytes a row.
+Sources are streamed once into a cache entry; about forty bytes per row stay in memory.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 from array import array
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, partial
 from itertools import chain, islice
 from pathlib import Path
 from typing import Any
@@ -41,237 +41,233 @@ MAX_NAMED = 3
 
 @dataclass(frozen=True)
 class Summary:
-    """What is known of all examples without reading them again."""
+    """Dataset properties that are available without loading the examples."""
 
     digest: str
     has_chats: bool
     held: frozenset[str] = frozenset()
-    """What conversations hold that a chat template may have no place for; see `lmray.data.chat.template`."""
+    """Conversation features that a chat template may not support; see `lmray.data.chat.template`."""
 
 
 @dataclass(frozen=True)
 class Examples:
-    """The examples of a job; nothing is in both parts."""
+    """The disjoint training and validation examples of a job."""
 
     train: Sequence[Example]
     eval: Sequence[Example]
     formats: tuple[str, ...]
-    """For the plan, one line a source: what it was read as, how many rows it has, and what becomes of them."""
+    """One line per source for the plan: its format, its row count and how the rows are used."""
     mixture: tuple[tuple[str, int], ...] = ()
-    """Each source, and how many different ones of `train` it gave; they are in this order."""
+    """Each source with its number of distinct examples in `train`, in the order of `train`."""
     summary: Summary | None = None
     left_out: LeftOut | None = None
-    """Rows that cannot be read, where the job goes on without them."""
+    """Unreadable rows that were skipped."""
     num_read: int = 0
-    """Rows in all sources."""
+    """Total rows in all sources."""
     dropped: Mapping[str, int] = field(default_factory=dict)
-    """By reason, those of them that are in neither part."""
+    """Number of rows that are in neither split, by reason."""
     findings: Mapping[str, Any] = field(default_factory=dict)
-    """`unused_columns` by source, `empty_rows`, `notes` on what is not read, `commits` of Hub datasets by source, and
-    `overlap`: held-out rows whose prompt occurs in training."""
+    """`unused_columns` by source, `empty_rows`, `notes` on unread files, `commits` of Hub datasets by source, and
+    `overlap`: the number of validation rows whose prompt also occurs in training."""
 
     @property
     def digest(self) -> str:
-        """Of all content, in order: another digest is another run. That of the JSON of both parts' contents."""
+        """Digest of the JSON content of both splits, in order. Part of the run key."""
         return self.summary.digest if self.summary else whole((self.train, self.eval))
 
     @property
     def has_chats(self) -> bool:
-        """Whether any example is a conversation, which needs a chat template."""
+        """True if any example is a conversation and so needs a chat template."""
         if self.summary:
             return self.summary.has_chats
         return any(example.text is None for example in chain(self.train, self.eval))
 
     @property
     def held(self) -> frozenset[str]:
-        """What conversations hold besides questions and answers, for `lmray.data.chat.template.make_room`."""
+        """The input of `lmray.data.chat.template.add_template_shims`."""
         if self.summary:
             return self.summary.held
-        found = (beyond_text(example.messages, example.tools) for example in chain(self.train, self.eval))
-        return frozenset(chain.from_iterable(found))
+        features = (beyond_text(example.messages, example.tools) for example in chain(self.train, self.eval))
+        return frozenset(chain.from_iterable(features))
 
 
 def read_examples(spec: DataSpec, *, preferences: bool = False, answered: bool = True) -> Examples:
-    """All examples of `spec`; with `preferences` those that hold more than one good answer too, and without `answered`
-    those whose answer is missing.
+    """Reads all examples of `spec`. `preferences` allows preference rows; without `require_completion`, rows may be
+    prompts only.
 
-    The split is taken first, then the rest of each source is weighed (`weighted`). Raises DataError for missing,
-    malformed or empty data, naming file, row and column; CapacityError where the cache cannot be written.
+    The validation split is taken first, then each source's weight is applied to the rest. Raises DataError for missing,
+    malformed or empty data, with the file, row and column; CapacityError if the cache cannot be written.
     """
     split = spec.eval if spec.eval is not None and spec.eval.split is not None else None
-    own = spec.eval.sources if spec.eval is not None else ()
-    told = {"preferences": preferences, "answered": answered, "bad_rows": spec.bad_rows}
-    reader = _Reader(spec.train, own, split, **told)
-    return entry("examples", reader.key(), make=reader.make, read=_read)
-
-
-def _read(folder: Path, facts: Mapping[str, Any]) -> Examples:
-    pool, parts = Pool(folder, facts), map_arrays(folder / PARTS)
-    train, held = (StoredExamples(pool, parts[name]) for name in ("train", "eval"))
-    mixture = tuple((name, count) for name, count in facts["mixture"])
-    summary = Summary(facts["digest"], facts["has_chats"], frozenset(facts["held"]))
-    left_out = LeftOut.of(facts["bad_rows"]) if facts["bad_rows"]["count"] else None
-    return Examples(
-        train,
-        held,
-        tuple(facts["formats"]),
-        mixture,
-        summary,
-        left_out,
-        facts["read"],
-        facts["dropped"],
-        facts["findings"],
+    eval_sources = spec.eval.sources if spec.eval is not None else ()
+    reader = _DatasetReader(
+        spec.train, eval_sources, split, preferences=preferences, require_completion=answered, bad_rows=spec.bad_rows
     )
+    return entry("examples", reader.key(), make=reader.make, read=_load_splits)
+
+
+def _load_splits(folder: Path, metadata: Mapping[str, Any]) -> Examples:
+    store, splits = Pool(folder, metadata), map_arrays(folder / PARTS)
+    train, validation = (StoredExamples(store, splits[name]) for name in ("train", "eval"))
+    mixture = tuple((name, count) for name, count in metadata["mixture"])
+    summary = Summary(metadata["digest"], metadata["has_chats"], frozenset(metadata["held"]))
+    left_out = LeftOut.of(metadata["bad_rows"]) if metadata["bad_rows"]["count"] else None
+    accounting = metadata["read"], metadata["dropped"], metadata["findings"]
+    return Examples(train, validation, tuple(metadata["formats"]), mixture, summary, left_out, *accounting)
 
 
 @dataclass
-class _Count:
-    """What one source holds."""
+class _SourceStats:
+    """Row counts and findings of one source."""
 
-    reading: Reading
-    taken: int = 0
-    passed_over: int = 0
-    """Rows that the mapping does not take."""
-    unwanted: int = 0
-    """Rows whose answer is marked as a bad one."""
-    left_out: int = 0
-    """Rows that cannot be read."""
+    detected: Reading
+    accepted: int = 0
+    skipped: int = 0
+    """Rows that the mapping does not accept."""
+    undesirable: int = 0
+    """Rows labeled as undesirable."""
+    unreadable: int = 0
     empty: int = 0
-    """Of `taken`, rows without an answer. They take part in the split, which so stays the same, and go after it."""
+    """Accepted rows with an empty completion. They are dropped after the split, so that they do not shift it."""
     unused_columns: Sequence[str] = ()
     has_tools: bool = False
     unread: str | None = None
-    """What the mapping leaves out, in words."""
+    """A note on content that the mapping ignores."""
 
     @property
     def format(self) -> str:
-        """For people: `messages with tools, could also be read as text`."""
+        """For example `messages with tools, could also be read as text`."""
         tools = " with tools" if self.has_tools else ""
-        also = f", could also be read as {', '.join(self.reading.also)}" if self.reading.also else ""
-        return f"{self.reading.mapping.name}{tools}{also}"
+        also = f", could also be read as {', '.join(self.detected.also)}" if self.detected.also else ""
+        return f"{self.detected.mapping.name}{tools}{also}"
 
 
-class _Reader:
-    """Reads the sources of one data section: those to train on, then held-out ones of their own."""
+class _DatasetReader:
+    """Reads the sources of one `data` section: first the training sources, then the validation sources."""
 
     def __init__(
         self,
         train: Sequence[DataSource],
-        own: Sequence[DataSource],
+        eval_sources: Sequence[DataSource],
         split: EvalData | None,
         *,
         preferences: bool,
-        answered: bool = True,
+        require_completion: bool = True,
         bad_rows: BadRows = "error",
     ):
-        self.train, self.own, self.split = train, own, split
-        self.preferences, self.answered = preferences, answered
-        self.bad = BadRowsFound(bad_rows)
-        parts: tuple[tuple[Sequence[DataSource], Split], ...] = ((train, "train"), (own, "validation"))
+        self.train, self.eval_sources, self.split = train, eval_sources, split
+        self.preferences, self.require_completion = preferences, require_completion
+        self.bad_rows = BadRowsFound(bad_rows)
+        parts: tuple[tuple[Sequence[DataSource], Split], ...] = ((train, "train"), (eval_sources, "validation"))
+        open_rows = partial(open_source, bad_row=self.bad_rows.add)
         self.opened = [
-            open_source(
-                one.source, one.mapping, encoding=one.encoding, bad_row=self.bad.add, sheet=one.sheet, split=part
-            )
+            open_rows(source.source, source.mapping, encoding=source.encoding, sheet=source.sheet, split=part)
             for sources, part in parts
-            for one in sources
+            for source in sources
         ]
         self.groups, self.has_chats, self.held = array("Q"), False, set[str]()
         self.prompts, self.empty, self.empty_rows = array("q"), array("q"), list[str]()
 
     def key(self) -> str:
-        """Of all that decides what is read and what becomes of it."""
-        sources = [[dump(source) for source in part] for part in (self.train, self.own)]
+        """The cache key: a digest of everything that determines the result."""
+        sources = [[dump(source) for source in part] for part in (self.train, self.eval_sources)]
         split = dump(self.split) if self.split else None
-        inputs = [one.inputs for one in self.opened]
-        return sha256_json([code_digest(), sources, inputs, split, self.preferences, self.answered, self.bad.how])
+        inputs = [opened.inputs for opened in self.opened]
+        options = self.preferences, self.require_completion, self.bad_rows.how
+        return sha256_json([code_digest(), sources, inputs, split, *options])
 
     def make(self, folder: Path) -> dict[str, Any]:
-        """Fills `folder`; what `_read` needs to know of it."""
-        with Counter("read", None, unit="rows") as self.counter, PoolMaker(folder) as maker:
+        """Fills `folder` and returns the metadata that `_load_splits` needs."""
+        with Counter("read", None, unit="rows") as self.counter, PoolMaker(folder) as writer:
             counts = [
-                self._add(opened, source, maker)
-                for opened, source in zip(self.opened, (*self.train, *self.own), strict=True)
+                self._read_source(opened, source, writer)
+                for opened, source in zip(self.opened, (*self.train, *self.eval_sources), strict=True)
             ]
-            self.counter.at(len(maker))
-            self.bad.check(good=len(maker))
-            parts, told = self._parts(counts)
-            told |= self._account(counts, parts)
-            facts, digest = maker.facts(), maker.digest(parts.values())
+            self.counter.at(len(writer))
+            self.bad_rows.check(good=len(writer))
+            parts, summary = self._split(counts)
+            summary |= self._account_for_rows(counts, parts)
+            metadata, digest = writer.facts(), writer.digest(parts.values())
         save_arrays(parts, folder / PARTS)
-        found = {"digest": digest, "has_chats": self.has_chats, "held": sorted(self.held)}
-        return facts | told | found | {"bad_rows": self.bad.facts()}
+        content = {"digest": digest, "has_chats": self.has_chats, "held": sorted(self.held)}
+        return metadata | summary | content | {"bad_rows": self.bad_rows.facts()}
 
-    def _add(self, opened: OpenSource, source: DataSource, maker: PoolMaker) -> _Count:
-        before = self.bad.count
+    def _read_source(self, opened: OpenSource, source: DataSource, writer: PoolMaker) -> _SourceStats:
+        num_bad_before = self.bad_rows.count
         head = list(islice(opened.rows, NUM_ROWS))
         if not head:
-            self.bad.check(good=0)
-            raise DataError(f"data source `{source.source}`", "is empty: no row in it")
-        count = _Count(Reading(opened.mapping) if opened.mapping else reading_of(head, answered=self.answered))
-        mapping = count.reading.mapping
-        count.unread = next(filter(None, map(mapping.unread, head)), None)
-        maker.begin(mapping, assistant_only_loss=source.assistant_only_loss, answered=self.answered)
-        read = mapping.example if self.answered else mapping.asked
+            self.bad_rows.check(good=0)
+            raise DataError(f"data source `{source.source}`", "is empty: it has no rows")
+        detected = Reading(opened.mapping) if opened.mapping else reading_of(head, answered=self.require_completion)
+        stats = _SourceStats(detected)
+        mapping = stats.detected.mapping
+        stats.unread = next(filter(None, map(mapping.unread, head)), None)
+        writer.begin(mapping, assistant_only_loss=source.assistant_only_loss, answered=self.require_completion)
+        read = mapping.example if self.require_completion else mapping.asked
         used = [*find_label_columns(head[0].value), *filter(None, [self.split and self.split.by])]
         columns = UnusedColumns(read, used=used)
-        for row, example in self._good(chain(head, opened.rows), count, is_detected=opened.mapping is None):
+        for row, example in self._map_rows(chain(head, opened.rows), stats, is_detected=opened.mapping is None):
             example = learned(example, assistant_only_loss=source.assistant_only_loss)
-            count.taken += 1
+            stats.accepted += 1
             columns.add(row)
-            self._note(example, len(maker), count)
-            held = beyond_text(example.messages, example.tools)
-            count.has_tools = count.has_tools or not held.isdisjoint((OFFERED, CALLED, RESULT))
+            self._track_example(example, len(writer), stats)
+            features = beyond_text(example.messages, example.tools)
+            stats.has_tools = stats.has_tools or not features.isdisjoint((OFFERED, CALLED, RESULT))
             self.has_chats = self.has_chats or example.text is None
-            self.held |= held
-            maker.add(row, example)
-            self.counter.at(len(maker))
-        count.left_out, count.unused_columns = self.bad.count - before, columns.names
-        if count.taken == count.empty:
-            self.bad.check(good=0)
-            raise _nothing(source, count)
-        return count
+            self.held |= features
+            writer.add(row, example)
+            self.counter.at(len(writer))
+        stats.unreadable, stats.unused_columns = self.bad_rows.count - num_bad_before, columns.names
+        if stats.accepted == stats.empty:
+            self.bad_rows.check(good=0)
+            raise _make_no_examples_error(source, stats)
+        return stats
 
-    def _note(self, example: Example, place: int, count: _Count) -> None:
-        if self.split or self.own:
-            asked = (example.text, *((turn["content"] or "").strip() for turn in example.messages[:-1]))
-            self.prompts.append(hash(asked))
-        if self.answered and example.is_unanswered:
-            count.empty += 1
-            self.empty.append(place)
+    def _track_example(self, example: Example, index: int, stats: _SourceStats) -> None:
+        if self.split or self.eval_sources:
+            prompt = (example.text, *((turn["content"] or "").strip() for turn in example.messages[:-1]))
+            self.prompts.append(hash(prompt))
+        if self.require_completion and example.is_unanswered:
+            stats.empty += 1
+            self.empty.append(index)
             self.empty_rows += [example.where][: MAX_NAMED - len(self.empty_rows)]
 
-    def _account(self, counts: Sequence[_Count], parts: Mapping[str, np.ndarray]) -> dict[str, Any]:
-        """What `Examples` says of the rows that were read."""
-        reasons = {"passed_over": "not taken by the mapping", "unwanted": "labeled as bad", "left_out": "unreadable"}
-        dropped = {reason: sum(getattr(one, name) for one in counts) for name, reason in reasons.items()}
-        num_taken, num_used = sum(one.taken for one in counts), len(np.unique(parts["train"])) + len(parts["eval"])
-        read = num_taken + sum(dropped.values())
-        dropped |= {"empty completion": len(self.empty), "by a weight below 1": num_taken - len(self.empty) - num_used}
-        prompts, names = np.array(self.prompts), [one.source for one in (*self.train, *self.own)]
+    def _account_for_rows(self, counts: Sequence[_SourceStats], parts: Mapping[str, np.ndarray]) -> dict[str, Any]:
+        """Accounts for every row read. The reasons are keys in `plan.json`."""
+        reasons = {"skipped": "not taken by the mapping", "undesirable": "labeled as bad", "unreadable": "unreadable"}
+        dropped = {reason: sum(getattr(item, name) for item in counts) for name, reason in reasons.items()}
+        num_accepted = sum(stats.accepted for stats in counts)
+        num_used = len(np.unique(parts["train"])) + len(parts["eval"])
+        read = num_accepted + sum(dropped.values())
+        dropped["empty completion"] = len(self.empty)
+        dropped["by a weight below 1"] = num_accepted - len(self.empty) - num_used
+        prompts, names = np.array(self.prompts), [item.source for item in (*self.train, *self.eval_sources)]
         findings = {
             "unused_columns": {
-                name: one.unused_columns for name, one in zip(names, counts, strict=True) if one.unused_columns
+                name: item.unused_columns for name, item in zip(names, counts, strict=True) if item.unused_columns
             },
             "empty_rows": self.empty_rows,
-            "notes": list(dict.fromkeys(note for one in self.opened for note in one.notes)),
-            "commits": {name: one.commit for name, one in zip(names, self.opened, strict=True) if one.commit},
+            "notes": list(dict.fromkeys(note for item in self.opened for note in item.notes)),
+            "commits": {name: item.commit for name, item in zip(names, self.opened, strict=True) if item.commit},
             "overlap": int(np.isin(prompts[parts["eval"]], prompts[parts["train"]]).sum()) if len(prompts) else 0,
         }
         return {"read": read, "dropped": dropped, "findings": findings}
 
-    def _good(self, rows: Iterable[Row], count: _Count, *, is_detected: bool) -> Iterator[tuple[Row, Example]]:
-        """Those of `rows` that become examples."""
-        mapping = count.reading.mapping
+    def _map_rows(
+        self, rows: Iterable[Row], stats: _SourceStats, *, is_detected: bool
+    ) -> Iterator[tuple[Row, Example]]:
+        """Yields the rows that become examples, and counts the others."""
+        mapping = stats.detected.mapping
         for number, row in enumerate(rows, start=1):
             if not mapping.takes(row):
-                count.passed_over += 1
+                stats.skipped += 1
                 continue
             try:
                 if is_detected and number <= NUM_ROWS:
-                    check_alike(row, mapping, answered=self.answered)
-                example = _example(row, mapping, is_detected=is_detected, answered=self.answered)
+                    check_alike(row, mapping, answered=self.require_completion)
+                example = _map_row(row, mapping, is_detected=is_detected, require_completion=self.require_completion)
                 if not self.preferences and is_unwanted(example, mapping):
-                    count.unwanted += 1
+                    stats.undesirable += 1
                     continue
                 if self.preferences:
                     check_sides_differ(example)
@@ -279,51 +275,50 @@ class _Reader:
                     _check_supervised(example)
                 self.groups.append(group_number(example, self.split) if self.split else 0)
             except DataError as error:
-                self.bad.add(error)
-                if number >= NUM_ROWS and not count.taken:
-                    self.bad.check_start()
+                self.bad_rows.add(error)
+                if number >= NUM_ROWS and not stats.accepted:
+                    self.bad_rows.check_start()
             else:
                 yield row, example
 
-    def _parts(self, counts: Sequence[_Count]) -> tuple[dict[str, np.ndarray], dict[str, Any]]:
-        """The examples of `train` and `eval`, by their place; what each source gave, for people and in numbers."""
-        ends = np.cumsum([count.taken for count in counts])
-        num_own = sum(count.taken for count in counts[len(self.train) :])
-        is_held = np.zeros(ends[-1] - num_own, dtype=bool)
+    def _split(self, counts: Sequence[_SourceStats]) -> tuple[dict[str, np.ndarray], dict[str, Any]]:
+        """The example indices of `train` and `eval`, and each source's plan line and example count."""
+        ends = np.cumsum([stats.accepted for stats in counts])
+        num_eval = sum(stats.accepted for stats in counts[len(self.train) :])
+        is_eval = np.zeros(ends[-1] - num_eval, dtype=bool)
         if self.split:
-            is_held = held_out(np.array(self.groups, dtype=np.uint64)[: len(is_held)], self.split)
+            is_eval = held_out(np.array(self.groups, dtype=np.uint64)[: len(is_eval)], self.split)
         train, formats, mixture, empty = [], [], [], np.array(self.empty, dtype=np.int64)
-        for count, source, end in zip(counts, self.train, ends, strict=False):
-            left = np.setdiff1d(np.flatnonzero(~is_held[end - count.taken : end]) + end - count.taken, empty)
-            train.append(weighted(left, source))
+        for stats, source, end in zip(counts, self.train, ends, strict=False):
+            remaining = np.setdiff1d(np.flatnonzero(~is_eval[end - stats.accepted : end]) + end - stats.accepted, empty)
+            train.append(weighted(remaining, source))
             mixture.append((source.source, len(np.unique(train[-1]))))
-            formats.append(
-                _line(count, source, num_held_out=count.taken - count.empty - len(left), num_seen=len(train[-1]))
-            )
+            num_held_out = stats.accepted - stats.empty - len(remaining)
+            formats.append(_describe_source(stats, source, num_held_out=num_held_out, num_seen=len(train[-1])))
         if not sum(map(len, train)):
             raise DataError("data.train", "no example is left to train on", hint="lower `eval.split` or add data")
-        for count, source in zip(counts[len(self.train) :], self.own, strict=True):
-            formats.append(_line(count, source, num_held_out=count.taken - count.empty, num_seen=0))
-        held = np.setdiff1d(np.concatenate([np.flatnonzero(is_held), np.arange(len(is_held), ends[-1])]), empty)
-        if self.split and not len(held):
-            found, hint = "every row that it holds out has an empty completion", "raise `split`, or change `seed`"
+        for stats, source in zip(counts[len(self.train) :], self.eval_sources, strict=True):
+            formats.append(_describe_source(stats, source, num_held_out=stats.accepted - stats.empty, num_seen=0))
+        eval_indices = np.setdiff1d(np.concatenate([np.flatnonzero(is_eval), np.arange(len(is_eval), ends[-1])]), empty)
+        if self.split and not len(eval_indices):
+            found, hint = "every validation row has an empty completion", "raise `split`, or change `seed`"
             raise DataError("data.eval", found, hint=hint)
-        return {"train": np.concatenate(train), "eval": held}, {"formats": formats, "mixture": mixture}
+        return {"train": np.concatenate(train), "eval": eval_indices}, {"formats": formats, "mixture": mixture}
 
 
 @cache
 def code_digest() -> str:
-    """Of the code that reads: where it changes, data is read anew."""
+    """Digest of this package's source, so that a code change invalidates the cache."""
     files = sorted(Path(__file__).parent.rglob("*.py"))
     return sha256_json([sha256_file(file) for file in files])
 
 
-def _example(row: Row, mapping: RowMapping, *, is_detected: bool, answered: bool) -> Example:
+def _map_row(row: Row, mapping: RowMapping, *, is_detected: bool, require_completion: bool) -> Example:
     try:
-        example = mapping.example(row) if answered else mapping.asked(row)
+        example = mapping.example(row) if require_completion else mapping.asked(row)
     except DataError:
         if is_detected:
-            check_alike(row, mapping, answered=answered)
+            check_alike(row, mapping, answered=require_completion)
         raise
     check_text_alone(row.value, example.messages, row.where)
     return example
@@ -331,38 +326,37 @@ def _example(row: Row, mapping: RowMapping, *, is_detected: bool, answered: bool
 
 def _check_supervised(example: Example) -> None:
     if example.is_preference:
-        hint = (
-            "`method: dpo` learns from pairs; or train on the better ones: `mapping: {name: preference, use: chosen}`"
-        )
-        marked = "" if example.label is None else f" (`label: {str(example.label).lower()}`)"
-        found = f"is a preference{marked}, with an answer that is not to be learnt"
+        hint = "use `method: dpo` for pairs, or train on the chosen ones: `mapping: {name: preference, use: chosen}`"
+        label_note = "" if example.label is None else f" (`label: {str(example.label).lower()}`)"
+        found = f"is a preference row{label_note}, which supervised training cannot use"
         raise DataError(example.where, found, allowed="conversations or text for supervised training", hint=hint)
 
 
-def _nothing(source: DataSource, count: _Count) -> DataError:
-    if count.empty:
-        found, hint = f"has an empty completion in all {count.empty} rows", "name the column of answers in `mapping`"
-    elif count.unwanted:
-        found, hint = f"marks all {count.unwanted} answers as bad ones", "add rows whose label is true"
+def _make_no_examples_error(source: DataSource, stats: _SourceStats) -> DataError:
+    if stats.empty:
+        found, hint = f"has an empty completion in all {stats.empty} rows", "name the completion column in `mapping`"
+    elif stats.undesirable:
+        found, hint = f"labels all {stats.undesirable} completions as undesirable", "add rows whose label is true"
     else:
-        found, hint = f"has no row that the mapping `{count.reading.mapping.name}` takes", "see whether they are blank"
+        found = f"has no row that the mapping `{stats.detected.mapping.name}` accepts"
+        hint = "check whether the rows are blank"
     return DataError(f"data source `{source.source}`", found, hint=hint)
 
 
-def _line(count: _Count, source: DataSource, *, num_held_out: int, num_seen: int) -> str:
-    parts = [f"{count.taken} rows"]
-    if count.empty:
-        parts.append(f"{count.empty} of them without an answer left out")
-    if count.passed_over:
-        parts.append(f"{count.passed_over} more passed over")
-    if count.unwanted:
-        parts.append(f"{count.unwanted} more left out, whose answer is marked as a bad one")
-    if count.left_out:
-        parts.append(f"{count.left_out} that cannot be read left out")
-    if count.unread:
-        parts.append(count.unread)
+def _describe_source(stats: _SourceStats, source: DataSource, *, num_held_out: int, num_seen: int) -> str:
+    parts = [f"{stats.accepted} rows"]
+    if stats.empty:
+        parts.append(f"{stats.empty} of them dropped for an empty completion")
+    if stats.skipped:
+        parts.append(f"{stats.skipped} more skipped by the mapping")
+    if stats.undesirable:
+        parts.append(f"{stats.undesirable} more dropped as labeled undesirable")
+    if stats.unreadable:
+        parts.append(f"{stats.unreadable} unreadable skipped")
+    if stats.unread:
+        parts.append(stats.unread)
     if num_held_out:
         parts.append(f"{num_held_out} held out")
     if num_seen:
-        parts.append(f"{num_seen} an epoch" + (f" (weight {source.weight})" if source.weight != 1.0 else ""))
-    return f"{source.source}: {count.format}; {', '.join(parts)}"
+        parts.append(f"{num_seen} per epoch" + (f" (weight {source.weight})" if source.weight != 1.0 else ""))
+    return f"{source.source}: {stats.format}; {', '.join(parts)}"

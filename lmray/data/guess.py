@@ -1,4 +1,4 @@
-"""How a job would read a file: told by its format, else guessed from the names of its columns and what they hold."""
+"""Guesses the mapping of a file whose format is not recognized, from its column names and contents."""
 
 from __future__ import annotations
 
@@ -31,64 +31,63 @@ ANSWERED = """
     label category class intent sentiment target summary translation result
     antwort respuesta réponse risposta resposta ответ 回答 答え 答案 答复 답변
 """
-"""Words of columns' names, the most telling first."""
+"""Words in column names, most indicative first."""
 
 
 def guess_source(source: str) -> tuple[DataSource, str]:
-    """`source` as a supervised job would have it, with a `mapping` where its format does not tell; and for people, what
-    its columns were taken as. Raises DataError where there is nothing to learn from."""
+    """A source for supervised training, with a `mapping` if the format is not detected, and a description of the
+    columns used. Raises DataError if there is nothing to train on."""
     opened = open_source(source, None, split="train")
     head = list(islice(opened.rows, NUM_ROWS))
     if not head:
-        raise DataError(f"data source `{source}`", "is empty: no row in it")
-    told = opened.mapping or _detected(head)
-    mapping = told or guess(head) or detect(head).mapping  # which says what is wrong
+        raise DataError(f"data source `{source}`", "is empty: it has no rows")
+    detected = opened.mapping or _try_detect(head)
+    mapping = detected or guess(head) or detect(head).mapping  # raises the error
     if isinstance(mapping, Preference):
         mapping = mapping.model_copy(update={"use": "chosen"})
-    found = DataSource(source=source, mapping=None if mapping is told else mapping)
+    data_source = DataSource(source=source, mapping=None if mapping is detected else mapping)
     columns = [f"{role} `{name}`" for role, name in mapping if isinstance(name, str) and name in head[0].value]
-    return found, f"{mapping.name}{': ' if columns else ''}{', '.join(columns)}"
+    return data_source, f"{mapping.name}{': ' if columns else ''}{', '.join(columns)}"
 
 
-def _detected(head: Sequence[Row]) -> Mapping | None:
-    """What the format of the rows tells; None where they have none, or are texts beside what is called an answer."""
+def _try_detect(head: Sequence[Row]) -> Mapping | None:
+    """The detected mapping. None if there is none, or if a `text` column sits beside a likely completion column."""
     try:
         detect(head[:1])
     except DataError:
         return None
     mapping = detect(head).mapping
     others = head[0].value.keys() - {"text"}
-    return None if isinstance(mapping, Text) and _named(others, ANSWERED) else mapping
+    return None if isinstance(mapping, Text) and _find_by_name(others, ANSWERED) else mapping
 
 
 def guess(head: Sequence[Row]) -> Mapping | None:
-    """How to read rows like `head` (at least one): a column of turns; else two as question and answer, and a third that
-    is called as what a question is about; else the only text. None where there is none. What names do not tell, the
-    longest texts do."""
+    """Guesses a mapping for the non-empty `head`: a column of turns; else prompt and completion columns with an
+    optional context column; else the only text column; else None. Where names do not decide, the longest texts do."""
     columns = dict.fromkeys(column for row in head for column in row.value)
-    turns = next((one for column in columns if (one := _conversation(head[0].value.get(column), column))), None)
+    turns = next(filter(None, (_guess_conversation(head[0].value.get(column), column) for column in columns)), None)
     if turns is not None:
         return turns
-    texts = {column: size for column in columns if (size := _size(head, column))}
-    answer = _named(texts, ANSWERED)
-    question = _named(texts.keys() - {answer}, ASKED)
-    rest = sorted(texts.keys() - {answer, question}, key=lambda column: (-texts[column], column))
-    if question is None and answer is None:
-        rest = sorted(rest[:2], key=list(texts).index)  # a question stands before its answer
-    question = question or next(iter(rest), None)
-    answer = answer or next((column for column in rest if column != question), None)
-    if question is None or answer is None:
-        only = question or answer
+    texts = {column: size for column in columns if (size := _mean_length(head, column))}
+    completion = _find_by_name(texts, ANSWERED)
+    prompt = _find_by_name(texts.keys() - {completion}, ASKED)
+    rest = sorted(texts.keys() - {completion, prompt}, key=lambda column: (-texts[column], column))
+    if prompt is None and completion is None:
+        rest = sorted(rest[:2], key=list(texts).index)  # the prompt comes first
+    prompt = prompt or next(iter(rest), None)
+    completion = completion or next((column for column in rest if column != prompt), None)
+    if prompt is None or completion is None:
+        only = prompt or completion
         return Text(column=only) if only else None
-    added = _named(texts.keys() - {answer, question}, ADDED)
+    context = _find_by_name(texts.keys() - {completion, prompt}, ADDED)
     return (
-        Alpaca(instruction=question, input=added, output=answer)
-        if added
-        else Columns(prompt=question, completion=answer)
+        Alpaca(instruction=prompt, input=context, output=completion)
+        if context
+        else Columns(prompt=prompt, completion=completion)
     )
 
 
-def _conversation(value: Any, column: str) -> Mapping | None:
+def _guess_conversation(value: Any, column: str) -> Mapping | None:
     try:
         turns = parse_list(value, column)
     except DataError:
@@ -103,22 +102,21 @@ def _conversation(value: Any, column: str) -> Mapping | None:
     return Sharegpt(conversations=column) if dialect_of(turns) is SHAREGPT else Messages(column=column)
 
 
-def _size(head: Sequence[Row], column: str) -> float:
-    """Mean length of the texts in `column`; 0 where anything in it is no text."""
+def _mean_length(head: Sequence[Row], column: str) -> float:
+    """Mean text length in `column`; 0 if any value is not a string."""
     values = [value for row in head if (value := row.value.get(column)) is not None]
     return sum(map(len, values)) / len(head) if all(isinstance(value, str) for value in values) else 0.0
 
 
-def _named(columns: Iterable[str], words: str) -> str | None:
-    """The column whose name has the most telling of `words`, and the fewest others."""
-    order = {word: place for place, word in enumerate(words.split())}
-    found = [
-        (order[word], len(_words(column)), column) for column in columns for word in _words(column) if word in order
-    ]
-    return min(found)[-1] if found else None
+def _find_by_name(columns: Iterable[str], words: str) -> str | None:
+    """The column whose name has the most indicative of `words`; ties go to the name with the fewest words."""
+    order = {word: rank for rank, word in enumerate(words.split())}
+    split = {column: _split_words(column) for column in columns}
+    candidates = [(order[word], len(parts), name) for name, parts in split.items() for word in parts if word in order]
+    return min(candidates)[-1] if candidates else None
 
 
-def _words(column: str) -> list[str]:
+def _split_words(column: str) -> list[str]:
     """`userQuestion_1` -> `user`, `question`."""
-    apart = re.sub(r"(?<=[a-z])(?=[A-Z])", " ", column)
-    return [word.casefold() for word in re.findall(r"[^\W\d_]+", apart)]
+    spaced = re.sub(r"(?<=[a-z])(?=[A-Z])", " ", column)
+    return [word.casefold() for word in re.findall(r"[^\W\d_]+", spaced)]

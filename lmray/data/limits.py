@@ -1,4 +1,4 @@
-"""Limits on what a data file may hold, so that a damaged or hostile one is refused before it fills the memory."""
+"""Size limits for data files, so that a corrupt or malicious file is rejected before it exhausts memory."""
 
 from __future__ import annotations
 
@@ -9,24 +9,24 @@ from lmray.errors import DataError
 from lmray.units import human_bytes
 
 MAX_ROW_BYTES = 16 * 2**20
-"""Of a line, a cell or a row, after decompression."""
+"""Maximum size of a line, cell or row after decompression."""
 MAX_UNPACKED_BYTES = 512 * 2**20
-"""Of what is decompressed into memory as a whole."""
+"""Maximum size of a file that is decompressed into memory at once."""
 MAX_DEPTH = 100
-"""Of lists and objects within each other."""
+"""Maximum nesting of lists and objects."""
 
 
 class LimitError(DataError):
-    """Beyond a limit; `bad_rows: skip` does not apply, because the rest of the file may not be worth reading."""
+    """A size limit was exceeded. `bad_rows: skip` does not apply, because the rest of the file is suspect."""
 
 
 def make_size_error(where: str) -> LimitError:
-    hint = "split it into several rows, or see whether a line break or a closing quote is missing"
-    return LimitError(where, "the row is too large", allowed=f"{human_bytes(MAX_ROW_BYTES)} a row", hint=hint)
+    hint = "split it into several rows, or check for a missing line break or closing quote"
+    return LimitError(where, "the row is too large", allowed=f"{human_bytes(MAX_ROW_BYTES)} per row", hint=hint)
 
 
 def read_lines(file: BinaryIO, name: str) -> Iterator[tuple[int, bytes]]:
-    """The lines of `file` with their numbers. Raises LimitError at one that is too long."""
+    """Yields numbered lines. Raises LimitError for a line that is too long."""
     for number, line in enumerate(iter(lambda: file.readline(MAX_ROW_BYTES + 1), b""), start=1):
         if len(line) > MAX_ROW_BYTES:
             raise make_size_error(f"{name}:{number}")
@@ -34,10 +34,9 @@ def read_lines(file: BinaryIO, name: str) -> Iterator[tuple[int, bytes]]:
 
 
 def check_depth(value: Any, where: str) -> None:
-    """Raises DataError for a value that is nested too deeply."""
     level = [value]
     for _ in range(MAX_DEPTH):
-        inner = (one.values() if type(one) is dict else one for one in level)
+        inner = (node.values() if type(node) is dict else node for node in level)
         if not (level := [item for items in inner for item in items if type(item) in (dict, list)]):
             return
     raise DataError(where, "is nested too deeply", allowed=f"{MAX_DEPTH} levels of lists and objects")

@@ -1,4 +1,4 @@
-"""Prompts with their completions, which need no chat template: a model without one learns them as plain text."""
+"""Prompt-completion data needs no chat template: a model without one is trained on it as plain text."""
 
 from __future__ import annotations
 
@@ -13,25 +13,25 @@ from lmray.models.loading.load import has_template
 from lmray.models.loading.source import FoundModel
 
 PLAIN = "plain"
-"""The template that writes them: prompt, completion, stop token."""
+"""The template that renders prompt, completion, EOS."""
 
 
 def asked_plainly(model: FoundModel, examples: Examples, *, trust_remote_code: bool = False) -> FoundModel:
-    """`model`; where it has no chat template and `examples` are prompts and completions, to be asked in plain text.
-    Raises ArtifactError for a tokenizer that cannot be read."""
+    """Gives `model` the plain template if it has no chat template and all `examples` are prompt-completion pairs.
+    Raises ArtifactError if the tokenizer cannot be read."""
     if not examples.has_chats or has_template(model.folder, trust_remote_code=trust_remote_code):
         return model
-    if not _are_pairs(once(examples.train)[0], examples.eval):
+    if not _are_prompt_completion(once(examples.train)[0], examples.eval):
         return model
     return model.asked(replace(model.chat, template=PLAIN), trust_remote_code=trust_remote_code)
 
 
-def _are_pairs(*parts: Sequence[Example]) -> bool:
-    return all(map(_is_pair, chain(*parts)))
+def _are_prompt_completion(*parts: Sequence[Example]) -> bool:
+    return all(map(_is_prompt_completion, chain(*parts)))
 
 
-def _is_pair(example: Example) -> bool:
-    """Whether prompt and completion stand by themselves in the row, which holds no turns; or it is plain text."""
+def _is_prompt_completion(example: Example) -> bool:
+    """True for plain text, and for a row with the prompt and completion in columns rather than in a list of turns."""
     if example.text is not None:
         return True
     roles = [turn["role"] for turn in example.messages]

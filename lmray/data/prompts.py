@@ -1,6 +1,6 @@
-"""From a job's prompts to questions in a fixed order: every source is read once, into an entry of the cache.
+"""Prompts for batch inference, in a fixed order.
 
-What is held in memory is a number a row; a question is read when it is asked for.
+Sources are streamed once into a cache entry. One offset per row stays in memory; prompts are loaded lazily.
 """
 
 from __future__ import annotations
@@ -38,55 +38,55 @@ ROWS, STARTS = "prompts.jsonl", "starts.safetensors"
 
 @dataclass(frozen=True)
 class Question:
-    """One row to answer."""
+    """One row to generate a completion for."""
 
     prompt: Prompt
     id: str | None = None
     adapter: str | None = None
-    """As the row names it; None: the job's."""
+    """The adapter that the row names. None: the job's adapter."""
 
 
 class Questions(LazySequence[Question]):
-    """All rows of a job, in their order."""
+    """All prompts of a job, in order."""
 
-    def __init__(self, folder: Path, facts: Mapping[str, Any]):
+    def __init__(self, folder: Path, metadata: Mapping[str, Any]):
         self._file = open(folder / ROWS, "rb", buffering=0)  # noqa: SIM115
         self._starts = map_arrays(folder / STARTS)["starts"]
-        self.digest: str = facts["digest"]
-        """Of all that is asked, in order, wherever it stands."""
-        self.has_chats: bool = facts["has_chats"]
-        """Whether any is a conversation, which needs a chat template."""
-        self.held = frozenset[str](facts["held"])
-        """What conversations hold besides questions and answers, for `lmray.data.chat.template.make_room`."""
-        self.formats: tuple[str, ...] = tuple(facts["formats"])
-        """For people, one line a source."""
-        self.adapters: dict[str, str] = facts["adapters"]
-        """Every adapter that a row names -> where the first of these rows stands."""
+        self.digest: str = metadata["digest"]
+        """Digest of the prompts in order, independent of their location."""
+        self.has_chats: bool = metadata["has_chats"]
+        """True if any prompt is a conversation and so needs a chat template."""
+        self.held = frozenset[str](metadata["held"])
+        """The input of `lmray.data.chat.template.add_template_shims`."""
+        self.formats: tuple[str, ...] = tuple(metadata["formats"])
+        """One line per source, for the plan."""
+        self.adapters: dict[str, str] = metadata["adapters"]
+        """Adapter name -> location of the first row that names it."""
 
     def __len__(self) -> int:
         return len(self._starts) - 1
 
     def item(self, index: int) -> Question:
         start, stop = map(int, self._starts[index : index + 2])
-        read = json.loads(os.pread(self._file.fileno(), stop - start, start))
-        asked = read["asked"]
-        tools = tuple(asked["tools"]) if asked["tools"] else None
-        prompt = Prompt(tuple(asked["messages"]), read["where"], tools, asked["text"])
-        return Question(prompt, asked["id"], asked["adapter"])
+        record = json.loads(os.pread(self._file.fileno(), stop - start, start))
+        fields = record["asked"]
+        tools = tuple(fields["tools"]) if fields["tools"] else None
+        prompt = Prompt(tuple(fields["messages"]), record["where"], tools, fields["text"])
+        return Question(prompt, fields["id"], fields["adapter"])
 
 
 def read_questions(spec: PromptSpec) -> Questions:
-    """All rows that `spec` asks for. Raises DataError for missing, malformed or empty data, naming file, row and
-    column; CapacityError where the cache cannot be written."""
+    """Reads the prompts of `spec`. Raises DataError for missing, malformed or empty data, with the file, row and
+    column; CapacityError if the cache cannot be written."""
     opened = [
         open_source(source.source, source.mapping, encoding=source.encoding, sheet=source.sheet)
         for source in spec.sources
     ]
-    key = sha256_json([code_digest(), dump(spec), [one.inputs for one in opened]])
-    return entry("prompts", key, make=lambda folder: _Reader(spec, folder).make(opened), read=Questions)
+    key = sha256_json([code_digest(), dump(spec), [open_rows.inputs for open_rows in opened]])
+    return entry("prompts", key, make=lambda folder: _PromptReader(spec, folder).make(opened), read=Questions)
 
 
-class _Reader:
+class _PromptReader:
     """Reads the sources of one job into `folder`."""
 
     def __init__(self, spec: PromptSpec, folder: Path):
@@ -95,50 +95,50 @@ class _Reader:
         self.has_chats, self.held, self.adapters = False, set[str](), dict[str, str]()
 
     def make(self, opened: list[OpenSource]) -> dict[str, Any]:
-        """What `Questions` needs to know of the folder."""
+        """Fills the folder and returns the metadata that `PromptDataset` needs."""
         formats = []
         with Counter("read", None, unit="rows") as self.counter, open(self.folder / ROWS, "wb") as self.file:
-            for source, one in zip(self.spec.sources, opened, strict=True):
-                formats.append(self._add(source, one))
+            for source, open_rows in zip(self.spec.sources, opened, strict=True):
+                formats.append(self._read_source(source, open_rows))
         save_arrays({"starts": np.array(self.starts, dtype=np.int64)}, self.folder / STARTS)
-        facts = {"digest": self.digest.hexdigest(), "has_chats": self.has_chats, "held": sorted(self.held)}
-        return facts | {"formats": formats, "adapters": self.adapters}
+        metadata = {"digest": self.digest.hexdigest(), "has_chats": self.has_chats, "held": sorted(self.held)}
+        return metadata | {"formats": formats, "adapters": self.adapters}
 
-    def _add(self, source: PromptSource, opened: OpenSource) -> str:
+    def _read_source(self, source: PromptSource, opened: OpenSource) -> str:
         before, where = len(self.starts), f"data source `{source.source}`"
         head = list(islice(opened.rows, NUM_ROWS))
         if not head:
-            raise DataError(where, "is empty: no row in it")
+            raise DataError(where, "is empty: it has no rows")
         mapping = opened.mapping or detect(head, answered=False).mapping
-        for row in self._wanted(chain(head, opened.rows)):
+        for row in self._limit_rows(chain(head, opened.rows)):
             if mapping.takes(row):
-                self._write(row, _prompt(row, mapping, is_detected=opened.mapping is None))
+                self._write(row, _map_row(row, mapping, is_detected=opened.mapping is None))
         count, full = len(self.starts) - before, self.spec.max_rows and len(self.starts) > self.spec.max_rows
         if not count and not full:
-            found = f"has no row that the mapping `{mapping.name}` takes"
-            raise DataError(where, found, hint="see whether the rows are blank")
+            found = f"has no row that the mapping `{mapping.name}` accepts"
+            raise DataError(where, found, hint="check whether the rows are blank")
         return f"{source.source}: {mapping.name}; {count} rows"
 
-    def _wanted(self, rows: Iterator[Row]) -> Iterator[Row]:
+    def _limit_rows(self, rows: Iterator[Row]) -> Iterator[Row]:
         for row in rows:
             if self.spec.max_rows is not None and len(self.starts) > self.spec.max_rows:
                 return
             yield row
 
     def _write(self, row: Row, prompt: Prompt) -> None:
-        adapter = _named(row, self.spec.adapter)
+        adapter = _read_name(row, self.spec.adapter)
         if adapter is not None:
             self.adapters.setdefault(adapter, row.where)
         self.has_chats = self.has_chats or prompt.text is None
         self.held |= beyond_text(prompt.messages, prompt.tools)
-        asked = {"messages": prompt.messages, "tools": prompt.tools, "text": prompt.text}
-        asked |= {"id": _named(row, self.spec.id), "adapter": adapter}
-        self.digest.update(_line(asked))
-        self.starts.append(self.starts[-1] + self.file.write(_line({"where": row.where, "asked": asked})))
+        fields = {"messages": prompt.messages, "tools": prompt.tools, "text": prompt.text}
+        fields |= {"id": _read_name(row, self.spec.id), "adapter": adapter}
+        self.digest.update(_encode_line(fields))
+        self.starts.append(self.starts[-1] + self.file.write(_encode_line({"where": row.where, "asked": fields})))
         self.counter.at(len(self.starts) - 1)
 
 
-def _prompt(row: Row, mapping: RowMapping, *, is_detected: bool) -> Prompt:
+def _map_row(row: Row, mapping: RowMapping, *, is_detected: bool) -> Prompt:
     try:
         prompt = mapping.question(row)
     except DataError:
@@ -149,14 +149,14 @@ def _prompt(row: Row, mapping: RowMapping, *, is_detected: bool) -> Prompt:
     return prompt
 
 
-def _named(row: Row, column: str | None) -> str | None:
-    """What `column` of `row` holds, as text; None where it is empty or there is no such column to read."""
+def _read_name(row: Row, column: str | None) -> str | None:
+    """The value of `column` as a string; None if it is empty or `column` is None."""
     value = None if column is None else read_column(row, column)
     if isinstance(value, (dict, list, bool)):
-        raise DataError(f"{row.where}: column `{column}`", f"holds {kind(value)}", allowed="a text or a number")
-    return None if value in (None, "") else str(value).encode("utf-8", "replace").decode()  # no half characters
+        raise DataError(f"{row.where}: column `{column}`", f"holds {kind(value)}", allowed="a string or a number")
+    return None if value in (None, "") else str(value).encode("utf-8", "replace").decode()  # no lone surrogates
 
 
-def _line(value: Any) -> bytes:
+def _encode_line(value: Any) -> bytes:
     text = json.dumps(value, ensure_ascii=False, separators=(",", ":"))
     return text.encode("utf-8", "surrogatepass") + b"\n"

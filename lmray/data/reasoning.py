@@ -9,17 +9,17 @@ from lmray.data.detokenize import num_unfinished
 
 @dataclass(frozen=True)
 class Markers:
-    """What opens and closes the reasoning of one family of models."""
+    """The tokens around reasoning content in one model family."""
 
     open: str
     close: str
     lead: str = ""
-    """What follows `open` before the reasoning begins."""
+    """Text between `open` and the reasoning."""
     trail: str = ""
-    """What follows `close` before the answer begins."""
+    """Text between `close` and the final answer."""
 
     def finish(self, reasoning: str) -> str:
-        """What a model writes between an opened block and its answer."""
+        """The text between an opened block and the final answer."""
         return reasoning + ("\n" if reasoning and self.lead else "") + self.close + self.trail
 
 
@@ -33,18 +33,18 @@ MARKER_TOKENS = frozenset(token for markers in MARKERS for token in (markers.ope
 
 
 def split_reasoning(text: str, *, opened: Markers | None = None) -> tuple[str, str]:
-    """The reasoning in `text` and the final answer after it; the answer is empty where the reasoning never ends.
-    `opened`: the block that the prompt left open."""
+    """Splits `text` into reasoning and final answer; the answer is empty if the reasoning never ends. `opened` is the
+    block that the prompt left open."""
     for markers in MARKERS:
         before, close, answer = text.rpartition(markers.close)
         if close and not _is_quoted(before, markers):
             return _strip_opening(before, markers).strip(), answer.lstrip()
-    markers = opened or next((one for one in MARKERS if text.lstrip().startswith(one.open)), None)
+    markers = opened or next((pair for pair in MARKERS if text.lstrip().startswith(pair.open)), None)
     return ("", text) if markers is None else (_strip_opening(text, markers).strip(), "")
 
 
 def _is_quoted(before: str, markers: Markers) -> bool:
-    """A block that opens in the middle of a line is part of an answer about such blocks."""
+    """A block that opens in the middle of a line is quoted text, not reasoning."""
     start, is_open, _ = before.partition(markers.open)
     return bool(is_open and start.rpartition("\n")[2].strip())
 
@@ -55,22 +55,22 @@ def _strip_opening(text: str, markers: Markers) -> str:
 
 
 def find_open_block(prompt: str) -> Markers | None:
-    """The markers of the block that a rendered prompt ends by opening."""
+    """The markers of the block that is open at the end of a rendered prompt."""
     end = prompt.rstrip()
-    return next((one for one in MARKERS if end.endswith((one.open, (one.open + one.lead).rstrip()))), None)
+    return next((pair for pair in MARKERS if end.endswith((pair.open, (pair.open + pair.lead).rstrip()))), None)
 
 
 class ReasoningStream:
-    """`split_reasoning` for text that arrives in pieces. What was sent stays sent, so the first close marker counts."""
+    """Streaming `split_reasoning`. Emitted text cannot be retracted, so the first close marker counts."""
 
     def __init__(self, opened: Markers | None = None):
         self._markers, self._held = opened, ""
         self._state = "start" if opened is None else "reasoning"
         self._strips = opened is not None
 
-    def push(self, piece: str, *, last: bool = False) -> tuple[str, str]:
-        """What `piece` adds to the reasoning and to the answer; whatever may yet become a marker is held back."""
-        self._held += piece
+    def push(self, delta: str, *, last: bool = False) -> tuple[str, str]:
+        """The new reasoning and the new answer text. A possible prefix of a marker is held back."""
+        self._held += delta
         if self._state == "start":
             self._start(last)
         reasoning = self._take_reasoning(last) if self._state == "reasoning" else ""
@@ -81,9 +81,9 @@ class ReasoningStream:
 
     def _start(self, last: bool) -> None:
         text = self._held.lstrip()
-        if not last and any((one.open + one.lead).startswith(text) for one in MARKERS):
+        if not last and any((pair.open + pair.lead).startswith(text) for pair in MARKERS):
             return
-        self._markers = next((one for one in MARKERS if text.startswith(one.open)), None)
+        self._markers = next((pair for pair in MARKERS if text.startswith(pair.open)), None)
         self._state, self._strips = "reasoning" if self._markers else "answer", self._markers is not None
         self._held = _strip_opening(self._held, self._markers) if self._markers else self._held
 

@@ -1,4 +1,4 @@
-"""What a job says of its data."""
+"""The `data` and `prompts` sections of a job."""
 
 from __future__ import annotations
 
@@ -13,107 +13,104 @@ from lmray.data.bad_rows import BadRows
 from lmray.data.base import Mapping
 
 Joined = Literal["through", "apart"]
-"""How examples that are joined to full rows see each other: those before them in the row, or only themselves."""
+"""Attention among concatenated examples: `through` crosses their boundaries, `apart` does not."""
 
 
-def _known(encoding: str) -> str:
+def _check_encoding(encoding: str) -> str:
     try:
         codecs.lookup(encoding).incrementaldecoder("strict")  # type: ignore[misc]
-        "".encode(encoding)  # not `zip` and its like, which are no code pages
+        "".encode(encoding)  # rejects non-text codecs such as `zip`
     except (LookupError, TypeError):
-        raise ValueError("no code page that Python knows; hint: `cp1252` is Western Europe's on Windows") from None
+        raise ValueError("not an encoding that Python knows; hint: Windows in Western Europe uses `cp1252`") from None
     return encoding
 
 
-Encoding = Annotated[str, AfterValidator(_known)]
+Encoding = Annotated[str, AfterValidator(_check_encoding)]
 
 
 class DataSource(Config):
     source: Annotated[str, HoldsPath()]
-    """A file or a glob (`.jsonl .json .csv .tsv .parquet .arrow .xlsx .txt .md`; text files may be packed as
-    `.gz .bz2 .xz .zst`), a folder, a URL of one (http, s3, ...), `hf:OWNER/NAME[@REVISION][:CONFIG][:SPLIT]`,
-    `pypi:PACKAGE[==VERSION][/PATH IN THE WHEEL]`, a data set of a LLaMA-Factory folder, `PATH/dataset_info.json:NAME`,
-    or the texts in a module of Python's standard library, `python:MODULE`. Read row by row, so that it may be far
-    larger than memory; JSON that is no lines is read whole."""
+    """Location of the data: a file or glob (`.jsonl .json .csv .tsv .parquet .arrow .xlsx .txt .md`; text files may be
+    compressed as `.gz .bz2 .xz .zst`), a folder, a URL (http, s3, ...), `hf:OWNER/NAME[@REVISION][:CONFIG][:SPLIT]`,
+    `pypi:PACKAGE[==VERSION][/PATH IN THE WHEEL]`, a LLaMA-Factory dataset as `PATH/dataset_info.json:NAME`, or the
+    texts of a standard library module as `python:MODULE`. Data is streamed and may exceed memory; only JSON that is not
+    JSON lines is loaded at once."""
     mapping: Annotated[Mapping, Member(MAPPINGS, default="columns")] | None = None
-    """How a row becomes an example: a mapping's name, or columns like `{prompt: question, completion: answer}`.
-    Empty: told from the columns of the first rows; the plan says what was found."""
+    """Data format: a mapping's name, or columns like `{prompt: question, completion: answer}`. Default: detected from
+    the first rows and shown in the plan."""
     weight: Annotated[float, Field(gt=0.0)] = 1.0
-    """How often an epoch sees each of the source's examples that are not held out. 1.0: once; 0.25: every fourth; 2.5:
-    each twice and every other a third time. The number is rounded half up, and nothing is drawn by chance."""
+    """Sampling weight: how often each training example of the source is seen per epoch. 1.0: once; 0.25: every fourth
+    example; 2.5: each twice, and every other one a third time. Deterministic; the count is rounded half up."""
     assistant_only_loss: bool = True
-    """Conversations are learned by the assistant's turns alone. False: by every token, `mask_history` or not. Plain
-    text is learned whole either way."""
+    """Computes the loss on assistant turns only. False: on every token of a conversation, regardless of `mask_history`.
+    Plain text is always fully supervised."""
     encoding: Annotated[Encoding | None, Later()] = None
-    """Code page of files that neither are UTF-8 nor say what they are, like `cp1252` or `gb18030`. Empty: such a file
-    is refused, and its words are shown in some of them."""
+    """Encoding of files that are not UTF-8 and do not declare one, like `cp1252` or `gb18030`. If unset, such a file is
+    rejected with a list of likely encodings."""
     sheet: Annotated[str | None, Later()] = None
-    """The sheet of an `.xlsx` file. Empty: the first visible one."""
+    """Sheet of an `.xlsx` file. Default: the first visible one."""
 
 
 class EvalData(Config):
     split: Annotated[float, Field(gt=0.0, lt=1.0)] | None = None
-    """Fraction of the training rows held out. Empty where `sources` are given."""
+    """Fraction of the training rows held out as the validation set. Mutually exclusive with `sources`."""
     by: str | None = None
-    """Column whose values are kept whole: rows that share one go to the same side. Empty: split by row."""
+    """Column to group the split by: rows with the same value stay in the same set. Default: split by row."""
     by_prompt: Annotated[bool, Later()] = False
-    """Rows with the same prompt go to the same side. Where no prompt repeats, this is the split by row."""
+    """Groups the split by prompt: rows with the same prompt stay in the same set. No effect if all prompts differ."""
     sources: tuple[DataSource, ...] = ()
-    """Held-out data of its own, instead of a split."""
+    """Separate validation data, instead of a `split`."""
     seed: int = 0
-    """Changes which rows the split holds out."""
+    """Random seed of the split."""
 
     @model_validator(mode="after")
-    def _one_of(self):
+    def _check_split(self):
         if (self.split is None) == (not self.sources):
             raise ValueError("needs either `split` or `sources`; hint: `eval: {split: 0.1}` holds out a tenth")
         if self.by_prompt and (self.by is not None or self.split is None):
-            raise ValueError(
-                "`by_prompt` goes with `split` and without `by`; hint: `eval: {split: 0.1, by_prompt: true}`"
-            )
+            raise ValueError("`by_prompt` needs `split` and no `by`; hint: `eval: {split: 0.1, by_prompt: true}`")
         if any(source.weight != 1.0 for source in self.sources):
-            raise ValueError("held-out data has no weights; hint: every held-out row is measured once")
+            raise ValueError("validation data cannot have weights; hint: every validation row is evaluated once")
         return self
 
 
 class DataSpec(Config):
     train: Annotated[tuple[DataSource, ...], Field(min_length=1)]
     eval: EvalData | None = None
-    """Held-out data. Empty: nothing is held out and nothing evaluated."""
+    """Validation set. Default: none, and no evaluation."""
     max_length: Annotated[int, Field(ge=8)] = 1024
-    """Longest example in tokens; rows of a batch have at most this many."""
+    """Maximum length of an example, and of a packed sequence, in tokens."""
     over_long: Literal["drop", "truncate", "error"] = "drop"
-    """What becomes of an example longer than `max_length`; counted in the plan either way."""
+    """Handling of an example longer than `max_length`: drop it, truncate its end, or fail. The plan counts them."""
     mask_history: bool = False
-    """Learn the last assistant turn of a conversation alone. False: every one."""
+    """Computes the loss on the last assistant turn only. False: on every assistant turn."""
     packing: bool = False
-    """Several examples share a row, each seeing only itself."""
+    """Sequence packing: several examples share a sequence, without cross-example attention."""
     bad_rows: Annotated[BadRows, Later()] = "error"
-    """What becomes of rows that cannot be read. `error`: they are listed, and nothing starts. `skip`: they are left
-    out; the plan and the run's report count and name them."""
+    """Handling of unreadable rows. `error` lists them and does not start the run. `skip` drops them, and lists them in
+    the plan and the report."""
 
 
 class PromptSource(Config):
     source: Annotated[str, HoldsPath()]
-    """As that of training data: a file, a glob, a folder, a URL, `hf:`, `pypi:`, ..."""
+    """Location of the prompts: a file, a glob, a folder, a URL, `hf:`, `pypi:` or any other training data source."""
     mapping: Annotated[Mapping, Member(MAPPINGS, default="columns")] | None = None
-    """How a row becomes a question: a mapping's name, or columns like `{prompt: question}`; rows need no answer, and
-    one that they have is left out. `text`: the column is gone on with as it is, without a chat template. Empty: told
-    from the columns of the first rows."""
+    """Data format: a mapping's name, or columns like `{prompt: question}`. Completions are optional and ignored. With
+    `text`, the column is continued without a chat template. Default: detected from the first rows."""
     encoding: Annotated[Encoding | None, Later()] = None
-    """As that of training data."""
+    """Encoding of files that are not UTF-8 and do not declare one, like `cp1252`. If unset, they are rejected."""
     sheet: Annotated[str | None, Later()] = None
-    """The sheet of an `.xlsx` file. Empty: the first visible one."""
+    """Sheet of an `.xlsx` file. Default: the first visible one."""
 
 
 class PromptSpec(Config):
-    """What a model is to answer: rows in the order in which they stand."""
+    """The prompts of a batch inference job, in file order."""
 
     sources: Annotated[tuple[PromptSource, ...], Field(min_length=1)]
     id: str | None = None
-    """Column that is put beside each answer as the row's `id`. Empty: answers have the row's number alone."""
+    """Column copied to each completion as its `id`. Default: completions have only the row number."""
     adapter: str | None = None
-    """Column that names the adapter of each row, written as a job's `adapter`; rows where it is empty have the job's.
-    Empty: all rows have the job's."""
+    """Column that names each row's adapter, in the syntax of the job's `adapter`. Rows without a value, or all rows if
+    this is unset, use the job's adapter."""
     max_rows: Annotated[int, Field(ge=1)] | None = None
-    """Only so many, from the first on. Empty: all."""
+    """Maximum number of rows, counted from the first. Default: all."""

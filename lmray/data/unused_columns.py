@@ -1,4 +1,4 @@
-"""Which columns of a source hold something that its mapping does not read."""
+"""Finds the non-empty columns of a source that its mapping does not read."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ LIKELY_INPUT = frozenset(
     "system system_prompt history input context passage tools functions reasoning thinking label labels "  # noqa: SIM905
     "image images image_url audio audios video videos".split()
 )
-"""Columns that people usually mean a model to see or learn."""
+"""Columns that are usually meant as model input or training target."""
 
 
 class UnusedColumns:
-    """Watches the rows of one source. `read` makes an example of a row."""
+    """Tracks the columns that `read`, a mapping's conversion, accesses in the rows of one source."""
 
     def __init__(self, read: Callable[[Row], object], *, used: Iterable[str] = ()):
         self._read, self._used, self._unused = read, set(used), dict[str, None]()
@@ -27,17 +27,17 @@ class UnusedColumns:
         return list(self._unused)
 
     def add(self, row: Row) -> None:
-        """`row` is one that `read` takes."""
+        """`row` must be valid for `read`."""
         if row.value.keys() <= self._known or len(self._unused) >= MAX_COLUMNS:
             return
         new = [name for name, value in row.value.items() if name not in self._known and value not in (None, "", [], {})]
         if new:
-            self._read(Row(row.where, _Recording(row.value, self._used)))
+            self._read(Row(row.where, _AccessRecorder(row.value, self._used)))
             self._unused |= dict.fromkeys(name for name in new if name not in self._used)
             self._known.update(new)
 
 
-class _Recording(dict[str, Any]):
+class _AccessRecorder(dict[str, Any]):
     def __init__(self, columns: dict[str, Any], used: set[str]):
         super().__init__(columns)
         self._used = used

@@ -1,4 +1,4 @@
-"""What a cell or a field of a row holds."""
+"""Helpers for the values of cells and fields."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ from lmray.errors import DataError
 
 
 def parse_list(value: Any, where: str) -> Any:
-    """JSON text of a list or an object as what it says; anything else as it is."""
+    """Parses a JSON list or object from a string; any other value is returned unchanged."""
     if not isinstance(value, str) or value.lstrip()[:1] not in ("[", "{"):
         return value
     try:
-        found = json.loads(value)
+        parsed = json.loads(value)
     except (ValueError, RecursionError) as error:
         raise DataError(where, f"malformed JSON: {error}", hint="write the list as JSON") from None
-    check_depth(found, where)
-    return found
+    check_depth(parsed, where)
+    return parsed
 
 
 def kind(value: Any) -> str:
-    """What `value` is, for a message: `nothing`, `an empty list`, `a str`."""
+    """The type of `value` for messages: `nothing`, `an empty list`, `a str`."""
     if value is None:
         return "nothing"
     empty = not value and value != 0
@@ -30,12 +30,12 @@ def kind(value: Any) -> str:
 
 
 def truth(value: Any) -> bool | None:
-    """A truth value, or how CSV writes one; None where `value` is neither."""
+    """Parses a boolean or its CSV spelling; None for anything else."""
     return value if isinstance(value, bool) else {"true": True, "false": False}.get(str(value).lower())
 
 
 def drop_nulls(value: Any) -> Any:
-    """`value` without the keys of its objects that hold null."""
+    """Recursively removes keys whose value is null."""
     if isinstance(value, list):
         return [drop_nulls(item) for item in value]
     if isinstance(value, dict):

@@ -1,4 +1,4 @@
-"""Pairs of a better and a worse answer: both sides are tokenised like any example, and share a row, better first."""
+"""Preference pairs: chosen and rejected are tokenized like any example and share a sequence, chosen first."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from lmray.data.tokenization.tokenize import TokenisedData
 from lmray.errors import DataError
 
 
-class _Twice(LazySequence[Example]):
-    """Two conversations of each of `examples`."""
+class _PairedView(LazySequence[Example]):
+    """A view with two conversations per example."""
 
     def __init__(self, examples: Sequence[Example]):
         self.examples = examples
@@ -27,15 +27,14 @@ class _Twice(LazySequence[Example]):
         return 2 * len(self.examples)
 
 
-class Sides(_Twice):
-    """Of each pair the better conversation, then the worse one. Raises DataError for an example that is none, or
-    whose sides are the same."""
+class Sides(_PairedView):
+    """The chosen, then the rejected conversation of each pair. Raises DataError for an invalid pair."""
 
     def item(self, index: int) -> Example:
         pair = self.examples[index // 2]
         if pair.rejected is None:
-            hint = "give rows with `prompt`, `chosen` and `rejected`, or train with `method: sft`"
-            raise DataError(pair.where, "is no pair of a better and a worse answer", hint=hint)
+            hint = "provide rows with `prompt`, `chosen` and `rejected`, or train with `method: sft`"
+            raise DataError(pair.where, "is not a pair of chosen and rejected completions", hint=hint)
         check_sides_differ(pair)
         sides = zip(pair.messages[:-1], pair.rejected[:-1], strict=False)
         num_shared = len(list(takewhile(lambda both: both[0] == both[1], sides)))
@@ -44,54 +43,54 @@ class Sides(_Twice):
 
 
 def _mask_prompt(messages: tuple[Turn, ...], length: int) -> tuple[Turn, ...]:
-    """Assistant turns among the first `length` messages are context: a preference is about what follows them."""
-    prompt = ({**one, MARK: 0} if one["role"] == "assistant" else one for one in messages[:length])
+    """Masks the assistant turns among the first `length` messages: the preference is about what follows them."""
+    prompt = ({**turn, MARK: 0} if turn["role"] == "assistant" else turn for turn in messages[:length])
     return (*prompt, *messages[length:])
 
 
-class Mismatched(_Twice):
-    """Of each single answer with a mark the example, and its question with the answer of the next.
-    Raises DataError for an example without a mark."""
+class Mismatched(_PairedView):
+    """Each labeled example, then its prompt with the next example's completion (for KTO's KL estimate). Raises
+    DataError for an example without a label."""
 
     def item(self, index: int) -> Example:
-        one = self.examples[index // 2]
-        if one.label is None:
-            hint = "give rows with `prompt`, `completion` and `label`; for pairs take `method: dpo`"
-            raise DataError(one.where, "does not say whether its answer is wanted", hint=hint)
-        answer = self.examples[(index // 2 + index % 2) % len(self.examples)].messages[-1]
-        length = max((place for place, turn in enumerate(one.messages) if turn["role"] == "user"), default=0)
-        return replace(one, messages=_mask_prompt((*one.messages[:-1], answer), length))
+        example = self.examples[index // 2]
+        if example.label is None:
+            hint = "provide rows with `prompt`, `completion` and `label`; for pairs use `method: dpo`"
+            raise DataError(example.where, "has no label that marks its completion as desirable or not", hint=hint)
+        completion = self.examples[(index // 2 + index % 2) % len(self.examples)].messages[-1]
+        length = max((position for position, turn in enumerate(example.messages) if turn["role"] == "user"), default=0)
+        return replace(example, messages=_mask_prompt((*example.messages[:-1], completion), length))
 
     def marked(self, sides: TokenisedData) -> TokenisedData:
-        """`sides`, which were made of these, with their marks."""
-        wanted = np.repeat(np.fromiter((bool(one.label) for one in self.examples), bool, len(self.examples)), 2)
+        """Attaches the labels to `sides`, the tokenized form of this view."""
+        labels = np.fromiter((bool(example.label) for example in self.examples), bool, len(self.examples))
+        is_desirable = np.repeat(labels, 2)
         table = sides.examples
-        return replace(sides, examples=Table(table.parts, table.places, table.chosen, wanted))
+        return replace(sides, examples=Table(table.parts, table.places, table.chosen, is_desirable))
 
 
 def whole_pairs(sides: TokenisedData) -> TokenisedData:
-    """Those of `sides`, which were made of `Sides`, of which both are there: of the others one was too long. Raises
-    DataError where none is."""
+    """Drops the pairs of which one side was too long. Raises DataError if no pair is left."""
     sources = sides.examples.sources
     if len(split := sources[1:][np.diff(sources) == 0]):
-        found = "its response has several turns, and the chat template rewrites the earlier ones"
-        raise DataError(sides.examples.places[int(split[0])], found, hint="set `data.mask_history=true`")
+        problem = "its response has several turns, and the chat template rewrites the earlier ones"
+        raise DataError(sides.examples.places[int(split[0])], problem, hint="set `data.mask_history=true`")
     pairs, counts = np.unique(sources // 2, return_counts=True)
-    found = sides.examples.only(np.isin(sources // 2, pairs[counts == 2]))
-    if not len(found):
+    complete = sides.examples.only(np.isin(sources // 2, pairs[counts == 2]))
+    if not len(complete):
         hint = "raise `data.max_length`, or set `data.over_long: truncate`"
-        raise DataError("data", "no pair has two answers that fit into `data.max_length`", hint=hint)
-    return replace(sides, examples=found, num_dropped=len(np.unique(found.collect("dropped_S") // 2)))
+        raise DataError("data", "no pair has two completions that fit in `data.max_length`", hint=hint)
+    return replace(sides, examples=complete, num_dropped=len(np.unique(complete.collect("dropped_S") // 2)))
 
 
 def pair_rows(pairs: Table) -> PackedRows:
-    """A row for each of `pairs`, which are `whole_pairs`."""
+    """One sequence per pair; `pairs` comes from `drop_incomplete_pairs`."""
     return PackedRows(pairs, np.arange(len(pairs)), np.arange(0, len(pairs) + 1, 2))
 
 
 def better_rows(pairs: Table) -> PackedRows:
-    """A row for the better side of each, or of marked answers for each that is wanted."""
-    members = np.arange(0, len(pairs), 2)
+    """One sequence per chosen completion, or per desirable one for labeled data."""
+    indices = np.arange(0, len(pairs), 2)
     if pairs.wanted is not None:
-        members = members[pairs.wanted[pairs.sources[members]]]
-    return PackedRows(pairs, members, np.arange(len(members) + 1))
+        indices = indices[pairs.wanted[pairs.sources[indices]]]
+    return PackedRows(pairs, indices, np.arange(len(indices) + 1))

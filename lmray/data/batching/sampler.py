@@ -1,4 +1,4 @@
-"""Which rows each optimizer step sees: one endless shuffled stream, so that a place in it is one number of samples."""
+"""The order of training data: one endless shuffled stream, so that a sample count is enough to resume it."""
 
 from __future__ import annotations
 
@@ -12,22 +12,22 @@ import torch
 
 @dataclass(frozen=True)
 class Sampler:
-    """Rows 0 to `num_rows` - 1, shuffled anew each epoch; the order depends on `seed` and the epoch only, not on how
-    many workers or micro-batches share a step."""
+    """Indices 0 to `num_sequences` - 1, reshuffled every epoch. The order depends only on `seed` and the epoch, not on
+    the number of workers or micro-batches."""
 
     num_rows: int
     seed: int
 
     def rows(self, start: int, stop: int) -> list[int]:
-        """Rows of samples `start` to `stop` of the stream."""
+        """The sequence indices of samples `start` to `stop` of the stream."""
         return [
-            int(_order(self.num_rows, self.seed, place // self.num_rows)[place % self.num_rows])
-            for place in range(start, stop)
+            int(_shuffle(self.num_rows, self.seed, sample // self.num_rows)[sample % self.num_rows])
+            for sample in range(start, stop)
         ]
 
 
 @lru_cache(maxsize=4)
-def _order(num_rows: int, seed: int, epoch: int) -> np.ndarray:
-    digest = hashlib.sha256(f"{seed} {epoch}".encode()).digest()  # torch's generator uses 32 bits of its seed only
+def _shuffle(size: int, seed: int, epoch: int) -> np.ndarray:
+    digest = hashlib.sha256(f"{seed} {epoch}".encode()).digest()  # torch uses only 32 bits of a seed
     generator = torch.Generator().manual_seed(int.from_bytes(digest[:4]))
-    return torch.randperm(num_rows, generator=generator).numpy()
+    return torch.randperm(size, generator=generator).numpy()

@@ -1,4 +1,4 @@
-"""Digests of examples: of each, for what is tokenised of it, and of a job's data as a whole."""
+"""Digests of examples: per example for the tokenization cache, and of a job's whole dataset for the run key."""
 
 from __future__ import annotations
 
@@ -20,46 +20,45 @@ from lmray.data.chat.turn_weights import unmarked
 
 DIGEST_BYTES = 16
 SHOWN = 2
-"""A new number where tools, calls or thoughts become other tokens; earlier ones may be missing from what is cached."""
-_shown = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
-_sorted = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), sort_keys=True).encode
+"""Increment when tools, tool calls or reasoning render to different tokens, to invalidate cached tokens."""
+_dump_json = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
+_dump_sorted = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), sort_keys=True).encode
 
 
 def said(example: Example) -> bytes:
-    """Of the conversation or text, whatever of it is learned."""
+    """Digest of the conversation or text, ignoring its loss mask."""
     return tokenised(replace(example, messages=unmarked(example.messages), assistant_only_loss=True))
 
 
 def tokenised(example: Example) -> bytes:
-    """Of what is tokenised of `example`."""
-    content: list[Any] = [example.messages, example.tools, example.text, example.assistant_only_loss]
+    """Digest of the fields that determine the tokens and labels of `example`."""
+    fields: list[Any] = [example.messages, example.tools, example.text, example.assistant_only_loss]
     if beyond_text(example.messages, example.tools) & {OFFERED, CALLED, THOUGHT}:
-        content.append(SHOWN)
-    return hashlib.sha256(_shown(content).encode("utf-8", "surrogatepass")).digest()[:DIGEST_BYTES]
+        fields.append(SHOWN)
+    return hashlib.sha256(_dump_json(fields).encode("utf-8", "surrogatepass")).digest()[:DIGEST_BYTES]
 
 
 def whole(parts: Iterable[Iterable[Example]]) -> str:
-    """`sha256_json` of what `parts` teach, one example at a time."""
-    return _joined(map(content, part) for part in parts)
+    """`sha256_json` of the content of `parts`, computed one example at a time."""
+    return _hash_json_arrays(map(content, part) for part in parts)
 
 
 def content(example: Example) -> bytes:
-    """What `example` teaches, as JSON. Fields it does not have are left out, so that a new field changes no old
-    digest."""
-    more = {
+    """The training content of `example` as JSON. Unset fields are omitted, so a new field changes no old digest."""
+    optional = {
         "tools": example.tools,
         "text": example.text,
         "rejected": example.rejected,
         "label": example.label,
         "assistant_only_loss": None if example.assistant_only_loss else False,
     }
-    given = {name: value for name, value in more.items() if value is not None}
-    return _sorted([*example.messages, example.accepted, *([given] if given else [])]).encode("utf-8", "surrogatepass")
+    present = {name: value for name, value in optional.items() if value is not None}
+    fields = [*example.messages, example.accepted, *([present] if present else [])]
+    return _dump_sorted(fields).encode("utf-8", "surrogatepass")
 
 
 class Contents:
-    """What examples teach, in a file that is gone when this is closed: the digest of any choice of them is had without
-    making them again."""
+    """Serialized examples in a temporary file, so that any subset can be hashed without mapping its rows again."""
 
     def __init__(self, folder: Path):
         self._file = tempfile.TemporaryFile(dir=folder)  # noqa: SIM115
@@ -69,13 +68,13 @@ class Contents:
         self._starts.append(self._starts[-1] + self._file.write(content(example) + b","))
 
     def digest(self, parts: Iterable[np.ndarray]) -> str:
-        """What `whole` gives for the examples at these indices."""
+        """Equals `hash_splits` of the examples at these indices."""
         self._file.flush()
         with mmap(self._file.fileno(), 0, access=ACCESS_READ) as mapped, memoryview(mapped) as texts:
-            return _joined(self._runs(texts, part) for part in parts)
+            return _hash_json_arrays(self._iter_slices(texts, part) for part in parts)
 
-    def _runs(self, texts: memoryview, part: np.ndarray) -> Iterator[memoryview]:
-        """The texts at `part`, those that stand side by side together."""
+    def _iter_slices(self, texts: memoryview, part: np.ndarray) -> Iterator[memoryview]:
+        """Yields the JSON at the indices `part`, one slice per run of consecutive indices."""
         is_last = np.diff(part, append=-1) != 1
         is_first = np.roll(is_last, 1)
         for first, last in zip(part[is_first].tolist(), part[is_last].tolist(), strict=True):
@@ -85,8 +84,7 @@ class Contents:
         self._file.close()
 
 
-def _joined(parts: Iterable[Iterable[bytes | memoryview]]) -> str:
-    """Digest of a JSON array of `parts`, each an array of such texts."""
+def _hash_json_arrays(parts: Iterable[Iterable[bytes | memoryview]]) -> str:
     digest = hashlib.sha256(b"[")
     for number, part in enumerate(parts):
         digest.update(b",[" if number else b"[")

@@ -1,8 +1,7 @@
-"""Entries of lmray's cache: folders that are made once, sealed, and read by every later start.
+"""Cache entries: folders that are built once, sealed with a manifest, and reused by later runs.
 
-An entry is at its place only when it is whole: it is filled under another name, its manifest is written last, and then
-it is renamed. One that is not what its manifest says is made again. All processes of a node share it: the first makes
-it, the others wait.
+An entry appears atomically: it is filled under a temporary name, its manifest is written last, and then it is renamed.
+An entry that does not match its manifest is rebuilt. All processes of a node share it: the first builds, others wait.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from lmray.errors import ArtifactError, CapacityError
 from lmray.models.tensors import save_tensors
 from lmray.storage.files import fsync, read_sealed, seal, temporary_beside
 
-Found = TypeVar("Found")
+_T = TypeVar("Found")
 
 
 def entry(
@@ -31,30 +30,31 @@ def entry(
     key: str,
     *,
     make: Callable[[Path], Mapping[str, Any]],
-    read: Callable[[Path, Mapping[str, Any]], Found],
-) -> Found:
-    """What `read` finds in the entry `kind/key` of the cache. `key` covers all that its content depends on.
+    read: Callable[[Path, Mapping[str, Any]], _T],
+) -> _T:
+    """Reads the cache entry `kind/key` with `read`, building it first if needed. `key` must cover all of its inputs.
 
-    `make` fills an empty folder and gives the facts for its manifest, which `read` is given with the folder. Raises
-    what `make` raises, and CapacityError where the cache cannot be written."""
+    `make` fills an empty folder and returns the metadata for the manifest; `read` receives the folder and the metadata.
+    Raises CapacityError if the cache cannot be written.
+    """
     folder = cache_root() / kind / key
     try:
         folder.parent.mkdir(parents=True, exist_ok=True)
         with FileLock(folder.with_name(f".{key}.lock")):
-            found = _read(folder, read)
-            if found is None:
+            result = _read(folder, read)
+            if result is None:
                 _write(folder, make)
-                found = _read(folder, read)
+                result = _read(folder, read)
     except (OSError, SafetensorError) as error:
-        hint = "free some space, or set LMRAY_CACHE to a folder that can be written"
-        raise CapacityError(str(folder), f"data in use cannot be kept: {error}", hint=hint) from None
-    assert found is not None, "what was just written is there"
-    return found
+        hint = "free some space, or set LMRAY_CACHE to a writable folder"
+        raise CapacityError(str(folder), f"cannot write the data cache: {error}", hint=hint) from None
+    assert result is not None, "the entry was just written"
+    return result
 
 
 def _write(folder: Path, make: Callable[[Path], Mapping[str, Any]]) -> None:
-    for left in folder.parent.glob(f".{folder.name}.*.tmp"):  # by a process that was killed; the lock is ours now
-        shutil.rmtree(left, ignore_errors=True)
+    for stale in folder.parent.glob(f".{folder.name}.*.tmp"):  # left by a killed process; we hold the lock
+        shutil.rmtree(stale, ignore_errors=True)
     temporary = temporary_beside(folder)
     temporary.mkdir()
     try:
@@ -66,8 +66,8 @@ def _write(folder: Path, make: Callable[[Path], Mapping[str, Any]]) -> None:
         shutil.rmtree(temporary, ignore_errors=True)
 
 
-def _read(folder: Path, read: Callable[[Path, Mapping[str, Any]], Found]) -> Found | None:
-    """The entry in `folder`, or None where there is none that is whole."""
+def _read(folder: Path, read: Callable[[Path, Mapping[str, Any]], _T]) -> _T | None:
+    """None if the entry is missing or corrupt."""
     try:
         return read(folder, read_sealed(folder))
     except (ArtifactError, SafetensorError, AttributeError, KeyError, TypeError, ValueError):
@@ -75,11 +75,11 @@ def _read(folder: Path, read: Callable[[Path, Mapping[str, Any]], Found]) -> Fou
 
 
 def save_arrays(arrays: Mapping[str, np.ndarray], path: Path) -> None:
-    """Writes `arrays` to `path`, whole or not at all."""
+    """Writes `arrays` to `path` atomically."""
     save_tensors({name: torch.from_numpy(array) for name, array in arrays.items()}, path)
 
 
 def map_arrays(path: Path) -> dict[str, np.ndarray]:
-    """The arrays in `path`, mapped into memory, so that only what is in use takes room there."""
-    with safe_open(path, framework="pt") as file:  # its tensors are maps of the file
+    """Memory-maps the arrays in `path`, so that only the pages in use are resident."""
+    with safe_open(path, framework="pt") as file:  # the tensors are views of the mapped file
         return {name: file.get_tensor(name).numpy() for name in file.keys()}  # noqa: SIM118

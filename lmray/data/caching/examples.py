@@ -1,7 +1,4 @@
-"""Examples on disk: the rows they were made of, as JSON lines beside a few numbers each; one is made when asked for.
-
-Only the rows in use take room in memory, so there may be far more of them than it holds.
-"""
+"""Examples on disk: their rows as JSON lines plus a small index. Loaded lazily, so a dataset may exceed memory."""
 
 from __future__ import annotations
 
@@ -27,40 +24,39 @@ from lmray.data.caching.row_locations import Places, PlacesMaker
 from lmray.data.limits import MAX_ROW_BYTES, make_size_error
 
 ROWS, NUMBERS = "rows.jsonl", "numbers.safetensors"
-_compact = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), default=str).encode
+_dump_json = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), default=str).encode
 
 
 class Pool:
-    """All examples of a folder that `PoolMaker` filled, in the order they came."""
+    """Random access to a folder written by `ExampleStoreWriter`, in insertion order."""
 
-    def __init__(self, folder: Path, facts: Mapping[str, Any]):
+    def __init__(self, folder: Path, metadata: Mapping[str, Any]):
         self._file = open(folder / ROWS, "rb", buffering=0)  # noqa: SIM115
         arrays = map_arrays(folder / NUMBERS)
         self._starts, self.digests = arrays["starts"], arrays["digests"]
-        self.places = Places(tuple(facts["names"]), arrays["files"], arrays["rows"])
-        self._firsts = [source["first"] for source in facts["sources"]]
-        self._mappings = [_mapping(source["mapping"]) for source in facts["sources"]]
-        self._answered = [source.get("answered", True) for source in facts["sources"]]
-        self._only_answers = [source["assistant_only_loss"] for source in facts["sources"]]
+        self.places = Places(tuple(metadata["names"]), arrays["files"], arrays["rows"])
+        self._source_starts = [source["first"] for source in metadata["sources"]]
+        self._mappings = [_load_mapping(source["mapping"]) for source in metadata["sources"]]
+        self._require_completion = [source.get("answered", True) for source in metadata["sources"]]
+        self._assistant_only_loss = [source["assistant_only_loss"] for source in metadata["sources"]]
 
     def __getitem__(self, index: int) -> Example:
         start, stop = map(int, self._starts[index : index + 2])
         value = json.loads(os.pread(self._file.fileno(), stop - start, start))
-        source = bisect_right(self._firsts, index) - 1
-        make = self._mappings[source].example if self._answered[source] else self._mappings[source].asked
+        source = bisect_right(self._source_starts, index) - 1
+        make = self._mappings[source].example if self._require_completion[source] else self._mappings[source].asked
         example = make(Row(self.places[index], value))
-        return learned(example, assistant_only_loss=self._only_answers[source])
+        return learned(example, assistant_only_loss=self._assistant_only_loss[source])
 
 
 def learned(example: Example, *, assistant_only_loss: bool) -> Example:
-    """`example` with this field."""
     if example.assistant_only_loss == assistant_only_loss:
         return example
     return replace(example, assistant_only_loss=assistant_only_loss)
 
 
 class StoredExamples(LazySequence[Example]):
-    """Those of `pool` at `indices`, which may repeat and leave out."""
+    """A view of `store` at `indices`, which may repeat or omit examples."""
 
     def __init__(self, pool: Pool, indices: np.ndarray):
         self.pool, self.indices = pool, indices
@@ -72,37 +68,34 @@ class StoredExamples(LazySequence[Example]):
         return self.pool[int(self.indices[index])]
 
     def once(self) -> tuple[StoredExamples, np.ndarray | None]:
-        """The same without repetitions, and the place of each of these examples in it; None where nothing repeats."""
         if np.all(np.diff(self.indices) > 0):
             return self, None
-        different, order = np.unique(self.indices, return_inverse=True)
-        return StoredExamples(self.pool, different), order
+        distinct, order = np.unique(self.indices, return_inverse=True)
+        return StoredExamples(self.pool, distinct), order
 
 
 def once(examples: Sequence[Example]) -> tuple[Sequence[Example], np.ndarray | None]:
-    """`examples` without those that are there again, and the place of each in it; None where that changes nothing."""
+    """The distinct examples, and the inverse indices that restore the original order (None if nothing repeats)."""
     return examples.once() if isinstance(examples, StoredExamples) else (examples, None)
 
 
 def places(examples: Sequence[Example]) -> Places:
-    """Where each of `examples` stood."""
     if isinstance(examples, StoredExamples):
         return examples.pool.places.chosen(examples.indices)
     return Places.of(example.where for example in examples)
 
 
 def also_among(others: Sequence[Example], examples: Sequence[Example]) -> np.ndarray:
-    """Whether each of `examples` is one of `others` too, word for word, wherever it stood and whatever of it is
-    learned."""
+    """Boolean mask of the `examples` that also occur verbatim in `others`, ignoring location and loss mask."""
     if not others:
-        return np.zeros(len(examples), bool)  # and nothing is read
-    theirs = {said(one) for one in others}
-    ours = (said(one) in theirs for one in examples)
-    return np.fromiter(ours, bool, len(examples))
+        return np.zeros(len(examples), bool)  # avoids loading the examples
+    known = {said(example) for example in others}
+    is_known = (said(example) in known for example in examples)
+    return np.fromiter(is_known, bool, len(examples))
 
 
 def examples_digest(examples: Sequence[Example]) -> str:
-    """Of what is tokenised of `examples`, in order."""
+    """Digest of the tokenizer inputs of `examples`, in order."""
     digest = hashlib.sha256()
     if isinstance(examples, StoredExamples):
         for first in range(0, len(examples), 1 << 16):
@@ -114,11 +107,11 @@ def examples_digest(examples: Sequence[Example]) -> str:
 
 
 class PoolMaker:
-    """Writes examples to `folder` as they come."""
+    """Streams examples into `folder`."""
 
     def __init__(self, folder: Path):
         self.folder, self.sources = folder, list[dict[str, Any]]()
-        self._places, self._starts, self._digests = PlacesMaker(), array("q", [0]), bytearray()
+        self._locations, self._starts, self._digests = PlacesMaker(), array("q", [0]), bytearray()
         self._file, self._contents = open(folder / ROWS, "wb"), Contents(folder)  # noqa: SIM115
 
     def __enter__(self) -> PoolMaker:
@@ -132,39 +125,38 @@ class PoolMaker:
         return len(self._starts) - 1
 
     def begin(self, mapping: RowMapping, *, assistant_only_loss: bool = True, answered: bool = True) -> None:
-        """The examples from here on are made by `mapping`, and learned so; without `answered` they may lack answers."""
-        made = {"mapping": mapping.model_dump(mode="json"), "assistant_only_loss": assistant_only_loss}
-        made |= {"answered": answered}
-        self.sources.append({"first": len(self), **made})
+        """Starts a source whose rows `mapping` converts. Without `require_completion`, rows may be prompts only."""
+        source = {"mapping": mapping.model_dump(mode="json"), "assistant_only_loss": assistant_only_loss}
+        source |= {"answered": answered}
+        self.sources.append({"first": len(self), **source})
 
     def add(self, row: Row, example: Example) -> None:
-        """`example`, which the mapping makes of `row`."""
-        line = _compact(row.value).encode("utf-8", "surrogatepass") + b"\n"
+        line = _dump_json(row.value).encode("utf-8", "surrogatepass") + b"\n"
         if len(line) > MAX_ROW_BYTES:
             raise make_size_error(row.where)
         self._file.write(line)
         self._starts.append(self._starts[-1] + len(line))
-        self._places.add(row.where)
+        self._locations.add(row.where)
         self._digests += tokenised(example)
         self._contents.add(example)
 
     def digest(self, parts: Iterable[np.ndarray]) -> str:
-        """Of what the examples at these indices teach, in order."""
+        """Content digest of the examples at these indices, in order."""
         return self._contents.digest(parts)
 
     def facts(self) -> dict[str, Any]:
-        """Completes the folder; what `Pool` needs to know of it."""
+        """Writes the index and returns the metadata that `ExampleStore` needs."""
         self._file.close()
-        found = self._places.made()
+        locations = self._locations.made()
         arrays = {
             "starts": np.array(self._starts, dtype=np.int64),
             "digests": np.frombuffer(self._digests, dtype=np.uint8).reshape(-1, DIGEST_BYTES),
-            "files": found.files_M,
-            "rows": found.rows_M,
+            "files": locations.files_M,
+            "rows": locations.rows_M,
         }
         save_arrays(arrays, self.folder / NUMBERS)
-        return {"names": list(found.names), "sources": self.sources}
+        return {"names": list(locations.names), "sources": self.sources}
 
 
-def _mapping(fields: Mapping[str, Any]) -> RowMapping:
+def _load_mapping(fields: Mapping[str, Any]) -> RowMapping:
     return MAPPINGS.load(fields["name"])(**{key: value for key, value in fields.items() if key != "name"})

@@ -1,4 +1,4 @@
-"""Sequences whose items are made when they are asked for."""
+"""Sequences whose items are built on access."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ T = TypeVar("T", covariant=True)
 
 
 class LazySequence(Sequence[T]):
-    """A subclass says its length and makes one item; a slice is a list."""
+    """Subclasses implement `__len__` and `item`. A slice returns a list."""
 
     @abstractmethod
     def item(self, index: int) -> T:
-        """The item at `index`, which is not negative and below the length."""
+        """The item at `index`, where 0 <= `index` < `len(self)`."""
         raise NotImplementedError
 
     @overload
@@ -23,8 +23,8 @@ class LazySequence(Sequence[T]):
     def __getitem__(self, index: slice) -> list[T]: ...
     def __getitem__(self, index: int | slice) -> T | list[T]:
         if isinstance(index, slice):
-            return [self.item(one) for one in range(*index.indices(len(self)))]
-        place = index + len(self) if index < 0 else index
-        if not 0 <= place < len(self):
+            return [self.item(position) for position in range(*index.indices(len(self)))]
+        position = index + len(self) if index < 0 else index
+        if not 0 <= position < len(self):
             raise IndexError(index)
-        return self.item(place)
+        return self.item(position)

@@ -1,4 +1,4 @@
-"""Where examples stand, `file:row` each, kept as numbers: twelve bytes a place, whose text is made when asked for."""
+"""Compact storage of `file:row` locations: twelve bytes each, formatted on access."""
 
 from __future__ import annotations
 
@@ -11,18 +11,17 @@ from lmray.data.caching.lazy import LazySequence
 
 
 class Places(LazySequence[str]):
-    """M places in the files `names`: `names[files_M[i]]`, row `rows_M[i]`. A place without a row is a name alone."""
+    """M locations: row `rows_M[i]` of file `names[files_M[i]]`. A location without a row number is just the name."""
 
     def __init__(self, names: tuple[str, ...], files_M: np.ndarray, rows_M: np.ndarray):
         self.names, self.files_M, self.rows_M = names, files_M, rows_M
 
     @classmethod
-    def of(cls, places: Iterable[str]) -> Places:
-        """`places` in short."""
-        made = PlacesMaker()
-        for place in places:
-            made.add(place)
-        return made.made()
+    def of(cls, locations: Iterable[str]) -> Places:
+        builder = PlacesMaker()
+        for location in locations:
+            builder.add(location)
+        return builder.made()
 
     def __len__(self) -> int:
         return len(self.files_M)
@@ -32,7 +31,6 @@ class Places(LazySequence[str]):
         return name if row == NO_ROW else f"{name}:{row}"
 
     def chosen(self, indices: np.ndarray) -> Places:
-        """Those of the examples at `indices`."""
         return Places(self.names, self.files_M[indices], self.rows_M[indices])
 
 
@@ -41,20 +39,19 @@ NOWHERE = Places((), np.zeros(0, np.int32), np.zeros(0, np.int64))
 
 
 class PlacesMaker:
-    """Places that come one after the other."""
+    """Builds `RowLocations` incrementally."""
 
     def __init__(self):
         self.names: dict[str, int] = {}
         self._files, self._rows = array("i"), array("q")
 
-    def add(self, place: str) -> None:
-        name, _, row = place.rpartition(":")
-        if not (row.isascii() and row.isdigit() and str(int(row)) == row):  # else the text would come out otherwise
-            name, row = place, NO_ROW
+    def add(self, location: str) -> None:
+        name, _, row = location.rpartition(":")
+        if not (row.isascii() and row.isdigit() and str(int(row)) == row):  # would not round-trip as an int
+            name, row = location, NO_ROW
         self._files.append(self.names.setdefault(name, len(self.names)))
         self._rows.append(int(row))
 
     def made(self) -> Places:
-        """All that were added."""
         files, rows = np.array(self._files, dtype=np.int32), np.array(self._rows, dtype=np.int64)
         return Places(tuple(self.names), files, rows)

@@ -1,8 +1,8 @@
-"""Control tokens: only a chat template writes them, and outputs do not show them.
+"""Control tokens: only the chat template may write them, and they are hidden in outputs.
 
-A tokenizer finds its special tokens anywhere in a text, so `<|im_end|>` in a message would end the turn. Before
-rendering, such text gets MARK after its first character; a copy of the tokenizer drops MARK only after it has looked
-for special tokens, and so encodes the text exactly as ordinary text.
+A tokenizer matches special tokens anywhere, so `<|im_end|>` in a message would end the turn. Before rendering, such
+text gets ESCAPE_MARK after its first character. A copy of the tokenizer removes the mark only after it has matched
+special tokens, and therefore encodes the text exactly like ordinary text.
 """
 
 from __future__ import annotations
@@ -24,33 +24,33 @@ MARK = "\ufdd0\ufdef"
 _MARK_IN_JSON = r"\ufdd0\ufdef"
 _BRACKETED = re.compile(r"<.+>|\[.+\]", re.DOTALL)
 _PROBE = [{"role": role, "content": "x"} for role in ("user", "assistant", "user")]
-_CACHED = "_lmray_control_tokens"
+_CACHE_ATTRIBUTE = "_lmray_control_tokens"
 
 
 @dataclass
 class ControlTokens:
-    """Those of one tokenizer with one chat template."""
+    """The control tokens of one tokenizer with one chat template."""
 
     template: Any
     backend: Tokenizer | None
     texts: frozenset[str]
-    """What is escaped in messages."""
+    """Tokens that are escaped in messages."""
     hidden_ids: frozenset[int]
-    """What is left out of outputs."""
+    """Tokens that are removed from outputs."""
 
     def escape_messages(self, messages: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
-        """An assistant's own reasoning markers stay tokens."""
-        return [self.escape(one, keep=MARKER_TOKENS if one["role"] == "assistant" else ()) for one in messages]
+        """Escapes `messages`, except for the reasoning markers in assistant turns."""
+        return [self.escape(turn, keep=MARKER_TOKENS if turn["role"] == "assistant" else ()) for turn in messages]
 
     def escape(self, value: Any, *, keep: frozenset[str] | tuple[()] = ()) -> Any:
-        """`value`, a tree of JSON, with MARK in every control token of its strings."""
+        """Inserts ESCAPE_MARK into every control token in the strings of the JSON tree `value`."""
         if isinstance(value, str):
             if not any(start in value for start in self._starts):
                 return value
-            return self._pattern.sub(lambda found: found[0] if found[1] in keep else found[0] + MARK, value)
+            return self._pattern.sub(lambda match: match[0] if match[1] in keep else match[0] + MARK, value)
         if isinstance(value, dict):
-            return {self.escape(key, keep=keep): self.escape(one, keep=keep) for key, one in value.items()}
-        return [self.escape(one, keep=keep) for one in value] if isinstance(value, list | tuple) else value
+            return {self.escape(key, keep=keep): self.escape(item, keep=keep) for key, item in value.items()}
+        return [self.escape(item, keep=keep) for item in value] if isinstance(value, list | tuple) else value
 
     @cached_property
     def _starts(self) -> tuple[str, ...]:
@@ -62,40 +62,41 @@ class ControlTokens:
 
     @cached_property
     def unescaping(self) -> Tokenizer:
-        """The copy of the tokenizer that drops MARK."""
+        """A copy of the tokenizer that removes ESCAPE_MARK."""
         assert self.backend is not None
         copy: Any = Tokenizer.from_str(self.backend.to_str())
         copy.no_truncation()
         copy.no_padding()
         drop = normalizers.Replace(Regex(f"{MARK}|{re.escape(_MARK_IN_JSON)}"), "")
         copy.normalizer = normalizers.Sequence([drop, *([copy.normalizer] if copy.normalizer else [])])  # type: ignore
-        for one in copy.get_added_tokens_decoder().values():
-            if one.normalized and one.content in self.texts:  # it would be found once MARK is dropped
-                how = {name: getattr(one, name) for name in ("lstrip", "rstrip", "single_word", "special")}
-                copy.add_tokens([AddedToken(one.content, normalized=False, **how)])
+        for token in copy.get_added_tokens_decoder().values():
+            if token.normalized and token.content in self.texts:  # it would match once the mark is removed
+                flags = {name: getattr(token, name) for name in ("lstrip", "rstrip", "single_word", "special")}
+                copy.add_tokens([AddedToken(token.content, normalized=False, **flags)])
         return copy
 
 
 def get_control_tokens(tokenizer: Any) -> ControlTokens:
     """Special tokens other than `model.add_tokens`, and added tokens with which the template delimits turns."""
-    known: ControlTokens | None = tokenizer.__dict__.get(_CACHED)
-    if known is None or known.template != tokenizer.chat_template:
-        known = tokenizer.__dict__[_CACHED] = _find_control_tokens(tokenizer)
-    return known
+    control: ControlTokens | None = tokenizer.__dict__.get(_CACHE_ATTRIBUTE)
+    if control is None or control.template != tokenizer.chat_template:
+        control = tokenizer.__dict__[_CACHE_ATTRIBUTE] = _find_control_tokens(tokenizer)
+    return control
 
 
 def _find_control_tokens(tokenizer: Any) -> ControlTokens:
-    own, added = set(tokenizer.init_kwargs.get(TEXT_TOKENS) or ()), tokenizer.added_tokens_decoder
+    text_tokens, added = set(tokenizer.init_kwargs.get(TEXT_TOKENS) or ()), tokenizer.added_tokens_decoder
     special = {token.content: id for id, token in added.items() if token.special}
     special |= dict(zip(tokenizer.all_special_tokens, tokenizer.all_special_ids, strict=False))
-    frame = ""
-    with suppress(Exception):  # a template is a program of the model's own
-        frame = tokenizer.apply_chat_template(_PROBE, tokenize=False, add_generation_prompt=True)
-    framing = {one.content for one in added.values() if one.content in frame and _BRACKETED.fullmatch(one.content)}
-    texts = set() if getattr(tokenizer, PARSES_SPECIAL_TOKENS, False) else {*special, *(framing - MARKER_TOKENS)} - own
-    hidden = frozenset(id for text, id in special.items() if text not in own and text not in MARKER_TOKENS)
+    rendered = ""
+    with suppress(Exception):  # a template can raise anything
+        rendered = tokenizer.apply_chat_template(_PROBE, tokenize=False, add_generation_prompt=True)
+    bracketed = {token.content for token in added.values() if _BRACKETED.fullmatch(token.content)}
+    delimiters = {text for text in bracketed if text in rendered} - MARKER_TOKENS
+    texts = set() if getattr(tokenizer, PARSES_SPECIAL_TOKENS, False) else {*special, *delimiters} - text_tokens
+    hidden = frozenset(id for text, id in special.items() if text not in text_tokens and text not in MARKER_TOKENS)
     backend = tokenizer.backend_tokenizer if tokenizer.is_fast else None
-    return ControlTokens(tokenizer.chat_template, backend, frozenset(one for one in texts if len(one) > 1), hidden)
+    return ControlTokens(tokenizer.chat_template, backend, frozenset(text for text in texts if len(text) > 1), hidden)
 
 
 def is_escaped(text: str) -> bool:
@@ -103,7 +104,6 @@ def is_escaped(text: str) -> bool:
 
 
 def encode_escaped(tokenizer: Any, text: str) -> list[int]:
-    """The ids of rendered text that holds MARK."""
     control = get_control_tokens(tokenizer)
     if control.backend is not None:
         return control.unescaping.encode(text, add_special_tokens=False).ids
@@ -112,10 +112,10 @@ def encode_escaped(tokenizer: Any, text: str) -> list[int]:
 
 
 def decode_output(tokenizer: Any, ids: Sequence[int]) -> str:
-    """Generated tokens as text: without control tokens, with reasoning markers and `model.add_tokens`."""
+    """Decodes generated tokens. Control tokens are dropped; reasoning markers and `model.add_tokens` remain."""
     hidden = get_control_tokens(tokenizer).hidden_ids
-    shown = [id for id in ids if id not in hidden]
-    return str(tokenizer.decode(shown, skip_special_tokens=False, clean_up_tokenization_spaces=False))
+    visible = [id for id in ids if id not in hidden]
+    return str(tokenizer.decode(visible, skip_special_tokens=False, clean_up_tokenization_spaces=False))
 
 
 def find_prompt_block(tokenizer: Any, prompt_ids: Sequence[int]) -> Markers | None:

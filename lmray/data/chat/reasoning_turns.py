@@ -1,8 +1,7 @@
-"""Assistant turns of reasoning templates, as the model generates them.
+"""Assistant turns of reasoning templates, rendered the way the model generates them.
 
-Many such templates render a finished turn otherwise than it was generated: they cut its reasoning, or their generation
-prompt opens a block that the finished turn lacks. Training needs the generation prompt followed by what the model is
-to write.
+Many such templates render a finished turn differently: they strip its reasoning, or their generation prompt opens a
+block that the finished turn lacks. Training needs the generation prompt followed by the text the model should write.
 """
 
 from __future__ import annotations
@@ -14,14 +13,14 @@ from lmray.data.reasoning import MARKERS, Markers, find_open_block, split_reason
 from lmray.errors import DataError
 
 _OPENING_CHARS = 64
-"""So far from its end a generation prompt may begin its reasoning block."""
+"""Maximum distance between the start of the reasoning block and the end of the generation prompt."""
 
 
 def restore_reasoning(template: str, prompt: str, rendered: str, message: dict[str, Any], where: str) -> str:
-    """The conversation through the assistant's `message`, beginning with `prompt`; `rendered` is the template's own
-    version, which is returned where it is right or cannot be mended. Raises DataError for reasoning that the generation
-    prompt leaves no room for."""
-    markers = next((one for one in MARKERS if one.close in template or one.open in template), None)
+    """The conversation through the assistant's `message`, starting with `prompt`. The template's own `rendered` version
+    is returned if it is correct or cannot be repaired. Raises DataError if `message` has reasoning that the generation
+    prompt disables."""
+    markers = next((pair for pair in MARKERS if pair.close in template or pair.open in template), None)
     if markers is None:
         return rendered
     reasoning = (message.get(THOUGHTS[0]) or "").strip() or split_reasoning(message["content"])[0]
@@ -41,11 +40,11 @@ def restore_reasoning(template: str, prompt: str, rendered: str, message: dict[s
         return prompt + markers.open + markers.lead + markers.finish(reasoning) + answer
     switch = next((name for name in ("enable_thinking", "thinking") if f" {name} " in template), None)
     hint = f"set `model.chat_template_kwargs.{switch}=true`" if switch else "set `model.chat_template=chatml`"
-    raise DataError(where, "has reasoning, and the chat template asks for an answer without any", hint=hint)
+    raise DataError(where, "has reasoning, but the chat template disables reasoning", hint=hint)
 
 
 def _find_turn(prompt: str, rendered: str, markers: Markers) -> str | None:
-    """The assistant's turn in `rendered`, where that differs from `prompt` only from the reasoning block on."""
+    """The assistant turn in `rendered`, if that matches `prompt` up to the reasoning block."""
     tail = max(0, len(prompt) - _OPENING_CHARS)
     start = prompt.rfind(markers.open, tail)
     start = start if start >= 0 else prompt.rfind(markers.close, tail)
@@ -54,5 +53,5 @@ def _find_turn(prompt: str, rendered: str, markers: Markers) -> str | None:
         markers.close,
     ):
         return None
-    shared = next((one for one in (prompt[:start], prompt[:start].rstrip()) if rendered.startswith(one)), None)
+    shared = next((prefix for prefix in (prompt[:start], prompt[:start].rstrip()) if rendered.startswith(prefix)), None)
     return None if shared is None else rendered[len(shared) :]

@@ -1,9 +1,9 @@
-"""What a chat template shows of a conversation, and room in it for what it would leave out.
+"""Chat template rendering, and shims for the features that a template would drop.
 
-Many templates know users' and assistants' turns alone. Where data holds more, the tokenizer's template gets a preamble
-that writes the rest into those: tools and calls as Hermes' function calling has them (`<tool_call>{"name",
-"arguments"}</tool_call>`), which endpoints read back; thoughts between `<think>` tags; a system message before the
-first question. The template is kept with what is trained, so that the model is asked as it learned.
+Many templates support only user and assistant turns. If the data has more, the template gets a preamble that rewrites
+the rest into such turns: tools and tool calls in the Hermes format (`<tool_call>{"name", "arguments"}</tool_call>`),
+which endpoints parse; reasoning between `<think>` tags; a system message prepended to the first user turn. The template
+is saved with the trained model, so that inference uses the training format.
 """
 
 from __future__ import annotations
@@ -28,20 +28,19 @@ Messages = Sequence[Turn]
 Tools = Sequence[dict[str, Any]] | None
 
 SYSTEM, OFFERED, CALLED, SEVERAL, RESULT, THOUGHT = "system", "tools", "tool_calls", "several", "tool", THOUGHTS[0]
-"""What a conversation may hold besides questions and answers; `SEVERAL`: calls in one turn."""
+"""Template features: what a conversation may contain besides user and assistant text."""
 NAME = "name"
-"""Of who asks, where several do. There is no room to make for it: how a template would write it is its own."""
-_WORDS = {one: f"word{one.replace('_', '')}" for one in (SYSTEM, OFFERED, CALLED, SEVERAL, RESULT, THOUGHT, NAME)}
+"""The speaker's name on a user turn. It has no shim, because there is no common format for it."""
+_WORDS = {key: f"word{key.replace('_', '')}" for key in (SYSTEM, OFFERED, CALLED, SEVERAL, RESULT, THOUGHT, NAME)}
 FIXED_DATE = datetime(2025, 1, 1)
 _CLOCK = re.compile(r"""strftime_now\(\s*(['"])([^'"]*)\1\s*\)""")
-_PLAIN = {"role", "content"}
-_ASKED, _GIVEN = "wordasked", "wordgiven"
-_IDS = {CALLED: "a1b2c3d4e", SEVERAL: "f6g7h8i9j"}
+_PLAIN_KEYS = {"role", "content"}
+_USER_WORD, _ARG_WORD = "wordasked", "wordgiven"
+_CALL_IDS = {CALLED: "a1b2c3d4e", SEVERAL: "f6g7h8i9j"}
 
 
 def fix_date(tokenizer: PreTrainedTokenizerBase, tools: Any = None) -> dict[str, str]:
-    """Options of `apply_chat_template` with which a template prints `FIXED_DATE` for today's, so that a training row
-    has the same tokens on every worker and every day."""
+    """`apply_chat_template` options that print `FIXED_DATE` as today, so that tokens do not vary by day."""
     template = tokenizer.get_chat_template(None, tools)
     if "strftime_now" not in template:
         return {}
@@ -56,124 +55,122 @@ def render(
     ask: bool,
     tools: Tools = None,
     fixed_date: bool = False,
-    **told: Any,
+    **template_kwargs: Any,
 ) -> str:
-    """`messages` in the tokenizer's chat template, which is `told` more; `ask` adds the opening of the assistant's
-    turn. Control tokens in what it is given are escaped: encode the result with `lmray.data.tokenization.spans.encode`."""
+    """Applies the tokenizer's chat template; `as_prompt` adds the generation prompt. Control tokens in the input are
+    escaped, so encode the result with `lmray.data.tokenization.spans.encode`."""
     control = get_control_tokens(tokenizer)
-    said = control.escape_messages(unmarked(messages))
+    escaped = control.escape_messages(unmarked(messages))
     options: Any = {
-        **control.escape(told),
+        **control.escape(template_kwargs),
         **(fix_date(tokenizer, tools) if fixed_date else {}),
         "tools": control.escape(tools),
         "tokenize": False,
         "add_generation_prompt": ask,
     }
     try:
-        return tokenizer.apply_chat_template(said, **options)  # type: ignore[return-value]
-    except Exception:  # a template is a program of the model's own
-        short = _with_short_ids(said)
-        if short == said:
+        return tokenizer.apply_chat_template(escaped, **options)  # type: ignore[return-value]
+    except Exception:  # a template can raise anything
+        short = _with_short_ids(escaped)
+        if short == escaped:
             raise
         return tokenizer.apply_chat_template(short, **options)  # type: ignore[return-value]
 
 
 def _with_short_ids(messages: Messages) -> list[Turn]:
-    """`messages` with an id of nine digits for each call, as Mistral's templates ask, and the same where it came back;
-    results that name no call are taken in the order of the calls."""
-    ids, waiting, changed = dict[str, str](), list[str](), list[Turn]()
-    for one in messages:
-        if calls := one.get("tool_calls"):
-            waiting = [f"{len(ids) + place:09d}" for place in range(len(calls))]
-            ids |= {call.get("id", short): short for call, short in zip(calls, waiting, strict=True)}
-            one = {**one, "tool_calls": [{**call, "id": id} for call, id in zip(calls, waiting, strict=True)]}
-        elif one["role"] == "tool":
-            named = ids.get(one.get("tool_call_id", ""), waiting[0] if waiting else _IDS[CALLED])
-            waiting = [id for id in waiting if id != named]
-            one = {**one, "tool_call_id": named}
-        changed.append(one)
+    """Gives every tool call and its result a nine-digit id, as Mistral's templates require. Results without an id are
+    matched to the calls in order."""
+    ids, pending, changed = dict[str, str](), list[str](), list[Turn]()
+    for message in messages:
+        if calls := message.get("tool_calls"):
+            pending = [f"{len(ids) + offset:09d}" for offset in range(len(calls))]
+            ids |= {call.get("id", short): short for call, short in zip(calls, pending, strict=True)}
+            message = {**message, "tool_calls": [{**call, "id": id} for call, id in zip(calls, pending, strict=True)]}
+        elif message["role"] == "tool":
+            call_id = ids.get(message.get("tool_call_id", ""), pending[0] if pending else _CALL_IDS[CALLED])
+            pending = [id for id in pending if id != call_id]
+            message = {**message, "tool_call_id": call_id}
+        changed.append(message)
     return changed
 
 
 def beyond_text(messages: Messages, tools: Tools) -> set[str]:
-    """What a conversation holds that a template may have no place for."""
-    found = {OFFERED} if tools else set()
-    for one in messages:
-        if one["role"] in (SYSTEM, RESULT):
-            found.add(one["role"])
-        if one.keys() == _PLAIN:
+    """The features of a conversation that a chat template may not support."""
+    features = {OFFERED} if tools else set()
+    for message in messages:
+        if message["role"] in (SYSTEM, RESULT):
+            features.add(message["role"])
+        if message.keys() == _PLAIN_KEYS:
             continue
-        found |= one.keys() & {CALLED, THOUGHT}
-        if len(one.get(CALLED, ())) > 1:
-            found.add(SEVERAL)
-        if one["role"] == "user" and NAME in one:
-            found.add(NAME)
-    return found
+        features |= message.keys() & {CALLED, THOUGHT}
+        if len(message.get(CALLED, ())) > 1:
+            features.add(SEVERAL)
+        if message["role"] == "user" and NAME in message:
+            features.add(NAME)
+    return features
 
 
-def make_room(tokenizer: PreTrainedTokenizerBase, held: Collection[str]) -> None:
-    """Gives the tokenizer's chat template a place for what conversations hold, `held`, where it has none. One that
-    shows all of it stays as it is, and so does one that cannot be helped: then the first row that it cuts is named."""
-    template, held = tokenizer.chat_template, set(held) - {NAME}
-    if not held or not isinstance(template, str):
+def make_room(tokenizer: PreTrainedTokenizerBase, features: Collection[str]) -> None:
+    """Prepends the fewest shims with which the tokenizer's chat template renders all `features`. If none are needed or
+    none help, the template is unchanged; tokenization then reports the first row that loses content."""
+    template, features = tokenizer.chat_template, set(features) - {NAME}
+    if not features or not isinstance(template, str):
         return
-    if any(one.close in template for one in MARKERS[1:]):  # its own block, not `<think>`: see `restore_reasoning`
-        held.discard(THOUGHT)
-    for preamble in _fewest_first():
-        if _shows(tokenizer, preamble + template, held):
+    if any(markers.close in template for markers in MARKERS[1:]):  # not `<think>`: see `restore_reasoning`
+        features.discard(THOUGHT)
+    for preamble in _iter_preambles():
+        if _renders_all(tokenizer, preamble + template, features):
             tokenizer.chat_template = preamble + template
             return
 
 
-def leaves_out_names(tokenizer: PreTrainedTokenizerBase, held: Collection[str]) -> bool:
-    """Whether conversations name who asks, and the tokenizer's chat template does not."""
-    return NAME in held and not _shows(tokenizer, tokenizer.chat_template, {NAME})  # type: ignore[arg-type]
+def leaves_out_names(tokenizer: PreTrainedTokenizerBase, features: Collection[str]) -> bool:
+    """True if the data has speaker names and the chat template ignores them."""
+    return NAME in features and not _renders_all(tokenizer, tokenizer.chat_template, {NAME})  # type: ignore[arg-type]
 
 
 def without_room(template: Any) -> Any:
-    """`template` as it was before it was given room. Both show the same of conversations that need none."""
+    """The original `template`. Both render a conversation that needs no shim identically."""
     for preamble in PREAMBLES if isinstance(template, str) else ():
         template = template.removeprefix(preamble)
     return template
 
 
-def _fewest_first() -> Iterator[str]:
+def _iter_preambles() -> Iterator[str]:
     for count in range(len(PREAMBLES) + 1):
         yield from map("".join, combinations(PREAMBLES, count))
 
 
-def _shows(tokenizer: PreTrainedTokenizerBase, template: str, held: Collection[str]) -> bool:
-    """Whether `template` shows every word of a conversation that holds just that."""
+def _renders_all(tokenizer: PreTrainedTokenizerBase, template: str, features: Collection[str]) -> bool:
+    """True if `template` renders every marker word of a probe conversation with exactly these `features`."""
     schema = {"name": _WORDS[OFFERED], "description": "", "parameters": {"type": "object", "properties": {}}}
-    tools = [{"type": "function", "function": schema}] if OFFERED in held else None
+    tools = [{"type": "function", "function": schema}] if OFFERED in features else None
     try:
-        text = tokenizer.apply_chat_template(_sample(held), tools=tools, chat_template=template, tokenize=False)  # type: ignore[arg-type]
-    except Exception:  # a template is a program of the model's own
+        text = tokenizer.apply_chat_template(_make_probe(features), tools=tools, chat_template=template, tokenize=False)  # type: ignore[arg-type]
+    except Exception:  # a template can raise anything
         return False
-    words = [_ASKED, *(_WORDS[one] for one in held), *([_GIVEN] if CALLED in held else [])]
+    words = [_USER_WORD, *(_WORDS[key] for key in features), *([_ARG_WORD] if CALLED in features else [])]
     return all(word in str(text) for word in words)
 
 
-def _sample(held: Collection[str]) -> list[Turn]:
-    turns: list[Turn] = [{"role": "user", "content": _ASKED, **({NAME: _WORDS[NAME]} if NAME in held else {})}]
-    if SYSTEM in held:
+def _make_probe(features: Collection[str]) -> list[Turn]:
+    turns: list[Turn] = [{"role": "user", "content": _USER_WORD, **({NAME: _WORDS[NAME]} if NAME in features else {})}]
+    if SYSTEM in features:
         turns.insert(0, {"role": "system", "content": _WORDS[SYSTEM]})
-    called = [one for one in _IDS if one in held]
-    if called or RESULT in held:
-        calls = [
-            {"id": _IDS[one], "type": "function", "function": {"name": _WORDS[one], "arguments": {"key": _GIVEN}}}
-            for one in called
-        ]
-        turns.append({"role": "assistant", "content": "", "tool_calls": calls} if calls else _answer())
-    if RESULT in held:
-        came = {"role": "tool", "content": _WORDS[RESULT], "name": _WORDS[CALLED]}
-        turns += [{**came, "tool_call_id": _IDS[one]} for one in called or [CALLED]]
+    called = [feature for feature in _CALL_IDS if feature in features]
+    if called or RESULT in features:
+        functions = {_CALL_IDS[key]: {"name": _WORDS[key], "arguments": {"key": _ARG_WORD}} for key in called}
+        calls = [{"id": id, "type": "function", "function": function} for id, function in functions.items()]
+        turns.append({"role": "assistant", "content": "", "tool_calls": calls} if calls else _make_assistant_turn())
+    if RESULT in features:
+        result = {"role": "tool", "content": _WORDS[RESULT], "name": _WORDS[CALLED]}
+        turns += [{**result, "tool_call_id": _CALL_IDS[feature]} for feature in called or [CALLED]]
     if turns[-1]["role"] != "assistant":
-        turns.append(_answer())
-    if THOUGHT in held:
+        turns.append(_make_assistant_turn())
+    if THOUGHT in features:
         turns[-1][THOUGHT] = _WORDS[THOUGHT]
     return turns
 
 
-def _answer() -> Turn:
+def _make_assistant_turn() -> Turn:
     return {"role": "assistant", "content": "wordanswered"}

@@ -1,4 +1,4 @@
-"""Names what a chat template leaves out of a conversation, so that nothing is learned without it unnoticed."""
+"""Detects content that a chat template silently drops from a conversation."""
 
 from __future__ import annotations
 
@@ -14,55 +14,52 @@ from lmray.errors import DataError
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
-HINT = "take a template that has a place for it: `model.chat_template=chatml`"
+HINT = "use a template that supports it: `model.chat_template=chatml`"
 
 
-def check_seen(tokenizer: PreTrainedTokenizerBase, example: Example, answers: Sequence[tuple[int, str]]) -> None:
-    """`answers`: the place of each assistant turn that was asked for, and the conversation through it as the template
-    has it. Raises DataError where another conversation would look the same."""
-    last = answers[-1][0]
-    for place, text in answers:
-        if place != last and not example.messages[place].keys() & {CALLED, THOUGHT}:
-            continue  # it is in the rendering through the last turn, too
-        for what, messages, tools in _doubts(example, place, text, is_last=place == last):
+def check_seen(tokenizer: PreTrainedTokenizerBase, example: Example, renderings: Sequence[tuple[int, str]]) -> None:
+    """Raises DataError if changing part of `example` does not change its rendering. `renderings` has, for each
+    assistant turn, its index and the rendered conversation through that turn."""
+    last = renderings[-1][0]
+    for position, text in renderings:
+        if position != last and not example.messages[position].keys() & {CALLED, THOUGHT}:
+            continue  # covered by the rendering through the last turn
+        for part, messages, tools in _iter_suspects(example, position, text, is_last=position == last):
             if render(tokenizer, messages, ask=False, tools=tools, fixed_date=True) == text:
-                raise DataError(f"{example.where}, turn {place + 1}", f"the chat template leaves out {what}", hint=HINT)
+                raise DataError(f"{example.where}, turn {position + 1}", f"the chat template drops {part}", hint=HINT)
 
 
-def _doubts(example: Example, place: int, text: str, *, is_last: bool) -> Iterator[tuple[str, Messages, Tools]]:
-    """What does not stand in `text` word for word, and the conversation without it. A template may write it in another
-    way, and may leave out what was thought earlier."""
-    messages, answer = example.messages[: place + 1], example.messages[place]
-    for call in answer.get(CALLED, ()):
+def _iter_suspects(example: Example, index: int, text: str, *, is_last: bool) -> Iterator[tuple[str, Messages, Tools]]:
+    """Yields each part that is not in `text` verbatim, and the conversation with that part changed. A template may
+    format a part differently, and may drop the reasoning of earlier turns."""
+    messages, assistant, tools = example.messages[: index + 1], example.messages[index], example.tools
+    for call in assistant.get(CALLED, ()):
         name = call["function"]["name"]
         if name not in text:
-            yield f"the call of `{name}`", _with(messages, place, _without(answer, CALLED)), example.tools
-    if (answer.get(THOUGHT) or "").strip() not in text:
-        yield f"`{THOUGHT}`", _with(messages, place, _without(answer, THOUGHT)), example.tools
-    reasoning, final = split_reasoning(answer["content"] or "")
+            yield f"the call of `{name}`", _replace_turn(messages, index, _drop_key(assistant, CALLED)), tools
+    if (assistant.get(THOUGHT) or "").strip() not in text:
+        yield f"`{THOUGHT}`", _replace_turn(messages, index, _drop_key(assistant, THOUGHT)), tools
+    reasoning, final = split_reasoning(assistant["content"] or "")
     if reasoning not in text:
-        yield (
-            "the reasoning",
-            _with(messages, place, {**answer, "content": answer["content"].replace(reasoning, "")}),
-            example.tools,
-        )
+        content = assistant["content"].replace(reasoning, "")
+        yield "the reasoning", _replace_turn(messages, index, {**assistant, "content": content}), tools
     if final.strip() not in text:
-        yield "the answer's text", _with(messages, place, {**answer, "content": f"{final} and more"}), example.tools
+        yield "the completion", _replace_turn(messages, index, {**assistant, "content": f"{final} and more"}), tools
     if not is_last:
         return
-    for tool in example.tools or ():
+    for tool in tools or ():
         if tool["function"]["name"] not in text:
             yield f"the tool `{tool['function']['name']}`", messages, None
             break
-    for index, one in enumerate(messages):
-        if one["role"] != "assistant" and one["content"].strip() not in text:
-            changed = _with(messages, index, {**one, "content": f"{one['content']} and more"})
-            yield f"turn {index + 1} (`{one['role']}`)", changed, example.tools
+    for position, turn in enumerate(messages):
+        if turn["role"] != "assistant" and turn["content"].strip() not in text:
+            changed = _replace_turn(messages, position, {**turn, "content": f"{turn['content']} and more"})
+            yield f"turn {position + 1} (`{turn['role']}`)", changed, tools
 
 
-def _with(messages: Sequence[Turn], place: int, turn: Turn) -> Messages:
-    return [*messages[:place], turn, *messages[place + 1 :]]
+def _replace_turn(messages: Sequence[Turn], position: int, turn: Turn) -> Messages:
+    return [*messages[:position], turn, *messages[position + 1 :]]
 
 
-def _without(turn: Turn, key: str) -> Turn:
+def _drop_key(turn: Turn, key: str) -> Turn:
     return {name: value for name, value in turn.items() if name != key}

@@ -1,6 +1,6 @@
-"""Preambles of chat templates, in Jinja: each writes turns that a template does not know into those that all know.
+"""Jinja preambles that rewrite turns a chat template does not support; all other turns pass through unchanged.
 
-Turns that need none of it pass as they are, so that a preamble changes nothing else.
+Their text is hashed into run keys and saved with models, so it must not change.
 """
 
 THOUGHT = """\
@@ -66,4 +66,4 @@ SYSTEM = """\
 {%- endif %}
 """
 PREAMBLES = (THOUGHT, TOOLS, SYSTEM)
-"""In the order in which they stand: each writes into what the next may have to move."""
+"""In order of application: a later one may rewrite the output of an earlier one."""

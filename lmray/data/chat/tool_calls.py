@@ -1,4 +1,4 @@
-"""Functions that a conversation may call, and calls of them, in the one form that chat templates take."""
+"""Normalizes tool schemas and tool calls to the format that chat templates expect."""
 
 from __future__ import annotations
 
@@ -13,21 +13,20 @@ _OTHER_KEYS = ("name", "id", "call_id", "type", "index")
 
 
 def order_results(messages: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """`messages` with the results of parallel calls in the order of the calls, where all name theirs: most chat
-    templates show no ids."""
+    """Sorts the results of parallel calls into call order if all have ids, since most chat templates omit the ids."""
     ordered = list(messages)
-    for place, message in enumerate(messages):
+    for position, message in enumerate(messages):
         if len(calls := message.get("tool_calls") or ()) > 1:
             ids = [call.get("id") for call in calls]
-            results = list(takewhile(lambda one: one["role"] == "tool", islice(messages, place + 1, None)))
-            if None not in ids and all(one.get("tool_call_id") in ids for one in results):
-                results.sort(key=lambda one: ids.index(one["tool_call_id"]))
-                ordered[place + 1 : place + 1 + len(results)] = results
+            results = list(takewhile(lambda result: result["role"] == "tool", islice(messages, position + 1, None)))
+            if None not in ids and all(result.get("tool_call_id") in ids for result in results):
+                results.sort(key=lambda result: ids.index(result["tool_call_id"]))
+                ordered[position + 1 : position + 1 + len(results)] = results
     return ordered
 
 
 def read_calls(value: Any, where: str) -> list[dict[str, Any]]:
-    """One call, several, or their JSON text. Raises DataError where one names no function."""
+    """Parses one call, a list of calls, or their JSON text. Raises DataError if a call has no function name."""
     calls = parse_list(value, where)
     calls = calls if isinstance(calls, list) else [calls]
     if not calls:
@@ -41,23 +40,23 @@ def _read_call(call: Any, where: str) -> dict[str, Any]:
         found = f"the call {str(call)[:60]!r} names no function"
         raise DataError(where, found, allowed='{"name": ..., "arguments": {...}}, or that as JSON text')
     arguments = next((function[key] for key in ARGUMENT_KEYS if function.get(key) not in (None, "")), None)
-    if arguments is None and (odd := [key for key, one in function.items() if one and key not in _OTHER_KEYS]):
+    if arguments is None and (unknown := [key for key, value in function.items() if value and key not in _OTHER_KEYS]):
         allowed = f"arguments under {', '.join(f'`{key}`' for key in ARGUMENT_KEYS)}"
-        raise DataError(where, f"the call of `{function['name']}` has `{odd[0]}`", allowed=allowed)
+        raise DataError(where, f"the call of `{function['name']}` has `{unknown[0]}`", allowed=allowed)
     arguments = {} if arguments is None else parse_list(arguments, where)
     if not isinstance(arguments, dict):
         found = f"the arguments of `{function['name']}` are {kind(arguments)}"
         raise DataError(where, found, allowed="an object, or its JSON text")
-    named = {"id": call["id"]} if isinstance(call.get("id"), str) else {}
-    return {**named, "type": "function", "function": {"name": function["name"], "arguments": arguments}}
+    call_id = {"id": call["id"]} if isinstance(call.get("id"), str) else {}
+    return {**call_id, "type": "function", "function": {"name": function["name"], "arguments": arguments}}
 
 
 def read_tools(value: Any, where: str) -> tuple[dict[str, Any], ...]:
-    """A list of function schemas, or its JSON text. Raises DataError naming the one that is none."""
-    found = [] if _is_blank(value) else parse_list(value, where)
-    if not isinstance(found, list):
-        raise DataError(where, f"holds {kind(found)}", allowed="a list of function schemas")
-    return tuple(_read_tool(tool, f"{where}, tool {index}") for index, tool in enumerate(found, start=1))
+    """Parses a list of function schemas, or its JSON text. Raises DataError for an invalid schema."""
+    tools = [] if _is_blank(value) else parse_list(value, where)
+    if not isinstance(tools, list):
+        raise DataError(where, f"holds {kind(tools)}", allowed="a list of function schemas")
+    return tuple(_read_tool(tool, f"{where}, tool {index}") for index, tool in enumerate(tools, start=1))
 
 
 def _is_blank(value: Any) -> bool:
@@ -67,12 +66,12 @@ def _is_blank(value: Any) -> bool:
 def _read_tool(tool: Any, where: str) -> dict[str, Any]:
     function = tool.get("function", tool) if isinstance(tool, dict) else None
     if not isinstance(function, dict) or not isinstance(function.get("name"), str):
-        found = f"{kind(tool)} without the name of a function" if isinstance(tool, dict) else kind(tool)
+        found = f"{kind(tool)} without a function name" if isinstance(tool, dict) else kind(tool)
         raise DataError(where, found, allowed='{"type": "function", "function": {"name", "parameters"}}')
-    if "input_schema" in function and "parameters" not in function:  # as Anthropic names them
+    if "input_schema" in function and "parameters" not in function:  # Anthropic's name for it
         function = {{"input_schema": "parameters"}.get(key, key): value for key, value in function.items()}
     schema = function.get("parameters")
     properties = schema.get("properties") if isinstance(schema, dict) else None
-    if isinstance(properties, dict) and None in properties.values():  # no schema is null: Arrow has filled it in
+    if isinstance(properties, dict) and None in properties.values():  # nulls filled in by Arrow
         function = drop_nulls(function)
     return {"type": "function", "function": function}

@@ -1,7 +1,7 @@
-"""Marks of turns that are read and not learned.
+"""Per-turn loss masks.
 
-OpenAI's `weight: 0`, the `loss: false` of ShareGPT's files and ms-swift, axolotl's `train: false`: each becomes
-`weight: 0` on the assistant's turn, which no chat template is shown. A turn that is learned has no mark.
+OpenAI's `weight: 0`, ShareGPT's and ms-swift's `loss: false`, and axolotl's `train: false` are all normalized to
+`weight: 0` on the assistant turn. The chat template never sees it. Supervised turns have no weight.
 """
 
 from __future__ import annotations
@@ -14,32 +14,32 @@ from lmray.data.values import truth
 from lmray.errors import DataError
 
 MARK = "weight"
-_MARKS = (MARK, "loss", "train", "training", "train_on_turn", "loss_scale")
-_LABELS = ("label", "kto_tag")
-_PARTIAL = ("train_detail", "training_detail")
+_FLAG_KEYS = (MARK, "loss", "train", "training", "train_on_turn", "loss_scale")
+_LABEL_COLUMNS = ("label", "kto_tag")
+_PARTIAL_MASK_KEYS = ("train_detail", "training_detail")
 Turn = dict[str, Any]
 
 
 def read_mark(turn: Turn, where: str) -> dict[str, int]:
-    """What `turn`, the assistant's as its row writes it, is marked with: `weight: 0`, or nothing where it is learned.
-    Raises DataError for a mark that is neither yes nor no."""
-    for key in _PARTIAL:
+    """`{"weight": 0}` if the raw assistant `turn` is masked, else `{}`. Raises DataError for a non-boolean flag."""
+    for key in _PARTIAL_MASK_KEYS:
         if turn.get(key):
-            hint = "leave it out to learn the whole turn, or write `train: false` to learn none of it"
-            raise DataError(where, f"is to be learned in part (`{key}`)", allowed="whole turns", hint=hint)
-    marks = {key: turn[key] for key in _MARKS if turn.get(key) not in (None, "") and turn[key] == turn[key]}  # no NaN
-    learned = [_is_learned(value, f"{where}: `{key}`") for key, value in marks.items()]
-    return {} if all(learned) else {MARK: 0}
+            hint = "remove it to train on the whole turn, or set `train: false` to mask the whole turn"
+            raise DataError(where, f"has a partial loss mask (`{key}`)", allowed="whole turns", hint=hint)
+    # The comparison with itself excludes NaN.
+    flags = {key: turn[key] for key in _FLAG_KEYS if turn.get(key) not in (None, "") and turn[key] == turn[key]}
+    supervised = [_is_supervised(value, f"{where}: `{key}`") for key, value in flags.items()]
+    return {} if all(supervised) else {MARK: 0}
 
 
-def _is_learned(value: Any, where: str) -> bool:
+def _is_supervised(value: Any, where: str) -> bool:
     if value in (0, 1):
         return bool(value)
-    found = {"0": False, "1": True}.get(str(value).strip(), truth(value))
-    if found is None:
-        hint = "give rows that count for more a source of their own, with a `weight`"
+    flag = {"0": False, "1": True}.get(str(value).strip(), truth(value))
+    if flag is None:
+        hint = "to upweight rows, move them to a separate source with a `weight`"
         raise DataError(where, f"is {value!r}", allowed="0 or 1, true or false", hint=hint)
-    return found
+    return flag
 
 
 def is_read_only(turn: Turn) -> bool:
@@ -47,28 +47,25 @@ def is_read_only(turn: Turn) -> bool:
 
 
 def is_unwanted(example: Example, mapping: Mapping) -> bool:
-    """Whether the answer of `example`, which `mapping` made, is labelled as a bad one, as data for KTO has them. Only a
-    truth value is such a label, and only where no answer is read from it: classes are numbers or names."""
+    """True if `example` has a false KTO label. Only a boolean counts as one, since classes are numbers or names, and
+    only in a column that `mapping` does not read."""
     if example.text is not None or mapping.name == "preference":
         return False
-    bad = [column for column in _LABELS if column in example.columns and truth(example.columns[column]) is False]
+    bad = [column for column in _LABEL_COLUMNS if column in example.columns and truth(example.columns[column]) is False]
     return any(column not in mapping.model_dump().values() for column in bad)
 
 
 def unmarked(messages: Sequence[Turn]) -> tuple[Turn, ...]:
-    """`messages` as they were said."""
-    return tuple({key: one[key] for key in one if key != MARK} if MARK in one else one for one in messages)
+    return tuple({key: turn[key] for key in turn if key != MARK} if MARK in turn else turn for turn in messages)
 
 
 def up_to_learned(messages: tuple[Turn, ...]) -> tuple[Turn, ...]:
-    """`messages` without what follows the last answer that is learned: it would be the context of nothing. All of them
-    where none is."""
+    """Drops the turns after the last supervised completion. If there is none, `messages` is unchanged."""
     if not is_read_only(messages[-1]):
         return messages
-    learned = (index for index, one in enumerate(messages) if one["role"] == "assistant" and not is_read_only(one))
-    return messages[: max(learned, default=len(messages) - 1) + 1]
+    supervised = (at for at, turn in enumerate(messages) if turn["role"] == "assistant" and not is_read_only(turn))
+    return messages[: max(supervised, default=len(messages) - 1) + 1]
 
 
 def find_label_columns(columns: dict[str, Any]) -> list[str]:
-    """Those of a row's columns that say whether its answer is a good one."""
-    return [name for name in _LABELS if truth(columns.get(name)) is not None]
+    return [name for name in _LABEL_COLUMNS if truth(columns.get(name)) is not None]

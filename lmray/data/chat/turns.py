@@ -1,7 +1,7 @@
-"""Turns and tools as rows write them, made the one form the rest of lmray knows: `{role, content}` with `tool_calls`.
+"""Normalizes the turns and tools of a row to `{role, content}` with optional `tool_calls`.
 
-Two dialects: `role`/`content` (OpenAI, Hugging Face) and `from`/`value` (ShareGPT). Lists may also be JSON text, which
-is how CSV and many Parquet files carry them.
+There are two dialects: `role`/`content` (OpenAI, Hugging Face) and `from`/`value` (ShareGPT). Lists may also be JSON
+text, as in CSV and many Parquet files.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from typing import Any
 
 from lmray.data.base import Row
-from lmray.data.chat.anthropic_blocks import spread
 from lmray.data.chat.contents import MEDIA, read_content
 from lmray.data.chat.tool_calls import order_results, read_calls, read_tools
 from lmray.data.chat.turn_weights import read_mark
@@ -24,22 +23,21 @@ Turn = dict[str, Any]
 
 @dataclass(frozen=True)
 class Dialect:
-    """What keys and roles are called in a row."""
+    """The key and role names of a conversation format."""
 
     role: str
     content: str
     roles: Mapping[str, str]
-    """Role as written -> one of ROLES, or `function_call` for a turn that is nothing but calls in JSON."""
+    """Role in the data -> one of ROLES, or `function_call` for a turn whose content is tool calls in JSON."""
 
-    def find_role(self, written: str) -> str | None:
-        """In any letter case."""
-        folded = written.strip().casefold()
-        return self.roles.get(written) or next(
-            (one for name, one in self.roles.items() if name.casefold() == folded), None
-        )
+    def find_role(self, raw_role: str) -> str | None:
+        """Case-insensitive lookup."""
+        folded = raw_role.strip().casefold()
+        matches = (role for name, role in self.roles.items() if name.casefold() == folded)
+        return self.roles.get(raw_role) or next(matches, None)
 
 
-_MORE = {
+_SHARED_ROLES = {
     "developer": "system",
     "function": "tool",
     "observation": "tool",
@@ -47,22 +45,23 @@ _MORE = {
     "function_call": "function_call",
     "tool_call": "function_call",
 }
-"""What both dialects have besides; an endpoint takes `developer` for `system`, too."""
-CHAT = Dialect("role", "content", {**{role: role for role in ROLES}, **_MORE})
+"""Roles accepted in both dialects; an endpoint also treats `developer` as `system`."""
+CHAT = Dialect("role", "content", {**{role: role for role in ROLES}, **_SHARED_ROLES})
 SHAREGPT = Dialect("from", "value", {"human": "user", "gpt": "assistant", **CHAT.roles})
 THOUGHTS = ("reasoning_content", "reasoning", "thinking")
-"""Where data keeps what was thought before an answer."""
-_KEPT = {"tool": ("name", "tool_call_id"), "user": ("name",)}
+"""Keys under which datasets store reasoning content."""
+_EXTRA_KEYS = {"tool": ("name", "tool_call_id"), "user": ("name",)}
+_CALL, _RESULT, _THINKING = "tool_use", "tool_result", "thinking"
 
 
 def dialect_of(value: Any) -> Dialect:
-    """The dialect that a list of turns, or one turn, is written in; CHAT where it cannot be told."""
+    """The dialect of a turn or a list of turns; CHAT by default."""
     first = value[0] if isinstance(value, list) and value else value
     return SHAREGPT if isinstance(first, dict) and "from" in first and "role" not in first else CHAT
 
 
 def read_column(row: Row, column: str) -> Any:
-    """What `column` of `row` holds. Raises DataError with the nearest column where there is none."""
+    """The value of `column`. Raises DataError, suggesting the nearest name, if it is missing."""
     if column not in row.value:
         hint = did_you_mean(column, row.value)
         allowed = ", ".join(row.value) or "no columns here"
@@ -71,7 +70,7 @@ def read_column(row: Row, column: str) -> Any:
 
 
 def read_text(row: Row, column: str) -> str:
-    """The text in `column` of `row`. Raises DataError naming file, row and column."""
+    """The text in `column`. Raises DataError with the file, row and column."""
     value = read_column(row, column)
     if not isinstance(value, str):
         raise DataError(f"{row.where}: column `{column}`", f"holds {kind(value)}", allowed="text")
@@ -79,13 +78,12 @@ def read_text(row: Row, column: str) -> str:
 
 
 def optional_text(row: Row, column: str | None) -> str:
-    """The text in a column that may be missing or empty: then an empty text."""
+    """Like `read_text`, but a missing or null column gives an empty string."""
     return "" if column is None or row.value.get(column) is None else read_text(row, column)
 
 
 def optional_tools(row: Row, column: str | None) -> tuple[dict[str, Any], ...] | None:
-    """The tools in a column that may be missing or empty; for `tools`, also in OpenAI's older `functions`. Raises
-    DataError where they are no function schemas."""
+    """The tools in an optional column; `tools` falls back to OpenAI's legacy `functions`. Raises DataError."""
     if column is None:
         return None
     if column == "tools" and not row.value.get(column) and _are_functions(row.value.get("functions")):
@@ -94,30 +92,31 @@ def optional_tools(row: Row, column: str | None) -> tuple[dict[str, Any], ...] |
 
 
 def _are_functions(value: Any) -> bool:
-    """Other data has columns of that name, too."""
-    found = parse_list(value, "") if isinstance(value, str) and value.lstrip()[:2] == "[{" else value
-    return isinstance(found, list) and bool(found) and all(isinstance(one, dict) and "name" in one for one in found)
+    """Unrelated datasets also have a column named `functions`."""
+    items = parse_list(value, "") if isinstance(value, str) and value.lstrip()[:2] == "[{" else value
+    return isinstance(items, list) and bool(items) and all(isinstance(item, dict) and "name" in item for item in items)
 
 
 def read_turns(value: Any, where: str, dialect: Dialect = CHAT) -> tuple[Turn, ...]:
-    """`value`, a list of turns or its JSON text. Raises DataError naming the turn that is wrong."""
+    """Parses a list of turns, or its JSON text. Raises DataError with the number of the invalid turn."""
     turns = parse_list(value, where)
     if not isinstance(turns, list) or not turns:
         allowed = f"a list of {{{dialect.role}, {dialect.content}}}"
         raise DataError(where, f"holds {kind(turns)}", allowed=allowed)
-    # Only Arrow gives a user's turn the key of calls; then it has given each call the arguments of all others, too.
-    if any(type(one) is dict and one.get("tool_calls", 0) is None and one.get(dialect.role) == "user" for one in turns):
+    # A null `tool_calls` on a user turn comes from Arrow, which then also pads each call with all other argument keys.
+    user_turns = (turn for turn in turns if type(turn) is dict and turn.get(dialect.role) == "user")
+    if any(turn.get("tool_calls", 0) is None for turn in user_turns):
         turns = drop_nulls(turns)
-    read = [
-        one
+    messages = [
+        message
         for index, turn in enumerate(turns, start=1)
-        for one in _read_plain(turn, dialect) or _read_spread(turn, f"{where}, turn {index}", dialect)
+        for message in _read_plain(turn, dialect) or _read_blocks(turn, f"{where}, turn {index}", dialect)
     ]
-    return tuple(order_results(read))
+    return tuple(order_results(messages))
 
 
 def read_history(row: Row, column: str | None) -> list[Turn]:
-    """Earlier turns, as `[[instruction, output], ...]` or as a list of turns, in a column that may be missing."""
+    """Earlier turns from an optional column: `[[instruction, output], ...]` or a list of turns."""
     value = row.value.get(column) if column else None
     where = f"{row.where}: column `{column}`"
     pairs = parse_list(value, where) if value else []
@@ -128,79 +127,107 @@ def read_history(row: Row, column: str | None) -> list[Turn]:
     turns = []
     for index, pair in enumerate(pairs, start=1):
         if not isinstance(pair, list) or len(pair) != 2 or not all(isinstance(text, str) for text in pair):
-            raise DataError(f"{where}, pair {index}", "is no pair of texts", allowed="[instruction, output]")
+            raise DataError(f"{where}, pair {index}", "is not a pair of strings", allowed="[instruction, output]")
         turns += [{"role": "user", "content": pair[0]}, {"role": "assistant", "content": pair[1]}]
     return turns
 
 
 def check_answered(messages: tuple[Turn, ...], where: str) -> None:
-    """Raises DataError where the last turn is not the assistant's."""
     if messages[-1]["role"] != "assistant":
         found = f"ends with a turn of `{messages[-1]['role']}`"
         raise DataError(where, found, allowed="a last turn of `assistant`")
 
 
 def without_answer(messages: tuple[Turn, ...], where: str) -> tuple[Turn, ...]:
-    """`messages` up to the last answer in them. Raises DataError where nothing is asked before it."""
-    asked = messages[:-1] if messages[-1]["role"] == "assistant" else messages
-    if not asked:
-        raise DataError(where, "holds an answer and no question", allowed="a turn of `user` before it")
-    return asked
+    """Drops a final assistant turn. Raises DataError if no prompt remains."""
+    prompt = messages[:-1] if messages[-1]["role"] == "assistant" else messages
+    if not prompt:
+        raise DataError(where, "has a completion but no prompt", allowed="a turn of `user` before it")
+    return prompt
 
 
 def with_system(messages: tuple[Turn, ...], system: str) -> tuple[Turn, ...]:
-    """`messages` after a system turn with the text `system`, unless that is empty or they begin with one."""
+    """Prepends a system turn, unless `system` is empty or there already is one."""
     if not system or messages[0]["role"] == "system":
         return messages
     return ({"role": "system", "content": system}, *messages)
 
 
 def _read_plain(turn: Any, dialect: Dialect) -> tuple[Turn] | None:
-    """`turn` where it is a role and a text and nothing else, as most are."""
+    """Fast path for a turn with only a role and a string."""
     if type(turn) is not dict or len(turn) != 2:
         return None
-    written, content = turn.get(dialect.role), turn.get(dialect.content)
-    role = dialect.roles.get(written) if type(written) is str else None
+    raw_role, content = turn.get(dialect.role), turn.get(dialect.content)
+    role = dialect.roles.get(raw_role) if type(raw_role) is str else None
     return ({"role": role, "content": content},) if role in ROLES and type(content) is str else None
 
 
-def _read_spread(turn: Any, where: str, dialect: Dialect) -> list[Turn]:
-    return [_read_turn(one, where, dialect) for one in spread(turn, dialect.role, dialect.content)]
+def _read_blocks(turn: Any, where: str, dialect: Dialect) -> list[Turn]:
+    return [_read_turn(message, where, dialect) for message in spread(turn, dialect.role, dialect.content)]
+
+
+def spread(turn: Any, role: str, content: str) -> list[Any]:
+    """Converts Anthropic's content blocks to tool calls, reasoning, and one leading `tool` turn per result. `role` and
+    `content` are the turn's keys. Any other turn is returned unchanged."""
+    parts = turn.get(content) if isinstance(turn, dict) else None
+    if not isinstance(parts, list) or not {_CALL, _RESULT, _THINKING} & set(map(_get_block_type, parts)):
+        return [turn]
+    blocks: dict[str, list[dict[str, Any]]] = {_CALL: [], _RESULT: [], _THINKING: []}
+    others = [part for part in parts if _get_block_type(part) not in blocks]
+    for part in parts:
+        blocks.get(_get_block_type(part), []).append(part)
+    results = [
+        {role: "tool", content: part.get("content") or "", "tool_call_id": part.get("tool_use_id")}
+        for part in blocks[_RESULT]
+    ]
+    if results and not others:
+        return results
+    message = {**turn, content: others or ""}
+    if blocks[_CALL]:
+        message["tool_calls"] = [{**part, "arguments": part.get("input")} for part in blocks[_CALL]]
+    if blocks[_THINKING]:
+        message["reasoning_content"] = "\n".join(str(part.get("thinking")) for part in blocks[_THINKING])
+    return [*results, message]
+
+
+def _get_block_type(part: Any) -> str:
+    block_type = part.get("type") if isinstance(part, dict) else None
+    return block_type if isinstance(block_type, str) else ""
 
 
 def _read_turn(turn: Any, where: str, dialect: Dialect) -> Turn:
-    written = turn.get(dialect.role) if isinstance(turn, dict) else None
-    role = dialect.find_role(written) if isinstance(written, str) else None
+    raw_role = turn.get(dialect.role) if isinstance(turn, dict) else None
+    role = dialect.find_role(raw_role) if isinstance(raw_role, str) else None
     if role is None:
-        found = f"{dialect.role} {written!r}" if isinstance(turn, dict) else kind(turn)
-        hint = did_you_mean(str(written), dialect.roles)
+        found = f"{dialect.role} {raw_role!r}" if isinstance(turn, dict) else kind(turn)
+        hint = did_you_mean(str(raw_role), dialect.roles)
         raise DataError(where, found, allowed=f"{dialect.role} {', '.join(dialect.roles)}", hint=hint)
     for key in (key for key in MEDIA if turn.get(key)):
-        raise DataError(where, f"has `{key}`", allowed="text", hint="lmray learns from text; leave such rows out")
+        raise DataError(where, f"has `{key}`", allowed="text", hint="lmray trains on text only; remove such rows")
     content = turn.get(dialect.content)
     if role == "function_call":
-        return _calling("", read_calls(content, where)) | read_mark(turn, where)
+        return _make_call_turn("", read_calls(content, where)) | read_mark(turn, where)
     calls = turn.get("tool_calls") or turn.get("function_call")
     if role != "assistant":
         if calls:
             raise DataError(where, f"a turn of `{role}` calls tools", allowed="tool_calls in a turn of `assistant`")
-        return {"role": role, "content": read_content(content, where), **_texts(turn, _KEPT.get(role, ()))}
+        return {"role": role, "content": read_content(content, where), **_pick_strings(turn, _EXTRA_KEYS.get(role, ()))}
     if content is None and (calls or turn.get("refusal")):
         content = turn.get("refusal") or ""
-    said = read_content(content, where)
-    read = _calling(said, read_calls(calls, where)) if calls else {"role": role, "content": said}
-    return read | _thought(turn) | read_mark(turn, where)
+    text = read_content(content, where)
+    message = _make_call_turn(text, read_calls(calls, where)) if calls else {"role": role, "content": text}
+    return message | _read_reasoning(turn) | read_mark(turn, where)
 
 
-def _calling(content: str, calls: list[dict[str, Any]]) -> Turn:
+def _make_call_turn(content: str, calls: list[dict[str, Any]]) -> Turn:
     return {"role": "assistant", "content": content, "tool_calls": calls}
 
 
-def _thought(turn: Turn) -> dict[str, str]:
-    """What was thought before an answer, under the name that most chat templates have for it."""
-    said = _texts(turn, THOUGHTS)
-    return {THOUGHTS[0]: next(iter(said.values()))} if said else {}
+def _read_reasoning(turn: Turn) -> dict[str, str]:
+    """The turn's reasoning, under the key that most chat templates use."""
+    texts = _pick_strings(turn, THOUGHTS)
+    return {THOUGHTS[0]: next(iter(texts.values()))} if texts else {}
 
 
-def _texts(turn: Turn, keys: tuple[str, ...]) -> dict[str, str]:
+def _pick_strings(turn: Turn, keys: tuple[str, ...]) -> dict[str, str]:
     return {key: turn[key] for key in keys if isinstance(turn.get(key), str)}

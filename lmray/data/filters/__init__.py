@@ -1,1 +1,1 @@
-"""What text must not hold: one file a filter. A filter takes what it finds out of a text, or ends it there."""
+"""Text filters, one per file. A filter redacts its matches or ends the text at the first one."""

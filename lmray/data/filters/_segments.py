@@ -1,7 +1,7 @@
-"""Text that is searched part by part while it comes, such that no match reaches from one part into the next.
+"""Searches streamed text segment by segment, such that no match spans two segments.
 
-Names, numbers and addresses hold no space, but for numbers in groups (`4111 1111 1111 1111`, `GB29 NWBK 6016 ...`,
-`+1 415 555 2671 ext. 5`). So a part ends behind a word; behind one with a digit it goes on up to two words without.
+Matches contain no spaces, except for grouped numbers (`4111 1111 1111 1111`, `GB29 NWBK 6016 ...`, `+1 415 555 2671
+ext. 5`). So a segment ends after a word; after a word with a digit it extends until two words without one.
 """
 
 from __future__ import annotations
@@ -13,13 +13,12 @@ from dataclasses import dataclass
 from functools import lru_cache
 
 MAX_LENGTH, MAX_MATCH = 256, 128
-"""Characters of a part, and of a match that holds spaces. What is longer than a part is searched where it overlaps."""
+"""Maximum characters of a segment, and of a match with spaces. Longer segments are searched in overlapping windows."""
 _WORD = re.compile(r"(\S*)(\s?)")
-_SOFT = frozenset((" ", "\t"))
-"""Spaces within a number."""
+_INNER_SPACES = frozenset((" ", "\t"))
+"""Whitespace that may occur within a number."""
 _NO_SPACES = ((0x0E00, 0x0EFF), (0x2E80, 0x10FFFF))
-"""Scripts whose words stand without spaces, as Thai and Japanese: there a number between words would be a part of a
-word to most patterns."""
+"""Scripts without spaces, such as Thai and Japanese, where most patterns would treat a number as part of a word."""
 _DASHES = frozenset("\u2010\u2011\u2012\u2013\u2014\u2015\u2212\u30fc\uff70")
 
 
@@ -33,17 +32,17 @@ class Span:
 
 
 Search = Callable[[str], Sequence[Span]]
-"""Matches in a text, in order, none over another."""
+"""Returns the non-overlapping matches in a text, in order."""
 
 
 def plain(text: str) -> str:
-    """`text`, character for character, as patterns for ASCII read it: wide digits and letters as narrow ones, dashes as
-    hyphens, and scripts without spaces as ends of lines, which no match holds."""
-    return text if text.isascii() else "".join(map(_plain, text))
+    """Normalizes `text` for ASCII patterns, preserving its length: full-width characters become narrow, dashes become
+    hyphens, and scripts without spaces become newlines, which no match contains."""
+    return text if text.isascii() else "".join(map(_normalize_char, text))
 
 
 @lru_cache(maxsize=2**14)
-def _plain(char: str) -> str:
+def _normalize_char(char: str) -> str:
     if char in _DASHES:
         return "-"
     narrow = unicodedata.normalize("NFKC", char)
@@ -53,77 +52,77 @@ def _plain(char: str) -> str:
 
 
 class Segments:
-    """One text, from which matches are taken out."""
+    """Filters one streamed text."""
 
     def __init__(self, search: Search, replace: Callable[[str], str] | None):
-        """`replace`: what is put instead of a match of a kind; None: a match ends the text."""
+        """`replace` maps the kind of a match to its replacement. None: a match ends the text."""
         self.stopped = False
         self._search, self._replace = search, replace
         self._held = ""
-        self._inside = False
-        """The rest of a word belongs to a match that was longer than a part."""
+        self._in_match = False
+        """The rest of the current word belongs to a match that was longer than a segment."""
 
     def push(self, piece: str, *, last: bool) -> tuple[str, list[str]]:
-        """What passes of the text so far, and the kinds of what was found. `last`: nothing follows."""
-        text, place, sent, found = self._held + piece, 0, [], []
-        read = plain(text)
-        while (part := self._next_part(read, place, last=last)) is not None:
-            end, spans = part
+        """Returns the text that is safe to emit and the kinds of the new matches. `last` marks the final chunk."""
+        text, start, sent, kinds = self._held + piece, 0, [], []
+        normalized = plain(text)
+        while (segment := self._next_segment(normalized, start, last=last)) is not None:
+            end, spans = segment
             for span in spans:
-                sent.append(text[place : span.start])
-                found.append(span.kind)
+                sent.append(text[start : span.start])
+                kinds.append(span.kind)
                 if self._replace is None:
                     self.stopped, self._held = True, ""
-                    return "".join(sent), found
+                    return "".join(sent), kinds
                 sent.append(self._replace(span.kind))
-                place = span.end
-            sent.append(text[place:end])
-            place = end
-            if self._inside:
-                place = _word_end(read, place)
-                self._inside = place == len(read)
-        self._held = text[place:]
-        return "".join(sent), found
+                start = span.end
+            sent.append(text[start:end])
+            start = end
+            if self._in_match:
+                start = _find_word_end(normalized, start)
+                self._in_match = start == len(normalized)
+        self._held = text[start:]
+        return "".join(sent), kinds
 
-    def _next_part(self, read: str, place: int, *, last: bool) -> tuple[int, Sequence[Span]] | None:
-        """Where the part that begins at `place` ends, and the matches in it; None while more has to come."""
-        if place == len(read):
+    def _next_segment(self, normalized: str, start: int, *, last: bool) -> tuple[int, Sequence[Span]] | None:
+        """The end of the segment that starts at `start`, and its matches; None if more text is needed."""
+        if start == len(normalized):
             return None
-        if self._inside:
-            return place, ()
-        if (end := _part_end(read, place, last=last)) is not None:
-            return end, self._matches(read, place, end)
-        if len(read) - place < MAX_LENGTH:
+        if self._in_match:
+            return start, ()
+        if (end := _find_segment_end(normalized, start, last=last)) is not None:
+            return end, self._find_matches(normalized, start, end)
+        if len(normalized) - start < MAX_LENGTH:
             return None
-        end = cut = place + MAX_LENGTH
-        spans = self._matches(read, place, end)
+        end = cut = start + MAX_LENGTH
+        spans = self._find_matches(normalized, start, end)
         cut -= MAX_MATCH
         cut = next((span.end for span in spans if span.start < cut < span.end), cut)
-        self._inside = cut == end
+        self._in_match = cut == end
         return cut, [span for span in spans if span.end <= cut]
 
-    def _matches(self, read: str, place: int, end: int) -> list[Span]:
-        return [Span(place + one.start, place + one.end, one.kind) for one in self._search(read[place:end])]
+    def _find_matches(self, normalized: str, start: int, end: int) -> list[Span]:
+        return [Span(start + span.start, start + span.end, span.kind) for span in self._search(normalized[start:end])]
 
 
-def _part_end(read: str, place: int, *, last: bool) -> int | None:
-    """End of the part that begins at `place`; None where it is not there yet, or too long."""
-    at, limit, before = place, place + MAX_LENGTH, False
-    while (match := _WORD.match(read, at, limit)) is not None and match.group(2):
+def _find_segment_end(normalized: str, start: int, *, last: bool) -> int | None:
+    """The end of the segment that starts at `start`; None if it is incomplete or too long."""
+    at, limit, before = start, start + MAX_LENGTH, False
+    while (match := _WORD.match(normalized, at, limit)) is not None and match.group(2):
         word, at = match.group(1), match.end()
-        joins = _joins(word) if word else before
-        if match.group(2) not in _SOFT or not (joins or before):
+        joins = _is_number_part(word) if word else before
+        if match.group(2) not in _INNER_SPACES or not (joins or before):
             return at
         before = joins
-    return len(read) if last and len(read) <= limit else None
+    return len(normalized) if last and len(normalized) <= limit else None
 
 
-def _joins(word: str) -> bool:
-    """Whether a number in groups may go on, or begin, with `word`: it holds a digit, or no letter."""
+def _is_number_part(word: str) -> bool:
+    """True if `word` may start or continue a grouped number: it has a digit, or no letter."""
     return any(map(str.isdigit, word)) or not any(map(str.isalpha, word))
 
 
-def _word_end(read: str, place: int) -> int:
-    match = _WORD.match(read, place)
-    assert match is not None  # it may be empty
+def _find_word_end(normalized: str, start: int) -> int:
+    match = _WORD.match(normalized, start)
+    assert match is not None  # the pattern matches the empty string
     return match.end(1)

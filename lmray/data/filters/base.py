@@ -1,7 +1,4 @@
-"""What a filter is to the rest: it lets a text through in pieces, without what must not be in it.
-
-What it lets through depends on the text alone, never on where the pieces are cut.
-"""
+"""Base class of text filters. A filter's output depends only on the text, never on how the stream is chunked."""
 
 from __future__ import annotations
 
@@ -19,34 +16,34 @@ Action = Literal["redact", "refuse"]
 
 @dataclass(frozen=True)
 class Found:
-    """One match, of which nothing is told but what it is."""
+    """One match, without the matched text."""
 
     label: str
-    """Of the filter."""
+    """The filter's label."""
     kind: str
-    """Of a few that the filter knows."""
+    """The category of the match, from a small set per filter."""
     action: Action
 
 
 class Passage(Protocol):
-    """One text on its way through one filter."""
+    """The state of one filter for one streamed text."""
 
     stopped: bool
-    """Whether the filter ended the text: nothing may follow."""
+    """True once the filter has ended the text; nothing more may be pushed."""
 
     def push(self, piece: str, *, last: bool) -> tuple[str, Sequence[str]]:
-        """What passes of the text so far, and the kinds of what was found, once a match. `last`: nothing follows."""
+        """Returns the text that is safe to emit and the kind of each new match. `last` marks the final chunk."""
         ...
 
 
 class TextFilter(MemberConfig):
-    """Base of `lmray/data/filters/*.py`."""
+    """Base class of `lmray/data/filters/*.py`."""
 
     package: ClassVar[str] = ""
-    """The optional package it needs; empty where lmray brings it."""
+    """The optional package that the filter needs, if any."""
 
     label: Name | None = None
-    """What clients, logs and metrics are told. Empty: the filter's name."""
+    """Name of the filter in responses, logs and metrics. Default: the filter's `name`."""
     on: Literal["prompts", "answers", "both"] = "both"
 
     @property
@@ -56,16 +53,16 @@ class TextFilter(MemberConfig):
     @property
     @abstractmethod
     def takes(self) -> Action:
-        """What becomes of a match: it is replaced, or the text ends (a prompt: the request is refused)."""
+        """Whether a match is replaced or ends the text; for a prompt, the latter refuses the request."""
         raise NotImplementedError
 
     @abstractmethod
     def open(self) -> Passage:
-        """The way of another text."""
+        """Starts filtering a new text."""
         raise NotImplementedError
 
     def check(self) -> None:
-        """Raises ConfigError where the package it needs is not installed."""
+        """Raises ConfigError if the required package is not installed."""
         if self.package and find_spec(self.package) is None:
             hint = f'pip install "lmray[{self.name}]", here and where the endpoint runs'
             raise ConfigError("filters", f"`{self.name}` needs the package `{self.package}`", hint=hint)

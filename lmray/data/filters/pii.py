@@ -1,7 +1,7 @@
-"""What tells who somebody is, as the recognisers of `presidio-analyzer` (Microsoft) find it; the extra `lmray[pii]`.
+"""Personally identifiable information (PII), detected by Microsoft's `presidio-analyzer`; needs `lmray[pii]`.
 
-Its recognisers of patterns and checksums only: no model of a language is loaded, so names and places of people are not
-found. Text in scripts without spaces is read as in `lmray.data.filters._segments`.
+Only the pattern and checksum recognizers are used. No language model is loaded, so names and places are not detected.
+Scripts without spaces are normalized as in `lmray.data.filters._segments`.
 """
 
 from __future__ import annotations
@@ -20,14 +20,13 @@ from lmray.errors import ConfigError
 
 Kind = Literal["EMAIL_ADDRESS", "PHONE_NUMBER", "CREDIT_CARD", "IBAN_CODE", "CRYPTO", "IP_ADDRESS", "US_SSN", "URL"]
 MIN_SCORE = 0.4
-"""Of 1; what a recogniser is less sure of is a number like any other."""
-_COULD_BE = re.compile(r"[\d@.:]")
-"""Some of these is in everything that is found."""
+"""Minimum recognizer confidence, from 0 to 1."""
+_PREFILTER = re.compile(r"[\d@.:]")
+"""Every match contains one of these characters."""
 
 
 class Pii(TextFilter):
-    """E-mail addresses, telephone numbers, payment cards, bank accounts, wallets, IP addresses, social security numbers
-    and addresses of pages."""
+    """Detects emails, phone numbers, payment cards, IBANs, crypto wallets, IP addresses, US SSNs and URLs."""
 
     package: ClassVar[str] = "presidio_analyzer"
 
@@ -40,20 +39,19 @@ class Pii(TextFilter):
         "IP_ADDRESS",
         "US_SSN",
     )
-    """Cards, accounts and wallets count only with the right check digits. `URL` begins with
-    `http`."""
+    """Kinds of PII to detect. Cards, IBANs and wallets need a valid checksum; a `URL` must start with `http`."""
     action: Action = "redact"
-    """`redact`: puts `<EMAIL_ADDRESS>` and the like in its place; where a number stood, JSON is none any more.
-    `refuse`: ends an answer, and refuses a request for its prompt."""
+    """Action on a match. `redact` replaces it with a tag like `<EMAIL_ADDRESS>`, which can break JSON where a number
+    stood. `refuse` ends the completion, or rejects the request if the match is in the prompt."""
     regions: Annotated[tuple[str, ...], Field(min_length=1, max_length=20)] = ("US", "GB", "DE", "FR", "JP")
-    """Countries (ISO 3166) whose telephone numbers are known without `+`. Each takes its time of every number."""
+    """Countries (ISO 3166) whose phone numbers are detected without a `+` prefix. Each one adds latency per number."""
 
     @field_validator("regions")
     @classmethod
-    def _are_countries(cls, regions: tuple[str, ...]) -> tuple[str, ...]:
-        odd = [region for region in regions if not re.fullmatch("[A-Z]{2}", region)]
-        if odd:
-            raise ValueError(f"`{odd[0]}` is no country of two capital letters")
+    def _check_regions(cls, regions: tuple[str, ...]) -> tuple[str, ...]:
+        invalid = [region for region in regions if not re.fullmatch("[A-Z]{2}", region)]
+        if invalid:
+            raise ValueError(f"`{invalid[0]}` is not a country code of two capital letters")
         return regions
 
     def check(self) -> None:
@@ -63,7 +61,7 @@ class Pii(TextFilter):
         unknown = [region for region in self.regions if region not in SUPPORTED_REGIONS]
         if unknown:
             hint = "ISO 3166, such as `GB` for the United Kingdom"
-            raise ConfigError("filters", f"`{unknown[0]}` is no country with telephone numbers", hint=hint)
+            raise ConfigError("filters", f"`{unknown[0]}` is not a country with known phone numbers", hint=hint)
 
     @property
     def takes(self) -> Action:
@@ -75,51 +73,51 @@ class Pii(TextFilter):
 
 
 def search(kinds: tuple[Kind, ...], regions: tuple[str, ...], text: str) -> list[Span]:
-    """What is found in `text`; of matches that overlap, all of it under the name of the surest."""
-    if not _COULD_BE.search(text):
+    """The matches in `text`. Overlapping ones are merged."""
+    if not _PREFILTER.search(text):
         return []
-    found = [
-        (one.score, Span(one.start, one.end, one.entity_type))
-        for recogniser in _recognisers(kinds, regions)
-        for one in recogniser.analyze(text, recogniser.supported_entities, None)
-        if one.score >= MIN_SCORE
+    scored = [
+        (result.score, Span(result.start, result.end, result.entity_type))
+        for recognizer in _load_recognizers(kinds, regions)
+        for result in recognizer.analyze(text, recognizer.supported_entities, None)
+        if result.score >= MIN_SCORE
     ]
-    return joined(found)
+    return joined(scored)
 
 
-def joined(found: Sequence[tuple[float, Span]]) -> list[Span]:
-    """Matches with how sure they are, in order, those that overlap as one."""
+def joined(scored: Sequence[tuple[float, Span]]) -> list[Span]:
+    """Sorts scored matches and merges overlapping ones, under the kind with the highest score."""
     spans: list[tuple[float, Span]] = []
-    for score, span in sorted(found, key=lambda one: (one[1].start, -one[1].end)):
+    for score, span in sorted(scored, key=lambda pair: (pair[1].start, -pair[1].end)):
         if spans and span.start < spans[-1][1].end:
-            before, first = spans.pop()
-            kind = span.kind if score > before else first.kind
-            spans.append((max(score, before), Span(first.start, max(first.end, span.end), kind)))
+            previous_score, first = spans.pop()
+            kind = span.kind if score > previous_score else first.kind
+            spans.append((max(score, previous_score), Span(first.start, max(first.end, span.end), kind)))
         else:
             spans.append((score, span))
     return [span for _, span in spans]
 
 
 @lru_cache(maxsize=16)
-def _recognisers(kinds: tuple[Kind, ...], regions: tuple[str, ...]) -> list[Any]:
-    from presidio_analyzer import predefined_recognizers as known
+def _load_recognizers(kinds: tuple[Kind, ...], regions: tuple[str, ...]) -> list[Any]:
+    from presidio_analyzer import predefined_recognizers as predefined
     from tldextract import TLDExtract
 
-    logging.getLogger("presidio-analyzer").disabled = True  # it quotes what it cannot check
-    suffixes = TLDExtract(suffix_list_urls=(), cache_dir=None)  # as they came with the library: nothing is fetched
+    logging.getLogger("presidio-analyzer").disabled = True  # its logs quote the text
+    suffixes = TLDExtract(suffix_list_urls=(), cache_dir=None)  # the bundled list; no download
 
-    class Email(known.EmailRecognizer):
+    class Email(predefined.EmailRecognizer):
         def validate_result(self, pattern_text: str) -> bool:
             return suffixes(pattern_text).fqdn != ""
 
     makers = {
         "EMAIL_ADDRESS": Email,
-        "PHONE_NUMBER": partial(known.PhoneRecognizer, supported_regions=regions),
-        "CREDIT_CARD": known.CreditCardRecognizer,
-        "IBAN_CODE": known.IbanRecognizer,
-        "CRYPTO": known.CryptoRecognizer,
-        "IP_ADDRESS": known.IpRecognizer,
-        "US_SSN": known.UsSsnRecognizer,
-        "URL": partial(known.UrlRecognizer, patterns=known.UrlRecognizer.PATTERNS[:1]),
+        "PHONE_NUMBER": partial(predefined.PhoneRecognizer, supported_regions=regions),
+        "CREDIT_CARD": predefined.CreditCardRecognizer,
+        "IBAN_CODE": predefined.IbanRecognizer,
+        "CRYPTO": predefined.CryptoRecognizer,
+        "IP_ADDRESS": predefined.IpRecognizer,
+        "US_SSN": predefined.UsSsnRecognizer,
+        "URL": partial(predefined.UrlRecognizer, patterns=predefined.UrlRecognizer.PATTERNS[:1]),
     }
     return [makers[kind]() for kind in kinds]

@@ -1,4 +1,4 @@
-"""A regular expression that a text must not match."""
+"""A filter for matches of a regular expression."""
 
 from __future__ import annotations
 
@@ -11,23 +11,23 @@ from lmray.data.filters.base import Action, Passage, TextFilter
 
 
 class Regex(TextFilter):
-    """A regular expression, as Python's `re` reads it."""
+    """Redacts or refuses matches of a regular expression in Python's `re` syntax."""
 
     pattern: str
     replacement: str | None = None
-    """Put instead of each match. Empty: a match ends an answer, and a prompt with one is refused."""
+    """Replacement for each match. If unset, a match ends the completion, and a prompt with a match is refused."""
     max_match_length: Annotated[int, Field(ge=1)] = 100
-    """Characters. So much of an answer is held back while it is streamed; a longer match may go out in part."""
+    """Longest match, in characters. This much streamed text is held back; a longer match may be partly sent."""
 
     @field_validator("pattern")
     @classmethod
-    def _is_one(cls, pattern: str) -> str:
+    def _check_pattern(cls, pattern: str) -> str:
         try:
             matches_nothing = re.compile(pattern).match("") is not None
         except re.error as error:
-            raise ValueError(f"is no regular expression: {error}") from None
+            raise ValueError(f"is not a valid regular expression: {error}") from None
         if matches_nothing:
-            raise ValueError("matches the empty text, and so every text")
+            raise ValueError("matches the empty string, and therefore every text")
         return pattern
 
     @property
@@ -35,36 +35,36 @@ class Regex(TextFilter):
         return "refuse" if self.replacement is None else "redact"
 
     def open(self) -> Passage:
-        return _Passage(self)
+        return _RegexStream(self)
 
 
-class _Passage:
-    """Holds back what may yet turn out to be a match."""
+class _RegexStream:
+    """Holds back text that may still become a match."""
 
-    def __init__(self, wanted: Regex):
+    def __init__(self, config: Regex):
         self.stopped = False
-        self._matches = re.compile(wanted.pattern).finditer
-        self._kind, self._replacement, self._most = wanted.title, wanted.replacement, wanted.max_match_length
-        self._text, self._place = "", 0
-        """What is held back, and before it what was sent last, which a pattern may look back at."""
+        self._matches = re.compile(config.pattern).finditer
+        self._kind, self._replacement, self._max_length = config.title, config.replacement, config.max_match_length
+        self._text, self._position = "", 0
+        """The held-back text, preceded by recently sent text for lookbehind."""
 
     def push(self, piece: str, *, last: bool) -> tuple[str, list[str]]:
-        text, place, sent, found = self._text + piece, self._place, [], []
+        text, position, sent, kinds = self._text + piece, self._position, [], []
         safe = len(text)
-        while match := next((one for one in self._matches(text, place) if one.group()), None):
-            grows = len(text) - match.start() < self._most and not last  # it may grow, or be none
-            if grows:
+        while match := next((candidate for candidate in self._matches(text, position) if candidate.group()), None):
+            is_partial = len(text) - match.start() < self._max_length and not last  # the match may still grow or vanish
+            if is_partial:
                 safe = match.start()
                 break
-            sent.append(text[place : match.start()])
-            found.append(self._kind)
+            sent.append(text[position : match.start()])
+            kinds.append(self._kind)
             if self._replacement is None:
-                self.stopped, self._text, self._place = True, "", 0
-                return "".join(sent), found
+                self.stopped, self._text, self._position = True, "", 0
+                return "".join(sent), kinds
             sent.append(self._replacement)
-            place = match.end()
+            position = match.end()
         if not last:
-            safe = min(safe, max(place, len(text) - self._most))
-        kept = max(0, safe - self._most)
-        self._text, self._place = text[kept:], safe - kept
-        return "".join([*sent, text[place:safe]]), found
+            safe = min(safe, max(position, len(text) - self._max_length))
+        keep_from = max(0, safe - self._max_length)
+        self._text, self._position = text[keep_from:], safe - keep_from
+        return "".join([*sent, text[position:safe]]), kinds

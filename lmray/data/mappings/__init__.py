@@ -1,1 +1,1 @@
-"""How a row becomes an example: one file a mapping."""
+"""Mappings from rows to examples, one per file."""

@@ -1,5 +1,4 @@
-"""Instructions as Stanford Alpaca wrote them: `instruction`, `input`, `output`; LLaMA-Factory adds `system`,
-`history`."""
+"""The Stanford Alpaca format: `instruction`, `input`, `output`, plus LLaMA-Factory's `system` and `history`."""
 
 from __future__ import annotations
 
@@ -9,18 +8,18 @@ from lmray.data.chat.turns import Turn, optional_text, optional_tools, read_hist
 
 
 class Alpaca(Mapping):
-    """One instruction with an optional input, after the turns of an optional history."""
+    """Alpaca format: an instruction with an optional input and an optional history of earlier turns."""
 
     instruction: str = "instruction"
     input: str | None = "input"
-    """Column that is added to the instruction on a line of its own. Rows without it have none."""
+    """Optional column that is appended to the instruction on a new line."""
     output: str = "output"
     system: str | None = "system"
-    """Column with a system message. Rows without it have none."""
+    """Optional column with a system message."""
     history: str | None = "history"
-    """Column with earlier turns as `[[instruction, output], ...]`. Rows without it have none."""
+    """Optional column with earlier turns, as `[[instruction, output], ...]`."""
     tools: str | None = "tools"
-    """Column with function schemas. Rows without it have none."""
+    """Optional column with function schemas."""
 
     def example(self, row: Row) -> Example:
         prompt = self.prompt_turns(row)
@@ -31,7 +30,7 @@ class Alpaca(Mapping):
         return Prompt(self.prompt_turns(row), row.where, tools=optional_tools(row, self.tools))
 
     def prompt_turns(self, row: Row) -> tuple[Turn, ...]:
-        """System, history and instruction. Raises DataError naming the column."""
+        """The system, history and instruction turns. Raises DataError with the column."""
         parts = (cell_text(row, self.instruction), optional_cell(row, self.input))
-        asked = {"role": "user", "content": "\n".join(part for part in parts if part)}
-        return with_system((*read_history(row, self.history), asked), optional_text(row, self.system))
+        user_turn = {"role": "user", "content": "\n".join(part for part in parts if part)}
+        return with_system((*read_history(row, self.history), user_turn), optional_text(row, self.system))

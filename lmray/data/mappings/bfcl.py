@@ -1,8 +1,7 @@
-"""Berkeley Function Calling questions and their accepted answers, out of the wheel `bfcl-eval` (Apache-2.0).
+"""The Berkeley Function Calling Leaderboard (BFCL) dataset, read from the `bfcl-eval` wheel (Apache-2.0).
 
-Prompt: the functions and the user's request; answer: the call as JSON. Single calls only. A row's accepted values
-keep the leaderboard's form: for each parameter a list of what counts as right, an empty string among them where it
-may be left out.
+The prompt holds the functions and the user's request; the completion is a single call as JSON. Accepted values keep the
+leaderboard's format: a list of correct values per parameter, with an empty string if the parameter is optional.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ SYSTEM = 'Answer with one function call as JSON: {"name": ..., "arguments": {...
 
 
 class Bfcl(Mapping):
-    """Single-call categories of the Berkeley Function Calling data."""
+    """The single-call categories of the Berkeley Function Calling Leaderboard."""
 
     categories: tuple[Literal["simple_python", "multiple", "live_simple", "live_multiple"], ...] = (
         "simple_python",
@@ -29,76 +28,76 @@ class Bfcl(Mapping):
     )
 
     pairs: Annotated[bool, Later()] = False
-    """With each answer a worse one, for methods that learn from preferences: the call without its last argument."""
+    """Builds preference pairs: the rejected completion is the call without its last argument."""
 
     def members(self) -> tuple[str, ...]:
         return tuple(f"bfcl_eval/data/BFCL_v4_{category}.json" for category in self.categories)
 
     def rows(self, files: tuple[Path, ...], read: Callable[[Path], Iterator[Row]]) -> Iterator[Row]:
         for file in files:
-            answered = read(_answers(file))
-            answers = {str(row.value.get("id")): row.value.get("ground_truth") for row in answered}
+            answer_rows = read(_get_answers_path(file))
+            answers = {str(row.value.get("id")): row.value.get("ground_truth") for row in answer_rows}
             for row in read(file):
                 yield Row(row.where, {**row.value, "ground_truth": answers.get(str(row.value.get("id")))})
 
     def reads(self, files: tuple[Path, ...]) -> tuple[Path, ...]:
-        return (*files, *map(_answers, files))
+        return (*files, *map(_get_answers_path, files))
 
     def example(self, row: Row) -> Example:
         try:
             ((call,), turns, functions) = row.value["ground_truth"], row.value["question"][0], row.value["function"]
             ((name, accepted),) = call.items()
             request = "\n".join(turn["content"] for turn in turns)
-            arguments = _first(accepted)
-            signatures = "\n".join(map(_compact, functions))
+            arguments = _pick_arguments(accepted)
+            signatures = "\n".join(map(_format_signature, functions))
             identity = row.value["id"]
         except (KeyError, ValueError, TypeError, IndexError, AttributeError):
             hint = "the mapping `bfcl` reads files of the wheel bfcl-eval"
-            raise DataError(row.where, "is no single-call question with its answer", hint=hint) from None
+            raise DataError(row.where, "is not a single-call question with a ground truth", hint=hint) from None
         messages = (
             {"role": "system", "content": SYSTEM + signatures},
             {"role": "user", "content": request},
-            _assistant(name, arguments),
+            _make_call_turn(name, arguments),
         )
         columns = {**row.value, "function": name, "question": request, "id": identity}
-        worse = (*messages[:-1], _assistant(name, dict(list(arguments.items())[:-1]))) if self.pairs else None
-        return Example(messages, row.where, columns, {"name": name, "arguments": accepted}, rejected=worse)
+        rejected = (*messages[:-1], _make_call_turn(name, dict(list(arguments.items())[:-1]))) if self.pairs else None
+        return Example(messages, row.where, columns, {"name": name, "arguments": accepted}, rejected=rejected)
 
 
-def _assistant(name: str, arguments: dict[str, Any]) -> dict[str, Any]:
+def _make_call_turn(name: str, arguments: dict[str, Any]) -> dict[str, Any]:
     return {"role": "assistant", "content": json.dumps({"name": name, "arguments": arguments}, ensure_ascii=False)}
 
 
-def _answers(file: Path) -> Path:
+def _get_answers_path(file: Path) -> Path:
     return file.parent / "possible_answer" / file.name
 
 
-def _first(accepted: dict[str, list[Any]]) -> dict[str, Any]:
-    """The call that the first accepted value of each parameter makes; one that may be left out first is left out."""
-    return {key: _value(values[0]) for key, values in accepted.items() if values and values[0] != ""}
+def _pick_arguments(accepted: dict[str, list[Any]]) -> dict[str, Any]:
+    """Arguments from each parameter's first accepted value; a parameter is omitted if that value is empty."""
+    return {key: _pick_value(values[0]) for key, values in accepted.items() if values and values[0] != ""}
 
 
-def _value(value: Any) -> Any:
+def _pick_value(value: Any) -> Any:
     if isinstance(value, dict):
-        return _first(value)
-    return [_value(item) for item in value] if isinstance(value, list) else value
+        return _pick_arguments(value)
+    return [_pick_value(item) for item in value] if isinstance(value, list) else value
 
 
-def _compact(function: dict[str, Any]) -> str:
-    """A function's signature in one line, without the words JSON schema needs and a small model does not."""
+def _format_signature(function: dict[str, Any]) -> str:
+    """A one-line function signature without the JSON Schema boilerplate, which a small model does not need."""
     parameters = function["parameters"]
     required = parameters.get("required", [])
     listed = {
-        name + ("" if name in required else "?"): _type(facts) + ": " + facts.get("description", "")
-        for name, facts in parameters.get("properties", {}).items()
+        name + ("" if name in required else "?"): _format_type(schema) + ": " + schema.get("description", "")
+        for name, schema in parameters.get("properties", {}).items()
     }
     signature = {"name": function["name"], "description": function.get("description", ""), "parameters": listed}
     return json.dumps(signature, ensure_ascii=False)
 
 
-def _type(facts: dict[str, Any]) -> str:
-    if "enum" in facts:
-        return "one of " + json.dumps(facts["enum"], ensure_ascii=False)
-    if facts.get("type") == "array":
-        return f"array of {facts.get('items', {}).get('type', 'any')}"
-    return str(facts.get("type", "any"))
+def _format_type(schema: dict[str, Any]) -> str:
+    if "enum" in schema:
+        return "one of " + json.dumps(schema["enum"], ensure_ascii=False)
+    if schema.get("type") == "array":
+        return f"array of {schema.get('items', {}).get('type', 'any')}"
+    return str(schema.get("type", "any"))

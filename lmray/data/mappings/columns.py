@@ -16,28 +16,28 @@ from lmray.data.chat.turns import (
 
 
 class Columns(Mapping):
-    """`{prompt: COLUMN, completion: COLUMN}`: a user and an assistant turn; the prompt, or both, may be turns."""
+    """`{prompt: COLUMN, completion: COLUMN}`: a user and an assistant turn. The prompt, or both, may be turn lists."""
 
     prompt: str = "prompt"
     completion: str = "completion"
     system: str | None = None
-    """Column with a system message. Empty: none."""
+    """Column with a system message. Default: no system message."""
 
     def example(self, row: Row) -> Example:
         if isinstance(row.value.get(self.prompt), list):
-            return self._conversation(row)
+            return self._read_conversation(row)
         roles = {"system": self.system, "user": self.prompt, "assistant": self.completion}
         messages = tuple({"role": role, "content": cell_text(row, column)} for role, column in roles.items() if column)
         return Example(messages, row.where, columns=row.value)
 
     def unread(self, row: Row) -> str | None:
-        said = row.value.get("system")
-        if self.system is not None or not isinstance(said, str) or not said.strip():
+        system = row.value.get("system")
+        if self.system is not None or not isinstance(system, str) or not system.strip():
             return None
-        told = f"{{prompt: {self.prompt}, completion: {self.completion}, system: system}}"
-        return f"its column `system` is not read, `mapping: {told}` reads it"
+        suggestion = f"{{prompt: {self.prompt}, completion: {self.completion}, system: system}}"
+        return f"its column `system` is not read, `mapping: {suggestion}` reads it"
 
-    def _conversation(self, row: Row) -> Example:
+    def _read_conversation(self, row: Row) -> Example:
         turns = []
         for column in (self.prompt, self.completion):
             value = read_column(row, column)
@@ -53,10 +53,10 @@ class Columns(Mapping):
     def question(self, row: Row) -> Prompt:
         value, where = read_column(row, self.prompt), f"{row.where}: column `{self.prompt}`"
         if isinstance(value, list):
-            asked = without_answer(read_turns(value, where, dialect_of(value)), where)
+            prompt = without_answer(read_turns(value, where, dialect_of(value)), where)
         else:
-            asked = ({"role": "user", "content": cell_text(row, self.prompt)},)
+            prompt = ({"role": "user", "content": cell_text(row, self.prompt)},)
         system: tuple[Turn, ...] = ()
         if self.system:
             system = ({"role": "system", "content": cell_text(row, self.system)},)
-        return Prompt((*system, *asked), row.where, tools=optional_tools(row, "tools"))
+        return Prompt((*system, *prompt), row.where, tools=optional_tools(row, "tools"))

@@ -1,4 +1,4 @@
-"""LMFlow's files: `{"type": TYPE, "instances": [...]}`; every instance is a row that carries its file's type."""
+"""LMFlow's format: `{"type": TYPE, "instances": [...]}`. Each instance is a row tagged with its file's type."""
 
 from __future__ import annotations
 
@@ -23,24 +23,24 @@ KNOWN = (
     "float_only",
     "image_text",
 )
-"""Types that LMFlow writes."""
+"""All dataset types of LMFlow."""
 
 
 class Lmflow(Mapping):
-    """Types `text_only` (plain text), `text2text` (one turn each) and `conversation` (with `system` and `tools`)."""
+    """LMFlow types `text_only` (plain text), `text2text` (single turn) and `conversation` (with `system`, `tools`)."""
 
     def takes(self, row: Row) -> bool:
         return row.value.get("type") != "text_only" or READ["text_only"].takes(row)
 
     def example(self, row: Row) -> Example:
-        found = row.value.get("type")
-        if not isinstance(found, str) or found not in READ:
-            hint = did_you_mean(str(found), READ)
-            if found in ("paired_conversation", "paired_text_to_text"):
+        row_type = row.value.get("type")
+        if not isinstance(row_type, str) or row_type not in READ:
+            hint = did_you_mean(str(row_type), READ)
+            if row_type in ("paired_conversation", "paired_text_to_text"):
                 hint = "write pairs as rows with `prompt`, `chosen`, `rejected`"
-            raise DataError(f"{row.where}: column `type`", f"is {found!r}", allowed=", ".join(READ), hint=hint)
-        example = READ[found].example(row)
-        if found != "conversation":
+            raise DataError(f"{row.where}: column `type`", f"is {row_type!r}", allowed=", ".join(READ), hint=hint)
+        example = READ[row_type].example(row)
+        if row_type != "conversation":
             return example
         messages = with_system(example.messages, optional_text(row, "system"))
         return Example(messages, row.where, columns=row.value, tools=example.tools)

@@ -1,8 +1,8 @@
-"""Conversations as the field writes them: `messages: [{role, content}, ...]`, the last turn the assistant's.
+"""The conversational format of OpenAI and TRL: `messages: [{role, content}, ...]`, ending with an assistant turn.
 
-With tools: a column of function schemas, assistant turns with `tool_calls`, turns of `tool` with what came back, or
-OpenAI's older `functions`, `function_call` and turns of `function`. An assistant's turn with `weight: 0` is read and
-not learned. A column `system` opens conversations that do not open with a system message themselves.
+Tool use is a column of function schemas, assistant turns with `tool_calls` and `tool` turns with the results, or
+OpenAI's legacy `functions`, `function_call` and `function` turns. `weight: 0` masks an assistant turn out of the loss.
+A `system` column is prepended to conversations that have no system message.
 """
 
 from __future__ import annotations
@@ -21,23 +21,23 @@ from lmray.data.chat.turns import (
 
 
 class Messages(Mapping):
-    """One column with a list of turns."""
+    """One column with a list of `{role, content}` turns."""
 
     column: str = "messages"
     tools: str | None = "tools"
-    """Column with the function schemas that the conversation may call. Rows without it have none."""
+    """Optional column with the function schemas that the conversation may call."""
 
     def example(self, row: Row) -> Example:
         where = f"{row.where}: column `{self.column}`"
-        messages = self._turns(row, where)
+        messages = self._read_turns(row, where)
         check_answered(messages, where)
         return Example(up_to_learned(messages), row.where, columns=row.value, tools=optional_tools(row, self.tools))
 
     def question(self, row: Row) -> Prompt:
         where = f"{row.where}: column `{self.column}`"
-        messages = without_answer(self._turns(row, where), where)
+        messages = without_answer(self._read_turns(row, where), where)
         return Prompt(unmarked(messages), row.where, tools=optional_tools(row, self.tools))
 
-    def _turns(self, row: Row, where: str) -> tuple[Turn, ...]:
+    def _read_turns(self, row: Row, where: str) -> tuple[Turn, ...]:
         system = row.value.get("system")
         return with_system(read_turns(read_column(row, self.column), where), system if isinstance(system, str) else "")

@@ -1,5 +1,4 @@
-"""Conversations as ShareGPT wrote them: `conversations: [{from, value}, ...]`, with the tags LLaMA-Factory lets a data
-set choose."""
+"""The ShareGPT format: `conversations: [{from, value}, ...]`, with LLaMA-Factory's configurable tags."""
 
 from __future__ import annotations
 
@@ -22,21 +21,21 @@ from lmray.data.chat.turns import (
 
 
 class Sharegpt(Mapping):
-    """One column with turns of `human`, `gpt`, `system`, `observation` (what a tool gave) and `function_call`. Those of
-    `gpt` that are marked `loss: false`, `train: false` or `weight: 0` are read and not learned."""
+    """ShareGPT format: one column of `human`, `gpt`, `system`, `observation` (tool result) and `function_call` turns.
+    `loss: false`, `train: false` or `weight: 0` masks a `gpt` turn out of the loss."""
 
     conversations: str = "conversations"
     system: str | None = "system"
-    """Column with a system message, for conversations that hold none. Rows without it have none."""
+    """Optional column with a system message, for conversations that have none."""
     tools: str | None = "tools"
-    """Column with function schemas, as a list or its JSON text. Rows without it have none."""
+    """Optional column with function schemas, as a list or its JSON text."""
     role_tag: str = "from"
     content_tag: str = "value"
     user_tag: str = "human"
     assistant_tag: str = "gpt"
     observation_tag: str = "observation"
     function_tag: str = "function_call"
-    """Role of turns that hold calls as JSON: `{"name", "arguments"}`, or a list of those."""
+    """Role of turns whose content is tool calls in JSON: `{"name", "arguments"}`, or a list of those."""
     system_tag: str = "system"
 
     def example(self, row: Row) -> Example:
@@ -45,11 +44,11 @@ class Sharegpt(Mapping):
         return Example(up_to_learned(messages), row.where, columns=row.value, tools=optional_tools(row, self.tools))
 
     def question(self, row: Row) -> Prompt:
-        asked = without_answer(self.turns(row), f"{row.where}: column `{self.conversations}`")
-        return Prompt(unmarked(asked), row.where, tools=optional_tools(row, self.tools))
+        prompt = without_answer(self.turns(row), f"{row.where}: column `{self.conversations}`")
+        return Prompt(unmarked(prompt), row.where, tools=optional_tools(row, self.tools))
 
     def turns(self, row: Row) -> tuple[Turn, ...]:
-        """The conversation after its system message. Raises DataError naming the turn that is wrong."""
+        """The conversation, including its system message. Raises DataError with the number of the invalid turn."""
         where = f"{row.where}: column `{self.conversations}`"
         turns = read_turns(read_column(row, self.conversations), where, self.dialect)
         return with_system(turns, optional_text(row, self.system))
@@ -57,10 +56,10 @@ class Sharegpt(Mapping):
     @property
     def dialect(self) -> Dialect:
         tags = (self.user_tag, self.assistant_tag, self.system_tag, self.observation_tag, self.function_tag)
-        return _dialect(self.role_tag, self.content_tag, tags)
+        return _make_dialect(self.role_tag, self.content_tag, tags)
 
 
 @cache
-def _dialect(role: str, content: str, tags: tuple[str, ...]) -> Dialect:
-    own = dict(zip(tags, ("user", "assistant", "system", "tool", "function_call"), strict=True))
-    return Dialect(role, content, {**SHAREGPT.roles, **own})
+def _make_dialect(role: str, content: str, tags: tuple[str, ...]) -> Dialect:
+    custom = dict(zip(tags, ("user", "assistant", "system", "tool", "function_call"), strict=True))
+    return Dialect(role, content, {**SHAREGPT.roles, **custom})

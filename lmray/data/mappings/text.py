@@ -1,4 +1,4 @@
-"""Plain text for continual pre-training: a column, or the whole of a `.txt` file."""
+"""Plain text for continual pretraining: a column, or a whole `.txt` file."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from lmray.data.chat.turns import read_text
 
 
 class Text(Mapping):
-    """One column of text; every token is supervised and no chat template is applied. Blank rows are passed over."""
+    """One column of text. Every token is supervised and no chat template is applied. Blank rows are skipped."""
 
     column: str = "text"
 

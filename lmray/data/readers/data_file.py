@@ -1,4 +1,4 @@
-"""One file of data as its readers see it."""
+"""A data file and the options for reading it."""
 
 from __future__ import annotations
 
@@ -13,63 +13,62 @@ from lmray.errors import DataError
 from lmray.units import human_bytes
 
 COLUMNS = ("messages", "conversations", "instruction", "output", "prompt", "completion", "chosen", "rejected", "text")
-"""By which lmray knows what rows are."""
+"""The column names that identify a format."""
 
 
 def refuse(error: DataError) -> None:
-    """Stops at the first row that cannot be read."""
+    """The default `bad_row` callback: fails at the first unreadable row."""
     raise error
 
 
 @dataclass(frozen=True)
 class DataFile:
-    """A file, and what reading it takes."""
+    """A file with its reader options."""
 
     path: Path
     name: str
-    """Stands for it in messages."""
+    """Display name for messages."""
     encoding: str | None = None
-    """Of a file that neither says its own nor is UTF-8."""
+    """Fallback encoding, for a file that is not UTF-8 and does not declare one."""
     columns: tuple[str, ...] = COLUMNS
-    """Some of which its header names: by these a header is told from a title above it."""
+    """Expected column names, used to tell the header from a title above it."""
     bad_row: Callable[[DataError], None] = refuse
-    """Is told of a row that cannot be read; where it returns, the next row is."""
+    """Called for each unreadable row; if it returns, reading continues."""
     sheet: str | None = None
-    """Of a workbook."""
+    """The sheet to read from a workbook."""
     note: Callable[[str], None] = lambda text: None
-    """Is told of what in the file is not read."""
+    """Called with a note about content that is not read."""
 
     @property
     def kind(self) -> str:
         return kind_of(self.path)
 
     def open(self) -> BinaryIO:
-        """Its text as UTF-8, from the beginning."""
         return open_utf8(self.path, self.encoding)
 
     def read_whole(self) -> bytes:
-        """Its text. Raises LimitError where it is packed and too large to unpack into memory."""
+        """The whole text. Raises LimitError if it decompresses to too large a size."""
         size = self.path.stat().st_size
         limit, content = max(MAX_UNPACKED_BYTES, 4 * size), bytearray()
         with self.open() as file:
             while len(content) <= limit and (chunk := file.read(MAX_ROW_BYTES)):
                 content += chunk
         if len(content) > limit:
-            allowed, hint = f"{human_bytes(limit)} of JSON that is read whole", "unpack it, or write one row a line"
-            raise LimitError(f"{self.name}:1", "is too large when unpacked", allowed=allowed, hint=hint)
+            allowed, hint = f"{human_bytes(limit)} of JSON that is loaded at once", "decompress it, or use JSON lines"
+            raise LimitError(f"{self.name}:1", "is too large when decompressed", allowed=allowed, hint=hint)
         return bytes(content)
 
     def first_lines(self, count: int = 1) -> list[bytes]:
-        """The first that are not blank, stripped; one that is too long counts as several."""
-        found = []
+        """The first `count` non-blank lines, stripped. An overlong line counts as several."""
+        lines = []
         with self.open() as file:
             for line in iter(lambda: file.readline(MAX_ROW_BYTES), b""):
                 if stripped := line.strip(BLANK):
-                    found.append(stripped)
-                if len(found) == count:
+                    lines.append(stripped)
+                if len(lines) == count:
                     break
-        return found
+        return lines
 
     def names(self, cells: list[str]) -> int:
-        """How many of `columns` are among `cells`, in whatever letters."""
+        """The number of `columns` among `cells`, ignoring case."""
         return len({cell.strip().casefold() for cell in cells} & {column.casefold() for column in self.columns})

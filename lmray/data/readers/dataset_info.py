@@ -1,7 +1,6 @@
-"""Data folders of LLaMA-Factory, read as they are: `PATH/dataset_info.json:NAME`.
+"""Reads LLaMA-Factory data folders unchanged: `PATH/dataset_info.json:NAME`.
 
-An entry names a file and says how its columns and turns are called. Its rows get the columns that lmray's mappings
-read, beside their own.
+An entry names a file, its columns and its role tags. The columns that lmray's mappings expect are added to its rows.
 """
 
 from __future__ import annotations
@@ -25,71 +24,72 @@ _ALPACA = {"prompt": "instruction", "query": "input", "response": "output", "cho
 _SHAREGPT = {"messages": "conversations", "chosen": "chosen", "rejected": "rejected"}
 _COLUMNS = (*_ALPACA, "messages", "history", "system", "tools", "kto_tag")
 _FORMATTINGS = ("alpaca", "sharegpt", "openai")
-"""`openai` is `sharegpt` whose turns may carry `tool_calls`, which are read in either."""
+"""`openai` is `sharegpt` with `tool_calls`, which lmray reads in both."""
 _MEDIA = ("images", "videos", "audios")
 _TAGS = ("role_tag", "content_tag", "user_tag", "assistant_tag", "observation_tag", "function_tag", "system_tag")
 
 
 @dataclass(frozen=True)
 class Entry:
-    """One data set of a `dataset_info.json`."""
+    """One dataset of a `dataset_info.json`."""
 
     source: str
-    """Where its rows are, as a job would write it."""
+    """The location of its rows, in the syntax of a job's `source`."""
     mapping: Mapping
     adapt: Callable[[Row], Row]
-    """A row of the file -> one that `mapping` reads."""
+    """Converts a row of the file to one that `mapping` reads."""
     definition: dict[str, Any]
-    """As it is written."""
+    """The entry's raw JSON."""
 
 
 def is_entry(source: str) -> bool:
     return entry_file(source) is not None
 
 
-def read_entry(source: str, asked: Mapping | None) -> Entry:
-    """The entry that `source` names. `asked`, the job's own mapping, may only be `preference`, for its `use`.
+def read_entry(source: str, job_mapping: Mapping | None) -> Entry:
+    """Reads the entry that `source` names. The job's own mapping, `job_mapping`, may only be `preference`, to set
+    `use`.
 
-    Raises DataError for a file that is none, a name it does not hold, and what lmray does not read.
+    Raises DataError for an invalid file, an unknown name or an unsupported feature.
     """
     match = ENTRY.fullmatch(source)
     assert match is not None
     path, name = Path(match["path"]).expanduser(), match["name"]
-    entry, where = _entry(path, name), f"{path}: {name}"
-    shape = _shape(entry, where)
-    if asked is not None and not (isinstance(asked, Preference) and isinstance(shape.mapping, Preference)):
-        hint = "leave `mapping` out; it may be `{name: preference, use: chosen}` for an entry with preferences"
-        raise DataError(where, f"says itself how it is read; the job says `{asked.name}`", hint=hint)
-    mapping = asked if asked is not None else shape.mapping
-    return Entry(_location(entry, path.parent, where), mapping, shape.adapt, entry)
+    entry, where = _load_entry(path, name), f"{path}: {name}"
+    layout = _read_layout(entry, where)
+    if job_mapping is not None and not (isinstance(job_mapping, Preference) and isinstance(layout.mapping, Preference)):
+        hint = "remove `mapping`; it may be `{name: preference, use: chosen}` for an entry with preferences"
+        raise DataError(where, f"defines its own format, but the job sets the mapping `{job_mapping.name}`", hint=hint)
+    mapping = job_mapping if job_mapping is not None else layout.mapping
+    return Entry(_resolve_location(entry, path.parent, where), mapping, layout.adapt, entry)
 
 
 @dataclass(frozen=True)
-class _Shape:
+class _Layout:
     mapping: Mapping
     adapt: Callable[[Row], Row] = lambda row: row
 
 
-def _entry(path: Path, name: str | None) -> dict[str, Any]:
+def _load_entry(path: Path, name: str | None) -> dict[str, Any]:
     try:
         entries = json.loads(path.read_text(encoding="utf-8"))
     except FileNotFoundError:
         raise DataError(str(path), "no such file", hint="write PATH/dataset_info.json:NAME") from None
     except (OSError, ValueError) as error:
-        raise DataError(str(path), f"is no readable dataset_info.json: {error}") from None
+        raise DataError(str(path), f"is not a readable dataset_info.json: {error}") from None
     if not isinstance(entries, dict):
-        raise DataError(str(path), f"holds {kind(entries)}", allowed="an object with an entry for each data set")
+        raise DataError(str(path), f"holds {kind(entries)}", allowed="an object with an entry for each dataset")
     if name is None or not isinstance(entries.get(name), dict):
-        found = f"defines no data set `{name}`" if name else "holds several data sets, and none is named"
+        found = f"defines no dataset `{name}`" if name else "holds several datasets, and none is named"
         hint = did_you_mean(name or "", entries) or "write dataset_info.json:NAME"
         raise DataError(str(path), found, allowed=", ".join(entries), hint=hint)
     return entries[name]
 
 
-def _location(entry: dict[str, Any], folder: Path, where: str) -> str:
+def _resolve_location(entry: dict[str, Any], folder: Path, where: str) -> str:
     if entry.get("num_samples"):
-        hint = "leave `num_samples` out, and give the source a `weight`"
-        raise DataError(where, "asks for a random sample (`num_samples`), which lmray does not take", hint=hint)
+        hint = "remove `num_samples`, and give the source a `weight`"
+        raise DataError(where, "asks for a random sample (`num_samples`), which lmray does not support", hint=hint)
     if entry.get("file_name"):
         return str(folder / (entry.get("folder") or "") / entry["file_name"])
     if entry.get("hf_hub_url"):
@@ -98,27 +98,28 @@ def _location(entry: dict[str, Any], folder: Path, where: str) -> str:
     if entry.get("cloud_file_name"):
         return entry["cloud_file_name"]
     allowed = "file_name, hf_hub_url or cloud_file_name"
-    raise DataError(where, f"says no place that lmray reads: {', '.join(entry)}", allowed=allowed)
+    raise DataError(where, f"has no supported location: {', '.join(entry)}", allowed=allowed)
 
 
-def _shape(entry: dict[str, Any], where: str) -> _Shape:
+def _read_layout(entry: dict[str, Any], where: str) -> _Layout:
     formatting = entry.get("formatting", "alpaca")
     if formatting not in _FORMATTINGS:
         hint = did_you_mean(str(formatting), _FORMATTINGS)
         raise DataError(f"{where}: formatting", f"is {formatting!r}", allowed=", ".join(_FORMATTINGS), hint=hint)
-    columns = _columns(entry, _ALPACA if formatting == "alpaca" else _SHAREGPT, where)
+    columns = _resolve_columns(entry, _ALPACA if formatting == "alpaca" else _SHAREGPT, where)
     if formatting == "alpaca" and columns.keys() == {"prompt"}:
-        return _Shape(Text(column=columns["prompt"]))
-    mapping = _alpaca(columns, where) if formatting == "alpaca" else _sharegpt(columns, entry.get("tags") or {}, where)
+        return _Layout(Text(column=columns["prompt"]))
+    tags = entry.get("tags") or {}
+    mapping = _make_alpaca(columns, where) if formatting == "alpaca" else _make_sharegpt(columns, tags, where)
     if entry.get("ranking"):
-        return _Shape(Preference(), lambda row: _ranked(row, mapping, columns))
+        return _Layout(Preference(), lambda row: _adapt_pair(row, mapping, columns))
     if "kto_tag" in columns:
-        return _Shape(Preference(), lambda row: _labelled(row, mapping, columns))
-    return _Shape(mapping)
+        return _Layout(Preference(), lambda row: _adapt_labeled(row, mapping, columns))
+    return _Layout(mapping)
 
 
-def _columns(entry: dict[str, Any], default: dict[str, str], where: str) -> dict[str, str]:
-    """What each role's column is called. An entry that names columns has those only."""
+def _resolve_columns(entry: dict[str, Any], default: dict[str, str], where: str) -> dict[str, str]:
+    """Column role -> column name. If the entry lists `columns`, no defaults apply."""
     named = entry.get("columns")
     if named is None:
         return default
@@ -128,14 +129,14 @@ def _columns(entry: dict[str, Any], default: dict[str, str], where: str) -> dict
         if key not in _COLUMNS:
             raise DataError(
                 f"{where}: columns",
-                f"`{key}` is not read",
+                f"`{key}` is not supported",
                 allowed=", ".join(_COLUMNS),
-                hint="lmray reads text" if key in _MEDIA else did_you_mean(key, _COLUMNS),
+                hint="lmray reads text only" if key in _MEDIA else did_you_mean(key, _COLUMNS),
             )
     return {key: column for key, column in named.items() if column}
 
 
-def _alpaca(columns: dict[str, str], where: str) -> Alpaca:
+def _make_alpaca(columns: dict[str, str], where: str) -> Alpaca:
     if "prompt" not in columns:
         raise DataError(f"{where}: columns", "name no `prompt`", allowed=", ".join(_COLUMNS))
     return Alpaca(
@@ -148,11 +149,11 @@ def _alpaca(columns: dict[str, str], where: str) -> Alpaca:
     )
 
 
-def _sharegpt(columns: dict[str, str], tags: dict[str, str], where: str) -> Sharegpt:
+def _make_sharegpt(columns: dict[str, str], tags: dict[str, str], where: str) -> Sharegpt:
     for key in tags:
         if key not in _TAGS:
             raise DataError(
-                f"{where}: tags", f"`{key}` is not read", allowed=", ".join(_TAGS), hint=did_you_mean(key, _TAGS)
+                f"{where}: tags", f"`{key}` is not supported", allowed=", ".join(_TAGS), hint=did_you_mean(key, _TAGS)
             )
     return Sharegpt(
         conversations=columns.get("messages", "conversations"),
@@ -162,26 +163,26 @@ def _sharegpt(columns: dict[str, str], tags: dict[str, str], where: str) -> Shar
     )
 
 
-def _ranked(row: Row, mapping: Alpaca | Sharegpt, columns: dict[str, str]) -> Row:
-    """`row` with `prompt`, `chosen` and `rejected` as the mapping `preference` reads them."""
+def _adapt_pair(row: Row, mapping: Alpaca | Sharegpt, columns: dict[str, str]) -> Row:
+    """Adds `prompt`, `chosen` and `rejected` for the `preference` mapping."""
     prompt = mapping.prompt_turns(row) if isinstance(mapping, Alpaca) else mapping.turns(row)
-    answers = {}
+    completions = {}
     for key in ("chosen", "rejected"):
         column = columns.get(key, key)
         value = read_column(row, column)
         if isinstance(mapping, Sharegpt):
             value = read_turns([value], f"{row.where}: column `{column}`", mapping.dialect)
-        answers[key] = value if isinstance(value, str) else list(value)
-    return _with(row, columns, prompt=list(prompt), **answers)
+        completions[key] = value if isinstance(value, str) else list(value)
+    return _add_columns(row, columns, prompt=list(prompt), **completions)
 
 
-def _labelled(row: Row, mapping: Alpaca | Sharegpt, columns: dict[str, str]) -> Row:
-    """`row` with `prompt`, `completion` and `label` as the mapping `preference` reads them."""
+def _adapt_labeled(row: Row, mapping: Alpaca | Sharegpt, columns: dict[str, str]) -> Row:
+    """Adds `prompt`, `completion` and `label` for the `preference` mapping."""
     messages = mapping.example(row).messages
     label = read_column(row, columns["kto_tag"])
-    return _with(row, columns, prompt=list(messages[:-1]), completion=[messages[-1]], label=label)
+    return _add_columns(row, columns, prompt=list(messages[:-1]), completion=[messages[-1]], label=label)
 
 
-def _with(row: Row, columns: dict[str, str], **values: Any) -> Row:
+def _add_columns(row: Row, columns: dict[str, str], **values: Any) -> Row:
     tools = row.value.get(columns["tools"]) if "tools" in columns else None
     return Row(row.where, {**row.value, **values, "tools": tools})

@@ -1,5 +1,6 @@
-"""Files as UTF-8 lines, however they were packed and encoded: what a file says of itself is followed, and nothing is
-guessed. A byte order mark says it, or the zeros between the letters of UTF-16; a code page has to be named.
+"""Opens compressed or differently encoded files as UTF-8.
+
+The encoding is never guessed: it comes from a byte order mark or UTF-16's zero bytes, or the job names it.
 """
 
 from __future__ import annotations
@@ -24,18 +25,18 @@ from lmray.errors import DataError
 
 BLANK = b" \t\r\n"
 PACKINGS = (".gz", ".bz2", ".xz", ".zst")
-"""What a packed file's name ends with, after what it would end with unpacked."""
+"""Suffixes of compressed files; they follow the suffix of the format."""
 BROKEN = (EOFError, lzma.LZMAError, zlib.error)
-"""What unpacking raises besides OSError where a file is cut off or damaged."""
+"""Errors other than OSError from decompressing a truncated or corrupt file."""
 _WESTERN = ("cp1252", "cp1250", "cp1251", "gb18030")
 _EASTERN = ("gb18030", "cp932", "cp949", "big5", "cp1251")
 _OLD_MAC = re.compile(rb"[^\r\n]*\r[^\n]")
-"""The first line ends with a carriage return alone, as spreadsheets still write it for old Macs."""
+"""Matches if the first line ends in a bare carriage return, as in spreadsheets' "Macintosh" CSV."""
 _WORD = re.compile(rb"[\s\"',;:]")
-_SHOWN = 16
-"""Characters of a word that are shown."""
+_MAX_SHOWN_CHARS = 16
+"""Maximum characters of a word shown in a hint."""
 _CHUNK = 1 << 16
-_UNPACK: dict[bytes, Callable[[Any], Any]] = {
+_DECOMPRESSORS: dict[bytes, Callable[[Any], Any]] = {
     b"\x1f\x8b": gzip.open,
     b"BZh": bz2.open,
     b"\xfd7zXZ": lzma.open,
@@ -44,60 +45,61 @@ _UNPACK: dict[bytes, Callable[[Any], Any]] = {
 
 
 def kind_of(path: str | Path) -> str:
-    """What kind of file `path` is by its name: the suffix in small letters, `.jsonl` for `x.JSONL.gz`."""
+    """The lowercase format suffix of `path`: `.jsonl` for `x.JSONL.gz`."""
     path = Path(path)
     return Path(path.stem if path.suffix.lower() in PACKINGS else path).suffix.lower()
 
 
 def open_utf8(path: Path, encoding: str | None = None) -> BinaryIO:
-    """`path` unpacked, as UTF-8 without a byte order mark, each line with a line feed at its end.
+    """Opens `path` decompressed, as UTF-8 with line feeds and without a byte order mark.
 
-    `encoding` is that of a file that does not say its own and is not UTF-8 throughout."""
-    found = own_encoding(path)
-    if found == "utf-8" and encoding and not _is_utf8(path):
-        found = encoding
-    file = _unpacked(path)
+    `encoding` applies if the file declares none and is not valid UTF-8.
+    """
+    detected = own_encoding(path)
+    if detected == "utf-8" and encoding and not _is_utf8(path):
+        detected = encoding
+    file = _open_decompressed(path)
     head = file.peek(_CHUNK)
-    if _OLD_MAC.match(head) or not found.startswith("utf-8"):
-        return io.BufferedReader(_Recoded(file, found))
-    if found == "utf-8-sig":
+    if _OLD_MAC.match(head) or not detected.startswith("utf-8"):
+        return io.BufferedReader(_Transcoder(file, detected))
+    if detected == "utf-8-sig":
         file.read(len(codecs.BOM_UTF8))
     return file
 
 
 def own_encoding(path: Path) -> str:
-    """What the file says of itself by its first bytes; `utf-8` where it says nothing."""
-    with _unpacked(path) as file:
+    """The encoding that the file's first bytes declare; `utf-8` by default."""
+    with _open_decompressed(path) as file:
         return json.detect_encoding(file.peek(4)[:4])
 
 
-def _unpacked(path: Path) -> io.BufferedReader:
-    """What is packed is told by its first bytes: a browser unpacks `x.csv.gz` and keeps the name."""
+def _open_decompressed(path: Path) -> io.BufferedReader:
+    """Detects compression by magic bytes, because browsers decompress `x.csv.gz` and keep the name."""
     file = open(path, "rb")  # noqa: SIM115
     head = file.peek(6)
-    unpack = next((unpack for begin, unpack in _UNPACK.items() if head.startswith(begin)), None)
-    return io.BufferedReader(unpack(file)) if unpack else file
+    decompress = next((decompress for magic, decompress in _DECOMPRESSORS.items() if head.startswith(magic)), None)
+    return io.BufferedReader(decompress(file)) if decompress else file
 
 
-class _Recoded(io.RawIOBase):
-    """What `file` holds in `encoding`, as UTF-8 with line feeds. Raises UnicodeError where it is something else."""
+class _Transcoder(io.RawIOBase):
+    """Transcodes `file` from `encoding` to UTF-8 with line feeds. Raises UnicodeError for invalid input."""
 
     def __init__(self, file: BinaryIO, encoding: str):
         decoder = codecs.getincrementaldecoder(encoding)()
-        self._file, self._decoder, self._ready = file, io.IncrementalNewlineDecoder(decoder, translate=True), b""
+        self._file, self._decoder, self._buffer = file, io.IncrementalNewlineDecoder(decoder, translate=True), b""
 
     def readable(self) -> bool:
         return True
 
     def readinto(self, buffer: Any) -> int:
         at_end = False
-        while not self._ready and not at_end:
+        while not self._buffer and not at_end:
             chunk = self._file.read(_CHUNK)
             at_end = not chunk
-            self._ready = self._decoder.decode(chunk, final=at_end).encode("utf-8", "surrogatepass")
-        given, self._ready = self._ready[: len(buffer)], self._ready[len(buffer) :]
-        buffer[: len(given)] = given
-        return len(given)
+            self._buffer = self._decoder.decode(chunk, final=at_end).encode("utf-8", "surrogatepass")
+        data, self._buffer = self._buffer[: len(buffer)], self._buffer[len(buffer) :]
+        buffer[: len(data)] = data
+        return len(data)
 
     def close(self) -> None:
         self._file.close()
@@ -106,7 +108,7 @@ class _Recoded(io.RawIOBase):
 
 def _is_utf8(path: Path) -> bool:
     decoder = codecs.getincrementaldecoder("utf-8")()
-    with _unpacked(path) as file:
+    with _open_decompressed(path) as file:
         try:
             while chunk := file.read(_CHUNK):
                 decoder.decode(chunk)
@@ -117,40 +119,40 @@ def _is_utf8(path: Path) -> bool:
 
 
 def lines(file: BinaryIO, name: str) -> Iterator[str]:
-    """Every line of `file`, which stands in messages as `name`."""
+    """Yields the decoded lines of `file`; `name` is used in errors."""
     return (utf8(line, f"{name}:{number}") for number, line in read_lines(file, name))
 
 
 def utf8(line: bytes, where: str) -> str:
-    """`line` as text. Raises DataError that shows what it would be in code pages."""
+    """Decodes `line`. Raises DataError with a hint that shows it in likely encodings."""
     try:
         return line.decode("utf-8")
     except UnicodeDecodeError as error:
         found = f"is not UTF-8 at byte {error.start} of the line"
-        raise DataError(where, found, hint=_code_pages(line, error.start)) from None
+        raise DataError(where, found, hint=_suggest_encodings(line, error.start)) from None
 
 
 def decoded(content: bytes, name: str) -> str:
-    """`content`, a whole file, as text. Raises DataError as `utf8` does."""
+    """Decodes a whole file. Raises DataError like `decode_line`."""
     try:
         return content.decode("utf-8")
     except UnicodeDecodeError as error:
         line = content.count(b"\n", 0, error.start) + 1
-        found, hint = f"is not UTF-8 at byte {error.start}", _code_pages(content, error.start)
+        found, hint = f"is not UTF-8 at byte {error.start}", _suggest_encodings(content, error.start)
         raise DataError(f"{name}:{line}", found, hint=hint) from None
 
 
-def _code_pages(content: bytes, place: int) -> str:
-    """How the word around `place` reads in the code pages that it may be in; which is right, people see."""
-    before, after = content[max(0, place - _CHUNK) : place], content[place : place + _CHUNK]
+def _suggest_encodings(content: bytes, offset: int) -> str:
+    """A hint that shows the word at `offset` in each plausible encoding, so that the user can pick one."""
+    before, after = content[max(0, offset - _CHUNK) : offset], content[offset : offset + _CHUNK]
     word = _WORD.split(before)[-1] + _WORD.split(after)[0]
     is_eastern = 2 * sum(byte > 127 for byte in word) > len(word)
     readings: dict[str, str] = {}
-    for page in _EASTERN if is_eastern else _WESTERN:
+    for codec in _EASTERN if is_eastern else _WESTERN:
         with suppress(UnicodeDecodeError):
-            text = word.decode(page)
+            text = word.decode(codec)
             if text.isprintable():
-                readings.setdefault(text[:_SHOWN], page)
-    shown = [f"`encoding: {page}` for `{text}`" for text, page in readings.items()]
-    say = "save it as UTF-8"
-    return f"{say}, or name its code page beside `source`: {', '.join(shown)}" if shown else say
+                readings.setdefault(text[:_MAX_SHOWN_CHARS], codec)
+    shown = [f"`encoding: {codec}` for `{text}`" for text, codec in readings.items()]
+    advice = "save it as UTF-8"
+    return f"{advice}, or set its encoding next to `source`: {', '.join(shown)}" if shown else advice

@@ -1,4 +1,4 @@
-"""Rows out of an Excel workbook, read by openpyxl: the values that the cells of one sheet had when it was saved."""
+"""Reads one sheet of an Excel workbook with openpyxl; formulas give their last saved values."""
 
 from __future__ import annotations
 
@@ -19,49 +19,47 @@ from lmray.units import human_bytes
 
 
 def sheet_rows(file: DataFile) -> Iterator[Row]:
-    """The rows of the sheet that `file` names, else of the first visible one; each with its number in the sheet."""
+    """Yields the rows of `file.sheet`, or of the first visible sheet, with their row numbers."""
     try:
         _check_size(file)
-        with warnings.catch_warnings(action="ignore"):  # of styles and extensions, which are not read
+        with warnings.catch_warnings(action="ignore"):  # about unused styles and extensions
             book = import_module("openpyxl").load_workbook(file.path, read_only=True, data_only=True)
         with closing(book):
             yield from record_rows(_read_records(_choose_sheet(book, file), file.name), file, ",")
     except (LmrayError, FileNotFoundError, PermissionError):
         raise
-    except Exception as error:  # whatever a damaged file leads the library to
-        found = f"is no readable .xlsx file: {type(error).__name__}: {str(error)[:160]}"
+    except Exception as error:  # a corrupt file can raise anything
+        found = f"is not a readable .xlsx file: {type(error).__name__}: {str(error)[:160]}"
         raise DataError(file.name, found, hint="save it again, as .xlsx or as CSV UTF-8") from None
 
 
 def _check_size(file: DataFile) -> None:
     with zipfile.ZipFile(file.path) as archive:
-        parts = [one for one in archive.infolist() if one.filename.endswith(".xml")]
-    is_bomb = any(one.file_size > max(MAX_ROW_BYTES, 200 * one.compress_size) for one in parts)
-    if is_bomb or sum(one.file_size for one in parts) > MAX_UNPACKED_BYTES:
-        allowed = f"{human_bytes(MAX_UNPACKED_BYTES)}, and 200 times its packed size"
-        raise LimitError(file.name, "is too large when unpacked", allowed=allowed, hint="save the sheet as CSV UTF-8")
+        parts = [part for part in archive.infolist() if part.filename.endswith(".xml")]
+    is_bomb = any(part.file_size > max(MAX_ROW_BYTES, 200 * part.compress_size) for part in parts)
+    if is_bomb or sum(part.file_size for part in parts) > MAX_UNPACKED_BYTES:
+        allowed = f"{human_bytes(MAX_UNPACKED_BYTES)}, and 200 times its compressed size"
+        raise LimitError(file.name, "is too large when decompressed", allowed=allowed, hint="save it as CSV UTF-8")
 
 
 def _choose_sheet(book: Any, file: DataFile) -> Any:
-    sheets = {one.title: one for one in book.worksheets}
+    sheets = {sheet.title: sheet for sheet in book.worksheets}
     if file.sheet is not None:
         if file.sheet not in sheets:
             allowed, hint = ", ".join(sheets), did_you_mean(file.sheet, sheets)
             raise DataError(file.name, f"has no sheet `{file.sheet}`", allowed=allowed, hint=hint)
         return sheets[file.sheet]
-    first = next((name for name, one in sheets.items() if one.sheet_state == "visible"), next(iter(sheets)))
+    first = next((name for name, sheet in sheets.items() if sheet.sheet_state == "visible"), next(iter(sheets)))
     if others := [f"`{name}`" for name in sheets if name != first]:
-        file.note(
-            f"{file.name}: sheet `{first}` is read, not {', '.join(others)}; `sheet: NAME` beside `source` chooses"
-        )
+        file.note(f"{file.name}: sheet `{first}` is read, not {', '.join(others)}; choose one with `sheet: NAME`")
     return sheets[first]
 
 
 def _read_records(sheet: Any, name: str) -> Iterator[Record]:
-    sheet.reset_dimensions()  # some programs state wrong ones, beyond which nothing would be read
+    sheet.reset_dimensions()  # some programs write dimensions that are too small
     width = 0
     for number, values in enumerate(sheet.iter_rows(values_only=True), start=1):
-        cells = [_format_cell(one) for one in values]
+        cells = [_format_cell(value) for value in values]
         if any(map(str.strip, cells)):
             width = max(width, len(cells))
             yield f"{name}:{number}", cells + [""] * (width - len(cells))

@@ -1,6 +1,6 @@
-"""Rows out of files, one at a time: JSON, CSV and its kin, Parquet, Arrow, Excel, plain text; packed or not.
+"""Streams rows from JSON, CSV, Parquet, Arrow, Excel and text files, compressed or not.
 
-JSON that is no lines is in memory as a whole while it is read; of the others, a row or a batch of them is.
+JSON other than JSON lines is loaded at once; other formats hold one row or record batch in memory at a time.
 """
 
 from __future__ import annotations
@@ -31,13 +31,12 @@ ARCHIVES = (".zip", ".tar", ".tgz", ".7z", ".rar")
 SUFFIXES = (*TABLES, *TEXTS)
 BATCH_ROWS = 1024
 PIECE = 65_536
-"""Characters of a text after which the next blank line ends the row; where there is none, a line does after four
-times as many."""
+"""After this many characters, the next blank line ends a text row; after four times as many, any line does."""
 
 
 def read_rows(
     path: Path,
-    shown: str | None = None,
+    display_name: str | None = None,
     *,
     encoding: str | None = None,
     columns: tuple[str, ...] = (),
@@ -45,74 +44,73 @@ def read_rows(
     sheet: str | None = None,
     note: Callable[[str], None] = lambda text: None,
 ) -> Iterator[Row]:
-    """Every record of `path` with its place: `file:line` for JSON lines, text and CSV, else `file:row`.
+    """Yields the records of `path` with their locations: `file:line` for JSON lines, text and CSV, else `file:row`.
 
-    `shown` stands for the path in messages, `encoding` is that of a file that neither says its own nor is UTF-8, and
-    `columns` are looked for beside the known ones. A text file is one row with the column `text`; a longer one than
-    PIECE is cut at blank lines, so that a corpus in one file can be split and is never in memory as a whole. Raises
-    DataError; of single rows that cannot be read, `bad_row` is told, and where it returns, the next is read.
+    `display_name` replaces the path in messages; the other options are as in `DataFile`. A text file is one row with
+    the column `text`, or several if it is longer than TEXT_CHUNK_CHARS, so that a single-file corpus can be split and
+    streamed. Raises DataError; errors of single rows go to `bad_row`.
     """
-    file = DataFile(path, shown or str(path), encoding, (*COLUMNS, *columns), bad_row, sheet, note)
+    file = DataFile(path, display_name or str(path), encoding, (*COLUMNS, *columns), bad_row, sheet, note)
     if sheet is not None and file.kind != ".xlsx":
-        raise DataError(file.name, f"has no sheet `{sheet}`: it is no .xlsx file", hint="leave `sheet` out")
+        raise DataError(file.name, f"has no sheet `{sheet}`: it is not an .xlsx file", hint="remove `sheet`")
     read = _READERS.get(file.kind)
     if read is None:
-        hint = SHEET if file.kind in SHEETS else "unpack it" if file.kind in ARCHIVES else None
-        raise DataError(file.name, f"unknown kind of file `{file.kind}`", allowed=" ".join(SUFFIXES), hint=hint)
+        hint = SHEET if file.kind in SHEETS else "extract it" if file.kind in ARCHIVES else None
+        raise DataError(file.name, f"unknown file type `{file.kind}`", allowed=" ".join(SUFFIXES), hint=hint)
     try:
         yield from read(file)
     except BROKEN as error:
-        raise DataError(file.name, f"cannot be unpacked: {error}", hint="copy or pack it again") from None
+        raise DataError(file.name, f"cannot be decompressed: {error}", hint="copy or compress it again") from None
     except UnicodeError as error:
-        raise DataError(file.name, f"is not what it says it is: {error}", hint="save it as UTF-8") from None
+        raise DataError(file.name, f"does not match its declared encoding: {error}", hint="save it as UTF-8") from None
     except OSError as error:
         raise DataError(file.name, f"cannot be read: {error.strerror or error}") from None
 
 
-def _text_rows(file: DataFile) -> Iterator[Row]:
-    if file.kind != ".md" and (rows := _saved_as_text(file)):
+def _read_text(file: DataFile) -> Iterator[Row]:
+    if file.kind != ".md" and (rows := _try_read_table(file)):
         yield from rows
         return
-    name, piece = file.name, list[str]()
-    size, begin = 0, 1
+    name, chunk = file.name, list[str]()
+    size, first_line = 0, 1
     with file.open() as opened:
         for number, line in enumerate(lines(opened, name), start=1):
-            piece.append(line.removesuffix("\r\n") + "\n" if line.endswith("\r\n") else line)
+            chunk.append(line.removesuffix("\r\n") + "\n" if line.endswith("\r\n") else line)
             size += len(line)
             if size >= PIECE and (not line.strip() or size >= 4 * PIECE):
-                yield Row(f"{name}:{begin}", {"text": "".join(piece)})
-                piece, size, begin = [], 0, number + 1
-    if piece:
-        yield Row(f"{name}:{begin}", {"text": "".join(piece)})
+                yield Row(f"{name}:{first_line}", {"text": "".join(chunk)})
+                chunk, size, first_line = [], 0, number + 1
+    if chunk:
+        yield Row(f"{name}:{first_line}", {"text": "".join(chunk)})
 
 
-def _saved_as_text(file: DataFile) -> Iterator[Row] | None:
-    """The rows of a table that only its name calls a text."""
+def _try_read_table(file: DataFile) -> Iterator[Row] | None:
+    """The rows of a JSON or CSV file that has a text suffix; None for actual text."""
     first = next(iter(file.first_lines()), b"")
     if first.startswith(b"{"):
         with suppress(ValueError, RecursionError):
             return json_rows(file) if file.names(list(json.loads(first))) else None
-    style = _table_style(file)
-    return csv_rows(file, style) if style else None
+    dialect = _sniff_table(file)
+    return csv_rows(file, dialect) if dialect else None
 
 
-def _table_style(file: DataFile) -> Style | None:
-    """That of a spreadsheet saved as text: its header names known columns, or it is in UTF-16 as Excel saves one."""
-    style = style_of(file)
-    is_even = style.is_even and style.delimiter == "\t"
-    is_sheet = is_even and (style.named or own_encoding(file.path).startswith("utf-16"))
-    return style if style.named > 1 or is_sheet else None
+def _sniff_table(file: DataFile) -> Style | None:
+    """The dialect of a table saved as text: its header has known columns, or it is Excel's tab-separated UTF-16."""
+    dialect = style_of(file)
+    is_even = dialect.is_even and dialect.delimiter == "\t"
+    is_sheet = is_even and (dialect.named or own_encoding(file.path).startswith("utf-16"))
+    return dialect if dialect.named > 1 or is_sheet else None
 
 
-def _parquet_rows(data: DataFile) -> Iterator[Row]:
-    return _batch_rows(data, "Parquet", lambda: pq.ParquetFile(data.path).iter_batches(batch_size=BATCH_ROWS))
+def _read_parquet(file: DataFile) -> Iterator[Row]:
+    return _read_batches(file, "Parquet", lambda: pq.ParquetFile(file.path).iter_batches(batch_size=BATCH_ROWS))
 
 
-def _arrow_rows(data: DataFile) -> Iterator[Row]:
+def _read_arrow(file: DataFile) -> Iterator[Row]:
     """`datasets` writes Arrow's stream format, pandas and Polars its file format."""
 
     def read_batches() -> Iterator[pa.RecordBatch]:
-        with pa.memory_map(str(data.path)) as source:
+        with pa.memory_map(str(file.path)) as source:
             if source.read_at(min(6, source.size()), 0) == b"ARROW1":
                 reader = pa.ipc.open_file(source)
                 batches = map(reader.get_batch, range(reader.num_record_batches))
@@ -122,11 +120,11 @@ def _arrow_rows(data: DataFile) -> Iterator[Row]:
                 batch.validate(full=True)  # Arrow trusts the offsets in a file
                 yield from (batch.slice(first, BATCH_ROWS) for first in range(0, len(batch), BATCH_ROWS))
 
-    return _batch_rows(data, "Arrow", read_batches)
+    return _read_batches(file, "Arrow", read_batches)
 
 
-def _batch_rows(data: DataFile, kind: str, read_batches: Callable[[], Iterator[pa.RecordBatch]]) -> Iterator[Row]:
-    number, name = 0, data.name
+def _read_batches(file: DataFile, kind: str, read_batches: Callable[[], Iterator[pa.RecordBatch]]) -> Iterator[Row]:
+    number, name = 0, file.name
     try:
         for batch in read_batches():
             for row in range(len(batch)) if batch.nbytes > MAX_ROW_BYTES else ():
@@ -137,13 +135,12 @@ def _batch_rows(data: DataFile, kind: str, read_batches: Callable[[], Iterator[p
                 number += 1
                 yield Row(f"{name}:{number}", without_gaps(value) if nested else value)
     except (pa.ArrowException, OSError) as error:
-        found = f"is no readable {kind} file: {error}" if number == 0 else f"is damaged after row {number}: {error}"
-        raise DataError(name, found, hint="write the file again; it may have been cut off while copied") from None
+        found = f"is not a readable {kind} file: {error}" if number == 0 else f"is corrupt after row {number}: {error}"
+        raise DataError(name, found, hint="write the file again; it may have been truncated during a copy") from None
 
 
 def without_gaps(value: dict[str, Any]) -> dict[str, Any]:
-    """A row of an Arrow table whose nested objects lose the keys that hold nothing: Arrow gives every object in a
-    column the keys of all others."""
+    """Drops null keys from nested objects: Arrow gives every object in a column the keys of all the others."""
     return {column: drop_nulls(inner) for column, inner in value.items()}
 
 
@@ -153,8 +150,8 @@ _READERS = {
     ".json": json_rows,
     ".csv": csv_rows,
     ".tsv": csv_rows,
-    ".parquet": _parquet_rows,
-    ".arrow": _arrow_rows,
+    ".parquet": _read_parquet,
+    ".arrow": _read_arrow,
     ".xlsx": sheet_rows,
-    **dict.fromkeys(TEXTS, _text_rows),
+    **dict.fromkeys(TEXTS, _read_text),
 }

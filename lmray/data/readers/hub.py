@@ -1,4 +1,4 @@
-"""Data sets of the Hugging Face Hub through the `datasets` library: `hf:OWNER/NAME[@REVISION][:CONFIG][:SPLIT]`."""
+"""Hugging Face Hub datasets, loaded with `datasets`: `hf:OWNER/NAME[@REVISION][:CONFIG][:SPLIT]`."""
 
 from __future__ import annotations
 
@@ -17,44 +17,44 @@ from lmray.errors import DataError, did_you_mean
 _ID = re.compile(
     r"hf:(?P<id>[\w.-]+(/[\w.-]+)?)(@(?P<revision>[\w./-]+))?(:(?P<config>[\w.-]+)(?=:))?(:(?P<split>[\w.-]+(\[[\w:%.-]*\])?))?"
 )
-LOCAL = "check the id and the network, or use what is on this machine: a file, a folder, a glob of files you downloaded"
+LOCAL = "check the id and the network, or use local data: a file, a folder, or a glob of downloaded files"
 
 
 def open_dataset(source: str) -> tuple[Iterator[Row], str, str | None]:
-    """The rows of one split (`train` where none is named), each with its place `SOURCE:row`, the fingerprint of their
-    content, and the commit that they are of. Rows are read out of the library's mapped files a few at a time.
+    """Returns the rows of one split (default: `train`) located as `SOURCE:row`, the dataset's fingerprint and its
+    commit. Rows are streamed from the library's memory-mapped files.
 
-    Raises DataError where the id is none, or the data set, its configuration or its split cannot be had.
+    Raises DataError for an invalid id, or if the dataset, configuration or split cannot be loaded.
     """
-    found = _ID.fullmatch(source)
+    match = _ID.fullmatch(source)
     where = f"data source `{source}`"
-    if found is None:
+    if match is None:
         allowed = "hf:OWNER/NAME, hf:OWNER/NAME:SPLIT or hf:OWNER/NAME:CONFIG:SPLIT; `@REVISION` after the name"
-        raise DataError(where, "is no id of a data set", allowed=allowed)
-    split = found["split"] or "train"
-    loaded = _load(found["id"], found["config"], split, where, found["revision"])
-    name = f"hf:{found['id']}:" + (f"{found['config']}:" if found["config"] else "") + split
-    return _rows(loaded, name), loaded._fingerprint, _find_commit(loaded)
+        raise DataError(where, "is not a valid dataset id", allowed=allowed)
+    split = match["split"] or "train"
+    dataset = _load(match["id"], match["config"], split, where, match["revision"])
+    name = f"hf:{match['id']}:" + (f"{match['config']}:" if match["config"] else "") + split
+    return _iter_rows(dataset, name), dataset._fingerprint, _find_commit(dataset)
 
 
-def _find_commit(loaded: Any) -> str | None:
-    """The library names the downloads and the cache folder of a Hub dataset after it."""
-    places = [*(loaded.info.download_checksums or ()), *(one["filename"] for one in loaded.cache_files)]
-    return next((found[1] for one in places if (found := re.search(r"[@/]([0-9a-f]{40})/", str(one)))), None)
+def _find_commit(dataset: Any) -> str | None:
+    """The commit is part of the library's download URLs and cache paths."""
+    paths = [*(dataset.info.download_checksums or ()), *(file["filename"] for file in dataset.cache_files)]
+    return next((match[1] for path in paths if (match := re.search(r"[@/]([0-9a-f]{40})/", str(path)))), None)
 
 
 def _load(name: str, config: str | None, split: str, where: str, revision: str | None) -> Any:
     try:
-        with _bars_on_terminals():
+        with _progress_bars_on_tty():
             return datasets.load_dataset(name, config, split=split, **({"revision": revision} if revision else {}))  # type: ignore[arg-type]
-    except Exception as error:  # the library raises a dozen kinds, from its own to the network's
-        said = next((line for line in str(error).splitlines() if line.strip()), type(error).__name__)
-        raise DataError(where, f"cannot be had: {said}", hint=_hint(str(error), split)) from None
+    except Exception as error:  # the library and the network raise many types
+        message = next((line for line in str(error).splitlines() if line.strip()), type(error).__name__)
+        raise DataError(where, f"cannot be loaded: {message}", hint=_make_hint(str(error), split)) from None
 
 
 @contextmanager
-def _bars_on_terminals() -> Iterator[None]:
-    """Progress bars of the library only where someone sees them move."""
+def _progress_bars_on_tty() -> Iterator[None]:
+    """Hides the library's progress bars unless stderr is a terminal."""
     hidden = datasets.are_progress_bars_disabled()
     if not sys.stderr.isatty():
         datasets.disable_progress_bars()
@@ -65,16 +65,16 @@ def _bars_on_terminals() -> Iterator[None]:
             datasets.enable_progress_bars()
 
 
-def _hint(said: str, split: str) -> str:
-    """For a wrong split or configuration the nearest there is; else what works without the Hub."""
-    known = re.findall(r"'([\w.-]+)'", said.partition("[")[2])
-    if "split" in said.lower() and known:
+def _make_hint(message: str, split: str) -> str:
+    """Suggests a valid split or configuration, or else local data."""
+    known = re.findall(r"'([\w.-]+)'", message.partition("[")[2])
+    if "split" in message.lower() and known:
         return did_you_mean(split, known) or f"write one of its splits after the id: {', '.join(known)}"
-    if "config" in said.lower() and known:
+    if "config" in message.lower() and known:
         return f"write a configuration and a split after the id: `:{known[0]}:train`"
     return LOCAL
 
 
-def _rows(loaded: Any, name: str) -> Iterator[Row]:
-    for number, value in enumerate(loaded, start=1):
+def _iter_rows(dataset: Any, name: str) -> Iterator[Row]:
+    for number, value in enumerate(dataset, start=1):
         yield Row(f"{name}:{number}", without_gaps(value))

@@ -1,6 +1,6 @@
-"""Rows out of JSON: an object a line, an array, objects that take several lines each, or one that holds a whole table.
+"""Reads JSON lines, an array, concatenated multi-line objects, or one object that holds a table.
 
-Lines are read one by one; anything else is in memory as a whole.
+JSON lines are streamed; the other forms are loaded at once.
 """
 
 from __future__ import annotations
@@ -18,24 +18,24 @@ from lmray.data.readers.json_tables import is_lmflow, table_rows
 from lmray.errors import DataError
 
 _DECODER = json.JSONDecoder(parse_constant=lambda name: None if name == "NaN" else float(name))
-"""`NaN` is how pandas writes that there is nothing."""
+"""pandas writes missing values as `NaN`."""
 _SPACE = re.compile(r"\s*")
 RECORDS = 'pandas writes rows with `to_json(path, orient="records", lines=True)`'
 
 
 def json_rows(file: DataFile) -> Iterator[Row]:
-    """The rows of `file`, each with its line, or with its number where they are no lines."""
+    """Yields the rows of `file`, located by line for JSON lines and by position otherwise."""
     first, second, *_ = [*file.first_lines(2), b"", b""]
     if first.startswith(b"["):
-        yield from _numbered(file, _json(decoded(file.read_whole(), file.name), f"{file.name}:1"))
-    elif second and _is_spread(file, first):
-        yield from _objects(file)
+        yield from _number_rows(file, _parse(decoded(file.read_whole(), file.name), f"{file.name}:1"))
+    elif second and _is_multiline(file, first):
+        yield from _read_objects(file)
     else:
-        yield from _lines(file, alone=not second)
+        yield from _read_json_lines(file, is_single_line=not second)
 
 
-def _is_spread(file: DataFile, first: bytes) -> bool:
-    """Whether the object that begins in the line `first` goes on in the next ones."""
+def _is_multiline(file: DataFile, first: bytes) -> bool:
+    """True if the object that starts on the line `first` continues on later lines."""
     if file.kind != ".json" or not first.startswith(b"{"):
         return first == b"{"
     try:
@@ -47,8 +47,8 @@ def _is_spread(file: DataFile, first: bytes) -> bool:
     return False
 
 
-def _lines(file: DataFile, *, alone: bool) -> Iterator[Row]:
-    """An object a line; one that is `alone` may hold a whole table, and any may be LMFlow's with instances in it."""
+def _read_json_lines(file: DataFile, *, is_single_line: bool) -> Iterator[Row]:
+    """Reads JSON lines. A file's only line may hold a table, and any line may hold LMFlow instances."""
     name = file.name
     with file.open() as opened:
         for number, line in read_lines(opened, name):
@@ -56,71 +56,71 @@ def _lines(file: DataFile, *, alone: bool) -> Iterator[Row]:
                 continue
             where = f"{name}:{number}"
             try:
-                row = _row(
-                    where, _json(utf8(line, where), where), may_be_deep=line.count(b"[") + line.count(b"{") > MAX_DEPTH
+                row = _make_row(
+                    where, _parse(utf8(line, where), where), may_be_deep=line.count(b"[") + line.count(b"{") > MAX_DEPTH
                 )
-                is_table = alone or (len(row.value) == 2 and is_lmflow(row.value))
-                rows = table_rows(row.value, file, name if alone else where) if is_table else None
+                is_table = is_single_line or (len(row.value) == 2 and is_lmflow(row.value))
+                rows = table_rows(row.value, file, name if is_single_line else where) if is_table else None
             except DataError as error:
                 file.bad_row(error)
                 continue
             if rows is None:
                 yield row
-            elif alone:
-                yield from _numbered(file, rows)
+            elif is_single_line:
+                yield from _number_rows(file, rows)
             else:
                 yield from (Row(where, value) for value in rows)
 
 
-def _objects(file: DataFile) -> Iterator[Row]:
-    """Objects one after the other, however many lines each takes; or one that holds a table."""
+def _read_objects(file: DataFile) -> Iterator[Row]:
+    """Reads concatenated objects of any number of lines, or a single object that holds a table."""
     text = decoded(file.read_whole(), file.name)
-    values, place = [], _next(text, 0)
-    while place < len(text):
+    values, offset = [], _skip_whitespace(text, 0)
+    while offset < len(text):
         try:
-            value, place = _DECODER.raw_decode(text, place)
+            value, offset = _DECODER.raw_decode(text, offset)
         except (ValueError, RecursionError) as error:
-            raise _malformed(f"{file.name}:1", error) from None
+            raise _make_malformed_error(f"{file.name}:1", error) from None
         values.append(value)
-        place = _next(text, place)
+        offset = _skip_whitespace(text, offset)
     first = values[0]
     rows = table_rows(first, file, file.name) if len(values) == 1 else values
     if rows is None and not file.names(first):
-        found = f"is one JSON object with {', '.join(first) or 'nothing in it'}"
-        hint = "write the rows as an array, or one object a line"
+        found = f"is one JSON object with {', '.join(first) or 'no keys'}"
+        hint = "write the rows as an array, or one object per line"
         raise DataError(file.name, found, allowed="an array, JSON lines, or {type, instances}", hint=hint)
-    yield from _numbered(file, values if rows is None else rows)
+    yield from _number_rows(file, values if rows is None else rows)
 
 
-def _next(text: str, place: int) -> int:
-    return _SPACE.match(text, place).end()  # type: ignore[union-attr]
+def _skip_whitespace(text: str, offset: int) -> int:
+    return _SPACE.match(text, offset).end()  # type: ignore[union-attr]
 
 
-def _numbered(file: DataFile, values: Iterable[Any]) -> Iterator[Row]:
+def _number_rows(file: DataFile, values: Iterable[Any]) -> Iterator[Row]:
     for number, value in enumerate(values, start=1):
         try:
-            row = _row(f"{file.name}:{number}", value)
+            row = _make_row(f"{file.name}:{number}", value)
         except DataError as error:
             file.bad_row(error)
         else:
             yield row
 
 
-def _json(text: str, where: str) -> Any:
+def _parse(text: str, where: str) -> Any:
     try:
         return _DECODER.decode(text)
     except (ValueError, RecursionError) as error:
-        if text.rstrip().endswith("},"):  # a line cut out of an array
-            return _json(text.rstrip()[:-1], where)
-        raise _malformed(where, error) from None
+        if text.rstrip().endswith("},"):  # a line copied from an array
+            return _parse(text.rstrip()[:-1], where)
+        raise _make_malformed_error(where, error) from None
 
 
-def _malformed(where: str, error: Exception) -> DataError:
+def _make_malformed_error(where: str, error: Exception) -> DataError:
     hint = "each line of a .jsonl file is one JSON object; a .json file may be one array"
     return DataError(where, f"malformed JSON: {error}", hint=hint)
 
 
-def _row(where: str, value: Any, *, may_be_deep: bool = True) -> Row:
+def _make_row(where: str, value: Any, *, may_be_deep: bool = True) -> Row:
     if not isinstance(value, dict):
         hint = RECORDS if isinstance(value, list) else None
         raise DataError(where, f"a row is a {type(value).__name__}", allowed="a JSON object with columns", hint=hint)

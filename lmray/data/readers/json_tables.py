@@ -1,4 +1,4 @@
-"""Whole tables in one JSON object: LMFlow's `{type, instances}`, and data frames in each form that pandas writes."""
+"""Tables in a single JSON object: LMFlow's `{type, instances}`, and every `orient` of a pandas DataFrame."""
 
 from __future__ import annotations
 
@@ -8,23 +8,23 @@ from typing import Any
 from lmray.data.readers.data_file import DataFile
 from lmray.errors import DataError
 
-_TURN = {"role", "from", "content", "value", "text", "type"}
-"""Keys of what is one cell of a row, and no column of a table."""
+_CELL_KEYS = {"role", "from", "content", "value", "text", "type"}
+"""Keys that mark an object as a cell of one row rather than a column of a table."""
 
 
 def table_rows(value: dict[str, Any], file: DataFile, where: str) -> Iterable[Any] | None:
-    """The rows in `value`; None where it is a row itself."""
+    """The rows in `value`; None if it is itself a row."""
     if is_lmflow(value):
-        return _instances(value, where)
+        return _read_instances(value, where)
     data, columns, parts = value.get("data") or [], value.get("columns"), list(value.values())
-    if _all(list, data) and isinstance(columns, list):  # orient="split"
+    if _is_list_of(list, data) and isinstance(columns, list):  # orient="split"
         return [dict(zip(map(str, columns), row, strict=False)) for row in data]
-    if _all(dict, data) and not {"role", "from"} & data[0].keys():  # orient="table"
+    if _is_list_of(dict, data) and not {"role", "from"} & data[0].keys():  # orient="table"
         return data
-    if _all(dict, parts):
-        return parts if _are_rows(value, file) else _by_column(value)
-    sizes = {0 if _all(dict, part) else len(part) for part in parts} if _all(list, parts) else {0}
-    if len(sizes) == 1 and any(sizes):  # lists of cells, and no row with a list of turns
+    if _is_list_of(dict, parts):
+        return parts if _are_rows(value, file) else _read_columns(value)
+    sizes = {0 if _is_list_of(dict, part) else len(part) for part in parts} if _is_list_of(list, parts) else {0}
+    if len(sizes) == 1 and any(sizes):  # columns of cells, not one row with a list of turns
         return [dict(zip(value, row, strict=True)) for row in zip(*parts, strict=True)]
     return None
 
@@ -33,29 +33,29 @@ def is_lmflow(value: dict[str, Any]) -> bool:
     return "instances" in value and "type" in value
 
 
-def _instances(value: dict[str, Any], where: str) -> list[Any]:
-    """Each with the type that LMFlow gives all of them."""
+def _read_instances(value: dict[str, Any], where: str) -> list[Any]:
+    """LMFlow's instances, each tagged with the file's type."""
     instances = value["instances"]
     if not isinstance(instances, list):
         found = f"is one JSON object with {', '.join(value)}"
-        hint = "write the rows as an array, or one object a line"
+        hint = "write the rows as an array, or one object per line"
         raise DataError(where, found, allowed="an array, JSON lines, or {type, instances}", hint=hint)
-    return [{**one, "type": value["type"]} if isinstance(one, dict) else one for one in instances]
+    return [{**item, "type": value["type"]} if isinstance(item, dict) else item for item in instances]
 
 
-def _all(kind: type, values: Any) -> bool:
-    return isinstance(values, list) and bool(values) and all(isinstance(one, kind) for one in values)
+def _is_list_of(kind: type, values: Any) -> bool:
+    return isinstance(values, list) and bool(values) and all(isinstance(item, kind) for item in values)
 
 
 def _are_rows(value: dict[str, Any], file: DataFile) -> bool:
-    """Whether the objects in `value` are rows by their labels (orient="index"), and not columns by their names."""
+    """True if `value` maps row labels to rows (orient="index") rather than names to columns."""
     outer, inner = file.names(list(value)), file.names(list(next(iter(value.values()))))
     return not outer and (inner > 1 or all(label.isdigit() for label in value))
 
 
-def _by_column(value: dict[str, dict[str, Any]]) -> list[dict[str, Any]] | None:
-    """pandas' default: of each column, what it holds by the label of the row."""
+def _read_columns(value: dict[str, dict[str, Any]]) -> list[dict[str, Any]] | None:
+    """pandas' default layout: column name -> row label -> cell."""
     labels = dict.fromkeys(label for column in value.values() for label in column)
-    if _TURN & labels.keys():
+    if _CELL_KEYS & labels.keys():
         return None
     return [{name: column.get(label) for name, column in value.items()} for label in labels]

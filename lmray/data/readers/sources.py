@@ -1,4 +1,4 @@
-"""What a job calls a source, found: files, folders, globs, wheels, URLs, data sets of the Hub and of LLaMA-Factory."""
+"""Resolves a job's `source`: files, folders, globs, wheels, URLs, Hub datasets and LLaMA-Factory entries."""
 
 from __future__ import annotations
 
@@ -26,24 +26,23 @@ from lmray.storage.files import sha256_file
 from lmray.storage.wheels import wheel_folder
 
 HUB = "hf:"
-"""What an id of a data set on the Hub begins with."""
 DESCRIPTIONS = ("dataset_info.json", "dataset_infos.json", "dataset_dict.json")
-"""Files in data folders that are not data."""
+"""Metadata files in data folders."""
 
 
 @dataclass(frozen=True)
 class OpenSource:
-    """The rows of a source, read as they are asked for."""
+    """The lazily read rows of a source."""
 
     rows: Iterator[Row]
     mapping: Mapping | None
-    """How they become examples, where the job or the source says so."""
+    """The mapping that the job or the source specifies, if any."""
     inputs: tuple[Any, ...]
-    """What decides the rows, as JSON types: names and digests of files, or the fingerprint of a data set."""
+    """The source's part of the cache key, as JSON: file names and digests, or a dataset's fingerprint."""
     notes: list[str] = field(default_factory=list)
-    """Files and sheets that are not read; complete once all rows are."""
+    """Notes on files and sheets that are not read; complete once `rows` is exhausted."""
     commit: str | None = None
-    """Of a dataset of the Hub."""
+    """The commit of a Hub dataset."""
 
 
 def open_source(
@@ -56,109 +55,107 @@ def open_source(
     sheet: str | None = None,
     split: Split | None = None,
 ) -> OpenSource:
-    """`source` ready to read with the job's `mapping`; `split`: what to read of a folder that has several; the
-    others as for `read_rows`. Raises DataError where there is nothing."""
+    """Opens `source` with the job's `mapping`. `split` selects files in a folder that has several splits; the other
+    options are those of `read_rows`. Raises DataError if nothing is found."""
     if is_entry(source):
         entry = read_entry(source, mapping)
-        reading = {"encoding": encoding, "columns": _columns(entry.mapping, entry.definition), "bad_row": bad_row}
-        there = open_source(entry.source, None, **reading, sheet=sheet, split=split)
-        inputs = (*there.inputs, entry.definition, dump(entry.mapping))
-        return OpenSource(map(entry.adapt, there.rows), entry.mapping, inputs, there.notes, there.commit)
+        options = {"encoding": encoding, "columns": _list_columns(entry.mapping, entry.definition), "bad_row": bad_row}
+        inner = open_source(entry.source, None, **options, sheet=sheet, split=split)
+        inputs = (*inner.inputs, entry.definition, dump(entry.mapping))
+        return OpenSource(map(entry.adapt, inner.rows), entry.mapping, inputs, inner.notes, inner.commit)
     if source.startswith(HUB):
-        hub = import_module(
-            "lmray.data.readers.hub"
-        )  # on use: `datasets` takes long to import, and most jobs read files
+        hub = import_module("lmray.data.readers.hub")  # lazy: `datasets` is slow to import, and most jobs read files
         rows, fingerprint, commit = hub.open_dataset(source)
         return OpenSource(rows, mapping, (fingerprint, commit), commit=commit)
     if source.startswith(MODULE_PREFIX):
         path = module_file(source)
-        return OpenSource(module_texts(source, path), mapping, (source, _digest(path, None)))
-    shown = download(source) if is_url(source) else dict.fromkeys(find_files(source, mapping))
-    files, notes, folder = tuple(shown), list[str](), Path(source).expanduser()
+        return OpenSource(module_texts(source, path), mapping, (source, _hash_file(path, None)))
+    urls = download(source) if is_url(source) else dict.fromkeys(find_files(source, mapping))
+    files, notes, folder = tuple(urls), list[str](), Path(source).expanduser()
     if not is_url(source) and folder.is_dir():
         files = files if split is None else tuple(select_split(folder, files, split))
-        if others := sorted(shown.keys() - files):
-            notes.append(f"{source}: read as `{split}` split, without {_name_files(others, folder)}")
-        if books := [one for one in _list_files(folder) if kind_of(one) == ".xlsx" and one not in shown]:
-            notes.append(f"{source}: beside other tables, workbooks are not read: {_name_files(books, folder)}")
-    known = mapping.reads(files) if mapping else files
-    inputs = tuple((shown.get(path) or str(path), _digest(path, shown.get(path))) for path in known)
+        if others := sorted(urls.keys() - files):
+            notes.append(f"{source}: read as `{split}` split, without {_format_files(others, folder)}")
+        if workbooks := [file for file in _list_files(folder) if kind_of(file) == ".xlsx" and file not in urls]:
+            notes.append(f"{source}: workbooks next to other tables are not read: {_format_files(workbooks, folder)}")
+    input_files = mapping.reads(files) if mapping else files
+    inputs = tuple((urls.get(path) or str(path), _hash_file(path, urls.get(path))) for path in input_files)
 
-    reading = {"encoding": encoding, "columns": (*columns, *_columns(mapping)), "bad_row": bad_row}
+    options = {"encoding": encoding, "columns": (*columns, *_list_columns(mapping)), "bad_row": bad_row}
 
     def read(path: Path) -> Iterator[Row]:
-        assert path in known, f"`reads` of the mapping leaves out {path}"
-        return read_rows(path, shown.get(path), **reading, sheet=sheet, note=notes.append)
+        assert path in input_files, f"the mapping's input files omit {path}"
+        return read_rows(path, urls.get(path), **options, sheet=sheet, note=notes.append)
 
     rows = mapping.rows(files, read) if mapping else chain.from_iterable(map(read, files))
     return OpenSource(iter(rows), mapping, (*inputs, *notes), notes)
 
 
-def _name_files(files: list[Path], folder: Path) -> str:
-    named = ", ".join(str(one.relative_to(folder)) for one in files[:4])
+def _format_files(files: list[Path], folder: Path) -> str:
+    named = ", ".join(str(file.relative_to(folder)) for file in files[:4])
     return named + (f" and {len(files) - 4} more" if len(files) > 4 else "")
 
 
-def _columns(mapping: Mapping | None, definition: dict[str, Any] | None = None) -> tuple[str, ...]:
-    """What the columns are called that `mapping` reads, or an entry of LLaMA-Factory names."""
+def _list_columns(mapping: Mapping | None, definition: dict[str, Any] | None = None) -> tuple[str, ...]:
+    """The column names that `mapping` reads or a LLaMA-Factory entry lists."""
     named = (definition or {}).get("columns") or {}
     fields = [value for _, value in mapping or ()]
     return tuple(value for value in (*fields, *named.values()) if isinstance(value, str))
 
 
-def _digest(path: Path, shown: str | None) -> str:
+def _hash_file(path: Path, urls: str | None) -> str:
     try:
         return sha256_file(path)
     except OSError as error:
-        raise DataError(shown or str(path), f"cannot be read: {error.strerror or error}") from None
+        raise DataError(urls or str(path), f"cannot be read: {error.strerror or error}") from None
 
 
 def find_files(source: str, mapping: Mapping | None) -> tuple[Path, ...]:
-    """The files of `source`, sorted: a path, a glob, a folder, or `pypi:PACKAGE[==VERSION][/PATH IN THE WHEEL]`.
+    """The sorted files of `source`: a path, a glob, a folder, or `pypi:PACKAGE[==VERSION][/PATH IN THE WHEEL]`.
 
-    Of a folder all tables are taken; texts where it holds no tables, so that a README.txt is no data. Raises DataError
-    where nothing is found.
+    In a folder, text files count only if there are no tables, so that a README.txt is not read as data. Raises
+    DataError if nothing is found.
     """
     if source.startswith("pypi:"):
-        return _wheel_files(source, mapping)
+        return _find_in_wheel(source, mapping)
     path = Path(source).expanduser()
     if path.is_dir():
-        found = _in_folder(path)
+        files = _find_in_folder(path)
     else:
-        found = [path] if path.is_file() else files_matching(path)
-    if not found:
+        files = [path] if path.is_file() else files_matching(path)
+    if not files:
         where, allowed = f"data source `{source}`", " ".join(SUFFIXES)
         if path.is_dir():
             raise DataError(where, "holds no data files", allowed=allowed, hint="give a folder with such files in it")
-        hint = _neighbour(path) or "give a file, a folder, a glob, a URL, pypi:PACKAGE, hf:OWNER/NAME or python:MODULE"
-        looked = f", looked in {Path.cwd()} and in {BESIDE}" if is_relative(source) else ""
-        raise DataError(where, f"no such file{looked}", allowed=allowed, hint=hint)
-    return tuple(found)
+        hint = _suggest_file(path) or "use a file, folder, glob, URL, pypi:PACKAGE, hf:OWNER/NAME or python:MODULE"
+        searched = f", looked in {Path.cwd()} and in {BESIDE}" if is_relative(source) else ""
+        raise DataError(where, f"no such file{searched}", allowed=allowed, hint=hint)
+    return tuple(files)
 
 
 def _list_files(folder: Path) -> list[Path]:
-    def shown(file: Path) -> bool:
+    def is_visible(file: Path) -> bool:
         return file.is_file() and not any(part.startswith((".", "~$")) for part in file.relative_to(folder).parts)
 
-    return sorted(file for file in folder.rglob("*") if shown(file) and file.name not in DESCRIPTIONS)
+    return sorted(file for file in folder.rglob("*") if is_visible(file) and file.name not in DESCRIPTIONS)
 
 
-def _in_folder(folder: Path) -> list[Path]:
+def _find_in_folder(folder: Path) -> list[Path]:
     files = _list_files(folder)
     saved = {file.parent for file in files if file.name == "state.json" and any(file.parent.glob("*.arrow"))}
-    # Beside the rows of `save_to_disk` lie its state, and the cached results of `map`.
+    # `save_to_disk` also writes its state and the cached results of `map`.
     files = [
-        one
-        for one in files
-        if one.parent not in saved or (one.suffix == ".arrow" and not one.name.startswith("cache-"))
+        file
+        for file in files
+        if file.parent not in saved or (file.suffix == ".arrow" and not file.name.startswith("cache-"))
     ]
     tables = [file for file in files if kind_of(file) in TABLES]
-    plain = [file for file in tables if kind_of(file) != ".xlsx"]  # beside them, a workbook is their source
+    plain = [file for file in tables if kind_of(file) != ".xlsx"]  # a workbook next to them is likely their origin
     return plain or tables or [file for file in files if kind_of(file) in TEXTS]
 
 
-def _neighbour(path: Path) -> str | None:
-    """The data file beside a missing one whose name, without the suffix, is nearest."""
+def _suggest_file(path: Path) -> str | None:
+    """Suggests the data file in the same folder with the most similar stem."""
     if not path.parent.is_dir():
         return None
     names = {file.stem: file.name for file in sorted(path.parent.iterdir()) if kind_of(file) in SUFFIXES}
@@ -166,7 +163,7 @@ def _neighbour(path: Path) -> str | None:
     return f"did you mean `{names[near[0]]}`?" if near else None
 
 
-def _wheel_files(source: str, mapping: Mapping | None) -> tuple[Path, ...]:
+def _find_in_wheel(source: str, mapping: Mapping | None) -> tuple[Path, ...]:
     package, _, member = source.removeprefix("pypi:").partition("/")
     try:
         folder = wheel_folder(package)
@@ -176,8 +173,8 @@ def _wheel_files(source: str, mapping: Mapping | None) -> tuple[Path, ...]:
     if members is None:
         hint = f"write `pypi:{package}/FOLDER/FILE.jsonl`, or name a mapping that knows the package"
         raise DataError(f"data source `{source}`", "names no file in the wheel", hint=hint)
-    found = tuple(folder / name for name in members)
-    for file in found:
+    files = tuple(folder / name for name in members)
+    for file in files:
         if not file.resolve().is_relative_to(folder.resolve()) or not file.is_file():
             names = sorted(
                 path.relative_to(folder).as_posix() for path in folder.rglob("*") if kind_of(path) in SUFFIXES
@@ -185,4 +182,4 @@ def _wheel_files(source: str, mapping: Mapping | None) -> tuple[Path, ...]:
             raise DataError(
                 f"data source `{source}`", f"the wheel has no such file: {member}", allowed=", ".join(names[:8])
             )
-    return found
+    return files

@@ -1,8 +1,7 @@
-"""Tokenised data on disk, so that a second start of the same job reads it instead of making it.
+"""The tokenization cache, so that a second run of the same job does not tokenize again.
 
-An entry of the cache, `tokenised/KEY`, holds parts in safetensors. KEY covers everything the tokens depend on, so
-nothing is ever updated. Parts are written as they are made and mapped into memory, so that only the rows in use take
-room there.
+An entry, `tokenised/KEY`, holds shards in safetensors. KEY covers every input, so an entry is never updated. Shards are
+written incrementally and memory-mapped, so that only the examples in use are resident.
 """
 
 from __future__ import annotations
@@ -29,55 +28,54 @@ if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
 VERSION = 3
-"""A new number where the same input becomes other tokens, or they are kept in another way."""
+"""Increment when the same input gives different tokens, or when the storage format changes."""
 PART_TOKENS = 4_000_000
-"""A part is closed when it has so many tokens; about 32 MB."""
+"""Tokens per shard; about 32 MB."""
 
 
-def tokenise_cached(tokenizer: PreTrainedTokenizerBase, examples: Sequence[Example], rules: Rules) -> TokenisedData:
-    """What `tokenise_all` gives for `examples`, from the cache where it was made before; of examples that repeat, the
-    tokens are there once. Raises what `tokenise_all` raises, and CapacityError where the cache cannot be written."""
+def tokenise_cached(tokenizer: PreTrainedTokenizerBase, examples: Sequence[Example], options: Rules) -> TokenisedData:
+    """Cached `tokenize_all`; repeated examples are stored once. Raises CapacityError if the cache is unwritable."""
     if not examples:
         return TokenisedData(Table([]))
-    different, order = once(examples)
-    digests = [tokenizer_digest(tokenizer), examples_digest(different), sorted(get_control_tokens(tokenizer).texts)]
-    key = sha256_json([VERSION, transformers.__version__, tokenizers.__version__, *digests, vars(rules)])
+    distinct, order = once(examples)
+    digests = [tokenizer_digest(tokenizer), examples_digest(distinct), sorted(get_control_tokens(tokenizer).texts)]
+    key = sha256_json([VERSION, transformers.__version__, tokenizers.__version__, *digests, vars(options)])
 
     def make(folder: Path) -> dict[str, int]:
-        return {"parts": _write_parts(folder, tokenised_parts(tokenizer, different, rules))}
+        return {"parts": _write_shards(folder, tokenised_parts(tokenizer, distinct, options))}
 
-    parts = entry("tokenised", key, make=make, read=lambda folder, facts: _parts(folder, facts["parts"]))
-    return TokenisedData.of(parts, places(different), max_length=rules.max_length, order=order)
+    shards = entry("tokenised", key, make=make, read=lambda folder, metadata: _load_shards(folder, metadata["parts"]))
+    return TokenisedData.of(shards, places(distinct), max_length=options.max_length, order=order)
 
 
 def tokenizer_digest(tokenizer: PreTrainedTokenizerBase) -> str:
-    """Of all that decides how `tokenizer` renders and encodes, whichever files it came from."""
-    facts = [type(tokenizer).__name__, tokenizer.chat_template, dict(tokenizer.special_tokens_map)]
+    """Digest of everything that determines how `tokenizer` renders and encodes, independent of its source files."""
+    settings = [type(tokenizer).__name__, tokenizer.chat_template, dict(tokenizer.special_tokens_map)]
     if tokenizer.is_fast:
-        rules = hashlib.sha256(tokenizer.backend_tokenizer.to_str().encode()).hexdigest()  # type: ignore[attr-defined]
+        backend_digest = hashlib.sha256(tokenizer.backend_tokenizer.to_str().encode()).hexdigest()  # type: ignore[attr-defined]
     else:
         with tempfile.TemporaryDirectory() as scratch:
             tokenizer.save_pretrained(scratch)
-            rules = sha256_json(folder_digests(Path(scratch)))
-    return sha256_json([*facts, rules])
+            backend_digest = sha256_json(folder_digests(Path(scratch)))
+    return sha256_json([*settings, backend_digest])
 
 
-def _write_parts(folder: Path, parts: Iterator[Part]) -> int:
-    """Writes `parts`, small ones together; how many files there are."""
-    count, waiting = 0, list[Part]()
-    for part in parts:
-        waiting.append(part)
-        if sum(len(one.ids_N) for one in waiting) >= PART_TOKENS:
-            save_arrays(vars(Part.joined(waiting)), _file(folder, count))
-            count, waiting = count + 1, []
-    if waiting:
-        save_arrays(vars(Part.joined(waiting)), _file(folder, count))
-    return count + bool(waiting)
+def _write_shards(folder: Path, shards: Iterator[Part]) -> int:
+    """Writes `shards`, merging small ones. Returns the number of files."""
+    count, pending = 0, list[Part]()
+    for shard in shards:
+        pending.append(shard)
+        if sum(len(item.ids_N) for item in pending) >= PART_TOKENS:
+            save_arrays(vars(Part.joined(pending)), _get_shard_path(folder, count))
+            count, pending = count + 1, []
+    if pending:
+        save_arrays(vars(Part.joined(pending)), _get_shard_path(folder, count))
+    return count + bool(pending)
 
 
-def _parts(folder: Path, count: int) -> list[Part]:
-    return [Part(**map_arrays(_file(folder, number))) for number in range(count)]
+def _load_shards(folder: Path, count: int) -> list[Part]:
+    return [Part(**map_arrays(_get_shard_path(folder, number))) for number in range(count)]
 
 
-def _file(folder: Path, number: int) -> Path:
+def _get_shard_path(folder: Path, number: int) -> Path:
     return folder / f"part-{number:05d}.safetensors"

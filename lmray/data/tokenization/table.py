@@ -1,6 +1,6 @@
-"""Tokenised examples side by side in a few flat arrays, in memory or on disk; an example is made when it is asked for.
+"""Tokenized examples in a few flat arrays, in memory or memory-mapped; examples are built on access.
 
-Shapes: N tokens, M examples of one part, each with at least a token; S of what was tokenised.
+Shapes: N tokens, M non-empty examples of one shard, S source indices (positions in the input of tokenization).
 """
 
 from __future__ import annotations
@@ -21,17 +21,17 @@ NONE = np.zeros(0, dtype=np.int64)
 
 @dataclass(frozen=True, eq=False)
 class Tokenised:
-    """One example: `labels[t]` is `input_ids[t]` where it is supervised, else IGNORED."""
+    """One example: `labels[t]` is `input_ids[t]` if supervised, else IGNORED."""
 
     input_ids: np.ndarray
-    """int32; any sequence of ints will do."""
+    """int32; any sequence of ints is converted."""
     labels: np.ndarray
     where: str = ""
-    """`file:row` of what it was made of; no part of equality."""
+    """`file:row` of its source; ignored in comparisons."""
     wanted: bool = True
-    """Whether the answer is one to give, for methods that learn from single answers with a mark."""
+    """KTO label of the completion."""
     more: Mapping[str, np.ndarray] = field(default_factory=dict)
-    """What else a method wants to know of it, by name: one number, or one for each supervised token."""
+    """Method-specific arrays by name, with one value per example or per supervised token."""
 
     def __post_init__(self):
         for name in ("input_ids", "labels"):
@@ -49,41 +49,41 @@ class Tokenised:
 
     @property
     def num_supervised(self) -> int:
-        """Tokens a loss is taken on; the first has nothing before it to predict it from."""
+        """Number of tokens with a loss. The first token is never predicted."""
         return int(np.count_nonzero(self.labels[1:] != IGNORED))
 
 
 @dataclass(frozen=True, eq=False)
 class Part:
-    """Examples one after the other, and what was tokenised with them and not kept as it is."""
+    """Concatenated examples, and a record of those that were dropped or changed. Field names are keys on disk."""
 
     ids_N: np.ndarray
     """int32."""
     labels_N: np.ndarray
     """int32."""
     offsets_M: np.ndarray
-    """int64, one more than there are examples: where each starts, and the end."""
+    """int64, M + 1: the start of each example, and the end."""
     supervised_M: np.ndarray
-    """int64: tokens a loss is taken on."""
+    """int64: number of supervised tokens."""
     borders_M3: np.ndarray
-    """int32: first id, second id (-1: none) and last label, so that no page of tokens is read for them."""
+    """int32: first id, second id (-1 if none) and last label, available without paging in the tokens."""
     sources_M: np.ndarray
-    """int64, rising: the place, among what was tokenised, of what each example was made of."""
+    """int64, ascending: the source index of each example."""
     dropped_S: np.ndarray
-    """int64, such places too: of what was longer than `max_length` and left out,"""
+    """int64: sources dropped for exceeding `max_length`."""
     truncated_S: np.ndarray
-    """of what was cut,"""
+    """Sources that were truncated."""
     empty_S: np.ndarray
-    """and of what was left out for having no supervised token: no answer, or cut off before it."""
+    """Sources dropped for having no supervised token: an empty completion, or truncated before it."""
     escaped_S: np.ndarray
-    """Such places of what holds the text of a control token, which was encoded as text."""
+    """Sources in which the text of a control token was encoded as plain text."""
 
     @classmethod
     def of(cls, examples: Sequence[Tokenised], sources: Sequence[int]) -> Part:
-        """`examples` copied into one part."""
+        """Copies `examples` into one shard."""
         none = np.zeros(0, dtype=np.int32)
-        ids = np.concatenate([none, *(one.input_ids for one in examples)])
-        labels = np.concatenate([none, *(one.labels for one in examples)])
+        ids = np.concatenate([none, *(example.input_ids for example in examples)])
+        labels = np.concatenate([none, *(example.labels for example in examples)])
         offsets = np.cumsum([0, *map(len, examples)], dtype=np.int64)
         return cls.made(ids, labels, offsets, np.array(sources, dtype=np.int64))
 
@@ -100,24 +100,23 @@ class Part:
         empty_S: np.ndarray = NONE,
         escaped_S: np.ndarray = NONE,
     ) -> Part:
-        """With what follows from the tokens."""
+        """Builds a shard, deriving the per-example arrays from the tokens."""
         starts, ends = offsets_M[:-1], offsets_M[1:]
         has_loss = labels_N != IGNORED
-        has_loss[starts] = False  # nothing stands before an example's first token
-        before = np.concatenate([np.zeros(1, dtype=np.int64), np.cumsum(has_loss)])
+        has_loss[starts] = False  # the first token is never predicted
+        cumulative = np.concatenate([np.zeros(1, dtype=np.int64), np.cumsum(has_loss)])
         second = np.where(ends - starts > 1, ids_N[np.minimum(starts + 1, ends - 1)], -1)
         borders = np.stack([ids_N[starts], second, labels_N[ends - 1]], axis=1).astype(np.int32)
-        supervised = np.diff(before[offsets_M])
+        supervised = np.diff(cumulative[offsets_M])
         return cls(
             ids_N, labels_N, offsets_M, supervised, borders, sources_M, dropped_S, truncated_S, empty_S, escaped_S
         )
 
     @classmethod
     def joined(cls, parts: Sequence[Part]) -> Part:
-        """All of `parts`, at least one, in one."""
         names = [field.name for field in fields(cls) if field.name != "offsets_M"]
-        arrays = {name: np.concatenate([getattr(part, name) for part in parts]) for name in names}
-        lengths = np.concatenate([np.diff(part.offsets_M) for part in parts])
+        arrays = {name: np.concatenate([getattr(shard, name) for shard in parts]) for name in names}
+        lengths = np.concatenate([np.diff(shard.offsets_M) for shard in parts])
         return cls(**arrays, offsets_M=np.concatenate([np.zeros(1, dtype=np.int64), np.cumsum(lengths)]))
 
     def __len__(self) -> int:
@@ -125,9 +124,8 @@ class Part:
 
 
 class Table(LazySequence[Tokenised]):
-    """The examples of all `parts` in order; with `chosen` those at its indices, which may repeat and leave out.
-
-    `places` says where what was tokenised stood; where it is not given, no example knows."""
+    """The examples of all `shards` in order, or those at `indices`, which may repeat or omit some. `locations` holds
+    the `file:row` of each source, and `is_desirable` its KTO label (None: all true)."""
 
     def __init__(
         self,
@@ -136,55 +134,53 @@ class Table(LazySequence[Tokenised]):
         chosen: np.ndarray | None = None,
         wanted: np.ndarray | None = None,
     ):
-        """`wanted`: of each of what was tokenised, whether it is. None: all are."""
         self.parts, self.places, self.chosen, self.wanted = tuple(parts), places, chosen, wanted
         self._starts = np.cumsum([0, *map(len, parts)]).tolist()
 
     @classmethod
     def of(cls, examples: Sequence[Tokenised]) -> Table:
-        """`examples` as a table."""
         if isinstance(examples, cls):
             return examples
-        return cls([Part.of(examples, range(len(examples)))], Places.of(one.where for one in examples))
+        return cls([Part.of(examples, range(len(examples)))], Places.of(example.where for example in examples))
 
-    def only(self, wanted: np.ndarray) -> Table:
-        """The examples for which `wanted` is true, in their order."""
-        chosen = np.flatnonzero(wanted)
-        return Table(self.parts, self.places, chosen if self.chosen is None else self.chosen[chosen], self.wanted)
+    def only(self, mask: np.ndarray) -> Table:
+        """The examples where `mask` is true, in order."""
+        indices = np.flatnonzero(mask)
+        return Table(self.parts, self.places, indices if self.chosen is None else self.chosen[indices], self.wanted)
 
     def __len__(self) -> int:
         return self._starts[-1] if self.chosen is None else len(self.chosen)
 
     @cached_property
     def lengths(self) -> np.ndarray:
-        """Tokens of each example, int64."""
-        return self.column(lambda part: np.diff(part.offsets_M))
+        """Number of tokens per example, int64."""
+        return self.column(lambda shard: np.diff(shard.offsets_M))
 
     @cached_property
     def supervised(self) -> np.ndarray:
-        """Tokens of each example that a loss is taken on, int64."""
-        return self.column(lambda part: part.supervised_M)
+        """Number of supervised tokens per example, int64."""
+        return self.column(lambda shard: shard.supervised_M)
 
     @property
     def sources(self) -> np.ndarray:
-        """The place of each example among what was tokenised, int64."""
-        return self.column(lambda part: part.sources_M)
+        """Source index per example, int64."""
+        return self.column(lambda shard: shard.sources_M)
 
     def collect(self, name: str) -> np.ndarray:
-        """The places in the array `name` of all parts."""
-        return np.concatenate([NONE, *(getattr(part, name) for part in self.parts)])
+        """Concatenates the array `name` of all shards."""
+        return np.concatenate([NONE, *(getattr(shard, name) for shard in self.parts)])
 
-    def column(self, of: Callable[[Part], np.ndarray]) -> np.ndarray:
-        """One number for each example: what `of` says of a part's, one part at a time."""
-        whole = np.concatenate([NONE, *map(of, self.parts)])
-        return whole if self.chosen is None else whole[self.chosen]
+    def column(self, getter: Callable[[Part], np.ndarray]) -> np.ndarray:
+        """One value per example, computed by `getter` one shard at a time."""
+        values = np.concatenate([NONE, *map(getter, self.parts)])
+        return values if self.chosen is None else values[self.chosen]
 
     def item(self, index: int) -> Tokenised:
-        place = index if self.chosen is None else int(self.chosen[index])
-        which = bisect_right(self._starts, place) - 1
-        part, row = self.parts[which], place - self._starts[which]
-        start, stop = part.offsets_M[row : row + 2]
-        source = int(part.sources_M[row])
+        position = index if self.chosen is None else int(self.chosen[index])
+        shard_index = bisect_right(self._starts, position) - 1
+        shard, row = self.parts[shard_index], position - self._starts[shard_index]
+        start, stop = shard.offsets_M[row : row + 2]
+        source = int(shard.sources_M[row])
         where = self.places[source] if self.places else ""
-        wanted = self.wanted is None or bool(self.wanted[source])
-        return Tokenised(part.ids_N[start:stop], part.labels_N[start:stop], where, wanted)
+        is_desirable = self.wanted is None or bool(self.wanted[source])
+        return Tokenised(shard.ids_N[start:stop], shard.labels_N[start:stop], where, is_desirable)

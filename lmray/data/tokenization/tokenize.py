@@ -1,22 +1,21 @@
-"""Conversations and documents to token ids with an exact loss mask: supervised are the assistant's tokens and the stop
-token after them, and all of a document.
+"""Tokenization with an exact loss mask: assistant turns including their EOS are supervised, as is all plain text.
 
-Prompt and answer are encoded apart, as they are when the model is asked later, so that no token straddles the border.
-Special tokens come from the template alone.
+Prompt and completion are encoded separately, as at inference, so that no token straddles their boundary. Special tokens
+come only from the chat template.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
 
 from lmray.data.base import Example
 from lmray.data.caching.row_locations import Places
-from lmray.data.tokenization.background import beside
 from lmray.data.tokenization.encode import encode_documents
 from lmray.data.tokenization.options import Rules
 from lmray.data.tokenization.spans import (
@@ -40,54 +39,55 @@ if TYPE_CHECKING:
 __all__ = ["IGNORED", "Tokenised", "TokenisedData", "encode", "prompt_ids", "render", "tokenise", "tokenise_all"]
 
 CHUNK = 1000
-"""Examples that are rendered and encoded together."""
+"""Maximum examples rendered and encoded together."""
 CHUNK_CHARS = 4_000_000
-"""Fewer of them where they have so many characters: encoding takes a hundred times as many bytes for a moment."""
+"""Maximum characters of a chunk; encoding briefly takes a hundred bytes per character."""
 MIN_CUT_CHARS, MAX_TOKEN_CHARS = 1_000_000, 256
+_Item, _Result = TypeVar("_Item"), TypeVar("_Result")
 
 
 @dataclass(frozen=True)
 class TokenisedData:
-    """Examples that fit, and what became of those that did not."""
+    """The examples that fit, and counts of those that did not."""
 
     examples: Table
     num_dropped: int = 0
     """Longer than `max_length`."""
     num_truncated: int = 0
     num_empty: int = 0
-    """Left out for having no supervised token: no answer, or cut off before it."""
+    """Dropped for having no supervised token: an empty completion, or truncated before it."""
     empty_rows: tuple[str, ...] = ()
-    """Where the first of these stand."""
+    """Locations of the first few of those."""
 
     @classmethod
     def of(
-        cls, parts: Sequence[Part], places: Places, *, max_length: int | None, order: np.ndarray | None = None
+        cls, shards: Sequence[Part], locations: Places, *, max_length: int | None, order: np.ndarray | None = None
     ) -> TokenisedData:
-        """What became of the examples at `places`, which are `parts` now; with `order`, of those at these indices,
-        which may repeat. Raises DataError where nothing supervised is left."""
-        num = len(places)
-        times = np.ones(num, np.int64) if order is None else np.bincount(order, minlength=num)
-        table = Table(parts, places)
+        """Wraps `shards`, tokenized from the examples at `locations`. `order` selects and repeats those examples.
+        Raises DataError if no supervised token is left."""
+        num = len(locations)
+        repeats = np.ones(num, np.int64) if order is None else np.bincount(order, minlength=num)
+        table = Table(shards, locations)
         if order is not None:
-            table = Table(parts, places, _spread(table.sources, order, num))
+            table = Table(shards, locations, _expand_order(table.sources, order, num))
         dropped, truncated, empty = map(table.collect, ("dropped_S", "truncated_S", "empty_S"))
-        empty_rows = tuple(places[int(index)] for index in empty[:NAMED])
+        empty_rows = tuple(locations[int(index)] for index in empty[:NAMED])
         if not table.supervised.sum():
-            rows = ", ".join(empty_rows or places[:NAMED])
-            found = f"no supervised token in {times.sum()} example(s), {times[dropped].sum()} too long"
+            rows = ", ".join(empty_rows or locations[:NAMED])
+            found = f"no supervised token in {repeats.sum()} example(s), {repeats[dropped].sum()} too long"
             limit = "" if max_length is None else f"`max_length` is {max_length}; "
-            hint = f"{limit}see whether the answers are empty, or all marked as not to be learned"
-            raise DataError(f"{rows} and after", found, allowed="at least one answer token", hint=hint)
-        counts = [int(times[one].sum()) for one in (dropped, truncated, empty)]
+            hint = f"{limit}check whether the completions are empty, or all masked out of the loss"
+            raise DataError(f"{rows} and after", found, allowed="at least one completion token", hint=hint)
+        counts = [int(repeats[indices].sum()) for indices in (dropped, truncated, empty)]
         return cls(table, counts[0], counts[1], counts[2], empty_rows)
 
 
 NAMED = 3
-"""So many rows are named in a message."""
+"""Number of rows listed in a message."""
 
 
-def _spread(sources: np.ndarray, order: np.ndarray, num: int) -> np.ndarray:
-    """The places, in `sources` (rising, below `num`), of all that was made of each of `order`, one after the other."""
+def _expand_order(sources: np.ndarray, order: np.ndarray, num: int) -> np.ndarray:
+    """For each source in `order`, the indices of all its examples; `sources` is ascending and below `num`."""
     starts = np.searchsorted(sources, np.arange(num + 1))
     counts = np.diff(starts)[order]
     skipped = np.repeat(starts[order] - np.cumsum(counts) + counts, counts)
@@ -95,48 +95,65 @@ def _spread(sources: np.ndarray, order: np.ndarray, num: int) -> np.ndarray:
 
 
 def prompt_ids(
-    tokenizer: PreTrainedTokenizerBase, messages: Messages, tools: Tools = None, **told: Any
+    tokenizer: PreTrainedTokenizerBase, messages: Messages, tools: Tools = None, **template_kwargs: Any
 ) -> tuple[int, ...]:
-    """Ids that ask the assistant to answer `messages`; the chat template is `told` more."""
-    return tuple(encode(tokenizer, render(tokenizer, messages, ask=True, tools=tools, **told)))
+    """Token ids of `messages` with the generation prompt."""
+    return tuple(encode(tokenizer, render(tokenizer, messages, ask=True, tools=tools, **template_kwargs)))
 
 
 def tokenise(tokenizer: PreTrainedTokenizerBase, example: Example) -> Tokenised:
-    """`example`, which the template renders in one go, as ids and labels. Raises DataError where it does not."""
-    found = _encoded(tokenizer, _rendered(tokenizer, 0, [example], Conventions.of(tokenizer), mask_history=False))
-    if found.encoded.is_torn_D.any():
+    """Tokenizes one example. Raises DataError if it does not become exactly one sequence."""
+    rendered = _render_chunk(tokenizer, 0, [example], Conventions.of(tokenizer), mask_history=False)
+    chunk = _encode_chunk(tokenizer, rendered)
+    if chunk.encoded.is_torn_D.any():
         raise torn(example)
-    if len(found.example_D) != 1:
-        hint = "the chat template changes earlier turns; keep one assistant turn an example"
-        raise DataError(example.where, f"becomes {len(found.example_D)} sequences of tokens", hint=hint)
-    return Tokenised(found.encoded.ids_N, found.encoded.labels_N, example.where)
+    if len(chunk.example_D) != 1:
+        hint = "the chat template changes earlier turns; keep one assistant turn per example"
+        raise DataError(example.where, f"becomes {len(chunk.example_D)} sequences of tokens", hint=hint)
+    return Tokenised(chunk.encoded.ids_N, chunk.encoded.labels_N, example.where)
 
 
 def tokenise_all(
-    tokenizer: PreTrainedTokenizerBase, examples: Sequence[Example], *, max_length: int, over_long: str, **rules: Any
+    tokenizer: PreTrainedTokenizerBase, examples: Sequence[Example], *, max_length: int, over_long: str, **options: Any
 ) -> TokenisedData:
-    """All `examples` in memory, longer ones dropped, cut at the end, or refused; documents are cut into several.
-    `rules` are further fields of `Rules`. Raises DataError where nothing supervised is left."""
-    parts = list(tokenised_parts(tokenizer, examples, Rules(max_length, over_long, **rules)))
-    return TokenisedData.of(parts, Places.of(example.where for example in examples), max_length=max_length)
+    """Tokenizes `examples` in memory. Long ones are dropped, truncated or rejected; long plain text is chunked.
+    `options` are further fields of `TokenizeOptions`. Raises DataError if no supervised token is left."""
+    shards = list(tokenised_parts(tokenizer, examples, Rules(max_length, over_long, **options)))
+    return TokenisedData.of(shards, Places.of(example.where for example in examples), max_length=max_length)
 
 
-def tokenised_parts(tokenizer: PreTrainedTokenizerBase, examples: Sequence[Example], rules: Rules) -> Iterator[Part]:
-    """`examples` chunk by chunk; one is encoded while the template renders the next. Raises DataError for one that
-    cannot be tokenised exactly or as the rules say."""
-    conventions = Conventions.of(tokenizer, rules.stop_token_ids)
-    texts = (
-        _rendered(tokenizer, first, chunk, conventions, mask_history=rules.mask_history, max_length=rules.max_length)
-        for first, chunk in _chunks(examples)
-    )
-    with Counter("tokenise", len(examples), unit="examples") as counter:
-        for chunk in beside(texts, partial(_encoded, tokenizer)):
-            yield fitted(chunk, rules, bos=tokenizer.bos_token_id)
+def tokenised_parts(tokenizer: PreTrainedTokenizerBase, examples: Sequence[Example], options: Rules) -> Iterator[Part]:
+    """Yields one shard per chunk, encoding a chunk while the next is rendered. Raises DataError for an example that
+    cannot be tokenized exactly or that violates the options."""
+    conventions = Conventions.of(tokenizer, options.stop_token_ids)
+    render_chunk = partial(_render_chunk, mask_history=options.mask_history, max_length=options.max_length)
+    texts = (render_chunk(tokenizer, first, chunk, conventions) for first, chunk in _iter_chunks(examples))
+    with Counter("tokenize", len(examples), unit="examples") as counter:
+        for chunk in beside(texts, partial(_encode_chunk, tokenizer)):
+            yield fitted(chunk, options, bos=tokenizer.bos_token_id)
             counter.at(chunk.first + len(chunk.examples))
 
 
-def _chunks(examples: Sequence[Example]) -> Iterator[tuple[int, list[Example]]]:
-    """`examples` in pieces, each with the place of its first."""
+def beside(items: Iterable[_Item], work: Callable[[_Item], _Result]) -> Iterator[_Result]:
+    """`map` that runs `work` in a thread while the next item is produced; it pays off if `work` releases the GIL. At
+    most two items are in memory. An error from `items` is raised after the results of the earlier items."""
+    iterator, pending = iter(items), list[Future[_Result]]()
+    with ThreadPoolExecutor(1) as executor:
+        while True:
+            try:
+                pending.append(executor.submit(work, next(iterator)))
+            except StopIteration:
+                break
+            except Exception:
+                yield from (future.result() for future in pending)
+                raise
+            if len(pending) > 1:
+                yield pending.pop(0).result()
+        yield from (future.result() for future in pending)
+
+
+def _iter_chunks(examples: Sequence[Example]) -> Iterator[tuple[int, list[Example]]]:
+    """Yields chunks of `examples`, each with the index of its first example."""
     chunk: list[Example] = []
     first = size = 0
     for example in examples:
@@ -150,15 +167,15 @@ def _chunks(examples: Sequence[Example]) -> Iterator[tuple[int, list[Example]]]:
 
 
 @dataclass(frozen=True)
-class _Rendered:
-    """Examples as text; `found`: their documents, each with its example's place in `examples`."""
+class _RenderedChunk:
+    """A chunk as text. `documents` pairs each document with the index of its example in `examples`."""
 
     first: int
     examples: list[Example]
-    found: list[tuple[int, Document]]
+    documents: list[tuple[int, Document]]
 
 
-def _rendered(
+def _render_chunk(
     tokenizer: PreTrainedTokenizerBase,
     first: int,
     examples: list[Example],
@@ -166,39 +183,39 @@ def _rendered(
     *,
     mask_history: bool,
     max_length: int | None = None,
-) -> _Rendered:
+) -> _RenderedChunk:
     turns = rendered_turns(tokenizer, examples, mask_history=mask_history)
-    found = [
+    indexed = [
         (index, document if examples[index].text is not None else _shorten(document, max_length))
-        for index, its_turns in enumerate(turns)
-        for document in documents(examples[index], its_turns, conventions)
+        for index, example_turns in enumerate(turns)
+        for document in documents(examples[index], example_turns, conventions)
     ]
-    return _Rendered(first, examples, found)
+    return _RenderedChunk(first, examples, indexed)
 
 
 def _shorten(document: Document, max_length: int | None) -> Document:
-    """Cuts pieces that are far longer than any `max_length` tokens, which would take gigabytes to encode."""
+    """Cuts spans that are far longer than `max_length` tokens could be; encoding them would take gigabytes."""
     limit = max(MIN_CUT_CHARS, MAX_TOKEN_CHARS * (max_length or 0))
-    if max_length is None or all(len(piece.text) <= limit for piece in document):
+    if max_length is None or all(len(span.text) <= limit for span in document):
         return document
-    return tuple(replace(piece, text=piece.text[:limit]) for piece in document)
+    return tuple(replace(span, text=span.text[:limit]) for span in document)
 
 
-def _encoded(tokenizer: PreTrainedTokenizerBase, text: _Rendered) -> Chunk:
+def _encode_chunk(tokenizer: PreTrainedTokenizerBase, rendered: _RenderedChunk) -> Chunk:
     try:
-        encoded = encode_documents(tokenizer, [document for _, document in text.found])
+        encoded = encode_documents(tokenizer, [document for _, document in rendered.documents])
     except TypeError:
-        for index, document in text.found:
-            if not all(_is_text(piece.text) for piece in document):
-                hint = "`\\ud800` to `\\udfff` stand in pairs only; write the data again as UTF-8"
-                where = text.examples[index].where
-                raise DataError(where, "holds half of a surrogate pair, which is no text", hint=hint) from None
+        for index, document in rendered.documents:
+            if not all(_is_valid_text(span.text) for span in document):
+                hint = "`\\ud800` to `\\udfff` are valid only in pairs; write the data again as UTF-8"
+                where = rendered.examples[index].where
+                raise DataError(where, "holds half of a surrogate pair, which is not valid text", hint=hint) from None
         raise
-    places = np.fromiter((index for index, _ in text.found), np.int64, len(text.found))
-    return Chunk(text.examples, text.first, places, encoded)
+    indices = np.fromiter((index for index, _ in rendered.documents), np.int64, len(rendered.documents))
+    return Chunk(rendered.examples, rendered.first, indices, encoded)
 
 
-def _is_text(text: str) -> bool:
+def _is_valid_text(text: str) -> bool:
     try:
         text.encode()
     except UnicodeEncodeError:
