@@ -1,13 +1,12 @@
-"""How much memory one training worker takes, by part, from what the backward pass keeps.
+"""Estimates the memory of one training worker by part, from the tensors saved for the backward pass.
 
-Of every layer and token autograd keeps (D hidden, Q queries, K keys, I MLP, w bytes a number, T tokens a row):
-the inputs of the adapters' first matrices (layers that share an input keep it once) and their r outputs; queries,
-keys, values and the output of attention, with one float32 a head; the float32 inputs of two norms; of the gated MLP
-gate, activated gate and up. A row that several examples share also needs a mask of T numbers a token, and on a CPU
-keys and values repeated for every query head. A search of masks needs values, gate and up as they were before the
-masks as well. Norms whose weight is trained also keep what they multiply it with; frozen matrices keep nothing but
-themselves. Fused steps keep what `_fused_bytes` lists.
-`tests/unit/train/test_memory.py` holds this sum to what `saved_tensors_hooks` counts.
+Per layer and token, autograd saves (T: sequence length): the inputs of the adapters' A matrices (a shared input once)
+and their r outputs; queries, keys, values and the attention output, plus one float32 per head; the float32 inputs of
+two norms; and the gate, activated gate and up projection of the gated MLP. A packed sequence also needs a mask of T
+values per token and, on a CPU, keys and values repeated for every query head. A pruning mask search also saves values,
+gate and up before masking. Trainable norms also save their normalized input; frozen matrices save no activations. For
+fused kernels see `_count_fused_bytes`.
+`tests/unit/train/planning/test_memory.py` checks this sum against `saved_tensors_hooks`.
 """
 
 from __future__ import annotations
@@ -24,108 +23,110 @@ from lmray.ops.linear_cross_entropy import chunk_rows
 from lmray.sharding.base import Sharding
 
 HEAP_SHARE = 0.5
-"""What the C library's heap adds to kept tensors on a CPU: temporaries freed between them leave holes that later
-tensors do not fill. `tests/bench/memory.py` found 0.3 to 0.9 of them, half on average."""
+"""Heap fragmentation on a CPU, as a fraction of the saved tensors: freed temporaries leave holes that are not reused.
+`tests/bench/memory.py` measured 0.3 to 0.9, and 0.5 on average."""
 FUSED_SHARE = {4: 0.0, 2: 0.35}
-"""The same where steps run fused, by the bytes of a number: they free little in between."""
+"""Heap fragmentation with fused kernels, which free few temporaries, by bytes per element."""
 FUSED_BYTES = 140 * 2**20
-"""Code and buffers of the products that fused steps are made of, in all."""
+"""Total code and buffers of the matmuls in fused kernels."""
 CUDA_SHARE = 0.1
-"""The same for PyTorch's CUDA allocator, which keeps blocks of similar sizes."""
+"""Fragmentation in PyTorch's CUDA caching allocator."""
 CUDA_PROCESS_BYTES = 512 * 2**20
-"""Context and kernels that a process keeps on a GPU."""
+"""CUDA context and kernels of one process."""
 USABLE = 0.9
-"""Share of a machine's memory that a micro-batch is fitted into."""
+"""Fraction of a machine's memory that a micro-batch may fill."""
 
 
 @dataclass(frozen=True)
 class PlannedRows:
-    """The micro-batch to plan for: as many rows of the longest length, with the most supervised tokens there are."""
+    """The worst-case micro-batch: `count` sequences of the maximum length, with the most supervised tokens."""
 
     count: int
     tokens: int
-    """Of the longest row."""
+    """Length of the longest sequence."""
     supervised: int
-    """Of the rows with most, on average over `count`."""
+    """Mean supervised tokens of the `count` sequences with the most."""
     packed: bool
-    """Whether any row holds several examples."""
+    """Some sequence holds several examples."""
     fused: bool = False
-    """Whether steps run by `lmray.models.kernels.fused`."""
+    """Steps use `lmray.models.kernels.fused`."""
     eager: bool = False
-    """Whether attention keeps its weights, T numbers a token and head."""
+    """Eager attention, which saves T weights per token and head."""
     again: bool = False
-    """Whether layers keep their inputs only, and all else of one at a time."""
+    """Layers save only their inputs, and are recomputed one at a time."""
     searched: bool = False
-    """Whether masks learn from them, by what they are laid on."""
+    """The batch trains pruning masks, which need the unmasked activations."""
     distilled: bool = False
-    """Whether the model is also held to itself without masks, by all logits of both."""
+    """Self-distillation against the unmasked model, which needs the full logits of both."""
     search: PlannedRows | None = None
-    """One row to search masks on, the one that takes most; a search takes `searched_at_once` of them."""
+    """The largest single sequence of the mask search, which runs `get_search_batch_size` at a time."""
 
 
-def worst_rows(rows: batch.PackedRows | Stream, count: int, *, fused: bool = False) -> PlannedRows:
-    """The micro-batch of `count` out of `rows` that takes most memory."""
-    supervised = np.sort(rows.supervised)[-count:]
-    tokens = int(rows.lengths.max())
-    return PlannedRows(count, tokens, -(-int(supervised.sum()) // len(supervised)), bool((rows.sizes > 1).any()), fused)
+def worst_rows(sequences: batch.PackedRows | Stream, count: int, *, fused: bool = False) -> PlannedRows:
+    """The micro-batch of `count` sequences that needs the most memory."""
+    supervised = np.sort(sequences.supervised)[-count:]
+    tokens = int(sequences.lengths.max())
+    packed = bool((sequences.sizes > 1).any())
+    return PlannedRows(count, tokens, -(-int(supervised.sum()) // len(supervised)), packed, fused)
 
 
 def searched_at_once(micro_batch: int) -> int:
-    """Rows of one forward pass where masks are searched. They keep up to four tenths more each than rows to train on,
-    and leave larger holes on a CPU's heap, where half as many took no more time."""
+    """Micro-batch size of the mask search. Its sequences save up to 40% more than in training and fragment a CPU's heap
+    more; half the batch was measured to be no slower."""
     return max(1, micro_batch // 2)
 
 
-def kept_bytes(shape: ModelShape, rows: PlannedRows, dtype: str, *, device: str = "cpu") -> int:
-    """What autograd keeps of all layers for one micro-batch; the module docstring says of which tensors."""
-    if rows.again:
-        inputs = rows.count * rows.tokens * shape.hidden * WIDTH[dtype]
-        one_layer = kept_bytes(shape, replace(rows, again=False), dtype, device=device) // shape.layers
+def kept_bytes(shape: ModelShape, micro_batch: PlannedRows, dtype: str, *, device: str = "cpu") -> int:
+    """Bytes that autograd saves in all layers for one micro-batch; the module docstring lists the tensors."""
+    if micro_batch.again:
+        inputs = micro_batch.count * micro_batch.tokens * shape.hidden * WIDTH[dtype]
+        one_layer = kept_bytes(shape, replace(micro_batch, again=False), dtype, device=device) // shape.layers
         return shape.layers * inputs + one_layer
-    if rows.fused:
-        return rows.count * rows.tokens * shape.layers * _fused_bytes(shape, WIDTH[dtype])
-    width, repeated = WIDTH[dtype], rows.packed and device == "cpu"
+    if micro_batch.fused:
+        return micro_batch.count * micro_batch.tokens * shape.layers * _count_fused_bytes(shape, WIDTH[dtype])
+    width, repeated = WIDTH[dtype], micro_batch.packed and device == "cpu"
     keys = shape.query_width if repeated else shape.key_value_width
     layer = width * (2 * shape.query_width + 2 * keys + 3 * shape.intermediate) + 4 * shape.heads
     layer += 2 * (4 * shape.hidden + 4)
-    if rows.packed:
-        layer += width * rows.tokens
-    if rows.searched:
+    if micro_batch.packed:
+        layer += width * micro_batch.tokens
+    if micro_batch.searched:
         layer += width * (shape.key_value_width + 2 * shape.intermediate)
-    if rows.eager:
-        layer += shape.heads * rows.tokens * (4 + (width if width < 4 else 0))
-    return rows.count * rows.tokens * (shape.layers * layer + 4 * shape.trained_norms + _adapter_bytes(shape, width))
+    if micro_batch.eager:
+        layer += shape.heads * micro_batch.tokens * (4 + (width if width < 4 else 0))
+    per_token = shape.layers * layer + 4 * shape.trained_norms + _count_adapter_bytes(shape, width)
+    return micro_batch.count * micro_batch.tokens * per_token
 
 
-def _fused_bytes(shape: ModelShape, width: int) -> int:
-    """A token's share of what one layer keeps where it runs fused: norms' inputs and outputs, with one float32 each;
-    queries, keys, values and attention's output, which is kept again as the next layer's input; gate, up and their
-    product; the adapters' r outputs, those of gate and up twice, for they share the memory of these."""
-    kept = 4 * shape.hidden + 3 * shape.query_width + 2 * shape.key_value_width + 3 * shape.intermediate
-    kept += sum(one.r * (1 + (one.out_features == shape.intermediate)) for one in shape.adapted) // shape.layers
-    return width * kept + 4 * (shape.heads + 2)
+def _count_fused_bytes(shape: ModelShape, width: int) -> int:
+    """Bytes saved per token and fused layer: the norms' inputs and outputs plus one float32 each; queries, keys, values
+    and the attention output, which is saved again as the next input; gate, up and their product; the adapters' r
+    outputs, twice for gate and up because they share those buffers."""
+    saved = 4 * shape.hidden + 3 * shape.query_width + 2 * shape.key_value_width + 3 * shape.intermediate
+    saved += sum(layer.r * (1 + (layer.out_features == shape.intermediate)) for layer in shape.adapted) // shape.layers
+    return width * saved + 4 * (shape.heads + 2)
 
 
-def _adapter_bytes(shape: ModelShape, width: int) -> int:
-    """A token's inputs and low-rank outputs of all adapted layers. With dropout each layer has an input and a mask of
-    its own. The output of attention is also the input of what follows it: counted there."""
-    inner = sum(one.r for one in shape.adapted) * width
-    if any(one.dropout for one in shape.adapted):
-        return inner + 2 * width * sum(one.in_features for one in shape.adapted)
-    if shape.trained_norms and width < 4:  # norms give float32 then, of which every layer makes a copy of its own
-        return inner + width * (sum(one.in_features for one in shape.adapted) - shape.layers * shape.query_width)
-    shared = {(one.parent, one.in_features) for one in shape.adapted if not _follows_attention(one, shape)}
+def _count_adapter_bytes(shape: ModelShape, width: int) -> int:
+    """Bytes per token of the inputs and low-rank outputs of all adapted layers. With dropout, each layer has its own
+    input and mask. The output projection's input is already counted as the attention output."""
+    inner = sum(linear.r for linear in shape.adapted) * width
+    if any(linear.dropout for linear in shape.adapted):
+        return inner + 2 * width * sum(linear.in_features for linear in shape.adapted)
+    if shape.trained_norms and width < 4:  # norms then output float32, and each layer casts its own copy
+        return inner + width * (sum(linear.in_features for linear in shape.adapted) - shape.layers * shape.query_width)
+    shared = {(linear.parent, linear.in_features) for linear in shape.adapted if not _follows_attention(linear, shape)}
     return inner + width * sum(in_features for _, in_features in shared)
 
 
-def _follows_attention(one: AdaptedLinear, shape: ModelShape) -> bool:
-    is_output = one.in_features == shape.query_width and one.out_features == shape.hidden
+def _follows_attention(linear: AdaptedLinear, shape: ModelShape) -> bool:
+    is_output = linear.in_features == shape.query_width and linear.out_features == shape.hidden
     return is_output and shape.query_width != shape.hidden
 
 
 def memory_parts(
     shape: ModelShape,
-    rows: PlannedRows,
+    micro_batch: PlannedRows,
     dtype: str,
     *,
     optimizer_bytes: int,
@@ -135,10 +136,12 @@ def memory_parts(
     sharding: Sharding | None = None,
     reads_whole: bool = False,
 ) -> dict[str, int]:
-    """Bytes by part and in `total`. `sharding`: what the `workers` share of weights, gradients and optimizer state, and
-    what they hold for it: `masters`, `buffers`, and who has a part of the weights those it computes with, `gathered`.
-    `reads_whole`: all weights were there before they were divided, and what that took beyond the rest is `loading`.
-    Bfloat16 models also multiply with bfloat16 copies of weights that are trained in float32."""
+    """Bytes by part and in `total`.
+
+    `sharding` divides weights, gradients and optimizer state among the `workers`, and may add `masters` (fp32 master
+    weights), `buffers` and `gathered` (all-gathered weights). With `loads_unsharded`, `loading` is the extra peak from
+    loading all weights before sharding. Mixed precision also holds bf16 copies of the fp32 trainable weights.
+    """
     divides = sharding.divides if sharding else frozenset()
     copies = shape.trained * WIDTH[dtype] if shape.trained_bytes > shape.trained * WIDTH[dtype] else 0
     sizes = {"weights": shape.weights_bytes, "gradients": shape.trained_bytes, "optimizer": optimizer_bytes}
@@ -146,79 +149,79 @@ def memory_parts(
     if sharding and sharding.keeps_masters:
         parts["masters"] = -(-4 * shape.trained // workers)
         parts["buffers"] = sharding.buffer_bytes(shape.trained)
-    shares_weights = workers > 1 and "weights" in divides
-    if sharding and shares_weights:
+    shards_weights = workers > 1 and "weights" in divides
+    if sharding and shards_weights:
         casts = bool(copies) and sharding.gathers_masters
-        parts["gathered"] = _gathered(shape, "float32" if casts else dtype)
-        copies = copies if casts else 0  # each product keeps its own for the backward pass
+        parts["gathered"] = _count_gathered_bytes(shape, "float32" if casts else dtype)
+        copies = copies if casts else 0  # each matmul saves its own copy for the backward pass
     parts |= {
-        "activations": _activations(shape, rows, dtype, device) + copies,
-        "logits": _logits(shape, rows, dtype, device),
-        **({"search": _beyond_a_step(shape, rows, dtype, device)} if rows.search else {}),
+        "activations": _activation_bytes(shape, micro_batch, dtype, device) + copies,
+        "logits": _logit_bytes(shape, micro_batch, dtype, device),
+        **({"search": _count_search_bytes(shape, micro_batch, dtype, device)} if micro_batch.search else {}),
         "process": CUDA_PROCESS_BYTES if device == "cuda" else process_bytes,
     }
-    if shares_weights and reads_whole:
+    if shards_weights and reads_whole:
         parts["loading"] = max(0, shape.weights_bytes + parts["process"] - sum(parts.values()))
     return parts | {"total": sum(parts.values())}
 
 
-def _gathered(shape: ModelShape, dtype: str) -> int:
-    """Embedding and head, and two blocks, the one that is computed with and the next, in the type that is multiplied
-    in."""
+def _count_gathered_bytes(shape: ModelShape, dtype: str) -> int:
+    """All-gathered weights in the compute dtype: embedding, head, the current block and the prefetched one."""
     blocks = (shape.base - shape.embedding) // shape.layers * 2
     return (shape.embedding + blocks) * WIDTH[dtype]
 
 
-def bytes_per_row(shape: ModelShape, rows: PlannedRows, dtype: str, *, device: str) -> int:
-    """What one more row in the micro-batch takes, or every second of a search; a row after that takes no more."""
-    own = _row(shape, rows, dtype, device)
-    return own if rows.search is None else max(own, -(-_row(shape, rows.search, dtype, device) // 2))
+def bytes_per_row(shape: ModelShape, micro_batch: PlannedRows, dtype: str, *, device: str) -> int:
+    """An upper bound on the bytes that each further sequence adds; a mask search runs half as many."""
+    training = _sequence_bytes(shape, micro_batch, dtype, device)
+    search = micro_batch.search
+    return training if search is None else max(training, -(-_sequence_bytes(shape, search, dtype, device) // 2))
 
 
-def _beyond_a_step(shape: ModelShape, rows: PlannedRows, dtype: str, device: str) -> int:
-    """What a search may take more than a step. With m rows a step takes m s bytes, a search max(1, m // 2) t: both are
-    at most m r + max(0, t - r), r = max(s, t / 2), which is what is planned for any m."""
-    assert rows.search is not None
-    own, searched = _row(shape, rows, dtype, device), _row(shape, rows.search, dtype, device)
-    each = bytes_per_row(shape, rows, dtype, device=device)
-    return rows.count * (each - own) + max(0, searched - each)
+def _count_search_bytes(shape: ModelShape, micro_batch: PlannedRows, dtype: str, device: str) -> int:
+    """Extra memory of a mask search over a training step. With m sequences a step takes m s bytes and a search max(1, m
+    // 2) t. Both are at most m r + max(0, t - r) with r = max(s, t / 2), which is planned for any m."""
+    assert micro_batch.search is not None
+    training, searched = (_sequence_bytes(shape, part, dtype, device) for part in (micro_batch, micro_batch.search))
+    each = bytes_per_row(shape, micro_batch, dtype, device=device)
+    return micro_batch.count * (each - training) + max(0, searched - each)
 
 
-def _row(shape: ModelShape, rows: PlannedRows, dtype: str, device: str) -> int:
-    more = replace(rows, count=rows.count + 1)
-    activations = _activations(shape, more, dtype, device) - _activations(shape, rows, dtype, device)
-    return activations + _logits(shape, more, dtype, device) - _logits(shape, rows, dtype, device)
+def _sequence_bytes(shape: ModelShape, micro_batch: PlannedRows, dtype: str, device: str) -> int:
+    larger = replace(micro_batch, count=micro_batch.count + 1)
+    activations = _activation_bytes(shape, larger, dtype, device) - _activation_bytes(shape, micro_batch, dtype, device)
+    return activations + _logit_bytes(shape, larger, dtype, device) - _logit_bytes(shape, micro_batch, dtype, device)
 
 
-def _activations(shape: ModelShape, rows: PlannedRows, dtype: str, device: str) -> int:
-    kept = kept_bytes(shape, rows, dtype, device=device)
-    if rows.fused:
-        return int(kept * (1 + FUSED_SHARE[WIDTH[dtype]])) + FUSED_BYTES
-    return int(kept * (1 + (CUDA_SHARE if device == "cuda" else HEAP_SHARE)))
+def _activation_bytes(shape: ModelShape, micro_batch: PlannedRows, dtype: str, device: str) -> int:
+    saved = kept_bytes(shape, micro_batch, dtype, device=device)
+    if micro_batch.fused:
+        return int(saved * (1 + FUSED_SHARE[WIDTH[dtype]])) + FUSED_BYTES
+    return int(saved * (1 + (CUDA_SHARE if device == "cuda" else HEAP_SHARE)))
 
 
-def _logits(shape: ModelShape, rows: PlannedRows, dtype: str, device: str) -> int:
-    """Of supervised tokens only. Of a plain head: a chunk's logits as they leave it and in float32, every token's input
-    and gradient, and of a head that is trained the float32 gradient and what a chunk adds to it. Else all logits as
-    they leave the head, and in float32 with their gradient."""
-    width, tokens = WIDTH[dtype], rows.count * rows.supervised
+def _logit_bytes(shape: ModelShape, micro_batch: PlannedRows, dtype: str, device: str) -> int:
+    """Logits of the supervised tokens. With chunked cross-entropy: one chunk in the compute dtype and in float32, every
+    token's hidden state and gradient, and for a trainable head its float32 gradient and one chunk's update. Otherwise:
+    all logits in the compute dtype, and in float32 with their gradient."""
+    width, tokens = WIDTH[dtype], micro_batch.count * micro_batch.supervised
     low = width if width < 4 else 0
-    if rows.distilled:  # two models' logits; in float32 their logarithms, a probability, and two gradients
+    if micro_batch.distilled:  # two models' logits; in float32 their log-probs, one probability and two gradients
         return tokens * shape.vocabulary * (2 * width + 5 * 4)
     if not shape.plain_head:
         return tokens * shape.vocabulary * (2 * 4 + low)
-    held = min(tokens, chunk_rows(shape.vocabulary, device))
-    return held * shape.vocabulary * (4 + low) + tokens * shape.hidden * 2 * width + shape.trained_head * (4 + width)
+    chunk_tokens = min(tokens, chunk_rows(shape.vocabulary, device))
+    chunk = chunk_tokens * shape.vocabulary * (4 + low)
+    return chunk + tokens * shape.hidden * 2 * width + shape.trained_head * (4 + width)
 
 
 def largest_micro_batch(total_bytes: int, *, rows: int, row_bytes: int, memory_bytes: int) -> int:
-    """The most rows of one forward pass that fit into `memory_bytes`, where `rows` of `row_bytes` each make the worker
-    take `total_bytes`; 0 where none does."""
+    """The largest micro-batch that fits in `memory_bytes`, or 0, given that `rows` sequences of `row_bytes` each bring
+    the worker to `total_bytes`."""
     fixed = total_bytes - rows * row_bytes
     return max(0, int((USABLE * memory_bytes - fixed) // row_bytes))
 
 
 def process_bytes() -> int:
-    """What this process takes now. Called where libraries and data are loaded and no weight is: a worker holds the
-    same."""
+    """RSS of this process. With libraries and data loaded but no weights, it is the baseline of a worker."""
     return psutil.Process().memory_info().rss

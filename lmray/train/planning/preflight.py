@@ -1,4 +1,4 @@
-"""What can be said of a training job before it takes a worker: the plan beside the machines that would run it."""
+"""Checks a training plan against the machines that would run it, and estimates time and cost."""
 
 from __future__ import annotations
 
@@ -21,18 +21,18 @@ from lmray.units import human_bytes, human_seconds
 
 @dataclass(frozen=True)
 class Preflight:
-    """A plan on machines."""
+    """A plan with its estimates for specific machines. The field names are keys of `--json`."""
 
     plan: TrainPlan
     resources: str
-    """What the job asks for, for people."""
+    """The requested resources, as text."""
     machines: tuple[Machine, ...]
     worker_memory_bytes: int | None
-    """What the smallest machine gives one worker; None where a GPU did not say."""
+    """Memory per worker on the smallest machine; None if a GPU did not report it."""
     max_micro_batch: int | None
-    """Rows of one forward pass that fit."""
+    """The largest micro-batch that fits, in sequences."""
     flops_per_s: float
-    """Measured here, of plain matrix products."""
+    """Matmul throughput measured on this machine."""
     step_seconds: tuple[float, float, float]
     """Shortest, likely, longest."""
     total_seconds: tuple[float, float, float]
@@ -41,28 +41,28 @@ class Preflight:
     warnings: tuple[str, ...]
 
     def to_json(self) -> dict[str, Any]:
-        own = {name: value for name, value in asdict(self).items() if name not in ("plan", "warnings")}
+        fields = {name: value for name, value in asdict(self).items() if name not in ("plan", "warnings")}
         plan = self.plan.to_json()
-        return plan | {"preflight": own | {"efficiency": EFFICIENCY}, "warnings": [*plan["warnings"], *self.warnings]}
+        warnings = [*plan["warnings"], *self.warnings]
+        return plan | {"preflight": fields | {"efficiency": EFFICIENCY}, "warnings": warnings}
 
     def lines(self) -> list[str]:
-        """For people: what the plan's own lines do not say."""
+        """Text lines in addition to those of the plan."""
         low, likely, high = self.total_seconds
-        there = human_bytes(self.worker_memory_bytes) if self.worker_memory_bytes else "an unknown amount"
+        available = human_bytes(self.worker_memory_bytes) if self.worker_memory_bytes else "an unknown amount"
         lines = [
             f"resources  {self.resources}",
             f"machines   {', '.join(map(str, self.machines))}",
         ]
         if self.max_micro_batch is not None:
-            lines.append(
-                f"fits       at most {self.max_micro_batch} rows a forward pass into {USABLE:.0%} of {there} a worker"
-            )
+            fits = f"at most {self.max_micro_batch} sequences per micro-batch"
+            lines.append(f"fits       {fits} in {USABLE:.0%} of {available} per worker")
         lines.append(
-            f"time       about {human_seconds(likely)} of steps and held-out loss, likely between {human_seconds(low)} "
-            f"and {human_seconds(high)}; answers are not counted"
+            f"time       about {human_seconds(likely)} of steps and validation, likely between {human_seconds(low)} "
+            f"and {human_seconds(high)}; generation is not included"
         )
         lines.append(
-            f"           {self.plan.flops['total']:.2e} operations ({FORMULA}) at "
+            f"           {self.plan.flops['total']:.2e} FLOPs ({FORMULA}) at "
             f"{EFFICIENCY[0]:.0%} to {EFFICIENCY[2]:.0%} of the {self.flops_per_s / 1e9:.0f} GFLOP/s measured here"
         )
         if self.cost:
@@ -75,139 +75,139 @@ class Preflight:
 def preflight(
     job: TrainJob, plan: TrainPlan, machines: Sequence[Machine], *, flops_per_s: float, disk: bool = True
 ) -> Preflight:
-    """Puts `plan` on `machines`. Raises CapacityError where the workers, the model with its training state, or, with
-    `disk`, its checkpoints can never fit."""
+    """Checks `plan` on `machines`. Raises CapacityError if the workers, the training state or (with `disk`) the
+    checkpoints can never fit."""
     resources = job.resources
     on_gpu = resources.gpus_per_worker > 0
     check_resources(resources, machines)
     machines = workers_on(machines, resources)
     workers = workers_now(resources, machines)
     memory = worker_memory(machines, workers=workers, on_gpu=on_gpu, share=resources.gpu_share)
-    warnings, most = [], None
+    warnings, max_batch = [], None
     if memory is not None:
         count = job.train.per_device_train_batch_size
-        most = largest_micro_batch(
+        max_batch = largest_micro_batch(
             plan.memory_bytes["total"], rows=count, row_bytes=plan.row_bytes, memory_bytes=memory
         )
-        fewest = worker_memory(machines, workers=resources.workers.min, on_gpu=on_gpu, share=resources.gpu_share)
-        check_weights(plan.memory_bytes["weights"], fewest or memory)
-        _check_state(job, plan, fewest or memory)
+        at_min_workers = worker_memory(
+            machines, workers=resources.workers.min, on_gpu=on_gpu, share=resources.gpu_share
+        )
+        check_weights(plan.memory_bytes["weights"], at_min_workers or memory)
+        _check_state(job, plan, at_min_workers or memory)
         if plan.memory_bytes["total"] > USABLE * memory:
-            warnings.append(_too_large(plan, memory, most, count))
+            warnings.append(_describe_oom_risk(plan, memory, max_batch, count))
     warnings += _host_warnings(job, plan, machines) if on_gpu else []
     if disk:
         check_planned_disk(job, plan, machines)
-    speed = workers * flops_per_s * (1.0 if on_gpu else _share_of_cores(resources, machines))
+    speed = workers * flops_per_s * (1.0 if on_gpu else _get_core_fraction(resources, machines))
     total = seconds(plan.flops["total"], speed)
     price = resources.price_per_worker_hour
     return Preflight(
         plan=plan,
-        resources=_asked(resources, now=workers),
+        resources=_describe_resources(resources, now=workers),
         machines=tuple(machines),
         worker_memory_bytes=memory,
-        max_micro_batch=most,
+        max_micro_batch=max_batch,
         flops_per_s=flops_per_s,
         step_seconds=seconds(plan.flops["step"], speed),
         total_seconds=total,
-        cost=None if price is None else tuple(run_cost(resources, one, workers=workers) for one in total),  # type: ignore[arg-type]
+        cost=None if price is None else tuple(run_cost(resources, duration, workers=workers) for duration in total),  # type: ignore[arg-type]
         warnings=tuple(warnings),
     )
 
 
-def _share_of_cores(resources: Resources, machines: Sequence[Machine]) -> float:
-    """The part of a machine that one worker computes with; the speed was measured with all of it."""
-    own = resources.cpus_per_worker or cores_for(machines, workers=workers_now(resources, machines), gpus=0)
-    return min(1.0, own / min(one.cpus for one in machines if one.cpus))
+def _get_core_fraction(resources: Resources, machines: Sequence[Machine]) -> float:
+    """The fraction of a machine's cores that one worker uses; throughput was measured on all of them."""
+    cores = resources.cpus_per_worker or cores_for(machines, workers=workers_now(resources, machines), gpus=0)
+    return min(1.0, cores / min(machine.cpus for machine in machines if machine.cpus))
 
 
-def _asked(resources: Resources, *, now: int) -> str:
+def _describe_resources(resources: Resources, *, now: int) -> str:
     cores = (
         "an even share of the cores" if resources.cpus_per_worker is None else f"{resources.cpus_per_worker} core(s)"
     )
-    room = f"; room for {now} now, figures are for so many" if resources.workers.elastic else ""
-    return f"{resources.workers} worker(s) with {cores} and {resources.gpus_per_worker} GPU(s) each{room}"
+    capacity = f"; capacity for {now} now, which the estimates assume" if resources.workers.elastic else ""
+    return f"{resources.workers} worker(s) with {cores} and {resources.gpus_per_worker} GPU(s) each{capacity}"
 
 
 def run_cost(resources: Resources, num_seconds: float, *, workers: int) -> float:
-    """What so many workers cost for so long; the price must be given."""
+    """The cost of `workers` for `num_seconds`. Requires a price in `resources`."""
     assert resources.price_per_worker_hour is not None
     return workers * resources.price_per_worker_hour * num_seconds / 3600
 
 
 def check_resources(resources: Resources, machines: Sequence[Machine]) -> None:
-    """Raises CapacityError where `machines` can never hold the workers, or the fewest of a range."""
+    """Raises CapacityError if `machines` can never hold the minimum number of workers."""
     cpus, gpus = resources.cpus_per_worker, resources.gpus_per_worker
     check_room(machines, workers=resources.workers, cpus=cpus, gpus=gpus, memory_bytes=resources.memory_bytes)
 
 
 def workers_now(resources: Resources, machines: Sequence[Machine]) -> int:
-    """How many workers run where `machines` are all there is."""
     return resources.workers.within(
         room_for(machines, cpus=resources.cpus_per_worker or 1, gpus=resources.gpus_per_worker)
     )
 
 
 def check_weights(weights_bytes: int, memory_bytes: int) -> None:
-    """Raises CapacityError where the weights alone exceed a worker's memory."""
+    """Raises CapacityError if the weights alone exceed a worker's memory."""
     if weights_bytes > memory_bytes:
         hint = "use a smaller model, `model.dtype: bfloat16`, or a machine with more memory"
         found = f"the weights alone take {human_bytes(weights_bytes)}"
-        raise CapacityError("model", found, allowed=f"{human_bytes(memory_bytes)} a worker", hint=hint)
+        raise CapacityError("model", found, allowed=f"{human_bytes(memory_bytes)} per worker", hint=hint)
 
 
 def _check_state(job: TrainJob, plan: TrainPlan, memory_bytes: int) -> None:
-    """Raises CapacityError where what stays on a GPU at any batch size exceeds it."""
+    """Raises CapacityError if weights, gradients and optimizer state alone exceed a GPU's memory."""
     offloads = any(value not in (False, "none") for key, value in plan.sharding.items() if "offload" in key)
     if plan.device != "cuda" or offloads or plan.sharding.get("config") or job.train.optim.name.startswith("paged"):
         return
     state = sum(plan.memory_bytes.get(part, 0) for part in ("weights", "gradients", "optimizer", "masters"))
     if state > memory_bytes:
-        found = f"weights, gradients and optimizer state take {human_bytes(state)} a worker at any batch size"
+        found = f"weights, gradients and optimizer state take {human_bytes(state)} per worker at any batch size"
         hint = "shard them over more GPUs, offload them (`sharding: {name: fsdp2, cpu_offload: true}`), or train LoRA"
-        raise CapacityError("model", found, allowed=f"{human_bytes(memory_bytes)} a worker", hint=hint)
+        raise CapacityError("model", found, allowed=f"{human_bytes(memory_bytes)} per worker", hint=hint)
 
 
 def _host_warnings(job: TrainJob, plan: TrainPlan, machines: Sequence[Machine]) -> list[str]:
-    """Rank 0 gathers sharded weights in host memory, as they are trained, and rounds them there to be saved."""
-    gathered, there = plan.disk_bytes.get("gathered", 0), min(one.memory_bytes for one in machines)
+    """Rank 0 gathers sharded weights into host memory in their training dtype, and casts them there for saving."""
+    gathered, available = plan.disk_bytes.get("gathered", 0), min(machine.memory_bytes for machine in machines)
     if gathered and plan.dtype != "float32" and getattr(job.adapter, "master_weights", None) == "auto":
         gathered += 4 * plan.model["trainable_parameters"]
-    if gathered <= there:
+    if gathered <= available:
         return []
     found = f"rank 0 gathers the result in host memory, about {human_bytes(gathered)}"
-    return [f"{found}, and a node has {human_bytes(there)}: the run may fail after its last step"]
+    return [f"{found}, and a node has {human_bytes(available)}: the run may fail after its last step"]
 
 
-def _too_large(plan: TrainPlan, memory: int, most: int, count: int) -> str:
+def _describe_oom_risk(plan: TrainPlan, memory: int, max_batch: int, count: int) -> str:
     advice = (
-        f"set `train.per_device_train_batch_size={most}` and raise `gradient_accumulation_steps` instead"
-        if 0 < most < count
-        else "lower `data.max_length`, or take a machine with more memory"
+        f"set `train.per_device_train_batch_size={max_batch}` and raise `gradient_accumulation_steps` instead"
+        if 0 < max_batch < count
+        else "lower `data.max_length`, or use a machine with more memory"
     )
     return (
-        f"the job takes about {human_bytes(plan.memory_bytes['total'])} a worker of {human_bytes(memory)}, and may be "
-        f"ended for it: {advice}"
+        f"the job takes about {human_bytes(plan.memory_bytes['total'])} per worker of {human_bytes(memory)}, and may "
+        f"run out of memory (OOM): {advice}"
     )
 
 
 def check_parts(job: TrainJob, machines: Sequence[Machine] | None) -> None:
-    """Raises every problem of model, data, sharding and resources (where the machines are known) at once, not only the
-    first."""
-    steps: tuple[Callable[[], Any], ...] = (
+    """Checks model, data, sharding and (if `machines` are known) resources, and reports all problems together."""
+    checks: tuple[Callable[[], Any], ...] = (
         lambda: model_of(job),
         lambda: examples_of(job),
         lambda: job.sharding.resolve(workers=job.resources.workers.max),
         lambda: check_resources(job.resources, machines) if machines else None,
     )
-    raise_all(steps)
+    raise_all(checks)
 
 
-def raise_all(steps: Sequence[Callable[[], Any]]) -> None:
-    """Takes every step; raises what one raised, or one ConfigError with the problems of all."""
+def raise_all(checks: Sequence[Callable[[], Any]]) -> None:
+    """Runs every check. Raises a single error as it is, and several as one ConfigError."""
     errors: list[LmrayError] = []
-    for step in steps:
+    for check in checks:
         try:
-            step()
+            check()
         except LmrayError as error:
             errors.append(error)
     if len(errors) == 1:

@@ -1,4 +1,4 @@
-"""What a training job needs before a weight is loaded: the model's folder, its tokenizer, tokenised and packed rows."""
+"""Prepares a training job without loading weights: the model folder, the tokenizer, and tokenized, packed data."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class PreparedTraining:
-    """The same on every rank: reading is deterministic."""
+    """A job's model folder, tokenizer and data. Deterministic, and so identical on every rank."""
 
     model: FoundModel
     tokenizer: PreTrainedTokenizerBase
@@ -51,43 +51,43 @@ class PreparedTraining:
     train: TokenisedData
     eval: TokenisedData
     rows: PackedRows | Stream
-    """Rows of the training data, in file order; the sampler shuffles them."""
+    """Training sequences in file order; the sampler shuffles them."""
     eval_rows: PackedRows
     search: TokenisedData
-    """What was set aside of the training data, and no weight is trained on; empty for most methods."""
+    """Training data reserved for the mask search and never used for weights; empty for most methods."""
     search_rows: PackedRows | Stream | None
     num_held_out_too: int = 0
-    """Rows that are left out of what the method trains and searches on, for held-out ones are the same."""
+    """Rows excluded from training and search because they are also in the validation set."""
     answer_rows: PackedRows | None = None
-    """Of held-out pairs the better answers alone, for tasks; None where `eval_rows` hold answers."""
+    """The chosen completions of validation pairs, for tasks; None if the validation data is not paired."""
     apart: Apart = field(default_factory=Apart)
-    """What keeps the examples of a row apart in the model."""
+    """The model's means of isolating packed examples."""
     row_counts: Mapping[str, Any] = field(default_factory=dict)
     """See `lmray.train.planning.row_counts.count_rows`."""
 
     @cached_property
     def digest(self) -> str:
-        """Of the data as it is trained on: with other examples, another tokenizer or template it is another run."""
+        """Digest of the examples, tokenizer and chat template. Part of the run key."""
         return sha256_json([self.examples.digest, tokenizer_digest(self.tokenizer)])
 
 
 def prepared_by(job: TrainJob) -> str:
-    """A digest of all that `prepare_training` asks of `job`: one of the same can take over what another has read."""
-    parts = [dump(one) for one in (job.model, job.data, job.method, *job.evaluate.tasks)]
+    """Digest of the inputs of `prepare_training`; jobs with the same digest can share its result."""
+    parts = [dump(section) for section in (job.model, job.data, job.method, *job.evaluate.tasks)]
     return sha256_json([parts, job.storage, job.adapter.virtual_tokens, job.train.seed])
 
 
 def prepare_training(job: TrainJob) -> PreparedTraining:
-    """Finds the model and reads the data. Raises ArtifactError or DataError for what is missing or malformed, and
-    ConfigError for rows longer than the model has positions."""
+    """Resolves the model and reads the data. Raises ArtifactError or DataError for missing or malformed input, and
+    ConfigError if `max_length` exceeds the model's context length."""
     spec, model = job.model, model_of(job)
     config = load_config(model.folder, trust_remote_code=job.model.trust_remote_code, rope_scaling=spec.rope_scaling)
     check_unquantised(config, model.folder)
     check_positions(config, job.data.max_length, spec.rope_scaling)
     if job.adapter.virtual_tokens and follows_length(config):
-        found = f"`dynamic` positions of `{job.adapter.name}` would follow the padded row: it counts them by itself"
+        found = f"`dynamic` scaling would follow the padded length, as `{job.adapter.name}` makes its own position ids"
         raise ConfigError("model.rope_scaling", found, hint="use `yarn`, or an adapter without virtual tokens")
-    takes, examples = job.method.takes, examples_of(job)
+    data_kind, examples = job.method.takes, examples_of(job)
     check_tasks(job.evaluate.tasks, examples.eval)
     for reward in job.method.asking.rewards if job.method.asking else ():
         reward.check(storage=job.storage)
@@ -95,69 +95,71 @@ def prepare_training(job: TrainJob) -> PreparedTraining:
     model = asked_plainly(model, examples, trust_remote_code=job.model.trust_remote_code)
     tokenizer = load_tokenizer(model.folder, chat=examples.has_chats, trust_remote_code=job.model.trust_remote_code)
     make_room(tokenizer, examples.held)
-    rules = Rules.of(job.data, model.folder, trust_remote_code=job.model.trust_remote_code)
-    apart = read_apart(config, trust_remote_code=job.model.trust_remote_code)
-    check_apart(job, apart)
-    whole = replace(rules, max_length=None) if job.method.joins else rules
-    if takes in ("pairs", "marked"):
-        train, held_out = (_pairs(tokenizer, part, rules, takes) for part in (examples.train, examples.eval))
-        rows, eval_rows = pair_rows(train.examples), pair_rows(held_out.examples)
-        counts = count_rows(examples, {"trained": train.examples, "held_out": held_out.examples}, paired=True)
-        known: dict[str, Any] = {"answer_rows": better_rows(held_out.examples), "apart": apart, "row_counts": counts}
-        none = TokenisedData(Table([]))
-        return PreparedTraining(model, tokenizer, examples, train, held_out, rows, eval_rows, none, None, **known)
-    train, held_out = (
-        tokenise_cached(tokenizer, examples.train, whole),
-        tokenise_cached(tokenizer, examples.eval, rules),
+    options = Rules.of(job.data, model.folder, trust_remote_code=job.model.trust_remote_code)
+    support = read_apart(config, trust_remote_code=job.model.trust_remote_code)
+    check_apart(job, support)
+    train_options = replace(options, max_length=None) if job.method.joins else options
+    if data_kind in ("pairs", "marked"):
+        splits = examples.train, examples.eval
+        train, validation = (_encode_pairs(tokenizer, part, options, data_kind) for part in splits)
+        rows, eval_rows = pair_rows(train.examples), pair_rows(validation.examples)
+        counts = count_rows(examples, {"trained": train.examples, "held_out": validation.examples}, paired=True)
+        chosen = better_rows(validation.examples)
+        extra: dict[str, Any] = {"answer_rows": chosen, "apart": support, "row_counts": counts}
+        empty = TokenisedData(Table([]))
+        return PreparedTraining(model, tokenizer, examples, train, validation, rows, eval_rows, empty, None, **extra)
+    train, validation = (
+        tokenise_cached(tokenizer, examples.train, train_options),
+        tokenise_cached(tokenizer, examples.eval, options),
     )
-    train, search, duplicates = _set_aside(job, train, examples)
-    rows, search_rows = _rows(job, train), _rows(job, search) if len(search.examples) else None
-    eval_rows = pack(held_out.examples, max_length=job.data.max_length)
-    if job.adapter.virtual_tokens or not apart.with_attention(job.model.attn_implementation):
-        eval_rows = unpacked(held_out.examples)
-    known = {"search": search, "search_rows": search_rows, "num_held_out_too": len(duplicates), "apart": apart}
-    tables = {"trained": train.examples, "searched": search.examples, "held_out": held_out.examples}
-    known["row_counts"] = count_rows(examples, tables, paired=False, duplicates=duplicates)
-    return PreparedTraining(model, tokenizer, examples, train, held_out, rows, eval_rows, **known)
+    train, search, duplicates = _reserve_search_data(job, train, examples)
+    rows, search_rows = _make_sequences(job, train), _make_sequences(job, search) if len(search.examples) else None
+    eval_rows = pack(validation.examples, max_length=job.data.max_length)
+    if job.adapter.virtual_tokens or not support.with_attention(job.model.attn_implementation):
+        eval_rows = unpacked(validation.examples)
+    extra = {"search": search, "search_rows": search_rows, "num_held_out_too": len(duplicates), "apart": support}
+    tables = {"trained": train.examples, "searched": search.examples, "held_out": validation.examples}
+    extra["row_counts"] = count_rows(examples, tables, paired=False, duplicates=duplicates)
+    return PreparedTraining(model, tokenizer, examples, train, validation, rows, eval_rows, **extra)
 
 
 def examples_of(job: TrainJob) -> Examples:
-    """The job's data, as its method takes it. Raises what `read_examples` raises."""
-    takes = job.method.takes
-    return read_examples(job.data, preferences=takes in ("pairs", "marked"), answered=takes != "questions")
+    """Reads the job's data in the form that its method needs."""
+    data_kind = job.method.takes
+    return read_examples(job.data, preferences=data_kind in ("pairs", "marked"), answered=data_kind != "questions")
 
 
-def _pairs(
-    tokenizer: PreTrainedTokenizerBase, examples: Sequence[Example], rules: Rules, takes: Takes
+def _encode_pairs(
+    tokenizer: PreTrainedTokenizerBase, examples: Sequence[Example], options: Rules, data_kind: Takes
 ) -> TokenisedData:
     if not examples:
         return TokenisedData(Table([]))
-    if takes == "pairs":
-        return whole_pairs(tokenise_cached(tokenizer, Sides(examples), rules))
+    if data_kind == "pairs":
+        return whole_pairs(tokenise_cached(tokenizer, Sides(examples), options))
     sides = Mismatched(examples)
-    return whole_pairs(sides.marked(tokenise_cached(tokenizer, sides, rules)))
+    return whole_pairs(sides.marked(tokenise_cached(tokenizer, sides, options)))
 
 
-def _set_aside(
+def _reserve_search_data(
     job: TrainJob, train: TokenisedData, examples: Examples
 ) -> tuple[TokenisedData, TokenisedData, np.ndarray]:
-    """What weights are trained on, what the method searches on, and the rows that are in neither, for what they say is
-    held out: no row is in two parts. `train` was made of `examples.train`."""
+    """Splits `train` into disjoint training and mask search data, and returns the rows dropped from both because they
+    are in the validation set."""
     if not job.method.set_aside:
         return train, TokenisedData(Table([])), NONE
     rows: Sequence[Example] = once(examples.train)[0]
-    held = also_among(examples.eval, rows)
-    if held.all():
-        raise DataError("data.eval", "every training row is held out, too", hint="hold out rows of their own")
-    train = replace(train, examples=train.examples.only(~held[train.examples.sources]))
+    is_duplicate = also_among(examples.eval, rows)
+    if is_duplicate.all():
+        raise DataError("data.eval", "every training row is also a validation row", hint="use separate validation data")
+    train = replace(train, examples=train.examples.only(~is_duplicate[train.examples.sources]))
     by = job.data.eval.by if job.data.eval is not None and job.data.eval.split is not None else None
     groups = np.fromiter((question_group(row, by) for row in rows), np.uint64, len(rows))
-    aside = set_aside(train.examples.sources, groups, job.method.set_aside, job.train.seed)
-    searched = TokenisedData(train.examples.only(aside))
-    return replace(train, examples=train.examples.only(~aside)), searched, np.flatnonzero(held)
+    is_reserved = set_aside(train.examples.sources, groups, job.method.set_aside, job.train.seed)
+    searched = TokenisedData(train.examples.only(is_reserved))
+    return replace(train, examples=train.examples.only(~is_reserved)), searched, np.flatnonzero(is_duplicate)
 
 
-def _rows(job: TrainJob, train: TokenisedData) -> PackedRows | Stream:
+def _make_sequences(job: TrainJob, train: TokenisedData) -> PackedRows | Stream:
     length, joins = job.data.max_length, job.method.joins
     if job.method.takes == "questions":
         return unpacked(train.examples)

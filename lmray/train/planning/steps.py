@@ -1,4 +1,4 @@
-"""What the plan decides of training steps: attention, loss, kernels, sharding, and what of it goes together."""
+"""Plan decisions about the loss, sharding and loading, and checks that a job's settings are compatible."""
 
 from __future__ import annotations
 
@@ -18,57 +18,56 @@ from lmray.train.planning.memory import USABLE, PlannedRows, memory_parts
 from lmray.units import human_bytes
 
 QUANTISED = {
-    "nf4": "nf4 with double quantisation in the linear layers, frozen",
+    "nf4": "nf4 with double quantization in the linear layers, frozen",
     "int8": "int8 in the linear layers, frozen",
 }
-"""What weights are quantised to, for the plan."""
+"""Plan descriptions of the quantization formats."""
 
 
 def chat_reason(job: TrainJob, chat: Chat) -> dict[str, str]:
-    """How conversations are written, where that is not as the model's folder says, and why."""
+    """The chat template and the reason for it, if it is not the model's own."""
     if chat.template is None:
         return {}
     if job.model.chat_template is None:
-        why = "the model has no chat template, and the data is prompts with their completions"
-        return {"chat_template": f"{chat.template} (prompt, completion, stop token): {why}"}
-    named = chat.template if is_named(chat.template) else "a file's"
-    return {"chat_template": f"{named}: as the job says"}
+        why = "the model has no chat template, and the data is prompt-completion pairs"
+        return {"chat_template": f"{chat.template} (prompt, completion, EOS): {why}"}
+    template = chat.template if is_named(chat.template) else "from a file"
+    return {"chat_template": f"{template}: set by the job"}
 
 
 def check_layers(args: TrainArgs, shape: ModelShape) -> None:
-    """Raises ConfigError where decoder layers are to be run again or compiled, and the model's code has none that
-    can."""
+    """Raises ConfigError if gradient checkpointing or compilation is on and the model has no decoder layers for it."""
     for name in ("gradient_checkpointing", "torch_compile"):
         if getattr(args, name) and not shape.layers_again:
             found = f"`{name}` needs decoder layers as `transformers` builds them, and this model has none"
-            raise ConfigError(f"train.{name}", found, hint="leave it out")
+            raise ConfigError(f"train.{name}", found, hint="remove it")
 
 
 def step_reasons(job: TrainJob, shape: ModelShape, steps: int) -> dict[str, str]:
-    """Why the loss is computed as it is, and what the method does in a run of `steps` steps."""
-    loss = "chunk by chunk: nothing follows the output head"
+    """Plan descriptions of the loss computation, the quantization, and the pruning schedule for `steps` steps."""
+    loss = "chunked cross-entropy: nothing follows the output head"
     if not shape.plain_head:
         loss = "from all logits at once: something follows or adapts the head"
     elif not job.method.answers:
-        loss = "from a score at the end of each answer"
+        loss = "from a score at the end of each completion"
     elif job.method.distils:
-        loss = "from all logits at once: beside a teacher's"
+        loss = "from all logits at once: compared with a teacher's"
     return {
         "loss": loss,
         **({"quantization": QUANTISED[job.model.quantization]} if job.model.quantization else {}),
-        **({"pruning": how} if (how := job.method.pruning(steps)) else {}),
+        **({"pruning": description} if (description := job.method.pruning(steps)) else {}),
     }
 
 
 def sharding_of(
-    job: TrainJob, shape: ModelShape, rows: PlannedRows, settings: Mapping[str, Any], machines: Sequence[Machine]
+    job: TrainJob, shape: ModelShape, micro_batch: PlannedRows, settings: Mapping[str, Any], machines: Sequence[Machine]
 ) -> tuple[Sharding, str]:
-    """The strategy that will run on `machines`, and why."""
-    workers = job.resources.workers.max  # what runs on several also runs on one
+    """The sharding strategy for `machines`, and the reason."""
+    workers = job.resources.workers.max  # a strategy for several workers also runs on one
     job.sharding.check(dump(job.train), workers=workers, dtype=settings["dtype"])
-    total = memory_parts(shape, rows, **settings)["total"]
-    room = worker_memory(machines, workers=workers, on_gpu=settings["device"] == "cuda")
-    fits = room is None or total <= USABLE * room
+    total = memory_parts(shape, micro_batch, **settings)["total"]
+    capacity = worker_memory(machines, workers=workers, on_gpu=settings["device"] == "cuda")
+    fits = capacity is None or total <= USABLE * capacity
     if job.sharding.name == "auto" and job.model.quantization and workers > 1 and not fits:
         return Ddp(), "quantized weights cannot be sharded, so each worker holds them all"
     return job.sharding.resolve(workers=workers, need=Need(job.adapter.kept == "adapter", fits))
@@ -77,156 +76,153 @@ def sharding_of(
 def check_evaluation_fits(
     job: TrainJob, shape: ModelShape, sharding: Sharding, machines: Sequence[Machine], *, dtype: str
 ) -> None:
-    """Raises CapacityError where a sharded model is evaluated after training, which rank 0 does alone, and its weights
-    exceed one GPU: the run would fail after its last step, before it has saved its result."""
+    """Raises CapacityError if the unsharded weights exceed one GPU and tasks follow training. Rank 0 evaluates alone,
+    so the run would fail after its last step, before saving its result."""
     if not (job.evaluate.tasks and job.resources.gpus_per_worker and "weights" in sharding.divides):
         return
-    weights, room = shape.base * WIDTH[dtype], worker_memory(machines, workers=job.resources.workers.max, on_gpu=True)
-    if room is not None and weights > room:
+    weights = shape.base * WIDTH[dtype]
+    capacity = worker_memory(machines, workers=job.resources.workers.max, on_gpu=True)
+    if capacity is not None and weights > capacity:
         found = f"run on one GPU after training, and the unsharded weights take {human_bytes(weights)}"
-        hint = "set `evaluate.tasks=[]`; the held-out loss is still computed, by all workers together"
-        raise CapacityError("evaluate.tasks", found, allowed=f"{human_bytes(room)} a GPU", hint=hint)
+        hint = "set `evaluate.tasks=[]`; the validation loss is still computed, by all workers together"
+        raise CapacityError("evaluate.tasks", found, allowed=f"{human_bytes(capacity)} per GPU", hint=hint)
 
 
 def loading_of(job: TrainJob, shape: ModelShape, sharding: Sharding) -> tuple[str, dict[str, str]]:
-    """How a worker reads the weights, `whole` or `by part`; and why, where the workers divide them."""
+    """The loading mode, `whole` or `by part`, and the reason if the weights are sharded."""
     if "weights" not in sharding.divides:
         return "whole", {}
     why_whole = shape.reads_whole
     if job.adapter.starts_from_base:
-        why_whole = f"`{job.adapter.name}` as it is set starts from the model's weights"
+        why_whole = f"`{job.adapter.name}` with these settings is initialized from the model's weights"
     if why_whole:
-        return "whole", {"loading": f"on every worker, before they are divided: {why_whole}"}
-    return "by part", {"loading": "each worker reads no more of the weights than it keeps"}
+        return "whole", {"loading": f"on every worker, before they are sharded: {why_whole}"}
+    return "by part", {"loading": "each worker reads only its shard of the weights"}
 
 
 def check_virtual_tokens(job: TrainJob) -> None:
-    """Raises ConfigError for what cannot be done with an adapter whose tokens lie before every row."""
+    """Raises ConfigError for settings that conflict with an adapter's virtual tokens."""
     if not job.adapter.virtual_tokens:
         return
-    apart = job.method.joins == "apart"
-    if apart or job.data.packing:
-        field, allowed = ("method.cross_document_attention", "true") if apart else ("data.packing", "false")
-        found = f"the virtual tokens of `{job.adapter.name}` would lie before the first example of a row only"
+    isolates = job.method.joins == "apart"
+    if isolates or job.data.packing:
+        field, allowed = ("method.cross_document_attention", "true") if isolates else ("data.packing", "false")
+        found = f"the virtual tokens of `{job.adapter.name}` would precede only the first example of a packed sequence"
         raise ConfigError(field, found, allowed=allowed)
-    if asking := [task.name for task in job.evaluate.tasks if task.needs == "answers"]:
-        found = f"`{asking[0]}` needs answers, which the native engine cannot generate with `{job.adapter.name}`"
-        raise ConfigError("evaluate.tasks", found, hint="`loss` and tasks that choose between answers need none")
+    if tasks := [task.name for task in job.evaluate.tasks if task.needs == "answers"]:
+        found = f"`{tasks[0]}` needs completions, which the native engine cannot generate with `{job.adapter.name}`"
+        raise ConfigError("evaluate.tasks", found, hint="`loss` and multiple-choice tasks need none")
 
 
 def check_reference(job: TrainJob) -> None:
-    """Raises ConfigError where the method asks for the model as it was, which switching off the adapter does not give
-    back."""
+    """Raises ConfigError if the method needs a reference model and disabling the adapter does not restore it."""
     if not job.method.asks_reference or not (job.adapter.changes_base or job.adapter.virtual_tokens):
         return
-    found = f"`{job.method.name}` compares with the model as it was, which `{job.adapter.name}` does not give back"
-    hint = "`adapter: {name: lora}`, or a method that asks for none: `simpo`, `orpo`"
+    found = f"`{job.method.name}` needs a reference model, which disabling `{job.adapter.name}` does not restore"
+    hint = "`adapter: {name: lora}`, or a reference-free method: `simpo`, `orpo`"
     raise ConfigError("adapter.name", found, hint=hint)
 
 
 def check_placed(job: TrainJob, sharding: Sharding) -> None:
-    """Raises ConfigError where what the workers share among them does not go with what the job trains."""
-    _check_asking(job, sharding)
-    _check_divided(job, sharding)
+    """Raises ConfigError if the sharding strategy conflicts with the method, adapter or optimizer."""
+    _check_rollouts(job, sharding)
+    _check_sharded_optimizer(job, sharding)
     _check_head(job, sharding)
 
 
-def _check_asking(job: TrainJob, sharding: Sharding) -> None:
-    """Raises ConfigError where the model cannot answer while it is trained, and the method learns from its answers."""
+def _check_rollouts(job: TrainJob, sharding: Sharding) -> None:
+    """Raises ConfigError if an online method cannot sample rollouts from the model in training."""
     if job.method.asking is None:
         return
     name = job.method.name
     if "weights" in sharding.divides:
-        found = f"`{sharding.name}` divides the weights, and `{name}` asks each worker's whole model"
+        found = f"`{sharding.name}` shards the weights, but `{name}` samples from each worker's full model"
         raise ConfigError("sharding.name", found, allowed="single, ddp, or `deepspeed` at stage 1 or 2")
     if job.adapter.virtual_tokens:
-        found = f"`{name}` asks the model for answers, which it does not give with `{job.adapter.name}`"
+        found = f"`{name}` samples completions, which is not supported with `{job.adapter.name}`"
         raise ConfigError("adapter.name", found, hint="`adapter: lora`")
 
 
 def _check_head(job: TrainJob, sharding: Sharding) -> None:
-    """Raises ConfigError where a whole model with a head of its own would be read again from its folder, which no class
-    of `transformers` does."""
+    """Raises ConfigError if a full model with a new head would have to be reloaded; no `transformers` class can."""
     if job.method.answers or job.adapter.kept == "adapter":
         return
-    for field, asks in (("sharding.name", "weights" in sharding.divides), ("train", job.train.load_best_model_at_end)):
-        if asks:
+    is_sharded = "weights" in sharding.divides
+    for field, applies in (("sharding.name", is_sharded), ("train", job.train.load_best_model_at_end)):
+        if applies:
             what = f"`{sharding.name}`" if field == "sharding.name" else "`load_best_model_at_end`"
-            found = f"{what} does not go with all weights and the new head of `{job.method.name}`"
-            raise ConfigError(field, found, hint="`adapter: lora` goes with both")
+            found = f"{what} does not support full fine-tuning with the new head of `{job.method.name}`"
+            raise ConfigError(field, found, hint="`adapter: lora` supports both")
 
 
-def _check_divided(job: TrainJob, sharding: Sharding) -> None:
-    """Raises ConfigError where a worker steps on parts of weights that the job's adapter or optimizer needs whole."""
+def _check_sharded_optimizer(job: TrainJob, sharding: Sharding) -> None:
+    """Raises ConfigError if the optimizer step is sharded but the adapter or optimizer needs full weights."""
     if "optimizer" not in sharding.divides:
         return
-    for field, one, has_parts in (
+    for field, component, is_shardable in (
         ("sharding.name", job.adapter, not job.adapter.needs_whole_weights),
         ("train.optim", job.train.optim, job.train.optim.elementwise),
     ):
-        if not has_parts:
-            found = f"`{sharding.name}` divides the weights, which `{one.name}` needs whole on every worker"
-            raise ConfigError(field, found, hint="with `sharding: ddp` every worker holds them whole")
+        if not is_shardable:
+            found = f"`{sharding.name}` shards the weights, which `{component.name}` needs unsharded on every worker"
+            raise ConfigError(field, found, hint="with `sharding: ddp` every worker holds the full weights")
 
 
 def check_quantization(job: TrainJob, sharding: Sharding) -> None:
-    """Raises ConfigError where quantised weights cannot be trained on: the library is missing, or the adapter or the
-    strategy changes or divides them."""
+    """Raises ConfigError if the quantization library is missing, or quantized weights would be changed or sharded."""
     check_library()
     if job.adapter.changes_base:
-        found = f"`{job.adapter.name}` as it is set changes the model's own weights, which stay quantised"
-        hint = "an adapter beside them, like `lora`, can be trained, or the model as it is: `model.quantization: null`"
+        found = f"`{job.adapter.name}` with these settings changes the base weights, which are quantized and frozen"
+        hint = "train an adapter like `lora`, or the unquantized model: `model.quantization: null`"
         raise ConfigError("model.quantization", found, hint=hint)
     if "weights" in sharding.divides:
-        found = f"`{sharding.name}` divides weights, which quantised ones cannot be"
+        found = f"`{sharding.name}` shards the weights, and quantized weights cannot be sharded"
         raise ConfigError("model.quantization", found, allowed="sharding: single, ddp, or `deepspeed` at stage 1 or 2")
 
 
 def check_pruned(job: TrainJob, sharding: Sharding | None = None) -> None:
-    """Raises ConfigError for what does not go with a method that prunes."""
     if not job.method.prunes:
         return
     if job.model.quantization:
-        found = f"`{job.method.name}` cuts weights, and those of a quantised model cannot be cut"
-        hint = "prune the model as it is, `model.quantization: null`, and quantise what is left"
+        found = f"`{job.method.name}` prunes weights, and quantized weights cannot be pruned"
+        hint = "prune the unquantized model (`model.quantization: null`), then quantize the result"
         raise ConfigError("model.quantization", found, hint=hint)
     if job.adapter.takes_from_base:
-        found = "begins with parts of the base's weights, which units that are removed for a while would lose"
+        found = "moves part of the base weights into the adapter, which temporarily masked units would lose"
         raise ConfigError("adapter.init_lora_weights", found, allowed="true, gaussian, orthogonal")
     if job.train.torch_compile:
         found = f"compiled layers would not see the masks of `{job.method.name}`, which change every step"
         raise ConfigError("train.torch_compile", found, allowed="false")
     if job.train.optim.averages:
-        found = f"`{job.train.optim.name}` averages weights, so that what `{job.method.name}` sets to zero would not be"
+        found = f"`{job.train.optim.name}` averages weights, so those that `{job.method.name}` zeroes would not stay 0"
         raise ConfigError("train.optim", found, hint="`adamw_torch` does not")
     if sharding is not None and sharding.owns_backward:
-        found = f"gradients of masks cannot be taken through the engine of `{sharding.name}`"
+        found = f"mask gradients cannot be computed through the engine of `{sharding.name}`"
         raise ConfigError("sharding.name", found, allowed="single, ddp, fsdp2")
 
 
 def check_goes_on(job: TrainJob, sharding: Sharding) -> None:
-    """Raises ConfigError where the job would go on from its checkpoints by itself, and `sharding` cannot."""
+    """Raises ConfigError if the job would resume from checkpoints automatically and `sharding` cannot."""
     if sharding.goes_on:
         return
     hint = "offload to the `cpu` instead of `nvme`"
     if job.resources.workers.elastic:
-        found = "a number of workers that changes goes on from checkpoints, which weights on a disk cannot"
+        found = "elastic training resumes from a checkpoint, which NVMe offload does not support"
         raise ConfigError("resources.workers", found, hint=hint)
     if job.resources.on_oom == "halve":
-        found = "`halve` goes on from checkpoints, which weights on a disk cannot"
+        found = "`halve` resumes from a checkpoint, which NVMe offload does not support"
         raise ConfigError("resources.on_oom", found, hint=hint)
 
 
 def check_start(job: TrainJob, shape: ModelShape) -> None:
-    """Raises ConfigError where the adapter starts from what quantising took, and nothing was quantised, or the weights
-    as they were cannot be read one by one."""
+    """Raises ConfigError if LoftQ is requested without NF4, or if the original weights cannot be read one by one."""
     if not job.adapter.starts_from_residual:
         return
     if job.model.quantization != "nf4":
-        how = f"as {job.model.quantization}" if job.model.quantization else "as they are"
-        found = f"`loftq` starts from what NF4 takes from the weights, and the job keeps them {how}"
+        description = f"quantized to {job.model.quantization}" if job.model.quantization else "not quantized"
+        found = f"`loftq` is initialized from the NF4 quantization error, but the weights are {description}"
         hint = "set `model.quantization: nf4`, or `init_lora_weights: true`"
         raise ConfigError("adapter.init_lora_weights", found, hint=hint)
     if shape.reads_whole:
-        found = f"`loftq` reads every weight as it was, and cannot: {shape.reads_whole}"
+        found = f"`loftq` must read every original weight, but cannot: {shape.reads_whole}"
         raise ConfigError("adapter.init_lora_weights", found, hint="`init_lora_weights: true` needs none")
