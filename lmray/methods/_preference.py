@@ -48,9 +48,9 @@ class Pairs(Method):
         """(P, 2) by which the model says which answer is better."""
         return sides.rewards
 
-    def objectives(self) -> tuple[Objective, ...]:
+    def objective(self) -> Objective:
         how = {"measures": self._measures, "judged_by": "eval.preference_loss"}
-        return (Objective(self.name, self._loss, lambda batch: len(batch.answered) // 2, **how),)
+        return Objective(self.name, self._loss, lambda batch: len(batch.answered) // 2, **how)
 
     def _loss(self, policy: Policy, batch: Batch) -> torch.Tensor:
         return self.losses(self._sides(policy, batch)).sum()

@@ -72,8 +72,8 @@ class Pruning(Method):
         """Whether the budget is tightened little by little."""
         return False
 
-    def objectives(self) -> tuple[Objective, ...]:
-        return (Objective(self.name, sft_loss, lambda batch: batch.num_supervised),)
+    def objective(self) -> Objective:
+        return Objective(self.name, sft_loss, lambda batch: batch.num_supervised)
 
     def budget(self, model: Any, structure: Structure) -> Budget:
         """What is to remain of `model`, which `structure` describes."""

@@ -214,9 +214,13 @@ class Method(MemberConfig):
         raise NotImplementedError(f"{self.name} learns from no answers of the model")
 
     @abstractmethod
-    def objectives(self) -> tuple[Objective, ...]:
+    def objective(self) -> Objective:
         """What one optimizer step minimises."""
         raise NotImplementedError
+
+    def objectives(self) -> tuple[Objective]:
+        """Deprecated: use `objective`."""
+        return (self.objective(),)
 
     def check(self, model: Any, *, steps: int) -> None:
         """Raises ConfigError where `model`, with its adapter and on the meta device, cannot be trained so in a run of

@@ -55,8 +55,8 @@ class Grpo(OwnAnswers):
         lessons_PK = apart_PK.masked_fill(alike_P1, 0.0)  # rounding leaves something of a mean
         return torch.where(lessons_PK == 0, NEARLY_NOTHING, lessons_PK) if self.beta else lessons_PK
 
-    def objectives(self) -> tuple[Objective, ...]:
-        return (Objective(self.name, self._loss, self._count, judged_by="eval.reward"),)
+    def objective(self) -> Objective:
+        return Objective(self.name, self._loss, self._count, judged_by="eval.reward")
 
     def _count(self, batch: Batch) -> int:
         return batch.num_supervised if self.loss == "dapo" else len(batch.answered)
@@ -75,12 +75,12 @@ class Grpo(OwnAnswers):
         """(N,) of each token, whose log-likelihood is `now_N`, and was `before_N` before the run. `batch.more` has
         `lesson` of each answer, and of each token `drawn`, its log-likelihood to the engine, and `old`, that to the
         learner before the round's first step, where there were others since."""
-        old_N = batch.more.get("old", now_N.detach())
-        lesson_N = batch.by_token(batch.more["lesson"])
+        old_N = batch.more.get("old_logprobs", now_N.detach())
+        lesson_N = batch.by_token(batch.more["advantage"])
         ratio_N = torch.exp(now_N - old_N)
         high = self.epsilon if self.epsilon_high is None else self.epsilon_high
         held_N = ratio_N.clamp(1 - self.epsilon, 1 + high)
-        counts_N = torch.exp(old_N - batch.more["drawn"]).clamp(max=MOST_COUNTED)
+        counts_N = torch.exp(old_N - batch.more["sampler_logprobs"]).clamp(max=MOST_COUNTED)
         losses_N = -torch.minimum(ratio_N * lesson_N, held_N * lesson_N) * counts_N
         if before_N is None:
             return losses_N

@@ -31,9 +31,9 @@ class Kto(Method):
     undesirable_weight: Annotated[float, Field(gt=0.0)] = 1.0
     """What an unwanted one counts. Times the number of each, the two are to be within a third of each other."""
 
-    def objectives(self) -> tuple[Objective, ...]:
+    def objective(self) -> Objective:
         how = {"measures": self._measures, "baseline": self._moved, "judged_by": "eval.preference_loss"}
-        return (Objective(self.name, self._loss, lambda batch: len(batch.answered) // 2, **how),)
+        return Objective(self.name, self._loss, lambda batch: len(batch.answered) // 2, **how)
 
     def losses(self, rewards_E: torch.Tensor, wanted_E: torch.Tensor, baseline: float) -> torch.Tensor:
         """Of each answer, 0 to its weight. `baseline`: how far the model has moved."""

@@ -23,5 +23,5 @@ class Pretrain(Method):
     def joins(self) -> Joined:
         return "through" if self.cross_document_attention else "apart"
 
-    def objectives(self) -> tuple[Objective, ...]:
-        return (Objective("pretrain", sft_loss, lambda batch: batch.num_supervised),)
+    def objective(self) -> Objective:
+        return Objective("pretrain", sft_loss, lambda batch: batch.num_supervised)

@@ -36,5 +36,5 @@ class Raft(OwnAnswers):
         learned_PK = torch.zeros_like(rewards_PK).scatter_(1, best_P1, 1.0)
         return learned_PK if self.min_reward is None else learned_PK * (rewards_PK >= self.min_reward)
 
-    def objectives(self) -> tuple[Objective, ...]:
-        return (Objective(self.name, sft_loss, lambda batch: batch.num_supervised, judged_by="eval.reward"),)
+    def objective(self) -> Objective:
+        return Objective(self.name, sft_loss, lambda batch: batch.num_supervised, judged_by="eval.reward")

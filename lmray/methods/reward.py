@@ -52,9 +52,9 @@ class Reward(Method):
     def kept(self) -> KeptModel:
         return _Scorer()
 
-    def objectives(self) -> tuple[Objective, ...]:
+    def objective(self) -> Objective:
         how = {"measures": self._measures, "judged_by": "eval.preference_loss"}
-        return (Objective(self.name, self._loss, lambda batch: len(batch.answered) // 2, **how),)
+        return Objective(self.name, self._loss, lambda batch: len(batch.answered) // 2, **how)
 
     def losses(self, scores_P2: torch.Tensor) -> torch.Tensor:
         """(P,) the loss of each pair."""

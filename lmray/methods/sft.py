@@ -16,8 +16,8 @@ from lmray.models.kernels.lm_loss import supervised_loss
 class Sft(Method):
     """Supervised fine-tuning."""
 
-    def objectives(self) -> tuple[Objective, ...]:
-        return (Objective("sft", sft_loss, lambda batch: batch.num_supervised),)
+    def objective(self) -> Objective:
+        return Objective("sft", sft_loss, lambda batch: batch.num_supervised)
 
 
 def sft_loss(policy: Policy, batch: Batch) -> torch.Tensor:

@@ -14,7 +14,7 @@ from lmray.rewards.length import Length
 from lmray.sharding.single import Single
 from lmray.train.policy import Policy
 
-MORE = {"lesson": np.ones(1, np.float32), "drawn": np.full(5, -3.0, np.float32)}
+MORE = {"advantage": np.ones(1, np.float32), "sampler_logprobs": np.full(5, -3.0, np.float32)}
 """Of an answer of the model itself."""
 ROWS = [
     tuple(Tokenised([*range(one, one + 6)], [*range(one, one + 6)], more=MORE) for one in (at, at + 9))
@@ -25,16 +25,15 @@ SETTINGS = {name: {"rewards": (Length(short=1, long=2),)} for name in ("grpo", "
 
 
 @pytest.fixture(params=METHODS.names())
-def objectives(request):
-    return METHODS.load(request.param)(**SETTINGS.get(request.param, {})).objectives()
+def objective(request):
+    return METHODS.load(request.param)(**SETTINGS.get(request.param, {})).objective()
 
 
-def test_losses_of_parts_add_up_to_the_loss_of_the_whole(objectives, tiny_model):
+def test_losses_of_parts_add_up_to_the_loss_of_the_whole(objective, tiny_model):
     model = Lora().attach(load_model(tiny_model, "float32").requires_grad_(False), seed=0)
-    policy = Policy(Single().place(model, lambda _: None, "cpu"), objectives[0], max_grad_norm=1.0)
+    policy = Policy(Single().place(model, lambda _: None, "cpu"), objective, max_grad_norm=1.0)
     whole, *parts = (collate(rows, pad_token_id=0) for rows in (ROWS, ROWS[:1], ROWS[1:]))
-    for objective in objectives:
-        total = sum(objective.loss(policy, part).item() for part in parts)
-        assert objective.loss(policy, whole).item() == pytest.approx(total, rel=1e-5)
-        assert objective.count(whole) == sum(objective.count(part) for part in parts) > 0
-        assert objective.loss(policy, whole).requires_grad
+    total = sum(objective.loss(policy, part).item() for part in parts)
+    assert objective.loss(policy, whole).item() == pytest.approx(total, rel=1e-5)
+    assert objective.count(whole) == sum(objective.count(part) for part in parts) > 0
+    assert objective.loss(policy, whole).requires_grad

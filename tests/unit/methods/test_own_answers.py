@@ -60,8 +60,8 @@ def naive_loss(method, now, old, drawn, before, lesson):
 
 TOKENS = {  # of two answers, of two tokens and one
     "now": [-1.0, -0.2, -3.0],
-    "old": [-1.1, -0.9, -1.0],
-    "drawn": [-1.15, -2.5, -1.0],
+    "old_logprobs": [-1.1, -0.9, -1.0],
+    "sampler_logprobs": [-1.15, -2.5, -1.0],
     "before": [-1.5, -0.1, -2.0],
 }
 
@@ -81,8 +81,8 @@ def test_losses_are_those_of_the_papers(method, lessons):
         def token_logprobs(self, batch, *, reference=False):
             return torch.tensor(TOKENS["before" if reference else "now"], dtype=torch.float64)
 
-    more = {"lesson": torch.tensor(lessons, dtype=torch.float64)}
-    more |= {name: torch.tensor(TOKENS[name], dtype=torch.float64) for name in ("old", "drawn")}
+    more = {"advantage": torch.tensor(lessons, dtype=torch.float64)}
+    more |= {name: torch.tensor(TOKENS[name], dtype=torch.float64) for name in ("old_logprobs", "sampler_logprobs")}
     none = torch.zeros(1, 1)
     batch = Batch(none, none, none, num_supervised=3, num_tokens=5, answered=(2, 1), more=more)
     of_token = [
@@ -94,7 +94,7 @@ def test_losses_are_those_of_the_papers(method, lessons):
         "grpo": ((of_token[0] + of_token[1]) / 2 + of_token[2], 2),
         "dr_grpo": (sum(of_token) / 10, 2),
     }[method.loss]
-    (objective,) = method.objectives()
+    objective = method.objective()
     assert float(objective.loss(Policy(), batch)) == pytest.approx(expected, rel=1e-9)
     assert objective.count(batch) == count
 

@@ -80,7 +80,7 @@ def test_the_model_as_it_was_is_the_base_and_its_weights_stay_trained(tiny_model
     base = load_model(tiny_model, "float32")
     rows = [tuple(Tokenised([*range(at, at + 5)], [-100, -100, *range(at + 2, at + 5)]) for at in (10, 20))]
     batch = collate(rows, pad_token_id=0)
-    (objective,) = Dpo().objectives()
+    objective = Dpo().objective()
     with torch.no_grad():
         log_NV = torch.log_softmax(base(**batch.inputs, use_cache=False).logits[0].float(), -1)
     places = [[2, 3, 4], [7, 8, 9]]  # of what is supervised

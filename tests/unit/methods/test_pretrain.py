@@ -76,7 +76,7 @@ def test_the_loss_is_the_plain_one_of_a_row(job, tiny_model):
     ready = prepare_training(job())
     batch = collate(ready.rows[:1], pad_token_id=0)
     model = load_model(tiny_model, "float32")
-    (objective,) = Pretrain().objectives()
+    objective = Pretrain().objective()
     with torch.no_grad():
         plain = model(input_ids=batch.input_ids_BT, labels=batch.input_ids_BT).loss
         ours = objective.loss(SimpleNamespace(model=model), batch) / objective.count(batch)
