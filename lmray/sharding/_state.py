@@ -1,14 +1,14 @@
-"""Trained weights and optimizer state on disk, in two forms that both kinds of model read at any world size.
+"""Trained weights and optimizer state on disk, in two formats that sharded and unsharded models both load at any world
+size.
 
-Whole: `weights.safetensors` and the optimizer as `lmray.optim.base` writes it, by one rank. Shared: a folder of
-`torch.distributed.checkpoint` to which every rank writes its part; its `.metadata` is a pickle, and read only from a
-run's own checkpoint whose manifest has been checked. "Trained" is what the optimizer holds, whether or not it learns at
-this step.
+Unsharded: `weights.safetensors` and the optimizer state as `lmray.optim.base` writes it, saved by one rank. Sharded: a
+`torch.distributed.checkpoint` folder to which every rank writes its shard. Its `.metadata` is a pickle, and is read
+only from a run's own checkpoint whose manifest has been verified. "Trained" weights are those in the optimizer, even if
+they are frozen at this step.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -33,60 +33,52 @@ METADATA = f"{SHARDS}/.metadata"
 
 
 def trained_weights(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> dict[str, torch.nn.Parameter]:
-    """By name, the parameters of `model` that `optimizer` holds."""
+    """The parameters of `model` that are in `optimizer`, by name."""
     held = {id(parameter) for parameter in _parameters(optimizer)}
     return {name: parameter for name, parameter in model.named_parameters() if id(parameter) in held}
 
 
-def step_and_forget(optimizer: torch.optim.Optimizer, then: Callable[[], None] | None) -> None:
-    """A step, what comes `then`, and no gradients any more."""
-    optimizer.step()
-    if then is not None:
-        then()
-    optimizer.zero_grad(set_to_none=True)
-
-
 def save_whole(model: torch.nn.Module, optimizer: torch.optim.Optimizer, folder: Path) -> None:
-    """Writes what one rank holds whole."""
+    """Saves the state of an unsharded model from one rank."""
     save_tensors(trained_weights(model, optimizer), folder / WEIGHTS)
     save_optimizer(optimizer, folder)
 
 
 def save_shared(model: torch.nn.Module, optimizer: torch.optim.Optimizer, folder: Path) -> None:
-    """Writes this rank's part into `folder`, which is its own; called on all ranks together."""
-    weights = {f"weights.{name}": one.detach() for name, one in trained_weights(model, optimizer).items()}
+    """Saves this rank's shard into its own `folder`. Collective."""
+    weights = {f"weights.{name}": item.detach() for name, item in trained_weights(model, optimizer).items()}
     state = {f"optimizer.{name}": tensor for name, tensor in optimizer_tensors(optimizer).items()}
     save_distributed({**weights, **state}, checkpoint_id=folder / SHARDS)
 
 
 @torch.no_grad()
 def load_state(model: torch.nn.Module, optimizer: torch.optim.Optimizer, folder: Path) -> None:
-    """Sets model and optimizer to what any number of ranks saved in either form; called on all ranks together. Raises
-    CheckpointError where other weights are trained, or another strategy saved them in a form of its own."""
+    """Loads model and optimizer state saved in either format by any number of ranks. Collective. Raises CheckpointError
+    if the job trains other weights, or another strategy saved them in its own format."""
     if (folder / METADATA).is_file():
-        _load_shared(model, optimizer, folder / SHARDS)
+        _load_sharded(model, optimizer, folder / SHARDS)
     elif (folder / WEIGHTS).is_file():
-        _load_whole(model, optimizer, folder)
+        _load_unsharded(model, optimizer, folder)
     else:
-        hint = "go on with the `sharding` it began with"
-        raise CheckpointError(str(folder), "was saved by a strategy with a form of its own", hint=hint)
+        hint = "resume with the `sharding` that the run started with"
+        raise CheckpointError(str(folder), "was saved by a strategy with its own checkpoint format", hint=hint)
 
 
-def _load_whole(model: torch.nn.Module, optimizer: torch.optim.Optimizer, folder: Path) -> None:
-    weights, found = trained_weights(model, optimizer), load_file(folder / WEIGHTS)
-    check_same_shapes(folder / WEIGHTS, found, weights)
+def _load_unsharded(model: torch.nn.Module, optimizer: torch.optim.Optimizer, folder: Path) -> None:
+    weights, loaded = trained_weights(model, optimizer), load_file(folder / WEIGHTS)
+    check_same_shapes(folder / WEIGHTS, loaded, weights)
     for name, parameter in weights.items():
-        _local(parameter).copy_(_local(_laid_out(found[name], parameter)))
+        _local(parameter).copy_(_local(_shard_like(loaded[name], parameter)))
     parameters = _parameters(optimizer)
 
-    def laid_out(index: int, value: Any) -> Any:
-        return _laid_out(value, _owner(index, value.shape, parameters)) if isinstance(value, torch.Tensor) else value
+    def shard(index: int, value: Any) -> Any:
+        return _shard_like(value, _owner(index, value.shape, parameters)) if isinstance(value, torch.Tensor) else value
 
-    load_optimizer(optimizer, folder, laid_out)
+    load_optimizer(optimizer, folder, shard)
 
 
 def list_shards(model: torch.nn.Module, optimizer: torch.optim.Optimizer, folder: Path) -> set[str]:
-    """The shard files that `load_state` opens on this rank. Raises CheckpointError where other weights are trained."""
+    """The shard files that `load_state` opens on this rank. Raises CheckpointError if the job trains other weights."""
     if not (folder / METADATA).is_file():
         return set()
     metadata = FileSystemReader(folder / SHARDS).read_metadata()
@@ -100,16 +92,16 @@ def list_shards(model: torch.nn.Module, optimizer: torch.optim.Optimizer, folder
     return {_file_of(item.storage_index, metadata) for item in plan.items}
 
 
-def _load_shared(model: torch.nn.Module, optimizer: torch.optim.Optimizer, path: Path) -> None:
+def _load_sharded(model: torch.nn.Module, optimizer: torch.optim.Optimizer, path: Path) -> None:
     metadata = FileSystemReader(path).read_metadata()
     weights, layouts, relayed = _plan_reads(model, optimizer, path.parent, metadata)
     stored = _stored_tensors(metadata)
-    state = {name: _room(stored[name], like) for name, like in layouts.items()}
+    state = {name: _allocate(stored[name], like) for name, like in layouts.items()}
     load_distributed({**weights, **state}, checkpoint_id=path)
     if relayed:
-        of_ranks: list[Any] = [None] * dist.get_world_size()
-        dist.all_gather_object(of_ranks, {name: state[name] for name in relayed & state.keys()})
-        state |= {name: tensor for one in of_ranks for name, tensor in one.items()}
+        by_rank: list[Any] = [None] * dist.get_world_size()
+        dist.all_gather_object(by_rank, {name: state[name] for name in relayed & state.keys()})
+        state |= {name: tensor for item in by_rank for name, tensor in item.items()}
     named = {name.removeprefix("optimizer."): state[name] for name in stored if name.startswith("optimizer.")}
     set_optimizer_tensors(optimizer, named, str(path))
 
@@ -117,19 +109,21 @@ def _load_shared(model: torch.nn.Module, optimizer: torch.optim.Optimizer, path:
 def _plan_reads(
     model: torch.nn.Module, optimizer: torch.optim.Optimizer, folder: Path, metadata: Metadata
 ) -> tuple[dict[str, torch.Tensor], dict[str, torch.nn.Parameter | None], set[str]]:
-    """The weights; the optimizer state that this rank reads, each with the parameter that it is laid out like; and the
-    names of the state that one rank reads for all.
+    """Returns the weights; the optimizer state that this rank reads, each entry with the parameter whose sharding it
+    has; and the names of the entries that one rank reads for all.
 
     Replicated state, such as Adam's `step`, was saved once, spread over the files of all ranks. If every rank read it,
     every rank would need every file.
     """
     stored, parameters = _stored_tensors(metadata), _parameters(optimizer)
-    weights = {f"weights.{name}": one.detach() for name, one in trained_weights(model, optimizer).items()}
-    found = {name: torch.empty(one.size, device="meta") for name, one in stored.items() if name.startswith("weights.")}
-    check_same_shapes(folder / SHARDS, found, weights)
+    weights = {f"weights.{name}": item.detach() for name, item in trained_weights(model, optimizer).items()}
+    loaded = {
+        name: torch.empty(item.size, device="meta") for name, item in stored.items() if name.startswith("weights.")
+    }
+    check_same_shapes(folder / SHARDS, loaded, weights)
     layouts = {
-        name: _owner(_index(name), facts.size, parameters)
-        for name, facts in stored.items()
+        name: _owner(_index(name), info.size, parameters)
+        for name, info in stored.items()
         if name.startswith("optimizer.")
     }
     if not any(isinstance(parameter, DTensor) for parameter in parameters):
@@ -143,32 +137,34 @@ def _plan_reads(
 
 
 def _stored_tensors(metadata: Metadata) -> dict[str, TensorStorageMetadata]:
-    return {name: one for name, one in metadata.state_dict_metadata.items() if isinstance(one, TensorStorageMetadata)}
+    return {
+        name: item for name, item in metadata.state_dict_metadata.items() if isinstance(item, TensorStorageMetadata)
+    }
 
 
 def _file_of(chunk: MetadataIndex, metadata: Metadata) -> str:
     return f"{SHARDS}/{metadata.storage_data[chunk].relative_path}"
 
 
-def _room(facts: TensorStorageMetadata, like: torch.Tensor | None) -> torch.Tensor:
-    """A tensor to be read into."""
-    dtype = facts.properties.dtype
-    return torch.zeros(facts.size, dtype=dtype) if like is None else torch.zeros_like(like, dtype=dtype)
+def _allocate(info: TensorStorageMetadata, like: torch.Tensor | None) -> torch.Tensor:
+    """A tensor to load into."""
+    dtype = info.properties.dtype
+    return torch.zeros(info.size, dtype=dtype) if like is None else torch.zeros_like(like, dtype=dtype)
 
 
 def _index(name: str) -> int:
-    """Of the parameter whose state `optimizer.INDEX.KEY` is; -1 for that of a group."""
+    """The parameter index in `optimizer.INDEX.KEY`; -1 for the state of a parameter group."""
     index = name.split(".")[1]
     return int(index) if index.isdigit() else -1
 
 
 def _owner(index: int, size: torch.Size, parameters: list[torch.nn.Parameter]) -> torch.nn.Parameter | None:
-    """The parameter number `index`, where its state is as large and so laid out alike."""
+    """Parameter number `index`, if its state has the same shape and therefore the same sharding."""
     return parameters[index] if 0 <= index < len(parameters) and parameters[index].shape == size else None
 
 
-def _laid_out(tensor: torch.Tensor, like: torch.Tensor | None) -> torch.Tensor:
-    """This rank's share of `tensor`, which every rank has read, where `like` is shared."""
+def _shard_like(tensor: torch.Tensor, like: torch.Tensor | None) -> torch.Tensor:
+    """This rank's shard of `tensor`, which every rank has read in full, if `like` is sharded."""
     if not isinstance(like, DTensor):
         return tensor
     return distribute_tensor(tensor, like.device_mesh, like.placements, src_data_rank=None)

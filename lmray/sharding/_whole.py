@@ -1,4 +1,4 @@
-"""A model that lies whole on its rank: what the strategies share that share no weights."""
+"""An unsharded model: the base of the strategies that replicate the weights."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from pathlib import Path
 
 import torch
 
-from lmray.sharding._state import list_shards, load_state, save_whole, step_and_forget, trained_weights
+from lmray.sharding._state import list_shards, load_state, save_whole, trained_weights
 
 
 @dataclass
 class WholePlaced:
-    """Placed on a rank that is the only one."""
+    """A `ParallelModel` on a single rank."""
 
     whole: bool = field(default=True, init=False)
     saves_alone: bool = field(default=True, init=False)
@@ -42,7 +42,10 @@ class WholePlaced:
         return float(torch.nn.utils.clip_grad_norm_(self.trained, max_norm))
 
     def apply(self, *, then: Callable[[], None] | None = None) -> None:
-        step_and_forget(self.optimizer, then)
+        self.optimizer.step()
+        if then is not None:
+            then()
+        self.optimizer.zero_grad(set_to_none=True)
 
     def forget(self) -> None:
         self.optimizer.zero_grad(set_to_none=True)

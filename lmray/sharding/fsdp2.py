@@ -1,9 +1,9 @@
-"""Weights, gradients and optimizer state are shared among the workers, block by block, through torch's `fully_shard`.
+"""Fully sharded data parallel (FSDP2): weights, gradients and optimizer state are sharded with torch's `fully_shard`.
 
-Zhao et al., "PyTorch FSDP: Experiences on Scaling Fully Sharded Data Parallel", arXiv 2304.11277, in its second form
-(a DTensor a parameter). Every worker computes its share of the rows with one block's weights gathered at a time.
-Differs from the paper in: gradients are summed, not averaged, for the policy divides by the tokens of all workers;
-they are summed after every micro-batch, so that no worker ever holds those of the whole model.
+Zhao et al., "PyTorch FSDP: Experiences on Scaling Fully Sharded Data Parallel", arXiv 2304.11277, in its second version
+(one DTensor per parameter). Each worker computes its part of the batch, all-gathering one block's weights at a time.
+Differs from the paper in: gradients are summed, not averaged, because the policy divides by the global token count;
+they are reduced after every micro-batch, so that no worker ever holds the full model's gradients.
 """
 
 from __future__ import annotations
@@ -23,22 +23,23 @@ from torch.distributed.tensor import DTensor
 from lmray.errors import ConfigError
 from lmray.sharding._blocks import base_of, blocks_of
 from lmray.sharding._ranks import agree, have_group, of_first, sum_over_ranks, sum_tensor
-from lmray.sharding._state import list_shards, load_state, save_shared, step_and_forget, trained_weights
+from lmray.sharding._state import list_shards, load_state, save_shared, trained_weights
 from lmray.sharding.base import Fill, MakeOptimizer, Need, Part, Placed, Sharding
 
 
 class Fsdp2(Sharding):
-    """A share of the model on every worker."""
+    """Fully sharded data parallel: each worker holds a shard of the model."""
 
     divides: ClassVar[frozenset[Part]] = frozenset(get_args(Part))
     cpu_offload: bool = False
-    """Shares of weights, gradients and optimizer state live in the CPU's memory, and the optimizer steps there."""
+    """CPU offloading: keeps the shards of weights, gradients and optimizer state in host memory, and runs the optimizer
+    step there."""
     reshard_after_forward: bool = True
-    """Gathered weights are let go between forward and backward pass. Off: faster, but the backward pass begins with all
-    of them in memory."""
+    """Frees all-gathered weights between the forward and the backward pass. False is faster, but the backward pass
+    starts with all weights in memory."""
 
     def resolve(self, *, workers: int, need: Need | None = None) -> tuple[Sharding, str]:
-        return self, "as the job says"
+        return self, "set in the job"
 
     def place(
         self,
@@ -57,23 +58,23 @@ class Fsdp2(Sharding):
             "mp_policy": _precision(dtype),
             "offload_policy": CPUOffloadPolicy(pin_memory=kind == "cuda") if self.cpu_offload else OffloadPolicy(),
         }
-        if fill is None:  # cut from what each rank has: it must be of one
+        if fill is None:  # each rank shards its own copy, so the copies must be identical
             agree(model)
         for module in (*_blocks(model), model):
             fully_shard(module, **settings)
         if fill is not None:
             fill(model, "cpu" if self.cpu_offload else device)
         _sum_gradients(model.modules())
-        return _FsdpPlaced(model, make_optimizer(model), torch.device(device))
+        return _FsdpModel(model, make_optimizer(model), torch.device(device))
 
 
 @dataclass
-class _FsdpPlaced:
+class _FsdpModel:
     whole: bool = field(default=False, init=False)
     saves_alone: bool = field(default=False, init=False)
     gives_up: bool = field(default=True, init=False)
     goes_on: bool = field(default=False, init=False)
-    """FSDP2 keeps where in a pass it is."""
+    """FSDP2 keeps internal state from the aborted pass."""
     model: torch.nn.Module
     optimizer: torch.optim.Optimizer
     device: torch.device
@@ -96,12 +97,15 @@ class _FsdpPlaced:
         return float(norm.full_tensor() if isinstance(norm, DTensor) else norm)
 
     def apply(self, *, then: Callable[[], None] | None = None) -> None:
-        step_and_forget(self.optimizer, then)
+        self.optimizer.step()
+        if then is not None:
+            then()
+        self.optimizer.zero_grad(set_to_none=True)
 
     def forget(self) -> None:
         self.optimizer.zero_grad(set_to_none=True)
         for module in self.model.modules():
-            if isinstance(module, FSDPModule):  # a block that was gathered has no shares to save
+            if isinstance(module, FSDPModule):  # an all-gathered block has no shards to save
                 module.reshard()
 
     def gathered_state(self, *, trained_only: bool = True) -> dict[str, torch.Tensor] | None:
@@ -109,8 +113,8 @@ class _FsdpPlaced:
         state: dict[str, Any] = get_model_state_dict(self.model, options=options)
         if dist.get_rank() != 0:
             return None
-        kept = trained_weights(self.model, self.optimizer)
-        return {name: tensor for name, tensor in state.items() if name in kept or not trained_only}
+        trained = trained_weights(self.model, self.optimizer)
+        return {name: tensor for name, tensor in state.items() if name in trained or not trained_only}
 
     def save(self, folder: Path) -> None:
         save_shared(self.model, self.optimizer, folder)
@@ -124,13 +128,13 @@ class _FsdpPlaced:
 
 def _blocks(model: torch.nn.Module) -> list[torch.nn.Module]:
     if not (blocks := blocks_of(model)):
-        found = f"{type(base_of(model)).__name__} does not say which of its modules are blocks (`_no_split_modules`)"
+        found = f"{type(base_of(model)).__name__} does not declare its transformer blocks (`_no_split_modules`)"
         raise ConfigError("sharding", found, allowed="ddp, single")
     return blocks
 
 
 def _precision(dtype: str) -> MixedPrecisionPolicy:
-    """Gradients are summed in float32 whatever is computed in."""
+    """Gradients are reduced in float32, whatever the compute dtype."""
     if dtype == "float32":
         return MixedPrecisionPolicy()
     return MixedPrecisionPolicy(param_dtype=getattr(torch, dtype), reduce_dtype=torch.float32)

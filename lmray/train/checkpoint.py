@@ -1,15 +1,17 @@
-"""A checkpoint: trained weights, optimizer, random states and place in the data; the manifest is written last.
+"""Checkpoints: trained weights, optimizer state, RNG states, callback states and the position in the data.
 
-Every rank writes its part into a scratch folder of its own; the context makes one committed folder of them. It is
-safetensors and JSON, but for what a sharded model writes, which is read only once the manifest's digests are checked.
+Each rank writes its part into its own scratch folder; the context commits them as one folder, with the manifest last.
+Files are safetensors and JSON, except for those of a sharded model, which are read only after the manifest's digests
+have been verified.
 """
 
 from __future__ import annotations
 
 import json
 import shutil
-from collections.abc import Callable, Mapping
-from dataclasses import asdict, dataclass, field
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -19,72 +21,82 @@ from safetensors.torch import load_file
 from lmray.adapters.base import Adapter
 from lmray.context import RunContext
 from lmray.errors import ArtifactError, CheckpointError
-from lmray.methods.base import Companion
 from lmray.models.tensors import save_tensors
 from lmray.runs.shards import list_files
 from lmray.sharding.base import Placed
 from lmray.storage.files import MANIFEST, read_json, read_sealed, write_json
+from lmray.train.callbacks.base import TrainerCallback
 
-ADAPTER, COMPANION = "adapter.safetensors", "companion.safetensors"
+ADAPTER = "adapter.safetensors"
 Write = Callable[[Callable[[], object]], object]
-"""Does something again while the disk is full or away. For writes alone: a rank that did again what ranks do together
-would wait for the others."""
+"""Retries a write while the disk is full or unavailable. Only for local writes: a rank that repeated a collective would
+wait for the others forever."""
 STEP_BITS = 20
-"""Seeds of ranks differ below this bit, those of steps from it on."""
+"""Seeds of ranks differ in the bits below this one, seeds of steps in the bits from it on."""
 
 
 @dataclass(frozen=True)
 class Progress:
-    """Where a run stands."""
+    """The position of a run, as stored in a checkpoint's `progress.json`."""
 
     run_key: str
     step: int
-    """Optimizer steps done."""
+    """Completed optimizer steps."""
     samples: int
-    """Rows seen: the place in the sampler's stream."""
+    """Rows consumed: the position in the sampler's stream."""
     seconds: float
-    """Time spent training, all attempts that led here together."""
-    watch: Mapping[str, Any] = field(default_factory=dict)
-    """State of the run's `Watch`."""
-    owed: Mapping[str, float] | None = None
-    """Metrics of the last step where it is not reported yet: what is measured after it is missing."""
+    """Training time, summed over all attempts."""
+    monitor: Mapping[str, Any] = field(default_factory=dict)
+    """State of the run's `LossMonitor`."""
+    pending_metrics: Mapping[str, float] | None = None
+    """Metrics of the last step while they are not logged yet, because its evaluation has not finished."""
+
+    def to_json(self) -> dict[str, Any]:
+        position = {"run_key": self.run_key, "step": self.step, "samples": self.samples, "seconds": self.seconds}
+        return position | {"watch": self.monitor, "owed": self.pending_metrics}
+
+    @classmethod
+    def from_json(cls, stored: Mapping[str, Any]) -> Progress:
+        position = (stored[key] for key in ("run_key", "step", "samples", "seconds"))
+        return cls(*position, monitor=stored.get("watch", {}), pending_metrics=stored.get("owed"))
 
 
 def save_checkpoint(
     folder: Path,
-    progress: Progress,
+    state: Progress,
     placed: Placed,
     adapter: Adapter,
     ctx: RunContext,
     *,
     write: Write,
-    companion: Companion | None = None,
+    callbacks: Sequence[TrainerCallback] = (),
 ) -> None:
-    """Writes this rank's part of a checkpoint into `folder` anew, for `RunContext.commit` to seal; called on all ranks
-    together."""
+    """Writes this rank's part of a checkpoint into `folder`, replacing its contents, for `RunContext.commit`.
+    Collective."""
+    callback_states = {name: callback.state_dict() for name, callback in _by_state_name(callbacks)}
 
-    def placed_part() -> None:
+    def save_model() -> None:
         shutil.rmtree(folder, ignore_errors=True)
         folder.mkdir(parents=True)
         placed.save(folder)
 
-    def rest() -> None:
-        save_tensors(random_state(), folder / _random_file(ctx.rank))
+    def save_rest() -> None:
+        save_tensors(random_state(), folder / _rng_file(ctx.rank))
         if ctx.rank == 0:
             save_tensors(adapter.resume_state(placed.model), folder / ADAPTER)
-            if companion is not None:
-                save_tensors(companion.state(), folder / COMPANION)
-            write_json(folder / "progress.json", asdict(progress))
+            for name, state_dict in callback_states.items():
+                _save_callback_state(state_dict, folder, name)
+            write_json(folder / "progress.json", state.to_json())
 
     if placed.saves_alone or ctx.world_size == 1:
-        write(placed_part)
-    else:  # done by all ranks together: where it fails on one, their attempt ends
-        placed_part()
-    write(rest)
+        write(save_model)
+    else:  # a collective cannot be retried: a failure on one rank ends the attempt
+        save_model()
+    write(save_rest)
 
 
 def save_weights(folder: Path, placed: Placed, adapter: Adapter, ctx: RunContext, *, write: Write) -> None:
-    """Writes what the adapter keeps of the model into `folder`, on rank 0; called on all ranks together."""
+    """Saves the adapter, or the full model, into `folder` on rank 0. Collective."""
     state = None if placed.whole else placed.gathered_state(trained_only=adapter.kept == "adapter")
     if ctx.rank == 0:
         write(lambda: adapter.save(placed.model, folder, state=state))
@@ -97,31 +109,54 @@ def load_checkpoint(
     adapter: Adapter,
     ctx: RunContext,
     *,
-    companion: Companion | None = None,
+    callbacks: Sequence[TrainerCallback] = (),
 ) -> Progress:
-    """Sets model, optimizer, companion and random state to those in `folder`; called on all ranks together. Raises
-    CheckpointError where a file is missing or not what the manifest says, or the checkpoint is another run's or another
-    strategy's. Where only now a file in a bucket proves damaged, loads the checkpoint before it."""
+    """Restores model, optimizer, callbacks and RNG state from `folder`. Collective. Falls back to the previous
+    checkpoint if a file in a bucket turns out to be corrupt. Raises CheckpointError if a file is missing or does not
+    match the manifest, or if the checkpoint is from another run or another sharding strategy."""
     folder = _fetch_required(folder, run_key, placed, ctx)
-    progress = Progress(**json.loads((folder / "progress.json").read_text(encoding="utf-8")))
+    state = Progress.from_json(json.loads((folder / "progress.json").read_text(encoding="utf-8")))
     placed.load(folder)
-    adapter.resume(placed.model, load_file(folder / ADAPTER), step=progress.step)
-    if companion is not None:
-        companion.load(load_file(folder / COMPANION))
-    _set_random_state(folder / _random_file(ctx.rank), step=progress.step)
-    return progress
+    adapter.resume(placed.model, load_file(folder / ADAPTER), step=state.step)
+    for name, callback in _by_state_name(callbacks):
+        if state_dict := _load_callback_state(folder, name):
+            callback.load_state_dict(state_dict)
+    _load_rng_state(folder / _rng_file(ctx.rank), step=state.step)
+    return state
+
+
+def _by_state_name(callbacks: Sequence[TrainerCallback]) -> Iterator[tuple[str, TrainerCallback]]:
+    """Each callback with its `state_name`; repeated names are numbered."""
+    counts = Counter[str]()
+    for callback in callbacks:
+        name = callback.state_name
+        counts[name] += 1
+        yield name if counts[name] == 1 else f"{name}.{counts[name]}", callback
+
+
+def _save_callback_state(state_dict: Mapping[str, Any], folder: Path, name: str) -> None:
+    if tensors := {key: value for key, value in state_dict.items() if isinstance(value, torch.Tensor)}:
+        save_tensors(tensors, folder / f"{name}.safetensors")
+    if others := {key: value for key, value in state_dict.items() if key not in tensors}:
+        write_json(folder / f"{name}.json", others)
+
+
+def _load_callback_state(folder: Path, name: str) -> dict[str, Any]:
+    tensor_file, json_file = folder / f"{name}.safetensors", folder / f"{name}.json"
+    others = json.loads(json_file.read_text(encoding="utf-8")) if json_file.is_file() else {}
+    return others | (load_file(tensor_file) if tensor_file.is_file() else {})
 
 
 def _fetch_required(folder: Path, run_key: str, placed: Placed, ctx: RunContext) -> Path:
-    """The checkpoint to load, with every file that this rank reads. At another world size or with another strategy
-    those are more than `resume_from` has fetched."""
+    """Returns the checkpoint to load, after fetching every file that this rank reads. With another world size or
+    strategy those are more than `resume_from` has fetched."""
     # Files from a bucket were verified as they were fetched, and no node has all of them.
-    ctx.agreed(lambda: _check(folder, run_key, verify=not ctx.uploads))
+    ctx.agreed(lambda: _check_manifest(folder, run_key, verify=not ctx.uploads))
     if not ctx.uploads:
         return folder
     try:
         with ctx.together():
-            for file in sorted({*placed.list_shards(folder), _random_file(ctx.rank)} & {*list_files(folder)}):
+            for file in sorted({*placed.list_shards(folder), _rng_file(ctx.rank)} & {*list_files(folder)}):
                 ctx.here(folder / file)
     except ArtifactError:  # the rank that verified this file had a good copy in its cache
         older = ctx.resume_from()
@@ -131,12 +166,12 @@ def _fetch_required(folder: Path, run_key: str, placed: Placed, ctx: RunContext)
     return folder
 
 
-def _check(folder: Path, run_key: str, *, verify: bool) -> None:
+def _check_manifest(folder: Path, run_key: str, *, verify: bool) -> None:
     try:
         manifest = read_sealed(folder) if verify else read_json(folder / MANIFEST, hint="")
     except ArtifactError as error:
         raise CheckpointError(
-            error.where, error.found, hint="remove this checkpoint; the run goes on from the one before"
+            error.where, error.found, hint="remove this checkpoint; the run then resumes from the previous one"
         ) from None
     if manifest["run_key"] != run_key:
         raise CheckpointError(
@@ -144,35 +179,35 @@ def _check(folder: Path, run_key: str, *, verify: bool) -> None:
         )
 
 
-def _random_file(rank: int) -> str:
+def _rng_file(rank: int) -> str:
     return f"rng-{rank:05d}.safetensors" if rank else "rng.safetensors"
 
 
 def random_state() -> dict[str, torch.Tensor]:
-    """Of everything that a step draws from."""
+    """The state of every random number generator that a step uses."""
     cuda = {"cuda": torch.cuda.get_rng_state()} if torch.cuda.is_initialized() else {}
     return {"cpu": torch.get_rng_state(), **cuda}
 
 
-def _set_random_state(path: Path, *, step: int) -> None:
-    """A rank that the run did not have at this step, or a GPU where it was on CPUs, begins a stream of its own: the one
-    its seed began with was drawn from in the first steps."""
+def _load_rng_state(path: Path, *, step: int) -> None:
+    """Restores the RNG state. A rank that did not exist at this step, or a GPU where the run was on CPUs, gets a new
+    seed: the stream of its initial seed was used by the first steps."""
     if not path.is_file():
-        torch.manual_seed(_later_seed(step))
+        torch.manual_seed(_seed_for_step(step))
         return
     set_random_state(load_file(path), step=step)
 
 
 def set_random_state(state: Mapping[str, torch.Tensor], *, step: int) -> None:
-    """Goes on drawing from where `random_state` gave `state`, after `step` steps."""
+    """Restores the `state` that `get_rng_state` returned after `step` steps."""
     torch.set_rng_state(state["cpu"])
     if not torch.cuda.is_initialized():
         return
     if "cuda" in state:
         torch.cuda.set_rng_state(state["cuda"])
     else:
-        torch.cuda.manual_seed(_later_seed(step))
+        torch.cuda.manual_seed(_seed_for_step(step))
 
 
-def _later_seed(step: int) -> int:
+def _seed_for_step(step: int) -> int:
     return torch.initial_seed() + (step << STEP_BITS)

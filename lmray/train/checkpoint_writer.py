@@ -1,7 +1,7 @@
-"""Checkpoints on their way from a rank's scratch folder into the run folder. Runs on every rank.
+"""Commits checkpoints from a rank's scratch folder to the run's storage. Runs on every rank.
 
-All ranks take a snapshot together, between two steps; a thread of each commits it beside the steps that follow. One
-commit is under way at most: the next one, the end of the run, a stop and an error wait for it.
+All ranks take a snapshot between two steps; a thread on each commits it while training continues. At most one commit is
+in flight: the next commit, the end of the run, a stop and an error all wait for it.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from lmray.train.checkpoint import Progress
 
 @dataclass(frozen=True)
 class Snapshot:
-    """What one rank saved of a step."""
+    """One rank's local copy of a step."""
 
     folder: Path
-    """This rank's part of the checkpoint is in its folder `checkpoint`; on rank 0 the step's weights are in `best`, if
-    it is the best so far and those are to be kept."""
+    """Holds this rank's part of the checkpoint in `checkpoint/`. On rank 0, `best/` holds the step's weights if it is
+    the best so far and `load_best_model_at_end` is set."""
     progress: Progress
 
     @property
@@ -37,22 +37,23 @@ class Snapshot:
 
 
 def best_folder(folder: Path, step: int | None) -> Path:
-    """Where the run in `folder` keeps the weights of its best step; where there is none, of no step."""
+    """The folder for the weights of the best `step` of the run in `folder`; for None, one that never exists."""
     return folder / f"best-{step or 0:08d}"
 
 
 class Commits:
-    """Commits snapshots, `beside` the caller or before `begin` returns; its thread ends with the block.
+    """Commits snapshots, in the background if `is_async`. Its thread ends with the `with` block.
 
-    An error is raised on all ranks together: by `look`, once rank 0 knows of it, by `begin`, or by the block's end.
+    A failed commit raises on all ranks together: in `poll` once rank 0 knows of it, in `submit`, or at the end of the
+    block.
     """
 
     def __init__(self, ctx: RunContext, *, beside: bool):
-        self._ctx, self._beside = ctx, beside
+        self._ctx, self._is_async = ctx, beside
         self._snapshots = ctx.scratch / "snapshots"
         self._folders = cycle(self._snapshots / str(turn) for turn in range(2 if beside else 1))
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="lmray-commit")
-        self._under_way: Future[None] | None = None
+        self._in_flight: Future[None] | None = None
 
     def __enter__(self) -> Commits:
         return self
@@ -61,49 +62,49 @@ class Commits:
         try:
             if error is None:
                 self.wait()
-            elif self._under_way is not None and (lost := self._under_way.exception()) is not None:
-                self._ctx.patience.say(f"warning: the checkpoint under way was not committed: {lost}")
+            elif self._in_flight is not None and (failure := self._in_flight.exception()) is not None:
+                self._ctx.patience.say(f"warning: the last checkpoint was not committed: {failure}")
         finally:
             self._thread.shutdown()
             shutil.rmtree(self._snapshots, ignore_errors=True)
 
     def next_folder(self) -> Path:
-        """Where the next snapshot is to be: not where that of the commit under way is."""
+        """The folder for the next snapshot, which is never that of the commit in flight."""
         return next(self._folders)
 
     def begin(self, snapshot: Snapshot) -> None:
-        """Commits `snapshot` as soon as the commit before it is done. Raises what ended that one."""
+        """Commits `snapshot` as soon as the previous commit is done. Raises that commit's error."""
         self.wait()
-        self._under_way = self._thread.submit(self._commit, snapshot)
-        if not self._beside:
+        self._in_flight = self._thread.submit(self._commit, snapshot)
+        if not self._is_async:
             self.wait()
 
     def look(self) -> None:
-        """Raises what ended the commit under way, if anything did; all ranks look together."""
-        if self._under_way is not None and self._ctx.agreed(self._under_way.done):
+        """Raises the error of the commit in flight, if it has failed. Collective."""
+        if self._in_flight is not None and self._ctx.agreed(self._in_flight.done):
             self.wait()
 
     def wait(self) -> None:
-        """Returns once nothing is under way. Raises what ended it."""
-        if self._under_way is None:
+        """Waits for the commit in flight, and raises its error."""
+        if self._in_flight is None:
             return
-        with PULSE.waiting("its commit"):
-            self._under_way.exception()  # waits; interrupted here, it is still under way
-        done, self._under_way = self._under_way, None
+        with PULSE.waiting("committing a checkpoint"):
+            self._in_flight.exception()  # waits; if this is interrupted, the commit stays in flight
+        done, self._in_flight = self._in_flight, None
         done.result()
 
     def _commit(self, snapshot: Snapshot) -> None:
-        ctx, progress = self._ctx, snapshot.progress
-        best = best_folder(ctx.folder, progress.watch["best_step"])
+        ctx, state = self._ctx, snapshot.progress
+        best = best_folder(ctx.folder, state.monitor["best_step"])
 
-        def keep_best() -> None:
-            # Before the checkpoint that names it: what a committed checkpoint calls the best is always there.
+        def commit_best() -> None:
+            # Before the checkpoint that refers to it, so that a committed checkpoint's best weights always exist.
             if snapshot.best.is_dir():
                 replace_folder(snapshot.best, best)
 
-        ctx.commit(progress.step, snapshot.checkpoint, before=keep_best, run_key=progress.run_key)
+        ctx.commit(state.step, snapshot.checkpoint, before=commit_best, run_key=state.run_key)
         if ctx.rank == 0:
-            # Only after the commit: until then a resume may go back to where an older one was the best.
+            # Only after the commit: until then, a resume may return to a step with an older best.
             for older in ctx.folder.glob("best-*"):
                 if older != best:
                     shutil.rmtree(older, ignore_errors=True)

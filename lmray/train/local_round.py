@@ -1,4 +1,4 @@
-"""A part of a run between two moments at which others are heard who train the same model: sites of a federation."""
+"""One round of federated learning at a site: the steps of a training run between two aggregations."""
 
 from __future__ import annotations
 
@@ -8,59 +8,59 @@ from pathlib import Path
 from lmray.models.lora_delta import Changes
 from lmray.storage.files import move_folder, temporary_beside
 from lmray.train.peak_memory import check_memory
-from lmray.train.trainer import Loop
+from lmray.train.trainer import Trainer
 
 STATE = "state"
-"""Beside the adapter that a part leaves: what its optimizer knows."""
+"""Subfolder of a round's output that holds the optimizer state."""
 
 
 @dataclass(frozen=True)
 class Part:
-    """What the run is told before its first step, and where it leaves what it learned."""
+    """The inputs of a round, and the folder for its output."""
 
     begins: int
-    """The optimizer step that it goes on after."""
+    """The optimizer step after which the round starts."""
     ends: int
-    """The one that it is left after."""
+    """The round's last optimizer step."""
     left: Path
-    """The folder of the adapter as it is then."""
+    """The folder into which the trained adapter is saved."""
     beneath: Changes = field(default_factory=dict)
-    """What is added to the weights of the base for the length of the part."""
+    """Deltas that are added to the base weights during the round."""
     adapter: Path | None = None
-    """The folder of an adapter of the same shape whose weights it goes on with, in the place of its own."""
+    """Folder of an adapter of the same shape, whose weights replace the site's own."""
     before: Path | None = None
-    """What a part of another run left, whose optimizer it goes on with."""
+    """Output folder of a round of another run, whose optimizer state is loaded."""
     max_memory_bytes: int | None = None
-    """A step that holds more, at any layer, has run out of memory."""
+    """Memory limit, checked at every layer; exceeding it counts as an OOM."""
 
-    def begin(self, loop: Loop) -> None:
-        """Where the part was begun before, and a checkpoint of it is there, it goes on with that."""
+    def begin(self, trainer: Trainer) -> None:
+        """Loads the round's inputs, unless the trainer has resumed from a checkpoint within the round."""
         if self.max_memory_bytes is not None:
-            _hold(loop, self.max_memory_bytes)
-        if loop.progress.step != self.begins:
+            _limit_memory(trainer, self.max_memory_bytes)
+        if trainer.state.step != self.begins:
             return
         if self.before is not None and (self.before / STATE).is_dir():
-            loop.policy.placed.load(self.before / STATE)
+            trainer.policy.placed.load(self.before / STATE)
         if self.adapter is not None:
-            loop.job.adapter.load(loop.policy.model, self.adapter)
+            trainer.job.adapter.load(trainer.policy.model, self.adapter)
 
-    def end(self, loop: Loop) -> None:
-        """Leaves the adapter, unless the run was stopped before."""
-        if loop.reported < self.ends or self.left.is_dir():
+    def end(self, trainer: Trainer) -> None:
+        """Saves the adapter and the optimizer state, unless the run stopped before the round's end."""
+        if trainer.last_logged_step < self.ends or self.left.is_dir():
             return
         scratch = temporary_beside(self.left)
-        loop.job.adapter.save(loop.policy.model, scratch)
+        trainer.job.adapter.save(trainer.policy.model, scratch)
         (scratch / STATE).mkdir()
-        loop.policy.placed.save(scratch / STATE)
+        trainer.policy.placed.save(scratch / STATE)
         move_folder(scratch, self.left)
 
 
-def _hold(loop: Loop, max_bytes: int) -> None:
-    before, device = loop.policy.passes, loop.ctx.device
+def _limit_memory(trainer: Trainer, max_bytes: int) -> None:
+    previous_check, device = trainer.policy.passes, trainer.ctx.device
 
-    def passes() -> None:
+    def check() -> None:
         check_memory(max_bytes, device)
-        if before is not None:
-            before()
+        if previous_check is not None:
+            previous_check()
 
-    loop.policy.passes = passes
+    trainer.policy.passes = check

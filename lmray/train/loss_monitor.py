@@ -1,53 +1,58 @@
-"""Watches the numbers of a run: is it still sound, is it still getting better, which step was the best.
+"""Loss monitoring: detects divergence, and tracks the best step and the evaluations without improvement.
 
-Decides from numbers that every rank has (sums over all ranks), so all ranks decide alike. Its state travels in the
-checkpoint's `progress.json`: a resumed run decides as one that was never interrupted.
+It reads only values that are reduced over all ranks, so all ranks decide alike. Its state is stored in the checkpoint's
+`progress.json`, so a resumed run decides like an uninterrupted one.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from statistics import median
-from typing import Any
+from typing import Any, NoReturn
 
+from lmray.context import RunContext
+from lmray.data.batching.batch import Packed
+from lmray.errors import DivergenceError
 from lmray.job import TrainArgs
+from lmray.storage.files import write_json
+from lmray.train.record import DIVERGED
 
 WINDOW_STEPS = 50
-"""The running median is over the last so many steps that were not themselves out of line."""
+"""Length of the running median's window. Loss spikes are left out of it."""
 MIN_WINDOW_STEPS = 5
-"""Before so many steps there is no median to compare with."""
+"""Steps needed before the running median is used."""
 DIVERGED_STEPS = 5
-"""A loss out of line is an outlier; so many in a row are a divergence."""
+"""Number of consecutive loss spikes that count as a divergence."""
 MIN_RISE = 1.0
-"""Nats/token above the median that a loss must rise at least: near zero, multiples mean nothing."""
+"""Minimum rise above the median, in nats/token, for a spike: near zero, ratios are meaningless."""
 
 
 @dataclass
 class Watch:
-    """The state of the watch after the steps it was told of."""
+    """Running statistics of the training and held-out losses. Field names are stored in checkpoints."""
 
     losses: list[float] = field(default_factory=list)
     """Training losses in the window, oldest first."""
     streak: int = 0
-    """Steps in a row, up to the last, whose loss was out of line."""
+    """Number of consecutive loss spikes up to the last step."""
     best_step: int | None = None
     best_loss: float | None = None
     """Lowest held-out loss so far, and its step."""
     without_improvement: int = 0
-    """Held-out evaluations since the last one that was better by more than the threshold."""
+    """Evaluations since the last one that improved by more than `early_stopping_threshold`."""
 
     def state(self) -> dict[str, Any]:
-        """JSON types; `Watch(**state)` goes on from here."""
+        """The fields as JSON types; `LossMonitor(**state)` restores them."""
         return asdict(self)
 
     def step(self, metrics: Mapping[str, float], args: TrainArgs) -> str | None:
-        """Takes in one optimizer step; says what is wrong with it, or None."""
+        """Records an optimizer step. Returns a description of the divergence, if there is one."""
         loss, norm = metrics["train.loss"], metrics["train.grad_norm"]
         if not math.isfinite(loss) or not math.isfinite(norm):
-            what = f"the loss is {loss}" if not math.isfinite(loss) else f"the gradient norm is {norm}"
-            return f"{what}; the step was not applied"
+            problem = f"the loss is {loss}" if not math.isfinite(loss) else f"the gradient norm is {norm}"
+            return f"{problem}; the step was not applied"
         limit = self.limit(args)
         if loss <= limit:
             self.streak, self.losses = 0, [*self.losses, loss][-WINDOW_STEPS:]
@@ -61,14 +66,15 @@ class Watch:
         )
 
     def limit(self, args: TrainArgs) -> float:
-        """The loss above which the next step is out of line."""
+        """The loss above which the next step counts as a spike."""
         if args.divergence_factor is None or len(self.losses) < MIN_WINDOW_STEPS:
             return math.inf
-        middle = median(self.losses)
-        return max(args.divergence_factor * middle, middle + MIN_RISE)
+        median_loss = median(self.losses)
+        return max(args.divergence_factor * median_loss, median_loss + MIN_RISE)
 
     def held_out(self, step: int, loss: float, args: TrainArgs, *, counts: bool = True) -> str | None:
-        """Takes in a held-out loss, which may be the best where it `counts`; says what is wrong with it, or None."""
+        """Records a held-out loss, as a candidate for the best one if `is_comparable`. Returns a description of the
+        divergence if it is not finite."""
         if not math.isfinite(loss):
             return f"the held-out loss is {loss}"
         if not counts:
@@ -79,6 +85,22 @@ class Watch:
             self.best_step, self.best_loss = step, loss
         return None
 
-    def ends(self, args: TrainArgs) -> bool:
-        """True once the held-out loss has not improved for as many evaluations as the job has patience."""
-        return args.early_stopping_patience is not None and self.without_improvement >= args.early_stopping_patience
+
+def raise_divergence(
+    problem: str,
+    ctx: RunContext,
+    *,
+    run_name: str,
+    step: int,
+    rows: Sequence[Packed],
+    metrics: Mapping[str, float] | None = None,
+) -> NoReturn:
+    """Raises DivergenceError, after rank 0 has written the step's metrics and row locations to `diverged.json`."""
+    path = ctx.folder / DIVERGED
+    locations = list(dict.fromkeys(example.where for row in rows for example in row))
+    if ctx.rank == 0:
+        as_text = {name: repr(value) for name, value in (metrics or {}).items()}  # JSON has no NaN
+        write_json(path, {"step": step, "found": problem, "metrics": as_text, "rows": locations})
+    listed = ", ".join(locations[:3]) + (f" and {len(locations) - 3} more" if len(locations) > 3 else "")
+    hint = "inspect these rows, or lower `train.learning_rate` under another `name`"
+    raise DivergenceError(f"run `{run_name}`, step {step}", f"{problem}; rows {listed}: see {path}", hint=hint)

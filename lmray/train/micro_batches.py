@@ -1,36 +1,75 @@
-"""A step's rows, cut into this rank's micro-batches. Runs on every rank."""
+"""The rows of each optimizer step, and their split into this rank's micro-batches. Runs on every rank."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Protocol
 
 from lmray.context import RunContext
 from lmray.data.batching.batch import Batch, Packed, PackedRows, collate
 from lmray.data.batching.concat_chunk import Stream
+from lmray.data.batching.sampler import Sampler
+from lmray.train.planning.plan import TrainPlan
 from lmray.train.policy import Policy, Share
 
 Rows = PackedRows | Stream | Sequence[Packed]
 
 
+class BatchSource(Protocol):
+    """Supplies the global batch of each optimizer step, the same on every rank."""
+
+    can_prefetch: bool
+    """Whether batches are independent of the model's weights, so that a background thread may load them ahead."""
+
+    def get_batch(self, start: int) -> tuple[Rows, list[int]]:
+        """A collection of rows, and the indices into it, of the step that follows the first `start` samples."""
+        ...
+
+    def evaluate(self) -> dict[str, float] | None:
+        """Evaluation metrics, if the source computes its own. None: the trainer evaluates the held-out rows."""
+        ...
+
+
+class SamplerBatchSource:
+    """The training set, in the sampler's shuffled order."""
+
+    can_prefetch = True
+
+    def __init__(self, rows: Rows, plan: TrainPlan, *, seed: int):
+        self._rows, self._plan, self._sampler = rows, plan, Sampler(len(rows), seed)
+
+    def get_batch(self, start: int) -> tuple[Rows, list[int]]:
+        return self._rows, self._sampler.rows(start, min(start + self._plan.rows_per_step, self._plan.samples))
+
+    def evaluate(self) -> dict[str, float] | None:
+        return None
+
+
 class Shares:
-    """What `policy` works on. Reads what no step changes, so that a thread may ask for it."""
+    """Collates rows into micro-batches for `policy`. Reads nothing that a step changes, so any thread may use it."""
 
-    def __init__(self, policy: Policy, ctx: RunContext, *, pad_token_id: int):
+    def __init__(self, policy: Policy, ctx: RunContext, *, pad_token_id: int, micro_batch: int):
         self.policy, self.ctx, self.pad_token_id = policy, ctx, pad_token_id
+        self.micro_batch = micro_batch
+        """Rows per forward pass: the job's, or fewer after running out of memory."""
 
-    def share(self, source: Rows, rows: Sequence[int], size: int) -> Share:
-        """This rank's part of `rows` in micro-batches of `size`, as many on every rank: what is only there for that is
-        the first row again."""
-        mine = rows[self.ctx.rank :: self.ctx.world_size]
-        parts = [mine[first : first + size] for first in range(0, len(mine), size)]
-        most = -(-len(rows) // self.ctx.world_size)  # rank 0's
-        num_idle = -(-most // size) - len(parts)
-        return Share([self.batch(source, part) for part in [*parts, *[rows[:1]] * num_idle]], num_idle)
+    def share(self, rows: Rows, indices: Sequence[int], size: int) -> Share:
+        """This rank's part of `indices` in micro-batches of `size`. Dummy micro-batches, which repeat the first row,
+        give every rank the same number."""
+        local = indices[self.ctx.rank :: self.ctx.world_size]
+        chunks = [local[first : first + size] for first in range(0, len(local), size)]
+        max_local = -(-len(indices) // self.ctx.world_size)  # rank 0 has the most rows
+        num_dummy = -(-max_local // size) - len(chunks)
+        return Share([self.batch(rows, chunk) for chunk in [*chunks, *[indices[:1]] * num_dummy]], num_dummy)
 
-    def batch(self, source: Rows, rows: Sequence[int]) -> Batch:
-        """`rows` of `source` in one micro-batch."""
+    def batch(self, rows: Rows, indices: Sequence[int]) -> Batch:
+        """The `rows` at `indices` as one micro-batch."""
         policy = self.policy
-        packed = policy.joined([source[row] for row in rows])
-        how = {"padding_apart": policy.padding_apart, "tells_starts": policy.tells_starts}
-        batch = collate(packed, pad_token_id=self.pad_token_id, padded=policy.padded, **how)
+        batch = collate(
+            policy.joined([rows[index] for index in indices]),
+            pad_token_id=self.pad_token_id,
+            padded=policy.padded,
+            padding_apart=policy.padding_apart,
+            tells_starts=policy.tells_starts,
+        )
         return batch.pin_memory() if self.ctx.device.startswith("cuda") else batch

@@ -3,8 +3,10 @@ rank 0 alone, which holds no more than one whole model at a time."""
 
 from __future__ import annotations
 
-from contextlib import nullcontext
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
+from functools import partial
 from gc import collect
 from pathlib import Path
 from typing import Any
@@ -14,23 +16,24 @@ import torch
 from lmray.components import SHARDINGS
 from lmray.config import Member
 from lmray.context import RunContext
-from lmray.job import TrainJob
+from lmray.job import TrainArgs, TrainJob
 from lmray.methods.base import KeptModel
 from lmray.models.kernels.fused import Fused
 from lmray.models.kernels.liger import Liger
+from lmray.models.kernels.neftune import noisy_embeddings
 from lmray.models.kernels.packing_support import FLASH
+from lmray.models.layers import Compiled, checkpoint_layers
 from lmray.models.loading.load import load_config, load_model
 from lmray.models.loading.sharded_load import Deferred
 from lmray.models.lora_delta import Changes, add_changes
-from lmray.models.precision import round_weights, stored_dtype
+from lmray.models.precision import computing, round_weights, stored_dtype
 from lmray.models.quiet import quiet
 from lmray.resources.hardware import map_large_tensors, release_heap
 from lmray.storage.files import replace_folder
-from lmray.train.model_hooks import layers_and_noise
 from lmray.train.planning.plan import TrainPlan
 from lmray.train.planning.prepare import PreparedTraining
 from lmray.train.planning.shape import adapter_of
-from lmray.train.policy import Policy
+from lmray.train.policy import Around, Policy
 
 NO_CHANGES: Changes = {}
 
@@ -67,7 +70,7 @@ def make_policy(
         dtype=plan.dtype,
         **fill,
     )
-    (objective,) = job.method.objectives()
+    objective = job.method.objective()
     companion = job.method.companion(placed, steps=plan.steps, seed=job.train.seed)
     fused = Fused(placed.model) if plan.kernels == "fused" else None
     liger = Liger(placed.model) if plan.kernels == "liger" else None
@@ -83,6 +86,29 @@ def make_policy(
         companion=companion,
         device=ctx.device,
     )
+
+
+def layers_and_noise(
+    args: TrainArgs, model: torch.nn.Module, fused: Fused | None, liger: Liger | None = None
+) -> list[Around]:
+    """Prepares the placed `model`; returns what is to hold around each micro-batch's loss. `fused`, `liger`: whose
+    functions compute its steps, if not its own."""
+    around: list[Around] = [lambda _: liger.running()] if liger else []
+    if args.torch_compile:
+        compiled = Compiled(model)
+        around.append(lambda _: compiled.running())
+    if (alpha := args.neftune_noise_alpha) is not None:
+        around.append(lambda batch: noisy_embeddings(model, alpha, batch.example_lengths))
+    if args.gradient_checkpointing:
+        again = fused.again if fused else partial(_computing, model, liger)
+        checkpoint_layers(model, None if args.torch_compile else again)
+    return around
+
+
+@contextmanager
+def _computing(model: torch.nn.Module, liger: Liger | None) -> Iterator[None]:
+    with computing(model), liger.running() if liger else nullcontext():
+        yield
 
 
 def _read_to(job: TrainJob, sharding: Any, device: str) -> str:

@@ -1,12 +1,11 @@
-"""Out of memory while a model is placed or trained: known for what it is, noted in the run folder, told with the plan's
-estimate and what would fit. Runs on the rank that it happens to: the others may wait for that one in a collective, so
-nothing is asked of them.
+"""Out-of-memory (OOM) handling: detects an OOM, records it in the run folder, and reports it with the plan's estimate
+and settings that would fit. Runs only on the affected rank: the others may be waiting for it in a collective.
 
-An attempt that ran out ends. Under `resources.on_oom: halve` another goes on from the last checkpoint with half the
-micro-batch; rows of a step and the curve stay, for losses are sums over a count of the whole step. Only what dropout
-draws depends on how a step's rows are cut into micro-batches.
+An OOM ends the attempt. With `resources.on_oom: halve`, the next one resumes from the last checkpoint with half the
+micro-batch size. The global batch and the loss curve stay the same, because losses are sums divided by a count over the
+whole step. Only dropout masks depend on the split into micro-batches.
 
-`memory.json` of the run folder: `micro_batch`, the rows of a forward pass to go on with, and `history`, what ran out.
+`memory.json` in the run folder holds `micro_batch`, the size to resume with, and `history`, the OOMs so far.
 """
 
 from __future__ import annotations
@@ -14,10 +13,10 @@ from __future__ import annotations
 import gc
 import json
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -34,99 +33,93 @@ from lmray.train.planning.prepare import PreparedTraining
 from lmray.train.record import MEMORY
 from lmray.units import human_bytes
 
-T = TypeVar("T")
-
 CPU_TEXT = re.compile(r"you tried to allocate (\d+) bytes")
-MEASURING, PLACING = "the result was measured", "the model was placed"
+MEASURING, PLACING = "evaluating the trained model", "loading the model"
 LESS: Mapping[str, Any] = {"train.gradient_checkpointing": True, "sharding": "fsdp2", "model.dtype": "bfloat16"}
-"""Settings that take less memory in most jobs; the plan says whether, and how much, in one."""
+"""Settings that save memory in most jobs; the planner computes whether and how much in a given one."""
 
 
 class RanOutError(Exception):
-    """Ends an attempt. Holds nothing of the step, whose tensors are free once this is handled."""
+    """Ends an attempt. Holds none of the step's tensors, so they are freed once it is handled."""
 
     def __init__(self, step: int | None, found: str, *, doing: str):
         super().__init__(step, found)
         self.step, self.found, self.doing = step, found, doing
 
+    def to_json(self, *, micro_batch: int, rank: int) -> dict[str, Any]:
+        """Its entry for the `history` in `memory.json`."""
+        return {"micro_batch": micro_batch, "step": self.step, "doing": self.doing, "rank": rank, "found": self.found}
+
 
 @contextmanager
 def noticing_shortage(step: int | None, *, doing: str = PLACING) -> Iterator[None]:
-    """Raises RanOutError where the block, which takes optimizer step number `step`, or none: then `doing` says what it
-    does, runs out of memory; any other error passes."""
+    """Turns an OOM within the block into StepOutOfMemory; other errors pass. The block takes optimizer step `step` or,
+    if that is None, does what `activity` describes."""
     try:
         yield
     except (MemoryError, RuntimeError) as error:
         if not is_out_of_memory(error):
             raise
-        raise RanOutError(step, _in_words(error), doing=doing) from None
+        raise RanOutError(step, _describe(error), doing=doing) from None
 
 
-def _in_words(error: BaseException) -> str:
+def _describe(error: BaseException) -> str:
     text = str(error).strip()
-    if asked := CPU_TEXT.search(text):
-        return f"{human_bytes(int(asked[1]))} could not be allocated"
-    first, _, _ = text.partition(" If reserved but unallocated")  # PyTorch's advice about its own allocator follows
+    if requested := CPU_TEXT.search(text):
+        return f"{human_bytes(int(requested[1]))} could not be allocated"
+    first, _, _ = text.partition(" If reserved but unallocated")  # drops PyTorch's advice about its allocator
     return first.partition("\n")[0] or "Python could not allocate an object"
 
 
-def with_smaller_batches(
-    job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, ctx: RunContext, attempt: Callable[[int], T]
-) -> T:
-    """What `attempt(micro_batch)` gives. Where it runs out of memory that is noted in the run folder; with no other
-    rank to begin anew as well, this one tries again with half of the micro-batch. Raises OutOfMemoryError where the job
-    does not want that, where there is no half, or where there are other ranks."""
-    while True:
-        micro_batch = ctx.agreed(lambda: _micro_batch(job, ctx))
-        try:
-            return attempt(micro_batch)
-        except RanOutError as ran_out:
-            shortage = {"micro_batch": micro_batch, "step": ran_out.step, "doing": ran_out.doing}
-            shortage |= {"rank": ctx.rank, "found": ran_out.found}
-        _release(ctx.device)  # now that nothing holds the attempt's model
-        _note(job, ctx, shortage)
-        if _half(job, shortage) is None or ctx.world_size > 1:
-            raise _error(job, plan, prepared, ctx, shortage)
+def handle_oom(
+    job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, ctx: RunContext, oom: Mapping[str, Any]
+) -> None:
+    """Frees the failed attempt's memory and records `oom`. Returns if this process can retry with half the micro-batch
+    size. Raises OutOfMemoryError if the job does not allow that, the size is 1, or other ranks must restart too."""
+    _release(ctx.device)
+    _record(job, ctx, oom)
+    if _halved_size(job, oom) is None or ctx.world_size > 1:
+        raise _error(job, plan, prepared, ctx, oom)
 
 
-def _half(job: TrainJob, shortage: Mapping[str, Any]) -> int | None:
-    """Rows of a forward pass to try next; None where the job does not want that, or it would not help."""
-    halves = job.resources.on_oom == "halve" and shortage["step"] is not None and shortage["micro_batch"] > 1
-    return shortage["micro_batch"] // 2 if halves else None
+def _halved_size(job: TrainJob, oom: Mapping[str, Any]) -> int | None:
+    """The micro-batch size to try next; None if the job does not allow halving, or it would not help."""
+    halves = job.resources.on_oom == "halve" and oom["step"] is not None and oom["micro_batch"] > 1
+    return oom["micro_batch"] // 2 if halves else None
 
 
-def _micro_batch(job: TrainJob, ctx: RunContext) -> int:
-    """Rows of a forward pass to begin with; people are told where they are not the job's."""
-    own, path = job.train.per_device_train_batch_size, ctx.folder / MEMORY
+def choose_micro_batch_size(job: TrainJob, ctx: RunContext) -> int:
+    """The micro-batch size for the next attempt. Logs a message if an earlier OOM has reduced it."""
+    configured, path = job.train.per_device_train_batch_size, ctx.folder / MEMORY
     if job.resources.on_oom == "fail" or not path.is_file():
-        return own
-    noted = ctx.patience(
-        f"reading {path}", lambda: _read(path), hint=f"once {path} can be read, the same command goes on"
+        return configured
+    recorded = ctx.patience(
+        f"reading {path}", lambda: _read(path), hint=f"once {path} can be read, the same command resumes"
     )
-    found = min(own, noted["micro_batch"])
-    if found < own:
-        last = noted["history"][-1]
+    size = min(configured, recorded["micro_batch"])
+    if size < configured:
+        last = recorded["history"][-1]
         ctx.patience.say(
-            f"run `{job.name}`: {found} row(s) a forward pass instead of {own}, and as many a step as before, for it "
-            f"ran out of memory {shortage_text(last)}: {last['found']}"
+            f"run `{job.name}`: micro-batch size {size} instead of {configured}, with the same global batch size, "
+            f"because it ran out of memory {shortage_text(last)}: {last['found']}"
         )
-    return found
+    return size
 
 
-def _note(job: TrainJob, ctx: RunContext, shortage: Mapping[str, Any]) -> None:
-    """Adds `shortage` to the run folder. Ranks that run out in one step write the same but for themselves; the last one
-    stays."""
-    path, rows = ctx.folder / MEMORY, shortage["micro_batch"]
-    left = rows if shortage["step"] is None else max(1, rows // 2)
+def _record(job: TrainJob, ctx: RunContext, oom: Mapping[str, Any]) -> None:
+    """Appends `oom` to `memory.json`. Ranks that fail in the same step write the same entry except for their rank; the
+    last write wins."""
+    path, rows = ctx.folder / MEMORY, oom["micro_batch"]
+    next_size = rows if oom["step"] is None else max(1, rows // 2)
 
     def write() -> None:
         history = _read(path)["history"] if path.is_file() else []
-        write_json(path, {"micro_batch": left, "history": [*history, shortage]})
+        write_json(path, {"micro_batch": next_size, "history": [*history, oom]})
 
     try:
-        ctx.patience(f"writing {path}", write, hint=f"once {path} can be written, the same command goes on")
-    except CheckpointError as error:  # of one rank alone, as what it was to note is
-        found = f"ran out of memory {shortage_text(shortage)}, and {error.where} {error.found}"
+        ctx.patience(f"writing {path}", write, hint=f"once {path} can be written, the same command resumes")
+    except CheckpointError as error:  # like the OOM itself, this happened on one rank only
+        found = f"ran out of memory {shortage_text(oom)}, and {error.where} {error.found}"
         raise OutOfMemoryError(f"run `{job.name}`", found, hint=error.hint) from None
 
 
@@ -134,11 +127,11 @@ def _read(path: Path) -> dict[str, Any]:
     return json.loads(path.read_text(encoding="utf-8"))
 
 
-def shortage_text(shortage: Mapping[str, Any]) -> str:
-    """When and where an entry of `history` came about."""
-    step, rows = shortage["step"], shortage["micro_batch"]
-    when = f"at step {step} with {rows} row(s) a forward pass" if step else f"while {shortage.get('doing', PLACING)}"
-    return f"{when}, on worker {shortage['rank']}"
+def shortage_text(oom: Mapping[str, Any]) -> str:
+    """The step or activity, and the worker, of an entry of `history`."""
+    step, rows = oom["step"], oom["micro_batch"]
+    when = f"at step {step} with micro-batch size {rows}" if step else f"while {oom.get('doing', PLACING)}"
+    return f"{when}, on worker {oom['rank']}"
 
 
 def _release(device: str) -> None:
@@ -149,41 +142,43 @@ def _release(device: str) -> None:
 
 
 def _error(
-    job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, ctx: RunContext, shortage: Mapping[str, Any]
+    job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, ctx: RunContext, oom: Mapping[str, Any]
 ) -> OutOfMemoryError:
-    on_gpu, micro_batch = plan.device == "cuda", shortage["micro_batch"]
+    on_gpu, micro_batch = plan.device == "cuda", oom["micro_batch"]
     share = job.resources.gpu_share
-    room = worker_memory([this_machine()], workers=ctx.world_size, on_gpu=on_gpu, share=share)
+    capacity = worker_memory([this_machine()], workers=ctx.world_size, on_gpu=on_gpu, share=share)
     peak = peak_memory_bytes(ctx.device)["train.peak_gpu_memory_bytes" if on_gpu else "train.peak_memory_bytes"]
     parts = ", ".join(f"{part} {human_bytes(size)}" for part, size in plan.memory_bytes.items() if part != "total")
-    own, total = job.train.per_device_train_batch_size, human_bytes(plan.memory_bytes["total"])
-    fewer = f", or {human_bytes(planned_bytes(job, plan, micro_batch))} with {micro_batch}" if micro_batch < own else ""
+    configured, total = job.train.per_device_train_batch_size, human_bytes(plan.memory_bytes["total"])
+    fewer = (
+        f", or {human_bytes(planned_bytes(job, plan, micro_batch))} with {micro_batch}"
+        if micro_batch < configured
+        else ""
+    )
     found = (
-        f"ran out of memory {shortage_text(shortage)}: {shortage['found']}; the process took {human_bytes(peak)} "
-        f"{'of the GPU ' if on_gpu else ''}at most. Planned: {total} ({parts}) with {own} row(s) a forward pass{fewer}"
-        f"; a worker has {human_bytes(room) if room else 'an unknown amount'} here"
+        f"ran out of memory {shortage_text(oom)}: {oom['found']}; peak {'GPU ' if on_gpu else ''}memory was "
+        f"{human_bytes(peak)}. Planned: {total} ({parts}) with micro-batch size {configured}{fewer}"
+        f"; a worker has {human_bytes(capacity) if capacity else 'an unknown amount'} here"
     )
     error = OutOfMemoryError(f"run `{job.name}`", found)
-    error.micro_batch = _half(job, shortage)
+    error.micro_batch = _halved_size(job, oom)
     if error.micro_batch is None:
-        error.hint = _hint(job, plan, prepared, shortage, room)
+        error.hint = _hint(job, plan, prepared, oom, capacity)
     return error
 
 
 def _hint(
-    job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, shortage: Mapping[str, Any], room: int | None
+    job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, oom: Mapping[str, Any], capacity: int | None
 ) -> str:
-    if shortage["doing"] == MEASURING:
+    if oom["doing"] == MEASURING:
         fewer = f"`evaluate.batch_size={max(1, job.evaluate.batch_size // 2)}`"
-        return (
-            f"with more memory the same command measures what is in its last checkpoint; under another `name`: {fewer}"
-        )
-    steps = shortage["step"] is not None
-    fits = fitting(job, plan, prepared, shortage["micro_batch"], room, steps=steps)
-    ways = [f"under another `name`: {', '.join(fits)}"] if fits else []
-    if steps and job.resources.on_oom == "fail" and shortage["micro_batch"] > 1:
-        ways.insert(0, "the same job with `resources.on_oom=halve` goes on from its last checkpoint")
-    return "; or ".join(ways) or "take a machine with more memory, or lower `data.max_length`"
+        return f"with more memory the same command evaluates the last checkpoint; under another `name`: {fewer}"
+    steps = oom["step"] is not None
+    fits = fitting(job, plan, prepared, oom["micro_batch"], capacity, steps=steps)
+    options = [f"under another `name`: {', '.join(fits)}"] if fits else []
+    if steps and job.resources.on_oom == "fail" and oom["micro_batch"] > 1:
+        options.insert(0, "the same job with `resources.on_oom=halve` resumes from its last checkpoint")
+    return "; or ".join(options) or "use a machine with more memory, or lower `data.max_length`"
 
 
 def fitting(
@@ -191,47 +186,47 @@ def fitting(
     plan: TrainPlan,
     prepared: PreparedTraining,
     micro_batch: int,
-    room: int | None,
+    capacity: int | None,
     *,
     steps: bool = True,
 ) -> list[str]:
-    """Settings that the planner says take less than `micro_batch` rows did, and less than `room` bytes, each with what
-    is planned for it. `steps`: other micro-batches as well."""
+    """Settings for which the planner estimates less memory than for `micro_batch`, and less than `capacity` bytes, each
+    with its estimate. `steps`: also suggest a smaller micro-batch size."""
     bound = planned_bytes(job, plan, micro_batch)
-    bound = bound if room is None else min(bound, USABLE * room)
-    found = []
-    rows, per_step = smaller_micro_batch(job, plan, micro_batch, room), job.train.per_device_train_batch_size
+    bound = bound if capacity is None else min(bound, USABLE * capacity)
+    candidates = []
+    rows, per_step = smaller_micro_batch(job, plan, micro_batch, capacity), job.train.per_device_train_batch_size
     per_step *= job.train.gradient_accumulation_steps
     if steps and rows:
         setting = f"train.per_device_train_batch_size={rows} train.gradient_accumulation_steps={per_step // rows}"
-        found.append((setting, planned_bytes(job, plan, rows)))
+        candidates.append((setting, planned_bytes(job, plan, rows)))
     for key, value in LESS.items():
         planned = _planned_with(job, plan, prepared, {key: value}, micro_batch)
         if planned is not None and planned < bound:
-            found.append((f"{key}={value if isinstance(value, str) else json.dumps(value)}", planned))
-    return [f"`{setting}` ({human_bytes(planned)} planned)" for setting, planned in found]
+            candidates.append((f"{key}={value if isinstance(value, str) else json.dumps(value)}", planned))
+    return [f"`{setting}` ({human_bytes(planned)} planned)" for setting, planned in candidates]
 
 
 def planned_bytes(job: TrainJob, plan: TrainPlan, micro_batch: int) -> int:
-    """What `plan`, which is of the micro-batch in `job`, says of a smaller one."""
+    """The memory estimate of `plan`, adjusted from the job's micro-batch size to `micro_batch`."""
     return plan.memory_bytes["total"] - (job.train.per_device_train_batch_size - micro_batch) * plan.row_bytes
 
 
-def smaller_micro_batch(job: TrainJob, plan: TrainPlan, micro_batch: int, room: int | None) -> int:
-    """The most rows of a forward pass that fit into `room` bytes and are at most half of `micro_batch`, of which a step
-    has a whole number; 0 where not one row fits."""
-    own, most = job.train.per_device_train_batch_size, micro_batch // 2
-    if room is not None:
+def smaller_micro_batch(job: TrainJob, plan: TrainPlan, micro_batch: int, capacity: int | None) -> int:
+    """The largest micro-batch size that fits into `capacity` bytes, is at most half of `micro_batch`, and divides the
+    rows per step; 0 if not even one row fits."""
+    configured, limit = job.train.per_device_train_batch_size, micro_batch // 2
+    if capacity is not None:
         total = plan.memory_bytes["total"]
-        most = min(most, largest_micro_batch(total, rows=own, row_bytes=plan.row_bytes, memory_bytes=room))
-    per_step = own * job.train.gradient_accumulation_steps
-    return next((rows for rows in range(most, 0, -1) if per_step % rows == 0), 0)
+        limit = min(limit, largest_micro_batch(total, rows=configured, row_bytes=plan.row_bytes, memory_bytes=capacity))
+    per_step = configured * job.train.gradient_accumulation_steps
+    return next((rows for rows in range(limit, 0, -1) if per_step % rows == 0), 0)
 
 
 def _planned_with(
     job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, change: Mapping[str, Any], micro_batch: int
 ) -> int | None:
-    """Of the job with `change`; None where that does not go with the rest of it, or cannot even be planned here."""
+    """The memory estimate for the job with `change`; None if that job is invalid or cannot be planned here."""
     if "sharding" in change and (job.resources.workers.max == 1 or plan.sharding["name"] not in ("single", "ddp")):
         return None
     try:
@@ -240,5 +235,5 @@ def _planned_with(
         if not isinstance(error, LmrayError) and not is_out_of_memory(error):
             raise
         return None
-    process = plan.memory_bytes["process"] - changed.memory_bytes["process"]  # this one has grown since it was planned
+    process = plan.memory_bytes["process"] - changed.memory_bytes["process"]  # this process has grown since planning
     return planned_bytes(job, changed, micro_batch) + process

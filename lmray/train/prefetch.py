@@ -1,12 +1,10 @@
-"""What a step works on, made in a thread while the step before computes. Runs on every rank.
+"""Prefetching: loads the next step's batches in a thread while the current step computes. Runs on every rank.
 
-Nothing is drawn at random here and nothing is kept between steps but the next one's: the same things come in the same
-order as if each were made when it is asked for.
+Loading uses no global random state, so batches and their order are the same as without prefetching.
 """
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
@@ -19,18 +17,18 @@ T = TypeVar("T")
 
 
 class Feed(Generic[S, T]):
-    """`make(one)` for each of `asked`, in order; the next is begun as one is given out, in one thread, which ends with
-    the block. What `make` raises is raised where what it makes is due. `device`: what the thread pins memory for."""
+    """Yields `load(key)` for each of `keys`, in order, loading one item ahead in a thread that ends with the `with`
+    block. An error from `load` is raised when its item is due. `device`: the device for which memory is pinned."""
 
-    def __init__(self, make: Callable[[S], T], asked: Iterable[S], *, device: str):
-        self._make, self._asked = make, iter(asked)
-        # A thread begins on GPU 0, and pinning would take memory there.
-        on_gpu = partial(torch.cuda.set_device, device) if device.startswith("cuda") else None
-        self._thread = ThreadPoolExecutor(1, thread_name_prefix="lmray-feed", initializer=on_gpu)
+    def __init__(self, load: Callable[[S], T], keys: Iterable[S], *, device: str):
+        self._load, self._keys = load, iter(keys)
+        # A new thread defaults to GPU 0, where pinning would allocate memory.
+        set_device = partial(torch.cuda.set_device, device) if device.startswith("cuda") else None
+        self._thread = ThreadPoolExecutor(1, thread_name_prefix="lmray-feed", initializer=set_device)
         self._next: Future[T] | None = None
 
     def __enter__(self) -> Feed[S, T]:
-        self._begin()
+        self._submit_next()
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -42,32 +40,9 @@ class Feed(Generic[S, T]):
     def __next__(self) -> T:
         if self._next is None:
             raise StopIteration
-        made = self._next.result()
-        self._begin()
-        return made
+        item = self._next.result()
+        self._submit_next()
+        return item
 
-    def _begin(self) -> None:
-        self._next = next((self._thread.submit(self._make, one) for one in self._asked), None)
-
-
-class OnDemand(Generic[S, T]):
-    """The same, but each is made when it is due, on this thread; one whose making was given up is made again."""
-
-    def __init__(self, make: Callable[[S], T], asked: Iterable[S]):
-        self._make, self._left = make, deque(asked)
-
-    def __enter__(self) -> OnDemand[S, T]:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        """Nothing is left behind."""
-
-    def __iter__(self) -> Iterator[T]:
-        return self
-
-    def __next__(self) -> T:
-        if not self._left:
-            raise StopIteration
-        made = self._make(self._left[0])
-        self._left.popleft()
-        return made
+    def _submit_next(self) -> None:
+        self._next = next((self._thread.submit(self._load, key) for key in self._keys), None)

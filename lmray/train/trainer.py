@@ -1,7 +1,7 @@
-"""The one loop: steps, held-out loss, checkpoints, an early end when asked or when nothing improves any more. Runs on
-every rank.
+"""The training loop: optimizer steps, evaluation, logging and checkpoints. Runs on every rank.
 
-What a step's numbers mean for the run is `Watch`'s to say, before the step is committed.
+Batches come from a `BatchSource`, and everything specific to a method or a feature from `TrainerCallback`s. Each step
+is checked for divergence before it is logged or saved, so no checkpoint holds a diverged step.
 """
 
 from __future__ import annotations
@@ -9,364 +9,335 @@ from __future__ import annotations
 import shutil
 import time
 from collections import Counter
-from contextlib import nullcontext
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import NoReturn
 
-from lmray.context import RunContext
-from lmray.data.batching.sampler import Sampler
-from lmray.errors import DivergenceError
 from lmray.evaluate.loss import held_out_batches, held_out_loss
 from lmray.heartbeat import PULSE
 from lmray.job import TrainJob
 from lmray.metrics.names import metric
-from lmray.models.loading.load import pad_token_id
 from lmray.schedules.base import learning_rate
-from lmray.storage.files import write_json
-from lmray.train.checkpoint import Progress, Write, load_checkpoint, save_checkpoint, save_weights
+from lmray.train.callbacks.base import TrainerCallback, TrainerControl
+from lmray.train.checkpoint import (
+    Progress,
+    Write,
+    load_checkpoint,
+    random_state,
+    save_checkpoint,
+    save_weights,
+    set_random_state,
+)
 from lmray.train.checkpoint_writer import Commits, Snapshot, best_folder
 from lmray.train.interrupts import GivenUpError, Lookout
-from lmray.train.loss_monitor import Watch
-from lmray.train.micro_batches import Rows, Shares
+from lmray.train.loss_monitor import Watch, raise_divergence
+from lmray.train.micro_batches import BatchSource, Shares
 from lmray.train.model import measures_base_again
 from lmray.train.out_of_memory import noticing_shortage
 from lmray.train.peak_memory import peak_memory_bytes
-from lmray.train.planning.memory import searched_at_once
 from lmray.train.planning.plan import TrainPlan, epoch_samples
 from lmray.train.planning.prepare import PreparedTraining
-from lmray.train.policy import Policy, Share, StepReport
-from lmray.train.prefetch import Feed, OnDemand
-from lmray.train.record import DIVERGED, add_line
-from lmray.train.rollouts.buffer import Rounds
-
-SEARCH = 2**32
-"""Above all seeds: search rows come in an order of their own."""
-
-LOGGED = 100
-"""Lines of a companion's log, enough for a picture."""
+from lmray.train.policy import Share, StepReport
+from lmray.train.prefetch import Feed
 
 
-class Loop:
-    """One training run from where it stands to its end."""
+class Trainer:
+    """Trains the policy of `collator`, resuming from the run's last checkpoint if there is one. `until`: a step after
+    which training stops as if it had been asked to."""
 
     def __init__(
         self,
         job: TrainJob,
         plan: TrainPlan,
         prepared: PreparedTraining,
-        policy: Policy,
-        ctx: RunContext,
         *,
-        micro_batch: int,
+        collator: Shares,
+        source: BatchSource,
+        callbacks: Sequence[TrainerCallback] = (),
         until: int | None = None,
     ):
-        self.until = until
-        """A step after which the run is left as if asked to stop, on every rank."""
+        policy, ctx = collator.policy, collator.ctx
         self.job, self.plan, self.prepared, self.policy, self.ctx = job, plan, prepared, policy, ctx
-        self.judged_by = policy.objective.judged_by
-        self.sign = -1.0 if metric(self.judged_by).better == "max" else 1.0
-        """Times what a step is judged by: the best one is the lowest then."""
-        self.micro_batch = micro_batch
-        """Rows of one forward pass: the job's, or fewer where those ran out of memory."""
-        self.sampler = Sampler(len(prepared.rows), job.train.seed)
-        self.search = Sampler(len(prepared.search_rows or ()), job.train.seed + SEARCH)
-        self.progress = self._saved = self._resumed()
-        self.lookout = Lookout(ctx, unsaved=lambda: self._saved != self.progress, goes_on=policy.placed.goes_on)
-        policy.passes = self.lookout.passes if policy.placed.gives_up else None
-        self.watch = Watch(**self.progress.watch)
-        asked = range(self.progress.samples, plan.samples, plan.rows_per_step)
-        self.shares = Shares(policy, ctx, pad_token_id=pad_token_id(prepared.tokenizer))
-        self.rounds = Rounds(job, plan, prepared, policy, ctx, shares=self.shares) if job.method.asking else None
-        self.feed = OnDemand(self._made, asked) if self.rounds else Feed(self._made, asked, device=ctx.device)
-        self._made_for_next: tuple[Share, Share] | None = None
-        self.commits = Commits(ctx, beside=job.resources.async_checkpoints or ctx.uploads)
-        self._postponed, self._settled = False, policy.settled
-        self._epoch = epoch_samples(job, len(prepared.rows), plan.rows_per_step)
-        self._compiles = job.train.torch_compile
+        self.callbacks, self.control, self.until = list(callbacks), TrainerControl(), until
+        self.micro_batch = collator.micro_batch
+        self.metric_for_best = policy.objective.judged_by
+        self.metric_sign = -1.0 if metric(self.metric_for_best).better == "max" else 1.0
+        """Factor on `metric_for_best` that makes lower values better."""
+        self.state = self._saved_state = self._resume()
+        self.monitor = Watch(**self.state.monitor)
+        self._interrupts = Lookout(ctx, unsaved=lambda: self._has_unsaved_step, goes_on=policy.placed.goes_on)
+        policy.passes = self._interrupts.passes if policy.placed.gives_up else None
+        self._collator, self._source = collator, source
+        starts = range(self.state.samples, plan.samples, plan.rows_per_step) if source.can_prefetch else ()
+        self._prefetcher = Feed(self._load_micro_batches, starts, device=ctx.device)
+        self._loaded: Share | None = None
+        """The current step's micro-batches; an aborted step is repeated with them."""
+        self._writer = Commits(ctx, beside=job.resources.async_checkpoints or ctx.uploads)
+        self._is_save_postponed, self._will_compile = False, job.train.torch_compile
+        self._samples_per_epoch = epoch_samples(job, len(prepared.rows), plan.rows_per_step)
         self.final_loss: float | None = None
-        """Held-out loss of the model as it is at the end, where it is known."""
+        """Held-out loss of the final model, if it was computed."""
         self.final_losses: list[tuple[float, int]] | None = None
-        """The same of each example, where this rank has measured them all."""
-        self._losses: list[tuple[float, int]] = []
+        """The same per example, if this rank evaluated all examples."""
+        self._example_losses: list[tuple[float, int]] = []
 
     @property
-    def done(self) -> bool:
-        """True after the last step there will be."""
-        over = self.progress.step >= self.plan.steps or self.watch.ends(self.job.train)
-        return over and self.progress.owed is None
+    def is_done(self) -> bool:
+        """Whether the final step has been taken and logged."""
+        is_last = self.state.step >= self.plan.steps or self.control.should_stop
+        return is_last and self.state.pending_metrics is None
 
     @property
-    def reported(self) -> int:
-        """The last step whose metrics are whole."""
-        return self.progress.step - (self.progress.owed is not None)
+    def last_logged_step(self) -> int:
+        return self.state.step - (self.state.pending_metrics is not None)
 
-    def run(self) -> bool:
-        """Trains to the end; True when done, False when asked to stop; the last finished step is committed either way.
+    @property
+    def _has_unsaved_step(self) -> bool:
+        return self._saved_state != self.state
 
-        Raises DivergenceError, the same on every rank, where a step's numbers say that the run is lost; that step is
-        in no checkpoint. Raises RanOutError on a rank whose memory a step was too large for, and there alone."""
-        with self.feed, self.commits:
-            while not self.done:
-                if self.until is not None and self.reported >= self.until:
-                    if self._saved != self.progress:
-                        self._save()
-                    return False
+    def train(self) -> bool:
+        """Trains to the end and returns True, or returns False when asked to stop. Either way the last completed step
+        is in a checkpoint.
+
+        Raises DivergenceError on all ranks, and StepOutOfMemory only on the rank that ran out of memory.
+        """
+        for callback in self.callbacks:
+            callback.on_train_begin(self.state, self.control)
+        with self._prefetcher, self._writer:
+            while not self.is_done:
+                if self.until is not None and self.last_logged_step >= self.until:
+                    break
                 try:
-                    wish = self.lookout.wish()
-                    with noticing_shortage(self.reported + 1):
-                        self._step(save=wish != "go on")
-                except GivenUpError as given_up:
-                    wish = given_up.wish
-                # Here nothing holds what the step had computed any more.
-                if self._saved != self.progress and wish != "go on":
+                    signal = self._interrupts.wish()
+                    with noticing_shortage(self.last_logged_step + 1):
+                        if self.state.pending_metrics is None:
+                            self._train_step()
+                        else:  # only the step's evaluation was interrupted
+                            PULSE.beat("evaluating", step=self.state.step)
+                        self._evaluate_log_save(force_save=signal != "go on")
+                except GivenUpError as aborted:
+                    signal = aborted.wish
+                if signal == "stop":
+                    break
+                if signal == "save" and self._has_unsaved_step:  # outside `except`, which holds the step's tensors
                     self._save()
-                if wish == "stop" and not self.done:
-                    return False
-        if self.best_folder is not None:
+            if self._has_unsaved_step:
+                self._save()
+        if self.is_done and self.best_folder is not None:
             if self.policy.placed.whole:
                 self.job.adapter.load(self.policy.model, self.ctx.here(self.best_folder))
-            self.final_loss, self.final_losses = self.watch.best_loss, None
-        return True
+            self.final_loss, self.final_losses = self.monitor.best_loss, None
+        for callback in self.callbacks:
+            callback.on_train_end(self.state)
+        return self.is_done
 
-    def let_go(self) -> None:
-        """Nothing here holds the policy any more."""
-        del self.policy, self.shares, self.rounds
+    def _train_step(self) -> None:
+        """Takes one optimizer step, and leaves its metrics in `state.pending_metrics`."""
+        step, started, args = self.state.step + 1, time.perf_counter(), self.job.train
+        lr = learning_rate(
+            args.lr_scheduler_type, step, steps=self.plan.steps, peak=args.learning_rate, warmup_ratio=args.warmup_ratio
+        )
+        PULSE.beat("loading batches", step=step)
+        if self._loaded is None:
+            can_prefetch = self._source.can_prefetch
+            self._loaded = next(self._prefetcher) if can_prefetch else self._load_micro_batches(self.state.samples)
+        local = self._loaded.to(self.ctx.device)
+
+        def on_update() -> None:
+            for callback in self.callbacks:
+                callback.on_optimizer_step(step, lr)
+
+        with PULSE.waiting("compiling") if self._will_compile else nullcontext(), self._rolling_back_on_abort(step):
+            for callback in self.callbacks:
+                callback.on_step_begin(step)
+            report = self.policy.step(
+                local.batches, learning_rate=lr, step=step, num_idle=local.num_idle, on_update=on_update
+            )
+        self._loaded = None
+        self._interrupts.paced()
+
+        seconds = time.perf_counter() - started
+        samples = min(self.state.samples + self.plan.rows_per_step, self.plan.samples)
+        self.state = replace(self.state, step=step, samples=samples, seconds=self.state.seconds + seconds)
+        metrics = self._step_metrics(report, lr, seconds)
+        if self._will_compile:
+            metrics["train.compile_seconds"], self._will_compile = seconds, False
+        for callback in self.callbacks:
+            callback.on_step_end(self.state, metrics, self.control)
+        self._check_divergence(self.monitor.step(metrics, args), metrics)
+        if not self.control.is_loss_comparable:
+            self.monitor.losses.clear()
+        self.state = replace(self.state, monitor=self.monitor.state(), pending_metrics=metrics)
+
+    def _load_micro_batches(self, start: int) -> Share:
+        """This rank's micro-batches of the step that follows `start` samples. May run in the prefetch thread."""
+        return self._collator.share(*self._source.get_batch(start), self.micro_batch)
+
+    @contextmanager
+    def _rolling_back_on_abort(self, step: int) -> Iterator[None]:
+        """Restores the state from before `step` if it is aborted, which can only happen before the weight update."""
+        rng_state = random_state()
+        try:
+            yield
+        except GivenUpError:
+            self.policy.abort_step()
+            for callback in self.callbacks:
+                callback.on_step_abort(step)
+            set_random_state(rng_state, step=step - 1)
+            raise
+
+    def _step_metrics(self, report: StepReport, lr: float, seconds: float) -> dict[str, float]:
+        return {
+            "train.loss": report.loss,
+            "train.learning_rate": lr,
+            "train.grad_norm": report.grad_norm,
+            "train.tokens_per_s": report.num_tokens / seconds,
+            "train.tokens": report.num_tokens,
+            "train.supervised_tokens": report.num_supervised,
+            "train.samples": self.state.samples,
+            "train.epoch": self.state.samples / self._samples_per_epoch,
+            **peak_memory_bytes(self.ctx.device),
+        }
+
+    def _check_divergence(self, problem: str | None, metrics: dict[str, float]) -> None:
+        """Raises DivergenceError, naming the step's rows, if the monitor found a `problem`."""
+        if problem is not None:
+            step = self.state.step
+            rows, indices = self._source.get_batch((step - 1) * self.plan.rows_per_step)
+            batch = [rows[index] for index in indices]
+            raise_divergence(problem, self.ctx, run_name=self.job.name, step=step, rows=batch, metrics=metrics)
+
+    def _evaluate_log_save(self, *, force_save: bool) -> None:
+        """Completes the last step: evaluates if that is due, logs the metrics, and saves if that is due."""
+        assert self.state.pending_metrics is not None
+        step, metrics = self.state.step, dict(self.state.pending_metrics)
+        if evaluates := self._should_evaluate(step):
+            metrics |= self._evaluate()
+            value = self.metric_sign * metrics[self.metric_for_best]
+            problem = self.monitor.held_out(step, value, self.job.train, counts=self.control.is_loss_comparable)
+            self._check_divergence(problem, metrics)
+        self.state = replace(self.state, monitor=self.monitor.state(), pending_metrics=None)
+        for callback in self.callbacks if evaluates else ():
+            callback.on_evaluate(self.state, metrics, self.control)
+        self.final_loss = metrics.get("eval.loss") if self.is_done else None
+        self.final_losses = self._example_losses if self.final_loss is not None and self.ctx.world_size == 1 else None
+        for callback in self.callbacks:
+            callback.on_log(self.state, metrics)
+        self.ctx.report(step, metrics)
+        if force_save or self.is_done or self.control.should_save or self._is_save_due(step):
+            self._save()
+        else:
+            self._writer.look()
+
+    def _should_evaluate(self, step: int) -> bool:
+        every = self.job.train.eval_steps
+        is_last = step in (self.plan.steps, self.until) or self.control.should_stop
+        return bool(self.prepared.eval_rows) and (is_last or bool(every and step % every == 0))
+
+    def _evaluate(self) -> dict[str, float]:
+        started = time.perf_counter()
+        metrics = self._source.evaluate()
+        if metrics is None:
+            has_metrics = self.policy.objective.measures is not None
+            metrics = self._evaluate_objective() if has_metrics else {"eval.loss": self._evaluate_loss()}
+        return metrics | {"eval.seconds": time.perf_counter() - started}
+
+    def _evaluate_loss(self) -> float:
+        """Mean loss per held-out token. The rows are split over the ranks."""
+        with self.policy.passing():
+            return held_out_loss(
+                self.policy.model,
+                self.prepared.eval_rows,
+                batch_size=self.micro_batch,
+                pad_token_id=self._collator.pad_token_id,
+                device=self.ctx.device,
+                share=(self.ctx.rank, self.ctx.world_size),
+                all_sum=self.policy.placed.all_sum,
+                progress=partial(self.ctx.tell, "held-out loss"),
+                each=partial(setattr, self, "_example_losses"),
+            )
+
+    def _evaluate_objective(self) -> dict[str, float]:
+        """Means of the objective's own metrics over the held-out rows. The rows are split over the ranks, and dummy
+        rows give every rank the same number of forward passes."""
+        rows, ctx, model = self.prepared.eval_rows, self.ctx, self.policy.model
+        local = rows[ctx.rank :: ctx.world_size]
+        dummies = rows[: -(-len(rows) // ctx.world_size) - len(local)]
+        total, sums, pad = len(local) + len(dummies), Counter[str](), self._collator.pad_token_id
+        ctx.tell("held-out rows", 0, total)
+        for part, is_real in ((local, True), (dummies, False)):
+            for done, batch in held_out_batches(model, part, self.micro_batch, pad_token_id=pad, device=ctx.device):
+                batch_sums = self.policy.measured(batch)
+                sums.update(batch_sums if is_real else dict.fromkeys(batch_sums, 0.0))
+                ctx.tell("held-out rows", done + (0 if is_real else len(local)), total)
+        global_sums = {name: self.policy.placed.all_sum(sums[name]) for name in sorted(sums)}
+        count = global_sums.pop("count")
+        return {name: value / count for name, value in global_sums.items()}
+
+    def _is_save_due(self, step: int) -> bool:
+        """A new best step is saved at once. A regular save is postponed during a loss spike, which may yet turn out to
+        be a divergence."""
+        is_due = step % self.job.train.save_steps == 0 or self._is_save_postponed
+        self._is_save_postponed = is_due and self.monitor.streak > 0
+        is_best = self.job.train.load_best_model_at_end and self.monitor.best_step == step
+        return is_best or (is_due and not self._is_save_postponed)
+
+    def _save(self) -> None:
+        """Writes a checkpoint to local scratch space, and starts to commit it to the run's storage."""
+        PULSE.beat("saving a checkpoint")
+        snapshot = Snapshot(self._writer.next_folder(), self.state)
+        shutil.rmtree(snapshot.folder, ignore_errors=True)
+        write, placed, adapter = self._retrying_write(snapshot.folder), self.policy.placed, self.job.adapter
+        with self.ctx.together():  # so that no rank waits for one whose disk is full
+            if self.job.train.load_best_model_at_end and self.monitor.best_step == self.state.step:
+                save_weights(snapshot.best, placed, adapter, self.ctx, write=write)
+            save_checkpoint(
+                snapshot.checkpoint, self.state, placed, adapter, self.ctx, write=write, callbacks=self.callbacks
+            )
+        self._writer.begin(snapshot)
+        self._saved_state, self.control.should_save = self.state, False
+        for callback in self.callbacks:
+            callback.on_save(self.state)
+
+    def _retrying_write(self, folder: Path) -> Write:
+        hint = f"{self.ctx.scratch} needs space for one more checkpoint; the same command resumes from the last one"
+        return lambda write: self.ctx.patience(f"writing {folder}", write, hint=hint)
+
+    def _resume(self) -> Progress:
+        folder, run_key = self.ctx.resume_from(), self.plan.run_key
+        if folder is None:
+            return Progress(run_key, 0, 0, 0.0)
+        placed, adapter = self.policy.placed, self.job.adapter
+        return load_checkpoint(folder, run_key, placed, adapter, self.ctx, callbacks=self.callbacks)
 
     @property
     def best_folder(self) -> Path | None:
-        """Where the weights of the result are, where they are not those of the last step."""
-        best = self.watch.best_step
-        if not self.job.train.load_best_model_at_end or best in (None, self.progress.step):
+        """The folder with the best step's weights, if those and not the last step's are the result."""
+        best = self.monitor.best_step
+        if not self.job.train.load_best_model_at_end or best in (None, self.state.step):
             return None
         return best_folder(self.ctx.folder, best)
 
-    def gathered(self) -> Path | None:
-        """Where rank 0 finds the result's weights, saved by the adapter, where no rank holds the whole model, or the
-        one that does is to make room for its base; called on all ranks together."""
+    def gather_weights(self) -> Path | None:
+        """A folder from which rank 0 can load the final weights, or None if it can use the model in memory. It cannot
+        if the model is sharded, or must be freed so that the base model can be evaluated. Collective."""
         placed = self.policy.placed
         if placed.whole and not measures_base_again(self.job):
             return None
         if self.best_folder is not None:
             return self.best_folder
         folder = self.ctx.scratch / "result"
-        save_weights(folder, placed, self.job.adapter, self.ctx, write=self._writing(folder))
+        save_weights(folder, placed, self.job.adapter, self.ctx, write=self._retrying_write(folder))
         return folder
 
-    def peaks_by_worker(self) -> list[float]:
-        """Largest resident memory of every rank's process, in bytes; called on all ranks together."""
-        mine = peak_memory_bytes(self.ctx.device)["train.peak_memory_bytes"]
+    def gather_peak_memory(self) -> list[float]:
+        """Peak resident memory of each rank's process, in bytes. Collective."""
+        peak = peak_memory_bytes(self.ctx.device)["train.peak_memory_bytes"]
         ranks = range(self.ctx.world_size)
-        return [self.policy.placed.all_sum(mine if rank == self.ctx.rank else 0.0) for rank in ranks]
+        return [self.policy.placed.all_sum(peak if rank == self.ctx.rank else 0.0) for rank in ranks]
 
-    def _step(self, *, save: bool) -> None:
-        """Takes the next step and reports it, or the last one where that is owed still."""
-        if self.progress.owed is None:
-            self._take()
-        else:
-            PULSE.beat("what is owed of it", step=self.progress.step)
-        assert self.progress.owed is not None
-        step, args, metrics = self.progress.step, self.job.train, dict(self.progress.owed)
-        if self.prepared.eval_rows and self._is_measured_at(step):
-            metrics |= self._measured(step)
-            held_out = self.sign * metrics[self.judged_by]
-            self._sound(self.watch.held_out(step, held_out, args, counts=self.policy.settled), metrics)
-        self.progress = replace(self.progress, watch=self.watch.state(), owed=None)
-        self.final_loss = metrics.get("eval.loss") if self.done else None
-        self.final_losses = self._losses if self.final_loss is not None and self.ctx.world_size == 1 else None
-        self._log(step, self.judged_by in metrics)
-        self._report(step, metrics, save=save or self.done or self._save_is_due(step))
-
-    def _is_measured_at(self, step: int) -> bool:
-        """Whether the held-out loss is taken: where the job asks for it, in the end, and where the run is left."""
-        every = self.job.train.eval_steps
-        return step in (self.plan.steps, self.until) or bool(every and step % every == 0)
-
-    def _take(self) -> None:
-        """The next optimizer step. Its metrics are owed from then on."""
-        step, start = self.progress.step + 1, time.perf_counter()
-        args = self.job.train
-        rate = learning_rate(
-            args.lr_scheduler_type,
-            step,
-            steps=self.plan.steps,
-            peak=args.learning_rate,
-            warmup_ratio=args.warmup_ratio,
-        )
-        PULSE.beat("its batches", step=step)
-        if self._made_for_next is None:
-            self._made_for_next = next(self.feed)
-        mine, search = (share.to(self.ctx.device) for share in self._made_for_next)
-        with PULSE.waiting("compiling") if self._compiles else nullcontext():
-            try:
-                report = self.policy.step(
-                    mine.batches, learning_rate=rate, step=step, num_idle=mine.num_idle, search=search
-                )
-            except DivergenceError as error:  # of what is searched, on every rank alike
-                assert self.prepared.search_rows is not None
-                self._give_up(step, error.found, self.prepared.search_rows, self._searched_on(step - 1), {})
-        self._made_for_next = None
-        self.lookout.paced()
-        seconds, stop = time.perf_counter() - start, self._end_of(self.progress.samples)
-        self.progress = Progress(self.plan.run_key, step, stop, self.progress.seconds + seconds)
-        metrics = self._metrics(report, rate, seconds)
-        if self._compiles:
-            metrics["train.compile_seconds"], self._compiles = seconds, False
-        self._sound(self.watch.step(metrics, args), metrics)
-        if not self.policy.settled:  # losses of one model after another: there is no median to compare with
-            self.watch.losses.clear()
-        self.progress = replace(self.progress, watch=self.watch.state(), owed=metrics)
-
-    def _save_is_due(self, step: int) -> bool:
-        """A step whose loss is out of line is saved once it turned out to be an outlier only; a best one at once."""
-        due = step % self.job.train.save_steps == 0 or self._postponed
-        self._postponed = due and self.watch.streak > 0
-        best = self.job.train.load_best_model_at_end and self.watch.best_step == step
-        return best or (due and not self._postponed)
-
-    def _sound(self, problem: str | None, metrics: dict[str, float]) -> None:
-        """Raises DivergenceError for a `problem`, after rank 0 wrote what the step was taken over."""
-        if problem is None:
-            return
-        rows = self._rows((self.progress.step - 1) * self.plan.rows_per_step)
-        self._give_up(self.progress.step, problem, *rows, metrics)
-
-    def _give_up(self, step: int, problem: str, source: Rows, rows: list[int], metrics: dict[str, float]) -> NoReturn:
-        path = self.ctx.folder / DIVERGED
-        where = list(dict.fromkeys(one.where for row in rows for one in source[row]))
-        if self.ctx.rank == 0:
-            numbers = {name: repr(value) for name, value in metrics.items()}  # JSON has no NaN
-            write_json(path, {"step": step, "found": problem, "metrics": numbers, "rows": where})
-        shown = ", ".join(where[:3]) + (f" and {len(where) - 3} more" if len(where) > 3 else "")
-        hint = "look at these rows, or lower `train.learning_rate` under another `name`"
-        raise DivergenceError(f"run `{self.job.name}`, step {step}", f"{problem}; rows {shown}: see {path}", hint=hint)
-
-    def _measured(self, step: int) -> dict[str, float]:
-        start = time.perf_counter()
-        if self.rounds is not None:
-            found = self.rounds.held_out()
-        else:
-            found = {"eval.loss": self.held_out_loss()} if self.policy.objective.measures is None else self._held_out()
-        return found | {"eval.seconds": time.perf_counter() - start}
-
-    def _held_out(self) -> dict[str, float]:
-        """What the method measures of held-out rows, on average; every rank takes its share, and as many passes."""
-        rows, (rank, ranks) = self.prepared.eval_rows, (self.ctx.rank, self.ctx.world_size)
-        mine = rows[rank::ranks]
-        filler = rows[: -(-len(rows) // ranks) - len(mine)]
-        how = {"pad_token_id": pad_token_id(self.prepared.tokenizer), "device": self.ctx.device}
-        total, sums = len(mine) + len(filler), Counter[str]()
-        self.ctx.tell("held-out rows", 0, total)
-        for part, counts in ((mine, True), (filler, False)):
-            for done, batch in held_out_batches(self.policy.model, part, self.micro_batch, **how):
-                found = self.policy.measured(batch)
-                sums.update(found if counts else dict.fromkeys(found, 0.0))
-                self.ctx.tell("held-out rows", done + (0 if counts else len(mine)), total)
-        added = {name: self.policy.placed.all_sum(sums[name]) for name in sorted(sums)}
-        count = added.pop("count")
-        return {name: value / count for name, value in added.items()}
-
-    def held_out_loss(self) -> float:
-        """Mean loss over the held-out tokens with the model as it is; every rank takes its share of the rows."""
-        with self.policy.passing():
-            return held_out_loss(
-                self.policy.model,
-                self.prepared.eval_rows,
-                batch_size=self.micro_batch,
-                pad_token_id=pad_token_id(self.prepared.tokenizer),
-                device=self.ctx.device,
-                share=(self.ctx.rank, self.ctx.world_size),
-                all_sum=self.policy.placed.all_sum,
-                progress=partial(self.ctx.tell, "held-out loss"),
-                each=partial(setattr, self, "_losses"),
-            )
-
-    def _end_of(self, start: int) -> int:
-        """Where the samples end of the step whose samples begin at `start`."""
-        return min(start + self.plan.rows_per_step, self.plan.samples)
-
-    def _made(self, start: int) -> tuple[Share, Share]:
-        """This rank's shares of the step whose samples begin at `start`, to train and to search on. Reads what no step
-        changes, for it is called in a thread, unless the policy answers questions."""
-        share = self.shares.share(*self._rows(start), self.micro_batch)
-        companion, done = self.policy.companion, start // self.plan.rows_per_step
-        if companion is None or done >= companion.search_steps or not self.prepared.search_rows:
-            return share, Share()
-        searched = self._searched_on(done)
-        return share, self.shares.share(self.prepared.search_rows, searched, searched_at_once(self.micro_batch))
-
-    def _rows(self, start: int) -> tuple[Rows, list[int]]:
-        """What the step whose samples begin at `start` learns from: rows, and which of them."""
-        if self.rounds is not None:
-            return self.rounds.of(start // self.plan.rows_per_step + 1, self.micro_batch)
-        return self.prepared.rows, self.sampler.rows(start, self._end_of(start))
-
-    def _searched_on(self, done: int) -> list[int]:
-        """The search rows of the step that `done` steps were taken before."""
-        size = min(self.plan.rows_per_step, len(self.prepared.search_rows or ()))
-        return self.search.rows(done * size, (done + 1) * size)
-
-    def _metrics(self, report: StepReport, rate: float, seconds: float) -> dict[str, float]:
-        return {
-            "train.loss": report.loss,
-            "train.learning_rate": rate,
-            "train.grad_norm": report.grad_norm,
-            "train.tokens_per_s": report.num_tokens / seconds,
-            "train.tokens": report.num_tokens,
-            "train.supervised_tokens": report.num_supervised,
-            "train.samples": self.progress.samples,
-            "train.epoch": self.progress.samples / self._epoch,
-            **peak_memory_bytes(self.ctx.device),
-            **(self.rounds.metrics(self.progress.step) if self.rounds else {}),
-            **(self.policy.companion.metrics() if self.policy.companion else {}),
-        }
-
-    def _log(self, step: int, measured: bool) -> None:
-        """Adds to the companion's log, on rank 0, where the model was measured or has just settled, and about
-        LOGGED times while it has not."""
-        companion = self.policy.companion
-        if companion is None or self.ctx.rank != 0:
-            return
-        settled, self._settled = self._settled, companion.settled
-        searched = not companion.settled and step % max(1, companion.search_steps // LOGGED) == 0
-        if measured or searched or settled != companion.settled:
-            path, line = self.ctx.folder / companion.LOG, {"step": step, **companion.record()}
-            self.ctx.patience(f"writing {path}", lambda: add_line(path, line), hint=f"{path} needs room")
-
-    def _report(self, step: int, metrics: dict[str, float], *, save: bool) -> None:
-        self.ctx.report(step, metrics)
-        if save:
-            self._save()
-        else:
-            self.commits.look()
-
-    def _save(self) -> None:
-        """Commits where the run stands."""
-        PULSE.beat("its checkpoint")
-        snapshot = Snapshot(self.commits.next_folder(), self.progress)
-        shutil.rmtree(snapshot.folder, ignore_errors=True)
-        write, placed, adapter = self._writing(snapshot.folder), self.policy.placed, self.job.adapter
-        companion = self.policy.companion
-        with self.ctx.together():  # no rank waits for one whose disk stays full
-            if self.job.train.load_best_model_at_end and self.watch.best_step == self.progress.step:
-                save_weights(snapshot.best, placed, adapter, self.ctx, write=write)
-            save_checkpoint(
-                snapshot.checkpoint, self.progress, placed, adapter, self.ctx, write=write, companion=companion
-            )
-        self.commits.begin(snapshot)
-        self._saved = self.progress
-
-    def _writing(self, folder: Path) -> Write:
-        scratch = self.ctx.scratch
-        hint = f"{scratch} needs room for one more checkpoint; the same command goes on from the last committed one"
-        return lambda act: self.ctx.patience(f"writing {folder}", act, hint=hint)
-
-    def _resumed(self) -> Progress:
-        folder = self.ctx.resume_from()
-        if folder is None:
-            return Progress(self.plan.run_key, 0, 0, 0.0)
-        policy = self.policy
-        return load_checkpoint(
-            folder, self.plan.run_key, policy.placed, self.job.adapter, self.ctx, companion=policy.companion
-        )
+    def release_model(self) -> None:
+        """Drops the trainer's references to model and optimizer, so that their memory can be freed."""
+        del self.policy, self._collator, self._source

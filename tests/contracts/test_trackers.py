@@ -12,6 +12,7 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 from wandb.proto import wandb_internal_pb2
 
 from lmray.components import TRACKERS
+from lmray.context import LocalContext
 from lmray.metrics.events import read_events
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import run_here, tiny_job
@@ -131,17 +132,17 @@ def test_killed_after_steps_that_were_not_saved_every_step_is_there_once(job, tm
     class Killed(BaseException):
         pass
 
-    one, real = job("killed"), trainer.Loop._report
+    one, report = job("killed"), LocalContext.report
 
-    def dying(self, step, metrics, *, save):
-        real(self, step, metrics, save=False if step == 4 else save)
+    def dying(self, step, metrics):
+        report(self, step, metrics)
         if step == 5:
             raise Killed
 
-    monkeypatch.setattr(trainer.Loop, "_report", dying)
-    with pytest.raises(Killed):
+    with monkeypatch.context() as patch, pytest.raises(Killed):
+        patch.setattr(LocalContext, "report", dying)
+        patch.setattr(trainer.Trainer, "_is_save_due", lambda self, step: step == 2)
         run_here(one, tmp_path / "scratch")
-    monkeypatch.setattr(trainer.Loop, "_report", real)
     assert [path.name for path in run_folder(one).glob("checkpoint-*")] == ["checkpoint-00000002"]
     check_is_all_there(one, run_here(one, tmp_path / "scratch"))
 

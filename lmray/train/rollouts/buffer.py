@@ -1,11 +1,11 @@
-"""What steps learn from where a method learns from the model's own answers. Runs on every rank.
+"""The rollout buffer: the batch source of online RL methods. Runs on every rank.
 
-A round asks some questions, has the answers scored, and is learned from in a fixed number of steps. Before the first
-of these its answers are in the run folder: `rounds/NUMBER.safetensors`, so that a run that died goes on with the same
-ones, and `rounds/NUMBER.jsonl` for people: a question a line, each answer with its rewards and what is learned from it.
-The first file goes once no checkpoint can be of its round.
+A round samples completions for some prompts, scores them, and trains on them for a fixed number of steps. Before its
+first step they are written to the run folder: `rounds/NUMBER.safetensors`, so that a resumed run trains on the same
+rollouts, and `rounds/NUMBER.jsonl` for people, one prompt per line with each completion's rewards and advantage. The
+first file is deleted once no checkpoint can fall into its round.
 
-Shapes: P questions, K answers to each, A = P K, T tokens of the longest answer, N supervised tokens.
+Shapes: P prompts, K completions per prompt, A = P K, T tokens of the longest completion.
 """
 
 from __future__ import annotations
@@ -22,7 +22,6 @@ import torch
 from safetensors import SafetensorError, safe_open
 from safetensors.torch import save
 
-from lmray.context import RunContext
 from lmray.data.base import Example
 from lmray.data.batching.batch import Packed
 from lmray.data.batching.sampler import Sampler
@@ -31,146 +30,149 @@ from lmray.data.tokenization.table import IGNORED, Tokenised
 from lmray.evaluate.completions import sample_evenly
 from lmray.job import TrainJob
 from lmray.storage.files import sha256_json, write_atomic
+from lmray.train.callbacks.base import TrainerCallback, TrainerControl
+from lmray.train.checkpoint import Progress
 from lmray.train.micro_batches import Shares
 from lmray.train.planning.plan import TrainPlan
 from lmray.train.planning.prepare import PreparedTraining
-from lmray.train.policy import Policy
 from lmray.train.record import ROUNDS
 from lmray.train.rollouts.collector import Answers, Asker
 
 HELD_OUT = 4
-"""Answers to each held-out question."""
+"""Completions sampled per held-out prompt."""
 LATE = 10
-"""Steps by which a checkpoint may come later than it is due."""
+"""Steps by which a checkpoint may be postponed."""
 
 
 @dataclass(frozen=True)
 class Round:
-    """Answers, and the rows that are learned from them."""
+    """The training rows and metrics of one round of rollouts."""
 
     number: int
     rows: Sequence[Packed]
     metrics: Mapping[str, float]
 
 
-class Rounds:
-    """The rounds of a run, one after the other."""
+class Rounds(TrainerCallback):
+    """A `BatchSource` that samples from the policy round by round, and the callback that logs the rounds' metrics."""
 
-    def __init__(
-        self,
-        job: TrainJob,
-        plan: TrainPlan,
-        prepared: PreparedTraining,
-        policy: Policy,
-        ctx: RunContext,
-        *,
-        shares: Shares,
-    ):
-        asking = job.method.asking
-        assert asking is not None
-        self.job, self.plan, self.prepared = job, plan, prepared
-        self.policy, self.ctx, self.shares = policy, ctx, shares
-        self.asking, self.asker = asking, Asker(job, prepared.tokenizer, policy, ctx)
-        self.steps = asking.steps(plan.rows_per_step)
-        """Of a round."""
-        self._kept = 2 + (job.train.save_steps + LATE) // self.steps
-        """Rounds whose exact answers stay."""
+    can_prefetch = False
+
+    def __init__(self, job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, collator: Shares):
+        config = job.method.asking
+        assert config is not None
+        self.job, self.plan, self.prepared, self.ctx, self._config = job, plan, prepared, collator.ctx, config
+        self._collator, self._collector = collator, Asker(job, prepared.tokenizer, collator.policy, self.ctx)
+        self._steps_per_round = config.steps(plan.rows_per_step)
+        self._num_stored_rounds = 2 + (job.train.save_steps + LATE) // self._steps_per_round
         self._sampler = Sampler(len(prepared.rows), job.train.seed)
-        self._last: Round | None = None
-        self._before: Mapping[str, float] = {}
+        self._round: Round | None = None
+        self._base_metrics: Mapping[str, float] = {}
 
-    def of(self, step: int, micro_batch: int) -> tuple[Sequence[Packed], list[int]]:
-        """The rows that optimizer step `step` (1, 2, ...) learns from; asks for answers where a round begins."""
-        number, place = divmod(step - 1, self.steps)
-        if step == 1 and self.job.evaluate.base and self.prepared.eval_rows:
-            self._before = {"base.reward": self.held_out()["eval.reward"]}
-        if self._last is None or self._last.number != number:
-            self._last = self._begun(number, micro_batch)
-        rows = self._last.rows
-        order = Sampler(max(1, len(rows)), self.job.train.seed + number).rows(0, len(rows) * self.asking.num_passes)
-        return rows, order[place * len(order) // self.steps : (place + 1) * len(order) // self.steps]
+    def get_batch(self, start: int) -> tuple[Sequence[Packed], list[int]]:
+        """See `BatchSource`. Samples new rollouts when a round begins."""
+        steps = self._steps_per_round
+        number, offset = divmod(start // self.plan.rows_per_step, steps)
+        if number == offset == 0 and self.job.evaluate.base and self.prepared.eval_rows:
+            self._base_metrics = {"base.reward": self.evaluate()["eval.reward"]}
+        if self._round is None or self._round.number != number:
+            self._round = self._load_or_collect(number)
+        rows = self._round.rows
+        order = Sampler(max(1, len(rows)), self.job.train.seed + number).rows(0, len(rows) * self._config.num_passes)
+        return rows, order[offset * len(order) // steps : (offset + 1) * len(order) // steps]
 
-    def metrics(self, step: int) -> Mapping[str, float]:
-        """Of the round that begins with `step`; with the first, of the untouched model."""
-        begins = self._last is not None and (step - 1) % self.steps == 0
-        return {**(self._last.metrics if self._last and begins else {}), **(self._before if step == 1 else {})}
+    def evaluate(self) -> dict[str, float]:
+        """The mean reward of completions for held-out prompts, sampled as in training."""
+        prompts = sample_evenly(self.prepared.examples.eval, self.job.evaluate.max_examples)
+        rollouts = self._collector.ask(
+            prompts, times=HELD_OUT, temperature=self._config.temperature, of="held-out questions"
+        )
+        return {"eval.reward": float(rollouts.total(self._config).mean())}
 
-    def held_out(self) -> dict[str, float]:
-        """The mean reward of answers to held-out questions, drawn as those that are learned from."""
-        questions = sample_evenly(self.prepared.examples.eval, self.job.evaluate.max_examples)
-        how = {"times": HELD_OUT, "temperature": self.asking.temperature}
-        answers = self.asker.ask(questions, **how, of="held-out questions")
-        return {"eval.reward": float(answers.total(self.asking).mean())}
+    def on_step_end(self, state: Progress, metrics: dict[str, float], control: TrainerControl) -> None:
+        """Adds a round's metrics to its first step, and the base model's reward to step 1."""
+        if self._round is not None and (state.step - 1) % self._steps_per_round == 0:
+            metrics |= self._round.metrics
+        if state.step == 1:
+            metrics |= self._base_metrics
 
-    def _begun(self, number: int, micro_batch: int) -> Round:
-        questions = self._questions(number)
-        asked = sha256_json([self.plan.run_key, number, [one.messages for one in questions]])
-        kept = self.ctx.agreed(lambda: _read(self._path(number), asked))
-        if kept is None:
-            how = {"times": self.asking.num_answers, "temperature": self.asking.temperature}
-            answers = self.asker.ask(questions, **how, of=f"round {number + 1}")
-            lessons_A = self._lessons(answers)
-            rows = list(self._rows(questions, answers, lessons_A))
-            old_AT = self._old(rows, answers, lessons_A, micro_batch) if self.steps > 1 else None
+    def on_train_end(self, state: Progress) -> None:
+        del self._collator, self._collector
+
+    def _load_or_collect(self, number: int) -> Round:
+        prompts = self._prompts(number)
+        digest = sha256_json([self.plan.run_key, number, [prompt.messages for prompt in prompts]])
+        stored = self.ctx.agreed(lambda: _read(self._path(number), digest))
+        if stored is None:
+            times, temperature = self._config.num_answers, self._config.temperature
+            rollouts = self._collector.ask(prompts, times=times, temperature=temperature, of=f"round {number + 1}")
+            advantages_A = self._advantages(rollouts)
+            rows = list(self._rows(prompts, rollouts, advantages_A))
+            old_AT = self._old_logprobs(rows, rollouts, advantages_A) if self._steps_per_round > 1 else None
             with self.ctx.together():
                 if self.ctx.rank == 0:
-                    self._write(number, questions, answers, lessons_A, old_AT=old_AT, asked=asked)
+                    self._write(number, prompts, rollouts, advantages_A, old_AT=old_AT, digest=digest)
         else:
-            answers, old_AT = kept
-            lessons_A = self._lessons(answers)
-        return Round(number, list(self._rows(questions, answers, lessons_A, old_AT)), self._told(answers, lessons_A))
+            rollouts, old_AT = stored
+            advantages_A = self._advantages(rollouts)
+        return Round(
+            number,
+            list(self._rows(prompts, rollouts, advantages_A, old_AT)),
+            self._round_metrics(rollouts, advantages_A),
+        )
 
-    def _questions(self, number: int) -> list[Example]:
-        count = self.asking.num_questions
+    def _prompts(self, number: int) -> list[Example]:
+        count = self._config.num_questions
         examples, _ = once(self.prepared.examples.train)
         sources = self.prepared.train.examples.sources
         return [examples[int(sources[row])] for row in self._sampler.rows(number * count, (number + 1) * count)]
 
-    def _lessons(self, answers: Answers) -> torch.Tensor:
-        """(A,) what is to be learned from each answer."""
-        rewards_PK = answers.total(self.asking).view(-1, self.asking.num_answers)
-        lessons_A = self.job.method.lessons(rewards_PK).flatten()
-        return lessons_A * answers.finished_A if self.asking.only_finished else lessons_A
+    def _advantages(self, rollouts: Answers) -> torch.Tensor:
+        """(A,) the advantage of each completion."""
+        rewards_PK = rollouts.total(self._config).view(-1, self._config.num_answers)
+        advantages_A = self.job.method.lessons(rewards_PK).flatten()
+        return advantages_A * rollouts.finished_A if self._config.only_finished else advantages_A
 
     def _rows(
         self,
-        questions: Sequence[Example],
-        answers: Answers,
-        lessons_A: torch.Tensor,
+        prompts: Sequence[Example],
+        rollouts: Answers,
+        advantages_A: torch.Tensor,
         old_AT: torch.Tensor | None = None,
     ) -> Iterator[Packed]:
-        """A row for each answer that something is learned from."""
-        for place in lessons_A.nonzero()[:, 0].tolist():
-            question = questions[place // self.asking.num_answers]
-            prompt, length = self.asker.prompt(question), int(answers.lengths_A[place])
-            ids = answers.ids_AT[place, :length].numpy()
-            more = {
-                "lesson": np.array([float(lessons_A[place])], dtype=np.float32),
-                "drawn": answers.logprobs_AT[place, :length].numpy(),
-                **({} if old_AT is None else {"old": old_AT[place, :length].numpy()}),
+        """A training row for each completion with a non-zero advantage."""
+        for index in advantages_A.nonzero()[:, 0].tolist():
+            example = prompts[index // self._config.num_answers]
+            prompt_ids, length = self._collector.prompt(example), int(rollouts.lengths_A[index])
+            ids = rollouts.ids_AT[index, :length].numpy()
+            extras = {
+                "advantage": np.array([float(advantages_A[index])], dtype=np.float32),
+                "sampler_logprobs": rollouts.logprobs_AT[index, :length].numpy(),
+                **({} if old_AT is None else {"old_logprobs": old_AT[index, :length].numpy()}),
             }
-            labels = np.concatenate([np.full(len(prompt), IGNORED), ids])
-            yield (Tokenised(np.concatenate([prompt, ids]), labels, question.where, more=more),)
+            labels = np.concatenate([np.full(len(prompt_ids), IGNORED), ids])
+            yield (Tokenised(np.concatenate([prompt_ids, ids]), labels, example.where, more=extras),)
 
-    def _old(self, rows: Sequence[Packed], answers: Answers, lessons_A: torch.Tensor, micro_batch: int) -> torch.Tensor:
-        """(A, T) log-likelihoods to the learner, as it is before the round's first step."""
-        old_AT = torch.zeros_like(answers.logprobs_AT)
-        places = lessons_A.nonzero()[:, 0].tolist()
-        mine = range(self.ctx.rank, len(rows), self.ctx.world_size)
-        for first in range(0, len(mine), micro_batch):
-            part = mine[first : first + micro_batch]
-            batch = self.shares.batch(rows, part).to(self.ctx.device)
-            told = self.policy.looked(batch).float().cpu().split(batch.answered)
-            for row, one in zip(part, told, strict=True):
-                old_AT[places[row], : len(one)] = one
-        return self.policy.placed.sum_tensor(old_AT)
+    def _old_logprobs(self, rows: Sequence[Packed], rollouts: Answers, advantages_A: torch.Tensor) -> torch.Tensor:
+        """(A, T) token log-probabilities under the policy before the round's first step."""
+        policy, micro_batch = self._collator.policy, self._collator.micro_batch
+        old_AT = torch.zeros_like(rollouts.logprobs_AT)
+        indices = advantages_A.nonzero()[:, 0].tolist()
+        local = range(self.ctx.rank, len(rows), self.ctx.world_size)
+        for first in range(0, len(local), micro_batch):
+            chunk = local[first : first + micro_batch]
+            batch = self._collator.batch(rows, chunk).to(self.ctx.device)
+            logprobs = policy.looked(batch).float().cpu().split(batch.answered)
+            for row, row_logprobs in zip(chunk, logprobs, strict=True):
+                old_AT[indices[row], : len(row_logprobs)] = row_logprobs
+        return policy.placed.sum_tensor(old_AT)
 
-    def _told(self, answers: Answers, lessons_A: torch.Tensor) -> dict[str, float]:
+    def _round_metrics(self, rollouts: Answers, advantages_A: torch.Tensor) -> dict[str, float]:
         return {
-            "train.reward": float(answers.total(self.asking).mean()),
-            "train.answer_tokens": float(answers.lengths_A.double().mean()),
-            "train.answers_cut": float(1 - answers.finished_A.double().mean()),
-            "train.answers_learned": float((lessons_A != 0).double().mean()),
+            "train.reward": float(rollouts.total(self._config).mean()),
+            "train.answer_tokens": float(rollouts.lengths_A.double().mean()),
+            "train.answers_cut": float(1 - rollouts.finished_A.double().mean()),
+            "train.answers_learned": float((advantages_A != 0).double().mean()),
         }
 
     def _path(self, number: int) -> Path:
@@ -179,60 +181,61 @@ class Rounds:
     def _write(
         self,
         number: int,
-        questions: Sequence[Example],
-        answers: Answers,
-        lessons_A: torch.Tensor,
+        prompts: Sequence[Example],
+        rollouts: Answers,
+        advantages_A: torch.Tensor,
         *,
         old_AT: torch.Tensor | None,
-        asked: str,
+        digest: str,
     ) -> None:
         path = self._path(number)
-        tensors = {one.name: getattr(answers, one.name).contiguous() for one in fields(answers)}
+        tensors = {item.name: getattr(rollouts, item.name).contiguous() for item in fields(rollouts)}
         tensors |= {} if old_AT is None else {"old_AT": old_AT}
         lines = "".join(
-            json.dumps(one, ensure_ascii=False) + "\n" for one in self._lines(questions, answers, lessons_A)
+            json.dumps(item, ensure_ascii=False) + "\n" for item in self._lines(prompts, rollouts, advantages_A)
         )
 
         def write() -> None:
             path.parent.mkdir(exist_ok=True)
             write_atomic(path.with_suffix(".jsonl"), lines)
-            write_atomic(path, save(tensors, metadata={"asked": asked}))
-            self._path(number - self._kept).unlink(missing_ok=True)
+            write_atomic(path, save(tensors, metadata={"asked": digest}))
+            self._path(number - self._num_stored_rounds).unlink(missing_ok=True)
 
-        self.ctx.patience(f"writing {path}", write, hint=f"once {path} can be written, the same command goes on")
+        self.ctx.patience(f"writing {path}", write, hint=f"once {path} can be written, the same command resumes")
         self.ctx.preserve()
 
     def _lines(
-        self, questions: Sequence[Example], answers: Answers, lessons_A: torch.Tensor
+        self, prompts: Sequence[Example], rollouts: Answers, advantages_A: torch.Tensor
     ) -> Iterator[dict[str, Any]]:
-        """For people, a question a line."""
-        names = [one.name for one in self.asking.rewards]
-        told = zip(
-            answers.ids_AT.tolist(),
-            answers.lengths_A.tolist(),
-            answers.total(self.asking).tolist(),
-            answers.scores_AR.tolist(),
-            lessons_A.tolist(),
+        """The lines of the round's JSONL file, one per prompt."""
+        names = [reward.name for reward in self._config.rewards]
+        records = zip(
+            rollouts.ids_AT.tolist(),
+            rollouts.lengths_A.tolist(),
+            rollouts.total(self._config).tolist(),
+            rollouts.scores_AR.tolist(),
+            advantages_A.tolist(),
             strict=True,
         )
-        for question in questions:
-            given = [
-                {"answer": self.asker.text(ids[:length]), "reward": reward}
+        for example in prompts:
+            completions = [
+                {"answer": self._collector.text(ids[:length]), "reward": reward}
                 | ({"rewards": dict(zip(names, scores, strict=True))} if len(names) > 1 else {})
-                | {"learned": round(lesson, 4)}
-                for ids, length, reward, scores, lesson in islice(told, self.asking.num_answers)
+                | {"learned": round(advantage, 4)}
+                for ids, length, reward, scores, advantage in islice(records, self._config.num_answers)
             ]
-            yield {"question": question.prompt[-1]["content"], "expected": question.answer, "answers": given}
+            yield {"question": example.prompt[-1]["content"], "expected": example.answer, "answers": completions}
 
 
-def _read(path: Path, asked: str) -> tuple[Answers, torch.Tensor | None] | None:
-    """The answers in the file at `path`; None where it is not there, spoilt, or of other questions."""
+def _read(path: Path, digest: str) -> tuple[Answers, torch.Tensor | None] | None:
+    """The rollouts and old log-probabilities stored at `path`; None if the file is missing, corrupt, or for other
+    prompts."""
     try:
         with safe_open(path, framework="pt") as file:
-            if (file.metadata() or {}).get("asked") != asked:
+            if (file.metadata() or {}).get("asked") != digest:
                 return None
-            found = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
+            tensors = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
     except (OSError, SafetensorError):
         return None
-    old_AT = found.pop("old_AT", None)
-    return Answers(**found), old_AT
+    old_AT = tensors.pop("old_AT", None)
+    return Answers(**tensors), old_AT

@@ -197,10 +197,10 @@ def test_no_row_is_both_trained_and_searched_on(job):
 
 
 def test_a_search_takes_half_the_rows_at_once_and_the_plan_counts_what_it_keeps(job, tmp_path, monkeypatch):
-    seen, gradients = [], Policy._gradients
+    seen, gradients = [], Policy.compute_gradients
     monkeypatch.setattr(
         Policy,
-        "_gradients",
+        "compute_gradients",
         lambda self, share, leaves: (
             seen.append([len(one.lengths) for one in share.batches]) or gradients(self, share, leaves)
         ),
@@ -390,7 +390,7 @@ def test_a_search_that_is_not_finite_ends_the_run_and_names_its_rows(job, tmp_pa
     def gradients(self, share, leaves):
         return math.nan, [torch.zeros_like(leaf) for leaf in leaves]
 
-    monkeypatch.setattr(Policy, "_gradients", gradients)
+    monkeypatch.setattr(Policy, "compute_gradients", gradients)
     one = job()
     with pytest.raises(DivergenceError, match="step 1: the search loss is nan") as caught:
         run_here(one, tmp_path / "scratch")

@@ -23,7 +23,7 @@ from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.kills import Killed, file_operations
 from lmray.testing.waiting import wait_until
-from lmray.train import program
+from lmray.train import loss_monitor, program
 from lmray.train import trainer as loops
 from lmray.train.checkpoint import Progress, save_checkpoint
 from lmray.train.checkpoint_writer import Commits, Snapshot
@@ -188,7 +188,7 @@ def test_a_store_that_comes_back_costs_nothing(job, tmp_path, monkeypatch):
 
 
 def test_a_run_that_diverges_waits_for_the_commit_under_way(job, tmp_path, monkeypatch):
-    store, real, write = Store(monkeypatch, held=2), Policy.step, loops.write_json
+    store, real, write = Store(monkeypatch, held=2), Policy.step, loss_monitor.write_json
 
     def step(self, batches, **given):
         report = real(self, batches, **given)
@@ -200,7 +200,7 @@ def test_a_run_that_diverges_waits_for_the_commit_under_way(job, tmp_path, monke
         store.let.set()
 
     monkeypatch.setattr(Policy, "step", step)
-    monkeypatch.setattr(loops, "write_json", diverged)
+    monkeypatch.setattr(loss_monitor, "write_json", diverged)
     one = job()
     with pytest.raises(DivergenceError):
         run_here(one, tmp_path / "scratch")

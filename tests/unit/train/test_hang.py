@@ -220,9 +220,9 @@ def test_every_micro_batch_held_out_batch_and_file_of_a_checkpoint_is_a_sign_of_
     run_here(job(**changes), tmp_path / "scratch")
     for step in (1, 2):
         did = [doing for at, doing in seen if at == step]
-        order = ["its batches", "micro-batch 1 of 2", "micro-batch 2 of 2", "the optimizer's step"]
+        order = ["loading batches", "micro-batch 1 of 2", "micro-batch 2 of 2", "optimizer step"]
         assert did[:4] == order and did[4:6] == ["held-out row 1 of 2", "held-out row 2 of 2"]
-        assert "its checkpoint" in did and any("weights.safetensors" in one for one in did)
+        assert "saving a checkpoint" in did and any("weights.safetensors" in one for one in did)
 
 
 def test_how_long_a_step_may_hang_is_no_part_of_a_runs_identity(job):

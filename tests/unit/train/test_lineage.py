@@ -15,7 +15,7 @@ from lmray.testing.kills import Killed
 from lmray.train.micro_batches import Shares
 from lmray.train.record import read_record
 from lmray.train.reporting.report import write_report
-from lmray.train.trainer import Loop
+from lmray.train.trainer import Trainer
 
 
 @pytest.fixture(params=[False, True], ids=["between steps", "beside steps"])
@@ -24,7 +24,7 @@ def killed(request, tiny_model, tiny_data, tmp_path, monkeypatch):
     rows that each attempt was given, by attempt and where in the stream their step begins."""
     report, fed = LocalContext.report, defaultdict(list)
     place: list[int] = []
-    made, batch = Loop._made, Shares.batch
+    made, batch = Trainer._load_micro_batches, Shares.batch
 
     def run(*steps: int):
         settings = {"train__max_steps": 8, "train__save_steps": 3, "evaluate": {"tasks": []}}
@@ -46,7 +46,7 @@ def killed(request, tiny_model, tiny_data, tmp_path, monkeypatch):
                 return batch(self, source, rows)
 
             monkeypatch.setattr(LocalContext, "report", dies)
-            monkeypatch.setattr(Loop, "_made", begins)
+            monkeypatch.setattr(Trainer, "_load_micro_batches", begins)
             monkeypatch.setattr(Shares, "batch", feeds)
             if kill is None:
                 assert run_here(job, tmp_path / "scratch").status == "succeeded"

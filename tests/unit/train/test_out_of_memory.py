@@ -170,15 +170,15 @@ def test_the_held_out_loss_is_taken_with_the_same_micro_batch(job, tmp_path, mon
 def test_a_step_that_was_applied_before_memory_ran_out_is_not_applied_twice(job, tmp_path, monkeypatch):
     straight = job(name="straight")
     run_here(straight, tmp_path / "scratch")
-    real, short = Policy._follow, [True]
+    real, short = Policy._after_update, [True]
 
-    def follow(self, step, learning_rate):
+    def follow(self, step, on_update):
         if step == 4 and short:
             short.pop()
             allocate()
-        real(self, step, learning_rate)
+        real(self, step, on_update)
 
-    monkeypatch.setattr(Policy, "_follow", follow)
+    monkeypatch.setattr(Policy, "_after_update", follow)
     one = job(name="halved", **HALVE)
     run_here(one, tmp_path / "scratch")
     assert not short and curve(one) == pytest.approx(curve(straight), abs=1e-5)

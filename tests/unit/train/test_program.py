@@ -285,7 +285,7 @@ def test_a_kill_after_a_commit_leaves_no_gap_in_the_events(job, tmp_path, monkey
 
 @pytest.mark.parametrize("adapter", [{"name": "full"}, {"name": "lora", "init_lora_weights": "pissa"}])
 def test_what_was_trained_has_left_memory_before_its_base_is_loaded_to_be_measured(job, tmp_path, monkeypatch, adapter):
-    trained, ran, load = [], program._ran, program.base_model
+    trained, ran, load = [], program.Trainer.train, program.base_model
 
     def runs(loop):
         trained.append(weakref.ref(loop.policy.model))
@@ -295,7 +295,7 @@ def test_what_was_trained_has_left_memory_before_its_base_is_loaded_to_be_measur
         assert [one() for one in trained] == [None]
         return load(*args)
 
-    monkeypatch.setattr(program, "_ran", runs)
+    monkeypatch.setattr(program.Trainer, "train", runs)
     monkeypatch.setattr(program, "base_model", loads)
     one = job(adapter=adapter, evaluate={"tasks": ["loss"]})
     result = run_here(one, tmp_path / "scratch")

@@ -22,7 +22,7 @@ from lmray.models.loading.load import load_model
 from lmray.models.shape import read_shape
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.tiny import tiny_model_folder
-from lmray.train.model_hooks import layers_and_noise
+from lmray.train.model import layers_and_noise
 from lmray.train.planning.memory import PlannedRows, kept_bytes
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.steps import check_layers

@@ -12,7 +12,7 @@ from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.trackers import base
 from lmray.trackers.tensorboard import Tensorboard
-from lmray.train import tracking
+from lmray.train.callbacks import tracking
 from lmray.train.planning.plan import make_plan
 
 
@@ -31,7 +31,7 @@ def test_a_tracker_that_fails_is_named_once_and_the_run_goes_on(job, tmp_path, m
     monkeypatch.setattr(Tensorboard, "open", broken)
     assert run_here(job(), tmp_path / "scratch").status == "succeeded"
     said = capsys.readouterr().err
-    assert said.count("tracker `tensorboard` failed, the run goes on without it: OSError: no route to host") == 1
+    assert said.count("tracker `tensorboard` failed") == 1 and "OSError: no route to host" in said
 
 
 def test_a_tracker_that_hangs_holds_the_end_up_for_so_long_only(job, tmp_path, monkeypatch, capsys):
@@ -39,7 +39,7 @@ def test_a_tracker_that_hangs_holds_the_end_up_for_so_long_only(job, tmp_path, m
     monkeypatch.setattr(tracking, "END_S", 0.0)
     assert run_here(job(), tmp_path / "scratch").status == "succeeded"
     assert len(curve(job())) == 6
-    assert "has not answered" in capsys.readouterr().err
+    assert "tracker `tensorboard` has not responded" in capsys.readouterr().err
 
 
 def test_a_package_that_is_not_there_is_found_before_anything_is_written(job, tmp_path, monkeypatch):

@@ -16,6 +16,9 @@ from lmray.runs import checkpoints
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.train import trainer as loops
+from lmray.train.callbacks.base import TrainerControl
+from lmray.train.callbacks.early_stopping import EarlyStoppingCallback
+from lmray.train.checkpoint import Progress
 from lmray.train.loss_monitor import DIVERGED_STEPS, MIN_WINDOW_STEPS, WINDOW_STEPS, Watch
 from lmray.train.planning.plan import make_plan
 from lmray.train.policy import Policy, StepReport
@@ -80,7 +83,9 @@ def test_patience_counts_evaluations_without_enough_improvement():
     watch, ends = Watch(), []
     for step, loss in enumerate([3.0, 2.5, 2.45, 2.44], start=1):
         assert watch.held_out(step, loss, args) is None
-        ends.append(watch.ends(args))
+        control = TrainerControl()
+        EarlyStoppingCallback(patience=2).on_evaluate(Progress("key", step, 0, 0.0, watch.state()), {}, control)
+        ends.append(control.should_stop)
     assert ends == [False, False, False, True]
     assert (watch.best_step, watch.best_loss) == (4, 2.44), "the best is the lowest, however little it is lower"
     assert watch.held_out(5, math.nan, args) == "the held-out loss is nan"

@@ -1,0 +1,84 @@
+"""`TrainerCallback`, the base class for code that runs at fixed points of training."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from lmray.context import Result
+    from lmray.train.checkpoint import Progress
+
+
+@dataclass
+class TrainerControl:
+    """Flags by which callbacks steer the trainer. Checkpoints do not hold them: set them again in `on_train_begin`."""
+
+    should_stop: bool = False
+    """Ends training after the current step. The run still evaluates and saves its model, and succeeds."""
+    should_save: bool = False
+    """Saves a checkpoint after the current step. The trainer then resets the flag."""
+    is_loss_comparable: bool = True
+    """False while a callback changes the model's structure from step to step. Such steps count neither for the best
+    model, nor for early stopping, nor for the running median that detects divergence."""
+
+
+class TrainerCallback:
+    """Optional hooks around training, declared in the order in which they run. Override the ones you need:
+
+        class StopAtLoss(TrainerCallback):
+            def on_step_end(self, state, metrics, control):
+                control.should_stop |= metrics["train.loss"] < 0.1
+
+    Every rank has its own instances and calls the same hooks in the same order, callback by callback, so a hook may
+    use collectives. In return all ranks must set the same `control` flags. Decide from step numbers, losses and
+    evaluation metrics, which are equal on all ranks, and not from times, throughput or memory, which are not. Only
+    rank 0's metrics and `state_dict` are stored. Steps count from 1, and a resumed run repeats those after its
+    checkpoint.
+    """
+
+    @property
+    def state_name(self) -> str:
+        """File name, without suffix, of this callback's state in a checkpoint."""
+        return f"callback-{type(self).__name__}"
+
+    def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
+        """Restores what `state_dict` returned. Called only when the run resumes from a checkpoint that holds it."""
+
+    def on_train_begin(self, state: Progress, control: TrainerControl) -> None:
+        """Called before the first step, also of a resumed run."""
+
+    def on_step_begin(self, step: int) -> None:
+        """Called before the step's first forward pass."""
+
+    def on_step_abort(self, step: int) -> None:
+        """Called when a stop or a preemption cuts the step short before its weight update. Undo `on_step_begin` here:
+        the step will be repeated."""
+
+    def on_optimizer_step(self, step: int, learning_rate: float) -> None:
+        """Called right after the weight update. Skipped, like the update, if loss or gradients are not finite."""
+
+    def on_step_end(self, state: Progress, metrics: dict[str, float], control: TrainerControl) -> None:
+        """Called after the step, before the divergence check. Entries added to `metrics` are logged."""
+
+    def on_evaluate(self, state: Progress, metrics: dict[str, float], control: TrainerControl) -> None:
+        """Called after an evaluation, with its metrics and the step's. Entries added to `metrics` are logged."""
+
+    def on_log(self, state: Progress, metrics: Mapping[str, float]) -> None:
+        """Called for every step with its final metrics, just before they are logged."""
+
+    def state_dict(self) -> dict[str, Any]:
+        """State to store in a checkpoint. Each value is a tensor or of a JSON type."""
+        return {}
+
+    def on_save(self, state: Progress) -> None:
+        """Called after a checkpoint was written locally. Its upload may still be running."""
+
+    def on_train_end(self, state: Progress) -> None:
+        """Called when training has finished or was stopped, but not after an error. Drop any reference to the model
+        here: the final evaluation needs its memory."""
+
+    def on_run_end(self, result: Result | None) -> None:
+        """Always called last, with None after an error. Only rank 0's `result` has the final metrics. Ranks get here at
+        different times, so do not use collectives."""

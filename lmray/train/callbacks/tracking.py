@@ -1,0 +1,126 @@
+"""Experiment tracking: forwards the run's event log to each tracker from a thread of its own, so that a failing or slow
+tracker never affects training. Runs on rank 0.
+
+`trackers/NAME.json` in the run folder records the last step sent, and is written after sending. A resumed run repeats
+some steps; the tracker receives each step once.
+"""
+
+from __future__ import annotations
+
+import json
+import threading
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from lmray.context import Result
+from lmray.logs import get_logger
+from lmray.metrics.events import metrics_of, read_events
+from lmray.metrics.progress import EventTail
+from lmray.storage.files import write_json
+from lmray.trackers.base import Session, TrackedRun, Tracker
+from lmray.train.callbacks.base import TrainerCallback, TrainerControl
+from lmray.train.checkpoint import Progress
+
+logger = get_logger(__name__)
+
+POLL_S = 1.0
+END_S = 30.0
+"""Time that the end of a run waits for a tracker that is behind."""
+
+
+class TrackingCallback(TrainerCallback):
+    """Sends a run's metrics to `trackers`."""
+
+    def __init__(self, trackers: Sequence[Tracker], run: TrackedRun):
+        self._trackers, self._run = trackers, run
+        self._forwarders: list[_Forwarder] = []
+
+    def on_train_begin(self, state: Progress, control: TrainerControl) -> None:
+        self._forwarders = [_Forwarder(tracker, self._run) for tracker in self._trackers]
+
+    def on_run_end(self, result: Result | None) -> None:
+        for forwarder in self._forwarders:
+            forwarder.finish(result.status if result else "failed", result.metrics if result else {})
+        for forwarder in self._forwarders:
+            forwarder.join()
+
+
+@dataclass
+class _Cursor:
+    """The stored position of a tracker in the event log."""
+
+    path: Path
+    session_id: str | None = None
+    step: int = 0
+    ended: bool = False
+    """Whether the tracker has also received the run's final result."""
+
+    @classmethod
+    def load(cls, path: Path) -> _Cursor:
+        if not path.is_file():
+            return cls(path)
+        stored = json.loads(path.read_text(encoding="utf-8"))
+        return cls(path, stored["id"], stored["step"], stored["ended"])
+
+    def save(self) -> None:
+        write_json(self.path, {"id": self.session_id, "step": self.step, "ended": self.ended})
+
+
+class _Forwarder:
+    """The thread that feeds one tracker."""
+
+    def __init__(self, tracker: Tracker, run: TrackedRun):
+        self.tracker, self.run = tracker, run
+        self._finished, self._status, self._final = threading.Event(), "failed", {}
+        self._thread = threading.Thread(target=self._work, name=f"lmray-{tracker.name}", daemon=True)
+        self._thread.start()
+
+    def finish(self, status: str, metrics: Mapping[str, float]) -> None:
+        """Lets the thread end once it has sent everything."""
+        self._status, self._final = status, dict(metrics)
+        self._finished.set()
+
+    def join(self) -> None:
+        self._thread.join(END_S)
+        if self._thread.is_alive():
+            self._warn(f"has not responded for {END_S:.0f} s; the run ends without it")
+
+    def _work(self) -> None:
+        try:
+            self._forward()
+        except Exception as error:  # a tracker's library may raise anything, and none of it may reach the training loop
+            self._warn(f"failed, the run continues without it: {type(error).__name__}: {error}")
+
+    def _forward(self) -> None:
+        cursor = _Cursor.load(self.run.folder / "trackers" / f"{self.tracker.name}.json")
+        if cursor.ended:
+            return
+        session = self.tracker.open(self.run, session_id=cursor.session_id, after=cursor.step)
+        cursor.session_id, cursor.step = session.id, max(cursor.step, session.last_step)
+        cursor.save()
+        tail, is_finished = EventTail(self.run.folder / "events.jsonl"), False
+        while not is_finished:
+            is_finished = self._finished.wait(POLL_S)  # checked first, so that the last poll follows the last event
+            self._send(session, cursor, tail.new())
+        if self._status == "succeeded":
+            in_events = {name for event in read_events(tail.path) for name in event}
+            final = {name: value for name, value in self._final.items() if name not in in_events}
+            session.log(cursor.step, time.time(), final)
+        session.finish(self._status)
+        cursor.ended = self._status == "succeeded"
+        cursor.save()
+
+    def _send(self, session: Session, cursor: _Cursor, events: Sequence[Mapping[str, Any]]) -> None:
+        new = [event for event in events if event["step"] > cursor.step]
+        for event in new:
+            session.log(event["step"], event["time"], metrics_of(event))
+            cursor.step = event["step"]
+        if new:
+            session.flush()
+            cursor.save()
+
+    def _warn(self, text: str) -> None:
+        logger.warning(f"tracker `{self.tracker.name}` {text}")
