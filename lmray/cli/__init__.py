@@ -1,6 +1,6 @@
-"""The command line: words -> one call. Text for people goes to stderr, data to stdout.
+"""The command line. Messages go to stderr, data to stdout.
 
-Heavy imports stay inside the commands, so that `lmray --help` answers at once.
+Heavy imports stay inside the commands, so that `lmray --help` is fast.
 """
 
 from __future__ import annotations
@@ -12,19 +12,19 @@ from collections.abc import Sequence
 
 
 def main(argv: Sequence[str] | None = None) -> None:
-    """Runs `lmray ARGV...` and leaves with its exit code: 0 done, 1 failed, 2 wrong input, 130 interrupted."""
+    """Runs `lmray ARGV...` and exits with 0 (success), 1 (failure), 2 (invalid input) or 130 (interrupted)."""
     from lmray.cli.output import leaving_with_exit_code, tune_streams
 
     tune_streams()
-    atexit.register(_end_at_once)
+    atexit.register(_skip_final_gc)
     with leaving_with_exit_code(argv):
         from lmray.cli.app import app
 
         app(args=None if argv is None else list(argv), prog_name="lmray")
 
 
-def _end_at_once() -> None:
-    """Python would look once more for cycles among a million objects, for a second. Triton needs it to: its bindings
-    print thirty lines on leaks where their types are still there at the end."""
+def _skip_final_gc() -> None:
+    """Skips the final garbage collection, which takes a second. Triton needs it: without it, its bindings print thirty
+    lines about leaked types."""
     if "triton" not in sys.modules:
         gc.freeze()

@@ -1,16 +1,21 @@
-"""All commands under one roof."""
+"""The Typer app that holds all commands."""
 
 from __future__ import annotations
 
+import subprocess
+import sys
+from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from lmray import __version__
-from lmray.cli import artifacts, bench, chat, check, doctor, evaluate, jobs, new, report, run, runs, site, submit
+from lmray.cli import artifacts, chat, check, doctor, evaluate, jobs, new, report, run, runs, submit
+from lmray.errors import ConfigError, did_you_mean
 
+BENCHES = Path(__file__).resolve().parents[2] / "tests" / "bench"
 app = typer.Typer(
-    help="Fine-tune, sweep, keep and serve language models on a Ray cluster, through one job API.",
+    help="Fine-tune, tune hyperparameters, evaluate and serve LLMs on Ray, through one job API.",
     no_args_is_help=True,
     pretty_exceptions_enable=False,
     rich_markup_mode=None,  # halves the time to the first line of help
@@ -19,8 +24,8 @@ app = typer.Typer(
 )
 
 
-def _version(wanted: bool) -> None:
-    if wanted:
+def _print_version(requested: bool) -> None:
+    if requested:
         print(__version__)
         raise typer.Exit
 
@@ -28,7 +33,7 @@ def _version(wanted: bool) -> None:
 @app.callback()
 def _root(
     version: Annotated[
-        bool, typer.Option("--version", callback=_version, is_eager=True, help="Print the version.")
+        bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Print the version.")
     ] = False,
 ) -> None:
     pass
@@ -41,19 +46,53 @@ app.add_typer(jobs.app, name="jobs")
 app.add_typer(runs.app, name="runs")
 app.command("report")(report.report)
 app.command("check")(check.check)
-app.command("show")(check.show)
+app.command("show", help=check.SHOW_HELP)(check.show)
 app.command("schema")(check.schema)
 app.command("evaluate")(evaluate.evaluate)
 app.add_typer(artifacts.app, name="artifacts")
-app.command("site")(site.site)
 app.command("chat")(chat.chat)
 app.command("doctor")(doctor.doctor)
-app.command("bench", context_settings={"allow_extra_args": True, "ignore_unknown_options": True})(bench.bench)
+
+
+@app.command()
+def site(
+    policy: Annotated[
+        str, typer.Argument(metavar="POLICY", help="Policy file: the site's data, hardware and the limits it accepts.")
+    ],
+) -> None:
+    """Join federated learning runs as a site, until Ctrl-C. The data stays on this machine."""
+    from lmray.federate.flower.library import flower
+
+    flower("app")
+    from lmray.federate.flower.node import take_part
+
+    take_part(Path(policy))
+
+
+@app.command(context_settings={"allow_extra_args": True, "ignore_unknown_options": True})
+def bench(
+    context: typer.Context,
+    name: Annotated[
+        str,
+        typer.Argument(
+            metavar="NAME",
+            help="train, align, federate, serve, speculation, endpoint, soak, prune, sweep, reading, memory, overhead, "
+            "rope, bucket",
+        ),
+    ],
+) -> None:
+    """Run a benchmark, from a clone of the repository. `lmray bench NAME -- --help` lists its options."""
+    helpers = ("machine", "environments", "prune_data", "prune_rows")
+    names = sorted(path.stem for path in BENCHES.glob("*.py") if path.stem not in helpers)
+    if name not in names:
+        hint = did_you_mean(name, names) or "benchmarks are part of the repository: run this command from a clone"
+        raise ConfigError(f"benchmark `{name}`", "does not exist", allowed=", ".join(names) or "none here", hint=hint)
+    raise typer.Exit(subprocess.call([sys.executable, str(BENCHES / f"{name}.py"), *context.args]))
 
 
 @app.command()
 def demo() -> None:
-    """Train, promote, serve and ask a small model. On this machine, in a few minutes."""
+    """Fine-tune, promote, serve and query a small model, on this machine in a few minutes."""
     from lmray.cli import demo as scenario
 
     scenario.main()

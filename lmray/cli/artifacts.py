@@ -1,4 +1,4 @@
-"""`lmray artifacts`: what is kept, which version has which stage, and taking one out."""
+"""`lmray artifacts`: the commands of the model registry."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ from lmray.units import human_bytes
 if TYPE_CHECKING:
     from lmray.artifacts.artifact import Artifact, Artifacts
 
-app = typer.Typer(help="List, promote, export and add trained models.", no_args_is_help=True)
+app = typer.Typer(help="Model registry: list, promote, export and import models and adapters.", no_args_is_help=True)
 Ref = Annotated[str, typer.Argument(metavar="ARTIFACT", help="NAME, NAME@STAGE or NAME@VERSION.")]
-Name = Annotated[str, typer.Argument(metavar="NAME")]
+Name = Annotated[str, typer.Argument(metavar="NAME", help="Name of an artifact.")]
 Stage = Annotated[str, typer.Argument(metavar="STAGE", help="candidate, staging or production.")]
 StoreFolder = Annotated[
     str | None, typer.Option("--store", help="Folder or URL of the store. Default: $LMRAY_STORE, else ~/.lmray/store.")
 ]
 
 
-def _artifacts(store: str | None) -> Artifacts:
+def _open_registry(store: str | None) -> Artifacts:
     from lmray.artifacts.artifact import Artifacts
     from lmray.storage.store import open_store
 
@@ -35,107 +35,99 @@ def _artifacts(store: str | None) -> Artifacts:
 @app.command("list")
 def list_(store: StoreFolder = None, as_json: AsJson = False) -> None:
     """List every version of every artifact, oldest first."""
-    kept = _artifacts(store)
-    rows = [_facts(artifact, kept.stages(name)) for name in kept.names() for artifact in kept.versions(name)]
+    registry = _open_registry(store)
+    versions = [(artifact, name) for name in registry.names() for artifact in registry.versions(name)]
+    rows = [_summarize(artifact, registry.stages(name)) for artifact, name in versions]
     head = ("artifact", "kind", "stages", "base", "size", "created")
-    text = table(head, [[row[key] for key in head] for row in rows]) if rows else "nothing is kept yet"
+    text = table(head, [[row[key] for key in head] for row in rows]) if rows else "no artifacts yet"
     emit({"artifacts": rows}, text, as_json=as_json)
 
 
 @app.command()
 def show(artifact: Ref, store: StoreFolder = None, as_json: AsJson = False) -> None:
-    """Show a version, its metrics and the history of its stages."""
+    """Show a version with its metrics and stage history."""
     from lmray.artifacts.evaluations import Evaluations
 
-    kept = _artifacts(store)
-    found = kept.find(artifact)
-    value = found.facts() | {"stages": kept.stages(found.name), "log": kept.log(found.name)}
-    if evaluations := [asdict(one) for one in Evaluations(kept.store).of(found.name) if one.version == found.ref]:
+    registry = _open_registry(store)
+    version = registry.find(artifact)
+    value = version.facts() | {"stages": registry.stages(version.name), "log": registry.log(version.name)}
+    if evaluations := [
+        asdict(evaluation)
+        for evaluation in Evaluations(registry.store).of(version.name)
+        if evaluation.version == version.ref
+    ]:
         value["evaluations"] = evaluations
-    emit(value, yaml_text({**value, "parents": list(found.parents)}), as_json=as_json)
+    emit(value, yaml_text({**value, "parents": list(version.parents)}), as_json=as_json)
 
 
 @app.command()
 def add(
     source: Annotated[
-        str, typer.Argument(metavar="FOLDER|hf:OWNER/NAME[@REVISION]", help="An adapter in PEFT's layout, or a model.")
+        str,
+        typer.Argument(metavar="FOLDER|hf:OWNER/NAME[@REVISION]", help="An adapter in PEFT format, or a full model."),
     ],
-    name: Annotated[str, typer.Option(help="Name that it gets.")],
+    name: Annotated[str, typer.Option(help="Name to register it under.")],
     base: Annotated[
         str | None,
-        typer.Option(help="Model that an adapter was trained on: folder, Hub id or a name. Default: as its files say."),
+        typer.Option(help="Base model of an adapter: a folder, Hub id or name. Default: from its config."),
     ] = None,
     stage: Annotated[str | None, typer.Option(help="Promote it to candidate, staging or production.")] = None,
     store: StoreFolder = None,
     as_json: AsJson = False,
 ) -> None:
-    """Add a model or adapter that another program made. Checks it against its base first."""
+    """Import an external model or adapter. An adapter is first checked against its base model."""
     from lmray.artifacts.artifact import check_stage
-    from lmray.models.importing.add import add as take
+    from lmray.models.importing.add import add as import_artifact
     from lmray.models.importing.folder import Asked
     from lmray.models.loading.adapter_folder import read_adapter_folder
 
     if stage is not None:
         check_stage(stage)
-    more = [word for sign, value in (("--stage", stage), ("--store", store)) if value for word in (sign, value)]
-    kept = _artifacts(store)
+    options = [word for flag, value in (("--stage", stage), ("--store", store)) if value for word in (flag, value)]
+    registry = _open_registry(store)
     with clean_stdout(as_json):
-        added = take(kept, Asked(source, name, base, tuple(more)), check_served=read_adapter_folder)
+        added = import_artifact(registry, Asked(source, name, base, tuple(options)), check_served=read_adapter_folder)
     if stage is not None:
-        kept.promote(added.artifact.ref, stage)
+        registry.promote(added.artifact.ref, stage)
     for note in added.notes:
         say(f"note: {note}")
-    facts = _facts(added.artifact, kept.stages(name)) | {"notes": list(added.notes)}
-    of = f", an adapter of {facts['base']}" if added.artifact.kind == "adapter" else ", a whole model"
-    at = f", now {name}@{stage}" if stage else ""
-    emit(facts, f"{added.artifact.ref}{of}{at}", as_json=as_json)
+    summary = _summarize(added.artifact, registry.stages(name)) | {"notes": list(added.notes)}
+    kind_text = f", an adapter of {summary['base']}" if added.artifact.kind == "adapter" else ", a full model"
+    stage_text = f", now {name}@{stage}" if stage else ""
+    emit(summary, f"{added.artifact.ref}{kind_text}{stage_text}", as_json=as_json)
 
 
 @app.command()
 def verify(artifact: Ref, store: StoreFolder = None, as_json: AsJson = False) -> None:
-    """Check that the files of a version are unchanged."""
-    kept = _artifacts(store)
-    found = kept.find(artifact)
-    kept.verify(found)
-    files = f"{len(found.files)} files, {human_bytes(found.num_bytes)}"
-    emit({"artifact": found.ref, "verified": True}, f"{found.ref}: {files}, all as they were kept", as_json=as_json)
+    """Verify the checksums of a version's files."""
+    registry = _open_registry(store)
+    version = registry.find(artifact)
+    registry.verify(version)
+    files = f"{len(version.files)} files, {human_bytes(version.num_bytes)}"
+    emit({"artifact": version.ref, "verified": True}, f"{version.ref}: {files}, all unchanged", as_json=as_json)
 
 
 @app.command()
-def promote(
-    artifact: Ref,
-    stage: Stage,
-    store: StoreFolder = None,
-    as_json: AsJson = False,
-) -> None:
-    """Give a version a stage. Endpoints that serve the stage follow."""
-    found = _artifacts(store).promote(artifact, stage)
-    emit({"artifact": found.ref, "stage": stage}, f"{found.name}@{stage} is now {found.ref}", as_json=as_json)
+def promote(artifact: Ref, stage: Stage, store: StoreFolder = None, as_json: AsJson = False) -> None:
+    """Assign a stage to a version. Endpoints that serve the stage switch to it."""
+    version = _open_registry(store).promote(artifact, stage)
+    emit({"artifact": version.ref, "stage": stage}, f"{version.name}@{stage} is now {version.ref}", as_json=as_json)
 
 
 @app.command()
-def rollback(
-    name: Name,
-    stage: Stage,
-    store: StoreFolder = None,
-    as_json: AsJson = False,
-) -> None:
-    """Give a stage back to the version that had it before."""
-    found = _artifacts(store).rollback(name, stage)
-    emit({"artifact": found.ref, "stage": stage}, f"{name}@{stage} is {found.ref} again", as_json=as_json)
+def rollback(name: Name, stage: Stage, store: StoreFolder = None, as_json: AsJson = False) -> None:
+    """Roll a stage back to its previous version."""
+    version = _open_registry(store).rollback(name, stage)
+    emit({"artifact": version.ref, "stage": stage}, f"{name}@{stage} is {version.ref} again", as_json=as_json)
 
 
 @app.command()
-def withdraw(
-    name: Name,
-    stage: Stage,
-    store: StoreFolder = None,
-    as_json: AsJson = False,
-) -> None:
-    """Take a stage from the version that has it. Endpoints that serve the stage stop serving this name."""
-    held = _artifacts(store).withdraw(name, stage)
-    text = f"{name}@{stage} was {name}@{held[:12]}, and is nothing now" if held else f"{name}@{stage} is nothing"
-    emit({"artifact": f"{name}@{held[:12]}" if held else None, "stage": stage}, text, as_json=as_json)
+def withdraw(name: Name, stage: Stage, store: StoreFolder = None, as_json: AsJson = False) -> None:
+    """Unassign a stage. Endpoints that serve the stage stop serving this name."""
+    previous = _open_registry(store).withdraw(name, stage)
+    ref = f"{name}@{previous[:12]}" if previous else None
+    text = f"{name}@{stage} was {ref}, and is now unassigned" if ref else f"{name}@{stage} is unassigned"
+    emit({"artifact": ref, "stage": stage}, text, as_json=as_json)
 
 
 @app.command()
@@ -144,31 +136,31 @@ def remove(
         list[str] | None,
         typer.Argument(
             metavar="NAME[@VERSION]",
-            help="NAME alone: all its versions that nothing names. Without any: only files that no version lists.",
+            help="NAME alone: all its unreferenced versions. No argument: only files that no version lists.",
         ),
     ] = None,
     yes: Yes = False,
     store: StoreFolder = None,
     as_json: AsJson = False,
 ) -> None:
-    """Remove versions that no stage, run or other artifact names. Says how much it frees, and asks."""
+    """Remove versions that no stage, run or other artifact references. Shows the space it frees and asks first."""
     from lmray.artifacts.gc import find_removal
-    from lmray.artifacts.gc import remove as take
+    from lmray.artifacts.gc import remove as apply_removal
 
-    kept = _artifacts(store)
-    found = find_removal(kept, artifacts or ())
-    for ref, why in found.staying.items():
-        say(f"{ref} stays: {why}")
-    for one in found.versions:
-        say(f"{one.ref}  {one.kind}, {human_bytes(one.num_bytes)}")
-    if found.versions or found.files:
-        what = ", ".join(one.ref for one in found.versions) or "files that no version lists"
-        ask(f"Remove {what}? It frees {human_bytes(found.num_bytes)}.", yes=yes)
-        found = take(kept, found)
-    refs = [one.ref for one in found.versions]
-    value = {"removed": refs, "staying": dict(found.staying), "files": len(found.files), "bytes": found.num_bytes}
-    what = ", ".join(refs) or f"{len(found.files)} files that no version listed"
-    emit(value, f"removed {what}, freed {human_bytes(found.num_bytes)}", as_json=as_json)
+    registry = _open_registry(store)
+    removal = find_removal(registry, artifacts or ())
+    for ref, reason in removal.staying.items():
+        say(f"{ref} is not removed: {reason}")
+    for version in removal.versions:
+        say(f"{version.ref}  {version.kind}, {human_bytes(version.num_bytes)}")
+    if removal.versions or removal.files:
+        listed = ", ".join(version.ref for version in removal.versions) or "files that no version lists"
+        ask(f"Remove {listed}? It frees {human_bytes(removal.num_bytes)}.", yes=yes)
+        removal = apply_removal(registry, removal)
+    refs = [version.ref for version in removal.versions]
+    value = {"removed": refs, "staying": dict(removal.staying), "files": len(removal.files), "bytes": removal.num_bytes}
+    listed = ", ".join(refs) or f"{len(removal.files)} files that no version listed"
+    emit(value, f"removed {listed}, freed {human_bytes(removal.num_bytes)}", as_json=as_json)
 
 
 @app.command()
@@ -180,50 +172,50 @@ def export(
     format: Annotated[
         str | None,
         typer.Option(
-            help="hf or gguf: the whole model; peft: the adapter alone. Default: hf; for an adapter with --push, peft."
+            help="hf or gguf: the merged model; peft: only the adapter. Default: hf; for an adapter with --push, peft."
         ),
     ] = None,
-    dtype: Annotated[str, typer.Option(help="Type of the weights: auto (unchanged), float32 or bfloat16.")] = "auto",
+    dtype: Annotated[str, typer.Option(help="Weight dtype: auto (unchanged), float32 or bfloat16.")] = "auto",
     gguf_type: Annotated[
-        str, typer.Option(help="Type of the weights in a GGUF file: auto (unchanged), f32, f16, bf16 or q8_0.")
+        str, typer.Option(help="Weight type of a GGUF file: auto (unchanged), f32, f16, bf16 or q8_0.")
     ] = "auto",
     push: Annotated[
         str | None,
-        typer.Option(metavar="hf:OWNER/NAME", help="Publish it on the Hugging Face Hub instead, with a model card."),
+        typer.Option(metavar="hf:OWNER/NAME", help="Push to the Hugging Face Hub instead, with a model card."),
     ] = None,
     private: Annotated[bool, typer.Option("--private", help="With --push: create the repository as private.")] = False,
     store: StoreFolder = None,
     as_json: AsJson = False,
 ) -> None:
-    """Write an artifact for other programs, to a folder or to the Hub."""
+    """Export an artifact to a folder or to the Hugging Face Hub."""
     if (target is None) == (push is None):
-        found = "nowhere to write to" if push is None else "both a folder and --push"
-        raise ConfigError("lmray artifacts export", found, allowed="FOLDER, or --push hf:OWNER/NAME")
+        problem = "no destination is given" if push is None else "both a folder and --push are given"
+        raise ConfigError("lmray artifacts export", problem, allowed="FOLDER, or --push hf:OWNER/NAME")
     if private and push is None:
-        raise ConfigError("--private", "is for what is published", hint="add `--push hf:OWNER/NAME`")
-    kept = _artifacts(store)
-    found = kept.find(artifact)
-    how: dict[str, Any] = {"dtype": dtype, "gguf_type": gguf_type}
+        raise ConfigError("--private", "applies only with --push", hint="add `--push hf:OWNER/NAME`")
+    registry = _open_registry(store)
+    version = registry.find(artifact)
+    options: dict[str, Any] = {"dtype": dtype, "gguf_type": gguf_type}
     if push is not None:
         from lmray.metrics.display import shown
         from lmray.models.exporting.publish import publish
 
-        say(f"publishing {found.ref} as {push}")
+        say(f"publishing {version.ref} as {push}")
         with clean_stdout(True), shown() as progress:
-            url = publish(kept, found, push, format, private=private, **how, progress=progress)
-        emit({"artifact": found.ref, "repository": push, "url": url}, url, as_json=as_json)
+            url = publish(registry, version, push, format, private=private, **options, progress=progress)
+        emit({"artifact": version.ref, "repository": push, "url": url}, url, as_json=as_json)
         return
     from lmray.metrics.display import shown
     from lmray.models.exporting.export import export as write
 
     assert target is not None
-    say(f"writing {found.ref} as {format or 'hf'} to {target}")
+    say(f"writing {version.ref} as {format or 'hf'} to {target}")
     with shown() as progress:
-        write(kept, found, target, format or "hf", **how, progress=progress)
-    emit({"artifact": found.ref, "folder": str(target), "format": format or "hf"}, str(target), as_json=as_json)
+        write(registry, version, target, format or "hf", **options, progress=progress)
+    emit({"artifact": version.ref, "folder": str(target), "format": format or "hf"}, str(target), as_json=as_json)
 
 
-def _facts(artifact: Artifact, stages: dict[str, str]) -> dict[str, Any]:
+def _summarize(artifact: Artifact, stages: dict[str, str]) -> dict[str, Any]:
     return {
         "artifact": artifact.ref,
         "kind": artifact.kind,

@@ -1,4 +1,4 @@
-"""`lmray chat`: talk to an endpoint, or to a model and an adapter in this process."""
+"""`lmray chat`: chat with an endpoint, or with a model and adapter loaded in this process."""
 
 from __future__ import annotations
 
@@ -19,27 +19,27 @@ if TYPE_CHECKING:
     from lmray.serve.client import Said
 
 HELP = """\
-/model [NAME]   ask another model or adapter from now on; without a name: list them
-/system [TEXT]  put TEXT before the conversation; without a text: nothing
-/reset          forget what was said
-/help           this list
-/quit           end, as Ctrl-D does"""
+/model [NAME]   switch to another model or adapter; without NAME, list them
+/system [TEXT]  set the system message; without TEXT, clear it
+/reset          clear the conversation
+/help           show this list
+/quit           exit (or Ctrl-D)"""
 COMMANDS = tuple(line.split()[0] for line in HELP.splitlines())
 Target = Annotated[
     str,
     typer.Argument(
         metavar="URL|MODEL[:ADAPTER]",
-        help="An endpoint, or a model and an adapter to run here; `artifact:NAME` is a model too.",
+        help="An endpoint's URL, or a model and adapter to load locally. MODEL may be `artifact:NAME`.",
     ),
 ]
 Question = Annotated[
     str | None,
-    typer.Argument(metavar="MESSAGE", help="One question. Without it you can talk, or pipe a question in."),
+    typer.Argument(
+        metavar="MESSAGE", help="A single prompt. Without it, chat interactively or pipe a prompt to stdin."
+    ),
 ]
-ServedName = Annotated[str | None, typer.Option(help="Model of the endpoint to ask. Default: its first.")]
-KeyFile = Annotated[
-    Path | None, typer.Option(help="File with the endpoint's API key. Default: the variable LMRAY_API_KEY.")
-]
+ServedName = Annotated[str | None, typer.Option(help="Model name at the endpoint. Default: the first one it lists.")]
+KeyFile = Annotated[Path | None, typer.Option(help="File with the endpoint's API key. Default: $LMRAY_API_KEY.")]
 
 
 def chat(
@@ -47,103 +47,102 @@ def chat(
     message: Question = None,
     model: ServedName = None,
     api_key_file: KeyFile = None,
-    system: Annotated[str, typer.Option(help="System message before the conversation.")] = "",
-    max_tokens: Annotated[int, typer.Option(min=1, help="Longest answer in tokens.")] = 256,
-    temperature: Annotated[float, typer.Option(min=0.0, max=2.0, help="0 always takes the likeliest token.")] = 0.0,
+    system: Annotated[str, typer.Option(help="System message.")] = "",
+    max_tokens: Annotated[int, typer.Option(min=1, help="Maximum length of a response, in tokens.")] = 256,
+    temperature: Annotated[float, typer.Option(min=0.0, max=2.0, help="Sampling temperature; 0 is greedy.")] = 0.0,
     as_json: AsJson = False,
 ) -> None:
-    """Talk to a model, or ask it one question. Type /help in a conversation to see its commands."""
-    question = message if message is not None or sys.stdin.isatty() else sys.stdin.read().rstrip("\n")
-    if question is not None and not question.strip():
+    """Chat with a model, or send it a single prompt. Type /help in a chat to see its commands."""
+    prompt = message if message is not None or sys.stdin.isatty() else sys.stdin.read().rstrip("\n")
+    if prompt is not None and not prompt.strip():
         raise ConfigError("chat", "the message is empty", hint='lmray chat TARGET "hello"')
-    if question is None and as_json:
-        raise ConfigError("--json", "is for one question", hint="give a MESSAGE, or one on stdin")
+    if prompt is None and as_json:
+        raise ConfigError("--json", "needs a single prompt", hint="pass MESSAGE, or pipe it to stdin")
     sampling = {"max_tokens": max_tokens, "temperature": temperature}
     with clean_stdout(as_json):
-        opened = _opened(target, model, api_key_file, sampling)
-        with opened as speaker:
-            talk = Talk(speaker, speaker.name, system)
-            if question is None:
-                talk.hold()
+        opened = _open_backend(target, model, api_key_file, sampling)
+        with opened as backend:
+            conversation = Talk(backend, backend.name, system)
+            if prompt is None:
+                conversation.hold()
                 return
-            ended = talk.ask(question, _nothing if as_json else _print)
-    _report(talk, ended, as_json=as_json)
+            response = conversation.ask(prompt, _discard if as_json else _print)
+    _print_result(conversation, response, as_json=as_json)
 
 
-def _opened(
+def _open_backend(
     target: str, model: str | None, key_file: Path | None, sampling: dict[str, Any]
 ) -> AbstractContextManager[Speaker]:
     if target.startswith(("http://", "https://")):
         return nullcontext(endpoint(target, model, key_file, **sampling))
     if model or key_file:
-        raise ConfigError(f"chat {target}", "--model and --api-key-file are for endpoints", hint="give a URL")
+        raise ConfigError(f"chat {target}", "--model and --api-key-file apply only to endpoints", hint="pass a URL")
     return in_process(target, **sampling)
 
 
 @dataclass
 class Ended:
-    """An answer that is over."""
+    """A response, accumulated from its chunks."""
 
     text: str = ""
     finish_reason: str | None = None
     usage: dict[str, int] | None = None
     stopped: bool = False
-    """By Ctrl-C."""
+    """Whether Ctrl-C interrupted it."""
 
-    def take(self, said: Said) -> None:
-        self.text += said.text
-        self.finish_reason = said.finish_reason or self.finish_reason
-        self.usage = dict(said.usage) if said.usage else self.usage
+    def take(self, chunk: Said) -> None:
+        self.text += chunk.text
+        self.finish_reason = chunk.finish_reason or self.finish_reason
+        self.usage = dict(chunk.usage) if chunk.usage else self.usage
 
 
 @dataclass
 class Talk:
-    """A conversation, with what was said in it."""
+    """A chat session and its message history."""
 
     speaker: Speaker
     model: str
     system: str = ""
     said: list[dict[str, str]] = field(default_factory=list)
 
-    def ask(self, question: str, hear: Callable[[str], None]) -> Ended:
-        """What the model says to `question`, which `hear` is given as it comes; Ctrl-C ends the answer. A question that
-        nothing was said to is not part of the conversation. Raises what the speaker raises."""
-        asked = [*self.said, {"role": "user", "content": question}]
-        before, ended = [{"role": "system", "content": self.system}] if self.system else [], Ended()
+    def ask(self, prompt: str, on_text: Callable[[str], None]) -> Ended:
+        """Streams the response into `on_text`, until Ctrl-C. An empty response adds nothing to the history."""
+        messages = [*self.said, {"role": "user", "content": prompt}]
+        system, response = [{"role": "system", "content": self.system}] if self.system else [], Ended()
         try:
-            with closing(self.speaker.answer(self.model, [*before, *asked])) as pieces:
-                for said in pieces:
-                    ended.take(said)
-                    hear(said.text)
+            with closing(self.speaker.answer(self.model, [*system, *messages])) as chunks:
+                for chunk in chunks:
+                    response.take(chunk)
+                    on_text(chunk.text)
         except KeyboardInterrupt:
-            ended.stopped = True
-        if ended.text:
-            self.said = [*asked, {"role": "assistant", "content": ended.text}]
-        return ended
+            response.stopped = True
+        if response.text:
+            self.said = [*messages, {"role": "assistant", "content": response.text}]
+        return response
 
     def hold(self) -> None:
-        """Asks what is typed, line by line, until its end; what goes wrong with one question does not end it."""
-        with suppress(ImportError):  # line editing, and the lines before on arrow keys, where Python has it
+        """Runs the interactive loop until end of input. A failed request does not end it."""
+        with suppress(ImportError):  # line editing and history, where available
             import readline  # noqa: F401
-        say("Type /help to see the commands. Ctrl-C stops an answer, Ctrl-D ends the conversation.")
-        for line in _typed():
+        say("Type /help to see the commands. Ctrl-C interrupts a response, Ctrl-D ends the conversation.")
+        for line in _read_lines():
             try:
                 if line == "/quit":
                     return
                 if line.startswith("/") and not line.startswith("//"):
-                    self._do(*line.split(maxsplit=1))
+                    self._run_command(*line.split(maxsplit=1))
                     continue
-                ended = self.ask(line.removeprefix("/") if line.startswith("//") else line, _print)
+                response = self.ask(line.removeprefix("/") if line.startswith("//") else line, _print)
                 print(flush=True)
-                if ended.stopped:
+                if response.stopped:
                     say("(stopped)")
             except LmrayError as error:
                 say(f"error: {error}")
 
-    def _do(self, command: str, text: str = "") -> None:
+    def _run_command(self, command: str, text: str = "") -> None:
         match command:
             case "/model":
-                self._turn_to(text)
+                self._switch_model(text)
             case "/system":
                 self.system = text
             case "/reset":
@@ -151,24 +150,22 @@ class Talk:
             case "/help":
                 say(HELP)
             case _:
-                hint = did_you_mean(command, COMMANDS) or "// in front sends a message that begins with /"
-                raise ConfigError(command, "is no command", allowed=", ".join(COMMANDS), hint=hint)
+                hint = did_you_mean(command, COMMANDS) or "start with // to send a message that begins with /"
+                raise ConfigError(command, "is not a command", allowed=", ".join(COMMANDS), hint=hint)
 
-    def _turn_to(self, name: str) -> None:
-        """Raises ConfigError for a name that the speaker does not know."""
+    def _switch_model(self, name: str) -> None:
         names = self.speaker.names()
         if not name:
-            say("\n".join(f"{'*' if one == self.model else ' '} {one}" for one in names))
-        elif name.partition("@")[0] not in names:  # versions and stages are answered to and not listed
-            raise ConfigError(
-                "/model", f"unknown model `{name}`", allowed=", ".join(names), hint=did_you_mean(name, names)
-            )
+            say("\n".join(f"{'*' if listed == self.model else ' '} {listed}" for listed in names))
+        elif name.partition("@")[0] not in names:  # versions and stages are served, but not listed
+            hint = did_you_mean(name, names)
+            raise ConfigError("/model", f"unknown model `{name}`", allowed=", ".join(names), hint=hint)
         else:
             self.model = name
 
 
-def _typed() -> Iterator[str]:
-    """Lines from the terminal until it ends; empty ones are passed over, and Ctrl-C empties one."""
+def _read_lines() -> Iterator[str]:
+    """Yields non-empty input lines until end of input. Ctrl-C discards the current line."""
     while True:
         prompt = "> " if sys.stdout.isatty() else ""
         if not prompt:  # stdout is data
@@ -189,19 +186,19 @@ def _print(text: str) -> None:
     print(text, end="", flush=True)
 
 
-def _nothing(text: str) -> None:
+def _discard(text: str) -> None:
     pass
 
 
-def _report(talk: Talk, ended: Ended, *, as_json: bool) -> None:
-    """The end of a single question's answer. Leaves with 130 where it was stopped."""
-    told = {
-        "status": "stopped" if ended.stopped else "succeeded",
-        "model": talk.model,
-        "answer": ended.text,
-        "finish_reason": ended.finish_reason,
-        "usage": ended.usage,
+def _print_result(conversation: Talk, response: Ended, *, as_json: bool) -> None:
+    """Prints the result of a single prompt. Exits with 130 if it was interrupted."""
+    result = {
+        "status": "stopped" if response.stopped else "succeeded",
+        "model": conversation.model,
+        "answer": response.text,
+        "finish_reason": response.finish_reason,
+        "usage": response.usage,
     }
-    emit(told, "", as_json=as_json)
-    if ended.stopped:
+    emit(result, "", as_json=as_json)
+    if response.stopped:
         raise typer.Exit(130)

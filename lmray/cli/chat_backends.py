@@ -1,4 +1,4 @@
-"""Who answers `lmray chat`: an endpoint, or a model in this process."""
+"""Backends of `lmray chat`: an endpoint, or a model in this process."""
 
 from __future__ import annotations
 
@@ -24,24 +24,24 @@ Messages = Sequence[Mapping[str, str]]
 Answering = Callable[[str, Messages], "Generator[Said, None, None]"]
 KEY_VARIABLE = "LMRAY_API_KEY"
 MAX_LENGTH = 4096
-"""Longest local conversation in tokens, where the model reaches that far."""
+"""Maximum length of a local conversation in tokens, if the model's context is that long."""
 
 
 @dataclass(frozen=True)
 class Speaker:
-    """One who answers, under one name of several."""
+    """A source of chat responses that serves one or more model names."""
 
     name: str
-    """Of the model that is asked first."""
+    """The initially selected model."""
     names: Callable[[], list[str]]
-    """Those that may be asked."""
+    """Lists the available models."""
     answer: Answering
-    """What the model of a name says to a conversation. Closing the generator early cancels it."""
+    """Streams a model's response to a conversation. Closing the generator cancels the request."""
 
 
 def endpoint(url: str, model: str | None, key_file: Path | None, **sampling: Any) -> Speaker:
-    """An OpenAI-compatible endpoint. `sampling`: `max_tokens`, `temperature`. Raises ConfigError for a key that cannot
-    be read, RemoteError where no model is named and the endpoint tells of none."""
+    """Backend for an OpenAI-compatible endpoint. `sampling`: `max_tokens`, `temperature`. Raises ConfigError for an
+    unreadable API key, RemoteError if no model is given and the endpoint lists none."""
     from lmray.errors import RemoteError
     from lmray.serve.client import chat_events, list_models
 
@@ -58,23 +58,23 @@ def endpoint(url: str, model: str | None, key_file: Path | None, **sampling: Any
 
 
 def _read_key(path: Path | None) -> str | None:
-    """The key in the file, else in the environment."""
+    """The API key from `path`, or else from the environment."""
     where = f"API key file {path}" if path is not None else KEY_VARIABLE
     try:
-        found = (path.read_text(encoding="utf-8") if path is not None else os.environ.get(KEY_VARIABLE, "")).split()
+        words = (path.read_text(encoding="utf-8") if path is not None else os.environ.get(KEY_VARIABLE, "")).split()
     except (OSError, UnicodeDecodeError) as error:
         reason = getattr(error, "strerror", None) or "not UTF-8"
         raise ConfigError(where, f"cannot be read: {reason}") from None
-    if path is not None and not found:
+    if path is not None and not words:
         raise ConfigError(where, "is empty", hint="put the key on its first line")
-    if found and not found[0].isascii():
-        raise ConfigError(where, "holds no API key", allowed="one of ASCII letters, digits and signs")
-    return found[0] if found else None
+    if words and not words[0].isascii():
+        raise ConfigError(where, "is not a valid API key", allowed="ASCII letters, digits and punctuation")
+    return words[0] if words else None
 
 
 @contextmanager
 def in_process(target: str, **sampling: Any) -> Iterator[Speaker]:
-    """The model of `MODEL[:ADAPTER]` on the embedded engine, with a GPU where there is one. `sampling` as above."""
+    """Backend that runs `MODEL[:ADAPTER]` on the native engine, on a GPU if there is one."""
     import torch
 
     from lmray.engines.native import Native
@@ -85,19 +85,19 @@ def in_process(target: str, **sampling: Any) -> Iterator[Speaker]:
     from lmray.models.rope import RopeScaling
     from lmray.resources.cuda import check_cuda
 
-    source, ref = _split(target)
-    found = find_model(source)
-    adapter, base = _adapter(ref, found) if ref else (None, {})
-    found = found.asked(Chat.of(base))
+    source, ref = _split_target(target)
+    model = find_model(source)
+    adapter, base = _checkout_adapter(ref, model) if ref else (None, {})
+    model = model.asked(Chat.of(base))
     device = "cuda" if torch.cuda.is_available() else "cpu"
     try:
         check_cuda()
     except CapacityError as error:
-        say(f"answering on the CPU: {error}")
+        say(f"running on the CPU: {error}")
     dtype, _ = resolve_dtype("auto", device)
-    loaded: Any = load_model(found.folder, dtype, device=device, rope_scaling=RopeScaling.of(base))
-    tokenizer = load_tokenizer(found.folder)
-    window = getattr(loaded.config, "sliding_window", None) or MAX_LENGTH  # the engine does not slide it
+    loaded: Any = load_model(model.folder, dtype, device=device, rope_scaling=RopeScaling.of(base))
+    tokenizer = load_tokenizer(model.folder)
+    window = getattr(loaded.config, "sliding_window", None) or MAX_LENGTH  # the engine has no sliding window
     max_length = min(MAX_LENGTH, loaded.config.max_position_embeddings, window)
     config = Native(max_batch_size=1, max_adapters=1, max_length=max_length)
     stops = stop_token_ids(loaded, tokenizer)
@@ -106,82 +106,81 @@ def in_process(target: str, **sampling: Any) -> Iterator[Speaker]:
         try:
             if adapter is not None:
                 runner.run(engine.add_adapter(ref, adapter))
-            say(f"{target}: {found.folder}, {device}")
-            local = _Local(engine, tokenizer, source, sampling)
-            yield Speaker(ref or source, lambda: [source, *([ref] if ref else [])], local.through(runner))
+            say(f"{target}: {model.folder}, {device}")
+            local = _LocalBackend(engine, tokenizer, source, sampling)
+            yield Speaker(ref or source, lambda: [source, *([ref] if ref else [])], local.bind(runner))
         finally:
             runner.run(engine.close())
 
 
 @dataclass(frozen=True)
-class _Local:
-    """An engine of this process, asked as an endpoint is."""
+class _LocalBackend:
+    """Adapts an in-process engine to the chat interface."""
 
     engine: Engine
     tokenizer: PreTrainedTokenizerBase
     source: str
-    """Its base model; every other name is an adapter's."""
+    """Name of the base model; any other name is an adapter."""
     sampling: Mapping[str, Any]
 
-    def through(self, runner: asyncio.Runner) -> Answering:
-        """The engine's answers, one turn of `runner`'s loop after another; Ctrl-C cancels the answer that is made."""
+    def bind(self, runner: asyncio.Runner) -> Answering:
+        """Wraps the async stream in a generator that `runner` drives. Ctrl-C cancels the current response."""
 
-        async def next_of(pieces: AsyncGenerator[Said, None]) -> Said | None:
-            return await anext(pieces, None)
+        async def next_chunk(chunks: AsyncGenerator[Said, None]) -> Said | None:
+            return await anext(chunks, None)
 
-        def answer(name: str, messages: Messages) -> Generator[Said, None, None]:
-            pieces = self._pieces(name, messages)
+        def stream(name: str, messages: Messages) -> Generator[Said, None, None]:
+            chunks = self._stream(name, messages)
             try:
-                while (said := runner.run(next_of(pieces))) is not None:
-                    yield said
+                while (chunk := runner.run(next_chunk(chunks))) is not None:
+                    yield chunk
             finally:
-                runner.run(pieces.aclose())
+                runner.run(chunks.aclose())
 
-        return answer
+        return stream
 
-    async def _pieces(self, name: str, messages: Messages) -> AsyncGenerator[Said, None]:
+    async def _stream(self, name: str, messages: Messages) -> AsyncGenerator[Said, None]:
         from lmray.serve.client import Said
         from lmray.serve.protocol.completion import Answer
         from lmray.serve.protocol.formats import Chat, engine_requests
         from lmray.serve.protocol.openai import ChatRequest, read_request
 
         body = {"model": name, "messages": [dict(message) for message in messages], **self.sampling}
-        form = Chat(read_request(ChatRequest, body), self.tokenizer)
+        chat = Chat(read_request(ChatRequest, body), self.tokenizer)
         adapter = None if name == self.source else name
-        [(request, _)] = engine_requests(form, adapter, self.engine.capabilities.max_length)
-        answer, num_tokens = Answer(self.tokenizer), 0
+        [(request, _)] = engine_requests(chat, adapter, self.engine.capabilities.max_length)
+        completion, num_tokens = Answer(self.tokenizer), 0
         async with aclosing(self.engine.submit(request)) as events:
             async for event in events:
                 num_tokens += event.token_id is not None
-                piece = answer.push(event)
-                yield Said(piece.text, piece.finish_reason)
-        num_read = len(request.prompt_ids)
-        told = {"prompt_tokens": num_read, "completion_tokens": num_tokens, "total_tokens": num_read + num_tokens}
-        yield Said(usage=told)
+                delta = completion.push(event)
+                yield Said(delta.text, delta.finish_reason)
+        num_prompt = len(request.prompt_ids)
+        usage = {"prompt_tokens": num_prompt, "completion_tokens": num_tokens, "total_tokens": num_prompt + num_tokens}
+        yield Said(usage=usage)
 
 
-def _split(target: str) -> tuple[str, str]:
-    """Model and adapter of `MODEL[:ADAPTER]`, where the model may be a folder, `artifact:NAME` or `pypi:PACKAGE`."""
+def _split_target(target: str) -> tuple[str, str]:
+    """Splits `MODEL[:ADAPTER]`. The model may be a folder, `artifact:NAME` or `pypi:PACKAGE`."""
     if Path(target).exists():
         return target, ""
-    prefix = next((one for one in ("artifact:", "pypi:") if target.startswith(one)), "")
+    prefix = next((scheme for scheme in ("artifact:", "pypi:") if target.startswith(scheme)), "")
     source, _, ref = target.removeprefix(prefix).partition(":")
     return prefix + source, ref
 
 
-def _adapter(ref: str, base: FoundModel) -> tuple[Path, Mapping[str, Any]]:
-    """The files of artifact `ref`, and its entry of its base. Raises ArtifactError where it was trained on another
-    model."""
+def _checkout_adapter(ref: str, base: FoundModel) -> tuple[Path, Mapping[str, Any]]:
+    """The folder and base-model record of adapter `ref`. Raises ArtifactError if its base model is not `base`."""
     from lmray.artifacts.artifact import Artifacts
     from lmray.storage.store import open_store
 
-    kept = Artifacts(open_store())
-    artifact = kept.find(ref)
+    registry = Artifacts(open_store())
+    artifact = registry.find(ref)
     if artifact.kind != "adapter":
         hint = f"lmray chat artifact:{ref}"
         raise ArtifactError(f"artifact `{artifact.ref}`", f"is a {artifact.kind}", allowed="adapter", hint=hint)
     if artifact.base.get("digest") != base.digest:
-        was = f"was trained on `{artifact.base.get('source')}`"
+        problem = f"was trained on `{artifact.base.get('source')}`"
         hint = f"lmray chat {artifact.base.get('source')}:{ref}"
-        raise ArtifactError(f"artifact `{artifact.ref}`", was, allowed=f"adapters of `{base.source}`", hint=hint)
-    return kept.checkout(artifact), artifact.base
+        raise ArtifactError(f"artifact `{artifact.ref}`", problem, allowed=f"adapters of `{base.source}`", hint=hint)
+    return registry.checkout(artifact), artifact.base

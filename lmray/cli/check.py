@@ -1,4 +1,4 @@
-"""`lmray check`, `show` and `schema`: what a job is, before anything runs."""
+"""`lmray check`, `show` and `schema`: inspect jobs and components without running them."""
 
 from __future__ import annotations
 
@@ -11,96 +11,100 @@ import typer
 
 from lmray.cli.output import AsJson, Overrides, clean_stdout, emit, table, yaml_text
 from lmray.cli.run import Config
+from lmray.components import FAMILIES
 
 if TYPE_CHECKING:
     from lmray.train.planning.data_facts import Piece
+
+SHOW_HELP = f"""Show a job with all its defaults, or list the available components.
+
+`lmray show models` shows the default model. A component type lists its implementations and their fields:
+{", ".join(FAMILIES)}."""
 
 
 def check(
     config: Config,
     overrides: Overrides = None,
     examples: Annotated[
-        int, typer.Option("--examples", min=0, help="How many training examples to show, with what is learned of them.")
+        int, typer.Option("--examples", min=0, help="Number of training examples to show, with their loss mask.")
     ] = 2,
     cluster: Annotated[
-        bool, typer.Option("--cluster", help="Plan for the nodes of a cluster even if RAY_ADDRESS names none.")
+        bool, typer.Option("--cluster", help="Plan for a cluster's nodes even if RAY_ADDRESS is not set.")
     ] = False,
     as_json: AsJson = False,
 ) -> None:
-    """Check a job and print its plan. Starts no training and writes no run."""
+    """Validate a job and print its plan. Trains nothing and writes no run."""
     from lmray.cli.preflight import CHECKS, wants_cluster
     from lmray.job import load
 
     with clean_stdout(as_json):
         job = load(config, *(overrides or ()))
-        found = CHECKS[job.kind](job, cluster=wants_cluster(cluster), examples=examples)
-    emit(found.value, "\n".join(found.lines), as_json=as_json)
+        report = CHECKS[job.kind](job, cluster=wants_cluster(cluster), examples=examples)
+    emit(report.value, "\n".join(report.lines), as_json=as_json)
     if not as_json:
-        _print_examples(found.examples)
+        _print_examples(report.examples)
 
 
 def _print_examples(examples: list[list[Piece]]) -> None:
-    """What the loss is taken on stands out: in colour on a terminal, elsewhere between « and »."""
+    """Highlights the tokens that contribute to the loss: in color on a terminal, otherwise between « and »."""
     from rich.console import Console
     from rich.text import Text
 
     console = Console(file=sys.stdout, soft_wrap=True, highlight=False, markup=False, emoji=False)
-    coloured = console.color_system is not None and not console.no_color
-    for number, pieces in enumerate(examples, start=1):
-        how = "in green" if coloured else "between « and »"
-        console.print(Text(f"\nexample {number}, the loss is taken on what stands {how}:"))
+    colored = console.color_system is not None and not console.no_color
+    for number, spans in enumerate(examples, start=1):
+        style = "in green" if colored else "between « and »"
+        console.print(Text(f"\nexample {number}, the loss is computed on the text {style}:"))
         text = Text()
-        for piece in pieces:
-            marked = piece.text if coloured or not piece.supervised else f"«{piece.text}»"
-            text.append(marked, style="bold green" if piece.supervised and coloured else "")
+        for span in spans:
+            marked = span.text if colored or not span.supervised else f"«{span.text}»"
+            text.append(marked, style="bold green" if span.supervised and colored else "")
         console.print(text)
 
 
 def show(
     what: Annotated[
-        str, typer.Argument(metavar="CONFIG|FAMILY|models", help="A job file, `models`, or a family like `adapters`.")
+        str,
+        typer.Argument(metavar="CONFIG|TYPE|models", help="A job file, a component type like `adapters`, or `models`."),
     ],
     overrides: Overrides = None,
     as_json: AsJson = False,
 ) -> None:
-    """Show a job with all defaults, or what there is to choose.
-
-    `lmray show models` lists models, and the name of a family its members with their settings: methods, adapters,
-    sharding, aggregators, optim, schedules, tasks, trackers, engines, speculation, mappings, filters, templates."""
+    """See `SHOW_HELP`."""
     if what == "models":
         _show_models(as_json)
         return
-    from lmray.components import FAMILIES
     from lmray.config import dump
     from lmray.job import load
 
     if what in FAMILIES:
-        members = {name: _member(FAMILIES[what].load(name)) for name in FAMILIES[what].names()}
-        emit({"family": what, "members": members}, _family_text(members), as_json=as_json)
+        classes = {name: FAMILIES[what].load(name) for name in FAMILIES[what].names()}
+        described = {name: _describe(cls, with_old_names=as_json) for name, cls in classes.items()}
+        emit({"family": what, "members": described}, _format_components(described), as_json=as_json)
         return
     job = load(what, *(overrides or ()))
     tree = dump(job)
-    emit(tree, _graph(job) + yaml_text(tree), as_json=as_json)
+    emit(tree, _format_graph(job) + yaml_text(tree), as_json=as_json)
 
 
-def _graph(job: Any) -> str:
-    """How a pipeline's steps hang together, as comments above its YAML; nothing for other jobs."""
+def _format_graph(job: Any) -> str:
+    """A pipeline's step graph, as YAML comments; empty for other jobs."""
     if job.kind != "pipeline":
         return ""
     from lmray.pipeline.graph import graph_lines
 
-    head = f"steps by their order; those of one number run side by side, {job.max_concurrent_steps} at most"
+    head = f"steps in order; steps with the same number run concurrently, at most {job.max_concurrent_steps} at a time"
     return "".join(f"# {line}\n" for line in (head, *graph_lines(job)))
 
 
 def _show_models(as_json: bool) -> None:
-    """The default model. The JSON also has the short names of earlier releases, by which stored runs name theirs."""
+    """Prints the default model. The JSON also lists the short names of earlier releases, which stored runs use."""
     from lmray.cli.new import DEFAULT_MODEL
     from lmray.models.builtin import CATALOGUE
 
     fields = ("licence", "sha256", "origin", "source")
-    models = {name: {field: getattr(one, field) for field in fields} for name, one in CATALOGUE.items()}
-    text = f"{DEFAULT_MODEL} (Apache-2.0) is the default. `model.source` takes any causal language model of the Hub."
+    models = {name: {field: getattr(model, field) for field in fields} for name, model in CATALOGUE.items()}
+    text = f"{DEFAULT_MODEL} (Apache-2.0) is the default. `model.source` accepts any causal language model on the Hub."
     emit({"default": DEFAULT_MODEL, "models": models}, text, as_json=as_json)
 
 
@@ -109,7 +113,7 @@ def schema(
         str, typer.Argument(metavar="KIND", help="train, evaluate, sweep, federate, serve, generate, pipeline")
     ],
 ) -> None:
-    """Print the JSON schema of a kind of job, for editors."""
+    """Print the JSON schema of a job kind, for editors."""
     from lmray.errors import ConfigError, did_you_mean
     from lmray.job import KINDS
 
@@ -119,62 +123,66 @@ def schema(
     parts = body.get("$defs", {})
     for part in (body, parts.get("TrainJob")):
         if part is not None:
-            _allow_parent(part)
+            _allow_extends(part)
     if "Step" in parts:
         _allow_file(parts["Step"]["properties"])
     print(json.dumps(body, indent=2, ensure_ascii=False))
 
 
-def _allow_parent(body: dict[str, Any]) -> None:
-    """A file may name a parent with `extends:`, which may give the fields that are required."""
-    body["properties"]["extends"] = {"type": "string", "description": "A job file this one is laid over."}
+def _allow_extends(body: dict[str, Any]) -> None:
+    """Allows `extends:`, in which case the parent file may supply the required fields."""
+    body["properties"]["extends"] = {"type": "string", "description": "A parent job file that this one overrides."}
     body["anyOf"] = [{"required": ["extends"]}, {"required": body.pop("required", [])}]
 
 
 def _allow_file(step: dict[str, Any]) -> None:
-    """A step may name the file of its job, and change what stands there."""
+    """Allows a step to give its job as a file, with overrides in `changes`."""
     for option in step["job"]["anyOf"]:
         if "properties" in option:
-            _allow_parent(option)
-    step["job"]["anyOf"].append({"type": "string", "description": "A job file, by its path from this one."})
-    text = "Dotted keys of the job, each with another value, like `train.max_steps: 20`."
+            _allow_extends(option)
+    step["job"]["anyOf"].append({"type": "string", "description": "A job file, relative to this one."})
+    text = "Overrides of the job, by dotted key, like `train.max_steps: 20`."
     step["changes"] = {"type": "object", "description": text}
 
 
-def _member(cls: Any) -> dict[str, Any]:
+def _describe(cls: Any, *, with_old_names: bool) -> dict[str, Any]:
+    """Summary and fields of a component. `with_old_names` also lists renamed fields under their former key."""
+    from lmray.config.annotations import get_yaml_name
     from lmray.config.field_docs import field_strings
 
     fields, strings = {}, field_strings(cls)
     for name, field in cls.model_fields.items():
         default = None if field.is_required() else field.get_default(call_default_factory=True)
-        fields[name] = {"type": _type_name(field.annotation), "default": default, "help": strings.get(name, "")}
+        entry = {"type": _format_type(field.annotation), "default": default, "help": strings.get(name, "")}
+        fields[get_yaml_name(name, field)] = entry
+        if with_old_names:
+            fields[name] = entry
     return {"help": (cls.__doc__ or "").strip().split("\n")[0], "fields": fields}
 
 
-def _type_name(annotation: Any) -> str:
-    """As a reader of a job file sees it: values and alternatives, without what a value is checked by."""
+def _format_type(annotation: Any) -> str:
+    """A type as the author of a job file sees it: values and alternatives, without validation metadata."""
     origin, parts = get_origin(annotation), get_args(annotation)
     if origin is Annotated:
-        return _type_name(parts[0])
+        return _format_type(parts[0])
     if origin is Literal:
         return " | ".join(map(repr, parts))
     if origin in (Union, UnionType):
-        return " | ".join(map(_type_name, parts))
+        return " | ".join(map(_format_type, parts))
     if annotation is NoneType:
         return "None"
     if origin is not None and isinstance(origin, type):
-        return f"{origin.__name__}[{', '.join('...' if part is ... else _type_name(part) for part in parts)}]"
+        return f"{origin.__name__}[{', '.join('...' if part is ... else _format_type(part) for part in parts)}]"
     return annotation.__name__ if isinstance(annotation, type) else str(annotation).replace("typing.", "")
 
 
-def _family_text(members: dict[str, dict[str, Any]]) -> str:
+def _format_components(components: dict[str, dict[str, Any]]) -> str:
     blocks = []
-    for name, member in members.items():
+    for name, component in components.items():
         rows = [
             (f"  {key}", field["type"], field["default"], field["help"].replace("\n", " "))
-            for key, field in member["fields"].items()
+            for key, field in component["fields"].items()
         ]
-        blocks.append(
-            f"{name}: {member['help']}" + ("\n" + table(("  field", "type", "default", ""), rows) if rows else "")
-        )
+        fields = "\n" + table(("  field", "type", "default", ""), rows) if rows else ""
+        blocks.append(f"{name}: {component['help']}{fields}")
     return "\n\n".join(blocks)

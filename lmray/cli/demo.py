@@ -1,7 +1,7 @@
-"""`lmray demo`: train, compare, keep, export, serve and ask, on one machine, with the jobs of `configs/`.
+"""`lmray demo`: train, compare, register, export, serve and query on one machine, with the jobs in `configs/`.
 
-Function calling on Berkeley Function Calling questions: functions and a request go in, one call as JSON comes out. The
-held-out questions call functions that no training example calls.
+The task is function calling on the Berkeley Function Calling dataset: given functions and a request, output one call as
+JSON. The held-out examples call functions that no training example calls.
 """
 
 from __future__ import annotations
@@ -32,31 +32,30 @@ FRESH = (
     'Name of the restaurant.", "people": "integer: Number of guests.", "time": "string: Time as HH:MM."}}',
     "Please get us a table for 4 at Sakura (桜) at 19:30.",
 )
-"""A function and a request from no data set."""
+"""A function and a request that are not in the dataset."""
 
 
 def main() -> None:
-    """The whole walk; stops at the first thing that fails, with its error."""
+    """Runs the demo; stops at the first error."""
     started = time.monotonic()
     jobs = {kind: load(shipped_jobs() / kind / "demo.yaml") for kind in ("train", "evaluate", "serve")}
-    _head(1, "train: LoRA on function calls, then the held-out questions, before and after")
-    trained = _done(jobs["train"])
-    _head(2, "compare: the untouched model with three solved examples before each question")
-    three_shot = _done(jobs["evaluate"])
+    _print_heading(1, "train: LoRA on function calls, evaluated on held-out examples before and after")
+    trained = _run_job(jobs["train"])
+    _print_heading(2, "compare: the base model with three-shot prompting")
+    three_shot = _run_job(jobs["evaluate"])
     say(scores(trained, three_shot))
     say(three_answers(Path(trained.run)))
-    _head(3, "keep: promote the adapter, export it merged")
-    merged = _keep(trained)
-    _head(4, "serve and ask: base and adapter behind one OpenAI-compatible endpoint")
+    _print_heading(3, "register: promote the adapter and export the merged model")
+    merged = _promote_and_export(trained)
+    _print_heading(4, "serve and query: base model and adapter behind one OpenAI-compatible endpoint")
     with connected(), serve(jobs["serve"]) as service:
         for model in (jobs["serve"].model.source, jobs["train"].output.artifact):
-            say(f"  {model}: {_ask(service.url, model)}")
-    say(_where(trained, merged, time.monotonic() - started))
+            say(f"  {model}: {_query(service.url, model)}")
+    say(_format_summary(trained, merged, time.monotonic() - started))
 
 
-def _done(job: TrainJob | EvaluateJob) -> Result:
-    """How `job` ended. What an earlier demo with another job left under its name is set aside. A run that was asked to
-    stop ends the demo as Ctrl-C does."""
+def _run_job(job: TrainJob | EvaluateJob) -> Result:
+    """Runs `job`, archiving an earlier demo's different job of that name. A stopped run ends the demo like Ctrl-C."""
     try:
         result = run(job)
     except ConfigError:
@@ -68,46 +67,46 @@ def _done(job: TrainJob | EvaluateJob) -> Result:
     return result
 
 
-def _head(number: int, text: str) -> None:
+def _print_heading(number: int, text: str) -> None:
     say(f"\n[{number}/4] {text}")
 
 
 def scores(trained: Result, three_shot: Result) -> str:
-    """Base with no and with three examples, and the tuned model."""
+    """Table of the scores of the zero-shot base, three-shot base and fine-tuned models."""
     base = {name: trained.metrics[f"base.{name}"] for name, _ in COLUMNS}
     shots = {name: three_shot.metrics.get(f"eval.{name}") for name, _ in COLUMNS}
     tuned = {name: trained.metrics[f"eval.{name}"] for name, _ in COLUMNS}
-    rows = [("untouched, zero-shot", base), ("untouched, three-shot", shots), ("tuned, zero-shot", tuned)]
-    cells = [[label, *(_cell(name, metrics[name]) for name, _ in COLUMNS)] for label, metrics in rows]
+    rows = [("base, zero-shot", base), ("base, three-shot", shots), ("tuned, zero-shot", tuned)]
+    cells = [[label, *(_format_cell(name, metrics[name]) for name, _ in COLUMNS)] for label, metrics in rows]
     gain = 100 * (tuned["json_match"] - max(base["json_match"], shots["json_match"] or 0.0))
     compared = table(["", *(title for _, title in COLUMNS)], cells)
-    return f"\n{compared}\n{gain:+.1f} points of JSON match over the better base\n"
+    return f"\n{compared}\n{gain:+.1f} points of JSON match over the better baseline\n"
 
 
-def _cell(name: str, value: float | None) -> str:
+def _format_cell(name: str, value: float | None) -> str:
     if value is None:
         return "-"
     return f"{value:.3f}" if name == "loss" else f"{value:.1%}"
 
 
 def three_answers(folder: Path) -> str:
-    """Three held-out questions that the tuned model gets right, or the first ones, before and after."""
-    answers = read_answers(folder)
-    before, after = answers["base"], answers["tuned"]
+    """Completions before and after training for three held-out prompts, preferring those the tuned model gets right."""
+    completions = read_answers(folder)
+    before, after = completions["base"], completions["tuned"]
     order = sorted(range(len(after)), key=lambda index: (-after[index].scores["json_match"], index))[:3]
     blocks = []
-    for one, other in ((before[index], after[index]) for index in order):
-        said = {"asked": one.prompt, "before": one.answer, "after": other.answer}
-        blocks.append("\n".join(f"{label:<8}{_line(text)}" for label, text in said.items()))
+    for base, tuned in ((before[index], after[index]) for index in order):
+        texts = {"prompt": base.prompt, "before": base.answer, "after": tuned.answer}
+        blocks.append("\n".join(f"{label:<8}{_shorten(text)}" for label, text in texts.items()))
     return "\n\n".join(blocks)
 
 
-def _line(text: str, width: int = 150) -> str:
+def _shorten(text: str, width: int = 150) -> str:
     flat = " ".join(text.split())
     return flat if len(flat) <= width else flat[: width - 3] + "..."
 
 
-def _keep(trained: Result) -> Path:
+def _promote_and_export(trained: Result) -> Path:
     artifacts = Artifacts(open_store())
     assert trained.artifact is not None
     artifact = artifacts.promote(trained.artifact, "production")
@@ -120,24 +119,24 @@ def _keep(trained: Result) -> Path:
     return merged
 
 
-def _ask(url: str, model: str) -> str:
+def _query(url: str, model: str) -> str:
     messages = [{"role": "system", "content": SYSTEM + FRESH[0]}, {"role": "user", "content": FRESH[1]}]
-    return _line("".join(chat_stream(url, model, messages, max_tokens=96)))
+    return _shorten("".join(chat_stream(url, model, messages, max_tokens=96)))
 
 
-def _where(trained: Result, merged: Path, seconds: float) -> str:
+def _format_summary(trained: Result, merged: Path, seconds: float) -> str:
     name = str(trained.artifact).partition("@")[0]
     return f"""
 done in {human_seconds(seconds)}
   report   {trained.run}/report.html
   plot     {trained.run}/loss.png
-  adapter  {trained.run}/adapter   (kept as {trained.artifact})
+  adapter  {trained.run}/adapter   (registered as {trained.artifact})
   merged   {merged}
 
 next
-  lmray run configs/serve/demo.yaml                     the endpoint again, until Ctrl-C
+  lmray run configs/serve/demo.yaml                     start the endpoint again, until Ctrl-C
   lmray chat http://127.0.0.1:8000 --model {name}
   lmray run configs/sweep/demo.yaml                     sweep rank, alpha and learning rate
   lmray artifacts show {name}
-  lmray check configs/train/demo.yaml                   what a job will do, before it does it
+  lmray check configs/train/demo.yaml                   print a job's plan without running it
 """

@@ -1,4 +1,4 @@
-"""`lmray doctor`: is everything here that a run needs?"""
+"""`lmray doctor`: checks the installation and the machine."""
 
 from __future__ import annotations
 
@@ -15,53 +15,53 @@ from lmray.cli.output import AsJson, clean_stdout, emit
 from lmray.errors import LmrayError
 
 Check = tuple[str, bool, str]
-"""What was looked at, whether it is as it should be, what was found."""
+"""Name of the check, whether it passed, and details."""
 PACKAGES = ("torch", "ray", "transformers", "peft", "optuna")
 
 
 def doctor(as_json: AsJson = False) -> None:
-    """Check whether this machine has what a run needs. Exits with 1 if something is wrong."""
+    """Check the installation, hardware, cluster and store. Exits with 1 if a check fails."""
     with clean_stdout(as_json):
         checks = list(examine())
-    rows = [{"name": name, "ok": ok, "found": found} for name, ok, found in checks]
+    rows = [{"name": name, "ok": ok, "found": details} for name, ok, details in checks]
     width = max(len(name) for name, _, _ in checks)
-    text = "\n".join(f"{'ok ' if ok else 'BAD'}  {name:<{width}}  {found}" for name, ok, found in checks)
+    text = "\n".join(f"{'ok ' if ok else 'BAD'}  {name:<{width}}  {details}" for name, ok, details in checks)
     emit({"ok": all(ok for _, ok, _ in checks), "checks": rows}, text, as_json=as_json)
     raise typer.Exit(0 if all(ok for _, ok, _ in checks) else 1)
 
 
 def examine() -> Iterator[Check]:
-    """Every check, in the order it is shown."""
+    """Runs all checks, in display order."""
     from lmray.config.places import cache_root, store_place, store_root
 
     yield "python", sys.version_info >= (3, 11), platform.python_version()
     for package in PACKAGES:
-        yield package, *_version(package)
+        yield package, *_check_package(package)
     yield "cores", True, f"{len(os.sched_getaffinity(0))} of {os.cpu_count()} usable"
-    yield "memory", *_memory()
-    for name, probe in (("gpus", _gpus), ("precision", _precision), ("cluster", _cluster)):
-        yield name, *_tried(probe)
-    yield "store", *(_tried(_bucket) if "://" in store_place() else _writable(store_root()))
-    yield "cache", *_writable(cache_root())
+    yield "memory", *_check_memory()
+    for name, probe in (("gpus", _probe_gpus), ("precision", _probe_precision), ("cluster", _probe_cluster)):
+        yield name, *_run_probe(probe)
+    yield "store", *(_run_probe(_probe_bucket) if "://" in store_place() else _check_writable(store_root()))
+    yield "cache", *_check_writable(cache_root())
 
 
-def _tried(probe: Callable[[], str]) -> tuple[bool, str]:
+def _run_probe(probe: Callable[[], str]) -> tuple[bool, str]:
     try:
         return True, probe()
     except LmrayError as error:
         return False, str(error).replace("\n", ";")
-    except Exception as error:  # a broken installation raises anything; saying so is what this command is for
+    except Exception as error:  # a broken installation can raise anything, and this command reports it
         return False, f"{type(error).__name__}: {error}"
 
 
-def _version(package: str) -> tuple[bool, str]:
+def _check_package(package: str) -> tuple[bool, str]:
     try:
         return True, version(package)
     except PackageNotFoundError:
         return False, "not installed"
 
 
-def _memory() -> tuple[bool, str]:
+def _check_memory() -> tuple[bool, str]:
     import psutil
 
     from lmray.units import human_bytes
@@ -70,7 +70,7 @@ def _memory() -> tuple[bool, str]:
     return True, f"{human_bytes(memory.available)} free of {human_bytes(memory.total)}"
 
 
-def _gpus() -> str:
+def _probe_gpus() -> str:
     import torch
 
     from lmray.resources.cuda import check_cuda
@@ -80,7 +80,7 @@ def _gpus() -> str:
     return ", ".join(names) or "none: models run on the CPU"
 
 
-def _precision() -> str:
+def _probe_precision() -> str:
     import torch
 
     from lmray.models.precision import resolve_dtype
@@ -89,17 +89,17 @@ def _precision() -> str:
     return f"`auto` is {dtype}: {reason}"
 
 
-def _cluster() -> str:
+def _probe_cluster() -> str:
     address = os.environ.get("RAY_ADDRESS")
     if address in (None, "", "local"):
-        return "RAY_ADDRESS names none: runs stay on this machine"
+        return "RAY_ADDRESS names no cluster: runs stay on this machine"
     from lmray.on_ray.cluster import connected
 
-    with connected() as offered:
-        return f"{address}: {len(offered.nodes)} node(s), {offered.cpus:g} CPUs, {offered.gpus:g} GPUs"
+    with connected() as resources:
+        return f"{address}: {len(resources.nodes)} node(s), {resources.cpus:g} CPUs, {resources.gpus:g} GPUs"
 
 
-def _bucket() -> str:
+def _probe_bucket() -> str:
     from lmray.storage.store import open_store
 
     store = open_store(patience=None)
@@ -107,8 +107,8 @@ def _bucket() -> str:
     return store.place
 
 
-def _writable(folder: Path) -> tuple[bool, str]:
-    """Whether files can be written to `folder`, or to the closest parent that exists."""
-    there = next(parent for parent in (folder, *folder.parents) if parent.exists())
-    ok = there.is_dir() and os.access(there, os.W_OK | os.X_OK)
-    return ok, f"{folder}{'' if ok else f': cannot be written ({there})'}"
+def _check_writable(folder: Path) -> tuple[bool, str]:
+    """Checks that `folder`, or its closest existing parent, is writable."""
+    existing = next(parent for parent in (folder, *folder.parents) if parent.exists())
+    ok = existing.is_dir() and os.access(existing, os.W_OK | os.X_OK)
+    return ok, f"{folder}{'' if ok else f': not writable ({existing})'}"

@@ -1,4 +1,4 @@
-"""`lmray evaluate`: models side by side on one data set, by tasks and by people."""
+"""`lmray evaluate`: compares models on one dataset, by metrics or by human review."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ Targets = Annotated[
     list[str] | None,
     typer.Argument(
         metavar="TARGET...",
-        help="`base` (the untouched model), NAME, NAME@STAGE, NAME@VERSION or a folder. With --votes: the run.",
+        help="`base` (the base model), NAME, NAME@STAGE, NAME@VERSION or a folder. With --votes: the run.",
     ),
 ]
-Data = Annotated[list[str] | None, typer.Option(help="Data to measure on: a file, glob, folder or pypi:PACKAGE.")]
+Data = Annotated[list[str] | None, typer.Option(help="Evaluation data: a file, glob, folder or pypi:PACKAGE.")]
 Tasks = Annotated[
-    str, typer.Option(help="Tasks, separated by commas, with settings after a colon: `bleu:tokenize=char,loss`.")
+    str, typer.Option(help="Comma-separated tasks, with settings after a colon: `bleu:tokenize=char,loss`.")
 ]
 Mapping = Annotated[
-    str | None, typer.Option(help="How rows are read: a mapping, or columns like `prompt=question,completion=answer`.")
+    str | None, typer.Option(help="Data format: a mapping's name, or columns like `prompt=question,completion=answer`.")
 ]
 MaxExamples = Annotated[
-    int | None, typer.Option(min=1, help="How many questions to ask, spread evenly over the data. Default: all.")
+    int | None, typer.Option(min=1, help="Maximum number of examples, spread evenly over the data. Default: all.")
 ]
 
 
@@ -38,72 +38,63 @@ def evaluate(
     model: Annotated[str | None, typer.Option(help="Base model. Default: that of the first artifact.")] = None,
     mapping: Mapping = None,
     split: Annotated[
-        float | None, typer.Option(help="Measure on this fraction of the data alone. Default: all of it.")
+        float | None, typer.Option(help="Fraction of the data to evaluate on. Default: all of it.")
     ] = None,
-    by: Annotated[str | None, typer.Option(help="Column by which --split keeps rows together.")] = None,
+    by: Annotated[
+        str | None, typer.Option(help="With --split: keep rows with the same value in this column together.")
+    ] = None,
     by_prompt: Annotated[
-        bool, typer.Option("--by-prompt", help="--split keeps rows with one prompt together.")
+        bool, typer.Option("--by-prompt", help="With --split: keep rows with the same prompt together.")
     ] = False,
     max_examples: MaxExamples = None,
-    max_new_tokens: Annotated[int | None, typer.Option(min=1, help="Longest answer in tokens.")] = None,
-    name: Annotated[str | None, typer.Option(help="Name of the run. Default: made from the targets.")] = None,
+    max_new_tokens: Annotated[int | None, typer.Option(min=1, help="Maximum completion length, in tokens.")] = None,
+    name: Annotated[str | None, typer.Option(help="Name of the run. Default: derived from the targets.")] = None,
     review: Annotated[
-        str | None, typer.Option(metavar="RUN", help="Write a page on which people judge the answers of a run.")
+        str | None, typer.Option(metavar="RUN", help="Write an HTML page for human review of a run's completions.")
     ] = None,
-    out: Annotated[Path | None, typer.Option(help="With --review: its file. Default: sheet.html in the run.")] = None,
-    seed: Annotated[int, typer.Option(help="With --review: draws which answer is on the left.")] = 0,
-    votes: Annotated[
-        Path | None, typer.Option(help="File with the votes from such a page; adds them to the run.")
+    out: Annotated[
+        Path | None, typer.Option(help="With --review: output file. Default: sheet.html in the run.")
     ] = None,
+    seed: Annotated[int, typer.Option(help="With --review: seed for the left-right order.")] = 0,
+    votes: Annotated[Path | None, typer.Option(help="Votes file from a review page, to add to the run.")] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Measure models side by side, or let people judge their answers."""
+    """Evaluate and compare models, or have people review their completions."""
     if review is not None:
-        _review(review, out, seed=seed, max_examples=max_examples, as_json=as_json)
+        _write_review(review, out, seed=seed, max_examples=max_examples, as_json=as_json)
     elif votes is not None:
-        _votes(votes, targets or [], as_json=as_json)
+        _add_votes(votes, targets or [], as_json=as_json)
     else:
         from lmray.cli.run import in_own_process
 
-        given = (
-            targets or (),
-            tasks,
-            data or (),
-            model,
-            mapping,
-            split,
-            by,
-            max_examples,
-            max_new_tokens,
-            name,
-            by_prompt,
-        )
-        in_own_process(lambda _: _measure(given, as_json=as_json), {"kind": "evaluate"}, as_json=as_json)
+        arguments = (targets or (), tasks, data or (), model, mapping, split, by)
+        arguments += (max_examples, max_new_tokens, name, by_prompt)
+        in_own_process(lambda _: _run_evaluation(arguments, as_json=as_json), {"kind": "evaluate"}, as_json=as_json)
 
 
-def _measure(given: tuple[Any, ...], *, as_json: bool) -> None:
+def _run_evaluation(arguments: tuple[Any, ...], *, as_json: bool) -> None:
     from lmray.cli.run import ended, report
     from lmray.evaluate.command import Words, make_job
 
     with clean_stdout(as_json):
-        result = ended(make_job(Words(*given)))
+        result = ended(make_job(Words(*arguments)))
     if result.status == "succeeded":
         say(f"comparison: {result.run}/comparison.html")
     report(result, as_json=as_json)
 
 
-def _review(run: str, out: Path | None, *, seed: int, max_examples: int | None, as_json: bool) -> None:
+def _write_review(run: str, out: Path | None, *, seed: int, max_examples: int | None, as_json: bool) -> None:
     from lmray.evaluate.review import write_sheet
 
-    home = _run_home(run)
-    sheet = out or home.folder / "sheet.html"
-    count = write_sheet(home.folder, sheet, seed=seed, max_examples=max_examples)
-    home.send()
-    say(f"{count} questions; then: lmray evaluate --votes FILE {run}")
-    emit({"sheet": str(sheet), "questions": count, "run": str(home.folder)}, str(sheet), as_json=as_json)
+    storage = _find_run(run)
+    sheet = out or storage.folder / "sheet.html"
+    count = write_sheet(storage.folder, sheet, seed=seed, max_examples=max_examples)
+    storage.send()
+    say(f"{count} prompts; next: lmray evaluate --votes FILE {run}")
+    emit({"sheet": str(sheet), "questions": count, "run": str(storage.folder)}, str(sheet), as_json=as_json)
 
 
-def _votes(votes: Path, runs: list[str], *, as_json: bool) -> None:
+def _add_votes(votes: Path, runs: list[str], *, as_json: bool) -> None:
     from dataclasses import asdict
 
     from lmray.errors import ConfigError
@@ -111,26 +102,22 @@ def _votes(votes: Path, runs: list[str], *, as_json: bool) -> None:
 
     if len(runs) != 1:
         raise ConfigError("--votes", f"{len(runs)} runs given", allowed="one: lmray evaluate --votes FILE RUN")
-    home = _run_home(runs[0])
-    review = asdict(count_votes(home.folder, votes))
-    home.send()
+    storage = _find_run(runs[0])
+    review = asdict(count_votes(storage.folder, votes))
+    storage.send()
     emit({"run": runs[0], "human_review": review}, yaml_text(review), as_json=as_json)
 
 
-def _run_home(run: str) -> Home:
-    """Of a run given as a folder or by its name."""
+def _find_run(run: str) -> Home:
+    """Storage of a run, given as a folder or by name."""
     from lmray.errors import ArtifactError, did_you_mean
     from lmray.runs.storage import FolderHome, named_run
     from lmray.storage.store import open_store
 
-    there = Path(run).expanduser()
-    if (home := FolderHome(there) if there.is_dir() else named_run(run)) is not None:
-        return home
+    folder = Path(run).expanduser()
+    if (storage := FolderHome(folder) if folder.is_dir() else named_run(run)) is not None:
+        return storage
     store = open_store()
     names = store.folders("runs")
-    raise ArtifactError(
-        f"run `{run}`",
-        f"neither a folder nor a run in {store.place}/runs",
-        allowed=", ".join(names) or None,
-        hint=did_you_mean(run, names),
-    )
+    problem = f"neither a folder nor a run in {store.place}/runs"
+    raise ArtifactError(f"run `{run}`", problem, allowed=", ".join(names) or None, hint=did_you_mean(run, names))

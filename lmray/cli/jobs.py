@@ -1,4 +1,4 @@
-"""`lmray jobs`: what runs and ran on a cluster."""
+"""`lmray jobs`: the running and finished jobs of a cluster."""
 
 from __future__ import annotations
 
@@ -17,42 +17,42 @@ if TYPE_CHECKING:
 
 HEAD = ("id", "status", "kind", "name", "started", "seconds", "loss", "left", "doing")
 ENDED = ("succeeded", "failed", "stopped")
-app = typer.Typer(help="Look at submitted jobs, follow them or stop them.", no_args_is_help=True)
-Id = Annotated[str, typer.Argument(metavar="ID", help="Id of a run, or its first letters.")]
+app = typer.Typer(help="List, follow or stop submitted jobs.", no_args_is_help=True)
+Id = Annotated[str, typer.Argument(metavar="ID", help="ID of a job, or a unique prefix of it.")]
 
 
 @app.command("list")
 def list_(address: Address = None, as_json: AsJson = False) -> None:
-    """List the runs of the cluster, oldest first: how far each is, or what it waits for."""
+    """List the cluster's jobs, oldest first, with their progress or the reason they are queued."""
     from lmray.on_ray.jobs.log_tail import said
     from lmray.on_ray.jobs.submission import list_jobs
 
-    found = list_jobs(address)
-    told = said(found, address)
-    rows = [facts(info) | progress(info, told.get(str(info.submission_id))) for info in found]
-    emit({"jobs": rows}, table(HEAD, [_cells(row) for row in rows]), as_json=as_json)
+    infos = list_jobs(address)
+    tails = said(infos, address)
+    rows = [facts(info) | progress(info, tails.get(str(info.submission_id))) for info in infos]
+    emit({"jobs": rows}, table(HEAD, [_format_row(row) for row in rows]), as_json=as_json)
 
 
 @app.command()
 def status(id: Id, address: Address = None, as_json: AsJson = False) -> None:
-    """Show what a run is doing, or what it waits for."""
+    """Show a job's progress, or the reason it is queued."""
     from lmray.on_ray.jobs.log_tail import said
     from lmray.on_ray.jobs.submission import find
 
     info = find(id, address).info()
-    told = said([info], address).get(str(info.submission_id))
-    row = facts(info) | {"message": info.message or ""} | progress(info, told)
-    shown = {key: value for key, value in row.items() if value is not None}
-    emit(row, "\n".join(f"{key:<8} {value}" for key, value in shown.items()), as_json=as_json)
+    tail = said([info], address).get(str(info.submission_id))
+    row = facts(info) | {"message": info.message or ""} | progress(info, tail)
+    known = {key: value for key, value in row.items() if value is not None}
+    emit(row, "\n".join(f"{key:<8} {value}" for key, value in known.items()), as_json=as_json)
 
 
 @app.command()
 def logs(
     id: Id,
     address: Address = None,
-    follow: Annotated[bool, typer.Option("--follow", help="Show new lines until the run ends.")] = False,
+    follow: Annotated[bool, typer.Option("--follow", help="Stream new lines until the job ends.")] = False,
 ) -> None:
-    """Show what a run printed."""
+    """Print a job's logs."""
     from lmray.on_ray.jobs.submission import find
 
     run = find(id, address)
@@ -64,59 +64,58 @@ def logs(
 
 @app.command()
 def stop(id: Id, address: Address = None, as_json: AsJson = False) -> None:
-    """Stop a run after it has saved. Waits for its end."""
+    """Stop a job gracefully, with a checkpoint, and wait until it ends."""
     from lmray.on_ray.jobs.submission import find
 
     run = find(id, address)
     if not run.stop():
-        say(f"run {run.id} had ended already")
-    ended = run.wait()
-    emit({"id": run.id, "status": ended}, ended, as_json=as_json)
+        say(f"run {run.id} has already ended")
+    final_status = run.wait()
+    emit({"id": run.id, "status": final_status}, final_status, as_json=as_json)
 
 
 @app.command()
 def wait(id: Id, address: Address = None, as_json: AsJson = False) -> None:
-    """Wait until a run ends. Prints its result and exits with its code."""
+    """Wait until a job ends, print its result and exit with its exit code."""
     from lmray.on_ray.jobs.submission import find
 
     report(find(id, address).result(), as_json=as_json)
 
 
-def progress(info: Any, said: Said | None) -> dict[str, Any]:
-    """What a job says of itself; None where it says nothing of that. `state` is `waiting` before its turn, else as
-    `status`."""
+def progress(info: Any, tail: Said | None) -> dict[str, Any]:
+    """Progress fields from a job's log, None where unknown. `state` is `waiting` while queued, otherwise its status."""
     status = info.status.value.lower()
-    goes_on = status not in ENDED
-    standing, waits = said and said.standing, said.waits if said and goes_on else ""
+    is_active = status not in ENDED
+    state, wait_reason = tail and tail.standing, tail.waits if tail and is_active else ""
     return {
-        "state": "waiting" if waits else status,
-        "waits": waits or None,
-        "doing": standing.what if standing else None,
-        "step": standing.done if standing else None,
-        "steps": standing.total if standing else None,
-        "loss": said.loss if said else None,
-        "left_s": standing.left_s if standing and goes_on else None,
+        "state": "waiting" if wait_reason else status,
+        "waits": wait_reason or None,
+        "doing": state.what if state else None,
+        "step": state.done if state else None,
+        "steps": state.total if state else None,
+        "loss": tail.loss if tail else None,
+        "left_s": state.left_s if state and is_active else None,
     }
 
 
-def _cells(row: dict[str, Any]) -> list[object]:
-    """What people read of a job: the words of `HEAD`."""
+def _format_row(row: dict[str, Any]) -> list[object]:
+    """A job's table cells, in the order of `COLUMNS`."""
     left = "-" if row["left_s"] is None else human_seconds(row["left_s"])
-    doing = f"{row['doing']} {row['step']}/{row['steps'] or '?'}" if row["doing"] else "-"
-    shown = row | {"status": row["state"], "left": left, "doing": row["waits"] or doing}
-    return ["-" if shown[key] is None else shown[key] for key in HEAD]
+    phase = f"{row['doing']} {row['step']}/{row['steps'] or '?'}" if row["doing"] else "-"
+    cells = row | {"status": row["state"], "left": left, "doing": row["waits"] or phase}
+    return ["-" if cells[key] is None else cells[key] for key in HEAD]
 
 
 def facts(info: Any) -> dict[str, Any]:
-    """The fields of Ray's job record that people ask for; what is not known is `-`. Times: local, seconds."""
+    """Summary of Ray's job record, with `-` for unknown values. The start time is local."""
     metadata = info.metadata or {}
-    began = (info.start_time or 0) / 1000
+    started = (info.start_time or 0) / 1000
     ended = info.end_time / 1000 if info.end_time else time.time()
     return {
         "id": info.submission_id,
         "status": info.status.value.lower(),
         "kind": metadata.get("lmray.kind", "-"),
         "name": metadata.get("lmray.name", "-"),
-        "started": time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(began)) if began else "-",
-        "seconds": round(ended - began) if began else 0,
+        "started": time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(started)) if started else "-",
+        "seconds": round(ended - started) if started else 0,
     }

@@ -1,4 +1,4 @@
-"""`lmray new`: a short job file for one's own data or artifacts. The file goes to stdout, what was found to stderr."""
+"""`lmray new`: generates a job file. The file goes to stdout, notes about the input to stderr."""
 
 from __future__ import annotations
 
@@ -15,28 +15,27 @@ if TYPE_CHECKING:
     from lmray.config.writer import Draft
 
 DEFAULT_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-app = typer.Typer(no_args_is_help=True, help="Write a job file for your own data or artifacts.")
+app = typer.Typer(no_args_is_help=True, help="Generate a job file for your own data or artifacts.")
 Named = Annotated[
-    str | None, typer.Option("--name", help="Name of the run and its artifact. Default: that of the data.")
+    str | None, typer.Option("--name", help="Name of the run and its artifact. Default: derived from the data.")
 ]
 
 
 @app.command()
 def train(
     data: Annotated[list[str], typer.Argument(metavar="DATA...", help="Files, folders, URLs or hf:OWNER/NAME.")],
-    model: Annotated[
-        str, typer.Option(help="Model to train: an id of the Hugging Face Hub, or a folder.")
-    ] = DEFAULT_MODEL,
+    model: Annotated[str, typer.Option(help="Base model: a Hugging Face Hub id, or a folder.")] = DEFAULT_MODEL,
     name: Named = None,
 ) -> None:
-    """Write a job that trains on your data.
+    """Generate a training job for your data.
 
-    Example: lmray new train faq.csv > job.yaml"""
+    Example: lmray new train faq.csv > job.yaml
+    """
     with clean_stdout(True):
         from lmray.train.scaffold import draft_train, name_of
 
-        draft = draft_train(data, model=model, name=name or name_of(data[0]))
-    _show(draft, "job.yaml")
+        scaffold = draft_train(data, model=model, name=name or name_of(data[0]))
+    _print_scaffold(scaffold, "job.yaml")
 
 
 @app.command()
@@ -44,32 +43,32 @@ def serve(
     artifacts: Annotated[
         list[str] | None,
         typer.Argument(
-            metavar="[ARTIFACT...]", help="NAME or NAME@STAGE. Default: all artifacts of the model trained last."
+            metavar="[ARTIFACT...]", help="NAME or NAME@STAGE. Default: all artifacts of the last trained base model."
         ),
     ] = None,
     name: Annotated[str, typer.Option("--name", help="Name of the endpoint.")] = "endpoint",
 ) -> None:
-    """Write a job that serves your artifacts.
+    """Generate a serving job for your artifacts.
 
-    Example: lmray new serve faq > serve.yaml"""
+    Example: lmray new serve faq > serve.yaml
+    """
     with clean_stdout(True):
         from lmray.serve.scaffold import draft_serve
 
-        draft = draft_serve(artifacts or (), name=name)
-    _show(draft, "serve.yaml")
+        scaffold = draft_serve(artifacts or (), name=name)
+    _print_scaffold(scaffold, "serve.yaml")
 
 
-def _show(draft: Draft, usual: str) -> None:
-    for line in draft.found:
+def _print_scaffold(scaffold: Draft, default_file: str) -> None:
+    for line in scaffold.found:
         say(line)
     file = written_to()
-    first = "" if file else f"write this to a file with `> {usual}`, then "
-    say(f"next       {first}lmray check {file or usual}, then lmray run {file or usual}")
-    print(draft.text, end="", flush=True)
+    first = "" if file else f"write this to a file with `> {default_file}`, then "
+    say(f"next       {first}lmray check {file or default_file}, then lmray run {file or default_file}")
+    print(scaffold.text, end="", flush=True)
 
 
 def written_to() -> str | None:
-    """The file that stdout goes to, as somebody here would type it. None for a terminal or a pipe, and on systems that
-    do not tell."""
-    found = Path("/proc/self/fd/1").resolve()
-    return shlex.quote(os.path.relpath(found)) if found.is_file() else None
+    """Shell-quoted path of the file that stdout is redirected to. None for a terminal or pipe, or without `/proc`."""
+    path = Path("/proc/self/fd/1").resolve()
+    return shlex.quote(os.path.relpath(path)) if path.is_file() else None

@@ -1,4 +1,4 @@
-"""How commands speak: tables or one JSON object on stdout, everything else and all errors on stderr, always UTF-8."""
+"""Output of commands: a table or one JSON object on stdout, messages and errors on stderr, always in UTF-8."""
 
 from __future__ import annotations
 
@@ -25,15 +25,16 @@ Address = Annotated[
     ),
 ]
 Overrides = Annotated[
-    list[str] | None, typer.Argument(metavar="a.b=c", help="Changes a value of the file, like train.max_steps=20.")
+    list[str] | None,
+    typer.Argument(metavar="a.b=c", help="Overrides a value of the job file, like train.max_steps=20."),
 ]
 
-Yes = Annotated[bool, typer.Option("--yes", "-y", help="Remove it without asking.")]
+Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
 
 
 def tune_streams() -> None:
-    """UTF-8, whatever the locale says: names may be in any script. Libraries' notices to their own users stay away."""
-    if not _debugging():
+    """Switches the standard streams to UTF-8 regardless of the locale, and hides libraries' FutureWarnings."""
+    if not _is_debugging():
         warnings.simplefilter("ignore", FutureWarning)
     for stream in (sys.stdin, sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
@@ -41,31 +42,30 @@ def tune_streams() -> None:
 
 
 def say(text: str) -> None:
-    """One message for people."""
+    """Prints a message to stderr."""
     print(text, file=sys.stderr, flush=True)
 
 
 def ask(question: str, *, yes: bool) -> None:
-    """Returns where `yes`, or once a person has said so; leaves where one says no. Raises ConfigError where there is
-    nobody to ask."""
+    """Asks for confirmation unless `yes`, and exits if it is declined. Raises ConfigError without a terminal."""
     if yes:
         return
     if not sys.stdin.isatty():
-        raise ConfigError("--yes", "is missing, and there is no terminal to ask on", hint="add `--yes` to remove it")
+        raise ConfigError("--yes", "is required without a terminal to confirm on", hint="add `--yes` to remove it")
     if not typer.confirm(question, err=True):
         say("nothing was removed")
         raise typer.Exit(1)
 
 
 def emit(value: dict[str, Any], text: str, *, as_json: bool) -> None:
-    """What the command is for: `value` as one line of JSON, or `text`."""
+    """Prints a command's result to stdout: `value` as one line of JSON, or `text`."""
     print(json.dumps(value, ensure_ascii=False, default=str) if as_json else text, flush=True)
 
 
 @contextmanager
-def clean_stdout(wanted: bool) -> Iterator[None]:
-    """Sends whatever libraries print within the block to stderr, where stdout is to hold one JSON object."""
-    if not wanted:
+def clean_stdout(enabled: bool) -> Iterator[None]:
+    """If `enabled`, redirects stdout to stderr within the block, so that libraries cannot corrupt the result."""
+    if not enabled:
         yield
         return
     with redirect_stdout(sys.stderr):
@@ -73,19 +73,17 @@ def clean_stdout(wanted: bool) -> Iterator[None]:
 
 
 def table(head: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
-    """Aligned columns, never cut, so that a table can be read by a program as well."""
+    """Aligned columns, never truncated, so that programs can parse them too."""
     from rich.cells import cell_len
 
     lines = [list(head), *([str(cell) for cell in row] for row in rows)]
     widths = [max(cell_len(line[column]) for line in lines) for column in range(len(head))]
-    padded = [
-        [cell + " " * (width - cell_len(cell)) for cell, width in zip(line, widths, strict=True)] for line in lines
-    ]
+    padded = ([cell + " " * (size - cell_len(cell)) for cell, size in zip(line, widths, strict=True)] for line in lines)
     return "\n".join("  ".join(line).rstrip() for line in padded)
 
 
 def yaml_text(value: Any) -> str:
-    """`value` (JSON types) as YAML a job file could hold."""
+    """`value`, made of JSON types, as YAML in the style of a job file."""
     import yaml
 
     return yaml.safe_dump(value, allow_unicode=True, sort_keys=False, width=110).rstrip()
@@ -93,21 +91,21 @@ def yaml_text(value: Any) -> str:
 
 @contextmanager
 def leaving_with_exit_code(argv: Sequence[str] | None) -> Iterator[None]:
-    """Prints whatever goes wrong in the block as `error: ...` without a traceback and leaves with its exit code."""
+    """Prints an error from the block as `error: ...`, without a traceback, and exits with its exit code."""
     try:
         yield
     except LmrayError as error:
-        _leave(str(error), error.exit_code, argv)
+        _exit_with_error(str(error), error.exit_code, argv)
     except (KeyboardInterrupt, SystemExit):
         raise
     except BaseException as error:
-        where = type(error).__name__
-        hint = "" if _debugging() else "\n  hint: LMRAY_DEBUG=1 shows the traceback; this may be a bug in lmray"
-        _leave(f"unexpected {where}: {_short(error)}{hint}", 1, argv)
+        error_type = type(error).__name__
+        hint = "" if _is_debugging() else "\n  hint: LMRAY_DEBUG=1 shows the traceback; this may be a bug in lmray"
+        _exit_with_error(f"unexpected {error_type}: {_get_last_line(error)}{hint}", 1, argv)
 
 
-def _leave(message: str, exit_code: int, argv: Sequence[str] | None) -> None:
-    if _debugging():
+def _exit_with_error(message: str, exit_code: int, argv: Sequence[str] | None) -> None:
+    if _is_debugging():
         traceback.print_exc()
     say(f"error: {message}")
     if "--json" in (sys.argv[1:] if argv is None else argv):
@@ -115,11 +113,11 @@ def _leave(message: str, exit_code: int, argv: Sequence[str] | None) -> None:
     raise SystemExit(exit_code)
 
 
-def _debugging() -> bool:
+def _is_debugging() -> bool:
     return bool(os.environ.get("LMRAY_DEBUG"))
 
 
-def _short(error: BaseException) -> str:
-    """The last line of a message: Ray puts a traceback before it."""
+def _get_last_line(error: BaseException) -> str:
+    """The last line of an error's message: Ray prepends a traceback."""
     lines = [line for line in str(error).splitlines() if line.strip()]
     return (lines[-1] if lines else "no message")[:500]

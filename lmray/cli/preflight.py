@@ -1,4 +1,4 @@
-"""What `lmray check` finds out of each kind of job: the value for `--json`, lines for people, examples to look at."""
+"""The checks of `lmray check`, one for each job kind."""
 
 from __future__ import annotations
 
@@ -13,27 +13,27 @@ if TYPE_CHECKING:
     from lmray.train.planning.data_facts import Piece
 
 BENCHMARK_TOKENS = 1024
-"""Taken for a question where the job has no data: benchmarks bring their own."""
+"""Assumed prompt length when the job has no data, because benchmarks bring their own."""
 
 
 @dataclass
 class Found:
-    """What a check found; problems are raised instead."""
+    """Result of a successful check: the `--json` value, the text lines and examples to display."""
 
     value: dict[str, Any]
     lines: list[str]
     examples: list[list[Piece]] = field(default_factory=list)
 
 
-def wants_cluster(asked: bool) -> bool:
-    """Whether to ask a cluster: where one is named, or the user says so."""
-    return asked or os.environ.get("RAY_ADDRESS", "") not in ("", "local")
+def wants_cluster(requested: bool) -> bool:
+    """Whether to plan for a cluster: if `requested`, or if RAY_ADDRESS names one."""
+    return requested or os.environ.get("RAY_ADDRESS", "") not in ("", "local")
 
 
 def look(
     *, on_gpu: bool, cluster: bool, speed_in: str | None = None, resources: Resources | None = None
 ) -> tuple[Machine, ...]:
-    """The machines a job would run on, with their speed where it is asked; this one, or the nodes of the cluster."""
+    """This machine or the cluster's nodes, with their measured speed if a dtype is given."""
     if cluster:
         from lmray.on_ray.cluster import connected
         from lmray.on_ray.resources import cluster_machines, survey_machines
@@ -56,8 +56,7 @@ def look(
 
 
 def check_train(job: TrainJob, *, cluster: bool, examples: int, trial: bool = False) -> Found:
-    """The plan, the machines beside it, and examples with their loss mask; of a sweep's `trial`, which has no run
-    folder yet, no more than that."""
+    """The plan, the preflight report and examples with their loss mask. A sweep's `trial` has no run folder yet."""
     from lmray.errors import LmrayError
     from lmray.resources.capacity import workers_on
     from lmray.resources.cuda import check_cuda
@@ -72,37 +71,37 @@ def check_train(job: TrainJob, *, cluster: bool, examples: int, trial: bool = Fa
 
     if job.resources.gpus_per_worker and not cluster:
         check_cuda()
-    here = None if cluster else (this_machine(),)
+    local = None if cluster else (this_machine(),)
     on_gpu = job.resources.gpus_per_worker > 0
     try:
-        if here is not None:
-            check_resources(job.resources, here)
-        ready = prepare_training(job)
+        if local is not None:
+            check_resources(job.resources, local)
+        prepared = prepare_training(job)
         for reward in job.method.asking.rewards if job.method.asking else ():
-            reward.try_out(ready.examples.train[0])
-        before = None if trial else begun(job, ready, brought(job))
-        dtype = before["dtype"] if before else job.model.dtype
+            reward.try_out(prepared.examples.train[0])
+        stored = None if trial else begun(job, prepared, brought(job))
+        dtype = stored["dtype"] if stored else job.model.dtype
         machines = look(on_gpu=on_gpu, cluster=cluster, speed_in=dtype, resources=job.resources)
-        plan = make_plan(job, ready, machines=machines, before=before)
+        plan = make_plan(job, prepared, machines=machines, before=stored)
     except LmrayError:
-        check_parts(job, here)
+        check_parts(job, local)
         raise
     if not trial:
         check_place(job)
-    report = preflight(job, plan, machines, flops_per_s=_slowest(plan.dtype, workers_on(machines, job.resources)))
-    shown = preview(ready, examples)
+    report = preflight(job, plan, machines, flops_per_s=_get_min_flops(plan.dtype, workers_on(machines, job.resources)))
+    previews = preview(prepared, examples)
     value = report.to_json()
-    value["examples"] = [[asdict(piece) for piece in one] for one in shown]
-    return Found(value, plan.lines() + report.lines(), shown)
+    value["examples"] = [[asdict(span) for span in spans] for spans in previews]
+    return Found(value, plan.lines() + report.lines(), previews)
 
 
-def _slowest(dtype: str, machines: Sequence[Machine]) -> float:
-    """Of the speeds in `dtype` that were measured: machines that are fast in another one have none."""
-    return min(one.flops_per_s[dtype] for one in machines if dtype in one.flops_per_s)
+def _get_min_flops(dtype: str, machines: Sequence[Machine]) -> float:
+    """The lowest speed measured in `dtype`; machines that were measured in another dtype are skipped."""
+    return min(machine.flops_per_s[dtype] for machine in machines if dtype in machine.flops_per_s)
 
 
 def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> Found:
-    """How many trials there are, what they take together, and the plan of the largest."""
+    """The number of trials, their estimated cost, and the plan of the largest one."""
     from lmray.config.search import BUILT_IN
     from lmray.job.space import with_values
     from lmray.runs.storage import brought
@@ -120,35 +119,35 @@ def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> Found:
         check_searcher(job)
     check_place(job)
     values = largest_trial(job)
-    found = check_train(with_values(job_of(job), values), cluster=cluster, examples=examples, trial=True)
-    trials, together = job.num_trials, min(job.max_concurrent_trials, job.num_trials)
-    flight, steps = found.value["preflight"], found.value["steps"]
-    alone = job.job.resources.gpus_per_worker > 0  # trials on CPUs share the cores of a machine
-    sharing = 1.0 if alone else max(1.0, together / len(flight["machines"]))
-    longest = -(-trials // together) * sharing * flight["total_seconds"][1]
+    largest = check_train(with_values(job_of(job), values), cluster=cluster, examples=examples, trial=True)
+    trials, concurrent = job.num_trials, min(job.max_concurrent_trials, job.num_trials)
+    preflight, steps = largest.value["preflight"], largest.value["steps"]
+    on_gpu = job.job.resources.gpus_per_worker > 0  # trials on CPUs share the cores of a machine
+    sharing = 1.0 if on_gpu else max(1.0, concurrent / len(preflight["machines"]))
+    longest = -(-trials // concurrent) * sharing * preflight["total_seconds"][1]
     expected = longest * steps_of_all(trials, steps, job.scheduler if job.stops_early else None) / (trials * steps)
-    hours = expected * together * job.job.resources.workers.max / 3600
+    hours = expected * concurrent * job.job.resources.workers.max / 3600
     early = f", {human_seconds(longest)} without early stopping" if job.stops_early else ""
     lines = [
-        f"sweep      {trials} trials, {together} side by side, over {', '.join(job.space)}",
-        f"           {_objectives(job)}; search {job.search.name}, early stopping {_stopping(job)}",
+        f"sweep      {trials} trials, {concurrent} at a time, over {', '.join(job.space)}",
+        f"           {_describe_objectives(job)}; search {job.search.name}, early stopping {_describe_stopping(job)}",
         f"           about {human_seconds(expected)}{early}: {hours:.2g} worker-hours",
-        f"largest    {', '.join(f'{key}={shown(value)}' for key, value in values.items())}; below, its plan",
+        f"largest    {', '.join(f'{key}={shown(value)}' for key, value in values.items())}; its plan follows",
     ]
     if job.time_budget_s is not None:
         lines.insert(3, f"           at most {human_seconds(job.time_budget_s)} by `time_budget_s`")
-    needed, there = together * found.value["memory_bytes"]["total"], flight["worker_memory_bytes"]
-    if there is not None and len(flight["machines"]) == 1 and needed > there:
-        warning = f"{together} trials side by side take about {human_bytes(needed)} of {human_bytes(there)}"
-        found.value["warnings"].append(f"{warning}: lower `max_concurrent_trials`")
-        lines.append(f"warning    {found.value['warnings'][-1]}")
-    head = {"trials": trials, "max_concurrent_trials": together, "space": list(job.space), "seconds": longest}
+    needed, available = concurrent * largest.value["memory_bytes"]["total"], preflight["worker_memory_bytes"]
+    if available is not None and len(preflight["machines"]) == 1 and needed > available:
+        warning = f"{concurrent} concurrent trials need about {human_bytes(needed)} of {human_bytes(available)}"
+        largest.value["warnings"].append(f"{warning}: lower `max_concurrent_trials`")
+        lines.append(f"warning    {largest.value['warnings'][-1]}")
+    head = {"trials": trials, "max_concurrent_trials": concurrent, "space": list(job.space), "seconds": longest}
     head |= {"expected_seconds": expected, "worker_hours": hours, "largest": values}
-    return Found({"sweep": head, **found.value}, lines + found.lines, found.examples)
+    return Found({"sweep": head, **largest.value}, lines + largest.lines, largest.examples)
 
 
 def check_federate(job: FederateJob, *, cluster: bool, examples: int) -> Found:
-    """What each site does in a round, and what keeps it from doing more."""
+    """Each site's work per round, and the resource that limits it."""
     from lmray.federate.jobs import check_federation
     from lmray.federate.plan import plan_lines, plan_sites
     from lmray.federate.prepare import check_rule, prepare_federation
@@ -162,136 +161,139 @@ def check_federate(job: FederateJob, *, cluster: bool, examples: int) -> Found:
     head = f"federate   {len(job.sites)} sites, {job.rounds} rounds of {job.local_steps} steps, {job.aggregator.name}"
     if job.superlink is not None:
         check_rule(job)
-        lines = [head, f"sites      {names}: what they do is planned once they come to {job.superlink.address}"]
+        lines = [head, f"sites      {names}: planned once they connect to {job.superlink.address}"]
         return Found({"sites": [site.name for site in job.sites], "rounds": job.rounds}, lines)
-    setting = prepare_federation(job, look(on_gpu=on_gpu, cluster=cluster, speed_in=job.job.model.dtype))
-    plans = plan_sites(job, setting.means)
-    slowest, sent = max(one.seconds for one in plans.values()), sum(one.num_bytes for one in plans.values())
-    each, whole = human_seconds(slowest), human_seconds(job.rounds * slowest)
+    setup = prepare_federation(job, look(on_gpu=on_gpu, cluster=cluster, speed_in=job.job.model.dtype))
+    plans = plan_sites(job, setup.means)
+    slowest, sent = max(plan.seconds for plan in plans.values()), sum(plan.num_bytes for plan in plans.values())
+    per_round, total = human_seconds(slowest), human_seconds(job.rounds * slowest)
     lines = [
         head,
-        f"           with a machine for each site about {each} a round, {whole} in all, and",
-        f"           {human_bytes(sent)} that they send in each",
-        *plan_lines(plans, setting.means),
+        f"           with one machine per site: about {per_round} per round, {total} in total;",
+        f"           {human_bytes(sent)} transferred per round",
+        *plan_lines(plans, setup.means),
     ]
-    value = {"sites": [asdict(one) for one in plans.values()], "rounds": job.rounds, "round_seconds": slowest}
+    value = {"sites": [asdict(plan) for plan in plans.values()], "rounds": job.rounds, "round_seconds": slowest}
     return Found(value | {"aggregator": job.aggregator.name}, lines)
 
 
-def _objectives(job: SweepJob) -> str:
+def _describe_objectives(job: SweepJob) -> str:
     bounds = "".join(f", {bound.text}" for bound in job.bounds)
     return ", ".join(f"{mode} of {name}" for name, mode in job.objectives.items()) + bounds
 
 
-def _stopping(job: SweepJob) -> str:
+def _describe_stopping(job: SweepJob) -> str:
     if job.stops_early or job.scheduler.name == "none":
         return job.scheduler.name
     return "none: it needs eval.loss as the only objective"
 
 
 def check_evaluate(job: EvaluateJob, *, cluster: bool, examples: int) -> Found:
-    """The targets, the held-out data, and the memory that answering takes."""
+    """The targets, the held-out data and the memory for generation."""
     from lmray.data.examples import read_examples
     from lmray.evaluate.program import prepare_evaluation
     from lmray.storage.store import check_place
 
-    ready = prepare_evaluation(job)
-    read = read_examples(job.data) if job.data else None  # out of the cache
-    left_out, empty = read and read.left_out, read and read.findings["empty_rows"]
+    prepared = prepare_evaluation(job)
+    dataset = read_examples(job.data) if job.data else None  # from the cache
+    left_out, empty = dataset and dataset.left_out, dataset and dataset.findings["empty_rows"]
     check_place(job)
     args = job.evaluate
-    held_out = len(ready.held_out.examples)
-    answered = min(held_out, args.max_examples or held_out)
+    held_out = len(prepared.held_out.examples)
+    num_generated = min(held_out, args.max_examples or held_out)
     length = job.data.max_length if job.data else BENCHMARK_TOKENS
-    rows = {"rows": args.batch_size, "tokens": length + args.max_new_tokens}
-    memory, lines = _generation(job, ready.model.folder, cluster=cluster, **rows)
+    shape = {"rows": args.batch_size, "tokens": length + args.max_new_tokens}
+    memory, lines = _estimate_generation(job, prepared.model.folder, cluster=cluster, **shape)
     tasks = ", ".join(task.name for task in args.tasks)
     head = [
         f"evaluate   {len(job.targets)} target(s): {', '.join(target.label for target in job.targets)}",
-        f"data       {held_out} held out, {answered} answered for {tasks}" if job.data else f"data       of {tasks}",
+        f"data       {held_out} held out, {num_generated} completions for {tasks}"
+        if job.data
+        else f"data       from {tasks}",
         *([f"warning    {left_out}"] if left_out else []),
-        *([f"warning    rows with an empty completion are left out, such as {empty[0]}"] if empty else []),
+        *([f"warning    rows with an empty completion are skipped, such as {empty[0]}"] if empty else []),
     ]
     value = {
         "targets": [target.label for target in job.targets],
         "tasks": [task.name for task in args.tasks],
         "eval_examples": held_out,
-        "answered": answered,
-        "model": {"source": job.model.source, "digest": ready.model.digest},
+        "answered": num_generated,
+        "model": {"source": job.model.source, "digest": prepared.model.digest},
     }
     return Found(value | memory, head + lines)
 
 
 def check_serve(job: ServeJob, *, cluster: bool, examples: int) -> Found:
-    """Adapters, keys and port, and the memory of weights and cache."""
+    """Adapters, API keys, port, and the memory for weights and KV cache."""
     from lmray.models.loading.source import find_model
     from lmray.serve.prepare import prepare_endpoint
 
     plan = prepare_endpoint(job)
     folder = find_model(plan.source, plan.revision, storage=plan.store, weights=False).folder
-    rows = {"rows": job.engine.max_batch_size, "tokens": job.engine.max_length}
-    replicas = max(1, job.autoscaling.min_replicas) * (1 + len(plan.merged))  # a merged model has its own
-    memory, lines = _generation(job, folder, cluster=cluster, replicas=replicas, **rows)
+    shape = {"rows": job.engine.max_batch_size, "tokens": job.engine.max_length}
+    replicas = max(1, job.autoscaling.min_replicas) * (1 + len(plan.merged))  # one set per merged model
+    memory, lines = _estimate_generation(job, folder, cluster=cluster, replicas=replicas, **shape)
     named = [f"{name} ({version[:12]})" for name, version in plan.adapters.items()]
-    asked_for = [f"{one.artifact} at {one.stage or 'newest'}, when asked for" for one in plan.served if one.is_pattern]
-    merged = [f"{name} (merged, {own.digest[:12]})" for name, own in plan.merged.items()]
-    adapters = ", ".join(named + merged + asked_for) or "none"
+    patterns = [entry for entry in plan.served if entry.is_pattern]
+    on_demand = [f"{entry.artifact} at {entry.stage or 'newest'}, loaded on demand" for entry in patterns]
+    merged = [f"{name} (merged, {model.digest[:12]})" for name, model in plan.merged.items()]
+    adapters = ", ".join(named + merged + on_demand) or "none"
     head = [
         f"serve      {plan.model_name}, digest {plan.digest[:12]}",
         f"adapters   {adapters}",
         f"http       {job.http.host}:{job.http.port} is free, {len(plan.keys)} key(s)",
         f"replicas   {job.autoscaling.min_replicas} to {job.autoscaling.max_replicas}"
-        + (f" of each of {1 + len(plan.merged)} models" if plan.merged else ""),
+        + (f" for each of {1 + len(plan.merged)} models" if plan.merged else ""),
     ]
     if job.evaluations:
-        head.append("evaluates  " + ", ".join(f"{one.job.name} every {one.every_hours:g} h" for one in job.evaluations))
-    value: dict[str, Any] = {"evaluations": [one.job.name for one in job.evaluations]}
+        schedules = (f"{entry.job.name} every {entry.every_hours:g} h" for entry in job.evaluations)
+        head.append(f"evaluates  {', '.join(schedules)}")
+    value: dict[str, Any] = {"evaluations": [entry.job.name for entry in job.evaluations]}
     value |= {"model": plan.model_name, "digest": plan.digest, "adapters": plan.adapters, "keys": len(plan.keys)}
     return Found(value | memory, head + lines)
 
 
 def check_generate(job: GenerateJob, *, cluster: bool, examples: int) -> Found:
-    """The plan, and the memory of a worker's weights and cache."""
+    """The plan, and a worker's memory for weights and KV cache."""
     from lmray.generate.plan import answers_folder, check_begin, continued, make_plan, prepare_answers
 
-    ready = prepare_answers(job)
-    plan = continued(job, make_plan(job, ready))
+    prepared = prepare_answers(job)
+    plan = continued(job, make_plan(job, prepared))
     check_begin(job, plan)
-    rows = {"rows": job.engine.max_batch_size, "tokens": job.engine.max_length}
-    memory, lines = _generation(job, ready.model.folder, cluster=cluster, **rows)
-    head = [*plan.lines(), f"answers    {answers_folder(job)} ({job.output.format})"]
+    shape = {"rows": job.engine.max_batch_size, "tokens": job.engine.max_length}
+    memory, lines = _estimate_generation(job, prepared.model.folder, cluster=cluster, **shape)
+    head = [*plan.lines(), f"output     {answers_folder(job)} ({job.output.format})"]
     return Found(plan.to_json() | {"answers": str(answers_folder(job))} | memory, head + lines)
 
 
 def check_pipeline(job: PipelineJob, *, cluster: bool, examples: int) -> Found:
-    """The steps in their order, and of each that refers to no other what a check of its job finds."""
+    """The steps in order, with the check of each job that references no other step."""
     from lmray.config import dump
     from lmray.job.graph import references
     from lmray.pipeline.gates import check_gates
     from lmray.pipeline.graph import graph_lines
     from lmray.pipeline.resolve import step_job
 
-    plain = dump(job)["steps"]
-    check_gates(job, plain, list(plain))
-    found, lines = {}, graph_lines(job)
-    for name, step in plain.items():
+    steps = dump(job)["steps"]
+    check_gates(job, steps, list(steps))
+    values, lines = {}, graph_lines(job)
+    for name, step in steps.items():
         if job.steps[name].job is None:
             continue
         if any(references(step["job"])):
-            lines += ["", f"{name}: to be checked once the steps before it are done"]
+            lines += ["", f"{name}: checked once the steps it depends on have finished"]
             continue
-        own = step_job(job, name)
-        one = CHECKS[own.kind](own, cluster=cluster, examples=0)
-        found[name] = one.value
-        lines += ["", f"{name}:", *(f"  {line}" for line in one.lines)]
-    return Found({"steps": found}, lines)
+        resolved = step_job(job, name)
+        report = CHECKS[resolved.kind](resolved, cluster=cluster, examples=0)
+        values[name] = report.value
+        lines += ["", f"{name}:", *(f"  {line}" for line in report.lines)]
+    return Found({"steps": values}, lines)
 
 
-def _generation(
+def _estimate_generation(
     job: Any, folder: Any, *, cluster: bool, rows: int, tokens: int, replicas: int | None = None
 ) -> tuple[dict[str, Any], list[str]]:
-    """Memory of a worker that answers `rows` sequences of `tokens` tokens side by side; of an endpoint, of each of the
-    fewest `replicas` that run. Raises CapacityError."""
+    """Memory of a worker or replica that generates `rows` sequences of `tokens` tokens. Raises CapacityError."""
     from lmray.engines._footprint import estimate_footprint
     from lmray.train.planning.memory import CUDA_PROCESS_BYTES, process_bytes
     from lmray.train.planning.preflight import check_resources, check_weights, worker_memory
@@ -299,41 +301,37 @@ def _generation(
 
     on_gpu = job.resources.gpus_per_worker > 0
     machines = look(on_gpu=on_gpu, cluster=cluster, resources=job.resources)
-    found = estimate_footprint(job, folder, machines, rows=rows, tokens=tokens)
-    dtype, reason = found.dtype, found.reason
+    footprint = estimate_footprint(job, folder, machines, rows=rows, tokens=tokens)
+    dtype, reason = footprint.dtype, footprint.reason
     check_resources(job.resources, machines)
     parts = {
-        "weights": found.weights_bytes,
-        "cache": found.cache_bytes,
+        "weights": footprint.weights_bytes,
+        "cache": footprint.cache_bytes,
         "process": CUDA_PROCESS_BYTES if on_gpu else process_bytes(),
     }
     workers = replicas or job.resources.workers.max
-    total, there = sum(parts.values()), worker_memory(machines, workers=workers, on_gpu=on_gpu)
-    whole = f", {human_bytes(workers * total)} for {workers} of them" if workers > 1 else ""
-    each = "a worker"
-    if found.num_gpus > 1:
-        each, whole = f"on each of a worker's {found.num_gpus} GPUs", ""
+    total, available = sum(parts.values()), worker_memory(machines, workers=workers, on_gpu=on_gpu)
+    overall = f", {human_bytes(workers * total)} for {workers} of them" if workers > 1 else ""
+    each = "per worker"
+    if footprint.num_gpus > 1:
+        each, overall = f"on each of a worker's {footprint.num_gpus} GPUs", ""
     text = ", ".join(f"{part} {human_bytes(size)}" for part, size in parts.items())
     lines = [
         f"precision  {dtype}: {reason}",
-        f"memory     at most {human_bytes(total)} {each}{whole}: {text}; the cache is of {rows} rows of {tokens}"
-        " tokens",
-        *_machines(machines),
+        f"memory     at most {human_bytes(total)} {each}{overall}: {text}; the KV cache holds {rows} sequences of "
+        f"{tokens} tokens",
+        f"machines   {', '.join(map(str, machines))}",
     ]
     warnings = []
-    if there is not None:
-        check_weights(parts["weights"], there)
-        if total > there:
-            warnings.append(
-                f"a full cache takes about {human_bytes(total)} of {human_bytes(there)}: lower rows or length"
-            )
+    if available is not None:
+        check_weights(parts["weights"], available)
+        if total > available:
+            needs = f"a full KV cache needs about {human_bytes(total)} of {human_bytes(available)}"
+            warnings.append(f"{needs}: lower the batch size or the sequence length")
     lines += [f"warning    {line}" for line in warnings]
-    memory = {"dtype": dtype, "memory_bytes": parts | {"total": total}, "worker_memory_bytes": there}
-    return memory | {"workers": workers, "machines": [asdict(one) for one in machines], "warnings": warnings}, lines
-
-
-def _machines(machines: Sequence[Machine]) -> list[str]:
-    return [f"machines   {', '.join(map(str, machines))}"]
+    memory = {"dtype": dtype, "memory_bytes": parts | {"total": total}, "worker_memory_bytes": available}
+    memory |= {"workers": workers, "machines": [asdict(machine) for machine in machines], "warnings": warnings}
+    return memory, lines
 
 
 CHECKS = {
@@ -345,4 +343,4 @@ CHECKS = {
     "generate": check_generate,
     "pipeline": check_pipeline,
 }
-"""Kind of job -> what looks at it."""
+"""The check for each job kind."""

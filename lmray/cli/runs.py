@@ -1,4 +1,4 @@
-"""`lmray runs`: what ran in a store, and removing what nobody needs."""
+"""`lmray runs`: lists, shows and removes the runs of a store."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ HEAD = ("name", "kind", "state", "step", "loss", "size", "when")
 
 @app.command("list")
 def list_(store: StoreFolder = None, as_json: AsJson = False) -> None:
-    """List every run, the one that wrote last at the end."""
+    """List all runs, most recently updated last."""
     from lmray.runs.listing import list_runs
     from lmray.storage.store import open_store
 
-    found = list_runs(open_store(store))
-    text = table(HEAD, [[_words(run)[key] for key in HEAD] for run in found]) if found else "nothing ran there yet"
-    emit({"runs": [_facts(run) for run in found]}, text, as_json=as_json)
+    runs = list_runs(open_store(store))
+    text = table(HEAD, [[_format_cells(run)[key] for key in HEAD] for run in runs]) if runs else "no runs yet"
+    emit({"runs": [_to_json(run) for run in runs]}, text, as_json=as_json)
 
 
 @app.command()
@@ -37,17 +37,17 @@ def show(
     store: StoreFolder = None,
     as_json: AsJson = False,
 ) -> None:
-    """Show how far a run came, its metrics and the artifact it kept."""
+    """Show a run's progress, metrics and registered artifact."""
     from lmray.runs.listing import find_run
     from lmray.storage.store import open_store
 
     opened = open_store(store)
-    found = find_run(opened, run)
-    value = _facts(found) | {"place": f"{opened.place}/runs/{found.name}"}
-    shown = {**value, "size": human_bytes(found.num_bytes), "when": _words(found)["when"]}
+    info = find_run(opened, run)
+    value = _to_json(info) | {"place": f"{opened.place}/runs/{info.name}"}
+    display = {**value, "size": human_bytes(info.num_bytes), "when": _format_cells(info)["when"]}
     for key in ("bytes", "time"):
-        del shown[key]
-    emit(value, yaml_text(shown), as_json=as_json)
+        del display[key]
+    emit(value, yaml_text(display), as_json=as_json)
 
 
 @app.command()
@@ -57,35 +57,32 @@ def remove(
     store: StoreFolder = None,
     as_json: AsJson = False,
 ) -> None:
-    """Remove runs with their checkpoints. Says how much it frees, and asks. Artifacts that they kept stay."""
+    """Remove runs and their checkpoints, but not their artifacts. Shows the space it frees and asks first."""
     from lmray.runs.listing import find_run, remove_run
     from lmray.storage.store import open_store
 
     opened = open_store(store)
-    found = [find_run(opened, name) for name in dict.fromkeys(runs)]
-    if running := [run.name for run in found if run.state == "running"]:
+    selected = [find_run(opened, name) for name in dict.fromkeys(runs)]
+    if running := [run.name for run in selected if run.state == "running"]:
         hint = "stop it first: Ctrl-C where it runs, or `lmray jobs stop ID`"
         raise CapacityError(f"run `{running[0]}`", "is running", hint=hint)
-    for run in found:
-        words = _words(run)
-        kept = f"; artifact {run.artifact} stays" if run.artifact else ""
-        lost = "; it cannot go on afterwards" if run.state in ("unfinished", "stopped") else ""
-        say(f"{run.name}  {words['kind']}, {run.state}, {words['size']}{kept}{lost}")
-    names, total = [run.name for run in found], sum(run.num_bytes for run in found)
+    for run in selected:
+        cells = _format_cells(run)
+        artifact_note = f"; artifact {run.artifact} is not removed" if run.artifact else ""
+        resume_note = "; it cannot be resumed afterwards" if run.state in ("unfinished", "stopped") else ""
+        say(f"{run.name}  {cells['kind']}, {run.state}, {cells['size']}{artifact_note}{resume_note}")
+    names, total = [run.name for run in selected], sum(run.num_bytes for run in selected)
     ask(f"Remove {', '.join(names)}? It frees {human_bytes(total)}.", yes=yes)
     for name in names:
         remove_run(opened, name)
     emit({"removed": names, "bytes": total}, f"removed {', '.join(names)}, freed {human_bytes(total)}", as_json=as_json)
 
 
-def _facts(run: RunFacts) -> dict[str, Any]:
-    """As JSON types."""
-    facts = asdict(run)
-    return {"bytes" if key == "num_bytes" else key: value for key, value in facts.items()}
+def _to_json(run: RunFacts) -> dict[str, Any]:
+    return {"bytes" if key == "num_bytes" else key: value for key, value in asdict(run).items()}
 
 
-def _words(run: RunFacts) -> dict[str, str]:
-    """The cells of its row."""
+def _format_cells(run: RunFacts) -> dict[str, str]:
     return {
         "name": run.name,
         "kind": run.kind or "-",

@@ -1,4 +1,4 @@
-"""`lmray submit`: the job that `lmray run` runs here, on a cluster by the Ray Jobs API."""
+"""`lmray submit`: runs a job on a cluster through the Ray Jobs API."""
 
 from __future__ import annotations
 
@@ -18,27 +18,27 @@ def submit(
     config: Config,
     overrides: Overrides = None,
     address: Address = None,
-    wait: Annotated[bool, typer.Option("--wait", help="Wait for its end and print the result.")] = False,
-    follow: Annotated[bool, typer.Option("--follow", help="Print what it prints, then the result.")] = False,
-    anew: Anew = False,
+    wait: Annotated[bool, typer.Option("--wait", help="Wait until it ends and print the result.")] = False,
+    follow: Annotated[bool, typer.Option("--follow", help="Stream its logs, then print the result.")] = False,
+    restart: Anew = False,
     retries: Annotated[
         int | None,
-        typer.Option(min=0, help="How often the job starts again if its driver dies without a word. Default: 3."),
+        typer.Option(min=0, help="Maximum restarts after the job's driver dies unexpectedly. Default: 3."),
     ] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Start a job on a cluster, by the Ray Jobs API. A job that is still going there is not started twice."""
+    """Submit a job to a cluster through the Ray Jobs API. A job that is already running is not started twice."""
     from lmray.job import load
 
     job = load(config, *(overrides or ()))
     from lmray.on_ray.jobs.submission import submit as submit_job
 
-    given: dict[str, Any] = {"anew": True} if anew else {}
-    given |= {} if retries is None else {"retries": retries}
+    options: dict[str, Any] = {"anew": True} if restart else {}
+    options |= {} if retries is None else {"retries": retries}
     if "://" in (job.storage or ""):
         say(f"note: the cluster needs credentials for {job.storage} in its own environment; none are sent from here")
-    started = submit_job(job, address=address, **given)
-    say(f"run {started.id}: `lmray jobs logs {started.id} --follow` shows it, `lmray jobs stop {started.id}` ends it")
+    started = submit_job(job, address=address, **options)
+    say(f"run {started.id}: `lmray jobs logs {started.id} --follow` shows it, `lmray jobs stop {started.id}` stops it")
     if follow:
         print_logs(started)
     if wait or follow:
@@ -48,7 +48,7 @@ def submit(
 
 
 def print_logs(run: Run) -> None:
-    """What a submitted job prints, on stderr, until it ends."""
-    for piece in run.follow():
-        sys.stderr.write(piece)
+    """Streams a submitted job's logs to stderr until it ends."""
+    for chunk in run.follow():
+        sys.stderr.write(chunk)
         sys.stderr.flush()

@@ -8,8 +8,8 @@ from lmray.cli import main
 
 
 @dataclass(frozen=True)
-class Spoken:
-    """What a command said, and its exit code."""
+class CliResult:
+    """A command's exit code and output."""
 
     code: int
     out: str
@@ -18,14 +18,14 @@ class Spoken:
 
 @pytest.fixture
 def cli(capsys):
-    """Runs `lmray WORDS...` in this process."""
+    """Runs `lmray ARGUMENTS...` in this process."""
 
-    def run(*words: str) -> Spoken:
+    def run(*arguments: str) -> CliResult:
         capsys.readouterr()
-        with pytest.raises(SystemExit) as left:
-            main([str(word) for word in words])
-        said = capsys.readouterr()
-        return Spoken(int(left.value.code or 0), said.out, said.err)
+        with pytest.raises(SystemExit) as exited:
+            main([str(argument) for argument in arguments])
+        captured = capsys.readouterr()
+        return CliResult(int(exited.value.code or 0), captured.out, captured.err)
 
     return run
 

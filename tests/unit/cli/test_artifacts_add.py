@@ -1,4 +1,4 @@
-"""`lmray artifacts add`, and that an adapter from elsewhere is then used as one that was trained here."""
+"""`lmray artifacts add`: an imported adapter works like one that lmray trained."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from lmray.testing.jobs import run_here, tiny_job
 
 
 @pytest.fixture
-def made(tiny_model, tmp_path):
-    """The folder that a script with plain PEFT leaves."""
+def peft_folder(tiny_model, tmp_path):
+    """An adapter folder saved by plain PEFT."""
     model = get_peft_model(AutoModelForCausalLM.from_pretrained(tiny_model), LoraConfig(target_modules=["q_proj"]))
     for parameter in model.parameters():
         if parameter.requires_grad:
@@ -29,45 +29,45 @@ def made(tiny_model, tmp_path):
     return tmp_path / "made"
 
 
-def test_add_promotes_and_show_says_where_it_came_from(cli, made, tiny_model):
-    said = cli("artifacts", "add", made, "--name", "outside", "--stage", "production")
-    ref = said.out.partition(",")[0]
-    assert said.code == 0 and said.out == f"{ref}, an adapter of {tiny_model}, now outside@production\n"
+def test_add_promotes_and_records_origin(cli, peft_folder, tiny_model):
+    result = cli("artifacts", "add", peft_folder, "--name", "outside", "--stage", "production")
+    ref = result.out.partition(",")[0]
+    assert result.code == 0 and result.out == f"{ref}, an adapter of {tiny_model}, now outside@production\n"
     shown = yaml.safe_load(cli("artifacts", "show", "outside@production").out)
-    assert shown["origin"] == {"source": str(made)} and shown["base"]["source"] == str(tiny_model)
-    again = json.loads(cli("artifacts", "add", made, "--name", "outside", "--json").out)
+    assert shown["origin"] == {"source": str(peft_folder)} and shown["base"]["source"] == str(tiny_model)
+    again = json.loads(cli("artifacts", "add", peft_folder, "--name", "outside", "--json").out)
     assert (again["artifact"], again["stages"], again["notes"]) == (ref, "production", [])
 
 
-def test_a_wrong_stage_is_told_before_anything_is_kept(cli, made):
-    said = cli("artifacts", "add", made, "--name", "outside", "--stage", "live")
-    assert said.code == 2 and "candidate, staging, production" in said.err
-    assert cli("artifacts", "list").out == "nothing is kept yet\n"
+def test_invalid_stage_fails_before_registering(cli, peft_folder):
+    result = cli("artifacts", "add", peft_folder, "--name", "outside", "--stage", "live")
+    assert result.code == 2 and "candidate, staging, production" in result.err
+    assert cli("artifacts", "list").out == "no artifacts yet\n"
 
 
 @pytest.fixture
-def added(cli, made):
-    assert cli("artifacts", "add", made, "--name", "outside", "--stage", "production").code == 0
-    return made
+def added(cli, peft_folder):
+    assert cli("artifacts", "add", peft_folder, "--name", "outside", "--stage", "production").code == 0
+    return peft_folder
 
 
-def test_it_is_evaluated(added, tiny_data, tmp_path):
+def test_imported_adapter_is_evaluated(added, tiny_data, tmp_path):
     job = make_job(Words(["base", "outside@production"], "loss", [str(tiny_data)]))
     targets = evaluate(job, LocalContext(run_folder(job), scratch=tmp_path / "scratch")).details["targets"]
     assert targets["base"]["eval.loss"] != targets["outside-production"]["eval.loss"]
 
 
-def test_it_answers_beside_its_base(added, tiny_model):
+def test_imported_adapter_changes_chat_output(added, tiny_model):
     question = [{"role": "user", "content": "say red"}]
 
-    def answer(speaker, name):
-        return "".join(piece.text for piece in speaker.answer(name, question))
+    def answer(backend, name):
+        return "".join(chunk.text for chunk in backend.answer(name, question))
 
-    with in_process(f"{tiny_model}:outside", max_tokens=12, temperature=0.0) as speaker:
-        assert answer(speaker, "outside") != answer(speaker, str(tiny_model))
+    with in_process(f"{tiny_model}:outside", max_tokens=12, temperature=0.0) as backend:
+        assert answer(backend, "outside") != answer(backend, str(tiny_model))
 
 
-def test_it_is_exported_merged_and_as_it_is(cli, added, tiny_model, tmp_path):
+def test_imported_adapter_is_exported_merged_and_as_peft(cli, added, tiny_model, tmp_path):
     assert cli("artifacts", "export", "outside", tmp_path / "peft", "--format", "peft").code == 0
     assert cli("artifacts", "export", "outside", tmp_path / "hf").code == 0
     tokens = torch.tensor([[5, 9, 70, 41]])
@@ -76,7 +76,7 @@ def test_it_is_exported_merged_and_as_it_is(cli, added, tiny_model, tmp_path):
     torch.testing.assert_close(merged(tokens).logits, attached(tokens).logits, rtol=1e-4, atol=1e-4)
 
 
-def test_it_is_trained_on_from(added, tiny_data, tmp_path):
+def test_training_continues_from_imported_adapter(added, tiny_data, tmp_path):
     job = tiny_job(tmp_path, tiny_data, tmp_path / "store", model__source="artifact:outside", train__max_steps=1)
     result = run_here(job, tmp_path / "scratch")
     assert result.status == "succeeded" and result.details["parents"][0].startswith("outside@")

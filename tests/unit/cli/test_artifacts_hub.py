@@ -1,4 +1,4 @@
-"""Artifacts published on a stand-in of the Hub, and taken from it."""
+"""Pushing artifacts to a mock Hub and importing them from it."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def hub(monkeypatch, tmp_path):
 
 
 @pytest.fixture
-def kept(tiny_model, tmp_path):
+def artifact(tiny_model, tmp_path):
     """An adapter in the test's store."""
     folder = tiny_adapter_folder(tiny_model, tmp_path / "adapter", seed=1)
     base = {"source": str(tiny_model), "digest": find_model(str(tiny_model)).digest}
@@ -38,19 +38,19 @@ def front_matter(hub, name):
     return yaml.safe_load(text.split("---\n")[1]), text
 
 
-def test_what_is_pushed_is_added_again_with_equal_weights(cli, hub, kept, tiny_model):
-    said = cli("artifacts", "export", "kept", "--push", "hf:someone/kept", "--private")
-    assert (said.code, said.out) == (0, f"{constants.ENDPOINT}/someone/kept\n")
+def test_pushed_adapter_is_imported_with_equal_weights(cli, hub, artifact, tiny_model):
+    result = cli("artifacts", "export", "kept", "--push", "hf:someone/kept", "--private")
+    assert (result.code, result.out) == (0, f"{constants.ENDPOINT}/someone/kept\n")
     repo = hub.repos["someone/kept"]
-    assert repo.private and set(repo.files) == {*kept.files, "README.md", ".gitattributes"}
-    assert TOKEN not in said.out + said.err
-    said = cli("artifacts", "add", "hf:someone/kept", "--name", "again", "--base", tiny_model, "--json")
-    again = Artifacts(open_store()).find(json.loads(said.out)["artifact"])
-    assert again.files[WEIGHTS] == kept.files[WEIGHTS] and set(again.files) == set(kept.files)
+    assert repo.private and set(repo.files) == {*artifact.files, "README.md", ".gitattributes"}
+    assert TOKEN not in result.out + result.err
+    result = cli("artifacts", "add", "hf:someone/kept", "--name", "again", "--base", tiny_model, "--json")
+    again = Artifacts(open_store()).find(json.loads(result.out)["artifact"])
+    assert again.files[WEIGHTS] == artifact.files[WEIGHTS] and set(again.files) == set(artifact.files)
     assert again.origin == {"source": f"hf:someone/kept@{repo.sha}"}
 
 
-def test_a_card_tells_how_it_was_made_and_no_path(cli, hub, tmp_path, tiny_model):
+def test_model_card_describes_training_without_local_paths(cli, hub, tmp_path, tiny_model):
     rows = [{"prompt": f"the secret {index}", "completion": "kept"} for index in range(8)]
     data = write_jsonl(tmp_path / "customers.jsonl", rows)
     changes = {"output__artifact": "tuned", "data__eval__by": None, "evaluate__tasks": ["loss"]}
@@ -58,20 +58,20 @@ def test_a_card_tells_how_it_was_made_and_no_path(cli, hub, tmp_path, tiny_model
     assert cli("artifacts", "export", "tuned", "--push", "hf:someone/tuned").code == 0
     head, text = front_matter(hub, "someone/tuned")
     assert head == {"library_name": "peft", "pipeline_tag": "text-generation", "tags": ["lmray", "sft", "lora"]}
-    for told in (
+    for expected in (
         "`customers.jsonl`: 6 examples, SHA-256 `",
         "r 4; lora_alpha 8; target_modules down_proj, gate_proj, ",
         "learning_rate 0.01",
         "| loss |",
     ):
-        assert told in text
+        assert expected in text
     assert "lmray artifacts add hf:someone/tuned --name tuned --base FOLDER" in text
     for path, content in hub.repos["someone/tuned"].files.items():
         assert str(tmp_path).encode() not in content and str(tiny_model).encode() not in content, path
         assert b"the secret" not in content, path
 
 
-def test_a_model_of_the_catalogue_is_named_as_the_hub_has_it(cli, hub, tiny_model, tmp_path):
+def test_builtin_base_model_is_named_by_hub_id(cli, hub, tiny_model, tmp_path):
     folder = tiny_adapter_folder(tiny_model, tmp_path / "adapter", seed=1)
     Artifacts(open_store()).keep("small", folder, base={"source": "smollm2-135m", "digest": "d"})
     assert cli("artifacts", "export", "small", "--push", "hf:someone/small").code == 0
@@ -82,7 +82,7 @@ def test_a_model_of_the_catalogue_is_named_as_the_hub_has_it(cli, hub, tiny_mode
     assert config["base_model_name_or_path"] == head["base_model"]
 
 
-def test_another_push_replaces_what_the_first_left(cli, hub, kept):
+def test_second_push_replaces_files_of_first(cli, hub, artifact):
     assert cli("artifacts", "export", "kept", "--push", "hf:someone/kept").code == 0
     hub.repos["someone/kept"].files["LICENSE"] = b"mine"
     assert cli("artifacts", "export", "kept", "--push", "hf:someone/kept", "--format", "hf").code == 0
@@ -95,80 +95,80 @@ def test_another_push_replaces_what_the_first_left(cli, hub, kept):
     assert not any(name.endswith(".safetensors") for name in hub.repos["someone/kept"].files)
 
 
-def test_the_base_of_an_adapter_is_had_from_the_hub_too(cli, hub, tiny_model, tmp_path):
+def test_base_model_is_fetched_from_hub(cli, hub, tiny_model, tmp_path):
     hub.put("someone/base", {path.name: path.read_bytes() for path in tiny_model.iterdir()})
     folder = tiny_adapter_folder(tiny_model, tmp_path / "adapter", seed=1)
     config = json.loads((folder / "adapter_config.json").read_text())
     config["base_model_name_or_path"] = "someone/base-unsloth-bnb-4bit"
     (folder / "adapter_config.json").write_text(json.dumps(config))
-    said = cli("artifacts", "add", folder, "--name", "outside")
-    assert said.code == 0 and "an adapter of someone/base\n" in said.out
-    assert "trained on `someone/base-unsloth-bnb-4bit`, a copy in 4 bits" in said.err
+    result = cli("artifacts", "add", folder, "--name", "outside")
+    assert result.code == 0 and "an adapter of someone/base\n" in result.out
+    assert "trained on `someone/base-unsloth-bnb-4bit`, a 4-bit copy" in result.err
 
 
-def test_of_a_repository_only_what_is_kept_is_fetched(cli, hub, tiny_model, tmp_path):
+def test_only_needed_files_are_downloaded(cli, hub, tiny_model, tmp_path):
     folder = tiny_adapter_folder(tiny_model, tmp_path / "adapter", seed=1)
     files = {path.name: path.read_bytes() for path in folder.iterdir()}
     inside = {f"checkpoint-5/{name}": content for name, content in files.items()}
     hub.put("someone/run", inside | {"checkpoint-5/optimizer.pt": b"x", "README.md": b"x"})
-    said = cli("artifacts", "add", "hf:someone/run", "--name", "run")
-    assert said.code == 0 and "checkpoint-5 is the only checkpoint" in said.err
+    result = cli("artifacts", "add", "hf:someone/run", "--name", "run")
+    assert result.code == 0 and "checkpoint-5 is the only checkpoint" in result.err
     assert not [*(tmp_path / "hub").rglob("optimizer.pt")]
     hub.put("someone/old", {"adapter_config.json": b"{}", "adapter_model.bin": b"x"})
-    said = cli("artifacts", "add", "hf:someone/old", "--name", "old")
-    assert said.code == 2 and "hf download someone/old --local-dir old && python -c" in said.err
+    result = cli("artifacts", "add", "hf:someone/old", "--name", "old")
+    assert result.code == 2 and "hf download someone/old --local-dir old && python -c" in result.err
 
 
 REFUSALS = {
     "a wrong token": ("someone/kept", "hf_wrong", "(401)"),
-    "another's": ("other/kept", TOKEN, "does not allow it with this token (403)"),
+    "another's": ("other/kept", TOKEN, "(403)"),
     "no token": ("someone/kept", "", "cannot be written without a token"),
 }
 
 
-@pytest.mark.parametrize(("repo", "token", "said"), REFUSALS.values(), ids=REFUSALS)
-def test_a_push_that_is_refused_says_why(cli, hub, kept, monkeypatch, tmp_path, repo, token, said):
+@pytest.mark.parametrize(("repo", "token", "expected"), REFUSALS.values(), ids=REFUSALS)
+def test_rejected_push_reports_reason(cli, hub, artifact, monkeypatch, tmp_path, repo, token, expected):
     monkeypatch.setenv("HF_TOKEN", token)
     monkeypatch.setattr(constants, "HF_TOKEN_PATH", str(tmp_path / "none"))
-    told = cli("artifacts", "export", "kept", "--push", f"hf:{repo}")
-    assert told.code == 2 and said in told.err and "hf auth login" in told.err
-    assert not (token and token in told.err) and not hub.repos
+    result = cli("artifacts", "export", "kept", "--push", f"hf:{repo}")
+    assert result.code == 2 and expected in result.err and "hf auth login" in result.err
+    assert not (token and token in result.err) and not hub.repos
 
 
-def test_a_repository_that_cannot_be_read_says_why(cli, hub, kept):
+def test_unreadable_repository_reports_reason(cli, hub, artifact):
     hub.put("someone/gated", {})
     hub.gated.add("someone/gated")
-    for repo, told in {
+    for repo, expected in {
         "someone/none": "has no such repository (404)",
-        "someone/gated": "open only to those whom its owner let in",
-        "someone/gated/..": "is no place on the Hub",
-        "nobody": "is no place on the Hub",
+        "someone/gated": "is gated",
+        "someone/gated/..": "not a Hub location",
+        "nobody": "not a Hub location",
     }.items():
-        said = cli("artifacts", "add", f"hf:{repo}", "--name", "x")
-        assert said.code == 2 and told in said.err, said.err
+        result = cli("artifacts", "add", f"hf:{repo}", "--name", "x")
+        assert result.code == 2 and expected in result.err, result.err
     hub.gated.clear()
     assert "has no revision `v9`" in cli("artifacts", "add", "hf:someone/gated@v9", "--name", "x").err
 
 
-def test_without_a_network_one_line_says_so(cli, hub, kept, monkeypatch):
-    with socket.socket() as silent:  # bound, so that nobody else answers there, and not listening
+def test_unreachable_hub_is_reported(cli, hub, artifact, monkeypatch):
+    with socket.socket() as silent:  # bound but not listening, so connections are refused
         silent.bind(("127.0.0.1", 0))
         monkeypatch.setattr(constants, "ENDPOINT", f"http://127.0.0.1:{silent.getsockname()[1]}")
         for words in (("add", "hf:someone/kept", "--name", "x"), ("export", "kept", "--push", "hf:someone/kept")):
-            said = cli("artifacts", *words)
-            assert said.code == 1 and "does not answer (ConnectError)" in said.err
+            result = cli("artifacts", *words)
+            assert result.code == 1 and "unreachable (ConnectError)" in result.err
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
     assert "HF_HUB_OFFLINE" in cli("artifacts", "add", "hf:someone/kept", "--name", "x").err
 
 
-def test_where_to_write_is_said_once(cli, kept, tmp_path):
-    assert "nowhere to write to" in cli("artifacts", "export", "kept").err
+def test_export_needs_exactly_one_destination(cli, artifact, tmp_path):
+    assert "no destination" in cli("artifacts", "export", "kept").err
     assert "both a folder and --push" in cli("artifacts", "export", "kept", tmp_path / "x", "--push", "hf:a/b").err
-    assert "is for what is published" in cli("artifacts", "export", "kept", tmp_path / "x", "--private").err
-    assert "is no repository" in cli("artifacts", "export", "kept", "--push", "hf:a/b/c").err
+    assert "only with --push" in cli("artifacts", "export", "kept", tmp_path / "x", "--private").err
+    assert "not a repository" in cli("artifacts", "export", "kept", "--push", "hf:a/b/c").err
 
 
-def test_a_model_tuned_on_one_of_the_store_names_where_that_came_from(cli, hub, kept, tmp_path):
+def test_card_names_origin_of_registered_base_model(cli, hub, artifact, tmp_path):
     whole = tiny_model_folder(tmp_path / "whole", seed=2)
     hub.put("someone/whole", {path.name: path.read_bytes() for path in whole.iterdir()})
     assert cli("artifacts", "add", "hf:someone/whole", "--name", "whole").code == 0

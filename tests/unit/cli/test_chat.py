@@ -1,4 +1,4 @@
-"""`lmray chat`, to an endpoint and in this process, from a terminal and in a pipe."""
+"""`lmray chat` with an endpoint and a local model, from a terminal and from a pipe."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ KEY = ApiKey(name="mine", sha256=hashlib.sha256(b"secret").hexdigest())
 
 
 class Backend(FakeBackend):
-    """A backend that tells a thread when it was closed."""
+    """A backend that sets an event when its stream is closed."""
 
     def __init__(self, text: str):
         super().__init__(tiny_tokenizer()(text, add_special_tokens=False)["input_ids"], adapters=("helper", "関数"))
@@ -47,13 +47,13 @@ class Backend(FakeBackend):
             self.closing.set()
 
     @property
-    def asked(self) -> list[str]:
-        """The prompts that came, as text."""
+    def prompts(self) -> list[str]:
+        """The received prompts, as text."""
         return [tiny_tokenizer().decode(list(one.prompt_ids)) for one in self.requests]
 
 
 class Terminal(io.StringIO):
-    """What somebody types, or what they see: there Ctrl-C is pressed once `interrupts_at` is shown."""
+    """A fake terminal that raises SIGINT once `interrupts_at` has been written to it."""
 
     interrupts_at = ""
 
@@ -81,14 +81,14 @@ def url(backend) -> Iterator[str]:
 
 @pytest.fixture
 def locked_url(backend) -> Iterator[str]:
-    """An endpoint that asks for a key."""
+    """An endpoint that requires an API key."""
     with listening(make_app(backend, tiny_tokenizer(), GatewaySettings("tiny", 1024, keys=(KEY,))), path="/v1") as url:
         yield url
 
 
 @pytest.fixture
 def type_in(monkeypatch):
-    """Types lines into a terminal, for the next command."""
+    """Sets the lines that the next command reads from the terminal."""
 
     def typed(*lines: str) -> None:
         monkeypatch.setattr(sys, "stdin", Terminal("".join(f"{line}\n" for line in lines)))
@@ -96,34 +96,34 @@ def type_in(monkeypatch):
     return typed
 
 
-def test_one_question_to_an_endpoint(cli, url, backend):
-    said = cli("chat", url, "こんにちは", "--system", "be kind", "--max-tokens", 5)
-    assert (said.code, said.out) == (0, "はい！\n")
+def test_single_prompt_to_endpoint(cli, url, backend):
+    result = cli("chat", url, "こんにちは", "--system", "be kind", "--max-tokens", 5)
+    assert (result.code, result.out) == (0, "はい！\n")
     [request] = backend.requests
     assert request.adapter is None and request.sampling.max_tokens == 5 and request.sampling.temperature == 0.0
-    assert backend.asked[0].startswith("<|im_start|>system\nbe kind<|im_end|>")
+    assert backend.prompts[0].startswith("<|im_start|>system\nbe kind<|im_end|>")
 
 
-def test_what_is_piped_in_is_one_question(cli, url, backend, monkeypatch):
+def test_piped_input_is_one_prompt(cli, url, backend, monkeypatch):
     monkeypatch.setattr(sys, "stdin", io.StringIO("一行目\n\n二行目\n"))
-    said = cli("chat", url, "--model", "関数")
-    assert (said.code, said.out) == (0, "はい！\n")
-    assert "user\n一行目\n\n二行目<|im_end|>" in backend.asked[0]
+    result = cli("chat", url, "--model", "関数")
+    assert (result.code, result.out) == (0, "はい！\n")
+    assert "user\n一行目\n\n二行目<|im_end|>" in backend.prompts[0]
     assert backend.requests[0].adapter == "関数"
 
 
 @pytest.mark.parametrize("words", [(" ",), ()])
-def test_an_empty_question_is_refused(cli, monkeypatch, words):
+def test_empty_prompt_is_rejected(cli, monkeypatch, words):
     monkeypatch.setattr(sys, "stdin", io.StringIO("\n"))
-    said = cli("chat", "http://127.0.0.1:9", *words)
-    assert said.code == 2 and "the message is empty" in said.err
+    result = cli("chat", "http://127.0.0.1:9", *words)
+    assert result.code == 2 and "the message is empty" in result.err
 
 
-def test_an_answer_as_json(cli, url):
-    told = json.loads(cli("chat", url, "hi", "--json", "--max-tokens", 100).out)
-    assert told["usage"].pop("prompt_tokens") > 0
-    assert told["usage"].pop("total_tokens") > 9
-    assert told == {
+def test_json_output(cli, url):
+    payload = json.loads(cli("chat", url, "hi", "--json", "--max-tokens", 100).out)
+    assert payload["usage"].pop("prompt_tokens") > 0
+    assert payload["usage"].pop("total_tokens") > 9
+    assert payload == {
         "status": "succeeded",
         "model": "tiny",
         "answer": "はい！",
@@ -132,47 +132,47 @@ def test_an_answer_as_json(cli, url):
     }
 
 
-def test_a_conversation_is_not_one_json_object(cli, url, type_in):
+def test_json_needs_single_prompt(cli, url, type_in):
     type_in("hi")
-    said = cli("chat", url, "--json")
-    assert said.code == 2 and json.loads(said.out)["status"] == "failed" and "is for one question" in said.err
+    result = cli("chat", url, "--json")
+    assert result.code == 2 and json.loads(result.out)["status"] == "failed" and "single prompt" in result.err
 
 
-def test_a_conversation_remembers_what_was_said(cli, url, backend, type_in):
+def test_conversation_sends_history(cli, url, backend, type_in):
     type_in("one", "", "two", "/quit", "three")
-    said = cli("chat", url)
-    assert (said.code, said.out) == (0, "はい！\nはい！\n")
-    assert "one<|im_end|>" in backend.asked[1] and "assistant\nはい！<|im_end|>" in backend.asked[1]
+    result = cli("chat", url)
+    assert (result.code, result.out) == (0, "はい！\nはい！\n")
+    assert "one<|im_end|>" in backend.prompts[1] and "assistant\nはい！<|im_end|>" in backend.prompts[1]
     assert len(backend.requests) == 2
 
 
-def test_what_can_be_typed_beside_messages(cli, url, backend, type_in):
+def test_slash_commands(cli, url, backend, type_in):
     type_in("one", "/reset", "/system 親切に", "/model helper", "two", "/system", "//three", "/model", "/help")
-    said = cli("chat", url)
-    assert said.code == 0
+    result = cli("chat", url)
+    assert result.code == 0
     assert [request.adapter for request in backend.requests] == [None, "helper", "helper"]
-    assert "one" not in backend.asked[1] and backend.asked[1].startswith("<|im_start|>system\n親切に<|im_end|>")
-    assert "system" not in backend.asked[2] and "two" in backend.asked[2] and "user\n/three<" in backend.asked[2]
-    assert "* helper\n" in said.err and "  関数\n" in said.err
-    assert all(command in said.err for command in ("/model", "/system", "/reset", "/quit"))
+    assert "one" not in backend.prompts[1] and backend.prompts[1].startswith("<|im_start|>system\n親切に<|im_end|>")
+    assert "system" not in backend.prompts[2] and "two" in backend.prompts[2] and "user\n/three<" in backend.prompts[2]
+    assert "* helper\n" in result.err and "  関数\n" in result.err
+    assert all(command in result.err for command in ("/model", "/system", "/reset", "/quit"))
 
 
 @pytest.mark.parametrize(
     ("line", "found"),
     [
         ("/modle x", "did you mean `/model`?"),
-        ("/1 + 1", "// in front sends"),
+        ("/1 + 1", "// to send"),
         ("/model helpr", "did you mean `helper`?"),
     ],
 )
-def test_a_mistyped_command_is_told_and_not_sent(cli, url, backend, type_in, line, found):
+def test_mistyped_command_is_reported_and_not_sent(cli, url, backend, type_in, line, found):
     type_in(line, "one")
-    said = cli("chat", url)
-    assert said.code == 0 and found in said.err
+    result = cli("chat", url)
+    assert result.code == 0 and found in result.err
     assert len(backend.requests) == 1 and backend.requests[0].adapter is None
 
 
-def test_a_question_that_fails_is_told_and_not_remembered(cli, url, backend, type_in, monkeypatch):
+def test_failed_prompt_is_reported_and_not_in_history(cli, url, backend, type_in, monkeypatch):
     failures = [CapacityError("endpoint", "too many requests are waiting"), None]
 
     async def trouble(place: int) -> None:
@@ -181,46 +181,46 @@ def test_a_question_that_fails_is_told_and_not_remembered(cli, url, backend, typ
 
     monkeypatch.setattr(backend, "_trouble", trouble)
     type_in("one", "two")
-    said = cli("chat", url)
-    assert (said.code, said.out) == (0, "はい！\n")
-    assert "too many requests are waiting" in said.err and "one" not in backend.asked[1]
+    result = cli("chat", url)
+    assert (result.code, result.out) == (0, "はい！\n")
+    assert "too many requests are waiting" in result.err and "one" not in backend.prompts[1]
 
 
-def test_ctrl_c_stops_the_answer_and_not_the_program(cli, url, type_in, monkeypatch, backend):
+def test_ctrl_c_interrupts_response_but_not_chat(cli, url, type_in, monkeypatch, backend):
     backend.hangs_after = 6
     seen = Terminal()
     seen.interrupts_at = "はい"
     monkeypatch.setattr(sys, "stdout", seen)
     type_in("one", "/quit")
-    said = cli("chat", url)
-    assert said.code == 0 and "(stopped)" in said.err
+    result = cli("chat", url)
+    assert result.code == 0 and "(stopped)" in result.err
     assert seen.getvalue() == "> はい\n> "
     assert backend.closing.wait(60)
 
 
-def test_what_was_said_before_ctrl_c_is_remembered(cli, url, type_in, monkeypatch, backend):
+def test_interrupted_response_stays_in_history(cli, url, type_in, monkeypatch, backend):
     seen = Terminal()
     seen.interrupts_at = "は"
     monkeypatch.setattr(sys, "stdout", seen)
     type_in("one", "two")
     assert cli("chat", url).code == 0
-    assert "assistant\nは<|im_end|>" in backend.asked[1]
+    assert "assistant\nは<|im_end|>" in backend.prompts[1]
 
 
 @pytest.mark.parametrize("as_json", [False, True])
-def test_ctrl_c_ends_a_single_question(cli, url, backend, monkeypatch, as_json):
+def test_ctrl_c_ends_single_prompt(cli, url, backend, monkeypatch, as_json):
     def answer(*args, **options):
         yield Said("は")
         raise KeyboardInterrupt
 
     monkeypatch.setattr(client, "chat_events", answer)
-    said = cli("chat", url, "one", *(["--json"] if as_json else []))
-    assert said.code == 130
+    result = cli("chat", url, "one", *(["--json"] if as_json else []))
+    assert result.code == 130
     if as_json:
-        assert (json.loads(said.out)["status"], json.loads(said.out)["answer"]) == ("stopped", "は")
+        assert (json.loads(result.out)["status"], json.loads(result.out)["answer"]) == ("stopped", "は")
 
 
-def test_ctrl_c_at_the_prompt_begins_a_new_line(cli, url, backend, type_in, monkeypatch):
+def test_ctrl_c_at_prompt_discards_line(cli, url, backend, type_in, monkeypatch):
     lines = iter(["one"])
 
     def typed(prompt: str) -> str:
@@ -239,38 +239,38 @@ def test_ctrl_c_at_the_prompt_begins_a_new_line(cli, url, backend, type_in, monk
 
 
 @pytest.mark.parametrize("place", ["file", "environment", "both"])
-def test_a_key_comes_from_a_file_or_the_environment(cli, locked_url, tmp_path, monkeypatch, place):
+def test_api_key_from_file_or_environment(cli, locked_url, tmp_path, monkeypatch, place):
     path = tmp_path / "key"
     path.write_text("secret\n")
     if place != "file":
         monkeypatch.setenv("LMRAY_API_KEY", "secret" if place == "environment" else "of another endpoint")
-    said = cli("chat", locked_url, "hi", *(["--api-key-file", path] if place != "environment" else []))
-    assert (said.code, said.out) == (0, "はい！\n")
-    assert "secret" not in said.err
+    result = cli("chat", locked_url, "hi", *(["--api-key-file", path] if place != "environment" else []))
+    assert (result.code, result.out) == (0, "はい！\n")
+    assert "secret" not in result.err
 
 
 @pytest.mark.parametrize("key", [None, "wrong"])
-def test_without_the_right_key_the_hint_says_where_to_put_it(cli, locked_url, monkeypatch, key):
+def test_wrong_api_key_hint_names_variable(cli, locked_url, monkeypatch, key):
     if key:
         monkeypatch.setenv("LMRAY_API_KEY", key)
-    said = cli("chat", locked_url, "hi")
-    assert said.code == 2 and "HTTP 401" in said.err and "hint: put an API key into LMRAY_API_KEY" in said.err
+    result = cli("chat", locked_url, "hi")
+    assert result.code == 2 and "HTTP 401" in result.err and "hint: put an API key into LMRAY_API_KEY" in result.err
 
 
-def test_an_unknown_model_of_an_endpoint(cli, url):
-    said = cli("chat", url, "hi", "--model", "helpr")
-    assert said.code == 2 and "unknown model `helpr`" in said.err
+def test_unknown_endpoint_model(cli, url):
+    result = cli("chat", url, "hi", "--model", "helpr")
+    assert result.code == 2 and "unknown model `helpr`" in result.err
 
 
-def test_an_endpoint_without_models(cli, monkeypatch):
+def test_endpoint_without_models(cli, monkeypatch):
     monkeypatch.setattr(client, "list_models", lambda url, api_key=None: [])
-    said = cli("chat", "http://here", "hi")
-    assert said.code == 1 and "serves no model" in said.err
+    result = cli("chat", "http://here", "hi")
+    assert result.code == 1 and "serves no model" in result.err
 
 
-def test_an_endpoint_that_is_not_there(cli):
-    said = cli("chat", "http://127.0.0.1:9", "hello")
-    assert said.code == 1 and "does not answer" in said.err
+def test_unreachable_endpoint(cli):
+    result = cli("chat", "http://127.0.0.1:9", "hello")
+    assert result.code == 1 and "does not respond" in result.err
 
 
 @pytest.mark.parametrize(
@@ -279,31 +279,31 @@ def test_an_endpoint_that_is_not_there(cli):
         (None, "cannot be read"),
         (b" \n", "is empty"),
         (b"\xff", "not UTF-8"),
-        ("鍵".encode(), "holds no API key"),
+        ("鍵".encode(), "not a valid API key"),
     ],
 )
-def test_a_key_file_that_holds_no_key(cli, tmp_path, content, found):
+def test_invalid_key_file(cli, tmp_path, content, found):
     path = tmp_path / "key"
     if content is not None:
         path.write_bytes(content)
-    said = cli("chat", "http://here", "hello", "--api-key-file", path)
-    assert said.code == 2 and found in said.err
+    result = cli("chat", "http://here", "hello", "--api-key-file", path)
+    assert result.code == 2 and found in result.err
 
 
-def test_a_model_in_this_process(cli, tiny_model):
-    said = cli("chat", tiny_model, "hello", "--max-tokens", "4")
-    assert said.code == 0 and said.out != "\n"
-    assert cli("chat", tiny_model, "hello", "--max-tokens", "4").out == said.out
+def test_local_model(cli, tiny_model):
+    result = cli("chat", tiny_model, "hello", "--max-tokens", "4")
+    assert result.code == 0 and result.out != "\n"
+    assert cli("chat", tiny_model, "hello", "--max-tokens", "4").out == result.out
 
 
-def test_a_gpu_that_pytorch_cannot_use_is_told_and_the_cpu_answers(cli, tiny_model, monkeypatch, tmp_path):
+def test_unusable_gpu_is_reported_and_cpu_is_used(cli, tiny_model, monkeypatch, tmp_path):
     monkeypatch.setattr("lmray.resources.cuda.DEVICES", tmp_path)
     (tmp_path / "nvidia0").touch()
-    said = cli("chat", tiny_model, "hello", "--max-tokens", "4")
-    assert said.code == 0 and said.out and "pip install torch==" in said.err
+    result = cli("chat", tiny_model, "hello", "--max-tokens", "4")
+    assert result.code == 0 and result.out and "pip install torch==" in result.err
 
 
-def test_a_model_with_an_adapter_answers_differently(cli, tiny_model, tmp_path):
+def test_adapter_changes_response(cli, tiny_model, tmp_path):
     base = find_model(str(tiny_model))
     folder = tiny_adapter_folder(tiny_model, tmp_path / "adapter", seed=3)
     Artifacts(open_store()).keep("関数", folder, base={"source": str(tiny_model), "digest": base.digest})
@@ -312,20 +312,20 @@ def test_a_model_with_an_adapter_answers_differently(cli, tiny_model, tmp_path):
     assert adapted.code == 0 and adapted.out != plain.out
 
 
-def test_a_kept_model_with_and_without_an_adapter(cli, tiny_model, tmp_path):
-    kept, found = Artifacts(open_store()), find_model(str(tiny_model))
-    base = {"source": str(tiny_model), "digest": found.digest}
-    kept.keep("whole", tiny_model, base=base, kind="model")
-    kept.keep("関数", tiny_adapter_folder(tiny_model, tmp_path / "adapter", seed=3), base=base)
-    for kept_model, folder in (("artifact:whole", tiny_model), ("artifact:whole:関数", f"{tiny_model}:関数")):
+def test_registered_model_with_and_without_adapter(cli, tiny_model, tmp_path):
+    registry, model = Artifacts(open_store()), find_model(str(tiny_model))
+    base = {"source": str(tiny_model), "digest": model.digest}
+    registry.keep("whole", tiny_model, base=base, kind="model")
+    registry.keep("関数", tiny_adapter_folder(tiny_model, tmp_path / "adapter", seed=3), base=base)
+    for ref, folder in (("artifact:whole", tiny_model), ("artifact:whole:関数", f"{tiny_model}:関数")):
         expected = cli("chat", folder, "hello", "--max-tokens", "6")
-        said = cli("chat", kept_model, "hello", "--max-tokens", "6")
-        assert said.code == 0 and said.out == expected.out
-    said = cli("chat", f"{tiny_model}:whole", "hello")
-    assert said.code == 2 and "hint: lmray chat artifact:whole" in said.err
+        result = cli("chat", ref, "hello", "--max-tokens", "6")
+        assert result.code == 0 and result.out == expected.out
+    result = cli("chat", f"{tiny_model}:whole", "hello")
+    assert result.code == 2 and "hint: lmray chat artifact:whole" in result.err
 
 
-def test_an_adapter_that_was_trained_on_scaled_positions_answers_on_them(cli, tiny_model, tmp_path, monkeypatch):
+def test_adapter_rope_scaling_is_applied(cli, tiny_model, tmp_path, monkeypatch):
     folder, base = tiny_adapter_folder(tiny_model, tmp_path / "adapter", seed=3), find_model(str(tiny_model))
     scaling = RopeScaling(rope_type="yarn", factor=2.0)
     entry = {"source": str(tiny_model), "digest": base.digest, "rope_scaling": dump(scaling)}
@@ -337,33 +337,33 @@ def test_an_adapter_that_was_trained_on_scaled_positions_answers_on_them(cli, ti
     assert [one["rope_scaling"] for one in asked] == [scaling, None]
 
 
-def test_an_adapter_of_another_model_is_refused(cli, tiny_model, tmp_path):
+def test_adapter_of_another_base_model_is_rejected(cli, tiny_model, tmp_path):
     folder = tiny_adapter_folder(tiny_model, tmp_path / "adapter", seed=3)
     Artifacts(open_store()).keep("other", folder, base={"source": "smollm2-135m", "digest": "d"})
-    said = cli("chat", f"{tiny_model}:other", "hello")
-    assert said.code == 2 and "was trained on `smollm2-135m`" in said.err
+    result = cli("chat", f"{tiny_model}:other", "hello")
+    assert result.code == 2 and "was trained on `smollm2-135m`" in result.err
 
 
-def test_options_for_endpoints_need_a_url(cli, tiny_model):
-    said = cli("chat", tiny_model, "hello", "--model", "x")
-    assert said.code == 2 and "give a URL" in said.err
+def test_endpoint_options_need_url(cli, tiny_model):
+    result = cli("chat", tiny_model, "hello", "--model", "x")
+    assert result.code == 2 and "a URL" in result.err
 
 
-def test_a_conversation_in_this_process_turns_from_the_adapter_to_the_model(cli, tiny_model, tmp_path, type_in):
+def test_local_chat_switches_from_adapter_to_base_model(cli, tiny_model, tmp_path, type_in):
     base = find_model(str(tiny_model))
     folder = tiny_adapter_folder(tiny_model, tmp_path / "adapter", seed=3)
     Artifacts(open_store()).keep("関数", folder, base={"source": str(tiny_model), "digest": base.digest})
     alone = [cli("chat", one, "hello", "--max-tokens", 8, "--json").out for one in (f"{tiny_model}:関数", tiny_model)]
     type_in("hello", "/reset", f"/model {tiny_model}", "hello")
-    said = cli("chat", f"{tiny_model}:関数", "--max-tokens", 8)
+    result = cli("chat", f"{tiny_model}:関数", "--max-tokens", 8)
     answers = [json.loads(one)["answer"] for one in alone]
-    assert (said.code, said.out) == (0, "".join(f"{answer}\n" for answer in answers))
+    assert (result.code, result.out) == (0, "".join(f"{answer}\n" for answer in answers))
     assert answers[0] != answers[1]
     assert json.loads(alone[0])["usage"]["completion_tokens"] == 8
     assert json.loads(alone[0])["finish_reason"] == "length"
 
 
-def test_ctrl_c_while_this_process_makes_an_answer_frees_its_place(cli, tiny_model, type_in, monkeypatch):
+def test_ctrl_c_during_local_generation_frees_slot(cli, tiny_model, type_in, monkeypatch):
     submit, presses = NativeEngine.submit, [True]
 
     async def interrupted(self, request):
@@ -375,11 +375,11 @@ def test_ctrl_c_while_this_process_makes_an_answer_frees_its_place(cli, tiny_mod
 
     monkeypatch.setattr(NativeEngine, "submit", interrupted)
     type_in("hello", "again")
-    said = cli("chat", tiny_model, "--max-tokens", 8)
-    assert said.code == 0 and said.err.count("(stopped)") == 1
-    assert len(said.out) > 2
+    result = cli("chat", tiny_model, "--max-tokens", 8)
+    assert result.code == 0 and result.err.count("(stopped)") == 1
+    assert len(result.out) > 2
 
 
 @pytest.mark.parametrize("options", [("--temperature", -1), ("--system", "x" * 5000)])
-def test_what_this_process_cannot_answer_is_wrong_input(cli, tiny_model, options):
+def test_invalid_local_request_exits_2(cli, tiny_model, options):
     assert cli("chat", tiny_model, "hello", *options).code == 2

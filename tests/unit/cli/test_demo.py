@@ -1,4 +1,4 @@
-"""The demo in a store that holds an earlier one."""
+"""`lmray demo` in a store that holds an earlier demo."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from lmray.storage.store import run_folder
 from lmray.testing.jobs import tiny_job
 
 
-def test_what_an_earlier_demo_left_is_set_aside(tiny_model, tiny_data, tmp_path, monkeypatch):
-    job, asked = tiny_job(tiny_model, tiny_data, tmp_path / "store"), []
+def test_earlier_demo_run_is_archived(tiny_model, tiny_data, tmp_path, monkeypatch):
+    job, calls = tiny_job(tiny_model, tiny_data, tmp_path / "store"), []
 
     def run(job, *, anew=False):
-        asked.append(anew)
+        calls.append(anew)
         if not anew:
-            raise ConfigError("run `tiny`", "is already there with other content")
+            raise ConfigError("run `tiny`", "already exists with different content")
         return Result("succeeded", str(run_folder(job)))
 
     monkeypatch.setattr(demo, "run", run)
     with pytest.raises(ConfigError):
-        demo._done(job)
-    assert asked == [False], "without an earlier run it is another mistake"
+        demo._run_job(job)
+    assert calls == [False], "without an earlier run, the error is not retried"
     run_folder(job).mkdir(parents=True)
-    assert demo._done(job).status == "succeeded" and asked[1:] == [False, True]
+    assert demo._run_job(job).status == "succeeded" and calls[1:] == [False, True]

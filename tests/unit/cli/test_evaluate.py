@@ -1,4 +1,4 @@
-"""`lmray evaluate`: what it says; the programs behind it have tests of their own."""
+"""The output of `lmray evaluate`; the programs behind it have their own tests."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from lmray.testing.tiny import tiny_adapter_folder
 
 
 @pytest.fixture
-def here(monkeypatch, tmp_path):
-    """Jobs run in this process; the list of them."""
+def local_jobs(monkeypatch, tmp_path):
+    """Runs jobs in this process, and returns the list of them."""
     jobs = []
 
     def run(job, again=None):
@@ -32,33 +32,45 @@ def here(monkeypatch, tmp_path):
 
 
 @pytest.fixture
-def compared(cli, here, tiny_model, tiny_data, tmp_path):
-    """What is said of `base` beside an adapter."""
+def compared(cli, local_jobs, tiny_model, tiny_data, tmp_path):
+    """Runs the command that compares `base` with an adapter."""
     adapter = tiny_adapter_folder(tiny_model, tmp_path / "tuned", seed=3)
-    words = ["evaluate", "base", adapter, "--tasks", "loss,f1", "--data", tiny_data, "--split", "0.25", "--by", "topic"]
-    words += ["--max-examples", "4", "--max-new-tokens", "4", "--name", "比較"]
-    return lambda *more: cli(*words, *more)
+    arguments = [
+        "evaluate",
+        "base",
+        adapter,
+        "--tasks",
+        "loss,f1",
+        "--data",
+        tiny_data,
+        "--split",
+        "0.25",
+        "--by",
+        "topic",
+    ]
+    arguments += ["--max-examples", "4", "--max-new-tokens", "4", "--name", "比較"]
+    return lambda *more: cli(*arguments, *more)
 
 
-def test_targets_side_by_side_with_intervals(compared, here):
-    said = compared()
-    assert said.code == 0, said.err
-    head = next(line for line in said.out.splitlines() if "difference, 95 %" in line)
+def test_targets_are_compared_with_confidence_intervals(compared, local_jobs):
+    output = compared()
+    assert output.code == 0, output.err
+    head = next(line for line in output.out.splitlines() if "difference, 95 %" in line)
     assert head.split()[:2] == ["base", "tuned"]
-    (row,) = [line for line in said.out.splitlines() if line.startswith("eval.loss ")]
+    (row,) = [line for line in output.out.splitlines() if line.startswith("eval.loss ")]
     assert "[" in row and "]" in row
-    assert "comparison.html" in said.err
-    assert here[0].data.eval.by == "topic" and here[0].evaluate.max_new_tokens == 4
+    assert "comparison.html" in output.err
+    assert local_jobs[0].data.eval.by == "topic" and local_jobs[0].evaluate.max_new_tokens == 4
 
 
 def test_as_json(compared):
-    said = compared("--json")
-    value = json.loads(said.out)
+    output = compared("--json")
+    value = json.loads(output.out)
     assert value["status"] == "succeeded" and set(value["details"]["deltas"]["tuned"]) >= {"eval.loss", "eval.f1"}
 
 
-def for_the_tuned(key, path):
-    """A file in which somebody prefers each of its answers."""
+def write_votes_for_tuned(key, path):
+    """Writes a votes file that prefers every completion of the tuned model."""
     listed = [
         {"question": number, "choice": "left" if label == "tuned" else "right"}
         for number, label in enumerate(key["left"], start=1)
@@ -67,64 +79,62 @@ def for_the_tuned(key, path):
     return path
 
 
-def test_a_run_in_a_bucket_is_reviewed_and_voted_on_from_other_machines(
-    compared, here, cli, bucket, tmp_path, monkeypatch
-):
+def test_run_in_bucket_is_reviewed_from_other_machines(compared, local_jobs, cli, bucket, tmp_path, monkeypatch):
     monkeypatch.setenv("LMRAY_STORE", bucket)
     compared()
-    run_home(here[0]).send()
+    run_home(local_jobs[0]).send()
     assert cli("evaluate", "--review", "比較", "--out", tmp_path / "sheet.html").code == 0
     monkeypatch.setenv("LMRAY_CACHE", str(tmp_path / "second"))
-    key = json.loads((brought(here[0]) / KEY).read_text(encoding="utf-8"))
-    said = cli("evaluate", "--votes", for_the_tuned(key, tmp_path / "votes.json"), "比較")
-    assert said.code == 0, said.err
+    key = json.loads((brought(local_jobs[0]) / KEY).read_text(encoding="utf-8"))
+    output = cli("evaluate", "--votes", write_votes_for_tuned(key, tmp_path / "votes.json"), "比較")
+    assert output.code == 0, output.err
     monkeypatch.setenv("LMRAY_CACHE", str(tmp_path / "third"))
-    result = json.loads((brought(here[0]) / "result.json").read_text(encoding="utf-8"))
+    result = json.loads((brought(local_jobs[0]) / "result.json").read_text(encoding="utf-8"))
     assert result["metrics"]["eval.human_win_rate"] == 1.0
 
 
-def test_how_far_it_is_goes_to_stderr(cli, monkeypatch, tiny_model, tiny_data):
-    """With what Ray does replaced by a call."""
+def test_progress_goes_to_stderr(cli, monkeypatch, tiny_model, tiny_data):
+    """Ray is replaced by a direct call."""
     monkeypatch.setenv("RAY_ADDRESS", "local")
     done = {"wait": lambda refs, timeout: (refs, []), "get": lambda result: result}
     monkeypatch.setattr(on_ray, "ray", SimpleNamespace(remote=lambda **_: _called_at_once, **done))
     monkeypatch.setattr(on_ray, "connected", nullcontext)
     monkeypatch.setattr(on_ray, "reserve_workers", lambda job, *_, **__: nullcontext(job))
-    words = ["base", "--model", tiny_model, "--tasks", "f1", "--data", tiny_data, "--max-new-tokens", "2"]
-    said = cli("evaluate", *words, "--max-examples", "3")
-    assert said.code == 0, said.err
-    assert "base: answers 3/3  " in said.err and "answers" not in said.out
+    arguments = ["base", "--model", tiny_model, "--tasks", "f1", "--data", tiny_data, "--max-new-tokens", "2"]
+    output = cli("evaluate", *arguments, "--max-examples", "3")
+    assert output.code == 0, output.err
+    assert "base: completions 3/3  " in output.err and "completions" not in output.out
 
 
 def _called_at_once(function):
     return SimpleNamespace(remote=function)
 
 
-def test_a_sheet_and_its_votes(compared, cli, tmp_path):
+def test_review_sheet_and_votes(compared, cli, tmp_path):
     compared()
     made = cli("evaluate", "--review", "比較", "--out", tmp_path / "sheet.html", "--seed", "4", "--json")
     assert made.code == 0, made.err
     assert json.loads(made.out)["questions"] == 4 and (tmp_path / "sheet.html").is_file()
     (path,) = (tmp_path / "store").rglob("review-key.json")
     key = json.loads(path.read_text(encoding="utf-8"))
-    votes = for_the_tuned(key, tmp_path / "votes.json")
+    votes = write_votes_for_tuned(key, tmp_path / "votes.json")
     counted = cli("evaluate", "--votes", votes, "比較", "--json")
     assert json.loads(counted.out)["human_review"]["win_rate"] == 1.0
     assert "wins: 4" in cli("evaluate", "--votes", votes, "比較").out
 
 
-def test_a_run_that_is_not_there(compared, cli, tmp_path):
+def test_unknown_run_is_rejected(compared, cli, tmp_path):
     compared()
-    said = cli("evaluate", "--review", "比較2")
-    assert said.code == 2 and "neither a folder nor a run" in said.err and "did you mean `比較`" in said.err
-    said = cli("evaluate", "--votes", tmp_path / "votes.json")
-    assert said.code == 2 and "--votes: 0 runs given" in said.err
+    output = cli("evaluate", "--review", "比較2")
+    assert output.code == 2 and "neither a folder nor a run" in output.err and "did you mean `比較`" in output.err
+    output = cli("evaluate", "--votes", tmp_path / "votes.json")
+    assert output.code == 2 and "--votes: 0 runs given" in output.err
 
 
-def test_an_interrupted_evaluation_leaves_as_a_run_does(cli, monkeypatch, tiny_data):
+def test_interrupted_evaluation_exits_130(cli, monkeypatch, tiny_data):
     def interrupted(job, again=None):
         raise KeyboardInterrupt
 
     monkeypatch.setattr(lmray.launcher.run, "run", interrupted)
-    said = cli("evaluate", "base", "--model", "smollm2-135m", "--tasks", "loss", "--data", tiny_data)
-    assert said.code == 130 and "comparison" not in said.err
+    output = cli("evaluate", "base", "--model", "smollm2-135m", "--tasks", "loss", "--data", tiny_data)
+    assert output.code == 130 and "comparison" not in output.err

@@ -1,4 +1,4 @@
-"""`lmray submit` and `lmray jobs`, with a cluster that is only pretended."""
+"""`lmray submit` and `lmray jobs`, with a fake cluster."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from lmray.on_ray.jobs.log_tail import Said
 
 
 def record(id="run-1", status="RUNNING", **fields):
-    """What Ray knows of a job."""
+    """Ray's record of a job."""
     facts = {"submission_id": id, "message": None, "start_time": 1_700_000_000_000, "end_time": 1_700_000_065_000}
     facts |= {
         "metadata": {"lmray.kind": "train", "lmray.name": "関数"},
@@ -57,7 +57,7 @@ class FakeRun:
 
 @pytest.fixture
 def cluster(monkeypatch):
-    """Calls reach this instead of a cluster; `run` is what they find."""
+    """Replaces the job API; `run` is the job that lookups find."""
     found = SimpleNamespace(run=FakeRun(), submitted=[], addresses=[], said={})
 
     def submit(job, *, address=None, **given):
@@ -81,39 +81,41 @@ def cluster(monkeypatch):
 
 
 def test_submit_prints_the_id(cli, cluster, train_file):
-    said = cli("submit", train_file, "train.max_steps=9", "--address", "http://there:8265")
-    assert (said.code, said.out) == (0, "run-1\n") and "lmray jobs logs run-1 --follow" in said.err
+    result = cli("submit", train_file, "train.max_steps=9", "--address", "http://there:8265")
+    assert (result.code, result.out) == (0, "run-1\n") and "lmray jobs logs run-1 --follow" in result.err
     assert cluster.submitted[0].train.max_steps == 9 and cluster.addresses == ["http://there:8265"]
     assert json.loads(cli("submit", train_file, "--json").out) == {"id": "run-1", "status": "running"}
 
 
-def test_submit_hands_on_how_often_a_driver_starts_again(cli, cluster, train_file):
+def test_submit_passes_retries(cli, cluster, train_file):
     assert cli("submit", train_file, "--retries", "0").code == 0 and cluster.given == {"retries": 0}
     assert cli("submit", train_file).code == 0 and cluster.given == {}
     assert cli("submit", train_file, "--retries", "-1").code == 2
 
 
-def test_submit_says_that_no_credentials_are_sent(cli, cluster, train_file):
-    said = cli("submit", train_file, "storage=s3://models/lmray")
-    assert said.code == 0 and "the cluster needs credentials for s3://models/lmray in its own environment" in said.err
+def test_submit_notes_that_no_credentials_are_sent(cli, cluster, train_file):
+    result = cli("submit", train_file, "storage=s3://models/lmray")
+    assert (
+        result.code == 0 and "the cluster needs credentials for s3://models/lmray in its own environment" in result.err
+    )
     assert "credentials" not in cli("submit", train_file).err
 
 
-def test_submit_and_wait_ends_as_the_job_did(cli, cluster, train_file):
+def test_submit_wait_exits_with_job_status(cli, cluster, train_file):
     cluster.run = FakeRun(outcome=Result("stopped", "/store/runs/x"))
-    said = cli("submit", train_file, "--wait", "--json")
-    assert said.code == 130 and json.loads(said.out)["status"] == "stopped"
+    result = cli("submit", train_file, "--wait", "--json")
+    assert result.code == 130 and json.loads(result.out)["status"] == "stopped"
 
 
-def test_submit_and_follow_shows_what_it_prints_on_stderr(cli, cluster, train_file):
-    said = cli("submit", train_file, "--follow", "--json")
-    assert said.code == 0 and "line 1\nline 2\n" in said.err and json.loads(said.out)["status"] == "succeeded"
+def test_submit_follow_streams_logs_to_stderr(cli, cluster, train_file):
+    result = cli("submit", train_file, "--follow", "--json")
+    assert result.code == 0 and "line 1\nline 2\n" in result.err and json.loads(result.out)["status"] == "succeeded"
 
 
-def test_a_job_that_failed_there_fails_here(cli, cluster):
+def test_wait_reports_remote_failure(cli, cluster):
     cluster.run = FakeRun(outcome=RemoteError("run `run-1`", "data.jsonl:3: bad row"))
-    said = cli("jobs", "wait", "run")
-    assert said.code == 1 and said.err == "error: run `run-1`: data.jsonl:3: bad row\n"
+    result = cli("jobs", "wait", "run")
+    assert result.code == 1 and result.err == "error: run `run-1`: data.jsonl:3: bad row\n"
 
 
 def test_list_shows_every_run(cli, cluster):
@@ -124,14 +126,14 @@ def test_list_shows_every_run(cli, cluster):
     assert [row["id"] for row in json.loads(cli("jobs", "list", "--json").out)["jobs"]] == ["run-1", "other"]
 
 
-def test_list_tells_how_far_they_are_and_what_they_wait_for(cli, cluster):
+def test_list_shows_progress_and_wait_reason(cli, cluster):
     step = Standing("step", 12, 100, "loss 2.3401", 65.0)
     cluster.said = {"run-1": Said(standing=step, loss=2.3401), "other": Said(standing=step, loss=2.0)}
     lines = cli("jobs", "list").out.splitlines()
     assert lines[1].endswith("65       2.3401  1 min 05 s  step 12/100")
     assert lines[2].endswith("2.0     -           step 12/100")
     rows = json.loads(cli("jobs", "list", "--json").out)["jobs"]
-    told = {
+    expected = {
         "state": "running",
         "waits": None,
         "doing": "step",
@@ -140,7 +142,7 @@ def test_list_tells_how_far_they_are_and_what_they_wait_for(cli, cluster):
         "loss": 2.3401,
         "left_s": 65.0,
     }
-    assert rows[0].items() >= {"status": "running", **told}.items()
+    assert rows[0].items() >= {"status": "running", **expected}.items()
     assert (rows[1]["state"], rows[1]["left_s"]) == ("succeeded", None)
     cluster.said = dict.fromkeys(("run-1", "other"), Said(waits="waits for 2 GPUs; 1 before it"))
     lines = cli("jobs", "list").out.splitlines()
@@ -159,9 +161,9 @@ def test_status_logs_stop(cli, cluster):
     assert cli("jobs", "logs", "run", "--follow").err == "line 1\nline 2\n"
     assert cli("jobs", "stop", "run").out == "stopped\n" and cluster.run.stopped
     cluster.run = FakeRun("run-2")
-    assert "had ended already" in cli("jobs", "stop", "run-2").err
+    assert "already ended" in cli("jobs", "stop", "run-2").err
 
 
-def test_an_unknown_run(cli, cluster):
-    said = cli("jobs", "status", "nope")
-    assert said.code == 2 and "run `nope`: is not known" in said.err
+def test_unknown_run_is_rejected(cli, cluster):
+    result = cli("jobs", "status", "nope")
+    assert result.code == 2 and "run `nope`: is not known" in result.err

@@ -1,4 +1,4 @@
-"""What `lmray show`, `check`, `schema` and `run` say of a pipeline."""
+"""`lmray show`, `check`, `schema` and `run` on a pipeline."""
 
 from __future__ import annotations
 
@@ -29,25 +29,25 @@ steps:
     return path
 
 
-def test_show_puts_the_graph_above_yaml_that_runs_as_it_stands(cli, pipeline_file):
-    said = cli("show", pipeline_file)
-    assert "#  1  train    train\n" in said.out and "# " in said.out.splitlines()[0]
+def test_show_prints_graph_above_runnable_yaml(cli, pipeline_file):
+    result = cli("show", pipeline_file)
+    assert "#  1  train    train\n" in result.out and "# " in result.out.splitlines()[0]
     again = pipeline_file.with_name("again.yaml")
-    again.write_text(said.out, encoding="utf-8")
-    assert json.loads(cli("show", again, "--json").out) == yaml.safe_load(said.out)
+    again.write_text(result.out, encoding="utf-8")
+    assert json.loads(cli("show", again, "--json").out) == yaml.safe_load(result.out)
 
 
-def test_check_looks_at_the_steps_that_need_no_other(cli, pipeline_file):
-    said = cli("check", pipeline_file)
-    assert said.code == 0, said.err
-    assert "\ntrain:\n  run        公開.train" in said.out and "steps      3 of 8 rows" in said.out
-    assert "again: to be checked once the steps before it are done" in said.out
+def test_check_covers_independent_steps(cli, pipeline_file):
+    result = cli("check", pipeline_file)
+    assert result.code == 0, result.err
+    assert "\ntrain:\n  run        公開.train" in result.out and "steps      3 of 8 sequences" in result.out
+    assert "again: checked once" in result.out
     assert list(json.loads(cli("check", pipeline_file, "--json").out)["steps"]) == ["train"]
     wrong = cli("check", pipeline_file, "steps.train.job.data.train.0.source=nowhere.jsonl")
     assert wrong.code == 2 and "nowhere.jsonl" in wrong.err
 
 
-def test_the_schema_takes_files_with_changes_and_jobs_without_names(cli, pipeline_file):
+def test_schema_accepts_job_files_with_changes_and_unnamed_jobs(cli, pipeline_file):
     schema = jsonschema.Draft202012Validator(json.loads(cli("schema", "pipeline").out))
     tree = yaml.safe_load(pipeline_file.read_text(encoding="utf-8"))
     assert [error.message for error in schema.iter_errors(tree)] == []
@@ -55,7 +55,7 @@ def test_the_schema_takes_files_with_changes_and_jobs_without_names(cli, pipelin
     assert not schema.is_valid(tree)
 
 
-def test_a_result_has_a_line_a_step():
+def test_result_has_one_line_per_step():
     steps = {
         "train": {"state": "succeeded", "seconds": 61.0, "metrics": {"eval.loss": 1.25, "train.loss": 1.0}},
         "promote": {"state": "waiting", "seconds": 0.0, "metrics": {}},

@@ -1,4 +1,4 @@
-"""`lmray report`: one run's page again, or several beside each other."""
+"""`lmray report` of one run and of several."""
 
 from __future__ import annotations
 
@@ -12,22 +12,22 @@ from lmray.testing.jobs import run_here, tiny_job
 
 @pytest.fixture
 def runs(tiny_model, tiny_data, tmp_path):
-    """Two finished runs that differ in two keys, in the store that commands look in."""
+    """Two finished runs in the default store that differ in two keys."""
     evaluate = {"tasks": ["json_match", "loss"], "max_new_tokens": 3, "max_examples": 2, "base": False}
-    made = []
+    jobs = []
     for name, changes in (("速い", {}), ("slow", {"train__learning_rate": 0.001, "adapter__r": 2})):
-        one = tiny_job(tiny_model, tiny_data, tmp_path / "store", name=name, evaluate=evaluate, **changes)
-        run_here(one, tmp_path / "scratch")
-        made.append(one)
-    return made
+        job = tiny_job(tiny_model, tiny_data, tmp_path / "store", name=name, evaluate=evaluate, **changes)
+        run_here(job, tmp_path / "scratch")
+        jobs.append(job)
+    return jobs
 
 
 @pytest.mark.draws
-def test_two_runs_beside_each_other(cli, runs, tmp_path):
+def test_two_runs_are_compared(cli, runs, tmp_path):
     page = tmp_path / "比較.html"
-    said = cli("report", "速い", str(run_folder(runs[1])), "--out", page, "--json")
-    assert said.code == 0, said.err
-    value = json.loads(said.out)
+    result = cli("report", "速い", str(run_folder(runs[1])), "--out", page, "--json")
+    assert result.code == 0, result.err
+    value = json.loads(result.out)
     assert [run["label"] for run in value["runs"]] == ["速い", "slow"]
     assert value["differences"] == {"adapter.r": [4, 2], "train.learning_rate": [0.01, 0.001]}
     losses = [run["metrics"]["eval.loss"] for run in value["runs"]]
@@ -38,34 +38,34 @@ def test_two_runs_beside_each_other(cli, runs, tmp_path):
     assert text.count("data:image/png;base64,") == 4 and 'src="http' not in text
 
 
-def test_the_table_marks_the_best_and_names_what_differs(cli, runs):
-    said = cli("report", "速い", "slow")
-    lines = {line.split()[0]: line for line in said.out.splitlines() if line}
-    assert said.code == 0 and lines["eval.loss"].count("*") == 1
+def test_table_marks_best_and_lists_differences(cli, runs):
+    result = cli("report", "速い", "slow")
+    lines = {line.split()[0]: line for line in result.out.splitlines() if line}
+    assert result.code == 0 and lines["eval.loss"].count("*") == 1
     assert lines["eval.loss"].index("*") < lines["eval.loss"].rindex("nats"), "the first run is the better one"
     assert lines["adapter.r"].split() == ["adapter.r", "4", "2"]
     assert "*" not in lines["train.steps"]
 
 
-def test_the_report_of_one_run_is_written_again(cli, runs):
+def test_single_run_report_is_rewritten(cli, runs):
     page = run_folder(runs[0]) / "report.html"
     page.unlink()
-    said = cli("report", "速い")
-    assert said.code == 0 and page.is_file() and str(page) in said.err
-    assert "eval.loss" in said.out and "what differs" not in said.out
+    result = cli("report", "速い")
+    assert result.code == 0 and page.is_file() and str(page) in result.err
+    assert "eval.loss" in result.out and "differences" not in result.out
 
 
-def test_a_run_that_was_stopped_is_compared_with_a_finished_one(cli, runs, tmp_path):
+def test_stopped_run_is_compared_with_finished_run(cli, runs, tmp_path):
     halved = runs[0].changed({"name": "halved", "train.max_steps": 20})
     run_here(halved, tmp_path / "scratch", stop_at=2)
-    said = cli("report", "halved", "slow", "--json")
-    value = json.loads(said.out)
+    result = cli("report", "halved", "slow", "--json")
+    value = json.loads(result.out)
     assert [run["status"] for run in value["runs"]] == ["not finished, step 2 of 20", "succeeded"]
     assert value["report"] is None and value["differences"]["train.max_steps"] == [20, 6]
     assert "eval.loss" not in value["best"], "one value has nothing to be better than"
 
 
-def test_the_same_name_in_two_stores_is_told_apart_by_folder(cli, runs, tmp_path):
+def test_runs_with_same_name_are_labeled_by_folder(cli, runs, tmp_path):
     other = runs[0].changed({"storage": str(tmp_path / "other")})
     run_here(other, tmp_path / "scratch", stop_at=1)
     value = json.loads(cli("report", "速い", run_folder(other), "--json").out)
@@ -73,8 +73,8 @@ def test_the_same_name_in_two_stores_is_told_apart_by_folder(cli, runs, tmp_path
     assert value["differences"] == {}
 
 
-def test_wrong_input_is_named(cli, runs, tmp_path):
-    said = cli("report", "nothing")
-    assert said.code == 2 and "is no training run" in said.err and "name in the store" in said.err
-    said = cli("report", "slow", "--out", tmp_path / "x.html")
-    assert said.code == 2 and "two or more" in said.err
+def test_invalid_input_is_reported(cli, runs, tmp_path):
+    result = cli("report", "nothing")
+    assert result.code == 2 and "not a training run" in result.err and "name in the store" in result.err
+    result = cli("report", "slow", "--out", tmp_path / "x.html")
+    assert result.code == 2 and "two or more" in result.err

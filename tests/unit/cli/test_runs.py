@@ -1,4 +1,4 @@
-"""`lmray runs`, and removing artifacts: what is said, asked and refused."""
+"""`lmray runs` and `lmray artifacts remove`: output, confirmation and refusals."""
 
 from __future__ import annotations
 
@@ -12,37 +12,37 @@ from lmray.storage.store import open_store
 
 
 @pytest.fixture(params=["folder", "bucket"])
-def kept(request, tmp_path, monkeypatch) -> Artifacts:
-    """A store with two versions of `calls`, the first kept by the run `first`, the second in production."""
+def registry(request, tmp_path, monkeypatch) -> Artifacts:
+    """A store with two versions of `calls`: one registered by the run `first`, the other in production."""
     if request.param == "bucket":
         monkeypatch.setenv("LMRAY_STORE", request.getfixturevalue("bucket"))
-    kept = Artifacts(open_store())
+    registry = Artifacts(open_store())
     for rank, name in enumerate(("first", "second")):
         folder = tmp_path / name
         folder.mkdir()
         (folder / "adapter_config.json").write_text(json.dumps({"r": rank}))
-        one = kept.keep("calls", folder, base={"source": "tiny", "digest": "d"})
-        kept.store.put(f"runs/{name}/job.yaml", b"kind: train")
+        one = registry.keep("calls", folder, base={"source": "tiny", "digest": "d"})
+        registry.store.put(f"runs/{name}/job.yaml", b"kind: train")
         result = {"status": "succeeded", "artifact": one.ref, "metrics": {"train.steps": 6, "train.loss": 0.25}}
-        kept.store.put(f"runs/{name}/result.json", json.dumps(result).encode())
-    kept.promote("calls", "production")
-    return kept
+        registry.store.put(f"runs/{name}/result.json", json.dumps(result).encode())
+    registry.promote("calls", "production")
+    return registry
 
 
 @pytest.fixture
-def answers(monkeypatch):
-    """A person at a terminal who says this to every question; the list holds the questions."""
+def confirm(monkeypatch):
+    """Answers every confirmation with the given value, and returns the list of prompts."""
 
-    def say(answer: bool) -> list[str]:
-        asked = []
+    def respond(answer: bool) -> list[str]:
+        prompts = []
         monkeypatch.setattr("sys.stdin.isatty", lambda: True, raising=False)
-        monkeypatch.setattr("typer.confirm", lambda text, err: asked.append(text) or answer)
-        return asked
+        monkeypatch.setattr("typer.confirm", lambda text, err: prompts.append(text) or answer)
+        return prompts
 
-    return say
+    return respond
 
 
-def test_runs_are_listed_and_shown(cli, kept):
+def test_runs_are_listed_and_shown(cli, registry):
     assert cli("runs", "list").out.splitlines()[0].split() == ["name", "kind", "state", "step", "loss", "size", "when"]
     rows = json.loads(cli("runs", "list", "--json").out)["runs"]
     assert [(row["name"], row["state"], row["step"], row["loss"]) for row in rows] == [
@@ -50,49 +50,52 @@ def test_runs_are_listed_and_shown(cli, kept):
         ("second", "succeeded", 6, 0.25),
     ]
     shown = cli("runs", "show", "first").out
-    assert f"artifact: {kept.versions('calls')[0].ref}\n" in shown and f"place: {kept.store.place}/runs/first" in shown
+    assert (
+        f"artifact: {registry.versions('calls')[0].ref}\n" in shown
+        and f"place: {registry.store.place}/runs/first" in shown
+    )
     assert "did you mean `first`" in cli("runs", "show", "frist").err
 
 
-def test_a_store_without_runs(cli):
-    assert cli("runs", "list").out == "nothing ran there yet\n"
+def test_empty_store_lists_no_runs(cli):
+    assert cli("runs", "list").out == "no runs yet\n"
 
 
-def test_removing_says_how_much_and_asks(cli, kept, answers):
-    asked, before = answers(False), kept.store.sizes("")
-    said = cli("runs", "remove", "first")
-    assert said.code == 1 and "nothing was removed" in said.err and kept.store.sizes("") == before
+def test_remove_shows_size_and_asks(cli, registry, confirm):
+    prompts, before = confirm(False), registry.store.sizes("")
+    result = cli("runs", "remove", "first")
+    assert result.code == 1 and "nothing was removed" in result.err and registry.store.sizes("") == before
     size = sum(bytes_ for key, bytes_ in before.items() if key.startswith("runs/first/"))
-    assert asked == [f"Remove first? It frees {size} B."] and "stays" in said.err
-    answers(True)
+    assert prompts == [f"Remove first? It frees {size} B."] and "is not removed" in result.err
+    confirm(True)
     assert cli("runs", "remove", "first").out == f"removed first, freed {size} B\n"
-    first = kept.versions("calls")[0]
+    first = registry.versions("calls")[0]
     assert cli("artifacts", "remove", "calls").out == f"removed {first.ref}, freed 8 B\n"
-    assert len(kept.versions("calls")) == 1
+    assert len(registry.versions("calls")) == 1
 
 
-def test_what_is_named_stays_with_a_hint_that_works(cli, kept):
-    first, second = kept.versions("calls")
+def test_referenced_version_is_protected_with_working_hint(cli, registry):
+    first, second = registry.versions("calls")
     assert "lmray runs remove first" in cli("artifacts", "remove", first.ref, "--yes").err
     assert "calls@production" in cli("artifacts", "remove", second.ref, "--yes").err
     assert cli("runs", "remove", "first", "--yes").code == 0
-    said = cli("artifacts", "remove", first.ref, "--yes", "--json")
-    found = json.loads(said.out)
-    assert (found["removed"], found["files"], found["bytes"]) == ([first.ref], 1, 8)
+    result = cli("artifacts", "remove", first.ref, "--yes", "--json")
+    payload = json.loads(result.out)
+    assert (payload["removed"], payload["files"], payload["bytes"]) == ([first.ref], 1, 8)
     assert json.loads(cli("artifacts", "remove", "--json").out)["removed"] == [], "nothing to remove, nothing to ask"
 
 
-def test_without_a_terminal_nothing_goes_unasked(cli, kept, monkeypatch):
+def test_remove_without_terminal_needs_yes(cli, registry, monkeypatch):
     monkeypatch.setattr("sys.stdin.isatty", lambda: False, raising=False)
-    kept.store.remove("runs/first/")
+    registry.store.remove("runs/first/")
     for words in (("runs", "remove", "second"), ("artifacts", "remove", "calls")):
-        said = cli(*words)
-        assert said.code == 2 and "hint: add `--yes`" in said.err
-    assert len(kept.versions("calls")) == 2 and kept.store.folders("runs") == ["second"]
+        result = cli(*words)
+        assert result.code == 2 and "hint: add `--yes`" in result.err
+    assert len(registry.versions("calls")) == 2 and registry.store.folders("runs") == ["second"]
 
 
-def test_a_running_run_is_not_removed(cli, tmp_path):
+def test_running_run_is_not_removed(cli, tmp_path):
     folder = open_store().root / "runs" / "one"
     with only_writer(folder):
-        said = cli("runs", "remove", "one", "--yes")
-    assert said.code == 2 and "run `one`: is running" in said.err and folder.is_dir()
+        result = cli("runs", "remove", "one", "--yes")
+    assert result.code == 2 and "run `one`: is running" in result.err and folder.is_dir()
