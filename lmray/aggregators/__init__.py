@@ -1,1 +1,1 @@
-"""How adapters that several sites trained become one: one file a rule."""
+"""Aggregation rules of federated learning, one per file."""

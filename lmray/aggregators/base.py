@@ -1,7 +1,7 @@
-"""An aggregator makes one adapter of those that several sites trained on the same base.
+"""Base class of aggregators, which combine the LoRA adapters that several sites trained on the same base model.
 
-An adapter is, for each layer that it changes, a product of low rank with its scale in it. Sites may have chosen other
-layers and ranks; a layer is averaged over the sites that trained it, each by what it counts.
+An adapter is a scaled low-rank product B A for each layer that it adapts. Sites may differ in layers and ranks; each
+layer is a weighted average over the sites that trained it.
 """
 
 from __future__ import annotations
@@ -20,65 +20,67 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Update:
-    """What one site trained."""
+    """One site's update in a round."""
 
     site: str
     counts: float
-    """What it counts beside others: as a rule, the rows that it has learned from."""
+    """Weight in the average, usually the number of examples it was trained on."""
     layers: Mapping[str, LowRank]
-    """By the layer's name."""
+    """By layer name."""
 
 
 class Aggregator(MemberConfig):
     """Base of `lmray/aggregators/*.py`."""
 
     averages: ClassVar[Literal["products", "factors"]] = "factors"
-    """Products: sites may have any ranks and scales, and each goes on with its own adapter. Factors: all go on with the
-    same one."""
+    """`products`: B A is averaged, so sites may have any rank and scale, and each keeps training its own adapter.
+    `factors`: A and B are averaged, and all sites continue from the same adapter."""
     shares_a: ClassVar[bool] = False
-    """Whether it is for adapters of which B alone is trained."""
+    """Whether all sites must share a frozen A and train only B."""
     adds_up: ClassVar[bool] = False
-    """Whether the sum of the sites' factors is all that it needs, so that nobody has to see those of a site."""
+    """Whether it needs only the sum of the sites' factors, never those of a single site."""
 
     def combined(self, updates: Sequence[Update], onto: Mapping[str, LowRank] | None = None) -> dict[str, LowRank]:
-        """The adapter that `updates`, at least one, come to; `onto`: what they are changes of, by a rule that averages
-        products. Raises ConfigError where this rule would give something else than their mean."""
+        """Aggregates one or more `updates`. With a rule that averages products, they are deltas that are added to
+        `onto`. Raises ConfigError if the rule does not apply to these updates."""
         onto = onto or {}
-        names = dict.fromkeys(name for one in updates for name in one.layers)
-        found = {name: self._layer(name, [one for one in updates if name in one.layers], onto) for name in names}
-        return {**onto, **found}
+        names = dict.fromkeys(name for update in updates for name in update.layers)
+        by_layer = {name: [update for update in updates if name in update.layers] for name in names}
+        layers = {name: self._aggregate_named_layer(name, trained, onto) for name, trained in by_layer.items()}
+        return {**onto, **layers}
 
-    def _layer(self, name: str, updates: Sequence[Update], onto: Mapping[str, LowRank]) -> LowRank:
-        total = sum(one.counts for one in updates)
-        parts = [one.layers[name] for one in updates]
+    def _aggregate_named_layer(self, name: str, updates: Sequence[Update], onto: Mapping[str, LowRank]) -> LowRank:
+        total = sum(update.counts for update in updates)
+        parts = [update.layers[name] for update in updates]
         self.check(name, updates)
-        before = [onto[name]] if name in onto else []
-        return self.layer([*parts, *before], [*(one.counts / total for one in updates), *(1.0 for _ in before)])
+        previous = [onto[name]] if name in onto else []
+        weights = [update.counts / total for update in updates] + [1.0] * len(previous)
+        return self.layer([*parts, *previous], weights)
 
     def check(self, name: str, updates: Sequence[Update]) -> None:
-        """Raises ConfigError where layer `name` cannot be averaged so."""
+        """Raises ConfigError if this rule cannot aggregate layer `name`."""
 
     @abstractmethod
     def layer(self, parts: Sequence[LowRank], weights: Sequence[float]) -> LowRank:
-        """One layer: the sum of `parts`, each times its weight. A rule for factors finds weights that add up to 1."""
-        raise NotImplementedError
+        """Aggregates one layer: the weighted sum of `parts`. For a rule that averages factors, the weights sum to 1."""
 
 
 def check_same_ranks(rule: str, name: str, updates: Sequence[Update]) -> None:
-    """Raises ConfigError where the sites trained a layer with other ranks."""
+    """Raises ConfigError if the sites trained layer `name` with different ranks."""
     first = updates[0]
-    other = next((one for one in updates if one.layers[name].rank != first.layers[name].rank), None)
+    other = next((update for update in updates if update.layers[name].rank != first.layers[name].rank), None)
     if other is not None:
         ranks = f"{first.layers[name].rank} at `{first.site}` and {other.layers[name].rank} at `{other.site}`"
-        found = f"`{rule}` averages factors, and the rank of `{name}` is {ranks}"
-        raise ConfigError("aggregator.name", found, hint="`stack` is exact for any ranks")
+        problem = f"`{rule}` averages factors, but the rank of `{name}` is {ranks}"
+        raise ConfigError("aggregator.name", problem, hint="`stack` is exact for any ranks")
 
 
 def check_same_a(rule: str, name: str, updates: Sequence[Update]) -> None:
-    """Raises ConfigError where the sites do not share the factor A of a layer."""
+    """Raises ConfigError if the sites do not share the factor A of layer `name`."""
     check_same_ranks(rule, name, updates)
     first = updates[0]
-    other = next((one for one in updates if not one.layers[name].a_rI.equal(first.layers[name].a_rI)), None)
+    other = next((update for update in updates if not update.layers[name].a_rI.equal(first.layers[name].a_rI)), None)
     if other is not None:
-        found = f"`{rule}` needs one factor A everywhere, and that of `{name}` differs: `{first.site}`, `{other.site}`"
-        raise ConfigError("aggregator.name", found, hint="train B alone, or take `stack`")
+        sites = f"`{first.site}` and `{other.site}`"
+        problem = f"`{rule}` needs the same factor A at all sites, but that of `{name}` differs between {sites}"
+        raise ConfigError("aggregator.name", problem, hint="train only B, or use `stack`")

@@ -1,8 +1,8 @@
-"""The mean of the factors A and of the factors B, each by itself.
+"""FedAvg: averages the factors A and the factors B separately.
 
 McMahan et al., "Communication-Efficient Learning of Deep Networks from Decentralized Data", arXiv 1602.05629, algorithm
-1, for LoRA as Zhang et al. do it, arXiv 2305.05644. Differs from the papers in: nothing. The product of means is not
-the mean of products: the further sites drift apart in a round, the more it is off.
+1, applied to LoRA as by Zhang et al., arXiv 2305.05644. Differs from the papers in: nothing. The product of the means
+is not the mean of the products: the error grows as sites drift apart within a round.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from lmray.ops.low_rank_mean import LowRank
 
 
 class Fedavg(Aggregator):
-    """For equal ranks; not exact."""
+    """FedAvg on the LoRA factors. Needs equal ranks; not exact."""
 
     adds_up: ClassVar[bool] = True
 

@@ -1,7 +1,7 @@
-"""The mean of the factors B, where all sites keep the same A: exact, and half as much to send.
+"""FFA-LoRA: averages the factors B while all sites share a frozen A. Exact, with half as many trained weights.
 
-Sun et al., "Improving LoRA in Privacy-preserving Federated Learning" (FFA-LoRA), arXiv 2403.12313, section 4.
-Differs from the paper in: nothing.
+Sun et al., "Improving LoRA in Privacy-preserving Federated Learning" (FFA-LoRA), arXiv 2403.12313, section 4. Differs
+from the paper in: nothing.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from lmray.ops.low_rank_mean import LowRank
 
 
 class Ffa(Aggregator):
-    """For adapters of which B alone is trained."""
+    """FFA-LoRA: the exact mean, for adapters with a frozen A."""
 
     shares_a: ClassVar[bool] = True
     adds_up: ClassVar[bool] = True

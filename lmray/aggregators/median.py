@@ -1,8 +1,7 @@
-"""The median of each number of the factors B, where all sites keep the same A: a few sites that send anything move it
-little.
+"""Coordinate-wise median of the factors B, with a shared frozen A. Robust to a few sites that send arbitrary updates.
 
-Yin et al., "Byzantine-Robust Distributed Learning", arXiv 1803.01498, option I. Differs from the paper in: it is taken
-of LoRA's factor B. Every site counts the same.
+Yin et al., "Byzantine-Robust Distributed Learning", arXiv 1803.01498, option I. Differs from the paper in: it is
+applied to LoRA's factor B. All sites have equal weight.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from lmray.ops.low_rank_mean import LowRank
 
 
 class Median(Aggregator):
-    """For adapters of which B alone is trained, and sites that are not trusted."""
+    """Coordinate-wise median, for untrusted sites. Needs adapters with a frozen A."""
 
     shares_a: ClassVar[bool] = True
 

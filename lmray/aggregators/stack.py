@@ -1,7 +1,7 @@
-"""The exact mean of what sites trained, whatever their ranks and scales.
+"""FLoRA stacking: the exact mean of the sites' updates, for any ranks and scales.
 
 Wang et al., "FLoRA", arXiv 2409.05976, section 3.2. Differs from the paper in: the stack, which grows with the number
-of sites, is compressed again by its singular values, so that nobody is sent more than need be.
+of sites, is compressed by truncated SVD to save bandwidth.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from lmray.ops.low_rank_mean import LowRank, compressed, stacked
 
 
 class Stack(Aggregator):
-    """Exact for unequal ranks."""
+    """FLoRA stacking: the exact mean, also for unequal ranks."""
 
     averages: ClassVar[Literal["products", "factors"]] = "products"
     max_rank: Annotated[int, Field(ge=1)] = 128
-    """Of the result, in each layer."""
+    """Maximum rank of the aggregated adapter, per layer."""
     energy: Annotated[float, Field(gt=0.0, le=1.0)] = 0.999999
-    """Share of the mean's squared singular values that the result keeps, unless `max_rank` is in the way."""
+    """Fraction of the mean's squared singular values that the result retains, unless `max_rank` cuts it first."""
 
     def layer(self, parts: Sequence[LowRank], weights: Sequence[float]) -> LowRank:
         return compressed(stacked(parts, weights), max_rank=self.max_rank, energy=self.energy)

@@ -1,8 +1,7 @@
-"""The best adapter of a given rank for the mean of what sites trained.
+"""FlexLoRA: the best approximation of a given rank to the mean of the sites' updates.
 
 Bai et al., "Federated Fine-tuning of Large Language Models under Heterogeneous Tasks and Client Resources" (FlexLoRA),
-arXiv 2402.11505, section 3. Differs from the paper in: the mean's singular values come from the factors, not from the
-whole matrix.
+arXiv 2402.11505, section 3. Differs from the paper in: the SVD is computed from the factors, not from the full matrix.
 """
 
 from __future__ import annotations
@@ -17,11 +16,11 @@ from lmray.ops.low_rank_mean import LowRank, compressed, stacked
 
 
 class Svd(Aggregator):
-    """Always of one rank: what lies beyond it is lost."""
+    """FlexLoRA: truncates the mean to a fixed rank by SVD."""
 
     averages: ClassVar[Literal["products", "factors"]] = "products"
     r: Annotated[int, Field(ge=1)] = 8
-    """Rank of the result, in each layer."""
+    """Rank of the aggregated adapter, per layer."""
 
     def layer(self, parts: Sequence[LowRank], weights: Sequence[float]) -> LowRank:
         return compressed(stacked(parts, weights), max_rank=self.r)

@@ -1,7 +1,7 @@
-"""The mean of each number of the factors B without the largest and the smallest, where all sites keep the same A.
+"""Coordinate-wise trimmed mean of the factors B, with a shared frozen A.
 
-Yin et al., "Byzantine-Robust Distributed Learning", arXiv 1803.01498, option II. Differs from the paper in: it is taken
-of LoRA's factor B. Every site counts the same.
+Yin et al., "Byzantine-Robust Distributed Learning", arXiv 1803.01498, option II. Differs from the paper in: it is
+applied to LoRA's factor B. All sites have equal weight.
 """
 
 from __future__ import annotations
@@ -18,21 +18,21 @@ from lmray.ops.low_rank_mean import LowRank
 
 
 class TrimmedMean(Aggregator):
-    """For adapters of which B alone is trained, and sites that are not trusted."""
+    """Coordinate-wise trimmed mean, for untrusted sites. Needs adapters with a frozen A."""
 
     shares_a: ClassVar[bool] = True
     share: Annotated[float, Field(gt=0.0, lt=0.5)] = 0.2
-    """Of the sites, on each side, whose number is left out; rounded up."""
+    """Fraction of the sites whose values are trimmed from each end, rounded up. Between 0 and 0.5."""
 
     def check(self, name: str, updates: Sequence[Update]) -> None:
         check_same_a(self.name, name, updates)
-        if 2 * self._left_out(len(updates)) >= len(updates) > 1:
-            found = f"{len(updates)} sites trained `{name}`, and {2 * self._left_out(len(updates))} are left out"
-            raise ConfigError("aggregator.share", found, hint="more sites, or `median`")
+        if 2 * self._count_trimmed(len(updates)) >= len(updates) > 1:
+            problem = f"{len(updates)} sites trained `{name}`, and {2 * self._count_trimmed(len(updates))} are trimmed"
+            raise ConfigError("aggregator.share", problem, hint="add sites, or use `median`")
 
     def layer(self, parts: Sequence[LowRank], weights: Sequence[float]) -> LowRank:
-        b_KOr, out = torch.stack([part.b_Or for part in parts]).sort(dim=0).values, self._left_out(len(parts))
-        return LowRank(b_KOr[out : len(parts) - out].mean(0), parts[0].a_rI)
+        b_KOr, trimmed = torch.stack([part.b_Or for part in parts]).sort(dim=0).values, self._count_trimmed(len(parts))
+        return LowRank(b_KOr[trimmed : len(parts) - trimmed].mean(0), parts[0].a_rI)
 
-    def _left_out(self, count: int) -> int:
+    def _count_trimmed(self, count: int) -> int:
         return 0 if count == 1 else -int(-self.share * count // 1)

@@ -1,1 +1,1 @@
-"""Several sites train one adapter, each on its own data and by its own means."""
+"""Federated learning: several sites train one adapter, each with its own data and hardware."""

@@ -1,11 +1,11 @@
-"""How adapters of sites become one that they all go on from: by their products, or by their factors.
+"""The two modes of aggregating the sites' adapters into a global adapter: by products or by factors.
 
-By products each site keeps an adapter of its own, of any rank. What all have come to, G, lies beneath it as a change of
-the base's weights, less the site's own share of it: W + G - s B A + s B A. So every site begins a round with the same
-model, exactly, and nothing that its optimizer knows is lost. What it learned is s (B' A' - B A).
-(Wang et al., "FLoRA", arXiv 2409.05976, start a new adapter in every round instead.)
+By products, each site keeps its own adapter, of any rank. The global update G, minus the site's own adapter, is added
+to the base weights: W + G - s B A + s B A. So every site starts a round with exactly the same model, and keeps its
+optimizer state. Its update is s (B' A' - B A). (Wang et al., "FLoRA", arXiv 2409.05976, start a new adapter in every
+round instead.)
 
-By factors all sites have the same adapter, whose weights are set to the mean before each round.
+By factors, all sites have the same adapter, whose weights are set to the mean before each round.
 """
 
 from __future__ import annotations
@@ -44,60 +44,54 @@ from lmray.storage.files import write_atomic, write_json
 
 @dataclass(frozen=True)
 class Sent:
-    """What a site has sent."""
+    """The adapter that a site sent in a round."""
 
     site: str
     adapter: bytes
     config: Mapping[str, Any]
-    """PEFT's, by the site's plan."""
+    """PEFT config, according to the site's plan."""
     before: bytes = b""
-    """The adapter that it began the round with, where that was its own."""
+    """The adapter it started the round with, if that was its own."""
 
 
 class Way(ABC):
-    """One of the two."""
+    """Defines what sites exchange and how their updates are applied."""
 
     def __init__(self, aggregator: Aggregator):
         self.aggregator = aggregator
 
     @abstractmethod
     def sent(self, folder: Path) -> bytes:
-        """At a site: what it sends of the adapter in `folder`, by PEFT's names."""
-        raise NotImplementedError
+        """At a site: serializes the adapter in `folder`, with PEFT's tensor names."""
 
     @abstractmethod
-    def given(self, ask: Ask, own: Path | None, scratch: Path) -> dict[str, Any]:
-        """At a site: what a `Part` is given, besides its steps. `own`: the folder of the adapter that it goes on
-        with."""
-        raise NotImplementedError
+    def given(self, request: Ask, own_adapter: Path | None, scratch: Path) -> dict[str, Any]:
+        """At a site: the local round's arguments other than its steps. `own_adapter`: the adapter that it continues."""
 
     @abstractmethod
-    def learned(self, sent: Sent) -> dict[str, LowRank]:
-        """What a site changed in a round. Raises ArtifactError for an adapter that is none."""
-        raise NotImplementedError
+    def learned(self, upload: Sent) -> dict[str, LowRank]:
+        """A site's update in this round. Raises ArtifactError for an invalid adapter."""
 
-    def longer(self, layers: Changes, times: float) -> Changes:
-        """What a site has learned, as if it had gone on in the same direction; as it is, by factors."""
+    def longer(self, layers: Changes, factor: float) -> Changes:
+        """Scales an update as if the site had trained `factor` times as long. No effect when aggregating by factors."""
         return layers
 
-    def strangers(self, together: bytes, learned: Mapping[str, Changes]) -> list[str]:
-        """Sites of `learned` whose adapters cannot be merged with the others' and with `together`."""
+    def strangers(self, global_adapter: bytes, updates: Mapping[str, Changes]) -> list[str]:
+        """The sites whose updates are incompatible with the other sites' and with `global_adapter`."""
         return []
 
     @abstractmethod
-    def merged(self, together: bytes, updates: Sequence[Update], *, share: float = 1.0) -> bytes:
-        """What all have come to after a round; `share`: of what was learned in it."""
-        raise NotImplementedError
+    def merged(self, global_adapter: bytes, updates: Sequence[Update], *, share: float = 1.0) -> bytes:
+        """The global adapter after a round, with `fraction` of the round's update applied."""
 
     @abstractmethod
-    def write(self, folder: Path, together: bytes, config: Mapping[str, Any]) -> None:
-        """Writes that as an adapter in PEFT's layout; `config` is PEFT's, of the job."""
-        raise NotImplementedError
+    def write(self, folder: Path, global_adapter: bytes, config: Mapping[str, Any]) -> None:
+        """Writes the global adapter in PEFT format, with the job's PEFT `config`."""
 
 
 class Products(Way):
-    """`dtype`: what adapters are sent in. What rounding takes stays at the site: it takes away what it sent, and goes
-    on with what it has."""
+    """Aggregation by products. Adapters are sent in `dtype`; the rounding error stays at the site, which subtracts what
+    it sent and keeps training its full-precision adapter."""
 
     def __init__(self, aggregator: Aggregator, dtype: torch.dtype = torch.float32):
         super().__init__(aggregator)
@@ -106,31 +100,32 @@ class Products(Way):
     def sent(self, folder: Path) -> bytes:
         return save({name: tensor.to(self.dtype) for name, tensor in load_file(folder / WEIGHTS).items()})
 
-    def given(self, ask: Ask, own: Path | None, scratch: Path) -> dict[str, Any]:
-        all_of_it, mine = unpacked(ask.together), {}
-        if own is not None:
-            config = json.loads((own / CONFIG).read_text(encoding="utf-8"))
-            mine = scaled(factors_of(load(self.sent(own)), str(own)), config)
-        beneath = {layer: _less(all_of_it.get(layer), mine.get(layer)) for layer in {**all_of_it, **mine}}
-        return {"beneath": beneath, "adapter": own if ask.begins == 0 else None}
+    def given(self, request: Ask, own_adapter: Path | None, scratch: Path) -> dict[str, Any]:
+        global_layers, own_layers = unpacked(request.together), {}
+        if own_adapter is not None:
+            config = json.loads((own_adapter / CONFIG).read_text(encoding="utf-8"))
+            own_layers = scaled(factors_of(load(self.sent(own_adapter)), str(own_adapter)), config)
+        names = {**global_layers, **own_layers}
+        offsets = {layer: _subtract(global_layers.get(layer), own_layers.get(layer)) for layer in names}
+        return {"beneath": offsets, "adapter": own_adapter if request.begins == 0 else None}
 
-    def learned(self, sent: Sent) -> dict[str, LowRank]:
-        after, before = (_scaled(one, sent) for one in (sent.adapter, sent.before))
-        return {layer: _less(one, before.get(layer)) for layer, one in after.items()}
+    def learned(self, upload: Sent) -> dict[str, LowRank]:
+        after, before = (_load_scaled(value, upload) for value in (upload.adapter, upload.before))
+        return {layer: _subtract(value, before.get(layer)) for layer, value in after.items()}
 
-    def longer(self, layers: Changes, times: float) -> Changes:
-        return _times(layers, times)
+    def longer(self, layers: Changes, factor: float) -> Changes:
+        return _scale(layers, factor)
 
-    def merged(self, together: bytes, updates: Sequence[Update], *, share: float = 1.0) -> bytes:
-        smaller = [Update(one.site, one.counts, _times(one.layers, share)) for one in updates]
-        return packed(self.aggregator.combined(smaller, onto=unpacked(together)), self.dtype)
+    def merged(self, global_adapter: bytes, updates: Sequence[Update], *, share: float = 1.0) -> bytes:
+        scaled_updates = [Update(update.site, update.counts, _scale(update.layers, share)) for update in updates]
+        return packed(self.aggregator.combined(scaled_updates, onto=unpacked(global_adapter)), self.dtype)
 
-    def write(self, folder: Path, together: bytes, config: Mapping[str, Any]) -> None:
-        write_changes(folder, unpacked(together), config)
+    def write(self, folder: Path, global_adapter: bytes, config: Mapping[str, Any]) -> None:
+        write_changes(folder, unpacked(global_adapter), config)
 
 
 class Factors(Way):
-    """Adapters are sent as they are."""
+    """Aggregation by factors. Adapters are sent unchanged."""
 
     def __init__(self, aggregator: Aggregator, privacy: Privacy | None = None, num_sites: int = 1):
         super().__init__(aggregator)
@@ -139,44 +134,48 @@ class Factors(Way):
     def sent(self, folder: Path) -> bytes:
         return (folder / WEIGHTS).read_bytes()
 
-    def given(self, ask: Ask, own: Path | None, scratch: Path) -> dict[str, Any]:
-        if not ask.together:
+    def given(self, request: Ask, own_adapter: Path | None, scratch: Path) -> dict[str, Any]:
+        if not request.together:
             return {}
-        write_atomic(scratch / WEIGHTS, ask.together)
+        write_atomic(scratch / WEIGHTS, request.together)
         return {"adapter": scratch}
 
-    def learned(self, sent: Sent) -> dict[str, LowRank]:
-        return factors_of(load(sent.adapter), f"site `{sent.site}`")
+    def learned(self, upload: Sent) -> dict[str, LowRank]:
+        return factors_of(load(upload.adapter), f"site `{upload.site}`")
 
-    def strangers(self, together: bytes, learned: Mapping[str, Changes]) -> list[str]:
-        kinds = {site: self._kind(layers) for site, layers in learned.items()}
-        usual = [self._kind(factors_of(load(together), "the last round"))] if together else list(kinds.values())
-        return [site for site, kind in kinds.items() if kind != mode(usual)]
+    def strangers(self, global_adapter: bytes, updates: Mapping[str, Changes]) -> list[str]:
+        signatures = {site: self._get_signature(layers) for site, layers in updates.items()}
+        expected = list(signatures.values())
+        if global_adapter:
+            expected = [self._get_signature(factors_of(load(global_adapter), "the last round"))]
+        return [site for site, signature in signatures.items() if signature != mode(expected)]
 
-    def _kind(self, layers: Changes) -> tuple[tuple[str, int | bytes], ...]:
-        """What is to be the same everywhere: ranks, and the factors A where they are shared."""
+    def _get_signature(self, layers: Changes) -> tuple[tuple[str, int | bytes], ...]:
+        """The properties that must be equal at all sites: the ranks, or the factors A if they are shared."""
         shares = self.aggregator.shares_a
-        return tuple((name, _digest(one.a_rI) if shares else one.rank) for name, one in sorted(layers.items()))
+        return tuple((name, _hash_tensor(pair.a_rI) if shares else pair.rank) for name, pair in sorted(layers.items()))
 
-    def merged(self, together: bytes, updates: Sequence[Update], *, share: float = 1.0) -> bytes:
+    def merged(self, global_adapter: bytes, updates: Sequence[Update], *, share: float = 1.0) -> bytes:
         if self.privacy is None:
-            found = self.aggregator.combined(updates)
+            layers = self.aggregator.combined(updates)
         else:
-            before = factors_of(load(together), "the last round") if together else {}
-            found = noisy_mean(updates, before, self.privacy, num_sites=self.num_sites)
+            before = factors_of(load(global_adapter), "the last round") if global_adapter else {}
+            layers = noisy_mean(updates, before, self.privacy, num_sites=self.num_sites)
         sides = {"A": 1, "B": 0}
-        names = {
-            f"{PREFIX}{layer}.lora_{side}.weight": one[at] for layer, one in found.items() for side, at in sides.items()
+        tensors = {
+            f"{PREFIX}{layer}.lora_{side}.weight": factors[index]
+            for layer, factors in layers.items()
+            for side, index in sides.items()
         }
-        return save({name: tensor.contiguous() for name, tensor in names.items()})
+        return save({name: tensor.contiguous() for name, tensor in tensors.items()})
 
-    def write(self, folder: Path, together: bytes, config: Mapping[str, Any]) -> None:
+    def write(self, folder: Path, global_adapter: bytes, config: Mapping[str, Any]) -> None:
         write_json(folder / CONFIG, dict(config))
-        write_atomic(folder / WEIGHTS, together)
+        write_atomic(folder / WEIGHTS, global_adapter)
 
 
 def way_of(job: FederateJob) -> Way:
-    """That of `job`."""
+    """The aggregation mode of `job`."""
     rule = rule_of(job)
     if rule.averages == "factors":
         return Factors(rule, job.protect.privacy, len(job.sites))
@@ -184,27 +183,27 @@ def way_of(job: FederateJob) -> Way:
 
 
 def named(tensors: Sequence[Any], layers: Iterable[str]) -> dict[str, LowRank]:
-    """Factors of `layers` from arrays in the order of PEFT's names."""
+    """The factors of `layers`, from arrays sorted by PEFT's tensor names."""
     names = sorted(f"{PREFIX}{layer}.lora_{side}.weight" for layer in layers for side in "AB")
-    found = {name: torch.as_tensor(one).float() for name, one in zip(names, tensors, strict=True)}
-    return factors_of(found, "the sum of what sites learned")
+    by_name = {name: torch.as_tensor(array).float() for name, array in zip(names, tensors, strict=True)}
+    return factors_of(by_name, "the secure sum of the updates")
 
 
-def _scaled(content: bytes, sent: Sent) -> dict[str, LowRank]:
-    return scaled(factors_of(load(content), f"site `{sent.site}`"), sent.config) if content else {}
+def _load_scaled(content: bytes, upload: Sent) -> dict[str, LowRank]:
+    return scaled(factors_of(load(content), f"site `{upload.site}`"), upload.config) if content else {}
 
 
-def _less(one: LowRank | None, other: LowRank | None) -> LowRank:
-    """`one` without `other`, of which one may be missing."""
-    if other is None:
-        assert one is not None
-        return one
-    return stacked([other], [-1.0]) if one is None else stacked([one, other], [1.0, -1.0])
+def _subtract(minuend: LowRank | None, subtrahend: LowRank | None) -> LowRank:
+    """The difference of two products, of which one may be missing."""
+    if subtrahend is None:
+        assert minuend is not None
+        return minuend
+    return stacked([subtrahend], [-1.0]) if minuend is None else stacked([minuend, subtrahend], [1.0, -1.0])
 
 
-def _digest(tensor: torch.Tensor) -> bytes:
+def _hash_tensor(tensor: torch.Tensor) -> bytes:
     return sha256(tensor.contiguous().view(torch.uint8).numpy().tobytes()).digest()
 
 
-def _times(layers: Changes, share: float) -> Changes:
-    return layers if share == 1.0 else {name: stacked([one], [share]) for name, one in layers.items()}
+def _scale(layers: Changes, factor: float) -> Changes:
+    return layers if factor == 1.0 else {name: stacked([product], [factor]) for name, product in layers.items()}

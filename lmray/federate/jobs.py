@@ -1,4 +1,4 @@
-"""The jobs of a federation: what a site trains and what it measures, from the one file that describes it all."""
+"""Derives each site's training and evaluation jobs from a federation job."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ from lmray.runs.storage import run_home
 
 FILE = "job.yaml"
 PLACEMENT = ("name", "storage", "rounds", "protect", "job.name", "job.storage", "job.output", "job.evaluate")
-"""Fields that may be others when the same federation goes on."""
+"""Fields that may change when a federation resumes."""
 
 
 def check_federation(job: FederateJob, folder: Path) -> FederateJob | None:
-    """The federation that began in `folder`, if one did. Raises ConfigError where it is another one."""
-    before = begun_job(FederateJob, folder / FILE)
-    check_same(f"federation `{job.name}`", before, job, but=PLACEMENT)
-    return before
+    """The federation job stored in `folder`, if any. Raises ConfigError if it differs from `job`."""
+    stored = begun_job(FederateJob, folder / FILE)
+    check_same(f"federation `{job.name}`", stored, job, but=PLACEMENT)
+    return stored
 
 
 def rule_of(job: FederateJob) -> Aggregator:
-    """How updates are averaged. Those of one site are what they are: its rounds are plain training, to the bit."""
+    """The job's aggregator. With a single site it is FedAvg, which makes the rounds bitwise equal to plain training."""
     return job.aggregator if len(job.sites) > 1 else AGGREGATORS.load("fedavg")()
 
 
@@ -38,25 +38,25 @@ def storage_of(job: FederateJob) -> str | None:
 
 
 def site_place(job: FederateJob, site: str) -> str:
-    """Where `site` keeps its runs, in the federation's store."""
+    """Location of the runs of `site` in the federation's store."""
     return f"runs/{job.name}/sites/{site}"
 
 
 def dealt_file(job: FederateJob, site: str) -> Path:
-    """What `site` is dealt of the data that the sites share."""
+    """The file with the partition of the shared dataset that belongs to `site`."""
     return run_home(job).folder / "data" / f"{site}.jsonl"
 
 
 def site_job(job: FederateJob, site: Site) -> TrainJob:
-    """What `site` trains before it is planned for: the job with its data, for the whole length, measured by others."""
-    own = [dump(one) for one in site.data] or [{"source": str(dealt_file(job, site.name))}]
-    held = job.job.data.eval
-    splits = bool(site.data) and held is not None and held.split is not None
+    """The training job of `site` before planning: its data, the steps of all rounds, and no evaluation tasks."""
+    sources = [dump(source) for source in site.data] or [{"source": str(dealt_file(job, site.name))}]
+    eval_data = job.job.data.eval
+    splits = bool(site.data) and eval_data is not None and eval_data.split is not None
     changes: dict[str, Any] = {
         "name": site.name,
         "storage": storage_of(job),
-        "data.train": own,
-        "data.eval": dump(held) if held and splits else None,
+        "data.train": sources,
+        "data.eval": dump(eval_data) if eval_data and splits else None,
         "output": None,
         "report_to": [],
         "sharding": "single",
@@ -71,38 +71,38 @@ def site_job(job: FederateJob, site: Site) -> TrainJob:
 
 
 def judges_apart(job: FederateJob) -> bool:
-    """Whether sites hold out rows of their own, and each measures on these."""
-    held = job.job.data.eval
-    return not job.dealt and held is not None and held.split is not None
+    """Whether each site evaluates on a held-out split of its own data."""
+    eval_data = job.job.data.eval
+    return not job.dealt and eval_data is not None and eval_data.split is not None
 
 
 def measured_by(
-    job: FederateJob, busy: Collection[str], measure: Callable[[Site], Mapping[str, float]]
+    job: FederateJob, busy: Collection[str], evaluate: Callable[[Site], Mapping[str, float]]
 ) -> dict[str, Mapping[str, float]]:
-    """What `measure` gives of sites, side by side, by their names: of all that are not `busy`, or, where all would
-    measure the same rows, of the largest, by no name. Raises what it raises where nobody measures."""
-    sites = sorted(job.sites, key=lambda one: (one.name in busy, -one.gpus, -one.cpus))
+    """Evaluates concurrently at all sites that are not `busy`, and returns the metrics by site name. If the held-out
+    data is shared, only the largest site evaluates, under the name "". Raises if no site succeeds."""
+    sites = sorted(job.sites, key=lambda site: (site.name in busy, -site.gpus, -site.cpus))
     if not judges_apart(job):
-        return {"": _first(sites, measure)}
+        return {"": _evaluate_at_first(sites, evaluate)}
     idle = [site for site in sites if site.name not in busy]
     with ThreadPoolExecutor(len(idle)) as pool:
-        asked = {site.name: pool.submit(measure, site) for site in idle}
-    good = {name: one.result() for name, one in asked.items() if one.exception() is None}
-    return good or {idle[0].name: asked[idle[0].name].result()}
+        futures = {site.name: pool.submit(evaluate, site) for site in idle}
+    results = {name: future.result() for name, future in futures.items() if future.exception() is None}
+    return results or {idle[0].name: futures[idle[0].name].result()}
 
 
-def _first(sites: Sequence[Site], measure: Callable[[Site], Mapping[str, float]]) -> Mapping[str, float]:
-    """Of the first that can."""
+def _evaluate_at_first(sites: Sequence[Site], evaluate: Callable[[Site], Mapping[str, float]]) -> Mapping[str, float]:
+    """The metrics of the first site that succeeds."""
     for site in sites[:-1]:
         try:
-            return measure(site)
+            return evaluate(site)
         except LmrayError:
             continue
-    return measure(sites[-1])
+    return evaluate(sites[-1])
 
 
 def judging_job(job: FederateJob, site: Site) -> EvaluateJob:
-    """What `site` measures of the model as it is: the held-out loss."""
+    """The job with which `site` computes the held-out loss."""
     trained = site_job(job, site)
     data = trained.data if judges_apart(job) else job.job.data
     return EvaluateJob(

@@ -1,4 +1,7 @@
-"""What passes between the coordinator and a site: numbers, and adapters in safetensors. Nothing else leaves a site."""
+"""Messages between the coordinator and a site: metrics, and adapters in safetensors format. Nothing else leaves a site.
+
+Field names are part of the wire format.
+"""
 
 from __future__ import annotations
 
@@ -11,60 +14,59 @@ PLANNED = frozenset(
     | {"train.per_device_train_batch_size", "train.gradient_accumulation_steps", "train.gradient_checkpointing"}
     | {"train.max_steps", "train.learning_rate", "train.warmup_ratio", "train.seed"}
 )
-"""The keys of a job that a plan sets. A site of another organisation takes no others."""
+"""The job keys that a plan may set. A site of another organization rejects all others."""
 
 
 @dataclass(frozen=True)
 class Ask:
-    """What a site is to do in a round."""
+    """The coordinator's request that a site train one round."""
 
     round: int
     since: int
-    """The round in which its training run began. With another one it begins a new run, on top of `together`."""
+    """The round in which the site's training run started. A new value starts a new run from the global adapter."""
     begins: int
     ends: int
-    """Optimizer steps of that run, after which the round begins and ends for it."""
+    """The round covers that run's optimizer steps from `begins` to `ends`."""
     changes: Mapping[str, Any]
-    """Dotted keys of the job as its plan has them."""
+    """Job overrides from the site's plan, by dotted key."""
     together: bytes = b""
-    """What all sites have come to; nothing at first. How it is read is the aggregator's."""
+    """The global adapter, in the format of the aggregation mode. Empty in the first round."""
     own: str = ""
-    """Where the site left the adapter that it goes on with. Empty: it starts a new one."""
+    """Path of the site's own adapter to continue from. Empty: start a new one."""
 
 
 @dataclass(frozen=True)
 class Answer:
-    """What a site learned."""
+    """A site's reply to a `TrainRequest`."""
 
     adapter: bytes = b""
-    """By PEFT's names. Empty where it is to be seen in a sum alone."""
+    """The trained adapter, with PEFT's tensor names. Empty under secure aggregation."""
     base: str = ""
-    """Digest of the model that it trained on, with its tokenizer. Empty: it does not have what it was to go on
-    with."""
+    """Digest of the base model and tokenizer. Empty: the site has lost the adapter it should continue from."""
     numbers: Mapping[str, float] = field(default_factory=dict)
-    """`rows` it trains on, `steps` taken and `samples` seen in them, `train.loss` and `eval.loss` (its own held-out
-    rows, if it has any), `seconds`, those in steps (`step_seconds`), `cpu_seconds`, `peak_bytes`."""
+    """Metrics: `rows` (dataset size), `steps`, `samples` (examples seen in those steps), `train.loss`, `eval.loss` (if
+    the site has held-out data), `seconds`, `step_seconds` (the part spent in steps), `cpu_seconds`, `peak_bytes`."""
 
 
 @dataclass(frozen=True)
 class Added:
-    """The mean of what sites learned, each by the rows it has learned from, of which nobody has seen any."""
+    """Result of secure aggregation: the example-weighted mean of the sites' updates."""
 
     sites: Collection[str]
-    """Whose are in it."""
+    """The sites whose updates it includes."""
     tensors: Sequence[Any]
-    """The factors as arrays, in the order of PEFT's names."""
+    """The factors as arrays, sorted by PEFT's tensor names."""
 
 
 @dataclass(frozen=True)
 class Look:
-    """A site is to measure an adapter on held-out rows."""
+    """The coordinator's request that a site evaluate an adapter on held-out data."""
 
     adapter: bytes
-    """By PEFT's names. Empty: the model without one."""
+    """The adapter, with PEFT's tensor names. Empty: evaluate the base model."""
     config: Mapping[str, Any]
-    """PEFT's."""
+    """Its PEFT config."""
     is_last: bool = False
-    """Whether to measure all that the job's tasks ask for, of the untouched model as well."""
+    """Whether this is the final evaluation, which runs all of the job's tasks, also on the base model."""
     weights: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
-    """How sites hold those of the base, as dotted keys of the job, by their names, where it is not as the job says."""
+    """By site, job overrides of the base model's dtype or quantization."""

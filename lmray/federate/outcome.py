@@ -1,4 +1,4 @@
-"""What a federation leaves: the adapter of its last good round, kept like any other, and a report."""
+"""The end of a federation: evaluates and registers the adapter of the last accepted round, and writes the report."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ RESULT = "result.json"
 class Measures(Protocol):
     """See `lmray.federate.program.Sites`."""
 
-    def measure(self, look: Look, busy: Collection[str]) -> Mapping[str, Mapping[str, float]]: ...
+    def measure(self, request: Look, busy: Collection[str]) -> Mapping[str, Mapping[str, float]]: ...
 
 
 def look_at(folder: Path | None, plans: Mapping[str, SitePlan], *, is_last: bool = False) -> Look:
-    """The adapter in `folder`; None: the model without one. `plans`: by which sites hold the model."""
+    """The request to evaluate the adapter in `folder` (None: the base model), in the dtypes of the sites' `plans`."""
     weights = {
-        name: {key: value for key, value in one.weights.items() if key.startswith("model.")}
-        for name, one in plans.items()
+        name: {key: value for key, value in plan.weights.items() if key.startswith("model.")}
+        for name, plan in plans.items()
     }
     if folder is None:
         return Look(b"", {}, is_last, weights)
@@ -44,52 +44,50 @@ def look_at(folder: Path | None, plans: Mapping[str, SitePlan], *, is_last: bool
 
 
 def conclude(
-    job: FederateJob, folder: Path, sites: Measures, setting: Setting, *, is_whole: bool, seconds: float
+    job: FederateJob, folder: Path, sites: Measures, setup: Setting, *, is_whole: bool, seconds: float
 ) -> Result:
-    """Measures, keeps and reports what there is; of an interrupted federation it only reports. Raises LmrayError where
-    no round counts."""
+    """Evaluates and registers the result, unless interrupted, and reports it. Raises if no round was accepted."""
     rounds = read_rounds(folder)
     if not is_whole or not rounds:
         write_report(folder, job, rounds)
-        return Result("stopped", str(folder), metrics=_metrics(rounds), seconds=seconds)
-    good = rounds[-1].good
-    if not good:
+        return Result("stopped", str(folder), metrics=_summarize_rounds(rounds), seconds=seconds)
+    best_round = rounds[-1].good
+    if not best_round:
         write_report(folder, job, rounds)
-        words = rounds[-1].words or "none was better than the untouched model"
-        hint = f"see {folder}/report.html; lower `job.train.learning_rate`, or ask for fewer `local_steps`"
-        raise LmrayError(f"federation `{job.name}`", f"no round counts: {words}", hint=hint)
-    replace_folder(round_folder(folder, good) / ADAPTER, folder / ADAPTER)
-    setting.tokenizer.save_pretrained(folder / ADAPTER)
+        reason = rounds[-1].words or "none improved on the base model"
+        hint = f"see {folder}/report.html; lower `job.train.learning_rate` or `local_steps`"
+        raise LmrayError(f"federation `{job.name}`", f"no round was accepted: {reason}", hint=hint)
+    replace_folder(round_folder(folder, best_round) / ADAPTER, folder / ADAPTER)
+    setup.tokenizer.save_pretrained(folder / ADAPTER)
     if job.job.model.rope_scaling is not None:
         job.job.model.rope_scaling.save(folder / ADAPTER)
-    metrics = _metrics(rounds)
+    metrics = _summarize_rounds(rounds)
     if job.job.evaluate.tasks:
-        found = sites.measure(
-            look_at(round_folder(folder, good) / ADAPTER, plans_in(rounds[-1].standing), is_last=True), ()
-        )
-        metrics |= _mean([*found.values()])
+        request = look_at(round_folder(folder, best_round) / ADAPTER, plans_in(rounds[-1].standing), is_last=True)
+        by_site = sites.measure(request, ())
+        metrics |= _average_metrics([*by_site.values()])
     metrics["run.seconds"] = round(seconds, 3)
-    own = {"kind": "adapter", "base": dict(setting.base), "parents": (), "run_key": sha256_json(identity(job))}
-    details: dict[str, Any] = {"adapter": str(folder / ADAPTER), "round": good, "rounds": len(rounds), **own}
-    kept = None
+    lineage = {"kind": "adapter", "base": dict(setup.base), "parents": (), "run_key": sha256_json(identity(job))}
+    details: dict[str, Any] = {"adapter": str(folder / ADAPTER), "round": best_round, "rounds": len(rounds), **lineage}
+    artifact = None
     if job.job.output is not None:
         artifacts = Artifacts(open_store(storage_of(job)))
-        kept = artifacts.keep(job.job.output.artifact, folder / ADAPTER, metrics=metrics, **own).ref
-    result = Result("succeeded", str(folder), kept, metrics, seconds, details)
+        artifact = artifacts.keep(job.job.output.artifact, folder / ADAPTER, metrics=metrics, **lineage).ref
+    result = Result("succeeded", str(folder), artifact, metrics, seconds, details)
     write_report(folder, job, rounds, result)
     write_json(folder / RESULT, result.to_json())
     return result
 
 
-def _mean(measured: Sequence[Mapping[str, float]]) -> dict[str, float]:
-    """Of metrics that several measured, by their rows."""
-    rows = sum(one["rows"] for one in measured)
-    names = [name for name in measured[0] if name.startswith(("eval.", "base."))]
-    return {name: sum(one[name] * one["rows"] for one in measured) / rows for name in names}
+def _average_metrics(by_site: Sequence[Mapping[str, float]]) -> dict[str, float]:
+    """The mean of several sites' metrics, weighted by their numbers of examples."""
+    rows = sum(metrics["rows"] for metrics in by_site)
+    names = [name for name in by_site[0] if name.startswith(("eval.", "base."))]
+    return {name: sum(metrics[name] * metrics["rows"] for metrics in by_site) / rows for name in names}
 
 
-def _metrics(rounds: tuple[Round, ...]) -> dict[str, float]:
-    best = [one.best for one in rounds if one.best is not None]
-    virtual, sent = sum(one.virtual_seconds for one in rounds), sum(one.num_bytes for one in rounds)
-    found = {"federate.seconds": round(virtual, 3), "federate.bytes": sent}
-    return ({"eval.loss": best[-1]} if best else {}) | found
+def _summarize_rounds(rounds: tuple[Round, ...]) -> dict[str, float]:
+    best = [record.best for record in rounds if record.best is not None]
+    virtual, sent = sum(record.virtual_seconds for record in rounds), sum(record.num_bytes for record in rounds)
+    totals = {"federate.seconds": round(virtual, 3), "federate.bytes": sent}
+    return ({"eval.loss": best[-1]} if best else {}) | totals

@@ -1,4 +1,4 @@
-"""The data of a federation whose sites share one: dealt out in files, as if each had its own."""
+"""Partitions a shared dataset into one file per site, to simulate sites with their own data."""
 
 from __future__ import annotations
 
@@ -16,25 +16,25 @@ from lmray.storage.files import write_atomic
 
 
 def deal(job: FederateJob) -> None:
-    """Writes a file for each site, of what `job` does not hold out. Rows of one question go to one site. Raises
-    DataError where there are fewer questions than sites."""
+    """Writes each site's partition of the training split. Rows with the same prompt go to the same site. Raises
+    DataError if there are fewer prompts than sites."""
     files = {site.name: dealt_file(job, site.name) for site in job.sites}
     if all(path.is_file() for path in files.values()):
         return
     lines: dict[str, list[str]] = {name: [] for name in files}
     rows: Sequence[Example] = read_examples(job.job.data).train
-    turns: dict[int, str] = {}
+    site_of_group: dict[int, str] = {}
     for row in rows:
-        name = turns.setdefault(question_group(row, None), [*files][len(turns) % len(files)])
-        lines[name].append(json.dumps(_plain(row), ensure_ascii=False))
-    if empty := [name for name, own in lines.items() if not own]:
-        found = f"has {len(turns)} question(s), and none is left for site `{empty[0]}`"
-        raise DataError("job.data.train", found, hint="fewer sites, or more data")
-    for name, own in lines.items():
-        write_atomic(files[name], "\n".join(own) + "\n")
+        name = site_of_group.setdefault(question_group(row, None), [*files][len(site_of_group) % len(files)])
+        lines[name].append(json.dumps(_to_record(row), ensure_ascii=False))
+    if empty := [name for name, partition in lines.items() if not partition]:
+        problem = f"has {len(site_of_group)} distinct prompt(s), which leaves none for site `{empty[0]}`"
+        raise DataError("job.data.train", problem, hint="use fewer sites or more data")
+    for name, partition in lines.items():
+        write_atomic(files[name], "\n".join(partition) + "\n")
 
 
-def _plain(row: Example) -> dict[str, Any]:
+def _to_record(row: Example) -> dict[str, Any]:
     if row.text is not None:
         return {"text": row.text}
     return {"messages": list(row.messages)} | ({"tools": list(row.tools)} if row.tools else {})

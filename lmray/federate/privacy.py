@@ -1,12 +1,12 @@
-"""Privacy of whole sites: each site's change is clipped, and their mean gets noise, so that what is kept does not tell
-whether a site took part.
+"""Site-level differential privacy: clips each site's update and adds Gaussian noise to their mean, so that the result
+does not reveal whether a site took part.
 
 McMahan et al., "Learning Differentially Private Recurrent Language Models", arXiv 1710.06963, algorithm 1, with all
-sites in every round. Rounds are Gaussian mechanisms on the same sites, whose composition is one of them again, so what
-they spend is known exactly: Dong et al., "Gaussian Differential Privacy", arXiv 1905.02383, corollaries 2.13 and 3.3.
-Differs from the papers in: it is taken of LoRA's factor B, where A is the same everywhere.
+sites in every round. The rounds are Gaussian mechanisms on the same sites, whose composition is again Gaussian, so the
+accounting is exact: Dong et al., "Gaussian Differential Privacy", arXiv 1905.02383, corollaries 2.13 and 3.3. Differs
+from the papers in: it is applied to LoRA's factor B, with a shared frozen A.
 
-The change of a site that is away counts as none: the mean is over all sites, whoever answered.
+An absent site counts as a zero update: the mean is always over all sites.
 """
 
 from __future__ import annotations
@@ -24,38 +24,38 @@ from lmray.job.federate import Privacy
 from lmray.ops.low_rank_mean import LowRank
 
 MOST = 1e4
-"""An epsilon that nobody would call private."""
+"""Upper end of the search; a larger epsilon is reported as infinite."""
 
 
 def epsilon(privacy: Privacy, rounds: int) -> float:
-    """What so many rounds spend, at `privacy.delta`."""
-    strength = math.sqrt(rounds) / privacy.noise
+    """The epsilon spent by `rounds` rounds, at `privacy.delta`."""
+    mu = math.sqrt(rounds) / privacy.noise
 
-    def missing(spent: float) -> float:
-        """How far the delta of `spent` is above what is allowed."""
-        near, far = norm.cdf(-spent / strength + strength / 2), norm.logcdf(-spent / strength - strength / 2)
+    def excess_delta(spent: float) -> float:
+        """The delta at epsilon `spent`, minus the allowed delta."""
+        near, far = norm.cdf(-spent / mu + mu / 2), norm.logcdf(-spent / mu - mu / 2)
         return float(near - math.exp(min(700.0, spent + far)) - privacy.delta)
 
-    if missing(0.0) <= 0:
+    if excess_delta(0.0) <= 0:
         return 0.0
-    return math.inf if missing(MOST) > 0 else float(brentq(missing, 0.0, MOST))  # type: ignore[arg-type]
+    return math.inf if excess_delta(MOST) > 0 else float(brentq(excess_delta, 0.0, MOST))  # type: ignore[arg-type]
 
 
 def noisy_mean(
-    updates: Sequence[Update], before: Mapping[str, LowRank], privacy: Privacy, *, num_sites: int
+    updates: Sequence[Update], previous: Mapping[str, LowRank], privacy: Privacy, *, num_sites: int
 ) -> dict[str, LowRank]:
-    """The factors that all go on with: those `before` and the mean of the clipped changes of B, with noise."""
+    """The next global factors: `previous`, plus the noised mean of the clipped updates of B."""
     first = updates[0].layers
-    start = {name: before[name].b_Or if before else torch.zeros_like(one.b_Or) for name, one in first.items()}
-    sums = {name: torch.zeros_like(one, dtype=torch.float64) for name, one in start.items()}
+    start = {name: previous[name].b_Or if previous else torch.zeros_like(pair.b_Or) for name, pair in first.items()}
+    sums = {name: torch.zeros_like(b_Or, dtype=torch.float64) for name, b_Or in start.items()}
     for update in updates:
-        changes = {name: update.layers[name].b_Or.double() - start[name].double() for name in start}
-        size = math.sqrt(sum(float(one.square().sum()) for one in changes.values()))
-        for name, change in changes.items():
-            sums[name] += change * min(1.0, privacy.clip / max(size, 1e-12))
-    drawn = torch.Generator().manual_seed(secrets.randbits(63))  # no seed of the job: who knows it, knows the noise
-    found = {}
+        deltas = {name: update.layers[name].b_Or.double() - start[name].double() for name in start}
+        l2_norm = math.sqrt(sum(float(delta.square().sum()) for delta in deltas.values()))
+        for name, delta in deltas.items():
+            sums[name] += delta * min(1.0, privacy.clip / max(l2_norm, 1e-12))
+    generator = torch.Generator().manual_seed(secrets.randbits(63))  # not the job's seed, which would reveal the noise
+    factors = {}
     for name, summed in sums.items():
-        noise = torch.randn(summed.shape, generator=drawn, dtype=torch.float64) * privacy.noise * privacy.clip
-        found[name] = LowRank((start[name] + (summed + noise) / num_sites).to(start[name].dtype), first[name].a_rI)
-    return found
+        noise = torch.randn(summed.shape, generator=generator, dtype=torch.float64) * privacy.noise * privacy.clip
+        factors[name] = LowRank((start[name] + (summed + noise) / num_sites).to(start[name].dtype), first[name].a_rI)
+    return factors

@@ -1,7 +1,7 @@
-"""What is on disk of each round, from where a federation goes on after any end.
+"""The round records on disk, from which a federation resumes. Field names are stored in `round.json`.
 
-Below the run folder, `rounds/0003/` holds `adapter/` (what all have come to, in PEFT's layout), `together` (the same as
-it is sent), what each site sent, and last `round.json`.
+In the run folder, `rounds/0003/` holds `adapter/` (the global adapter in PEFT format), `together` (the same in wire
+format), each site's upload and, written last, `round.json`.
 """
 
 from __future__ import annotations
@@ -21,49 +21,49 @@ State = Literal["counted", "refused", "failed", "late"]
 
 @dataclass(frozen=True)
 class Standing:
-    """Where a site stands between two rounds."""
+    """A site's state between two rounds."""
 
     since: int = 0
-    """The round in which its training run began; 0: it has none."""
+    """The round in which its training run started; 0 if it has none."""
     step: int = 0
-    """Of that run."""
+    """The last optimizer step of that run."""
     own: str = ""
-    """Where it left its adapter."""
+    """Path of its own adapter."""
     sent: int = 0
-    """The round in which it sent that; 0: what it has is not known here, or not trusted."""
+    """The round in which it sent that adapter; 0 if the coordinator has no trusted copy."""
     changes: Mapping[str, Any] = field(default_factory=dict)
-    """What its run has of the job, by its plan then."""
+    """The job overrides that its run started with."""
     plan: Mapping[str, Any] = field(default_factory=dict)
-    """Its plan now, a `SitePlan`."""
+    """Its current `SitePlan`, as a dict."""
 
 
 @dataclass(frozen=True)
 class Part:
-    """A site's part of a round."""
+    """A site's outcome in one round."""
 
     state: State
     words: str = ""
-    """Why it does not count."""
+    """The reason why its update was not accepted."""
     numbers: Mapping[str, float] = field(default_factory=dict)
-    """What the site reported, with `norm` of its update, `bytes_up`, `bytes_down`, `virtual_seconds` (all of its
-    work and sending), `round_seconds` (that of a usual round) and what of it is in no step (`rest_seconds`)."""
+    """The site's metrics, plus the update's `norm`, `bytes_up`, `bytes_down`, `virtual_seconds` (all work and
+    transfers), `round_seconds` (a typical round) and `rest_seconds` (the part of that outside steps)."""
 
 
 @dataclass(frozen=True)
 class Round:
-    """A round that is over."""
+    """A finished round."""
 
     number: int
     counts: bool
-    """Whether what it came to is the best yet."""
+    """Whether the round was accepted as the best so far."""
     loss: float | None
-    """Held-out, of what it came to."""
+    """Held-out loss after the round."""
     good: int
-    """The last round that counts, this one included; 0: none does."""
+    """The last accepted round, including this one; 0 if there is none."""
     ahead: int = 0
-    """The round that the next one begins with, where that is another than `good`: it came to a little worse."""
+    """A slightly worse round that the next one starts from instead of `good`; otherwise 0."""
     losses: Mapping[str, Sequence[float]] = field(default_factory=dict)
-    """Held-out loss of `good`, and of how many rows, by who measured it; of the untouched model where there is none."""
+    """Held-out loss and number of examples by evaluating site, of round `good` or else of the base model."""
     words: str = ""
     seconds: float = 0.0
     sites: Mapping[str, Part] = field(default_factory=dict)
@@ -71,29 +71,29 @@ class Round:
 
     @property
     def best(self) -> float | None:
-        """Held-out loss of what is kept."""
+        """Held-out loss of the last accepted round."""
         return mean_loss(self.losses, self.losses)
 
     @property
     def onward(self) -> int:
-        """The round that the next one begins with; 0: the untouched model."""
+        """The round that the next one starts from; 0 for the base model."""
         return self.ahead or self.good
 
     @property
     def virtual_seconds(self) -> float:
-        """How long it would have taken with every site on a machine of its own: as long as the slowest that counts."""
-        counted = [one for one in self.sites.values() if one.state == "counted"]
-        return max((one.numbers.get("virtual_seconds", 0.0) for one in counted), default=0.0)
+        """The round's duration if every site had its own machine: that of the slowest accepted site."""
+        counted = [site for site in self.sites.values() if site.state == "counted"]
+        return max((site.numbers.get("virtual_seconds", 0.0) for site in counted), default=0.0)
 
     @property
     def num_bytes(self) -> float:
-        return sum(one.numbers.get(name, 0.0) for one in self.sites.values() for name in ("bytes_up", "bytes_down"))
+        return sum(site.numbers.get(name, 0.0) for site in self.sites.values() for name in ("bytes_up", "bytes_down"))
 
 
-def mean_loss(losses: Mapping[str, Sequence[float]], among: Collection[str]) -> float | None:
-    """Over the rows of those `among` who measured."""
-    rows = sum(losses[name][1] for name in among)
-    return sum(losses[name][0] * losses[name][1] for name in among) / rows if rows else None
+def mean_loss(losses: Mapping[str, Sequence[float]], sites: Collection[str]) -> float | None:
+    """The example-weighted mean of the losses of `sites`."""
+    rows = sum(losses[name][1] for name in sites)
+    return sum(losses[name][0] * losses[name][1] for name in sites) / rows if rows else None
 
 
 def round_folder(folder: Path, number: int) -> Path:
@@ -101,14 +101,14 @@ def round_folder(folder: Path, number: int) -> Path:
 
 
 def sent_file(folder: Path, number: int, site: str) -> Path:
-    """What `site` sent in round `number`."""
+    """The file with the upload of `site` in round `number`."""
     return round_folder(folder, number) / f"{site}.safetensors"
 
 
-def write_round(folder: Path, one: Round) -> None:
-    """Notes that `one` is over, and removes what no later one needs."""
-    write_json(round_folder(folder, one.number) / ROUND, asdict(one))
-    needed = {one.number, one.good, one.onward, *(standing.sent for standing in one.standing.values())}
+def write_round(folder: Path, record: Round) -> None:
+    """Records a finished round, and removes the files that no later round needs."""
+    write_json(round_folder(folder, record.number) / ROUND, asdict(record))
+    needed = {record.number, record.good, record.onward, *(state.sent for state in record.standing.values())}
     for path in (folder / ROUNDS).iterdir():
         if int(path.name) in needed:
             continue
@@ -120,12 +120,13 @@ def write_round(folder: Path, one: Round) -> None:
 
 
 def read_rounds(folder: Path) -> tuple[Round, ...]:
-    """All that are over, in their order."""
-    return tuple(map(_round, sorted((folder / ROUNDS).glob(f"*/{ROUND}"))))
+    """All finished rounds, in order."""
+    return tuple(map(_read_round, sorted((folder / ROUNDS).glob(f"*/{ROUND}"))))
 
 
-def _round(path: Path) -> Round:
+def _read_round(path: Path) -> Round:
     fields = json.loads(path.read_text(encoding="utf-8"))
-    found = Round(**fields)
-    sites = {name: Part(**one) for name, one in fields["sites"].items()}
-    return replace(found, sites=sites, standing={name: Standing(**one) for name, one in fields["standing"].items()})
+    record = Round(**fields)
+    sites = {name: Part(**entry) for name, entry in fields["sites"].items()}
+    states = {name: Standing(**entry) for name, entry in fields["standing"].items()}
+    return replace(record, sites=sites, standing=states)

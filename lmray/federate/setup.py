@@ -1,37 +1,34 @@
-"""What a federation knows before its first round."""
+"""The inputs that a federation needs before its first round."""
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
 from lmray.federate.messages import Added, Ask
 from lmray.federate.plan import Means
+from lmray.logs import get_logger
 
-
-def say_on_stderr(text: str) -> None:
-    print(text, file=sys.stderr, flush=True)
+logger = get_logger(__name__)
 
 
 @dataclass
 class Setting:
-    """Sites and model, as they were found."""
+    """The sites' capacities and the description of the model."""
 
     means: tuple[Means, ...]
-    """Of every site."""
     base: Mapping[str, Any]
-    """What an artifact says of the model it belongs to."""
+    """The base-model record of the artifact."""
     config: Mapping[str, Any]
-    """PEFT's, of the job's adapter."""
+    """PEFT config of the job's adapter."""
     tokenizer: Any
-    """That is kept beside the result."""
+    """Saved with the final adapter."""
     layers: Mapping[str, tuple[int, int]]
-    """Outputs and inputs of those that the job's adapter changes."""
+    """Output and input features of the adapted layers."""
     digest: str
-    """Of the model and tokenizer that every site trains on."""
-    say: Callable[[str], None] = say_on_stderr
+    """Digest of the model and tokenizer that every site must have."""
+    say: Callable[[str], None] = logger.info
     added_up: Callable[[Mapping[str, Ask], float], Added] | None = None
-    """What sites learned when they were asked so, all in one; told the most rows that one has learned from. Empty: each
-    sends its own."""
+    """Securely aggregates the updates that the given requests produced, given the largest number of examples of a site.
+    None: each site sends its update in the clear."""

@@ -1,4 +1,4 @@
-"""What a site is asked next, from where it stands; and where it stands after a round."""
+"""A site's state transitions: its next request, and its state after a round."""
 
 from __future__ import annotations
 
@@ -16,46 +16,42 @@ from lmray.schedules.base import learning_rate
 Heard = tuple[Ask, Answer | Exception]
 
 
-def asked(job: FederateJob, standing: Standing, plan: SitePlan, number: int, together: bytes) -> Ask:
-    """What the site does in round `number`: the next steps of its run, or the first ones of a new one."""
-    if standing.since:
-        ends = standing.step + plan.steps
-        return Ask(number, standing.since, standing.step, ends, standing.changes, together, standing.own)
-    changes = {**plan.changes(), **_rest(job, plan, number)}
-    same = _shape(changes) == _shape(standing.changes)
-    return Ask(number, number, 0, plan.steps, changes, together, standing.own if same else "")
+def asked(job: FederateJob, state: Standing, plan: SitePlan, number: int, global_adapter: bytes) -> Ask:
+    """The site's request for round `number`: the next steps of its run, or the first steps of a new run."""
+    if state.since:
+        ends = state.step + plan.steps
+        return Ask(number, state.since, state.step, ends, state.changes, global_adapter, state.own)
+    changes = {**plan.changes(), **_get_schedule_overrides(job, plan, number)}
+    same = _get_adapter_overrides(changes) == _get_adapter_overrides(state.changes)
+    return Ask(number, number, 0, plan.steps, changes, global_adapter, state.own if same else "")
 
 
-def _rest(job: FederateJob, plan: SitePlan, number: int) -> dict[str, Any]:
-    """A run that begins in round `number` goes on with the learning rate of a run that began in the first, and sees the
-    data in another order."""
+def _get_schedule_overrides(job: FederateJob, plan: SitePlan, number: int) -> dict[str, Any]:
+    """Overrides for a run that starts in round `number`: it continues the learning-rate schedule of a run that started
+    in round 1, and shuffles the data differently."""
     args, done = job.job.train, (number - 1) * job.local_steps
     peak = args.learning_rate * plan.rate
     if number == 1:
         return {"train.max_steps": job.rounds * plan.steps, "train.learning_rate": peak}
-    how = {"steps": job.steps, "peak": peak, "warmup_ratio": args.warmup_ratio}
-    rate = learning_rate(args.lr_scheduler_type, done + 1, **how)
-    rest = {
-        "train.max_steps": (job.rounds - number + 1) * plan.steps,
-        "train.learning_rate": rate,
-        "train.warmup_ratio": 0.0,
-    }
-    return rest | {"train.seed": args.seed + number - 1}
+    schedule = {"steps": job.steps, "peak": peak, "warmup_ratio": args.warmup_ratio}
+    rate = learning_rate(args.lr_scheduler_type, done + 1, **schedule)
+    overrides = {"train.max_steps": (job.rounds - number + 1) * plan.steps, "train.learning_rate": rate}
+    return overrides | {"train.warmup_ratio": 0.0, "train.seed": args.seed + number - 1}
 
 
-def _shape(changes: Mapping[str, Any]) -> dict[str, Any]:
+def _get_adapter_overrides(changes: Mapping[str, Any]) -> dict[str, Any]:
     return {key: value for key, value in changes.items() if key.startswith("adapter.")}
 
 
-def next_standing(standing: Standing, number: int, heard: Heard | None, part: Part) -> Standing:
-    """After round `number`, in which the site was `heard` or not, and took `part`."""
-    if heard is None:  # it is at work still
-        return standing
-    ask, answer = heard
-    if isinstance(answer, Exception) and not (isinstance(answer, LmrayError) and answer.final):
-        changes = dict(ask.changes)  # it is asked the same again, and may have done a part of it
-        return replace(standing, since=ask.since, step=ask.begins, own=ask.own, changes=changes)
-    if part.state != "counted":
-        return Standing(plan=standing.plan)
-    own = f"from-{ask.since:04d}/left/{ask.ends:08d}"
-    return replace(standing, since=ask.since, step=ask.ends, own=own, sent=number, changes=dict(ask.changes))
+def next_standing(state: Standing, number: int, reply: Heard | None, outcome: Part) -> Standing:
+    """The site's state after round `number`."""
+    if reply is None:  # a straggler
+        return state
+    request, result = reply
+    if isinstance(result, Exception) and not (isinstance(result, LmrayError) and result.final):
+        changes = dict(request.changes)  # the request is repeated; part of it may be done
+        return replace(state, since=request.since, step=request.begins, own=request.own, changes=changes)
+    if outcome.state != "counted":
+        return Standing(plan=state.plan)
+    own = f"from-{request.since:04d}/left/{request.ends:08d}"
+    return replace(state, since=request.since, step=request.ends, own=own, sent=number, changes=dict(request.changes))

@@ -1,6 +1,6 @@
-"""What runs at a site: it trains the ordinary training program, a round at a time, and measures what all came to.
+"""A site's worker: runs the ordinary training program one round at a time, and evaluates the global adapter.
 
-On Ray it is an actor, across organisations a Flower client; it keeps its runs in a place of its own.
+It runs in a Ray actor, or in a Flower client across organizations, and saves its runs in its own folder.
 """
 
 from __future__ import annotations
@@ -33,136 +33,133 @@ from lmray.train.planning.plan import TrainPlan, make_plan
 from lmray.train.planning.prepare import PreparedTraining, prepare_training
 
 KEPT = 2
-"""Adapters that a site keeps of its own, the last ones."""
+"""Number of its most recent adapters that a site retains."""
 
 
 @dataclass(frozen=True)
-class _Ready:
-    """What a process that stays need not read again."""
+class _PreparedJob:
+    """A prepared job, which a long-lived process caches between rounds."""
 
     job: TrainJob
     prepared: PreparedTraining
     plan: TrainPlan
     base: str
-    """See `Answer`."""
+    """See `TrainResult`."""
 
 
 class Seat:
-    """A site's process. `place`: where its runs are, in the store of the jobs it is given. `memory_bytes`: what its
-    steps are held to."""
+    """Trains and evaluates for one site. `place`: its folder in the store. `memory_bytes`: limit for its steps."""
 
-    def __init__(self, place: str, way: Way, machine: Machine | None = None, *, memory_bytes: int | None = None):
-        self._place, self._way, self._memory_bytes = place, way, memory_bytes
+    def __init__(self, place: str, mode: Way, machine: Machine | None = None, *, memory_bytes: int | None = None):
+        self._place, self._mode, self._memory_bytes = place, mode, memory_bytes
         self._machines = (machine,) if machine else ()
-        self._ready: _Ready | None = None
+        self._cached: _PreparedJob | None = None
 
-    def train(self, job: TrainJob, ask: Ask) -> Answer:
-        """What `job`, as the site's plan has it, learns in a round; asked again, it gives the same. Raises what the
-        training raises."""
-        left, numbers = self.left(job, ask)
-        job = job.changed(dict(ask.changes))
-        place = f"{self._place}/from-{ask.since:04d}"
+    def train(self, job: TrainJob, request: Ask) -> Answer:
+        """Trains one round of `job` with the request's overrides. A repeated request gets the same result."""
+        output, metrics_file = self.left(job, request)
+        job = job.changed(dict(request.changes))
+        place = f"{self._place}/from-{request.since:04d}"
         folder, store = run_home(job, place).folder, run_home(job, self._place).folder
-        own = store / ask.own if ask.own else None
-        if own is not None and not own.is_dir():
+        own_adapter = store / request.own if request.own else None
+        if own_adapter is not None and not own_adapter.is_dir():
             return Answer()
-        if not (left.is_dir() and numbers.is_file()):
-            self._train(job, ask, place, own, left)
-            ready = self._ready
-            assert ready is not None
-            found = _learned(folder, ask) | self._spent
-            write_json(numbers, found | {"rows": len(ready.prepared.rows)})
-            _forget(folder, but=own)
-        base = self._made_ready(job, place).base
-        return Answer(self._way.sent(left), base, read_json(numbers, hint=f"remove {left}"))
+        if not (output.is_dir() and metrics_file.is_file()):
+            self._train(job, request, place, own_adapter, output)
+            cached = self._cached
+            assert cached is not None
+            metrics = _read_round_metrics(folder, request) | self._durations
+            write_json(metrics_file, metrics | {"rows": len(cached.prepared.rows)})
+            _remove_old_adapters(folder, keep=own_adapter)
+        base = self._prepare(job, place).base
+        return Answer(self._mode.sent(output), base, read_json(metrics_file, hint=f"remove {output}"))
 
-    def left(self, job: TrainJob, ask: Ask) -> tuple[Path, Path]:
-        """Where the round's adapter lies once it is trained, and the numbers about it."""
-        folder = run_home(job, f"{self._place}/from-{ask.since:04d}").folder / "left"
-        return folder / f"{ask.ends:08d}", folder / f"{ask.ends:08d}.json"
+    def left(self, job: TrainJob, request: Ask) -> tuple[Path, Path]:
+        """Paths of the round's trained adapter and of its metrics."""
+        folder = run_home(job, f"{self._place}/from-{request.since:04d}").folder / "left"
+        return folder / f"{request.ends:08d}", folder / f"{request.ends:08d}.json"
 
-    def _train(self, job: TrainJob, ask: Ask, place: str, own: Path | None, left: Path) -> None:
-        began, cpu = time.monotonic(), time.process_time()
-        ready = self._made_ready(job, place)
+    def _train(self, job: TrainJob, request: Ask, place: str, own_adapter: Path | None, output: Path) -> None:
+        started, cpu = time.monotonic(), time.process_time()
+        cached = self._prepare(job, place)
         with placed_here(job, place, has_report=False, waits=True) as context:
-            given = self._way.given(ask, own, context.scratch / "given")
-            before = own if ask.begins == 0 else None
-            part = Part(ask.begins, ask.ends, left, before=before, max_memory_bytes=self._memory_bytes, **given)
-            result = run(job, context, plan=ready.plan, prepared=ready.prepared, part=part)
-        free_memory()  # a run that is left holds itself until then
-        if not left.is_dir():
-            raise RemoteError(f"site `{job.name}`", f"its training ended as `{result.status}` in round {ask.round}")
-        self._spent = {"seconds": time.monotonic() - began, "cpu_seconds": time.process_time() - cpu}
+            inputs = self._mode.given(request, own_adapter, context.scratch / "given")
+            initial = own_adapter if request.begins == 0 else None
+            limit = self._memory_bytes
+            local_round = Part(request.begins, request.ends, output, before=initial, max_memory_bytes=limit, **inputs)
+            result = run(job, context, plan=cached.plan, prepared=cached.prepared, part=local_round)
+        free_memory()  # a paused run has reference cycles
+        if not output.is_dir():
+            raise RemoteError(f"site `{job.name}`", f"training ended as `{result.status}` in round {request.round}")
+        self._durations = {"seconds": time.monotonic() - started, "cpu_seconds": time.process_time() - cpu}
 
-    def _made_ready(self, job: TrainJob, place: str) -> _Ready:
-        if self._ready is None or self._ready.job != job:
+    def _prepare(self, job: TrainJob, place: str) -> _PreparedJob:
+        if self._cached is None or self._cached.job != job:
             prepared = prepare_training(job)
-            before = begun(job, prepared, run_home(job, place).folder)
-            plan = make_plan(job, prepared, machines=self._machines, before=before)
+            stored = begun(job, prepared, run_home(job, place).folder)
+            plan = make_plan(job, prepared, machines=self._machines, before=stored)
             base = base_digest(job, prepared.model)
-            self._ready = _Ready(job, prepared, plan, base)
+            self._cached = _PreparedJob(job, prepared, plan, base)
             settle()
-        return self._ready
+        return self._cached
 
-    def measure(self, job: EvaluateJob, look: Look, tasks: Any = ()) -> dict[str, float]:
-        """Metrics of the adapter in `look` on what `job` holds out, and how many `rows` that are. `tasks`: what the
-        last look is to measure, of the untouched model as well."""
+    def measure(self, job: EvaluateJob, request: Look, tasks: Any = ()) -> dict[str, float]:
+        """Held-out metrics of the request's adapter, and the number of examples as `rows`. `tasks` run only in the
+        final evaluation, on the base model too."""
         folder = Path(tempfile.mkdtemp(prefix="lmray-look-"))
-        job = job.changed(dict(own)) if (own := look.weights.get(job.name)) else job
+        job = job.changed(dict(overrides)) if (overrides := request.weights.get(job.name)) else job
         try:
-            tuned = Target(label="together", adapter=_written(folder, look) if look.adapter else None)
-            if look.is_last:
+            tuned = Target(label="together", adapter=_write_adapter(folder, request) if request.adapter else None)
+            if request.is_last:
                 both = (Target(label="base"), tuned)
-                job = job.model_copy(
-                    update={"targets": both, "evaluate": job.evaluate.model_copy(update={"tasks": tasks})}
-                )
+                settings = job.evaluate.model_copy(update={"tasks": tasks})
+                job = job.model_copy(update={"targets": both, "evaluate": settings})
             else:
                 job = job.model_copy(update={"targets": (tuned,)})
-            ready = prepare_evaluation(job)
+            prepared = prepare_evaluation(job)
             with placed_here(job, f"{self._place}/held-out", has_report=False, waits=True) as context:
-                found = run(job, context, prepared=ready)
+                result = run(job, context, prepared=prepared)
         finally:
             shutil.rmtree(folder, ignore_errors=True)
-        free_memory()  # else the next round has two models
-        base = found.details["targets"].get("base", {})
-        metrics = {name.replace("eval.", "base.", 1): value for name, value in base.items()} | dict(found.metrics)
-        return {"rows": len(ready.held_out.examples), **metrics}
+        free_memory()  # or the next round would hold two models
+        base = result.details["targets"].get("base", {})
+        metrics = {name.replace("eval.", "base.", 1): value for name, value in base.items()} | dict(result.metrics)
+        return {"rows": len(prepared.held_out.examples), **metrics}
 
 
-def plain_tokenizer(job: TrainJob, found: FoundModel) -> Any:
-    """As it lies beside the weights, whatever the data has the chat template hold."""
-    return load_tokenizer(found.folder, chat=False, trust_remote_code=job.model.trust_remote_code)
+def plain_tokenizer(job: TrainJob, model: FoundModel) -> Any:
+    """The tokenizer as saved with the weights, without the job's changes to the chat template."""
+    return load_tokenizer(model.folder, chat=False, trust_remote_code=job.model.trust_remote_code)
 
 
-def base_digest(job: TrainJob, found: FoundModel) -> str:
-    """Of the weights and the tokenizer."""
-    return sha256_json([found.digest, tokenizer_digest(plain_tokenizer(job, found))])
+def base_digest(job: TrainJob, model: FoundModel) -> str:
+    """Digest of the weights and the tokenizer."""
+    return sha256_json([model.digest, tokenizer_digest(plain_tokenizer(job, model))])
 
 
-def _written(folder: Path, look: Look) -> str:
-    write_json(folder / CONFIG, dict(look.config))
-    write_atomic(folder / WEIGHTS, look.adapter)
+def _write_adapter(folder: Path, request: Look) -> str:
+    write_json(folder / CONFIG, dict(request.config))
+    write_atomic(folder / WEIGHTS, request.adapter)
     return str(folder)
 
 
-def _learned(folder: Path, ask: Ask) -> dict[str, float]:
-    """What the run reported of the round."""
-    events = [one for one in read_events(folder / "events.jsonl") if ask.begins < one["step"] <= ask.ends]
-    losses = [one["train.loss"] for one in events]
-    stepping = sum(one["train.tokens"] / one["train.tokens_per_s"] for one in events)
-    found = {"steps": len(events), "step_seconds": stepping, "train.loss": sum(losses) / max(1, len(losses))}
-    found |= {name: events[-1][name] for name in ("eval.loss",) if name in events[-1]}
-    before = next(
-        (one["train.samples"] for one in read_events(folder / "events.jsonl") if one["step"] == ask.begins), 0
-    )
+def _read_round_metrics(folder: Path, request: Ask) -> dict[str, float]:
+    """The round's metrics, from the run's event log."""
+    events = [event for event in read_events(folder / "events.jsonl") if request.begins < event["step"] <= request.ends]
+    losses = [event["train.loss"] for event in events]
+    step_s = sum(event["train.tokens"] / event["train.tokens_per_s"] for event in events)
+    metrics = {"steps": len(events), "step_seconds": step_s, "train.loss": sum(losses) / max(1, len(losses))}
+    metrics |= {name: events[-1][name] for name in ("eval.loss",) if name in events[-1]}
+    history = read_events(folder / "events.jsonl")
+    samples_before = next((event["train.samples"] for event in history if event["step"] == request.begins), 0)
     peak = "train.peak_gpu_memory_bytes" if "train.peak_gpu_memory_bytes" in events[-1] else "train.peak_memory_bytes"
-    return found | {"samples": events[-1]["train.samples"] - before, "peak_bytes": events[-1][peak]}
+    return metrics | {"samples": events[-1]["train.samples"] - samples_before, "peak_bytes": events[-1][peak]}
 
 
-def _forget(folder: Path, but: Path | None) -> None:
-    """Removes what no round asks for any more."""
-    there = sorted(one for one in (folder / "left").iterdir() if one.is_dir())
-    for one in there[:-KEPT]:
-        if one != but:
-            shutil.rmtree(one, ignore_errors=True)
-            one.with_suffix(".json").unlink(missing_ok=True)
+def _remove_old_adapters(folder: Path, keep: Path | None) -> None:
+    """Removes the adapters that no later round needs, except `keep`."""
+    saved = sorted(path for path in (folder / "left").iterdir() if path.is_dir())
+    for path in saved[:-KEPT]:
+        if path != keep:
+            shutil.rmtree(path, ignore_errors=True)
+            path.with_suffix(".json").unlink(missing_ok=True)

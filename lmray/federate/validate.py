@@ -1,4 +1,4 @@
-"""What is wrong with an update, before it touches what the others learned."""
+"""Validates the sites' updates before aggregation."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ from lmray.federate.messages import Answer
 from lmray.models.lora_delta import Changes, norm
 
 NUMBERS = ("samples", "steps", "seconds", "step_seconds", "cpu_seconds")
-"""That an answer has to hold."""
+"""Metrics that a `TrainResult` must include."""
 LEAST, MOST = 1e-9, 1e15
-"""What none of them comes to: sites are planned by them."""
-OTHER_PLAN = "is of another plan than the site's"
+"""Exclusive bounds on those metrics, which are used for planning."""
+OTHER_PLAN = "does not match the site's plan"
 
 
 @dataclass(frozen=True)
 class Judged:
-    """An update that is read. `refused`: why it does not count."""
+    """A decoded update. `rejection`: the reason why it is rejected, or empty."""
 
     site: str
     layers: Changes
@@ -31,47 +31,50 @@ class Judged:
     refused: str = ""
 
 
-def judged(way: Way, sent: Sent, answer: Answer, *, base: str, shapes: Mapping[str, tuple[int, int]] | None) -> Judged:
-    """The update in `answer`, looked at by itself. `base`: digest of the model that all train on. `shapes`:
-    outputs and inputs of the layers that an adapter may change; empty where nobody is to see what it is."""
-    if answer.base != base:
-        return Judged(sent.site, {}, refused="was trained on another base model, or with another tokenizer")
-    if unknown := [name for name in NUMBERS if not _is_amount(answer.numbers.get(name))]:
-        return Judged(sent.site, {}, refused=f"comes without {', '.join(f'`{name}`' for name in unknown)}")
+def judged(
+    mode: Way, upload: Sent, result: Answer, *, base: str, shapes: Mapping[str, tuple[int, int]] | None
+) -> Judged:
+    """Decodes and checks one update on its own. `base`: digest of the expected base model. `shapes`: output and input
+    features of the layers it may adapt; None under secure aggregation, which hides the update."""
+    if result.base != base:
+        return Judged(upload.site, {}, refused="was trained with a different base model or tokenizer")
+    if invalid := [name for name in NUMBERS if not _is_in_range(result.numbers.get(name))]:
+        return Judged(upload.site, {}, refused=f"lacks a valid {', '.join(f'`{name}`' for name in invalid)}")
     if shapes is None:
-        return Judged(sent.site, {})
+        return Judged(upload.site, {})
     try:
-        layers = way.learned(sent)
+        layers = mode.learned(upload)
     except (ArtifactError, SafetensorError) as error:
-        return Judged(sent.site, {}, refused=f"cannot be read: {getattr(error, 'found', error)}")
-    except RuntimeError:  # of another shape than what it sent before
-        return Judged(sent.site, {}, refused=OTHER_PLAN)
-    if not layers or any(shapes.get(name) != (len(one.b_Or), one.a_rI.shape[1]) for name, one in layers.items()):
-        return Judged(sent.site, {}, refused=OTHER_PLAN)
-    if not all(torch.isfinite(side).all() for one in layers.values() for side in one):
-        return Judged(sent.site, layers, refused="holds numbers that are none (NaN or infinity)")
-    return Judged(sent.site, layers, norm(layers))
+        return Judged(upload.site, {}, refused=f"cannot be read: {getattr(error, 'found', error)}")
+    except RuntimeError:  # its shape differs from the site's previous upload
+        return Judged(upload.site, {}, refused=OTHER_PLAN)
+    if not layers or any(
+        shapes.get(name) != (len(product.b_Or), product.a_rI.shape[1]) for name, product in layers.items()
+    ):
+        return Judged(upload.site, {}, refused=OTHER_PLAN)
+    if not all(torch.isfinite(side).all() for product in layers.values() for side in product):
+        return Judged(upload.site, layers, refused="contains NaN or infinity")
+    return Judged(upload.site, layers, norm(layers))
 
 
-def _is_amount(value: object) -> bool:
+def _is_in_range(value: object) -> bool:
     return isinstance(value, int | float) and LEAST < value < MOST
 
 
-def strange(way: Way, together: bytes, found: Sequence[Judged]) -> dict[str, str]:
-    """By site, what cannot be merged with the others'; `together`: what all had come to."""
-    return dict.fromkeys(
-        way.strangers(together, {one.site: one.layers for one in found if one.layers and not one.refused}), OTHER_PLAN
-    )
+def strange(mode: Way, global_adapter: bytes, updates: Sequence[Judged]) -> dict[str, str]:
+    """By site, the rejection of each update that cannot be aggregated with the others and `global_adapter`."""
+    layers = {update.site: update.layers for update in updates if update.layers and not update.refused}
+    return dict.fromkeys(mode.strangers(global_adapter, layers), OTHER_PLAN)
 
 
-def outsized(found: Sequence[Judged], before: Sequence[float], most: float | None) -> dict[str, str]:
-    """By site, what is too large beside the others and what counted `before`; `most`: times the median."""
-    norms = [one.norm for one in found if not one.refused] + list(before)
-    if most is None or len(norms) < 2:
+def outsized(updates: Sequence[Judged], previous_norms: Sequence[float], max_ratio: float | None) -> dict[str, str]:
+    """By site, the rejection of each update whose norm exceeds `max_ratio` times the median, with previous norms."""
+    norms = [update.norm for update in updates if not update.refused] + list(previous_norms)
+    if max_ratio is None or len(norms) < 2:
         return {}
-    usual = median_low(norms)
+    median = median_low(norms)
     return {
-        one.site: f"is {one.norm / usual:,.0f} times as large as the others' (allowed: {most:g} times)"
-        for one in found
-        if not one.refused and usual > 0 and one.norm > most * usual
+        update.site: f"is {update.norm / median:,.0f} times as large as the others' (allowed: {max_ratio:g} times)"
+        for update in updates
+        if not update.refused and median > 0 and update.norm > max_ratio * median
     }

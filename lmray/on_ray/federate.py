@@ -1,4 +1,4 @@
-"""Runs a federation on Ray: `lmray.federate.program` decides, each site is an actor with its cores and memory."""
+"""Runs `lmray.federate.program` on Ray, with one actor per site that reserves the site's cores and memory."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ import threading
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
-from importlib import import_module
 from typing import Any
 
 import ray
@@ -38,92 +37,96 @@ from lmray.storage.store import open_store
 
 
 def federate(job: FederateJob, *, progress: bool = True) -> Result:
-    """Runs the federation on the cluster and keeps what the sites came to; goes on where an earlier attempt stopped.
+    """Runs or resumes the federation on the cluster and registers the global adapter.
 
-    Raises what planning its job raises before Ray is started or anything written, CapacityError for sites that there is
-    no room for, and what `lmray.federate.program.federate` raises."""
+    Raises planning errors before Ray is started or anything is written, CapacityError if the sites do not fit on the
+    cluster, and the errors of `lmray.federate.program.run_federation`.
+    """
     if job.superlink is not None:
-        return import_module("lmray.federate.flower.submit").submit(job, progress=progress)
-    home = run_home(job)
-    home.bring()
-    check_federation(job, home.folder)
-    if (done := finished(job, home.folder)) is not None:
+        from lmray.federate.flower.submit import submit  # noqa: PLC0415
+
+        return submit(job, progress=progress)
+    storage = run_home(job)
+    storage.bring()
+    check_federation(job, storage.folder)
+    if (done := finished(job, storage.folder)) is not None:
         return done
-    on_gpu, setting = any(site.gpus for site in job.sites), None
+    on_gpu, setup = any(site.gpus for site in job.sites), None
     if not joins():
         machines = (measured(this_machine(), job.job.model.dtype, on_gpu=on_gpu),)
-        setting = prepare_federation(job, machines)
-    check_writable(home.folder)
+        setup = prepare_federation(job, machines)
+    check_writable(storage.folder)
     with connected(job):
-        bundles = [{"CPU": site.cpus, "GPU": site.gpus, "memory": _reserved_bytes(site)} for site in job.sites]
+        bundles = [{"CPU": site.cpus, "GPU": site.gpus, "memory": _get_reserved_bytes(site)} for site in job.sites]
         largest = replace(needs(job), workers=1, most=1)
-        with reserve(largest, check=lambda: _check_room(job), bundles=bundles, home=home):
-            if setting is None:
-                setting = prepare_federation(job, cluster_machines(on_gpu=on_gpu, speed_in=job.job.model.dtype))
+        with reserve(largest, check=lambda: _check_capacity(job), bundles=bundles, home=storage):
+            if setup is None:
+                setup = prepare_federation(job, cluster_machines(on_gpu=on_gpu, speed_in=job.job.model.dtype))
         if not progress:
-            setting.say = _say_nothing
-        placed = job.model_copy(update={"storage": open_store(job.storage).place})  # a site's own may be another
-        with home.only_writer(), home.kept(Patience()):
+            setup.say = lambda text: None
+        placed = job.model_copy(update={"storage": open_store(job.storage).place})  # a site's default store may differ
+        with storage.only_writer(), storage.kept(Patience()):
             if job.dealt:
                 deal(placed)
             sites = Actors(placed)
             try:
-                return federation(placed, sites, setting)
+                return federation(placed, sites, setup)
             finally:
                 sites.close()
 
 
-def _check_room(job: FederateJob) -> None:
-    """Raises CapacityError where the cluster can never hold all sites at once."""
+def _check_capacity(job: FederateJob) -> None:
+    """Raises CapacityError if the cluster can never hold all sites at once."""
     nodes = [[node.cpus, node.gpus, node.memory_bytes] for node in cluster_resources().nodes]
-    for site in sorted(job.sites, key=lambda one: (one.gpus, one.cpus, _reserved_bytes(one)), reverse=True):
-        rooms, memory = [one for one in nodes if one[0] >= site.cpus and one[1] >= site.gpus], _reserved_bytes(site)
-        if not rooms:
-            asked = f"{sum(one.cpus for one in job.sites):g} cores and {sum(one.gpus for one in job.sites):g} GPU(s)"
-            found = (
-                f"its {site.cpus:g} core(s) and {site.gpus:g} GPU(s) are not left beside the others', {asked} in all"
+    for site in sorted(job.sites, key=lambda site: (site.gpus, site.cpus, _get_reserved_bytes(site)), reverse=True):
+        candidates = [node for node in nodes if node[0] >= site.cpus and node[1] >= site.gpus]
+        memory = _get_reserved_bytes(site)
+        if not candidates:
+            total = (
+                f"{sum(peer.cpus for peer in job.sites):g} cores and {sum(peer.gpus for peer in job.sites):g} GPU(s)"
             )
-            there = cluster_resources()
-            allowed = f"{there.cpus:g} cores and {there.gpus:g} GPU(s)"
-            raise CapacityError(f"site `{site.name}`", found, allowed=allowed, hint="lower `cpus` of the sites")
-        room = next((one for one in rooms if one[2] >= memory), None)
-        if room is None:
-            found = f"its {site.memory_gb:g} GB of memory are not left beside the others'"
-            allowed = f"{max(one[2] for one in rooms) // 1e8 / 10:g} GB"
-            raise CapacityError(f"site `{site.name}`", found, allowed=allowed, hint="lower `memory_gb` of the sites")
-        room[:] = room[0] - site.cpus, room[1] - site.gpus, room[2] - memory
+            problem = f"its {site.cpus:g} core(s) and {site.gpus:g} GPU(s) do not fit; all sites need {total}"
+            cluster = cluster_resources()
+            allowed = f"{cluster.cpus:g} cores and {cluster.gpus:g} GPU(s)"
+            raise CapacityError(f"site `{site.name}`", problem, allowed=allowed, hint="lower `cpus` of the sites")
+        free = next((node for node in candidates if node[2] >= memory), None)
+        if free is None:
+            problem = f"its {site.memory_gb:g} GB of memory do not fit beside the other sites"
+            allowed = f"{max(node[2] for node in candidates) // 1e8 / 10:g} GB"
+            raise CapacityError(f"site `{site.name}`", problem, allowed=allowed, hint="lower `memory_gb` of the sites")
+        free[:] = free[0] - site.cpus, free[1] - site.gpus, free[2] - memory
 
 
-def _reserved_bytes(site: Site) -> int:
-    """Of its node's memory; that of a GPU comes with the GPU."""
+def _get_reserved_bytes(site: Site) -> int:
+    """Host memory to reserve. A GPU site's limit refers to GPU memory, which comes with the GPU."""
     return 0 if site.gpus else site.memory_bytes or 0
 
 
 class Actors:
-    """A `lmray.federate.program.Sites`: one that dies is started again when it is asked next."""
+    """Implements `lmray.federate.program.Sites` with Ray actors. A dead actor is restarted at its next request."""
 
     def __init__(self, job: FederateJob):
         self._job, self._lock = job, threading.Lock()
         self._actors: dict[str, Any] = {}
         self._closed = False
-        for home in self._homes():  # which an attempt before may have asked
-            home.forget_stop()
+        for storage in self._list_run_storages():  # clear the stop requests of an earlier attempt
+            storage.forget_stop()
 
-    def train(self, site: Site, ask: Ask) -> Answer:
-        return self._asked(site, "train", site_job(self._job, site), ask)
+    def train(self, site: Site, request: Ask) -> Answer:
+        return self._call(site, "train", site_job(self._job, site), request)
 
-    def measure(self, look: Look, busy: Collection[str]) -> Mapping[str, Mapping[str, float]]:
-        def measured(site: Site) -> Mapping[str, float]:
-            return self._asked(site, "measure", judging_job(self._job, site), look, self._job.job.evaluate.tasks)
+    def measure(self, request: Look, busy: Collection[str]) -> Mapping[str, Mapping[str, float]]:
+        def evaluate_at(site: Site) -> Mapping[str, float]:
+            return self._call(site, "measure", judging_job(self._job, site), request, self._job.job.evaluate.tasks)
 
-        return measured_by(self._job, busy, measured)
+        return measured_by(self._job, busy, evaluate_at)
 
     def stop(self) -> None:
-        for home in self._homes():
-            home.ask_to_stop()
+        for storage in self._list_run_storages():
+            storage.ask_to_stop()
 
-    def _homes(self) -> Iterator[Home]:
-        """Of all runs that the sites have."""
+    def _list_run_storages(self) -> Iterator[Home]:
+        """The storage of every training run of every site."""
         store = open_store(self._job.storage, patience=None)
         for site in self._job.sites:
             place = site_place(self._job, site.name)
@@ -131,45 +134,36 @@ class Actors:
                 yield home_of(store, f"{place}/{run}")
 
     def pid(self, site: Site) -> int:
-        """Of its process, on its machine."""
-        return self._asked(site, "pid")
+        """Process id of the site's actor, on its node."""
+        return self._call(site, "pid")
 
     def close(self) -> None:
-        """Ends all of them, for good: threads may still ask."""
+        """Kills all actors, and refuses later requests from other threads."""
         with self._lock:
-            self._closed, there = True, [*self._actors.values()]
-        for actor in there:
+            self._closed, actors = True, [*self._actors.values()]
+        for actor in actors:
             with suppress(RayError):
                 ray.kill(actor)
 
-    def _asked(self, site: Site, what: str, *arguments: Any) -> Any:
+    def _call(self, site: Site, method: str, *arguments: Any) -> Any:
         try:
-            return ray.get(getattr(self._actor(site), what).remote(*arguments))
+            return ray.get(getattr(self._get_actor(site), method).remote(*arguments))
         except Exception as error:
             if (inner := error_inside(error)) is not None:
                 raise inner from None
             with self._lock:
                 self._actors.pop(site.name, None)
-            found = "its process died" if isinstance(error, RayActorError) else f"failed: {reason(error)}"
-            raise RemoteError(f"site `{site.name}`", found, hint="it is asked again in the next round") from None
+            problem = "its process died" if isinstance(error, RayActorError) else f"failed: {reason(error)}"
+            raise RemoteError(f"site `{site.name}`", problem, hint="it is retried in the next round") from None
 
-    def _actor(self, site: Site) -> Any:
+    def _get_actor(self, site: Site) -> Any:
         with self._lock:
             if self._closed:
-                raise RemoteError(f"site `{site.name}`", "is asked after the federation's end")
+                raise RemoteError(f"site `{site.name}`", "got a request after the federation ended")
             if site.name not in self._actors:
-                how: dict[str, Any] = {"num_cpus": site.cpus, "num_gpus": site.gpus}
-                if memory := _reserved_bytes(site):
-                    how["memory"] = memory
-                own = (
-                    os.getcwd(),
-                    site_place(self._job, site.name),
-                    way_of(self._job),
-                    site,
-                )
-                self._actors[site.name] = RaySeat.options(**how).remote(*own)
+                options: dict[str, Any] = {"num_cpus": site.cpus, "num_gpus": site.gpus}
+                if memory := _get_reserved_bytes(site):
+                    options["memory"] = memory
+                arguments = os.getcwd(), site_place(self._job, site.name), way_of(self._job), site
+                self._actors[site.name] = RaySeat.options(**options).remote(*arguments)
             return self._actors[site.name]
-
-
-def _say_nothing(text: str) -> None:
-    pass

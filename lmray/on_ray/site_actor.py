@@ -1,5 +1,4 @@
-"""The process of a site of a federation. It brings in what a training needs, and nothing of what rounds are decided
-with."""
+"""The Ray actor of a site. A separate module, so that its process imports only training code, not the coordinator."""
 
 from __future__ import annotations
 
@@ -20,19 +19,19 @@ from lmray.resources.hardware import this_machine
 
 @ray.remote(max_restarts=0)
 class RaySeat:
-    """Works for one site, by what the site has."""
+    """Runs a `SiteWorker` within the site's resources."""
 
-    def __init__(self, folder: str, place: str, way: Way, site: Site):
+    def __init__(self, folder: str, place: str, mode: Way, site: Site):
         machine = this_machine()
-        own = {"name": site.name, "cpus": max(1, int(site.cpus)), "gpus": site.gpus}
-        machine = replace(machine, **own, memory_bytes=site.memory_bytes or machine.memory_bytes)
-        self._folder, self._seat = folder, Seat(place, way, machine, memory_bytes=site.memory_bytes)
+        limits = {"name": site.name, "cpus": max(1, int(site.cpus)), "gpus": site.gpus}
+        machine = replace(machine, **limits, memory_bytes=site.memory_bytes or machine.memory_bytes)
+        self._folder, self._worker = folder, Seat(place, mode, machine, memory_bytes=site.memory_bytes)
 
     def pid(self) -> int:
         return os.getpid()
 
-    def train(self, job: TrainJob, ask: Ask) -> Answer:
-        return in_folder(self._folder, self._seat.train, job, ask)
+    def train(self, job: TrainJob, request: Ask) -> Answer:
+        return in_folder(self._folder, self._worker.train, job, request)
 
-    def measure(self, job: EvaluateJob, look: Look, tasks: Any) -> Mapping[str, float]:
-        return in_folder(self._folder, self._seat.measure, job, look, tasks)
+    def measure(self, job: EvaluateJob, request: Look, tasks: Any) -> Mapping[str, float]:
+        return in_folder(self._folder, self._worker.measure, job, request, tasks)

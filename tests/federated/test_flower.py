@@ -1,7 +1,6 @@
-"""A federation across organisations, on this machine: TLS, a Flower server and sites as processes, some of which die.
+"""A cross-organization federation on this machine: a Flower server and sites as processes, over TLS, with failures.
 
-Needs the package `flwr`, which excludes the versions that other tests run with: `make test-full` gives it an
-environment of its own.
+Needs `flwr`, which conflicts with the versions that other tests use: `make test-full` gives it a separate environment.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ import torch
 import yaml
 from safetensors.torch import load_file
 
-pytest.importorskip("flwr", reason="needs flwr, in an environment of its own: `make test-full` makes one")
+pytest.importorskip("flwr", reason="needs flwr, in a separate environment: `make test-full` makes one")
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
@@ -39,25 +38,25 @@ from tests.unit.federate.conftest import MACHINE, Seats
 
 NAMES = ("north", "east", "south", "west")
 TOOLS = Path(sys.executable).parent
-PATIENCE_S = 400.0
+TIMEOUT_S = 400.0
 
 
-def certificate(folder: Path) -> dict[str, str]:
-    """A certificate for this machine that signs itself."""
+def write_certificate(folder: Path) -> dict[str, str]:
+    """Writes a self-signed certificate for localhost."""
     key, name = (
         ec.generate_private_key(ec.SECP256R1()),
         x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "here")]),
     )
     now = datetime.datetime.now(datetime.UTC)
     names = x509.SubjectAlternativeName([x509.DNSName("localhost"), x509.IPAddress(ipaddress.ip_address("127.0.0.1"))])
-    made = x509.CertificateBuilder().subject_name(name).issuer_name(name).public_key(key.public_key())
-    made = made.serial_number(1).not_valid_before(now).not_valid_after(now + datetime.timedelta(days=1))
-    made = made.add_extension(names, False).add_extension(x509.BasicConstraints(ca=True, path_length=0), True)
+    builder = x509.CertificateBuilder().subject_name(name).issuer_name(name).public_key(key.public_key())
+    builder = builder.serial_number(1).not_valid_before(now).not_valid_after(now + datetime.timedelta(days=1))
+    builder = builder.add_extension(names, False).add_extension(x509.BasicConstraints(ca=True, path_length=0), True)
     private = key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
     (folder / "key.pem").write_bytes(private)
-    (folder / "ca.pem").write_bytes(made.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM))
+    (folder / "ca.pem").write_bytes(builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM))
     return {
         "certfile": str(folder / "ca.pem"),
         "keyfile": str(folder / "key.pem"),
@@ -65,15 +64,15 @@ def certificate(folder: Path) -> dict[str, str]:
     }
 
 
-class Organisations:
-    """A server and its sites, each a process group of its own."""
+class Federation:
+    """A server and its sites, each in its own process group."""
 
     def __init__(self, folder: Path):
         self.folder, self.running = folder, {}
         with socket.socket() as one:
             one.bind(("127.0.0.1", 0))
             self.port = one.getsockname()[1]
-        self.tls = certificate(folder)
+        self.tls = write_certificate(folder)
         self.variables = {**os.environ, "PATH": f"{TOOLS}:{os.environ['PATH']}", "FLWR_TELEMETRY_ENABLED": "0"}
         self.variables |= {
             "HF_HUB_OFFLINE": "1",
@@ -95,7 +94,7 @@ class Organisations:
         self.start("server", str(TOOLS / "flower-superlink"), "--port", str(self.port), *tls, *database, *more)
 
     def register(self, name: str) -> int:
-        """Tells the server the key of a site; the exit code."""
+        """Registers a site's key with the server, and returns the exit code."""
         facts = {"address": f"127.0.0.1:{self.port}", "root-certificates": str(self.folder / "ca.pem")}
         lines = ["[superlink.here]", *(f"{key} = {json.dumps(value)}" for key, value in facts.items())]
         (self.folder / "flower").mkdir(exist_ok=True)
@@ -117,10 +116,10 @@ class Organisations:
 
 
 @pytest.fixture
-def there(tmp_path):
-    found = Organisations(tmp_path)
+def federation(tmp_path):
+    started = Federation(tmp_path)
     model = tiny_model_folder(tmp_path / "model")
-    link, rows = {"address": f"127.0.0.1:{found.port}", "root_certificates": "ca.pem"}, tiny_rows(96)
+    link, rows = {"address": f"127.0.0.1:{started.port}", "root_certificates": "ca.pem"}, tiny_rows(96)
     for at, name in enumerate(NAMES):
         write_jsonl(tmp_path / f"{name}.jsonl", rows[at :: len(NAMES)])
         policy = {"site": {"name": name, "data": [{"source": f"{name}.jsonl"}]}, "storage": f"store-{name}"}
@@ -139,37 +138,37 @@ def there(tmp_path):
     job = {"kind": "federate", "name": "across", "superlink": link, "job": trained, "rounds": 3, "local_steps": 2}
     job |= {"sites": [{"name": name} for name in NAMES], "plan": None, "protect": {"patience": None}}
     (tmp_path / "across.yaml").write_text(yaml.safe_dump(job))
-    yield found
-    for name in [*found.running]:
-        found.kill(name)
+    yield started
+    for name in [*started.running]:
+        started.kill(name)
 
 
-def until(condition, what: str) -> None:
-    """Waits for processes of others: they cannot be asked to tell."""
-    end = time.monotonic() + PATIENCE_S
+def poll_until(condition, what: str) -> None:
+    """Polls `condition`, because other processes cannot notify this one."""
+    end = time.monotonic() + TIMEOUT_S
     while not condition():
         assert time.monotonic() < end, f"no {what}"
         time.sleep(0.5)
 
 
-def rounds(folder: Path) -> list[dict]:
+def read_rounds(folder: Path) -> list[dict]:
     return [json.loads(path.read_text()) for path in sorted(folder.glob("rounds/*/round.json"))]
 
 
-def test_sites_and_server_die_and_come_back(there):
-    there.server()
+def test_federation_survives_site_and_server_restarts(federation):
+    federation.server()
     for name in NAMES:
-        there.site(name)
-    run = there.folder / "store" / "runs" / "across"
-    there.start("run", sys.executable, "-m", "lmray", "run", "across.yaml")
-    until(lambda: len(rounds(run)) >= 1, "first round")
-    there.kill("west")
-    there.site("west")
-    until(lambda: len(rounds(run)) >= 2, "second round")
-    there.kill("server")
-    there.server()
-    assert there.running["run"].wait(PATIENCE_S) == 0, there.log("run")[-3000:]
-    found = rounds(run)
+        federation.site(name)
+    run = federation.folder / "store" / "runs" / "across"
+    federation.start("run", sys.executable, "-m", "lmray", "run", "across.yaml")
+    poll_until(lambda: len(read_rounds(run)) >= 1, "first round")
+    federation.kill("west")
+    federation.site("west")
+    poll_until(lambda: len(read_rounds(run)) >= 2, "second round")
+    federation.kill("server")
+    federation.server()
+    assert federation.running["run"].wait(TIMEOUT_S) == 0, federation.log("run")[-3000:]
+    found = read_rounds(run)
     assert len(found) == 3 and (run / "result.json").is_file()
     assert all(one["sites"][name]["state"] == "counted" for one in found for name in NAMES[:3])
     assert found[-1]["loss"] < found[0]["loss"]
@@ -177,77 +176,75 @@ def test_sites_and_server_die_and_come_back(there):
     assert sent <= {".json", ".safetensors", ".yaml", ".html", ".png", ".jinja", ".lock", ""}
 
 
-def test_only_sites_whose_keys_the_server_knows_take_part(there):
-    """West has a key as well, which nobody told the server."""
+def test_only_sites_with_registered_keys_connect(federation):
+    """West has a key too, but it is not registered."""
     for name in NAMES[1:]:
-        key = there.folder / name
+        key = federation.folder / name
         subprocess.run(["ssh-keygen", "-q", "-t", "ecdsa", "-b", "384", "-N", "", "-f", str(key)], check=True)
-        policy = yaml.safe_load((there.folder / f"{name}.yaml").read_text()) | {"private_key": name}
-        (there.folder / f"{name}.yaml").write_text(yaml.safe_dump(policy))
-    there.server("--enable-supernode-auth")
+        policy = yaml.safe_load((federation.folder / f"{name}.yaml").read_text()) | {"private_key": name}
+        (federation.folder / f"{name}.yaml").write_text(yaml.safe_dump(policy))
+    federation.server("--enable-supernode-auth")
     for name in NAMES[1:3]:
-        until(lambda name=name: there.register(name) == 0, f"server that takes the key of {name}")
+        poll_until(lambda name=name: federation.register(name) == 0, f"server that takes the key of {name}")
     for name in NAMES:
-        there.site(name)
-    until(lambda: there.running["north"].poll() is not None, "refusal of a site without a key")
-    until(lambda: there.running["west"].poll() is not None, "refusal of an unknown key")
-    job = yaml.safe_load((there.folder / "across.yaml").read_text())
+        federation.site(name)
+    poll_until(lambda: federation.running["north"].poll() is not None, "refusal of a site without a key")
+    poll_until(lambda: federation.running["west"].poll() is not None, "refusal of an unknown key")
+    job = yaml.safe_load((federation.folder / "across.yaml").read_text())
     job |= {"sites": [{"name": name} for name in NAMES[1:3]], "rounds": 1}
-    (there.folder / "across.yaml").write_text(yaml.safe_dump(job))
-    there.start("run", sys.executable, "-m", "lmray", "run", "across.yaml")
-    assert there.running["run"].wait(PATIENCE_S) == 0, there.log("run")[-3000:]
-    (found,) = rounds(there.folder / "store" / "runs" / "across")
+    (federation.folder / "across.yaml").write_text(yaml.safe_dump(job))
+    federation.start("run", sys.executable, "-m", "lmray", "run", "across.yaml")
+    assert federation.running["run"].wait(TIMEOUT_S) == 0, federation.log("run")[-3000:]
+    (found,) = read_rounds(federation.folder / "store" / "runs" / "across")
     assert {name: part["state"] for name, part in found["sites"].items()} == {"east": "counted", "south": "counted"}
 
 
-def test_a_sum_of_what_nobody_sees_is_the_mean(there):
-    """As the same sites come to where each sends what it learned."""
-    job = yaml.safe_load((there.folder / "across.yaml").read_text())
+def test_secure_aggregation_matches_plain_aggregation(federation):
+    job = yaml.safe_load((federation.folder / "across.yaml").read_text())
     job |= {"aggregator": "ffa", "rounds": 2, "protect": {"patience": None, "max_norm_ratio": None, "tolerance": None}}
     job["job"]["adapter"]["freeze_a"] = True
-    sites = [{"name": name, "data": [{"source": str(there.folder / f"{name}.jsonl")}]} for name in NAMES]
-    seen = job | {"superlink": None, "sites": sites, "name": "here", "storage": str(there.folder / "store")}
+    sites = [{"name": name, "data": [{"source": str(federation.folder / f"{name}.jsonl")}]} for name in NAMES]
+    seen = job | {"superlink": None, "sites": sites, "name": "here", "storage": str(federation.folder / "store")}
     job["protect"]["secure_aggregation"] = True
-    (there.folder / "across.yaml").write_text(yaml.safe_dump(job))
-    there.server()
+    (federation.folder / "across.yaml").write_text(yaml.safe_dump(job))
+    federation.server()
     for name in NAMES:
-        there.site(name)
-    there.start("run", sys.executable, "-m", "lmray", "run", "across.yaml")
-    run = there.folder / "store" / "runs" / "across"
-    until(lambda: rounds(run) or there.running["run"].poll() is not None, "first round")
-    assert there.running["run"].wait(PATIENCE_S) == 0, there.log("run")[-3000:]
-    assert all(one["sites"][name]["state"] == "counted" for one in rounds(run) for name in NAMES)
+        federation.site(name)
+    federation.start("run", sys.executable, "-m", "lmray", "run", "across.yaml")
+    run = federation.folder / "store" / "runs" / "across"
+    poll_until(lambda: read_rounds(run) or federation.running["run"].poll() is not None, "first round")
+    assert federation.running["run"].wait(TIMEOUT_S) == 0, federation.log("run")[-3000:]
+    assert all(one["sites"][name]["state"] == "counted" for one in read_rounds(run) for name in NAMES)
     assert not [path for name in NAMES for path in run.rglob(f"{name}*")]
     seen["protect"] = {**job["protect"], "secure_aggregation": False}
     here = decode(FederateJob, Document("here", seen))
-    (there.folder / "store" / "runs" / "here").mkdir(parents=True)
+    (federation.folder / "store" / "runs" / "here").mkdir(parents=True)
     federate(here, Seats(here), prepare_federation(here, [MACHINE]))
     one, other = (
-        load_file(there.folder / "store" / "runs" / name / "adapter" / "adapter_model.safetensors")
+        load_file(federation.folder / "store" / "runs" / name / "adapter" / "adapter_model.safetensors")
         for name in ("across", "here")
     )
     assert one.keys() == other.keys() and all(torch.allclose(one[name], other[name], atol=2e-3) for name in one)
 
 
-def test_rounds_are_those_of_sites_on_one_machine(there):
-    """The same plan, to the bit."""
-    there.server()
+def test_flower_rounds_match_local_rounds_bitwise(federation):
+    federation.server()
     for name in NAMES:
-        there.site(name)
+        federation.site(name)
     subprocess.run(
         [sys.executable, "-m", "lmray", "run", "across.yaml", "rounds=2"],
-        env=there.variables,
-        cwd=there.folder,
+        env=federation.variables,
+        cwd=federation.folder,
         check=True,
     )
-    job = yaml.safe_load((there.folder / "across.yaml").read_text())
-    sites = [{"name": name, "data": [{"source": str(there.folder / f"{name}.jsonl")}]} for name in NAMES]
-    job |= {"superlink": None, "sites": sites, "name": "here", "rounds": 2, "storage": str(there.folder / "store")}
+    job = yaml.safe_load((federation.folder / "across.yaml").read_text())
+    sites = [{"name": name, "data": [{"source": str(federation.folder / f"{name}.jsonl")}]} for name in NAMES]
+    job |= {"superlink": None, "sites": sites, "name": "here", "rounds": 2, "storage": str(federation.folder / "store")}
     here = decode(FederateJob, Document("here", job))
-    (there.folder / "store" / "runs" / "here").mkdir(parents=True)
+    (federation.folder / "store" / "runs" / "here").mkdir(parents=True)
     federate(here, Seats(here), prepare_federation(here, [MACHINE]))
     one, other = (
-        load_file(there.folder / "store" / "runs" / name / "adapter" / "adapter_model.safetensors")
+        load_file(federation.folder / "store" / "runs" / name / "adapter" / "adapter_model.safetensors")
         for name in ("across", "here")
     )
     assert one.keys() == other.keys() and all(torch.equal(one[name], other[name]) for name in one)

@@ -1,4 +1,4 @@
-"""A federation on Ray: sites are processes of their own, one of which dies."""
+"""Federated learning on Ray, with sites as actors."""
 
 from __future__ import annotations
 
@@ -25,18 +25,18 @@ def job(tiny_model, tiny_data, tmp_path):
     trained = tiny_job(tiny_model, tiny_data, tmp_path / "store", output={"artifact": "together"})
     tree = {"kind": "federate", "name": "連合", "storage": str(tmp_path / "store"), "job": dump(trained)}
     sites = [{"name": "north", "cpus": 0.5}, {"name": "south", "cpus": 0.25, "memory_gb": 3}]
-    tree["protect"] = {"patience": None}  # nobody is late, however long a process takes to start
+    tree["protect"] = {"patience": None}  # no stragglers, however slowly a process starts
     return decode(FederateJob, Document("test", tree | {"sites": sites, "rounds": 3, "local_steps": 2}))
 
 
-def test_sites_share_data_and_one_that_dies_is_asked_again(ray_cluster, job, monkeypatch, capsys):
+def test_dead_site_is_restarted_in_next_round(ray_cluster, job, monkeypatch, capsys):
     train, killed = on_ray.Actors.train, []
 
-    def kills(self, site, ask):
-        if ask.round == 2 and site.name == "south" and not killed:
+    def kills(self, site, request):
+        if request.round == 2 and site.name == "south" and not killed:
             killed.append(self.pid(site))
             os.kill(killed[0], signal.SIGKILL)
-        return train(self, site, ask)
+        return train(self, site, request)
 
     monkeypatch.setattr(on_ray.Actors, "train", kills)
     result = run(job)
@@ -47,37 +47,37 @@ def test_sites_share_data_and_one_that_dies_is_asked_again(ray_cluster, job, mon
     assert run(job).status == "already-done"
 
 
-def test_sites_that_there_is_no_room_for_are_named(ray_cluster, job):
+def test_site_without_cpu_capacity_is_named(ray_cluster, job):
     sites = (job.sites[0].model_copy(update={"cpus": 64.0}), job.sites[1])
     with pytest.raises(CapacityError, match=r"site `north`: its 64 core\(s\)"):
         run(job.model_copy(update={"name": "large", "sites": sites}))
 
 
-def test_memory_that_no_node_has_left_is_not_waited_for(ray_cluster, job):
+def test_site_without_memory_capacity_fails_without_waiting(ray_cluster, job):
     most = 0.6 * cluster_resources().nodes[0].memory_bytes / 1e9
     sites = tuple(site.model_copy(update={"memory_gb": most}) for site in job.sites)
-    with pytest.raises(CapacityError, match=r"site `south`: its \S+ GB of memory are not left beside the others'"):
-        on_ray._check_room(job.model_copy(update={"sites": sites}))
+    with pytest.raises(CapacityError, match=r"site `south`: its \S+ GB of memory"):
+        on_ray._check_capacity(job.model_copy(update={"sites": sites}))
 
 
-def test_who_was_asked_to_stop_works_again_for_the_next_attempt(job):
-    home = run_home(job.job, f"{site_place(job, 'north')}/from-0001")
-    home.folder.mkdir(parents=True)
+def test_new_attempt_clears_stop_requests(job):
+    storage = run_home(job.job, f"{site_place(job, 'north')}/from-0001")
+    storage.folder.mkdir(parents=True)
     on_ray.Actors(job).stop()
-    assert home.is_asked_to_stop()
+    assert storage.is_asked_to_stop()
     on_ray.Actors(job)
-    assert not home.is_asked_to_stop()
+    assert not storage.is_asked_to_stop()
 
 
-def test_who_asks_while_sites_are_closed_starts_none_again(job, monkeypatch):
-    """As threads do in the first seconds of a federation that is interrupted."""
+def test_request_during_close_starts_no_actor(job, monkeypatch):
+    """Threads make such requests when a federation is interrupted in its first seconds."""
     sites, killed = on_ray.Actors(job), []
     sites._actors = {site.name: site for site in job.sites}
 
     def kill(actor):
         killed.append(actor.name)
-        sites._actors.pop(actor.name)  # whoever waits for it hears that it died
-        with pytest.raises(RemoteError, match=f"site `{actor.name}`: is asked after the federation's end"):
+        sites._actors.pop(actor.name)  # as a waiting thread does when the actor dies
+        with pytest.raises(RemoteError, match=f"site `{actor.name}`: .*after the federation ended"):
             sites.pid(actor)
 
     monkeypatch.setattr(on_ray.ray, "kill", kill)

@@ -1,5 +1,5 @@
-"""Federations across organisations: Flower carries their messages, the rounds are those of `lmray.federate`.
+"""Federated learning across organizations: Flower transports the messages of `lmray.federate`'s rounds.
 
-`flwr` and the versions that lmray is tested with exclude each other: it goes into an environment of its own, by
-`pip install "lmray[federated]"`. Modules here bring it in.
+`flwr` conflicts with the versions that lmray is tested with, so it needs its own environment: `pip install
+"lmray[federated]"`. Only modules of this package import it.
 """

@@ -1,7 +1,7 @@
-"""What a site answers: Flower starts a process for each message, with `app`.
+"""The Flower ClientApp of a site. Flower starts a process with `app` for each message.
 
-Everything that leaves the site is made here and in `lmray.federate.flower.site`: numbers, digests, and adapters in
-safetensors. Errors go as their text, which may name files of the site, but no content of them.
+Everything that leaves the site is produced here and in `lmray.federate.flower.site`: metrics, digests and adapters in
+safetensors format. Errors are sent as text, which may name the site's files but never their content.
 """
 
 from __future__ import annotations
@@ -23,24 +23,26 @@ from lmray.job import FederateJob
 app = import_module("flwr.clientapp").ClientApp()
 
 
-def _answered(message: Any, what: str) -> Any:
-    """The reply to `message`: what the site gives when it is asked for `what`, or why there is none."""
+def _answered(message: Any, handler: str) -> Any:
+    """Replies to `message` with the result of the site's method `handler`, or with its error."""
     head, body = from_record(message.content)
     try:
-        found, content = getattr(_here(head), what)(head.get("asked", {}), body)
+        reply, content = getattr(_here(head), handler)(head.get("asked", {}), body)
     except LmrayError as error:
-        found, content = {"error": str(error), "final": error.final}, b""
-    return flower("app").Message(to_record(found, content), reply_to=message)
+        reply, content = {"error": str(error), "final": error.final}, b""
+    return flower("app").Message(to_record(reply, content), reply_to=message)
 
 
 def _here(head: Mapping[str, Any]) -> Any:
-    """This site, for the federation of a message. Raises ConfigError for what it does not agree to."""
+    """This site's handler for the federation in `head`. Raises ConfigError if the site's policy rejects the request."""
     policy = read_policy(os.environ[POLICY])
-    gc.disable()  # torch comes in here, for each message anew: no cycles are looked for among it, now or at the end
+    gc.disable()  # every message imports torch again: keep the collector off its objects, now and at exit
     try:
         job = decode(FederateJob, Document("the federation", head["job"]))
         policy.check(job, head.get("asked"))
-        return import_module("lmray.federate.flower.site").Here(policy, job)
+        from lmray.federate.flower.site import Here  # noqa: PLC0415
+
+        return Here(policy, job)
     finally:
         gc.freeze()
         gc.enable()
@@ -48,7 +50,7 @@ def _here(head: Mapping[str, Any]) -> Any:
 
 @app.query()
 def name(message: Any, context: Any) -> Any:
-    """Which site it is."""
+    """Replies with the site's name."""
     return flower("app").Message(to_record({"name": read_policy(os.environ[POLICY]).site.name}), reply_to=message)
 
 

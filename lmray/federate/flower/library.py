@@ -1,4 +1,4 @@
-"""The package `flwr`, where it is installed."""
+"""Imports the optional package `flwr`."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from lmray.errors import ConfigError
 
 
 def flower(module: str) -> Any:
-    """`flwr.MODULE`. Raises ConfigError where there is none."""
+    """Imports `flwr.MODULE`. Raises ConfigError if `flwr` is not installed."""
     try:
         return import_module(f"flwr.{module}")
     except ModuleNotFoundError as error:
         if error.name != "flwr":
             raise
-        hint = 'in an environment of its own: pip install "lmray[federated]"'
+        hint = 'in a separate environment: pip install "lmray[federated]"'
         raise ConfigError("the package `flwr`", "is not installed", hint=hint) from None

@@ -1,7 +1,7 @@
-"""The sum of what sites learned, of which nobody sees a part: Flower's SecAgg+, with masks that cannot be tried out.
+"""Secure aggregation: Flower's SecAgg+, with masks that cannot be brute-forced.
 
-Bell et al., "Secure Single-Server Aggregation with (Poly)Logarithmic Overhead", arXiv 2002.02424. Flower draws masks
-from seeds of 32 bits; here they are a ChaCha20 stream of the whole key, on both sides.
+Bell et al., "Secure Single-Server Aggregation with (Poly)Logarithmic Overhead", arXiv 2002.02424. Flower derives masks
+from 32-bit seeds; here both sides derive them from a ChaCha20 stream of the full key.
 """
 
 from __future__ import annotations
@@ -21,24 +21,24 @@ from lmray.federate.flower.library import flower
 
 SITE, COORDINATOR = "client.mod.secure_aggregation.secaggplus_mod", "server.workflow.secure_aggregation"
 MOST = 4.0
-"""A factor's number beyond is cut to it; a fraction of 2^22 of the range is what rounding takes."""
+"""Values are clipped to this magnitude, then quantized to 2^22 levels."""
 STAYING = 0.67
-"""Share of the sites without which nothing is unmasked."""
+"""Fraction of the sites that must stay to the end for the sum to be unmasked."""
 HEAD = "head"
 
 
 def stream(seed: bytes, num_range: int, shapes: Iterable[tuple[int, ...]]) -> list[np.ndarray]:
-    """Masks of `shapes`, of numbers below `num_range`, a power of 2 up to 2^32; what Flower calls `pseudo_rand_gen`."""
-    drawn = Cipher(algorithms.ChaCha20(sha256(seed).digest(), bytes(16)), mode=None).encryptor()
-    found = []
+    """Replaces Flower's `pseudo_rand_gen`: masks of `shapes` with values below `num_range`, a power of 2 up to 2^32."""
+    keystream = Cipher(algorithms.ChaCha20(sha256(seed).digest(), bytes(16)), mode=None).encryptor()
+    masks = []
     for shape in shapes:
-        words = np.frombuffer(drawn.update(bytes(4 * int(np.prod(shape)))), dtype="<u4")
-        found.append(words.astype(np.int64).reshape(shape) & (num_range - 1))
-    return found
+        words = np.frombuffer(keystream.update(bytes(4 * int(np.prod(shape)))), dtype="<u4")
+        masks.append(words.astype(np.int64).reshape(shape) & (num_range - 1))
+    return masks
 
 
 def masked(message: Any, context: Any, call_next: Callable[..., Any]) -> Any:
-    """At a site, around its app: answers what belongs to the protocol."""
+    """Flower mod at a site: handles the messages of the SecAgg+ protocol and passes on all others."""
     if flower("common.secure_aggregation.secaggplus_constants").RECORD_KEY_CONFIGS not in message.content:
         return call_next(message, context)
     protocol = flower(SITE)
@@ -47,13 +47,13 @@ def masked(message: Any, context: Any, call_next: Callable[..., Any]) -> Any:
 
 
 def asked_to_add(message: Any) -> dict[str, Any] | None:
-    """What a site is told when its part is wanted, as `Sum` has it; None for any other message."""
+    """The header that `SecureSum` sends to request a site's update; None for any other message."""
     config = message.content.get("fitins.config")
     return None if config is None else json.loads(config[HEAD])
 
 
 def to_add(message: Any, tensors: Sequence[np.ndarray], rows: int) -> Any:
-    """The reply that `masked` takes a site's part from."""
+    """The reply that carries a site's update, which `secure_aggregation_mod` masks."""
     common = flower("common")
     result = common.FitRes(common.Status(common.Code.OK, ""), common.ndarrays_to_parameters(list(tensors)), rows, {})
     content = flower("compat.common.recorddict_compat").fitres_to_recorddict(result, keep_input=True)
@@ -61,51 +61,52 @@ def to_add(message: Any, tensors: Sequence[np.ndarray], rows: int) -> Any:
 
 
 class Sum:
-    """Leads sites through the protocol: it is what Flower takes for a grid, a strategy and a manager of clients.
+    """Runs SecAgg+ at the coordinator, acting as Flower's grid, strategy and client manager.
 
-    `heard`: gives the reply to a message, or raises RemoteError. `heads`: by node, what it is told. `most_rows`: of a
-    site."""
+    `exchange`: returns the reply to a message, or raises RemoteError. `heads`: the request header of each node.
+    `max_weight`: the largest number of examples of a site.
+    """
 
-    def __init__(self, heard: Callable[[Any], Any], heads: Mapping[int, Mapping[str, Any]], most_rows: float):
-        self._heard, self._heads, self._most_rows = heard, heads, most_rows
-        self._found: tuple[list[int], list[np.ndarray]] | None = None
+    def __init__(self, exchange: Callable[[Any], Any], heads: Mapping[int, Mapping[str, Any]], max_weight: float):
+        self._exchange, self._heads, self._max_weight = exchange, heads, max_weight
+        self._result: tuple[list[int], list[np.ndarray]] | None = None
 
     def made(self) -> tuple[list[int], list[np.ndarray]]:
-        """The nodes that took part, and their mean, by rows. Raises RemoteError where too few stay to the end."""
+        """The participating nodes and their example-weighted mean. Raises RemoteError if too many drop out."""
         app, protocol = flower("app"), flower(f"{COORDINATOR}.secaggplus_workflow")
         protocol.pseudo_rand_gen = stream
         state = app.RecordDict({"config": app.ConfigRecord({"current_round": 1}), "parameters": app.ArrayRecord()})
         plain = app.Context(run_id=0, node_id=0, node_config={}, state=state, run_config={})
         context = flower("server.compat.legacy_context").LegacyContext(plain, strategy=self, client_manager=self)
-        how = {"max_weight": float(self._most_rows), "clipping_range": MOST}
-        protocol.SecAggPlusWorkflow(1.0, STAYING, **how)(self, context)
-        if self._found is None:
-            hint = "each goes on in the next round"
-            raise RemoteError("the sum of what sites learned", "too few of them stayed for it", hint=hint)
-        return self._found
+        options = {"max_weight": float(self._max_weight), "clipping_range": MOST}
+        protocol.SecAggPlusWorkflow(1.0, STAYING, **options)(self, context)
+        if self._result is None:
+            hint = "they continue in the next round"
+            raise RemoteError("secure aggregation", "too many sites dropped out", hint=hint)
+        return self._result
 
     def num_available(self) -> int:
         return len(self._heads)
 
     def configure_fit(self, server_round: int, parameters: Any, client_manager: Any) -> list[tuple[Any, Any]]:
         common = flower("common")
-        nothing = common.Parameters([], "numpy.ndarray")
+        empty = common.Parameters([], "numpy.ndarray")
         return [
-            (SimpleNamespace(node_id=node), common.FitIns(nothing, {HEAD: json.dumps(head)}))
+            (SimpleNamespace(node_id=node), common.FitIns(empty, {HEAD: json.dumps(head)}))
             for node, head in self._heads.items()
         ]
 
     def send_and_receive(self, messages: Sequence[Any], *, timeout: float | None = None) -> list[Any]:
         def reply(message: Any) -> Any:
             try:
-                return self._heard(message)
+                return self._exchange(message)
             except RemoteError:
                 return None
 
         with ThreadPoolExecutor(max(1, len(messages))) as pool:
-            return [one for one in pool.map(reply, messages) if one is not None]
+            return [received for received in pool.map(reply, messages) if received is not None]
 
     def aggregate_fit(self, server_round: int, results: Sequence[Any], failures: Any) -> tuple[None, dict[str, Any]]:
         mean = flower("common").parameters_to_ndarrays(results[0][1].parameters)
-        self._found = [proxy.node_id for proxy, _ in results], mean
+        self._result = [proxy.node_id for proxy, _ in results], mean
         return None, {}

@@ -1,4 +1,4 @@
-"""What a site says of itself, and what it agrees to: the file of `lmray site`."""
+"""The policy file of `lmray site`: a site's data and hardware, and the requests that it accepts."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from typing import Annotated, Any
 from pydantic import Field
 
 from lmray.config import Config, HoldsPath, decode, read_document
+from lmray.config.annotations import Renamed
 from lmray.config.paths import found_beside
 from lmray.errors import ConfigError
 from lmray.federate.messages import PLANNED
@@ -18,62 +19,61 @@ from lmray.job import FederateJob, Site, Superlink, TrainJob
 from lmray.job.base import Job
 
 POLICY = "LMRAY_SITE"
-"""The variable by which the processes of a site know its file."""
+"""Environment variable that passes the policy file to a site's processes."""
 OWN = re.compile(r"(from-\d+/left/\d+)?")
-"""Where a site leaves adapters within its place for one federation."""
+"""Paths at which a site saves its adapters, relative to its folder for one federation."""
 Hour = Annotated[int, Field(ge=0, le=23)]
 
 
 class Agreement(Config):
-    """What others may ask of the site."""
+    """Limits on what a federation may request of the site."""
 
     models: Annotated[tuple[str, ...], Field(min_length=1)]
-    """Sources of models, as jobs write them, that it trains."""
+    """Base models that the site trains, written as in a job's `model.source`."""
     max_rounds: Annotated[int, Field(ge=1)] = 100
-    """Of one federation."""
+    """Maximum number of rounds in one federation."""
     max_local_steps: Annotated[int, Field(ge=1)] = 1000
-    """Of one round."""
-    only_in_sums: bool = False
-    """What it learned leaves it masked alone, to be read in a sum with others'; see `protect.secure_aggregation`."""
+    """Maximum number of optimizer steps in one round."""
+    only_in_sums: Annotated[bool, Renamed("require_secure_aggregation")] = False
+    """Accept only federations with `protect.secure_aggregation`, so that updates leave the site only masked."""
     hours: tuple[Hour, Hour] | None = None
-    """From when to when it works, by its own clock: `[20, 6]` is the night. Empty: always."""
+    """Working hours, as start and end in the site's local time: `[20, 6]` is overnight. Default: always."""
 
 
 class SitePolicy(Job):
-    """A site's own file."""
+    """A site's policy file."""
 
     kind: str = "site"
     site: Site
-    """With its data, which stays there."""
+    """The site's name, hardware and data. The data never leaves it."""
     superlink: Superlink
     private_key: Annotated[str | None, HoldsPath()] = None
-    """Which the server knows the site by. Empty: anyone who reaches the server may say to be this site."""
+    """Private key file that authenticates the site. Without one, anyone who reaches the server can impersonate it."""
     agrees: Agreement
 
-    def check(self, job: FederateJob, asked: Mapping[str, Any] | None = None, *, now: datetime | None = None) -> None:
-        """Raises ConfigError for what the site does not agree to. `asked`: the fields of an `Ask` or a `Look`, which
-        need not keep to `job`."""
+    def check(self, job: FederateJob, request: Mapping[str, Any] | None = None, *, now: datetime | None = None) -> None:
+        """Raises ConfigError if the policy rejects the request. `request`: the fields of a `TrainRequest` or an
+        `EvalRequest`, which may be inconsistent with `job`."""
         trained: TrainJob = job.job
-        asked = asked or {}
-        rounds = max(job.rounds, asked.get("round", 1))
-        steps = max(job.local_steps, asked.get("ends", 0) - asked.get("begins", 0))
-        unplanned = sorted({*asked.get("changes", ()), *asked.get("weights", {}).get(self.site.name, ())} - PLANNED)
+        request = request or {}
+        rounds = max(job.rounds, request.get("round", 1))
+        steps = max(job.local_steps, request.get("ends", 0) - request.get("begins", 0))
+        unplanned = sorted({*request.get("changes", ()), *request.get("weights", {}).get(self.site.name, ())} - PLANNED)
+        is_exposed = self.agrees.only_in_sums and not job.protect.secure_aggregation
         refusals = {
             f"trains model `{trained.model.source}`": trained.model.source not in self.agrees.models,
-            "runs code that comes with a model": trained.model.trust_remote_code,
+            "sets `trust_remote_code`": trained.model.trust_remote_code,
             f"has {rounds} rounds": rounds > self.agrees.max_rounds,
-            f"has {steps} steps a round": steps > self.agrees.max_local_steps,
+            f"has {steps} steps per round": steps > self.agrees.max_local_steps,
             f"sets `{'`, `'.join(unplanned)}` in its plan": bool(unplanned),
-            "asks for an adapter that is not its own": not OWN.fullmatch(asked.get("own", "")),
-            "would see what the site learned": self.agrees.only_in_sums and not job.protect.secure_aggregation,
-            "asks outside the site's hours": not self._works_at((now or datetime.now()).hour),
+            "requests an adapter that is not its own": not OWN.fullmatch(request.get("own", "")),
+            "does not meet `agrees.require_secure_aggregation`": is_exposed,
+            "sends a request outside the site's hours": not self._is_working_hour((now or datetime.now()).hour),
         }
-        if found := next((words for words, refused in refusals.items() if refused), None):
-            raise ConfigError(
-                f"site `{self.site.name}`", f"the federation {found}, and the site does not agree to that"
-            )
+        if problem := next((text for text, refused in refusals.items() if refused), None):
+            raise ConfigError(f"site `{self.site.name}`", f"the federation {problem}, which the site's policy rejects")
 
-    def _works_at(self, hour: int) -> bool:
+    def _is_working_hour(self, hour: int) -> bool:
         if self.agrees.hours is None:
             return True
         first, last = self.agrees.hours
@@ -81,13 +81,12 @@ class SitePolicy(Job):
 
 
 def read_policy(path: str | Path) -> SitePolicy:
-    """The policy in file `path`; relative paths lead from where the command is given, else from the file. Raises
-    ConfigError with every problem."""
+    """Reads a policy. Paths are relative to the working directory, or else to the file. Raises ConfigError."""
     document = read_document(path)
     document.tree.setdefault("name", (document.tree.get("site") or {}).get("name", "site"))
     policy = decode(SitePolicy, document)
     moved = found_beside(policy, document)
     policy = policy.changed(moved) if moved else policy
     if not policy.site.data:
-        raise ConfigError(str(path), "names no data", hint="add `data: [{source: FILE}]` under `site`")
+        raise ConfigError(str(path), "lists no data", hint="add `data: [{source: FILE}]` under `site`")
     return policy

@@ -1,6 +1,6 @@
-"""The coordinator, as an app that Flower's server runs: the rounds of `lmray.federate.program`, whose sites are nodes.
+"""The coordinator as a Flower ServerApp: runs the rounds of `lmray.federate.program` with Flower nodes as sites.
 
-It keeps its run in the store that the job names, on the server's machine; started again, it goes on there.
+The run is saved in the job's store on the server's machine, and resumes from there after a restart.
 """
 
 from __future__ import annotations
@@ -25,128 +25,130 @@ from lmray.federate.messages import Added, Answer, Ask, Look
 from lmray.federate.plan import Means
 from lmray.federate.prepare import check_rule, layers_of
 from lmray.federate.program import federate
-from lmray.federate.setup import Setting, say_on_stderr
+from lmray.federate.setup import Setting
 from lmray.federate.site_worker import Seat, base_digest, plain_tokenizer
 from lmray.job import FederateJob, Site
+from lmray.logs import get_logger
 from lmray.models.loading.source import model_of
 from lmray.runs.storage import run_home
 from lmray.storage.retry import Patience
 
+logger = get_logger(__name__)
 JOB = "job"
-"""The app's setting that holds the federation, as JSON."""
+"""Key of the app's run config that holds the job, as JSON."""
 LOOK_S, GONE_S = 0.5, 15.0
-"""How often replies are asked for; after how long a node that the server does not know any more has left."""
+"""Polling interval for replies; time after which a node that the server no longer lists has disconnected."""
 WAIT_S = 600.0
-"""For sites that have not come yet."""
+"""Maximum wait for sites to connect."""
 app = import_module("flwr.serverapp").ServerApp()
 
 
 class Nodes:
-    """A `lmray.federate.program.Sites`: who said to be which site, by the number that Flower knows it by."""
+    """Implements `lmray.federate.program.Sites` by mapping site names to Flower node ids."""
 
     def __init__(self, grid: Any, job: FederateJob):
         self._grid, self._job, self._lock = grid, job, threading.RLock()
         self._sites: dict[str, int] = {}
         self._nodes: dict[int, str] = {}
-        self._plain, self._names = dump(job), {site.name for site in job.sites}
+        self._job_tree, self._names = dump(job), {site.name for site in job.sites}
 
-    def train(self, site: Site, ask: Ask) -> Answer:
-        head = {name: value for name, value in asdict(ask).items() if name != "together"}
-        found, adapter = self._asked(site.name, "train", {"job": self._plain, "asked": head}, ask.together, ask.round)
-        return Answer(adapter, found["base"], found["numbers"])
+    def train(self, site: Site, request: Ask) -> Answer:
+        head = {name: value for name, value in asdict(request).items() if name != "together"}
+        header = {"job": self._job_tree, "asked": head}
+        reply, adapter = self._request(site.name, "train", header, request.together, request.round)
+        return Answer(adapter, reply["base"], reply["numbers"])
 
-    def measure(self, look: Look, busy: Collection[str]) -> Mapping[str, Mapping[str, float]]:
-        if not judges_apart(self._job):  # on rows that lie here
-            seat = Seat(site_place(self._job, "held-out"), way_of(self._job))
+    def measure(self, request: Look, busy: Collection[str]) -> Mapping[str, Mapping[str, float]]:
+        if not judges_apart(self._job):  # the held-out data is on this machine
+            worker = Seat(site_place(self._job, "held-out"), way_of(self._job))
             job = judging_job(self._job, self._job.sites[0])
-            return {"": seat.measure(job, replace(look, weights={}), self._job.job.evaluate.tasks)}
-        head = {name: value for name, value in asdict(look).items() if name != "adapter"}
+            return {"": worker.measure(job, replace(request, weights={}), self._job.job.evaluate.tasks)}
+        head = {name: value for name, value in asdict(request).items() if name != "adapter"}
 
-        def measured(site: Site) -> Mapping[str, float]:
-            return self._asked(site.name, "evaluate", {"job": self._plain, "asked": head}, look.adapter)[0]
+        def evaluate_at(site: Site) -> Mapping[str, float]:
+            return self._request(site.name, "evaluate", {"job": self._job_tree, "asked": head}, request.adapter)[0]
 
-        return measured_by(self._job, busy, measured)
+        return measured_by(self._job, busy, evaluate_at)
 
-    def added_up(self, asks: Mapping[str, Ask], most_rows: float) -> Added:
-        """What the sites have learned that did `asks`, all in one; `most_rows`: that one of them has learned from.
-        Raises RemoteError where too few stay for it."""
+    def added_up(self, requests: Mapping[str, Ask], max_weight: float) -> Added:
+        """Securely aggregates the updates that `requests` produced. `max_weight`: the largest number of examples of a
+        site. Raises RemoteError if too many sites drop out."""
         heads = {}
-        for name, ask in asks.items():
-            asked = {key: value for key, value in asdict(ask).items() if key != "together"}
-            if (node := self._look().get(name)) is not None:
-                heads[node] = {"job": self._plain, "asked": asked}
-        there, tensors = Sum(self._heard, heads, most_rows).made()
-        return Added([self._nodes[node] for node in there], tensors)
+        for name, request in requests.items():
+            fields = {key: value for key, value in asdict(request).items() if key != "together"}
+            if (node := self._refresh_sites().get(name)) is not None:
+                heads[node] = {"job": self._job_tree, "asked": fields}
+        nodes, tensors = Sum(self._exchange, heads, max_weight).made()
+        return Added([self._nodes[node] for node in nodes], tensors)
 
-    def _heard(self, message: Any) -> Any:
-        """The reply to `message`, once its node has it. Raises RemoteError where there is none."""
+    def _exchange(self, message: Any) -> Any:
+        """Sends `message` and waits for the reply. Raises RemoteError if there is none."""
         with self._lock:
-            number = next(iter(self._grid.push_messages([message])))
-        return self._awaited(number, message.metadata.dst_node_id)
+            message_id = next(iter(self._grid.push_messages([message])))
+        return self._wait_for_reply(message_id, message.metadata.dst_node_id)
 
     def stop(self) -> None:
-        """What runs at the sites is saved there by itself."""
+        """Does nothing: sites save their own checkpoints."""
 
     def known(self) -> list[dict[str, Any]]:
-        """What each site says of itself, once all have come, or as many as a round needs. Raises RemoteError where too
-        few come."""
-        until, told = time.monotonic() + WAIT_S, ""
-        while missing := sorted(self._names - self._look().keys()):
-            if time.monotonic() > until:
+        """Waits for all sites to connect and returns their descriptions. After a timeout `min_sites` are enough; with
+        fewer it raises RemoteError."""
+        deadline, logged = time.monotonic() + WAIT_S, ""
+        while missing := sorted(self._names - self._refresh_sites().keys()):
+            if time.monotonic() > deadline:
                 break
-            if (words := ", ".join(missing)) != told:
-                say_on_stderr(f"waits for {words}")
-                told = words
+            if (names := ", ".join(missing)) != logged:
+                logger.info(f"waiting for sites: {names}")
+                logged = names
             time.sleep(LOOK_S)
-        there = [site.name for site in self._job.sites if site.name in self._sites]
-        if len(there) < self._job.protect.min_sites:
-            found = f"{len(there)} of {len(self._names)} sites came, {self._job.protect.min_sites} are asked for"
-            raise RemoteError(f"federation `{self._job.name}`", found, hint="each site starts `lmray site POLICY`")
-        with ThreadPoolExecutor(len(there)) as pool:
-            return list(pool.map(lambda name: self._asked(name, "query.means", {"job": self._plain})[0], there))
+        connected = [site.name for site in self._job.sites if site.name in self._sites]
+        if len(connected) < self._job.protect.min_sites:
+            problem = f"{len(connected)} of {len(self._names)} sites connected, {self._job.protect.min_sites} required"
+            raise RemoteError(f"federation `{self._job.name}`", problem, hint="run `lmray site POLICY` at each site")
+        with ThreadPoolExecutor(len(connected)) as pool:
+            return [*pool.map(lambda name: self._request(name, "query.means", {"job": self._job_tree})[0], connected)]
 
-    def _look(self) -> dict[str, int]:
-        """The sites that are there; new nodes are asked for their names."""
+    def _refresh_sites(self) -> dict[str, int]:
+        """The node ids of connected sites, by name. Asks new nodes for their names."""
         with self._lock:
             nodes = set(self._grid.get_node_ids())
             self._sites = {name: node for name, node in self._sites.items() if node in nodes}
             self._nodes = {node: name for node, name in self._nodes.items() if node in nodes}
             new = {node: self._send(node, "query", {}) for node in nodes - self._nodes.keys()}
             for node, message in new.items():
-                self._nodes[node] = self._reply(message, node)[0]["name"]
-                if self._nodes[node] in self._sites:  # it came back, or is another: the server forgets who left
-                    say_on_stderr(f"warning: a second node says to be site `{self._nodes[node]}`; the first is asked")
+                self._nodes[node] = self._receive(message, node)[0]["name"]
+                if self._nodes[node] in self._sites:  # a reconnect or an impostor: the server forgets nodes that left
+                    logger.warning(f"a second node claims to be site `{self._nodes[node]}`; using the first")
             for node, name in self._nodes.items():
                 if name in self._names:
                     self._sites.setdefault(name, node)
             return self._sites
 
-    def _asked(
+    def _request(
         self, name: str, kind: str, head: Mapping[str, Any], body: bytes = b"", round_: int = 0
     ) -> tuple[dict[str, Any], bytes]:
-        """What site `name` replies. Raises what it could not do, and RemoteError where it has left."""
-        until = time.monotonic() + GONE_S
-        while (node := self._look().get(name)) is None:
-            if time.monotonic() > until:
-                raise RemoteError(f"site `{name}`", "is not connected", hint="it starts `lmray site POLICY`")
+        """The reply of site `name` to a request. Raises the site's error, or RemoteError if it has disconnected."""
+        deadline = time.monotonic() + GONE_S
+        while (node := self._refresh_sites().get(name)) is None:
+            if time.monotonic() > deadline:
+                raise RemoteError(f"site `{name}`", "is not connected", hint="run `lmray site POLICY` there")
             time.sleep(LOOK_S)
-        found, content = self._reply(self._send(node, kind, head, body, round_), node)
-        if "error" in found:
-            error = ConfigError if found["final"] else RemoteError
-            raise error(f"site `{name}`", found["error"])
-        return found, content
+        reply, content = self._receive(self._send(node, kind, head, body, round_), node)
+        if "error" in reply:
+            error = ConfigError if reply["final"] else RemoteError
+            raise error(f"site `{name}`", reply["error"])
+        return reply, content
 
     def _send(self, node: int, kind: str, head: Mapping[str, Any], body: bytes = b"", round_: int = 0) -> str:
-        message = flower("app").Message(
-            to_record(head, body), dst_node_id=node, message_type=kind, group_id=str(round_)
-        )
+        content = to_record(head, body)
+        message = flower("app").Message(content, dst_node_id=node, message_type=kind, group_id=str(round_))
         with self._lock:
             return next(iter(self._grid.push_messages([message])))
 
-    def _reply(self, message: str, node: int) -> tuple[dict[str, Any], bytes]:
-        return from_record(self._awaited(message, node).content)
+    def _receive(self, message: str, node: int) -> tuple[dict[str, Any], bytes]:
+        return from_record(self._wait_for_reply(message, node).content)
 
-    def _awaited(self, message: str, node: int) -> Any:
+    def _wait_for_reply(self, message: str, node: int) -> Any:
         seen = time.monotonic()
         while True:
             with self._lock:
@@ -154,38 +156,37 @@ class Nodes:
                 seen = time.monotonic() if node in self._grid.get_node_ids() else seen
             for reply in replies:
                 if reply.has_error():
-                    raise RemoteError(f"node {node}", str(reply.error.reason), hint="its own log says more")
+                    raise RemoteError(f"node {node}", str(reply.error.reason), hint="see the node's log")
                 return reply
             if time.monotonic() - seen > GONE_S:
-                raise RemoteError(f"node {node}", "has left", hint="it is asked again once it is back")
+                raise RemoteError(f"node {node}", "has disconnected", hint="it rejoins once it reconnects")
             time.sleep(LOOK_S)
 
 
 def setting_of(job: FederateJob, known: Iterable[Mapping[str, Any]]) -> Setting:
-    """What the federation begins with. Raises ConfigError for a site that has another model or tokenizer than the
-    coordinator."""
+    """The setup, from the sites' descriptions. Raises ConfigError for a site with a different model or tokenizer."""
     check_rule(job)
-    found, adapter = model_of(job.job), job.job.adapter
-    digest, means, base = base_digest(job.job, found), list[Means](), dict[str, Any]()
-    for one in known:
-        facts = one["means"] | {"site": Site(**one["means"]["site"])}
-        if one["digest"] != digest:
-            hint = f"`{job.job.model.source}` is to be the same files everywhere"
-            raise ConfigError(f"site `{facts['site'].name}`", "has another base model or tokenizer", hint=hint)
-        means, base = [*means, Means(**facts)], one["base"]
+    model, adapter = model_of(job.job), job.job.adapter
+    digest, capacities, base = base_digest(job.job, model), list[Means](), dict[str, Any]()
+    for info in known:
+        fields = info["means"] | {"site": Site(**info["means"]["site"])}
+        if info["digest"] != digest:
+            hint = f"`{job.job.model.source}` must have identical files at every site"
+            raise ConfigError(f"site `{fields['site'].name}`", "has a different base model or tokenizer", hint=hint)
+        capacities, base = [*capacities, Means(**fields)], info["base"]
     config: Any = adapter
-    tokenizer, layers = plain_tokenizer(job.job, found), layers_of(job.job, found, steps=job.steps)
-    return Setting(tuple(means), base, config.plain_config(), tokenizer, layers, digest)
+    tokenizer, layers = plain_tokenizer(job.job, model), layers_of(job.job, model, steps=job.steps)
+    return Setting(tuple(capacities), base, config.plain_config(), tokenizer, layers, digest)
 
 
 @app.main()
 def main(grid: Any, context: Any) -> None:
-    """Runs the federation to its end."""
+    """Runs the federation."""
     job = decode(FederateJob, Document("the federation", json.loads(context.run_config[JOB])))
-    home = run_home(job)
-    home.bring()
+    storage = run_home(job)
+    storage.bring()
     nodes = Nodes(grid, job)
-    with home.only_writer(wait_s=GONE_S), home.kept(Patience()):
-        setting = setting_of(job, nodes.known())
-        setting.added_up = nodes.added_up if job.protect.secure_aggregation else None
-        federate(job, nodes, setting)
+    with storage.only_writer(wait_s=GONE_S), storage.kept(Patience()):
+        setup = setting_of(job, nodes.known())
+        setup.added_up = nodes.added_up if job.protect.secure_aggregation else None
+        federate(job, nodes, setup)

@@ -1,4 +1,4 @@
-"""What a site does for a federation, with its own data and by its own means."""
+"""A site's handlers for the coordinator's requests."""
 
 from __future__ import annotations
 
@@ -25,36 +25,37 @@ Said = tuple[dict[str, Any], bytes]
 
 
 class Here:
-    """This site, asked by a federation."""
+    """Serves one federation with this site's data and hardware."""
 
     def __init__(self, policy: SitePolicy, job: FederateJob):
-        self.site, place = policy.site, open_store(policy.storage).place  # never one that the job names
-        way = way_of(job)
+        self.site, place = policy.site, open_store(policy.storage).place  # never the store that the job names
+        mode = way_of(job)
         self.job = job.model_copy(update={"sites": (policy.site,), "superlink": None, "storage": place})
-        self.seat = Seat(site_place(self.job, policy.site.name), way, memory_bytes=policy.site.memory_bytes)
+        self.seat = Seat(site_place(self.job, policy.site.name), mode, memory_bytes=policy.site.memory_bytes)
 
-    def known(self, asked: dict[str, Any], body: bytes) -> Said:
-        """What the coordinator plans with."""
+    def known(self, request: dict[str, Any], body: bytes) -> Said:
+        """The site's capacity and model digest, from which the coordinator plans."""
         machine = measured(this_machine(), self.job.job.model.dtype, on_gpu=self.site.gpus > 0)
-        found = look_at_site(self.job, self.site, [machine])
-        means = asdict(found.means) | {"site": self.site.model_dump(mode="json", exclude={"data"})}
-        return {"means": means, "base": dict(found.base), "digest": found.digest}, b""
+        info = look_at_site(self.job, self.site, [machine])
+        capacity = asdict(info.means) | {"site": self.site.model_dump(mode="json", exclude={"data"})}
+        return {"means": capacity, "base": dict(info.base), "digest": info.digest}, b""
 
-    def train(self, ask: dict[str, Any], together: bytes) -> Said:
-        answer = self.seat.train(site_job(self.job, self.site), Ask(**ask, together=together))
-        seen = b"" if self.job.protect.secure_aggregation else answer.adapter
-        return {"base": answer.base, "numbers": dict(answer.numbers)}, seen
+    def train(self, request: dict[str, Any], global_adapter: bytes) -> Said:
+        result = self.seat.train(site_job(self.job, self.site), Ask(**request, together=global_adapter))
+        visible = b"" if self.job.protect.secure_aggregation else result.adapter
+        return {"base": result.base, "numbers": dict(result.numbers)}, visible
 
-    def learned(self, ask: dict[str, Any]) -> tuple[list[Any], int]:
-        """The factors that `train` has left, as arrays in the order of their names, and from how many rows."""
-        left, numbers = self.seat.left(site_job(self.job, self.site), Ask(**ask))
-        tensors = load_file(left / WEIGHTS)
-        return [tensors[name].float().numpy() for name in sorted(tensors)], int(read_json(numbers, hint="")["samples"])
+    def learned(self, request: dict[str, Any]) -> tuple[list[Any], int]:
+        """The factors that `train` saved, as arrays sorted by name, and the number of examples they were trained on."""
+        folder, metrics_file = self.seat.left(site_job(self.job, self.site), Ask(**request))
+        tensors = load_file(folder / WEIGHTS)
+        arrays = [tensors[name].float().numpy() for name in sorted(tensors)]
+        return arrays, int(read_json(metrics_file, hint="")["samples"])
 
-    def measure(self, look: dict[str, Any], adapter: bytes) -> Said:
-        """Raises ConfigError for other rows than those that the site holds out of its own data."""
+    def measure(self, request: dict[str, Any], adapter: bytes) -> Said:
+        """Evaluates on the site's own held-out split. Raises ConfigError for any other data."""
         if not judges_apart(self.job):
-            found = "is asked to measure on data that the federation names"
-            raise ConfigError(f"site `{self.site.name}`", found, allowed="`job.data.eval.split` of its own data")
+            problem = "was asked to evaluate on data that the federation specifies"
+            raise ConfigError(f"site `{self.site.name}`", problem, allowed="`job.data.eval.split` of its own data")
         tasks = self.job.job.evaluate.tasks
-        return self.seat.measure(judging_job(self.job, self.site), Look(adapter=adapter, **look), tasks), b""
+        return self.seat.measure(judging_job(self.job, self.site), Look(adapter=adapter, **request), tasks), b""

@@ -1,5 +1,5 @@
-"""`lmray run` of a federation behind a Flower server: submits it as an app, follows it, and submits it again where the
-server went and came back."""
+"""`lmray run` for a federation on a Flower server: submits it as an app, streams its log, and resubmits it after the
+server restarts."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ build-backend = "hatchling.build"
 [project]
 name = "lmray-federation"
 version = "{version}"
-description = "Brings no code: server and sites run the lmray that they have."
+description = "Contains no code: the server and the sites run their installed lmray."
 license = "Apache-2.0"
 dependencies = []
 
@@ -47,44 +47,43 @@ job = {job}
 """
 LINK = "lmray"
 ATTEMPTS, BACK_S, PROBE_S = 5, 300.0, 2.0
-"""How often a run is submitted; for how long a server may be away."""
+"""Maximum number of submissions; maximum wait for an unreachable server; interval between probes."""
 
 
 def submit(job: FederateJob, *, progress: bool = True) -> Result:
-    """Runs `job` on the Flower server that it names, which keeps the run in the job's store. Raises ConfigError without
-    the package `flwr`, RemoteError where no server answers, and LmrayError where the federation ended without a
-    result."""
+    """Runs `job` on its Flower server, which saves the run in the job's store. Raises ConfigError without `flwr`,
+    RemoteError if the server is unreachable, and LmrayError if the federation ends without a result."""
     flower("app")
-    home = run_home(job)
-    home.bring()
-    check_federation(job, home.folder)
+    storage = run_home(job)
+    storage.bring()
+    check_federation(job, storage.folder)
     placed = job.model_copy(update={"storage": open_store(job.storage).place})
     assert job.superlink is not None
     for _ in range(ATTEMPTS):
-        if (done := finished(job, home.folder)) is not None:
+        if (done := finished(job, storage.folder)) is not None:
             return done
-        _await(job.superlink)
+        _wait_for_server(job.superlink)
         with tempfile.TemporaryDirectory(prefix="lmray-flower-") as folder:
-            code = _run(placed, job.superlink, Path(folder), progress=progress)
-        home.look()
-        if (done := finished(job, home.folder)) is not None:
+            code = _run_app(placed, job.superlink, Path(folder), progress=progress)
+        storage.look()
+        if (done := finished(job, storage.folder)) is not None:
             return replace(done, status="succeeded")
-        if code == 0 and _answers(job.superlink):  # it ended by itself
+        if code == 0 and _is_reachable(job.superlink):  # it was not cut off by the server
             break
-    hint = f"the log of the Flower server says more, and {home.folder}/rounds how far it came"
+    hint = f"see the Flower server's log, and {storage.folder}/rounds for the finished rounds"
     raise LmrayError(f"federation `{job.name}`", "ended without a result", hint=hint)
 
 
-def _run(job: FederateJob, link: Superlink, folder: Path, *, progress: bool) -> int:
-    """The exit code of Flower's own command, which follows the run to its end."""
+def _run_app(job: FederateJob, link: Superlink, folder: Path, *, progress: bool) -> int:
+    """Runs `flwr run` until the federation ends, and returns its exit code."""
     app = folder / "app"
     app.mkdir()
     text = json.dumps(json.dumps(dump(job), ensure_ascii=False), ensure_ascii=False)
     (app / "pyproject.toml").write_text(APP.format(version=lmray.__version__, job=text), encoding="utf-8")
-    facts = {"address": link.address, "insecure": link.is_here}
+    settings = {"address": link.address, "insecure": link.is_here}
     if link.root_certificates:
-        facts["root-certificates"] = str(Path(link.root_certificates).expanduser().absolute())
-    lines = [f"[superlink.{LINK}]", *(f"{name} = {json.dumps(value)}" for name, value in facts.items())]
+        settings["root-certificates"] = str(Path(link.root_certificates).expanduser().absolute())
+    lines = [f"[superlink.{LINK}]", *(f"{name} = {json.dumps(value)}" for name, value in settings.items())]
     (folder / "config.toml").write_text("\n".join(lines) + "\n", encoding="utf-8")
     environment = {**os.environ, "FLWR_HOME": str(folder), "FLWR_TELEMETRY_ENABLED": "0"}
     command = [str(Path(sys.executable).with_name("flwr")), "run", str(app), LINK, "--stream"]
@@ -92,16 +91,15 @@ def _run(job: FederateJob, link: Superlink, folder: Path, *, progress: bool) -> 
     return subprocess.run(command, env=environment, stdout=sys.stderr if progress else output, stderr=output).returncode
 
 
-def _await(link: Superlink) -> None:
-    """Returns once a server answers."""
-    until = time.monotonic() + BACK_S
-    while not _answers(link):
-        if time.monotonic() > until:
-            raise RemoteError(f"superlink `{link.address}`", "does not answer", hint="`flower-superlink` starts one")
+def _wait_for_server(link: Superlink) -> None:
+    deadline = time.monotonic() + BACK_S
+    while not _is_reachable(link):
+        if time.monotonic() > deadline:
+            raise RemoteError(f"superlink `{link.address}`", "is unreachable", hint="start `flower-superlink`")
         time.sleep(PROBE_S)
 
 
-def _answers(link: Superlink) -> bool:
+def _is_reachable(link: Superlink) -> bool:
     host, _, port = link.address.rpartition(":")
     try:
         socket.create_connection((host.strip("[]"), int(port)), timeout=PROBE_S).close()

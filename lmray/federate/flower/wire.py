@@ -1,4 +1,4 @@
-"""How messages of `lmray.federate` travel in Flower's: JSON in one record, an adapter's bytes in another."""
+"""Wire format in Flower messages: a JSON header in one record, an adapter's bytes in another."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ HEAD, BODY, FORMAT = "head", "adapter", "safetensors"
 
 
 def to_record(head: Mapping[str, Any], body: bytes = b"") -> Any:
-    """The content of a message. Large bodies are sent in parts."""
+    """Encodes the content of a message. Flower sends large bodies in chunks."""
     app = flower("app")
     content = {HEAD: app.ConfigRecord({HEAD: json.dumps(head, ensure_ascii=False)})}
     if body:
@@ -21,6 +21,6 @@ def to_record(head: Mapping[str, Any], body: bytes = b"") -> Any:
 
 
 def from_record(content: Any) -> tuple[dict[str, Any], bytes]:
-    """What `to_record` was given."""
+    """The inverse of `to_record`."""
     head = json.loads(content[HEAD][HEAD])
     return head, content[BODY][BODY].data if BODY in content else b""

@@ -1,4 +1,4 @@
-"""A virtual clock for the deadlines of rounds, so that only a site that a test blocks is ever late."""
+"""A virtual clock for round deadlines, so that only a site that a test blocks is ever a straggler."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ TICK_S = 100.0
 
 
 class Clock:
-    """Stands in for `time` and `wait` of the federation program. Time passes only while every site has answered or is
+    """Replaces `time` and `wait` in the federation program. Time passes only while every site has replied or is
     blocked, however busy the machine is."""
 
     def __init__(self):
@@ -20,7 +20,7 @@ class Clock:
         return self.now
 
     def block_until(self, condition):
-        """Called by a site that is slow."""
+        """Called by a straggler."""
         self.conditions.append(condition)
         wait_until(condition, "the end of a site's delay")
 

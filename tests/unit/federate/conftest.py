@@ -1,4 +1,4 @@
-"""Federations of tiny models, whose sites all work in this process, one after the other."""
+"""Federations of tiny models whose sites take turns in this process."""
 
 from __future__ import annotations
 
@@ -23,36 +23,38 @@ MACHINE = Machine("here", 2, 0, 8 * 2**30, flops_per_s={"float32": 1e9}, librari
 
 
 class Seats:
-    """A `lmray.federate.program.Sites`. `amiss` may change what a site answers, or raise; `held`: bytes that sites
-    are held to, by their names."""
+    """Implements `lmray.federate.program.Sites`. `tamper` may change a site's reply, or raise. `memory_limits`: bytes
+    by site name."""
 
-    def __init__(self, job, amiss=lambda site, ask, answer: answer, held=()):
-        self.job, self.amiss, self.asked, self._lock = job, amiss, [], threading.Lock()
-        self.seats = {
-            site.name: Seat(site_place(job, site.name), way_of(job), MACHINE, memory_bytes=dict(held).get(site.name))
+    def __init__(self, job, tamper=lambda site, request, result: result, memory_limits=()):
+        self.job, self.tamper, self.requests, self._lock = job, tamper, [], threading.Lock()
+        self.workers = {
+            site.name: Seat(
+                site_place(job, site.name), way_of(job), MACHINE, memory_bytes=dict(memory_limits).get(site.name)
+            )
             for site in job.sites
         }
 
-    def train(self, site, ask):
+    def train(self, site, request):
         with self._lock:
-            self.asked.append((site.name, ask))
-            return self.amiss(site.name, ask, self.seats[site.name].train(site_job(self.job, site), ask))
+            self.requests.append((site.name, request))
+            return self.tamper(site.name, request, self.workers[site.name].train(site_job(self.job, site), request))
 
-    def measure(self, look, busy):
-        def measured(site):
+    def measure(self, request, busy):
+        def evaluate_at(site):
             with self._lock:
                 tasks = self.job.job.evaluate.tasks
-                return self.seats[site.name].measure(judging_job(self.job, site), look, tasks)
+                return self.workers[site.name].measure(judging_job(self.job, site), request, tasks)
 
-        return measured_by(self.job, busy, measured)
+        return measured_by(self.job, busy, evaluate_at)
 
     def stop(self):
-        raise AssertionError("nobody asked for it")
+        raise AssertionError("unexpected stop request")
 
 
 @pytest.fixture
 def make(tiny_model, tmp_path):
-    """A federation; `job` are dotted keys of its job, with `__` for the dot."""
+    """Builds a federation job. `job`: overrides of its training job, with `__` for the dot."""
 
     def federation(count=3, job=(), **fields):
         rows = tiny_rows(24 * count)
@@ -68,15 +70,15 @@ def make(tiny_model, tmp_path):
 
 @pytest.fixture
 def run():
-    """Runs a federation to its end; gives the result and who was asked what."""
+    """Runs a federation, and returns its result and the requests that the sites received."""
 
-    def to_the_end(job, said=None, machine=MACHINE, **how):
-        setting = prepare_federation(job, [machine])
-        setting.say = (said if said is not None else []).append
+    def run_to_end(job, log=None, machine=MACHINE, **options):
+        setup = prepare_federation(job, [machine])
+        setup.say = (log if log is not None else []).append
         run_home(job).folder.mkdir(parents=True, exist_ok=True)
         if job.dealt:
             deal(job)
-        sites = Seats(job, **how)
-        return federate(job, sites, setting), sites.asked
+        sites = Seats(job, **options)
+        return federate(job, sites, setup), sites.requests
 
-    return to_the_end
+    return run_to_end

@@ -1,4 +1,4 @@
-"""Sites are held to their memory, whatever was planned."""
+"""Sites stay within their memory limit, whatever was planned."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ from lmray.train.model import free_memory
 MIB = 2**20
 
 
-def test_a_site_that_takes_too_much_goes_on_with_smaller_passes_and_learns_the_same(make, run, monkeypatch, tmp_path):
-    """In the second round, until it has halved them."""
+def test_site_over_limit_halves_micro_batch_with_same_losses(make, run, monkeypatch, tmp_path):
+    """The site exceeds its limit in the second round, until it halves the micro-batch."""
     folder = tmp_path / "store" / "runs" / "held" / "sites" / "site1" / "from-0001"
 
-    def held_bytes(device):
+    def used_bytes(device):
         return 2 * MIB if (folder / "left").is_dir() and not (folder / "memory.json").is_file() else 0
 
-    monkeypatch.setattr(peak_memory, "_held_bytes", held_bytes)
+    monkeypatch.setattr(peak_memory, "_used_bytes", used_bytes)
     free, held = (
-        read_rounds(Path(run(make(count=2, name=name, send_dtype="float32"), held=limits)[0].run))
+        read_rounds(Path(run(make(count=2, name=name, send_dtype="float32"), memory_limits=limits)[0].run))
         for name, limits in (("free", {}), ("held", {"site1": MIB}))
     )
     noted = json.loads((folder / "memory.json").read_text(encoding="utf-8"))
@@ -34,20 +34,20 @@ def test_a_site_that_takes_too_much_goes_on_with_smaller_passes_and_learns_the_s
     assert [one.loss for one in held] == pytest.approx([one.loss for one in free], rel=1e-5)
 
 
-def test_a_site_whose_memory_takes_no_row_is_named_and_the_others_go_on(make, run):
-    said = []
-    result, _ = run(make(count=2, rounds=1), said, held={"site1": MIB})
-    (found,) = read_rounds(Path(result.run))
-    assert [one.state for one in found.sites.values()] == ["counted", "failed"]
-    (words,) = [line for line in said if "site `site1` failed" in line]
-    assert "with 1 row(s) a forward pass" in words and "`memory_gb` allows 1.0 MiB" in words
+def test_site_that_cannot_fit_one_example_fails_alone(make, run):
+    log = []
+    result, _ = run(make(count=2, rounds=1), log, memory_limits={"site1": MIB})
+    (record,) = read_rounds(Path(result.run))
+    assert [one.state for one in record.sites.values()] == ["counted", "failed"]
+    (message,) = [line for line in log if "site `site1` failed" in line]
+    assert "micro-batch size 1" in message and "`memory_gb` allows 1.0 MiB" in message
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells mapped files apart")
-def test_tensors_count_and_mapped_files_do_not(tmp_path):
+def test_tensors_count_toward_limit_and_mapped_files_do_not(tmp_path):
     (tmp_path / "weights").write_bytes(bytes(128 * MIB))
     free_memory()
-    most = peak_memory._held_bytes("cpu") + 64 * MIB
+    most = peak_memory._used_bytes("cpu") + 64 * MIB
     with open(tmp_path / "weights", "rb") as file, mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) as weights:
         assert weights.find(b"x") == -1  # reads all of it
         peak_memory.check_memory(most, "cpu")

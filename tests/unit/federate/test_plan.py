@@ -1,4 +1,4 @@
-"""What sites are given to do: by their speed, memory and connection, and by which layers learn."""
+"""Planning by a site's speed, memory and bandwidth, and by layer importance."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ from tests.unit.federate.conftest import MACHINE
 
 @pytest.fixture
 def job(make):
-    """Eight rows a step, two of them at a time."""
+    """Batch size 8, in two micro-batches."""
     found = make(job={"train__per_device_train_batch_size": 4, "train__gradient_accumulation_steps": 2})
     return found.model_copy(update={"plan": Planning()})
 
 
 def means(job, **of_sites):
-    """Of the first site all that it takes; `of_sites`: what others have instead, by field."""
+    """Identical capacities for all sites, except for the per-site field values in `of_sites`."""
     whole = Means(job.sites[0], 100, 0.1, 2**30, 2**20, None, 10**6)
     return [
         replace(whole, site=site, **{name: values[at] for name, values in of_sites.items()})
@@ -41,14 +41,14 @@ def means(job, **of_sites):
     ]
 
 
-def test_slower_sites_take_fewer_steps_then_smaller_ones_and_all_end_together(job):
+def test_slower_sites_get_fewer_then_smaller_steps(job):
     plans = plan_sites(job, means(job, row_s=(0.1, 0.2, 0.49)))
     assert [(one.steps, one.rows) for one in plans.values()] == [(2, 8), (1, 8), (1, 3)]
     assert [one.limit for one in plans.values()] == ["", "speed", "speed"]
     assert all(one.seconds <= 1.2 * plans["site0"].seconds for one in plans.values())
 
 
-def test_more_sites_learn_at_a_higher_rate(job):
+def test_learning_rate_scales_with_number_of_sites(job):
     def rates(job, count):
         plans = plan_sites(job, means(job)[:count])
         found = [asked(job, Standing(), plan, number, b"").changes for plan in plans.values() for number in (1, 2)]
@@ -63,59 +63,59 @@ def test_more_sites_learn_at_a_higher_rate(job):
     assert rates(job.model_copy(update={"plan": None}), 3) == {peak}
 
 
-def test_little_memory_makes_forward_passes_smaller_not_steps(job):
-    room = 2**30 + 3 * 2**20
-    plans = plan_sites(job, means(job, memory_bytes=(None, int(room / 0.9) + 2, None)))
+def test_low_memory_shrinks_micro_batch_not_batch(job):
+    limit = 2**30 + 3 * 2**20
+    plans = plan_sites(job, means(job, memory_bytes=(None, int(limit / 0.9) + 2, None)))
     assert (plans["site1"].rows, plans["site1"].micro_batch, plans["site1"].limit) == (8, 2, "memory")
-    with pytest.raises(CapacityError, match=r"site `site2`: takes 1.0 GiB with one row\n  allowed: 512.0 MiB"):
+    with pytest.raises(CapacityError, match=r"site `site2`: needs 1.0 GiB at batch size 1\n  allowed: 512.0 MiB"):
         plan_sites(job, means(job, memory_bytes=(None, None, 2**29)))
 
 
 @pytest.fixture
 def large(monkeypatch):
-    """As if the weights of tiny models took 4 GiB in float32, and what layers keep 1 GiB; gives what planning was
-    asked for."""
-    asked = []
+    """Pretends that tiny models need 4 GiB of float32 weights and 1 GiB of activations. Returns the model configs that
+    were planned."""
+    models = []
 
-    def planned(job, *arguments, **how):
-        asked.append(job.model)
-        plan = make_plan(job, *arguments, **how)
+    def planned(job, *arguments, **options):
+        models.append(job.model)
+        plan = make_plan(job, *arguments, **options)
         weights = 2**30 * BITS[job.model.quantization or plan.dtype] // 8
-        kept = 0 if job.train.gradient_checkpointing else 2**30
-        return replace(plan, memory_bytes={"total": 2**29 + weights + kept})
+        activations = 0 if job.train.gradient_checkpointing else 2**30
+        return replace(plan, memory_bytes={"total": 2**29 + weights + activations})
 
     monkeypatch.setattr(prepare, "make_plan", planned)
-    return asked
+    return models
 
 
-def test_a_site_whose_memory_the_model_does_not_fit_holds_it_in_fewer_bits(make, run, large, monkeypatch):
-    job, said, judged = make(plan={}), [], set()
+def test_low_memory_site_uses_smaller_dtype(make, run, large, monkeypatch):
+    job, log, evaluated = make(plan={}), [], set()
 
     def prepared(one):
-        judged.add((one.name, one.model.dtype))
+        evaluated.add((one.name, one.model.dtype))
         return prepare_evaluation(one)
 
     monkeypatch.setattr(site_worker, "prepare_evaluation", prepared)
     sites = [one.model_copy(update={"memory_gb": size}) for one, size in zip(job.sites, (None, 4, 4), strict=True)]
-    result, asked = run(job.model_copy(update={"sites": tuple(sites)}), said, replace(MACHINE, cpu_bfloat16="AMX"))
-    dtypes = {name: ask.changes.get("model.dtype") for name, ask in asked}
+    result, requests = run(job.model_copy(update={"sites": tuple(sites)}), log, replace(MACHINE, cpu_bfloat16="AMX"))
+    dtypes = {name: request.changes.get("model.dtype") for name, request in requests}
     assert dtypes == {"site0": None, "site1": "bfloat16", "site2": "bfloat16"}
-    assert judged == {("site0", "float32"), ("site1", "bfloat16"), ("site2", "bfloat16")}
-    lines = [line.split() for line in said[0].splitlines()]
-    bits = lines[0].index("bits") - 1  # "of rows" are two words
+    assert evaluated == {("site0", "float32"), ("site1", "bfloat16"), ("site2", "bfloat16")}
+    lines = [line.split() for line in log[0].splitlines()]
+    bits = lines[0].index("bits")
     assert [line[bits] for line in lines[1:]] == ["32", "16", "16"]
     rounds = read_rounds(Path(result.run))
     assert all(one.counts for one in rounds) and rounds[-1].best < rounds[0].best
 
 
-def test_layers_are_computed_again_before_weights_lose_bits(make, large):
+def test_gradient_checkpointing_precedes_quantization(make, large):
     job = make(plan={})
     means = prepare.look_at_site(job, job.sites[0].model_copy(update={"memory_gb": 6}), [MACHINE]).means
     assert (means.bits, means.weights) == (32, {"train.gradient_checkpointing": True})
 
 
 @pytest.mark.parametrize(("memory_gb", "bits"), [(4, 8), (1.5, 4)])
-def test_a_site_that_cannot_multiply_in_bfloat16_quantises(make, run, large, wide_model, memory_gb, bits):
+def test_site_without_native_bfloat16_quantizes(make, run, large, wide_model, memory_gb, bits):
     pytest.importorskip("bitsandbytes", reason="needs bitsandbytes, of the extra `dev`")
     job = make(count=2, plan={}, job={"model__source": str(wide_model)})
     small = job.sites[1].model_copy(update={"memory_gb": memory_gb})
@@ -125,17 +125,17 @@ def test_a_site_that_cannot_multiply_in_bfloat16_quantises(make, run, large, wid
 
 
 @pytest.mark.parametrize("plan", [{}, None])
-def test_a_site_that_no_bits_help_is_refused(make, run, large, plan, monkeypatch):
-    monkeypatch.setattr(quantization, "is_installed", lambda name: False)  # which is what 8 and 4 bits take
+def test_site_that_never_fits_is_rejected(make, run, large, plan, monkeypatch):
+    monkeypatch.setattr(quantization, "is_installed", lambda name: False)  # 8 and 4 bits need bitsandbytes
     job = make(plan=plan)
     job = job.model_copy(update={"sites": (job.sites[0], job.sites[1].model_copy(update={"memory_gb": 2}))})
-    with pytest.raises(CapacityError, match=r"site `site1`: takes .* GiB with one row"):
+    with pytest.raises(CapacityError, match=r"site `site1`: needs .* GiB at batch size 1"):
         run(job)
     assert {one.quantization for one in large} == ({None, "int8", "nf4"} if plan == {} else {None})
     assert {one.dtype for one in large} == {"float32"}, "its CPU would take many times as long in bfloat16"
 
 
-def test_a_slow_connection_lowers_the_rank(job):
+def test_low_bandwidth_lowers_rank(job):
     sites = [
         one.model_copy(update={"bandwidth_mbps": speed}) for one, speed in zip(job.sites, (None, 100, 8), strict=True)
     ]
@@ -144,28 +144,28 @@ def test_a_slow_connection_lowers_the_rank(job):
     assert [one.rank for one in plans.values()] == [4, 4, 1] and plans["site2"].limit == "bandwidth"
 
 
-def test_a_site_that_took_longer_than_planned_is_given_less(job):
+def test_slow_site_is_replanned_with_less_work(job):
     plans = plan_sites(job, means(job))
-    how = {"off_by": 0.2, "local_steps": 2}
-    assert rebalanced(plans, dict.fromkeys(plans, Took(10.0)), **how) == {}, "all were slower alike"
-    found = rebalanced(plans, {"site0": Took(10.0), "site1": Took(11.0), "site2": Took(160.0)}, **how)
+    options = {"off_by": 0.2, "local_steps": 2}
+    assert rebalanced(plans, dict.fromkeys(plans, Took(10.0)), **options) == {}, "all were slower alike"
+    found = rebalanced(plans, {"site0": Took(10.0), "site1": Took(11.0), "site2": Took(160.0)}, **options)
     assert [*found] == ["site2"] and (found["site2"].steps, found["site2"].rows) == (1, 1)
-    again = rebalanced(plans | found, {"site0": Took(10.0), "site1": Took(10.0), "site2": Took(2.0)}, **how)
+    again = rebalanced(plans | found, {"site0": Took(10.0), "site1": Took(10.0), "site2": Took(2.0)}, **options)
     assert again["site2"].rows * again["site2"].steps > 1, "it was another job that had slowed it down"
 
 
-def test_what_is_in_no_step_counts_in_a_site_s_time(job):
+def test_overhead_counts_toward_round_time(job):
     plans = plan_sites(job, means(job))
     plans = {name: replace(one, steps=16 if name == "site0" else 4, rows=4) for name, one in plans.items()}
-    took = {"site0": Took(62.0, 5.0), "site1": Took(60.0, 3.0), "site2": Took(74.0, 18.0)}
-    found = rebalanced(plans, took, off_by=0.2, local_steps=16)
+    timings = {"site0": Took(62.0, 5.0), "site1": Took(60.0, 3.0), "site2": Took(74.0, 18.0)}
+    found = rebalanced(plans, timings, off_by=0.2, local_steps=16)
     assert [*found] == ["site2"] and (found["site2"].steps, found["site2"].rows) == (3, 4)
     assert found["site2"].seconds == pytest.approx(18 + 74 * 3 / 4)
-    none = rebalanced(plans, took | {"site2": Took(74.0, 100.0)}, off_by=0.2, local_steps=16)
-    assert (none["site2"].steps, none["site2"].rows) == (1, 1), "it takes part whatever it takes"
+    none = rebalanced(plans, timings | {"site2": Took(74.0, 100.0)}, off_by=0.2, local_steps=16)
+    assert (none["site2"].steps, none["site2"].rows) == (1, 1), "every site gets at least one step"
 
 
-def test_ranks_go_where_layers_learn_and_take_no_more_parameters():
+def test_ranks_follow_importance_within_budget():
     torch.manual_seed(3)
     sizes, levels, rank = [(8, 8), (8, 24), (24, 8), (16, 16), (8, 40)], (0, 2, 4, 8), 3
     learned = [{f"layer{at}": LowRank(torch.randn(o, 2) * 3**at, torch.randn(2, i)) for at, (o, i) in enumerate(sizes)}]

@@ -1,4 +1,4 @@
-"""What a site's clipped and drowned change tells, against the definition of differential privacy."""
+"""Site-level differential privacy, checked against its definition."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from lmray.ops.low_rank_mean import LowRank
 
 
 def delta_of(spent: float, noise: float, rounds: int) -> float:
-    """By the definition, over all that the noise may be: what a site adds moves the sum of the rounds' outcomes."""
+    """Delta by numerical integration of the definition: one site shifts the mean of the composed Gaussian."""
     x, distance = np.linspace(-60, 60, 2_000_001), math.sqrt(rounds) / noise
     near, far = (np.exp(-((x - at) ** 2) / 2) / math.sqrt(2 * math.pi) for at in (0.0, distance))
     return float(np.maximum(far - math.exp(spent) * near, 0).sum() * (x[1] - x[0]))
 
 
 @pytest.mark.parametrize(("noise", "rounds"), [(1.0, 1), (2.0, 10), (8.0, 100)])
-def test_what_rounds_spend_is_what_the_definition_says(noise, rounds):
+def test_epsilon_matches_definition(noise, rounds):
     found = epsilon(Privacy(clip=1.0, noise=noise, delta=1e-5), rounds)
     assert delta_of(found, noise, rounds) == pytest.approx(1e-5, rel=1e-3)
 
@@ -35,10 +35,10 @@ def update(site: str, size: float, a) -> Update:
     return Update(site, 100.0, {"layer": LowRank(b, a)})
 
 
-def test_no_site_moves_the_mean_by_more_than_its_share():
+def test_clipping_bounds_one_sites_influence():
     a, quiet = torch.randn(2, 8), Privacy(clip=1.0, noise=1e-9)
     before = {"layer": LowRank(torch.ones(6, 2), a)}
-    near = update("near", 1.5, a)  # 1 - ... away from what was before
+    near = update("near", 1.5, a)  # within the clipping bound
     for size in (3.0, 1e6):
         found = noisy_mean([update("far", size, a)], before, quiet, num_sites=4)["layer"].b_Or
         assert float((found - 1).norm()) == pytest.approx(1.0 / 4, rel=1e-4)
@@ -46,34 +46,34 @@ def test_no_site_moves_the_mean_by_more_than_its_share():
     assert torch.allclose(alone.b_Or, near.layers["layer"].b_Or, atol=1e-6) and torch.equal(alone.a_rI, a)
 
 
-def test_the_noise_is_as_large_as_told_and_another_each_time():
+def test_noise_has_configured_scale_and_is_fresh():
     a = torch.randn(2, 8)
     one = Update("site", 1.0, {"layer": LowRank(torch.zeros(4000, 2), a)})
     found = [noisy_mean([one], {}, Privacy(clip=0.5, noise=3.0), num_sites=5)["layer"].b_Or for _ in range(2)]
     assert float(found[0].std()) == pytest.approx(0.5 * 3.0 / 5, rel=0.05) and not torch.equal(*found)
 
 
-def test_what_would_make_the_account_wrong_is_refused(make):
+def test_settings_that_break_accounting_are_rejected(make):
     private = {"privacy": {"clip": 1.0, "noise": 1.0}, "max_norm_ratio": None, "tolerance": None}
     frozen = {"adapter__freeze_a": True}
     check_rule(make(aggregator="ffa", protect=private, job=frozen))
-    with pytest.raises(ConfigError, match="clipped changes add up for factors B"):
+    with pytest.raises(ConfigError, match=r"aggregator: conflicts with `protect.privacy`"):
         check_rule(make(protect=private))
-    with pytest.raises(ConfigError, match="what is refused by its size tells it"):
+    with pytest.raises(ConfigError, match=r"max_norm_ratio: conflicts with `protect.privacy`"):
         check_rule(make(aggregator="ffa", protect=private | {"max_norm_ratio": 10.0}, job=frozen))
-    with pytest.raises(ConfigError, match="judged on the sites' own rows"):
+    with pytest.raises(ConfigError, match=r"tolerance: conflicts with `protect.privacy`"):
         check_rule(make(aggregator="ffa", protect=private | {"tolerance": 0.0}, job=frozen))
     with pytest.raises(ConfigError, match="3 rounds spend an epsilon of 8"):
         check_rule(
             make(aggregator="ffa", protect=private | {"privacy": {**private["privacy"], "max_epsilon": 8}}, job=frozen)
         )
-    with pytest.raises(ConfigError, match="needs one factor A at all sites"):
+    with pytest.raises(ConfigError, match="freeze_a: `median` needs"):
         check_rule(make(aggregator="median"))
 
 
-def test_what_would_need_to_see_an_update_is_refused_where_none_is_seen(make):
+def test_secure_aggregation_rejects_settings_that_need_updates(make):
     hidden = {"secure_aggregation": True, "max_norm_ratio": None}
-    with pytest.raises(ConfigError, match="`stack` has to see what each site learned"):
+    with pytest.raises(ConfigError, match="`stack` needs each site's update"):
         check_rule(make(protect=hidden))
     with pytest.raises(ConfigError, match="superlink"):
         check_rule(make(aggregator="fedavg", protect=hidden))

@@ -1,4 +1,4 @@
-"""Rounds of real, tiny trainings."""
+"""Rounds with real training of tiny models."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from lmray.models.tensors import load_tree
 from lmray.testing.jobs import curve, run_here
 
 
-def test_one_site_is_plain_training_to_the_bit(make, run, tmp_path):
+def test_single_site_equals_plain_training_bitwise(make, run, tmp_path):
     for aggregator in ("stack", "fedavg"):
         job = make(count=1, name=aggregator, aggregator=aggregator)
         result, _ = run(job)
@@ -33,31 +33,31 @@ def test_one_site_is_plain_training_to_the_bit(make, run, tmp_path):
         assert curve(alone)
 
 
-def test_sites_learn_together(make, run):
-    said = []
-    result, asked = run(make(), said)
+def test_loss_falls_over_rounds(make, run):
+    log = []
+    result, requests = run(make(), log)
     rounds = read_rounds(Path(result.run))
-    print("\n".join(said))
-    assert [one.counts for one in rounds] == [True] * 3 and len(asked) == 9
+    print("\n".join(log))
+    assert [one.counts for one in rounds] == [True] * 3 and len(requests) == 9
     assert rounds[-1].best < rounds[0].best
 
 
-def test_a_site_that_is_planned_again_goes_on_with_what_its_optimizer_knows(make, run):
-    def slow(site, ask, answer):
+def test_replanned_site_retains_optimizer_state(make, run):
+    def slow(site, request, reply):
         times = {"seconds": 1.0, "step_seconds": 1.0, "cpu_seconds": 3.0 if site == "site1" else 1.0}
-        return replace(answer, numbers=answer.numbers | times)
+        return replace(reply, numbers=reply.numbers | times)
 
     for aggregator in ("stack", "fedavg"):
         job = make(count=2, name=aggregator, aggregator=aggregator, local_steps=4, plan={})
-        result, asked = run(job, amiss=slow)
-        own = [ask for site, ask in asked if site == "site1"]
+        result, requests = run(job, tamper=slow)
+        own = [request for site, request in requests if site == "site1"]
         assert own[-1].since > 1 and own[-1].ends - own[-1].begins < 4
         left = Path(result.run) / "sites" / "site1" / f"from-{own[-1].since:04d}" / "left" / f"{own[-1].ends:08d}"
         state = load_tree(left / "state" / "optimizer")["state"]
-        assert {int(one["step"]) for one in state.values()} == {sum(ask.ends - ask.begins for ask in own)}
+        assert {int(one["step"]) for one in state.values()} == {sum(request.ends - request.begins for request in own)}
 
 
-def test_sites_that_train_b_alone_keep_one_a(make, run):
+def test_ffa_trains_with_and_without_privacy(make, run):
     private = {"privacy": {"clip": 100.0, "noise": 1e-6}, "max_norm_ratio": None, "tolerance": None}
     for name, protect in (("plain", {"patience": None}), ("private", {**private, "patience": None})):
         job = make(count=2, name=name, rounds=2, aggregator="ffa", protect=protect, job={"adapter__freeze_a": True})
@@ -67,21 +67,21 @@ def test_sites_that_train_b_alone_keep_one_a(make, run):
     assert "epsilon" in report and "after 2 round(s)" in report
 
 
-def test_shared_data_is_dealt_out_by_question_and_none_is_held_out_too(make, run, tmp_path):
+def test_shared_data_is_partitioned_by_prompt_without_held_out_rows(make, run, tmp_path):
     job = make(count=3, rounds=1)
     job = job.model_copy(update={"sites": tuple(site.model_copy(update={"data": ()}) for site in job.sites)})
     run(job)
     files = [
         path.read_text(encoding="utf-8").splitlines() for path in sorted((tmp_path / "store").glob("runs/*/data/*"))
     ]
-    rows = [json.loads(line)["messages"][0]["content"] for own in files for line in own]
-    asked = [{json.loads(line)["messages"][0]["content"] for line in own} for own in files]
-    assert all(asked) and not asked[0] & asked[1] and not asked[1] & asked[2]
+    rows = [json.loads(line)["messages"][0]["content"] for lines in files for line in lines]
+    prompts = [{json.loads(line)["messages"][0]["content"] for line in lines} for lines in files]
+    assert all(prompts) and not prompts[0] & prompts[1] and not prompts[1] & prompts[2]
     assert 0 < len(rows) < 24
 
 
 @pytest.mark.parametrize("quantization", ["nf4", "int8"])
-def test_sites_learn_beside_quantised_weights_that_stay(make, run, wide_model, quantization):
+def test_sites_train_on_quantized_base_model(make, run, wide_model, quantization):
     pytest.importorskip("bitsandbytes", reason="needs bitsandbytes, of the extra `dev`")
     job = make(count=2, job={"model__source": str(wide_model), "model__quantization": quantization})
     rounds = read_rounds(Path(run(job)[0].run))

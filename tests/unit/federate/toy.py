@@ -1,4 +1,4 @@
-"""Sites that learn a matrix in place of a language: each its own, of which the federation is to find the mean."""
+"""Toy sites that each fit their own matrix instead of a language model; the federation should find the mean."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ LAYER, OUTPUTS, INPUTS = "model.layers.0.q_proj", 12, 16
 
 
 class KilledError(BaseException):
-    """The federation's process has ended; those of the sites have not."""
+    """The coordinator's process is killed; those of the sites are not."""
 
 
 class Tokenizer:
@@ -28,39 +28,39 @@ class Tokenizer:
 
 
 class Toy:
-    """A `lmray.federate.program.Sites`. `amiss` may change what a site answers, or raise; `killed_at`: the number of
-    the call at which the federation is killed. `apart`: how far what sites learn differs."""
+    """Implements `lmray.federate.program.Sites`. `tamper` may change a site's reply, or raise. `killed_at`: the call at
+    which the coordinator is killed. `apart`: the spread of the sites' targets."""
 
-    def __init__(self, job, amiss=lambda site, ask, answer: answer, killed_at=math.inf, apart=0.2):
+    def __init__(self, job, tamper=lambda site, request, reply: reply, killed_at=math.inf, apart=0.2):
         torch.manual_seed(0)
-        self.job, self.amiss, self.killed_at, self.calls, self.asked = job, amiss, killed_at, 0, []
+        self.job, self.tamper, self.killed_at, self.calls, self.requests = job, tamper, killed_at, 0, []
         shared = torch.randn(OUTPUTS, INPUTS)
         self.targets = {site.name: shared + apart * torch.randn(OUTPUTS, INPUTS) for site in job.sites}
         self.mean = sum(self.targets.values()) / len(self.targets)
-        self.kept, self.released = {}, Event()
+        self.adapters, self.released = {}, Event()
 
     def _called(self):
         self.calls += 1
         if self.calls == self.killed_at:
             raise KilledError
 
-    def train(self, site, ask):
+    def train(self, site, request):
         self._called()
-        self.asked.append((site.name, ask))
-        config = self.job.job.changed(dict(ask.changes)).adapter.plain_config()
-        place = f"from-{ask.since:04d}/left/{ask.ends:08d}"
-        if (site.name, place) not in self.kept:
-            if ask.own and (site.name, ask.own) not in self.kept:
+        self.requests.append((site.name, request))
+        config = self.job.job.changed(dict(request.changes)).adapter.plain_config()
+        place = f"from-{request.since:04d}/left/{request.ends:08d}"
+        if (site.name, place) not in self.adapters:
+            if request.own and (site.name, request.own) not in self.adapters:
                 return Answer()
-            all_of_it = unpacked(ask.together).get(LAYER)
-            model = all_of_it.whole() if all_of_it else torch.zeros(OUTPUTS, INPUTS)
-            own = self._product(self.kept[site.name, ask.own], config) if ask.own else 0.0
+            global_layer = unpacked(request.together).get(LAYER)
+            model = global_layer.whole() if global_layer else torch.zeros(OUTPUTS, INPUTS)
+            own = self._product(self.adapters[site.name, request.own], config) if request.own else 0.0
             wanted = own + 0.5 * (self.targets[site.name] - model)
             rank, scale = config["r"], config["lora_alpha"] / config["r"]
             found = compressed(LowRank(wanted, torch.eye(INPUTS)), max_rank=rank)
             name = f"base_model.model.{LAYER}.lora_"
             both = {f"{name}B.weight": found.b_Or / scale, f"{name}A.weight": found.a_rI}
-            self.kept[site.name, place] = save({name: one.contiguous() for name, one in both.items()})
+            self.adapters[site.name, place] = save({name: one.contiguous() for name, one in both.items()})
         numbers = {
             "rows": 10,
             "steps": 2,
@@ -70,25 +70,25 @@ class Toy:
             "cpu_seconds": 1.0,
             "train.loss": 1.0,
         }
-        return self.amiss(site.name, ask, Answer(self.kept[site.name, place], "base", numbers))
+        return self.tamper(site.name, request, Answer(self.adapters[site.name, place], "base", numbers))
 
     def _product(self, content, config):
         return scaled(factors_of(load(content), "toy"), config)[LAYER].whole()
 
-    def measure(self, look, busy):
+    def measure(self, request, busy):
         self._called()
-        found = self._product(look.adapter, look.config) if look.adapter else torch.zeros(OUTPUTS, INPUTS)
+        found = self._product(request.adapter, request.config) if request.adapter else torch.zeros(OUTPUTS, INPUTS)
         return {"": {"eval.loss": float((found - self.mean).square().mean()), "rows": 10}}
 
     def stop(self):
         self.released.set()
 
 
-def setting(job, said):
+def make_setup(job, log):
     means = tuple(Means(site, 10, 0.1, 0, 1, None, 1000) for site in job.sites)
     return Setting(
-        means, {"source": "toy"}, Lora(r=4).plain_config(), Tokenizer(), {LAYER: (OUTPUTS, INPUTS)}, "base", said.append
+        means, {"source": "toy"}, Lora(r=4).plain_config(), Tokenizer(), {LAYER: (OUTPUTS, INPUTS)}, "base", log.append
     )
 
 
-__all__ = ["LAYER", "WEIGHTS", "KilledError", "Toy", "setting"]
+__all__ = ["LAYER", "WEIGHTS", "KilledError", "Toy", "make_setup"]

@@ -1,4 +1,4 @@
-"""What sites learned becomes one: against whole matrices, whatever their ranks, and whoever is missing."""
+"""Aggregation modes, checked against dense matrices, with unequal ranks and absent sites."""
 
 from __future__ import annotations
 
@@ -32,60 +32,60 @@ def config(site: str) -> dict:
     return Lora(r=rank, lora_alpha=alpha).plain_config()
 
 
-def product(way: Products, site: str, content: bytes) -> torch.Tensor:
-    sent = Sent(site, content, config(site))
-    return way.learned(sent)[LAYER].whole().double()
+def product(mode: Products, site: str, content: bytes) -> torch.Tensor:
+    upload = Sent(site, content, config(site))
+    return mode.learned(upload)[LAYER].whole().double()
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_every_site_begins_with_the_same_model_whatever_it_keeps(tmp_path, dtype):
-    """Three rounds, of which `west` misses the second: what all come to is the mean of what was learned, and what a
-    site is given beneath its own adapter adds up to it."""
-    way, kept, together = Products(Stack(energy=1.0), dtype), {}, b""
+def test_all_sites_start_round_with_same_model(tmp_path, dtype):
+    """Three rounds, of which `west` misses the second. The global adapter is the sum of the mean updates, and equals a
+    site's weight offset plus its own adapter."""
+    mode, folders, global_adapter = Products(Stack(energy=1.0), dtype), {}, b""
     expected = torch.zeros(OUTPUTS, INPUTS, dtype=torch.float64)
     for number in range(3):
-        there = [site for site in RANKS if (site, number) != ("west", 1)]
+        present = [site for site in RANKS if (site, number) != ("west", 1)]
         updates = []
-        for site in there:
-            own = tmp_path / site / str(number - 1) if site in kept else None
+        for site in present:
+            own = tmp_path / site / str(number - 1) if site in folders else None
             if own is not None:
-                own = kept[site]
-            given = way.given(Ask(number, 1, 4, 8, {}, together, str(own or "")), own, tmp_path)
-            if together:
-                mine = product(way, site, way.sent(own))
-                sum_ = given["beneath"][LAYER].whole().double() + mine
+                own = folders[site]
+            inputs = mode.given(Ask(number, 1, 4, 8, {}, global_adapter, str(own or "")), own, tmp_path)
+            if global_adapter:
+                mine = product(mode, site, mode.sent(own))
+                sum_ = inputs["beneath"][LAYER].whole().double() + mine
                 assert torch.allclose(sum_, expected, atol=1e-4 if dtype == torch.float32 else 0.2)
             folder = tmp_path / site / str(number)
             folder.mkdir(parents=True)
             (folder / WEIGHTS).write_bytes(adapter(RANKS[site][0]))
             write_json(folder / CONFIG, config(site))
-            before = way.sent(own) if own else b""
-            sent = Sent(site, way.sent(folder), config(site), before)
-            updates.append(Update(site, RANKS[site][2], way.learned(sent)))
-            kept[site] = folder
+            before = mode.sent(own) if own else b""
+            upload = Sent(site, mode.sent(folder), config(site), before)
+            updates.append(Update(site, RANKS[site][2], mode.learned(upload)))
+            folders[site] = folder
         total = sum(one.counts for one in updates)
         expected = expected + sum(one.counts / total * one.layers[LAYER].whole().double() for one in updates)
-        together = way.merged(together, updates)
-        found = unpacked(together)[LAYER]
+        global_adapter = mode.merged(global_adapter, updates)
+        found = unpacked(global_adapter)[LAYER]
         assert torch.allclose(found.whole().double(), expected, atol=1e-4 if dtype == torch.float32 else 0.2)
         assert norm({LAYER: found}) == pytest.approx(float(found.whole().double().norm()), rel=1e-5)
 
 
-def test_half_of_what_was_learned_is_half_of_it():
-    way = Products(Stack(energy=1.0))
+def test_half_fraction_halves_update():
+    mode = Products(Stack(energy=1.0))
     one = Sent("north", adapter(2), config("north"))
-    updates = [Update("north", 1.0, way.learned(one))]
-    whole, half = (unpacked(way.merged(b"", updates, share=share))[LAYER].whole() for share in (1.0, 0.5))
+    updates = [Update("north", 1.0, mode.learned(one))]
+    whole, half = (unpacked(mode.merged(b"", updates, share=share))[LAYER].whole() for share in (1.0, 0.5))
     assert torch.allclose(half, whole / 2, atol=1e-5)
 
 
-def test_factors_that_cannot_be_averaged_with_the_others_are_strange():
-    """By what most have in the first round, and by what all have come to afterwards."""
+def test_incompatible_factors_are_detected():
+    """They are compared with the majority in the first round, and with the global adapter afterwards."""
     a, b = torch.randn(2, INPUTS), torch.randn(OUTPUTS, 2)
-    usual, turned, smaller = ({LAYER: one} for one in (LowRank(b, a), LowRank(b, a.flip(0)), LowRank(b[:, :1], a[:1])))
-    sites = {"north": turned, "south": usual, "west": usual, "east": smaller}
+    usual, flipped, smaller = ({LAYER: one} for one in (LowRank(b, a), LowRank(b, a.flip(0)), LowRank(b[:, :1], a[:1])))
+    sites = {"north": flipped, "south": usual, "west": usual, "east": smaller}
     shared = Factors(Ffa())
     assert shared.strangers(b"", sites) == ["north", "east"]
-    together = shared.merged(b"", [Update("west", 1.0, usual)])
-    assert shared.strangers(together, {"north": turned, "south": usual}) == ["north"]
+    global_adapter = shared.merged(b"", [Update("west", 1.0, usual)])
+    assert shared.strangers(global_adapter, {"north": flipped, "south": usual}) == ["north"]
     assert Factors(Fedavg()).strangers(b"", sites) == ["east"]
