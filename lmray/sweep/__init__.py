@@ -1,1 +1,1 @@
-"""Many trainings of one job with other values: which trial is which, which is best, and what they show."""
+"""Hyperparameter search: trial records, sampling, selection of the best trial, and reports."""

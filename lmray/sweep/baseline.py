@@ -17,8 +17,8 @@ def is_baseline(job: SweepJob, trial: Trial) -> bool:
 
 
 def find_baseline(job: SweepJob, trials: Sequence[Trial]) -> Trial | None:
-    """The baseline, where it has finished."""
-    return next((one for one in trials if one.state == "finished" and is_baseline(job, one)), None)
+    """The baseline trial, if it has finished."""
+    return next((trial for trial in trials if trial.state == "finished" and is_baseline(job, trial)), None)
 
 
 def describe_gain(job: SweepJob, trials: Sequence[Trial]) -> str | None:
@@ -27,9 +27,10 @@ def describe_gain(job: SweepJob, trials: Sequence[Trial]) -> str | None:
     if best is None:
         return None
     if baseline is None:
-        own = {key: value_of(job.job, key, {}) for key, space in job.space.items() if is_varied(job.job, space, {})}
-        outside = [f"{key}={shown(value)}" for key, value in own.items() if not job.space[key].contains(value)]
-        return f"No baseline: the job's own {', '.join(outside)} is outside the space." if outside else None
+        varied = [key for key, space in job.space.items() if is_varied(job.job, space, {})]
+        defaults = {key: value_of(job.job, key, {}) for key in varied}
+        outside = [f"{key}={shown(value)}" for key, value in defaults.items() if not job.space[key].contains(value)]
+        return f"No baseline: the job's own {', '.join(outside)} is outside the search space." if outside else None
     if baseline.id == best.id:
         return f"No trial beat the job's own values (trial {baseline.id})."
     changes = [_describe_change(name, baseline.metrics.get(name), best.metrics[name]) for name in job.objectives]

@@ -1,4 +1,4 @@
-"""What a sweep will take, before it takes a worker."""
+"""Estimates a sweep's memory and total steps before it starts."""
 
 from __future__ import annotations
 
@@ -18,31 +18,31 @@ MOST_PLANS = 8
 
 
 def largest_trial(job: SweepJob, machines: tuple[Machine, ...] = ()) -> dict[str, Any]:
-    """Values of the trial that takes most memory, as far as plans tell: numbers take most where they are largest, and
-    of other values the first few combinations are planned."""
-    ends = {key: _largest(space) for key, space in job.space.items()}
-    found = list(islice(every(job.job, job.space, ends), MOST_PLANS))
-    if len(found) == 1:
-        return found[0]
-    plans = [make_plan(with_values(job_of(job), values), machines=machines) for values in found]
-    return found[max(range(len(found)), key=lambda place: plans[place].memory_bytes["total"])]
+    """The values of the trial that needs the most memory. Numeric hyperparameters are taken at their maximum; of the
+    others, the first few combinations are planned and compared."""
+    ends = {key: _list_largest_values(space) for key, space in job.space.items()}
+    candidates = list(islice(every(job.job, job.space, ends), MOST_PLANS))
+    if len(candidates) == 1:
+        return candidates[0]
+    plans = [make_plan(with_values(job_of(job), values), machines=machines) for values in candidates]
+    return candidates[max(range(len(candidates)), key=lambda index: plans[index].memory_bytes["total"])]
 
 
-def _largest(space: Space) -> list[Any]:
+def _list_largest_values(space: Space) -> list[Any]:
     corners = space.corners
     is_number = all(isinstance(value, int | float) and not isinstance(value, bool) for value in corners)
     return [max(corners)] if is_number else list(corners)
 
 
 def steps_of_all(trials: int, steps: int, scheduler: Scheduler | None) -> float:
-    """Optimizer steps of so many trials of so many steps, where `scheduler` leaves some early, None where none does."""
+    """The expected total optimizer steps of `trials` trials of `steps` steps, with early stopping by `scheduler`."""
     if scheduler is None:
         return float(trials * steps)
-    done, total, left = 0, 0.0, float(trials)
+    done, total, surviving = 0, 0.0, float(trials)
     while done < steps:
         rung = min(steps, rung_after(scheduler, done))
-        total += left * (rung - done)
+        total += surviving * (rung - done)
         factor = scheduler.reduction_factor if scheduler.name == "asha" else 2
-        # Early arrivals meet few rivals, so more than one in `factor` continue.
-        done, left = rung, min(left, max(1.0, left / factor + math.log(left) * (1 - 1 / factor)))
+        # Early trials have few competitors, so more than one in `factor` are promoted.
+        done, surviving = rung, min(surviving, max(1.0, surviving / factor + math.log(surviving) * (1 - 1 / factor)))
     return total

@@ -1,4 +1,4 @@
-"""How trials are told to people."""
+"""Formats trials for tables and messages."""
 
 from __future__ import annotations
 
@@ -11,26 +11,26 @@ from lmray.sweep.record import Trial
 
 
 def rows(job: SweepJob, trials: Sequence[Trial]) -> tuple[list[str], list[list[str]]]:
-    """Head and rows of the table of `trials`, in their order; a star is at those of the front."""
+    """Header and rows of the table of `trials`. An asterisk marks the Pareto front."""
     keys = list(dict.fromkeys(key for trial in trials for key in trial.values))
     head = ["#", "trial", "state", "step", *job.objectives, *job.constraints, *keys]
-    good = {one.id for one in front(job, trials)} if len(job.objectives) > 1 else set()
+    on_front = {trial.id for trial in front(job, trials)} if len(job.objectives) > 1 else set()
     body = [
         [
-            str(place),
-            one.id + "*" * (one.id in good),
-            one.state,
-            str(one.step),
-            *(shown(one.metrics.get(name)) for name in (*job.objectives, *job.constraints)),
-            *(shown(one.values.get(key)) for key in keys),
+            str(rank),
+            trial.id + "*" * (trial.id in on_front),
+            trial.state,
+            str(trial.step),
+            *(shown(trial.metrics.get(name)) for name in (*job.objectives, *job.constraints)),
+            *(shown(trial.values.get(key)) for key in keys),
         ]
-        for place, one in enumerate(trials, 1)
+        for rank, trial in enumerate(trials, 1)
     ]
     return head, body
 
 
 def shown(value: Any) -> str:
-    """A value in a table: numbers short, nothing as `-`."""
+    """A value for display: short numbers, and `-` for None."""
     if isinstance(value, float):
         return f"{value:,.0f}" if value.is_integer() and abs(value) >= 1000 else f"{value:.4g}"
     return "-" if value is None else f"{value:,}" if isinstance(value, int) else str(value)

@@ -1,4 +1,4 @@
-"""The jobs of a sweep: what a trial trains, what repeats the best one, and whether a folder holds the same sweep."""
+"""Derives the jobs of trials from a sweep, and checks that a stored sweep can be resumed."""
 
 from __future__ import annotations
 
@@ -21,66 +21,67 @@ PLACEMENT = (
 )
 """Fields of a sweep that do not change what its trials compute."""
 WIDENING = ("space", "search", "scheduler", "constraints", "pick", "time_budget_s")
-"""Fields that may be others when the same sweep goes on: what is known of its trials stays true."""
+"""Fields that may change when a sweep resumes, because its stored trials remain valid."""
 
 
 def check_sweep(sweep: SweepJob, folder: Path) -> None:
-    """Raises ConfigError where the job refuses a combination of the space, or cannot be judged, and where `folder`
-    holds another sweep under the same name."""
+    """Raises ConfigError if the job has no held-out data or rejects a point of the search space, or if `folder` holds a
+    different sweep with the same name."""
     if sweep.job.data.eval is None:
-        raise ConfigError("job.data.eval", "is missing, so no trial can be judged", hint="add `eval: {split: 0.1}`")
+        raise ConfigError("job.data.eval", "is missing, so trials cannot be compared", hint="add `eval: {split: 0.1}`")
     check_space(sweep.job, sweep.space)
     check_same(f"sweep `{sweep.name}`", read_sweep(folder), sweep, but=(*PLACEMENT, *WIDENING))
 
 
 def read_sweep(folder: Path) -> SweepJob | None:
-    """The sweep that began in `folder`, if one did. Raises ConfigError where its file is spoilt."""
+    """The sweep stored in `folder`, if any. Raises ConfigError if its file is corrupt."""
     return begun_job(SweepJob, folder / "job.yaml")
 
 
 def job_of(sweep: SweepJob) -> TrainJob:
-    """The job that is varied, in the sweep's store where it names none: there lie the models it may start from."""
+    """The sweep's training job. Its store defaults to the sweep's, which holds the models it may start from."""
     return sweep.job.model_copy(update={"storage": sweep.job.storage or sweep.storage})
 
 
 def trial_job(sweep: SweepJob, values: Mapping[str, Any], trial_id: str) -> TrainJob:
-    """The job of one trial: it measures what the sweep asks for, and is kept nowhere."""
-    asked = {*sweep.objectives, *sweep.constraints}
-    tasks = [dump(task) for task in sweep.job.evaluate.tasks if not task.alone and _gives(task, asked)]
+    """The job of one trial: it evaluates only the sweep's metrics and registers no artifact."""
+    wanted = {*sweep.objectives, *sweep.constraints}
+    tasks = [dump(task) for task in sweep.job.evaluate.tasks if not task.alone and _produces_any(task, wanted)]
     changes = {"name": f"trial-{trial_id}", "output": None, "evaluate.tasks": tasks, "evaluate.base": False}
     job = with_values(job_of(sweep), values).changed(changes)
-    return job.model_copy(update={"report_to": tuple(one.with_group(sweep.name) for one in job.report_to)})
+    return job.model_copy(update={"report_to": tuple(tracker.with_group(sweep.name) for tracker in job.report_to)})
 
 
 def timed_metrics(sweep: SweepJob) -> set[str]:
-    """The objectives and constraints that are measured after all trials."""
+    """The objectives and constraints that are evaluated after all trials, because they depend on machine load."""
     tasks = [task for task in sweep.job.evaluate.tasks if task.alone]
-    return {name for name in (*sweep.objectives, *sweep.constraints) if any(_gives(task, {name}) for task in tasks)}
+    wanted = (*sweep.objectives, *sweep.constraints)
+    return {name for name in wanted if any(_produces_any(task, {name}) for task in tasks)}
 
 
-def _gives(task: Any, asked: set[str]) -> bool:
-    """Whether `task` measures one of the metrics `asked` for, beside the loss, which is always known."""
+def _produces_any(task: Any, wanted: set[str]) -> bool:
+    """Whether `task` produces one of the `wanted` metrics other than the loss, which is always available."""
     names = [f"eval.{name}" for name in task.metrics or (task.name,)]
-    return any(fnmatchcase(one, name) for one in asked - {"eval.loss"} for name in names)
+    return any(fnmatchcase(metric, name) for metric in wanted - {"eval.loss"} for name in names)
 
 
 def best_job(sweep: SweepJob, trial: Trial) -> TrainJob:
-    """The job as it was given with the best trial's values: what `lmray run` repeats."""
+    """The original job with the best trial's values, which `lmray run` can repeat."""
     return with_values(job_of(sweep), trial.values).changed({"name": f"{sweep.name[:59]}-best"})
 
 
 def measuring_job(sweep: SweepJob, trial: Trial) -> EvaluateJob | None:
-    """Measures of a finished trial what depends on what else its machine does; None where that is not asked for."""
-    asked = {*sweep.objectives, *sweep.constraints}
-    tasks = tuple(task for task in sweep.job.evaluate.tasks if task.alone and _gives(task, asked))
+    """The job that evaluates a finished trial's load-dependent metrics; None if the sweep needs none."""
+    wanted = {*sweep.objectives, *sweep.constraints}
+    tasks = tuple(task for task in sweep.job.evaluate.tasks if task.alone and _produces_any(task, wanted))
     if not tasks or trial.details is None:
         return None
-    kept, job = trial.details["kind"], job_of(sweep)
+    kind, job = trial.details["kind"], job_of(sweep)
     model = job.model
-    if kept == "model":
-        own = {"source": trial.details["model"], "chat_template": None, "add_tokens": (), "rope_scaling": None}
-        model = model.model_copy(update=own)  # it says the rest itself
-    target = Target(label="trial", adapter=trial.details["adapter"] if kept == "adapter" else None)
+    if kind == "model":
+        overrides = {"source": trial.details["model"], "chat_template": None, "add_tokens": (), "rope_scaling": None}
+        model = model.model_copy(update=overrides)  # the saved model includes these settings
+    target = Target(label="trial", adapter=trial.details["adapter"] if kind == "adapter" else None)
     return EvaluateJob(
         name=f"trial-{trial.id}",
         storage=job.storage,

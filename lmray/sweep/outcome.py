@@ -1,4 +1,4 @@
-"""What a sweep leaves: `sweep.json`, `trials.csv`, `best.yaml`, pictures, and a table in the end."""
+"""The outputs of a sweep: `sweep.json`, `trials.csv`, `best.yaml`, the plot, the report and the final table."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import csv
 import io
 import json
 import math
-import sys
 from collections.abc import Sequence
 from dataclasses import asdict
 from pathlib import Path
@@ -17,6 +16,7 @@ import yaml
 from lmray.config import dump
 from lmray.errors import LmrayError
 from lmray.job import SweepJob
+from lmray.logs import get_logger
 from lmray.storage.files import write_atomic, write_json
 from lmray.sweep.baseline import find_baseline
 from lmray.sweep.formatting import rows, shown
@@ -26,9 +26,11 @@ from lmray.sweep.plot import plot_sweep
 from lmray.sweep.record import Trial
 from lmray.sweep.report import write_report
 
+logger = get_logger(__name__)
+
 
 def write_outcome(folder: Path, job: SweepJob, trials: Sequence[Trial], *, status: str, artifact: str | None) -> None:
-    """Writes all of it into the run folder; `best.yaml` where there is a best trial. `trials` are ranked."""
+    """Writes all outputs to the run folder; `best.yaml` only if there is a best trial. `trials` must be ranked."""
     best, (metric, mode) = picked(job, trials), next(iter(job.objectives.items()))
     if best is not None:
         text = yaml.safe_dump(dump(best_job(job, best)), sort_keys=False, allow_unicode=True)
@@ -40,10 +42,10 @@ def write_outcome(folder: Path, job: SweepJob, trials: Sequence[Trial], *, statu
         "objectives": dict(job.objectives),
         "best": best.id if best else None,
         "baseline": baseline.id if (baseline := find_baseline(job, trials)) else None,
-        "front": [one.id for one in front(job, trials)],
+        "front": [trial.id for trial in front(job, trials)],
         "artifact": artifact,
-        "worker_seconds": round(sum(one.seconds for one in trials) * job.job.resources.workers.max, 3),
-        "trials": [asdict(one) | {"objective": one.metrics.get(metric)} for one in trials],
+        "worker_seconds": round(sum(trial.seconds for trial in trials) * job.job.resources.workers.max, 3),
+        "trials": [asdict(trial) | {"objective": trial.metrics.get(metric)} for trial in trials],
     }
     write_json(folder / "sweep.json", content)
     write_atomic(folder / "trials.csv", as_csv(job, trials))
@@ -52,23 +54,22 @@ def write_outcome(folder: Path, job: SweepJob, trials: Sequence[Trial], *, statu
 
 
 def as_csv(job: SweepJob, trials: Sequence[Trial]) -> str:
-    """A line a trial, with all its metrics; for spreadsheets, in which a text that begins like a formula stays text."""
-    metrics = [
-        *dict.fromkeys([*job.objectives, *job.constraints, *sorted({name for one in trials for name in one.metrics})])
-    ]
+    """One CSV row per trial, with all its metrics. Text that a spreadsheet would take for a formula is escaped."""
+    logged = sorted({name for trial in trials for name in trial.metrics})
+    metrics = [*dict.fromkeys([*job.objectives, *job.constraints, *logged])]
     sheet = io.StringIO()
     writer = csv.writer(sheet, lineterminator="\n")
     writer.writerow(["trial", "state", "step", "seconds", "front", *job.space, *metrics, "error"])
-    good = {one.id for one in front(job, trials)}
-    for one in trials:
-        values = [_plain(one.values.get(key)) for key in job.space]
-        measured = [one.metrics.get(name, "") for name in metrics]
-        facts = [one.id, one.state, one.step, one.seconds, int(one.id in good)]
-        writer.writerow([*facts, *values, *measured, _plain(one.error)])
+    on_front = {trial.id for trial in front(job, trials)}
+    for trial in trials:
+        values = [_to_cell(trial.values.get(key)) for key in job.space]
+        scores = [trial.metrics.get(name, "") for name in metrics]
+        facts = [trial.id, trial.state, trial.step, trial.seconds, int(trial.id in on_front)]
+        writer.writerow([*facts, *values, *scores, _to_cell(trial.error)])
     return sheet.getvalue()
 
 
-def _plain(value: Any) -> Any:
+def _to_cell(value: Any) -> Any:
     if isinstance(value, int | float) or value is None:
         return "" if value is None else value
     text = value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
@@ -76,26 +77,25 @@ def _plain(value: Any) -> Any:
 
 
 def print_table(job: SweepJob, trials: Sequence[Trial]) -> None:
-    """On stderr."""
+    """Logs the table of `trials`."""
     head, body = rows(job, trials)
     widths = [max(len(line[column]) for line in (head, *body)) for column in range(len(head))]
     for line in (head, *body):
-        print("  ".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)).rstrip(), file=sys.stderr)
+        logger.info("  ".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)).rstrip())
 
 
 def unmet(job: SweepJob, trials: Sequence[Trial], folder: Path) -> LmrayError:
-    """Why nothing is kept of `trials`, of which there is one at least."""
-    where, one = f"sweep `{job.name}`", nearest(job, trials)
-    if one is None:
-        reason = next((trial.error for trial in trials if trial.error), "none came to its end")
+    """The error that explains why none of `trials`, which must not be empty, is eligible."""
+    where, closest = f"sweep `{job.name}`", nearest(job, trials)
+    if closest is None:
+        reason = next((trial.error for trial in trials if trial.error), "none finished")
         return LmrayError(where, f"all {len(trials)} trials failed: {reason}", hint=f"see {folder}/trials")
-    if not excess(job, one):
-        return LmrayError(where, "no trial measured a finite value of every objective", hint=f"see {folder}/trials")
-    bounds = [bound for bound in job.bounds if not bound.holds(one.metrics.get(bound.metric, math.nan))]
-    missed = ", ".join(f"{bound.metric} {shown(one.metrics.get(bound.metric))}" for bound in bounds)
-    values = ", ".join(f"{key}={shown(value)}" for key, value in one.values.items())
-    found = f"no trial keeps to {' and '.join(bound.text for bound in bounds)}; the nearest, {one.id} ({values}), has"
-    hint = (
-        "loosen `constraints`, or widen `space` and raise `search.num_trials`: the same name goes on from these trials"
-    )
-    return LmrayError(where, f"{found} {missed}", hint=hint)
+    if not excess(job, closest):
+        return LmrayError(where, "no trial has a finite value for every objective", hint=f"see {folder}/trials")
+    bounds = [bound for bound in job.bounds if not bound.holds(closest.metrics.get(bound.metric, math.nan))]
+    missed = ", ".join(f"{bound.metric} {shown(closest.metrics.get(bound.metric))}" for bound in bounds)
+    values = ", ".join(f"{key}={shown(value)}" for key, value in closest.values.items())
+    constraints = " and ".join(bound.text for bound in bounds)
+    problem = f"no trial satisfies {constraints}; the nearest, {closest.id} ({values}), has {missed}"
+    hint = "loosen `constraints`, or widen `space` and raise `search.num_trials`; the sweep resumes from these trials"
+    return LmrayError(where, problem, hint=hint)

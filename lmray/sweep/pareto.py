@@ -1,4 +1,4 @@
-"""Which trials are good, and which of them is kept. Pure functions of what the trials measured."""
+"""The Pareto front of a sweep and the choice of its best trial: pure functions of the trials' metrics."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from lmray.sweep.record import Trial
 
 
 def costs(job: SweepJob, trial: Trial) -> tuple[float, ...] | None:
-    """The trial's objectives in their order, less always better; None where one was not measured."""
-    found = [trial.metrics.get(name) for name in job.objectives]
-    if any(value is None or not math.isfinite(value) for value in found):
+    """The trial's objectives in order, signed so that lower is better; None if one is missing or not finite."""
+    values = [trial.metrics.get(name) for name in job.objectives]
+    if any(value is None or not math.isfinite(value) for value in values):
         return None
     signs = [1.0 if mode == "min" else -1.0 for mode in job.objectives.values()]
-    return tuple(sign * float(value or 0.0) for sign, value in zip(signs, found, strict=True))
+    return tuple(sign * float(value or 0.0) for sign, value in zip(signs, values, strict=True))
 
 
 def excess(job: SweepJob, trial: Trial) -> float:
-    """By how much the trial breaks the constraints, in parts of what they allow, added up; 0 where it keeps to all."""
+    """The sum of the trial's constraint violations, each relative to its bound; 0 if it satisfies all."""
     total = 0.0
     for bound in job.bounds:
         value = trial.metrics.get(bound.metric)
@@ -31,66 +31,67 @@ def excess(job: SweepJob, trial: Trial) -> float:
 
 
 def eligible(job: SweepJob, trials: Sequence[Trial]) -> list[Trial]:
-    """Those that finished, were measured and keep to the constraints."""
-    return [one for one in trials if one.state == "finished" and costs(job, one) is not None and not excess(job, one)]
+    """The finished trials that have all objectives and satisfy the constraints."""
+    finished = [trial for trial in trials if trial.state == "finished"]
+    return [trial for trial in finished if costs(job, trial) is not None and not excess(job, trial)]
 
 
 def nearest(job: SweepJob, trials: Sequence[Trial]) -> Trial | None:
-    """Of those that finished, the one that breaks the constraints least."""
-    return min((one for one in trials if one.state == "finished"), key=lambda one: excess(job, one), default=None)
+    """The finished trial with the smallest constraint violation."""
+    finished = [trial for trial in trials if trial.state == "finished"]
+    return min(finished, key=lambda trial: excess(job, trial), default=None)
 
 
 def front(job: SweepJob, trials: Sequence[Trial]) -> list[Trial]:
-    """The eligible trials that no other one is better than in one objective without being worse in another, the best
-    in the first objective first; of equal ones the first."""
-    found = {one.id: costs(job, one) or () for one in eligible(job, trials)}
+    """The eligible trials that no other dominates, sorted by the first objective; of ties, only the first."""
+    by_id = {trial.id: costs(job, trial) or () for trial in eligible(job, trials)}
 
-    def is_beaten(own: tuple[float, ...], place: int) -> bool:
-        for other, (_, one) in enumerate(found.items()):
-            no_worse = all(there <= here for there, here in zip(one, own, strict=True))
-            if no_worse and (one != own or other < place):
+    def is_dominated(point: tuple[float, ...], index: int) -> bool:
+        for other_index, other in enumerate(by_id.values()):
+            no_worse = all(theirs <= ours for theirs, ours in zip(other, point, strict=True))
+            if no_worse and (other != point or other_index < index):
                 return True
         return False
 
-    left = {name for place, (name, own) in enumerate(found.items()) if not is_beaten(own, place)}
-    return sorted((one for one in trials if one.id in left), key=lambda one: found[one.id])
+    optimal = {name for index, (name, point) in enumerate(by_id.items()) if not is_dominated(point, index)}
+    return sorted((trial for trial in trials if trial.id in optimal), key=lambda trial: by_id[trial.id])
 
 
 def picked(job: SweepJob, trials: Sequence[Trial]) -> Trial | None:
-    """The trial of the front that `job.pick` keeps; None where no trial is eligible."""
-    good = front(job, trials)
-    if len(good) < 2:
-        return good[0] if good else None
-    found: dict[str, tuple[float, ...]] = {one.id: costs(job, one) or () for one in good}
+    """The trial of the Pareto front that `job.pick` selects; None if no trial is eligible."""
+    optimal = front(job, trials)
+    if len(optimal) < 2:
+        return optimal[0] if optimal else None
+    by_id: dict[str, tuple[float, ...]] = {trial.id: costs(job, trial) or () for trial in optimal}
     if job.pick.within is not None:
-        best = found[good[0].id][0]
-        close = [one for one in good if found[one.id][0] <= best + job.pick.within * abs(best)]
-        return min(close, key=lambda one: (*found[one.id][1:], found[one.id][0]))
-    lows = [min(values) for values in zip(*found.values(), strict=True)]
-    highs = [max(values) for values in zip(*found.values(), strict=True)]
+        best = by_id[optimal[0].id][0]
+        close = [trial for trial in optimal if by_id[trial.id][0] <= best + job.pick.within * abs(best)]
+        return min(close, key=lambda trial: (*by_id[trial.id][1:], by_id[trial.id][0]))
+    lows = [min(values) for values in zip(*by_id.values(), strict=True)]
+    highs = [max(values) for values in zip(*by_id.values(), strict=True)]
     weights = [job.pick.weights.get(name, 0.0) for name in job.objectives] if job.pick.weights else None
 
-    def distance(one: Trial) -> float:
-        parts = [
-            (value - low) / (high - low or 1.0) for value, low, high in zip(found[one.id], lows, highs, strict=True)
-        ]
+    def distance(trial: Trial) -> float:
+        ranges = zip(by_id[trial.id], lows, highs, strict=True)
+        parts = [(value - low) / (high - low or 1.0) for value, low, high in ranges]
         if weights is None:
             return math.hypot(*parts)
         return sum(weight * part for weight, part in zip(weights, parts, strict=True))
 
-    return min(good, key=distance)
+    return min(optimal, key=distance)
 
 
 def ranked(job: SweepJob, trials: Sequence[Trial]) -> tuple[Trial, ...]:
-    """Best first: the one that is kept, the front, other finished ones by the first objective, those that were left by
-    how far they came, then the rest."""
-    best, good = picked(job, trials), [one.id for one in front(job, trials)]
+    """The trials, best first: the selected one, the Pareto front, other finished trials by the first objective, stopped
+    trials by how far they got, then the rest."""
+    best, optimal = picked(job, trials), [trial.id for trial in front(job, trials)]
     states = ("finished", "stopped", "unfinished", "oom", "failed")
 
-    def order(one: Trial) -> tuple:
-        values = costs(job, one) or (math.inf,)
-        place = good.index(one.id) if one.id in good else len(good)
-        far = 0 if one.state == "finished" else -one.step
-        return (one is not best, states.index(one.state), place, excess(job, one) > 0, far, values, one.id)
+    def sort_key(trial: Trial) -> tuple:
+        values = costs(job, trial) or (math.inf,)
+        position = optimal.index(trial.id) if trial.id in optimal else len(optimal)
+        progress = 0 if trial.state == "finished" else -trial.step
+        is_violating = excess(job, trial) > 0
+        return trial is not best, states.index(trial.state), position, is_violating, progress, values, trial.id
 
-    return tuple(sorted(trials, key=order))
+    return tuple(sorted(trials, key=sort_key))

@@ -1,4 +1,4 @@
-"""`sweep.png`: the objective against each searched key. Trials stopped early are hollow, the best has a ring."""
+"""`sweep.png`: the objective against each hyperparameter. Trials stopped early are hollow; the best has a ring."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ MAX_COLUMNS = 3
 
 
 def plot_sweep(path: Path, sweep: SweepJob, trials: Sequence[Trial]) -> None:
-    """Writes the picture of `trials` (ranked; those without the first objective are left out)."""
+    """Plots `trials`, which must be ranked. Those without the first objective are omitted."""
     set_fonts()
     metric, mode = next(iter(sweep.objectives.items()))
-    measured = [trial for trial in trials if metric in trial.metrics]
+    scored = [trial for trial in trials if metric in trial.metrics]
     columns = min(MAX_COLUMNS, len(sweep.space))
     lines = math.ceil(len(sweep.space) / columns)
     figure = Figure(figsize=(4.2 * columns, 3.4 * lines + 0.7), layout="constrained")
     axes = figure.subplots(lines, columns, squeeze=False, sharey=True).ravel()
     for axis, (key, space) in zip(axes, sweep.space.items(), strict=False):
-        _plot_key(axis, key, space, [one for one in measured if key in one.values], metric)
+        _plot_key(axis, key, space, [trial for trial in scored if key in trial.values], metric)
     for axis in axes[len(sweep.space) :]:
         axis.set_visible(False)
     for axis in axes[::columns]:
@@ -42,7 +42,7 @@ def plot_sweep(path: Path, sweep: SweepJob, trials: Sequence[Trial]) -> None:
 
 
 def _plot_key(axis: Axes, key: str, space: Space, trials: Sequence[Trial], metric: str) -> None:
-    tried = [trial.values[key] for trial in trials]  # also in a space that has changed since
+    tried = [trial.values[key] for trial in trials]  # the search space may have changed since
     is_range = space.choice is None and all(isinstance(value, int | float) for value in tried)
     choices = [] if is_range else [*dict.fromkeys(shown(value) for value in (*(space.choice or ()), *tried))]
     axis.set_xlabel(key)
@@ -55,22 +55,15 @@ def _plot_key(axis: Axes, key: str, space: Space, trials: Sequence[Trial], metri
     elif space.loguniform or space.loginteger:
         axis.set_xscale("log")
     for state, face, label in (("finished", BLUE, "finished"), ("stopped", "none", "stopped early")):
-        points = [(_place(trial, key, choices), trial.metrics[metric]) for trial in trials if trial.state == state]
+        points = [(_get_x(trial, key, choices), trial.metrics[metric]) for trial in trials if trial.state == state]
         if points:
-            axis.scatter(
-                *zip(*points, strict=True),
-                s=42,
-                facecolors=face,
-                edgecolors=BLUE,
-                linewidths=1.2,
-                label=label,
-                zorder=3,
-            )
+            x, y = zip(*points, strict=True)
+            axis.scatter(x, y, s=42, facecolors=face, edgecolors=BLUE, linewidths=1.2, label=label, zorder=3)
     if trials and trials[0].state == "finished":
-        x, y = _place(trials[0], key, choices), trials[0].metrics[metric]
+        x, y = _get_x(trials[0], key, choices), trials[0].metrics[metric]
         axis.scatter(x, y, s=170, facecolors="none", edgecolors=RED, linewidths=1.8, label="best", zorder=4)
 
 
-def _place(trial: Trial, key: str, choices: Sequence[str]) -> float:
+def _get_x(trial: Trial, key: str, choices: Sequence[str]) -> float:
     value = trial.values[key]
     return choices.index(shown(value)) if choices else float(value)

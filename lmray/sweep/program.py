@@ -1,15 +1,14 @@
-"""The sweep program: has an engine run the trials, then ranks them and registers the best one.
+"""The sweep program: runs the trials on an engine, ranks them and registers the best one.
 
-The trial folders (`lmray.sweep.record`) say where a sweep stands, and nothing else does: a kill at any moment costs no
-finished rung, and the same sweep can be extended.
+The trial folders (`lmray.sweep.record`) are the only state: a kill at any moment loses no finished rung, and a sweep
+can be extended.
 
-Run folder: `job.yaml`, `trials/`, and once nothing is left to run `sweep.json`, `trials.csv`, `best.yaml`, `sweep.png`,
-`report.html` and, last, `result.json`.
+Run folder: `job.yaml`, `trials/`, and at the end `sweep.json`, `trials.csv`, `best.yaml`, `sweep.png`, `report.html`
+and, last, `result.json`.
 """
 
 from __future__ import annotations
 
-import sys
 import time
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
@@ -23,6 +22,7 @@ from lmray.config import dump
 from lmray.context import Result
 from lmray.errors import LmrayError
 from lmray.job import EvaluateJob, SweepJob
+from lmray.logs import get_logger
 from lmray.runs.storage import run_home
 from lmray.storage.files import read_json, write_atomic, write_json
 from lmray.storage.retry import Patience
@@ -36,12 +36,13 @@ from lmray.sweep.record import MEASURED, RESULT, Trial, read_trials
 from lmray.sweep.search import Propose, Search, StopReason
 from lmray.sweep.trials import Trials
 
+logger = get_logger(__name__)
 SEARCHING, PICKING = ("space", "search", "time_budget_s"), ("constraints", "pick")
 """Fields that reopen a finished sweep: for more trials, or only to pick the best one again."""
 
 
 class Engine(Protocol):
-    """What runs the trials."""
+    """Backend that runs the trials."""
 
     def make_proposer(self, log: Callable[[str], None]) -> Propose: ...
 
@@ -55,16 +56,16 @@ class Engine(Protocol):
 
 
 def finished(job: SweepJob, folder: Path) -> Result | None:
-    """The result of the sweep in `folder`, if it is done and `job` asks for no more than it was."""
+    """The result of the sweep in `folder`, if it has finished and `job` changes nothing that would reopen it."""
     if not _is_done(job, folder, (*SEARCHING, *PICKING)):
         return None
-    fields = read_json(folder / RESULT, hint="remove it, and the same command writes it again")
+    fields = read_json(folder / RESULT, hint="remove it; the same command writes it again")
     return Result(**{"details": {}, **fields, "status": "already-done"}).seen_in(folder)
 
 
 def _is_done(job: SweepJob, folder: Path, same: Sequence[str]) -> bool:
-    before = read_sweep(folder) if (folder / RESULT).is_file() else None
-    return before is not None and all(getattr(before, name) == getattr(job, name) for name in same)
+    stored = read_sweep(folder) if (folder / RESULT).is_file() else None
+    return stored is not None and all(getattr(stored, name) == getattr(job, name) for name in same)
 
 
 def sweep(
@@ -74,13 +75,14 @@ def sweep(
     progress: bool = True,
     on_change: Callable[[Sequence[Trial]], None] = lambda trials: None,
 ) -> Result:
-    """Runs or resumes `job`, to its end or until interrupted. To be called by the only writer of its run folder.
-    `on_change` gets all trials whenever one has ended.
+    """Runs or resumes `job` until it ends or is interrupted. The caller must hold the run folder's write lock.
+    `on_change` is called with all trials whenever one ends.
 
-    Raises LmrayError where no trial finished, and where none meets the constraints."""
+    Raises LmrayError if no trial finishes or none satisfies the constraints.
+    """
     started, folder = time.monotonic(), run_home(job).folder
     Trials(job).bring()
-    only_picks, log = _is_done(job, folder, SEARCHING), _say if progress else _say_nothing
+    only_picks, log = _is_done(job, folder, SEARCHING), logger.info if progress else lambda text: None
     (folder / RESULT).unlink(missing_ok=True)
     write_atomic(folder / "job.yaml", yaml.safe_dump(dump(job), sort_keys=False, allow_unicode=True))
     search = Search(job, engine.make_proposer(log), log=log, on_change=on_change)
@@ -93,53 +95,53 @@ def sweep(
                 _measure_speed(job, engine, folder)
         except KeyboardInterrupt:
             stop_reason = "interrupt"
-    return _conclude(job, folder, stop_reason, started, progress=progress)
+    return _finalize(job, folder, stop_reason, started, progress=progress)
 
 
 def _measure_speed(job: SweepJob, engine: Engine, folder: Path) -> None:
     """Runs the tasks whose result depends on a machine's load: after all trials, one at a time."""
     trials = Trials(job)
-    for one in read_trials(folder):
-        evaluation, home = measuring_job(job, one), trials.home(one.id)
-        if evaluation is None or (home.folder / MEASURED).is_file():
+    for trial in read_trials(folder):
+        evaluation, storage = measuring_job(job, trial), trials.home(trial.id)
+        if evaluation is None or (storage.folder / MEASURED).is_file():
             continue
-        metrics = dict(engine.evaluate(evaluation, f"{trials.place(one.id)}/measured").metrics)
+        metrics = dict(engine.evaluate(evaluation, f"{trials.place(trial.id)}/measured").metrics)
         metrics.pop("run.seconds", None)
-        with home.kept(Patience()):
-            write_json(home.folder / MEASURED, metrics)
+        with storage.kept(Patience()):
+            write_json(storage.folder / MEASURED, metrics)
 
 
-def _conclude(job: SweepJob, folder: Path, stop_reason: StopReason | None, started: float, *, progress: bool) -> Result:
+def _finalize(job: SweepJob, folder: Path, stop_reason: StopReason | None, started: float, *, progress: bool) -> Result:
     """Ranks the trials and writes the outcome; registers the best one unless the sweep was interrupted."""
-    trials, is_whole = ranked(job, read_trials(folder)), stop_reason != "interrupt"
+    trials, is_complete = ranked(job, read_trials(folder)), stop_reason != "interrupt"
     best = picked(job, trials)
-    status = "stopped" if not is_whole else "succeeded" if best else "failed"
-    kept = _keep(job, best) if is_whole and best else None
-    write_outcome(folder, job, trials, status=status, artifact=kept)
+    status = "stopped" if not is_complete else "succeeded" if best else "failed"
+    artifact = _register(job, best) if is_complete and best else None
+    write_outcome(folder, job, trials, status=status, artifact=artifact)
     if progress:
         print_table(job, trials)
         if (gain := describe_gain(job, trials)) is not None:
-            _say(gain)
-    if stop_reason == "time budget" and not any(one.state == "finished" for one in trials):
-        found = f"no trial finished within `time_budget_s` of {job.time_budget_s:g} s"
-        raise LmrayError(f"sweep `{job.name}`", found, hint="the same command resumes the trials, with a new budget")
+            logger.info(gain)
+    if stop_reason == "time budget" and not any(trial.state == "finished" for trial in trials):
+        problem = f"no trial finished within `time_budget_s` of {job.time_budget_s:g} s"
+        raise LmrayError(f"sweep `{job.name}`", problem, hint="the same command resumes the trials, with a new budget")
     if status == "failed":
         raise unmet(job, trials, folder)
-    asked = (*job.objectives, *job.constraints)
-    metrics = {name: best.metrics[name] for name in asked} if best else {}
+    wanted = (*job.objectives, *job.constraints)
+    metrics = {name: best.metrics[name] for name in wanted} if best else {}
     details: dict[str, Any] = {"trials": len(trials)}
     if best is not None:
         details |= {"best": best.id, "values": dict(best.values)}
     if (baseline := find_baseline(job, trials)) is not None:
-        own = {name: baseline.metrics[name] for name in asked if name in baseline.metrics}
-        details["baseline"] = {"trial": baseline.id, "metrics": own}
-    result = Result(status, str(folder), kept, metrics, time.monotonic() - started, details)
-    if is_whole:
+        baseline_metrics = {name: baseline.metrics[name] for name in wanted if name in baseline.metrics}
+        details["baseline"] = {"trial": baseline.id, "metrics": baseline_metrics}
+    result = Result(status, str(folder), artifact, metrics, time.monotonic() - started, details)
+    if is_complete:
         write_json(folder / RESULT, result.to_json())
     return result
 
 
-def _keep(job: SweepJob, best: Trial) -> str | None:
+def _register(job: SweepJob, best: Trial) -> str | None:
     if job.job.output is None or best.details is None:
         return None
     artifact = Artifacts(open_store(job.storage)).keep(
@@ -152,11 +154,3 @@ def _keep(job: SweepJob, best: Trial) -> str | None:
         run_key=best.details["run_key"],
     )
     return artifact.ref
-
-
-def _say(text: str) -> None:
-    print(text, file=sys.stderr, flush=True)
-
-
-def _say_nothing(text: str) -> None:
-    pass

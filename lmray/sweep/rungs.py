@@ -1,4 +1,4 @@
-"""Rungs: the optimizer steps at which a trial is evaluated, checkpointed and judged by the scheduler."""
+"""ASHA rungs: the optimizer steps at which a trial is evaluated, checkpointed and possibly stopped."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from lmray.config.search import Scheduler
 
 
 def rung_after(scheduler: Scheduler, step: int) -> int:
-    """The first rung beyond `step`."""
+    """The first rung after `step`."""
     rung = scheduler.grace_steps
     while rung <= step:
         rung *= scheduler.reduction_factor

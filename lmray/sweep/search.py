@@ -1,6 +1,6 @@
-"""The driver's side of a sweep: which trial Ray Tune gets next, and the record of how each one ended.
+"""The driver's side of a sweep: chooses Ray Tune's next trial and records how each one ends.
 
-Trial folders are the only state. Every start hands Tune the stored trials first, then new ones, whose folders are
+Trial folders are the only state. Every attempt gives Tune the stored trials first, then new ones, whose folders are
 written before Tune learns of them.
 """
 
@@ -21,12 +21,12 @@ from lmray.sweep.step import Report, awaits_verdict
 from lmray.sweep.trials import Trials
 
 Propose = Callable[[Sequence[Trial]], Mapping[str, Any] | None]
-"""The values of a new trial, given all trials so far; None where there are none before another trial ends."""
+"""Returns a new trial's values, given all trials so far; None if there are none until another trial ends."""
 StopReason = Literal["interrupt", "time budget"]
 
 
 class Search:
-    """One start of a sweep. Used by one thread at a time."""
+    """The state of one attempt at a sweep. Used by one thread at a time."""
 
     def __init__(
         self,
@@ -40,7 +40,7 @@ class Search:
         self._folder, self._trials = run_home(job).folder, Trials(job)
         self._stored = sorted(read_trials(self._folder), key=self._order_replay)
         self._running: dict[str, float] = {}
-        """By trial, when its current step began."""
+        """Start time of each running trial's current step."""
         self._exempt: set[str] = set()
         self._is_waiting = False
         self.stop_reason: StopReason | None = None
@@ -50,11 +50,11 @@ class Search:
         return not self._running
 
     def is_exempt(self, trial_id: str) -> bool:
-        """Whether the trial trains to its end whatever the scheduler says."""
+        """Whether the trial is exempt from early stopping."""
         return trial_id in self._exempt
 
     def next_trial(self) -> Trial | None:
-        """The trial that Tune runs next. None: there is none before a running one ends, or none at all when idle."""
+        """The trial that Tune runs next. None if there is none until a running trial ends, or none at all when idle."""
         if self.stop_reason is not None or self._is_waiting:
             return None
         trial = self._stored.pop(0) if self._stored else self._make_trial() or self._revive_best()
@@ -62,44 +62,44 @@ class Search:
             self._is_waiting = True
             return None
         if trial.is_open or awaits_verdict(self.job, trial):
-            home = self._trials.home(trial.id)
-            with home.kept(Patience()):
+            storage = self._trials.home(trial.id)
+            with storage.kept(Patience()):
                 if trial.is_open:
-                    open_trial(home.folder, trial.values)
-                home.forget_stop()
+                    open_trial(storage.folder, trial.values)
+                storage.forget_stop()
         if is_baseline(self.job, trial):
             self._exempt.add(trial.id)
         self._running[trial.id] = time.monotonic()
         return trial
 
     def record_report(self, trial_id: str, report: Report) -> None:
-        """Records a report after the scheduler's verdict: one that is `done` at a rung was stopped by it."""
-        began, self._running[trial_id] = self._running[trial_id], time.monotonic()
-        home = self._trials.home(trial_id)
+        """Records a report after the scheduler's decision: a trial that is `done` at a rung was stopped early."""
+        started, self._running[trial_id] = self._running[trial_id], time.monotonic()
+        storage = self._trials.home(trial_id)
         if not report["replayed"]:
-            with home.kept(Patience()):
-                add_seconds(home.folder, time.monotonic() - began)
+            with storage.kept(Patience()):
+                add_seconds(storage.folder, time.monotonic() - started)
         if not report["done"]:
             return
-        if report["state"] == "running" or awaits_verdict(self.job, read_trial(home.folder)):
-            with home.kept(Patience()):
-                mark_stopped(home.folder, report["step"])
-        self._end(trial_id, is_news=not report["replayed"])
+        if report["state"] == "running" or awaits_verdict(self.job, read_trial(storage.folder)):
+            with storage.kept(Patience()):
+                mark_stopped(storage.folder, report["step"])
+        self._end(trial_id, is_new=not report["replayed"])
 
     def record_failure(self, trial_id: str, *, is_oom: bool, is_last: bool) -> None:
         """Records that the trial's worker raised or died. `is_last`: Tune does not retry it."""
-        began, self._running[trial_id] = self._running[trial_id], time.monotonic()
-        home = self._trials.home(trial_id)
-        with home.kept(Patience()):
-            add_seconds(home.folder, time.monotonic() - began)
-            state = read_trial(home.folder).state
+        started, self._running[trial_id] = self._running[trial_id], time.monotonic()
+        storage = self._trials.home(trial_id)
+        with storage.kept(Patience()):
+            add_seconds(storage.folder, time.monotonic() - started)
+            state = read_trial(storage.folder).state
             if state == "unfinished" and is_oom:
-                mark_failed(home.folder, "Ray killed its worker because the node ran out of memory", state="oom")
+                mark_failed(storage.folder, "Ray killed its worker because the node ran out of memory", state="oom")
             elif state == "unfinished" and is_last:
                 error = "its worker died; the same command resumes it from its last checkpoint"
-                mark_failed(home.folder, error, is_final=False)
+                mark_failed(storage.folder, error, is_final=False)
         if is_last:
-            self._end(trial_id, is_news=True)
+            self._end(trial_id, is_new=True)
         else:
             self.log(f"trial {trial_id}: {'ran out of memory' if is_oom else 'its worker failed; restarting it'}")
 
@@ -107,44 +107,44 @@ class Search:
         """Starts no more trials, and asks the running ones to save a checkpoint and end."""
         self.stop_reason = reason
         for trial_id in self._running:
-            home = self._trials.home(trial_id)
-            if read_trial(home.folder).state not in ("finished", "oom"):
-                home.ask_to_stop()
+            storage = self._trials.home(trial_id)
+            if read_trial(storage.folder).state not in ("finished", "oom"):
+                storage.ask_to_stop()
 
-    def _end(self, trial_id: str, *, is_news: bool) -> None:
+    def _end(self, trial_id: str, *, is_new: bool) -> None:
         del self._running[trial_id]
         self._is_waiting = False
         trial = read_trial(self._trials.home(trial_id).folder)
         if trial.state == "unfinished" and self.stop_reason is None:  # a stop request that was not this sweep's
             self._stored.append(trial)
-        if is_news and trial.state != "unfinished":
+        if is_new and trial.state != "unfinished":
             self.log(f"trial {trial.id}: {_describe_ending(self.job, trial)}")
-        if is_news or not self._stored:
+        if is_new or not self._stored:
             self._on_change(read_trials(self._folder))
 
     def _make_trial(self) -> Trial | None:
         trials = read_trials(self._folder)
         if len(trials) >= self.job.num_trials or (values := self._propose(trials)) is None:
             return None
-        taken, number = {one.id for one in trials}, len(trials) + 1
+        taken, number = {trial.id for trial in trials}, len(trials) + 1
         while f"{number:03d}" in taken:
             number += 1
-        words = ", ".join(f"{key}={shown(value)}" for key, value in values.items())
-        self.log(f"trial {number:03d}: starts with {words}")
+        summary = ", ".join(f"{key}={shown(value)}" for key, value in values.items())
+        self.log(f"trial {number:03d}: starts with {summary}")
         return Trial(f"{number:03d}", values, "unfinished")
 
     def _revive_best(self) -> Trial | None:
-        """Where all trials that the scheduler let continue have failed, the best stopped one trains to its end."""
+        """If all promoted trials have failed, resumes the best stopped trial and trains it to the end."""
         trials = read_trials(self._folder) if self.is_idle else ()
-        stopped = [one for one in trials if one.state == "stopped"]
-        if not stopped or any(one.state == "finished" for one in trials):
+        stopped = [trial for trial in trials if trial.state == "stopped"]
+        if not stopped or any(trial.state == "finished" for trial in trials):
             return None
         best = min(stopped, key=self._rank_stopped)
         self._exempt.add(best.id)
         return Trial(best.id, best.values, "unfinished")
 
     def _order_replay(self, trial: Trial) -> tuple[Any, ...]:
-        """Settled trials come first, so that the scheduler knows them when it judges the others."""
+        """Ended trials come first, so that the scheduler knows them when it decides on the others."""
         if awaits_verdict(self.job, trial):
             return (1, *self._rank_stopped(trial))
         return (2 if trial.is_open else 0,)
@@ -156,5 +156,5 @@ class Search:
 def _describe_ending(job: SweepJob, trial: Trial) -> str:
     if trial.state in ("failed", "oom"):
         return f"{'failed' if trial.state == 'failed' else 'ran out of memory'}: {trial.error}"
-    words = ", ".join(f"{name} {shown(trial.metrics.get(name))}" for name in job.objectives)
-    return f"{'stopped early' if trial.state == 'stopped' else 'finished'} at step {trial.step}: {words}"
+    summary = ", ".join(f"{name} {shown(trial.metrics.get(name))}" for name in job.objectives)
+    return f"{'stopped early' if trial.state == 'stopped' else 'finished'} at step {trial.step}: {summary}"

@@ -1,7 +1,7 @@
-"""One step of a trial as Ray Tune sees it: training up to the next rung. Runs in the trial's worker.
+"""One Ray Tune iteration of a trial: training up to the next rung. Runs in the trial's worker.
 
-A rung that the trial's folder already holds is replayed instead of trained, so a new Tuner, and a worker that replaces
-a dead one, hear the whole history.
+A rung that is already in the trial's folder is replayed instead of trained, so a new Tuner, or a worker that replaces a
+dead one, reports the whole history.
 """
 
 from __future__ import annotations
@@ -30,36 +30,36 @@ class Train(Protocol):
 
 
 def advance(job: SweepJob, trial_id: str, reported_step: int, train: Train) -> Report:
-    """The trial's next report after `reported_step`. Raises the errors that a new worker may not meet again."""
+    """The trial's next report after `reported_step`. Raises only errors that a retry on a new worker might avoid."""
     trials = Trials(job)
-    home = trials.home(trial_id)
-    home.bring()
-    trial = read_trial(home.folder)
+    storage = trials.home(trial_id)
+    storage.bring()
+    trial = read_trial(storage.folder)
     for report in replay_reports(job, trial):
         if report["step"] > reported_step or report["done"]:
             return report
-    # A step is logged before its checkpoint is committed, so the last logged rung is asked for again.
+    # A step is logged before its checkpoint is committed, so the last logged rung is requested again.
     until = rung_after(job.scheduler, max(reported_step, trial.step - 1)) if job.stops_early else None
-    with home.kept(Patience()):
-        open_trial(home.folder, trial.values, until=until)
+    with storage.kept(Patience()):
+        open_trial(storage.folder, trial.values, until=until)
     try:
-        if not home.is_asked_to_stop():
+        if not storage.is_asked_to_stop():
             train(trial_job(job, trial.values, trial_id), trials.place(trial_id), until)
     except Exception as error:
         is_final = isinstance(error, LmrayError) and error.final
         state = "oom" if isinstance(error, OutOfMemoryError) else "failed"
-        with home.kept(Patience()):
-            mark_failed(home.folder, str(error) or type(error).__name__, state=state, is_final=is_final)
+        with storage.kept(Patience()):
+            mark_failed(storage.folder, str(error) or type(error).__name__, state=state, is_final=is_final)
         if not is_final:
             raise
-    trial = read_trial(home.folder)
+    trial = read_trial(storage.folder)
     if trial.state == "unfinished" and until is not None and trial.step >= until:
         return _report_rung(trial, until) | {"replayed": False}
     return report_outcome(job, trial) | {"replayed": False}
 
 
 def replay_reports(job: SweepJob, trial: Trial) -> list[Report]:
-    """The reports that the trial's folder holds. The last one is `done` unless the trial can train on."""
+    """The reports stored in the trial's folder. The last one is `done` unless the trial can train further."""
     rungs = [step for step in sorted(trial.losses) if step < trial.step and is_rung(job.scheduler, step)]
     reports = [_report_rung(trial, step) for step in rungs if job.stops_early]
     if awaits_verdict(job, trial):
@@ -68,12 +68,12 @@ def replay_reports(job: SweepJob, trial: Trial) -> list[Report]:
 
 
 def awaits_verdict(job: SweepJob, trial: Trial) -> bool:
-    """Whether an earlier release left the trial at a rung, from where it might have been promoted."""
+    """Whether an earlier release left the trial at a rung, waiting for promotion."""
     return trial.state == "stopped" and not trial.is_final and job.stops_early and is_rung(job.scheduler, trial.step)
 
 
 def report_outcome(job: SweepJob, trial: Trial) -> Report:
-    """The last report of a trial. Objectives that it has no value for are NaN, which Tune never picks as the best."""
+    """The last report of a trial. Missing objectives are NaN, which Tune never picks as the best."""
     metrics: Mapping[str, Any] = {"error": trial.error} if trial.state in ("failed", "oom") else trial.metrics
     facts = {"step": trial.step, "state": trial.state, "done": True, "replayed": True}
     return {**dict.fromkeys(job.objectives, math.nan), **metrics, **facts}

@@ -1,4 +1,4 @@
-"""Where the trials of a sweep live: each is a run of its own below the sweep's, on whatever machine it is trained."""
+"""Storage of a sweep's trials: each is a run below the sweep's run, whichever machine trains it."""
 
 from __future__ import annotations
 
@@ -8,22 +8,22 @@ from lmray.storage.store import open_store
 
 
 class Trials:
-    """Those of one sweep."""
+    """Locates the trials of one sweep in its store."""
 
     def __init__(self, sweep: SweepJob):
         self._place, self._prefix = sweep.storage, f"runs/{sweep.name}/trials"
         self._is_shared = run_home(sweep).is_shared
 
-    def place(self, identity: str) -> str:
-        """Trial `identity` in the sweep's store."""
-        return f"{self._prefix}/{identity}"
+    def place(self, trial_id: str) -> str:
+        """The trial's location in the sweep's store."""
+        return f"{self._prefix}/{trial_id}"
 
-    def home(self, identity: str) -> Home:
-        """Where trial `identity` lives."""
-        return home_of(open_store(self._place, patience=None), self.place(identity))
+    def home(self, trial_id: str) -> Home:
+        """The trial's run storage."""
+        return home_of(open_store(self._place, patience=None), self.place(trial_id))
 
     def bring(self) -> None:
-        """Makes this machine see how each of them stands."""
+        """Refreshes this machine's view of all trials."""
         if not self._is_shared:
-            for identity in open_store(self._place).folders(self._prefix):
-                self.home(identity).look()
+            for trial_id in open_store(self._place).folders(self._prefix):
+                self.home(trial_id).look()

@@ -1,4 +1,4 @@
-"""Sweeps as users start them: submitted to a cluster of two nodes, killed, interrupted, in a bucket."""
+"""End-to-end sweeps: submitted to a two-node cluster, killed, interrupted, and stored in a bucket."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def folder(tmp_path):
 
 @pytest.fixture
 def dashboard(shell, monkeypatch):
-    """The URL of a cluster of two nodes with a core each."""
+    """The dashboard URL of a cluster of two one-core nodes."""
     shell.env |= {"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
     shell.env |= {"RAY_USAGE_STATS_ENABLED": "0", "RAY_AUTH_MODE": "disabled"}
     for name, value in shell.env.items():
@@ -62,13 +62,13 @@ def dashboard(shell, monkeypatch):
         cluster.shutdown()
 
 
-def find_own(word: str) -> list[psutil.Process]:
+def find_children(word: str) -> list[psutil.Process]:
     """Processes that this test started, with `word` in their command line."""
     return [one for one in psutil.Process().children(recursive=True) if word in words(one)]
 
 
 @pytest.mark.solo
-def test_a_submitted_sweep_survives_a_killed_driver_and_a_killed_worker(shell, dashboard, write, folder):
+def test_submitted_sweep_survives_killed_driver_and_worker(shell, dashboard, write, folder):
     space = {"adapter.r": {"choice": [2, 4]}, "adapter.lora_alpha": {"choice": [4, 8]}}
     space |= {"method.remaining": {"choice": [0.6, 0.75, 0.9]}}
     job = {
@@ -101,7 +101,7 @@ def test_a_submitted_sweep_survives_a_killed_driver_and_a_killed_worker(shell, d
 
     first = submit()
     wait_until(lambda: len(results()) >= 2 or first.poll() is not None, "two trials")
-    for driver in find_own("jobs/run.py"):
+    for driver in find_children("jobs/run.py"):
         if "--working-dir" not in words(driver):
             with suppress(psutil.NoSuchProcess):
                 driver.kill()
@@ -110,7 +110,7 @@ def test_a_submitted_sweep_survives_a_killed_driver_and_a_killed_worker(shell, d
     assert 2 <= len(ended) < 7
     wait_until(lambda: len(results()) > len(ended) or second.poll() is not None, "another trial")
     wait_until(lambda: any(one.state == "unfinished" and 2 < one.step < 50 for one in read_trials(folder)), "steps")
-    for worker in find_own("SweepTrial.train"):
+    for worker in find_children("SweepTrial.train"):
         worker.kill()
     output = second.communicate()[0]
     assert second.returncode == 0 and "its worker failed; restarting it" in output, output
@@ -137,14 +137,14 @@ def test_ctrl_c_saves_running_trials(shell, write, folder, workers):
         assert (folder / "trials" / trial.id / f"checkpoint-{trial.step:08d}").is_dir()
 
 
-def test_a_time_budget_saves_running_trials(shell, write, folder):
+def test_time_budget_saves_running_trials(shell, write, folder):
     path = write({"train__max_steps": 100_000}, scheduler="none", time_budget_s=5)
     done = shell.lmray("run", path)
     assert done.returncode == 1 and "no trial finished within `time_budget_s` of 5 s" in done.stderr, done.stderr
     assert {one.state for one in read_trials(folder)} == {"unfinished"}
 
 
-def test_a_sweep_in_a_bucket_is_extended_from_another_machine(shell, write, bucket, bucket_server, tmp_path):
+def test_sweep_in_bucket_is_extended_from_another_machine(shell, write, bucket, bucket_server, tmp_path):
     space = {"train.learning_rate": {"loguniform": [1e-4, 1e-2]}}
     search = {"name": "hyperopt", "num_trials": 3}
     path = write({"output": {"artifact": "best"}}, space=space, search=search, scheduler={"grace_steps": 2})

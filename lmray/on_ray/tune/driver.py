@@ -1,4 +1,4 @@
-"""Runs a sweep on Ray Tune: checks it, connects, and gives `lmray.sweep.program` its engine."""
+"""Runs a sweep on Ray Tune: validates it, connects to Ray, and gives `lmray.sweep.program` its engine."""
 
 from __future__ import annotations
 
@@ -49,35 +49,36 @@ class SweepResult(Result):
 
     @cached_property
     def result_grid(self) -> tune.ResultGrid:
-        """One result for each trial, those of earlier starts included. Where this start did not run them all to their
-        end, the first access replays them on Ray, without training."""
+        """One result per trial, including those of earlier attempts. Unless this attempt ran them all to the end, the
+        first access replays them on Ray, without training."""
         return self.load_grid()
 
     def __reduce__(self) -> Any:
-        """Another process gets a plain Result."""
+        """Pickles as a plain Result."""
         return Result, _get_fields(self)
 
 
 def sweep(job: SweepJob, *, progress: bool = True, train: Program | None = None) -> SweepResult:
-    """Runs the sweep on the cluster and registers the best trial's adapter or model; resumes an earlier start, also
-    with more trials. `train`: what trains a trial in the place of the training program.
+    """Runs or resumes the sweep on the cluster, possibly with more trials, and registers the best trial's adapter or
+    model. `train` replaces the training program of a trial.
 
-    Raises what planning its job raises before Ray is started or anything written, CapacityError for resources that
-    are not there, and LmrayError where no trial can be kept."""
-    home = run_home(job)
-    home.bring()
-    check_sweep(job, home.folder)
-    placed = job.model_copy(update={"storage": open_store(job.storage).place})  # a worker's own may be another
-    if (done := finished(job, home.folder)) is not None:
+    Raises planning errors before Ray is started or anything is written, CapacityError if the cluster lacks the
+    resources, and LmrayError if no trial is eligible.
+    """
+    storage = run_home(job)
+    storage.bring()
+    check_sweep(job, storage.folder)
+    placed = job.model_copy(update={"storage": open_store(job.storage).place})  # a worker's default store may differ
+    if (done := finished(job, storage.folder)) is not None:
         return SweepResult(*_get_fields(done), load_grid=lambda: _replay(placed))
     check_searcher(job)
     machines = () if joins() else (this_machine(),)
     if machines:
         make_plan(job_of(job), machines=machines)
-    check_writable(home.folder)
+    check_writable(storage.folder)
     with connected(job):
         resources = job.job.resources
-        with reserve(to_needs(resources), check=lambda: check_resources(resources), home=home):
+        with reserve(to_needs(resources), check=lambda: check_resources(resources), home=storage):
             if not machines:
                 machines = cluster_machines(on_gpu=resources.gpus_per_worker > 0, resources=resources)
                 make_plan(job_of(job), machines=machines)
@@ -85,25 +86,25 @@ def sweep(job: SweepJob, *, progress: bool = True, train: Program | None = None)
 
         def report(trials: Sequence[Trial]) -> None:
             best = picked(job, trials)
-            gauges.report([one.state for one in trials], best.metrics[next(iter(job.objectives))] if best else None)
+            gauges.report([trial.state for trial in trials], best.metrics[next(iter(job.objectives))] if best else None)
 
-        with home.only_writer(), home.kept(Patience()), heard(home.place):
+        with storage.only_writer(), storage.kept(Patience()), heard(storage.place):
             result = sweep_program(placed, engine, progress=progress, on_change=report)
     grid = engine.grid if engine.grid is not None and len(engine.grid) == result.details["trials"] else None
     return SweepResult(*_get_fields(result), load_grid=lambda: _replay(placed) if grid is None else grid)
 
 
 class TuneEngine:
-    """A `lmray.sweep.program.Engine`."""
+    """Implements `lmray.sweep.program.SweepEngine` with Ray Tune."""
 
     def __init__(self, job: SweepJob, machines: Sequence[Machine], program: Program | None = None):
         self._job, self._machines, self._program = job, machines, program
         resources, nodes = job.job.resources, read_cluster().machines
-        own = to_needs(resources)
-        smallest = min((node.cpus for node in nodes if own.count_workers(node)), default=1.0)
+        needs = to_needs(resources)
+        smallest = min((node.cpus for node in nodes if needs.count_workers(node)), default=1.0)
         self._cpus = resources.cpus_per_worker or max(1, int(smallest // job.max_concurrent_trials))
         self.grid: tune.ResultGrid | None = None
-        """Tune's result, while it says what the trial folders say."""
+        """Tune's result, as long as it agrees with the trial folders."""
 
     def _to_needs(self, resources: Resources) -> Needs:
         return replace(to_needs(resources), cpus=self._cpus)

@@ -1,7 +1,7 @@
-"""Where the values of new trials come from: lmray's Optuna and random samplers, or any Searcher of Ray Tune.
+"""Search algorithms: lmray's Optuna and random samplers, or any Ray Tune Searcher.
 
-A Searcher is asked and told from the trial folders, so it needs no state of its own to resume: stored trials are its
-`points_to_evaluate`. It sees the keys outside the grid; `when`, `step` and duplicates are applied to what it suggests.
+A Searcher is fed from the trial folders, so it needs no state of its own to resume: stored trials become its
+`points_to_evaluate`. It sees only non-grid keys; `when`, `step` and deduplication are applied to its suggestions.
 """
 
 from __future__ import annotations
@@ -33,26 +33,26 @@ Values = dict[str, Any]
 
 
 def check_searcher(job: SweepJob) -> None:
-    """Raises ConfigError for a searcher that is unknown, not installed, or unfit for the space or the objectives."""
+    """Raises ConfigError for a searcher that is unknown, not installed, or unsuited to the space or objectives."""
     if job.search.name in BUILT_IN:
         return
     where = f"search `{job.search.name}`"
     if timed := sorted(timed_metrics(job) & job.objectives.keys()):
-        found = f"cannot learn from `{timed[0]}`, which is measured after all trials"
-        raise ConfigError(where, found, hint="use `search.name=optuna`, or make it a constraint")
-    if not _free_space(job):
+        problem = f"cannot optimize `{timed[0]}`, which is evaluated only after all trials"
+        raise ConfigError(where, problem, hint="use `search.name=optuna`, or make it a constraint")
+    if not _get_non_grid_space(job):
         raise ConfigError(where, "has nothing to search: every key of `space` is a grid", hint="remove `search.name`")
     _make_searcher(job, [], seed_offset=0)
 
 
 def make_proposer(job: SweepJob, log: Callable[[str], None]) -> Propose:
-    """The job's searcher, which proposes nothing more once the objective has reached a plateau."""
-    external, logged = None if job.search.name in BUILT_IN else _External(job, log), list[bool]()
+    """The job's search algorithm, which stops proposing trials once the objective has plateaued."""
+    external, logged = None if job.search.name in BUILT_IN else _TuneSearcher(job, log), list[bool]()
 
     def propose(trials: Sequence[Trial]) -> Values | None:
         if _has_plateaued(job, trials):
             if not logged:
-                log("plateau: the best trials are alike, so no more are started; `search.plateau=null` searches on")
+                log("plateau: the best trials are alike, so no more are started; `search.plateau=null` disables this")
                 logged.append(True)
             return None
         return external.propose(trials) if external and trials else next_values(job, trials)
@@ -68,14 +68,14 @@ def _has_plateaued(job: SweepJob, trials: Sequence[Trial]) -> bool:
     return any(stopper(trial.id, dict(trial.metrics)) for trial in eligible(job, trials))
 
 
-class _External:
-    """A Searcher of Ray Tune behind the port `Propose`."""
+class _TuneSearcher:
+    """Adapts a Ray Tune Searcher to `Propose`."""
 
     def __init__(self, job: SweepJob, log: Callable[[str], None]):
         self._job, self._log, self._ids = job, log, map(str, count())
         self._searcher: Searcher | None = None
         self._untold: dict[str, Values] = {}
-        """By the Searcher's id of a suggestion, the values of the trial whose result it waits for."""
+        """Values of the trials whose results the Searcher awaits, by suggestion id."""
         self._spare: list[tuple[str, Values]] = []
 
     def propose(self, trials: Sequence[Trial]) -> Values | None:
@@ -83,12 +83,12 @@ class _External:
             return self._propose(trials)
         except LmrayError:
             raise
-        except Exception as error:  # whatever its library raises
+        except Exception as error:  # a third-party library may raise anything
             hint = "the same command with `search.name=optuna` resumes from the trials so far"
             raise LmrayError(f"search `{self._job.search.name}`", f"failed: {_describe(error)}", hint=hint) from error
 
     def _propose(self, trials: Sequence[Trial]) -> Values | None:
-        job, tried = self._job, [dict(one.values) for one in trials]
+        job, tried = self._job, [dict(trial.values) for trial in trials]
         if self._searcher is None:
             self._start(trials)
         fixed = next_of_grid(job, trials) or {}
@@ -99,21 +99,21 @@ class _External:
             self._untold[suggestion[0]] = values = _decode(job, suggestion[1], fixed)
             if values not in tried:
                 return values
-        return next_values(job, trials)  # it only repeats itself
+        return next_values(job, trials)  # the Searcher only repeats itself
 
     def _start(self, trials: Sequence[Trial]) -> None:
-        known = [(point, one) for one in trials if (point := _encode(self._job, one.values)) is not None]
-        self._searcher = _make_searcher(self._job, [point for point, _ in known], seed_offset=len(trials) - 1)
+        stored = [(point, trial) for trial in trials if (point := _encode(self._job, trial.values)) is not None]
+        self._searcher = _make_searcher(self._job, [point for point, _ in stored], seed_offset=len(trials) - 1)
         if POINTS not in inspect.signature(type(self._searcher)).parameters:
             self._log(f"warning: the searcher takes no `{POINTS}`, so it does not learn from the trials so far")
             return
-        while known and (suggestion := self._ask()) is not None:
+        while stored and (suggestion := self._ask()) is not None:
             decoded = _decode(self._job, suggestion[1], {})
-            match = next((one for one in known if _decode(self._job, one[0], {}) == decoded), None)
+            match = next((trial for trial in stored if _decode(self._job, trial[0], {}) == decoded), None)
             if match is None:
                 self._spare.append(suggestion)
                 break
-            known.remove(match)
+            stored.remove(match)
             self._untold[suggestion[0]] = dict(match[1].values)
             self._tell(trials)
 
@@ -123,16 +123,17 @@ class _External:
         return (suggestion_id, point) if isinstance(point, dict) else None
 
     def _tell(self, trials: Sequence[Trial]) -> None:
-        """Trials that failed or broke a constraint get the worst result so far, so that fewer like them follow."""
+        """Reports ended trials. Those that failed or violated a constraint get the worst result so far, so that the
+        Searcher avoids similar ones."""
         assert self._searcher is not None
         job = self._job
-        scored = [one for one in trials if one.state in ("finished", "stopped") and costs(job, one) is not None]
+        scored = [trial for trial in trials if trial.state in ("finished", "stopped") and costs(job, trial) is not None]
         worst = {
-            name: (max if mode == "min" else min)((one.metrics[name] for one in scored), default=0.0)
+            name: (max if mode == "min" else min)((trial.metrics[name] for trial in scored), default=0.0)
             for name, mode in job.objectives.items()
         }
         for suggestion_id, values in list(self._untold.items()):
-            trial = next((one for one in trials if one.values == values and one.state != "unfinished"), None)
+            trial = next((trial for trial in trials if trial.values == values and trial.state != "unfinished"), None)
             if trial is None:
                 continue
             del self._untold[suggestion_id]
@@ -142,7 +143,7 @@ class _External:
 
 
 def _make_searcher(job: SweepJob, points: Sequence[Values], *, seed_offset: int) -> Searcher:
-    """`seed_offset`: so that a resumed search does not draw its first points again."""
+    """`seed_offset` keeps a resumed search from sampling its first points again."""
     where, cls = f"search `{job.search.name}`", _import_searcher(job.search.name)
     arguments = _make_arguments(job, cls, points, seed_offset=seed_offset)
     metrics, modes = list(job.objectives), list(job.objectives.values())
@@ -153,8 +154,8 @@ def _make_searcher(job: SweepJob, points: Sequence[Values], *, seed_offset: int)
             package = next((package for path, package in SEARCHERS.values() if path.endswith(f".{cls.__name__}")), "")
             hint = f"pip install {package}" if package else "install it where the sweep's driver runs"
             raise ConfigError(where, f"needs a package that is not installed: {error}", hint=hint) from None
-        hint = "`search.name=optuna` takes every space"
-        raise ConfigError(where, f"refuses `space` or `search.args`: {_describe(error)}", hint=hint) from None
+        hint = "`search.name=optuna` supports every search space"
+        raise ConfigError(where, f"rejects `space` or `search.args`: {_describe(error)}", hint=hint) from None
     if len(metrics) == 1:
         return searcher
     with_lists = str(getattr(inspect.signature(cls).parameters.get("metric"), "annotation", "list")).lower()
@@ -163,15 +164,15 @@ def _make_searcher(job: SweepJob, points: Sequence[Values], *, seed_offset: int)
             return _construct(job, cls, {"metric": metrics, "mode": modes, **arguments})
     except (AssertionError, TypeError, ValueError):
         pass
-    found = f"optimizes a single objective, and the sweep has {len(metrics)}: {', '.join(metrics)}"
-    raise ConfigError(where, found, hint="use `search.name=optuna`, or move all but one to `constraints`")
+    problem = f"optimizes a single objective, and the sweep has {len(metrics)}: {', '.join(metrics)}"
+    raise ConfigError(where, problem, hint="use `search.name=optuna`, or move all but one to `constraints`")
 
 
 def _construct(job: SweepJob, cls: type[Searcher], arguments: Values) -> Searcher:
     searcher = cls(**arguments)
-    space = {key: _to_domain(one) for key, one in _free_space(job).items()}
+    space = {key: _to_domain(entry) for key, entry in _get_non_grid_space(job).items()}
     if not searcher.set_search_properties(None, None, space):
-        raise ValueError("it takes no search space through `set_search_properties`")
+        raise ValueError("it accepts no search space through `set_search_properties`")
     searcher.set_max_concurrency(job.max_concurrent_trials)
     return searcher
 
@@ -179,11 +180,11 @@ def _construct(job: SweepJob, cls: type[Searcher], arguments: Values) -> Searche
 def _make_arguments(job: SweepJob, cls: type[Searcher], points: Sequence[Values], *, seed_offset: int) -> Values:
     parameters, arguments = inspect.signature(cls).parameters, dict(job.search.args)
     allowed = [name for name in parameters if name not in ("space", "metric", "mode")]
-    takes_any = any(one.kind is one.VAR_KEYWORD for one in parameters.values())
+    takes_any = any(entry.kind is entry.VAR_KEYWORD for entry in parameters.values())
     for name in arguments:
         if name in ("space", "metric", "mode") or (name not in allowed and not takes_any):
-            found, hint = f"`{cls.__name__}` takes no `{name}` here", did_you_mean(name, allowed)
-            raise ConfigError("search.args", found, allowed=", ".join(allowed), hint=hint)
+            problem, hint = f"`{cls.__name__}` takes no `{name}` here", did_you_mean(name, allowed)
+            raise ConfigError("search.args", problem, allowed=", ".join(allowed), hint=hint)
     seed = next((name for name in SEED_ARGUMENTS if name in parameters), None)
     if seed is not None:
         arguments.setdefault(seed, (job.search.seed + seed_offset) % 2**32)
@@ -195,7 +196,7 @@ def _make_arguments(job: SweepJob, cls: type[Searcher], points: Sequence[Values]
         if point is None:
             raise ConfigError(f"search.args.{POINTS}", f"{values} is not in `space`", hint="widen `space`")
         points += [point] if point not in points else []
-    return arguments | ({POINTS: [dict(one) for one in points]} if POINTS in parameters and points else {})
+    return arguments | ({POINTS: [dict(entry) for entry in points]} if POINTS in parameters and points else {})
 
 
 def _import_searcher(name: str) -> type[Searcher]:
@@ -204,23 +205,24 @@ def _import_searcher(name: str) -> type[Searcher]:
     where, allowed = f"search `{name}`", f"{', '.join((*BUILT_IN, *SEARCHERS))}, or the import path of a Searcher"
     try:
         module = import_module(module_name)
-    except Exception as error:  # whatever the module does
+    except Exception as error:  # importing a module may raise anything
         hint = "install its package, or put its folder into `PYTHONPATH`"
         raise ConfigError(where, f"cannot be imported: {_describe(error)}", allowed=allowed, hint=hint) from None
     cls = getattr(module, class_name, None)
     if not (isinstance(cls, type) and issubclass(cls, Searcher)):
-        found = f"`{module_name}` has no subclass of `ray.tune.search.Searcher` named `{class_name}`"
-        raise ConfigError(where, found, allowed=allowed, hint=did_you_mean(class_name, set(dir(module)) - {class_name}))
+        problem = f"`{module_name}` has no subclass of `ray.tune.search.Searcher` named `{class_name}`"
+        hint = did_you_mean(class_name, set(dir(module)) - {class_name})
+        raise ConfigError(where, problem, allowed=allowed, hint=hint)
     return cls
 
 
-def _free_space(job: SweepJob) -> dict[str, Space]:
-    return {key: one for key, one in job.space.items() if not one.grid}
+def _get_non_grid_space(job: SweepJob) -> dict[str, Space]:
+    return {key: entry for key, entry in job.space.items() if not entry.grid}
 
 
 def _is_indexed(space: Space) -> bool:
     """Searchers cannot compare lists, mappings and nulls, so they choose among the indices of such a `choice`."""
-    return space.choice is not None and not all(isinstance(one, str | int | float) for one in space.choice)
+    return space.choice is not None and not all(isinstance(value, str | int | float) for value in space.choice)
 
 
 def _to_domain(space: Space) -> Any:
@@ -233,9 +235,9 @@ def _to_domain(space: Space) -> Any:
 
 
 def _encode(job: SweepJob, values: Mapping[str, Any]) -> Values | None:
-    """A trial's values as the Searcher's point; None where they lie outside the space."""
+    """A trial's values as a point of the Searcher; None if they are outside the search space."""
     point = {}
-    for key, space in _free_space(job).items():
+    for key, space in _get_non_grid_space(job).items():
         value = value_of(job.job, key, values) if is_varied(job.job, space, values) else space.corners[0]
         if not space.contains(value):
             return None

@@ -1,7 +1,7 @@
-"""Ray Tune's Trainables: one for the trials of a sweep, one for a user's own Tuner. They run in Tune's workers.
+"""Ray Tune Trainables: one for the trials of a sweep, one for a user's own Tuner. They run in Tune's workers.
 
-With `reuse_actors` a worker keeps its imports and the tokenized data from trial to trial. A trial of several workers
-reserves next to nothing itself and starts a Ray Train run, which reserves all of them together.
+With `reuse_actors`, a worker keeps its imports and tokenized data between trials. A multi-worker trial reserves almost
+nothing itself and starts a Ray Train run, which reserves all its workers together.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from importlib import import_module
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -42,13 +41,13 @@ from lmray.train.model import free_memory
 from lmray.train.planning.prepare import PreparedTraining, prepare_training, prepared_by
 
 TRIAL_KEY = "trial"
-"""In the config of a sweep's trial, beside its values: the name of its folder."""
+"""Key of a sweep trial's config that holds the name of its folder."""
 POLL_S = 0.2
 Program = Callable[..., Result]
 
 
 class _Training(tune.Trainable):
-    """What both Trainables share. Subclasses are made per job, which they hold as class attributes."""
+    """Base of both Trainables. A subclass is created for each job, and holds it in class attributes."""
 
     cwd: ClassVar[str]
     machines: ClassVar[Sequence[Machine]] = ()
@@ -61,21 +60,21 @@ class _Training(tune.Trainable):
         return True
 
     def get_machines(self, job: TrainJob) -> Sequence[Machine]:
-        """Those that `job` is planned for; none: the worker's own."""
+        """The machines that `job` is planned for; empty for the worker's own."""
         return self.machines
 
     def run_training(self, job: TrainJob, place: str, until: int | None, *, driver: str = "") -> Result:
-        """Trains up to step `until`. `driver`: the run at which a driver listens for warnings."""
+        """Trains up to step `until`. `driver`: the run whose driver receives warnings."""
         if needs_ray_train(job.resources):
             return _run_ray_train(job, place, until, driver=driver)
-        how: dict[str, Any] = {"machines": self.get_machines(job), "until": until}
+        options: dict[str, Any] = {"machines": self.get_machines(job), "until": until}
         program = type(self).program
         if program is None:
-            how["prepared"] = self._prepare(job)
+            options["prepared"] = self._prepare(job)
         cpus = max(1, int(self.trial_resources.required_resources.get("CPU", 1)))  # type: ignore[union-attr]
         # A worker of a driver that was killed may outlive it by seconds.
         with placed_here(job, place, cpus=cpus, has_report=self.has_report, waits=True) as context:
-            return (program or run)(job, context, **how)
+            return (program or run)(job, context, **options)
 
     def _prepare(self, job: TrainJob) -> PreparedTraining:
         key = prepared_by(job)
@@ -111,7 +110,7 @@ class SweepTrial(_Training):
         report = in_folder(self.cwd, advance, self.sweep, self._trial_id, self._reported_step, train)
         self._reported_step = report["step"]
         if report["state"] in ("failed", "oom") and not report["replayed"]:
-            free_memory()  # the next trial gets this process
+            free_memory()  # the next trial reuses this process
         return report
 
 
@@ -132,7 +131,7 @@ class JobTrial(_Training):
 
     def setup(self, config: dict[str, Any]) -> None:
         job = self._apply(config)
-        trackers = tuple(one.with_group(job.name) for one in job.report_to)
+        trackers = tuple(tracker.with_group(job.name) for tracker in job.report_to)
         name = f"{job.name[: 63 - len(self.trial_id)]}-{self.trial_id}"
         self._job = job.model_copy(update={"name": name, "output": None, "report_to": trackers})
         self._reported_step = 0
@@ -168,18 +167,18 @@ def trainable(job: TrainJob, *, report_steps: int | None = None) -> type[tune.Tr
     `resources`, and reports its metrics with `step` every `report_steps` optimizer steps (default: `train.eval_steps`)
     and at the end. Raises ConfigError for a job that is not a training job."""
     if not isinstance(job, TrainJob):
-        found = f"got {f'a job of kind `{job.kind}`' if hasattr(job, 'kind') else type(job).__name__}"
+        problem = f"got {f'a job of kind `{job.kind}`' if hasattr(job, 'kind') else type(job).__name__}"
         hint = 'pass `lmray.load("train.yaml")`, or the field `job` of a sweep'
-        raise ConfigError("lmray.trainable", found, allowed="a job of kind `train`", hint=hint)
+        raise ConfigError("lmray.trainable", problem, allowed="a job of kind `train`", hint=hint)
     if report_steps is not None and report_steps < 1:
         raise ConfigError("lmray.trainable", f"`report_steps` is {report_steps}", allowed="1 or more")
-    placed = job.model_copy(update={"storage": open_store(job.storage).place})  # a worker's default may be another
+    placed = job.model_copy(update={"storage": open_store(job.storage).place})  # a worker's default store may differ
     fields = {"job": placed, "report_steps": report_steps or job.train.eval_steps, "cwd": os.getcwd()}
     return type("LmrayTrial", (JobTrial,), fields)
 
 
 def to_python(value: Any) -> Any:
-    """Searchers hand out NumPy scalars."""
+    """Converts the NumPy scalars that searchers return."""
     return value.item() if isinstance(value, np.generic) else value
 
 
@@ -188,21 +187,21 @@ def needs_ray_train(resources: Resources) -> bool:
 
 
 def request_resources(resources: Resources, *, default_cpus: int) -> tune.PlacementGroupFactory:
-    """What Tune reserves for a trial; called in the driver."""
+    """The resources that Tune reserves for a trial; called in the driver."""
     if needs_ray_train(resources):
         return request_driver_node()
-    own = replace(to_needs(resources), cpus=resources.cpus_per_worker or default_cpus)
+    needs = replace(to_needs(resources), cpus=resources.cpus_per_worker or default_cpus)
     labels: dict[str, Any] = {"bundle_label_selector": [resources.label_selector]} if resources.label_selector else {}
-    return tune.PlacementGroupFactory([to_bundle(own)], **labels)
+    return tune.PlacementGroupFactory([to_bundle(needs)], **labels)
 
 
 def request_driver_node() -> tune.PlacementGroupFactory:
-    """A place beside the driver that takes no core from any worker."""
+    """A placement on the driver's node that takes no CPU from any worker."""
     return tune.PlacementGroupFactory([{f"node:{ray.util.get_node_ip_address()}": 0.001}])
 
 
 def _run_ray_train(job: TrainJob, place: str, until: int | None, *, driver: str) -> Result:
-    """In a Ray driver of its own: what a dead Ray Train controller leaves reserved is told apart by its driver."""
+    """Runs in a separate Ray driver, which identifies the reservations that a dead Ray Train controller leaves."""
 
     def log(text: str) -> None:
         lines = "\n".join(f"trial {Path(place).name}: {line}" for line in text.splitlines())
@@ -216,14 +215,15 @@ def _run_ray_train(job: TrainJob, place: str, until: int | None, *, driver: str)
 
 
 def _drive_ray_train(job: TrainJob, place: str, until: int | None, runtime_env: dict[str, Any]) -> Result:
-    home, interrupted = run_home(job, place), list[bool]()
+    from lmray.on_ray.train.driver import train  # noqa: PLC0415  single-worker trials skip Ray Train
+
+    storage, interrupted = run_home(job, place), list[bool]()
 
     def forward_stop() -> None:
         """Workers that still wait for resources cannot see the request."""
-        if not interrupted and home.is_asked_to_stop():
+        if not interrupted and storage.is_asked_to_stop():
             interrupted.append(True)
             interrupt_main()
 
-    train = import_module("lmray.on_ray.train.driver").train  # workers of single trials do without Ray Train
     with connected(job, runtime_env=runtime_env), looking(forward_stop, every_s=POLL_S, name="lmray-stop"):
         return train(job, progress=False, place=place, until=until)

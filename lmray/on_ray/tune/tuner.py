@@ -1,7 +1,7 @@
-"""Runs a `lmray.sweep.search.Search` with `tune.Tuner`, which places, schedules and retries the trials. In the driver.
+"""Runs a `lmray.sweep.search.SearchState` with `tune.Tuner`, which places, schedules and retries the trials.
 
-Every start makes a new Tuner, and `Tuner.restore` is never used: Tune learns the history from replayed reports. Its own
-files lie in a private temporary folder that lives as long as the ResultGrid.
+Every attempt creates a new Tuner; `Tuner.restore` is never used, because Tune learns the history from replayed reports.
+Tune's own files are in a private temporary folder that lives as long as the ResultGrid.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class _NotSaved:
 
 
 class TrialSearcher(_NotSaved, Searcher):
-    """Suggests the trials that `next_trial` gives, until it has none and `is_idle`."""
+    """Suggests the trials that `next_trial` returns, and finishes when there are none and `is_idle`."""
 
     def __init__(self, next_trial: Callable[[], Trial | None], is_idle: Callable[[], bool]):
         super().__init__()
@@ -74,7 +74,7 @@ class TrialSearcher(_NotSaved, Searcher):
 
 
 class ReplayScheduler(_NotSaved, FIFOScheduler):
-    """Lets one of Tune's schedulers see each rung once, and overrules it where the trial has already trained on."""
+    """Shows each rung to a Tune scheduler once, and overrules its decision if the trial has already trained further."""
 
     def __init__(self, search: Search):
         super().__init__()
@@ -107,13 +107,13 @@ def _make_scheduler(job: SweepJob) -> TrialScheduler:
     shared: dict[str, Any] = {"time_attr": "step", "metric": metric, "mode": mode, "grace_period": settings.grace_steps}
     if settings.name == "asha":
         return ASHAScheduler(**shared, max_t=MAX_STEPS, reduction_factor=settings.reduction_factor)
-    # With `hard_stop` it refuses reports after a verdict that was overruled; without `min_time_slice` it pauses trials.
+    # With `hard_stop` it rejects reports after an overruled decision; without `min_time_slice` it pauses trials.
     never: Any = math.inf
     return MedianStoppingRule(**shared, hard_stop=False, min_time_slice=never)
 
 
 class Recorder(_NotSaved, tune.Callback):
-    """Passes Tune's events on to the search, and requests to stop from other threads."""
+    """Forwards Tune's events, and stop requests from other threads, to the search."""
 
     def __init__(self, search: Search):
         self._search, budget_s = search, search.job.time_budget_s
@@ -149,12 +149,12 @@ class Recorder(_NotSaved, tune.Callback):
             text = Path(trial.error_file).read_text(encoding="utf-8")  # type: ignore[arg-type]
         with suppress(OSError, TypeError):  # the ResultGrid would unpickle it; it takes the text instead
             Path(trial.pickled_error_file).unlink()  # type: ignore[arg-type]
-        is_oom = any(one in text for one in OUT_OF_MEMORY_TEXTS)
+        is_oom = any(marker in text for marker in OUT_OF_MEMORY_TEXTS)
         self._search.record_failure(trial.config[TRIAL_KEY], is_oom=is_oom, is_last=is_last)
 
 
 class _AfterSaving(_NotSaved, Stopper, tune.Callback):
-    """Ends a search that was stopped once no trial runs any more; others may wait for resources for ever."""
+    """Ends a stopped search once no trial is running; pending trials might wait for resources forever."""
 
     def __init__(self, search: Search):
         self._search, self.trials = search, list[TuneTrial]()
@@ -166,18 +166,18 @@ class _AfterSaving(_NotSaved, Stopper, tune.Callback):
         return False
 
     def stop_all(self) -> bool:
-        return self._search.stop_reason is not None and all(one.status != TuneTrial.RUNNING for one in self.trials)
+        return self._search.stop_reason is not None and all(trial.status != TuneTrial.RUNNING for trial in self.trials)
 
 
 def fit(search: Search, trainable: type[tune.Trainable]) -> tune.ResultGrid | None:
-    """Runs the search; None where it was stopped. The first interrupt has running trials save and end,
-    the second is raised at once."""
+    """Runs the search; returns None if it was stopped. The first interrupt makes running trials save and stop; the
+    second is raised at once."""
     job, recorder, stopper = search.job, Recorder(search), _AfterSaving(search)
     searcher = TrialSearcher(search.next_trial, lambda: search.is_idle)
     config = _make_config(job, searcher, max_concurrent_trials=job.max_concurrent_trials)
     config.scheduler = ReplayScheduler(search)
     retries = tune.FailureConfig(max_failures=job.job.resources.max_failures)
-    future, taken = Future[tune.ResultGrid](), set(placement_group_table())
+    future, existing_groups = Future[tune.ResultGrid](), set(placement_group_table())
 
     def work() -> None:
         try:
@@ -197,7 +197,7 @@ def fit(search: Search, trainable: type[tune.Trainable]) -> tune.ResultGrid | No
             elif recorder.num_interrupts > 2:
                 raise
     if isinstance(future.exception(), _AbortError):
-        free_bundles(taken)
+        free_bundles(existing_groups)
         raise KeyboardInterrupt
     if recorder.num_interrupts:
         search.stop_reason = "interrupt"
@@ -209,7 +209,7 @@ def replay(job: SweepJob, trials: Sequence[Trial]) -> tune.ResultGrid:
     """A ResultGrid of stored trials; trains nothing and reserves no core."""
     waiting, reports = list(trials), {}
     for trial in trials:
-        rungs = [one for one in replay_reports(job, trial) if one["state"] == "running"]
+        rungs = [report for report in replay_reports(job, trial) if report["state"] == "running"]
         reports[trial.id] = [*rungs, report_outcome(job, trial) | {"done": False}]
     key = TRIAL_KEY
 
@@ -258,7 +258,7 @@ def _run_tuner(trainable: Any, config: tune.TuneConfig, callbacks: list[Any], **
 
 @contextmanager
 def _quiet_tune() -> Iterator[None]:
-    """Failures are told by the sweep, without Tune's tracebacks."""
+    """Silences Tune's tracebacks: the sweep reports failures itself."""
     logger, before = logging.getLogger("ray.tune"), {name: os.environ.get(name) for name in TUNE_VARIABLES}
     level = logger.level
     logger.setLevel(logging.CRITICAL)

@@ -1,4 +1,4 @@
-"""The jobs that a sweep makes of its own."""
+"""The jobs that a sweep derives from its training job."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from lmray.sweep.jobs import best_job, check_sweep, measuring_job, trial_job
 from lmray.sweep.record import Trial
 
 
-def test_a_trial_measures_what_decides_and_is_kept_nowhere(make):
+def test_trial_job_evaluates_only_objectives_and_registers_nothing(make):
     job = trial_job(make(), {"adapter.r": 2, "train.learning_rate": 0.05}, "ab12")
     assert (job.adapter.r, job.train.learning_rate, job.name) == (2, 0.05, "trial-ab12")
     assert job.output is None and job.evaluate.tasks == () and not job.evaluate.base
@@ -21,7 +21,7 @@ def test_a_trial_measures_what_decides_and_is_kept_nowhere(make):
     assert [task.name for task in trial_job(asked, {}, "a").evaluate.tasks] == ["exact_match"]
 
 
-def test_trials_look_for_kept_models_where_the_sweep_is_kept(make):
+def test_trial_job_defaults_to_sweep_store(make):
     sweep = make().model_copy(update={"storage": "/there"})
     inside = sweep.job.model_copy(update={"storage": None})
     assert trial_job(sweep.model_copy(update={"job": inside}), {}, "ab12").storage == "/there"
@@ -29,7 +29,7 @@ def test_trials_look_for_kept_models_where_the_sweep_is_kept(make):
     assert trial_job(sweep.model_copy(update={"job": own}), {}, "ab12").storage == "/own"
 
 
-def test_the_best_job_is_the_one_that_was_given_with_the_best_values(make):
+def test_best_job_is_original_job_with_best_values(make):
     sweep = make()
     job = best_job(sweep, Trial("a", {"adapter.r": 4, "train.learning_rate": 0.02}, "finished"))
     assert (job.name, job.adapter.r, job.train.learning_rate) == ("探索-best", 4, 0.02)
@@ -37,7 +37,7 @@ def test_the_best_job_is_the_one_that_was_given_with_the_best_values(make):
 
 
 @pytest.mark.parametrize(("kind", "source"), [("adapter", None), ("model", "/there/model")])
-def test_a_trial_is_measured_alone_by_an_evaluation_of_what_it_kept(make, kind, source):
+def test_timing_job_evaluates_trial_output(make, kind, source):
     sweep = make(job={"evaluate__tasks": ["decode_speed"]}, objectives={"eval.decode_tokens_per_s": "max"})
     job = measuring_job(sweep, Trial("a", {}, "finished", details={"kind": kind, kind: f"/there/{kind}"}))
     assert job.model.source == (source or sweep.job.model.source)
@@ -47,27 +47,27 @@ def test_a_trial_is_measured_alone_by_an_evaluation_of_what_it_kept(make, kind, 
     assert measuring_job(make(), Trial("a", {}, "finished", details={"kind": kind})) is None
 
 
-def test_a_job_without_held_out_data_cannot_be_judged(make, tmp_path):
-    with pytest.raises(ConfigError, match=r"holds no data out|no trial"):
+def test_job_without_held_out_data_is_rejected(make, tmp_path):
+    with pytest.raises(ConfigError, match=r"eval"):
         check_sweep(make(job={"data__eval": None}), tmp_path)
 
 
-def test_a_sweep_may_grow_under_its_name_and_not_become_another(make, tmp_path):
+def test_sweep_can_be_extended_but_not_changed(make, tmp_path):
     (tmp_path / "job.yaml").write_text(yaml.safe_dump(dump(make())))
     check_sweep(make(max_concurrent_trials=5, job={"name": "other"}), tmp_path)
     check_sweep(
         make(search={"num_trials": 3}, space={"adapter.r": {"choice": [8]}}, constraints={"model.bytes": "< 9"}),
         tmp_path,
     )
-    with pytest.raises(ConfigError, match=r"another job\.train\.max_steps, objectives\.eval\.loss") as caught:
+    with pytest.raises(ConfigError, match=r"different job\.train\.max_steps, objectives\.eval\.loss") as caught:
         check_sweep(make(job={"train__max_steps": 99}, objectives={"eval.loss": "max"}), tmp_path)
     assert "another `name`" in str(caught.value)
     (tmp_path / "job.yaml").write_text("job: {name: [", encoding="utf-8")
-    with pytest.raises(ConfigError, match="is spoilt"):
+    with pytest.raises(ConfigError, match="is corrupt"):
         check_sweep(make(), tmp_path)
 
 
-def test_what_a_sweep_takes(make):
+def test_step_and_memory_estimates(make):
     assert steps_of_all(8, 16, None) == 128
     assert steps_of_all(8, 16, make().scheduler) == pytest.approx(8 * 2 + 5.04 * 2 + 3.33 * 4 + 2.27 * 8, abs=0.1)
     assert steps_of_all(1, 1, make().scheduler) == 1

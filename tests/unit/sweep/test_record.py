@@ -1,4 +1,4 @@
-"""What is on disk of trials, and what people are told of them."""
+"""Trial records on disk, progress display and sweep outputs."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_trials_are_read_from_their_folders(tmp_path):
     assert found["a"].details == details and found["a"].losses == {2: 3.0, 4: 2.0} and found["d"].until == 4
     assert (found["c"].error, found["c"].is_final, found["e"].is_final) == ("no", False, True)
     open_trial(tmp_path / "trials/b", {"adapter.r": 2})
-    assert {trial.id: trial.state for trial in read_trials(tmp_path)}["b"] == "unfinished", "it goes on"
+    assert {trial.id: trial.state for trial in read_trials(tmp_path)}["b"] == "unfinished", "it resumes"
 
 
 def trial(id, state="finished", loss=1.0, step=8, **values):
@@ -56,20 +56,20 @@ TRIALS = (
 )
 
 
-def test_how_far_a_sweep_is_is_told_with_the_best_so_far(make):
+def test_progress_shows_best_trial_so_far(make):
     job, pace = make(search={"num_trials": 5}), Pace()
-    assert standing(job, (), pace).line(1.0) == "trials 0/5  1.0 s gone"
+    assert standing(job, (), pace).line(1.0) == "trials 0/5  1.0 s elapsed"
     assert standing(job, TRIALS, pace).facts == "best eval.loss 1"
     lines = board(job, TRIALS, pace).renderables
     assert "trials 4/5" in lines[0].plain
-    assert [cell.plain for cell in lines[1].columns[0].cells] == ["u", "a", "b", "s4", "f"], "what runs comes first"
+    assert [cell.plain for cell in lines[1].columns[0].cells] == ["u", "a", "b", "s4", "f"], "running trials come first"
     assert next(iter(lines[1].columns[1].cells)).plain == "running"
 
 
 @pytest.mark.draws
 @pytest.mark.parametrize("trials", [TRIALS, (), (trial("s", "stopped"),)], ids=["all", "none", "one left"])
 @pytest.mark.parametrize("objectives", [{"eval.loss": "min"}, {"eval.loss": "min", "model.parameters": "min"}], ids=str)
-def test_pages_and_sheets_are_written_whatever_there_is(make, tmp_path, trials, objectives):
+def test_outputs_are_written_for_any_trials(make, tmp_path, trials, objectives):
     job = make(objectives=objectives)
     write_outcome(tmp_path, job, ranked(job, trials), status="succeeded", artifact=None)
     assert (tmp_path / "sweep.png").read_bytes().startswith(b"\x89PNG")
@@ -80,7 +80,7 @@ def test_pages_and_sheets_are_written_whatever_there_is(make, tmp_path, trials, 
     assert (tmp_path / "best.yaml").exists() == (trials is TRIALS)
 
 
-def test_what_people_wrote_stays_text(make, tmp_path):
+def test_user_text_is_escaped_in_csv_and_html(make, tmp_path):
     space = {"adapter.target_modules": {"choice": ["=1+1", "<b>"]}}
     trials = [trial("a", **{"adapter.target_modules": "=1+1"}), trial("b", **{"adapter.target_modules": "<b>"})]
     write_outcome(tmp_path, make(space=space), trials, status="succeeded", artifact=None)

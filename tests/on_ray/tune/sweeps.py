@@ -1,4 +1,4 @@
-"""Sweeps without a cluster: Tune's real schedulers and lmray's hooks, stepped in this process over fake training."""
+"""Sweeps without a cluster: Tune's real schedulers and lmray's hooks, run in this process with fake training."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ STEPS = 8
 
 
 def loss_of(job, step: int) -> float:
-    """The best learning rate is 0.03, and a higher rank is a little better."""
+    """The best learning rate is 0.03, and a higher rank is slightly better."""
     return abs(job.train.learning_rate - 0.03) * 10 + 0.1 / getattr(job.adapter, "r", 1) + 1 / step
 
 
 def learn(job, folder: Path, until: int | None) -> range:
-    """Writes what a training would, and returns the steps taken."""
+    """Writes the files that training would, and returns the steps taken."""
     first = max((event["step"] for event in read_events(folder / "events.jsonl")), default=0) + 1
     steps = range(first, min(until or STEPS, STEPS) + 1)
     for step in steps:
@@ -51,14 +51,14 @@ class TuneTrial:
 
 
 class InProcess:
-    """A `lmray.sweep.program.Engine`; running trials take a rung each in turn. `before(engine, trial, until)` is
-    called before each training, and may raise in its place. `trained` has, by trial, every step taken."""
+    """Implements `lmray.sweep.program.SweepEngine`; running trials take turns, one rung each. `before(engine, trial,
+    until)` is called before each training and may raise instead. `trained` holds every step taken, by trial."""
 
     def __init__(self, job, before=lambda engine, trial, until: None):
         self.job, self.before, self.trained, self.evaluated = job, before, {}, []
 
-    def run(self, **how):
-        return sweep(self.job, self, **{"progress": False, **how})
+    def run(self, **options):
+        return sweep(self.job, self, **{"progress": False, **options})
 
     def make_proposer(self, log):
         return make_proposer(self.job, log)

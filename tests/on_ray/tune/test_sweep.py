@@ -1,4 +1,4 @@
-"""Sweeps on a real Ray. What a sweep decides is tested without a cluster, in test_sweep_decisions.py."""
+"""Sweeps on a real Ray cluster. Scheduling decisions are tested without one, in test_sweep_decisions.py."""
 
 from __future__ import annotations
 
@@ -57,16 +57,16 @@ def outcome(folder) -> dict:
     return json.loads((folder / "sweep.json").read_text(encoding="utf-8"))
 
 
-def test_a_store_that_is_a_file_is_told_before_ray_starts(make, tmp_path, monkeypatch):
+def test_store_that_is_a_file_fails_before_ray_starts(make, tmp_path, monkeypatch):
     (tmp_path / "file").write_text("", encoding="utf-8")
     monkeypatch.setattr("lmray.on_ray.tune.driver.connected", lambda: pytest.fail("Ray started"))
     with pytest.raises(CapacityError, match="is a file"):
         sweep(make(storage=str(tmp_path / "file")))
 
 
-def test_tune_reuses_workers_retries_a_dead_one_and_gives_a_result_grid(ray_cluster, make, folder, tmp_path):
+def test_tune_reuses_workers_retries_dead_one_and_returns_result_grid(ray_cluster, make, folder, tmp_path):
     def learn(job, ctx, *, until, machines):
-        """Learns at once. One trial's process is killed at its second rung, another trial runs out of memory."""
+        """Fake training. One trial's process is killed at its second rung; another trial runs out of memory."""
         with open(tmp_path / "asked", "a") as file:
             file.write(f"{job.name} {until} {os.getpid()}\n")
         if job.name == "trial-001" and until == 8 and not (tmp_path / "killed").exists():
@@ -86,10 +86,10 @@ def test_tune_reuses_workers_retries_a_dead_one_and_gives_a_result_grid(ray_clus
     space = {"train.learning_rate": {"choice": [0.01, 0.02, 0.03]}}
     job = make(space=space, scheduler={"grace_steps": 4}, max_concurrent_trials=1)
     result = sweep(job, train=learn, progress=False)
-    asked = [line.split() for line in (tmp_path / "asked").read_text().splitlines()]
-    assert [(name[-1], until) for name, until, _ in asked if name != "trial-001"] == [("2", "4"), ("3", "4")]
-    assert [until for name, until, _ in asked if name == "trial-001"] == ["4", "8", "4", "8"], "4 only to be sure of it"
-    assert len({process for *_, process in asked}) == 2, "a worker stays from trial to trial"
+    calls = [line.split() for line in (tmp_path / "asked").read_text().splitlines()]
+    assert [(name[-1], until) for name, until, _ in calls if name != "trial-001"] == [("2", "4"), ("3", "4")]
+    assert [until for name, until, _ in calls if name == "trial-001"] == ["4", "8", "4", "8"], "rung 4 is repeated"
+    assert len({process for *_, process in calls}) == 2, "workers are reused"
     assert Artifacts(open_store(job.storage)).find("関数").ref == result.artifact
     for grid in (result.result_grid, sweep(job).result_grid):  # Tune's own, and one replayed for a finished sweep
         assert isinstance(grid, tune.ResultGrid)
@@ -102,21 +102,21 @@ def test_tune_reuses_workers_retries_a_dead_one_and_gives_a_result_grid(ray_clus
 
 
 @pytest.mark.slow
-def test_trials_learn_what_their_jobs_learn_alone(ray_cluster, make, folder, tmp_path):
+def test_trial_losses_match_standalone_run(ray_cluster, make, folder, tmp_path):
     result = sweep(make())
     written = outcome(folder)
     assert result.status == "succeeded" and len(written["trials"]) == 4
-    assert any(one["state"] == "stopped" and one["step"] < STEPS for one in written["trials"]), "some are left half way"
+    assert any(one["state"] == "stopped" and one["step"] < STEPS for one in written["trials"]), "some stop early"
     best = load(folder / "best.yaml")
     alone = run_here(best, tmp_path / "scratch")
     assert alone.metrics["eval.loss"] == result.metrics["eval.loss"], "bit for bit, whatever a worker did before"
-    there = read_events(folder / "trials" / written["best"] / "events.jsonl")
-    here = read_events(tmp_path / "store" / "runs" / best.name / "events.jsonl")
-    assert [one["train.loss"] for one in there] == [one["train.loss"] for one in here]
+    in_sweep = read_events(folder / "trials" / written["best"] / "events.jsonl")
+    standalone = read_events(tmp_path / "store" / "runs" / best.name / "events.jsonl")
+    assert [one["train.loss"] for one in in_sweep] == [one["train.loss"] for one in standalone]
 
 
 @pytest.mark.slow
-def test_a_trial_may_have_several_workers(ray_cluster, make, folder):
+def test_trial_with_several_workers(ray_cluster, make, folder):
     fields = {"space": {"train.learning_rate": {"choice": [0.01, 1e-5]}}, "scheduler": {"grace_steps": 4}}
     job = make(job={"resources__workers": 2, "sharding": "ddp"}, max_concurrent_trials=1, **fields)
     result = sweep(job, progress=False)
@@ -127,11 +127,11 @@ def test_a_trial_may_have_several_workers(ray_cluster, make, folder):
 
 
 @pytest.mark.slow
-def test_a_trial_whose_worker_keeps_dying_fails_and_the_sweep_goes_on(ray_cluster, make, folder):
-    def die_or_train(job, ctx, **how):
+def test_sweep_continues_after_trial_exhausts_retries(ray_cluster, make, folder):
+    def die_or_train(job, ctx, **options):
         if job.name == "trial-001":
             os.kill(os.getpid(), signal.SIGKILL)
-        return run(job, ctx, **how)
+        return run(job, ctx, **options)
 
     job = make(job={"resources__max_failures": 1}, search={"num_trials": 2})
     result = sweep(job, train=die_or_train, progress=False)
@@ -142,7 +142,7 @@ def test_a_trial_whose_worker_keeps_dying_fails_and_the_sweep_goes_on(ray_cluste
 
 
 @pytest.mark.slow
-def test_speed_is_measured_after_the_trials_and_is_in_the_result_grid(ray_cluster, make):
+def test_speed_is_evaluated_after_trials_and_in_result_grid(ray_cluster, make):
     objectives = {"eval.loss": "min", "eval.decode_tokens_per_s": "max"}
     job = make(job={"evaluate__tasks": ["decode_speed"]}, search={"num_trials": 2}, objectives=objectives)
     speeds = sweep(job, progress=False).result_grid.get_dataframe()["eval.decode_tokens_per_s"]
@@ -150,7 +150,7 @@ def test_speed_is_measured_after_the_trials_and_is_in_the_result_grid(ray_cluste
 
 
 @pytest.mark.slow
-def test_trials_are_side_by_side_in_the_trackers(ray_cluster, make, tmp_path):
+def test_trials_are_grouped_in_trackers(ray_cluster, make, tmp_path):
     trackers = [
         {"name": "tensorboard", "logdir": str(tmp_path / "logs")},
         "mlflow",
@@ -177,7 +177,7 @@ def test_trials_are_side_by_side_in_the_trackers(ray_cluster, make, tmp_path):
         assert {one.run.run_group for one in records} == {"探索"}
 
 
-def test_a_trial_requests_its_jobs_resources(ray_cluster, make):
+def test_trial_requests_job_resources(ray_cluster, make):
     def request(config, **resources):
         return lmray.trainable(make(job={"resources": resources}).job).default_resource_request(config).bundles
 
@@ -187,7 +187,7 @@ def test_a_trial_requests_its_jobs_resources(ray_cluster, make):
     assert not {"CPU", "GPU"} & bundle.keys(), "Ray Train reserves those"
 
 
-def test_a_trainable_refuses_what_is_no_training_job_and_unknown_keys(make):
+def test_trainable_rejects_other_job_kinds_and_unknown_keys(make):
     with pytest.raises(ConfigError, match="got a job of kind `sweep`"):
         lmray.trainable(make())
     with pytest.raises(ConfigError, match="`report_steps` is 0"):
@@ -197,7 +197,7 @@ def test_a_trainable_refuses_what_is_no_training_job_and_unknown_keys(make):
 
 
 @pytest.mark.slow
-def test_a_users_own_tuner_trains_what_the_job_trains_alone(ray_cluster, make, tmp_path):
+def test_user_tuner_matches_standalone_run(ray_cluster, make, tmp_path):
     job = make(job={"train__eval_steps": 2}).job
     grid = tune.Tuner(
         lmray.trainable(job),
@@ -220,7 +220,7 @@ def test_a_users_own_tuner_trains_what_the_job_trains_alone(ray_cluster, make, t
 
 
 @pytest.mark.slow
-def test_a_users_scheduler_may_pause_trials(ray_cluster, make, tmp_path):
+def test_user_scheduler_can_pause_trials(ray_cluster, make, tmp_path):
     scheduler = HyperBandScheduler(time_attr="step", max_t=STEPS, reduction_factor=2)
     grid = tune.Tuner(
         lmray.trainable(make().job, report_steps=1),

@@ -1,4 +1,4 @@
-"""Fronts, constraints, and which trial is kept."""
+"""Pareto front, constraints, and the choice of the best trial."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def ids(trials):
     return [one.id for one in trials]
 
 
-def test_the_front_has_what_nothing_beats_in_everything(make):
+def test_front_holds_non_dominated_trials(make):
     assert ids(front(make(objectives=TWO), POINTS)) == ["large", "knee", "small"]
     assert ids(front(make(), POINTS)) == ["large"]
     twins = (trial("a", 1.0, 5), trial("b", 1.0, 5))
@@ -32,7 +32,7 @@ def test_the_front_has_what_nothing_beats_in_everything(make):
 
 
 @given(some.lists(some.tuples(some.integers(0, 9), some.integers(0, 9)), min_size=1, max_size=12))
-def test_every_trial_is_on_the_front_or_beaten_by_one_that_is(make_two, points):
+def test_every_trial_is_on_front_or_dominated(make_two, points):
     trials = [trial(str(place), float(loss), size) for place, (loss, size) in enumerate(points)]
     good = front(make_two, trials)
     assert good
@@ -48,7 +48,7 @@ def make_two():
 
 
 @pytest.mark.parametrize(
-    ("pick", "kept"),
+    ("pick", "expected"),
     [
         ("knee", "knee"),
         ({"within": 0.0}, "large"),
@@ -59,23 +59,23 @@ def make_two():
         ({"weights": {"eval.loss": 1.0, "model.parameters": 1.0}}, "knee"),
     ],
 )
-def test_one_of_the_front_is_kept(make, pick, kept):
-    assert picked(make(objectives=TWO, pick=pick), POINTS).id == kept
+def test_pick_selects_from_front(make, pick, expected):
+    assert picked(make(objectives=TWO, pick=pick), POINTS).id == expected
 
 
-def test_more_may_be_better(make):
+def test_objective_can_be_maximized(make):
     job = make(objectives={"model.parameters": "max", "eval.loss": "min"})
     assert ids(front(job, POINTS)) == ["large"] and picked(job, ()) is None
 
 
-def test_constraints_leave_out_what_breaks_them(make):
+def test_constraints_exclude_violating_trials(make):
     job = make(objectives=TWO, constraints={"model.parameters": "<= 15", "eval.loss": "< 3.9"})
     assert eligible(job, POINTS) == [] and picked(job, POINTS) is None
     assert nearest(job, POINTS).id == "small" and 0 < excess(job, POINTS[0]) < excess(job, POINTS[1])
     assert excess(job, Trial("x", {}, "finished", {"eval.loss": 1.0})) == float("inf"), "not measured"
 
 
-def test_trials_are_ranked_from_the_one_that_is_kept_to_those_that_failed(make):
+def test_trials_are_ranked_from_best_to_failed(make):
     job = make(objectives=TWO)
     others = (
         trial("far", 9.0, 1, "stopped", step=8),

@@ -1,4 +1,4 @@
-"""Searchers of Ray Tune in a sweep, and those that are refused before Ray starts."""
+"""Ray Tune searchers in a sweep, and their validation before Ray starts."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from lmray.errors import ConfigError, LmrayError, OutOfMemoryError
 from lmray.on_ray.tune.driver import sweep
 from lmray.on_ray.tune.searchers import check_searcher
 from lmray.sweep.record import read_trials
-from tests.on_ray.sweeps import InProcess
+from tests.on_ray.tune.sweeps import InProcess
 from tests.unit.sweep.conftest import make  # noqa: F401  fixture
 
 # ruff: noqa: F811
@@ -25,8 +25,8 @@ def folder(tmp_path):
 
 
 @pytest.fixture
-def told(monkeypatch):
-    """The learning rates that HyperOpt suggested, each with the loss that it was told for it."""
+def reported(monkeypatch):
+    """The loss reported to HyperOpt for each learning rate that it suggested."""
     points, results = {}, {}
     suggest, complete = HyperOptSearch.suggest, HyperOptSearch.on_trial_complete
 
@@ -43,27 +43,27 @@ def told(monkeypatch):
     return results
 
 
-def test_hyperopt_learns_from_every_trial_also_of_an_earlier_start(make, folder, told):
+def test_hyperopt_receives_trials_of_earlier_attempts(make, folder, reported):
     search = {"name": HYPEROPT, "num_trials": 5, "args": {"n_initial_points": 3}}
     InProcess(make(search=search, max_concurrent_trials=1)).run()
-    told.clear()
+    reported.clear()
     result = InProcess(make(search=search | {"num_trials": 9}, max_concurrent_trials=1)).run()
     trials = read_trials(folder)
     assert result.details["trials"] == 9 and trials[0].values == {"adapter.r": 4, "train.learning_rate": 0.01}
-    assert told == {one.values["train.learning_rate"]: one.metrics["eval.loss"] for one in trials[:-1]}
+    assert reported == {one.values["train.learning_rate"]: one.metrics["eval.loss"] for one in trials[:-1]}
 
 
-def test_a_trial_that_ran_out_of_memory_is_told_as_the_worst(make, folder, told):
+def test_oom_trial_is_reported_as_worst(make, folder, reported):
     def before(engine, trial, until):
         if trial == "003":
             raise OutOfMemoryError("run `trial-003`", "ran out of memory")
 
     InProcess(make(search={"name": "hyperopt", "num_trials": 4}, max_concurrent_trials=1), before).run()
     first, second, third, _ = read_trials(folder)
-    assert told[third.values["train.learning_rate"]] == max(first.metrics["eval.loss"], second.metrics["eval.loss"])
+    assert reported[third.values["train.learning_rate"]] == max(first.metrics["eval.loss"], second.metrics["eval.loss"])
 
 
-def test_a_searcher_keeps_to_when_grid_and_step_and_repeats_nothing(make, folder):
+def test_searcher_respects_when_grid_and_step_without_duplicates(make, folder):
     space = {
         "train.seed": {"choice": [0, 1], "grid": True},
         "adapter.name": {"choice": ["lora", "ia3"]},
@@ -77,7 +77,7 @@ def test_a_searcher_keeps_to_when_grid_and_step_and_repeats_nothing(make, folder
     assert all(("adapter.r" in one) == (one["adapter.name"] == "lora") for one in values)
 
 
-def test_own_points_follow_the_baseline_and_a_narrowed_space_resumes(make, folder):
+def test_points_to_evaluate_follow_baseline_and_narrowed_space_resumes(make, folder):
     point = {"adapter.r": 2, "train.learning_rate": 0.05}
     InProcess(make(search={"name": "hyperopt", "num_trials": 2, "args": {"points_to_evaluate": [point]}})).run()
     assert read_trials(folder)[1].values == point
@@ -85,7 +85,7 @@ def test_own_points_follow_the_baseline_and_a_narrowed_space_resumes(make, folde
     assert InProcess(make(space=space, search={"name": "hyperopt", "num_trials": 4})).run().details["trials"] == 4
 
 
-def test_tunes_own_optuna_takes_two_objectives(make):
+def test_tune_optuna_searcher_supports_two_objectives(make):
     job = make(search={"name": "ray.tune.search.optuna:OptunaSearch", "num_trials": 4}, objectives=TWO)
     check_searcher(job)
     assert InProcess(job).run().details["trials"] == 4
@@ -99,7 +99,7 @@ class Broken(Searcher):
         raise KeyError("its own bug")
 
 
-def test_a_searcher_that_fails_is_named_and_loses_no_trial(make, folder, capsys):
+def test_failing_searcher_is_named_and_loses_no_trial(make, folder, capsys):
     job = make(search={"name": f"{__name__}:Broken"}, max_concurrent_trials=1)
     with pytest.raises(LmrayError, match="Broken`: failed: KeyError: 'its own bug'"):
         InProcess(job).run(progress=True)
@@ -122,21 +122,21 @@ SPEED = {"job": {"evaluate__tasks": ["decode_speed"]}, "objectives": {"eval.deco
         ({"name": HYPEROPT, "args": {"metric": "x"}}, {}, "takes no `metric` here"),
         ({"name": HYPEROPT, "args": {"points_to_evaluate": [{"adapter.r": 3}]}}, {}, "is not in `space`"),
         ({"name": HYPEROPT}, {"space": {"adapter.r": {"choice": [2], "grid": True}}}, "has nothing to search"),
-        ({"name": HYPEROPT}, SPEED, "measured after all trials"),
+        ({"name": HYPEROPT}, SPEED, "after all trials"),
         ({"name": f"{__name__}.Broken", "seed": 1}, {}, "takes no seed"),
-        ({"name": "ray.tune.search.Searcher"}, {}, "takes no search space"),
+        ({"name": "ray.tune.search.Searcher"}, {}, "no search space"),
         ({"name": "optuna", "args": {"seed": 1}}, {}, "takes no `args`"),
         ({"plateau": {}}, {"objectives": TWO}, "needs a single objective"),
     ],
 )
-def test_a_wrong_searcher_is_refused_before_ray_starts(make, folder, monkeypatch, search, fields, message):
+def test_invalid_searcher_is_rejected_before_ray_starts(make, folder, monkeypatch, search, fields, message):
     monkeypatch.setattr("lmray.on_ray.tune.driver.connected", lambda job: pytest.fail("Ray started"))
     with pytest.raises(ConfigError, match=message):
         sweep(make(search=search, **fields))
     assert not folder.exists()
 
 
-def test_a_missing_package_is_named_with_its_install_command(make, monkeypatch):
+def test_missing_package_error_has_install_command(make, monkeypatch):
     monkeypatch.setattr(hyperopt_search, "hpo", None)
     with pytest.raises(ConfigError, match=r"needs a package that is not installed(.|\n)*hint: pip install hyperopt"):
         check_searcher(make(search={"name": HYPEROPT}))

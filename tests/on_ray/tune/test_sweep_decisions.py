@@ -1,5 +1,5 @@
-"""What a sweep decides, with Tune's schedulers and searchers but no cluster: it ends with the best trial, whatever
-interrupts it."""
+"""A sweep's decisions, with Tune's schedulers and searchers but no cluster: it ends with the best trial despite any
+interruption."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from lmray.storage.store import open_store
 from lmray.sweep.jobs import check_sweep, trial_job
 from lmray.sweep.program import finished
 from lmray.sweep.record import read_trials
-from tests.on_ray.sweeps import STEPS, InProcess, learn
+from tests.on_ray.tune.sweeps import STEPS, InProcess, learn
 from tests.unit.sweep.conftest import make  # noqa: F401  fixture
 
 # ruff: noqa: F811
@@ -41,7 +41,7 @@ def failing(**errors):
 
 
 @pytest.mark.parametrize("scheduler", ["asha", "median"])
-def test_worse_trials_stop_early_and_the_best_one_is_kept(make, folder, capsys, scheduler):
+def test_worse_trials_stop_early_and_best_is_registered(make, folder, capsys, scheduler):
     job = make(search={"name": "random", "num_trials": 12}, scheduler={"name": scheduler, "grace_steps": 2})
     engine = InProcess(job)
     result, trials = engine.run(progress=True), read_trials(folder)
@@ -50,16 +50,16 @@ def test_worse_trials_stop_early_and_the_best_one_is_kept(make, folder, capsys, 
     assert {one.step for one in trials} <= {2, 4, STEPS}
     assert result.details["best"] == min(trials, key=lambda one: one.losses[2]).id
     assert all(engine.trained[one.id] == list(range(1, one.step + 1)) for one in trials), "no step twice"
-    kept = Artifacts(open_store(job.storage)).find("関数")
-    assert kept.ref == result.artifact and kept.metrics["eval.loss"] == result.metrics["eval.loss"]
+    artifact = Artifacts(open_store(job.storage)).find("関数")
+    assert artifact.ref == result.artifact and artifact.metrics["eval.loss"] == result.metrics["eval.loss"]
     best = load(folder / "best.yaml")
     assert best.adapter.r == result.details["values"]["adapter.r"] and best.name == "探索-best"
-    said = capsys.readouterr().err
-    assert "trials 12/12" in said and "stopped early at step 2" in said and f"finished at step {STEPS}" in said
+    stderr = capsys.readouterr().err
+    assert "trials 12/12" in stderr and "stopped early at step 2" in stderr and f"finished at step {STEPS}" in stderr
     assert finished(job, folder).status == "already-done"
 
 
-def test_the_baseline_runs_first_and_to_its_end_and_the_gain_is_reported(make, folder):
+def test_baseline_runs_first_to_completion_and_gain_is_reported(make, folder):
     space = {"train.learning_rate": {"choice": [0.1, 0.03, 0.031]}}
     job = make(job={"train__learning_rate": 0.1}, space=space)
 
@@ -73,14 +73,14 @@ def test_the_baseline_runs_first_and_to_its_end_and_the_gain_is_reported(make, f
     assert "eval.loss 0.85 to 0.15 (-82.4%)" in (folder / "report.html").read_text(encoding="utf-8")
 
 
-def test_an_own_value_outside_the_space_is_named(make, folder):
+def test_job_value_outside_search_space_is_reported(make, folder):
     result = InProcess(make(job={"adapter__r": 8}, search={"num_trials": 2})).run()
     assert read_trials(folder)[0].values["train.learning_rate"] == 0.01 and "baseline" not in result.details
-    assert "adapter.r=8 is outside the space" in (folder / "report.html").read_text(encoding="utf-8")
+    assert "adapter.r=8 is outside the search space" in (folder / "report.html").read_text(encoding="utf-8")
 
 
 @pytest.mark.parametrize("scheduler", ["asha", "median"])
-def test_a_kill_at_any_moment_trains_no_rung_twice(make, folder, tmp_path, scheduler):
+def test_resume_after_kill_trains_no_rung_twice(make, folder, tmp_path, scheduler):
     job = make(search={"num_trials": 5}, scheduler={"name": scheduler, "grace_steps": 2}, max_concurrent_trials=1)
     moments = []
 
@@ -98,7 +98,7 @@ def test_a_kill_at_any_moment_trains_no_rung_twice(make, folder, tmp_path, sched
         assert all(steps[0] == before.get(trial, ("", 0))[1] + 1 for trial, steps in again.trained.items())
 
 
-def test_an_interrupt_asks_running_trials_to_save_and_the_same_sweep_resumes(make, folder):
+def test_interrupt_saves_running_trials_and_sweep_resumes(make, folder):
     def interrupt(engine, trial, until):
         engine.recorder.num_interrupts = int(trial == "002")
 
@@ -111,7 +111,7 @@ def test_an_interrupt_asks_running_trials_to_save_and_the_same_sweep_resumes(mak
     assert again.trained["001"] == list(range(2, STEPS + 1))
 
 
-def test_a_spent_time_budget_keeps_the_best_finished_trial(make, folder, monkeypatch):
+def test_spent_time_budget_registers_best_finished_trial(make, folder, monkeypatch):
     job = make(search={"num_trials": 6}, time_budget_s=60, max_concurrent_trials=1)
     first = InProcess(job)
     monkeypatch.setattr(TimeoutStopper, "stop_all", lambda self: "001" in first.trained)
@@ -128,7 +128,7 @@ def test_a_spent_time_budget_keeps_the_best_finished_trial(make, folder, monkeyp
     assert finished(longer, folder) is None and InProcess(longer).run().details["trials"] == 6
 
 
-def test_a_plateau_ends_the_search(make, folder, capsys):
+def test_plateau_ends_search(make, folder, capsys):
     fields = {"space": {"train.learning_rate": {"uniform": [0.03, 0.03001]}}, "scheduler": "none"}
     search = {"num_trials": 20, "plateau": {"top": 3, "std": 0.001}}
     assert InProcess(make(search=search, max_concurrent_trials=1, **fields)).run(progress=True).details["trials"] == 3
@@ -138,7 +138,7 @@ def test_a_plateau_ends_the_search(make, folder, capsys):
 
 
 @pytest.mark.parametrize("scheduler", ["asha", "median"])
-def test_a_finished_sweep_is_extended_and_its_verdicts_stand(make, folder, scheduler):
+def test_extending_finished_sweep_preserves_decisions(make, folder, scheduler):
     fields = {"scheduler": {"name": scheduler, "grace_steps": 2}}
     InProcess(make(search={"num_trials": 8}, max_concurrent_trials=4, **fields)).run()
     before = states_in(folder)
@@ -149,13 +149,13 @@ def test_a_finished_sweep_is_extended_and_its_verdicts_stand(make, folder, sched
     assert before.items() <= states_in(folder).items() and not before.keys() & more.trained.keys()
 
 
-def test_new_trials_are_judged_against_those_of_earlier_starts(make, folder):
+def test_new_trials_compete_with_earlier_attempts(make, folder):
     InProcess(make(space={"train.learning_rate": {"choice": [0.01, 0.03]}})).run()
     InProcess(make(space={"train.learning_rate": {"choice": [0.01, 0.03, 0.5]}}, max_concurrent_trials=1)).run()
     assert states_in(folder)["003"] == ("stopped", 2)
 
 
-def test_what_ends_a_trial_does_not_end_the_sweep(make, folder):
+def test_trial_failure_does_not_end_sweep(make, folder):
     errors = failing(
         t001=DataError("rows.jsonl:3", "bad row"),
         t002=OutOfMemoryError("run `trial-002`", "ran out of memory at step 1"),
@@ -167,10 +167,10 @@ def test_what_ends_a_trial_does_not_end_the_sweep(make, folder):
     assert "rows.jsonl:3: bad row" in trials[0].error and "does not answer" in trials[2].error
     again = InProcess(make(search={"num_trials": 7}))
     again.run()
-    assert again.trained.keys() == {"003", "007"}, "only a failure that may pass is tried again"
+    assert again.trained.keys() == {"003", "007"}, "only transient failures are retried"
 
 
-def test_the_best_stopped_trial_finishes_where_all_others_failed(make, folder):
+def test_best_stopped_trial_finishes_if_all_others_failed(make, folder):
     def fail_late(engine, trial, until):
         if trial == "001" and until > 4:
             raise DataError("rows.jsonl:3", "bad row")
@@ -181,16 +181,16 @@ def test_the_best_stopped_trial_finishes_where_all_others_failed(make, folder):
     assert sorted(state for state, _ in states_in(folder).values()) == ["failed", "finished", "stopped"]
 
 
-def test_a_sweep_whose_trials_all_fail_says_why(make, folder):
+def test_error_names_cause_when_all_trials_fail(make, folder):
     error = DataError("rows.jsonl:3", "the reason")
     with pytest.raises(LmrayError, match=r"all 2 trials failed: rows.jsonl:3: the reason"):
         InProcess(make(search={"num_trials": 2}), failing(t001=error, t002=error)).run()
     assert json.loads((folder / "sweep.json").read_text())["status"] == "failed"
 
 
-def test_constraints_that_nothing_meets_name_the_nearest_trial_and_may_be_loosened(make):
+def test_unsatisfied_constraints_name_nearest_trial_and_can_be_loosened(make):
     fields = {"search": {"num_trials": 4}, "objectives": {"eval.loss": "min", "model.parameters": "min"}}
-    with pytest.raises(LmrayError, match=r"no trial keeps to model.parameters <= 1500") as caught:
+    with pytest.raises(LmrayError, match=r"no trial .* model.parameters <= 1500") as caught:
         InProcess(make(constraints={"model.parameters": "<= 1500"}, **fields)).run()
     assert "adapter.r=2" in str(caught.value) and "model.parameters 2,000" in str(caught.value)
     for limit, parameters in ((2000, 2000), (9000, 4000)):
@@ -198,10 +198,10 @@ def test_constraints_that_nothing_meets_name_the_nearest_trial_and_may_be_loosen
         assert again.run().metrics["model.parameters"] <= parameters and again.trained == {}
 
 
-def test_speed_is_measured_once_after_all_trials(make):
+def test_speed_is_evaluated_once_after_all_trials(make):
     objectives = {"eval.loss": "min", "eval.decode_tokens_per_s": "max"}
     job = make(job={"evaluate__tasks": ["decode_speed", "loss"]}, search={"num_trials": 3}, objectives=objectives)
-    first = InProcess(job, lambda engine, trial, until: engine.evaluated and pytest.fail("measured beside a trial"))
+    first = InProcess(job, lambda engine, trial, until: engine.evaluated and pytest.fail("evaluated during a trial"))
     assert first.run().metrics["eval.decode_tokens_per_s"] == 100 and len(first.evaluated) == 3
     again = InProcess(job.changed({"search.num_trials": 4}))
     again.run()
@@ -216,7 +216,7 @@ def store_trial(job, folder, name, rate, *, until, **files):
         write_json(folder / "trials" / name / f"{file}.json", content)
 
 
-def test_a_sweep_of_the_first_release_resumes_and_its_pickles_are_not_read(make, folder):
+def test_first_release_sweep_resumes_without_reading_pickles(make, folder):
     job = make(search={"num_trials": 5})
     store_trial(job, folder, "5f2c1_00000", 0.02, until=None)
     store_trial(job, folder, "5f2c1_00001", 0.09, until=3, stopped={"step": 3})
@@ -228,7 +228,7 @@ def test_a_sweep_of_the_first_release_resumes_and_its_pickles_are_not_read(make,
     assert {name: steps for name, steps in again.trained.items() if "_" in name} == {"5f2c1_00002": [3, 4, 5, 6, 7, 8]}
 
 
-def test_trials_that_the_second_release_left_waiting_for_promotion_are_judged(make, folder):
+def test_second_release_trials_awaiting_promotion_are_decided(make, folder):
     job = make(search={"num_trials": 3})
     store_trial(job, folder, "001", 0.06, until=None)
     store_trial(job, folder, "002", 0.09, until=2, stopped={"step": 2})
