@@ -1,1 +1,1 @@
-"""What is minimised: one file a method."""
+"""Training methods, one per file. Each defines the loss to minimize."""

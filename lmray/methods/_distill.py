@@ -1,7 +1,7 @@
-"""Distillation of a masked model from itself without masks: the same weights are teacher and student.
+"""Self-distillation for pruning: the masked model is the student, and the same weights without masks are the teacher.
 
 Hinton et al., "Distilling the Knowledge in a Neural Network", arXiv 1503.02531, at temperature 1.
-Differs from the paper in: the teacher is no second model, and learns with the student.
+Differs from the paper in: the teacher is not a second model, and changes as the student trains.
 Shapes: N supervised tokens, V vocabulary.
 """
 
@@ -19,21 +19,23 @@ from lmray.pruning.gates import Gates
 
 
 def distilled(gates: Gates, weight: float) -> Callable[[Policy, Batch], torch.Tensor]:
-    """A loss: summed cross-entropy, and `weight` times the KL divergence of the model without masks to the one with
-    them, in nats over the supervised tokens."""
+    """A loss function: cross-entropy plus `weight` times KL(teacher || student), both summed over the supervised
+    tokens, in nats."""
 
     def loss(policy: Policy, batch: Batch) -> torch.Tensor:
         model = policy.model
         training = model.training
         with torch.no_grad(), gates.off():
-            if training:  # a search has its own say of which parts are
+            if training:  # the mask search sets the mode of each module itself
                 model.eval()
             teacher_NV, _ = supervised_logits(model, batch.inputs, batch.labels_BT)
             if training:
                 model.train()
         logits_NV, targets_N = supervised_logits(model, batch.inputs, batch.labels_BT)
-        taught_NV, said_NV = (torch.log_softmax(one.float(), dim=-1) for one in (teacher_NV, logits_NV))
-        apart = torch.nn.functional.kl_div(said_NV, taught_NV, reduction="sum", log_target=True)
-        return cross_entropy_sum(logits_NV, targets_N) + weight * apart
+        teacher_logprobs_NV, logprobs_NV = (
+            torch.log_softmax(logits.float(), dim=-1) for logits in (teacher_NV, logits_NV)
+        )
+        kl = torch.nn.functional.kl_div(logprobs_NV, teacher_logprobs_NV, reduction="sum", log_target=True)
+        return cross_entropy_sum(logits_NV, targets_N) + weight * kl
 
     return loss

@@ -1,8 +1,8 @@
-"""The companion of methods that prune: masks on the model, the phase it is in, and what is cut out in the end.
+"""The `MethodCallback` of pruning methods: the model's masks, the search phase, and the final removal of masked units.
 
-While masks are searched, what is removed may still learn and come back; its LoRA slices are brought nearer to zero by a
-proximal step. Once the decision is final, the budget is met exactly, as far as the shape allows, the slices of what is
-removed are zero and stay zero, and tuning goes on. Runs on every rank.
+During the mask search a masked unit can still learn and come back; a proximal step shrinks its LoRA slices toward zero.
+Once the masks are frozen they meet the budget as exactly as the shape allows, the slices of removed units are and stay
+zero, and fine-tuning continues. Runs on every rank.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ RECORDED = {
     "budget_loss": "prune.budget_loss",
     "removed_norm": "prune.removed_norm",
 }
-"""What the log of masks tells again of a step's metrics: what is kept, R and G of the paper."""
+"""Step metrics that the mask log repeats: the remaining fraction, and the paper's R and G."""
 
 
 class Masking(Companion):
-    """Masks on the placed model of `ranks`."""
+    """Masks on the model of `collectives`."""
 
     LOG: ClassVar[str] = "masks.jsonl"
 
@@ -60,17 +60,17 @@ class Masking(Companion):
         if self.settled:
             return
         decision = self.decider.decide(step, self.gates, gradients)
-        self.gates.masks = self._agreed(decision.masks or self.budget.cut(decision.scores))
+        self.gates.masks = self._broadcast(decision.masks or self.budget.cut(decision.scores))
         if decision.masks is None:
             self.settled = self.gates.final = True
             shrink_removed(self.gates, float("inf"))
-        left = budget_loss(self.gates.masks, self.budget.sizes, self.budget.remaining)
-        share = float(remaining(self.gates.masks, self.budget.sizes))
-        self._metrics = {"prune.remaining": share, "prune.budget_loss": float(left), **(decision.metrics or {})}
+        penalty = budget_loss(self.gates.masks, self.budget.sizes, self.budget.remaining)
+        fraction = float(remaining(self.gates.masks, self.budget.sizes))
+        self._metrics = {"prune.remaining": fraction, "prune.budget_loss": float(penalty), **(decision.metrics or {})}
 
     def after_step(self, step: int, learning_rate: float) -> None:
         strength = float("inf") if self.settled else self.decider.proximal(step) * learning_rate
-        norm = shrink_removed(self.gates, strength)  # what moved a zero was the optimizer's momentum, not a gradient
+        norm = shrink_removed(self.gates, strength)  # only the optimizer's momentum can have moved a zero
         self._metrics["prune.removed_norm"] = 0.0 if self.settled else norm
 
     def metrics(self) -> dict[str, float]:
@@ -78,7 +78,7 @@ class Masking(Companion):
 
     def record(self) -> dict[str, Any]:
         widths = torch.tensor(self.budget.sizes.widths("channels"), dtype=torch.float32)
-        metrics = {"prune.removed_norm": 0.0, **self._metrics}  # of which a run that goes on knows none yet
+        metrics = {"prune.removed_norm": 0.0, **self._metrics}  # not known yet right after a resume
         return {
             **{name: round(metrics[metric], 6) for name, metric in RECORDED.items()},
             "masks": digest_of(self.gates.masks),
@@ -89,57 +89,61 @@ class Masking(Companion):
 
     def state(self) -> dict[str, torch.Tensor]:
         masks = {f"masks.{kind}": self.gates.masks[kind] for kind in KINDS}
-        own = {} if self.settled else {f"decider.{name}": one for name, one in self.decider.state().items()}
-        return {**masks, **own, "settled": torch.tensor(self.settled)}
+        decider_state = (
+            {} if self.settled else {f"decider.{name}": tensor for name, tensor in self.decider.state().items()}
+        )
+        return {**masks, **decider_state, "settled": torch.tensor(self.settled)}
 
     def load(self, state: Mapping[str, torch.Tensor]) -> None:
         self.gates.masks = {kind: state[f"masks.{kind}"] for kind in KINDS}
         self.settled = self.gates.final = bool(state["settled"])
         if not self.settled:
             prefix = "decider."
-            own = {name.removeprefix(prefix): one for name, one in state.items() if name.startswith(prefix)}
-            self.decider.load(own)
+            decider_state = {
+                name.removeprefix(prefix): tensor for name, tensor in state.items() if name.startswith(prefix)
+            }
+            self.decider.load(decider_state)
             return
-        left = budget_loss(self.gates.masks, self.budget.sizes, self.budget.remaining)
-        share = float(remaining(self.gates.masks, self.budget.sizes))
-        self._metrics = {"prune.remaining": share, "prune.budget_loss": float(left)}
+        penalty = budget_loss(self.gates.masks, self.budget.sizes, self.budget.remaining)
+        fraction = float(remaining(self.gates.masks, self.budget.sizes))
+        self._metrics = {"prune.remaining": fraction, "prune.budget_loss": float(penalty)}
 
     def kept(self) -> Smaller:
         return Smaller(self.structure, self.budget, kept_units(self.gates.masks))
 
-    def _agreed(self, masks: Masks) -> Masks:
-        """Rank 0's, on every rank."""
+    def _broadcast(self, masks: Masks) -> Masks:
+        """Rank 0's masks, on every rank."""
         return {kind: self.ranks.of_first(masks[kind].detach()) for kind in KINDS}
 
 
 @dataclass
 class Smaller:
-    """What is left of a model once its adapter is merged."""
+    """The `ModelFinalizer` of pruning: merges the adapter and removes the masked units."""
 
     structure: Structure
     budget: Budget
     units: KeptUnits
     num_whole: int = 0
-    """Weights of the model before it was cut, once it is."""
+    """Parameter count before pruning; set by `finalize`."""
 
     def model(self, adapted: Any, dtype: torch.dtype) -> Any:
-        """Merged and cut in float32, and rounded once."""
-        held = adapted.get_base_model().dtype
-        whole = fold(adapted.float())
-        self.num_whole = num_parameters(whole)
+        """Merges and prunes in float32, then rounds once."""
+        compute_dtype = adapted.get_base_model().dtype
+        merged = fold(adapted.float())
+        self.num_whole = num_parameters(merged)
         budget = self.budget
-        cut = shrunk(whole, self.structure, self.units, budget.shape, multiple_of=budget.multiple_of)
-        return round_weights(round_weights(cut, dtype), held)
+        pruned = shrunk(merged, self.structure, self.units, budget.shape, multiple_of=budget.multiple_of)
+        return round_weights(round_weights(pruned, dtype), compute_dtype)
 
     def record(self, folder: Path, model: Any, parent: Mapping[str, Any]) -> None:
-        """`pruning.json`: which units were kept, of which model, what was asked and what it came to."""
+        """Writes `pruning.json`: the remaining units, the parent model, and the requested and actual size."""
         counts = Counts(before=self.num_whole, after=num_parameters(model))
-        asked, shape = self.budget.remaining, self.budget.shape
-        record_of(self.structure.sizes, self.units, shape=shape, asked=asked, parent=parent, parameters=counts).save(
-            folder
-        )
+        requested, shape = self.budget.remaining, self.budget.shape
+        record_of(
+            self.structure.sizes, self.units, shape=shape, asked=requested, parent=parent, parameters=counts
+        ).save(folder)
 
 
 def digest_of(masks: Masks) -> str:
-    """Of which units are kept: alike for the same, on every machine."""
+    """A digest of the remaining units, the same on every machine."""
     return sha256_json({kind: (masks[kind] > 0.5).int().tolist() for kind in KINDS})[:16]

@@ -1,4 +1,4 @@
-"""What the methods share that learn from the model's own answers: how they are asked for and scored."""
+"""Base of the online RL methods: the settings for sampling and scoring completions."""
 
 from __future__ import annotations
 
@@ -8,38 +8,39 @@ from pydantic import Field
 
 from lmray.components import ENGINES, REWARDS
 from lmray.config import Member
+from lmray.config.annotations import Renamed
 from lmray.engines.base import EngineConfig
 from lmray.methods.base import Asking, Method, Takes
 from lmray.rewards.base import Reward
 
 
 class OwnAnswers(Method):
-    """Base of the methods that learn from answers of the model itself. Fields have TRL's names."""
+    """Base of the methods that train on the policy's own completions (rollouts). Fields have TRL's names."""
 
     takes: ClassVar[Takes] = "questions"
     num_learned: ClassVar[int | None] = None
-    """Answers to a question that are learned from. None: all."""
+    """Completions per prompt that are trained on. None: all."""
 
     rewards: Annotated[tuple[Annotated[Reward, Member(REWARDS)], ...], Field(min_length=1)]
-    """What says how good an answer is; several are added up, each times its `weight`."""
-    num_questions: Annotated[int, Field(ge=1)] = 16
-    """Questions of a round: they are answered, and then learned from."""
+    """Reward functions that score each completion. The reward is their sum, each times its `weight`."""
+    num_questions: Annotated[int, Field(ge=1), Renamed("num_prompts")] = 16
+    """Prompts per rollout round. Their completions are sampled first, and then trained on."""
     num_generations: Annotated[int, Field(ge=2, le=1024)] = 8
-    """Answers to each question."""
+    """Completions sampled per prompt: the group size."""
     max_completion_length: Annotated[int, Field(ge=1)] = 256
-    """Tokens of an answer, at most; with its question no more than `data.max_length`."""
+    """Maximum tokens per completion. Prompt and completion together are also limited by `data.max_length`."""
     engine: Annotated[EngineConfig, Member(ENGINES)] = Field(default=cast(Any, "native"), validate_default=True)
-    """What draws answers. Its `max_batch_size` says how many side by side: more are faster, and take more memory.
-    Others than `native` run on workers of their own: `resources.answer_workers`."""
+    """Inference engine that samples the rollouts. A larger `max_batch_size` is faster and needs more memory. Engines
+    other than `native` need workers of their own: `resources.rollout_workers`."""
     num_iterations: Annotated[int, Field(ge=1)] = 1
-    """Passes over the answers of a round."""
+    """Training passes over the rollouts of a round."""
 
     mask_truncated_completions: bool = False
-    """Learn nothing from answers that did not come to an end."""
+    """Excludes completions that hit the token limit from the loss."""
 
     @property
     def draws_at(self) -> float:
-        """The temperature of answers."""
+        """Sampling temperature of the rollouts."""
         return 1.0
 
     @property

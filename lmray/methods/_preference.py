@@ -1,7 +1,6 @@
-"""What the methods share that learn from pairs of a better and a worse answer: one loss a pair, and what is measured of
-pairs that no weight was trained on.
+"""Base of the preference methods, which train on pairs of a chosen and a rejected completion.
 
-Shapes: P pairs, each its better side first.
+Shapes: P pairs; a dimension of size 2 holds the chosen completion first, then the rejected one.
 """
 
 from __future__ import annotations
@@ -17,57 +16,63 @@ from lmray.data.batching.batch import Batch
 from lmray.methods.base import Method, Objective, Policy, Takes
 
 
+def count_pairs(batch: Batch) -> int:
+    """The number of pairs: consecutive examples form one."""
+    return len(batch.answered) // 2
+
+
 @dataclass(frozen=True)
 class Sides:
-    """Log-likelihoods of the answers of P pairs, in nats: (P, 2), better and worse."""
+    """Log-probabilities of the chosen and rejected completions of P pairs, summed over their tokens."""
 
     learned_P2: torch.Tensor
-    """Under the model that learns."""
+    """Under the policy, the model being trained."""
     before_P2: torch.Tensor | None
-    """Under the model as it was, where the method asks for it."""
+    """Under the reference model; None for a reference-free method."""
     tokens_P2: torch.Tensor
-    """Of the answers."""
+    """Completion lengths in tokens."""
 
     @property
     def rewards(self) -> torch.Tensor:
-        """(P, 2) how much likelier an answer has become, or is."""
+        """(P, 2) log policy - log reference; without a reference model, log policy."""
         return self.learned_P2 if self.before_P2 is None else self.learned_P2 - self.before_P2
 
 
 class Pairs(Method):
-    """Base of the methods that learn from pairs."""
+    """Base of the methods that train on preference pairs."""
 
     takes: ClassVar[Takes] = "pairs"
 
     @abstractmethod
-    def losses(self, sides: Sides) -> torch.Tensor:
+    def losses(self, pair_logprobs: Sides) -> torch.Tensor:
         """(P,) the loss of each pair."""
         raise NotImplementedError
 
-    def scores(self, sides: Sides) -> torch.Tensor:
-        """(P, 2) by which the model says which answer is better."""
-        return sides.rewards
+    def scores(self, pair_logprobs: Sides) -> torch.Tensor:
+        """(P, 2) implicit rewards, without `beta`: the model prefers the completion with the higher one."""
+        return pair_logprobs.rewards
 
     def objective(self) -> Objective:
-        how = {"measures": self._measures, "judged_by": "eval.preference_loss"}
-        return Objective(self.name, self._loss, lambda batch: len(batch.answered) // 2, **how)
+        return Objective(
+            self.name, self._loss, count_pairs, measures=self._eval_metrics, judged_by="eval.preference_loss"
+        )
 
     def _loss(self, policy: Policy, batch: Batch) -> torch.Tensor:
-        return self.losses(self._sides(policy, batch)).sum()
+        return self.losses(self._pair_logprobs(policy, batch)).sum()
 
-    def _measures(self, policy: Policy, batch: Batch) -> Mapping[str, torch.Tensor]:
-        sides = self._sides(policy, batch)
-        scores_P2 = self.scores(sides)
-        apart_P = scores_P2[:, 0] - scores_P2[:, 1]
+    def _eval_metrics(self, policy: Policy, batch: Batch) -> Mapping[str, torch.Tensor]:
+        pair_logprobs = self._pair_logprobs(policy, batch)
+        rewards_P2 = self.scores(pair_logprobs)
+        margin_P = rewards_P2[:, 0] - rewards_P2[:, 1]
         return {
-            "eval.preference_loss": self.losses(sides),
-            "eval.preference_accuracy": (apart_P > 0).float() + 0.5 * (apart_P == 0).float(),
-            "eval.preference_margin": apart_P,
-            "eval.chosen_logprob": sides.learned_P2[:, 0] / sides.tokens_P2[:, 0],
-            "eval.rejected_logprob": sides.learned_P2[:, 1] / sides.tokens_P2[:, 1],
+            "eval.preference_loss": self.losses(pair_logprobs),
+            "eval.preference_accuracy": (margin_P > 0).float() + 0.5 * (margin_P == 0).float(),
+            "eval.preference_margin": margin_P,
+            "eval.chosen_logprob": pair_logprobs.learned_P2[:, 0] / pair_logprobs.tokens_P2[:, 0],
+            "eval.rejected_logprob": pair_logprobs.learned_P2[:, 1] / pair_logprobs.tokens_P2[:, 1],
         }
 
-    def _sides(self, policy: Policy, batch: Batch) -> Sides:
-        before = policy.logprobs(batch, reference=True).view(-1, 2) if self.asks_reference else None
-        learned = policy.logprobs(batch).view(-1, 2)
-        return Sides(learned, before, torch.tensor(batch.answered, device=learned.device).view(-1, 2))
+    def _pair_logprobs(self, policy: Policy, batch: Batch) -> Sides:
+        reference_P2 = policy.logprobs(batch, reference=True).view(-1, 2) if self.asks_reference else None
+        policy_P2 = policy.logprobs(batch).view(-1, 2)
+        return Sides(policy_P2, reference_P2, torch.tensor(batch.answered, device=policy_P2.device).view(-1, 2))

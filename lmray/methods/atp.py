@@ -1,13 +1,14 @@
-"""ATP: tuning and structural pruning in one run, the masks decided by a generator that learns beside the weights.
+"""ATP: fine-tuning and structured pruning in one run, with masks from a generator that is trained alongside the
+weights.
 
-Lu et al., "All-in-One Tuning and Structural Pruning for Domain-Specific LLMs", arXiv 2412.14426. Every step a generator
-is moved by the loss on rows set aside for it, LoRA weights are tuned under the masks it then draws, and the LoRA slices
-of what is masked are shrunk by the proximal step of a group lasso. In the second part of the run the masks are final.
-Runs on every rank.
-Differs from the paper in: whole key-value groups and channels of the MLP are removed, not dimensions of heads, so that
-stock classes load what is left (`lmray.pruning.structure`); slices reach zero exactly; masks meet the budget in every
-step (`lmray.pruning.search`), and the final ones, by default all, are drawn without noise; the rows that masks are
-searched on are training rows, and none that anything is measured on.
+Lu et al., "All-in-One Tuning and Structural Pruning for Domain-Specific LLMs", arXiv 2412.14426. In each step the
+generator is updated with the loss on separate search rows, the LoRA weights are trained under the masks that it then
+samples, and the proximal step of a group lasso shrinks the LoRA slices of masked units. In the second part of the run
+the masks are frozen. Runs on every rank.
+Differs from the paper in: whole key-value groups and MLP channels are removed, not head dimensions, so that stock
+classes load the result (`lmray.pruning.structure`); slices reach exactly zero; masks meet the budget in every step
+(`lmray.pruning.search`), and the final ones, by default all, are chosen without noise; the search rows come from the
+training set, never from evaluation data.
 """
 
 from __future__ import annotations
@@ -25,22 +26,23 @@ from lmray.pruning.search import Decider, Search, SearchArgs, stages_to
 
 
 class Atp(Pruning):
-    """Joint tuning and structural pruning. What is kept is a smaller whole model."""
+    """Joint fine-tuning and structured pruning. The result is a smaller full model."""
 
     search_fraction: Annotated[float, Field(gt=0.0, lt=1.0)] = 0.1
-    """Share of the training examples that masks are searched on, and no weight is trained on."""
+    """Fraction of the training examples that is reserved for the mask search, and not used to train weights."""
     freeze_after: Annotated[float, Field(gt=0.0, lt=1.0)] = 0.5
-    """Share of the steps after which masks are final."""
+    """Fraction of the steps after which the masks are frozen."""
     schedule: Literal["at once", "progressive"] = "at once"
-    """`progressive`: units are removed in stages, of which each takes at most a third of what is left."""
+    """Pruning schedule. `progressive` removes units in stages, each taking at most a third of what is left."""
     gate: Literal["deterministic", "gumbel"] = "deterministic"
-    """`deterministic`: decisions are taken without noise (arXiv 2603.08065). `gumbel`: they are drawn, as in the paper,
-    so that other ones are tried; with one seed that was worse (`tests/bench/RESULTS.md`)."""
+    """Mask sampling. `deterministic`: no noise (arXiv 2603.08065). `gumbel`: Gumbel noise as in the paper, which
+    explores other masks; with one seed it was worse (`docs/benchmarks.md`)."""
     generator_learning_rate: Annotated[float, Field(gt=0.0)] | None = None
-    """Of the generator's AdamW, falling to zero. None: such that a search of any length changes decisions as much."""
+    """AdamW learning rate of the mask generator, decayed to zero. Default: scaled so that searches of any length change
+    the masks equally."""
     proximal: Annotated[float, Field(ge=0.0)] = 5e4
-    """At the end of the search, LoRA slices of removed units lose this times the learning rate, shared among layers;
-    exponentially less before."""
+    """Strength of the proximal step. At the end of the search, LoRA slices of masked units shrink by this times the
+    learning rate, divided among the layers; exponentially less before."""
 
     @property
     def set_aside(self) -> float:
@@ -56,10 +58,10 @@ class Atp(Pruning):
     def check(self, model: Any, *, steps: int) -> None:
         super().check(model, steps=steps)
         if not self.searched(steps):
-            found = f"{self.freeze_after:g} of {steps} step(s) leaves none to search masks in"
+            problem = f"{self.freeze_after:g} of {steps} step(s) leaves no step for the mask search"
             allowed = f"1 / {steps} or more" if steps > 1 else "a run of at least 2 steps"
             hint = "raise `method.freeze_after`, or train for more steps"
-            raise ConfigError("method.freeze_after", found, allowed=allowed, hint=hint)
+            raise ConfigError("method.freeze_after", problem, allowed=allowed, hint=hint)
 
     def decider(self, budget: Budget, ranks: Ranks, *, steps: int, seed: int) -> Decider:
         args = SearchArgs(

@@ -1,7 +1,8 @@
-"""A method says which rows it takes and what it minimises; an objective's loss is a sum and a count, never a mean.
+"""Base of the training methods. A method declares the data that it takes and its objective, a loss sum with a count.
 
-What the sum is divided by (tokens, pairs) is counted over all ranks and micro-batches before the first backward pass,
-so that 1x8, 4x2 and 8x1 rows give one curve. What a method remembers from step to step is in its companion.
+The count (tokens, pairs, completions) is summed over all ranks and micro-batches before the first backward pass, so
+that 1x8, 4x2 and 8x1 rows give the same loss curve. State that a method carries from step to step lives in its
+`MethodCallback`.
 """
 
 from __future__ import annotations
@@ -24,77 +25,76 @@ if TYPE_CHECKING:
 
 Takes = Literal["answers", "pairs", "marked", "questions"]
 Gradients = Callable[[Sequence["torch.Tensor"]], tuple[float, "list[torch.Tensor]"]]
-"""Of tensors that the model's layers read: the mean loss in nats/token over this step's search rows, the model in
-evaluation mode, and its gradient by each; over all ranks, the same on each. No weight gets one."""
+"""Given tensors that the model's layers read, returns the mean loss (nats/token) on this step's search rows in
+evaluation mode, and its gradient with respect to each. Both are reduced over all ranks. No weight gets a gradient."""
 
 
 class Policy(Protocol):
-    """The model that learns, as a method sees it."""
+    """The model being trained, as a method sees it."""
 
     @property
     def model(self) -> torch.nn.Module: ...
 
     @property
     def baseline(self) -> float:
-        """What the objective's `baseline` came to in this step, or the last one."""
+        """The mean of the objective's `baseline` in the current step, or else the last one."""
         ...
 
     def logprobs(self, batch: Batch, *, reference: bool = False) -> torch.Tensor:
-        """(E,) log-likelihood in nats of the supervised tokens of each example, with gradient. `reference`: under the
-        model as it was before the run, without one."""
+        """(E,) log-probability of each example's supervised tokens, with gradient. `reference`: under the reference
+        model (the model before training) instead, without gradient."""
         ...
 
     def token_logprobs(self, batch: Batch, *, reference: bool = False) -> torch.Tensor:
-        """(N,) the same of every supervised token, row by row."""
+        """(N,) the same per supervised token, row by row."""
         ...
 
 
 @dataclass(frozen=True)
 class Objective:
-    """One thing to minimise over the trainable parameters."""
+    """A loss to minimize over the trainable parameters."""
 
     name: str
     loss: Callable[[Policy, Batch], torch.Tensor]
     """Summed loss of a micro-batch: scalar, with gradient."""
     count: Callable[[Batch], int]
-    """What the sum is divided by, over all micro-batches and ranks; known before the forward pass."""
+    """A micro-batch's part of the loss's denominator; known before the forward pass."""
     measures: Callable[[Policy, Batch], Mapping[str, torch.Tensor]] | None = None
-    """By metric, its value for each that `count` counts, on held-out rows. None: the loss a supervised token."""
+    """Evaluation metrics of a held-out batch by name, with one value per counted item. None: the per-token loss."""
     baseline: Callable[[Policy, Batch], torch.Tensor] | None = None
-    """Summed over a micro-batch, without gradient: what the losses of a step have in common, on average over all that
-    `count` counts. They find it in `Policy.baseline`."""
+    """A sum over a micro-batch, computed without gradient before the step. The loss reads its mean over the whole step
+    from `Policy.baseline`."""
     judged_by: str = "eval.loss"
-    """Which of these says which step is best: the lowest."""
+    """The evaluation metric that selects the best step."""
 
 
 @dataclass(frozen=True)
 class Asking:
-    """How a method comes by answers of the model itself, round by round: so many questions, each answered several
-    times; then steps that learn from what was good about the answers."""
+    """Rollout settings of an online method. Each round samples several completions for each of its prompts, scores
+    them, and then trains on them."""
 
     num_questions: int
     num_answers: int
-    """To each question."""
+    """Completions per prompt."""
     max_tokens: int
-    """Of an answer."""
+    """Maximum tokens per completion."""
     temperature: float
     engine: EngineConfig
-    """What draws them."""
     rewards: tuple[Reward, ...]
     num_learned: int
-    """Answers to a question that are learned from, at most."""
+    """Maximum completions per prompt that are trained on."""
     num_passes: int
-    """Over the answers of a round."""
+    """Training passes over the rollouts of a round."""
     only_finished: bool
-    """Learn nothing from answers that the limit of tokens ended."""
+    """Whether completions that hit the token limit are excluded from the loss."""
 
     def steps(self, rows_per_step: int) -> int:
-        """Optimizer steps of a round."""
+        """Optimizer steps per round."""
         return -(-self.num_questions * self.num_learned * self.num_passes // rows_per_step)
 
 
 class Ranks(Protocol):
-    """What a companion asks of the placed model; all ranks ask together."""
+    """The part of a `ParallelModel` that a `MethodCallback` uses. All calls are collective."""
 
     @property
     def model(self) -> torch.nn.Module: ...
@@ -104,36 +104,37 @@ class Ranks(Protocol):
         ...
 
     def sum_tensor(self, tensor: torch.Tensor) -> torch.Tensor:
-        """`tensor` summed over all ranks, on each the same."""
+        """`tensor` summed over all ranks."""
         ...
 
 
 class KeptModel(Protocol):
-    """What becomes of a trained model in the end."""
+    """Converts the trained model into the one that is saved."""
 
     def model(self, adapted: Any, dtype: torch.dtype) -> Any:
-        """What is kept, its weights rounded to `dtype` and held in the type of `adapted`, a whole model with its
-        adapter, which is used up."""
+        """The model to save, with its weights rounded to `dtype` but held in the dtype of `adapted`. `adapted` is the
+        unsharded model with its adapter, and is consumed."""
         ...
 
     def record(self, folder: Path, model: Any, parent: Mapping[str, Any]) -> None:
-        """Writes beside the saved `model` what was made of its `parent`."""
+        """Writes metadata into `folder` on how the saved `model` was derived from `parent`."""
         ...
 
 
 class Companion(ABC):
-    """What a method keeps beside the model: alike on every rank, and part of every checkpoint."""
+    """A method's state beside the model, such as pruning masks. Identical on all ranks, and part of every
+    checkpoint."""
 
     LOG: ClassVar[str]
-    """The file in the run folder that `record` goes to, one JSON object a line."""
+    """The JSONL file in the run folder that `log_entry` is appended to."""
     search_steps: int
-    """Steps, from the first, that may ask for gradients."""
+    """Number of initial steps that may request gradients."""
     settled: bool
-    """Whether the model is of the kind that is kept, so that its losses can be compared with each other."""
+    """Whether the model has its final structure, so that its losses are comparable between steps."""
 
     @abstractmethod
     def objective(self, objective: Objective) -> Objective:
-        """What is minimised in place of `objective`."""
+        """The objective to minimize instead of `objective`."""
         raise NotImplementedError
 
     @abstractmethod
@@ -143,32 +144,32 @@ class Companion(ABC):
 
     @abstractmethod
     def after_step(self, step: int, learning_rate: float) -> None:
-        """Called after the weights' step, where it was applied."""
+        """Called after the weight update, unless that was skipped."""
         raise NotImplementedError
 
     @abstractmethod
     def metrics(self) -> dict[str, float]:
-        """Of the last step."""
+        """Metrics of the last step."""
         raise NotImplementedError
 
     @abstractmethod
     def record(self) -> dict[str, Any]:
-        """For the log, what the last step was taken with: JSON types."""
+        """A log entry, of JSON types, that describes the state in which the last step was taken."""
         raise NotImplementedError
 
     @abstractmethod
     def state(self) -> dict[str, torch.Tensor]:
-        """What a resumed run needs."""
+        """The state that a resumed run needs."""
         raise NotImplementedError
 
     @abstractmethod
     def load(self, state: Mapping[str, torch.Tensor]) -> None:
-        """Goes on from what `state` gave."""
+        """Restores the result of `state_dict`."""
         raise NotImplementedError
 
     @abstractmethod
     def kept(self) -> KeptModel:
-        """What becomes of the model; holds nothing of it."""
+        """The finalizer for the trained model. Holds no reference to the model."""
         raise NotImplementedError
 
 
@@ -176,46 +177,46 @@ class Method(MemberConfig):
     """Base of `lmray/methods/*.py`."""
 
     prunes: ClassVar[bool] = False
-    """Masks lie between the model's layers while it is trained, and what is kept is the smaller model."""
+    """Whether the model is trained under masks and saved as a smaller model."""
 
     takes: ClassVar[Takes] = "answers"
-    """What it learns from: conversations and texts, pairs of a better and a worse answer, single answers with a mark
-    that says whether they are wanted, or the model's own answers to questions (`asking`)."""
+    """The training data: `answers` (conversations and texts), `pairs` (chosen and rejected completions), `marked`
+    (completions labeled desirable or not), or `questions` (prompts for rollouts, see `rollout_config`)."""
     answers: ClassVar[bool] = True
-    """Whether what is kept answers questions, so that tasks can be measured on it. Else it is a whole model of another
-    kind: see `kept`."""
+    """Whether the result generates text, so that evaluation tasks apply. Otherwise it is a full model of another kind:
+    see `finalizer`."""
     asks_reference: ClassVar[bool] = False
-    """Whether its loss asks for the model as it was before the run."""
+    """Whether the loss needs the reference model."""
 
     @property
     def joins(self) -> Joined | None:
-        """How examples are joined to rows of one length. None: each keeps to itself, and `data.packing` says whether
-        several share a row."""
+        """The mode in which examples are concatenated and chunked into full rows. None: examples stay separate, and
+        `data.packing` decides whether several share a row."""
         return None
 
     @property
     def distils(self) -> bool:
-        """Whether the loss takes logits of a teacher, too, at all supervised tokens at once."""
+        """Whether the loss also holds a teacher's logits, for all supervised tokens at once."""
         return False
 
     @property
     def set_aside(self) -> float:
-        """Share of the training examples that no weight is trained on: the search rows."""
+        """Fraction of the training examples that is reserved as search rows, and not used to train weights."""
         return 0.0
 
     @property
     def asking(self) -> Asking | None:
-        """How it comes by the model's own answers, where it learns from these."""
+        """The rollout settings of an online method; None for an offline one."""
         return None
 
     def lessons(self, rewards_PK: torch.Tensor) -> torch.Tensor:
-        """(P, K) what is to be learned from K answers to each of P questions: the more above zero, the likelier an
-        answer is to become; from one of zero nothing. The objective finds it in `batch.more["lesson"]`."""
-        raise NotImplementedError(f"{self.name} learns from no answers of the model")
+        """(P, K) advantages of the K completions for each of P prompts. Completions with advantage 0 are left out of
+        training. The objective reads them from `batch.extras["advantage"]`."""
+        raise NotImplementedError(f"{self.name} is not an online method")
 
     @abstractmethod
     def objective(self) -> Objective:
-        """What one optimizer step minimises."""
+        """The loss that each optimizer step minimizes."""
         raise NotImplementedError
 
     def objectives(self) -> tuple[Objective]:
@@ -223,30 +224,30 @@ class Method(MemberConfig):
         return (self.objective(),)
 
     def check(self, model: Any, *, steps: int) -> None:
-        """Raises ConfigError where `model`, with its adapter and on the meta device, cannot be trained so in a run of
-        `steps` steps."""
+        """Raises ConfigError if `model`, which has its adapter and is on the meta device, cannot be trained with this
+        method for `steps` steps."""
 
     def warnings(self) -> tuple[str, ...]:
-        """What is no error and yet likely not meant."""
+        """Warnings about settings that are valid but probably unintended."""
         return ()
 
     def pruning(self, steps: int) -> str | None:
-        """How weights are removed in a run of `steps` steps, for the plan; None: none are."""
+        """A description of the pruning in a run of `steps` steps, for the plan; None if the method does not prune."""
         return None
 
     def passes(self, steps: int) -> float:
-        """The work of a run of `steps` steps, in steps that take the loss's gradient alone."""
+        """The compute of a run of `steps` steps, in units of one plain forward and backward step."""
         return steps
 
     def headed(self, model: Any) -> Any:
-        """`model`, which may be on the meta device, with the head that is trained; here its own. Another one is trained
-        with every adapter. Raises ConfigError where it cannot have that."""
+        """`model`, possibly on the meta device, with the head to train: by default its own. A new head is trained with
+        any adapter. Raises ConfigError if the model cannot take it."""
         return model
 
     def kept(self) -> KeptModel | None:
-        """What becomes of the model in the end, where no companion says so; None: what the adapter keeps."""
+        """The finalizer, unless a `MethodCallback` provides one. None: the adapter saves the model."""
         return None
 
     def companion(self, ranks: Ranks, *, steps: int, seed: int) -> Companion | None:
-        """What it keeps beside the placed model in a run of `steps` optimizer steps."""
+        """The method's state for a run of `steps` optimizer steps, if it has any."""
         return None

@@ -1,9 +1,21 @@
-"""Direct preference optimisation: the better answer is to become likelier than the worse one, by more than it was.
+"""Direct Preference Optimization (DPO): raises the chosen completion's likelihood over the rejected one's, relative to
+a reference model. The reference model is the base model with the adapter disabled. Runs on every rank.
+
+For a prompt x, with policy pi and reference model pi_ref:
+
+    log_ratio(y) = log pi(y | x) - log pi_ref(y | x)
+    margin       = log_ratio(chosen) - log_ratio(rejected)
+
+    sigmoid      -(1 - e) log sigmoid(beta margin) - e log sigmoid(-beta margin),  e = label_smoothing
+    robust       (-(1 - e) log sigmoid(beta margin) + e log sigmoid(-beta margin)) / (1 - 2 e)
+    hinge        max(0, 1 - beta margin)
+    ipo          (margin - 1 / (2 beta))^2
 
 Rafailov et al., "Direct Preference Optimization: Your Language Model is Secretly a Reward Model", arXiv 2305.18290,
 equation 7; hinge: Zhao et al., arXiv 2305.10425; IPO: Azar et al., arXiv 2310.12036, equation 17; robust: Chowdhury et
-al., arXiv 2403.00409. The model as it was is the base with its adapter switched off. Runs on every rank.
-Differs from the papers in: IPO's log-likelihoods are a token's on average, as its authors confirmed to TRL.
+al., arXiv 2403.00409.
+Differs from the papers in: IPO's log-probabilities are averaged over tokens, as its authors confirmed to TRL.
+Shapes: P pairs; a dimension of size 2 holds the chosen completion first, then the rejected one.
 """
 
 from __future__ import annotations
@@ -18,39 +30,43 @@ from lmray.methods._preference import Pairs, Sides
 
 
 class Dpo(Pairs):
-    """Preferences without a reward model: DPO and its relatives."""
+    """Direct Preference Optimization and its variants: trains on preference pairs without a reward model."""
 
     asks_reference: ClassVar[bool] = True
 
     beta: Annotated[float, Field(gt=0.0)] = 0.1
-    """How little the model may move away from what it was: more holds it closer."""
+    """Strength of the implicit KL penalty. Higher values hold the policy closer to the reference model."""
     loss: Literal["sigmoid", "hinge", "ipo", "robust"] = "sigmoid"
-    """`ipo` stops pushing pairs apart once they are 1 / (2 beta) apart; `robust` expects `label_smoothing` to be the
-    share of pairs that are the wrong way round."""
+    """Loss type. `sigmoid`: standard DPO. `hinge`: SLiC. `ipo`: regresses the margin to 1 / (2 beta). `robust`:
+    unbiased under label noise, whose rate is `label_smoothing`."""
     label_smoothing: Annotated[float, Field(ge=0.0, lt=0.5)] = 0.0
-    """Share of pairs that may be the wrong way round, of `sigmoid` and `robust`."""
+    """Assumed fraction of pairs with flipped labels, below 0.5. Only for the `sigmoid` and `robust` losses."""
     length_normalised: bool = False
-    """Compare an answer's tokens on average, so that long answers are not favoured. `ipo` always does."""
+    """Length normalization: averages log-probabilities over tokens, so that long completions are not favored. Always on
+    for `ipo`."""
 
     @model_validator(mode="after")
-    def _smooths(self):
+    def _check_label_smoothing(self):
         if self.label_smoothing and self.loss not in ("sigmoid", "robust"):
-            raise ValueError(f"`label_smoothing` goes with `sigmoid` and `robust`, not with `{self.loss}`")
+            raise ValueError(f"`label_smoothing` applies to `sigmoid` and `robust`, not to `{self.loss}`")
         return self
 
-    def losses(self, sides: Sides) -> torch.Tensor:
-        rewards_P2 = self.scores(sides)
-        apart_P = rewards_P2[:, 0] - rewards_P2[:, 1]
+    def losses(self, pair_logprobs: Sides) -> torch.Tensor:
+        chosen_log_ratio_P, rejected_log_ratio_P = self.scores(pair_logprobs).unbind(dim=1)
+        margin_P = chosen_log_ratio_P - rejected_log_ratio_P
         if self.loss == "ipo":
-            return (apart_P - 1 / (2 * self.beta)) ** 2
+            return (margin_P - 1 / (2 * self.beta)) ** 2
         if self.loss == "hinge":
-            return torch.relu(1 - self.beta * apart_P)
-        right_P, wrong_P = -logsigmoid(self.beta * apart_P), -logsigmoid(-self.beta * apart_P)
-        share = self.label_smoothing
+            return torch.relu(1 - self.beta * margin_P)
+        loss_P, flipped_loss_P = -logsigmoid(self.beta * margin_P), -logsigmoid(-self.beta * margin_P)
+        smoothing = self.label_smoothing
         if self.loss == "robust":
-            return ((1 - share) * right_P - share * wrong_P) / (1 - 2 * share)
-        return (1 - share) * right_P + share * wrong_P
+            return ((1 - smoothing) * loss_P - smoothing * flipped_loss_P) / (1 - 2 * smoothing)
+        return (1 - smoothing) * loss_P + smoothing * flipped_loss_P
 
-    def scores(self, sides: Sides) -> torch.Tensor:
-        normalised = self.length_normalised or self.loss == "ipo"
-        return sides.rewards / sides.tokens_P2 if normalised else sides.rewards
+    def scores(self, pair_logprobs: Sides) -> torch.Tensor:
+        """(P, 2) log-ratios of policy to reference model: the paper's implicit rewards divided by `beta`."""
+        assert pair_logprobs.before_P2 is not None
+        log_ratios_P2 = pair_logprobs.learned_P2 - pair_logprobs.before_P2
+        is_normalized = self.length_normalised or self.loss == "ipo"
+        return log_ratios_P2 / pair_logprobs.tokens_P2 if is_normalized else log_ratios_P2

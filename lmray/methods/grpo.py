@@ -1,11 +1,20 @@
-"""Group relative policy optimisation: answers that are better than others to the same question become likelier.
+"""Group Relative Policy Optimization (GRPO): online RL whose baseline is the mean reward of a prompt's completions.
+
+For each token of a completion, with policy pi, the policy pi_old at the start of the rollout round, the inference
+engine pi_sampler that sampled it, and the reference model pi_ref:
+
+    advantage = (reward - mean(group's rewards)) / (std(group's rewards) + 1e-4)
+    ratio     = pi / pi_old
+    is_weight = min(pi_old / pi_sampler, 2)                       truncated importance sampling
+    kl        = pi_ref / pi - log(pi_ref / pi) - 1                the k3 estimator of KL(pi || pi_ref)
+    loss      = -is_weight min(ratio advantage, clip(ratio, 1 - epsilon, 1 + epsilon_high) advantage) + beta kl
 
 Shao et al., "DeepSeekMath", arXiv 2402.03300, equations 3 and 4. `dapo`: Yu et al., arXiv 2503.14476, equation 8.
-`dr_grpo`: Liu et al., "Understanding R1-Zero-Like Training", arXiv 2503.20783, section 3.2. The engine that drew an
-answer gives its tokens other probabilities than the learner does, if only a little: Yao et al., "Your Efficient RL
-Framework Secretly Brings You Off-Policy RL Training", weigh a token by the ratio, up to a cap. Runs on every rank.
-Shapes: P questions, K answers to each; E answers of a micro-batch with N tokens.
-Differs from the papers in: without `beta`, answers whose advantage is zero are left out of steps and of means.
+`dr_grpo`: Liu et al., "Understanding R1-Zero-Like Training", arXiv 2503.20783, section 3.2. Truncated importance
+sampling corrects for the engine's slightly different probabilities: Yao et al., "Your Efficient RL Framework Secretly
+Brings You Off-Policy RL Training". Runs on every rank.
+Differs from the papers in: with `beta` 0, completions whose advantage is zero are left out of steps and of means.
+Shapes: P prompts, K completions per prompt; a micro-batch has E completions with N tokens in total.
 """
 
 from __future__ import annotations
@@ -19,70 +28,76 @@ from lmray.data.batching.batch import Batch
 from lmray.methods._online import OwnAnswers
 from lmray.methods.base import Objective, Policy
 
-SMALLEST_SPREAD = 1e-4
-"""Added to what rewards are divided by."""
-MOST_COUNTED = 2.0
-"""For being likelier to the learner than to the engine that drew it, a token counts up to this much."""
-NEARLY_NOTHING = 1e-6
-"""The weight of an answer in a group of equal ones, where it is still held to the model as it was."""
+STD_EPSILON = 1e-4
+"""Added to the standard deviation of the rewards."""
+MAX_IS_WEIGHT = 2.0
+"""Upper bound of a token's importance sampling weight."""
+TINY_ADVANTAGE = 1e-6
+"""Replaces an advantage of zero if there is a KL penalty, so that the completion stays in the batch."""
 
 
 class Grpo(OwnAnswers):
-    """Reinforcement learning from groups of answers, without a model of values."""
+    """Group Relative Policy Optimization: online RL on groups of sampled completions, without a value model."""
 
     loss: Literal["grpo", "dapo", "dr_grpo"] = "dapo"
-    """What a step's mean is over. `grpo`: answers, each a mean of its tokens. `dapo`: tokens. `dr_grpo`: answers, each
-    a sum over `max_completion_length`, so that long wrong ones are not favoured."""
+    """Loss normalization. `grpo`: the mean over each completion's tokens, then over completions. `dapo`: the mean over
+    all tokens of the step. `dr_grpo`: each completion's sum divided by `max_completion_length`, then the mean over
+    completions, so that long wrong completions are not favored."""
     epsilon: Annotated[float, Field(gt=0.0, lt=1.0)] = 0.2
-    """A token is not made less likely than by this share in a round,"""
+    """Lower clipping bound: the probability ratio to the round's initial policy is clipped at 1 - `epsilon`."""
     epsilon_high: Annotated[float, Field(gt=0.0)] | None = None
-    """and not likelier than by this one; DAPO takes 0.28. Empty: `epsilon`."""
+    """Upper clipping bound: the probability ratio is clipped at 1 + `epsilon_high`. DAPO uses 0.28. Default:
+    `epsilon`."""
     beta: Annotated[float, Field(ge=0.0)] = 0.0
-    """How closely the model is held to what it was before the run. 0: not at all."""
+    """KL penalty coefficient. Higher values hold the policy closer to the reference model; 0 turns the penalty off, and
+    saves the reference model's forward pass."""
     scale_rewards: Literal["group", "batch", "none"] = "group"
-    """What rewards are divided by: how far they spread in their group, in the round, or nothing, as Dr. GRPO has it."""
+    """Advantage scaling: divides by the standard deviation of the rewards within the `group`, within the round
+    (`batch`), or not at all (`none`, as in Dr. GRPO)."""
 
     @property
     def asks_reference(self) -> bool:  # type: ignore[override]
         return self.beta > 0.0
 
     def lessons(self, rewards_PK: torch.Tensor) -> torch.Tensor:
-        apart_PK = rewards_PK - rewards_PK.mean(dim=1, keepdim=True)
+        advantages_PK = rewards_PK - rewards_PK.mean(dim=1, keepdim=True)
         if self.scale_rewards != "none":
-            spread = rewards_PK.std(dim=1, keepdim=True) if self.scale_rewards == "group" else rewards_PK.std()
-            apart_PK = apart_PK / (spread + SMALLEST_SPREAD)
-        alike_P1 = rewards_PK.amax(dim=1, keepdim=True) == rewards_PK.amin(dim=1, keepdim=True)
-        lessons_PK = apart_PK.masked_fill(alike_P1, 0.0)  # rounding leaves something of a mean
-        return torch.where(lessons_PK == 0, NEARLY_NOTHING, lessons_PK) if self.beta else lessons_PK
+            std = rewards_PK.std(dim=1, keepdim=True) if self.scale_rewards == "group" else rewards_PK.std()
+            advantages_PK = advantages_PK / (std + STD_EPSILON)
+        all_equal_P1 = rewards_PK.amax(dim=1, keepdim=True) == rewards_PK.amin(dim=1, keepdim=True)
+        advantages_PK = advantages_PK.masked_fill(all_equal_P1, 0.0)  # removes the mean's rounding error
+        return torch.where(advantages_PK == 0, TINY_ADVANTAGE, advantages_PK) if self.beta else advantages_PK
 
     def objective(self) -> Objective:
         return Objective(self.name, self._loss, self._count, judged_by="eval.reward")
 
     def _count(self, batch: Batch) -> int:
+        """The denominator of the step's summed loss: tokens for `dapo`, else completions."""
         return batch.num_supervised if self.loss == "dapo" else len(batch.answered)
 
     def _loss(self, policy: Policy, batch: Batch) -> torch.Tensor:
-        now_N = policy.token_logprobs(batch)
-        before_N = policy.token_logprobs(batch, reference=True) if self.beta else None
-        losses_N = self.losses(now_N, batch, before_N=before_N)
+        logprobs_N = policy.token_logprobs(batch)
+        ref_logprobs_N = policy.token_logprobs(batch, reference=True) if self.beta else None
+        losses_N = self.losses(logprobs_N, batch, ref_logprobs_N=ref_logprobs_N)
         if self.loss == "dapo":
             return losses_N.sum()
         lengths_E = torch.tensor(batch.answered, device=losses_N.device)
-        by = lengths_E.clamp(min=1) if self.loss == "grpo" else self.max_completion_length
-        return (batch.by_example(losses_N) / by).sum()
+        normalizer = lengths_E.clamp(min=1) if self.loss == "grpo" else self.max_completion_length
+        return (batch.by_example(losses_N) / normalizer).sum()
 
-    def losses(self, now_N: torch.Tensor, batch: Batch, *, before_N: torch.Tensor | None = None) -> torch.Tensor:
-        """(N,) of each token, whose log-likelihood is `now_N`, and was `before_N` before the run. `batch.more` has
-        `lesson` of each answer, and of each token `drawn`, its log-likelihood to the engine, and `old`, that to the
-        learner before the round's first step, where there were others since."""
-        old_N = batch.more.get("old_logprobs", now_N.detach())
-        lesson_N = batch.by_token(batch.more["advantage"])
-        ratio_N = torch.exp(now_N - old_N)
-        high = self.epsilon if self.epsilon_high is None else self.epsilon_high
-        held_N = ratio_N.clamp(1 - self.epsilon, 1 + high)
-        counts_N = torch.exp(old_N - batch.more["sampler_logprobs"]).clamp(max=MOST_COUNTED)
-        losses_N = -torch.minimum(ratio_N * lesson_N, held_N * lesson_N) * counts_N
-        if before_N is None:
+    def losses(
+        self, logprobs_N: torch.Tensor, batch: Batch, *, ref_logprobs_N: torch.Tensor | None = None
+    ) -> torch.Tensor:
+        """(N,) the loss of each token. A round of a single step has no `old_logprobs`: pi_old is the current policy."""
+        old_logprobs_N = batch.more.get("old_logprobs", logprobs_N.detach())
+        advantages_N = batch.by_token(batch.more["advantage"])
+        ratio_N = torch.exp(logprobs_N - old_logprobs_N)
+        epsilon_high = self.epsilon if self.epsilon_high is None else self.epsilon_high
+        clipped_ratio_N = ratio_N.clamp(1 - self.epsilon, 1 + epsilon_high)
+        is_weight_N = torch.exp(old_logprobs_N - batch.more["sampler_logprobs"]).clamp(max=MAX_IS_WEIGHT)
+        losses_N = -torch.minimum(ratio_N * advantages_N, clipped_ratio_N * advantages_N) * is_weight_N
+        if ref_logprobs_N is None:
             return losses_N
-        apart_N = before_N - now_N
-        return losses_N + self.beta * (torch.exp(apart_N) - apart_N - 1)
+        log_ratio_N = ref_logprobs_N - logprobs_N
+        kl_N = torch.exp(log_ratio_N) - log_ratio_N - 1
+        return losses_N + self.beta * kl_N

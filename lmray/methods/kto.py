@@ -1,8 +1,8 @@
-"""Kahneman-Tversky optimisation: single answers that are marked as wanted or not, without pairs.
+"""Kahneman-Tversky Optimization (KTO): trains on unpaired completions that are labeled desirable or undesirable.
 
 Ethayarajh et al., "KTO: Model Alignment as Prospect Theoretic Optimization", arXiv 2402.01306, equations 8 and 9. The
-point that gains and losses are counted from is how far the model has moved on answers to other questions, over all
-micro-batches and ranks of a step. Runs on every rank.
+reference point z_0 is a KL estimate: the mean log-ratio of policy to reference model on mismatched completions, over
+all micro-batches and ranks of a step. Runs on every rank.
 Differs from the paper in: nothing.
 """
 
@@ -15,52 +15,61 @@ import torch
 from pydantic import Field
 
 from lmray.data.batching.batch import Batch
+from lmray.methods._preference import count_pairs
 from lmray.methods.base import Method, Objective, Policy, Takes
 
 
 class Kto(Method):
-    """Preferences from single answers with a mark."""
+    """Kahneman-Tversky Optimization: preference training on completions with a binary label."""
 
     takes: ClassVar[Takes] = "marked"
     asks_reference: ClassVar[bool] = True
 
     beta: Annotated[float, Field(gt=0.0)] = 0.1
-    """How little the model may move away from what it was: more holds it closer."""
+    """Strength of the implicit KL penalty. Higher values hold the policy closer to the reference model."""
     desirable_weight: Annotated[float, Field(gt=0.0)] = 1.0
-    """What a wanted answer counts."""
+    """Loss weight of desirable completions."""
     undesirable_weight: Annotated[float, Field(gt=0.0)] = 1.0
-    """What an unwanted one counts. Times the number of each, the two are to be within a third of each other."""
+    """Loss weight of undesirable completions. Each weight times its number of examples should be within a third of the
+    other."""
 
     def objective(self) -> Objective:
-        how = {"measures": self._measures, "baseline": self._moved, "judged_by": "eval.preference_loss"}
-        return Objective(self.name, self._loss, lambda batch: len(batch.answered) // 2, **how)
+        return Objective(
+            self.name,
+            self._loss,
+            count_pairs,
+            measures=self._eval_metrics,
+            baseline=self._kl_estimate,
+            judged_by="eval.preference_loss",
+        )
 
-    def losses(self, rewards_E: torch.Tensor, wanted_E: torch.Tensor, baseline: float) -> torch.Tensor:
-        """Of each answer, 0 to its weight. `baseline`: how far the model has moved."""
-        apart_E = self.beta * (rewards_E - max(0.0, baseline))
-        gains_E = self.desirable_weight * (1 - torch.sigmoid(apart_E))
-        return torch.where(wanted_E, gains_E, self.undesirable_weight * (1 - torch.sigmoid(-apart_E)))
+    def losses(self, log_ratios_E: torch.Tensor, is_desirable_E: torch.Tensor, baseline: float) -> torch.Tensor:
+        """(E,) the loss of each completion, between 0 and its weight. `baseline`: the KL estimate z_0."""
+        margin_E = self.beta * (log_ratios_E - max(0.0, baseline))
+        desirable_loss_E = self.desirable_weight * (1 - torch.sigmoid(margin_E))
+        return torch.where(is_desirable_E, desirable_loss_E, self.undesirable_weight * (1 - torch.sigmoid(-margin_E)))
 
     def _loss(self, policy: Policy, batch: Batch) -> torch.Tensor:
-        rewards_E, wanted_E = self._rewards(policy, batch)[:, 0], _wanted(batch, policy)
-        return self.losses(rewards_E, wanted_E, policy.baseline).sum()
+        log_ratios_E, is_desirable_E = self._log_ratios(policy, batch)[:, 0], _is_desirable(batch, policy)
+        return self.losses(log_ratios_E, is_desirable_E, policy.baseline).sum()
 
-    def _moved(self, policy: Policy, batch: Batch) -> torch.Tensor:
-        return self._rewards(policy, batch)[:, 1].sum()
+    def _kl_estimate(self, policy: Policy, batch: Batch) -> torch.Tensor:
+        return self._log_ratios(policy, batch)[:, 1].sum()
 
-    def _measures(self, policy: Policy, batch: Batch) -> Mapping[str, torch.Tensor]:
-        rewards_E, wanted_E = self._rewards(policy, batch)[:, 0], _wanted(batch, policy)
-        apart_E = rewards_E - max(0.0, policy.baseline)
+    def _eval_metrics(self, policy: Policy, batch: Batch) -> Mapping[str, torch.Tensor]:
+        log_ratios_E, is_desirable_E = self._log_ratios(policy, batch)[:, 0], _is_desirable(batch, policy)
+        margin_E = log_ratios_E - max(0.0, policy.baseline)
         return {
-            "eval.preference_loss": self.losses(rewards_E, wanted_E, policy.baseline),
-            "eval.preference_accuracy": ((apart_E > 0) == wanted_E).float(),
-            "eval.preference_margin": torch.where(wanted_E, apart_E, -apart_E),
+            "eval.preference_loss": self.losses(log_ratios_E, is_desirable_E, policy.baseline),
+            "eval.preference_accuracy": ((margin_E > 0) == is_desirable_E).float(),
+            "eval.preference_margin": torch.where(is_desirable_E, margin_E, -margin_E),
         }
 
-    def _rewards(self, policy: Policy, batch: Batch) -> torch.Tensor:
-        """(E, 2) how much likelier each answer has become, and after its question the answer to another one."""
+    def _log_ratios(self, policy: Policy, batch: Batch) -> torch.Tensor:
+        """(E, 2) log-ratios of policy to reference model: of each completion, and of a mismatched one for its
+        prompt."""
         return (policy.logprobs(batch) - policy.logprobs(batch, reference=True)).view(-1, 2)
 
 
-def _wanted(batch: Batch, policy: Policy) -> torch.Tensor:
+def _is_desirable(batch: Batch, policy: Policy) -> torch.Tensor:
     return torch.tensor(batch.wanted[::2], device=next(policy.model.parameters()).device)

@@ -1,9 +1,9 @@
-"""Odds ratio preference optimisation: the better answer is learned as in supervised fine-tuning, and its odds are to
-rise above those of the worse one; no other model is asked.
+"""Odds Ratio Preference Optimization (ORPO): the SFT loss on the chosen completion, plus a term that raises its odds
+over those of the rejected one. Needs no reference model.
 
 Hong et al., "ORPO: Monolithic Preference Optimization without Reference Model", arXiv 2403.07691, equations 6 and 7.
 Runs on every rank.
-Differs from the paper in: nothing. (TRL's supervised part covers the prompt, too.)
+Differs from the paper in: nothing. (TRL's SFT term also covers the prompt.)
 """
 
 from __future__ import annotations
@@ -18,18 +18,18 @@ from lmray.methods._preference import Pairs, Sides
 
 
 class Orpo(Pairs):
-    """Supervised fine-tuning and preferences in one, without the model as it was."""
+    """Odds Ratio Preference Optimization: supervised and preference training in one, without a reference model."""
 
     beta: Annotated[float, Field(ge=0.0)] = 0.1
-    """Weight of the odds ratio beside the supervised loss; lambda in the paper."""
+    """Weight of the odds-ratio loss relative to the SFT loss; lambda in the paper."""
 
-    def losses(self, sides: Sides) -> torch.Tensor:
-        scores_P2 = self.scores(sides)
-        odds_P2 = scores_P2 - _log1mexp(scores_P2)
-        return -scores_P2[:, 0] - self.beta * logsigmoid(odds_P2[:, 0] - odds_P2[:, 1])
+    def losses(self, pair_logprobs: Sides) -> torch.Tensor:
+        mean_logprobs_P2 = self.scores(pair_logprobs)
+        log_odds_P2 = mean_logprobs_P2 - _log1mexp(mean_logprobs_P2)
+        return -mean_logprobs_P2[:, 0] - self.beta * logsigmoid(log_odds_P2[:, 0] - log_odds_P2[:, 1])
 
-    def scores(self, sides: Sides) -> torch.Tensor:
-        return sides.learned_P2 / sides.tokens_P2
+    def scores(self, pair_logprobs: Sides) -> torch.Tensor:
+        return pair_logprobs.learned_P2 / pair_logprobs.tokens_P2
 
 
 def _log1mexp(value: torch.Tensor) -> torch.Tensor:

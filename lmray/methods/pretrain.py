@@ -1,9 +1,9 @@
-"""Continual pre-training: next-token cross-entropy on every token of a corpus.
+"""Continued pre-training: next-token cross-entropy on every token of a corpus.
 
-Documents are joined, the tokenizer's end-of-document token between them, and cut into full rows (`lmray.data.batching.concat_chunk`).
-Conversations may be mixed in against forgetting; a source says whether they are learned whole or by their answers. Runs
-on every rank.
-Differs from the paper in: nothing; there is no one paper.
+Documents are concatenated, separated by the tokenizer's EOS token, and chunked into full rows
+(`lmray.data.batching.concat_chunk`). Conversations can be mixed in against forgetting; each source sets whether the
+loss covers all their tokens or only the completions. Runs on every rank.
+Differs from the paper in: nothing; there is no single paper.
 """
 
 from __future__ import annotations
@@ -14,10 +14,11 @@ from lmray.methods.sft import sft_loss
 
 
 class Pretrain(Method):
-    """Continual pre-training on plain text. Rows are always full: `data.packing` and `over_long` say nothing here."""
+    """Continued pre-training on plain text. Rows are always full, so `data.packing` and `over_long` have no effect."""
 
     cross_document_attention: bool = True
-    """A document sees those before it in its row. False: each sees only itself, and its positions start at 0."""
+    """Lets a document attend to the preceding ones in its row. False: no cross-document attention, and each document's
+    positions start at 0."""
 
     @property
     def joins(self) -> Joined:

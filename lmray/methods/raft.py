@@ -1,8 +1,8 @@
-"""Reward-ranked fine-tuning: of several answers of the model to a question the best is learned, round after round.
+"""Reward-ranked fine-tuning (RAFT), or rejection sampling: each round, SFT on the best of each prompt's completions.
 
 Dong et al., "RAFT: Reward rAnked FineTuning for Generative Foundation Model Alignment", arXiv 2304.06767, algorithm 1.
-Runs on every rank. Shapes: P questions, K answers to each.
-Differs from the paper in: a question whose best answer is below `min_reward` teaches nothing.
+Runs on every rank. Shapes: P prompts, K completions per prompt.
+Differs from the paper in: a prompt whose best completion is below `min_reward` is skipped.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from lmray.methods.sft import sft_loss
 
 
 class Raft(OwnAnswers):
-    """Learns the best of the model's own answers."""
+    """Reward-ranked fine-tuning (rejection sampling): trains on the best of the policy's own completions."""
 
     num_learned: ClassVar[int | None] = 1
 
     temperature: Annotated[float, Field(gt=0.0, le=2.0)] = 1.0
-    """Of the answers: higher ones differ more."""
+    """Sampling temperature of the rollouts. Higher values give more diverse completions."""
     min_reward: float | None = None
-    """Reward that an answer needs to be learned. Empty: the best of each question is, however bad."""
+    """Minimum reward for a completion to be trained on. Default: each prompt's best is used, whatever its reward."""
 
     @property
     def draws_at(self) -> float:
@@ -33,8 +33,8 @@ class Raft(OwnAnswers):
 
     def lessons(self, rewards_PK: torch.Tensor) -> torch.Tensor:
         best_P1 = rewards_PK.argmax(dim=1, keepdim=True)
-        learned_PK = torch.zeros_like(rewards_PK).scatter_(1, best_P1, 1.0)
-        return learned_PK if self.min_reward is None else learned_PK * (rewards_PK >= self.min_reward)
+        selected_PK = torch.zeros_like(rewards_PK).scatter_(1, best_P1, 1.0)
+        return selected_PK if self.min_reward is None else selected_PK * (rewards_PK >= self.min_reward)
 
     def objective(self) -> Objective:
         return Objective(self.name, sft_loss, lambda batch: batch.num_supervised, judged_by="eval.reward")

@@ -1,9 +1,9 @@
-"""A reward model: it learns to score the better of two answers higher, and is kept as a sequence classifier.
+"""Reward modeling: trains a sequence classifier to score the chosen completion above the rejected one (Bradley-Terry).
 
 Ouyang et al., "Training language models to follow instructions with human feedback", arXiv 2203.02155, equation 1;
-scores around zero: Eisenstein et al., "Helping or Herding?", arXiv 2312.09244, section 2.2. Runs on every rank.
-Differs from the papers in: nothing. The head begins at zero.
-Shapes: P pairs, each its better side first.
+reward centering: Eisenstein et al., "Helping or Herding?", arXiv 2312.09244, section 2.2. Runs on every rank.
+Differs from the papers in: nothing. The head is initialized to zero.
+Shapes: P pairs; a dimension of size 2 holds the chosen completion first, then the rejected one.
 """
 
 from __future__ import annotations
@@ -17,61 +17,63 @@ from pydantic import Field
 from torch.nn.functional import logsigmoid
 
 from lmray.data.batching.batch import Batch
+from lmray.methods._preference import count_pairs
 from lmray.methods.base import KeptModel, Method, Objective, Policy, Takes
 from lmray.models.loading.classifier import as_classifier, end_scores, with_score
 from lmray.models.merge_in_memory import fold
 from lmray.models.precision import round_weights
 
 
-class _Scorer:
-    """What is kept of a model that learned to score."""
+class _ClassifierFinalizer:
+    """Converts the trained model into a sequence classifier."""
 
     def model(self, adapted: Any, dtype: torch.dtype) -> Any:
-        """Merged in float32, and rounded once."""
-        whole = adapted.float()
-        return round_weights(as_classifier(fold(whole) if hasattr(whole, "get_base_model") else whole), dtype)
+        """Merges in float32, then rounds once."""
+        model = adapted.float()
+        return round_weights(as_classifier(fold(model) if hasattr(model, "get_base_model") else model), dtype)
 
     def record(self, folder: Path, model: Any, parent: Mapping[str, Any]) -> None:
-        """Its config says what it is."""
+        """Writes nothing: the model's config is sufficient."""
 
 
 class Reward(Method):
-    """A model that says how good answers are, from pairs."""
+    """Reward modeling: trains a model that scores completions, from preference pairs."""
 
     takes: ClassVar[Takes] = "pairs"
     answers: ClassVar[bool] = False
 
     margin: Annotated[float, Field(ge=0.0)] = 0.0
-    """By how much the better answer is to score higher before a pair counts as half right."""
+    """Margin that is subtracted from the score difference of chosen and rejected completion in the loss."""
     center_rewards_coefficient: Annotated[float, Field(ge=0.0)] = 0.0
-    """How strongly scores are held around zero, so that those of several models compare; 0.01 is usual."""
+    """Weight of the penalty that centers scores around zero, which makes reward models comparable; 0.01 is typical."""
 
     def headed(self, model: Any) -> Any:
         return with_score(model)
 
     def kept(self) -> KeptModel:
-        return _Scorer()
+        return _ClassifierFinalizer()
 
     def objective(self) -> Objective:
-        how = {"measures": self._measures, "judged_by": "eval.preference_loss"}
-        return Objective(self.name, self._loss, lambda batch: len(batch.answered) // 2, **how)
+        return Objective(
+            self.name, self._loss, count_pairs, measures=self._eval_metrics, judged_by="eval.preference_loss"
+        )
 
     def losses(self, scores_P2: torch.Tensor) -> torch.Tensor:
         """(P,) the loss of each pair."""
-        apart_P = scores_P2[:, 0] - scores_P2[:, 1]
-        return -logsigmoid(apart_P - self.margin) + self.center_rewards_coefficient * scores_P2.sum(dim=1) ** 2
+        difference_P = scores_P2[:, 0] - scores_P2[:, 1]
+        return -logsigmoid(difference_P - self.margin) + self.center_rewards_coefficient * scores_P2.sum(dim=1) ** 2
 
     def _loss(self, policy: Policy, batch: Batch) -> torch.Tensor:
         return self.losses(_scores(policy, batch)).sum()
 
-    def _measures(self, policy: Policy, batch: Batch) -> Mapping[str, torch.Tensor]:
+    def _eval_metrics(self, policy: Policy, batch: Batch) -> Mapping[str, torch.Tensor]:
         scores_P2 = _scores(policy, batch)
-        apart_P = scores_P2[:, 0] - scores_P2[:, 1]
+        difference_P = scores_P2[:, 0] - scores_P2[:, 1]
         return {
             "eval.preference_loss": self.losses(scores_P2),
-            "eval.preference_accuracy": (apart_P > 0).float() + 0.5 * (apart_P == 0).float(),
-            "eval.preference_confidence": torch.sigmoid(apart_P.abs()),
-            "eval.preference_margin": apart_P,
+            "eval.preference_accuracy": (difference_P > 0).float() + 0.5 * (difference_P == 0).float(),
+            "eval.preference_confidence": torch.sigmoid(difference_P.abs()),
+            "eval.preference_margin": difference_P,
         }
 
 

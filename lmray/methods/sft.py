@@ -1,7 +1,7 @@
-"""Supervised fine-tuning: next-token cross-entropy on the supervised tokens (the assistant's turns).
+"""Supervised fine-tuning (SFT): next-token cross-entropy on the supervised tokens (the assistant's turns).
 
-Losses are taken at supervised positions only, and without holding all their logits. Runs on every rank.
-Differs from the paper in: nothing; there is no one paper.
+The loss is computed at supervised positions only, without materializing all their logits. Runs on every rank.
+Differs from the paper in: nothing; there is no single paper.
 """
 
 from __future__ import annotations

@@ -1,4 +1,5 @@
-"""Simple preference optimisation: the better answer is to be likelier a token by a margin; no other model is asked.
+"""Simple Preference Optimization (SimPO): the chosen completion's mean token log-probability should exceed the rejected
+one's by a margin. Needs no reference model.
 
 Meng et al., "SimPO: Simple Preference Optimization with a Reference-Free Reward", arXiv 2405.14734, equation 6. Runs on
 every rank.
@@ -17,16 +18,16 @@ from lmray.methods._preference import Pairs, Sides
 
 
 class Simpo(Pairs):
-    """Preferences by likelihood a token, without the model as it was."""
+    """Simple Preference Optimization: length-normalized log-probabilities as rewards, without a reference model."""
 
     beta: Annotated[float, Field(gt=0.0)] = 2.0
-    """Scale of the difference."""
+    """Reward scale: the factor on the mean token log-probability."""
     gamma: Annotated[float, Field(ge=0.0)] = 1.0
-    """Margin by which the better answer is to win, in the scale of `beta`."""
+    """Target reward margin between the chosen and the rejected completion, after scaling by `beta`."""
 
-    def losses(self, sides: Sides) -> torch.Tensor:
-        scores_P2 = self.scores(sides)
-        return -logsigmoid(self.beta * (scores_P2[:, 0] - scores_P2[:, 1]) - self.gamma)
+    def losses(self, pair_logprobs: Sides) -> torch.Tensor:
+        mean_logprobs_P2 = self.scores(pair_logprobs)
+        return -logsigmoid(self.beta * (mean_logprobs_P2[:, 0] - mean_logprobs_P2[:, 1]) - self.gamma)
 
-    def scores(self, sides: Sides) -> torch.Tensor:
-        return sides.learned_P2 / sides.tokens_P2
+    def scores(self, pair_logprobs: Sides) -> torch.Tensor:
+        return pair_logprobs.learned_P2 / pair_logprobs.tokens_P2
