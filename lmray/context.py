@@ -1,6 +1,7 @@
-"""The port between a program and whatever runs it: a process, a Ray Train worker, a worker of a sweep.
+"""`RunContext`, the interface between a program and its launcher: a local process, a Ray Train worker or a sweep trial.
 
-A program knows this protocol and nothing of Ray. `LocalContext` runs it in this process and keeps its run folder.
+Programs use only this protocol and never import Ray. `LocalContext` implements it for a single process. A call marked
+"collective" must be made by all ranks, in the same order, or the run hangs.
 """
 
 from __future__ import annotations
@@ -21,18 +22,20 @@ from lmray.storage.files import seal
 from lmray.storage.retry import Patience, passing
 
 T = TypeVar("T")
-Wish = Literal["go on", "save", "stop"]
+Wish = Literal["continue", "save", "stop"]
+"""A request to the training loop. `save`: checkpoint the last completed step and continue, because a node is about to
+be preempted. `stop`: checkpoint it and exit."""
 
 WRITER_WAIT_S = 120.0
 
 
 Answering = Callable[[Path, Sequence[Any], Callable[[int], None]], list[Any]]
-"""Workers of their own that answer: given the folder of an adapter, what `lmray.engines.native.sample` is asked, and
-who is told how many are answered, they give what it gives."""
+"""Samples on separate rollout workers. Takes an adapter folder, the requests of `lmray.engines.native.sample`, and a
+progress callback for the number finished; returns what `sample` returns."""
 
 
 class RunContext(Protocol):
-    """What a program may ask of its surroundings. One per process; `rank` is the process, not LoRA's rank."""
+    """A program's view of its environment, one per process. `rank` is the process's rank, not LoRA's."""
 
     rank: int
     world_size: int
@@ -41,115 +44,114 @@ class RunContext(Protocol):
     threads: int
     """CPU threads this process may use."""
     folder: Path
-    """The run folder. Only rank 0 reads and writes it as a whole: another machine may have a copy of its own."""
+    """The run folder. Only rank 0 has all of it: another machine may have its own partial copy."""
     scratch: Path
-    """A folder of this process's own; gone after the run."""
+    """A private folder of this process, deleted after the run."""
     patience: Patience
-    """What the program does its own writes with."""
+    """Retries the program's own reads and writes."""
     uploads: bool
-    """Whether what is committed travels to a bucket: no step is to wait for that."""
+    """Whether checkpoints are uploaded to a bucket, in which case steps must not wait for them."""
     has_report: bool
-    """Whether people look at the run itself, and not at a sweep that it is part of."""
+    """Whether the run gets its own report; a sweep's trial does not."""
     answering: Answering | None
-    """Who answers in place of the model that learns, where somebody does."""
+    """Samples rollouts in place of the policy, if the job has rollout workers."""
 
     def report(self, step: int, metrics: Mapping[str, float]) -> None:
         """Records `metrics` of optimizer step `step`."""
         ...
 
     def tell(self, what: str, done: int, total: int) -> None:
-        """Says how far something is that takes long, on rank 0, for who looks at the run; called as often as one
-        likes."""
+        """Records the progress of a long activity for status displays, on rank 0. Cheap enough to call often."""
         ...
 
     def commit(
         self, step: int, checkpoint: Path, *, before: Callable[[], object] = lambda: None, **facts: str | int
     ) -> None:
-        """Seals the folder `checkpoint`, this rank's part of one, with `facts`, and returns once the parts of all ranks
-        are committed as one: a process killed after the call finds it in `resume_from`. What was reported up to `step`
-        is on disk before that, and `before` is done, on rank 0, where it may be done again. One at a time; a thread of
-        its own may commit beside all other calls. Raises CheckpointError, the same on every rank."""
+        """Seals the folder `checkpoint`, this rank's part, with `facts`, and returns once the parts of all ranks are
+        committed as one checkpoint, which `resume_from` finds even after a kill. First the metrics up to `step` are
+        flushed and `before`, which must be idempotent, runs on rank 0. Collective, one at a time; may run in a
+        background thread alongside all other calls. Raises CheckpointError on all ranks."""
         ...
 
     def wish(self) -> Wish:
-        """What the run's surroundings want, the same on all ranks, which ask together: `save` commits the last finished
-        step and goes on, for a machine is about to be taken away; `stop` commits it and ends. A step that takes no time
-        to speak of may be finished before."""
+        """Rank 0's stop signal, on all ranks. A short step may still be completed before it takes effect.
+        Collective."""
         ...
 
     def heard(self) -> Wish:
-        """The same as this rank knows it; asks no other rank. `save` is said once."""
+        """The stop signal as this rank knows it. Not collective. Each `save` is returned only once."""
         ...
 
     def asked_to_stop(self) -> bool:
-        """Whether this rank knows of such a request; asks no other rank."""
+        """Whether this rank knows of a stop request. Not collective."""
         ...
 
     def resume_from(self) -> Path | None:
-        """The last committed checkpoint's folder, or None at a fresh start. From a bucket a rank may have only its own
-        files; `here` fetches another."""
+        """The folder of the last committed checkpoint, or None for a new run. From a bucket, a rank may have only its
+        own files; `localize` fetches others."""
         ...
 
     def here(self, folder: Path) -> Path:
-        """`folder`, which rank 0 wrote into the run folder before its last commit, where this rank can read it."""
+        """A path from which this rank can read `folder`, which rank 0 wrote into the run folder before its last
+        commit."""
         ...
 
     def preserve(self) -> None:
-        """What this rank wrote into the run folder outlasts its process, which is about to end without a word."""
+        """Persists what this rank wrote into the run folder, in case the process is about to exit abruptly."""
         ...
 
     def begin_attempt(self, step: int) -> None:
-        """The run goes on after `step`: the event log drops what was reported beyond it, which was never committed. All
-        ranks ask together, once."""
+        """Starts an attempt that resumes after `step`, and drops later, uncommitted entries from the event log.
+        Collective; call it once."""
         ...
 
-    def agreed(self, act: Callable[[], T]) -> T:
-        """What `act` gives or raises on rank 0, where alone it is done, on every rank."""
+    def agreed(self, fn: Callable[[], T]) -> T:
+        """Calls `fn` on rank 0 only, and returns its result or raises its LmrayError on every rank. Collective."""
         ...
 
-    def foretold(self, act: Callable[[], int]) -> Callable[[], int]:
-        """What gives the number that `act` gives on rank 0, where alone it is done, now. No rank waits before it asks;
-        all of them ask, in the order in which they call this."""
+    def foretold(self, fn: Callable[[], int]) -> Callable[[], int]:
+        """Calls `fn` on rank 0 now, and starts to broadcast its integer without blocking. The returned function waits
+        for the value. Collective; all ranks must wait, in the order of these calls."""
         ...
 
     def together(self) -> AbstractContextManager[None]:
-        """An LmrayError that a block raises on one rank is raised on every rank at the block's end: a rank that went on
-        alone would wait for the others for ever."""
+        """Re-raises an LmrayError from the block on one rank on every rank, at the block's end; otherwise the others
+        would wait for that rank forever. Collective."""
         ...
 
 
 @dataclass(frozen=True)
 class Result:
-    """How a run ended: what `lmray run --json` prints."""
+    """The outcome of a run, as `lmray run --json` prints it."""
 
     status: str
     """`succeeded`, `failed`, `stopped` or `already-done`."""
     run: str
     """The run folder."""
     artifact: str | None = None
-    """`NAME@VERSION` of what was kept, if anything was."""
+    """`NAME@VERSION` of the registered artifact, if there is one."""
     metrics: Mapping[str, float] = field(default_factory=dict)
     seconds: float = 0.0
     details: Mapping[str, Any] = field(default_factory=dict)
-    """What a kind of job adds: trials of a sweep, the address of an endpoint; JSON types only."""
+    """Extras of the job kind, such as a sweep's trials or an endpoint's address. JSON types only."""
 
     def to_json(self) -> dict[str, Any]:
         head = {"status": self.status, "run": self.run, "artifact": self.artifact, "metrics": dict(self.metrics)}
         return head | {"seconds": round(self.seconds, 3)} | ({"details": dict(self.details)} if self.details else {})
 
     def seen_in(self, folder: Path) -> Result:
-        """The same where the run folder is `folder`: another machine may have written this."""
+        """This result with its paths moved to the run folder `folder`: another machine may have written it."""
 
-        def moved(value: Any) -> Any:
+        def relocate(value: Any) -> Any:
             inside = isinstance(value, str) and value.startswith(f"{self.run}/")
             return str(folder) + value[len(self.run) :] if inside else value
 
-        details = {name: moved(value) for name, value in self.details.items()}
+        details = {name: relocate(value) for name, value in self.details.items()}
         return replace(self, run=str(folder), details=details)
 
 
 class LocalContext:
-    """Runs a program in this process: one rank, the only writer of `folder`; checkpoints are committed by renaming."""
+    """The context of a single process, the only writer of `folder`. Checkpoints are committed by renaming."""
 
     rank: int = 0
     world_size: int = 1
@@ -168,7 +170,7 @@ class LocalContext:
         home: Home | None = None,
         has_report: bool = True,
     ):
-        """`home`: where the run lives; else that is `folder`."""
+        """`run_storage`: the run's durable storage; by default `folder` itself."""
         self.has_report = has_report
         self.home = home or FolderHome(folder)
         self.folder, self.scratch, self.device, self.threads = folder, scratch, device, threads
@@ -178,25 +180,27 @@ class LocalContext:
         scratch.mkdir(parents=True, exist_ok=True)
         self._events, self._progress = EventLog(folder / "events.jsonl"), ProgressFile(folder)
         self._last: Path | None = None
-        self._away = False
+        self._is_storage_down = False
 
     def report(self, step: int, metrics: Mapping[str, float]) -> None:
-        """Steps need no store. Lines that cannot be written wait for the next; a kill that loses them loses nothing,
-        for without a checkpoint their steps are done again."""
+        """Training does not depend on the storage: lines that cannot be written are buffered. Losing them to a kill is
+        harmless, because their steps are in no checkpoint and will be repeated."""
         self._events.add(step, metrics)
         try:
             self._events.flush()
         except OSError as error:
-            trouble = passing(error)
-            if trouble is None:
+            reason = passing(error)
+            if reason is None:
                 raise
-            if not self._away:
-                self.patience.say(f"writing {self._events.path} failed: {trouble}; training goes on, its lines wait")
-            self._away = True
+            if not self._is_storage_down:
+                self.patience.say(
+                    f"writing {self._events.path} failed: {reason}; training continues, and its metrics are buffered"
+                )
+            self._is_storage_down = True
         else:
-            if self._away:
+            if self._is_storage_down:
                 self.patience.say(f"writing {self._events.path}: done, no line is missing")
-            self._away = False
+            self._is_storage_down = False
 
     def tell(self, what: str, done: int, total: int) -> None:
         if self.rank == 0:
@@ -206,37 +210,37 @@ class LocalContext:
         self, step: int, checkpoint: Path, *, before: Callable[[], object] = lambda: None, **facts: str | int
     ) -> None:
         self._seal(step, checkpoint, facts)
-        self._keep(step, checkpoint, before)
+        self._commit(step, checkpoint, before)
 
     def _seal(self, step: int, checkpoint: Path, facts: Mapping[str, str | int]) -> None:
-        hint = f"{self.scratch} needs room for a checkpoint; {self.standing()}"
+        hint = f"{self.scratch} needs space for a checkpoint; {self.standing()}"
         self.patience(f"writing {checkpoint}", lambda: seal(checkpoint, step=step, **facts), hint=hint)
 
-    def _keep(self, step: int, checkpoint: Path, before: Callable[[], object]) -> None:
+    def _commit(self, step: int, checkpoint: Path, before: Callable[[], object]) -> None:
         name = self.folder / checkpoint_name(step)
 
         def write() -> None:
-            # Events first: one without its checkpoint is dropped at the resume, a checkpoint without its event is a
+            # Events first: a resume drops events without a checkpoint, but a checkpoint without its events leaves a
             # gap.
             self._events.flush(durable=True)
             before()
             self._make_checkpoint(checkpoint, step)
-            self._away = False  # Patience has said so
+            self._is_storage_down = False  # `Retry` has logged the recovery
 
         self.patience(f"writing {name}", write, hint=self.standing())
         self._last = name
         try:
             self.home.remove_old()
-        except OSError:  # nothing is lost by what stays; the next checkpoint or the next start removes it
+        except OSError:  # harmless: the next checkpoint or the next start removes them
             return
 
     def _make_checkpoint(self, checkpoint: Path, step: int) -> None:
         self.home.commit(checkpoint, step)
 
     def standing(self) -> str:
-        """What is safe, as the hint of an error that ends the run."""
-        safe = f"{self._last} is good" if self._last else "there is no checkpoint yet"
-        return f"{safe}; once {self.folder} can be written again, the same command goes on from there"
+        """The hint for a storage error that ends the run: the checkpoint from which it can resume."""
+        status = f"{self._last} is intact" if self._last else "there is no checkpoint yet"
+        return f"{status}; once {self.folder} can be written again, the same command resumes from there"
 
     def wish(self) -> Wish:
         return self.agreed(self.heard)
@@ -244,20 +248,20 @@ class LocalContext:
     def heard(self) -> Wish:
         if self.asked_to_stop():
             return "stop"
-        return "save" if self._warned() else "go on"
+        return "save" if self._warned() else "continue"
 
     def asked_to_stop(self) -> bool:
         try:
             return self._stop()
-        except OSError:  # the store is away: nobody can have asked
+        except OSError:  # the storage is unavailable, so no request can have arrived
             return False
 
     def resume_from(self) -> Path | None:
-        def found() -> Path | None:
+        def find_newest() -> Path | None:
             return self.home.newest_good(self.patience.say)
 
-        self._last = self.patience(f"reading {self.folder}", found, hint=self.standing())
-        self._events = EventLog(self._events.path)  # what an attempt before this one could not write is done again
+        self._last = self.patience(f"reading {self.folder}", find_newest, hint=self.standing())
+        self._events = EventLog(self._events.path)  # drops lines that an earlier attempt could not write
         return self._last
 
     def here(self, folder: Path) -> Path:
@@ -274,11 +278,11 @@ class LocalContext:
 
         self.agreed(lambda: self.patience(f"writing {events.path}", begin, hint=self.standing()))
 
-    def agreed(self, act: Callable[[], T]) -> T:
-        return act()
+    def agreed(self, fn: Callable[[], T]) -> T:
+        return fn()
 
-    def foretold(self, act: Callable[[], int]) -> Callable[[], int]:
-        number = act()
+    def foretold(self, fn: Callable[[], int]) -> Callable[[], int]:
+        number = fn()
         return lambda: number
 
     def together(self) -> AbstractContextManager[None]:

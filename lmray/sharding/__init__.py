@@ -1,1 +1,1 @@
-"""How a model lies on the workers: one file a strategy."""
+"""Sharding strategies, one per file. Each distributes a model over the workers."""

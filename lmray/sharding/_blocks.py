@@ -1,4 +1,4 @@
-"""The transformer blocks of a model: what is divided, and gathered to be computed with, one by one."""
+"""The transformer blocks of a model: the units that are sharded and all-gathered."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ import torch
 
 
 def base_of(model: Any) -> torch.nn.Module:
-    """The `transformers` model below an adapter."""
+    """The `transformers` model inside a PEFT wrapper."""
     return model.get_base_model() if hasattr(model, "get_base_model") else model
 
 
 def blocks_of(model: torch.nn.Module) -> list[torch.nn.Module]:
-    """The blocks of `model`; none where the architecture does not name them."""
+    """The blocks of `model`; empty if the architecture does not declare them."""
     names = set(getattr(base_of(model), "_no_split_modules", None) or ())
     return [module for module in model.modules() if type(module).__name__ in names]

@@ -1,7 +1,7 @@
-"""What DeepSpeed is told: the strategy's settings over a user's own file. Pure functions; deepspeed is not imported.
+"""The DeepSpeed config: the strategy's settings merged over a user's file. Pure functions that do not import deepspeed.
 
-A file may say how DeepSpeed works (buckets, overlap, prefetching, offloading). What is computed, the job alone says: a
-file that says it too must say the same, or `"auto"`.
+A file may tune how DeepSpeed runs (buckets, overlap, prefetching, offloading). Only the job defines what is computed; a
+file that repeats such a setting must agree with it, or use `"auto"`.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ DECIDED = {
     "torch_autocast": "model.dtype",
     "data_types": "model.dtype",
 }
-"""Keys and sections that the job decides, and where; DeepSpeed is not given them."""
+"""Keys and sections that the job controls, with the job's field. They are not passed to DeepSpeed."""
 FIXED = {
     "prescale_gradients": False,
     "gradient_predivide_factor": 1.0,
@@ -39,14 +39,14 @@ FIXED = {
     "curriculum_learning.enabled": False,
     "data_efficiency.enabled": False,
 }
-"""Settings under which the loop, the data or the gradients would be DeepSpeed's and no longer the job's."""
+"""Required values. Others would give DeepSpeed control of the loop, the data or the gradients."""
 MAX_BUCKET = 1 << 24
-"""Elements that are summed or stepped on at once, 64 MiB in float32. DeepSpeed's own default is thirty times as many,
-of which it holds several, however small the model."""
+"""Elements that are reduced or updated at once: 64 MiB in float32. DeepSpeed's default is thirty times that, and it
+holds several buckets however small the model is."""
 
 
 def read_config(path: str) -> dict[str, Any]:
-    """The settings in the file `path`. Raises ConfigError where it is missing, no JSON or no object."""
+    """The settings in the file `path`. Raises ConfigError if it is missing or not a JSON object."""
     try:
         config = json.loads(Path(path).read_text(encoding="utf-8"))
     except OSError as error:
@@ -54,13 +54,12 @@ def read_config(path: str) -> dict[str, Any]:
     except ValueError as error:
         raise ConfigError("sharding.config", f"{path} is not JSON: {error}") from None
     if not isinstance(config, dict):
-        raise ConfigError("sharding.config", f"{path} holds no object", allowed='{"zero_optimization": {...}}')
+        raise ConfigError("sharding.config", f"{path} is not a JSON object", allowed='{"zero_optimization": {...}}')
     return config
 
 
 def job_says(train: Mapping[str, Any], *, workers: int, dtype: str) -> dict[str, tuple[Any, str]]:
-    """What a file may repeat: for a key its value in the job and the field it comes from. `train`: the job's section
-    of that name."""
+    """The keys that a file may repeat, each with the job's value and field. `train`: the job's `train` section."""
     size, steps = train["per_device_train_batch_size"], train["gradient_accumulation_steps"]
     return {
         "bf16.enabled": (dtype == "bfloat16", "model.dtype"),
@@ -76,20 +75,20 @@ def job_says(train: Mapping[str, Any], *, workers: int, dtype: str) -> dict[str,
 
 
 def _optimizer(optim: Mapping[str, Any]) -> dict[str, Any]:
-    """What is particular to the job's optimizer, in the words of DeepSpeed; others than these two cannot be split."""
+    """The job's optimizer in DeepSpeed's terms. Only these two can be sharded."""
     if optim["name"] == "sgd":
         return {"type": "SGD", "params.momentum": optim["momentum"]}
     return {"type": "AdamW", "params.betas": [0.9, 0.999], "params.eps": 1e-8}
 
 
-def check_config(config: Mapping[str, Any], says: Mapping[str, tuple[Any, str]], where: str) -> None:
-    """Raises one ConfigError with every key of `config` that contradicts what the job `says`."""
+def check_config(config: Mapping[str, Any], job_values: Mapping[str, tuple[Any, str]], where: str) -> None:
+    """Raises one ConfigError that lists every key of `config` that contradicts `job_values`."""
     problems = []
-    for key, found in _leaves(config):
+    for key, actual in _leaves(config):
         section = key.partition(".")[0]
-        if key in says:
-            expected, field = says[key]
-            allowed = f'{json.dumps(expected)} as `{field}` says, "auto", or no such key'
+        if key in job_values:
+            expected, field = job_values[key]
+            allowed = f'{json.dumps(expected)} as in `{field}`, "auto", or no such key'
         elif key in FIXED:
             expected = FIXED[key]
             allowed = f'{json.dumps(expected)}, "auto", or no such key'
@@ -99,10 +98,10 @@ def check_config(config: Mapping[str, Any], says: Mapping[str, tuple[Any, str]],
             expected, allowed = AUTO, '"auto", or no such key'
         else:
             continue
-        if found in (AUTO, expected):
+        if actual in (AUTO, expected):
             continue
         hint = f"change the job: `{DECIDED[section]}`" if section in DECIDED else None
-        problems.append(Problem(f"{where}: {key}", f"{json.dumps(found)} contradicts the job", allowed, hint))
+        problems.append(Problem(f"{where}: {key}", f"{json.dumps(actual)} contradicts the job", allowed, hint))
     if problems:
         raise ConfigError.of(problems)
 
@@ -115,24 +114,24 @@ def engine_config(
     num_live: int | None = None,
     num_largest: int | None = None,
 ) -> dict[str, Any]:
-    """What DeepSpeed is given: `config` without what the job decides and without `"auto"`s, `zero` laid over its
-    section `zero_optimization`; an offloading section without a device is left out. `num_trained`: elements;
-    `num_live`: those of weights that may be gathered at a time; `num_largest`: those of the largest weight, where
-    anything goes to a disk."""
-    kept = {key: value for key, value in _without_auto(config).items() if key not in DECIDED}
+    """The config for DeepSpeed: `config` without job-controlled keys and `"auto"` values, with `zero` merged over its
+    `zero_optimization`; offload sections without a device are dropped. Sizes are in elements. `num_trained`: trainable
+    weights; `num_live`: weights that may be gathered at a time; `num_largest`: the largest weight, if anything is
+    offloaded to NVMe."""
+    allowed = {key: value for key, value in _without_auto(config).items() if key not in DECIDED}
     sizes, on_disk = _sizes(zero["stage"], num_trained, num_live), {}
     if num_largest is not None:
         on_disk = _disk_sizes(num_largest, num_trained)
         sizes["sub_group_size"] = on_disk["sub_group_size"]
-    merged = {**sizes, **kept.get("zero_optimization", {})}
+    merged = {**sizes, **allowed.get("zero_optimization", {})}
     for key, value in zero.items():
         merged[key] = {**merged.get(key, {}), **value} if isinstance(value, Mapping) else value
     if on_disk and zero["offload_param"]["device"] == "nvme":
         merged["offload_param"] = {**on_disk["offload_param"], **merged["offload_param"]}
     merged = {key: value for key, value in merged.items() if not key.startswith("offload") or value["device"] != "none"}
     return {
-        **kept,
-        "train_micro_batch_size_per_gpu": 1,  # it counts samples for a log that is off; steps are the policy's
+        **allowed,
+        "train_micro_batch_size_per_gpu": 1,  # only used for a log that is off; the policy accumulates gradients
         "gradient_accumulation_steps": 1,
         "zero_optimization": merged,
         "zero_allow_untested_optimizer": True,
@@ -141,12 +140,12 @@ def engine_config(
 
 
 def bucket_size(num_trained: int) -> int:
-    """Elements of a bucket."""
+    """Elements per bucket."""
     return min(MAX_BUCKET, max(1, num_trained))
 
 
 def _sizes(stage: int, num_trained: int, num_live: int | None) -> dict[str, int]:
-    """Stage 3 also holds no more gathered weights than `num_live`: it would fetch and keep a billion."""
+    """Bucket sizes. Stage 3 also limits gathered weights to `num_live`: by default it would hold a billion."""
     size = bucket_size(num_trained)
     if stage < 3:
         return {"reduce_bucket_size": size, "allgather_bucket_size": size}
@@ -155,15 +154,15 @@ def _sizes(stage: int, num_trained: int, num_live: int | None) -> dict[str, int]
 
 
 def _disk_sizes(num_largest: int, num_trained: int) -> dict[str, Any]:
-    """The optimizer steps on a group at a time, and reads a group into one buffer: its groups are as large as they
-    need be and no larger. DeepSpeed's own buffers take gigabytes, however small the model, and unless it is told that
-    no weight stays in memory, all of them do."""
+    """Buffer sizes for NVMe offload. The optimizer updates one group at a time and reads it into one buffer, so groups
+    are as small as possible. DeepSpeed's default buffers take gigabytes however small the model is, and without
+    `max_in_cpu: 0` all weights stay in memory."""
     group = min(max(num_largest, MAX_BUCKET), max(1, num_trained))
     return {"sub_group_size": group, "offload_param": {"buffer_size": group + num_largest, "max_in_cpu": 0}}
 
 
 def flat(zero: Mapping[str, Any]) -> dict[str, Any]:
-    """The strategy's settings by dotted key of DeepSpeed's file."""
+    """The strategy's settings by dotted key of the DeepSpeed config."""
     return {f"zero_optimization.{key}": value for key, value in _leaves(zero)}
 
 

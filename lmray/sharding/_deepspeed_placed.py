@@ -1,8 +1,8 @@
-"""A model in a DeepSpeed engine, as the policy uses it. Runs on every rank.
+"""A `ParallelModel` backed by a DeepSpeed engine. Runs on every rank.
 
-A checkpoint holds whole tensors, those of one parameter in the file of one rank, so that it loads at any world size
-and stage: `NAME/weight`, `NAME/KEY` of the optimizer's state (`exp_avg`), and `KEY` alone for a number of the whole
-optimizer (`step`). Each file is read by one rank, which broadcasts its tensors.
+A checkpoint holds unsharded tensors, those of one parameter in one rank's file, so that it loads at any world size and
+stage. Keys: `NAME/weight`; `NAME/KEY` for optimizer state (`exp_avg`); `KEY` alone for a scalar of the whole optimizer
+(`step`). Each file is read by one rank, which broadcasts its tensors.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ WEIGHT = "weight"
 
 
 class DeepspeedPlaced:
-    """See `Placed`. The model is the module inside the engine: its own class, with the engine's hooks."""
+    """See `ParallelModel`. `model` is the module inside the engine: its own class, with the engine's hooks."""
 
     def __init__(self, deepspeed: ModuleType, engine: Any, *, on_disk: bool = False):
         self._deepspeed: Any = deepspeed
@@ -34,7 +34,7 @@ class DeepspeedPlaced:
         self.rank, self.world_size = torch.distributed.get_rank(), torch.distributed.get_world_size()
         self.whole: bool = engine.zero_optimization_stage() < 3
         self.saves_alone = False
-        self.gives_up = self.goes_on = False  # its engine is in the middle of its own buckets and fetches
+        self.gives_up = self.goes_on = False  # the engine would be left in the middle of its buckets and fetches
         self._limit, self._on_disk = math.inf, on_disk
 
     @property
@@ -61,31 +61,31 @@ class DeepspeedPlaced:
     def clip_grad_norm(self, max_norm: float) -> float:
         norm = min(self._norm(), self._limit)
         self._limit = min(self._limit, max_norm)
-        self.optimizer.clip_grad = self._limit  # it scales as it steps
+        self.optimizer.clip_grad = self._limit  # DeepSpeed clips inside its step
         return norm
 
     def _norm(self) -> float:
-        measures = self._deepspeed.runtime.utils
+        utils = self._deepspeed.runtime.utils
         if self.whole:
             norm = self.optimizer.scaled_global_norm()
         else:
-            norm = measures.combine_grad_norm_groups(self.optimizer._get_norm_groups())
-        return math.nan if measures.is_invalid_grad_norm(norm) else float(norm)
+            norm = utils.combine_grad_norm_groups(self.optimizer._get_norm_groups())
+        return math.nan if utils.is_invalid_grad_norm(norm) else float(norm)
 
     def apply(self, *, then: Callable[[], None] | None = None) -> None:
-        self.engine.step()  # the gradients, of which each rank has its share only, are gone with it
+        self.engine.step()  # also frees the sharded gradients
         self._limit = math.inf
         if then is not None:
             then()
 
     def forget(self) -> None:
-        raise AssertionError("no step is given up")
+        raise AssertionError("DeepSpeed steps are never aborted")
 
     def gathered_state(self, *, trained_only: bool = True) -> dict[str, torch.Tensor] | None:
         trained = self.trained
         gathered: dict[str, torch.Tensor] = {}
         copies: dict[int, torch.Tensor] = {}  # tied weights are gathered once
-        self.engine.empty_partition_cache()  # a forward pass alone fetched weights for a backward pass that never came
+        self.engine.empty_partition_cache()  # an evaluation prefetched weights for a backward pass that never came
         for name, tensor in self.model.state_dict(keep_vars=True).items():
             if trained_only and name not in trained:
                 continue
@@ -96,67 +96,69 @@ class DeepspeedPlaced:
         return gathered if self.rank == 0 else None
 
     def _gathered(self, tensor: torch.Tensor, **changes: Any):
-        """`tensor` in full inside, where it is a weight that is split."""
+        """A context in which `tensor` is all-gathered, if it is a sharded weight."""
         return (
             self._deepspeed.zero.GatheredParameters([tensor], **changes) if hasattr(tensor, "ds_id") else nullcontext()
         )
 
     def save(self, folder: Path) -> None:
         full = self._deepspeed.utils
-        keys, numbers = self._state()
-        mine = {key: torch.as_tensor(value) for key, value in numbers.items()} if self.rank == 0 else {}
+        keys, scalars = self._describe_state()
+        local = {key: torch.as_tensor(value) for key, value in scalars.items()} if self.rank == 0 else {}
         for index, (name, parameter) in enumerate(self.trained.items()):
             state = {key: full.safe_get_full_optimizer_state(parameter, key) for key in keys}
             state[WEIGHT] = full.safe_get_full_fp32_param(parameter)
             if index % self.world_size == self.rank:
-                mine |= {f"{name}/{key}": tensor.to("cpu") for key, tensor in state.items()}
-        save_tensors(mine, folder / f"deepspeed-{self.rank:05d}.safetensors")
+                local |= {f"{name}/{key}": tensor.to("cpu") for key, tensor in state.items()}
+        save_tensors(local, folder / f"deepspeed-{self.rank:05d}.safetensors")
 
-    def _state(self) -> tuple[list[str], dict[str, Any]]:
-        """The optimizer's state of any one piece: keys of its tensors, and its numbers, the same for all pieces."""
-        if self.whole:  # the engine itself finds the pieces of the first parameter group only
-            pieces = self.optimizer.single_partition_of_fp32_groups
-            for group, piece in zip(self.optimizer.bit16_groups, pieces, strict=True):
-                self._deepspeed.utils.lazy_init_hp_params_optimizer_state(group, piece, self.optimizer.state)
-        facts = next(iter(self.optimizer.state.values()), {})
-        numbers = {key: value for key, value in facts.items() if not torch.is_tensor(value) or value.dim() == 0}
-        return [key for key in facts if key not in numbers], numbers
+    def _describe_state(self) -> tuple[list[str], dict[str, Any]]:
+        """The tensor keys and the scalars of the optimizer state, which are the same for all partitions."""
+        if self.whole:  # the engine itself links only the partitions of the first parameter group
+            partitions = self.optimizer.single_partition_of_fp32_groups
+            for group, partition in zip(self.optimizer.bit16_groups, partitions, strict=True):
+                self._deepspeed.utils.lazy_init_hp_params_optimizer_state(group, partition, self.optimizer.state)
+        entry = next(iter(self.optimizer.state.values()), {})
+        scalars = {key: value for key, value in entry.items() if not torch.is_tensor(value) or value.dim() == 0}
+        return [key for key in entry if key not in scalars], scalars
 
     def list_shards(self, folder: Path) -> set[str]:
         own_files = assign_files(list_files(folder), rank=self.rank, world_size=self.world_size)
         return {file for file in own_files if file.startswith("deepspeed-")}
 
     def load(self, folder: Path) -> None:
-        if self._on_disk:  # DeepSpeed 0.19 went on with wrong weights
-            found = "cannot be gone on with while weights or the optimizer's state lie on a disk"
-            raise CheckpointError(str(folder), found, hint="offload to the `cpu` instead of `nvme`, or to nowhere")
+        if self._on_disk:  # DeepSpeed 0.19 resumed with wrong weights
+            problem = "cannot be resumed while weights or optimizer state are offloaded to NVMe"
+            raise CheckpointError(
+                str(folder), problem, hint="offload to the `cpu` instead of `nvme`, or turn offloading off"
+            )
         if not any(file.startswith("deepspeed-") for file in list_files(folder)):
-            hint = "go on with the `sharding` it began with"
+            hint = "resume with the `sharding` that the run started with"
             raise CheckpointError(str(folder), "was saved by another strategy than `deepspeed`", hint=hint)
         paths = [folder / file for file in self.list_shards(folder)]
         with ExitStack() as stack:
             opened = [stack.enter_context(safe_open(path, framework="pt")) for path in paths]
-            found = _Broadcaster(opened, self.engine.device)
-            self._check(folder, {name.rpartition("/")[0] for name in found.index if "/" in name})
+            reader = _Broadcaster(opened, self.engine.device)
+            self._check(folder, {name.rpartition("/")[0] for name in reader.index if "/" in name})
             for name, parameter in self.trained.items():
-                self._set_weight(parameter, found.read(f"{name}/{WEIGHT}"))
-            if len(found.index) > len(self.trained):  # it was saved after a step
-                self._make_state()
-            keys, numbers = self._state()
+                self._set_weight(parameter, reader.read(f"{name}/{WEIGHT}"))
+            if len(reader.index) > len(self.trained):  # it was saved after a step
+                self._init_state()
+            keys, scalars = self._describe_state()
             for name, parameter in self.trained.items():
                 for key in keys:
-                    self._set(parameter, key, found.read(f"{name}/{key}"))
-            for key in numbers:
-                number = found.read(key)
-                for facts in self.optimizer.state.values():  # a tensor each: they count on
-                    facts[key] = number.to(facts[key].device, copy=True)
+                    self._set(parameter, key, reader.read(f"{name}/{key}"))
+            for key in scalars:
+                scalar = reader.read(key)
+                for entry in self.optimizer.state.values():  # separate tensors, because each is incremented
+                    entry[key] = scalar.to(entry[key].device, copy=True)
 
     def _check(self, folder: Path, names: set[str]) -> None:
         if other := sorted(names ^ set(self.trained)):
-            raise CheckpointError(str(folder), f"does not fit what the job trains, first at {other[0]}")
+            raise CheckpointError(str(folder), f"does not match the weights that the job trains, first at {other[0]}")
 
-    def _make_state(self) -> None:
-        """An optimizer makes its state as it steps: a step of no size from no gradient."""
+    def _init_state(self) -> None:
+        """Creates the optimizer's lazy state by a step with zero gradient and zero learning rate."""
         rates = [group["lr"] for group in self.optimizer.param_groups]
         for group in self.optimizer.param_groups:
             group["lr"] = 0.0
@@ -168,16 +170,17 @@ class DeepspeedPlaced:
             group["lr"] = rate
 
     def _set(self, parameter: torch.nn.Parameter, key: str, value: torch.Tensor) -> None:
-        """Sets this rank's piece of the optimizer's `key`, WEIGHT being its own float32 copy, to that of `value`."""
+        """Sets this rank's partition of optimizer state `key` from the full `value`. WEIGHT is the float32 master
+        copy."""
         setters = self._deepspeed.utils
         value = value.to(self.engine.device)
         arguments = () if key == WEIGHT else (key,)
         if not self.whole:
             size = parameter.ds_tensor.numel()  # type: ignore[attr-defined]
             padded = torch.nn.functional.pad(value.flatten(), (0, size * self.world_size - value.numel()))
-            piece = padded.narrow(0, size * self.rank, size)
+            partition = padded.narrow(0, size * self.rank, size)
             setter = setters.safe_set_local_optimizer_state if arguments else setters.safe_set_local_fp32_param
-            setter(parameter, piece, *arguments)
+            setter(parameter, partition, *arguments)
         else:
             setter = setters.safe_set_full_optimizer_state if arguments else setters.safe_set_full_fp32_param
             setter(parameter, value, *arguments)
@@ -189,19 +192,19 @@ class DeepspeedPlaced:
 
 
 class _Broadcaster:
-    """The tensors of safetensors files of which each rank has opened some. All ranks make one and read together."""
+    """Reads tensors from safetensors files that are each open on one rank. Creating one and reading are collective."""
 
     def __init__(self, files: list[Any], device: torch.device):
         self._device = device
-        self._own = {name: file for file in files for name in file.keys()}  # noqa: SIM118
-        of_ranks: list[Any] = [None] * torch.distributed.get_world_size()
-        torch.distributed.all_gather_object(of_ranks, list(self._own))
-        self.index = {name: rank for rank, names in enumerate(of_ranks) for name in names}
+        self._local = {name: file for file in files for name in file.keys()}  # noqa: SIM118
+        by_rank: list[Any] = [None] * torch.distributed.get_world_size()
+        torch.distributed.all_gather_object(by_rank, list(self._local))
+        self.index = {name: rank for rank, names in enumerate(by_rank) for name in names}
         """The rank that has each tensor."""
 
     def read(self, name: str) -> torch.Tensor:
         source = self.index[name]
-        tensor = self._own[name].get_tensor(name).to(self._device) if name in self._own else None
+        tensor = self._local[name].get_tensor(name).to(self._device) if name in self._local else None
         header: list[Any] = [None if tensor is None else (tensor.shape, tensor.dtype)]
         torch.distributed.broadcast_object_list(header, src=source)
         if tensor is None:

@@ -1,6 +1,6 @@
-"""An optimizer's state as named tensors, in the order of its parameters, which depends on the job alone.
+"""Optimizer state as named tensors, indexed by parameter order, which depends only on the job.
 
-`INDEX.KEY` is what a parameter carries (`3.exp_avg`), `group.INDEX.KEY` a number that a parameter group keeps count of.
+`INDEX.KEY` is a parameter's state (`3.exp_avg`); `group.INDEX.KEY` is a counter of a parameter group.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ SET_BY_JOB = frozenset({"lr", "initial_lr", "lr_scale", "weight_decay"})
 
 
 def optimizer_tensors(optimizer: torch.optim.Optimizer) -> dict[str, torch.Tensor]:
-    """The state of `optimizer`; tensors are its own, not copies."""
+    """The state of `optimizer`. The tensors are not copied."""
     content = optimizer.state_dict()
     named = {
         f"{index}.{key}": torch.as_tensor(value)
-        for index, facts in content["state"].items()
-        for key, value in facts.items()
+        for index, entry in content["state"].items()
+        for key, value in entry.items()
     }
     for index, group in enumerate(content["param_groups"]):
         named |= {f"group.{index}.{key}": torch.tensor(value) for key, value in _counts(group, optimizer).items()}
@@ -29,14 +29,13 @@ def optimizer_tensors(optimizer: torch.optim.Optimizer) -> dict[str, torch.Tenso
 
 
 def set_optimizer_tensors(optimizer: torch.optim.Optimizer, named: Mapping[str, torch.Tensor], where: str) -> None:
-    """Sets the state of `optimizer` to what `optimizer_tensors` gave. Raises CheckpointError, with `where`, for one of
-    other parameters."""
+    """Restores the result of `optimizer_tensors`. Raises CheckpointError at `where` if it is for other parameters."""
     groups: list[dict[str, Any]] = optimizer.state_dict()["param_groups"]
     count = sum(len(group["params"]) for group in groups)
     state: dict[int, dict[str, torch.Tensor]] = {}
     for name, tensor in named.items():
-        place, _, key = name.rpartition(".")
-        owner, _, index = place.rpartition(".")
+        prefix, _, key = name.rpartition(".")
+        owner, _, index = prefix.rpartition(".")
         if int(index) >= (len(groups) if owner else count):
             raise CheckpointError(where, f"holds the state of other parameters, first at {name}")
         if owner:
@@ -47,6 +46,6 @@ def set_optimizer_tensors(optimizer: torch.optim.Optimizer, named: Mapping[str, 
 
 
 def _counts(group: Mapping[str, Any], optimizer: torch.optim.Optimizer) -> dict[str, float]:
-    """Numbers that are not what the group began with."""
+    """The group's numeric entries that differ from the optimizer's defaults."""
     numbers = {key: value for key, value in group.items() if isinstance(value, (int, float)) and key not in SET_BY_JOB}
     return {key: value for key, value in numbers.items() if value != optimizer.defaults.get(key)}

@@ -1,4 +1,4 @@
-"""What strategies of several ranks share: sums over them, and a group where there is only one."""
+"""Collectives that the multi-rank strategies share."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import torch.distributed as dist
 
 
 def have_group(device: str = "cpu") -> None:
-    """Makes a process group of this process alone where none was set up."""
+    """Initializes a single-process group if there is no process group yet."""
     if not dist.is_initialized():
         backend = "gloo" if torch.device(device).type == "cpu" else "cpu:gloo,cuda:nccl"
         dist.init_process_group(backend, store=dist.HashStore(), rank=0, world_size=1)  # type: ignore[attr-defined]
@@ -23,7 +23,7 @@ def sum_over_ranks(value: float, device: torch.device) -> float:
 
 
 def sum_tensor(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
-    """`tensor`, wherever it lies, summed over all ranks, exchanged on `device`."""
+    """`tensor`, from any device, summed over all ranks. The all-reduce runs on `device`."""
     if dist.get_world_size() == 1:
         return tensor
     summed = tensor.detach().to(device, copy=True)
@@ -32,7 +32,7 @@ def sum_tensor(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
 
 
 def of_first(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
-    """Rank 0's `tensor`, exchanged on `device`."""
+    """Rank 0's `tensor`. The broadcast runs on `device`."""
     if dist.get_world_size() == 1:
         return tensor
     shared = tensor.detach().to(device, copy=True)
@@ -42,9 +42,9 @@ def of_first(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
 
 @torch.no_grad()
 def agree(model: torch.nn.Module) -> None:
-    """Gives every rank rank 0's weights: factors that start from a decomposition, and what it leaves of a weight,
-    differ from machine to machine, and summed gradients would be of none of them. Quantised weights, of which nothing
-    is decomposed, stay as they are."""
+    """Broadcasts rank 0's weights. Adapter factors that are initialized by a decomposition, and the residual weights,
+    differ between machines, which would make the summed gradients wrong. Quantized weights are never decomposed, and
+    are skipped."""
     if dist.get_world_size() == 1:
         return
     for parameter in model.parameters():

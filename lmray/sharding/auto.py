@@ -1,4 +1,4 @@
-"""The strategy that fits the workers asked for."""
+"""Automatic choice of the sharding strategy."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from lmray.sharding.single import Single
 
 
 class Auto(Sharding):
-    """Chosen when the job is planned; the plan says which, and why."""
+    """Chooses a strategy when the job is planned. The plan names it and gives the reason."""
 
     def resolve(self, *, workers: int, need: Need | None = None) -> tuple[Sharding, str]:
         if workers == 1:
             return Single(), "one worker"
         if need is None or not need.adapter_only:
-            return Fsdp2(), f"the trained weights and their optimizer state are shared among {workers} workers"
+            return Fsdp2(), f"the trained weights and their optimizer state are sharded over {workers} workers"
         if not need.fits:
             return Fsdp2(), "the model does not fit one worker"
         return Ddp(), "only an adapter is trained, and the model fits each worker"
@@ -25,4 +25,4 @@ class Auto(Sharding):
     def place(
         self, model: torch.nn.Module, make_optimizer: MakeOptimizer, device: str, *, dtype: str = "float32"
     ) -> Placed:
-        raise AssertionError("`auto` is resolved in the plan before a model is placed")
+        raise AssertionError("`auto` is resolved in the plan before a model is parallelized")

@@ -1,4 +1,5 @@
-"""A strategy places a model on its worker and owns the order of wrapping, optimizer creation, summing and clipping."""
+"""Base of the sharding strategies. A strategy owns the order of wrapping, optimizer creation, reduction and
+clipping."""
 
 from __future__ import annotations
 
@@ -15,42 +16,41 @@ if TYPE_CHECKING:
 
 MakeOptimizer = Callable[["torch.nn.Module"], "torch.optim.Optimizer"]
 Fill = Callable[["torch.nn.Module", str], None]
-"""Gives the weights of a module that are still on the meta device their values, on a device."""
+"""Materializes, on a device, the weights of a module that are still on the meta device."""
 Part = Literal["weights", "gradients", "optimizer"]
 
 
 @dataclass(frozen=True)
 class Need:
-    """What is to be placed."""
+    """The facts about a model that decide its sharding strategy."""
 
     adapter_only: bool
-    """The model's own weights are frozen."""
+    """Whether the base weights are frozen."""
     fits: bool
-    """All of it fits into one worker's memory."""
+    """Whether the whole model fits into one worker's memory."""
 
 
 class Placed(Protocol):
-    """A model on this worker with its optimizer. Every call but `model` and `optimizer` is made by all ranks together
-    and in the same order, whether or not a rank has rows."""
+    """This worker's part of a model, with its optimizer. All methods but `list_shards` are collective: every rank calls
+    them in the same order, whether or not it has rows."""
 
     model: torch.nn.Module
     optimizer: torch.optim.Optimizer
     whole: bool
     """Whether every rank holds all weights."""
     saves_alone: bool
-    """Whether `save` asks nothing of the other ranks, so that one may do it again."""
+    """Whether `save` needs no other rank, so that one rank can retry it."""
     gives_up: bool
-    """Whether a step may be left where it stands, before `clip_grad_norm`, and be saved as it was before it, once
-    `forget` was called."""
+    """Whether a step can be aborted before `clip_grad_norm`, and the previous state saved after `zero_grad`."""
     goes_on: bool
-    """Whether a step can be taken after that."""
+    """Whether training can continue after an aborted step."""
 
     def all_sum(self, value: float) -> float:
         """`value` summed over all ranks."""
         ...
 
     def sum_tensor(self, tensor: torch.Tensor) -> torch.Tensor:
-        """`tensor` summed over all ranks, on each the same."""
+        """`tensor` summed over all ranks."""
         ...
 
     def of_first(self, tensor: torch.Tensor) -> torch.Tensor:
@@ -58,30 +58,29 @@ class Placed(Protocol):
         ...
 
     def backward(self, loss: torch.Tensor, *, last: bool) -> None:
-        """Adds the gradient of `loss`. After the `last` micro-batch of a step the gradients are summed over all ranks:
-        a sum, never a mean, for the policy has divided by the count of all ranks."""
+        """Accumulates the gradient of `loss`. After the `last` micro-batch of a step the gradients are summed over all
+        ranks, not averaged: the policy has already divided by the global count."""
         ...
 
     def clip_grad_norm(self, max_norm: float) -> float:
-        """Scales the gradients to at most `max_norm`; returns their norm over all ranks before that."""
+        """Clips the gradients to `max_norm`, and returns their global norm before clipping."""
         ...
 
     def apply(self, *, then: Callable[[], None] | None = None) -> None:
-        """The optimizer's step; `then` is called after it, and then the gradients are gone."""
+        """Updates the weights, calls `on_update`, and clears the gradients."""
         ...
 
     def forget(self) -> None:
-        """Leaves nothing of a step that was given up."""
+        """Clears the gradients and any other state of an aborted step."""
         ...
 
     def gathered_state(self, *, trained_only: bool = True) -> dict[str, torch.Tensor] | None:
-        """The model's `state_dict` in full, on the CPU of rank 0 (None elsewhere): what the optimizer holds, or
-        everything."""
+        """The unsharded `state_dict`, on rank 0's CPU and None on other ranks: the optimizer's parameters, or all."""
         ...
 
     def save(self, folder: Path) -> None:
-        """Writes this rank's part of trained weights and optimizer state into its own `folder`. The folders of all
-        ranks become one, so no two ranks write a file of the same name."""
+        """Writes this rank's part of the trained weights and optimizer state into its own `folder`. The folders of all
+        ranks are merged, so file names must differ between ranks."""
         ...
 
     def list_shards(self, folder: Path) -> set[str]:
@@ -90,8 +89,8 @@ class Placed(Protocol):
         ...
 
     def load(self, folder: Path) -> None:
-        """Sets weights and optimizer to those in `folder`, which all ranks have saved, at whatever world size. Raises
-        CheckpointError where it holds another model's or another strategy's."""
+        """Loads weights and optimizer state from `folder`, saved at any world size. Raises CheckpointError if they are
+        from another model or another strategy."""
         ...
 
 
@@ -99,39 +98,39 @@ class Sharding(MemberConfig):
     """Base of `lmray/sharding/*.py`."""
 
     divides: ClassVar[frozenset[Part]] = frozenset()
-    """What the workers share among them: each holds its part of these, and all of the rest. Dividing `weights`, none
-    holds the whole model; dividing `optimizer`, each steps on its part of the weights alone."""
+    """The state that is sharded over the workers; the rest is replicated. With `weights`, no worker holds the full
+    model; with `optimizer`, each updates only its part of the weights."""
     keeps_masters: ClassVar[bool] = False
-    """The optimizer steps on float32 copies of its part of the weights, beside those that are computed with."""
+    """Whether the optimizer updates float32 master copies of its shard, in addition to the compute weights."""
     gathers_masters: ClassVar[bool] = False
-    """Divided weights are gathered in the type they are kept in, and cast one by one as they are multiplied with."""
+    """Whether sharded weights are all-gathered in their storage dtype, and cast one by one when they are used."""
 
     owns_backward: ClassVar[bool] = False
-    """Gradients are an engine's, which takes those of the trained weights and no others."""
+    """Whether an engine runs the backward pass, and computes gradients only for the trained weights."""
 
     @property
     def goes_on(self) -> bool:
-        """Whether it loads the checkpoints that it saves."""
+        """Whether the strategy can resume from its own checkpoints."""
         return True
 
     def check(self, train: Mapping[str, Any], *, workers: int, dtype: str) -> None:
-        """Raises ConfigError where a setting contradicts the rest of the job; `train` is its section of that name."""
+        """Raises ConfigError if a setting contradicts the rest of the job. `train`: the job's `train` section."""
 
     def buffer_bytes(self, trained: int) -> int:
-        """What it keeps for gradients and weights on their way, of so many trained parameters."""
+        """Size of the communication buffers for `trained` trainable parameters."""
         return 0
 
     @abstractmethod
     def resolve(self, *, workers: int, need: Need | None = None) -> tuple[Sharding, str]:
-        """The strategy that will run on so many workers, and why; `need` is what it is to place, where that is known.
-        Raises CapacityError where none can."""
+        """The strategy that will run on `workers` workers, and the reason. `need` describes the model, if it is known.
+        Raises CapacityError if no strategy can."""
         raise NotImplementedError
 
     @abstractmethod
     def place(
         self, model: torch.nn.Module, make_optimizer: MakeOptimizer, device: str, *, dtype: str = "float32"
     ) -> Placed:
-        """Puts `model` on `device`, to be computed with in `dtype`, and makes its optimizer, in the order the strategy
-        needs. One that divides weights also takes `fill`, for a model that has none yet: it says when they are read, so
-        that a worker holds little more than its part at any time."""
+        """Moves `model` to `device`, to compute in `dtype`, and creates its optimizer, in the order that the strategy
+        needs. A strategy that shards weights also takes `fill` for a model on the meta device, and calls it so that a
+        worker never holds much more than its shard."""
         raise NotImplementedError

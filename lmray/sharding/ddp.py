@@ -1,9 +1,9 @@
-"""Every worker holds the whole model and computes its share of the rows; gradients are summed over the workers.
+"""Data parallel training (DDP): each worker holds the full model and computes its part of the batch.
 
 Li et al., "PyTorch Distributed: Experiences on Accelerating Data Parallel Training", arXiv 2006.15704.
-Differs from the paper in: gradients are summed, not averaged, for the policy divides by the tokens of all workers; one
-exchange after the last micro-batch, not beside the backward pass, so that parameters without a gradient may differ
-between the ranks.
+Differs from the paper in: gradients are summed, not averaged, because the policy divides by the global token count;
+there is one all-reduce after the last micro-batch, not overlapped with the backward pass, so that ranks may differ in
+which parameters have a gradient.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from lmray.sharding._whole import WholePlaced
 from lmray.sharding.base import MakeOptimizer, Need, Placed, Sharding
 
 BUCKET_BYTES = 64 * 2**20
-"""Gradients are exchanged in pieces of about this size: fewer pieces wait less, and each is copied once more."""
+"""Approximate size of a gradient bucket. Larger buckets mean less latency, but each needs a temporary copy."""
 
 
 class Ddp(Sharding):
-    """The whole model on every worker."""
+    """Distributed data parallel: every worker holds the full model."""
 
     def resolve(self, *, workers: int, need: Need | None = None) -> tuple[Sharding, str]:
-        return self, "as the job says"
+        return self, "set in the job"
 
     def place(
         self, model: torch.nn.Module, make_optimizer: MakeOptimizer, device: str, *, dtype: str = "float32"
@@ -35,11 +35,11 @@ class Ddp(Sharding):
         have_group()
         model.to(device)
         agree(model)
-        return _DdpPlaced(model, make_optimizer(model), torch.device(device))
+        return _DdpModel(model, make_optimizer(model), torch.device(device))
 
 
 @dataclass
-class _DdpPlaced(WholePlaced):
+class _DdpModel(WholePlaced):
     device: torch.device
 
     def all_sum(self, value: float) -> float:
@@ -64,23 +64,29 @@ class _DdpPlaced(WholePlaced):
             super().save(folder)
 
     def _sum_gradients(self) -> None:
-        """Of every parameter that has a gradient on any rank: one that none has is left alone by the optimizer."""
+        """All-reduces the gradient of each parameter that has one on any rank. The optimizer skips the others."""
         trained = self.trained
-        has = torch.tensor([parameter.grad is not None for parameter in trained], dtype=torch.int32, device=self.device)
-        dist.all_reduce(has, dist.ReduceOp.MAX)
-        learning = [parameter for parameter, any_has in zip(trained, has.tolist(), strict=True) if any_has]
-        for parameter in learning:
+        has_grad = torch.tensor(
+            [parameter.grad is not None for parameter in trained], dtype=torch.int32, device=self.device
+        )
+        dist.all_reduce(has_grad, dist.ReduceOp.MAX)
+        with_grad = [
+            parameter
+            for parameter, any_rank_has_grad in zip(trained, has_grad.tolist(), strict=True)
+            if any_rank_has_grad
+        ]
+        for parameter in with_grad:
             if parameter.grad is None:
                 parameter.grad = torch.zeros_like(parameter)
-        for bucket in _buckets([parameter.grad for parameter in learning if parameter.grad is not None]):
+        for bucket in _buckets([parameter.grad for parameter in with_grad if parameter.grad is not None]):
             flat = torch.cat([gradient.flatten() for gradient in bucket])
             dist.all_reduce(flat)
-            for gradient, summed in zip(bucket, flat.split([one.numel() for one in bucket]), strict=True):
+            for gradient, summed in zip(bucket, flat.split([member.numel() for member in bucket]), strict=True):
                 gradient.copy_(summed.view_as(gradient))
 
 
 def _buckets(gradients: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
-    """`gradients` in their order, cut where the type changes or a bucket is full."""
+    """`gradients` in order, split wherever the dtype changes or a bucket is full."""
     bucket: list[torch.Tensor] = []
     size = 0
     for gradient in gradients:

@@ -1,8 +1,9 @@
-"""ZeRO through the `deepspeed` library: optimizer state, gradients and weights split over the workers, or offloaded.
+"""ZeRO with the `deepspeed` library: optimizer state, gradients and weights are sharded over the workers, or offloaded.
 
-Rajbhandari et al., "ZeRO: Memory Optimizations Toward Training Trillion Parameter Models", arXiv 1910.02054: stage 1
-splits the optimizer's state, stage 2 the gradients as well, stage 3 the weights as well; section 5. Rajbhandari et
-al., "ZeRO-Infinity", arXiv 2104.07857: offloading. Differs from the papers in: gradients are summed, not averaged.
+Rajbhandari et al., "ZeRO: Memory Optimizations Toward Training Trillion Parameter Models", arXiv 1910.02054, section 5:
+stage 1 shards the optimizer state, stage 2 also the gradients, stage 3 also the weights. Offloading: Rajbhandari et
+al., "ZeRO-Infinity", arXiv 2104.07857.
+Differs from the papers in: gradients are summed, not averaged.
 """
 
 from __future__ import annotations
@@ -38,41 +39,45 @@ from lmray.sharding._ranks import have_group
 from lmray.sharding.base import Fill, MakeOptimizer, Need, Part, Placed, Sharding
 
 Place = Literal["none", "cpu", "nvme"]
-SPLIT = {1: "the optimizer's state is", 2: "gradients and the optimizer's state are", 3: "weights and all else are"}
+SPLIT = {
+    1: "optimizer state is",
+    2: "gradients and optimizer state are",
+    3: "weights, gradients and optimizer state are",
+}
 DIVIDED: dict[int, frozenset[Part]] = {
     1: frozenset({"optimizer"}),
     2: frozenset({"optimizer", "gradients"}),
     3: frozenset({"optimizer", "gradients", "weights"}),
 }
 NUM_BUFFERS = 3
-"""Of a bucket's size in float32: gradients as they are collected, as they are sent, and summed."""
+"""Float32 buffers of one bucket each: for gradients being collected, being sent, and reduced."""
 ELEMENTWISE = (torch.optim.Adam, torch.optim.AdamW, torch.optim.SGD)
-"""Optimizers for which a piece of a flattened tensor is as good as the tensor."""
+"""Optimizers that can update a slice of a flattened tensor."""
 
 
 class Deepspeed(Sharding):
-    """ZeRO, stage 1, 2 or 3, with offloading."""
+    """DeepSpeed ZeRO, stage 1, 2 or 3, with CPU or NVMe offloading."""
 
     keeps_masters: ClassVar[bool] = True
     gathers_masters: ClassVar[bool] = True
     owns_backward: ClassVar[bool] = True
     stage: Literal[1, 2, 3] = 2
-    """1 splits the optimizer's state over the workers, 2 gradients as well, 3 weights as well."""
+    """ZeRO stage. 1 shards the optimizer state over the workers, 2 also the gradients, 3 also the weights."""
     offload_optimizer: Place = "none"
-    """`cpu`: the optimizer's state lies in the host's memory, and its step is taken there; `nvme`: on a disk, and the
-    step is taken in the host's memory as well; stage 3 only."""
+    """Optimizer offloading. `cpu`: optimizer state and step are in host memory. `nvme` (stage 3 only): the state is on
+    disk, and the step runs in host memory."""
     offload_param: Place = "none"
-    """`cpu`: weights that are not being computed with lie in the host's memory; `nvme`: on a disk. Stage 3 only."""
+    """Parameter offloading, stage 3 only. Weights that are not in use are in host memory (`cpu`) or on disk
+    (`nvme`)."""
     nvme_path: str | None = None
-    """For `nvme`: a folder on a disk of each worker's own. Every rank keeps its part in a folder in it, which goes with
-    the run. Of a megabyte at least is what goes to the disk: smaller pieces stay in the host's memory. A run that was
-    interrupted goes on from its checkpoint without `nvme` only."""
+    """Folder for `nvme` offloading, on each worker's local disk. Each rank uses a subfolder, which is deleted after the
+    run. Partitions below one megabyte stay in host memory. An interrupted run can resume only without `nvme`."""
     config: Annotated[str | None, HoldsPath()] = None
-    """A DeepSpeed configuration, JSON, whose path is good on every worker: buckets, overlap, prefetching and the
-    like. What the job decides it may repeat or leave to `"auto"`."""
+    """Path of a DeepSpeed JSON config, valid on every worker, for buckets, overlap, prefetching and the like. Settings
+    that the job controls must match the job or be `"auto"`."""
 
     @model_validator(mode="after")
-    def _fits(self):
+    def _check_offload(self):
         if self.offload_param != "none" and self.stage < 3:
             raise ValueError(f"`offload_param` needs stage 3, found {self.stage}; hint: set `stage: 3`")
         if self._on_disk and self.stage < 3:
@@ -100,15 +105,15 @@ class Deepspeed(Sharding):
         if not is_installed("deepspeed"):
             hint = 'pip install "lmray[deepspeed]", here and on the workers, or `sharding: fsdp2`'
             raise CapacityError("sharding", "`deepspeed` needs the package `deepspeed`", hint=hint)
-        return self, f"ZeRO stage {self.stage}: {SPLIT[self.stage]} split over {workers} workers"
+        return self, f"ZeRO stage {self.stage}: {SPLIT[self.stage]} sharded over {workers} workers"
 
     def check(self, train: Mapping[str, Any], *, workers: int, dtype: str) -> None:
         if self.nvme_path is not None:
-            check_absolute(self.nvme_path)  # the disk is the workers', and looked at there
+            check_absolute(self.nvme_path)  # the folder itself is checked on the workers
         if self.config is not None:
-            says = job_says(train, workers=workers, dtype=dtype)
-            says |= {key: (value, f"sharding.{key.split('.')[1]}") for key, value in flat(self._zero()).items()}
-            check_config(read_config(self.config), says, self.config)
+            job_values = job_says(train, workers=workers, dtype=dtype)
+            job_values |= {key: (value, f"sharding.{key.split('.')[1]}") for key, value in flat(self._zero()).items()}
+            check_config(read_config(self.config), job_values, self.config)
 
     def place(
         self,
@@ -119,19 +124,21 @@ class Deepspeed(Sharding):
         dtype: str = "float32",
         fill: Fill | None = None,
     ) -> Placed:
-        optimizer = make_optimizer(model)  # first of all: it tells matrices by shapes that stage 3 takes away
+        optimizer = make_optimizer(model)  # first: it recognizes matrices by shapes, which stage 3 removes
         if type(optimizer) not in ELEMENTWISE:
             allowed = ", ".join(kind.__name__ for kind in ELEMENTWISE)
-            raise ConfigError("sharding", f"{type(optimizer).__name__} cannot be split by `deepspeed`", allowed=allowed)
-        deepspeed = _imported(device)
+            raise ConfigError(
+                "sharding", f"{type(optimizer).__name__} cannot be sharded by `deepspeed`", allowed=allowed
+            )
+        deepspeed = _import_deepspeed(device)
         trained = sum(parameter.numel() for parameter in model.parameters() if parameter.requires_grad)
-        sizes: dict[str, Any] = {"num_trained": trained, "num_live": _live(model)}
+        sizes: dict[str, Any] = {"num_trained": trained, "num_live": _num_live(model)}
         folder = made_ready(self.nvme_path) if self.nvme_path else None
         if folder is not None:
             sizes["num_largest"] = max(parameter.numel() for parameter in model.parameters())
         config = engine_config(read_config(self.config) if self.config else {}, self._zero(folder), **sizes)
-        if self.stage == 3:  # each weight is split as it moves: no worker's device ever holds all of them
-            swapper = None  # one for all: a new one clears the disk of what the last has written
+        if self.stage == 3:  # shards each weight as it is moved, so that no device ever holds all of them
+            swapper = None  # shared, because a new swapper deletes the previous one's files
             for module in (*blocks_of(model), model) if fill else (model,):
                 if fill:
                     fill(module, "cpu")
@@ -144,49 +151,50 @@ class Deepspeed(Sharding):
         return placed
 
     def _zero(self, folder: Path | None = None) -> dict[str, Any]:
-        """Its own section of DeepSpeed's settings. `folder`: where this rank keeps what goes to a disk."""
+        """The `zero_optimization` section. `folder`: this rank's offload folder."""
         offloaded = {"offload_optimizer": self.offload_optimizer, "offload_param": self.offload_param}
         path = str(folder or self.nvme_path)
         return {"stage": self.stage} | {
-            key: {"device": place, "nvme_path": path} if place == "nvme" else {"device": place}
-            for key, place in offloaded.items()
+            key: {"device": target, "nvme_path": path} if target == "nvme" else {"device": target}
+            for key, target in offloaded.items()
         }
 
 
-def _live(model: torch.nn.Module) -> int | None:
-    """Elements of two blocks, the one that is computed with and the next, and of what is in none."""
-    blocks = [sum(one.numel() for one in block.parameters()) for block in blocks_of(model)]
+def _num_live(model: torch.nn.Module) -> int | None:
+    """Elements that may be gathered at a time: the current block, the next one, and the weights outside of blocks."""
+    blocks = [sum(parameter.numel() for parameter in block.parameters()) for block in blocks_of(model)]
     total = sum(parameter.numel() for parameter in model.parameters())
     return total - sum(blocks) + 2 * max(blocks) if blocks else None
 
 
-def _imported(device: str) -> ModuleType:
-    """deepspeed, set to `device` and to the process group that is there (else to one of this process alone), writing
-    nothing to stdout and compiling nothing."""
+def _import_deepspeed(device: str) -> ModuleType:
+    """Imports deepspeed and binds it to `device` and the current process group (or a single-process one), so that it
+    writes nothing to stdout and compiles nothing."""
     kind, index = torch.device(device).type, torch.device(device).index
     os.environ["DS_ACCELERATOR"] = kind
-    os.environ["LOCAL_RANK"] = str(index or 0)  # which of the devices it sees
+    os.environ["LOCAL_RANK"] = str(index or 0)  # the index among the visible devices
     have_group(device)
     import deepspeed
 
-    found = deepspeed.accelerator.real_accelerator
-    before = found.get_accelerator()
-    if before is None or before.device_name() != kind:  # it was imported before, to look at a model that was saved
-        found.ds_accelerator = None  # and is looked up again
-    # Else minutes of compiling, for an operation of inference over shared memory alone.
+    accelerators = deepspeed.accelerator.real_accelerator
+    current = accelerators.get_accelerator()
+    if current is None or current.device_name() != kind:  # imported earlier, to inspect a saved model
+        accelerators.ds_accelerator = None  # forces a new lookup
+    # Avoids minutes of compiling an op that only shared-memory inference uses.
     deepspeed.ops.__compatible_ops__ = {}  # type: ignore[attr-defined]
-    logging.getLogger("DeepSpeed").handlers = [_ToStderr()]
+    logging.getLogger("DeepSpeed").handlers = [_StderrHandler()]
     warnings.filterwarnings("ignore", category=FutureWarning, module=r"torch\.distributed\.c10d_logger")
     deepspeed.init_distributed(auto_mpi_discovery=False, dist_init_required=False, verbose=False)
-    # Its groups would wait for torch's default, ten minutes with NCCL: less than the watchdog, which says more.
+    # Its groups would use torch's default timeout, ten minutes with NCCL, and fire before the more informative
+    # watchdog.
     world: Any = torch.distributed.group.WORLD
     timeout = world._get_backend(torch.device(kind)).options._timeout
     deepspeed.comm.comm.cdb.new_group = partial(torch.distributed.new_group, timeout=timeout)  # type: ignore[attr-defined]
     return deepspeed
 
 
-class _ToStderr(logging.Handler):
-    """To what is stderr when a record comes; deepspeed's own handler writes to stdout."""
+class _StderrHandler(logging.Handler):
+    """Writes to the current `sys.stderr`; deepspeed's own handler writes to stdout."""
 
     def emit(self, record: logging.LogRecord) -> None:
         print(self.format(record), file=sys.stderr)

@@ -1,4 +1,4 @@
-"""One worker holds the whole model."""
+"""No sharding: one worker holds the full model."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from lmray.sharding.base import MakeOptimizer, Need, Placed, Sharding
 
 
 class Single(Sharding):
-    """The whole model on one worker."""
+    """The full model on a single worker."""
 
     def resolve(self, *, workers: int, need: Need | None = None) -> tuple[Sharding, str]:
         if workers != 1:
@@ -18,7 +18,7 @@ class Single(Sharding):
                 "sharding",
                 f"`single` runs on one worker, the job asks for {workers}",
                 allowed="resources.workers: 1",
-                hint="`sharding: auto` takes the strategy that fits the workers",
+                hint="`sharding: auto` chooses the strategy that fits the workers",
             )
         return self, "one worker"
 

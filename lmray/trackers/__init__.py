@@ -1,1 +1,1 @@
-"""Where a run's numbers are sent besides its own folder: one file a tracker."""
+"""Experiment trackers, one per file. Each receives a run's metrics in addition to the run folder."""

@@ -1,6 +1,6 @@
-"""A tracker shows the numbers of many runs: a service or a viewer beside the run folder.
+"""Base of the experiment trackers: services or viewers that show the metrics of many runs.
 
-It is told of a run's events after they were written, so what becomes of it is nothing to the run.
+A tracker receives events only after they were written to the run folder, so its failure cannot affect the run.
 """
 
 from __future__ import annotations
@@ -18,61 +18,62 @@ from lmray.errors import ConfigError
 
 @dataclass(frozen=True)
 class TrackedRun:
-    """What a tracker is told of a run before its first step."""
+    """The description of a run that a tracker receives before the first step."""
 
     name: str
     folder: Path
     """The run folder."""
     store: Path
-    """The folder of the store that holds it."""
+    """The root folder of the run's store."""
     fields: Mapping[str, Any]
-    """The job by dotted key."""
+    """The job's fields by dotted key."""
     job: str
     """The job as YAML."""
 
 
 class Session(Protocol):
-    """One run, opened in a tracker; used by one thread."""
+    """An open run in a tracker. Used by one thread."""
 
     id: str
-    """Under which the tracker finds the run again."""
+    """The tracker's id for the run, by which it can be reopened."""
     last_step: int
-    """The last step that the tracker itself says it holds; 0 where it holds none or cannot tell."""
+    """The last step that the tracker reports to have; 0 if it has none or cannot tell."""
 
     def log(self, step: int, time_s: float, metrics: Mapping[str, float]) -> None:
-        """Sends the metrics of one step, taken at `time_s` (seconds since 1970)."""
+        """Sends the metrics of one step, taken at Unix time `time_s`."""
         ...
 
     def flush(self) -> None:
-        """Returns once what was logged outlives this process, as far as the tracker can say."""
+        """Returns once everything logged is persisted, as far as the tracker can guarantee."""
         ...
 
     def finish(self, status: str) -> None:
-        """Ends the session. `succeeded`, `stopped` (it may be opened again), or `failed`."""
+        """Ends the session as `succeeded`, `stopped` (it may be reopened), or `failed`."""
         ...
 
 
 class Tracker(MemberConfig):
-    """Base of `lmray/trackers/*.py`. Passwords and keys are no fields: a tracker's library finds them in the
-    environment of the worker."""
+    """Base of `lmray/trackers/*.py`. Passwords and keys are never fields: the tracker's library reads them from the
+    worker's environment."""
 
     package: ClassVar[str] = ""
-    """The optional package it needs; empty where lmray brings it."""
+    """The optional package that it needs; empty if lmray's dependencies suffice."""
 
     group: Annotated[Name | None, Later()] = None
-    """Runs of a group are shown side by side, with their hyperparameters. Empty: for a trial, the name of its sweep."""
+    """Run group. Runs of a group are shown side by side, with their hyperparameters. Default for a trial: the name of
+    its sweep."""
 
     def with_group(self, group: str) -> Self:
-        """This tracker in `group`, unless it names one."""
+        """This tracker with `group`, unless it already has one."""
         return self.model_copy(update={"group": self.group or group})
 
     def check(self) -> None:
-        """Raises ConfigError where the package it needs is not installed."""
+        """Raises ConfigError if the package that it needs is not installed."""
         if self.package and find_spec(self.package) is None:
             hint = 'pip install "lmray[trackers]", here and on the workers, or leave it out of `report_to`'
             raise ConfigError("report_to", f"`{self.name}` needs the package `{self.package}`", hint=hint)
 
     @abstractmethod
     def open(self, run: TrackedRun, *, session_id: str | None, after: int) -> Session:
-        """Opens `run`; goes on in session `session_id` where there was one, whose steps up to `after` are sent."""
+        """Opens `run`, or resumes its session `session_id`, which has received the steps up to `after`."""
         raise NotImplementedError

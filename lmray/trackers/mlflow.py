@@ -1,4 +1,4 @@
-"""MLflow: runs of an experiment on a tracking server, or in a database file in the store."""
+"""MLflow tracking: on a tracking server, or in a SQLite file in the store."""
 
 from __future__ import annotations
 
@@ -14,25 +14,25 @@ from lmray.trackers.base import Session, TrackedRun, Tracker
 
 STATUS = {"succeeded": "FINISHED", "stopped": "KILLED", "failed": "FAILED"}
 MAX_PARAMS = 100
-"""MLflow takes so many at a time."""
+"""MLflow's limit of parameters per request."""
 MAX_PARAM_LENGTH = 6000
 
 
-def _without_password(uri: str | None) -> str | None:
+def _reject_password(uri: str | None) -> str | None:
     if uri is not None and urlsplit(uri).password:
         raise ValueError(
-            "holds a password; hint: set MLFLOW_TRACKING_USERNAME and MLFLOW_TRACKING_PASSWORD on the workers"
+            "contains a password; hint: set MLFLOW_TRACKING_USERNAME and MLFLOW_TRACKING_PASSWORD on the workers"
         )
     return uri
 
 
 class Mlflow(Tracker):
-    """A run in an MLflow experiment."""
+    """Logs the run to an MLflow experiment."""
 
     package: ClassVar[str] = "mlflow"
 
-    tracking_uri: Annotated[str | None, AfterValidator(_without_password)] = None
-    """Address of a tracking server, or `sqlite:///FILE`. Empty: `mlflow.db` in the store."""
+    tracking_uri: Annotated[str | None, AfterValidator(_reject_password)] = None
+    """URI of a tracking server, or `sqlite:///FILE`. Default: `mlflow.db` in the store."""
     experiment: str = "lmray"
 
     def open(self, run: TrackedRun, *, session_id: str | None, after: int) -> Session:
@@ -43,13 +43,13 @@ class Mlflow(Tracker):
             client = MlflowClient(tracking_uri=self.tracking_uri or f"sqlite:///{run.store / 'mlflow.db'}")
             if session_id is not None:
                 client.update_run(session_id, status="RUNNING")
-                return _Session(client, session_id)
+                return _MlflowSession(client, session_id)
             experiment_id = _ensure_experiment(client, self.experiment)
         tags = {"lmray.run": str(run.folder)} | ({"lmray.group": self.group} if self.group else {})
         name = run.name if not self.group or run.name.startswith(self.group) else f"{self.group}/{run.name}"
-        made: str = client.create_run(experiment_id, run_name=name, tags=tags).info.run_id
-        _log_params(client, made, run.fields)
-        return _Session(client, made)
+        run_id: str = client.create_run(experiment_id, run_name=name, tags=tags).info.run_id
+        _log_params(client, run_id, run.fields)
+        return _MlflowSession(client, run_id)
 
 
 def _ensure_experiment(client: Any, name: str) -> str:
@@ -72,19 +72,19 @@ def _log_params(client: Any, run_id: str, fields: Mapping[str, Any]) -> None:
         client.log_batch(run_id, params=params[first : first + MAX_PARAMS])
 
 
-class _Session:
+class _MlflowSession:
     """Every call has reached the server when it returns."""
 
     def __init__(self, client: Any, run_id: str):
         self.id, self._client = run_id, client
-        held = client.get_metric_history(run_id, "train.loss")
-        self.last_step = max((one.step for one in held), default=0)
+        history = client.get_metric_history(run_id, "train.loss")
+        self.last_step = max((point.step for point in history), default=0)
 
     def log(self, step: int, time_s: float, metrics: Mapping[str, float]) -> None:
         from mlflow.entities import Metric
 
-        when = int(time_s * 1000)
-        self._client.log_batch(self.id, metrics=[Metric(name, value, when, step) for name, value in metrics.items()])
+        time_ms = int(time_s * 1000)
+        self._client.log_batch(self.id, metrics=[Metric(name, value, time_ms, step) for name, value in metrics.items()])
 
     def flush(self) -> None:
         pass  # see the class

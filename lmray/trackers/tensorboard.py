@@ -15,32 +15,33 @@ from lmray.trackers.base import Session, TrackedRun, Tracker
 
 
 class Tensorboard(Tracker):
-    """Event files in the run folder, or in a folder for all runs."""
+    """Writes TensorBoard event files into the run folder, or into a folder for all runs."""
 
     logdir: Annotated[str | None, HoldsPath(is_made=True)] = None
-    """A folder that gets one of the run's name, within one of its `group`. Empty: `tensorboard` in the run folder."""
+    """Log directory. The run gets a subfolder of its name, inside one of its `group`. Default: `tensorboard` in the run
+    folder."""
 
     def open(self, run: TrackedRun, *, session_id: str | None, after: int) -> Session:
         shared = Path(self.logdir or "", self.group or "", run.name).expanduser()
-        session = _Session(
-            shared if self.logdir else run.folder / "tensorboard", run, after=after, goes_on=session_id is not None
+        session = _TensorboardSession(
+            shared if self.logdir else run.folder / "tensorboard", run, after=after, is_resumed=session_id is not None
         )
         if self.group and session_id is None:
             session.log_hyperparameters(run.fields)
         return session
 
 
-class _Session:
-    """Every session has a file of its own. A later one says from which step on it replaces what earlier ones wrote."""
+class _TensorboardSession:
+    """Each session writes its own file. A resumed one records the step from which it supersedes the earlier ones."""
 
     last_step = 0
 
-    def __init__(self, folder: Path, run: TrackedRun, *, after: int, goes_on: bool):
+    def __init__(self, folder: Path, run: TrackedRun, *, after: int, is_resumed: bool):
         self.id = str(folder)
         # The library names files by second and host; they are read in the order of their names.
         suffix = f".{after:08d}-{secrets.token_hex(4)}"
-        self._writer = SummaryWriter(self.id, purge_step=after + 1 if goes_on else None, filename_suffix=suffix)
-        if not goes_on:
+        self._writer = SummaryWriter(self.id, purge_step=after + 1 if is_resumed else None, filename_suffix=suffix)
+        if not is_resumed:
             self._writer.add_text("job", f"```yaml\n{run.job}\n```", 0)
 
     def log_hyperparameters(self, fields: Mapping[str, Any]) -> None:

@@ -1,4 +1,4 @@
-"""Weights & Biases: a run of a project there, or kept in the run folder for `wandb sync`."""
+"""Weights & Biases tracking: online, or offline in the run folder for `wandb sync`."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from lmray.trackers.base import Session, TrackedRun, Tracker
 
 
 class Wandb(Tracker):
-    """A run in a project at Weights & Biases. The key comes from `WANDB_API_KEY` or `wandb login` on the worker."""
+    """Logs the run to a Weights & Biases project. The key comes from `WANDB_API_KEY` or `wandb login` on the worker."""
 
     package: ClassVar[str] = "wandb"
 
     project: str = "lmray"
     entity: str | None = None
-    """The user or team that owns the project. Empty: whose key it is."""
+    """The user or team that owns the project. Default: the owner of the API key."""
     mode: Literal["online", "offline"] = "online"
-    """`offline`: sends nothing; `wandb sync RUN_FOLDER/wandb/offline-run-*` does so later."""
+    """Sync mode. `offline` sends nothing; upload later with `wandb sync RUN_FOLDER/wandb/offline-run-*`."""
 
     def open(self, run: TrackedRun, *, session_id: str | None, after: int) -> Session:
         import wandb
@@ -37,15 +37,15 @@ class Wandb(Tracker):
             reinit="create_new",
             settings=settings,
         )
-        return _Session(opened)
+        return _WandbSession(opened)
 
 
-class _Session:
-    """What is logged is on disk when `log` returns; the library sends it from there."""
+class _WandbSession:
+    """Metrics are on disk when `log` returns; the library uploads them from there."""
 
     def __init__(self, run: Any):
         self.id, self._run = run.id, run
-        self.last_step = max(0, run.step - 1)  # the step it would give to the next
+        self.last_step = max(0, run.step - 1)  # `run.step` is the next step
 
     def log(self, step: int, time_s: float, metrics: Mapping[str, float]) -> None:
         self._run.log({name.replace(".", "/", 1): value for name, value in metrics.items()}, step=step)

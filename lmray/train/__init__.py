@@ -1,1 +1,1 @@
-"""The training program: plan, one policy, one loop, checkpoints, report."""
+"""The training program: planning, policy, trainer, checkpoints and report."""

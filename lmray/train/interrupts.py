@@ -1,10 +1,10 @@
-"""Whether a run is to stop, asked for within long steps: weights and optimizer do not change between two optimizer
-steps, so one that has begun can be given up, and the one before it is there to be saved.
+"""Checks for a stop signal within long steps. Weights and optimizer state change only in the update, so a step in
+progress can be aborted and the previous one saved.
 
-That is possible at places, which all ranks pass in the same order: between micro-batches, and at the model's decoder
-layers, forwards and backwards. Looking at every place would cost, so rank 0 counts how fast they are passed and says
-where the next look is, half a second away. What it finds at a look the ranks hear at the one after that: none waits
-for another. Steps that are over before the first look are finished.
+A step can be aborted at abort points, which all ranks pass in the same order: between micro-batches, and at each
+decoder layer in the forward and the backward pass. Polling at every point would be slow, so rank 0 measures their rate
+and schedules the next poll half a second ahead. The result of one poll is broadcast asynchronously and read at the
+next, so no rank blocks. Steps that end before the first poll are never aborted.
 """
 
 from __future__ import annotations
@@ -19,17 +19,17 @@ import torch
 from lmray.context import RunContext, Wish
 
 FIRST_LOOK_S = 2.0
-"""After a step's begin. What takes less is not worth giving up."""
+"""Time from the start of a step to the first poll. Shorter steps are not worth aborting."""
 LOOK_S = 0.5
-"""Between two looks."""
+"""Time between two polls."""
 NEVER_S = 1e9
-"""As the first look: every step is finished."""
-WISHES: Sequence[Wish] = ("go on", "save", "stop")
-"""The stronger ones last."""
+"""As the time to the first poll: no step is ever aborted."""
+WISHES: Sequence[Wish] = ("continue", "save", "stop")
+"""In order of increasing priority."""
 
 
 class GivenUpError(Exception):
-    """Ends a step that has begun, on all ranks at the same place. Everything is as it was before it."""
+    """Aborts the step in progress, at the same abort point on all ranks. The weights are those from before the step."""
 
     def __init__(self, wish: Wish):
         super().__init__(wish)
@@ -37,8 +37,8 @@ class GivenUpError(Exception):
 
 
 class Lookout:
-    """One rank's. `unsaved`: whether the last finished step is in no checkpoint yet, the same on all ranks. `goes_on`:
-    whether a step that is given up can be taken again. `clock` is for tests."""
+    """One rank's polling state. `has_unsaved_step`: whether the last completed step is in no checkpoint yet, the same
+    on all ranks. `can_retry_step`: whether an aborted step can be repeated. `clock` is for tests."""
 
     def __init__(
         self,
@@ -48,104 +48,104 @@ class Lookout:
         goes_on: bool = True,
         clock: Callable[[], float] = time.monotonic,
     ):
-        self._ctx, self._unsaved, self._goes_on, self._clock = ctx, unsaved, goes_on, clock
-        self._places, self._step_s = 0, 0.0
-        """Of the last step. This, and what is wished, counts on rank 0 only."""
-        self._wish: Wish = "go on"
-        self._found: Wish = "go on"
-        """Since the last call of `wish`."""
-        self._passed, self._next, self._began = 0, 0, clock()
-        self._told: Callable[[], int] | None = None
+        self._ctx, self._has_unsaved_step, self._can_retry_step, self._clock = ctx, unsaved, goes_on, clock
+        self._num_points, self._step_s = 0, 0.0
+        """Abort points and duration of the last step. Like the signals, they matter on rank 0 only."""
+        self._signal: Wish = "continue"
+        self._polled: Wish = "continue"
+        """The highest-priority signal polled since the last `sync_stop_signal`."""
+        self._num_passed, self._next_poll, self._started = 0, 0, clock()
+        self._pending: Callable[[], int] | None = None
 
     def wish(self) -> Wish:
-        """See `RunContext.wish`. Places are counted from here on. Raises GivenUpError where the last finished
-        step is to be saved, or the run to stop, and the next step would take long."""
+        """See `RunContext.sync_stop_signal`. Restarts the count of abort points. Raises StepAborted if the signal calls
+        for a stop or a save, and the next step would be long."""
 
-        def heard() -> tuple[Wish, int, bool]:
-            first = int(FIRST_LOOK_S * self._places / max(self._step_s, 1e-9))
-            return _stronger(self._found, self._ctx.heard()), max(1, first), self._step_s > FIRST_LOOK_S
+        def poll() -> tuple[Wish, int, bool]:
+            first = int(FIRST_LOOK_S * self._num_points / max(self._step_s, 1e-9))
+            return _max_signal(self._polled, self._ctx.heard()), max(1, first), self._step_s > FIRST_LOOK_S
 
-        self._wish, self._next, long = self._ctx.agreed(heard)
-        self._found, self._passed, self._told, self._began = "go on", 0, None, self._clock()
-        if long and self._ends(self._wish):
-            raise GivenUpError(self._wish)
-        return self._wish
+        self._signal, self._next_poll, is_long = self._ctx.agreed(poll)
+        self._polled, self._num_passed, self._pending, self._started = "continue", 0, None, self._clock()
+        if is_long and self._should_abort(self._signal):
+            raise GivenUpError(self._signal)
+        return self._signal
 
     def paced(self) -> None:
-        """What was passed since the last wish were the places of one step."""
-        self._places, self._step_s = self._passed, self._clock() - self._began
+        """Records the abort points and the time since the last `sync_stop_signal` as those of one step."""
+        self._num_points, self._step_s = self._num_passed, self._clock() - self._started
 
     def passes(self) -> None:
-        """This rank is at a place. Raises GivenUpError where the run is to stop, or the last finished step to be saved
-        before a machine goes."""
-        self._passed += 1
-        if self._passed != self._next:
+        """Called at each abort point. Raises StepAborted if the run must stop, or must save its last completed step
+        before a preemption."""
+        self._num_passed += 1
+        if self._num_passed != self._next_poll:
             return
-        places, wish = max(1, self._next // 4), 0  # a first look is as far away as four others
-        if self._told is not None:
-            places, wish = divmod(self._told(), len(WISHES))
-        if self._ends(WISHES[wish]) and (self._goes_on or WISHES[wish] == "stop"):
-            self._found = "go on"
-            raise GivenUpError(WISHES[wish])
-        self._next += places
-        self._told = self._ctx.foretold(self._look)
+        num_points, signal = max(1, self._next_poll // 4), 0  # the first poll comes after four poll intervals
+        if self._pending is not None:
+            num_points, signal = divmod(self._pending(), len(WISHES))
+        if self._should_abort(WISHES[signal]) and (self._can_retry_step or WISHES[signal] == "stop"):
+            self._polled = "continue"
+            raise GivenUpError(WISHES[signal])
+        self._next_poll += num_points
+        self._pending = self._ctx.foretold(self._poll)
 
-    def _ends(self, wish: Wish) -> bool:
-        return wish == "stop" or (wish == "save" and self._unsaved())
+    def _should_abort(self, signal: Wish) -> bool:
+        return signal == "stop" or (signal == "save" and self._has_unsaved_step())
 
-    def _look(self) -> int:
-        """What is wished, and how many places there are between the next look and the one after it: a number."""
-        seconds, wish = self._clock() - self._began, self._wish
+    def _poll(self) -> int:
+        """Polls the signal. Encodes it in one integer with the number of abort points between the next two polls."""
+        seconds, signal = self._clock() - self._started, self._signal
         if seconds < FIRST_LOOK_S / 2:
-            wish = "go on"
+            signal = "continue"
         else:
-            self._found = _stronger(self._found, self._ctx.heard())
-            wish = _stronger(wish, self._found)
-        # A pace that was taken over a few places only says little.
-        places = min(self._passed, int(LOOK_S * self._passed / max(seconds, 1e-9)))
-        return max(1, places) * len(WISHES) + WISHES.index(wish)
+            self._polled = _max_signal(self._polled, self._ctx.heard())
+            signal = _max_signal(signal, self._polled)
+        # A rate measured over only a few points is unreliable.
+        num_points = min(self._num_passed, int(LOOK_S * self._num_passed / max(seconds, 1e-9)))
+        return max(1, num_points) * len(WISHES) + WISHES.index(signal)
 
 
-def _stronger(one: Wish, other: Wish) -> Wish:
+def _max_signal(one: Wish, other: Wish) -> Wish:
     return one if WISHES.index(one) > WISHES.index(other) else other
 
 
 @contextmanager
-def passing(layers: Sequence[Any], passes: Callable[[], None] | None) -> Iterator[None]:
-    """Within the block `passes` is called where one of `layers` begins, and, also after the block, where the gradient
-    of what it was given is known. Compiled layers run as they are: nothing of this is compiled with them."""
-    if passes is None:
+def passing(layers: Sequence[Any], check: Callable[[], None] | None) -> Iterator[None]:
+    """Within the block, calls `check` before each of `layers`, and when the gradient of its input is ready, which may
+    be after the block. The calls stay outside compiled code."""
+    if check is None:
         yield
         return
-    before = [layer._compiled_call_impl for layer in layers]
-    for layer, compiled in zip(layers, before, strict=True):
-        layer._compiled_call_impl = _telling(compiled or layer._call_impl, passes)
+    originals = [layer._compiled_call_impl for layer in layers]
+    for layer, compiled in zip(layers, originals, strict=True):
+        layer._compiled_call_impl = _with_check(compiled or layer._call_impl, check)
     try:
         yield
     finally:
-        for layer, compiled in zip(layers, before, strict=True):
+        for layer, compiled in zip(layers, originals, strict=True):
             layer._compiled_call_impl = compiled
 
 
-def _telling(call: Callable[..., Any], passes: Callable[[], None]) -> Callable[..., Any]:
-    def called(*args: Any, **given: Any) -> Any:
-        passes()
-        hidden = args[0] if args else given.get("hidden_states")
+def _with_check(call: Callable[..., Any], check: Callable[[], None]) -> Callable[..., Any]:
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        check()
+        hidden = args[0] if args else kwargs.get("hidden_states")
         if isinstance(hidden, torch.Tensor) and hidden.requires_grad:
-            hidden.register_hook(lambda _: passes())
-        return call(*args, **given)
+            hidden.register_hook(lambda _: check())
+        return call(*args, **kwargs)
 
-    return called
+    return wrapper
 
 
-def now_and_then(look: Callable[[], None], *, clock: Callable[[], float] = time.monotonic) -> Callable[[], None]:
-    """For places that one rank passes alone: calls `look` at one of them, and not again for a while."""
+def now_and_then(poll: Callable[[], None], *, clock: Callable[[], float] = time.monotonic) -> Callable[[], None]:
+    """For abort points that one rank passes alone: a function that calls `poll` at most every few seconds."""
     last = clock()
 
-    def passes() -> None:
+    def check() -> None:
         nonlocal last
         if clock() - last >= FIRST_LOOK_S:
             last = clock()
-            look()
+            poll()
 
-    return passes
+    return check

@@ -1,5 +1,5 @@
-"""The model of a run: with its adapter, placed to be trained on every rank; and what came of it, kept and measured by
-rank 0 alone, which holds no more than one whole model at a time."""
+"""The model of a run: loaded with its adapter and parallelized on every rank; after training, evaluated and saved by
+rank 0 alone, which holds at most one full model at a time."""
 
 from __future__ import annotations
 
@@ -41,24 +41,24 @@ NO_CHANGES: Changes = {}
 def make_policy(
     job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, ctx: RunContext, *, beneath: Changes = NO_CHANGES
 ) -> Policy:
-    """The model with its adapter, placed, and its optimizer; a function of the job, the plan and of what lies `beneath`
-    the adapter alone."""
+    """The parallelized model with its adapter and optimizer. Depends only on the job, the plan, and `base_deltas`,
+    which are added to the base weights."""
     sharding: Any = Member(SHARDINGS).decode(plan.sharding)
-    if sharding.divides and plan.device == "cpu":  # who shares a model is short of memory
+    if sharding.divides and plan.device == "cpu":  # a job that shards is short of memory
         map_large_tensors()
     fill: dict[str, Any] = {}
     with ctx.together():
         if plan.loading == "by part":
-            deferred = Deferred(prepared.model.folder, plan.dtype, **_how(job, plan))
+            deferred = Deferred(prepared.model.folder, plan.dtype, **_load_options(job, plan))
             fill = {"fill": deferred.fill}
             with deferred.standing_in() if job.adapter.kept == "adapter" else nullcontext():
                 adapted = attached(job, plan, deferred.model)
         else:
-            base = base_model(job, plan, prepared, _read_to(job, sharding, ctx.device))
+            base = base_model(job, plan, prepared, _load_device(job, sharding, ctx.device))
             add_changes(base, beneath)
             adapted = attached(job, plan, base)
             del base
-    torch.manual_seed(job.train.seed + ctx.rank)  # dropout: workers see other rows
+    torch.manual_seed(job.train.seed + ctx.rank)  # different dropout masks on each rank
     placed = sharding.place(
         adapted,
         lambda placed_model: job.train.optim.make_optimizer(
@@ -91,8 +91,8 @@ def make_policy(
 def layers_and_noise(
     args: TrainArgs, model: torch.nn.Module, fused: Fused | None, liger: Liger | None = None
 ) -> list[Around]:
-    """Prepares the placed `model`; returns what is to hold around each micro-batch's loss. `fused`, `liger`: whose
-    functions compute its steps, if not its own."""
+    """Sets up compilation and gradient checkpointing on the parallelized `model`, and returns the contexts to enter
+    around each micro-batch's loss. `fused`, `liger`: kernels that replace the stock ones."""
     around: list[Around] = [lambda _: liger.running()] if liger else []
     if args.torch_compile:
         compiled = Compiled(model)
@@ -100,8 +100,8 @@ def layers_and_noise(
     if (alpha := args.neftune_noise_alpha) is not None:
         around.append(lambda batch: noisy_embeddings(model, alpha, batch.example_lengths))
     if args.gradient_checkpointing:
-        again = fused.again if fused else partial(_computing, model, liger)
-        checkpoint_layers(model, None if args.torch_compile else again)
+        recompute = fused.again if fused else partial(_computing, model, liger)
+        checkpoint_layers(model, None if args.torch_compile else recompute)
     return around
 
 
@@ -111,28 +111,32 @@ def _computing(model: torch.nn.Module, liger: Liger | None) -> Iterator[None]:
         yield
 
 
-def _read_to(job: TrainJob, sharding: Any, device: str) -> str:
-    """Where a worker reads the whole model to. One that shares the weights keeps its part of them on the GPU alone."""
+def _load_device(job: TrainJob, sharding: Any, device: str) -> str:
+    """The device to load the full model to. With sharded weights, only a worker's shard goes to its GPU."""
     return "cpu" if "weights" in sharding.divides and not job.model.quantization else device
 
 
 def base_model(job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, device: str) -> torch.nn.Module:
-    """The model as it was before the run, whole, on `device`."""
+    """Loads the unsharded base model to `device`."""
     return load_model(
-        prepared.model.folder, plan.dtype, quantization=job.model.quantization, device=device, **_how(job, plan)
+        prepared.model.folder,
+        plan.dtype,
+        quantization=job.model.quantization,
+        device=device,
+        **_load_options(job, plan),
     )
 
 
 def attached(job: TrainJob, plan: TrainPlan, model: torch.nn.Module) -> torch.nn.Module:
-    """`model` with the job's adapter as it begins."""
+    """Attaches the job's freshly initialized adapter to `model`."""
     adapter = adapter_of(job, plan.steps).with_tokens(plan.model.get("token_ids", ()))
     return adapter.attach(job.method.headed(model.requires_grad_(False)), seed=job.train.seed)
 
 
-def _how(job: TrainJob, plan: TrainPlan) -> dict[str, Any]:
-    named = job.model.attn_implementation != "auto"
+def _load_options(job: TrainJob, plan: TrainPlan) -> dict[str, Any]:
+    is_explicit = job.model.attn_implementation != "auto"
     return {
-        "attn_implementation": plan.attention if named or plan.attention == FLASH else None,
+        "attn_implementation": plan.attention if is_explicit or plan.attention == FLASH else None,
         "trust_remote_code": job.model.trust_remote_code,
         "rope_scaling": job.model.rope_scaling,
     }
@@ -140,8 +144,8 @@ def _how(job: TrainJob, plan: TrainPlan) -> dict[str, Any]:
 
 @dataclass
 class Learnt:
-    """What a run learnt: the model, or, where no rank holds it whole, the folder with what the adapter saved of it.
-    `kept`: what becomes of it, where its method says so."""
+    """The outcome of training. `weights`: the model or, if it was sharded or freed, the folder that the adapter saved
+    it to. `finalizer`: the method's conversion of the model, if it has one."""
 
     job: TrainJob
     plan: TrainPlan
@@ -150,46 +154,46 @@ class Learnt:
     found: torch.nn.Module | Path
     kept: KeptModel | None = None
     made: bool = False
-    """Whether that was done to it."""
+    """Whether `finalizer` has been applied to `weights`."""
 
     def whole(self) -> torch.nn.Module:
-        """The model, to be measured: as it is kept."""
+        """The model to evaluate, in the form in which it is saved."""
         if self.kept is None:
-            return self._trained()
+            return self._load_trained()
         if not self.made:
-            self.found, self.made = self.kept.model(self._trained(), self._kept_in()), True
+            self.found, self.made = self.kept.model(self._load_trained(), self._save_dtype()), True
             free_memory()
-        smaller: Any = self.found
-        return smaller.to(self.device)
+        finalized: Any = self.found
+        return finalized.to(self.device)
 
-    def _kept_in(self) -> torch.dtype:
-        """The type that it was trained in, or the base's files where they have a narrower one: a smaller model in a
-        wider type would be no smaller."""
+    def _save_dtype(self) -> torch.dtype:
+        """The training dtype, or that of the base model's files if it is narrower: in a wider dtype a pruned model
+        would be no smaller."""
         job = self.job
         config = load_config(self.prepared.model.folder, trust_remote_code=job.model.trust_remote_code)
         trained, stored = getattr(torch, self.plan.dtype), stored_dtype(config)
         return stored if stored.itemsize < trained.itemsize else trained
 
-    def _trained(self) -> torch.nn.Module:
+    def _load_trained(self) -> torch.nn.Module:
         if isinstance(self.found, torch.nn.Module):
             return self.found
-        if self.job.adapter.kept == "model":  # its config says how positions are scaled
-            how = _how(self.job, self.plan) | {"rope_scaling": None, "device": self.device}
-            return load_model(self.found, self.plan.dtype, **how)
+        if self.job.adapter.kept == "model":  # its config already has the RoPE scaling
+            options = _load_options(self.job, self.plan) | {"rope_scaling": None, "device": self.device}
+            return load_model(self.found, self.plan.dtype, **options)
         model = attached(self.job, self.plan, base_model(self.job, self.plan, self.prepared, self.device))
         self.job.adapter.load(model, self.found)
         return model.to(self.device)
 
     @property
     def num_parameters(self) -> int:
-        """Of the model, with its adapter."""
-        smaller: Any = self.found
-        return smaller.num_parameters() if self.made else self.plan.model["parameters"]
+        """Parameters of the model, including the adapter's."""
+        finalized: Any = self.found
+        return finalized.num_parameters() if self.made else self.plan.model["parameters"]
 
     def save(self, folder: Path) -> None:
-        """Keeps it in `folder`."""
+        """Saves the adapter or the model into `folder`."""
         if self.kept is not None:
-            model: Any = round_weights(self.whole(), self._kept_in())
+            model: Any = round_weights(self.whole(), self._save_dtype())
             with quiet():
                 model.save_pretrained(folder)
             parent = {name: value for name, value in self.plan.model.items() if name != "disk_bytes"}
@@ -201,12 +205,12 @@ class Learnt:
 
 
 def measures_base_again(job: TrainJob) -> bool:
-    """Whether the untouched model is loaded to be measured, for what was trained does not give it back: it takes the
-    other's place in memory."""
+    """Whether the base model must be reloaded for evaluation, because disabling the adapter does not restore it. It
+    then replaces the trained model in memory."""
     return (job.method.prunes or job.adapter.changes_base) and job.evaluate.base and bool(job.evaluate.tasks)
 
 
 def free_memory() -> None:
-    """Gives back what no name is bound to any more; a placed model's parts refer to each other."""
+    """Frees unreferenced memory, including the reference cycles of a parallelized model."""
     collect()
     release_heap()

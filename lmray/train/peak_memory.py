@@ -1,4 +1,4 @@
-"""How much memory this process needed at most, and whether it takes more than it may."""
+"""Peak memory of this process, and a check against a memory limit."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _STATUS = Path("/proc/self/status")
 
 
 def peak_memory_bytes(device: str) -> dict[str, float]:
-    """The process's largest resident memory so far, and on a GPU the most that tensors took there."""
+    """The process's peak resident memory so far and, on a GPU, the peak memory allocated for tensors."""
     peaks: dict[str, float] = {"train.peak_memory_bytes": _peak_resident_bytes()}
     if device.startswith("cuda"):
         peaks["train.peak_gpu_memory_bytes"] = torch.cuda.max_memory_allocated(device)
@@ -24,7 +24,7 @@ def peak_memory_bytes(device: str) -> dict[str, float]:
 
 
 def _peak_resident_bytes() -> int:
-    """Linux's own counter where there is one: `getrusage` also counts what the process was forked from."""
+    """Prefers Linux's own counter: `getrusage` also counts the process that this one was forked from."""
     if _STATUS.is_file():
         for line in _STATUS.read_text(encoding="ascii", errors="replace").splitlines():
             if line.startswith("VmHWM:"):
@@ -34,17 +34,17 @@ def _peak_resident_bytes() -> int:
 
 
 def check_memory(max_bytes: int, device: str) -> None:
-    """Raises MemoryError where this process holds more than `max_bytes` on `device`."""
-    if _held_bytes(device) <= max_bytes:
+    """Raises MemoryError if this process uses more than `max_bytes` on `device`."""
+    if _used_bytes(device) <= max_bytes:
         return
     release_heap()
-    if (held := _held_bytes(device)) > max_bytes:
-        raise MemoryError(f"it holds {human_bytes(held)}, and `memory_gb` allows {human_bytes(max_bytes)}")
+    if (used := _used_bytes(device)) > max_bytes:
+        raise MemoryError(f"the process uses {human_bytes(used)}, and `memory_gb` allows {human_bytes(max_bytes)}")
 
 
-def _held_bytes(device: str) -> int:
-    """Without files that are mapped, as libraries and weights are: the system takes those back when it is short."""
+def _used_bytes(device: str) -> int:
+    """Excludes memory-mapped files, such as libraries and weights, which the system can reclaim."""
     if device.startswith("cuda"):
         return torch.cuda.memory_allocated(device)
-    now = psutil.Process().memory_info()
-    return now.rss - getattr(now, "shared", 0)
+    info = psutil.Process().memory_info()
+    return info.rss - getattr(info, "shared", 0)

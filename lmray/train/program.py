@@ -222,7 +222,7 @@ def _evaluate_and_save(
 ) -> Result:
     """Rank 0's work after training. `weights`: see `Trainer.gather_weights`."""
     job, ctx = trainer.job, trainer.ctx
-    finalizer = (trainer.policy.companion or job.method).kept()
+    finalizer = trainer.policy.companion.kept() if trainer.policy.companion else job.method.kept()
     trained = Learnt(job, trainer.plan, trainer.prepared, ctx.device, weights or trainer.policy.model, finalizer)
     trainer.release_model()  # frees the optimizer, and the shard of a sharded model
     times = {"run.prepare_seconds": prepare_s, "run.train_seconds": trainer.state.seconds}

@@ -116,7 +116,7 @@ class Trainer:
                             self._train_step()
                         else:  # only the step's evaluation was interrupted
                             PULSE.beat("evaluating", step=self.state.step)
-                        self._evaluate_log_save(force_save=signal != "go on")
+                        self._evaluate_log_save(force_save=signal != "continue")
                 except GivenUpError as aborted:
                     signal = aborted.wish
                 if signal == "stop":

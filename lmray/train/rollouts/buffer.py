@@ -84,6 +84,7 @@ class Rounds(TrainerCallback):
     def evaluate(self) -> dict[str, float]:
         """The mean reward of completions for held-out prompts, sampled as in training."""
         prompts = sample_evenly(self.prepared.examples.eval, self.job.evaluate.max_examples)
+        # The label seeds the sampling: rewording it would change the metric.
         rollouts = self._collector.ask(
             prompts, times=HELD_OUT, temperature=self._config.temperature, of="held-out questions"
         )

@@ -1,4 +1,4 @@
-"""A worker that does not train: it answers with the adapters that it is sent, for a method that learns from that."""
+"""A rollout worker: does not train, but samples completions with the adapters that the trainer sends it."""
 
 from __future__ import annotations
 
@@ -17,48 +17,48 @@ from lmray.resources.hardware import keep_few_products
 
 
 class Answerer:
-    """The base model of `job` in the engine that its method names, computing in `dtype`. Raises what loading it and
-    starting the engine raise."""
+    """The job's base model in its method's engine, computing in `dtype`. Raises the errors of loading the model and
+    starting the engine."""
 
     def __init__(self, job: TrainJob, *, dtype: str, device: str, threads: int):
-        asking, spec = job.method.asking, job.model
-        assert asking is not None
+        config, spec = job.method.asking, job.model
+        assert config is not None
         keep_few_products()
-        engine, found = asking.engine.model_copy(update={"max_length": job.data.max_length}), model_of(job)
-        how = {"quantization": spec.quantization, "rope_scaling": spec.rope_scaling}
+        engine, source = config.engine.model_copy(update={"max_length": job.data.max_length}), model_of(job)
+        options = {"quantization": spec.quantization, "rope_scaling": spec.rope_scaling}
         model = load_for(
-            engine, found.folder, dtype=dtype, device=device, trust_remote_code=job.model.trust_remote_code, **how
+            engine, source.folder, dtype=dtype, device=device, trust_remote_code=job.model.trust_remote_code, **options
         )
-        tokenizer = load_tokenizer(found.folder, chat=False, trust_remote_code=job.model.trust_remote_code)
+        tokenizer = load_tokenizer(source.folder, chat=False, trust_remote_code=job.model.trust_remote_code)
         stops = stop_token_ids(model, tokenizer)
         self._loop, self._number = asyncio.Runner(), 0
         self._engine = engine.start(model, stop_token_ids=stops, threads=threads, tokenizer=tokenizer)
 
-    def answer(self, adapter: Path, asked: Sequence[Asked]) -> list[Sampled]:
-        """Answers to `asked` with the adapter in that folder. Raises ArtifactError for one that the engine cannot run
-        beside its model, and what the engine raises."""
-        return self._loop.run(self._answers(adapter, asked))
+    def answer(self, adapter: Path, prompts: Sequence[Asked]) -> list[Sampled]:
+        """Samples a completion per request with the adapter in that folder. Raises ArtifactError if the engine cannot
+        run the adapter unmerged, and the engine's errors."""
+        return self._loop.run(self._sample_all(adapter, prompts))
 
-    async def _answers(self, adapter: Path, asked: Sequence[Asked]) -> list[Sampled]:
+    async def _sample_all(self, adapter: Path, prompts: Sequence[Asked]) -> list[Sampled]:
         self._number += 1
         handle = f"round-{self._number}"
         await self._engine.add_adapter(handle, adapter)
         try:
-            requests = (Request(f"{handle}-{place}", *one, handle) for place, one in enumerate(asked))
-            return await all_of(self._answer(request) for request in requests)
+            requests = (Request(f"{handle}-{index}", *prompt, handle) for index, prompt in enumerate(prompts))
+            return await all_of(self._sample_one(request) for request in requests)
         finally:
             await self._engine.remove_adapter(handle)
 
-    async def _answer(self, request: Request) -> Sampled:
+    async def _sample_one(self, request: Request) -> Sampled:
         ids: list[int] = []
-        told: list[TokenLogprob] = []
+        logprobs: list[TokenLogprob] = []
         async with aclosing(self._engine.submit(request)) as events:
             async for event in events:
                 ids += [] if event.token_id is None else [event.token_id]
-                told += [] if event.logprob is None else [event.logprob]
-        return Sampled(tuple(ids), tuple(told))
+                logprobs += [] if event.logprob is None else [event.logprob]
+        return Sampled(tuple(ids), tuple(logprobs))
 
     def close(self) -> None:
-        """Ends the engine."""
+        """Shuts the engine down."""
         self._loop.run(self._engine.close())
         self._loop.close()
