@@ -1,4 +1,4 @@
-"""What every method keeps to: sums that add up, counts known before the forward pass."""
+"""Contract of every method: losses are additive sums, and counts are known before the forward pass."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from lmray.rewards.length import Length
 from lmray.sharding.single import Single
 from lmray.train.policy import Policy
 
-MORE = {"advantage": np.ones(1, np.float32), "sampler_logprobs": np.full(5, -3.0, np.float32)}
-"""Of an answer of the model itself."""
+EXTRAS = {"advantage": np.ones(1, np.float32), "sampler_logprobs": np.full(5, -3.0, np.float32)}
+"""The extras of a rollout."""
 ROWS = [
-    tuple(Tokenised([*range(one, one + 6)], [*range(one, one + 6)], more=MORE) for one in (at, at + 9))
+    tuple(Tokenised([*range(one, one + 6)], [*range(one, one + 6)], more=EXTRAS) for one in (at, at + 9))
     for at in (10, 40, 80)
 ]
-"""Two examples in each: a pair, for methods that take such."""
+"""Two examples per row: a pair, for the preference methods."""
 SETTINGS = {name: {"rewards": (Length(short=1, long=2),)} for name in ("grpo", "raft")}
 
 
@@ -29,7 +29,7 @@ def objective(request):
     return METHODS.load(request.param)(**SETTINGS.get(request.param, {})).objective()
 
 
-def test_losses_of_parts_add_up_to_the_loss_of_the_whole(objective, tiny_model):
+def test_micro_batch_losses_sum_to_the_batch_loss(objective, tiny_model):
     model = Lora().attach(load_model(tiny_model, "float32").requires_grad_(False), seed=0)
     policy = Policy(Single().place(model, lambda _: None, "cpu"), objective, max_grad_norm=1.0)
     whole, *parts = (collate(rows, pad_token_id=0) for rows in (ROWS, ROWS[:1], ROWS[1:]))

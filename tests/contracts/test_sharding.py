@@ -1,4 +1,4 @@
-"""What every sharding strategy keeps to, on one worker."""
+"""Contract of every sharding strategy, on one worker."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def step(placed) -> float:
     return norm
 
 
-def test_what_is_placed_can_be_trained(strategy, tiny_model):
+def test_parallelized_model_trains(strategy, tiny_model):
     placed = place(strategy, tiny_model)
     before = values(placed)
     assert step(placed) > 1e-3
@@ -57,7 +57,7 @@ def test_gradients_are_clipped_to_the_norm_and_not_below(strategy, tiny_model):
     assert norm > 1e-3 and placed.clip_grad_norm(1e9) == pytest.approx(1e-3, rel=1e-2)
 
 
-def test_a_saved_state_goes_on_as_the_one_that_was_not_interrupted(strategy, tiny_model, tmp_path):
+def test_resume_matches_uninterrupted_training(strategy, tiny_model, tmp_path):
     straight, broken = place(strategy, tiny_model), place(strategy, tiny_model)
     step(straight), step(broken)
     broken.save(tmp_path)
@@ -68,7 +68,7 @@ def test_a_saved_state_goes_on_as_the_one_that_was_not_interrupted(strategy, tin
         torch.testing.assert_close(values(again)[name], tensor, atol=0, rtol=0)
 
 
-def test_a_state_of_other_parameters_is_refused(strategy, tiny_model, tmp_path):
+def test_state_of_other_parameters_is_rejected(strategy, tiny_model, tmp_path):
     placed = place(strategy, tiny_model)
     step(placed)
     placed.save(tmp_path)
@@ -79,7 +79,7 @@ def test_a_state_of_other_parameters_is_refused(strategy, tiny_model, tmp_path):
         other.load(tmp_path)
 
 
-def test_only_what_is_trained_is_gathered_unless_asked(strategy, tiny_model):
+def test_full_state_dict_has_only_trained_weights_by_default(strategy, tiny_model):
     model = load_model(tiny_model, "float32").requires_grad_(False)
     model.model.norm.weight.requires_grad_(True)
     placed = strategy.place(model, optimizer, "cpu")
@@ -87,7 +87,7 @@ def test_only_what_is_trained_is_gathered_unless_asked(strategy, tiny_model):
     assert set(model.state_dict()) == set(placed.gathered_state(trained_only=False))
 
 
-def test_counts_that_an_optimizer_keeps_for_a_group_are_part_of_its_state():
+def test_optimizer_group_counters_are_saved():
     one, other = (torch.optim.SGD([torch.nn.Parameter(torch.zeros(2))], lr=0.1) for _ in range(2))
     one.param_groups[0]["k"] = 7
     set_optimizer_tensors(other, optimizer_tensors(one), "checkpoint")

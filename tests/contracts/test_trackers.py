@@ -1,4 +1,4 @@
-"""What every tracker keeps to: it holds each step once, also when the run was interrupted or the tracker was."""
+"""Contract of every tracker: it receives each step once, even if the run or the tracker was interrupted."""
 
 from __future__ import annotations
 
@@ -48,11 +48,11 @@ def of_mlflow(folder: Path, store: Path) -> Seen:
 
 
 def of_wandb(folder: Path, store: Path) -> Seen:
-    """What `wandb sync` would send, all its folders together."""
+    """The data that `wandb sync` would send, from all offline folders."""
     files = sorted(folder.glob("wandb/offline-run-*/*.wandb"), key=lambda path: path.stat().st_mtime_ns)
     assert len({path.name for path in files}) == 1, "one run, however often it was opened"
 
-    def written() -> bool:  # by a process of the library's own, which is not done when a session is
+    def written() -> bool:  # wandb's own process is still writing when a session ends
         return all([kind for kind, _ in wandb_records(path.read_bytes())][-1:] == ["exit"] for path in files)
 
     wait_until(written, "wandb's files", timeout_s=60)
@@ -77,7 +77,7 @@ def wandb_records(content: bytes):
         _, length, kind = struct.unpack("<IHB", content[place : place + 7])
         whole += content[place + 7 : place + 7 + length]
         place += 7 + length
-        if kind in (1, 4):  # whole, or its last part
+        if kind in (1, 4):  # a full record, or its last fragment
             record = wandb_internal_pb2.Record()  # type: ignore[attr-defined]
             record.ParseFromString(whole)
             whole = b""
@@ -89,18 +89,18 @@ READ = {"tensorboard": of_tensorboard, "mlflow": of_mlflow, "wandb": of_wandb}
 
 @pytest.fixture(scope="module")
 def store(tmp_path_factory) -> Path:
-    """One for all runs: MLflow takes seconds to make its tables."""
+    """One store for all runs: MLflow takes seconds to create its tables."""
     return tmp_path_factory.mktemp("trackers") / "store"
 
 
 @pytest.fixture
 def job(tiny_model, tiny_data, store):
-    """A run that reports to every tracker there is."""
+    """A run that reports to every tracker."""
     changes = {"report_to": [CONFIGS[name] for name in TRACKERS.names()], "evaluate": {"tasks": ["loss"]}}
     return lambda name: tiny_job(tiny_model, tiny_data, store, name=name, train__eval_steps=3, **changes)
 
 
-def check_is_all_there(job, result):
+def assert_fully_tracked(job, result):
     events = read_events(run_folder(job) / "events.jsonl")
     assert len(events) == 6
     for name in TRACKERS.names():
@@ -114,21 +114,21 @@ def check_is_all_there(job, result):
         assert seen["model.parameters"][0][1] == result.metrics["model.parameters"], name
 
 
-def test_they_hold_what_the_run_reported(job, tmp_path, capsys):
+def test_trackers_receive_the_reported_metrics(job, tmp_path, capsys):
     one = job("実験")
-    check_is_all_there(one, run_here(one, tmp_path / "scratch"))
+    assert_fully_tracked(one, run_here(one, tmp_path / "scratch"))
     assert "tracker" not in capsys.readouterr().err
 
 
-def test_stopped_and_resumed_every_step_is_there_once(job, tmp_path, capsys):
+def test_each_step_is_logged_once_after_a_resume(job, tmp_path, capsys):
     one = job("stopped")
     assert run_here(one, tmp_path / "scratch", stop_at=2).status == "stopped"
     assert run_here(one, tmp_path / "scratch", stop_at=2).status == "stopped"
-    check_is_all_there(one, run_here(one, tmp_path / "scratch"))
+    assert_fully_tracked(one, run_here(one, tmp_path / "scratch"))
     assert "tracker" not in capsys.readouterr().err
 
 
-def test_killed_after_steps_that_were_not_saved_every_step_is_there_once(job, tmp_path, monkeypatch):
+def test_each_step_is_logged_once_after_a_kill_between_checkpoints(job, tmp_path, monkeypatch):
     class Killed(BaseException):
         pass
 
@@ -144,12 +144,12 @@ def test_killed_after_steps_that_were_not_saved_every_step_is_there_once(job, tm
         patch.setattr(trainer.Trainer, "_is_save_due", lambda self, step: step == 2)
         run_here(one, tmp_path / "scratch")
     assert [path.name for path in run_folder(one).glob("checkpoint-*")] == ["checkpoint-00000002"]
-    check_is_all_there(one, run_here(one, tmp_path / "scratch"))
+    assert_fully_tracked(one, run_here(one, tmp_path / "scratch"))
 
 
 @pytest.mark.parametrize("name", TRACKERS.names())
-def test_a_session_goes_on_where_it_was(name, tmp_path, store):
-    tracker = member_named(name)
+def test_session_resumes_at_its_last_step(name, tmp_path, store):
+    tracker = make_tracker(name)
     store.mkdir(exist_ok=True)
     run = TrackedRun("session", tmp_path, store, {"adapter.r": 4}, "kind: train")
     first = tracker.open(run, session_id=None, after=0)
@@ -161,7 +161,7 @@ def test_a_session_goes_on_where_it_was(name, tmp_path, store):
     second.finish("succeeded")
 
 
-def member_named(name):
+def make_tracker(name):
     config = CONFIGS[name]
     fields = {key: value for key, value in config.items() if key != "name"} if isinstance(config, dict) else {}
     return TRACKERS.load(name)(**fields)

@@ -1,4 +1,4 @@
-"""Learning from preferences, and from the model's own answers, on two ranks: the curve of one."""
+"""Preference training and online RL on two ranks match the loss curve of one."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def job(tiny_model, tmp_path):
 @pytest.mark.parametrize(
     "method", [pytest.param(one, marks=[pytest.mark.slow] if one in ("reward", "raft") else []) for one in METHODS]
 )
-def test_two_ranks_have_the_curve_of_one(job, tmp_path, method):
+def test_two_ranks_match_one(job, tmp_path, method):
     alone, shared = job("alone", method, 1), job("shared", method, 2)
     run_here(alone, tmp_path / "scratch")
     train_ranks(shared)
@@ -51,11 +51,11 @@ def test_two_ranks_have_the_curve_of_one(job, tmp_path, method):
         first, other = (
             (run_folder(one) / "rounds" / "0001.jsonl").read_text(encoding="utf-8") for one in (alone, shared)
         )
-        assert first == other, "whoever asks, the answers are the same"
+        assert first == other, "the rollouts do not depend on the rank that samples them"
 
 
 @pytest.mark.slow
-def test_preferences_are_learned_on_shared_weights(job, tmp_path):
+def test_preference_training_with_sharded_weights(job, tmp_path):
     for method in ("dpo", "reward"):
         alone, shared = job(f"{method}-1", method, 1), job(f"{method}-2", method, 2, sharding="fsdp2")
         run_here(alone, tmp_path / "scratch")
@@ -64,14 +64,14 @@ def test_preferences_are_learned_on_shared_weights(job, tmp_path):
 
 
 @pytest.mark.slow
-def test_optimizers_state_may_be_shared_by_who_answers(job, tmp_path):
+def test_online_rl_with_sharded_optimizer_state(job, tmp_path):
     alone, shared = job("alone", "grpo", 1), job("shared", "grpo", 2, sharding={"name": "deepspeed", "stage": 1})
     run_here(alone, tmp_path / "scratch")
     train_ranks(shared)
     assert curve(shared) == pytest.approx(curve(alone), abs=1e-3)
 
 
-def test_who_cannot_answer_is_refused(job):
+def test_setups_that_cannot_sample_are_rejected(job):
     with pytest.raises(ConfigError, match="`fsdp2` divides the weights, and `grpo` asks each worker's whole model"):
         make_plan(job("one", "grpo", 2, sharding="fsdp2"))
     with pytest.raises(ConfigError, match="which it does not give with `prompt_tuning`"):

@@ -1,4 +1,4 @@
-"""Tuning and pruning over several ranks: one curve, one set of masks, wherever the weights lie."""
+"""ATP on several ranks: the same loss curve and masks under every sharding strategy."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ FEWER = {"method": {**TINY_ATP, "layers": 1, "remaining": 0.4}}
 
 @pytest.fixture(scope="module")
 def alone(tiny_model: Path, tmp_path_factory) -> TrainJob:
-    """What one rank did."""
+    """The run on a single rank."""
     folder = tmp_path_factory.mktemp("alone")
     one = atp_job(tiny_model, write_jsonl(folder / "rows.jsonl", tiny_rows(40)), folder, "single", 1)
     run_here(one, folder / "scratch")
@@ -75,7 +75,7 @@ def alone(tiny_model: Path, tmp_path_factory) -> TrainJob:
     ids=["searching", "frozen"],
 )
 @pytest.mark.slow  # killed ranks are in test_group, killed pruning runs in tests/unit/methods
-def test_a_killed_rank_costs_nothing_in_either_phase(job, alone, strategy, killed_at):
+def test_resume_after_a_killed_rank_in_either_phase(job, alone, strategy, killed_at):
     shared = job(strategy, 2)
     survivor, dead = train_until_killed(shared, step=killed_at)
     assert isinstance(dead, RankDiedError) and isinstance(survivor, Exception)
@@ -88,7 +88,7 @@ def test_a_killed_rank_costs_nothing_in_either_phase(job, alone, strategy, kille
 
 
 def _masks_of_each_step(rank: int, one: TrainJob) -> list[list[list[float]]]:
-    """On this rank; the generator of the second starts elsewhere."""
+    """This rank's masks. The second rank's generator has another seed."""
     made, decided, found = Generator.__init__, Masking.before_step, []
 
     def elsewhere(self, sizes, *, seed):
@@ -105,7 +105,7 @@ def _masks_of_each_step(rank: int, one: TrainJob) -> list[list[list[float]]]:
 
 
 @pytest.mark.parametrize("gate", ["gumbel", "deterministic"])
-def test_every_rank_has_the_masks_of_the_first(job, gate):
+def test_all_ranks_use_the_masks_of_rank_0(job, gate):
     first, second = run_ranks(2, _masks_of_each_step, job("ddp", 2, method={**TINY_ATP, "gate": gate}), stay="pytorch")
     assert len(first) == 8 and first[1] != first[-1]
     assert first == second
@@ -120,7 +120,7 @@ def test_every_rank_has_the_masks_of_the_first(job, gate):
     ],
     ids=["frozen", "searching", "fewer layers"],
 )
-def test_two_ranks_give_the_curve_and_the_masks_of_one(job, alone, strategy, stop_at, changes, tmp_path):
+def test_two_ranks_match_the_losses_and_masks_of_one(job, alone, strategy, stop_at, changes, tmp_path):
     shared = job(strategy, 2, **changes)
     if changes:
         alone = job("single", 1, **changes)
@@ -132,7 +132,7 @@ def test_two_ranks_give_the_curve_and_the_masks_of_one(job, alone, strategy, sto
     same(shared, alone)
 
 
-def test_what_a_rank_reads_again_says_nothing_of_what_units_are_worth(job, tmp_path):
+def test_dummy_micro_batches_do_not_affect_unit_scores(job, tmp_path):
     apart = [row | {"prompt": f"{number}", "topic": f"{number}"} for number, row in enumerate(tiny_rows(40))]
     rows = write_jsonl(tmp_path / "apart.jsonl", apart)
     few = {"rows": rows, "method": {**TINY_ATP, "search_fraction": 0.1}, "train__max_steps": 4}

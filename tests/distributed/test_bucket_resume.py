@@ -32,7 +32,7 @@ WHOLE = {"weights.safetensors", "optimizer.safetensors", "optimizer.json"}
 
 @dataclass
 class Seen:
-    """What one rank did."""
+    """The downloads and status of one rank."""
 
     downloads: list[str]
     messages: list[str]

@@ -1,4 +1,4 @@
-"""Gradients under `ddp` are the sums over the ranks. Curves do not tell: Adam's step is the same for their mean."""
+"""`ddp` sums gradients over the ranks. Loss curves cannot show it: Adam takes the same step for the mean."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Branches(torch.nn.Module):
 def _gradients(rank: int) -> tuple[list[list[float] | None], float]:
     dist.init_process_group("gloo")
     placed = Ddp().place(Branches(), lambda model: torch.optim.SGD(model.parameters(), lr=1.0), "cpu")
-    for number in (1, 2):  # two micro-batches, exchanged once
+    for number in (1, 2):  # two micro-batches, one all-reduce
         placed.backward(placed.model(rank), last=number == 2)
     found = [None if one.grad is None else one.grad.tolist() for one in placed.model.parameters()]
     norm = placed.clip_grad_norm(1e9)
@@ -57,7 +57,7 @@ def _started(rank: int, sharding: Sharding) -> list[list[float]]:
 
 
 @pytest.mark.parametrize("sharding", [Ddp(), Fsdp2()], ids=["ddp", "fsdp2"])
-def test_weights_start_as_rank_0_has_them(sharding):
-    """Decomposed on another machine, a weight gives other factors, and leaves another rest."""
+def test_initial_weights_are_broadcast_from_rank_0(sharding):
+    """Decomposing a weight on another machine gives other factors and another residual."""
     first, other = run_ranks(2, _started, sharding, stay="pytorch")
     assert first == [[1.0] * 4, [1.0] * 2] and other in (first, [])

@@ -1,4 +1,5 @@
-"""ZeRO gives the curve of one process, at every stage, offloaded or not, interrupted or not: float32, tiny model."""
+"""ZeRO matches the loss curve of one process at every stage, with offloading and after a resume: float32, tiny
+model."""
 
 from __future__ import annotations
 
@@ -38,15 +39,15 @@ ON_DISK = {"stage 3, all on a disk": Deepspeed(stage=3, offload_optimizer="nvme"
 
 
 def strategy(name: str, folder: Path) -> Sharding:
-    """By its name; what goes to a disk goes to one in `folder`."""
+    """The strategy `name`, with its NVMe offload in `folder`."""
     if name in SHARDED:
         return SHARDED[name]
     return ON_DISK[name].model_copy(update={"nvme_path": str(folder / "disk")})
 
 
 @pytest.fixture(autouse=True)
-def linear_as_it_was(monkeypatch):
-    """Stage 3 replaces the function for the whole process, and leaves it so."""
+def restore_linear(monkeypatch):
+    """Restores `linear`, which stage 3 replaces for the whole process."""
     monkeypatch.setattr(torch.nn.functional, "linear", torch.nn.functional.linear)
 
 
@@ -55,7 +56,7 @@ def groups(model: torch.nn.Module) -> list[dict]:
 
 
 def placed(chosen: Sharding, model_folder: Path, what: str) -> Placed:
-    """Read by part where the strategy divides weights."""
+    """Uses sharded loading if the strategy shards weights."""
     deferred = Deferred(model_folder, "float32") if "weights" in chosen.divides else None
     model: Any = deferred.model if deferred else load_model(model_folder, "float32")
     if what == "lora":
@@ -72,7 +73,8 @@ def placed(chosen: Sharding, model_folder: Path, what: str) -> Placed:
 
 
 def trained(one: Placed, first: int, last: int, *, rank: int = 0, ranks: int = 1) -> list[tuple[float, float]]:
-    """Loss and gradient norm of steps `first` to `last`: the rows dealt out to the ranks, a forward pass for each."""
+    """Loss and gradient norm of steps `first` to `last`, with the rows split over the ranks and one forward pass per
+    row."""
     steps = []
     for step in range(first, last):
         for group in one.optimizer.param_groups:
@@ -98,7 +100,7 @@ def in_a_group(act: Callable[..., Any], folder: Path, rank: int, ranks: int, *ar
 
 
 def from_the_start(rank: int, folder: Path, ranks: int, model: Path, cases: list[tuple[str, str]]) -> dict:
-    """Curves and weights of all `cases`; each is saved on its way."""
+    """Loss curves and weights of all `cases`; each saves a checkpoint on the way."""
     return in_a_group(_from_the_start, folder, rank, ranks, folder, model, cases)
 
 
@@ -119,7 +121,7 @@ def _from_the_start(rank: int, ranks: int, folder: Path, model: Path, cases: lis
 
 
 def resumed(rank: int, folder: Path, ranks: int, model: Path, cases: list[tuple[str, str, str]]) -> dict:
-    """Curves of what was saved under a name by a strategy, gone on with under another."""
+    """Loss curves after resuming one strategy's checkpoint with another."""
     return in_a_group(_resumed, folder, rank, ranks, folder, model, cases)
 
 
@@ -134,7 +136,7 @@ def _resumed(rank: int, ranks: int, folder: Path, model: Path, cases: list[tuple
 
 @pytest.fixture(scope="module")
 def alone(tiny_model) -> dict[str, tuple]:
-    """Curve and weights of one process, for `lora` and `full`."""
+    """Loss curve and weights of one process, for `lora` and `full`."""
     found = {}
     for what in ("lora", "full"):
         one = placed(Single(), tiny_model, what)
@@ -159,9 +161,9 @@ CASES = [("stage 2", "lora"), ("stage 3", "full"), ("stage 2, optimizer on the C
 REST = [(name, what) for name in SHARDED for what in ("lora", "full") if (name, what) not in CASES]
 
 
-@pytest.mark.slow  # its second stage learns and goes on in test_equivalences
-def test_two_ranks_learn_what_one_does_and_go_on_at_three(tiny_model, alone, tmp_path):
-    """At three ranks the tensors do not divide evenly, nor do the rows."""
+@pytest.mark.slow  # test_equivalences trains and resumes stage 2
+def test_two_ranks_match_one_and_resume_on_three(tiny_model, alone, tmp_path):
+    """On three ranks neither the tensors nor the rows divide evenly."""
     found, _ = run_ranks(2, from_the_start, tmp_path, 2, tiny_model, CASES)
     assert_same(found, alone)
     again = [("stage 2", "stage 2", "lora"), ("stage 3", "stage 3", "full"), ("stage 3", "stage 2", "full")]
@@ -170,7 +172,7 @@ def test_two_ranks_learn_what_one_does_and_go_on_at_three(tiny_model, alone, tmp
 
 
 @pytest.mark.slow
-def test_every_stage_trained_in_every_way_at_every_number_of_ranks(tiny_model, alone, tmp_path):
+def test_every_stage_with_every_adapter_and_world_size(tiny_model, alone, tmp_path):
     found, _ = run_ranks(2, from_the_start, tmp_path, 2, tiny_model, CASES + REST)
     assert_same(found, alone)
     again = [(name, name, what) for name, what in CASES + REST]
@@ -181,8 +183,8 @@ def test_every_stage_trained_in_every_way_at_every_number_of_ranks(tiny_model, a
 
 
 def accelerators(rank: int, folder: Path, model: Path) -> tuple[list[str], float]:
-    """What deepspeed computes on by itself, and once a model was placed; then how long a group waits, in seconds, that
-    the engine has made for itself."""
+    """DeepSpeed's accelerator before and after a model is parallelized, and the timeout in seconds of a process group
+    that the engine created."""
     os.environ["DS_ACCELERATOR"] = "cuda"
     from deepspeed.accelerator import get_accelerator  # noqa: PLC0415
 
@@ -193,9 +195,7 @@ def accelerators(rank: int, folder: Path, model: Path) -> tuple[list[str], float
     return [before, get_accelerator().device_name()], options._timeout.total_seconds()
 
 
-def test_a_model_is_placed_on_its_device_though_deepspeed_was_there_before_and_groups_wait_as_the_job_says(
-    tiny_model, tmp_path
-):
+def test_device_and_group_timeout_apply_after_an_earlier_deepspeed_import(tiny_model, tmp_path):
     ((devices, timeout_s),) = run_ranks(1, accelerators, tmp_path, tiny_model)
     assert devices == ["cuda", "cpu"]
     assert timeout_s == 5060.0
@@ -203,7 +203,7 @@ def test_a_model_is_placed_on_its_device_though_deepspeed_was_there_before_and_g
 
 @pytest.fixture
 def async_io(monkeypatch) -> None:
-    """DeepSpeed's operation, compiled here unless it has been: no rank waits for it."""
+    """Compiles DeepSpeed's `async_io` op in advance, so that no rank waits for it."""
     monkeypatch.setenv("DS_ACCELERATOR", "cpu")
     try:
         check_async_io()
@@ -213,8 +213,8 @@ def async_io(monkeypatch) -> None:
 
 
 @pytest.mark.slow
-def test_what_lies_on_a_disk_is_learnt_as_in_memory(async_io, tmp_path):
-    """Of a model with weights of which a rank's part is large enough to go to the disk: over a megabyte."""
+def test_nvme_offload_matches_training_in_memory(async_io, tmp_path):
+    """Uses a model whose shards are large enough to be offloaded: over a megabyte."""
     model = tiny_model_folder(tmp_path / "model", hidden_size=256, intermediate_size=2304)
     (name,) = ON_DISK
     found, _ = run_ranks(2, from_the_start, tmp_path, 2, model, [("stage 3", "full"), (name, "full")])
@@ -227,7 +227,7 @@ def test_what_lies_on_a_disk_is_learnt_as_in_memory(async_io, tmp_path):
 
 
 def assert_same_checkpoint(one: Path, other: Path) -> None:
-    """So that what is shown of going on from the one holds for the other."""
+    """Equal checkpoints resume alike, so only one of them needs a resume test."""
     found, expected = ({path.name: load_file(path) for path in folder.iterdir()} for folder in (one, other))
     assert {name: set(state) for name, state in found.items()} == {name: set(state) for name, state in expected.items()}
     for name, state in expected.items():
@@ -235,12 +235,12 @@ def assert_same_checkpoint(one: Path, other: Path) -> None:
 
 
 def assert_like(steps: list[tuple[float, float]], expected: list[tuple[float, float]]) -> None:
-    """Norms also in proportion: they are large, and how gradients are summed shows in them first."""
+    """Norms also get a relative tolerance: they are large, and show the order of summation first."""
     assert [loss for loss, _ in steps] == pytest.approx([loss for loss, _ in expected], abs=1e-5, rel=0)
     assert [norm for _, norm in steps] == pytest.approx([norm for _, norm in expected], abs=1e-5, rel=1e-5)
 
 
-def test_a_checkpoint_of_another_strategy_is_refused(tiny_model, tmp_path):
+def test_checkpoint_of_another_strategy_is_rejected(tiny_model, tmp_path):
     single = placed(Single(), tiny_model, "lora")
     trained(single, 0, 1)
     single.save(tmp_path)
@@ -248,7 +248,7 @@ def test_a_checkpoint_of_another_strategy_is_refused(tiny_model, tmp_path):
         placed(Deepspeed(), tiny_model, "lora").load(tmp_path)
 
 
-def test_a_gradient_that_is_not_finite_shows_in_the_norm(tiny_model):
+def test_non_finite_gradient_shows_in_the_norm(tiny_model):
     for stage in (2, 3):
         one = placed(Deepspeed(stage=stage), tiny_model, "lora")
         one.backward(one.model(input_ids=DATA[:1]).logits.sum() * float("inf"), last=True)

@@ -1,4 +1,4 @@
-"""One job on a number of ranks that changes while it trains."""
+"""Elastic training: one job whose world size changes while it trains."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def two_one_two(job) -> None:
 
 
 @pytest.mark.parametrize("sharding", ["ddp", "fsdp2"])
-def test_the_curve_is_that_of_the_most_workers_however_many_there_are(job, tmp_path, sharding):
+def test_loss_curve_matches_the_maximum_world_size(job, tmp_path, sharding):
     straight = job("straight", sharding="single", resources={"workers": 1}, train__per_device_train_batch_size=8)
     run_here(straight, tmp_path / "scratch")
     elastic = job("elastic", sharding=sharding)
@@ -45,7 +45,7 @@ def test_the_curve_is_that_of_the_most_workers_however_many_there_are(job, tmp_p
     assert plan["rows_per_step"] == 8
 
 
-def test_with_dropout_the_same_changes_give_the_same_curve(job):
+def test_same_resizes_give_the_same_losses_with_dropout(job):
     dropout = {"name": "lora", "r": 4, "lora_alpha": 8, "lora_dropout": 0.3}
     both = [job(name, adapter=dropout) for name in ("once", "again")]
     for one in both:
@@ -53,6 +53,6 @@ def test_with_dropout_the_same_changes_give_the_same_curve(job):
     assert curve(both[0]) == curve(both[1])
 
 
-def test_no_other_number_than_the_range_says(job):
+def test_world_size_outside_the_range_is_rejected(job):
     with pytest.raises(CapacityError, match="asks for 1 to 2, 3 were started"):
         train_ranks(job("three"), workers=3)

@@ -1,4 +1,4 @@
-"""Same job, same curve, however many ranks share it and however the model lies on them: float32, tiny model."""
+"""The same job gives the same loss curve at any world size and with any sharding: float32, tiny model."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def job(matrix_model, tiny_data, tmp_path):
 
 @pytest.fixture(scope="module")
 def alone(matrix_model, tmp_path_factory):
-    """What one rank learns of an adapter: the run, and its result."""
+    """The job and result of training an adapter on one rank."""
     folder = tmp_path_factory.mktemp("alone")
     rows = write_jsonl(folder / "rows.jsonl", tiny_rows())
 
@@ -66,13 +66,13 @@ CELLS = {"lora": ["ddp", "fsdp2"], "full": ["ddp", "fsdp2"], "partial": ["ddp", 
     ("adapter", "strategies"),
     [
         *CELLS.items(),
-        # Six worlds whose ranks import deepspeed each.
+        # Six process groups whose ranks each import deepspeed.
         pytest.param("lora", ZERO, marks=pytest.mark.slow),
         pytest.param("full", ZERO, marks=pytest.mark.slow),
         pytest.param("qlora", ZERO[:2], marks=pytest.mark.slow),
     ],
 )
-def test_the_same_is_learnt_on_two_ranks(job, alone, adapter, strategies):
+def test_two_ranks_match_one(job, alone, adapter, strategies):
     one, result = alone(adapter)
     assert curve(one)[-1] < curve(one)[0] - 0.05, "the curve must move, else equality says nothing"
     for strategy in strategies:
@@ -86,7 +86,7 @@ def test_the_same_is_learnt_on_two_ranks(job, alone, adapter, strategies):
 
 
 @pytest.mark.parametrize("strategy", ["ddp", "fsdp2"])
-def test_how_steps_are_cut_and_how_rows_fall_on_the_ranks_changes_nothing(job, tmp_path, strategy):
+def test_micro_batch_size_and_uneven_rows_do_not_change_losses(job, tmp_path, strategy):
     """One row is left for the last step of the epoch: two of the three ranks have none."""
     changes = {"train__max_steps": None, "train__num_train_epochs": 1.0, "train__save_steps": 100}
     alone = job("alone", train__per_device_train_batch_size=15, **changes)
@@ -98,7 +98,7 @@ def test_how_steps_are_cut_and_how_rows_fall_on_the_ranks_changes_nothing(job, t
     assert_same(one, alone)
 
 
-def test_what_one_held_whole_goes_on_shared_by_two(job, alone, tmp_path):
+def test_unsharded_checkpoint_resumes_sharded(job, alone, tmp_path):
     (straight, _), broken = alone("full"), job("broken", adapter="full")
     assert run_here(broken, tmp_path / "scratch", stop_at=2).status == "stopped"
     again = broken.changed({"resources.workers": 2})
@@ -113,7 +113,7 @@ PARTS = {
     "zero 2": {"deepspeed-00000.safetensors", "deepspeed-00001.safetensors"},
     "zero 3": {"deepspeed-00000.safetensors", "deepspeed-00001.safetensors"},
 }
-"""What two ranks write into a checkpoint of each strategy."""
+"""The checkpoint files that two ranks write with each strategy."""
 
 
 @pytest.mark.parametrize(
@@ -126,7 +126,7 @@ PARTS = {
         pytest.param("zero 3", "full", (1, 4), marks=pytest.mark.slow),
     ],
 )
-def test_what_two_ranks_saved_goes_on_at_any_other_number(job, alone, tmp_path, strategy, adapter, others):
+def test_checkpoint_of_two_ranks_resumes_at_any_world_size(job, alone, tmp_path, strategy, adapter, others):
     (straight, result), broken = alone(adapter), job("broken", 2, strategy, adapter=adapter)
     assert train_ranks(broken, stop_at=2).status == "stopped"
     (checkpoint,) = run_folder(broken).glob("checkpoint-*")
@@ -138,7 +138,7 @@ def test_what_two_ranks_saved_goes_on_at_any_other_number(job, alone, tmp_path, 
         storage = shutil.copytree(broken.storage, tmp_path / f"at {ranks}")
         again = broken.changed({"resources.workers": ranks, "storage": str(storage)})
         if strategy == "fsdp2" and ranks == 1:
-            again = again.changed({"sharding": "auto"})  # one rank holds whole what two had shared
+            again = again.changed({"sharding": "auto"})  # one rank loads the shards of two
         assert train_ranks(again).metrics["eval.loss"] == pytest.approx(result.metrics["eval.loss"], abs=1e-5)
         assert_same(again, straight)
         assert [event["step"] for event in read_events(run_folder(again) / "events.jsonl")] == [1, 2, 3, 4]

@@ -1,4 +1,4 @@
-"""The options of `fsdp2` change where numbers lie and not what they are."""
+"""The options of `fsdp2` change where tensors are stored, not their values."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def _placed(sharding, folder: Path, adapter, dtype: str, *, by_part: bool):
 
 
 def _steps(placed, ids: torch.Tensor, *, again: bool = False) -> list[float]:
-    """Losses of three steps over `ids`, which are this rank's share, and the norms of their gradients."""
+    """Losses and gradient norms of three steps on `ids`, this rank's rows."""
     placed.model.train()
     if again:
         checkpoint_layers(placed.model, partial(computing, placed.model))
@@ -62,7 +62,7 @@ def _steps(placed, ids: torch.Tensor, *, again: bool = False) -> list[float]:
 
 
 def _shared(rank: int, folder: Path, cases: list) -> list[list[list[float]]]:
-    """Of each case read whole, and read by part; then with the layers run again."""
+    """Each case with full loading, with sharded loading, and with gradient checkpointing."""
     dist.init_process_group("gloo")
     found = []
     for case, adapter, dtype in cases:
@@ -83,8 +83,8 @@ CASES = [
 ]
 
 
-@pytest.mark.slow  # weights in parts are learnt and saved as whole ones in test_equivalences
-def test_options_change_no_number(tiny_model):
+@pytest.mark.slow  # test_equivalences compares sharded and unsharded training and saving
+def test_options_do_not_change_losses(tiny_model):
     first, second = run_ranks(2, _shared, tiny_model, CASES, stay="pytorch")
     assert first == second
     for (sharding, adapter, dtype), (whole, by_part, again) in zip(CASES, first, strict=True):
@@ -97,7 +97,7 @@ def test_options_change_no_number(tiny_model):
         assert again[:until] == pytest.approx(whole[:until], **limit), (sharding, adapter, dtype)
 
 
-def test_at_three_ranks_rows_do_not_divide_evenly(tiny_model):
+def test_uneven_rows_on_three_ranks(tiny_model):
     for whole, by_part in run_ranks(3, _uneven, tiny_model, stay="pytorch"):
         assert by_part == whole
 
@@ -110,7 +110,7 @@ def _uneven(rank: int, folder: Path) -> list[list[float]]:
     return found
 
 
-def test_no_rank_reads_or_holds_the_weights_whole(tiny_model):
+def test_no_rank_reads_or_holds_the_full_weights(tiny_model):
     for read, held, whole in run_ranks(2, _held, tiny_model):
         assert held <= whole * 0.6 and read <= whole * 0.6
 

@@ -1,4 +1,4 @@
-"""Ranks that decide alike: what one finds wrong ends all, what one saves of a checkpoint is part of one folder."""
+"""`GroupContext`: an error on one rank ends all, and the ranks' checkpoint parts form one folder."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def job(tiny_model, tiny_data, tmp_path):
 
 
 def part(folder: Path, rank: int) -> Path:
-    """A rank's part of a checkpoint; the first's is larger."""
+    """A rank's part of a checkpoint; rank 0's is larger."""
     path = folder / f"part-{rank}"
     (path / "shards").mkdir(parents=True)
     (path / "shards" / f"__{rank}_0").write_bytes(bytes([rank]))
@@ -45,7 +45,7 @@ def part(folder: Path, rank: int) -> Path:
 
 
 def _report(rank: int, folder: Path, parts: Path) -> tuple[str | None, list[str]]:
-    asked = iter([False, False, False, rank == 0])  # only rank 0 is asked, or its word counts
+    asked = iter([False, False, False, rank == 0])  # only rank 0's stop signal counts
     warned = iter([False, rank == 0, rank == 1])
     with torchrun_context(folder, stop=lambda: next(asked), warned=lambda: next(warned)) as ctx:
         assert ctx.resume_from() is None
@@ -57,9 +57,9 @@ def _report(rank: int, folder: Path, parts: Path) -> tuple[str | None, list[str]
         return (found and found.name), wishes
 
 
-def test_parts_of_all_ranks_become_one_checkpoint_and_all_ranks_hear_the_same(tmp_path):
+def test_parts_form_one_checkpoint_and_all_ranks_get_the_same_signal(tmp_path):
     found = run_ranks(3, _report, tmp_path / "run", tmp_path)
-    assert found == [("checkpoint-00000003", ["go on", "save", "go on", "stop"])] * 3
+    assert found == [("checkpoint-00000003", ["continue", "save", "continue", "stop"])] * 3
     (checkpoint,) = committed(tmp_path / "run")
     manifest = read_sealed(checkpoint)
     assert (manifest["step"], manifest["run_key"]) == (3, "key")
@@ -69,7 +69,7 @@ def test_parts_of_all_ranks_become_one_checkpoint_and_all_ranks_hear_the_same(tm
     assert sorted(path.name for path in (tmp_path / "run").glob(".*.tmp")) == []
 
 
-def test_a_part_that_cannot_be_written_ends_all_ranks_and_leaves_the_checkpoint_before(tmp_path):
+def test_failed_part_ends_all_ranks_and_preserves_the_previous_checkpoint(tmp_path):
     found = outcomes(2, _full_disk, tmp_path / "run", tmp_path)
     assert [type(one) for one in found] == [CheckpointError, CheckpointError]
     assert all("No space left" in str(one) and "checkpoint-00000003 is good" in str(one) for one in found)
@@ -95,10 +95,10 @@ def _full_scratch(rank: int, job) -> None:
         train(job, ctx)
 
 
-def test_a_scratch_that_stays_full_on_one_rank_ends_all(job):
+def test_full_scratch_disk_on_one_rank_ends_all(job):
     found = outcomes(2, _full_scratch, job(resources={"workers": 2}))
     assert [type(error) for error in found] == [CheckpointError, CheckpointError]
-    assert all("No space left" in str(error) and "needs room" in str(error) for error in found)
+    assert all("No space left" in str(error) and "needs space" in str(error) for error in found)
 
 
 def _full_disk_beside(rank: int, job) -> None:
@@ -118,7 +118,7 @@ def _full_disk_beside(rank: int, job) -> None:
             assert not [one.name for one in threading.enumerate() if one.name.startswith("lmray-")]
 
 
-def test_a_commit_that_fails_beside_the_steps_ends_all_ranks_with_what_one_found(job):
+def test_failed_async_commit_ends_all_ranks_with_its_error(job):
     one = job(resources={"workers": 2, "async_checkpoints": True})
     found = outcomes(2, _full_disk_beside, one)
     assert [type(error) for error in found] == [CheckpointError, CheckpointError]
@@ -131,7 +131,7 @@ def test_a_commit_that_fails_beside_the_steps_ends_all_ranks_with_what_one_found
 
 
 def _slow_store(rank: int, job) -> list[str]:
-    """The first checkpoint is committed once both ranks have done the step after it; what rank 0 saw, in order."""
+    """Delays the first commit until both ranks have taken the next step. Returns rank 0's events in order."""
     log, make, begun, let = list[str](), GroupContext._make_checkpoint, threading.Event(), threading.Event()
 
     def commit(ctx: GroupContext, staging: Path, step: int) -> None:
@@ -157,7 +157,7 @@ def _slow_store(rank: int, job) -> list[str]:
 
 
 @pytest.mark.parametrize("sharding", ["ddp", pytest.param("fsdp2", marks=pytest.mark.slow)])
-def test_ranks_go_on_while_their_checkpoint_is_committed(job, sharding):
+def test_ranks_keep_training_during_a_commit(job, sharding):
     one = job(sharding=sharding, resources={"workers": 2, "async_checkpoints": True})
     log, other = run_ranks(2, _slow_store, one)
     assert log.index("step 3") < log.index("committed 2") < log.index("committed 4") < log.index("committed 6")
@@ -179,10 +179,10 @@ def _apart(rank: int, job) -> None:
         train(job, ctx)
 
 
-def test_ranks_that_read_other_data_end_with_an_error_on_every_rank(job):
+def test_different_data_on_one_rank_ends_all(job):
     found = outcomes(2, _apart, job())
     assert [type(one) for one in found] == [DataError, DataError]
-    assert "worker 1 reads another data than was planned with" in str(found[0])
+    assert "worker 1 reads a dataset that differs" in str(found[0])
 
 
 def _missing(rank: int, job) -> None:
@@ -192,7 +192,7 @@ def _missing(rank: int, job) -> None:
         train(job, ctx)
 
 
-def test_what_one_rank_lacks_ends_all(job):
+def test_missing_file_on_one_rank_ends_all(job):
     found = outcomes(2, _missing, job())
     assert type(found[0]) is type(found[1]) and "nowhere" in str(found[0]) == str(found[1])
     assert not (run_folder(job()) / "plan.json").exists()
@@ -203,13 +203,13 @@ def _too_few(rank: int, job) -> None:
         train(job, ctx)
 
 
-def test_another_number_of_ranks_than_the_job_asks_for(job):
+def test_wrong_world_size_is_rejected(job):
     for one in outcomes(2, _too_few, job(resources={"workers": 3})):
         assert isinstance(one, CapacityError) and "3, 2 were started" in str(one)
 
 
 @pytest.mark.parametrize("sharding", [pytest.param("ddp", marks=pytest.mark.slow), "fsdp2"])
-def test_a_killed_rank_ends_the_others_and_the_run_goes_on_from_its_checkpoint(job, tmp_path, sharding):
+def test_killed_rank_ends_the_others_and_the_run_resumes(job, tmp_path, sharding):
     one = job(sharding=sharding, name="killed")
     straight = job(sharding="single", resources={"workers": 1}, name="straight", train__per_device_train_batch_size=8)
     run_here(straight, tmp_path / "scratch")
@@ -222,7 +222,7 @@ def test_a_killed_rank_ends_the_others_and_the_run_goes_on_from_its_checkpoint(j
     assert not list(run_folder(one).glob(".*.tmp"))
 
 
-def test_a_checkpoint_whose_manifest_is_cut_off_is_set_aside_and_all_ranks_take_the_one_before(job):
+def test_truncated_manifest_makes_all_ranks_fall_back(job):
     one = job(sharding="fsdp2")
     assert train_ranks(one, stop_at=4).status == "stopped"
     assert [path.name[-1] for path in committed(run_folder(one))] == ["2", "4"]
@@ -235,7 +235,7 @@ def test_a_checkpoint_whose_manifest_is_cut_off_is_set_aside_and_all_ranks_take_
     assert [event["step"] for event in read_events(run_folder(one) / "events.jsonl")] == [1, 2, 3, 4, 5, 6]
 
 
-def test_the_plan_at_another_number_of_workers_keeps_the_steps(job):
+def test_plan_at_another_world_size_has_the_same_steps(job):
     one = job(train__max_steps=4)
     assert train_ranks(one, stop_at=2).status == "stopped"
     again = one.changed({"resources.workers": 1, "sharding": "single"})
@@ -249,7 +249,7 @@ def _apart_on_disk(rank: int, root: Path) -> None:
         raise AssertionError("opened")
 
 
-def test_ranks_that_share_no_folder_end_before_a_part_of_a_checkpoint_is_lost(tmp_path):
+def test_ranks_without_a_shared_folder_fail_at_the_start(tmp_path):
     found = outcomes(2, _apart_on_disk, tmp_path)
     assert [type(one) for one in found] == [ConfigError, ConfigError]
     assert "storage: worker 1 on " in str(found[0]) == str(found[1]) and "all machines share" in str(found[0])
@@ -264,9 +264,7 @@ def _on_own_machine(rank: int, job, place: dict[str, str], caches: list[str], st
         return train(job, ctx).status
 
 
-def test_ranks_that_share_a_bucket_alone_go_on_with_the_same_curve_on_other_machines(
-    job, bucket, tmp_path, monkeypatch
-):
+def test_resume_from_a_bucket_on_other_machines(job, bucket, tmp_path, monkeypatch):
     one = job(storage=bucket, train__eval_steps=2, train__load_best_model_at_end=True)
     place = {name: os.environ[name] for name in NO_CLOUD}
     caches = [str(tmp_path / name) for name in ("a", "b", "c")]

@@ -1,4 +1,4 @@
-"""Through the program: weights read by part or whole, layers run again or not, give one curve; keeping loads none."""
+"""Sharded loading and gradient checkpointing do not change the loss curve, and saving loads no model."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def job(tiny_data, tmp_path):
 
 @pytest.fixture(scope="module")
 def written_twice(tiny_model, tmp_path_factory):
-    """The same model, in a file that also has the head that is its embedding: such a one is read whole."""
+    """The same model in a file that also stores its tied head, which rules out sharded loading."""
     folder = tmp_path_factory.mktemp("twice") / "model"
     shutil.copytree(tiny_model, folder)
     found = load_file(folder / "model.safetensors")
@@ -52,7 +52,7 @@ def kept(one) -> dict[str, torch.Tensor]:
 
 
 @pytest.mark.parametrize("adapter", ADAPTERS)
-def test_read_by_part_the_curve_is_bit_for_bit_that_of_reading_whole(job, tiny_model, written_twice, adapter):
+def test_sharded_loading_matches_full_loading_bit_for_bit(job, tiny_model, written_twice, adapter):
     part, whole = job(tiny_model, "part", **ADAPTERS[adapter]), job(written_twice, "whole", **ADAPTERS[adapter])
     found, expected = train_ranks(part), train_ranks(whole)
     assert loading(part)[0] == "by part"
@@ -65,7 +65,7 @@ def test_read_by_part_the_curve_is_bit_for_bit_that_of_reading_whole(job, tiny_m
     assert all(torch.equal(kept(part)[name], tensor) for name, tensor in kept(whole).items())
 
 
-def test_an_adapter_that_starts_from_the_weights_has_them_read_whole(job, tiny_model, tmp_path):
+def test_adapter_initialized_from_the_weights_needs_full_loading(job, tiny_model, tmp_path):
     one = job(tiny_model, "pissa", adapter={"name": "lora", "r": 4, "init_lora_weights": "pissa"})
     train_ranks(one)
     assert loading(one) == (
@@ -75,12 +75,12 @@ def test_an_adapter_that_starts_from_the_weights_has_them_read_whole(job, tiny_m
     alone = job(tiny_model, "alone", "single", resources={"workers": 1}, adapter=one.adapter.model_dump(mode="json"))
     alone = alone.changed({"train.per_device_train_batch_size": 8})
     run_here(alone, tmp_path / "scratch")
-    # The loss falls by two in three steps, and with it rounding grows: by 2e-6 of it where there is no AVX512.
+    # The loss falls by 2 in three steps, and rounding errors grow with it: to 2e-6 of it without AVX512.
     assert curve(one) == pytest.approx(curve(alone), rel=5e-6)
 
 
 @pytest.mark.parametrize("sharding", ["ddp", "fsdp2", pytest.param("deepspeed", marks=pytest.mark.slow)])
-def test_layers_that_run_again_give_the_same_curve(job, tiny_model, sharding):
+def test_gradient_checkpointing_gives_the_same_losses(job, tiny_model, sharding):
     plain = job(tiny_model, "plain", sharding, model__kernels="plain")
     again = plain.changed({"train.gradient_checkpointing": True, "name": "again"})
     train_ranks(plain), train_ranks(again)
@@ -89,7 +89,7 @@ def test_layers_that_run_again_give_the_same_curve(job, tiny_model, sharding):
         assert curve(again, name) == pytest.approx(curve(plain, name), abs=1e-6)
 
 
-def test_where_nothing_is_measured_what_was_learnt_is_kept_without_loading_it(job, tiny_model):
+def test_result_is_saved_without_loading_it_if_nothing_is_evaluated(job, tiny_model):
     changes = ADAPTERS["full"]
     measured, unmeasured = job(tiny_model, "one", **changes), job(tiny_model, "two", evaluate={"tasks": []}, **changes)
     train_ranks(measured), train_ranks(unmeasured)

@@ -1,4 +1,4 @@
-"""Memory that runs out: in one process for real, and on one of two ranks, where the other waits for nobody."""
+"""Out of memory: a real OOM in one process, and an OOM on one of two ranks, which must not hang the other."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from lmray.train.policy import Policy
 from lmray.train.program import train
 
 ROOM_BYTES = 200 * 2**20
-"""Several times what one row of the wide model takes, and less than eight."""
+"""Several times the memory of one row of the wide model, and less than that of eight."""
 M_MMAP_THRESHOLD = -3
 
 
@@ -31,13 +31,13 @@ def memory(job) -> dict:
 
 
 def _limited(rank: int, job, scratch: Path) -> dict:
-    """Trains `job` here. During steps the process may map little more than it had before its attempt began them. Every
-    tensor is mapped on its own, so that what one attempt frees is no hole in what the next may have."""
+    """Trains `job` with the address space limited to little more than its size before the attempt's first step. Every
+    tensor is mapped separately, so that memory freed by one attempt is available to the next."""
     ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, 65536)
     real, hard = Policy.step, resource.getrlimit(resource.RLIMIT_AS)[1]
 
     def step(self, batches, **given):
-        if not hasattr(self, "limit"):  # a policy an attempt
+        if not hasattr(self, "limit"):  # each attempt has a new policy
             self.limit = psutil.Process().memory_info().vms + ROOM_BYTES
         resource.setrlimit(resource.RLIMIT_AS, (self.limit, hard))
         try:
@@ -51,7 +51,7 @@ def _limited(rank: int, job, scratch: Path) -> dict:
 
 @pytest.fixture
 def wide_job(tmp_path):
-    """Of a model whose MLP keeps about 200 KiB of each of some 200 tokens a row."""
+    """A job whose MLP saves about 200 KiB of activations for each of some 200 tokens per row."""
     model = tiny_model_folder(tmp_path / "wide", intermediate_size=8192)
     rows = [{"prompt": f"say {index} " * 20, "completion": "red", "topic": f"t{index % 6}"} for index in range(24)]
     data = write_jsonl(tmp_path / "long.jsonl", rows)
@@ -63,17 +63,17 @@ def wide_job(tmp_path):
     return make
 
 
-def test_a_process_whose_memory_is_limited_ends_with_what_was_planned(wide_job, tmp_path):
+def test_oom_error_reports_the_planned_memory(wide_job, tmp_path):
     one = wide_job("failing")
     (error,) = outcomes(1, _limited, one, tmp_path / "scratch")
     assert isinstance(error, OutOfMemoryError)
-    assert "at step 1 with 8 row(s) a forward pass, on worker 0: " in str(error)
+    assert "at step 1 with micro-batch size 8, on worker 0: " in str(error)
     assert "could not be allocated" in str(error) and "activations" in str(error)
     assert "train.per_device_train_batch_size=" in error.hint and "on_oom=halve" in error.hint
 
 
-@pytest.mark.slow  # that a job halves and ends with its curve is in tests/unit/train
-def test_a_process_whose_memory_is_limited_halves_until_its_steps_fit(wide_job, tmp_path):
+@pytest.mark.slow  # tests/unit/train checks halving and its loss curve
+def test_micro_batch_is_halved_until_steps_fit(wide_job, tmp_path):
     straight, one = wide_job("straight"), wide_job("halving", resources={"on_oom": "halve"})
     run_here(straight, tmp_path / "scratch")
     (details,) = run_ranks(1, _limited, one, tmp_path / "scratch")
@@ -82,7 +82,7 @@ def test_a_process_whose_memory_is_limited_halves_until_its_steps_fit(wide_job, 
 
 
 def _short_of_memory(rank: int, job, poor: int):
-    """Rank `poor` has room for two rows from step 3 on."""
+    """From step 3 on, rank `poor` has memory for only two rows."""
     real_loss, real_step, steps = Policy._loss, Policy.step, []
 
     def loss(self, batch):
@@ -100,7 +100,7 @@ def _short_of_memory(rank: int, job, poor: int):
 
 
 @pytest.mark.parametrize(("sharding", "poor"), [("ddp", 1), pytest.param("fsdp2", 0, marks=pytest.mark.slow)])
-def test_one_rank_that_runs_out_ends_all_and_all_begin_anew_with_half(tiny_model, tiny_data, tmp_path, sharding, poor):
+def test_oom_on_one_rank_restarts_all_with_half_the_micro_batch(tiny_model, tiny_data, tmp_path, sharding, poor):
     straight = tiny_job(tiny_model, tiny_data, tmp_path / "store", name="one", train__per_device_train_batch_size=8)
     run_here(straight, tmp_path / "scratch")
     job = tiny_job(
@@ -109,7 +109,7 @@ def test_one_rank_that_runs_out_ends_all_and_all_begin_anew_with_half(tiny_model
     found = outcomes(2, _short_of_memory, job, poor)
     error, other = found[poor], found[1 - poor]
     assert isinstance(error, OutOfMemoryError) and error.micro_batch == 2
-    assert f"at step 3 with 4 row(s) a forward pass, on worker {poor}: " in str(error)
+    assert f"at step 3 with micro-batch size 4, on worker {poor}: " in str(error)
     assert isinstance(other, Exception) and not isinstance(other, OutOfMemoryError), "it did not wait for ever"
     assert memory(job)["micro_batch"] == 2 and [one["rank"] for one in memory(job)["history"]] == [poor]
     result = run_ranks(2, _short_of_memory, job, poor)[0]
@@ -118,7 +118,7 @@ def test_one_rank_that_runs_out_ends_all_and_all_begin_anew_with_half(tiny_model
     assert [event["step"] for event in read_events(run_folder(job) / "events.jsonl")] == [1, 2, 3, 4, 5, 6]
 
 
-def test_one_rank_that_runs_out_of_a_job_that_is_to_fail_says_what_would_fit(tiny_model, tiny_data, tmp_path):
+def test_oom_on_one_rank_without_halving_suggests_settings(tiny_model, tiny_data, tmp_path):
     job = tiny_job(tiny_model, tiny_data, tmp_path / "store", sharding="ddp", resources={"workers": 2})
     other, error = outcomes(2, _short_of_memory, job, 1)
     assert isinstance(error, OutOfMemoryError) and error.micro_batch is None and "on_oom=halve" in error.hint

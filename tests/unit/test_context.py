@@ -1,4 +1,4 @@
-"""The context of a program that runs in this process: reports, commits, resumes, waits for its store."""
+"""`LocalContext`: reporting, committing, resuming, and waiting for unavailable storage."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from lmray.storage.retry import Patience
 
 @pytest.fixture(params=["folder", "bucket"])
 def ctx(request, tmp_path) -> LocalContext:
-    """Of a run in a folder, and of one in a bucket: a program sees no difference."""
+    """A context on a folder and one on a bucket: programs see no difference."""
     storage = str(tmp_path / "shared") if request.param == "folder" else request.getfixturevalue("bucket")
     home = run_home(SimpleNamespace(name="run", storage=storage))
     return LocalContext(home.folder, scratch=tmp_path / "scratch", home=home)
@@ -36,7 +36,7 @@ def save(ctx: LocalContext, step: int, metrics: dict[str, float] | None = None) 
     ctx.commit(step, folder, run_key="key")
 
 
-def test_it_is_a_run_context_of_one_process(ctx):
+def test_local_context_is_a_single_process_run_context(ctx):
     port: RunContext = ctx
     assert (port.rank, port.world_size, port.device, port.threads) == (0, 1, "cpu", 1)
     assert port.folder.is_dir()
@@ -66,14 +66,14 @@ def test_the_last_two_checkpoints_stay_in_the_order_of_steps(ctx):
     assert ctx.resume_from() == ctx.folder / "checkpoint-00000100"
 
 
-def test_a_folder_without_manifest_was_not_committed(ctx):
+def test_folder_without_a_manifest_is_not_a_checkpoint(ctx):
     save(ctx, 5)
     shutil.copytree(ctx.folder / checkpoint_name(5), ctx.folder / checkpoint_name(10))
     (ctx.folder / checkpoint_name(10) / MANIFEST).unlink()
     assert ctx.resume_from() == ctx.folder / "checkpoint-00000005"
 
 
-def test_a_new_context_on_the_folder_of_a_run_goes_on_with_it(ctx, tmp_path):
+def test_new_context_resumes_the_run_in_its_folder(ctx, tmp_path):
     save(ctx, 5, {"train.loss": 0.5})
     again = LocalContext(ctx.folder, scratch=tmp_path / "other", home=ctx.home)
     assert again.resume_from() == ctx.resume_from()
@@ -81,10 +81,10 @@ def test_a_new_context_on_the_folder_of_a_run_goes_on_with_it(ctx, tmp_path):
     assert [event["step"] for event in read_events(ctx.folder / "events.jsonl")] == [5, 6]
 
 
-def test_a_program_is_asked_to_stop_by_whoever_started_it(tmp_path):
+def test_stop_request_reaches_the_program(tmp_path):
     asked = []
     ctx = LocalContext(tmp_path / "run", scratch=tmp_path / "scratch", stop=lambda: bool(asked))
-    assert ctx.wish() == "go on"
+    assert ctx.wish() == "continue"
     asked.append(True)
     assert ctx.wish() == "stop"
 
@@ -102,7 +102,7 @@ def test_a_result_is_one_json_object():
 
 
 class Store:
-    """A run folder that can be taken away, and a clock that only waiting moves."""
+    """A run folder that can be made unavailable, and a clock that only advances by sleeping."""
 
     def __init__(self, tmp_path: Path):
         self.now, self.said, self.returns_at = 0.0, [], float("inf")
@@ -127,7 +127,7 @@ def store(tmp_path) -> Store:
     return Store(tmp_path)
 
 
-def test_steps_go_on_while_the_store_is_away_and_no_event_is_missing(store):
+def test_training_continues_during_a_storage_outage_and_loses_no_event(store):
     store.ctx.report(1, {})
     store.take_away()
     store.ctx.report(2, {})
@@ -139,7 +139,7 @@ def test_steps_go_on_while_the_store_is_away_and_no_event_is_missing(store):
     assert store.now == 0
 
 
-def test_steps_that_waited_for_the_store_are_not_written_once_an_attempt_does_them_again(store):
+def test_buffered_events_are_dropped_when_a_new_attempt_repeats_their_steps(store):
     save(store.ctx, 1)
     store.take_away()
     store.ctx.report(2, {})
@@ -149,7 +149,7 @@ def test_steps_that_waited_for_the_store_are_not_written_once_an_attempt_does_th
     assert store.steps() == [1, 2]
 
 
-def test_a_checkpoint_waits_for_the_store_and_is_then_whole(store):
+def test_commit_waits_out_a_storage_outage(store):
     save(store.ctx, 1)
     store.take_away()
     store.returns_at = 60
@@ -160,17 +160,17 @@ def test_a_checkpoint_waits_for_the_store_and_is_then_whole(store):
     assert len(store.said) == 3 and store.now >= 60
 
 
-def test_a_store_that_stays_away_ends_the_run_and_names_what_is_safe(store):
+def test_lasting_outage_ends_the_run_and_names_the_last_checkpoint(store):
     save(store.ctx, 1)
     store.take_away()
     with pytest.raises(CheckpointError, match="checkpoint-00000001 is good") as caught:
         save(store.ctx, 2)
-    assert "same command goes on" in str(caught.value) and not store.folder.exists(), "nothing is made in its place"
+    assert "same command resumes" in str(caught.value) and not store.folder.exists(), "nothing is made in its place"
     store.elsewhere.rename(store.folder)
     assert store.ctx.resume_from() == store.folder / "checkpoint-00000001"
 
 
-def test_a_full_disk_half_way_through_a_checkpoint_leaves_no_half(store, monkeypatch):
+def test_full_disk_leaves_no_partial_checkpoint(store, monkeypatch):
     save(store.ctx, 1)
 
     def full(source, target):
@@ -186,14 +186,14 @@ def test_a_full_disk_half_way_through_a_checkpoint_leaves_no_half(store, monkeyp
     assert store.ctx.resume_from() == store.folder / "checkpoint-00000001"
 
 
-def test_nobody_asks_to_stop_through_a_store_that_is_away(tmp_path):
+def test_unavailable_storage_is_not_a_stop_request(tmp_path):
     def away() -> bool:
         raise OSError(errno.ESTALE, "Stale file handle")
 
     assert not LocalContext(tmp_path / "run", scratch=tmp_path / "scratch", stop=away).asked_to_stop()
 
 
-def test_an_error_of_the_event_log_that_no_waiting_mends_is_raised(ctx):
+def test_permanent_event_log_error_is_raised(ctx):
     (ctx.folder / "events.jsonl").mkdir()
     with pytest.raises(IsADirectoryError):
         ctx.report(1, {})

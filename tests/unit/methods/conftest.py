@@ -1,4 +1,4 @@
-"""Jobs that prune, and preferences."""
+"""Fixtures: pruning jobs and preference pairs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tuning and pruning in one run, on a model small enough for a test."""
+"""ATP: fine-tuning and pruning in one run, on a tiny model."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def weights(job: TrainJob) -> dict[str, torch.Tensor]:
     return load_file(folder_of(job) / "model" / "model.safetensors")
 
 
-def test_a_run_ends_with_a_smaller_model_that_plain_transformers_loads(job, tmp_path):
+def test_result_is_a_smaller_model_that_transformers_loads(job, tmp_path):
     one = job(evaluate__tasks=["loss"], output={"artifact": "smaller"})
     result = run_here(one, tmp_path / "scratch")
     assert result.status == "succeeded" and result.artifact
@@ -65,7 +65,7 @@ def test_a_run_ends_with_a_smaller_model_that_plain_transformers_loads(job, tmp_
     assert 0.5 < record["remaining"] <= record["asked"] == 0.6
     assert record["parent"]["digest"] == make_plan(one).model["digest"]
     assert len(set(map(len, record["kept"]["channels"]))) == 1, "uniform"
-    # What was masked in training and what was cut give one held-out loss, and the base one of its own.
+    # The masked and the pruned model have the same held-out loss; the base model has another.
     assert result.metrics["eval.loss"] == pytest.approx(curve(one, "eval.loss")[-1], abs=1e-4)
     assert abs(result.metrics["base.loss"] - result.metrics["eval.loss"]) > 1e-2
     assert [line["phase"] for line in logged(one)] == ["search"] * 5 + ["frozen"] * 2
@@ -74,7 +74,7 @@ def test_a_run_ends_with_a_smaller_model_that_plain_transformers_loads(job, tmp_
 
 
 @pytest.mark.parametrize("trained", [pytest.param("float32", marks=pytest.mark.slow), "bfloat16"])
-def test_what_is_kept_has_the_type_that_the_base_lies_in_and_is_measured_as_it_is_kept(job, tmp_path, trained):
+def test_result_has_the_dtype_of_the_base_files_and_is_evaluated_in_it(job, tmp_path, trained):
     base = tiny_model_folder(tmp_path / "base")
     round_weights(load_model(base, "float32"), torch.bfloat16).save_pretrained(base)
     one = job(model__source=str(base), model__dtype=trained, evaluate__tasks=["loss"])
@@ -88,7 +88,7 @@ def test_what_is_kept_has_the_type_that_the_base_lies_in_and_is_measured_as_it_i
     assert result.metrics["eval.loss"] == pytest.approx(again, abs=1e-6)
 
 
-def test_layers_of_different_widths_end_as_what_was_masked(job, tmp_path):
+def test_layers_of_different_widths_match_the_masked_model(job, tmp_path):
     one = job(method__shape="hetero", train__load_best_model_at_end=False)
     result = run_here(one, tmp_path / "scratch")
     folder = folder_of(one) / "model"
@@ -101,7 +101,7 @@ def test_layers_of_different_widths_end_as_what_was_masked(job, tmp_path):
     assert result.metrics["model.parameters"] == model.num_parameters()
 
 
-def test_whole_layers_are_left_out_of_the_model(job, tmp_path):
+def test_depth_pruning_removes_whole_layers(job, tmp_path):
     one = job(method__layers=1, method__remaining=0.4, train__load_best_model_at_end=False)
     result = run_here(one, tmp_path / "scratch")
     folder = folder_of(one) / "model"
@@ -113,7 +113,7 @@ def test_whole_layers_are_left_out_of_the_model(job, tmp_path):
     assert result.metrics["model.parameters"] == model.num_parameters()
 
 
-def test_the_budget_is_met_from_the_freeze_on_and_removed_slices_stay_zero(job, tmp_path):
+def test_frozen_masks_meet_the_budget_and_removed_slices_stay_zero(job, tmp_path):
     one = job()
     run_here(one, tmp_path / "scratch")
     remaining, removed = curve(one, "prune.remaining"), curve(one, "prune.removed_norm")
@@ -128,7 +128,7 @@ def test_the_budget_is_met_from_the_freeze_on_and_removed_slices_stay_zero(job, 
         assert (~zero).nonzero().flatten().tolist() == units and zero.any()
 
 
-def test_the_masks_follow_the_budget_while_they_are_searched(job, tmp_path):
+def test_masks_follow_the_budget_during_the_search(job, tmp_path):
     one = job(train__max_steps=60, method__remaining=0.5, method__freeze_after=0.9, train__eval_steps=60)
     run_here(one, tmp_path / "scratch")
     remaining = curve(one, "prune.remaining")
@@ -145,8 +145,8 @@ def test_the_masks_follow_the_budget_while_they_are_searched(job, tmp_path):
         pytest.param({**FEWER, "method__shape": "hetero"}, marks=pytest.mark.slow),
     ],
 )
-def test_a_run_that_was_stopped_goes_on_as_if_it_had_not_been(job, tmp_path, changes):
-    """While masks are searched, and in the frozen phase."""
+def test_resume_after_a_stop_matches_uninterrupted_run(job, tmp_path, changes):
+    """During the mask search, and after the masks are frozen."""
     whole = job("whole", **changes)
     run_here(whole, tmp_path / "scratch")
     expected = weights(whole)
@@ -164,8 +164,8 @@ def test_a_run_that_was_stopped_goes_on_as_if_it_had_not_been(job, tmp_path, cha
     ("commits", "goes_on_at"),
     [pytest.param(0, 1, marks=pytest.mark.slow), (1, 3), (3, 7), pytest.param(5, None, marks=pytest.mark.slow)],
 )
-def test_a_run_that_was_killed_ends_as_if_it_had_not_been(job, tmp_path, commits, goes_on_at):
-    """Before its first checkpoint, in the search, in the frozen phase, and as the model is written."""
+def test_resume_after_a_kill_matches_uninterrupted_run(job, tmp_path, commits, resumes_at):
+    """Before the first checkpoint, during the search, after the freeze, and while the model is written."""
     whole = job("whole")
     operations = file_operations(tmp_path / "whole", lambda: run_here(whole, tmp_path / "scratch"))
     written = [at for at, (event, path) in enumerate(operations, 1) if event == "os.rename" and "/.checkpoint" in path]
@@ -177,13 +177,13 @@ def test_a_run_that_was_killed_ends_as_if_it_had_not_been(job, tmp_path, commits
         file_operations(tmp_path / "parts", lambda: run_here(parts, tmp_path / "scratch-2"), kill_at=at)
     assert run_here(parts, tmp_path / "scratch").status == "succeeded"
     second = [event["step"] for event in read_events(folder_of(parts) / "events.jsonl") if event["attempt"] == 2]
-    assert second[:1] == ([goes_on_at] if goes_on_at else [])
+    assert second[:1] == ([resumes_at] if resumes_at else [])
     expected = weights(whole)
     assert all(torch.equal(tensor, expected[name]) for name, tensor in weights(parts).items())
     assert logged(parts) == logged(whole)
 
 
-def test_no_row_is_both_trained_and_searched_on(job):
+def test_training_and_search_rows_are_disjoint(job):
     prepared = prepare_training(job())
     sets = [{example.where for example in part.examples} for part in (prepared.train, prepared.search, prepared.eval)]
     assert all(sets) and sum(map(len, sets)) == len(set().union(*sets)) == 40
@@ -196,7 +196,7 @@ def test_no_row_is_both_trained_and_searched_on(job):
     assert {example.where for row in prepared.rows for example in row} == sets[0]
 
 
-def test_a_search_takes_half_the_rows_at_once_and_the_plan_counts_what_it_keeps(job, tmp_path, monkeypatch):
+def test_search_uses_half_the_micro_batch_and_the_plan_counts_its_memory(job, tmp_path, monkeypatch):
     seen, gradients = [], Policy.compute_gradients
     monkeypatch.setattr(
         Policy,
@@ -223,7 +223,7 @@ def test_a_search_takes_half_the_rows_at_once_and_the_plan_counts_what_it_keeps(
     assert "teacher" in loss[1].reasons["loss"] and "chunk by chunk" in loss[0].reasons["loss"]
 
 
-def test_longer_rows_to_search_on_are_what_a_micro_batch_is_planned_for(tiny_model):
+def test_plan_accounts_for_longer_search_rows(tiny_model):
     shape = read_shape(tiny_model, lambda model: Lora(r=4).attach(model, seed=0))
     settings = {"device": "cpu", "process_bytes": 0, "optimizer_bytes": 0}
     longest = PlannedRows(1, 400, 40, False, searched=True)
@@ -238,11 +238,11 @@ def test_longer_rows_to_search_on_are_what_a_micro_batch_is_planned_for(tiny_mod
         assert bytes_per_row(shape, rows, "float32", device="cpu") == -(-search // 2)
 
 
-def test_a_job_that_says_nothing_of_it_draws_no_noise(job):
+def test_default_gate_is_deterministic(job):
     assert job(method={"name": "atp", "remaining": 0.6}).method.gate == "deterministic"
 
 
-def test_a_row_that_repeats_goes_to_one_side(job, tiny_model, tmp_path):
+def test_duplicate_rows_go_to_one_split(job, tiny_model, tmp_path):
     one = job()
     sources = [{**dump(source), "weight": 2.0} for source in one.data.train]
     prepared = prepare_training(one.changed({"data.train": sources}))
@@ -256,8 +256,8 @@ def numbers(rows_in: dict[str, str]) -> set[int]:
     return {number for span in spans for number in range(span[0], span[-1] + 1)}
 
 
-def test_what_is_held_out_is_neither_trained_nor_searched_on_wherever_it_stands(job, tmp_path):
-    """Held-out rows of their own may be rows that are trained on, in another file."""
+def test_held_out_rows_are_excluded_from_training_and_search(job, tmp_path):
+    """A separate evaluation file may repeat training rows."""
     rows = tiny_rows(40)
     held = write_jsonl(tmp_path / "held.jsonl", [rows[3], rows[17], {"prompt": "new?", "completion": "yes"}])
     own = [{"source": str(held), "assistant_only_loss": False}]
@@ -273,7 +273,7 @@ def test_what_is_held_out_is_neither_trained_nor_searched_on_wherever_it_stands(
     assert prepare_training(all_held.changed({"method": {"name": "sft"}})).num_held_out_too == 0
 
 
-def test_the_report_says_which_rows_each_part_had(job, tmp_path):
+def test_report_lists_the_rows_of_each_split(job, tmp_path):
     one = job()
     run_here(one, tmp_path / "scratch")
     facts = json.loads((folder_of(one) / "data.json").read_text())
@@ -290,7 +290,7 @@ def test_the_report_says_which_rows_each_part_had(job, tmp_path):
     assert "to search masks on" in lines and "masks are searched in 5 of 10 steps" in lines
 
 
-def test_one_row_cannot_be_set_aside(job, tmp_path):
+def test_single_row_cannot_be_split(job, tmp_path):
     path = write_jsonl(tmp_path / "one.jsonl", tiny_rows(1))
     one = job().changed({"data.train": [{"source": str(path)}], "data.eval": None, "train.eval_steps": None})
     with pytest.raises(DataError, match=r"1 row\(s\) of one group, and none would be left"):
@@ -300,7 +300,7 @@ def test_one_row_cannot_be_set_aside(job, tmp_path):
         prepare_training(one)
 
 
-def test_rows_that_share_a_prompt_go_to_one_side(job, tmp_path):
+def test_rows_that_share_a_prompt_go_to_one_split(job, tmp_path):
     rows = [{**row, "prompt": f"question {number % 9}"} for number, row in enumerate(tiny_rows(36))]
     path = write_jsonl(tmp_path / "twice.jsonl", rows)
     changes = {"data.train": [{"source": str(path)}], "data.eval": None, "train.eval_steps": None}
@@ -312,7 +312,7 @@ def test_rows_that_share_a_prompt_go_to_one_side(job, tmp_path):
     assert len(searched) == 2 and trained and not trained & searched, "2 of 9 are as near to a quarter as it comes"
 
 
-def test_layers_that_run_again_change_no_number(job, tmp_path):
+def test_gradient_checkpointing_gives_the_same_losses(job, tmp_path):
     kept, again = job("kept"), job("again", train__gradient_checkpointing=True)
     for one in (kept, again):
         run_here(one, tmp_path / "scratch")
@@ -320,14 +320,14 @@ def test_layers_that_run_again_change_no_number(job, tmp_path):
         assert curve(again, name) == pytest.approx(curve(kept, name), abs=1e-5), name
 
 
-def test_the_plan_counts_the_work_of_searching(job):
+def test_plan_counts_the_cost_of_the_search(job):
     plain = make_plan(job(method="sft")).flops
     pruned, taught = make_plan(job()).flops, make_plan(job(method__distill=0.5)).flops
     assert pruned["total"] / pruned["step"] == pytest.approx(plain["total"] / plain["step"] + 5, rel=0.05)
     assert taught["total"] > 1.4 * pruned["total"]
 
 
-def test_distilling_gives_another_curve_and_the_same_kind_of_model(job, tmp_path):
+def test_distillation_changes_the_losses_but_not_the_kind_of_model(job, tmp_path):
     plain, taught = job("plain"), job("taught", method__distill=1.0)
     for one in (plain, taught):
         assert run_here(one, tmp_path / "scratch").status == "succeeded"
@@ -336,7 +336,7 @@ def test_distilling_gives_another_curve_and_the_same_kind_of_model(job, tmp_path
 
 
 @torch.no_grad()
-def test_what_is_distilled_is_the_divergence_from_the_same_weights_without_masks(tiny_model):
+def test_distillation_loss_is_the_kl_from_the_unmasked_model(tiny_model):
     """Against its definition, token by token in float64."""
     model = get_peft_model(
         AutoModelForCausalLM.from_pretrained(tiny_model), LoraConfig(target_modules="all-linear", r=2)
@@ -359,7 +359,7 @@ def test_what_is_distilled_is_the_divergence_from_the_same_weights_without_masks
     assert float(distilled(gates, 0.7)(model, given)) == pytest.approx(expected, rel=1e-5)
 
 
-def test_in_stages_each_removes_a_third_at_most(job, tmp_path):
+def test_progressive_stages_remove_at_most_a_third(job, tmp_path):
     one = job(
         method__remaining=0.4,
         method__schedule="progressive",
@@ -374,19 +374,19 @@ def test_in_stages_each_removes_a_third_at_most(job, tmp_path):
     assert 0.55 < remaining[20] < 0.8 and remaining[-1] <= 0.4
 
 
-def test_the_best_model_is_looked_for_among_those_of_the_budget(job, tmp_path):
+def test_best_model_is_chosen_among_steps_with_frozen_masks(job, tmp_path):
     one = job(train__load_best_model_at_end=True, train__eval_steps=1)
     result = run_here(one, tmp_path / "scratch")
     assert result.metrics["train.best_step"] > 5
 
 
-def test_devices_divide_the_heads_that_are_kept(job, tmp_path):
+def test_remaining_heads_are_divisible_by_tensor_parallel(job, tmp_path):
     one = job(method__tensor_parallel=2, method__remaining=0.7)
     run_here(one, tmp_path / "scratch")
     assert logged(one)[-1]["groups"] == [2, 2]
 
 
-def test_a_search_that_is_not_finite_ends_the_run_and_names_its_rows(job, tmp_path, monkeypatch):
+def test_non_finite_search_ends_the_run_and_names_its_rows(job, tmp_path, monkeypatch):
     def gradients(self, share, leaves):
         return math.nan, [torch.zeros_like(leaf) for leaf in leaves]
 

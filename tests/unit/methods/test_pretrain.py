@@ -1,4 +1,4 @@
-"""Continual pre-training: what it learns of a corpus, of conversations mixed in, and how a run goes on."""
+"""Continued pre-training: on a corpus, with conversations mixed in, and across a resume."""
 
 from __future__ import annotations
 
@@ -48,13 +48,13 @@ def job(tiny_model, corpus, tmp_path):
 
 
 def text_of(ready) -> str:
-    """The rows' tokens one behind the other, each once."""
+    """The concatenated tokens of the rows, each once."""
     rows = [[token for one in row for token in one.input_ids.tolist()] for row in ready.rows]
     return ready.tokenizer.decode([*rows[0], *(token for row in rows[1:] for token in row[1:])])
 
 
 @pytest.mark.parametrize("attention", [True, False])
-def test_rows_are_the_corpus_with_a_token_between_documents(job, attention):
+def test_rows_are_the_corpus_with_eos_between_documents(job, attention):
     method = {"name": "pretrain", "cross_document_attention": attention}
     ready = prepare_training(job(method=method))
     assert text_of(ready) == "".join(f"{example.text}<|im_end|>" for example in ready.examples.train)
@@ -72,7 +72,7 @@ def test_documents_are_held_out_whole(job):
     assert not held_out & {one.where for one in ready.train.examples}
 
 
-def test_the_loss_is_the_plain_one_of_a_row(job, tiny_model):
+def test_loss_is_plain_cross_entropy(job, tiny_model):
     ready = prepare_training(job())
     batch = collate(ready.rows[:1], pad_token_id=0)
     model = load_model(tiny_model, "float32")
@@ -99,7 +99,7 @@ def mixed(chat, **fields):
     return {"source": str(chat), **fields}
 
 
-def test_conversations_are_mixed_in_at_their_weight_and_learned_by_their_answers(job, tmp_path):
+def test_conversations_are_mixed_in_by_weight_with_completion_only_loss(job, tmp_path):
     chat = write_jsonl(tmp_path / "chat.jsonl", tiny_rows(40))
     ready = prepare_training(job(mixed(chat, weight=0.5), data__eval=None))
     texts = [one for one in ready.examples.train if one.text is not None]
@@ -114,7 +114,7 @@ def test_conversations_are_mixed_in_at_their_weight_and_learned_by_their_answers
 
 
 @pytest.mark.parametrize("weight", [0.1, 0.5, 2.0])
-def test_the_plan_says_what_share_of_the_tokens_each_source_gives(job, corpus, tmp_path, weight):
+def test_plan_reports_the_token_share_of_each_source(job, corpus, tmp_path, weight):
     chat = write_jsonl(tmp_path / "chat.jsonl", tiny_rows(40))
     one = job(mixed(chat, weight=weight), mixed(corpus), data__eval=None)
     plan, ready = make_plan(one), prepare_training(one)
@@ -131,11 +131,11 @@ def test_the_plan_says_what_share_of_the_tokens_each_source_gives(job, corpus, t
 
 
 def left_out(ready) -> int:
-    """Rows that lie within a prompt."""
+    """The number of rows that lie entirely within a prompt."""
     return math.ceil((sum(map(len, ready.train.examples)) - 1) / 63) - len(ready.rows)
 
 
-def test_conversations_are_learned_whole_where_the_source_says_so(job, tmp_path):
+def test_source_can_put_the_loss_on_whole_conversations(job, tmp_path):
     chat = write_jsonl(tmp_path / "chat.jsonl", tiny_rows(6))
     ready = prepare_training(job(mixed(chat, assistant_only_loss=False), data__eval=None))
     assert all((one.labels == one.input_ids).all() for one in ready.train.examples)
@@ -145,7 +145,7 @@ def test_conversations_are_learned_whole_where_the_source_says_so(job, tmp_path)
     assert text_of(answers) == text_of(ready)
 
 
-def test_the_plan_says_sensible_things(job):
+def test_plan_describes_the_corpus(job):
     plan = make_plan(job())
     lines = "\n".join(plan.lines())
     assert f"rows       {plan.data['rows']} of 64 tokens" in lines and "seeing the ones before it" in lines
@@ -156,7 +156,7 @@ def test_the_plan_says_sensible_things(job):
     assert "rows  " not in "\n".join(make_plan(job(method="sft")).lines())
 
 
-def test_a_run_that_was_stopped_mid_epoch_goes_on_at_its_place_in_the_corpus(job, tmp_path):
+def test_resume_mid_epoch_continues_at_the_same_position(job, tmp_path):
     changes = {"train__max_steps": None, "train__num_train_epochs": 1.5, "train__save_steps": 1}
     straight, broken = job(name="straight", **changes), job(name="broken", **changes)
     whole = run_here(straight, tmp_path / "scratch")
@@ -167,7 +167,7 @@ def test_a_run_that_was_stopped_mid_epoch_goes_on_at_its_place_in_the_corpus(job
 
 
 @pytest.mark.parametrize("kernels", ["plain", "fused"])
-def test_it_learns_and_says_how_much_better_than_before(job, tmp_path, kernels):
+def test_loss_improves_over_the_base_model(job, tmp_path, kernels):
     one = job(model__kernels=kernels, evaluate__tasks=["loss"], train__max_steps=12, train__learning_rate=0.02)
     metrics = run_here(one, tmp_path / "scratch").metrics
     assert metrics["eval.loss"] < metrics["base.loss"]
@@ -176,7 +176,7 @@ def test_it_learns_and_says_how_much_better_than_before(job, tmp_path, kernels):
     assert (run_folder(one) / "report.html").is_file()
 
 
-def test_fused_and_plain_steps_give_one_curve(job, tmp_path):
+def test_fused_and_stock_kernels_give_the_same_losses(job, tmp_path):
     for attention in (True, False):
         method = {"name": "pretrain", "cross_document_attention": attention}
         one, two = (

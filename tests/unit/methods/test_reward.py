@@ -1,4 +1,4 @@
-"""Reward models: learned from pairs, kept as classifiers, and used where answers are scored."""
+"""Reward models: trained on pairs, saved as classifiers, and used to score completions."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ def job(tiny_model, pairs, tmp_path):
     return make
 
 
-def test_losses_are_those_of_the_papers():
+def test_losses_match_the_papers():
     scores = [(1.5, 0.5), (-1.0, 2.0)]
     method = Reward(margin=0.5, center_rewards_coefficient=0.01)
     expected = [-math.log(1 / (1 + math.exp(-(a - b - 0.5)))) + 0.01 * (a + b) ** 2 for a, b in scores]
     assert method.losses(torch.tensor(scores)).tolist() == pytest.approx(expected, rel=1e-5)
 
 
-def test_scores_are_those_of_the_classifier_wherever_a_text_lies(tiny_model):
+def test_scores_match_the_classifier_at_any_position_in_a_row(tiny_model):
     texts = [Example(({"role": "user", "content": "q"}, {"role": "assistant", "content": one}), "x") for one in "ab"]
     model = with_score(load_model(tiny_model, "float32"))
     torch.nn.init.normal_(model.lm_head.weight)
@@ -51,8 +51,8 @@ def test_scores_are_those_of_the_classifier_wherever_a_text_lies(tiny_model):
     assert found[1] == pytest.approx(found[0], rel=1e-4) and found[2][::-1] == pytest.approx(found[0], rel=1e-4)
 
 
-def test_a_text_ends_where_transformers_sees_it_end(tiny_model):
-    """Where the token that ends a turn is also the padding, a score is taken before it."""
+def test_score_is_read_at_the_same_token_as_in_transformers(tiny_model):
+    """If the EOS token is also the padding token, the score is read before it."""
     model = load_model(tiny_model, "float32")
     model.config.pad_token_id = end = model.config.eos_token_id
     model = with_score(model)
@@ -65,13 +65,13 @@ def test_a_text_ends_where_transformers_sees_it_end(tiny_model):
 
 
 HEAD = {"name": "partial", "train_layers": ["lm_head"]}
-"""Trains the new head alone."""
+"""Trains only the new head."""
 
 
 @pytest.mark.parametrize(
     ("adapter", "rate"), [("lora", None), ("full", 0.002), (HEAD, 0.05)], ids=["lora", "full", "head"]
 )
-def test_what_is_kept_is_a_classifier_for_plain_transformers(job, tmp_path, adapter, rate):
+def test_result_is_a_classifier_that_transformers_loads(job, tmp_path, adapter, rate):
     settings = {"adapter": adapter, "train__learning_rate": rate} if rate else {}
     one = job("judge", **settings, output={"artifact": "judge"}, train__eval_steps=3)
     result = run_here(one, tmp_path / "scratch")
@@ -99,7 +99,7 @@ def test_what_is_kept_is_a_classifier_for_plain_transformers(job, tmp_path, adap
         make_plan(job("next", model__source="artifact:judge"))
 
 
-def test_one_curve_comes_of_any_micro_batch_and_kernel(job, tmp_path):
+def test_micro_batch_size_and_kernels_do_not_change_losses(job, tmp_path):
     found = []
     for rows, accumulation, kernels in ((8, 1, "plain"), (1, 8, "plain"), (4, 2, "fused")):
         size = {"train__per_device_train_batch_size": rows, "train__gradient_accumulation_steps": accumulation}
@@ -112,7 +112,7 @@ def test_one_curve_comes_of_any_micro_batch_and_kernel(job, tmp_path):
     assert found[1] == pytest.approx(found[0], rel=1e-4) and found[2] == pytest.approx(found[0], rel=1e-4)
 
 
-def test_layers_that_are_trained_come_with_the_new_head(job, tiny_model, tmp_path):
+def test_trained_layers_are_saved_with_the_new_head(job, tiny_model, tmp_path):
     for number, (adapter, changed) in enumerate(((HEAD, 0), ({"name": "partial", "last_n": 1}, 9))):
         one = job(f"judge{number}", adapter=adapter)
         run_here(one, tmp_path / "scratch")
@@ -122,7 +122,7 @@ def test_layers_that_are_trained_come_with_the_new_head(job, tiny_model, tmp_pat
         assert sum(not torch.equal(after[name], before[name]) for name in after if name in before) == changed
 
 
-def test_jobs_that_a_reward_model_cannot_do_are_refused(job, tiny_model):
+def test_unsupported_jobs_are_rejected(job, tiny_model):
     with pytest.raises(ConfigError, match="keeps a model that answers nothing"):
         job(evaluate={"tasks": ["exact_match"]})
     with pytest.raises(ConfigError, match="does not train the output head"):

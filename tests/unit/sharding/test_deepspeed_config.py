@@ -1,4 +1,4 @@
-"""What a DeepSpeed file may say, and what DeepSpeed is told; deepspeed itself has no part in it."""
+"""Validation of a user's DeepSpeed config, and the config that DeepSpeed receives. Does not import deepspeed."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def check(config: dict, *, dtype: str = "bfloat16", optim: dict | None = None, *
     check_config(config, says | {f"zero_optimization.{key}": (value, key) for key, value in fields.items()}, "ds.json")
 
 
-def test_a_file_may_repeat_the_job_or_leave_it_to_auto():
+def test_config_may_repeat_the_job_or_use_auto():
     optimizer = {"type": "AdamW", "params": {"lr": "auto", "betas": [0.9, 0.999], "eps": 1e-8, "weight_decay": 0.1}}
     check(
         {
@@ -50,7 +50,7 @@ def test_a_file_may_repeat_the_job_or_leave_it_to_auto():
     )
 
 
-def test_every_contradiction_is_named_at_once_with_what_is_allowed():
+def test_all_contradictions_are_reported_with_allowed_values():
     config = {
         "train_batch_size": 64,
         "train_micro_batch_size_per_gpu": 8,
@@ -85,22 +85,22 @@ def test_every_contradiction_is_named_at_once_with_what_is_allowed():
     }
     rate = found["ds.json: optimizer.params.lr"]
     assert rate.found == "0.0003 contradicts the job"
-    assert rate.allowed == '0.0001 as `train.learning_rate` says, "auto", or no such key'
+    assert rate.allowed == '0.0001 as in `train.learning_rate`, "auto", or no such key'
     assert "train.lr_scheduler_type" in found["ds.json: scheduler.type"].hint
     assert found["ds.json: data_efficiency.enabled"].allowed == 'false, "auto", or no such key'
 
 
-def test_the_optimizer_is_the_one_that_the_job_names():
+def test_optimizer_must_match_the_job():
     momentum = {"name": "sgd", "momentum": 0.9}
     check({"optimizer": {"type": "SGD", "params": {"momentum": 0.9}}}, optim=momentum)
     with pytest.raises(ConfigError) as caught:
         check({"optimizer": {"type": "AdamW", "params": {"momentum": 0.5, "eps": 1e-8}}}, optim=momentum)
     found = {problem.where.removeprefix("ds.json: optimizer."): problem.allowed for problem in caught.value.problems}
     assert set(found) == {"type", "params.momentum", "params.eps"}
-    assert found["type"] == '"SGD" as `train.optim` says, "auto", or no such key'
+    assert found["type"] == '"SGD" as in `train.optim`, "auto", or no such key'
 
 
-def test_the_strategy_checks_the_file_it_names(tmp_path):
+def test_strategy_checks_its_config_file(tmp_path):
     path = tmp_path / "ds.json"
     path.write_text(json.dumps({"zero_optimization": {"stage": 3, "offload_optimizer": {"device": "cpu"}}}))
     Deepspeed(stage=3, offload_optimizer="cpu", config=str(path)).check(TRAIN, workers=2, dtype="float32")
@@ -112,7 +112,7 @@ def test_the_strategy_checks_the_file_it_names(tmp_path):
     Deepspeed().check(TRAIN, workers=2, dtype="float32")
 
 
-def test_what_the_job_decides_and_auto_are_not_passed_on():
+def test_job_controlled_and_auto_values_are_not_passed_on():
     config = {
         "train_batch_size": 16,
         "optimizer": {"type": "AdamW"},
@@ -129,7 +129,7 @@ def test_what_the_job_decides_and_auto_are_not_passed_on():
 
 
 @pytest.mark.parametrize(("num_trained", "bucket"), [(1000, 1000), (10**10, MAX_BUCKET), (0, 1)])
-def test_a_bucket_is_no_larger_than_what_is_trained(num_trained, bucket):
+def test_bucket_is_no_larger_than_the_trained_weights(num_trained, bucket):
     for stage, sizes in (
         (2, ("reduce_bucket_size", "allgather_bucket_size")),
         (3, ("reduce_bucket_size", "sub_group_size")),
@@ -139,7 +139,7 @@ def test_a_bucket_is_no_larger_than_what_is_trained(num_trained, bucket):
     assert Deepspeed().buffer_bytes(num_trained) == 3 * 4 * bucket
 
 
-def test_stage_3_keeps_no_more_gathered_weights_than_it_may_unless_the_file_says_so():
+def test_stage_3_limits_live_parameters_unless_the_file_sets_them():
     given = engine_config({}, ZERO, num_trained=10, num_live=20)["zero_optimization"]
     assert (given["stage3_max_live_parameters"], given["stage3_max_reuse_distance"]) == (20, 0)
     own = {"zero_optimization": {"stage3_max_live_parameters": 9}}
@@ -148,7 +148,7 @@ def test_stage_3_keeps_no_more_gathered_weights_than_it_may_unless_the_file_says
     assert "stage3_max_live_parameters" not in engine_config({}, ZERO, num_trained=10)["zero_optimization"]
 
 
-def test_an_offloading_section_keeps_what_the_file_says_of_it():
+def test_offload_section_preserves_the_settings_of_the_file():
     config = {"zero_optimization": {"offload_optimizer": {"pin_memory": True}}}
     given = engine_config(config, ZERO | {"offload_optimizer": {"device": "cpu"}}, num_trained=1)
     assert given["zero_optimization"]["offload_optimizer"] == {"pin_memory": True, "device": "cpu"}
@@ -157,7 +157,7 @@ def test_an_offloading_section_keeps_what_the_file_says_of_it():
 
 @pytest.fixture
 def job(tiny_model, tiny_data, tmp_path):
-    """Two workers under DeepSpeed with the settings in a file of this text."""
+    """A DeepSpeed job on two workers, with a config file of the given text."""
 
     def make(text: str | None):
         path = tmp_path / "ds.json"
@@ -171,16 +171,16 @@ def job(tiny_model, tiny_data, tmp_path):
 
 @pytest.mark.parametrize(
     ("text", "found"),
-    [(None, "cannot be read"), ("{", "is not JSON"), ("[]", "holds no object"), ("\xff", "is not JSON")],
+    [(None, "cannot be read"), ("{", "is not JSON"), ("[]", "is not a JSON object"), ("\xff", "is not JSON")],
 )
-def test_the_plan_refuses_a_file_that_holds_no_settings_and_names_it(job, tmp_path, text, found):
+def test_plan_rejects_an_invalid_config_file_and_names_it(job, tmp_path, text, found):
     with pytest.raises(ConfigError, match=rf"ds\.json {found}") as caught:
         make_plan(job(text))
     (problem,) = caught.value.problems
     assert problem.where == "sharding.config" and str(tmp_path / "ds.json") in problem.found
 
 
-def test_the_plan_refuses_a_file_that_contradicts_the_job_and_names_its_keys(job, tmp_path):
+def test_plan_rejects_a_contradicting_config_file_and_names_its_keys(job, tmp_path):
     batch = {"train_batch_size": 4, "gradient_accumulation_steps": 2, "gradient_clipping": 0.5}
     config = {**batch, "bf16": {"enabled": True}, "optimizer": {"params": {"lr": 1.0}}}
     with pytest.raises(ConfigError) as caught:
@@ -194,13 +194,13 @@ def test_weights_are_offloaded_at_stage_3_only():
         Deepspeed(stage=2, offload_param="cpu")
 
 
-def test_an_optimizer_that_needs_whole_tensors_is_refused():
-    with pytest.raises(ConfigError, match="Adafactor cannot be split") as caught:
+def test_optimizer_that_needs_whole_tensors_is_rejected():
+    with pytest.raises(ConfigError, match="Adafactor cannot be sharded") as caught:
         Deepspeed().place(torch.nn.Linear(2, 2), lambda model: torch.optim.Adafactor(model.parameters()), "cpu")
     assert "AdamW" in caught.value.allowed
 
 
-def test_without_the_package_the_plan_says_what_to_install(monkeypatch):
+def test_missing_package_gives_an_install_hint(monkeypatch):
     monkeypatch.setattr("lmray.sharding.deepspeed.is_installed", lambda name: False)
     with pytest.raises(CapacityError, match=r"lmray\[deepspeed\]"):
         Deepspeed().resolve(workers=2)

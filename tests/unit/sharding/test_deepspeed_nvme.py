@@ -1,4 +1,4 @@
-"""What is checked before anything is offloaded to a disk, and whose folder on it is whose."""
+"""NVMe offload: validation, and each rank's private folder."""
 
 from __future__ import annotations
 
@@ -23,31 +23,31 @@ TO_DISK = {"offload_optimizer": "nvme", "offload_param": "nvme"}
         ({"stage": 3, "offload_param": "cpu", "nvme_path": "/disk"}, "set both or neither"),
     ],
 )
-def test_a_disk_needs_stage_3_and_a_path_and_a_path_a_use(fields, found):
+def test_nvme_needs_stage_3_and_a_path_and_the_path_needs_nvme(fields, found):
     with pytest.raises(ValueError, match=found):
         Deepspeed(**fields)
 
 
-def test_a_path_that_can_be_made_is_taken_and_not_made(tmp_path):
+def test_creatable_path_is_accepted_but_not_created(tmp_path):
     check_path(str(tmp_path / "new" / "folder"))
     assert not list(tmp_path.iterdir())
 
 
-def test_a_path_that_cannot_be_is_refused(tmp_path, monkeypatch):
+def test_unusable_path_is_rejected(tmp_path, monkeypatch):
     (tmp_path / "file").touch()
-    with pytest.raises(ConfigError, match="is no folder"):
+    with pytest.raises(ConfigError, match="is not a folder"):
         check_path(str(tmp_path / "file" / "below"))
     monkeypatch.setattr(os, "access", lambda *_: False)
     with pytest.raises(ConfigError, match="cannot be written to"):
         check_path(str(tmp_path))
 
 
-def test_a_relative_path_is_refused_before_a_start():
+def test_relative_path_is_rejected():
     with pytest.raises(ConfigError, match="`scratch` is relative"):
         Deepspeed(stage=3, nvme_path="scratch", **TO_DISK).check({}, workers=2, dtype="float32")
 
 
-def test_without_a_compiler_or_libaio_it_says_what_to_install(tmp_path, monkeypatch):
+def test_missing_compiler_or_libaio_gives_an_install_hint(tmp_path, monkeypatch):
     monkeypatch.setattr("lmray.sharding._deepspeed_nvme.find_spec", lambda name: None)
     for name, script in (("ninja", "exit 0"), ("c++", "echo 'cannot find -laio' >&2; exit 1")):
         with pytest.raises(ConfigError, match="is not in PATH") as caught:
@@ -62,7 +62,7 @@ def test_without_a_compiler_or_libaio_it_says_what_to_install(tmp_path, monkeypa
     assert "libaio-dev" in str(caught.value)
 
 
-def test_each_has_a_folder_of_its_own_that_goes_with_its_owner(tmp_path):
+def test_each_rank_has_a_folder_that_is_deleted_with_its_owner(tmp_path):
     class Owner:
         pass
 
@@ -75,7 +75,7 @@ def test_each_has_a_folder_of_its_own_that_goes_with_its_owner(tmp_path):
     assert not mine.exists() and other.is_dir()
 
 
-def test_what_a_dead_process_left_is_removed_and_nothing_else(tmp_path):
+def test_only_folders_of_dead_processes_are_removed(tmp_path):
     dead = tmp_path / ".lmray-offload" / "rank-dead"
     for folder in (dead, tmp_path / "lmray-scratch", tmp_path / "rank-theirs"):
         folder.mkdir(parents=True)
@@ -84,13 +84,13 @@ def test_what_a_dead_process_left_is_removed_and_nothing_else(tmp_path):
     assert {path.name for path in tmp_path.iterdir()} == {".lmray-offload", "lmray-scratch", "rank-theirs"}
 
 
-def test_a_folder_that_cannot_be_made_is_refused(tmp_path):
+def test_uncreatable_folder_is_rejected(tmp_path):
     (tmp_path / "file").touch()
     with pytest.raises(ConfigError, match="cannot be written to"):
         own_folder(str(tmp_path / "file"))
 
 
-def test_buffers_are_as_large_as_the_model_needs_and_nothing_stays_unless_the_file_says_so(tmp_path):
+def test_buffers_fit_the_model_unless_the_file_sets_them(tmp_path):
     zero = Deepspeed(stage=3, nvme_path="/disk", **TO_DISK)._zero(tmp_path)
     given = engine_config({}, zero, num_trained=1000, num_largest=300)["zero_optimization"]
     assert given["sub_group_size"] == 1000
@@ -102,8 +102,8 @@ def test_buffers_are_as_large_as_the_model_needs_and_nothing_stays_unless_the_fi
     assert (given["sub_group_size"], given["offload_param"]["max_in_cpu"]) == (7, 9)
 
 
-def test_nothing_is_gone_on_with_on_a_disk(tmp_path):
+def test_resume_is_rejected_with_nvme_offload(tmp_path):
     placed = object.__new__(DeepspeedPlaced)
     placed._on_disk = True
-    with pytest.raises(CheckpointError, match="lie on a disk"):
+    with pytest.raises(CheckpointError, match="cannot be resumed"):
         placed.load(tmp_path)

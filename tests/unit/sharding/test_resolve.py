@@ -1,4 +1,4 @@
-"""Which strategy runs on so many workers, and what the plan makes of it."""
+"""The choice of a sharding strategy, and its effect on the plan."""
 
 from __future__ import annotations
 
@@ -37,22 +37,22 @@ def job(tiny_model, tiny_data, tmp_path):
         (1, Need(adapter_only=False, fits=False), "single", "one worker"),
         (2, Need(adapter_only=True, fits=True), "ddp", "only an adapter"),
         (2, Need(adapter_only=True, fits=False), "fsdp2", "does not fit"),
-        (2, Need(adapter_only=False, fits=True), "fsdp2", "shared among 2"),
-        (4, None, "fsdp2", "shared among 4"),
+        (2, Need(adapter_only=False, fits=True), "fsdp2", "sharded over 2"),
+        (4, None, "fsdp2", "sharded over 4"),
     ],
 )
-def test_auto_takes_the_strategy_that_fits_and_says_why(workers, need, name, why):
+def test_auto_chooses_a_strategy_and_gives_the_reason(workers, need, name, why):
     sharding, reason = Auto().resolve(workers=workers, need=need)
     assert sharding.name == name and why in reason
 
 
-def test_one_that_cannot_run_with_the_workers_asked_names_one_that_can():
+def test_unsuitable_strategy_suggests_another():
     with pytest.raises(CapacityError, match="one worker") as caught:
         Single().resolve(workers=2)
     assert "sharding: auto" in str(caught.value)
 
 
-def test_the_plan_says_which_and_why_and_takes_the_plain_kernels_where_weights_are_shared(job, monkeypatch):
+def test_plan_names_the_strategy_and_uses_stock_kernels_with_sharded_weights(job, monkeypatch):
     both = make_plan(job(sharding="auto", resources={"workers": 2}))
     assert both.sharding["name"] == "ddp" and both.kernels == "fused" and both.rows_per_step == 8
     assert any("only an adapter" in line for line in both.lines())
@@ -61,13 +61,13 @@ def test_the_plan_says_which_and_why_and_takes_the_plain_kernels_where_weights_a
     shared = make_plan(job(sharding="auto", resources={"workers": 2}))
     assert (shared.sharding["name"], shared.kernels) == ("fsdp2", "plain")
     assert "whole weights" in shared.reasons["kernels"]
-    assert shared.run_key == both.run_key, "how a model lies on its workers is not what is computed"
+    assert shared.run_key == both.run_key, "sharding is not in the run key"
     with pytest.raises(ConfigError, match="whole weights"):
         make_plan(job(sharding="fsdp2", resources={"workers": 2}, model__kernels="fused"))
 
 
 @pytest.mark.parametrize("changes", [{"adapter": "adalora"}, {"train__optim": "adafactor"}])
-def test_what_looks_at_whole_weights_needs_them_whole(job, changes):
+def test_settings_that_need_full_weights_reject_sharding(job, changes):
     make_plan(job(sharding="ddp", resources={"workers": 2}, **changes))
     with pytest.raises(ConfigError, match="needs whole on every worker"):
         make_plan(job(sharding="fsdp2", resources={"workers": 2}, **changes))
@@ -86,7 +86,7 @@ def test_what_looks_at_whole_weights_needs_them_whole(job, changes):
     ],
     ids=["ddp", "stage 1", "stage 2", "stage 3", "fsdp2"],
 )
-def test_what_a_strategy_divides_is_divided_by_the_workers(tiny_model, sharding, divided):
+def test_sharded_memory_is_divided_by_the_workers(tiny_model, sharding, divided):
     shape = read_shape(tiny_model, lambda model: Lora(r=4).attach(model, seed=0))
     settings = {"dtype": "float32", "device": "cpu", "process_bytes": 0, "optimizer_bytes": 1000, "workers": 4}
     rows = PlannedRows(1, 8, 4, packed=False)
@@ -95,7 +95,7 @@ def test_what_a_strategy_divides_is_divided_by_the_workers(tiny_model, sharding,
         assert shared[part] == (-(-whole[part] // 4) if part in divided else whole[part])
     assert ("gathered" in shared) == ("weights" in divided), "what is gathered of a block counts"
     assert shared["total"] == sum(size for part, size in shared.items() if part != "total")
-    large = replace(shape, weights_bytes=10**9)  # beside which buffers are small
+    large = replace(shape, weights_bytes=10**9)  # so that buffers are negligible
     again = memory_parts(large, rows, **settings, sharding=sharding, reads_whole=True)
     assert ("loading" in again) == ("weights" in divided)
     assert again["total"] >= large.weights_bytes
@@ -113,14 +113,14 @@ def test_what_a_strategy_divides_is_divided_by_the_workers(tiny_model, sharding,
         ({"sharding": {"name": "deepspeed", "stage": 2}}, "whole", None),
     ],
 )
-def test_the_plan_says_what_a_worker_reads_of_weights_that_are_divided(job, changes, loading, why):
+def test_plan_says_how_sharded_weights_are_loaded(job, changes, loading, why):
     plan = make_plan(job(**{"sharding": "fsdp2", "resources": {"workers": 2}, **changes}))
     said = [line for line in plan.lines() if line.startswith("loading")]
     assert plan.loading == loading
     assert (why is None and not said) or (why in said[0] and loading in said[0])
 
 
-def test_a_run_goes_on_with_the_steps_it_began_with(job):
+def test_resumed_run_has_the_same_steps(job):
     one, two = make_plan(job()), job(sharding="ddp", resources={"workers": 2})
     assert make_plan(two).rows_per_step == 2 * one.rows_per_step
     went_on = make_plan(two, before=one.to_json())
@@ -128,7 +128,7 @@ def test_a_run_goes_on_with_the_steps_it_began_with(job):
     assert went_on.sharding["name"] == "ddp"
 
 
-def test_blocks_that_an_architecture_does_not_name():
+def test_architecture_without_declared_blocks_is_rejected():
     with pytest.raises(ConfigError, match="_no_split_modules"):
         Fsdp2().place(torch.nn.Linear(2, 2), lambda model: torch.optim.SGD(model.parameters()), "cpu")
 
@@ -137,7 +137,7 @@ def test_blocks_that_an_architecture_does_not_name():
     ("resources", "found"),
     [({"workers": {"min": 1, "max": 2}}, "resources.workers"), ({"workers": 2, "on_oom": "halve"}, "resources.on_oom")],
 )
-def test_what_cannot_go_on_is_told_to_jobs_that_would(job, resources, found):
+def test_strategy_that_cannot_resume_rejects_jobs_that_need_to(job, resources, found):
     disk = {"name": "deepspeed", "stage": 3, "offload_param": "nvme", "nvme_path": "/disk"}
     (warning,) = [one for one in make_plan(job(sharding=disk, resources={"workers": 2})).warnings if "nvme" in one]
     assert "a failure ends the run" in warning

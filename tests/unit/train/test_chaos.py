@@ -1,6 +1,6 @@
 """A kill before any file operation of a run loses nothing and leaves nothing behind.
 
-Those of its commits, which are most, are all tried without a model in `test_commits.py`.
+Most operations belong to commits; `test_checkpoint_writer.py` tries all of those without a model.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ def place(tiny_model, tmp_path_factory):
 
 
 def one_of_each(seen: list[tuple[str, str]], count: int) -> list[int]:
-    """Numbers of the first and the last of each kind of operation, thinned evenly to `count`."""
+    """Indices of the first and the last operation of each kind, thinned evenly to `count`."""
     first = {kind: number for number, kind in reversed(list(enumerate(seen, 1)))}
     last = {kind: number for number, kind in enumerate(seen, 1)}
     chosen = sorted({*first.values(), *last.values()})

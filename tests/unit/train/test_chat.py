@@ -1,4 +1,4 @@
-"""A base model learns to chat: what was learned is what is kept, merged, exported and asked."""
+"""Teaching a base model a chat template: the new tokens survive saving, merging, export and inference."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def logits(model, ids) -> torch.Tensor:
 
 
 @pytest.mark.parametrize("tied", [True, False])
-def test_new_tokens_are_trained_beside_an_adapter_and_plain_libraries_load_them(tiny_data, tmp_path, tied):
+def test_new_tokens_are_trained_with_an_adapter_and_load_in_stock_libraries(tiny_data, tmp_path, tied):
     base = base_model_folder(tmp_path / "base", tie_word_embeddings=tied)
     told = {"model__chat_template": "chatml", "output": {"artifact": "bot"}}
     result = run_here(tiny_job(base, tiny_data, tmp_path / "store", **told), tmp_path)
@@ -57,7 +57,7 @@ def test_new_tokens_are_trained_beside_an_adapter_and_plain_libraries_load_them(
         find_adapter("bot", find_model(str(base)), storage=str(tmp_path / "store"))
 
 
-def test_a_resumed_run_goes_on_with_the_rows_it_had(base_model, tiny_data, tmp_path):
+def test_resume_restores_the_new_embedding_rows(base_model, tiny_data, tmp_path):
     def losses(name: str, *stops: int | None) -> list[float]:
         job = tiny_job(base_model, tiny_data, tmp_path / "store", name=name, model__chat_template="chatml")
         for stop in stops:
@@ -75,7 +75,7 @@ def test_a_resumed_run_goes_on_with_the_rows_it_had(base_model, tiny_data, tmp_p
         ({"name": "lora", "init_lora_weights": "pissa"}, "adapter.init_lora_weights"),
     ],
 )
-def test_an_adapter_that_cannot_train_new_tokens_is_refused(base_model, tiny_data, tmp_path, adapter, where):
+def test_adapter_that_cannot_train_new_tokens_is_rejected(base_model, tiny_data, tmp_path, adapter, where):
     job = tiny_job(base_model, tiny_data, tmp_path / "store", model__chat_template="chatml", adapter=adapter)
     with pytest.raises(ConfigError) as caught:
         run_here(job, tmp_path)

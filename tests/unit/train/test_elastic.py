@@ -1,4 +1,4 @@
-"""A range of workers in plan and pre-flight, and what a run does with its surroundings' wishes. One process."""
+"""A worker range in the plan and the preflight check, and stop and preemption signals. One process."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def job(tiny_model, tiny_data, tmp_path):
     return make
 
 
-def test_a_step_is_over_the_rows_of_the_most_workers_and_memory_is_that_of_the_fewest(job):
+def test_batch_size_is_for_the_most_workers_and_memory_for_the_fewest(job):
     elastic, four, one = (make_plan(job(workers)) for workers in (RANGE, 4, 1))
     assert elastic.rows_per_step == four.rows_per_step == 4 * one.rows_per_step
     assert (elastic.samples, elastic.steps) == (four.samples, four.steps)
@@ -40,7 +40,7 @@ def test_a_step_is_over_the_rows_of_the_most_workers_and_memory_is_that_of_the_f
 
 
 @pytest.mark.parametrize(("adapter", "chosen"), [("full", "fsdp2"), ("lora", "ddp")])
-def test_the_strategy_is_one_for_the_most_workers_also_where_one_is_left(job, adapter, chosen):
+def test_strategy_is_chosen_for_the_most_workers(job, adapter, chosen):
     assert make_plan(job(RANGE, adapter=adapter)).sharding["name"] == chosen
     assert make_plan(job({"min": 1, "max": 1}, adapter=adapter)).sharding["name"] == "single"
 
@@ -50,7 +50,7 @@ def test_single_cannot_grow(job):
         make_plan(job(RANGE, sharding="single"))
 
 
-def test_a_plan_is_put_on_what_there_is_room_for_now(job):
+def test_plan_uses_the_currently_available_capacity(job):
     one = job(RANGE).changed({"resources.cpus_per_worker": 1, "resources.price_per_worker_hour": 1.0})
     plan = make_plan(one)
     found = preflight(one, plan, (TWO_CORES,), flops_per_s=1e9)
@@ -62,15 +62,15 @@ def test_a_plan_is_put_on_what_there_is_room_for_now(job):
     assert "now" not in same.resources
 
 
-def test_the_fewest_of_a_range_must_fit(job):
+def test_minimum_of_the_range_must_fit(job):
     resources = job({"min": 3, "max": 4}).resources
     with pytest.raises(CapacityError, match=r"at least 3 .*room for 2"):
         check_resources(resources, (TWO_CORES,))
     check_resources(job({"min": 2, "max": 9}).resources, (TWO_CORES,))
 
 
-class Surroundings:
-    """Says "a machine goes" or "stop" before the steps it is told."""
+class Signals:
+    """Sends a preemption notice or a stop request before the given steps."""
 
     def __init__(self, *, notices: tuple[int, ...] = (), stop: int = 0):
         self.notices, self.stop, self.step = notices, stop, 0
@@ -83,26 +83,28 @@ class Surroundings:
         return self.step in self.notices
 
 
-def run(job, tmp_path, around: Surroundings):
-    context = LocalContext(run_folder(job), scratch=tmp_path / "scratch", stop=around.asks_to_stop, warned=around.warns)
+def run(job, tmp_path, signals: Signals):
+    context = LocalContext(
+        run_folder(job), scratch=tmp_path / "scratch", stop=signals.asks_to_stop, warned=signals.warns
+    )
     return train(job, context)
 
 
-def test_a_notice_saves_the_next_step_and_the_run_goes_on(job, tmp_path):
+def test_preemption_notice_saves_the_next_step_and_training_continues(job, tmp_path):
     one, straight = (job(1, name=name, adapter="lora", train__save_steps=100) for name in ("noticed", "straight"))
     run_here(straight, tmp_path / "scratch")
-    assert run(one, tmp_path, Surroundings(notices=(2, 5))).status == "succeeded"
+    assert run(one, tmp_path, Signals(notices=(2, 5))).status == "succeeded"
     assert [path.name[-1] for path in committed(run_folder(one))] == ["5", "6"]
     assert curve(one) == curve(straight)
 
 
-def test_asked_for_both_a_run_ends(tmp_path):
-    around = Surroundings(notices=(1, 2), stop=2)
-    ctx = LocalContext(tmp_path / "run", scratch=tmp_path / "s", stop=around.asks_to_stop, warned=around.warns)
-    assert [ctx.wish() for _ in range(3)] == ["save", "stop", "go on"]
+def test_stop_wins_over_a_preemption_notice(tmp_path):
+    signals = Signals(notices=(1, 2), stop=2)
+    ctx = LocalContext(tmp_path / "run", scratch=tmp_path / "s", stop=signals.asks_to_stop, warned=signals.warns)
+    assert [ctx.wish() for _ in range(3)] == ["save", "stop", "continue"]
 
 
-def test_a_rank_without_a_random_state_of_its_own_does_not_begin_its_stream_again(tmp_path):
+def test_new_rank_does_not_repeat_the_initial_random_stream(tmp_path):
     draws = []
     for step in (0, 4, 8):
         torch.manual_seed(7)

@@ -1,4 +1,4 @@
-"""How a rank leaves its process group."""
+"""Teardown of the process group."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from lmray.train.group import torchrun_context
 
 @pytest.fixture
 def left(monkeypatch) -> list[str]:
-    """What became of the process group, which is none."""
+    """Records the teardown of a fake process group."""
     found: list[str] = []
     monkeypatch.setenv("LOCAL_RANK", "0")
     monkeypatch.setattr(group, "join_process_group", lambda *_: None)
@@ -23,8 +23,8 @@ def left(monkeypatch) -> list[str]:
 
 
 @pytest.mark.parametrize(("on_gpu", "after_an_error"), [(False, ["in order"]), (True, [])])
-def test_a_rank_that_failed_on_a_gpu_does_not_wait_for_the_others(monkeypatch, tmp_path, left, on_gpu, after_an_error):
-    """NCCL ends a group in order once all that was begun is done, and the others may never join in."""
+def test_failed_gpu_rank_does_not_wait_for_the_others(monkeypatch, tmp_path, left, on_gpu, after_an_error):
+    """NCCL's teardown waits for pending collectives, which the other ranks may never join."""
     monkeypatch.setattr(torch.cuda, "is_available", lambda: on_gpu)
     with pytest.raises(MemoryError), torchrun_context(tmp_path / "run"):
         raise MemoryError

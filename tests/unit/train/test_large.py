@@ -1,4 +1,4 @@
-"""Jobs for models of 8B parameters, planned for GPUs that are not here."""
+"""Jobs for 8B models, planned for GPUs that this machine does not have."""
 
 from __future__ import annotations
 
@@ -35,12 +35,12 @@ QWEN3_8B = {
     "dtype": "bfloat16",
     "eos_token_id": 2,
 }
-"""As its `config.json` on the Hub has it, with a stop token of the tests' tokenizer."""
+"""The Hub's `config.json`, with the EOS token of the test tokenizer."""
 
 
 @pytest.fixture
 def model(tmp_path) -> Path:
-    """A folder with all that a plan reads of it, which are no weights."""
+    """A model folder with everything that planning reads, which excludes the weights."""
     folder = tmp_path / "qwen3-8b"
     tiny_tokenizer().save_pretrained(folder)
     (folder / "config.json").write_text(json.dumps(QWEN3_8B), encoding="utf-8")
@@ -49,7 +49,7 @@ def model(tmp_path) -> Path:
 
 
 @pytest.mark.parametrize("path", CONFIGS, ids=lambda path: path.stem)
-def test_it_fits_the_gpus_that_the_job_asks_for(path, model, tmp_path):
+def test_job_fits_the_gpus_that_it_requests(path, model, tmp_path):
     job = lmray.load(path)
     rows = tiny_rows(600)
     if job.method.takes == "pairs":

@@ -117,12 +117,12 @@ def test_a_training_config_fits_its_hardware(load, name, nodes, gpus, parameters
         ("full-70b", "H100", 2, 8, "there is room for 16"),
     ],
 )
-def test_a_training_config_is_refused_on_smaller_hardware(load, name, gpu, nodes, gpus, problem):
+def test_a_training_config_is_rejected_on_smaller_hardware(load, name, gpu, nodes, gpus, problem):
     with pytest.raises(CapacityError, match=problem):
         check(load(f"train/{name}"), make_nodes(gpu, gpus=gpus, nodes=nodes))
 
 
-def test_offloaded_state_is_not_held_against_the_gpus(load):
+def test_offloaded_state_does_not_count_as_gpu_memory(load):
     assert check(load("train/full-70b", "sharding.cpu_offload=true"), make_nodes("L4", gpus=8, nodes=4))
 
 
@@ -137,7 +137,7 @@ def test_full_70b_takes_the_disk_that_its_comment_names(load, monkeypatch):
         check(job, nodes)
 
 
-def test_what_would_fail_after_the_last_step_is_told_before_the_first(load):
+def test_failures_after_the_last_step_are_predicted_before_the_first(load):
     with pytest.raises(CapacityError, match=r"evaluate.tasks: run on one GPU(.|\n)*evaluate.tasks=\[\]"):
         make_plan(load("train/full-70b", "evaluate.tasks=[loss]"), machines=make_nodes("H100", gpus=8, nodes=4))
     (warning,) = check(load("train/full-70b"), make_nodes("H100", gpus=8, nodes=4, memory_bytes=256 * GB)).warnings

@@ -1,4 +1,4 @@
-"""However often a run is killed: in the events that stand in the end, every sample of the stream stands once."""
+"""However often a run is killed, its final event log covers every sample exactly once."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from lmray.train.trainer import Trainer
 
 @pytest.fixture(params=[False, True], ids=["between steps", "beside steps"])
 def killed(request, tiny_model, tiny_data, tmp_path, monkeypatch):
-    """A run of eight steps that is saved at 3 and 6 and killed after the steps given, and then ends; its job, and the
-    rows that each attempt was given, by attempt and where in the stream their step begins."""
+    """Runs eight steps with checkpoints at 3 and 6, killed after the given steps, to the end. Returns the job, and the
+    rows that each attempt loaded, by attempt and the step's position in the stream."""
     report, fed = LocalContext.report, defaultdict(list)
     place: list[int] = []
     made, batch = Trainer._load_micro_batches, Shares.batch
@@ -38,7 +38,7 @@ def killed(request, tiny_model, tiny_data, tmp_path, monkeypatch):
                     raise Killed
 
             def begins(self, start, *, now=attempt):
-                place[:] = [now, start]  # one thread makes all batches
+                place[:] = [now, start]  # one thread loads all batches
                 return made(self, start)
 
             def feeds(self, source, rows):
@@ -58,7 +58,7 @@ def killed(request, tiny_model, tiny_data, tmp_path, monkeypatch):
     return run
 
 
-def test_steps_that_are_done_again_are_flagged_and_every_sample_stands_once(killed):
+def test_replayed_steps_are_flagged_and_every_sample_counts_once(killed):
     job, fed = killed(5, 4, 7)
     events = read_events(run_folder(job) / "events.jsonl")
     assert [(event["step"], event["attempt"]) for event in events] == [
@@ -77,14 +77,14 @@ def test_steps_that_are_done_again_are_flagged_and_every_sample_stands_once(kill
         place = event["train.samples"]
 
 
-def test_a_run_that_nobody_killed_has_one_attempt_and_does_nothing_again(killed):
+def test_uninterrupted_run_has_one_attempt_and_no_replay(killed):
     job, _ = killed()
     events = read_events(run_folder(job) / "events.jsonl")
     assert {event["attempt"] for event in events} == {1} and not any("replayed" in event for event in events)
     assert "attempts: from" not in write_report(run_folder(job)).read_text(encoding="utf-8")
 
 
-def test_the_report_says_where_a_run_went_on(killed):
+def test_report_says_where_the_run_resumed(killed):
     job, _ = killed(2, 5, 4)
     text = write_report(run_folder(job)).read_text(encoding="utf-8")
     starts = ("from the start", "from the start", "after step 3", "after step 3")

@@ -1,4 +1,4 @@
-"""The optimizer and the schedule that a job names: planned, run, resumed."""
+"""A job's optimizer and learning rate schedule: planning, training and resuming."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def job(tiny_model, tiny_data, tmp_path):
     return lambda **changes: tiny_job(tiny_model, tiny_data, tmp_path / "store", **changes)
 
 
-def test_the_plan_counts_the_optimizers_memory_and_refuses_what_cannot_run(job):
+def test_plan_counts_optimizer_memory_and_rejects_unsupported_optimizers(job):
     trained = make_plan(job()).model["trainable_parameters"]
     sizes = {
         name: make_plan(job(train__optim=name)).memory_bytes["optimizer"] for name in ("adamw_torch", "sgd", "muon")
@@ -36,7 +36,7 @@ def test_the_plan_counts_the_optimizers_memory_and_refuses_what_cannot_run(job):
         job(train__optim="adamw_troch")
 
 
-def test_an_average_beside_a_falling_rate_is_warned_of(job):
+def test_weight_averaging_with_a_decaying_schedule_warns(job):
     def averaging(schedule):
         return make_plan(job(train__optim="schedule_free_adamw", train__lr_scheduler_type=schedule)).warnings
 
@@ -44,7 +44,7 @@ def test_an_average_beside_a_falling_rate_is_warned_of(job):
     assert not averaging("constant")
 
 
-def test_an_average_is_what_is_measured_kept_and_resumed(job, tmp_path):
+def test_averaged_weights_are_evaluated_saved_and_resumed(job, tmp_path):
     def made(name):
         return job(
             name=name,

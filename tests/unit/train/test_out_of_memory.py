@@ -1,6 +1,6 @@
-"""A step that memory does not suffice for: said with the plan's figures, and done again with half the micro-batch.
+"""Out of memory in a step: reported with the plan's estimate, and retried with half the micro-batch size.
 
-The shortage is the allocator's own, of a size that no machine has; `room` decides which micro-batches meet it.
+The OOM is the allocator's own, for a size that no machine has; `limit_memory` decides which micro-batches hit it.
 """
 
 from __future__ import annotations
@@ -51,8 +51,8 @@ def allocate() -> torch.Tensor:
 
 
 @pytest.fixture
-def room(monkeypatch):
-    """Gives micro-batches of more than so many examples, from step `since` on, no memory; returns the sizes of all."""
+def limit_memory(monkeypatch):
+    """From step `since` on, micro-batches of more than `most` examples run out of memory. Returns the sizes of all."""
     taken, steps = [], [0]
     real_loss, real_step = Policy._loss, Policy.step
 
@@ -86,13 +86,13 @@ def noted(job) -> dict:
         (lambda: bytearray(2**62), "Python could not allocate an object"),
     ],
 )
-def test_what_an_allocator_says_is_known_for_what_it_is(act, words):
+def test_allocator_errors_are_recognized(act, words):
     with pytest.raises(RanOutError) as caught, noticing_shortage(3):
         act()
     assert caught.value.step == 3 and caught.value.found.startswith(words)
 
 
-def test_a_gpus_words_are_kept_without_the_allocators_advice():
+def test_gpu_message_is_reported_without_the_allocators_advice():
     text = "CUDA out of memory. Tried to allocate 20.00 MiB. GPU 0 has 1 GiB. If reserved but unallocated memory is"
     with pytest.raises(RanOutError, match=r"Tried to allocate 20.00 MiB. GPU 0 has 1 GiB.'\)$"), noticing_shortage(1):
         raise torch.OutOfMemoryError(text)
@@ -108,21 +108,21 @@ def test_a_gpus_words_are_kept_without_the_allocators_advice():
 
 
 @pytest.mark.parametrize("error", [RuntimeError("mat1 and mat2 shapes cannot be multiplied"), ValueError("memory")])
-def test_other_errors_pass_as_they_are(error):
+def test_other_errors_pass_unchanged(error):
     with pytest.raises(type(error)) as caught, noticing_shortage(1):
         raise error
     assert caught.value is error
 
 
-def test_a_job_that_is_to_fail_says_what_was_planned_and_what_would_fit(job, tmp_path, room):
+def test_oom_error_reports_the_plan_and_settings_that_fit(job, tmp_path, limit_memory):
     one = job(train__gradient_accumulation_steps=2)
-    room(7, since=3)
+    limit_memory(7, since=3)
     with pytest.raises(OutOfMemoryError) as caught:
         run_here(one, tmp_path / "scratch")
     text, plan = str(caught.value), make_plan(one)
-    assert text.startswith("run `tiny`: ran out of memory at step 3 with 8 row(s) a forward pass, on worker 0: ")
-    assert "GiB could not be allocated; the process took " in text and "(weights " in text and "activations " in text
-    assert "`resources.on_oom=halve` goes on from its last checkpoint; or under another `name`: " in text
+    assert text.startswith("run `tiny`: ran out of memory at step 3 with micro-batch size 8, on worker 0: ")
+    assert "GiB could not be allocated; peak memory was " in text and "(weights " in text and "activations " in text
+    assert "`resources.on_oom=halve` resumes from its last checkpoint; or under another `name`: " in text
     assert "`train.per_device_train_batch_size=4 train.gradient_accumulation_steps=4` (" in text
     assert "`train.gradient_checkpointing=true` (" in text and "`model.dtype=bfloat16` (" in text
     assert "fsdp2" not in text, "one worker has nobody to share with"
@@ -132,11 +132,11 @@ def test_a_job_that_is_to_fail_says_what_was_planned_and_what_would_fit(job, tmp
     assert not (run_folder(one) / "result.json").exists()
 
 
-def test_halved_the_run_ends_with_the_curve_of_one_that_had_room(job, tmp_path, room, capfd):
+def test_halved_run_matches_the_losses_of_one_without_oom(job, tmp_path, limit_memory, capfd):
     straight = job(name="straight", train__eval_steps=3)
     run_here(straight, tmp_path / "scratch")
     one = job(name="halved", train__eval_steps=3, evaluate={"tasks": ["loss"]}, **HALVE)
-    sizes = room(2, since=4)
+    sizes = limit_memory(2, since=4)
     result = run_here(one, tmp_path / "scratch")
     assert result.status == "succeeded" and result.details["micro_batch"] == 2
     assert curve(one) == pytest.approx(curve(straight), abs=1e-5)
@@ -145,14 +145,14 @@ def test_halved_the_run_ends_with_the_curve_of_one_that_had_room(job, tmp_path, 
     assert max(sizes[-4:]) == 2 and {8, 4} <= set(sizes)
     assert [entry["micro_batch"] for entry in noted(one)["history"]] == [8, 4]
     said = capfd.readouterr().err
-    assert "run `halved`: 2 row(s) a forward pass instead of 8" in said
-    assert "ran out of memory at step 4 with 4 row(s) a forward pass, on worker 0: " in said
+    assert "run `halved`: micro-batch size 2 instead of 8" in said
+    assert "ran out of memory at step 4 with micro-batch size 4, on worker 0: " in said
     report = (run_folder(one) / "report.html").read_text(encoding="utf-8")
     assert "Out of memory at step 4 with 8 row(s)" in report and "It ended with 2 row(s) a forward pass" in report
     assert "Out of memory" not in (run_folder(straight) / "report.html").read_text(encoding="utf-8")
 
 
-def test_the_held_out_loss_is_taken_with_the_same_micro_batch(job, tmp_path, monkeypatch):
+def test_evaluation_uses_the_halved_micro_batch(job, tmp_path, monkeypatch):
     sizes, real = [], loops.held_out_loss
 
     def measured(*args, batch_size, **rest):
@@ -167,7 +167,7 @@ def test_the_held_out_loss_is_taken_with_the_same_micro_batch(job, tmp_path, mon
     assert sizes == [8, 4, 4, 4] and noted(one)["history"][0]["step"] == 2
 
 
-def test_a_step_that_was_applied_before_memory_ran_out_is_not_applied_twice(job, tmp_path, monkeypatch):
+def test_update_before_an_oom_is_not_applied_twice(job, tmp_path, monkeypatch):
     straight = job(name="straight")
     run_here(straight, tmp_path / "scratch")
     real, short = Policy._after_update, [True]
@@ -184,24 +184,22 @@ def test_a_step_that_was_applied_before_memory_ran_out_is_not_applied_twice(job,
     assert not short and curve(one) == pytest.approx(curve(straight), abs=1e-5)
 
 
-def test_with_one_row_there_is_nothing_left_to_halve(job, tmp_path, room):
+def test_micro_batch_of_one_cannot_be_halved(job, tmp_path, limit_memory):
     one = job(**HALVE)
-    room(0)
+    limit_memory(0)
     with pytest.raises(OutOfMemoryError, match=r"at step 1 with 1 row\(s\)") as caught:
         run_here(one, tmp_path / "scratch")
     assert [entry["micro_batch"] for entry in noted(one)["history"]] == [8, 4, 2, 1]
     assert noted(one)["micro_batch"] == 1 and caught.value.micro_batch is None
     assert "halve" not in str(caught.value) and "per_device_train_batch_size" not in str(caught.value)
-    assert "with 8 row(s) a forward pass, or " in str(caught.value), "the plan's figure of one row stands beside"
+    assert "with micro-batch size 8, or " in str(caught.value), "the estimate for one row follows"
 
 
-def test_the_same_job_begins_with_what_was_found_where_it_halves_and_with_its_own_where_it_does_not(
-    job, tmp_path, room
-):
+def test_rerun_uses_the_recorded_size_only_with_halving(job, tmp_path, limit_memory):
     halving, failing = job(**HALVE), job()
-    room(2)
+    limit_memory(2)
     assert run_here(halving, tmp_path / "scratch", stop_at=3).status == "stopped"
-    sizes = room(8)
+    sizes = limit_memory(8)
     sizes.clear()
     assert run_here(halving, tmp_path / "scratch", stop_at=2).status == "stopped"
     assert set(sizes) == {2}
@@ -210,46 +208,46 @@ def test_the_same_job_begins_with_what_was_found_where_it_halves_and_with_its_ow
     assert set(sizes) == {8} and result.details["micro_batch"] == 8
 
 
-def test_a_model_that_does_not_fit_is_no_matter_of_the_micro_batch(job, tmp_path, monkeypatch):
+def test_oom_while_loading_the_model_does_not_halve(job, tmp_path, monkeypatch):
     monkeypatch.setattr(model, "load_model", lambda *args, **rest: allocate())
     one = job(**HALVE)
-    with pytest.raises(OutOfMemoryError, match="while the model was placed, on worker 0") as caught:
+    with pytest.raises(OutOfMemoryError, match="while loading the model, on worker 0") as caught:
         run_here(one, tmp_path / "scratch")
     assert len(noted(one)["history"]) == 1 and noted(one)["micro_batch"] == 8
     assert "per_device_train_batch_size" not in str(caught.value)
 
 
 @pytest.mark.parametrize("on_oom", ["fail", "halve"])
-def test_a_shortage_while_the_result_is_measured_is_told_and_costs_no_step(job, tmp_path, monkeypatch, on_oom):
+def test_oom_in_the_final_evaluation_is_reported_and_loses_no_step(job, tmp_path, monkeypatch, on_oom):
     one = job(evaluate={"tasks": ["loss"]}, resources={"on_oom": on_oom})
     with monkeypatch.context() as patch, pytest.raises(OutOfMemoryError) as caught:
         patch.setattr(program, "measure", lambda *args, **rest: allocate())
         run_here(one, tmp_path / "scratch")
     text = str(caught.value)
-    assert "ran out of memory while the result was measured, on worker 0: 1073741824.0 GiB could not" in text
-    assert "the same command measures" in text and "`evaluate.batch_size=8`" in text and "per_device" not in text
+    assert "ran out of memory while evaluating the trained model, on worker 0: 1073741824.0 GiB could not" in text
+    assert "the same command evaluates" in text and "`evaluate.batch_size=8`" in text and "per_device" not in text
     assert caught.value.micro_batch is None and not (run_folder(one) / "result.json").exists()
     assert [entry["step"] for entry in noted(one)["history"]] == [None] and noted(one)["micro_batch"] == 8
     result = run_here(one, tmp_path / "scratch")
     assert result.status == "succeeded" and result.details["micro_batch"] == 8 and len(curve(one)) == 6
     report = (run_folder(one) / "report.html").read_text(encoding="utf-8")
-    assert "Out of memory while the result was measured" in report
+    assert "Out of memory while evaluating the trained model" in report
 
 
-def test_a_shortage_that_cannot_be_noted_ends_the_run_with_both(job, tmp_path, room, monkeypatch):
+def test_oom_that_cannot_be_recorded_reports_both_errors(job, tmp_path, limit_memory, monkeypatch):
     def full(path, value):
         raise OSError(28, "No space left on device")
 
-    room(0)
+    limit_memory(0)
     one = job(**HALVE)
     context = LocalContext(run_folder(one), scratch=tmp_path / "scratch", patience=Patience(total_s=0))
     monkeypatch.setattr(out_of_memory, "write_json", full)
     with pytest.raises(OutOfMemoryError, match=r"at step 1 .*memory\.json failed for .*No space left") as caught:
         program.train(one, context)
-    assert caught.value.micro_batch is None and "same command goes on" in caught.value.hint
+    assert caught.value.micro_batch is None and "same command resumes" in caught.value.hint
 
 
-def test_what_fits_is_what_the_planner_says_of_the_changed_job(job):
+def test_suggestions_use_the_plan_of_the_changed_job(job):
     one = job(resources={"workers": 2}, sharding="ddp", model__kernels="plain")
     plan, prepared = make_plan(one), prepare_training(one)
     found = fitting(one, plan, prepared, 8, None)
@@ -268,7 +266,7 @@ def test_what_fits_is_what_the_planner_says_of_the_changed_job(job):
     assert fitting(one, plan, prepared, 1, None)[0].startswith("`train.gradient_checkpointing")
 
 
-def test_the_micro_batch_that_fits_divides_the_rows_of_a_step(job):
+def test_suggested_micro_batch_divides_the_rows_per_step(job):
     one = job(train__per_device_train_batch_size=12)
     plan = make_plan(one)
     fixed = plan.memory_bytes["total"] - 12 * plan.row_bytes
@@ -278,7 +276,7 @@ def test_the_micro_batch_that_fits_divides_the_rows_of_a_step(job):
     assert smaller_micro_batch(one, plan, 12, None) == 6 and smaller_micro_batch(one, plan, 1, None) == 0
 
 
-def test_another_wish_than_the_two_is_refused(job):
+def test_unknown_on_oom_value_is_rejected(job):
     assert Resources().on_oom == "fail"
     with pytest.raises(ConfigError, match=r"resources\.on_oom.*`?retry") as caught:
         job(resources={"on_oom": "retry"})

@@ -23,7 +23,7 @@ def job(tiny_model, tiny_data, tmp_path):
 
 
 @pytest.mark.draws
-def test_a_run_leaves_its_folder_and_its_artifact(job, tmp_path):
+def test_run_writes_its_folder_and_registers_its_artifact(job, tmp_path):
     one = job(name="実験", output={"artifact": "関数"}, evaluate={"tasks": ["json_match", "loss"], "max_new_tokens": 8})
     result = run_here(one, tmp_path / "scratch")
     folder = run_folder(one)
@@ -56,7 +56,7 @@ def test_a_finished_run_is_not_run_again(job, tmp_path):
     assert (run_folder(job()) / "events.jsonl").read_bytes() == events
 
 
-def test_the_same_name_with_other_content_is_refused_naming_the_fields(job, tmp_path, tiny_data):
+def test_same_name_with_other_content_is_rejected_naming_the_fields(job, tmp_path, tiny_data):
     run_here(job(), tmp_path / "scratch")
     with pytest.raises(ConfigError, match=r"adapter\.r: 4 -> 8") as caught:
         run_here(job(adapter__r=8), tmp_path / "scratch")
@@ -66,7 +66,7 @@ def test_the_same_name_with_other_content_is_refused_naming_the_fields(job, tmp_
         run_here(job(), tmp_path / "scratch")
 
 
-def test_a_run_goes_on_where_its_data_and_its_model_lie_elsewhere_now(job, tiny_model, tiny_data, tmp_path):
+def test_run_resumes_after_its_data_and_model_have_moved(job, tiny_model, tiny_data, tmp_path):
     run_here(job(), tmp_path / "scratch", stop_at=3)
     elsewhere = tmp_path / "elsewhere"
     shutil.copytree(tiny_model, elsewhere / "model")
@@ -77,14 +77,14 @@ def test_a_run_goes_on_where_its_data_and_its_model_lie_elsewhere_now(job, tiny_
     assert len(curve(moved)) == moved.train.max_steps and len(read_attempts(run_folder(moved))) == 2
 
 
-def test_placement_is_not_part_of_a_runs_identity(job, tmp_path):
+def test_resources_are_not_in_the_run_key(job, tmp_path):
     placed = {"cpus_per_worker": 3, "async_checkpoints": True}
     keys = {make_plan(one).run_key for one in (job(), job(resources=placed), job(name="other"))}
     assert len(keys) == 1
     assert make_plan(job(train__seed=1)).run_key not in keys
 
 
-def test_the_plan_counts_what_is_trained(job):
+def test_plan_counts_the_trainable_parameters(job):
     plan = make_plan(job())
     run_text = "\n".join(plan.lines())
     assert plan.steps == 6 and plan.rows_per_step == 4 and plan.dtype == "float32"
@@ -98,9 +98,7 @@ def test_the_plan_counts_what_is_trained(job):
 
 
 @pytest.mark.parametrize(("damage", "beside"), [("lost", False), ("cut off", False), ("cut off", True)])
-def test_a_manifest_that_is_not_there_or_cut_off_costs_the_steps_since_the_one_before(
-    job, tmp_path, capfd, damage, beside
-):
+def test_missing_or_truncated_manifest_falls_back_to_the_previous_checkpoint(job, tmp_path, capfd, damage, beside):
     straight, broken = job(name="straight"), job(name="broken", resources={"async_checkpoints": beside})
     run_here(straight, tmp_path / "scratch")
     run_here(broken, tmp_path / "scratch", stop_at=3)
@@ -113,18 +111,18 @@ def test_a_manifest_that_is_not_there_or_cut_off_costs_the_steps_since_the_one_b
     assert curve(broken) == curve(straight)
 
 
-def spoil(checkpoint):
+def corrupt(checkpoint):
     path = checkpoint / "weights.safetensors"
     path.write_bytes(path.read_bytes()[:-1] + b"x")
     return path
 
 
 @pytest.mark.parametrize("beside", [False, True])
-def test_a_corrupted_checkpoint_costs_only_the_steps_since_the_one_before(job, tmp_path, capfd, beside):
+def test_corrupt_checkpoint_falls_back_to_the_previous_one(job, tmp_path, capfd, beside):
     straight, broken = job(name="straight"), job(name="broken", resources={"async_checkpoints": beside})
     run_here(straight, tmp_path / "scratch")
     run_here(broken, tmp_path / "scratch", stop_at=3)
-    path = spoil(run_folder(broken) / "checkpoint-00000003")
+    path = corrupt(run_folder(broken) / "checkpoint-00000003")
     assert run_here(broken, tmp_path / "scratch").status == "succeeded"
     warning = f"warning: {path}: is missing or not what its manifest says; checkpoint-00000003 is set aside, going on"
     assert f"{warning} from checkpoint-00000002" in capfd.readouterr().err
@@ -132,17 +130,17 @@ def test_a_corrupted_checkpoint_costs_only_the_steps_since_the_one_before(job, t
     assert not list(run_folder(broken).glob("rejected-*")), "kept only until the run is past it"
 
 
-def test_a_run_without_a_good_checkpoint_fails_and_touches_none(job, tmp_path):
+def test_run_without_an_intact_checkpoint_fails_and_changes_none(job, tmp_path):
     run_here(job(), tmp_path / "scratch", stop_at=3)
     there = sorted(run_folder(job()).glob("checkpoint-*"))
-    path = [spoil(checkpoint) for checkpoint in there][-1]
+    path = [corrupt(checkpoint) for checkpoint in there][-1]
     with pytest.raises(CheckpointError, match="no checkpoint of this run is good") as caught:
         run_here(job(), tmp_path / "scratch")
     assert caught.value.where == str(path) and "start over" in str(caught.value)
     assert len(there) == 2 and sorted(run_folder(job()).glob("checkpoint-*")) == there
 
 
-def test_a_checkpoint_of_another_run_is_refused(job, tmp_path):
+def test_checkpoint_of_another_run_is_rejected(job, tmp_path):
     run_here(job(), tmp_path / "scratch", stop_at=3)
     (run_folder(job()) / "plan.json").unlink()
     with pytest.raises(CheckpointError, match="another run"):
@@ -150,7 +148,7 @@ def test_a_checkpoint_of_another_run_is_refused(job, tmp_path):
 
 
 @pytest.mark.parametrize("content", ['{"run_key": "a', "[]", "{}"])
-def test_a_spoilt_plan_is_named_and_without_it_the_job_as_it_was_goes_on(job, tmp_path, content):
+def test_corrupt_plan_is_named_and_the_run_resumes_once_it_is_removed(job, tmp_path, content):
     straight, broken = job(name="straight"), job(name="broken")
     run_here(straight, tmp_path / "scratch")
     run_here(broken, tmp_path / "scratch", stop_at=3)
@@ -164,7 +162,7 @@ def test_a_spoilt_plan_is_named_and_without_it_the_job_as_it_was_goes_on(job, tm
     assert curve(broken) == curve(straight)
 
 
-def test_a_spoilt_result_is_named_and_without_it_the_run_ends_again(job, tmp_path):
+def test_corrupt_result_is_named_and_the_run_finishes_again_once_it_is_removed(job, tmp_path):
     first = run_here(job(evaluate={"tasks": ["loss"]}), tmp_path / "scratch")
     result = run_folder(job()) / "result.json"
     result.write_text(result.read_text(encoding="utf-8")[:20], encoding="utf-8")
@@ -181,8 +179,8 @@ def contents(folder) -> dict:
 
 
 @pytest.mark.parametrize("other", ["model", "adapter"])
-def test_a_checkpoint_of_another_model_or_adapter_is_refused_and_none_is_lost(job, tiny_model, tmp_path, other):
-    """Also where its manifest says that it is this run's."""
+def test_checkpoint_of_another_model_or_adapter_is_rejected_and_preserved(job, tiny_model, tmp_path, other):
+    """Even if its manifest has this run's key."""
     changes: dict = {"adapter__r": 8}
     if other == "model":
         changes = {"model__source": str(tiny_model_folder(tmp_path / "wide", hidden_size=64))}
@@ -204,7 +202,7 @@ def test_a_checkpoint_of_another_model_or_adapter_is_refused_and_none_is_lost(jo
     assert contents(run_folder(one)) == before
 
 
-def test_a_checkpoint_whose_adapter_does_not_fit_is_refused(job, tiny_model, tmp_path):
+def test_checkpoint_with_a_mismatched_adapter_is_rejected(job, tiny_model, tmp_path):
     one, other = job(), job(adapter__r=2)
     model = one.adapter.attach(load_model(tiny_model, "float32"), seed=0)
     other.adapter.save(other.adapter.attach(load_model(tiny_model, "float32"), seed=0), tmp_path / "adapter")
@@ -218,18 +216,18 @@ def test_unknown_target_modules_are_found_before_anything_is_written(job, tmp_pa
     assert not (run_folder(job()) / "plan.json").exists()
 
 
-def test_more_workers_than_the_strategy_can_use(job):
+def test_more_workers_than_the_strategy_supports_are_rejected(job):
     with pytest.raises(CapacityError, match="one worker"):
         make_plan(job(resources={"workers": 2}))
 
 
-def test_nothing_supervised_is_an_error_before_anything_is_written(job, tmp_path):
+def test_data_without_supervised_tokens_fails_before_anything_is_written(job, tmp_path):
     with pytest.raises(DataError, match="no supervised token"):
         run_here(job(data__max_length=8), tmp_path / "scratch")
     assert not (run_folder(job()) / "plan.json").exists()
 
 
-def test_asked_to_stop_after_the_last_step_it_measures_another_time(job, tmp_path):
+def test_stop_after_the_last_step_defers_the_evaluation(job, tmp_path):
     assert run_here(job(), tmp_path / "scratch", stop_at=7).status == "stopped"
     assert [path.name for path in checkpoints.committed(run_folder(job()))][-1] == "checkpoint-00000006"
     assert not (run_folder(job()) / "result.json").exists()
@@ -237,11 +235,11 @@ def test_asked_to_stop_after_the_last_step_it_measures_another_time(job, tmp_pat
     assert result.status == "succeeded" and "eval.loss" in result.metrics and len(curve(job())) == 6
 
 
-def test_asked_to_stop_while_it_measures_it_keeps_what_was_measured(job, tmp_path, monkeypatch):
+def test_stop_during_the_evaluation_caches_finished_results(job, tmp_path, monkeypatch):
     losses, example_losses = [], measuring.example_losses
     monkeypatch.setattr(measuring, "example_losses", lambda *a, **k: losses.append(1) or example_losses(*a, **k))
     one = job(evaluate={"tasks": ["loss", "json_match"], "max_new_tokens": 4})
-    # 6 steps, the base's losses, its answers
+    # 6 steps, the base model's losses, its completions
     assert run_here(one, tmp_path / "scratch", stop_at=10).status == "stopped"
     assert (run_folder(one) / "measured-base.json").is_file() and len(losses) == 1
     result = run_here(one, tmp_path / "scratch")
@@ -263,7 +261,7 @@ def test_epochs_and_evaluation_steps(job, tmp_path):
 
 
 def test_a_kill_after_a_commit_leaves_no_gap_in_the_events(job, tmp_path, monkeypatch):
-    """Around every commit: tests/unit/train/test_commits.py, without a model."""
+    """test_checkpoint_writer.py tries kills around every commit, without a model."""
 
     class Killed(BaseException):
         pass
@@ -284,7 +282,7 @@ def test_a_kill_after_a_commit_leaves_no_gap_in_the_events(job, tmp_path, monkey
 
 
 @pytest.mark.parametrize("adapter", [{"name": "full"}, {"name": "lora", "init_lora_weights": "pissa"}])
-def test_what_was_trained_has_left_memory_before_its_base_is_loaded_to_be_measured(job, tmp_path, monkeypatch, adapter):
+def test_trained_model_is_freed_before_the_base_model_is_reloaded(job, tmp_path, monkeypatch, adapter):
     trained, ran, load = [], program.Trainer.train, program.base_model
 
     def runs(loop):

@@ -1,4 +1,4 @@
-"""What training steps do besides forward and backward: layers that run again, compiled layers, noise, attention."""
+"""Options of a training step: gradient checkpointing, compilation, NEFTune and the attention implementation."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def job(tiny_model, tiny_data, tmp_path):
 
 @pytest.fixture
 def losses(job, tmp_path):
-    """The curve of a job that is run here."""
+    """Runs a job in this process, and returns its loss curve."""
 
     def of(name, **changes):
         one = job(name=name, **changes)
@@ -60,13 +60,13 @@ def example(length: int) -> Tokenised:
     ],
     ids=["plain, dropout", "fused", "plain, bfloat16", "fused, bfloat16"],
 )
-def test_layers_that_run_again_give_the_same_curve(losses, changes):
+def test_gradient_checkpointing_gives_the_same_losses(losses, changes):
     kept, again = (losses(str(on), train__gradient_checkpointing=on, **changes) for on in (False, True))
     assert again == kept and len(kept) == 6 and kept[-1] < kept[0]
 
 
-def kept_outside(folder, *, again: bool) -> int:
-    """Bytes that autograd keeps of a forward pass; what layers keep once they run again is none of them."""
+def saved_activation_bytes(folder, *, again: bool) -> int:
+    """Bytes that autograd saves in a forward pass, without those of recomputation."""
     model = Lora(r=4).attach(load_model(folder, "float32").requires_grad_(False), seed=0).train()
     layers_and_noise(TrainArgs(gradient_checkpointing=again), model, None)
     kept: dict[int, torch.Tensor] = {}
@@ -76,24 +76,24 @@ def kept_outside(folder, *, again: bool) -> int:
     return sum(one.nbytes for one in kept.values())
 
 
-def test_layers_that_run_again_keep_their_inputs_only(tmp_path):
+def test_gradient_checkpointing_saves_only_layer_inputs(tmp_path):
     few, many = (tiny_model_folder(tmp_path / str(count), num_hidden_layers=count) for count in (2, 6))
-    assert kept_outside(many, again=False) > kept_outside(few, again=False)
+    assert saved_activation_bytes(many, again=False) > saved_activation_bytes(few, again=False)
     inputs = 40 * 32 * 4
-    assert kept_outside(many, again=True) - kept_outside(few, again=True) == 4 * inputs
+    assert saved_activation_bytes(many, again=True) - saved_activation_bytes(few, again=True) == 4 * inputs
     shape = read_shape(many, lambda model: Lora(r=4).attach(model, seed=0))
     rows = PlannedRows(2, 40, 4, False)
     kept, again = (kept_bytes(shape, replace(rows, again=on), "float32") for on in (False, True))
     assert again == kept // 6 + 6 * 2 * inputs
 
 
-def test_eager_attention_keeps_its_weights(tiny_model):
+def test_eager_attention_saves_its_attention_weights(tiny_model):
     shape = read_shape(tiny_model)
     sdpa, eager = (kept_bytes(shape, PlannedRows(1, 40, 4, False, eager=on), "float32") for on in (False, True))
     assert eager - sdpa == 2 * 40 * 4 * 40 * 4
 
 
-def test_noise_is_as_large_as_the_examples_own_length_says(tiny_model):
+def test_neftune_noise_scales_with_each_examples_length(tiny_model):
     model = load_model(tiny_model, "float32").train()
     embedding, width = model.get_input_embeddings(), 32
     batch = collate([(example(9), example(25)), (example(4),)], pad_token_id=0, padded=lambda longest: 40)
@@ -111,7 +111,7 @@ def test_noise_is_as_large_as_the_examples_own_length_says(tiny_model):
 
 
 @pytest.mark.parametrize("kernels", ["plain", "fused"])
-def test_noise_is_of_training_only_and_the_same_after_a_resume(job, tmp_path, kernels):
+def test_neftune_applies_to_training_only_and_survives_a_resume(job, tmp_path, kernels):
     def made(name, alpha=5.0, rate=0.01):
         return job(
             name=name,
@@ -134,13 +134,13 @@ def test_noise_is_of_training_only_and_the_same_after_a_resume(job, tmp_path, ke
 
 @pytest.fixture
 def _quickly_compiled(monkeypatch):
-    """Traced and taken apart as always, but run by PyTorch's own kernels: those take no minute to make."""
+    """Traces as usual but runs PyTorch's own kernels, which saves a minute of compiling."""
     monkeypatch.setattr(layers, "BACKEND", "aot_eager")
 
 
 @pytest.mark.usefixtures("_quickly_compiled")
 @pytest.mark.parametrize("again", [pytest.param(False, marks=pytest.mark.slow), True], ids=["kept", "run again"])
-def test_compiled_layers_give_the_same_curve(job, losses, tmp_path, again):
+def test_compiled_layers_give_the_same_losses(job, losses, tmp_path, again):
     settings = {"model__kernels": "plain", "train__gradient_checkpointing": again}
     plain = losses("plain", **settings)
     one = job(
@@ -154,7 +154,7 @@ def test_compiled_layers_give_the_same_curve(job, losses, tmp_path, again):
 
 
 @pytest.mark.slow
-def test_compiled_kernels_give_the_same_curve(losses):
+def test_compiled_kernels_give_the_same_losses(losses):
     plain = losses("plain", model__kernels="plain")
     assert losses("compiled", train__torch_compile=True) == pytest.approx(plain, abs=1e-4)
 
@@ -169,7 +169,7 @@ def test_outside_of_steps_layers_are_not_compiled(tiny_model):
     assert all(layer._compiled_call_impl is None for layer in found)
 
 
-def test_an_attention_by_name_gives_the_same_curve_and_is_in_the_plan(job, losses):
+def test_named_attention_gives_the_same_losses_and_is_in_the_plan(job, losses):
     expected = losses("auto", model__kernels="plain")
     assert losses("eager", model__attn_implementation="eager") == pytest.approx(expected, abs=1e-5)
     plan = make_plan(job(model__attn_implementation="eager"))
@@ -179,13 +179,13 @@ def test_an_attention_by_name_gives_the_same_curve_and_is_in_the_plan(job, losse
 
 
 @pytest.mark.parametrize("name", ["flash_attention_2", "flex_attention"])
-def test_an_attention_that_cannot_train_here_is_refused(job, name):
+def test_attention_that_cannot_train_here_is_rejected(job, name):
     with pytest.raises(ConfigError, match=rf"`{name}` cannot train on a CPU.+\n.*eager, sdpa"):
         make_plan(job(model__attn_implementation=name))
 
 
 @pytest.mark.parametrize("make", [read_shape, partial(load_model, dtype="float32")], ids=["empty", "with weights"])
-def test_an_attention_that_is_not_to_be_had_is_refused(tiny_model, monkeypatch, make):
+def test_unavailable_attention_is_rejected(tiny_model, monkeypatch, make):
     def missing(*_, **__):
         raise ValueError("'flash-attn2' is not in the cache, and the Hub is out of reach")
 
@@ -195,7 +195,7 @@ def test_an_attention_that_is_not_to_be_had_is_refused(tiny_model, monkeypatch, 
         make(tiny_model, attn_implementation="flash_attention_2")
 
 
-def test_what_does_not_go_with_fused_kernels_is_refused(job):
+def test_options_incompatible_with_fused_kernels_are_rejected(job):
     for change in ({"train__torch_compile": True}, {"model__attn_implementation": "sdpa"}):
         assert make_plan(job(**change)).kernels == "plain"
         with pytest.raises(ConfigError, match="`fused` does not fit"):
@@ -203,7 +203,7 @@ def test_what_does_not_go_with_fused_kernels_is_refused(job):
 
 
 @pytest.mark.parametrize("name", ["gradient_checkpointing", "torch_compile"])
-def test_a_model_without_layers_of_transformers_is_refused(tiny_model, name):
+def test_model_without_transformers_layers_is_rejected(tiny_model, name):
     shape = replace(read_shape(tiny_model), layers_again=0)
     with pytest.raises(ConfigError, match=f"`{name}` needs decoder layers"):
         check_layers(TrainArgs(**{name: True}), shape)

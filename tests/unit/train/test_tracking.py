@@ -1,4 +1,4 @@
-"""Trackers that fail, hang or are not installed: the training never notices."""
+"""Trackers that fail, hang or are not installed never affect training."""
 
 from __future__ import annotations
 
@@ -24,17 +24,17 @@ def job(tiny_model, tiny_data, tmp_path):
     return make
 
 
-def test_a_tracker_that_fails_is_named_once_and_the_run_goes_on(job, tmp_path, monkeypatch, capsys):
+def test_failing_tracker_is_reported_once_and_training_continues(job, tmp_path, monkeypatch, capsys):
     def broken(self, run, *, session_id, after):
         raise OSError("no route to host")
 
     monkeypatch.setattr(Tensorboard, "open", broken)
     assert run_here(job(), tmp_path / "scratch").status == "succeeded"
-    said = capsys.readouterr().err
-    assert said.count("tracker `tensorboard` failed") == 1 and "OSError: no route to host" in said
+    stderr = capsys.readouterr().err
+    assert stderr.count("tracker `tensorboard` failed") == 1 and "OSError: no route to host" in stderr
 
 
-def test_a_tracker_that_hangs_holds_the_end_up_for_so_long_only(job, tmp_path, monkeypatch, capsys):
+def test_hung_tracker_delays_the_end_only_until_the_timeout(job, tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(Tensorboard, "open", lambda *a, **k: threading.Event().wait())
     monkeypatch.setattr(tracking, "END_S", 0.0)
     assert run_here(job(), tmp_path / "scratch").status == "succeeded"
@@ -42,7 +42,7 @@ def test_a_tracker_that_hangs_holds_the_end_up_for_so_long_only(job, tmp_path, m
     assert "tracker `tensorboard` has not responded" in capsys.readouterr().err
 
 
-def test_a_package_that_is_not_there_is_found_before_anything_is_written(job, tmp_path, monkeypatch):
+def test_missing_package_is_reported_before_anything_is_written(job, tmp_path, monkeypatch):
     monkeypatch.setattr(base, "find_spec", lambda name: None)
     one = job(report_to=["tensorboard", "mlflow"])
     with pytest.raises(ConfigError, match="`mlflow` needs the package `mlflow`") as caught:
@@ -51,7 +51,7 @@ def test_a_package_that_is_not_there_is_found_before_anything_is_written(job, tm
     make_plan(job())
 
 
-def test_trackers_are_no_part_of_a_runs_identity(job):
+def test_trackers_are_not_in_the_run_key(job):
     assert make_plan(job()).run_key == make_plan(job(report_to=[])).run_key
 
 
@@ -64,15 +64,15 @@ def test_trackers_are_no_part_of_a_runs_identity(job):
         ([{"name": "wandb", "api_key": "x"}], "unknown key"),
     ],
 )
-def test_what_is_wrong_with_report_to_is_said(job, value, found):
+def test_invalid_report_to_is_rejected(job, value, found):
     with pytest.raises(ConfigError, match=found):
         job(report_to=value)
 
 
-def test_how_far_a_tracker_was_told_is_kept(job, tmp_path):
+def test_tracker_position_is_stored(job, tmp_path):
     run_here(job(), tmp_path / "scratch", stop_at=3)
     path = run_folder(job()) / "trackers" / "tensorboard.json"
     assert json.loads(path.read_text(encoding="utf-8"))["step"] == 3
     run_here(job(), tmp_path / "scratch")
-    told = json.loads(path.read_text(encoding="utf-8"))
-    assert told["step"] == 6 and told["ended"] is True
+    cursor = json.loads(path.read_text(encoding="utf-8"))
+    assert cursor["step"] == 6 and cursor["ended"] is True

@@ -1,4 +1,4 @@
-"""A run that is left after a step, and goes on."""
+"""A run that is paused after a given step, and resumed."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ ATP = {"name": "atp", "remaining": 0.6, "multiple_of": 8, "search_fraction": 0.2
 
 
 @pytest.mark.parametrize("method", ["sft", ATP], ids=["sft", "atp"])
-def test_parts_of_a_run_learn_what_it_learns_at_once(tiny_model, tiny_data, tmp_path, method):
+def test_training_in_segments_matches_one_run(tiny_model, tiny_data, tmp_path, method):
     settings = {"method": method, "adapter__lora_dropout": 0.1}
     whole, parts = (tiny_job(tiny_model, tiny_data, tmp_path, name=name, **settings) for name in ("whole", "parts"))
     run_here(whole, tmp_path / "scratch")

@@ -1,4 +1,4 @@
-"""What a run's numbers mean for it: fail, end early, or go on; the same after a resume."""
+"""Divergence, early stopping and the best model, with and without a resume."""
 
 from __future__ import annotations
 
@@ -31,68 +31,68 @@ def job(tiny_model, tiny_data, tmp_path):
     return lambda **changes: tiny_job(tiny_model, tiny_data, tmp_path / "store", **changes)
 
 
-def told(losses, args, watch=None) -> list[str | None]:
-    watch = watch or Watch()
-    return [watch.step({"train.loss": loss, "train.grad_norm": 1.0}, args) for loss in losses]
+def record_steps(losses, args, monitor=None) -> list[str | None]:
+    monitor = monitor or Watch()
+    return [monitor.step({"train.loss": loss, "train.grad_norm": 1.0}, args) for loss in losses]
 
 
-def test_a_loss_that_stays_out_of_line_is_a_divergence_and_a_single_one_is_not():
+def test_consecutive_spikes_are_a_divergence_and_a_single_one_is_not():
     args = TrainArgs(divergence_factor=3.0)
     calm = [2.0] * MIN_WINDOW_STEPS
-    assert not any(told([*calm, *[6.1] * (DIVERGED_STEPS - 1), 2.0, *[6.1] * (DIVERGED_STEPS - 1)], args))
-    found = told([*calm, *[6.1] * DIVERGED_STEPS], args)
+    assert not any(record_steps([*calm, *[6.1] * (DIVERGED_STEPS - 1), 2.0, *[6.1] * (DIVERGED_STEPS - 1)], args))
+    found = record_steps([*calm, *[6.1] * DIVERGED_STEPS], args)
     assert not any(found[:-1])
     assert found[-1] == "the loss is 6.1, and for 5 steps was above 6 (running median 2)"
 
 
-def test_near_zero_multiples_mean_nothing():
+def test_ratios_near_zero_are_not_spikes():
     args = TrainArgs(divergence_factor=3.0)
-    assert not any(told([0.01] * 20 + [0.9] * 20, args))
-    assert told([0.01] * 20 + [1.1] * DIVERGED_STEPS, args)[-1]
+    assert not any(record_steps([0.01] * 20 + [0.9] * 20, args))
+    assert record_steps([0.01] * 20 + [1.1] * DIVERGED_STEPS, args)[-1]
 
 
-def test_the_median_follows_a_loss_that_falls():
+def test_median_follows_a_falling_loss():
     losses = [10.0 * 0.9**step for step in range(60)]
-    watch = Watch()
-    assert not any(told(losses, TrainArgs(), watch))
-    assert watch.losses == losses[-WINDOW_STEPS:]
+    monitor = Watch()
+    assert not any(record_steps(losses, TrainArgs(), monitor))
+    assert monitor.losses == losses[-WINDOW_STEPS:]
 
 
-def test_switched_off_only_what_is_not_finite_ends_a_run():
+def test_without_divergence_factor_only_non_finite_values_end_a_run():
     args = TrainArgs(divergence_factor=None)
-    assert not any(told([1.0] * 20 + [1e6] * 20, args))
-    assert told([math.inf], args) == ["the loss is inf; the step was not applied"]
+    assert not any(record_steps([1.0] * 20 + [1e6] * 20, args))
+    assert record_steps([math.inf], args) == ["the loss is inf; the step was not applied"]
     norm = Watch().step({"train.loss": 1.0, "train.grad_norm": math.nan}, args)
     assert norm == "the gradient norm is nan; the step was not applied"
 
 
-def test_the_state_of_a_watch_goes_through_json_exactly():
+def test_monitor_state_round_trips_through_json():
     args, losses = TrainArgs(), [2.0 + 0.1 * math.sin(step) for step in range(70)]
     whole, first = Watch(), Watch()
-    told(losses, args, whole)
-    told(losses[:33], args, first)
+    record_steps(losses, args, whole)
+    record_steps(losses[:33], args, first)
     first.held_out(33, 1.5, args)
     whole.held_out(33, 1.5, args)
     again = Watch(**json.loads(json.dumps(first.state())))
-    told(losses[33:], args, again)
+    record_steps(losses[33:], args, again)
     assert again == whole
 
 
 def test_patience_counts_evaluations_without_enough_improvement():
     args = TrainArgs(eval_steps=1, early_stopping_patience=2, early_stopping_threshold=0.1)
-    watch, ends = Watch(), []
+    monitor, ends = Watch(), []
     for step, loss in enumerate([3.0, 2.5, 2.45, 2.44], start=1):
-        assert watch.held_out(step, loss, args) is None
+        assert monitor.held_out(step, loss, args) is None
         control = TrainerControl()
-        EarlyStoppingCallback(patience=2).on_evaluate(Progress("key", step, 0, 0.0, watch.state()), {}, control)
+        EarlyStoppingCallback(patience=2).on_evaluate(Progress("key", step, 0, 0.0, monitor.state()), {}, control)
         ends.append(control.should_stop)
     assert ends == [False, False, False, True]
-    assert (watch.best_step, watch.best_loss) == (4, 2.44), "the best is the lowest, however little it is lower"
-    assert watch.held_out(5, math.nan, args) == "the held-out loss is nan"
+    assert (monitor.best_step, monitor.best_loss) == (4, 2.44), "the best is the lowest, however little it is lower"
+    assert monitor.held_out(5, math.nan, args) == "the held-out loss is nan"
 
 
 @pytest.mark.parametrize("name", ["early_stopping_patience", "load_best_model_at_end"])
-def test_what_needs_held_out_losses_says_so(job, name):
+def test_options_that_need_evaluation_say_so(job, name):
     with pytest.raises(ConfigError, match=f"`{name}` needs held-out losses") as caught:
         job(**{f"train__{name}": True if name.startswith("load") else 3})
     assert "eval_steps: 50" in str(caught.value)
@@ -100,7 +100,7 @@ def test_what_needs_held_out_losses_says_so(job, name):
 
 @pytest.fixture
 def held_out(monkeypatch):
-    """Puts chosen numbers in the place of the held-out losses, by the order they are taken in."""
+    """Replaces the held-out losses with the given values, in order."""
 
     def put(losses):
         real, given = held_out_loss, iter(losses)
@@ -109,7 +109,7 @@ def held_out(monkeypatch):
     return put
 
 
-def test_a_run_ends_early_and_its_result_is_the_best_model(job, tmp_path, held_out):
+def test_early_stopping_returns_the_best_model(job, tmp_path, held_out):
     changes = {"train__max_steps": 12, "train__eval_steps": 2, "train__early_stopping_patience": 2}
     held_out([5.0, 4.0, 4.5, 4.2, 9.0, 9.0])
     one = job(**changes, train__load_best_model_at_end=True, evaluate={"tasks": ["loss"], "base": False})
@@ -135,7 +135,7 @@ def test_without_patience_or_best_the_result_is_the_last_model(job, tmp_path, he
 
 
 @pytest.mark.parametrize("stop_at", [3, 4, 5, 7])
-def test_interrupted_or_not_a_run_ends_at_the_same_step_with_the_same_model(job, tmp_path, held_out, stop_at):
+def test_early_stopping_is_the_same_after_a_resume(job, tmp_path, held_out, stop_at):
     losses = {2: 5.0, 4: 4.0, 6: 4.5, 8: 4.2}
     changes = {
         "train__max_steps": 12,
@@ -157,7 +157,7 @@ def test_interrupted_or_not_a_run_ends_at_the_same_step_with_the_same_model(job,
 
 
 @pytest.mark.parametrize("beside", [True, False])
-def test_a_kill_between_a_new_best_and_its_commit_keeps_the_older_best(job, tmp_path, held_out, monkeypatch, beside):
+def test_kill_between_a_new_best_and_its_commit_preserves_the_older_best(job, tmp_path, held_out, monkeypatch, beside):
     class Killed(BaseException):
         pass
 
@@ -176,14 +176,14 @@ def test_a_kill_between_a_new_best_and_its_commit_keeps_the_older_best(job, tmp_
     with pytest.raises(Killed):
         run_here(one, tmp_path / "scratch")
     monkeypatch.setattr(checkpoints, "replace_folder", commit)
-    held_out([6.0, 7.0])  # on the second road step 4 is no better than step 2
+    held_out([6.0, 7.0])  # in the second attempt step 4 is no better than step 2
     assert run_here(one, tmp_path / "scratch").metrics["train.best_step"] == 2
     assert [path.name for path in run_folder(one).glob("best-*")] == ["best-00000002"]
 
 
 @pytest.fixture
 def reported(monkeypatch):
-    """Changes what the policy reports of chosen steps of this attempt."""
+    """Overrides the loss that the policy reports for the given steps of this attempt."""
 
     def put(losses):
         count = iter(range(1, 10**6))
@@ -198,7 +198,7 @@ def reported(monkeypatch):
     return put
 
 
-def test_a_loss_that_is_not_finite_ends_the_run_and_names_its_rows(job, tmp_path, reported, tiny_data):
+def test_non_finite_loss_ends_the_run_and_names_its_rows(job, tmp_path, reported, tiny_data):
     reported({5: math.nan})
     one = job()
     with pytest.raises(DivergenceError, match="step 5: the loss is nan") as caught:
@@ -213,7 +213,7 @@ def test_a_loss_that_is_not_finite_ends_the_run_and_names_its_rows(job, tmp_path
     assert caught.value.final and not (folder / "result.json").exists()
 
 
-def test_a_gradient_that_is_not_finite_is_not_applied(job, tmp_path, monkeypatch):
+def test_non_finite_gradient_is_not_applied(job, tmp_path, monkeypatch):
     one = job(train__save_steps=1)
     before = {}
 
@@ -231,18 +231,18 @@ def test_a_gradient_that_is_not_finite_is_not_applied(job, tmp_path, monkeypatch
     with pytest.raises(DivergenceError, match="step 4: the gradient norm is nan; the step was not applied"):
         run_here(one, tmp_path / "scratch")
     monkeypatch.setattr(Policy, "step", REAL_STEP)
-    assert run_here(one, tmp_path / "scratch").status == "succeeded", "it goes on from step 3"
+    assert run_here(one, tmp_path / "scratch").status == "succeeded", "it resumes from step 3"
     assert not (run_folder(one) / "diverged.json").exists()
 
 
-def test_a_divergence_fails_at_the_same_step_interrupted_or_not_and_is_never_saved(job, tmp_path, reported):
+def test_divergence_is_the_same_after_a_resume_and_is_never_saved(job, tmp_path, reported):
     high = dict.fromkeys(range(9, 20), 50.0)
     changes = {"train__max_steps": 20, "train__save_steps": 10}
     whole, halved = job(name="whole", **changes), job(name="halved", **changes)
     reported(high)
     with pytest.raises(DivergenceError, match=r"step 13: .*for 5 steps"):
         run_here(whole, tmp_path / "scratch")
-    assert not list(run_folder(whole).glob("checkpoint-*")), "step 10 was out of line, so it was not saved"
+    assert not list(run_folder(whole).glob("checkpoint-*")), "step 10 was a spike, so it was not saved"
     reported(high)
     assert run_here(halved, tmp_path / "scratch", stop_at=11).status == "stopped"
     reported({step - 11: loss for step, loss in high.items() if step > 11})
@@ -250,11 +250,11 @@ def test_a_divergence_fails_at_the_same_step_interrupted_or_not_and_is_never_sav
         run_here(halved, tmp_path / "scratch")
     reported({})
     off = job(name="halved", **changes, train__divergence_factor=None)
-    assert make_plan(off).run_key == make_plan(halved).run_key, "a run may go on with the watch switched off"
+    assert make_plan(off).run_key == make_plan(halved).run_key, "a run may resume without the divergence check"
     assert run_here(off, tmp_path / "scratch").status == "succeeded"
 
 
-def test_a_save_that_an_outlier_held_up_is_made_up_for(job, tmp_path, reported):
+def test_save_postponed_by_a_spike_is_made_later(job, tmp_path, reported):
     reported({6: 500.0})
     one = job(train__max_steps=9, train__save_steps=6)
     assert run_here(one, tmp_path / "scratch", stop_at=8).status == "stopped"
@@ -262,7 +262,7 @@ def test_a_save_that_an_outlier_held_up_is_made_up_for(job, tmp_path, reported):
     assert names == ["checkpoint-00000007", "checkpoint-00000008"]
 
 
-def test_a_held_out_loss_that_is_not_finite_ends_the_run(job, tmp_path, held_out):
+def test_non_finite_held_out_loss_ends_the_run(job, tmp_path, held_out):
     held_out([4.0, math.inf])
     one = job(train__eval_steps=2)
     with pytest.raises(DivergenceError, match="step 4: the held-out loss is inf"):

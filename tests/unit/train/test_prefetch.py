@@ -1,4 +1,4 @@
-"""The next step's batches are made while this step computes: the same ones, in the same order, and no thread stays."""
+"""Prefetching gives the same batches in the same order, and leaves no thread behind."""
 
 from __future__ import annotations
 
@@ -25,16 +25,16 @@ from lmray.train.policy import Policy
 from lmray.train.prefetch import Feed
 
 LONG_S = 60.0
-"""What never happens has not happened by then."""
+"""Timeout for events that should happen."""
 
 
 def own_threads() -> list[str]:
-    """Training's; a gateway that was tested before keeps some of its own."""
+    """The trainer's threads; a gateway from an earlier test may have left others."""
     found = [one.name for one in threading.enumerate() if one.name.startswith("lmray-")]
     return [name for name in found if not name.startswith("lmray-tokenise")]
 
 
-def test_the_next_one_is_made_while_the_caller_has_this_one():
+def test_next_item_loads_while_the_caller_has_the_current_one():
     begun, go_on = threading.Event(), threading.Event()
 
     def make(one: int) -> int:
@@ -51,7 +51,7 @@ def test_the_next_one_is_made_while_the_caller_has_this_one():
     assert own_threads() == []
 
 
-def test_an_error_is_raised_where_what_it_makes_is_due():
+def test_error_is_raised_when_its_item_is_due():
     def make(one: int) -> float:
         return 6 / one
 
@@ -62,13 +62,13 @@ def test_an_error_is_raised_where_what_it_makes_is_due():
     assert own_threads() == []
 
 
-def test_the_block_ends_after_its_thread():
+def test_exit_waits_for_the_thread():
     order, begun, left = list[str](), threading.Event(), threading.Event()
 
     def make(one: int) -> None:
         if one == 2:
             begun.set()
-            left.wait(0.1)  # in vain: the block waits for this
+            left.wait(0.1)  # times out: the block's exit waits for this thread
             order.append("made")
 
     with Feed(make, [1, 2, 3], device="cpu") as feed:
@@ -79,13 +79,13 @@ def test_the_block_ends_after_its_thread():
     assert order == ["made", "left"] and own_threads() == []
 
 
-def test_nothing_is_asked_of_what_is_empty():
+def test_empty_input_starts_no_thread():
     with Feed(str, [], device="cpu") as feed:
         assert list(feed) == []
         assert own_threads() == []
 
 
-def test_the_thread_makes_on_the_callers_gpu(monkeypatch):
+def test_thread_uses_the_callers_gpu(monkeypatch):
     chosen: list[tuple[str, str]] = []
     monkeypatch.setattr(
         torch.cuda, "set_device", lambda device: chosen.append((threading.current_thread().name, device))
@@ -96,7 +96,7 @@ def test_the_thread_makes_on_the_callers_gpu(monkeypatch):
     assert thread.startswith("lmray-feed") and device == "cuda:1"
 
 
-def test_a_batch_is_pinned_whole(monkeypatch):
+def test_all_tensors_of_a_batch_are_pinned(monkeypatch):
     example = Tokenised(np.array([5, 6, 7]), np.array([-100, 6, 7]))
     batch = collate([(example,), (example,)], pad_token_id=0)
     pinned: list[torch.Tensor] = []
@@ -108,7 +108,7 @@ def test_a_batch_is_pinned_whole(monkeypatch):
 
 @pytest.mark.gpu
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GPU")
-def test_what_is_pinned_arrives():
+def test_pinned_batch_reaches_the_gpu():
     example = Tokenised(np.arange(1000), np.arange(1000))
     batch = collate([(example,)] * 8, pad_token_id=0)
     pinned = batch.pin_memory()
@@ -122,7 +122,7 @@ def job(tiny_model, tiny_data, tmp_path):
 
 @pytest.fixture
 def seen(monkeypatch) -> list[list[torch.Tensor]]:
-    """Token ids of the micro-batches of every step there was."""
+    """Token ids of the micro-batches of every step taken."""
     steps: list[list[torch.Tensor]] = []
     real = Policy.step
 
@@ -140,7 +140,7 @@ def same(found: list[list[torch.Tensor]], expected: list[list[torch.Tensor]]) ->
     return all(alike) and all(torch.equal(*pair) for pair in pairs)
 
 
-def test_steps_get_the_rows_that_the_sampler_says_also_after_a_stop(job, seen, tmp_path):
+def test_steps_get_the_samplers_rows_across_a_resume(job, seen, tmp_path):
     changes = {"train__per_device_train_batch_size": 2, "train__gradient_accumulation_steps": 2}
     changes |= {"train__max_steps": None, "train__num_train_epochs": 1.7, "model__kernels": "plain"}
     one = job(**changes)
@@ -161,7 +161,7 @@ def test_steps_get_the_rows_that_the_sampler_says_also_after_a_stop(job, seen, t
 
 
 def at_step(number: int, real: Callable, act: Callable[[], object]) -> Callable:
-    """`real`, which does `act` first where it is called for the `number`th time."""
+    """Wraps `real` so that its `number`th call runs `act` first."""
     calls = iter(range(1, 10**6))
 
     def called(*args, **given):
@@ -172,7 +172,7 @@ def at_step(number: int, real: Callable, act: Callable[[], object]) -> Callable:
     return called
 
 
-def test_rows_that_cannot_be_read_end_the_run_in_the_step_that_needs_them(job, tmp_path, monkeypatch):
+def test_unreadable_rows_end_the_run_at_the_step_that_needs_them(job, tmp_path, monkeypatch):
     def unreadable() -> None:
         raise DataError("rows.jsonl", "cannot be read")
 
@@ -195,7 +195,7 @@ def kill() -> None:
 
 
 @pytest.mark.parametrize("ending", ["at the end", "stopped", "early", "diverged", "killed"])
-def test_no_thread_stays_however_a_run_ends(job, tmp_path, monkeypatch, ending):
+def test_no_thread_remains_however_the_run_ends(job, tmp_path, monkeypatch, ending):
     changes = {"train__eval_steps": 1, "train__early_stopping_patience": 1, "train__early_stopping_threshold": 100.0}
     one = job(resources={"async_checkpoints": True}, **(changes if ending == "early" else {}))
     real, stop_at = Policy.step, 3 if ending == "stopped" else None

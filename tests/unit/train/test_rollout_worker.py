@@ -1,4 +1,4 @@
-"""Somebody else answers in place of the model that learns: on Ray a worker of its own, here this process."""
+"""Rollouts from a separate sampler: on Ray a worker of its own, here this process."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.train.rollouts.worker import Answerer
 
 
-def test_who_answers_changes_nothing(tiny_model, tiny_data, tmp_path, monkeypatch):
+def test_separate_sampler_gives_the_same_losses(tiny_model, tiny_data, tmp_path, monkeypatch):
     reward = {"name": "regex", "pattern": "[aeiou01234]"}
     method = {"name": "grpo", "num_questions": 4, "num_generations": 4, "max_completion_length": 6, "rewards": [reward]}
     changes = {"method": method, "train__per_device_train_batch_size": 8, "resources__cpus_per_worker": 1}

@@ -1,4 +1,4 @@
-"""Ranks give up a step at the same place, and the one before it is kept."""
+"""All ranks abort a step at the same point, and the previous step is saved."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ def job(tiny_model, tiny_data, tmp_path):
 def _stopped(rank: int, job, *where) -> str:
     look_everywhere()
     stop = within(*where)
-    with torchrun_context(run_folder(job), stop=lambda: rank == 0 and stop()) as ctx:  # whose word counts
+    with torchrun_context(run_folder(job), stop=lambda: rank == 0 and stop()) as ctx:  # only rank 0's signal counts
         return train(job, ctx).status
 
 
 @pytest.mark.parametrize("sharding", [pytest.param("ddp", marks=pytest.mark.slow), "fsdp2"])
-def test_a_step_is_given_up_on_all_ranks_and_the_run_goes_on_as_if_it_never_was(job, sharding):
+def test_aborted_step_on_all_ranks_resumes_with_the_same_losses(job, sharding):
     changes = {"sharding": sharding, "train__per_device_train_batch_size": 2, "train__gradient_accumulation_steps": 2}
     straight, broken = job("straight", **changes), job("broken", **changes)
     assert train_ranks(straight).status == "succeeded"

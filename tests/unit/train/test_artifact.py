@@ -1,4 +1,4 @@
-"""What a training run keeps: of which kind, from which parents."""
+"""The artifact of a training run: its kind and its parents."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from lmray.train.planning.plan import make_plan
 
 
 class Norms(Adapter):
-    """Trains the norms of the model itself, so that a whole model comes out."""
+    """Trains the model's own norms, so that the result is a full model."""
 
     def attach(self, model, *, seed):
         for name, parameter in model.named_parameters():
@@ -43,7 +43,7 @@ def job(tiny_model, tiny_data, tmp_path):
     return lambda **more: tiny_job(tiny_model, tiny_data, tmp_path / "store", **(changes | more))
 
 
-def test_a_run_that_trains_the_model_itself_keeps_a_whole_model(job, tiny_model, tmp_path):
+def test_training_base_weights_saves_a_full_model(job, tiny_model, tmp_path):
     whole = job().model_copy(update={"adapter": Norms()})
     result = run_here(whole, tmp_path / "scratch")
     assert result.details["model"] == str(run_folder(whole) / "model")
@@ -58,7 +58,7 @@ def test_a_run_that_trains_the_model_itself_keeps_a_whole_model(job, tiny_model,
     assert kept.find("kept").parents == (artifact.ref,) and kept.find("kept").kind == "adapter"
 
 
-def test_a_run_on_an_artifact_records_its_version_and_is_another_run_once_the_stage_moves(job, tiny_model, tmp_path):
+def test_run_on_an_artifact_records_its_version_and_changes_when_the_stage_moves(job, tiny_model, tmp_path):
     kept = Artifacts(open_store(str(tmp_path / "store")))
     base = {"source": str(tiny_model), "revision": None, "digest": find_model(str(tiny_model)).digest}
     first = kept.keep("calls", tiny_adapter_folder(tiny_model, tmp_path / "one", seed=1), base=base)

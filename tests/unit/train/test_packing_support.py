@@ -1,4 +1,4 @@
-"""Where a model cannot keep the examples of a row apart, none share one."""
+"""Packing is rejected for models that cannot prevent cross-example attention."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from lmray.train.planning.prepare import prepare_training
 
 @pytest.fixture(scope="module")
 def convolving(tmp_path_factory) -> Path:
-    """Folder of a model whose first layer convolves over the row."""
+    """The folder of a model whose first layer is a convolution over the sequence."""
     torch.manual_seed(0)
     facts = {name: value for name, value in tiny_config().to_dict().items() if name in Lfm2Config().to_dict()}
     facts |= {"layer_types": ["conv", "full_attention"], "model_type": "lfm2", "architectures": None}
@@ -48,7 +48,7 @@ def job(convolving, tiny_data, tmp_path):
     ],
     ids=["packing", "texts apart"],
 )
-def test_sharing_a_row_is_refused_with_what_works(job, changes, refused):
+def test_packing_is_rejected_with_the_allowed_setting(job, changes, refused):
     with pytest.raises(ConfigError, match=refused):
         make_plan(job(**changes))
     (field,) = changes
@@ -56,7 +56,7 @@ def test_sharing_a_row_is_refused_with_what_works(job, changes, refused):
     assert make_plan(job(**works)).steps == 6
 
 
-def test_held_out_examples_have_rows_of_their_own(job, convolving, tiny_model, tiny_data, tmp_path):
+def test_held_out_examples_are_not_packed(job, convolving, tiny_model, tiny_data, tmp_path):
     assert set(prepare_training(job()).eval_rows.sizes) == {1}
     assert max(prepare_training(tiny_job(tiny_model, tiny_data, tmp_path / "store")).eval_rows.sizes) > 1
     for model, most in ((convolving, 1), (tiny_model, 2)):
@@ -73,7 +73,7 @@ def test_held_out_examples_have_rows_of_their_own(job, convolving, tiny_model, t
         assert max(rows.sizes) >= most and (most > 1 or set(rows.sizes) == {1})
 
 
-def test_an_attention_that_is_not_told_where_examples_begin_is_refused(job):
+def test_attention_without_example_boundaries_is_rejected(job):
     config = GPTNeoConfig(vocab_size=99, hidden_size=32, num_layers=2, num_heads=4, attention_types=[[["global"], 2]])
     found = read_apart(config)
     assert GPTNeoForCausalLM(config)._supports_flash_attn

@@ -1,4 +1,4 @@
-"""Methods that learn from pairs of a better and a worse answer."""
+"""Preference methods: DPO, ORPO, SimPO and KTO."""
 
 from __future__ import annotations
 
@@ -29,9 +29,9 @@ def sigmoid(value: float) -> float:
     return 1 / (1 + math.exp(-value))
 
 
-def naive(method, learned, before, tokens) -> float:
+def naive(method, policy, reference, tokens) -> float:
     """The papers' formulas for one pair, in float64."""
-    (better, worse), (was_better, was_worse), (long, short) = learned, before, tokens
+    (better, worse), (was_better, was_worse), (long, short) = policy, reference, tokens
     apart = (better - was_better) - (worse - was_worse)
     mean = better / long, worse / short
     if isinstance(method, Simpo):
@@ -65,25 +65,25 @@ def naive(method, learned, before, tokens) -> float:
     ],
     ids=repr,
 )
-def test_losses_are_those_of_the_papers(method):
+def test_losses_match_the_papers(method):
     sides = Sides(torch.tensor(LEARNED), torch.tensor(BEFORE) if method.asks_reference else None, torch.tensor(TOKENS))
     expected = [naive(method, *one) for one in zip(LEARNED, BEFORE, TOKENS, strict=True)]
     assert method.losses(sides).tolist() == pytest.approx(expected, rel=1e-5)
 
 
-def test_label_smoothing_goes_with_some_losses_only():
+def test_label_smoothing_applies_to_some_losses_only():
     with pytest.raises(ValueError, match="not with `ipo`"):
         Dpo(loss="ipo", label_smoothing=0.1)
 
 
-def test_the_model_as_it_was_is_the_base_and_its_weights_stay_trained(tiny_model):
+def test_reference_is_the_base_model_and_the_adapter_stays_trainable(tiny_model):
     base = load_model(tiny_model, "float32")
     rows = [tuple(Tokenised([*range(at, at + 5)], [-100, -100, *range(at + 2, at + 5)]) for at in (10, 20))]
     batch = collate(rows, pad_token_id=0)
     objective = Dpo().objective()
     with torch.no_grad():
         log_NV = torch.log_softmax(base(**batch.inputs, use_cache=False).logits[0].float(), -1)
-    places = [[2, 3, 4], [7, 8, 9]]  # of what is supervised
+    places = [[2, 3, 4], [7, 8, 9]]  # of the supervised tokens
     expected = [sum(float(log_NV[at - 1, batch.input_ids_BT[0, at]]) for at in places_) for places_ in places]
     model = Lora(r=2).attach(base.requires_grad_(False), seed=0)
     for name, parameter in model.named_parameters():
@@ -101,7 +101,9 @@ SHAPES = {"8x1": (8, 1, "plain"), "1x8": (1, 8, "plain"), "4x2": (4, 2, "fused")
 
 
 @pytest.mark.parametrize(("method", "shapes"), [("dpo", [*SHAPES]), ("simpo", ["8x1"]), ("orpo", ["8x1"])])
-def test_pairs_part_and_one_curve_comes_of_any_micro_batch_and_kernel(tiny_model, pairs, tmp_path, method, shapes):
+def test_margin_grows_and_micro_batch_size_and_kernels_do_not_change_losses(
+    tiny_model, pairs, tmp_path, method, shapes
+):
     found = {}
     for name in shapes:
         rows, accumulation, kernels = SHAPES[name]
@@ -116,7 +118,7 @@ def test_pairs_part_and_one_curve_comes_of_any_micro_batch_and_kernel(tiny_model
         assert other == pytest.approx(losses, rel=1e-4) and others == pytest.approx(margins, rel=1e-3)
 
 
-def test_a_run_that_is_left_goes_on_with_the_same_curve(tiny_model, pairs, tmp_path):
+def test_resume_matches_uninterrupted_losses(tiny_model, pairs, tmp_path):
     whole, parts = (tiny_job(tiny_model, pairs, tmp_path, name=name, method="dpo") for name in ("whole", "parts"))
     run_here(whole, tmp_path / "scratch")
     run_here(parts, tmp_path / "scratch", stop_at=3)
@@ -124,7 +126,7 @@ def test_a_run_that_is_left_goes_on_with_the_same_curve(tiny_model, pairs, tmp_p
     assert curve(parts) == curve(whole)
 
 
-def test_wrong_data_and_adapters_are_named_before_a_weight_is_loaded(tiny_model, tiny_data, pairs, tmp_path):
+def test_invalid_data_and_adapters_are_rejected_before_loading_weights(tiny_model, tiny_data, pairs, tmp_path):
     job = tiny_job(tiny_model, pairs, tmp_path, method="dpo")
     with pytest.raises(ConfigError, match="the model as it was, which `full` does not give back"):
         make_plan(job.changed({"adapter": "full"}))
@@ -139,8 +141,8 @@ def test_wrong_data_and_adapters_are_named_before_a_weight_is_loaded(tiny_model,
         make_plan(tiny_job(tiny_model, long, tmp_path, method="dpo", data__eval=None))
 
 
-def test_marked_answers_are_learned_without_pairs(tiny_model, tiny_data, pairs, tmp_path):
-    """What the losses of a step have in common is of all its micro-batches, so that it has one curve."""
+def test_kto_trains_on_unpaired_completions(tiny_model, tiny_data, pairs, tmp_path):
+    """The KL estimate covers all micro-batches of a step, so their size does not change the losses."""
     rows = [
         {"prompt": f"say {word} {index}", "completion": text, "label": text != f"no {word}", "topic": f"t{index % 4}"}
         for index in range(12)
@@ -157,7 +159,7 @@ def test_marked_answers_are_learned_without_pairs(tiny_model, tiny_data, pairs, 
         make_plan(tiny_job(tiny_model, pairs, tmp_path, method="kto"))
 
 
-def test_gains_and_losses_are_counted_from_how_far_the_model_has_moved():
+def test_kto_losses_are_relative_to_the_kl_estimate():
     method, rewards, wanted = Kto(beta=0.5, undesirable_weight=2.0), [1.0, -3.0], [True, False]
     found = method.losses(torch.tensor(rewards), torch.tensor(wanted), 2.0).tolist()
     assert found == pytest.approx([1 - sigmoid(0.5 * (1.0 - 2.0)), 2.0 * (1 - sigmoid(0.5 * (2.0 + 3.0)))])

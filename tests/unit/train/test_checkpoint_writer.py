@@ -1,4 +1,4 @@
-"""Checkpoints are committed beside the steps that follow: nothing waits but what must, and nothing is lost."""
+"""Asynchronous checkpoint commits: steps wait only when they must, and nothing is lost."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from lmray.train.checkpoint_writer import Commits, Snapshot
 from lmray.train.policy import Policy, StepReport
 
 LONG_S = 60.0
-"""What never happens has not happened by then."""
+"""Timeout for events that should happen."""
 NO_STEP = -9
 
 
@@ -49,13 +49,13 @@ def saved(job) -> list[int]:
 
 
 def threads() -> list[str]:
-    """Of commits."""
+    """Names of the commit threads."""
     return [one.name for one in threading.enumerate() if one.name.startswith("lmray-commit")]
 
 
 class Store:
-    """Copies to the store as ever, but the checkpoint of step `held` not before it is let, which is when the next one
-    is to follow. `log` says what happened, in order."""
+    """Delays the copy of the checkpoint of step `held` until the next checkpoint is due. `log` records the events in
+    order."""
 
     def __init__(self, monkeypatch, *, held: int = NO_STEP):
         self.log: list[str] = []
@@ -88,7 +88,7 @@ class Store:
         monkeypatch.setattr(loops, "save_checkpoint", snapshot)
 
 
-def test_a_slow_store_holds_up_the_next_checkpoint_and_no_step(job, tmp_path, monkeypatch):
+def test_slow_storage_delays_the_next_checkpoint_but_no_step(job, tmp_path, monkeypatch):
     store, one = Store(monkeypatch, held=2), job()
     assert run_here(one, tmp_path / "scratch").status == "succeeded"
     order = {what: place for place, what in enumerate(store.log)}
@@ -102,14 +102,14 @@ def test_a_slow_store_holds_up_the_next_checkpoint_and_no_step(job, tmp_path, mo
     assert not list((tmp_path / "scratch").iterdir()) and threads() == []
 
 
-def test_switched_off_a_step_waits_for_its_checkpoint(job, tmp_path, monkeypatch):
+def test_synchronous_commit_blocks_the_next_step(job, tmp_path, monkeypatch):
     store = Store(monkeypatch)
     run_here(job(resources={}), tmp_path / "scratch")
     order = {what: place for place, what in enumerate(store.log)}
     assert all(order[f"copied {step}"] < order[f"step {step + 1}"] for step in (2, 4))
 
 
-def test_an_interrupted_run_is_the_uninterrupted_one_bit_for_bit(job, tmp_path):
+def test_resume_matches_uninterrupted_run_bit_for_bit(job, tmp_path):
     straight, broken = job(name="straight", resources={}), job(name="broken")
     run_here(straight, tmp_path / "scratch")
     for stop_at in (3, 2, None):
@@ -119,13 +119,13 @@ def test_an_interrupted_run_is_the_uninterrupted_one_bit_for_bit(job, tmp_path):
     assert all((first[name] == second[name]).all() for name in first)
 
 
-def test_asked_to_stop_it_ends_once_the_checkpoint_is_committed(job, tmp_path, monkeypatch):
+def test_stop_waits_for_the_commit(job, tmp_path, monkeypatch):
     store, one = Store(monkeypatch), job(train__save_steps=100)
     assert run_here(one, tmp_path / "scratch", stop_at=3).status == "stopped"
     assert store.log[-1] == "copied 3" and saved(one) == [3]
 
 
-def test_the_best_weights_are_there_before_the_checkpoint_that_names_them(job, tmp_path, monkeypatch):
+def test_best_weights_are_committed_before_their_checkpoint(job, tmp_path, monkeypatch):
     losses = iter([5.0, 4.0, 3.0, 6.0, 7.0, 8.0])
     monkeypatch.setattr(loops, "held_out_loss", lambda *_, **__: next(losses))
     copy, found = checkpoints.replace_folder, []
@@ -150,7 +150,7 @@ def run_with(patience: Patience, job, scratch: Path):
 
 
 def full(at: int, monkeypatch) -> None:
-    """The store is full from the checkpoint of step `at` on."""
+    """Makes the storage full from the checkpoint of step `at` on."""
     copy = checkpoints.replace_folder
 
     def replace(source: Path, target: Path) -> None:
@@ -162,32 +162,32 @@ def full(at: int, monkeypatch) -> None:
 
 
 @pytest.mark.parametrize("at", [4, 6])
-def test_a_store_that_stays_full_ends_the_run_and_names_what_is_safe(job, tmp_path, monkeypatch, at):
+def test_full_storage_ends_the_run_and_names_the_last_checkpoint(job, tmp_path, monkeypatch, at):
     one = job()
     with monkeypatch.context() as patch, pytest.raises(CheckpointError, match="No space left") as caught:
         full(at, patch)
         run_with(Patience(total_s=0, say=lambda text: None), one, tmp_path / "scratch")
-    assert f"checkpoint-{at - 2:08d} is good" in str(caught.value) and saved(one)[-1] == at - 2
+    assert f"checkpoint-{at - 2:08d} is intact" in str(caught.value) and saved(one)[-1] == at - 2
     assert threads() == [] and not (run_folder(one) / "result.json").exists()
     assert run_here(one, tmp_path / "scratch").status == "succeeded" and saved(one) == [4, 6]
     assert [event["step"] for event in read_events(run_folder(one) / "events.jsonl")] == [1, 2, 3, 4, 5, 6]
 
 
-def test_a_store_that_comes_back_costs_nothing(job, tmp_path, monkeypatch):
-    copy, said = checkpoints.replace_folder, []
+def test_storage_that_recovers_loses_nothing(job, tmp_path, monkeypatch):
+    copy, messages = checkpoints.replace_folder, []
 
     def replace(source: Path, target: Path) -> None:
-        if not said:
+        if not messages:
             raise OSError(28, "No space left on device")
         copy(source, target)
 
     monkeypatch.setattr(checkpoints, "replace_folder", replace)
     one = job()
-    result = run_with(Patience(say=said.append, sleep=lambda _: None), one, tmp_path / "scratch")
-    assert result.status == "succeeded" and saved(one) == [4, 6] and len(said) == 2
+    result = run_with(Patience(say=messages.append, sleep=lambda _: None), one, tmp_path / "scratch")
+    assert result.status == "succeeded" and saved(one) == [4, 6] and len(messages) == 2
 
 
-def test_a_run_that_diverges_waits_for_the_commit_under_way(job, tmp_path, monkeypatch):
+def test_divergence_waits_for_the_commit_in_flight(job, tmp_path, monkeypatch):
     store, real, write = Store(monkeypatch, held=2), Policy.step, loss_monitor.write_json
 
     def step(self, batches, **given):
@@ -208,13 +208,15 @@ def test_a_run_that_diverges_waits_for_the_commit_under_way(job, tmp_path, monke
 
 
 @pytest.fixture
-def said() -> list[str]:
+def messages() -> list[str]:
     return []
 
 
 @pytest.fixture
-def ctx(tmp_path, said) -> LocalContext:
-    return LocalContext(tmp_path / "run", scratch=tmp_path / "scratch", patience=Patience(total_s=0, say=said.append))
+def ctx(tmp_path, messages) -> LocalContext:
+    return LocalContext(
+        tmp_path / "run", scratch=tmp_path / "scratch", patience=Patience(total_s=0, say=messages.append)
+    )
 
 
 def snapshot(folder: Path, step: int) -> Snapshot:
@@ -223,7 +225,7 @@ def snapshot(folder: Path, step: int) -> Snapshot:
 
 
 def six_steps(folder: Path, scratch: Path, *, beside: bool) -> None:
-    """Steps without a model, reported and committed as the loop does it, from where the run in `folder` is."""
+    """Reports and commits steps as the trainer does, without a model, resuming the run in `folder`."""
     ctx = LocalContext(folder, scratch=scratch)
     last = ctx.resume_from()
     done = read_sealed(last)["step"] if last else 0
@@ -234,8 +236,8 @@ def six_steps(folder: Path, scratch: Path, *, beside: bool) -> None:
             commits.begin(snapshot(commits.next_folder(), step))
 
 
-def is_whole(folder: Path) -> None:
-    """The run in `folder` is as if nobody had killed it."""
+def assert_intact(folder: Path) -> None:
+    """Asserts that the run in `folder` looks as if it had never been killed."""
     events = read_events(folder / "events.jsonl")
     assert [event["step"] for event in events] == [1, 2, 3, 4, 5, 6], "neither a gap nor a step twice"
     assert [path.name for path in committed(folder)] == ["checkpoint-00000005", "checkpoint-00000006"]
@@ -250,9 +252,9 @@ def is_whole(folder: Path) -> None:
 
 @pytest.mark.parametrize("beside", [False, True], ids=["between steps", "beside steps"])
 def test_a_kill_before_any_file_operation_of_a_commit_loses_nothing(tmp_path, beside):
-    """Every one of them: where the folder of a checkpoint gets its name, where lines are written, where old ones go."""
+    """Covers every operation: renaming a checkpoint, writing events, and removing old checkpoints."""
     seen = file_operations(tmp_path / "whole", lambda: six_steps(tmp_path / "whole", tmp_path / "a", beside=beside))
-    is_whole(tmp_path / "whole")
+    assert_intact(tmp_path / "whole")
     assert len(seen) > 40, "few operations were heard: the test says little"
     for kill in range(1, len(seen) + 1):
         folder, scratch = tmp_path / f"kill{kill}", tmp_path / f"scratch{kill}"
@@ -261,45 +263,45 @@ def test_a_kill_before_any_file_operation_of_a_commit_loses_nothing(tmp_path, be
             with pytest.raises(Killed):
                 file_operations(folder, run, kill_at=kill)
             run()
-            is_whole(folder)
+            assert_intact(folder)
         except BaseException as error:
             error.add_note(f"killed at {seen[kill - 1]}, operation {kill}")
             raise
 
 
-def test_an_error_is_raised_at_the_next_look(ctx, monkeypatch):
+def test_commit_error_is_raised_at_the_next_poll(ctx, monkeypatch):
     full(2, monkeypatch)
     with Commits(ctx, beside=True) as one:
         one.look()
         one.begin(snapshot(one.next_folder(), 1))
         one.wait()
         one.begin(snapshot(one.next_folder(), 2))
-        with pytest.raises(CheckpointError, match="checkpoint-00000001 is good"):
+        with pytest.raises(CheckpointError, match="checkpoint-00000001 is intact"):
             wait_until(one.look, "the error")
         one.look()
     assert [path.name for path in committed(ctx.folder)] == ["checkpoint-00000001"]
 
 
-def test_another_error_comes_first_and_the_lost_checkpoint_is_said(ctx, said, monkeypatch):
+def test_earlier_error_wins_and_the_lost_checkpoint_is_logged(ctx, messages, monkeypatch):
     full(1, monkeypatch)
     with pytest.raises(ZeroDivisionError), Commits(ctx, beside=True) as one:
         one.begin(snapshot(one.next_folder(), 1))
         raise ZeroDivisionError
-    assert "the checkpoint under way was not committed" in said[-1] and "No space left" in said[-1]
+    assert "was not committed" in messages[-1] and "No space left" in messages[-1]
     assert threads() == []
 
 
-def test_a_scratch_folder_that_is_full_is_named(ctx, monkeypatch):
+def test_full_scratch_folder_is_named(ctx, monkeypatch):
     def no_space(*_: object, **__: object) -> None:
         raise OSError(28, "No space left on device")
 
     monkeypatch.setattr("lmray.context.seal", no_space)
     with pytest.raises(CheckpointError, match="there is no checkpoint yet") as caught, Commits(ctx, beside=True) as one:
         one.begin(snapshot(one.next_folder(), 1))
-    assert f"{ctx.scratch} needs room" in str(caught.value) and not list(ctx.folder.glob("checkpoint-*"))
+    assert f"{ctx.scratch} needs space" in str(caught.value) and not list(ctx.folder.glob("checkpoint-*"))
 
 
-def test_the_lines_of_its_steps_are_on_disk_before_a_checkpoint(job, tmp_path, monkeypatch):
+def test_events_are_flushed_before_their_checkpoint(job, tmp_path, monkeypatch):
     copy, flush, durable = checkpoints.replace_folder, EventLog.flush, list[bool]()
 
     def flushed(log, **given) -> None:
@@ -324,7 +326,7 @@ def save_as(ctx, placed, patience: Patience, folder: Path) -> None:
 
 
 @pytest.mark.parametrize(("alone", "ranks", "times"), [(True, 2, 2), (False, 1, 2), (False, 2, 1)])
-def test_what_ranks_save_together_none_saves_again_alone(tmp_path, alone, ranks, times):
+def test_collective_save_is_not_retried_by_one_rank(tmp_path, alone, ranks, times):
     calls = list[Path]()
 
     def save(folder: Path) -> None:
@@ -344,22 +346,22 @@ def test_what_ranks_save_together_none_saves_again_alone(tmp_path, alone, ranks,
     assert len(calls) == times
 
 
-def test_a_write_that_failed_is_done_again_without_the_ranks_meeting_again(tmp_path, monkeypatch):
-    met, said = list[Path](), list[str]()
+def test_failed_local_write_is_retried_without_a_collective(tmp_path, monkeypatch):
+    met, messages = list[Path](), list[str]()
 
     def full_once(path: Path, value: object) -> None:
-        if not said:
+        if not messages:
             raise OSError(28, "No space left on device")
         write_json(path, value)
 
     monkeypatch.setattr("lmray.train.checkpoint.write_json", full_once)
     placed = SimpleNamespace(saves_alone=False, save=met.append, model=None)
     ctx = SimpleNamespace(rank=0, world_size=2)
-    save_as(ctx, placed, Patience(say=said.append, sleep=lambda _: None), tmp_path / "part")
-    assert met == [tmp_path / "part"] and (tmp_path / "part" / "progress.json").is_file() and len(said) == 2
+    save_as(ctx, placed, Patience(say=messages.append, sleep=lambda _: None), tmp_path / "part")
+    assert met == [tmp_path / "part"] and (tmp_path / "part" / "progress.json").is_file() and len(messages) == 2
 
 
-def test_an_error_is_raised_where_the_next_one_begins_which_is_not_begun(ctx, monkeypatch):
+def test_commit_error_is_raised_instead_of_starting_the_next_commit(ctx, monkeypatch):
     full(1, monkeypatch)
     with Commits(ctx, beside=True) as one:
         one.begin(snapshot(one.next_folder(), 1))

@@ -1,4 +1,4 @@
-"""A step that has begun is given up where the run is to stop: the last finished one is kept, and no number changes."""
+"""A stop aborts the step in progress: the last completed step is saved, and no loss changes."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ def job(tiny_model, tiny_data, tmp_path):
 
 
 @pytest.fixture
-def looks(monkeypatch):
-    """At every place."""
+def poll_everywhere(monkeypatch):
+    """Polls at every abort point."""
     for name in ("FIRST_LOOK_S", "LOOK_S"):
         monkeypatch.setattr(interrupts, name, getattr(interrupts, name))
     look_everywhere()
@@ -65,7 +65,7 @@ DROPOUT = {"name": "lora", "r": 4, "lora_alpha": 8, "lora_dropout": 0.3}
     ids=["fused", "dropout", "layers run again", "noise", "full"],
 )
 @pytest.mark.parametrize("look", [1, 3])
-def test_the_curve_is_that_of_a_run_that_was_never_stopped(job, looks, tmp_path, changes, look):
+def test_resume_after_an_aborted_step_matches_uninterrupted_losses(job, poll_everywhere, tmp_path, changes, look):
     straight, broken = job("straight", **changes), job("broken", **changes)
     run_here(straight, tmp_path / "scratch")
     PULSE.step = 0
@@ -82,8 +82,8 @@ ATP = {"name": "atp", "remaining": 0.7, "search_fraction": 0.2, "multiple_of": 1
 @pytest.mark.parametrize(
     ("step", "look"), [(1, 3), *(pytest.param(*one, marks=pytest.mark.slow) for one in ((2, 4), (3, 7), (4, 2)))]
 )
-def test_masks_that_a_step_had_moved_are_put_back(job, looks, tmp_path, step, look):
-    """Among the places are those of the search; step 4 is the one whose decision is final."""
+def test_aborted_step_restores_the_masks(job, poll_everywhere, tmp_path, step, look):
+    """Some abort points are within the mask search; step 4 freezes the masks."""
     straight, broken = (job(name, method=ATP) for name in ("straight", "broken"))
     run_here(straight, tmp_path / "scratch")
     PULSE.step = 0
@@ -94,7 +94,7 @@ def test_masks_that_a_step_had_moved_are_put_back(job, looks, tmp_path, step, lo
     assert all((weights(broken)[name] == one).all() for name, one in weights(straight).items())
 
 
-def test_an_average_is_in_place_when_the_step_before_is_saved(job, looks, tmp_path):
+def test_checkpoint_after_an_abort_has_the_averaged_weights(job, poll_everywhere, tmp_path):
     pytest.importorskip("schedulefree", reason="needs lmray's extra `optimizers`")
     straight, broken = (job(name, train__optim="schedule_free_adamw") for name in ("straight", "broken"))
     run_here(straight, tmp_path / "scratch")
@@ -105,12 +105,10 @@ def test_an_average_is_in_place_when_the_step_before_is_saved(job, looks, tmp_pa
 
 
 @pytest.mark.parametrize("step", [4, 6])
-def test_a_step_whose_held_out_loss_is_being_measured_is_kept_and_measured_when_the_run_goes_on(
-    job, looks, tmp_path, step
-):
+def test_step_with_an_aborted_evaluation_is_saved_and_evaluated_on_resume(job, poll_everywhere, tmp_path, step):
     straight, broken = (job(name, train__eval_steps=2) for name in ("straight", "broken"))
     run_here(straight, tmp_path / "scratch")
-    for _ in range(2):  # the second time nothing is new, and nothing is lost
+    for _ in range(2):  # the second time makes no progress and loses nothing
         PULSE.step = 0
         assert run(broken, tmp_path, stop=within(step, 1, "held-out")).status == "stopped"
         assert saved(broken) == [step] and curve(broken, "step") == list(range(1, step))
@@ -119,14 +117,14 @@ def test_a_step_whose_held_out_loss_is_being_measured_is_kept_and_measured_when_
     assert curve(broken) == curve(straight) and curve(broken, "eval.loss") == curve(straight, "eval.loss")
 
 
-def test_a_checkpoint_of_a_release_that_owed_nothing_opens(job, tmp_path):
+def test_checkpoint_without_pending_metrics_key_loads(job, tmp_path):
     one = job("older")
     run_here(one, tmp_path / "scratch", stop_at=2)
     (checkpoint,) = committed(run_folder(one))
     assert json.loads((checkpoint / "progress.json").read_text(encoding="utf-8"))["owed"] is None
 
 
-def test_a_notice_within_a_long_step_saves_the_one_before_and_the_step_is_taken_again(job, looks, tmp_path):
+def test_preemption_notice_in_a_long_step_saves_the_previous_one_and_repeats_it(job, poll_everywhere, tmp_path):
     straight, noticed = job("straight", adapter=DROPOUT), job("noticed", adapter=DROPOUT)
     run_here(straight, tmp_path / "scratch")
     PULSE.step = 0
@@ -143,11 +141,11 @@ def test_a_notice_within_a_long_step_saves_the_one_before_and_the_step_is_taken_
 @pytest.fixture
 def places(monkeypatch, tmp_path):
     monkeypatch.setattr(interrupts, "FIRST_LOOK_S", 2.0)
-    return lambda **wishes: Places(tmp_path, wishes)
+    return lambda **wishes: AbortPoints(tmp_path, wishes)
 
 
-class Places:
-    """Passes places that take `seconds` each, and counts what is asked of the surroundings."""
+class AbortPoints:
+    """Passes abort points that take `seconds` each, and records the polls."""
 
     def __init__(self, tmp_path, wishes):
         self.now, self.asked, self.wishes = 0.0, [], wishes
@@ -159,7 +157,7 @@ class Places:
         return self.now >= self.wishes.get("stop", 1e9)
 
     def step(self, places: int, seconds: float) -> list[float]:
-        """When it was asked within the step."""
+        """The times of the polls within the step."""
         self.lookout.wish()
         self.asked.clear()
         for _ in range(places):
@@ -169,20 +167,20 @@ class Places:
         return list(self.asked)
 
 
-def test_within_a_long_step_it_looks_about_twice_a_second_and_within_a_short_one_never(places):
+def test_long_step_polls_about_twice_a_second_and_a_short_one_never(places):
     places = places()
     for _ in range(3):
         assert places.step(1000, 0.001) == []
     for seconds in (0.01, 0.1):
-        places.step(1000, seconds)  # it knows no better than that they are short
+        places.step(1000, seconds)  # calibrates: until now steps are assumed to be short
         start = places.now
-        looks = places.step(1000, seconds)
-        between = [later - earlier for earlier, later in itertools.pairwise(looks)]
-        assert looks[0] - start <= 2.1 and min(between) >= 0.4 and max(between) <= 0.6
+        poll_everywhere = places.step(1000, seconds)
+        between = [later - earlier for earlier, later in itertools.pairwise(poll_everywhere)]
+        assert poll_everywhere[0] - start <= 2.1 and min(between) >= 0.4 and max(between) <= 0.6
 
 
 @pytest.mark.parametrize("seconds", [0.02, 0.2, 3.0])
-def test_a_stop_is_heard_within_seconds_or_two_places(places, seconds):
+def test_stop_takes_effect_within_seconds_or_two_abort_points(places, seconds):
     places = places(stop=100.0)
     with pytest.raises(GivenUpError):
         for _ in range(10):
@@ -190,13 +188,13 @@ def test_a_stop_is_heard_within_seconds_or_two_places(places, seconds):
     assert places.now - 100.0 <= max(3.0, 3 * seconds)
 
 
-def test_once_the_run_is_to_stop_no_long_step_is_begun(places):
-    """Also where a strategy finishes its steps, and passes no places."""
+def test_no_long_step_starts_after_a_stop_request(places):
+    """Even with a strategy that cannot abort steps, and so has no abort points."""
     places = places(stop=50.0)
     places.lookout.wish()
     places.now = 40.0
     places.lookout.paced()
-    assert places.lookout.wish() == "go on"
+    assert places.lookout.wish() == "continue"
     places.now = 60.0
     places.lookout.paced()
     with pytest.raises(GivenUpError):

@@ -1,4 +1,4 @@
-"""Methods that learn from the model's own answers."""
+"""Online RL methods: GRPO and RAFT."""
 
 from __future__ import annotations
 
@@ -37,28 +37,29 @@ def naive_advantages(rewards, scale):
 
 
 @pytest.mark.parametrize("scale", ["group", "batch", "none"])
-def test_answers_are_measured_by_others_to_the_same_question(scale):
+def test_advantages_are_relative_to_the_group(scale):
     found = Grpo(**GIVEN, scale_rewards=scale).lessons(torch.tensor(REWARDS, dtype=torch.float64))
     for group, expected in zip(found.tolist(), naive_advantages(REWARDS, scale), strict=True):
         assert group == pytest.approx(expected, abs=1e-9)
     assert not found[1:].any(), "nothing is learned where all are alike, whatever rounding leaves"
 
 
-def test_the_best_answer_to_each_question_is_learned_where_it_is_good_enough():
+def test_raft_selects_the_best_completion_above_min_reward():
     rewards = torch.tensor(REWARDS, dtype=torch.float64)
     assert Raft(**GIVEN).lessons(rewards).tolist() == [[1, 0, 0, 0]] * 3
     assert Raft(**GIVEN, min_reward=0.1).lessons(rewards).tolist() == [[1, 0, 0, 0], [0, 0, 0, 0], [1, 0, 0, 0]]
 
 
-def naive_loss(method, now, old, drawn, before, lesson):
-    """A token's, in float64: arXiv 2402.03300, equations 3 and 4, arXiv 2503.14476, equation 8, and the weight."""
-    ratio, high = math.exp(now - old), method.epsilon_high or method.epsilon
-    held = min(max(ratio, 1 - method.epsilon), 1 + high)
-    gain = min(ratio * lesson, held * lesson) * min(math.exp(old - drawn), 2.0)
-    return -gain + method.beta * (math.exp(before - now) - (before - now) - 1)
+def naive_loss(method, logprob, old, sampler, reference, advantage):
+    """One token's loss in float64: arXiv 2402.03300, equations 3 and 4, arXiv 2503.14476, equation 8, and the
+    importance sampling weight."""
+    ratio, high = math.exp(logprob - old), method.epsilon_high or method.epsilon
+    clipped = min(max(ratio, 1 - method.epsilon), 1 + high)
+    gain = min(ratio * advantage, clipped * advantage) * min(math.exp(old - sampler), 2.0)
+    return -gain + method.beta * (math.exp(reference - logprob) - (reference - logprob) - 1)
 
 
-TOKENS = {  # of two answers, of two tokens and one
+TOKENS = {  # two completions, of two tokens and of one
     "now": [-1.0, -0.2, -3.0],
     "old_logprobs": [-1.1, -0.9, -1.0],
     "sampler_logprobs": [-1.15, -2.5, -1.0],
@@ -75,18 +76,18 @@ TOKENS = {  # of two answers, of two tokens and one
     ],
     ids=lambda method: method.loss,
 )
-@pytest.mark.parametrize("lessons", [(1.5, -0.5), (-2.0, 0.7)])
-def test_losses_are_those_of_the_papers(method, lessons):
+@pytest.mark.parametrize("advantages", [(1.5, -0.5), (-2.0, 0.7)])
+def test_losses_match_the_papers(method, advantages):
     class Policy:
         def token_logprobs(self, batch, *, reference=False):
             return torch.tensor(TOKENS["before" if reference else "now"], dtype=torch.float64)
 
-    more = {"advantage": torch.tensor(lessons, dtype=torch.float64)}
+    more = {"advantage": torch.tensor(advantages, dtype=torch.float64)}
     more |= {name: torch.tensor(TOKENS[name], dtype=torch.float64) for name in ("old_logprobs", "sampler_logprobs")}
     none = torch.zeros(1, 1)
     batch = Batch(none, none, none, num_supervised=3, num_tokens=5, answered=(2, 1), more=more)
     of_token = [
-        naive_loss(method, *(TOKENS[name][place] for name in TOKENS), lessons[answer])
+        naive_loss(method, *(TOKENS[name][place] for name in TOKENS), advantages[answer])
         for place, answer in enumerate((0, 0, 1))
     ]
     expected, count = {
@@ -117,7 +118,7 @@ def job(tiny_model, tiny_data, tmp_path):
 
 
 @pytest.mark.parametrize("method", ["grpo", "raft"])
-def test_answers_get_better_round_by_round_and_lie_in_the_run_folder(job, tmp_path, method):
+def test_reward_rises_and_rollouts_are_stored(job, tmp_path, method):
     rows = {"train__per_device_train_batch_size": 16 if method == "grpo" else 4, "train__eval_steps": 12}
     one = job("better", method, train__max_steps=48, method__num_questions=8, **rows)
     metrics = run_here(one, tmp_path / "scratch").metrics
@@ -134,7 +135,7 @@ def test_answers_get_better_round_by_round_and_lie_in_the_run_folder(job, tmp_pa
 SHAPES = {"4x1": (4, 1, "plain"), "1x4": (1, 4, "plain"), "2x2": (2, 2, "fused")}
 
 
-def test_one_curve_comes_of_any_micro_batch_and_kernel(job, tmp_path):
+def test_micro_batch_size_and_kernels_do_not_change_losses(job, tmp_path):
     found = {}
     for name, (rows, accumulation, kernels) in SHAPES.items():
         settings = {"train__per_device_train_batch_size": rows, "train__gradient_accumulation_steps": accumulation}
@@ -147,7 +148,7 @@ def test_one_curve_comes_of_any_micro_batch_and_kernel(job, tmp_path):
         assert other[0] == pytest.approx(losses, rel=1e-3, abs=1e-4) and other[1:] == (rewards, held_out)
 
 
-def test_a_run_that_is_left_in_a_round_goes_on_with_the_same_answers(job, tmp_path):
+def test_resume_within_a_round_uses_the_same_rollouts(job, tmp_path):
     whole, parts = job("whole"), job("parts", train__save_steps=1)
     run_here(whole, tmp_path / "scratch")
     run_here(parts, tmp_path / "scratch", stop_at=3)
@@ -157,8 +158,8 @@ def test_a_run_that_is_left_in_a_round_goes_on_with_the_same_answers(job, tmp_pa
     assert curve(parts) == curve(whole) and answers.stat().st_mtime_ns == drawn
 
 
-def test_a_round_begins_with_what_the_engine_and_the_learner_say_alike(job, tmp_path):
-    """Each answer's log-likelihoods lie in its own place, also behind answers that nothing is learned from."""
+def test_sampler_and_policy_logprobs_agree_at_the_start_of_a_round(job, tmp_path):
+    """Each completion's log-probabilities are at its own index, even after completions with zero advantage."""
     one = job("begins", train__max_steps=1)
     run_here(one, tmp_path / "scratch")
     kept = load_file(run_folder(one) / "rounds" / "0001.safetensors")
@@ -168,7 +169,7 @@ def test_a_round_begins_with_what_the_engine_and_the_learner_say_alike(job, tmp_
     assert torch.allclose(kept["old_AT"][learned_A], kept["logprobs_AT"][learned_A], atol=1e-3)
 
 
-def test_questions_need_no_answers(tiny_model, tmp_path):
+def test_prompts_need_no_reference_completions(tiny_model, tmp_path):
     rows = [{"prompt": f"say red {at}", "topic": f"t{at % 4}"} for at in range(12)]
     turns = [{"messages": [{"role": "user", "content": f"say blue {at}"}], "topic": f"t{at % 4}"} for at in range(12)]
     method = {"num_questions": 4, "num_generations": 2, "max_completion_length": 4, **METHODS["raft"]}
@@ -183,7 +184,7 @@ def test_questions_need_no_answers(tiny_model, tmp_path):
         make_plan(tiny_job(tiny_model, text, tmp_path / "store", method=method))
 
 
-def test_what_a_reward_lacks_is_told_before_a_model_is_loaded(job):
+def test_missing_reward_input_is_reported_before_loading_the_model(job):
     for reward, found in (
         ({"name": "python", "function": "nowhere:f"}, "ModuleNotFoundError"),
         ({"name": "model", "source": "artifact:nobody"}, "unknown name"),

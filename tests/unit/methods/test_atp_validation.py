@@ -1,4 +1,4 @@
-"""What cannot be tuned and pruned, and what is warned of: found before anything starts."""
+"""Pruning jobs that are rejected or warned about before training starts."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from lmray.train.planning.plan import make_plan
 REFUSED: dict[str, tuple[dict[str, Any], str, str]] = {
     "a share above one": ({"method__remaining": 1.2}, "method.remaining", "than 0 and less than or equal to 1"),
     "none left": ({"method__remaining": 0.0}, "method.remaining", "greater than 0 and"),
-    "less than a group": ({"method__remaining": 0.2}, "method.remaining", "0.2 is less than the narrowest model"),
+    "less than a group": ({"method__remaining": 0.2}, "method.remaining", "0.2 is below the smallest model"),
     "no lora": ({"adapter": "full"}, "adapter.name", "adds no LoRA"),
     "ia3": ({"adapter": {"name": "ia3"}}, "adapter.name", "adds no LoRA"),
     "dora": ({"adapter": {"name": "lora", "use_dora": True}}, "adapter.target_modules", "has no plain LoRA"),
@@ -58,14 +58,14 @@ REFUSED: dict[str, tuple[dict[str, Any], str, str]] = {
 
 
 @pytest.mark.parametrize("name", REFUSED)
-def test_what_cannot_be_is_refused_before_anything_starts(job, name):
+def test_invalid_job_is_rejected_before_training(job, name):
     changes, where, found = REFUSED[name]
     with pytest.raises(ConfigError) as caught:
         make_plan(job(**changes))
     assert where in str(caught.value) and found in str(caught.value)
 
 
-def test_a_budget_that_is_too_small_is_told_the_least(job):
+def test_too_small_budget_reports_the_minimum(job):
     with pytest.raises(ConfigError, match=r"allowed: 0\.\d+ to 1: 1 key-value head\(s\) and 8 MLP channel\(s\)"):
         make_plan(job(method__remaining=0.1))
     with pytest.raises(ConfigError, match=r"(?s)2 key-value head\(s\).*smaller .* or `method.tensor_parallel`"):
@@ -73,24 +73,24 @@ def test_a_budget_that_is_too_small_is_told_the_least(job):
 
 
 @pytest.mark.parametrize("shape", ["padded", "hetero"])
-def test_devices_and_layers_of_different_widths_do_not_go_together(job, shape):
-    with pytest.raises(ConfigError, match="keeps different heads in every layer"):
+def test_tensor_parallel_needs_a_uniform_shape(job, shape):
+    with pytest.raises(ConfigError, match="`shape: uniform`"):
         job(method__shape=shape, method__tensor_parallel=2)
 
 
-def test_devices_divide_the_width_of_the_mlp(job):
+def test_tensor_parallel_must_divide_the_mlp_width(job):
     with pytest.raises(ConfigError, match=r"2 devices do not divide `multiple_of: 7`") as caught:
         job(method__tensor_parallel=2, method__multiple_of=7)
     assert "a `multiple_of` that `tensor_parallel` divides" in str(caught.value)
 
 
-def test_more_than_a_third_at_once_is_warned_of(job):
-    assert any("40% of the prunable weights go at once" in line for line in make_plan(job()).warnings)
+def test_removing_more_than_a_third_at_once_warns(job):
+    assert any("40% of the prunable weights are removed at once" in line for line in make_plan(job()).warnings)
     assert not any("at once" in line for line in make_plan(job(method__schedule="progressive")).warnings)
     assert not any("at once" in line for line in make_plan(job(method__remaining=0.67)).warnings)
 
 
-def test_kernels_are_plain_and_the_plan_says_why(job):
+def test_pruning_uses_stock_kernels_and_the_plan_says_why(job):
     plan = make_plan(job())
     assert plan.kernels == "plain" and "masks lie between" in plan.reasons["kernels"]
 
@@ -112,14 +112,14 @@ def sized(groups: int, hidden: int) -> dict[str, Any]:
     }
 
 
-def test_a_tensor_that_goes_with_the_heads_undescribed_is_found_before_training():
+def test_undescribed_per_head_tensor_is_rejected():
     model = adapted_to(Olmo2Config(**sized(4, 64)))
     with pytest.raises(ConfigError, match=r"q_norm.weight` goes with the heads .*: \[64\] would be left") as caught:
         Atp(remaining=0.6, multiple_of=8).check(model, steps=10)
     assert caught.value.where == "method.name" and "LAYOUTS" in str(caught.value.hint)
 
 
-def test_heads_that_no_config_is_written_for_are_never_kept():
+def test_head_counts_without_a_valid_config_are_never_chosen():
     model = adapted_to(LlamaConfig(**sized(4, 64), attention_bias=True))
     structure = structure_of(model, block=1)
     budget = Atp(remaining=0.8, multiple_of=8).budget(model, structure)
@@ -129,20 +129,20 @@ def test_heads_that_no_config_is_written_for_are_never_kept():
     free = Budget(structure.sizes, 0.8, "uniform")
     assert free.cut(scores)["groups"].sum(1).tolist() == [3, 3], "which is what they are worth"
     Atp(remaining=0.8, multiple_of=8).check(model, steps=10)
-    with pytest.raises(ConfigError, match="configs of 1, 2, 4 of them only") as caught:
+    with pytest.raises(ConfigError, match="only for 1, 2, 4") as caught:
         Atp(remaining=0.8, multiple_of=8, shape="padded").check(model, steps=10)
     assert caught.value.where == "method.shape" and "uniform" in str(caught.value.hint)
 
 
-def test_what_layers_add_is_known_only_of_architectures_that_are_described():
+def test_depth_pruning_needs_a_described_architecture():
     model = adapted_to(OlmoConfig(**sized(4, 64)))
     Atp(remaining=0.4, multiple_of=8).check(model, steps=10)
-    with pytest.raises(ConfigError, match="a layer of `olmo` of which nothing is kept may still change") as caught:
+    with pytest.raises(ConfigError, match="layer of `olmo`") as caught:
         Atp(remaining=0.4, multiple_of=8, layers=1).check(model, steps=10)
     assert caught.value.where == "method.layers"
 
 
-def test_three_digits_say_that_layers_stay_whole():
+def test_three_digits_of_remaining_suffice_for_whole_layers():
     model = adapted_to(LlamaConfig(**{**sized(4, 64), "num_hidden_layers": 3}))
     with pytest.raises(ConfigError, match="2 of 3 layers are less") as caught:
         Atp(remaining=0.7, multiple_of=8, layers=2).check(model, steps=10)
@@ -150,13 +150,13 @@ def test_three_digits_say_that_layers_stay_whole():
     Atp(remaining=0.667, multiple_of=8, layers=2).check(model, steps=10)
 
 
-def test_what_is_read_by_few_is_warned_of(job):
+def test_hetero_shape_warns(job):
     assert any(
-        "plain `transformers` and vLLM do not read" in one for one in make_plan(job(method__shape="hetero")).warnings
+        "plain `transformers` and vLLM cannot load" in one for one in make_plan(job(method__shape="hetero")).warnings
     )
 
 
-def test_a_layer_that_adds_something_of_its_own_cannot_go():
+def test_layer_with_a_bias_cannot_be_removed():
     config = {**sized(4, 64), "num_key_value_heads": 2}
     model = adapted_to(LlamaConfig(**config, mlp_bias=True))
     with pytest.raises(ConfigError, match=r"`mlp.down_proj` has a bias") as caught:
@@ -165,19 +165,19 @@ def test_a_layer_that_adds_something_of_its_own_cannot_go():
 
 
 @pytest.mark.parametrize("shape", ["uniform", "padded", "hetero"])
-def test_a_llama_without_biases_may_keep_any_number_of_heads(shape):
+def test_llama_without_biases_allows_any_number_of_heads(shape):
     model = adapted_to(LlamaConfig(**sized(3, 48)))
     Atp(remaining=0.8, multiple_of=8, shape=shape).check(model, steps=10)
 
 
-def test_a_model_of_which_no_part_has_a_config_is_refused():
+def test_model_without_any_valid_pruned_config_is_rejected():
     model = adapted_to(LlamaConfig(**{**sized(4, 64), "num_key_value_heads": 2}, attention_bias=True))
     model.get_base_model().config.hidden_size = 61
-    with pytest.raises(ConfigError, match="no config can be written"):
+    with pytest.raises(ConfigError, match="no valid model config"):
         Atp(remaining=0.8, multiple_of=8).check(model, steps=10)
 
 
-def test_a_model_of_more_than_language_is_refused_as_such():
+def test_multimodal_model_is_rejected():
     text = Gemma3TextConfig(hidden_size=32, intermediate_size=64, num_hidden_layers=2, num_attention_heads=4)
     sight = {"hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 2, "num_attention_heads": 4}
     with torch.device("meta"):

@@ -1,4 +1,4 @@
-"""A rank that hangs ends all of them, each with its stacks, and the run goes on from its checkpoint."""
+"""A hung rank ends all ranks, each with a stack dump, and the run resumes from its checkpoint."""
 
 from __future__ import annotations
 
@@ -36,15 +36,15 @@ def job(tiny_model, tiny_data, tmp_path):
 HANGS, look = threading.Event(), hang.Watchdog.look
 
 
-def never_comes_back(model, batch):
+def hang_forever(model, batch):
     if PULSE.step == 4:
         HANGS.set()
         threading.Event().wait()
     return sft_loss(model, batch)
 
 
-def loses_patience(watchdog: hang.Watchdog) -> str | None:
-    """Once it hangs, and no sooner: how long steps take here says nothing."""
+def detect_hang(watchdog: hang.Watchdog) -> str | None:
+    """Reports a hang exactly when the rank hangs, independent of this machine's speed."""
     if HANGS.is_set():
         watchdog.timeout_s = 1.0
     return look(watchdog)
@@ -53,13 +53,13 @@ def loses_patience(watchdog: hang.Watchdog) -> str | None:
 def _hanging(rank: int, job) -> Result:
     hang.LONGEST_LOOK_S = 0.5
     if rank == 1:
-        sft.sft_loss, hang.Watchdog.look = never_comes_back, loses_patience
+        sft.sft_loss, hang.Watchdog.look = hang_forever, detect_hang
     with torchrun_context(run_folder(job)) as ctx:
         return train(job, ctx)
 
 
 @pytest.mark.parametrize("sharding", [pytest.param("ddp", marks=pytest.mark.slow), "fsdp2"])
-def test_a_rank_that_hangs_ends_all_with_their_stacks_and_the_run_goes_on(job, tmp_path, sharding):
+def test_hung_rank_ends_all_with_stack_dumps_and_the_run_resumes(job, tmp_path, sharding):
     one = job(120.0, sharding=sharding)
     found = outcomes(2, _hanging, one)
     assert [str(end) for end in found] == [f"exit code {hang.HUNG}"] * 2
@@ -85,19 +85,19 @@ def test_a_rank_that_hangs_ends_all_with_their_stacks_and_the_run_goes_on(job, t
     assert [attempt.reported for attempt in read_attempts(folder)] == [0, 3]
 
 
-def holds_the_lock(model, batch):
-    """As an extension does that waits and never lets go of Python's lock."""
+def hold_the_gil(model, batch):
+    """Blocks without releasing the GIL, as an extension might."""
     ctypes.PyDLL(None).sleep(1000)
 
 
 def _holding(rank: int, job, log: Path) -> None:
     os.dup2(os.open(log, os.O_CREAT | os.O_WRONLY), 2)
-    sft.sft_loss, hang.GRACE_S = holds_the_lock, 1.0
+    sft.sft_loss, hang.GRACE_S = hold_the_gil, 1.0
     with torchrun_context(run_folder(job)) as ctx:
         train(job, ctx)
 
 
-def test_a_process_in_which_no_thread_can_run_any_more_ends_with_its_stacks(job, tmp_path):
+def test_process_that_holds_the_gil_ends_with_a_stack_dump(job, tmp_path):
     (end,) = outcomes(1, _holding, job(6.0, 1), tmp_path / "stderr")
     assert str(end) == "exit code 1"
     assert "in holds_the_lock" in (tmp_path / "stderr").read_text(encoding="utf-8")

@@ -1,4 +1,4 @@
-"""A run goes on from wherever it lives: a folder that all machines see, or a bucket that is all they share."""
+"""A run resumes from its storage on any machine: a shared folder or a bucket."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def storage(request, tmp_path) -> str:
 
 @pytest.fixture
 def machine(tmp_path, monkeypatch):
-    """From here on this is the machine of that name: nothing that another keeps for itself is here."""
+    """Switches to the machine of that name, which has none of the others' local files."""
 
     def become(name: str) -> Path:
         monkeypatch.setenv("LMRAY_CACHE", str(tmp_path / name / "cache"))
@@ -36,9 +36,7 @@ def job(model: Path, data: Path, storage: str, **changes) -> TrainJob:
     return tiny_job(model, data, storage, output={"artifact": "kept"}, **changes)
 
 
-def test_a_run_that_was_stopped_goes_on_elsewhere_with_the_same_curve(
-    tiny_model, tiny_data, storage, machine, tmp_path
-):
+def test_stopped_run_resumes_on_another_machine_with_the_same_losses(tiny_model, tiny_data, storage, machine, tmp_path):
     whole = job(tiny_model, tiny_data, str(tmp_path / "whole"))
     one = job(tiny_model, tiny_data, storage)
     run_here(whole, machine("one"))
@@ -51,9 +49,7 @@ def test_a_run_that_was_stopped_goes_on_elsewhere_with_the_same_curve(
     assert Artifacts(open_store(storage)).find("kept").ref == done.artifact
 
 
-def test_a_spoilt_checkpoint_costs_the_steps_since_the_one_before(
-    tiny_model, tiny_data, storage, machine, tmp_path, capfd
-):
+def test_corrupt_checkpoint_falls_back_to_the_previous_one(tiny_model, tiny_data, storage, machine, tmp_path, capfd):
     one = job(tiny_model, tiny_data, storage)
     run_here(one, machine("one"), stop_at=5)
     store = open_store(storage)
@@ -65,11 +61,11 @@ def test_a_spoilt_checkpoint_costs_the_steps_since_the_one_before(
 
 
 class Killed(BaseException):
-    """Ends a run wherever it is, as a kill does."""
+    """Simulates a kill at any point."""
 
 
 def requests(monkeypatch, run, *, kill_at: int | None = None) -> list[str]:
-    """What `run` asks of its bucket, in order; it ends before request `kill_at`, and nothing more is asked."""
+    """The bucket requests of `run`, in order. It is killed before request `kill_at`, and makes none after."""
     asked, ask = [], BucketStore._ask
 
     def counted(store, what, request):
@@ -88,7 +84,7 @@ def requests(monkeypatch, run, *, kill_at: int | None = None) -> list[str]:
 def test_a_kill_at_any_request_loses_nothing_and_leaves_nothing(
     tiny_model, bucket, machine, tmp_path, monkeypatch, count
 ):
-    monkeypatch.setattr(bucket_storage, "EVERY_S", 1e9)  # requests come in one order
+    monkeypatch.setattr(bucket_storage, "EVERY_S", 1e9)  # makes the order of requests deterministic
     data = write_jsonl(tmp_path / "data.jsonl", tiny_rows(12))
 
     def make(name: str) -> TrainJob:

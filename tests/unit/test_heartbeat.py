@@ -1,4 +1,4 @@
-"""A process's signs of life."""
+"""The heartbeat of a process."""
 
 from __future__ import annotations
 
@@ -9,24 +9,24 @@ import pytest
 from lmray.heartbeat import Pulse
 
 
-def test_a_beat_says_what_is_done_and_keeps_the_step():
+def test_beat_records_the_activity_and_retains_the_step():
     pulse = Pulse()
-    pulse.beat("its batches", step=7)
+    pulse.beat("loading batches", step=7)
     pulse.beat("micro-batch 1 of 2")
     assert (pulse.beats, pulse.step, pulse.doing) == (2, 7, "micro-batch 1 of 2")
 
 
-def test_it_waits_until_all_who_wait_are_done():
+def test_suspension_lasts_until_the_outermost_block_ends():
     pulse = Pulse()
     with pytest.raises(OSError, match="away"), pulse.waiting("the store"):
-        with pulse.waiting("hearing rank 0"):
+        with pulse.waiting("waiting for rank 0"):
             assert pulse.waits
         assert pulse.waits
         raise OSError("away")
     assert not pulse.waits and pulse.doing == "after the store"
 
 
-def test_threads_that_wait_at_once_are_all_counted():
+def test_concurrent_suspensions_are_all_counted():
     pulse, ready = Pulse(), threading.Barrier(9)
 
     def wait() -> None:

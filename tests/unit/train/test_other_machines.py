@@ -1,4 +1,4 @@
-"""A plan for machines that the driver is not one of, and a run that goes on on others than it began on."""
+"""Planning for machines other than the driver's, and resuming on other machines."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def job(tiny_model, tiny_data, tmp_path):
     return lambda **changes: tiny_job(tiny_model, tiny_data, tmp_path / "store", **AUTO | changes)
 
 
-def test_a_head_without_gpus_plans_for_the_workers_that_have_them(job):
+def test_head_without_gpus_plans_for_gpu_workers(job):
     one = job(resources={"workers": 4, "gpus_per_worker": 1})
     plan = make_plan(one, machines=(HEAD, *FOUR))
     assert (plan.device, plan.dtype, plan.sharding["name"]) == ("cuda", "bfloat16", "ddp")
@@ -40,7 +40,7 @@ def test_a_head_without_gpus_plans_for_the_workers_that_have_them(job):
     assert any("4 with 16 cores" in line for line in plan.head())
 
 
-def test_the_slowest_and_the_smallest_machine_decide(job, monkeypatch):
+def test_slowest_and_smallest_machine_decide(job, monkeypatch):
     one = job(resources={"workers": 2, "gpus_per_worker": 1})
     plan = make_plan(one, machines=(A100, OLD))
     assert plan.dtype == "float32" and "the GPU of v100-1 does not multiply in bfloat16" in plan.reasons["dtype"]
@@ -48,7 +48,7 @@ def test_the_slowest_and_the_smallest_machine_decide(job, monkeypatch):
     assert make_plan(one, machines=(A100, small)).sharding["name"] == "fsdp2", "the model does not fit the smaller one"
 
 
-def test_a_machine_with_too_few_cores_for_a_worker_decides_nothing(job):
+def test_machine_with_too_few_cores_is_ignored(job):
     large = replace(OLD, gpus=0, gpu_memory_bytes=None, cpu_bfloat16="AMX")
     assert make_plan(job(resources={"cpus_per_worker": 8}), machines=(HEAD, large)).dtype == "bfloat16"
     assert make_plan(job(resources={"cpus_per_worker": 2}), machines=(HEAD, large)).dtype == "float32"
@@ -70,20 +70,20 @@ def test_a_machine_with_too_few_cores_for_a_worker_decides_nothing(job):
         ((HEAD,), True, "float32", "there is no GPU to ask"),
     ],
 )
-def test_precision_is_one_that_all_are_fast_in(machines, on_gpu, dtype, reason):
+def test_dtype_is_fast_on_all_machines(machines, on_gpu, dtype, reason):
     found, why = common_dtype("auto", machines, on_gpu=on_gpu)
     assert found == dtype and reason in why
     assert common_dtype("float32", machines, on_gpu=on_gpu) == ("float32", "as the job says")
 
 
-def test_libraries_are_looked_for_where_the_workers_are(job):
+def test_libraries_are_looked_up_on_the_workers(job):
     wanted = {"model__quantization": "int8", "resources": {"gpus_per_worker": 1}}
     with pytest.raises(ConfigError, match="needs the library `bitsandbytes`"):
         make_plan(job(**wanted), machines=(A100, OLD))
     assert "int8" in make_plan(job(**wanted), machines=(A100,)).reasons["quantization"]
 
 
-def test_what_was_planned_is_what_is_written_and_what_a_worker_does(job, tmp_path, monkeypatch):
+def test_worker_stores_and_follows_the_given_plan(job, tmp_path, monkeypatch):
     one = job(resources={"gpus_per_worker": 1})
     plan = make_plan(one, machines=FOUR)
     made = []
@@ -94,7 +94,7 @@ def test_what_was_planned_is_what_is_written_and_what_a_worker_does(job, tmp_pat
     assert compute_dtype(made[0].model) == torch.bfloat16
 
 
-def test_a_run_that_goes_on_elsewhere_stays_with_its_precision_and_says_so(job, tmp_path):
+def test_resume_on_other_hardware_retains_the_dtype_and_says_so(job, tmp_path):
     began = job(resources={"gpus_per_worker": 1})
     plan = make_plan(began, machines=FOUR)
     stopping = iter([False, False, True, True])
@@ -111,13 +111,13 @@ def test_a_run_that_goes_on_elsewhere_stays_with_its_precision_and_says_so(job, 
     assert (kept["device"], kept["dtype"]) == ("cpu", "bfloat16")
 
 
-def test_a_run_in_float32_stays_so_on_a_gpu(job, tmp_path):
+def test_float32_run_stays_float32_on_a_gpu(job, tmp_path):
     one = job()
     before = make_plan(one, machines=(HEAD,)).to_json()
     plan = make_plan(job(resources={"gpus_per_worker": 1}), machines=(A100,), before=before)
     assert plan.dtype == "float32" and "a new one would take bfloat16" in plan.reasons["dtype"]
 
 
-def test_machines_of_one_size_are_told_of_together():
+def test_equal_machines_are_described_together():
     assert described([OLD]) == ("v100-1 (8 cores, 64.0 GiB, 1 GPU(s) of 16.0 GiB)",)
     assert described([*FOUR, HEAD]) == ("4 with 16 cores, 256.0 GiB, 1 GPU(s) of 80.0 GiB", "head (2 cores, 4.0 GiB)")

@@ -1,4 +1,4 @@
-"""What counts as a hang, and what is left of one. Time is counted by hand."""
+"""The hang watchdog: detection and stack dumps, with a fake clock."""
 
 from __future__ import annotations
 
@@ -34,13 +34,13 @@ TIMEOUT_S = 20.0
 
 @pytest.fixture(autouse=True)
 def _timer_is_stopped():
-    """A watchdog that ends its process winds up the timer that would end this one."""
+    """Cancels the `faulthandler` timer that an aborting watchdog sets, which would end this process."""
     yield
     faulthandler.cancel_dump_traceback_later()
 
 
 class Rank:
-    """A rank with its watchdog, whose time passes when it is told to."""
+    """A rank and its watchdog, with a fake clock."""
 
     def __init__(self, folder: Path, *, rank: int = 0, world_size: int = 1):
         self.now, self.said, self.ended = 0.0, [], []
@@ -54,8 +54,8 @@ class Rank:
     def pass_time(self, seconds: float) -> None:
         self.now += seconds
 
-    def looks(self, seconds: float) -> str | None:
-        """What the watchdog finds in so much time."""
+    def poll_for(self, seconds: float) -> str | None:
+        """Polls the watchdog for `seconds`, and returns its verdict."""
         for _ in range(round(seconds / self.dog.look_s)):
             self.pass_time(self.dog.look_s)
             if (why := self.dog.look()) is not None:
@@ -68,32 +68,32 @@ def rank(tmp_path) -> Rank:
     return Rank(tmp_path)
 
 
-def test_silence_as_long_as_the_timeout_is_a_hang(rank):
+def test_no_heartbeat_for_the_timeout_is_a_hang(rank):
     rank.pulse.beat("micro-batch 1 of 4")
     assert rank.looks(TIMEOUT_S) is None, "the silence is shorter than the time since"
     assert rank.looks(rank.dog.look_s) == "no progress for 20.0 s"
 
 
-def test_a_slow_step_that_moves_is_none(rank):
+def test_slow_step_with_heartbeats_is_not_a_hang(rank):
     for number in range(100):
         rank.pulse.beat(f"micro-batch {number} of 100")
         assert rank.looks(TIMEOUT_S - rank.dog.look_s) is None
 
 
-def test_waiting_for_what_has_a_limit_of_its_own_is_none(rank):
-    with rank.pulse.waiting("hearing rank 0"):
+def test_suspended_timeout_is_not_a_hang(rank):
+    with rank.pulse.waiting("waiting for rank 0"):
         assert rank.looks(7000) is None
     assert rank.looks(TIMEOUT_S) is None
     assert rank.looks(rank.dog.look_s) is not None
 
 
-def test_a_process_that_was_stopped_does_not_count_that_time(rank):
+def test_time_in_a_suspended_process_does_not_count(rank):
     rank.looks(5.0)
     rank.pass_time(10_000)
     assert rank.dog.look() is None
 
 
-def test_waiting_for_a_store_is_none():
+def test_storage_retry_is_not_a_hang():
     slept, waits = [], []
 
     def sleep(seconds: float) -> None:
@@ -109,7 +109,7 @@ def test_waiting_for_a_store_is_none():
     assert len(waits) > 10 and all(waits) and not PULSE.waits
 
 
-def test_a_rank_that_waits_follows_one_that_hangs_and_one_that_moves_does_not(tmp_path):
+def test_waiting_rank_follows_a_hung_one_and_a_working_rank_does_not(tmp_path):
     first, other = Rank(tmp_path, rank=1, world_size=2), Rank(tmp_path, rank=0, world_size=2)
     first.dog.leave("no progress for 20.0 s")
     for number in range(20):
@@ -128,7 +128,7 @@ def waits_for_ever(here: threading.Event, over: threading.Event) -> None:
     over.wait()
 
 
-def test_the_stacks_of_all_threads_are_left_that_of_the_training_first(rank):
+def test_stack_dump_has_all_threads_with_the_training_thread_first(rank):
     here, over = threading.Event(), threading.Event()
     thread = threading.Thread(target=waits_for_ever, args=(here, over), name="batches", daemon=True)
     thread.start()
@@ -149,13 +149,13 @@ def test_the_stacks_of_all_threads_are_left_that_of_the_training_first(rank):
     assert rank.ended == [HUNG]
 
 
-def test_a_rank_that_leaves_no_stacks_is_waited_for_no_longer_than_the_grace(tmp_path):
+def test_wait_for_other_dumps_ends_after_the_grace_period(tmp_path):
     rank = Rank(tmp_path, rank=1, world_size=2)
     rank.dog.leave("no progress for 20.0 s")
     assert rank.now == pytest.approx(GRACE_S, abs=1.0) and rank.ended == [HUNG]
 
 
-def test_it_ends_where_nothing_can_be_written_or_said(rank, capsys):
+def test_process_ends_even_if_writing_and_logging_fail(rank, capsys):
     rank.ctx.folder.rmdir()
     rank.ctx.folder.write_text("in the way")
 
@@ -184,7 +184,7 @@ def test_the_error_names_step_ranks_and_files(tmp_path):
     assert (tmp_path / "earlier-stacks-11.txt").is_file() and (tmp_path / "stacks-of-mine.txt").is_file()
 
 
-def test_the_watchdog_is_there_for_the_block_and_never_without_a_timeout(tmp_path):
+def test_watchdog_runs_within_the_block_and_only_with_a_timeout(tmp_path):
     def there() -> bool:
         return "lmray-watchdog" in {thread.name for thread in threading.enumerate()}
 
@@ -197,7 +197,7 @@ def test_the_watchdog_is_there_for_the_block_and_never_without_a_timeout(tmp_pat
 
 
 @pytest.mark.parametrize("timeout_s", [None, 1.0, TrainJob.model_fields["resources"].default.step_timeout_s, 7200.0])
-def test_a_collective_waits_until_the_watchdog_had_its_say(timeout_s):
+def test_collective_timeout_exceeds_the_watchdogs(timeout_s):
     assert collective_timeout(timeout_s).total_seconds() > (timeout_s or 0) + 2 * LONGEST_LOOK_S + GRACE_S
 
 
@@ -206,7 +206,7 @@ def job(tiny_model, tiny_data, tmp_path):
     return lambda **changes: tiny_job(tiny_model, tiny_data, tmp_path / "store", **changes)
 
 
-def test_every_micro_batch_held_out_batch_and_file_of_a_checkpoint_is_a_sign_of_life(job, tmp_path, monkeypatch):
+def test_micro_batches_evaluation_and_checkpoint_files_send_heartbeats(job, tmp_path, monkeypatch):
     seen: list[tuple[int, str]] = []
     beat = Pulse.beat
 
@@ -225,12 +225,12 @@ def test_every_micro_batch_held_out_batch_and_file_of_a_checkpoint_is_a_sign_of_
         assert "saving a checkpoint" in did and any("weights.safetensors" in one for one in did)
 
 
-def test_how_long_a_step_may_hang_is_no_part_of_a_runs_identity(job):
+def test_step_timeout_is_not_in_the_run_key(job):
     keys = {make_plan(job(resources={"step_timeout_s": one})).run_key for one in (None, 60.0, 1800.0)}
     assert len(keys) == 1 and not run_folder(job()).exists()
 
 
 @pytest.mark.parametrize("value", [0, -1.0, "soon"])
-def test_a_timeout_that_makes_no_sense_is_refused(job, value):
+def test_invalid_timeout_is_rejected(job, value):
     with pytest.raises(ConfigError, match="step_timeout_s"):
         job(resources={"step_timeout_s": value})

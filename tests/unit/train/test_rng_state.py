@@ -1,4 +1,4 @@
-"""Random states of a run that goes on on another kind of device."""
+"""RNG states of a run that resumes on another device type."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from lmray.train.checkpoint import _set_random_state, random_state
 
 @pytest.fixture
 def gpu(monkeypatch) -> dict[str, Any]:
-    """A GPU's generator: `state`, or the `seed` that it begins with."""
+    """A fake CUDA generator: its `state`, or its initial `seed`."""
     there: dict[str, Any] = {"state": torch.tensor([7], dtype=torch.uint8)}
     monkeypatch.setattr(torch.cuda, "is_initialized", lambda: True)
     monkeypatch.setattr(torch.cuda, "get_rng_state", lambda: there["state"])
@@ -22,14 +22,14 @@ def gpu(monkeypatch) -> dict[str, Any]:
     return there
 
 
-def test_a_gpu_goes_on_where_it_was(gpu, tmp_path):
+def test_gpu_rng_state_is_restored(gpu, tmp_path):
     save_tensors(random_state(), tmp_path / "rng.safetensors")
     gpu["state"] = torch.tensor([9], dtype=torch.uint8)
     _set_random_state(tmp_path / "rng.safetensors", step=3)
     assert gpu["state"].tolist() == [7] and "seed" not in gpu
 
 
-def test_a_gpu_that_takes_over_from_cpus_does_not_begin_with_the_first_steps_draws(gpu, tmp_path, monkeypatch):
+def test_resume_on_a_gpu_after_cpus_does_not_repeat_the_initial_stream(gpu, tmp_path, monkeypatch):
     with monkeypatch.context() as on_cpu:
         on_cpu.setattr(torch.cuda, "is_initialized", lambda: False)
         save_tensors(random_state(), tmp_path / "rng.safetensors")
@@ -37,7 +37,7 @@ def test_a_gpu_that_takes_over_from_cpus_does_not_begin_with_the_first_steps_dra
     assert gpu["seed"] not in (torch.initial_seed(), None)
 
 
-def test_cpus_take_over_from_a_gpu(gpu, tmp_path, monkeypatch):
+def test_resume_on_cpus_after_a_gpu(gpu, tmp_path, monkeypatch):
     save_tensors(random_state(), tmp_path / "rng.safetensors")
     expected = torch.rand(2)
     monkeypatch.setattr(torch.cuda, "is_initialized", lambda: False)
