@@ -1,1 +1,1 @@
-"""Token-level generation behind one asynchronous interface: one file an engine."""
+"""Inference engines behind one asynchronous, token-level interface; one file per engine."""

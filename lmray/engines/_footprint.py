@@ -1,4 +1,4 @@
-"""The dtype and memory of a model that generates, for each GPU that holds a part of it. Reads no weights."""
+"""Per-GPU dtype and memory estimate for inference, computed without reading weights."""
 
 from __future__ import annotations
 
@@ -18,17 +18,17 @@ from lmray.resources.hardware import Machine
 class Footprint:
     dtype: str
     reason: str
-    """Why that dtype."""
+    """The reason for choosing `dtype`."""
     num_gpus: int
-    """Among which the model is split; 1 where it is not."""
+    """GPUs that the model is split across; 1 if it is not split."""
     weights_bytes: int
     cache_bytes: int
-    """Of a full KV cache."""
+    """Size of a full KV cache."""
 
 
 def estimate_footprint(job: Any, folder: Path, machines: Sequence[Machine], *, rows: int, tokens: int) -> Footprint:
-    """Of the model in `folder` as `job` runs it on `machines`, for `rows` sequences of `tokens` tokens. `job` has
-    `model`, `resources` and maybe `engine`. Raises ConfigError where the engine cannot run it on those GPUs."""
+    """Estimate the footprint of the model in `folder` for `num_seqs` sequences of `num_tokens`. `job` has `model`,
+    `resources` and optionally `engine`. Raises ConfigError if the engine cannot run it on the GPUs of `machines`."""
     engine: EngineConfig | None = getattr(job, "engine", None)
     gpus, trust_remote_code = job.resources.gpus_per_worker, job.model.trust_remote_code
     planned, reason = common_dtype(job.model.dtype, machines, on_gpu=gpus > 0)
@@ -36,7 +36,7 @@ def estimate_footprint(job: Any, folder: Path, machines: Sequence[Machine], *, r
     if engine is not None and gpus:
         config = load_config(folder, trust_remote_code=trust_remote_code).get_text_config()
         (dtype, why), num_gpus = engine.choose_gpu_dtype(planned, config), engine.count_gpus(int(gpus), config)
-        reason = f"in place of {planned} ({reason}): {why}" if why else reason
+        reason = f"instead of {planned} ({reason}): {why}" if why else reason
     sized_as = "bfloat16" if dtype == "float16" else dtype
     shape = read_shape(folder, dtype=sized_as, quantization=job.model.quantization, trust_remote_code=trust_remote_code)
     cache = shape.cache_bytes(sized_as, rows=rows, tokens=tokens)

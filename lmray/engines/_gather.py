@@ -1,4 +1,4 @@
-"""Many requests to an engine, side by side."""
+"""Concurrent engine requests."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 
 
-async def all_of(asked: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
-    """What all of `asked` give; where one raises, its error, once the others have been ended."""
-    tasks = [asyncio.ensure_future(one) for one in asked]
+async def all_of(coroutines: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
+    """Like `asyncio.gather`, but cancels and awaits the other coroutines before raising an error."""
+    tasks = [asyncio.ensure_future(coroutine) for coroutine in coroutines]
     try:
         return await asyncio.gather(*tasks)
     finally:

@@ -1,6 +1,6 @@
-"""The engine interface: token ids in, token ids out, asynchronous. Templates, stop strings and keys stay above it.
+"""The engine interface: asynchronous, token ids in and out. Chat templates, stop strings and API keys live above it.
 
-An engine is made by its config (`EngineConfig.start`) and owns one base model and any number of adapters on it.
+`EngineConfig.start` creates an engine, which owns one base model and any number of adapters.
 """
 
 from __future__ import annotations
@@ -20,48 +20,47 @@ from lmray.models.spec import ModelSpec
 
 FinishReason = Literal["stop", "length"]
 MIN_TEMPERATURE = 1e-4
-"""Below it a draw is greedy in all but name, and logits divided by it leave the range of numbers."""
+"""Below this, sampling is effectively greedy and the scaled logits overflow."""
 REPETITION_PENALTIES = (0.01, 100.0)
-"""Beyond these, penalised logits leave the range of numbers."""
+"""Outside this range, penalized logits overflow."""
 
 
 @dataclass(frozen=True)
 class Sampling:
-    """How the next token is drawn; a draw that is greedy in all but name is greedy. Raises DataError for a value out of
-    range."""
+    """Sampling parameters. Effectively greedy settings become greedy. Raises DataError for a value out of range."""
 
     max_tokens: int
-    """0: the prompt is read and nothing is drawn."""
+    """0: prefill only, no token is sampled."""
     temperature: float = 0.0
-    """0 is greedy, and so is what is below `MIN_TEMPERATURE`."""
+    """0, or anything below `MIN_TEMPERATURE`, is greedy."""
     top_p: float = 1.0
     """0 is greedy."""
     top_k: int = 0
     """0: no limit."""
     min_p: float = 0.0
-    """Least probability of a token that may be drawn, as a share of the likeliest token's."""
+    """Minimum probability of a token, relative to that of the most likely token."""
     seed: int | None = None
-    """Equal seeds give equal draws; empty: another draw each time."""
+    """Equal seeds give equal samples. None: a random seed."""
     repetition_penalty: float = 1.0
-    """Divides the positive logits of tokens in prompt and answer, and multiplies the negative ones."""
+    """Divides positive logits and multiplies negative logits of the tokens in the prompt and the completion."""
     frequency_penalty: float = 0.0
-    """Taken off a token's logit for each time it is in the answer."""
+    """Subtracted from a token's logit for each occurrence in the completion."""
     presence_penalty: float = 0.0
-    """Taken off the logits of tokens in the answer, once."""
+    """Subtracted once from the logit of each token in the completion."""
     logit_bias: tuple[tuple[int, float], ...] = ()
-    """Tokens and what is added to their logits."""
+    """Pairs of a token id and the bias added to its logit."""
     logprobs: int | None = None
-    """So many likeliest tokens are told with each token's log probability; empty: none is told."""
+    """Number of top tokens returned with each token's log-probability. None: no log-probabilities."""
     prompt_logprobs: int | None = None
-    """The same for the tokens of the prompt."""
+    """Like `logprobs`, for the prompt's tokens."""
     grammar: str | None = None
-    """What the answer must match: a grammar of `llguidance` as text."""
+    """Structured output: a serialized `llguidance` grammar that the completion must match."""
 
     def __post_init__(self) -> None:
         if 0.0 < self.temperature < MIN_TEMPERATURE or self.top_p == 0.0:
             object.__setattr__(self, "temperature", 0.0)
             object.__setattr__(self, "top_p", self.top_p or 1.0)
-        least, most = REPETITION_PENALTIES
+        lowest, highest = REPETITION_PENALTIES
         ranges = {
             "max_tokens": (self.max_tokens >= 0, "0 or more"),
             "temperature": (0.0 <= self.temperature < float("inf"), "0 or more"),
@@ -69,90 +68,89 @@ class Sampling:
             "top_k": (self.top_k >= 0, "0 (no limit) or more"),
             "min_p": (0.0 <= self.min_p <= 1.0, "0 to 1"),
             "repetition_penalty": (
-                least <= self.repetition_penalty <= most,
-                f"{least:g} to {most:g}; 1 changes nothing",
+                lowest <= self.repetition_penalty <= highest,
+                f"{lowest:g} to {highest:g}; 1 changes nothing",
             ),
             "frequency_penalty": (abs(self.frequency_penalty) < float("inf"), "a finite number"),
             "presence_penalty": (abs(self.presence_penalty) < float("inf"), "a finite number"),
             "logprobs": ((self.logprobs or 0) >= 0, "0 or more"),
             "prompt_logprobs": ((self.prompt_logprobs or 0) >= 0, "0 or more"),
         }
-        for name, (fits, allowed) in ranges.items():
-            if not fits:
+        for name, (is_valid, allowed) in ranges.items():
+            if not is_valid:
                 raise DataError(name, f"is {getattr(self, name)}", allowed=allowed)
 
 
 @dataclass(frozen=True)
 class Request:
-    """One sequence to continue."""
+    """A request for one completion."""
 
     id: str
     prompt_ids: tuple[int, ...]
     sampling: Sampling
     adapter: str | None = None
-    """Handle of an adapter added before; None is the base model."""
+    """Handle of a loaded adapter; None for the base model."""
     cache_salt: str = ""
-    """Only requests of one salt share keys and values of a common beginning, such as those of one tenant."""
+    """Only requests with the same salt, such as those of one tenant, share the prefix cache."""
 
 
 @dataclass(frozen=True)
 class TokenLogprob:
-    """A token's log probability in the model's own distribution: before temperature, penalties, bias and grammar."""
+    """A token's log-probability under the raw distribution: before temperature, penalties, bias and grammar."""
 
     token_id: int
     logprob: float
     top: tuple[tuple[int, float], ...] = ()
-    """The likeliest tokens of this place with theirs, likeliest first."""
+    """The top tokens at this position and their log-probabilities, most likely first."""
 
 
 @dataclass(frozen=True)
 class TokenEvent:
-    """One generated token. The last event of a request carries `finish_reason`; a stop token itself is not sent, so
-    an event that ends a request may have no token."""
+    """One generated token. A request's last event has a `finish_reason`, and no token if it was a stop token."""
 
     request_id: str
     token_id: int | None
     finish_reason: FinishReason | None = None
     logprob: TokenLogprob | None = None
-    """Where the request asked for it; of a stop token too."""
+    """Set if requested, also for a stop token."""
     prompt_logprobs: tuple[TokenLogprob | None, ...] | None = None
-    """With a request's first event, where it asked for them: one a token of the prompt, None for the first."""
+    """On the first event, if requested: one per prompt token, None for the first."""
     prefill_s: float | None = field(default=None, compare=False)
-    """With a request's first event: time since the engine began to read the prompt."""
+    """On the first event: time since prefill began."""
     after_s: float | None = field(default=None, compare=False)
-    """With the others, where a replica tells it: time since the one before, whenever both are sent on."""
+    """On later events, if set by a replica: inter-token latency, unaffected by coalescing."""
     version: str | None = field(default=None, compare=False)
-    """With a request's first event, where a replica tells it: its model, `NAME@VERSION` of an artifact."""
+    """On the first event, if set by a replica: its model, as an artifact's `NAME@VERSION`."""
 
 
 Asked = tuple[tuple[int, ...], Sampling]
-"""A prompt, and how its answer is drawn."""
+"""A prompt and its sampling parameters."""
 
 
 @dataclass(frozen=True)
 class Sampled:
-    """One answer."""
+    """One completion."""
 
     token_ids: tuple[int, ...]
     """Without the stop token."""
     logprobs: tuple[TokenLogprob, ...]
-    """Where they were asked for: of every token drawn, the stop token too."""
+    """If requested: one per sampled token, including the stop token."""
 
 
 @dataclass(frozen=True)
 class Capabilities:
-    """What an engine can do, for those who route to it."""
+    """An engine's limits and features, for routing."""
 
     max_batch_size: int
     max_adapters: int
     max_length: int
-    """Longest sequence, prompt and answer together, in tokens."""
+    """Maximum tokens per sequence, prompt and completion together."""
     vocab_size: int
     has_grammars: bool = False
-    """Whether answers can be held to a grammar."""
+    """Whether structured output (guided decoding) is supported."""
     exact_tokens: bool = True
-    """Whether tokens are those that the model drew. Otherwise its text is exact, but not in how many tokens it is told,
-    and there are no log probabilities."""
+    """Whether the tokens are those that the model sampled. Otherwise the text is exact, but token counts may differ and
+    there are no log-probabilities."""
 
 
 class Engine(Protocol):
@@ -161,118 +159,117 @@ class Engine(Protocol):
     capabilities: Capabilities
 
     def submit(self, request: Request) -> AsyncGenerator[TokenEvent, None]:
-        """Queues `request` and yields its tokens as they come. Closing the generator early cancels the request and
-        frees its place. Raises DataError for a prompt that leaves no room, ArtifactError for an unknown adapter,
-        LmrayError where the engine fails."""
+        """Queue `request` and stream its tokens. Closing the generator early aborts the request. Raises DataError for a
+        prompt that is too long, ArtifactError for an unknown adapter, and LmrayError if the engine fails."""
         ...
 
     async def add_adapter(self, handle: str, folder: Path) -> None:
-        """Loads a PEFT folder under `handle`. Raises ArtifactError for anything but a matching safetensors adapter,
+        """Load a PEFT folder as `handle`. Raises ArtifactError unless it is a matching safetensors adapter, and
         CapacityError beyond `max_adapters`."""
         ...
 
     async def remove_adapter(self, handle: str) -> None:
-        """Refuses new requests for `handle` at once, and unloads it when its last request is done."""
+        """Reject new requests for `handle` immediately, and unload it after its last request finishes."""
         ...
 
     def stats(self) -> dict[str, Any]:
-        """`waiting`, `running`, `adapters` (handles), `generated_tokens`, `failure` (None, or why the engine ended),
-        `forward` (what runs the model, and why), and more that an engine has to tell; JSON types."""
+        """JSON-serializable statistics, including `waiting`, `running`, `adapters` (handles), `generated_tokens`,
+        `failure` (why the engine stopped, or None) and `forward` (what runs the model, and why)."""
         ...
 
     async def close(self) -> None:
-        """Ends all requests and the engine's own threads."""
+        """Abort all requests and stop the engine's threads."""
         ...
 
 
 class EngineConfig(MemberConfig):
-    """Base of `lmray/engines/*.py`."""
+    """Base class of the engine configs."""
 
     max_batch_size: Annotated[int, Field(ge=1)] = 32
-    """Sequences that are decoded side by side."""
+    """Maximum number of sequences in a batch (vLLM's `max_num_seqs`). Further requests wait."""
     max_adapters: Annotated[int, Field(ge=0)] = 16
+    """Maximum number of adapters loaded at once (multi-LoRA serving). 0: base model only."""
     max_length: Annotated[int, Field(ge=16)] = 2048
-    """Longest sequence, prompt and answer together, in tokens."""
+    """Maximum tokens per sequence, prompt and completion together (vLLM's `max_model_len`); at least 16."""
     shares_gpus: ClassVar[bool] = False
-    """Whether one replica computes on all GPUs that it is given."""
+    """Whether one replica splits the model across all its GPUs."""
     needs_weights: ClassVar[bool] = True
-    """Whether `start` takes a loaded model. Others run it elsewhere, from its folder (`model.name_or_path`), and are
-    given one without weights."""
+    """Whether `start` needs loaded weights. Otherwise the model runs elsewhere, from `model.name_or_path`."""
     chooses_weights: ClassVar[bool] = True
-    """Whether it runs the model it is told to. Others ask a server that has one already."""
+    """Whether the engine loads the job's model, rather than calling a server that already has one."""
 
     decides_nothing: ClassVar[frozenset[str]] = frozenset({"max_batch_size", "max_adapters"})
-    """Fields without a say in what is answered: how fast, where, and how long it may take."""
+    """Fields that do not affect completions, such as those for speed, location and timeouts."""
 
     @property
     def has_grammars(self) -> bool:
-        """Whether it can hold answers to grammars at all; a tokenizer may be in the way."""
+        """Whether the engine supports structured output at all; the tokenizer may still prevent it."""
         return True
 
     @property
     def draft(self) -> str | None:
-        """A second model that it runs, written like `model.source`; None: there is none."""
+        """The draft model, in the format of `model.source`, if there is one."""
         return None
 
     def with_draft(self, folder: Path) -> EngineConfig:
-        """The same with that model as a folder of this machine, as `check` and `start` want it."""
+        """A copy whose draft model is the local `folder`, as `check` and `start` require."""
         return self
 
     def stamp(self) -> str:
-        """Differs once what a running engine took from elsewhere than its fields is another."""
+        """Fingerprint of what a running engine reads from outside its fields, such as a key file."""
         return ""
 
     def choose_gpu_dtype(self, dtype: str, config: Any) -> tuple[str, str]:
-        """What it computes in on GPUs when asked for `dtype`, and why if that differs. `config` is the model's."""
+        """The compute dtype on GPUs for a requested `dtype`, and the reason if it differs. `config` is the model's."""
         return dtype, ""
 
     def count_gpus(self, available: int, config: Any) -> int:
-        """How many of a replica's GPUs each hold a part of the model. Raises ConfigError where it cannot be split."""
+        """Number of a replica's GPUs that the model is split across. Raises ConfigError if it cannot be split."""
         return 1
 
     def check_spec(self, model: ModelSpec) -> None:
-        """Raises ValueError for what a job wants of its model that this engine does not do."""
+        """Raise ValueError for model options that this engine does not support."""
         for name in ("quantization", "rope_scaling"):
             if getattr(model, name) and not self.needs_weights:
                 raise ValueError(
-                    f"`model.{name}` is applied where the weights are, and engine `{self.name}` has none; "
-                    "hint: set it up at the server, or take `engine: {name: native}`"
+                    f"`model.{name}` needs local weights, and engine `{self.name}` loads none; "
+                    "hint: configure it on the server, or use `engine: {name: native}`"
                 )
 
     @abstractmethod
     def check(self, model: Any, adapters: Mapping[str, Path]) -> None:
-        """Raises ConfigError for a model and ArtifactError for a PEFT folder that this engine cannot run. `model` needs
-        no weights (device `meta`), so that a job can be checked before anything is loaded."""
+        """Raise ConfigError for a model, and ArtifactError for a PEFT folder, that this engine cannot run. `model` may
+        be on the `meta` device, so that a job can be checked before anything is loaded."""
         raise NotImplementedError
 
     @abstractmethod
     def start(self, model: Any, *, stop_token_ids: tuple[int, ...], threads: int, tokenizer: Any = None) -> Engine:
-        """A running engine over a loaded `transformers` causal model, plain or with PEFT adapters attached, which it
-        consumes: afterwards its weights may lie elsewhere, and nobody else can run it. `tokenizer` tells grammars what
-        tokens say, and engines that are told text its tokens; without it answers are held to no grammar."""
+        """Start an engine on a loaded `transformers` causal model, with or without PEFT adapters. The engine takes the
+        model over: its weights may move, and nothing else can run it afterwards. `tokenizer` is needed for structured
+        output and by engines that receive text."""
         raise NotImplementedError
 
 
 def check_length(model: Any, max_length: int) -> None:
-    """Raises ConfigError where sequences of `max_length` tokens are more than `model` has positions for."""
+    """Raise ConfigError if `max_length` exceeds the model's context length."""
     limit = num_positions(model.config)
     if limit is not None and limit < max_length:
-        found = f"{max_length} tokens are more than {type(model).__name__} has positions for"
-        raise ConfigError("engine.max_length", found, allowed=f"up to {limit}", hint=f"set it to {limit} or less")
+        problem = f"{max_length} tokens exceed the context length of {type(model).__name__}"
+        raise ConfigError("engine.max_length", problem, allowed=f"up to {limit}", hint=f"set it to {limit} or less")
 
 
 def check_new(handle: str, taken: Collection[str], max_adapters: int) -> None:
-    """Raises ArtifactError for a handle that is taken, CapacityError where there is no room for one more."""
+    """Raise ArtifactError if the handle is in use, and CapacityError if no further adapter fits."""
     where = f"adapter `{handle}`"
     if handle in taken:
-        raise ArtifactError(where, "is loaded already", hint="remove it first, or use another handle")
+        raise ArtifactError(where, "is already loaded", hint="remove it first, or use another handle")
     if len(taken) >= max_adapters:
-        found = f"{max_adapters} adapters are loaded already"
-        raise CapacityError(where, found, hint="raise `engine.max_adapters`")
+        problem = f"{max_adapters} adapters are already loaded"
+        raise CapacityError(where, problem, hint="raise `engine.max_adapters`")
 
 
 def check_loaded(handle: str, loaded: Collection[str]) -> None:
-    """Raises ArtifactError for a handle of none that is `loaded`."""
+    """Raise ArtifactError unless `handle` is in `loaded`."""
     if handle not in loaded:
         allowed = ", ".join(sorted(loaded)) or "none is loaded"
         raise ArtifactError(f"adapter `{handle}`", "is not loaded", allowed=allowed, hint=did_you_mean(handle, loaded))
@@ -281,10 +278,10 @@ def check_loaded(handle: str, loaded: Collection[str]) -> None:
 def check_request(
     request: Request, capabilities: Capabilities, adapters: Collection[str], *, running: Collection[str] = ()
 ) -> None:
-    """Raises DataError or ArtifactError for a request that an engine cannot run. `running`: ids of those it runs."""
+    """Raise DataError or ArtifactError for a request that the engine cannot run. `running` holds active request ids."""
     where, num_tokens = f"request {request.id}", len(request.prompt_ids)
     if request.id in running:
-        raise DataError(where, "is running already", hint="give every request its own id")
+        raise DataError(where, "is already running", hint="give every request its own id")
     if request.adapter is not None and request.adapter not in adapters:
         allowed = ", ".join(sorted(adapters)) or "only the base model"
         hint = did_you_mean(request.adapter, adapters)
@@ -292,13 +289,14 @@ def check_request(
     if num_tokens == 0:
         raise DataError(where, "the prompt is empty")
     if num_tokens >= capabilities.max_length + (request.sampling.max_tokens == 0):
-        allowed = f"up to {capabilities.max_length - 1}, so that an answer of one token fits"
+        allowed = f"up to {capabilities.max_length - 1}, so that a completion of one token fits"
         hint = "shorten the prompt, or raise `engine.max_length`"
         raise DataError(where, f"the prompt has {num_tokens} tokens", allowed=allowed, hint=hint)
-    named = (*request.prompt_ids, *(token for token, _ in request.sampling.logit_bias))
-    odd = next((token for token in named if not 0 <= token < capabilities.vocab_size), None)
-    if odd is not None:
-        raise DataError(where, f"token {odd} is none of the model's", allowed=f"0 to {capabilities.vocab_size - 1}")
+    token_ids = (*request.prompt_ids, *(token for token, _ in request.sampling.logit_bias))
+    invalid = next((token for token in token_ids if not 0 <= token < capabilities.vocab_size), None)
+    if invalid is not None:
+        allowed = f"0 to {capabilities.vocab_size - 1}"
+        raise DataError(where, f"token id {invalid} is outside the vocabulary", allowed=allowed)
     if request.sampling.grammar is not None and not capabilities.has_grammars:
-        hint = "engine `native` does, with `lmray[guided]` where it runs and a model with a fast tokenizer"
-        raise DataError(where, "this engine holds answers to no grammar", hint=hint)
+        hint = "engine `native` does, given `lmray[guided]` on its node and a model with a fast tokenizer"
+        raise DataError(where, "this engine does not support structured output", hint=hint)

@@ -1,10 +1,8 @@
-"""The embedded engine: continuous batching over any `transformers` causal model, rows of one batch on mixed adapters.
+"""The native engine: continuous batching and multi-LoRA serving for any `transformers` causal model.
 
-One worker thread owns the model and does the steps; requests reach it through an inbox, tokens come back through the
-caller's event loop. Models built like Llama run through a forward of their own: keys and values in blocks that are
-shared between requests with a common beginning, prompts read in chunks, all adapters in one pass. Any other model runs
-through its own forward: a row of one preallocated block for each request, mixed adapters by PEFT's per-row names. Which
-of the two, and why, is `forward` in the engine's stats.
+One worker thread owns the model and runs the steps. Llama-like models use the paged core: paged attention, prefix
+caching, chunked prefill and all adapters in one pass. Other models use the slot core: their own `forward`, one
+preallocated KV cache row per request, and PEFT's mixed-adapter batches. The `forward` statistic says which, and why.
 """
 
 from __future__ import annotations
@@ -47,7 +45,7 @@ from lmray.models.spec import ModelSpec
 
 
 class Native(EngineConfig):
-    """Runs the model in this process."""
+    """Runs the model in this process, with continuous batching and multi-LoRA."""
 
     decides_nothing: ClassVar[frozenset[str]] = EngineConfig.decides_nothing | {
         "max_prefill_tokens",
@@ -56,23 +54,23 @@ class Native(EngineConfig):
         "torch_compile",
     }
     max_prefill_tokens: Annotated[int, Field(ge=1)] = 512
-    """Prompt tokens read in a step, beside one token for each request that generates. Lower: running answers pause
-    less."""
+    """Chunked prefill budget: prompt tokens per step, in addition to one token per decoding request. Lower values
+    reduce the inter-token latency of running requests."""
     cache_tokens: Annotated[int, Field(ge=1)] | None = None
-    """Tokens whose keys and values are kept, also of requests that ended; at least `max_length`. Empty: `max_length`
-    for each of `max_batch_size` requests. Where they run out, requests wait, or are read again later. Models that run
-    through their own forward always keep that many."""
+    """KV cache size in tokens, including the prefix cache; at least `max_length`. Default: `max_length` times
+    `max_batch_size`, which models without paged attention always use. When it is full, requests wait or are preempted.
+    """
     speculation: Annotated[Speculation, Member(SPECULATIONS)] | None = None
-    """Who proposes tokens ahead of the model. Empty: nobody."""
+    """Speculative decoding method. Default: off."""
     torch_compile: bool = False
-    """Compiles what stands between the matrix products, at the first requests, with the C++ compiler that `CXX` names,
-    else g++, on a GPU with Triton."""
+    """Compile the pointwise operations with `torch.compile` during the first requests. Needs a C++ compiler on CPUs
+    (`CXX`, default g++) and Triton on GPUs."""
 
     @model_validator(mode="after")
-    def _holds_one_request(self):
+    def _check_cache_size(self):
         if self.cache_tokens is not None and self.cache_tokens < self.max_length:
-            found = f"`cache_tokens` {self.cache_tokens} is below `max_length` {self.max_length}"
-            raise ValueError(f"{found}: no request of that length could ever run")
+            problem = f"`cache_tokens` {self.cache_tokens} is below `max_length` {self.max_length}"
+            raise ValueError(f"{problem}: no request of that length could ever run")
         return self
 
     @property
@@ -84,7 +82,7 @@ class Native(EngineConfig):
         return self.model_copy(update={"speculation": self.speculation.with_source(folder)})
 
     def make_stepper(self, model: Any, *, stop_token_ids: tuple[int, ...], tokenizer: Any = None) -> Core:
-        """The engine's synchronous core. Raises ConfigError for a model it cannot run."""
+        """Create the engine's synchronous core. Raises ConfigError for a model that it cannot run."""
         base: Any = model.get_base_model() if isinstance(model, PeftModel) else model
         check_model(base, self.max_length)
         vocab_size = int(base.get_input_embeddings().weight.shape[0])
@@ -94,17 +92,17 @@ class Native(EngineConfig):
         sampler = Sampler(frozenset(stop_token_ids), grammars)
         reason = unfit(model)
         if reason is not None:
-            self._check_forward(reason)
+            self._check_paged_features(reason)
             budget = self.max_prefill_tokens
             return Stepper(model, sampler=sampler, capabilities=capabilities, max_prefill_tokens=budget, reason=reason)
         self._check_compiler(base.device.type)
-        told: dict[str, Any] = {"limits": self._limits(), "compiled": self.torch_compile}
-        stepper = PagedStepper(model, sampler=sampler, capabilities=capabilities, **told)
+        options: dict[str, Any] = {"limits": self._scheduler_config(), "compiled": self.torch_compile}
+        core = PagedStepper(model, sampler=sampler, capabilities=capabilities, **options)
         if self.speculation is not None:
-            stepper.speculate(self.speculation.start(base, self._limits()), self.speculation.num_tokens)
-        return stepper
+            core.speculate(self.speculation.start(base, self._scheduler_config()), self.speculation.num_tokens)
+        return core
 
-    def _limits(self) -> Limits:
+    def _scheduler_config(self) -> Limits:
         per_request = -(-self.max_length // BLOCK_SIZE)
         num_blocks = self.max_batch_size * per_request
         if self.cache_tokens is not None:
@@ -114,42 +112,41 @@ class Native(EngineConfig):
     def check_spec(self, model: ModelSpec) -> None:
         super().check_spec(model)
         if model.quantization and self.speculation is not None:
-            raise ValueError("cannot speculate with quantised weights; hint: leave `engine.speculation` out")
+            raise ValueError("speculative decoding needs unquantized weights; hint: remove `engine.speculation`")
 
     def check(self, model: Any, adapters: Mapping[str, Path]) -> None:
         check_model(model, self.max_length)
-        self._check_forward(unfit(model))
+        self._check_paged_features(unfit(model))
         self._check_compiler(model.device.type)
         if self.speculation is not None:
             self.speculation.check(model)
         for folder in adapters.values():
             read_adapter_folder(folder, model)
 
-    def _check_forward(self, reason: str | None) -> None:
-        """`reason`: why the model does not run through blocks, where alone several tokens of a row can be read, and
-        the forward is ours to compile."""
-        asked = {"speculation": self.speculation is not None, "torch_compile": self.torch_compile}
-        for name, does in {"speculation": "speculate with", "torch_compile": "compile"}.items():
-            if reason is not None and asked[name]:
-                found = f"`native` cannot {does} this model: {reason}"
-                raise ConfigError(f"engine.{name}", found, hint="leave it out")
+    def _check_paged_features(self, reason: str | None) -> None:
+        """Speculative decoding and compilation need the paged core; `reason` says why the model cannot use it."""
+        enabled = {"speculation": self.speculation is not None, "torch_compile": self.torch_compile}
+        for name, action in {"speculation": "use speculative decoding with", "torch_compile": "compile"}.items():
+            if reason is not None and enabled[name]:
+                problem = f"`native` cannot {action} this model: {reason}"
+                raise ConfigError(f"engine.{name}", problem, hint="remove the field")
 
     def _check_compiler(self, device_type: str) -> None:
         if not self.torch_compile:
             return
         compiler = os.environ.get("CXX", "g++")
         if not (shutil.which(compiler) if device_type == "cpu" else find_spec("triton")):
-            found = f"there is no `{compiler if device_type == 'cpu' else 'triton'}` to compile with"
-            raise ConfigError("engine.torch_compile", found, hint="install it, or leave the field out")
+            problem = f"there is no `{compiler if device_type == 'cpu' else 'triton'}` to compile with"
+            raise ConfigError("engine.torch_compile", problem, hint="install it, or remove the field")
 
     def start(
         self, model: Any, *, stop_token_ids: tuple[int, ...], threads: int, tokenizer: Any = None
     ) -> NativeEngine:
-        model.requires_grad_(False)  # frozen weights of layers that share an input are multiplied as one
-        stepper = self.make_stepper(model, stop_token_ids=stop_token_ids, tokenizer=tokenizer)
-        if isinstance(stepper, PagedStepper):
-            stepper.pack()  # the engine is all that runs the model from now on
-        return NativeEngine(stepper, threads=threads)
+        model.requires_grad_(False)  # lets layers that share an input be fused
+        core = self.make_stepper(model, stop_token_ids=stop_token_ids, tokenizer=tokenizer)
+        if isinstance(core, PagedStepper):
+            core.pack()  # only the engine runs the model from here on
+        return NativeEngine(core, threads=threads)
 
 
 def generate(
@@ -163,16 +160,15 @@ def generate(
     adapter: str | None = None,
     progress: Callable[[int], None] = lambda num_done: None,
 ) -> list[list[int]]:
-    """Greedy answers to `prompts`, in their order, without the stop token; on the calling thread. The rest as
-    `sample` has it."""
-    asked = [(prompt, Sampling(max_tokens=max_new_tokens)) for prompt in prompts]
-    how: dict[str, Any] = {"batch_size": batch_size, "threads": threads, "adapter": adapter, "progress": progress}
-    return [list(one.token_ids) for one in sample(model, asked, stop_token_ids=stop_token_ids, **how)]
+    """Greedy completions of `prompts`, in order and without the stop token. See `sample` for the other arguments."""
+    inputs = [(prompt, Sampling(max_tokens=max_new_tokens)) for prompt in prompts]
+    options: dict[str, Any] = {"batch_size": batch_size, "threads": threads, "adapter": adapter, "progress": progress}
+    return [list(output.token_ids) for output in sample(model, inputs, stop_token_ids=stop_token_ids, **options)]
 
 
 def sample(
     model: Any,
-    asked: Sequence[Asked],
+    inputs: Sequence[Asked],
     *,
     stop_token_ids: tuple[int, ...],
     batch_size: int,
@@ -180,78 +176,77 @@ def sample(
     adapter: str | None = None,
     progress: Callable[[int], None] = lambda num_done: None,
 ) -> list[Sampled]:
-    """An answer to each of `asked`, in their order; on the calling thread. Prompts that are asked several times are
-    read once.
+    """Sample one completion per prompt, in order, on the calling thread. A repeated prompt is prefilled once.
 
-    `adapter` is one that came attached to `model` (`default`), None the base model. `progress` is told how many answers
-    are done. `model` is given back as it came. Raises DataError for an empty prompt.
+    `adapter` names one attached to `model` (`default`); None is the base model. `progress` receives the number of
+    finished completions. `model` is restored afterwards. Raises DataError for an empty prompt.
     """
-    if not asked:
+    if not inputs:
         return []
-    longest = max(len(prompt) + sampling.max_tokens for prompt, sampling in asked)
-    common = _common_start([prompt for prompt, _ in asked])
-    times = Counter(prompt for prompt, _ in asked)
-    again = [one for one in times if times[one] > 1 and len(one) // BLOCK_SIZE > len(common) // BLOCK_SIZE]
-    rows = min(batch_size, len(asked))
+    longest = max(len(prompt) + sampling.max_tokens for prompt, sampling in inputs)
+    common = _common_prefix([prompt for prompt, _ in inputs])
+    counts = Counter(prompt for prompt, _ in inputs)
+    repeated = [ids for ids in counts if counts[ids] > 1 and len(ids) // BLOCK_SIZE > len(common) // BLOCK_SIZE]
+    num_seqs = min(batch_size, len(inputs))
     config = Native.model_construct(
-        max_batch_size=rows,
+        max_batch_size=num_seqs,
         max_adapters=0,
         max_length=longest,
         max_prefill_tokens=longest * batch_size,
-        cache_tokens=rows * (longest + BLOCK_SIZE) + sum(len(one) + BLOCK_SIZE for one in again),
+        cache_tokens=num_seqs * (longest + BLOCK_SIZE) + sum(len(prompt) + BLOCK_SIZE for prompt in repeated),
     )
-    stepper = config.make_stepper(model, stop_token_ids=stop_token_ids)
+    core = config.make_stepper(model, stop_token_ids=stop_token_ids)
     num_threads = torch.get_num_threads()
     torch.set_num_threads(threads)
     try:
-        if isinstance(stepper, PagedStepper):
-            _read(stepper, [common], adapter)
-            _read(stepper, again, adapter)
-        return _answered(stepper, asked, adapter, progress)
+        if isinstance(core, PagedStepper):
+            _warm_prefix_cache(core, [common], adapter)
+            _warm_prefix_cache(core, repeated, adapter)
+        return _run_to_completion(core, inputs, adapter, progress)
     finally:
         torch.set_num_threads(num_threads)
-        stepper.adapters.restore()
+        core.adapters.restore()
 
 
-def _answered(
-    stepper: Core,
-    asked: Sequence[Asked],
+def _run_to_completion(
+    core: Core,
+    inputs: Sequence[Asked],
     adapter: str | None,
     progress: Callable[[int], None],
 ) -> list[Sampled]:
-    for index in sorted(range(len(asked)), key=lambda index: -len(asked[index][0])):  # like lengths share batches
-        request = Request(str(index), *asked[index], adapter)
-        check_request(request, stepper.capabilities, stepper.adapters.handles)
-        stepper.add(request)
-    ids: list[list[int]] = [[] for _ in asked]
-    logprobs: list[list[TokenLogprob]] = [[] for _ in asked]
+    for index in sorted(range(len(inputs)), key=lambda index: -len(inputs[index][0])):  # batch similar lengths
+        request = Request(str(index), *inputs[index], adapter)
+        check_request(request, core.capabilities, core.adapters.handles)
+        core.add(request)
+    ids: list[list[int]] = [[] for _ in inputs]
+    logprobs: list[list[TokenLogprob]] = [[] for _ in inputs]
     num_done = 0
-    while stepper.busy:
-        for request_id, outcome in stepper.step():
-            if isinstance(outcome, LmrayError):
-                raise outcome
-            if outcome.token_id is not None:
-                ids[int(request_id)].append(outcome.token_id)
-            if outcome.logprob is not None:
-                logprobs[int(request_id)].append(outcome.logprob)
-            num_done += outcome.finish_reason is not None
+    while core.busy:
+        for request_id, output in core.step():
+            if isinstance(output, LmrayError):
+                raise output
+            if output.token_id is not None:
+                ids[int(request_id)].append(output.token_id)
+            if output.logprob is not None:
+                logprobs[int(request_id)].append(output.logprob)
+            num_done += output.finish_reason is not None
         progress(num_done)
-    return [Sampled(tuple(its_ids), tuple(told)) for its_ids, told in zip(ids, logprobs, strict=True)]
+    return [Sampled(tuple(tokens), tuple(values)) for tokens, values in zip(ids, logprobs, strict=True)]
 
 
-def _read(stepper: PagedStepper, prompts: Sequence[tuple[int, ...]], adapter: str | None) -> None:
-    """Reads `prompts` before they are asked: those that are read in one step find nothing of each other's."""
+def _warm_prefix_cache(core: PagedStepper, prompts: Sequence[tuple[int, ...]], adapter: str | None) -> None:
+    """Prefill `prompts` ahead of time: requests that are prefilled in the same step cannot share blocks."""
     for index, prompt in enumerate(prompts):
         if len(prompt) >= BLOCK_SIZE:
-            request = Request(f"read {index}", prompt, Sampling(max_tokens=0), adapter)
-            check_request(request, stepper.capabilities, stepper.adapters.handles)
-            stepper.add(request)
-    while stepper.busy:
-        stepper.step()
+            request = Request(f"prefill {index}", prompt, Sampling(max_tokens=0), adapter)
+            check_request(request, core.capabilities, core.adapters.handles)
+            core.add(request)
+    while core.busy:
+        core.step()
 
 
-def _common_start(prompts: Sequence[tuple[int, ...]]) -> tuple[int, ...]:
-    """What all `prompts` begin with, like solved examples; nothing of a single one."""
-    first, last = min(prompts), max(prompts)  # what these two share, all share
-    common = next((place for place, pair in enumerate(zip(first, last, strict=False)) if len({*pair}) > 1), len(first))
+def _common_prefix(prompts: Sequence[tuple[int, ...]]) -> tuple[int, ...]:
+    """The common prefix of `prompts`, such as few-shot examples; empty for a single prompt."""
+    first, last = min(prompts), max(prompts)  # the lexicographic extremes share the least
+    common = next((index for index, pair in enumerate(zip(first, last, strict=False)) if len({*pair}) > 1), len(first))
     return first[:common] if len(prompts) > 1 else ()

@@ -1,7 +1,7 @@
-"""Any OpenAI-compatible server as an engine: its `/v1/completions` takes prompts as tokens.
+"""Any OpenAI-compatible server as an engine, through `/v1/completions` with token-id prompts.
 
-The server has the model; here are its tokenizer and its config only. Nobody checks that the server's weights are those
-of the job's model: that is in the hands of who runs it.
+Only the tokenizer and the config are loaded locally. Nothing verifies that the server's weights are those of the job's
+model; that is up to its operator.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from lmray.models.loading.adapter_folder import read_adapter_folder
 
 
 class Openai(EngineConfig):
-    """Asks a server that runs elsewhere."""
+    """Sends requests to an OpenAI-compatible server that runs elsewhere."""
 
     needs_weights: ClassVar[bool] = False
     chooses_weights: ClassVar[bool] = False
@@ -35,33 +35,35 @@ class Openai(EngineConfig):
         "read_timeout_s",
     }
     url: str
-    """With or without `/v1`."""
+    """Base URL of the server, with or without `/v1`."""
     model: str
-    """The base model's name at the server."""
+    """Name of the base model on the server."""
     api_key_file: Annotated[str | None, HoldsPath()] = None
-    """File with the server's key, where the engine runs. Empty: it asks for none."""
+    """File with the server's API key, on the node where the engine runs. Default: no key."""
     tokens: Literal["ids", "text"] = "ids"
-    """How the server tells tokens. `ids`: by vLLM's `return_token_ids`, with which all is as with `native`. `text`: as
-    OpenAI's protocol has it; the text is exact, counts of tokens may differ from the server's, and there are no log
-    probabilities, no JSON schemas and no prefix caches apart for each key."""
+    """Format in which the server returns tokens. `ids`: through vLLM's `return_token_ids`, which supports everything
+    that `native` does. `text`: plain OpenAI protocol; the text is exact, but token counts may differ from the server's,
+    and there are no log-probabilities, no JSON schemas and no separate prefix cache per API key."""
     adapters: str | None = None
-    """The name that an adapter has at the server, in whatever version, like `{name}` or `{model}:{name}`; `{version}`
-    is the artifact's. Empty: adapters are loaded there by path, with vLLM's calls; the server must see the store."""
+    """Template of an adapter's name on the server, such as `{name}` or `{model}:{name}`; `{version}` is the artifact's
+    version, which is not verified. Default: adapters are loaded by path through vLLM's API, so the server must be able
+    to read the store."""
     connect_timeout_s: Annotated[float, Field(gt=0.0)] = 10.0
+    """Timeout for connecting to the server, in seconds."""
     read_timeout_s: Annotated[float, Field(gt=0.0)] = 300.0
-    """Longest silence of the server, before an answer and within it."""
+    """Read timeout: maximum seconds without data from the server, before and during a response."""
 
     @field_validator("adapters")
     @classmethod
-    def _is_a_template(cls, template: str | None) -> str | None:
+    def _check_template(cls, template: str | None) -> str | None:
         try:
             differs = template is None or template.format(model="m", name="n", version="v") != template.format(
                 model="m", name="o", version="v"
             )
         except (KeyError, IndexError, ValueError) as error:
-            raise ValueError(f"cannot be filled in: {error}; it may hold {{model}}, {{name}}, {{version}}") from None
+            raise ValueError(f"is not a valid template: {error}; it may use {{model}}, {{name}}, {{version}}") from None
         if not differs:
-            raise ValueError("names every adapter alike; it must hold {name}")
+            raise ValueError("gives every adapter the same name; it must contain {name}")
         return template
 
     @property
@@ -76,24 +78,24 @@ class Openai(EngineConfig):
     def start(
         self, model: Any, *, stop_token_ids: tuple[int, ...], threads: int, tokenizer: Any = None
     ) -> RemoteEngine:
-        """Raises ConfigError where the server has no such model, or the tokenizer cannot write its text; RemoteError
-        where it does not answer."""
+        """Raises ConfigError if the server lacks the model or the tokenizer does not suit `tokens: text`, and
+        RemoteError if the server does not respond."""
         address = Address(
             url=self.url.rstrip("/").removesuffix("/v1"),
             api_key=read_key(self.api_key_file),
             connect_timeout_s=self.connect_timeout_s,
             read_timeout_s=self.read_timeout_s,
         )
-        if self.model not in (there := models_at(address)):
-            hint = did_you_mean(self.model, there)
+        if self.model not in (served := models_at(address)):
+            hint = did_you_mean(self.model, served)
             raise ConfigError(
-                "engine.model", f"{address.url} has no `{self.model}`", allowed=", ".join(there), hint=hint
+                "engine.model", f"{address.url} has no `{self.model}`", allowed=", ".join(served), hint=hint
             )
         if self.tokens == "text" and (tokenizer is None or not writes_pieces(tokenizer)):
-            found = "the model's tokenizer does not write a text piece by piece as it writes the whole"
-            raise ConfigError("engine.tokens", found, allowed="ids")
-        dialect = self._dialect(stop_token_ids, tokenizer)
-        remote = Remote(self.name, model, self.model, dialect, adapter_name=self.adapters)
+            problem = "the model's tokenizer changes text that is tokenized piece by piece"
+            raise ConfigError("engine.tokens", problem, allowed="ids")
+        codec = self._make_codec_factory(stop_token_ids, tokenizer)
+        remote = Remote(self.name, model, self.model, codec, adapter_name=self.adapters)
         return RemoteEngine(Server(address), remote, self.capabilities(model))
 
     def capabilities(self, model: Any) -> Capabilities:
@@ -102,12 +104,12 @@ class Openai(EngineConfig):
         return Capabilities(*sizes, has_grammars=self.has_grammars, exact_tokens=self.tokens == "ids")
 
     def stamp(self) -> str:
-        """Of the key, where its file is on this machine as well."""
+        """Digest of the API key, if its file is also on this machine."""
         with suppress(ConfigError):
             return hashlib.sha256((read_key(self.api_key_file) or "").encode()).hexdigest()
         return ""
 
-    def _dialect(self, stop_token_ids: tuple[int, ...], tokenizer: Any) -> Any:
+    def _make_codec_factory(self, stop_token_ids: tuple[int, ...], tokenizer: Any) -> Any:
         def exact(request: Request) -> Dialect:
             return ExactTokens(request, stop_token_ids)
 

@@ -1,4 +1,4 @@
-"""What every engine must do: give `transformers`' greedy tokens, however requests share it."""
+"""The engine contract: greedy tokens equal those of `transformers`, however requests are batched."""
 
 from __future__ import annotations
 
@@ -52,9 +52,11 @@ def prompts() -> list[tuple[int, ...]]:
 def expected(folders, prompts, stops) -> dict[str | None, list[list[int]]]:
     def greedy(model, prompt: tuple[int, ...]) -> list[int]:
         ids = torch.tensor([prompt])
-        told = {"attention_mask": torch.ones_like(ids), "max_new_tokens": NUM_NEW, "do_sample": False}
-        answer = model.generate(ids, **told, eos_token_id=list(stops), pad_token_id=0)[0, len(prompt) :].tolist()
-        return answer[:-1] if answer[-1] in stops else answer
+        engine_fields = {"attention_mask": torch.ones_like(ids), "max_new_tokens": NUM_NEW, "do_sample": False}
+        complete = model.generate(ids, **engine_fields, eos_token_id=list(stops), pad_token_id=0)[
+            0, len(prompt) :
+        ].tolist()
+        return complete[:-1] if complete[-1] in stops else complete
 
     answers = {}
     for name, folder in folders.items():
@@ -67,14 +69,14 @@ def expected(folders, prompts, stops) -> dict[str | None, list[list[int]]]:
 
 @pytest.fixture(scope="module")
 def server(folders, stops):
-    """Address of a server for engines that ask one, and for a command that would be one."""
+    """URL of a server for the remote engines and for the fake vLLM command."""
     with listening(VllmServer(folders[None], stops, max_length=64).app()) as url:
         yield url
 
 
 @pytest.fixture
-def told(request, tmp_path, monkeypatch) -> dict[str, Callable[[], dict[str, Any]]]:
-    """What an engine must be told besides its sizes."""
+def engine_fields(request, tmp_path, monkeypatch) -> dict[str, Callable[[], dict[str, Any]]]:
+    """Engine-specific config fields."""
 
     def ask_server() -> dict[str, Any]:
         return {"url": request.getfixturevalue("server"), "model": NAME}
@@ -91,23 +93,23 @@ def told(request, tmp_path, monkeypatch) -> dict[str, Callable[[], dict[str, Any
 
 
 @pytest.fixture(params=ENGINES.names())
-def config(request, told) -> EngineConfig:
-    own = told[request.param]() if request.param in told else {}
+def config(request, engine_fields) -> EngineConfig:
+    own = engine_fields[request.param]() if request.param in engine_fields else {}
     return ENGINES.load(request.param)(max_batch_size=4, max_adapters=2, max_length=64, **own)
 
 
 def with_engine(config, folders, stops, ask):
-    """Runs `ask(engine)` on a fresh engine that holds both adapters, and gives them back at the end."""
+    """Run `ask(engine)` on a fresh engine with both adapters loaded, and unload them afterwards."""
 
     async def main():
         engine = config.start(load_for(config, folders[None]), stop_token_ids=stops, threads=1)
         try:
             for name in ("a", "b"):
                 await engine.add_adapter(name, folders[name])
-            answer = await ask(engine)
+            complete = await ask(engine)
             for name in ("a", "b"):
                 await engine.remove_adapter(name)
-            return answer
+            return complete
         finally:
             await engine.close()
 
@@ -118,50 +120,50 @@ def load_for(config, folder):
     return load_model(folder, "float32") if config.needs_weights else load_empty_model(folder, dtype="float32")
 
 
-async def answer(engine, prompt: tuple[int, ...], adapter: str | None, name: str = "request") -> list[int]:
+async def complete(engine, prompt: tuple[int, ...], adapter: str | None, name: str = "request") -> list[int]:
     request = Request(name, prompt, Sampling(NUM_NEW), adapter)
     return [event.token_id async for event in engine.submit(request) if event.token_id is not None]
 
 
-def test_alone(config, folders, stops, prompts, expected):
+def test_single_request_matches_transformers(config, folders, stops, prompts, expected):
     async def ask(engine):
-        return {name: [await answer(engine, prompt, name) for prompt in prompts] for name in folders}
+        return {name: [await complete(engine, prompt, name) for prompt in prompts] for name in folders}
 
     assert with_engine(config, folders, stops, ask) == expected
 
 
 @pytest.mark.parametrize("adapter", [None, "a"])
-def test_a_ragged_batch_of_one_adapter(config, folders, stops, prompts, expected, adapter):
+def test_ragged_batch_matches_transformers(config, folders, stops, prompts, expected, adapter):
     async def ask(engine):
-        asked = (answer(engine, prompt, adapter, str(place)) for place, prompt in enumerate(prompts))
+        asked = (complete(engine, prompt, adapter, str(place)) for place, prompt in enumerate(prompts))
         return await asyncio.gather(*asked)
 
     assert with_engine(config, folders, stops, ask) == expected[adapter]
 
 
-def test_mixed_adapters_in_one_batch_that_is_larger_than_the_rows(config, folders, stops, prompts, expected):
+def test_mixed_adapters_beyond_the_batch_size_match_transformers(config, folders, stops, prompts, expected):
     wanted = [(place, name) for place in range(len(prompts)) for name in folders]
 
     async def ask(engine):
-        asked = (answer(engine, prompts[place], name, f"{place} {name}") for place, name in wanted)
+        asked = (complete(engine, prompts[place], name, f"{place} {name}") for place, name in wanted)
         return await asyncio.gather(*asked)
 
     answers = with_engine(config, folders, stops, ask)
     assert answers == [expected[name][place] for place, name in wanted]
 
 
-def test_requests_that_cannot_be_run_are_refused_and_the_engine_goes_on(config, folders, stops, prompts, expected):
+def test_invalid_requests_are_rejected_and_the_engine_survives(config, folders, stops, prompts, expected):
     async def ask(engine):
         with pytest.raises(DataError):
-            await answer(engine, (5,) * 64, None)
+            await complete(engine, (5,) * 64, None)
         with pytest.raises(ArtifactError):
-            await answer(engine, prompts[0], "c")
-        return await answer(engine, prompts[0], "b")
+            await complete(engine, prompts[0], "c")
+        return await complete(engine, prompts[0], "b")
 
     assert with_engine(config, folders, stops, ask) == expected["b"][0]
 
 
-def test_a_model_without_weights_is_enough_to_check_a_job(config, folders):
+def test_check_needs_no_weights(config, folders):
     with torch.device("meta"):
         model = LlamaForCausalLM(tiny_config())
     config.check(model, {name: folder for name, folder in folders.items() if name is not None})
@@ -171,7 +173,7 @@ def test_a_model_without_weights_is_enough_to_check_a_job(config, folders):
         config.model_copy(update={"max_length": 10**6}).check(model, {})
 
 
-def test_the_engine_tells_what_it_can_and_what_it_does(config, folders, stops):
+def test_engine_reports_capabilities_and_stats(config, folders, stops):
     async def ask(engine):
         return engine.capabilities, engine.stats()
 

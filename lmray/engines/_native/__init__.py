@@ -1,1 +1,1 @@
-"""The embedded engine's parts: batching, keys and values, adapters beside frozen weights."""
+"""Internals of the native engine: scheduler, KV cache, sampling, multi-LoRA and speculative decoding."""

@@ -1,4 +1,4 @@
-"""The adapters on one model: loading, unloading, and a forward pass in which every row names its own."""
+"""Multi-adapter inference through PEFT: loading, unloading, and forward passes with one adapter per sequence."""
 
 from __future__ import annotations
 
@@ -13,16 +13,15 @@ from lmray.errors import ArtifactError
 from lmray.models.loading.adapter_folder import WEIGHTS, AdapterFolder
 
 _BASE = "__base__"
-"""PEFT's word for a row without adapter."""
-_AS_THEY_ARE = {"autocast_adapter_dtype": False, "low_cpu_mem_usage": True}
-"""How PEFT is to add layers: in the model's number format, without filling them first."""
+"""PEFT's adapter name for the base model."""
+_PEFT_OPTIONS = {"autocast_adapter_dtype": False, "low_cpu_mem_usage": True}
+"""Makes PEFT add layers in the model's dtype, without initializing them."""
 
 
 class AdapterBank:
-    """Owns the model while an engine runs. Weights are kept in the model's own number format.
+    """The PEFT adapters of a model, in the model's dtype. Owns the model while an engine runs.
 
-    A model that comes with PEFT adapters attached offers them under PEFT's names (`default`); `restore` gives it back
-    as it came.
+    Adapters that are already attached are available under their PEFT names (`default`).
     """
 
     def __init__(self, model: nn.Module):
@@ -32,7 +31,7 @@ class AdapterBank:
         self._names = {name: name for name in self.peft.peft_config} if self.peft else {}
         self._num_named = 0
         self._active: str | None = None
-        self._undo = _state(model, self.peft)
+        self._undo = _snapshot_state(model, self.peft)
         model.eval()
         self._activate(None)
 
@@ -40,29 +39,29 @@ class AdapterBank:
     def handles(self) -> tuple[str, ...]:
         return tuple(self._names)
 
-    def add(self, handle: str, found: AdapterFolder) -> None:
-        """Loads a checked adapter. Raises ArtifactError where its weights are not those its config calls for."""
+    def add(self, handle: str, adapter: AdapterFolder) -> None:
+        """Load a validated adapter. Raises ArtifactError if its weights do not match its config."""
         self._num_named += 1
-        name = f"adapter{self._num_named}"  # a handle may hold a dot, a module's name may not
-        self._attach(name, found)
+        name = f"adapter{self._num_named}"  # a handle may contain a dot, a module name may not
+        self._attach(name, adapter)
         try:
-            self._fill(name, found)
+            self._load_weights(name, adapter)
         except BaseException:
             self._detach(name)
             raise
         self._names[handle] = name
         self._activate(None)
 
-    def _fill(self, name: str, found: AdapterFolder) -> None:
+    def _load_weights(self, name: str, adapter: AdapterFolder) -> None:
         assert self.peft is not None
         state = get_peft_model_state_dict(self.peft, adapter_name=name, save_embedding_layers=False)
         expected = {key: tuple(tensor.shape) for key, tensor in state.items()}
-        given = {key: tuple(tensor.shape) for key, tensor in found.tensors.items()}
-        if given != expected:
-            key, shape = min(set(expected.items()) ^ set(given.items()))
-            where, hint = str(found.path / WEIGHTS), "its two files belong to different adapters"
-            raise ArtifactError(where, f"does not fit its config, first at `{key}` {list(shape)}", hint=hint)
-        set_peft_model_state_dict(self.peft, found.tensors, adapter_name=name, low_cpu_mem_usage=True)
+        actual = {key: tuple(tensor.shape) for key, tensor in adapter.tensors.items()}
+        if actual != expected:
+            key, shape = min(set(expected.items()) ^ set(actual.items()))
+            where, hint = str(adapter.path / WEIGHTS), "its two files belong to different adapters"
+            raise ArtifactError(where, f"does not match its config, first at `{key}` {list(shape)}", hint=hint)
+        set_peft_model_state_dict(self.peft, adapter.tensors, adapter_name=name, low_cpu_mem_usage=True)
         self.peft.eval()
 
     def remove(self, handle: str) -> None:
@@ -74,27 +73,27 @@ class AdapterBank:
         if len(distinct) == 1:
             self._select(next(iter(distinct)))
             return self.base(**inputs).logits
-        if self._active is None:  # rows choose for themselves below, once adapters are switched on
+        if self._active is None:  # `adapter_names` only takes effect while adapters are enabled
             self._select(next(adapter for adapter in adapters if adapter is not None))
         assert self.peft is not None
         names = [_BASE if adapter is None else self._names[adapter] for adapter in adapters]
         return self.peft(adapter_names=names, **inputs).logits
 
     def restore(self) -> None:
-        """Undoes what was done to the model: wrapped layers, active adapter, trained weights, training mode."""
+        """Restore the model's original layers, active adapter, `requires_grad` flags and training mode."""
         if self.peft is not None and self.peft is not self._model:
             self.peft.unload()
         self._undo()
 
-    def _attach(self, name: str, found: AdapterFolder) -> None:
+    def _attach(self, name: str, adapter: AdapterFolder) -> None:
         try:
             if self.peft is None:
                 base: Any = self.base
-                self.peft = get_peft_model(base, found.config, adapter_name=name, **_AS_THEY_ARE)  # type: ignore
+                self.peft = get_peft_model(base, adapter.config, adapter_name=name, **_PEFT_OPTIONS)  # type: ignore
             else:
-                self.peft.add_adapter(name, found.config, **_AS_THEY_ARE)
+                self.peft.add_adapter(name, adapter.config, **_PEFT_OPTIONS)
         except ValueError as error:
-            raise ArtifactError(str(found.path), f"cannot be attached: {error}") from None
+            raise ArtifactError(str(adapter.path), f"cannot be attached: {error}") from None
 
     def _detach(self, name: str) -> None:
         assert self.peft is not None
@@ -108,7 +107,7 @@ class AdapterBank:
         self._activate(None)
 
     def _select(self, handle: str | None) -> None:
-        """Makes `handle` the adapter of every row; None switches adapters off."""
+        """Use `handle` for the whole batch; None disables adapters."""
         if handle != self._active:
             self._activate(handle)
 
@@ -125,11 +124,11 @@ class AdapterBank:
         self._active = handle
 
 
-def _state(model: nn.Module, peft: PeftModel | None) -> Callable[[], None]:
-    """A call that brings `model` back to where it is now."""
+def _snapshot_state(model: nn.Module, peft: PeftModel | None) -> Callable[[], None]:
+    """Return a function that restores the current state of `model`."""
     training = model.training
     active = list(peft.active_adapters) if peft else []
-    trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
+    trainable = [parameter for parameter in model.parameters() if parameter.requires_grad]
 
     def undo() -> None:
         if peft is not None:
@@ -138,7 +137,7 @@ def _state(model: nn.Module, peft: PeftModel | None) -> Callable[[], None]:
             tuner.set_adapter(active)
         for parameter in model.parameters():
             parameter.requires_grad_(False)
-        for parameter in trained:
+        for parameter in trainable:
             parameter.requires_grad_(True)
         model.train(training)
 

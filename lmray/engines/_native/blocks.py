@@ -1,8 +1,8 @@
-"""Which block of the key-value cache belongs to whom: a state machine without tensors.
+"""KV cache block allocation with prefix caching; bookkeeping only, no tensors.
 
-A block holds the keys and values of `block_size` tokens. Full blocks are known by a hash of all they follow from, so
-that sequences with a common beginning share them (Kwon et al., "PagedAttention", arXiv 2309.06180, section 4). A shared
-block is never written again: only full ones are shared, so nothing is ever copied.
+A block holds the keys and values of `block_size` tokens. A full block is identified by a hash of its tokens and of all
+earlier ones, so sequences with a common prefix share blocks (Kwon et al., "PagedAttention", arXiv 2309.06180, section
+4). Only full blocks are shared and they are never written again, so there is no copy-on-write.
 """
 
 from __future__ import annotations
@@ -14,74 +14,73 @@ from hashlib import blake2b
 
 
 def block_key(parent: bytes, tokens: Iterable[int]) -> bytes:
-    """The name of a full block: of its tokens, and of the block before it, whose name `parent` is."""
+    """Hash of a full block: of its tokens and of `parent`, the previous block's hash."""
     return blake2b(parent + array("q", tokens).tobytes(), digest_size=16).digest()
 
 
 class BlockPool:
-    """`num_blocks` blocks. Each is free, held by one sequence or more, or idle: held by none, its content still good.
+    """Reference-counted blocks. Each is free, in use, or evictable (unreferenced but still in the prefix cache).
 
-    Idle blocks are given out again when no free one is left, the least recently used first.
+    Evictable blocks are reused in LRU order once no free block is left.
     """
 
     def __init__(self, num_blocks: int):
         self.num_blocks = num_blocks
         self._free = list(reversed(range(num_blocks)))
-        self._num_holders = [0] * num_blocks
-        self._idle: OrderedDict[int, None] = OrderedDict()
-        self._by_key: dict[bytes, int] = {}
-        self._key_of: dict[int, bytes] = {}
+        self._ref_counts = [0] * num_blocks
+        self._evictable: OrderedDict[int, None] = OrderedDict()
+        self._block_by_hash: dict[bytes, int] = {}
+        self._hash_by_block: dict[int, bytes] = {}
 
     @property
     def num_free(self) -> int:
-        """Blocks that can be taken."""
-        return len(self._free) + len(self._idle)
+        """Number of blocks that can be allocated, including evictable ones."""
+        return len(self._free) + len(self._evictable)
 
     def take(self, count: int) -> list[int] | None:
-        """`count` blocks for one holder, whose content is anything; None where fewer can be taken."""
+        """Allocate `count` uninitialized blocks; None if fewer are available."""
         if count > self.num_free:
             return None
-        taken = []
+        allocated = []
         for _ in range(count):
             if self._free:
                 block = self._free.pop()
             else:
-                block, _ = self._idle.popitem(last=False)
-                del self._by_key[self._key_of.pop(block)]
-            self._num_holders[block] = 1
-            taken.append(block)
-        return taken
+                block, _ = self._evictable.popitem(last=False)
+                del self._block_by_hash[self._hash_by_block.pop(block)]
+            self._ref_counts[block] = 1
+            allocated.append(block)
+        return allocated
 
-    def find(self, keys: Iterable[bytes]) -> list[int]:
-        """The blocks of the first `keys`, up to one that is not there, held once more each."""
-        found = []
-        for key in keys:
-            block = self._by_key.get(key)
+    def find(self, hashes: Iterable[bytes]) -> list[int]:
+        """Return the cached blocks of the longest matching prefix of `hashes`, and add a reference to each."""
+        matched = []
+        for digest in hashes:
+            block = self._block_by_hash.get(digest)
             if block is None:
                 break
-            self._idle.pop(block, None)
-            self._num_holders[block] += 1
-            found.append(block)
-        return found
+            self._evictable.pop(block, None)
+            self._ref_counts[block] += 1
+            matched.append(block)
+        return matched
 
-    def keep(self, block: int, key: bytes) -> None:
-        """Says what a held, full block holds. The first block of a key is the one that is found."""
-        if key not in self._by_key and block not in self._key_of:
-            self._by_key[key], self._key_of[block] = block, key
+    def keep(self, block: int, digest: bytes) -> None:
+        """Add a full block that is in use to the prefix cache. The first block cached under a hash wins."""
+        if digest not in self._block_by_hash and block not in self._hash_by_block:
+            self._block_by_hash[digest], self._hash_by_block[block] = block, digest
 
     def release(self, blocks: Sequence[int]) -> None:
-        """One holder less for each of a sequence's `blocks`; later ones are given out again before earlier ones, which
-        more sequences can begin with."""
+        """Drop one reference to each block of a sequence. Its prefix, the most likely to be shared, is evicted last."""
         for block in reversed(blocks):
-            self._num_holders[block] -= 1
-            if self._num_holders[block] == 0:
-                if block in self._key_of:
-                    self._idle[block] = None
+            self._ref_counts[block] -= 1
+            if self._ref_counts[block] == 0:
+                if block in self._hash_by_block:
+                    self._evictable[block] = None
                 else:
                     self._free.append(block)
 
     def forget(self, blocks: Iterable[int]) -> None:
-        """From now on nobody finds held `blocks`."""
+        """Remove blocks that are in use from the prefix cache."""
         for block in blocks:
-            if (key := self._key_of.pop(block, None)) is not None:
-                del self._by_key[key]
+            if (digest := self._hash_by_block.pop(block, None)) is not None:
+                del self._block_by_hash[digest]

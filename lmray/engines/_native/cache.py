@@ -1,7 +1,7 @@
-"""Keys and values of all rows in one preallocated block per layer; a row is a slot.
+"""KV cache of the slot core: one preallocated tensor per layer, with one row (slot) per request.
 
-Shapes: R rows of the block, N running rows, H key-value heads, S slots for tokens in a row, D size of a head,
-P tokens of a prompt, L longest running row.
+Shapes: R rows of the cache, N running rows, H KV heads, S token capacity of a row, D head dimension, P prompt tokens, L
+length of the longest running row.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ import torch
 from transformers.cache_utils import Cache, CacheLayerMixin
 
 CLEAN_TOKENS = 64
-"""Rows are prepared for use in strides of this many tokens."""
+"""Rows are zeroed in strides of this many tokens."""
 
 
-class _Place:
-    """Where the coming forward pass reads and writes; shared by all layers.
+class _Cursor:
+    """Cache positions of the next forward pass; shared by all layers.
 
-    Prefill: `row` is the prompt's row, from token 0 on. Decode: row i of the batch writes at `positions_N[i]`. No row
-    holds more than `longest` tokens after the pass.
+    Prefill writes to `row`, from token 0. In decode, row i of the batch writes at `positions_N[i]`. No row holds more
+    than `longest` tokens after the pass.
     """
 
     def __init__(self) -> None:
@@ -31,19 +31,19 @@ class _Place:
 class _SlotLayer(CacheLayerMixin):
     is_sliding = False
 
-    def __init__(self, num_rows: int, max_length: int, place: _Place):
+    def __init__(self, num_rows: int, max_length: int, cursor: _Cursor):
         super().__init__()
-        self.num_rows, self.max_length, self.place = num_rows, max_length, place
-        self.num_clean = 0
+        self.num_rows, self.max_length, self.cursor = num_rows, max_length, cursor
+        self.num_zeroed = 0
 
     def lazy_initialization(self, key_states: torch.Tensor, value_states: torch.Tensor) -> None:
-        """Reserves [R, H, S, D]; on a CPU it takes memory only as far as `_clean` has come."""
+        """Reserve [R, H, S, D]; on a CPU, memory is only committed as far as `_zero_up_to` has written."""
         self.dtype, self.device = key_states.dtype, key_states.device
 
-        def block(like: torch.Tensor) -> torch.Tensor:
+        def allocate(like: torch.Tensor) -> torch.Tensor:
             return like.new_empty(self.num_rows, like.shape[1], self.max_length, like.shape[3])
 
-        self.keys, self.values = block(key_states), block(value_states)
+        self.keys, self.values = allocate(key_states), allocate(value_states)
         self.is_initialized = True
 
     def update(
@@ -53,32 +53,32 @@ class _SlotLayer(CacheLayerMixin):
         if not self.is_initialized:
             self.lazy_initialization(key_states, value_states)
         assert self.keys is not None and self.values is not None
-        place = self.place
-        self._clean(place.longest)
-        if place.row is not None:
-            self.keys[place.row, :, : key_states.shape[2]] = key_states[0]
-            self.values[place.row, :, : value_states.shape[2]] = value_states[0]
+        cursor = self.cursor
+        self._zero_up_to(cursor.longest)
+        if cursor.row is not None:
+            self.keys[cursor.row, :, : key_states.shape[2]] = key_states[0]
+            self.values[cursor.row, :, : value_states.shape[2]] = value_states[0]
             return key_states, value_states
-        self.keys[place.rows_N, :, place.positions_N] = key_states[:, :, 0]
-        self.values[place.rows_N, :, place.positions_N] = value_states[:, :, 0]
-        num_rows = len(place.rows_N)
-        return self.keys[:num_rows, :, : place.longest], self.values[:num_rows, :, : place.longest]
+        self.keys[cursor.rows_N, :, cursor.positions_N] = key_states[:, :, 0]
+        self.values[cursor.rows_N, :, cursor.positions_N] = value_states[:, :, 0]
+        num_rows = len(cursor.rows_N)
+        return self.keys[:num_rows, :, : cursor.longest], self.values[:num_rows, :, : cursor.longest]
 
-    def _clean(self, length: int) -> None:
-        """Zeroes the first `length` tokens of all rows, once: a masked value still takes part as 0 x value, and that
-        is NaN for what memory happens to hold."""
-        if length > self.num_clean:
+    def _zero_up_to(self, length: int) -> None:
+        """Zero the first `length` tokens of all rows, once. A masked value still enters attention as 0 x value, which
+        is NaN if uninitialized memory holds NaN."""
+        if length > self.num_zeroed:
             assert self.keys is not None and self.values is not None
             end = min(-(-length // CLEAN_TOKENS) * CLEAN_TOKENS, self.max_length)
-            self.keys[:, :, self.num_clean : end] = 0
-            self.values[:, :, self.num_clean : end] = 0
-            self.num_clean = end
+            self.keys[:, :, self.num_zeroed : end] = 0
+            self.values[:, :, self.num_zeroed : end] = 0
+            self.num_zeroed = end
 
     def wipe(self, row: int) -> None:
-        """Zeroes a row that held NaN, for the sake of the next request in it."""
+        """Zero a row that held NaN, so that its next request is unaffected."""
         assert self.keys is not None and self.values is not None
-        self.keys[row, :, : self.num_clean] = 0
-        self.values[row, :, : self.num_clean] = 0
+        self.keys[row, :, : self.num_zeroed] = 0
+        self.values[row, :, : self.num_zeroed] = 0
 
     def move(self, source: int, target: int, length: int) -> None:
         assert self.keys is not None and self.values is not None
@@ -86,10 +86,10 @@ class _SlotLayer(CacheLayerMixin):
         self.values[target, :, :length] = self.values[source, :, :length]
 
     def get_mask_sizes(self, query_length: int) -> tuple[int, int]:
-        return self.place.longest, 0
+        return self.cursor.longest, 0
 
     def get_seq_length(self) -> int:
-        return 0 if self.place.row is not None else self.place.longest - 1
+        return 0 if self.cursor.row is not None else self.cursor.longest - 1
 
     def get_max_length(self) -> int:
         return self.max_length
@@ -99,25 +99,25 @@ class SlotCache(Cache):
     """A `transformers` cache whose batch rows are requests of different lengths."""
 
     def __init__(self, *, num_layers: int, num_rows: int, max_length: int):
-        self.place = _Place()
-        super().__init__(layers=[_SlotLayer(num_rows, max_length, self.place) for _ in range(num_layers)])
+        self.cursor = _Cursor()
+        super().__init__(layers=[_SlotLayer(num_rows, max_length, self.cursor) for _ in range(num_layers)])
 
     def at_prompt(self, row: int, num_tokens: int) -> None:
-        """The coming pass reads a whole prompt of `num_tokens` into `row`."""
-        self.place.row, self.place.longest = row, num_tokens
+        """Prepare to prefill a whole prompt of `num_tokens` into `row`."""
+        self.cursor.row, self.cursor.longest = row, num_tokens
 
     def at_positions(self, positions_N: torch.Tensor) -> None:
-        """The coming pass reads one token a row; row i stands at `positions_N[i]`, the number of tokens before it."""
-        self.place.row, self.place.positions_N = None, positions_N
-        self.place.rows_N = torch.arange(len(positions_N), device=positions_N.device)
-        self.place.longest = int(positions_N.max()) + 1
+        """Prepare to decode one token per row, row i at position `positions_N[i]`."""
+        self.cursor.row, self.cursor.positions_N = None, positions_N
+        self.cursor.rows_N = torch.arange(len(positions_N), device=positions_N.device)
+        self.cursor.longest = int(positions_N.max()) + 1
 
     def wipe(self, row: int) -> None:
-        """Forgets what `row` held; needed only where it may be NaN."""
+        """Zero `row`; needed only if it may hold NaN."""
         for layer in self.layers:
             layer.wipe(row)  # type: ignore[union-attr]
 
     def move(self, source: int, target: int, length: int) -> None:
-        """Copies the first `length` tokens of row `source` over row `target`."""
+        """Copy the first `length` tokens of row `source` to row `target`."""
         for layer in self.layers:
             layer.move(source, target, length)  # type: ignore[union-attr]  # all are slot layers

@@ -1,4 +1,4 @@
-"""What the engine's ways to run a model have in common: requests in, outcomes out, one step at a time."""
+"""The interface and the sampler that both engine cores (paged and slot) share."""
 
 from __future__ import annotations
 
@@ -16,30 +16,30 @@ from lmray.errors import LmrayError
 from lmray.models.loading.adapter_folder import AdapterFolder
 
 Outcome = TokenEvent | LmrayError
-"""What a step has for a request: a token, or why it ended without one."""
+"""A step's output for one request: a token, or the error that ended the request."""
 
 
 class Adapters(Protocol):
-    """The adapters on one model. Weights are kept in the model's own number format."""
+    """The adapters loaded on one model, in the model's dtype."""
 
     base: nn.Module
 
     @property
     def handles(self) -> tuple[str, ...]: ...
 
-    def add(self, handle: str, found: AdapterFolder) -> None:
-        """Loads a checked adapter. Raises ArtifactError where its weights are not those its config calls for."""
+    def add(self, handle: str, adapter: AdapterFolder) -> None:
+        """Load a validated adapter. Raises ArtifactError if its weights do not match its config."""
         ...
 
     def remove(self, handle: str) -> None: ...
 
     def restore(self) -> None:
-        """Gives the model back as it came."""
+        """Restore the model to its original state."""
         ...
 
 
 class Core(Protocol):
-    """A model with its adapters and requests. Not thread-safe."""
+    """The synchronous part of an engine: a model, its adapters and its requests. Not thread-safe."""
 
     capabilities: Capabilities
     num_generated: int
@@ -49,108 +49,108 @@ class Core(Protocol):
 
     @property
     def busy(self) -> bool:
-        """Whether a request runs or waits."""
+        """Whether any request is running or waiting."""
         ...
 
     def add(self, request: Request) -> None:
-        """Queues a request that `check_request` let pass."""
+        """Queue a request that passed `check_request`."""
         ...
 
     def cancel(self, request_id: str) -> None:
-        """Ends a request and frees its place; unknown ids are those that ended by themselves."""
+        """Abort a request and free its KV cache. Unknown ids belong to finished requests and are ignored."""
         ...
 
     def step(self) -> list[tuple[str, Outcome]]:
-        """Some of what is to be read is read; `(request id, outcome)` for each request that it drew a token for."""
+        """Schedule and run one step; return `(request id, output)` for each sampled token."""
         ...
 
     def adapters_in_use(self) -> set[str | None]:
-        """Adapter handles of everything running or waiting."""
+        """Adapter handles of all running and waiting requests."""
         ...
 
     def clear(self) -> None:
-        """Forgets every request."""
+        """Drop all requests."""
         ...
 
     def stats(self) -> dict[str, Any]:
-        """`waiting`, `running`, `forward` (what runs the model, and why), and more; JSON types."""
+        """JSON-serializable statistics, including `waiting`, `running` and `forward` (the core in use, and why)."""
         ...
 
 
 @dataclass(frozen=True)
 class Sampler:
-    """Draws tokens for the rows of a step; the same for every way to run a model."""
+    """Samples the next tokens for all sequences of a step."""
 
     stop_token_ids: frozenset[int]
     grammars: Grammars | None = None
 
-    def draw(self, rows: Sequence[Row], logits_NV: torch.Tensor) -> list[Outcome]:
-        """The next token of each row from its logits, recorded in the row; an error for a row whose logits are NaN,
-        whose grammar cannot be followed, or whose draw fails otherwise: one request never ends the others."""
-        return [outcome for [outcome] in self.verify([(row, ()) for row in rows], logits_NV)]
+    def draw(self, sequences: Sequence[Row], logits_NV: torch.Tensor) -> list[Outcome]:
+        """Sample and record the next token of each sequence. NaN logits, an unusable grammar or any other failure
+        yields an error for that sequence only."""
+        return [output for [output] in self.verify([(sequence, ()) for sequence in sequences], logits_NV)]
 
-    def verify(self, rows: Sequence[tuple[Row, Sequence[int]]], logits_NV: torch.Tensor) -> list[list[Outcome]]:
-        """The same where tokens were proposed: the next tokens of each row, from logits of its last token and of those
-        proposed after it. A row's `length` grows by each proposed token that was drawn.
+    def verify(self, sequences: Sequence[tuple[Row, Sequence[int]]], logits_NV: torch.Tensor) -> list[list[Outcome]]:
+        """Sample with draft tokens. `logits_NV` holds, for each sequence, the logits of its last token and of each
+        draft token. `num_computed_tokens` grows by one for each accepted draft token.
 
-        Draws as if nothing had been proposed, place after place, as long as the draw is what was proposed. That is
-        speculative sampling (Leviathan et al., arXiv 2211.17192, algorithm 1) for a draft that is certain: a token is
-        accepted with its probability p(x), and otherwise drawn from p without it, so that the draw is always one of p.
+        Samples position by position as if there were no draft, for as long as the sample equals the draft token. This
+        is speculative sampling (Leviathan et al., arXiv 2211.17192, algorithm 1) with a deterministic draft: a token x
+        is accepted with probability p(x), and otherwise one is sampled from p without x, so the output follows p.
         """
-        highest_N, greedy_N = logits_NV.max(dim=-1)
-        broken, greedy = highest_N.isnan().tolist(), greedy_N.tolist()
-        outcomes: list[list[Outcome]] = []
+        max_N, greedy_N = logits_NV.max(dim=-1)
+        is_nan, greedy = max_N.isnan().tolist(), greedy_N.tolist()
+        outputs: list[list[Outcome]] = []
         start = 0
-        for row, proposed in rows:
-            found = [self._draw(row, logits_NV[start], None if broken[start] else greedy[start])]
-            for place, token_id in enumerate(proposed, start + 1):
-                if is_last(found[-1]) or not is_token(found[-1], token_id):
+        for sequence, draft_tokens in sequences:
+            sampled = [self._try_sample(sequence, logits_NV[start], None if is_nan[start] else greedy[start])]
+            for index, token_id in enumerate(draft_tokens, start + 1):
+                if is_last(sampled[-1]) or not is_token(sampled[-1], token_id):
                     break
-                row.length += 1
-                found.append(self._draw(row, logits_NV[place], None if broken[place] else greedy[place]))
-            outcomes.append(found)
-            start += 1 + len(proposed)
-        return outcomes
+                sequence.length += 1
+                sampled.append(self._try_sample(sequence, logits_NV[index], None if is_nan[index] else greedy[index]))
+            outputs.append(sampled)
+            start += 1 + len(draft_tokens)
+        return outputs
 
-    def _draw(self, row: Row, logits_V: torch.Tensor, greedy: int | None) -> Outcome:
-        """`greedy`: where the logits are highest, None where they are NaN."""
+    def _try_sample(self, sequence: Row, logits_V: torch.Tensor, greedy: int | None) -> Outcome:
+        """`greedy` is the argmax of the logits, or None if they are NaN."""
         try:
             if greedy is None:
-                raise _not_a_number(row.request)
-            return self._choose(row, logits_V, greedy)
+                raise _nan_error(sequence.request)
+            return self._sample(sequence, logits_V, greedy)
         except LmrayError as error:
             return error
         except Exception as error:
-            found = f"its next token could not be drawn: {type(error).__name__}: {error}"
-            return LmrayError(f"request {row.request.id}", found)
+            problem = f"sampling the next token failed: {type(error).__name__}: {error}"
+            return LmrayError(f"request {sequence.request.id}", problem)
 
-    def _choose(self, row: Row, logits_V: torch.Tensor, greedy: int) -> TokenEvent:
-        sampling, is_first = row.request.sampling, row.num_generated == 0
+    def _sample(self, sequence: Row, logits_V: torch.Tensor, greedy: int) -> TokenEvent:
+        sampling, is_first = sequence.request.sampling, sequence.num_generated == 0
         if sampling.max_tokens == 0:
-            event = TokenEvent(row.request.id, None, "length")
+            event = TokenEvent(sequence.request.id, None, "length")
         else:
             if sampling.grammar is not None and is_first:
-                assert self.grammars is not None  # `check_request` saw to it
-                row.chooser.matching = self.grammars.start(sampling.grammar)
-            token_id, logprob = row.chooser.choose(logits_V, greedy)
-            event = row.take(token_id, self.stop_token_ids, logprob)
+                assert self.grammars is not None  # ensured by `check_request`
+                sequence.chooser.matching = self.grammars.start(sampling.grammar)
+            token_id, logprob = sequence.chooser.choose(logits_V, greedy)
+            event = sequence.take(token_id, self.stop_token_ids, logprob)
         if not is_first:
             return event
-        return replace(event, prompt_logprobs=row.chooser.prompt_logprobs(), prefill_s=row.prefill_s())
+        return replace(event, prompt_logprobs=sequence.chooser.prompt_logprobs(), prefill_s=sequence.prefill_s())
 
 
-def is_last(outcome: Outcome) -> bool:
-    """Whether a request ends with `outcome`."""
-    return isinstance(outcome, LmrayError) or outcome.finish_reason is not None
+def is_last(output: Outcome) -> bool:
+    """Whether the request ends with `output`."""
+    return isinstance(output, LmrayError) or output.finish_reason is not None
 
 
-def is_token(outcome: Outcome, token_id: int | None = None) -> bool:
-    """Whether `outcome` is a token; with `token_id`, whether it is that one."""
-    if not isinstance(outcome, TokenEvent) or outcome.token_id is None:
+def is_token(output: Outcome, token_id: int | None = None) -> bool:
+    """Whether `output` is a token and, if `token_id` is given, that token."""
+    if not isinstance(output, TokenEvent) or output.token_id is None:
         return False
-    return token_id is None or outcome.token_id == token_id
+    return token_id is None or output.token_id == token_id
 
 
-def _not_a_number(request: Request) -> LmrayError:
-    what = f"adapter `{request.adapter}`" if request.adapter else "the model"
-    return LmrayError(f"request {request.id}", f"{what} answered with NaN", hint="its weights are too large")
+def _nan_error(request: Request) -> LmrayError:
+    source = f"adapter `{request.adapter}`" if request.adapter else "the model"
+    return LmrayError(f"request {request.id}", f"{source} produced NaN logits", hint="its weights are too large")

@@ -1,4 +1,4 @@
-"""The model that an engine is started over."""
+"""Model loading for an engine."""
 
 from __future__ import annotations
 
@@ -22,9 +22,8 @@ def load_for(
     trust_remote_code: bool = False,
     rope_scaling: RopeScaling | None = None,
 ) -> PreTrainedModel:
-    """The model in `folder` on `device`, quantised where asked for; without weights for an engine that needs none.
-    Raises what `load_model` raises."""
-    how: dict[str, Any] = {"trust_remote_code": trust_remote_code, "rope_scaling": rope_scaling}
+    """Load the model in `folder` onto `device`, optionally quantized; without weights if the engine needs none."""
+    options: dict[str, Any] = {"trust_remote_code": trust_remote_code, "rope_scaling": rope_scaling}
     if not engine.needs_weights:
-        return load_empty_model(folder, dtype=dtype, **how)
-    return load_model(folder, dtype, quantization=quantization, device=device, **how)
+        return load_empty_model(folder, dtype=dtype, **options)
+    return load_model(folder, dtype, quantization=quantization, device=device, **options)

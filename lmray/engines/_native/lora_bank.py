@@ -1,4 +1,4 @@
-"""The adapters of `Decoder`: read from PEFT's folders or modules into stacks beside the frozen weights."""
+"""Multi-LoRA for the paged core: loads PEFT adapters into stacked tensors next to the frozen weights."""
 
 from __future__ import annotations
 
@@ -16,7 +16,6 @@ from peft.utils.other import get_pattern_key
 from torch import nn
 
 from lmray.engines._native.decoder import Decoder, Linears
-from lmray.engines._native.slot_space import SlotSpace
 from lmray.errors import ArtifactError
 from lmray.models.loading.adapter_folder import WEIGHTS, AdapterFolder
 from lmray.ops.low_rank import num_slots
@@ -24,8 +23,41 @@ from lmray.ops.low_rank import num_slots
 PREFIX = "base_model.model."
 
 
+class SlotSpace:
+    """First-fit allocator that gives each adapter a contiguous range of slots in the stacked LoRA weights."""
+
+    def __init__(self) -> None:
+        self._ranges: dict[str, range] = {}
+
+    @property
+    def size(self) -> int:
+        """End of the last allocated range."""
+        return max((slots.stop for slots in self._ranges.values()), default=0)
+
+    def __getitem__(self, handle: str) -> range:
+        return self._ranges[handle]
+
+    @property
+    def handles(self) -> tuple[str, ...]:
+        return tuple(self._ranges)
+
+    def take(self, handle: str, count: int) -> range:
+        assert handle not in self._ranges
+        assert count > 0
+        start = 0
+        for slots in sorted(self._ranges.values(), key=lambda slots: slots.start):
+            if slots.start - start >= count:
+                break
+            start = slots.stop
+        self._ranges[handle] = range(start, start + count)
+        return self._ranges[handle]
+
+    def free(self, handle: str) -> range:
+        return self._ranges.pop(handle)
+
+
 class _Factors(NamedTuple):
-    """One layer's adapter: A [r, inputs], B [outputs, r], and what their product is multiplied by."""
+    """LoRA weights of one layer: A [r, inputs], B [outputs, r] and the scale of their product."""
 
     a_RI: torch.Tensor
     b_OR: torch.Tensor
@@ -33,67 +65,66 @@ class _Factors(NamedTuple):
 
 
 class LoraBank:
-    """Adapters by handle, side by side; those that PEFT attached to the model come with it, under PEFT's names."""
+    """LoRA adapters by handle. Those already attached to the model are available under their PEFT names."""
 
     def __init__(self, model: nn.Module, decoder: Decoder):
         self.base: Any = model.get_base_model() if isinstance(model, PeftModel) else model
-        self._places = {name: (one, part) for one in decoder.linears() for part, name in enumerate(one.names)}
-        self._space = SlotSpace()
+        self._modules = {name: (linear, part) for linear in decoder.linears() for part, name in enumerate(linear.names)}
+        self._allocator = SlotSpace()
         self._dtype = decoder.dtype
         self._num_loaded = 0
-        self._roots: dict[str, bytes] = {}
+        self._cache_salts: dict[str, bytes] = {}
         for handle in model.peft_config if isinstance(model, PeftModel) else ():
-            self._put(handle, dict(self._attached(handle)))
+            self._insert(handle, dict(self._read_attached(handle)))
 
     @property
     def handles(self) -> tuple[str, ...]:
-        return self._space.handles
+        return self._allocator.handles
 
     def slots(self, handle: str | None) -> range | None:
-        """Where an adapter is in the stacks; None for the base model."""
-        return None if handle is None else self._space[handle]
+        """The adapter's slots in the stacked weights; None for the base model."""
+        return None if handle is None else self._allocator[handle]
 
     def root(self, handle: str | None) -> bytes:
-        """What keys and values depend on besides their tokens: another for every loading of an adapter."""
-        return b"" if handle is None else self._roots[handle]
+        """The adapter's part of the prefix cache hash. It changes each time the adapter is loaded."""
+        return b"" if handle is None else self._cache_salts[handle]
 
     @property
     def reaches_head(self) -> bool:
-        """Whether an adapter changes the output head."""
-        return bool(self._places["lm_head"][0].adapters)
+        """Whether any adapter targets `lm_head`."""
+        return bool(self._modules["lm_head"][0].adapters)
 
-    def add(self, handle: str, found: AdapterFolder) -> None:
-        """Loads a checked adapter. Raises ArtifactError where its weights are not those its config calls for, or too
-        large for the model's number format."""
-        factors = _read(found, self.base, self._places)
-        for name, one in factors.items():
-            if not torch.isfinite((one.b_OR.float() * one.scale).to(self._dtype)).all():
-                what = f"`{name}` times its scale {one.scale:g} is too large for {self._dtype}"
-                raise ArtifactError(str(found.path / WEIGHTS), what, hint="train it again")
-        self._put(handle, factors)
+    def add(self, handle: str, adapter: AdapterFolder) -> None:
+        """Load a validated adapter. Raises ArtifactError if its weights mismatch its config or overflow the dtype."""
+        factors = _read_factors(adapter, self.base, self._modules)
+        for name, layer in factors.items():
+            if not torch.isfinite((layer.b_OR.float() * layer.scale).to(self._dtype)).all():
+                problem = f"`{name}` times its scale {layer.scale:g} is too large for {self._dtype}"
+                raise ArtifactError(str(adapter.path / WEIGHTS), problem, hint="train it again")
+        self._insert(handle, factors)
 
     def remove(self, handle: str) -> None:
-        slots = self._space.free(handle)
-        del self._roots[handle]
-        for linears in {id(one): one for one, _ in self._places.values()}.values():
+        slots = self._allocator.free(handle)
+        del self._cache_salts[handle]
+        for linears in {id(linear): linear for linear, _ in self._modules.values()}.values():
             linears.drop(handle, slots)
 
     def restore(self) -> None:
-        """Nothing: the model's modules are not touched."""
+        """No-op: the model's modules are never modified."""
 
-    def _put(self, handle: str, factors: Mapping[str, _Factors]) -> None:
-        slots = self._space.take(handle, num_slots(max(len(one.a_RI) for one in factors.values())))
+    def _insert(self, handle: str, factors: Mapping[str, _Factors]) -> None:
+        slots = self._allocator.take(handle, num_slots(max(len(layer.a_RI) for layer in factors.values())))
         self._num_loaded += 1
-        self._roots[handle] = str(self._num_loaded).encode()
+        self._cache_salts[handle] = str(self._num_loaded).encode()
         try:
             for name, (a_RI, b_OR, scale) in factors.items():
-                linears, part = self._places[name]
+                linears, part = self._modules[name]
                 linears.put(handle, part, slots, (a_RI, b_OR.float() * scale))
         except BaseException:
             self.remove(handle)
             raise
 
-    def _attached(self, handle: str) -> Iterator[tuple[str, _Factors]]:
+    def _read_attached(self, handle: str) -> Iterator[tuple[str, _Factors]]:
         for name, module in self.base.named_modules():
             if isinstance(module, LoraLayer) and handle in module.lora_A:
                 sides: Any = module.lora_A, module.lora_B
@@ -101,41 +132,41 @@ class LoraBank:
                 yield name, _Factors(a_RI, b_OR, module.scaling[handle])
 
 
-def _read(found: AdapterFolder, base: Any, places: Mapping[str, tuple[Linears, int]]) -> dict[str, _Factors]:
-    """The adapter's layers by module, after a check that its two files belong together."""
-    wanted = _wanted(found.config, base, places)
-    if not wanted:
-        asked = found.config.target_modules
-        raise ArtifactError(str(found.path), f"cannot be attached: Target modules {asked} are not in the model")
+def _read_factors(adapter: AdapterFolder, base: Any, modules: Mapping[str, tuple[Linears, int]]) -> dict[str, _Factors]:
+    """The adapter's factors by module name, after checking that its weights match its config."""
+    targets = _resolve_targets(adapter.config, base, modules)
+    if not targets:
+        requested = adapter.config.target_modules
+        raise ArtifactError(str(adapter.path), f"cannot be attached: Target modules {requested} are not in the model")
     expected = {}
-    for name, (rank, _) in wanted.items():
-        linears, part = places[name]
+    for name, (rank, _) in targets.items():
+        linears, part = modules[name]
         expected[f"{PREFIX}{name}.lora_A.weight"] = (rank, linears.num_inputs)
         expected[f"{PREFIX}{name}.lora_B.weight"] = (linears.sizes[part], rank)
-    given = {key: tuple(tensor.shape) for key, tensor in found.tensors.items()}
-    if given != expected:
-        key, shape = min(set(expected.items()) ^ set(given.items()))
-        where, hint = str(found.path / WEIGHTS), "its two files belong to different adapters"
-        raise ArtifactError(where, f"does not fit its config, first at `{key}` {list(shape)}", hint=hint)
-    found_in = found.tensors
+    actual = {key: tuple(tensor.shape) for key, tensor in adapter.tensors.items()}
+    if actual != expected:
+        key, shape = min(set(expected.items()) ^ set(actual.items()))
+        where, hint = str(adapter.path / WEIGHTS), "its two files belong to different adapters"
+        raise ArtifactError(where, f"does not match its config, first at `{key}` {list(shape)}", hint=hint)
+    tensors = adapter.tensors
     return {
-        name: _Factors(found_in[f"{PREFIX}{name}.lora_A.weight"], found_in[f"{PREFIX}{name}.lora_B.weight"], scale)
-        for name, (_, scale) in wanted.items()
+        name: _Factors(tensors[f"{PREFIX}{name}.lora_A.weight"], tensors[f"{PREFIX}{name}.lora_B.weight"], scale)
+        for name, (_, scale) in targets.items()
     }
 
 
-def _wanted(config: LoraConfig, base: Any, places: Mapping[str, Any]) -> dict[str, tuple[int, float]]:
-    """Rank and scale of each layer that `config` asks for, as PEFT reads it."""
+def _resolve_targets(config: LoraConfig, base: Any, modules: Mapping[str, Any]) -> dict[str, tuple[int, float]]:
+    """Rank and scale of each module that `config` targets, as PEFT resolves them."""
     config = copy.copy(config)
     if config.target_modules is None:
         config.target_modules = TRANSFORMERS_MODELS_TO_LORA_TARGET_MODULES_MAPPING.get(base.config.model_type, set())
     config = _maybe_include_all_linear_layers(config, base)  # type: ignore[assignment]
     ranks, alphas = config.rank_pattern or {}, config.alpha_pattern or {}
-    found = {}
-    for name in places:
+    targets = {}
+    for name in modules:
         if not check_target_module_exists(config, name):
             continue
         rank = ranks.get(get_pattern_key(list(ranks), name), config.r)
         alpha = alphas.get(get_pattern_key(list(alphas), name), config.lora_alpha)
-        found[name] = (rank, alpha / (math.sqrt(rank) if config.use_rslora else rank))
-    return found
+        targets[name] = (rank, alpha / (math.sqrt(rank) if config.use_rslora else rank))
+    return targets

@@ -1,7 +1,6 @@
-"""Continuous batching over blocks of keys and values: prompts in chunks beside tokens that are generated, one pass a
-step for all adapters.
+"""The paged engine core: continuous batching with paged attention, chunked prefill and multi-LoRA in one forward pass.
 
-Runs on one thread, whichever calls it. Shapes as in `lmray/engines/_native/decoder.py`.
+Runs on the calling thread. Shapes as in `decoder.py`.
 """
 
 from __future__ import annotations
@@ -25,11 +24,11 @@ from lmray.errors import LmrayError
 from lmray.ops.low_rank import Piece, make_pieces
 
 BLOCK_SIZE = 16
-"""Tokens of a block."""
+"""Tokens per KV cache block."""
 
 
 class PagedStepper:
-    """A model for which `_decoder.unfit` said None, its blocks and its adapters; see `Core`."""
+    """The `EngineCore` of models that `PagedDecoder` supports."""
 
     def __init__(
         self,
@@ -45,17 +44,17 @@ class PagedStepper:
         self.num_generated = 0
         decoder = Decoder(model, compiled=compiled)
         self.adapters = LoraBank(model, decoder)
-        self._pass = Pass(decoder, limits)
+        self._runner = Pass(decoder, limits)
         self._sampler = sampler
         self._speculator: Speculator | None = None
 
     def speculate(self, proposer: Proposer, num_tokens: int) -> None:
-        """From now on `proposer` proposes up to `num_tokens` tokens to each sequence in a step, where that pays."""
+        """Enable speculative decoding with up to `num_tokens` draft tokens per sequence and step."""
         self._speculator = Speculator(proposer, self.scheduler, num_tokens)
 
     def pack(self) -> None:
-        """Takes the model's weights over, see `Decoder.pack`."""
-        self._pass.decoder.pack()
+        """Take over the model's weights; see `PagedDecoder.pack`."""
+        self._runner.decoder.pack()
 
     @property
     def busy(self) -> bool:
@@ -68,7 +67,7 @@ class PagedStepper:
         self.scheduler.cancel(request_id)
 
     def adapters_in_use(self) -> set[str | None]:
-        return {one.request.adapter for one in (*self.scheduler.running, *self.scheduler.waiting)}
+        return {sequence.request.adapter for sequence in (*self.scheduler.running, *self.scheduler.waiting)}
 
     def clear(self) -> None:
         self.scheduler.clear()
@@ -79,8 +78,8 @@ class PagedStepper:
             "waiting": len(scheduler.waiting),
             "running": len(scheduler.running),
             "forward": "paged",
-            "weights": self._pass.decoder.weights,
-            "waiting_tokens": sum(one.num_unread for one in (*scheduler.waiting, *scheduler.running)),
+            "weights": self._runner.decoder.weights,
+            "waiting_tokens": sum(sequence.num_unread for sequence in (*scheduler.waiting, *scheduler.running)),
             "free_blocks": scheduler.pool.num_free,
             "num_blocks": scheduler.pool.num_blocks,
             "preemptions": scheduler.num_preempted,
@@ -89,71 +88,70 @@ class PagedStepper:
         }
 
     def step(self) -> list[tuple[str, Outcome]]:
-        """Tokens for each sequence that generates, and chunks of prompts beside them; the outcomes of those that are
-        read to their end, in their order."""
-        plan = self.scheduler.plan()
-        if not plan.chunks:
+        """Run the scheduled decodes and prefill chunks in one forward pass; sample for each fully computed sequence."""
+        scheduled = self.scheduler.plan()
+        if not scheduled.chunks:
             return []
         if self._speculator is not None:
-            plan = self._speculator.extended(plan)
-        chunks = sorted(plan.chunks, key=self._place)
-        self._pass.clear(plan.fresh)
+            scheduled = self._speculator.extended(scheduled)
+        chunks = sorted(scheduled.chunks, key=self._batch_order)
+        self._runner.clear(scheduled.fresh)
         logits_nV = self._forward(chunks)
         for chunk in chunks:
             self.scheduler.done(chunk)
-        outcomes = self._draw([chunk for chunk in chunks if chunk.num_logits], logits_nV)
+        outputs = self._sample([chunk for chunk in chunks if chunk.num_logits], logits_nV)
         if self._speculator is not None:
-            self._speculator.timed(chunks, len(outcomes))
-        return outcomes
+            self._speculator.timed(chunks, len(outputs))
+        return outputs
 
-    def _place(self, chunk: Chunk) -> tuple[bool, int]:
-        """Single tokens first, neighbours in the stacked adapters beside each other; then the longer chunks."""
+    def _batch_order(self, chunk: Chunk) -> tuple[bool, int]:
+        """Decodes first, ordered by their adapter's slots; then longer chunks."""
         slots = self.adapters.slots(chunk.sequence.request.adapter)
         return chunk.stop - chunk.start > 1, -1 if slots is None else slots.start
 
     def _forward(self, chunks: list[Chunk]) -> torch.Tensor:
         """Logits [n, V], `num_logits` of each chunk."""
-        return self._pass.forward(self._batch(chunks))
+        return self._runner.forward(self._make_batch(chunks))
 
-    def _batch(self, chunks: list[Chunk]) -> Batch:
-        reads = [Read(one.tokens, one.start, one.sequence.blocks, one.num_logits) for one in chunks]
-        batch = self._pass.batch(reads)
-        used = frozenset(one for chunk in chunks if (one := chunk.sequence.request.adapter) is not None)
+    def _make_batch(self, chunks: list[Chunk]) -> Batch:
+        inputs = [Read(chunk.tokens, chunk.start, chunk.sequence.blocks, chunk.num_logits) for chunk in chunks]
+        batch = self._runner.batch(inputs)
+        used = frozenset(name for chunk in chunks if (name := chunk.sequence.request.adapter) is not None)
         if not used:
             return batch
-        drawn = [(chunk, chunk.num_logits) for chunk in chunks if chunk.num_logits]
+        with_logits = [(chunk, chunk.num_logits) for chunk in chunks if chunk.num_logits]
         return replace(
             batch,
-            pieces=self._pieces([(chunk, chunk.stop - chunk.start) for chunk in chunks]),
-            drawn_pieces=self._pieces(drawn) if self.adapters.reaches_head else (),
+            pieces=self._make_lora_segments([(chunk, chunk.stop - chunk.start) for chunk in chunks]),
+            drawn_pieces=self._make_lora_segments(with_logits) if self.adapters.reaches_head else (),
             adapters=used,
         )
 
-    def _pieces(self, rows: list[tuple[Chunk, int]]) -> Sequence[Piece]:
+    def _make_lora_segments(self, rows: list[tuple[Chunk, int]]) -> Sequence[Piece]:
         slots = tuple((self.adapters.slots(chunk.sequence.request.adapter), count) for chunk, count in rows)
-        return make_pieces(slots, self._pass.decoder.device)
+        return make_pieces(slots, self._runner.decoder.device)
 
-    def _draw(self, chunks: list[Chunk], logits_nV: torch.Tensor) -> list[tuple[str, Outcome]]:
-        """Notes what prompts tell, draws tokens for the sequences that are read to their end, and ends those that are
-        done. `chunks`, whose logits are given, in their order."""
-        last: list[Chunk] = []
-        places: list[int] = []
+    def _sample(self, chunks: list[Chunk], logits_nV: torch.Tensor) -> list[tuple[str, Outcome]]:
+        """Record prompt log-probabilities, sample for fully computed sequences, and free finished ones. `logits_nV`
+        follows the order of `chunks`."""
+        complete: list[Chunk] = []
+        indices: list[int] = []
         end = 0
         for chunk in chunks:
             start, end = end, end + chunk.num_logits
             if chunk.sequence.tells_prompt:
                 chunk.sequence.chooser.read(logits_nV[start:end], chunk.start)
             if chunk.is_last:
-                last.append(chunk)
-                places += range(end - 1 - len(chunk.proposed), end)
-        if not last:
+                complete.append(chunk)
+                indices += range(end - 1 - len(chunk.proposed), end)
+        if not complete:
             return []
-        rows = [(chunk.sequence, chunk.proposed) for chunk in last]
-        drawn = self._sampler.verify(rows, logits_nV if len(places) == end else logits_nV[places])
-        for chunk, outcomes in zip(last, drawn, strict=True):
-            self.num_generated += sum(map(is_token, outcomes))
+        sequences = [(chunk.sequence, chunk.proposed) for chunk in complete]
+        sampled = self._sampler.verify(sequences, logits_nV if len(indices) == end else logits_nV[indices])
+        for chunk, outputs in zip(complete, sampled, strict=True):
+            self.num_generated += sum(map(is_token, outputs))
             if self._speculator is not None:
                 self._speculator.settle(chunk)
-            if is_last(outcomes[-1]):
-                self.scheduler.end(chunk.sequence, spoiled=isinstance(outcomes[-1], LmrayError))
-        return [(chunk.sequence.request.id, one) for chunk, found in zip(last, drawn, strict=True) for one in found]
+            if is_last(outputs[-1]):
+                self.scheduler.end(chunk.sequence, spoiled=isinstance(outputs[-1], LmrayError))
+        return [(seq.request.id, out) for (seq, _), group in zip(sequences, sampled, strict=True) for out in group]

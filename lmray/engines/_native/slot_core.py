@@ -1,7 +1,7 @@
-"""Continuous batching, one step at a time: read new prompts, then draw one token for every running row.
+"""The fallback engine core: continuous batching through the model's own `forward`, with one KV cache slot per request.
 
-Runs on one thread, whichever calls it. Requests join and leave between steps. Shapes: N running rows, P prompt tokens,
-L longest row, V vocabulary.
+Runs on the calling thread. Requests join and leave between steps. Shapes: N running rows, P prompt tokens, L length of
+the longest row, V vocabulary.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from lmray.engines.base import Capabilities, Request, check_length
 from lmray.errors import ConfigError, LmrayError
 
 ATTENTIONS = ("sdpa", "eager")
-"""Attention functions that take a mask of any shape."""
+"""Attention implementations that accept an arbitrary mask."""
 
 
 class Stepper:
-    """Any model that `check_model` let pass, by its own forward; its slots and its adapters. See `Core`."""
+    """The `EngineCore` of any model that passes `check_model`."""
 
     def __init__(
         self,
@@ -39,7 +39,7 @@ class Stepper:
         max_prefill_tokens: int,
         reason: str,
     ):
-        """`reason`: why it is not run through blocks."""
+        """`reason` says why the paged core cannot run the model."""
         base = model.get_base_model() if isinstance(model, PeftModel) else model
         assert isinstance(base, PreTrainedModel)
         self.base = base
@@ -53,8 +53,8 @@ class Stepper:
         num_layers = base.config.get_text_config(decoder=True).num_hidden_layers
         num_rows, max_length = capabilities.max_batch_size, capabilities.max_length
         self._cache = SlotCache(num_layers=num_layers, num_rows=num_rows, max_length=max_length)
-        self._states = states_input(base)
-        self._takes_limit = "logits_to_keep" in inspect.signature(base.forward).parameters
+        self._cache_argument = states_input(base)
+        self._has_logits_to_keep = "logits_to_keep" in inspect.signature(base.forward).parameters
 
     @property
     def busy(self) -> bool:
@@ -79,16 +79,16 @@ class Stepper:
 
     @torch.no_grad()
     def step(self) -> list[tuple[str, Outcome]]:
-        """One token for each running request, then the first token of new ones, as `(request id, outcome)`.
+        """Decode one token for each running request, then prefill waiting ones.
 
-        New prompts are read one by one into free rows, up to `max_prefill_tokens` tokens of them but always one prompt.
+        Prompts are prefilled whole and one at a time, until `max_prefill_tokens` is reached; at least one per step.
         """
-        outcomes = self._decode()
-        num_read = 0
-        while num_read < self._max_prefill_tokens and (row := self.slots.admit()) is not None:
-            outcomes += self._prefill(row)
-            num_read += len(row.request.prompt_ids)
-        return outcomes
+        outputs = self._decode()
+        num_prefilled = 0
+        while num_prefilled < self._max_prefill_tokens and (row := self.slots.admit()) is not None:
+            outputs += self._prefill(row)
+            num_prefilled += len(row.request.prompt_ids)
+        return outputs
 
     def _prefill(self, row: Row) -> list[tuple[str, Outcome]]:
         index, prompt_ids = len(self.slots.running) - 1, row.request.prompt_ids
@@ -105,7 +105,7 @@ class Stepper:
         row.length = num_tokens
         if row.tells_prompt:
             row.chooser.read(logits_1TV[0])
-        return self._draw([index], logits_1TV[:, -1])
+        return self._sample([index], logits_1TV[:, -1])
 
     def _decode(self) -> list[tuple[str, Outcome]]:
         rows = self.slots.running
@@ -113,13 +113,13 @@ class Stepper:
             return []
         positions_N = torch.tensor([row.length for row in rows], device=self.base.device)
         self._cache.at_positions(positions_N)
-        places_L = torch.arange(max(row.length for row in rows) + 1, device=self.base.device)
-        visible_NL = places_L[None] <= positions_N[:, None]
+        key_positions_L = torch.arange(max(row.length for row in rows) + 1, device=self.base.device)
+        visible_NL = key_positions_L[None] <= positions_N[:, None]
         tokens_N = torch.tensor([row.last_token for row in rows], device=self.base.device)
         logits_N1V = self._forward(rows, tokens_N[:, None], positions_N[:, None], visible_NL[:, None, None])
         for row in rows:
             row.length += 1
-        return self._draw(range(len(rows)), logits_N1V[:, -1])
+        return self._sample(range(len(rows)), logits_N1V[:, -1])
 
     def _forward(
         self,
@@ -130,10 +130,10 @@ class Stepper:
         *,
         all_logits: bool = False,
     ) -> torch.Tensor:
-        """Logits after the last token of each row (the last of dimension 1), with `all_logits` after every token.
-        `visible` is [N, 1, T, L], True where a token is seen."""
+        """Logits of each row's last token (last in dimension 1), or of every token with `all_logits`. `visible` is the
+        boolean attention mask [N, 1, T, L]."""
         mask = visible
-        if self.base.config._attn_implementation == "eager":  # adds its mask to the scores
+        if self.base.config._attn_implementation == "eager":  # needs an additive mask
             mask = torch.zeros(visible.shape, dtype=self.base.dtype, device=visible.device)
             mask = mask.masked_fill(~visible, torch.finfo(self.base.dtype).min)
         return self.adapters.forward(
@@ -142,35 +142,35 @@ class Stepper:
             position_ids=position_ids,
             attention_mask=mask,
             use_cache=True,
-            **{self._states: self._cache},
-            **({} if all_logits else self._last_only(input_ids)),
+            **{self._cache_argument: self._cache},
+            **({} if all_logits else self._last_logits_kwargs(input_ids)),
         )
 
-    def _last_only(self, input_ids: torch.Tensor) -> dict[str, torch.Tensor]:
-        """Asks the model for the last token's logits alone, where it can be asked.
+    def _last_logits_kwargs(self, input_ids: torch.Tensor) -> dict[str, torch.Tensor]:
+        """Arguments that restrict the logits to the last token, if the model supports it.
 
-        By index, not by count: a count makes the model slice, and torch copies the whole output head to multiply it
-        with a slice whose strides are odd, once the head is frozen. That took longer than the rest of the pass.
+        Uses an index, not a count. A count makes the model slice, and torch then copies the whole frozen output head to
+        multiply it with the oddly strided slice, which took longer than the rest of the pass.
         """
         num_tokens = input_ids.shape[1]
-        if not self._takes_limit or num_tokens == 1:
+        if not self._has_logits_to_keep or num_tokens == 1:
             return {}
         return {"logits_to_keep": torch.tensor([num_tokens - 1], device=input_ids.device)}
 
-    def _draw(self, indices: Sequence[int], logits_NV: torch.Tensor) -> list[tuple[str, Outcome]]:
-        """Draws a token for rows `indices`, whose logits are given in that order, and ends the rows that are done."""
+    def _sample(self, indices: Sequence[int], logits_NV: torch.Tensor) -> list[tuple[str, Outcome]]:
+        """Sample a token for the rows `indices`, whose logits are in that order, and release the finished rows."""
         rows = [self.slots.running[index] for index in indices]
-        outcomes = self._sampler.draw(rows, logits_NV)
-        done = []
-        for index, outcome in zip(indices, outcomes, strict=True):
-            self.num_generated += is_token(outcome)
-            if isinstance(outcome, LmrayError):
+        outputs = self._sampler.draw(rows, logits_NV)
+        finished = []
+        for index, output in zip(indices, outputs, strict=True):
+            self.num_generated += is_token(output)
+            if isinstance(output, LmrayError):
                 self._cache.wipe(index)
-            if is_last(outcome):
-                done.append(index)
-        for index in reversed(done):  # from the end, so that rows moved down are rows that go on
+            if is_last(output):
+                finished.append(index)
+        for index in reversed(finished):  # from the end, so that only unfinished rows are moved
             self._release(index)
-        return [(row.request.id, outcome) for row, outcome in zip(rows, outcomes, strict=True)]
+        return [(row.request.id, output) for row, output in zip(rows, outputs, strict=True)]
 
     def _release(self, index: int) -> None:
         move = self.slots.release(index)
@@ -179,19 +179,19 @@ class Stepper:
 
 
 def states_input(model: PreTrainedModel) -> str:
-    """What `model` calls the keys and values that it is given: `cache` since `transformers` 5.24."""
+    """Name of the model's KV cache argument: `cache` since `transformers` 5.24."""
     return "cache" if "cache" in inspect.signature(model.forward).parameters else "past_key_values"
 
 
 def check_model(model: PreTrainedModel, max_length: int) -> None:
-    """Raises ConfigError where slots would give other answers than the model: unknown inputs, states besides keys and
-    values, attention windows shorter than `max_length`, positions beyond the model's."""
+    """Raise ConfigError if the slot cache would change the model's output: missing inputs, state other than keys and
+    values, a sliding window shorter than `max_length`, or too few positions."""
     name = type(model).__name__
     inputs = inspect.signature(model.forward).parameters
     missing = [key for key in ("position_ids", "attention_mask", states_input(model)) if key not in inputs]
     if missing or getattr(model.config, "alibi", False):
-        found = f"it takes no {', '.join(missing)}" if missing else "its positions are in the attention mask (ALiBi)"
-        raise ConfigError("engine.name", f"`native` cannot run {name}: {found}")
+        problem = f"it takes no {', '.join(missing)}" if missing else "its positions are in the attention mask (ALiBi)"
+        raise ConfigError("engine.name", f"`native` cannot run {name}: {problem}")
     attention = model.config._attn_implementation
     if attention not in ATTENTIONS:
         allowed = ", ".join(ATTENTIONS)
@@ -199,9 +199,9 @@ def check_model(model: PreTrainedModel, max_length: int) -> None:
     for layer in DynamicCache(config=model.config).layers:
         if type(layer) is DynamicSlidingWindowLayer:
             if layer.sliding_window < max_length:
-                found = f"{max_length} tokens are more than the attention window of {name}"
+                problem = f"{max_length} tokens exceed the sliding attention window of {name}"
                 hint = f"set it to {layer.sliding_window} or less"
-                raise ConfigError("engine.max_length", found, allowed=f"up to {layer.sliding_window}", hint=hint)
+                raise ConfigError("engine.max_length", problem, allowed=f"up to {layer.sliding_window}", hint=hint)
         elif type(layer) is not DynamicLayer:
-            raise ConfigError("engine.name", f"`native` cannot run {name}: a layer keeps {type(layer).__name__} states")
+            raise ConfigError("engine.name", f"`native` cannot run {name}: a layer has {type(layer).__name__} states")
     check_length(model, max_length)

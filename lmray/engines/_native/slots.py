@@ -1,7 +1,7 @@
-"""Which request sits in which row of the batch: a state machine without a model.
+"""Per-request state, and the slot core's assignment of requests to batch rows; bookkeeping only.
 
-Rows are dense: row i is `running[i]`. When a row ends, the last row moves into its place, so the batch never has holes
-and the engine copies at most one row of its cache. Requests wait in the order they came.
+Rows are dense: row i is `running[i]`. When a request finishes, the last row moves into its place, so the batch has no
+holes and at most one cache row is copied. Requests are admitted first come, first served.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from lmray.engines.base import FinishReason, Request, TokenEvent, TokenLogprob
 
 @dataclass(eq=False)
 class Row:
-    """One running request. Its cache holds `length` tokens; `last_token` is drawn but not yet read by the model."""
+    """A running request. The KV cache holds `num_computed_tokens` tokens; `last_token` is sampled but not computed."""
 
     request: Request
     max_length: int
@@ -31,11 +31,11 @@ class Row:
 
     @property
     def tells_prompt(self) -> bool:
-        """Whether the log probabilities of its prompt are still to be told, for which all its logits are needed."""
+        """Whether prompt log-probabilities are still due, which needs the logits of every prompt token."""
         return self.request.sampling.prompt_logprobs is not None and self.num_generated == 0
 
     def start(self) -> None:
-        """From now on its prompt is read; the first call counts."""
+        """Start the prefill timer; only the first call counts."""
         self._started_s = self._started_s or time.perf_counter()
 
     def prefill_s(self) -> float:
@@ -43,14 +43,14 @@ class Row:
         return time.perf_counter() - self._started_s
 
     def take(self, token_id: int, stop_token_ids: frozenset[int], logprob: TokenLogprob | None = None) -> TokenEvent:
-        """Records the token drawn for this row and says what is sent for it."""
+        """Record a sampled token and return its event."""
         if token_id in stop_token_ids:
             return TokenEvent(self.request.id, None, "stop", logprob)
         self.last_token = token_id
         self.num_generated += 1
-        return TokenEvent(self.request.id, token_id, self._finished(), logprob)
+        return TokenEvent(self.request.id, token_id, self._finish_reason(), logprob)
 
-    def _finished(self) -> FinishReason | None:
+    def _finish_reason(self) -> FinishReason | None:
         full = self.length + 1 >= self.max_length
         return "length" if full or self.num_generated >= self.request.sampling.max_tokens else None
 
@@ -64,10 +64,10 @@ class Move:
 
 
 class Slots:
-    """At most `max_rows` running requests, each at most `max_length` tokens long, and a queue."""
+    """At most `max_num_seqs` running requests of at most `max_length` tokens each, and a waiting queue."""
 
-    def __init__(self, max_rows: int, max_length: int):
-        self.max_rows, self.max_length = max_rows, max_length
+    def __init__(self, max_num_seqs: int, max_length: int):
+        self.max_rows, self.max_length = max_num_seqs, max_length
         self.running: list[Row] = []
         self.waiting: deque[Request] = deque()
 
@@ -76,14 +76,14 @@ class Slots:
         return bool(self.running or self.waiting)
 
     def adapters_in_use(self) -> set[str | None]:
-        """Adapter handles of everything running or waiting."""
+        """Adapter handles of all running and waiting requests."""
         return {row.request.adapter for row in self.running} | {request.adapter for request in self.waiting}
 
     def add(self, request: Request) -> None:
         self.waiting.append(request)
 
     def admit(self) -> Row | None:
-        """The longest waiting request as a new last row, or None when none waits or no row is free."""
+        """Admit the first waiting request as the last row; None if none is waiting or no row is free."""
         if not self.waiting or len(self.running) >= self.max_rows:
             return None
         request = self.waiting.popleft()
@@ -92,7 +92,7 @@ class Slots:
         return self.running[-1]
 
     def release(self, index: int) -> Move | None:
-        """Ends row `index`; says which row moved into its place, if one did."""
+        """Free row `index`; return the move that fills the hole, if any."""
         last = self.running.pop()
         if index == len(self.running):
             return None
@@ -100,18 +100,18 @@ class Slots:
         return Move(source=len(self.running), target=index)
 
     def find(self, request_id: str) -> int | None:
-        """The row of a running request."""
+        """The row index of a running request."""
         return next((index for index, row in enumerate(self.running) if row.request.id == request_id), None)
 
     def drop_waiting(self, request_id: str) -> bool:
-        """Takes a request out of the queue; says whether it was there."""
-        kept = [request for request in self.waiting if request.id != request_id]
-        dropped = len(kept) < len(self.waiting)
-        self.waiting = deque(kept)
+        """Remove a request from the waiting queue; return whether it was there."""
+        remaining = [request for request in self.waiting if request.id != request_id]
+        dropped = len(remaining) < len(self.waiting)
+        self.waiting = deque(remaining)
         return dropped
 
     def clear(self) -> list[str]:
-        """Forgets everything; the ids of what was running or waiting."""
+        """Drop all requests and return their ids."""
         ids = [row.request.id for row in self.running] + [request.id for request in self.waiting]
         self.running.clear()
         self.waiting.clear()

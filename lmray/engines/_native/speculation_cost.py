@@ -1,8 +1,8 @@
-"""Whether proposed tokens pay: what verifying one costs against the chance that it is right. Plain Python.
+"""Cost model of speculative decoding: weighs the cost of verifying a draft token against its acceptance rate.
 
-A step reads a token of each row and, where tokens are proposed, these too. The j-th token proposed to a row is of use
-where all before it are right as well, which has the chance p^j (Leviathan et al., arXiv 2211.17192, section 3.2, take
-p as the same everywhere). It then saves the time that a token takes otherwise; it costs what it adds to the step.
+The j-th draft token of a sequence is accepted only if all earlier ones are, with probability p^j (as in Leviathan et
+al., arXiv 2211.17192, section 3.2, p is taken as constant). It then saves the time of one decoded token; its cost is
+the time that it adds to the step.
 """
 
 from __future__ import annotations
@@ -12,101 +12,101 @@ from dataclasses import dataclass
 from statistics import median
 
 FIRST_CHANCE = 0.5
-"""Of a proposed token, while nothing is known."""
+"""Acceptance rate assumed before any observation."""
 PRIOR = 2.0
-"""How many tokens the chance of all sequences counts for in that of one."""
+"""Weight, in tokens, of the overall acceptance rate in the estimate for one sequence."""
 DECAY, SLOW_DECAY = 0.8, 0.99
-"""What tells less with each verification: of one sequence's chance, of what is known about all."""
+"""Decay per verification: of one sequence's acceptance rate, and of the overall statistics."""
 FIRST_REST, MAX_REST = 16, 256
-"""Steps without proposals after which a sequence is tried again; doubled while that fails."""
+"""Steps without draft tokens before speculation is retried for a sequence; doubles after each failure."""
 TRIAL_TOKENS = 2
 MEMORY = 9
-"""Steps whose times are remembered for each number of rows."""
+"""Number of step times remembered per batch size."""
 PLAIN_STEPS = 3
-"""So many steps without proposals are timed first: the first of all may be slower than any that follows."""
+"""Steps without speculation that are timed first; the very first one may be unusually slow."""
 REFRESH = 64
-"""A step without proposals is timed again after so many steps with some."""
+"""Speculative steps after which a step without speculation is timed again."""
 
 
 @dataclass
 class Chance:
-    """How often proposed tokens are right, the newest counting most."""
+    """Exponentially decayed acceptance rate of draft tokens."""
 
     hits: float = 0.0
     tries: float = 0.0
     rest: int = FIRST_REST
     idle: int = 0
-    """Steps since tokens were last proposed."""
+    """Steps since the last proposal."""
 
     def note(self, num_proposed: int, num_accepted: int, decay: float = DECAY) -> None:
-        """Of the tokens proposed, the first `num_accepted` were right; those behind a wrong one tell nothing."""
+        """Record a verification. Draft tokens after the first rejected one do not count."""
         self.hits = decay * self.hits + num_accepted
         self.tries = decay * self.tries + num_accepted + (num_accepted < num_proposed)
         self.rest = FIRST_REST if num_accepted else min(2 * self.rest, MAX_REST)
         self.idle = 0
 
     def share(self, prior: float) -> float:
-        """The chance that the next token is right; `prior`, where this one knows nothing."""
+        """The probability that the next draft token is accepted, smoothed toward `prior`."""
         return (self.hits + PRIOR * prior) / (self.tries + PRIOR)
 
 
-def num_worthwhile(chance: float, cost_s: float, saved_s: float, limit: int) -> int:
-    """How many proposed tokens pay, up to `limit`, where each is right with `chance`, takes `cost_s` to verify and
-    saves `saved_s` if it is right."""
+def num_worthwhile(rate: float, cost_s: float, saved_s: float, limit: int) -> int:
+    """Number of draft tokens, up to `limit`, whose expected saving exceeds their cost. Each takes `cost_s` to verify
+    and saves `saved_s` if accepted."""
     count = 0
-    while count < limit and chance ** (count + 1) * saved_s > cost_s:
+    while count < limit and rate ** (count + 1) * saved_s > cost_s:
         count += 1
     return count
 
 
 class Payoff:
-    """What steps took, by their number of rows, and what became of proposals."""
+    """Step times by batch size and acceptance statistics; chooses the number of draft tokens."""
 
     def __init__(self) -> None:
         self.overall = Chance(PRIOR * FIRST_CHANCE, PRIOR)
         self.num_proposed = self.num_accepted = 0
         self.active = False
-        """Whether proposals were worth it in the last step that could have had some."""
+        """Whether speculation paid off in the last step that could have used it."""
         self._plain_s: defaultdict[int, deque[float]] = defaultdict(lambda: deque(maxlen=MEMORY))
         self._cost_s: defaultdict[int, deque[float]] = defaultdict(lambda: deque(maxlen=MEMORY))
         self._age: defaultdict[int, int] = defaultdict(int)
-        self._would_s = self._took_s = 0.0
+        self._baseline_s = self._actual_s = 0.0
 
-    def num_tokens(self, num_rows: int, chances: list[Chance], limit: int) -> list[int]:
-        """How many tokens to propose to each row of a step, up to `limit`."""
-        if len(self._plain_s[num_rows]) < PLAIN_STEPS or self._age[num_rows] >= REFRESH:
-            return [0] * len(chances)  # a step without proposals, to be timed
-        cost_s = max(0.0, median(self._cost_s[num_rows])) if self._cost_s[num_rows] else 0.0
-        saved_s = median(self._plain_s[num_rows]) / num_rows
+    def num_tokens(self, batch_size: int, acceptances: list[Chance], limit: int) -> list[int]:
+        """Number of draft tokens for each sequence of a step, up to `limit`."""
+        if len(self._plain_s[batch_size]) < PLAIN_STEPS or self._age[batch_size] >= REFRESH:
+            return [0] * len(acceptances)  # time a step without speculation
+        cost_s = max(0.0, median(self._cost_s[batch_size])) if self._cost_s[batch_size] else 0.0
+        saved_s = median(self._plain_s[batch_size]) / batch_size
         prior = self.overall.share(FIRST_CHANCE)
-        counts = [num_worthwhile(one.share(prior), cost_s, saved_s, limit) for one in chances]
+        counts = [num_worthwhile(acceptance.share(prior), cost_s, saved_s, limit) for acceptance in acceptances]
         self.active = any(counts)
-        for place, chance in enumerate(chances):
-            chance.idle += 1
-            if not counts[place] and chance.idle > chance.rest:
-                counts[place] = min(TRIAL_TOKENS, limit)
+        for index, acceptance in enumerate(acceptances):
+            acceptance.idle += 1
+            if not counts[index] and acceptance.idle > acceptance.rest:
+                counts[index] = min(TRIAL_TOKENS, limit)
         return counts
 
-    def verified(self, chance: Chance, num_proposed: int, num_accepted: int) -> None:
-        """What became of the tokens proposed to one row."""
+    def verified(self, acceptance: Chance, num_proposed: int, num_accepted: int) -> None:
+        """Record the verification of one sequence's draft tokens."""
         self.num_proposed += num_proposed
         self.num_accepted += num_accepted
-        chance.note(num_proposed, num_accepted)
+        acceptance.note(num_proposed, num_accepted)
         self.overall.note(num_proposed, num_accepted, SLOW_DECAY)
 
-    def took(self, num_rows: int, seconds: float, *, num_proposed: int, num_generated: int) -> None:
-        """A step of rows that all generate took `seconds`, proposals included."""
+    def took(self, batch_size: int, seconds: float, *, num_proposed: int, num_generated: int) -> None:
+        """Record the duration of a decode-only step, including drafting."""
         if not num_proposed:
-            self._plain_s[num_rows].append(seconds)
-            self._age[num_rows] = 0
-        elif self._plain_s[num_rows]:
-            plain_s = median(self._plain_s[num_rows])
-            self._cost_s[num_rows].append((seconds - plain_s) / num_proposed)
-            self._age[num_rows] += 1
-            self._would_s = SLOW_DECAY * self._would_s + num_generated * plain_s / num_rows
-            self._took_s = SLOW_DECAY * self._took_s + seconds
+            self._plain_s[batch_size].append(seconds)
+            self._age[batch_size] = 0
+        elif self._plain_s[batch_size]:
+            plain_s = median(self._plain_s[batch_size])
+            self._cost_s[batch_size].append((seconds - plain_s) / num_proposed)
+            self._age[batch_size] += 1
+            self._baseline_s = SLOW_DECAY * self._baseline_s + num_generated * plain_s / batch_size
+            self._actual_s = SLOW_DECAY * self._actual_s + seconds
 
     @property
     def gain(self) -> float | None:
-        """How many times faster tokens came in the last steps with proposals than in steps without; None before any."""
-        return self._would_s / self._took_s if self._took_s else None
+        """Speedup of recent speculative steps over plain decoding; None before the first."""
+        return self._baseline_s / self._actual_s if self._actual_s else None

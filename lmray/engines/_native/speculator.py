@@ -1,4 +1,4 @@
-"""Speculation in the engine's steps: asks for proposals where they pay, and measures what comes of them."""
+"""Speculative decoding in the engine's step: adds draft tokens when they pay off, and measures the result."""
 
 from __future__ import annotations
 
@@ -13,52 +13,53 @@ from lmray.engines._native.speculation_cost import Payoff
 
 
 class Speculator:
-    """Beside one scheduler. A step is `extended`, read, verified, `settle`d and `timed`, in this order."""
+    """Works with one scheduler. Each step calls `add_draft_tokens`, then (after the forward pass and verification)
+    `finish_verification` and `record_step`."""
 
     def __init__(self, proposer: Proposer, scheduler: Scheduler, num_tokens: int):
         self.payoff = Payoff()
         self._proposer, self._scheduler, self._num_tokens = proposer, scheduler, num_tokens
         self._started_s = 0.0
-        self._asked = self._all_generate = False
+        self._requested_drafts = self._is_decode_only = False
 
-    def extended(self, plan: StepPlan) -> StepPlan:
-        """`plan` with proposed tokens behind those that generate."""
+    def extended(self, scheduled: StepPlan) -> StepPlan:
+        """Return `scheduled` with draft tokens added to its decodes."""
         self._started_s = perf_counter()
-        chunks = [chunk for chunk in plan.chunks if chunk.generates]
-        counts = self.payoff.num_tokens(len(chunks), [one.sequence.chance for one in chunks], self._num_tokens)
-        fresh, asked = list(plan.fresh), []
+        chunks = [chunk for chunk in scheduled.chunks if chunk.generates]
+        counts = self.payoff.num_tokens(len(chunks), [chunk.sequence.chance for chunk in chunks], self._num_tokens)
+        new_blocks, requests = list(scheduled.fresh), []
         for chunk, count in zip(chunks, counts, strict=True):
-            room, taken = self._scheduler.make_room(chunk, count)
-            fresh += taken
-            if room > 0:
-                asked.append((chunk, room))
-        self._asked, self._all_generate = bool(asked), len(chunks) == len(plan.chunks)
-        self._proposer.forget(fresh)
-        found = self._proposer.propose([(chunk.sequence, room) for chunk, room in asked])
-        proposed = {id(chunk): tuple(tokens) for (chunk, _), tokens in zip(asked, found, strict=True)}
-        extended = tuple(replace(chunk, proposed=proposed.get(id(chunk), ())) for chunk in plan.chunks)
-        return StepPlan(extended, tuple(fresh))
+            num_slots, allocated = self._scheduler.make_room(chunk, count)
+            new_blocks += allocated
+            if num_slots > 0:
+                requests.append((chunk, num_slots))
+        self._requested_drafts, self._is_decode_only = bool(requests), len(chunks) == len(scheduled.chunks)
+        self._proposer.forget(new_blocks)
+        proposals = self._proposer.propose([(chunk.sequence, num_slots) for chunk, num_slots in requests])
+        proposed = {id(chunk): tuple(tokens) for (chunk, _), tokens in zip(requests, proposals, strict=True)}
+        extended = tuple(replace(chunk, proposed=proposed.get(id(chunk), ())) for chunk in scheduled.chunks)
+        return StepPlan(extended, tuple(new_blocks))
 
     def settle(self, chunk: Chunk) -> None:
-        """`chunk` was verified: its sequence's `length` says how much was accepted."""
+        """Account for a verified chunk; its sequence's `num_computed_tokens` includes the accepted draft tokens."""
         self._scheduler.settle(chunk)
         if chunk.proposed:
             sequence = chunk.sequence
             self.payoff.verified(sequence.chance, len(chunk.proposed), sequence.length - chunk.end)
 
     def timed(self, chunks: Sequence_[Chunk], num_generated: int) -> None:
-        """The step is over. Prompts beside it would make its time say nothing, and so would a draft that only read."""
+        """Time the step, unless it included a prefill (of the target or the draft model), which would skew the time."""
         num_proposed = sum(len(chunk.proposed) for chunk in chunks)
-        if self._all_generate and (num_proposed or not self._asked):
+        if self._is_decode_only and (num_proposed or not self._requested_drafts):
             seconds = perf_counter() - self._started_s
             self.payoff.took(len(chunks), seconds, num_proposed=num_proposed, num_generated=num_generated)
 
     def stats(self) -> dict[str, Any]:
-        payoff = self.payoff
+        cost_model = self.payoff
         return {
-            "proposed": payoff.num_proposed,
-            "accepted": payoff.num_accepted,
-            "acceptance": payoff.num_accepted / payoff.num_proposed if payoff.num_proposed else None,
-            "gain": payoff.gain,
-            "active": payoff.active,
+            "proposed": cost_model.num_proposed,
+            "accepted": cost_model.num_accepted,
+            "acceptance": cost_model.num_accepted / cost_model.num_proposed if cost_model.num_proposed else None,
+            "gain": cost_model.gain,
+            "active": cost_model.active,
         }

@@ -1,7 +1,7 @@
-"""The native engine's outside: an event loop's requests go to one worker thread, its tokens come back to the loop.
+"""Async front end of the native engine: requests go from the event loop to one worker thread, and tokens come back.
 
-The worker alone touches the model. The loop alone touches streams and futures. Between them are an inbox of calls and
-`call_soon_threadsafe`; there is no lock.
+Only the worker touches the model, and only the loop touches streams and futures. They communicate through an inbox of
+calls and `call_soon_threadsafe`, without locks.
 """
 
 from __future__ import annotations
@@ -27,23 +27,23 @@ WHERE = "engine `native`"
 class NativeEngine:
     """A running engine; see `lmray.engines.base.Engine` for its methods."""
 
-    def __init__(self, stepper: Core, *, threads: int):
-        self.capabilities = stepper.capabilities
-        self._stepper = stepper
+    def __init__(self, core: Core, *, threads: int):
+        self.capabilities = core.capabilities
+        self._stepper = core
         self._inbox: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._streams: dict[str, asyncio.Queue[Outcome]] = {}
         self._calls: set[asyncio.Future[None]] = set()
-        self._adapters = set(stepper.adapters.handles)
-        self._taken = set(self._adapters)
-        self._leaving: dict[str, Callable[[], None]] = {}
-        self._end: LmrayError | None = None
-        self._thread = threading.Thread(target=self._work, args=(threads,), name="lmray-engine", daemon=True)
+        self._adapters = set(core.adapters.handles)
+        self._reserved = set(self._adapters)
+        self._pending_removals: dict[str, Callable[[], None]] = {}
+        self._error: LmrayError | None = None
+        self._thread = threading.Thread(target=self._run_worker, args=(threads,), name="lmray-engine", daemon=True)
         self._thread.start()
 
     async def submit(self, request: Request) -> AsyncGenerator[TokenEvent, None]:
-        if self._end is not None:
-            raise self._end
+        if self._error is not None:
+            raise self._error
         check_request(request, self.capabilities, self._adapters, running=self._streams)
         self._loop = asyncio.get_running_loop()
         stream = self._streams[request.id] = asyncio.Queue()
@@ -51,40 +51,40 @@ class NativeEngine:
         finished = False
         try:
             while not finished:
-                outcome = await stream.get()
-                finished = isinstance(outcome, LmrayError) or outcome.finish_reason is not None
-                if isinstance(outcome, LmrayError):
-                    raise outcome
-                yield outcome
+                output = await stream.get()
+                finished = isinstance(output, LmrayError) or output.finish_reason is not None
+                if isinstance(output, LmrayError):
+                    raise output
+                yield output
         finally:
             del self._streams[request.id]
             if not finished:
                 self._inbox.put(partial(self._stepper.cancel, request.id))
 
     async def add_adapter(self, handle: str, folder: Path) -> None:
-        check_new(handle, self._taken, self.capabilities.max_adapters)
-        self._taken.add(handle)  # also while it arrives or leaves
+        check_new(handle, self._reserved, self.capabilities.max_adapters)
+        self._reserved.add(handle)  # reserved while loading and unloading, too
         try:
             bank = self._stepper.adapters
-            found = await asyncio.to_thread(read_adapter_folder, folder, bank.base)
-            await self._call(lambda done: _after(partial(_add, bank, handle, found), done))
+            adapter = await asyncio.to_thread(read_adapter_folder, folder, bank.base)
+            await self._call(lambda done: _run_then(partial(_load_adapter, bank, handle, adapter), done))
         except BaseException:
-            self._taken.discard(handle)
+            self._reserved.discard(handle)
             raise
         self._adapters.add(handle)
 
     async def remove_adapter(self, handle: str) -> None:
         check_loaded(handle, self._adapters)
         self._adapters.discard(handle)
-        await self._call(partial(self._leaving.__setitem__, handle))
-        self._taken.discard(handle)
+        await self._call(partial(self._pending_removals.__setitem__, handle))
+        self._reserved.discard(handle)
 
     def stats(self) -> dict[str, Any]:
         return {
             **self._stepper.stats(),
             "adapters": sorted(self._adapters),
             "generated_tokens": self._stepper.num_generated,
-            "failure": str(self._end) if self._end is not None else None,
+            "failure": str(self._error) if self._error is not None else None,
         }
 
     async def close(self) -> None:
@@ -93,9 +93,9 @@ class NativeEngine:
         await asyncio.to_thread(self._thread.join)
 
     async def _call(self, command: Callable[[Callable[[], None]], None]) -> None:
-        """Runs `command(done)` on the worker and returns once it called `done`; raises what it raised."""
-        if self._end is not None:
-            raise self._end
+        """Run `command(done)` on the worker and wait until it calls `done`; re-raise its errors."""
+        if self._error is not None:
+            raise self._error
         self._loop = asyncio.get_running_loop()
         future = self._loop.create_future()
         self._calls.add(future)
@@ -113,67 +113,67 @@ class NativeEngine:
             self._calls.discard(future)
 
     def _fail(self, error: LmrayError) -> None:
-        """On the loop: ends everything that waits, with `error`. The first reason stays."""
-        self._end = self._end or error
+        """On the loop: fail all pending streams and calls. The first error wins."""
+        self._error = self._error or error
         for stream in self._streams.values():
-            stream.put_nowait(self._end)
+            stream.put_nowait(self._error)
         for future in self._calls:
-            _resolve(future, self._end)
+            _resolve(future, self._error)
 
-    def _deliver(self, outcomes: Iterable[tuple[str, Outcome]]) -> None:
-        for request_id, outcome in outcomes:
+    def _deliver(self, outputs: Iterable[tuple[str, Outcome]]) -> None:
+        for request_id, output in outputs:
             if (stream := self._streams.get(request_id)) is not None:
-                stream.put_nowait(outcome)
+                stream.put_nowait(output)
 
     def _post(self, callback: Callable[..., None], *args: Any) -> None:
-        """From the worker: `callback(*args)` on the loop, where one is still there to hear it."""
+        """From the worker: schedule `callback(*args)` on the loop, unless the loop is closed."""
         if self._loop is not None and not self._loop.is_closed():
             self._loop.call_soon_threadsafe(callback, *args)
 
-    def _work(self, threads: int) -> None:
+    def _run_worker(self, threads: int) -> None:
         torch.set_num_threads(threads)
         try:
-            while self._take_calls():
+            while self._process_inbox():
                 if self._stepper.busy:
                     self._post(self._deliver, self._stepper.step())
-                self._let_go()
+                self._unload_removed()
         except Exception as error:
             self._stepper.clear()
-            what = f"a step failed: {type(error).__name__}: {error}"
-            self._post(self._fail, LmrayError(WHERE, what, hint="start the engine again"))
+            problem = f"a step failed: {type(error).__name__}: {error}"
+            self._post(self._fail, LmrayError(WHERE, problem, hint="restart the engine"))
         finally:
             self._stepper.adapters.restore()
 
-    def _take_calls(self) -> bool:
-        """Does what the inbox asks, waiting for something where no request runs; False once the engine is closed."""
-        waits = not self._stepper.busy
-        while waits or not self._inbox.empty():
+    def _process_inbox(self) -> bool:
+        """Run the calls in the inbox, blocking while the engine is idle; return False once it is closed."""
+        blocks = not self._stepper.busy
+        while blocks or not self._inbox.empty():
             call = self._inbox.get()
             if call is None:
                 return False
             call()
-            waits = False
+            blocks = False
         return True
 
-    def _let_go(self) -> None:
-        """Unloads adapters that are to go and that no request uses any more."""
-        used = self._stepper.adapters_in_use() if self._leaving else set()
-        for handle in [handle for handle in self._leaving if handle not in used]:
+    def _unload_removed(self) -> None:
+        """Unload the removed adapters that no request uses any more."""
+        used = self._stepper.adapters_in_use() if self._pending_removals else set()
+        for handle in [handle for handle in self._pending_removals if handle not in used]:
             self._stepper.adapters.remove(handle)
-            self._leaving.pop(handle)()
+            self._pending_removals.pop(handle)()
 
 
-def _add(bank: Adapters, handle: str, found: AdapterFolder) -> None:
-    """Whatever is wrong with one adapter, or with the room for it, is that adapter's failure and not the engine's."""
+def _load_adapter(bank: Adapters, handle: str, adapter: AdapterFolder) -> None:
+    """Load an adapter. Any failure, out of memory included, is reported as the adapter's and not the engine's."""
     try:
-        bank.add(handle, found)
+        bank.add(handle, adapter)
     except LmrayError:
         raise
     except Exception as error:
-        raise ArtifactError(str(found.path), f"cannot be loaded: {type(error).__name__}: {error}") from error
+        raise ArtifactError(str(adapter.path), f"cannot be loaded: {type(error).__name__}: {error}") from error
 
 
-def _after(action: Callable[[], None], done: Callable[[], None]) -> None:
+def _run_then(action: Callable[[], None], done: Callable[[], None]) -> None:
     action()
     done()
 

@@ -1,1 +1,1 @@
-"""Engines whose model is behind HTTP: the server's process, calls to it, its answers as tokens."""
+"""Internals of the engines behind HTTP: server process, HTTP client and response parsing."""

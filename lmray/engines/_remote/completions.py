@@ -1,7 +1,7 @@
-"""Requests for tokens as OpenAI's `/v1/completions`, and its answers as tokens again.
+"""Translation between token-level requests and OpenAI's `/v1/completions`.
 
-`ExactTokens` reads vLLM's extensions of the protocol, which tell the ids of tokens; `TextTokens` reads what every
-server sends: text, whose tokens are then those that the model's tokenizer writes it with.
+`TokenIdCodec` uses vLLM's protocol extensions, which return token ids. `TextCodec` works with any server: it receives
+text and re-tokenizes it with the model's tokenizer.
 """
 
 from __future__ import annotations
@@ -18,25 +18,23 @@ from lmray.errors import DataError, RemoteError
 
 _TOKEN_ID = re.compile(r"token_id:(\d+)")
 _NEUTRAL = {"top_k": 0, "min_p": 0.0, "repetition_penalty": 1.0}
-"""Fields that OpenAI does not have, and the values that change nothing."""
+"""Fields that OpenAI's API lacks, with their no-op values."""
 _REASONS: dict[str, FinishReason] = {"stop": "stop", "length": "length"}
 
 
 class Dialect(Protocol):
-    """How one request is asked and its answer read."""
+    """Builds the body of one request and parses its response."""
 
-    def body(self, model: str) -> dict[str, Any]:
-        """What is sent."""
-        ...
+    def body(self, model: str) -> dict[str, Any]: ...
 
     def read(self, choice: dict[str, Any]) -> Iterator[TokenEvent]:
-        """The tokens of one part of the answer. Raises RemoteError for one that tells none, KeyError, TypeError,
-        ValueError or IndexError for what is no answer."""
+        """The tokens in one response chunk. Raises RemoteError if it has no token ids, and KeyError, TypeError,
+        ValueError or IndexError if it is malformed."""
         ...
 
 
 class ExactTokens:
-    """As vLLM tells them: ids, log probabilities by id, stop tokens and prefix salts by its names."""
+    """Uses vLLM's extensions for token ids, log-probabilities by id, stop tokens and cache salts."""
 
     def __init__(self, request: Request, stop_token_ids: Sequence[int]):
         self._request, self._stops = request, frozenset(stop_token_ids)
@@ -45,85 +43,84 @@ class ExactTokens:
 
     def body(self, model: str) -> dict[str, Any]:
         request, sampling = self._request, self._request.sampling
-        body = _body(request, model) | {name: getattr(sampling, name) for name in _NEUTRAL}
+        body = _make_common_body(request, model) | {name: getattr(sampling, name) for name in _NEUTRAL}
         body |= {"return_token_ids": True, "stop_token_ids": sorted(self._stops)}
         if sampling.logprobs is not None:
             body |= {"logprobs": sampling.logprobs, "return_tokens_as_token_ids": True}
-        if sampling.prompt_logprobs is not None:  # which are not streamed
+        if sampling.prompt_logprobs is not None:  # vLLM does not stream them
             body |= {"prompt_logprobs": sampling.prompt_logprobs, "stream": False}
         if sampling.grammar is not None:
-            body["structured_outputs"] = {"json": _schema(request.id, sampling.grammar)}
+            body["structured_outputs"] = {"json": _extract_schema(request.id, sampling.grammar)}
         return body | ({"cache_salt": request.cache_salt} if request.cache_salt else {})
 
     def read(self, choice: dict[str, Any]) -> Iterator[TokenEvent]:
-        token_ids, reason = choice.get("token_ids"), _reason(choice)
+        token_ids, reason = choice.get("token_ids"), _parse_finish_reason(choice)
         if token_ids is None:
-            hint = "vLLM does since 0.10.2; set `engine.tokens: text` for a server that tells text alone"
-            raise RemoteError("engine `openai`", "the server tells no ids of tokens", hint=hint)
+            hint = "vLLM does since 0.10.2; set `engine.tokens: text` for a server that returns only text"
+            raise RemoteError("engine `openai`", "the server does not return token ids", hint=hint)
         sampling, last = self._request.sampling, len(token_ids) - 1
-        read = choice.get("prompt_logprobs")
-        self._prompt_logprobs = None if read is None else _prompt_logprobs(read, self._request)
-        if sampling.max_tokens == 0:  # one was asked for, since servers know no less
+        raw = choice.get("prompt_logprobs")
+        self._prompt_logprobs = None if raw is None else _prompt_logprobs(raw, self._request)
+        if sampling.max_tokens == 0:  # one token was requested, the minimum that servers accept
             if reason is not None:
-                yield self._event(None, "length")
+                yield self._make_event(None, "length")
             return
-        for place, token_id in enumerate(token_ids):
-            logprob = None if sampling.logprobs is None else _logprob(choice["logprobs"], place, token_id, sampling)
-            ended = reason if place == last else None
-            if token_id in self._stops or (ended == "stop" and token_id == choice.get("stop_reason")):
-                yield self._event(None, "stop", logprob)
+        for index, token_id in enumerate(token_ids):
+            logprob = None if sampling.logprobs is None else _get_logprob(choice["logprobs"], index, token_id, sampling)
+            finish_reason = reason if index == last else None
+            if token_id in self._stops or (finish_reason == "stop" and token_id == choice.get("stop_reason")):
+                yield self._make_event(None, "stop", logprob)
                 return
-            yield self._event(token_id, ended, logprob)
+            yield self._make_event(token_id, finish_reason, logprob)
         if reason is not None and not token_ids:
-            yield self._event(None, reason)
+            yield self._make_event(None, reason)
 
-    def _event(
+    def _make_event(
         self, token_id: int | None, reason: FinishReason | None, logprob: TokenLogprob | None = None
     ) -> TokenEvent:
-        read, self._is_first = self._prompt_logprobs if self._is_first else None, False
-        return TokenEvent(self._request.id, token_id, reason, logprob, read)
+        prompt_logprobs, self._is_first = self._prompt_logprobs if self._is_first else None, False
+        return TokenEvent(self._request.id, token_id, reason, logprob, prompt_logprobs)
 
 
 class TextTokens:
-    """As the tokenizer writes the text that is told. A server may have drawn other tokens, and another number; what the
-    protocol tells of them has no place here."""
+    """Re-tokenizes the returned text. The server may have sampled different tokens, and a different number of them, so
+    its token-level data is ignored."""
 
     def __init__(self, request: Request, tokenizer: PreTrainedTokenizerBase):
         sampling = request.sampling
         if sampling.logprobs is not None or sampling.prompt_logprobs is not None or sampling.max_tokens == 0:
-            hint = "set `engine.tokens: ids` for a server that tells them, as vLLM does"
-            raise DataError(f"request {request.id}", "log probabilities are not told by text alone", hint=hint)
+            hint = "set `engine.tokens: ids` for a server that returns token ids, as vLLM does"
+            raise DataError(f"request {request.id}", "log-probabilities need token ids", hint=hint)
         self._request, self._tokenizer = request, tokenizer
 
     def body(self, model: str) -> dict[str, Any]:
         sampling = self._request.sampling
         changed = {name: getattr(sampling, name) for name in _NEUTRAL if getattr(sampling, name) != _NEUTRAL[name]}
-        return _body(self._request, model) | changed
+        return _make_common_body(self._request, model) | changed
 
     def read(self, choice: dict[str, Any]) -> Iterator[TokenEvent]:
-        reason, token_ids = _reason(choice), written(self._tokenizer, choice["text"])
-        for place, token_id in enumerate(token_ids):
-            yield TokenEvent(self._request.id, token_id, reason if place == len(token_ids) - 1 else None)
+        reason, token_ids = _parse_finish_reason(choice), written(self._tokenizer, choice["text"])
+        for index, token_id in enumerate(token_ids):
+            yield TokenEvent(self._request.id, token_id, reason if index == len(token_ids) - 1 else None)
         if reason is not None and not token_ids:
             yield TokenEvent(self._request.id, None, reason)
 
 
 def written(tokenizer: PreTrainedTokenizerBase, text: str) -> list[int]:
-    """`text` in tokens that say it wherever it stands in an answer."""
+    """Tokenize `text` so that it decodes the same at any position in a completion."""
     return tokenizer(text, add_special_tokens=False, split_special_tokens=True)["input_ids"]  # type: ignore[return-value]
 
 
 def writes_pieces(tokenizer: PreTrainedTokenizerBase) -> bool:
-    """Whether a text that is cut anywhere and written piece by piece stays as it was. Tokenizers that put a space
-    before each text write another one."""
+    """Whether text survives being tokenized in arbitrary pieces; not with tokenizers that add a prefix space."""
     pieces = ["One", " two", "thr", "ee\n", " ", " four", "日本", "語"]
     options = {"skip_special_tokens": True, "clean_up_tokenization_spaces": False}
     ids = [token_id for piece in pieces for token_id in written(tokenizer, piece)]
     return str(tokenizer.decode(ids, **options)) == "".join(pieces)  # type: ignore[arg-type]
 
 
-def _body(request: Request, model: str) -> dict[str, Any]:
-    """What every server knows. All of it is told, for servers have defaults of their own."""
+def _make_common_body(request: Request, model: str) -> dict[str, Any]:
+    """The fields that every server knows. All are sent explicitly, because servers have their own defaults."""
     sampling = request.sampling
     body = {
         "model": model,
@@ -140,44 +137,44 @@ def _body(request: Request, model: str) -> dict[str, Any]:
     return body | ({"seed": sampling.seed} if sampling.seed is not None else {})
 
 
-def _schema(request_id: str, grammar: str) -> Any:
-    """The JSON schema in a grammar of llguidance's. Raises DataError for one of another kind."""
+def _extract_schema(request_id: str, grammar: str) -> Any:
+    """Extract the JSON schema from an llguidance grammar. Raises DataError for any other kind of grammar."""
     try:
-        (one,) = json.loads(grammar)["grammars"]
-        return {key: value for key, value in one["json_schema"].items() if key != "x-guidance"}
+        (entry,) = json.loads(grammar)["grammars"]
+        return {key: value for key, value in entry["json_schema"].items() if key != "x-guidance"}
     except (ValueError, KeyError, TypeError, AttributeError):
-        found = "a server holds answers to JSON schemas, and this grammar is none"
-        raise DataError(f"request {request_id}", found, hint="engine `native` takes every grammar") from None
+        problem = "a remote engine only supports structured output by JSON schema, and this grammar is not one"
+        raise DataError(f"request {request_id}", problem, hint="engine `native` supports any grammar") from None
 
 
-def _reason(choice: dict[str, Any]) -> FinishReason | None:
+def _parse_finish_reason(choice: dict[str, Any]) -> FinishReason | None:
     reason = choice.get("finish_reason")
     if reason is not None and reason not in _REASONS:
-        raise RemoteError("engine `openai`", f"the server ended an answer with `{reason}`", allowed=", ".join(_REASONS))
+        raise RemoteError("engine `openai`", f"the server's finish reason is `{reason}`", allowed=", ".join(_REASONS))
     return None if reason is None else _REASONS[reason]
 
 
-def _logprob(told: dict[str, Any], place: int, token_id: int, sampling: Sampling) -> TokenLogprob:
-    top = ((_id(name), float(value)) for name, value in (told["top_logprobs"][place] or {}).items())
-    likeliest = sorted(top, key=lambda one: -one[1])[: sampling.logprobs or 0]
-    return TokenLogprob(token_id, float(told["token_logprobs"][place]), tuple(likeliest))
+def _get_logprob(logprobs: dict[str, Any], index: int, token_id: int, sampling: Sampling) -> TokenLogprob:
+    top = ((_parse_token_id(name), float(value)) for name, value in (logprobs["top_logprobs"][index] or {}).items())
+    most_likely = sorted(top, key=lambda entry: -entry[1])[: sampling.logprobs or 0]
+    return TokenLogprob(token_id, float(logprobs["token_logprobs"][index]), tuple(most_likely))
 
 
-def _prompt_logprobs(read: list[Any], request: Request) -> tuple[TokenLogprob | None, ...]:
+def _prompt_logprobs(raw: list[Any], request: Request) -> tuple[TokenLogprob | None, ...]:
     num_top = request.sampling.prompt_logprobs or 0
 
-    def one(token_id: int, entries: dict[str, Any] | None) -> TokenLogprob | None:
+    def parse(token_id: int, entries: dict[str, Any] | None) -> TokenLogprob | None:
         if entries is None:
             return None
-        told = sorted(entries.items(), key=lambda entry: -entry[1]["logprob"])
-        top = tuple((int(other), float(entry["logprob"])) for other, entry in told[:num_top])
+        ranked = sorted(entries.items(), key=lambda entry: -entry[1]["logprob"])
+        top = tuple((int(other), float(entry["logprob"])) for other, entry in ranked[:num_top])
         return TokenLogprob(token_id, float(entries[str(token_id)]["logprob"]), top)
 
-    return tuple(one(token_id, entries) for token_id, entries in zip(request.prompt_ids, read, strict=True))
+    return tuple(parse(token_id, entries) for token_id, entries in zip(request.prompt_ids, raw, strict=True))
 
 
-def _id(name: str) -> int:
-    found = _TOKEN_ID.fullmatch(name)
-    if found is None:
-        raise ValueError(f"{name!r} is no `token_id:N`")
-    return int(found[1])
+def _parse_token_id(name: str) -> int:
+    match = _TOKEN_ID.fullmatch(name)
+    if match is None:
+        raise ValueError(f"{name!r} is not `token_id:N`")
+    return int(match[1])

@@ -1,4 +1,4 @@
-"""A server as a process of this one's: started, waited for, and ended with it."""
+"""A server subprocess that never outlives its parent."""
 
 from __future__ import annotations
 
@@ -20,36 +20,36 @@ from lmray.errors import RemoteError
 WATCH = Path(__file__).with_name("watchdog.py")
 POLL_S = 0.1
 NUM_LINES, NUM_BYTES = 12, 8192
-"""Of the log's end, in messages."""
+"""Size of the log tail in messages."""
 LOG_BYTES = 2**20
-"""Of its beginning, where the first exception is looked for."""
+"""Size of the log head that is searched for the first exception."""
 EXCEPTION = re.compile(rb"(?:^|[\])] )([\w.]+(?:Error|Exception): .+)", re.MULTILINE)
-"""As a traceback ends with it, also behind what a logger writes before each line."""
+"""The last line of a traceback, possibly after a logger's prefix."""
 END_S = 30.0
-"""Longest wait for a process group that was told to end."""
+"""Maximum wait for the process group to exit."""
 
 
 class ServerProcess:
     """A running `command`, whose process group ends on `close` and also when this process dies."""
 
     def __init__(self, command: Sequence[str], environment: Mapping[str, str], *, name: str):
-        """Raises RemoteError where it cannot be started."""
+        """Raises RemoteError if the process cannot be started."""
         self.name = name
         self._log = tempfile.TemporaryFile()  # noqa: SIM115 (closed with the process)
         flags = fcntl.fcntl(self._log, fcntl.F_GETFL)
-        fcntl.fcntl(self._log, fcntl.F_SETFL, flags | os.O_APPEND)  # at its end, also where its beginning was cut off
+        fcntl.fcntl(self._log, fcntl.F_SETFL, flags | os.O_APPEND)  # writes go to the end even after truncation
         self._process = subprocess.Popen(
             [sys.executable, "-I", "-S", str(WATCH), *command],
             stdin=subprocess.PIPE,
             stdout=self._log,
             stderr=subprocess.STDOUT,
             env=dict(environment),
-            start_new_session=True,  # a Ctrl-C is for this process, which then closes the engine
+            start_new_session=True,  # Ctrl-C goes to the parent, which then closes the engine
         )
 
     def wait_until_healthy(self, url: str, timeout_s: float) -> None:
-        """Returns once `url` answers 200. Raises RemoteError, with what the process said last, where it ended or took
-        too long; it is closed then."""
+        """Wait until `url` returns 200. On exit or timeout, close the process and raise RemoteError with its log
+        tail."""
         deadline = time.monotonic() + timeout_s
         try:
             with httpx.Client(trust_env=False, timeout=5.0) as client:
@@ -59,7 +59,7 @@ class ServerProcess:
                             return
                     if time.monotonic() > deadline:
                         hint = "raise `engine.start_timeout_s`"
-                        raise RemoteError(self.name, f"is not up after {timeout_s:g} s; {self._said()}", hint=hint)
+                        raise RemoteError(self.name, f"is not ready after {timeout_s:g} s; {self._tail()}", hint=hint)
                     time.sleep(POLL_S)
             raise RemoteError(self.name, f"did not start: {self.failure()}")
         except BaseException:
@@ -67,12 +67,12 @@ class ServerProcess:
             raise
 
     def failure(self) -> str | None:
-        """Why it does not run any more; None while it does."""
+        """The reason why the process exited; None while it runs."""
         code = self._process.poll()
-        return None if code is None else f"it ended with exit code {code}; {self._said()}"
+        return None if code is None else f"it exited with code {code}; {self._tail()}"
 
     def close(self) -> None:
-        """Ends the process with all that it started; waits for that."""
+        """Terminate the process and its children, and wait for them."""
         assert self._process.stdin is not None
         self._process.stdin.close()
         try:
@@ -82,18 +82,17 @@ class ServerProcess:
             self._process.wait()
         self._log.close()
 
-    def _said(self) -> str:
-        """The end of its log."""
+    def _tail(self) -> str:
         if self._log.closed:
             return "it was closed"
         log = self._log.fileno()
         start = max(0, os.fstat(log).st_size - NUM_BYTES)
-        lines = os.pread(log, NUM_BYTES, start).decode(errors="replace").splitlines()[-NUM_LINES:]  # it goes on writing
+        lines = os.pread(log, NUM_BYTES, start).decode(errors="replace").splitlines()[-NUM_LINES:]  # no seek
         cause = self.cause()
-        told = "" if not cause or any(cause in line for line in lines) else f"\n  cause: {cause}"
-        return "its last words:\n" + "\n".join(lines) + told if lines else "it said nothing"
+        suffix = "" if not cause or any(cause in line for line in lines) else f"\n  cause: {cause}"
+        return "end of its log:\n" + "\n".join(lines) + suffix if lines else "its log is empty"
 
     def cause(self) -> str:
-        """The first exception in its log, if there is one: vLLM refers to it as `See root cause above`."""
-        found = None if self._log.closed else EXCEPTION.search(os.pread(self._log.fileno(), LOG_BYTES, 0))
-        return found.group(1).decode(errors="replace") if found else ""
+        """The first exception in the log, if any; vLLM refers to it with `See root cause above`."""
+        match = None if self._log.closed else EXCEPTION.search(os.pread(self._log.fileno(), LOG_BYTES, 0))
+        return match.group(1).decode(errors="replace") if match else ""

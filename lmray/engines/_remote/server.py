@@ -1,6 +1,6 @@
-"""An OpenAI-compatible server from a client's side: calls, streamed answers, failures as lmray's own errors.
+"""HTTP client for an OpenAI-compatible server: calls, streaming, and translation of failures into lmray errors.
 
-Nothing here knows of engines. All but `models_at` runs on one event loop.
+Independent of engines. Everything but `fetch_models` runs on one event loop.
 """
 
 from __future__ import annotations
@@ -17,21 +17,21 @@ import httpx
 from lmray.errors import ArtifactError, CapacityError, ConfigError, DataError, LmrayError, RemoteError
 
 SERVER = "the model's server"
-"""Where it is said to be in what clients are told: its address is none of their business."""
+"""The location in errors that reach clients, who must not learn the server's address."""
 
 
 @dataclass(frozen=True)
 class Address:
-    """Where a server is, and how to speak to it."""
+    """A server's address and connection settings."""
 
     url: str
     """Without `/v1`."""
     api_key: str | None = None
     connect_timeout_s: float = 10.0
     read_timeout_s: float = 300.0
-    """Longest silence before an answer and within it."""
+    """Maximum time without data, before and during a response."""
     is_own: bool = False
-    """Whether the server is this process's own, and no proxy stands before it."""
+    """Whether this process started the server; proxy settings are then ignored."""
 
     @property
     def client_options(self) -> dict[str, Any]:
@@ -45,15 +45,14 @@ class Address:
 
 
 class Server:
-    """Calls to one server."""
+    """Async client for one server."""
 
     def __init__(self, address: Address):
         self.address = address
         self._client = httpx.AsyncClient(**address.client_options)
 
     async def choices(self, body: dict[str, Any]) -> AsyncGenerator[dict[str, Any], None]:
-        """Parts of the answer to a completion, whose first prompt and first answer it has alone. Closing the iterator
-        hangs up. Raises what `failure` tells."""
+        """Yield the chunks of a completion's first choice. Closing the iterator disconnects. Raises LmrayError."""
         try:
             async with self._client.stream("POST", "/v1/completions", json=body) as response:
                 if response.status_code != 200:
@@ -61,25 +60,25 @@ class Server:
                 if not body["stream"]:
                     yield json.loads(await response.aread())["choices"][0]
                     return
-                async with aclosing(_events(response)) as events:
+                async with aclosing(_parse_events(response)) as events:
                     async for event in events:
                         if "error" in event:
-                            said = json.dumps({"error": event["error"]}).encode()
-                            raise refusal(_code(event["error"]), said, self.address.url)
+                            content = json.dumps({"error": event["error"]}).encode()
+                            raise refusal(_status_code(event["error"]), content, self.address.url)
                         if event["choices"]:
                             yield event["choices"][0]
         except Exception as error:
             raise failure(error, self.address.url) from None
 
     async def post(self, path: str, body: dict[str, Any]) -> httpx.Response:
-        """Whatever the server answers. Raises RemoteError where it does not."""
+        """Return the response, whatever its status. Raises RemoteError if there is none."""
         try:
             return await self._client.post(path, json=body)
         except httpx.HTTPError as error:
             raise failure(error, self.address.url) from None
 
     async def text(self, path: str) -> str | None:
-        """The page at `path`; None where there is none."""
+        """The body at `path`, or None on any failure."""
         try:
             response = await self._client.get(path)
         except httpx.HTTPError:
@@ -87,9 +86,9 @@ class Server:
         return response.text if response.status_code == 200 else None
 
     async def models(self) -> dict[str, dict[str, Any]]:
-        """The models of the server, by name. Raises RemoteError."""
+        """The server's model cards by name. Raises RemoteError."""
         try:
-            return _cards(await self._client.get("/v1/models"), self.address.url)
+            return _parse_model_cards(await self._client.get("/v1/models"), self.address.url)
         except Exception as error:
             raise failure(error, self.address.url) from None
 
@@ -98,16 +97,16 @@ class Server:
 
 
 def models_at(address: Address) -> dict[str, dict[str, Any]]:
-    """The models of a server, by name; waits for it. Raises RemoteError."""
+    """The server's model cards by name (blocking). Raises RemoteError."""
     try:
         with httpx.Client(**address.client_options) as client:
-            return _cards(client.get("/v1/models", timeout=address.connect_timeout_s), address.url)
+            return _parse_model_cards(client.get("/v1/models", timeout=address.connect_timeout_s), address.url)
     except Exception as error:
         raise failure(error, address.url) from None
 
 
 def read_key(path: str | None, field: str = "engine.api_key_file") -> str | None:
-    """The key in the file at `path`, which `field` of a job names; None where it names none."""
+    """Read the API key in the file `path`, which the job's `field` names; None without a path."""
     if path is None:
         return None
     try:
@@ -115,40 +114,40 @@ def read_key(path: str | None, field: str = "engine.api_key_file") -> str | None
     except (OSError, ValueError) as error:
         raise ConfigError(field, f"{path} cannot be read: {error}") from None
     if not key or len(key.split()) != 1:
-        raise ConfigError(field, f"{path} holds no key", allowed="one key and nothing else")
+        raise ConfigError(field, f"{path} does not contain a key", allowed="one key and nothing else")
     return key
 
 
 def failure(error: Exception, url: str) -> LmrayError:
-    """What went wrong with a call, in lmray's words."""
+    """Translate the exception of an HTTP call into an lmray error."""
     if isinstance(error, LmrayError):
         return error
     if isinstance(error, httpx.InvalidURL | httpx.UnsupportedProtocol):
-        return ConfigError("engine.url", f"`{url}` is no address: {error}", hint="like `http://127.0.0.1:8000`")
+        return ConfigError("engine.url", f"`{url}` is not a valid URL: {error}", hint="like `http://127.0.0.1:8000`")
     if isinstance(error, httpx.HTTPError):
-        return RemoteError(url, f"does not answer: {type(error).__name__}: {error}".rstrip(": "))
+        return RemoteError(url, f"does not respond: {type(error).__name__}: {error}".rstrip(": "))
     if isinstance(error, ValueError | KeyError | IndexError | TypeError | AttributeError):
-        return RemoteError(url, f"answers something else than OpenAI's protocol: {type(error).__name__}: {error}")
-    return RemoteError(url, f"cannot be asked: {type(error).__name__}: {error}")
+        return RemoteError(url, f"response does not follow OpenAI's protocol: {type(error).__name__}: {error}")
+    return RemoteError(url, f"request failed: {type(error).__name__}: {error}")
 
 
 def refusal(status: int, content: bytes, url: str) -> LmrayError:
-    """What the server said instead of an answer."""
-    said = _message(content)
+    """Translate an HTTP error response into an lmray error."""
+    message = _parse_message(content)
     match status:
         case 400 | 413 | 422:
-            return DataError(SERVER, f"refused the request: {said}")
+            return DataError(SERVER, f"rejected the request: {message}")
         case 401 | 403:
-            return RemoteError(url, f"HTTP {status}: {said}", hint="set `engine.api_key_file`")
+            return RemoteError(url, f"HTTP {status}: {message}", hint="set `engine.api_key_file`")
         case 404:
-            return ArtifactError(SERVER, f"does not know what it was asked for: {said}")
+            return ArtifactError(SERVER, f"did not find the requested resource: {message}")
         case 429 | 503:
-            return CapacityError(SERVER, f"is busy: {said}", hint="come back in a moment")
-    return RemoteError(url, f"HTTP {status}: {said}")
+            return CapacityError(SERVER, f"is overloaded: {message}", hint="retry in a moment")
+    return RemoteError(url, f"HTTP {status}: {message}")
 
 
-async def _events(response: httpx.Response) -> AsyncGenerator[dict[str, Any], None]:
-    """Server-sent events until `[DONE]`. Lines end with a newline alone: texts hold other ends of lines as they are."""
+async def _parse_events(response: httpx.Response) -> AsyncGenerator[dict[str, Any], None]:
+    """Parse server-sent events until `[DONE]`. Splits at newlines only: text may hold other raw line breaks."""
     rest = b""
     async for part in response.aiter_bytes():
         *lines, rest = (rest + part).split(b"\n")
@@ -160,24 +159,24 @@ async def _events(response: httpx.Response) -> AsyncGenerator[dict[str, Any], No
                 yield json.loads(data)
 
 
-def _cards(response: httpx.Response, url: str) -> dict[str, dict[str, Any]]:
+def _parse_model_cards(response: httpx.Response, url: str) -> dict[str, dict[str, Any]]:
     if response.status_code != 200:
         raise refusal(response.status_code, response.content, url)
     return {card["id"]: card for card in response.json()["data"]}
 
 
-def _code(error: Any) -> int:
-    """The HTTP status that an error within an answer stands for."""
+def _status_code(error: Any) -> int:
+    """The HTTP status of an error inside a stream."""
     code = error.get("code") if isinstance(error, dict) else None
     return code if isinstance(code, int) else 500
 
 
-def _message(content: bytes) -> str:
-    """The server's own words: OpenAI's form, FastAPI's, or the text as it is."""
+def _parse_message(content: bytes) -> str:
+    """The server's error message: in OpenAI's format, FastAPI's, or plain text."""
     text = content.decode(errors="replace")
     try:
-        said = json.loads(text)
+        body = json.loads(text)
     except ValueError:
         return text[:300] or "nothing"
-    error = said.get("error", said.get("detail", said.get("message"))) if isinstance(said, dict) else said
+    error = body.get("error", body.get("detail", body.get("message"))) if isinstance(body, dict) else body
     return str(error.get("message", error) if isinstance(error, dict) else error)[:300]

@@ -1,4 +1,4 @@
-"""A tiny model with two adapters, and what `transformers` answers."""
+"""A tiny model with two adapters, and the reference completions of `transformers`."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def empty(model_folder):
 
 @pytest.fixture(scope="module")
 def vllm(model_folder):
-    """A server in vLLM's manner, and its address."""
+    """A fake vLLM server and its URL."""
     server = VllmServer(model_folder, STOP)
     with listening(server.app()) as url:
         yield server, url
@@ -51,7 +51,7 @@ def vllm(model_folder):
 
 @pytest.fixture(params=["paged", "transformers"])
 def way(request, monkeypatch) -> str:
-    """Which forward runs the model: its own is taken where the other cannot be."""
+    """The engine core under test: paged, or the slot core as a forced fallback."""
     if request.param == "transformers":
         monkeypatch.setattr(native, "unfit", lambda model: "the test asks for it")
     return request.param
@@ -65,7 +65,7 @@ def prompts() -> list[tuple[int, ...]]:
 
 @pytest.fixture(scope="session")
 def expected(model_folder, adapter_folders, prompts) -> dict[str | None, list[list[int]]]:
-    """Greedy answers of `transformers` to `prompts`, by adapter; None is the base model."""
+    """Greedy completions of `transformers` for `prompts`, by adapter; None is the base model."""
     answers = {None: [greedy(load_model(model_folder, "float32"), prompt) for prompt in prompts]}
     for name, folder in adapter_folders.items():
         adapted = PeftModel.from_pretrained(load_model(model_folder, "float32"), folder)
@@ -75,7 +75,7 @@ def expected(model_folder, adapter_folders, prompts) -> dict[str | None, list[li
 
 
 def greedy(model, prompt: tuple[int, ...], num_new: int = NUM_NEW) -> list[int]:
-    """What `transformers` generates alone, without the stop token."""
+    """The unbatched greedy completion of `transformers`, without the stop token."""
     ids = torch.tensor([prompt])
     told = {"attention_mask": torch.ones_like(ids), "max_new_tokens": num_new, "do_sample": False}
     answer = model.generate(ids, **told, eos_token_id=list(STOP), pad_token_id=0)[0, len(prompt) :].tolist()

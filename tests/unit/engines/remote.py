@@ -1,4 +1,4 @@
-"""An engine over a server, and a server that says what a test tells it to."""
+"""Helpers: a remote engine, and a server with scripted responses."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ MAX_LENGTH = 128
 
 
 class Running:
-    """An engine over the server at `url` for the length of a block."""
+    """Context manager for an engine that calls the server at `url`."""
 
     def __init__(self, url: str, model, tokenizer=None, **changes):
         config = Openai(**{"url": url, "model": NAME, "max_batch_size": 4, "max_length": MAX_LENGTH, **changes})
@@ -34,7 +34,7 @@ class Running:
 
 
 class Scripted:
-    """A server that answers completions with `status` and `parts`, then hangs or ends."""
+    """A server that responds to completions with `status` and `parts`, then hangs or closes."""
 
     def __init__(self, *parts: str, status: int = 200, hangs: bool = False):
         self.parts, self.status, self.hangs = parts, status, hangs
@@ -52,9 +52,9 @@ class Scripted:
 
     async def complete(self, http: Request) -> Response:
         self.bodies.append(await http.json())
-        return StreamingResponse(self._say(), self.status)
+        return StreamingResponse(self._stream(), self.status)
 
-    async def _say(self):
+    async def _stream(self):
         try:
             for part in self.parts:
                 yield part
@@ -72,8 +72,8 @@ def request(prompt=(5, 6, 7), name: str = "request", adapter: str | None = None,
     return EngineRequest(name, tuple(prompt), Sampling(**{"max_tokens": NUM_NEW, **sampling}), adapter, "salt")
 
 
-async def events(engine, asked: EngineRequest) -> list[TokenEvent]:
-    return [event async for event in engine.submit(asked)]
+async def events(engine, engine_request: EngineRequest) -> list[TokenEvent]:
+    return [event async for event in engine.submit(engine_request)]
 
 
 def run(url: str, model, ask, tokenizer=None, **changes):

@@ -1,4 +1,4 @@
-"""What is refused in an adapter's folder, and with which words."""
+"""Validation of adapter folders."""
 
 from __future__ import annotations
 
@@ -38,33 +38,33 @@ def refused(folder: Path, model) -> str:
     return str(caught.value)
 
 
-def test_a_good_folder_is_read(folder, model):
+def test_valid_folder_is_read(folder, model):
     found = read_adapter_folder(folder, model)
     assert found.config.r == 4
     assert found.tensors.keys() == load_file(folder / WEIGHTS).keys()
 
 
-def test_what_peft_notes_of_a_base_without_a_task_changes_nothing(folder, model):
+def test_peft_metadata_of_a_taskless_base_is_accepted(folder, model):
     set_config(folder, task_type=None, auto_mapping={"base_model_class": "LlamaForCausalLM", "parent_library": "x"})
     assert read_adapter_folder(folder, model).config.r == 4
 
 
-def test_pickled_weights_are_refused_also_beside_a_config(folder, model):
+def test_pickled_weights_are_rejected(folder, model):
     (folder / WEIGHTS).rename(folder / "adapter_model.bin")
-    assert "but adapter_model.bin, which may run code" in refused(folder, model)
+    assert "adapter_model.bin, which may run code" in refused(folder, model)
 
 
 @pytest.mark.parametrize("content", [None, "{", "[]"])
-def test_a_missing_or_broken_config_is_refused(folder, model, content):
+def test_missing_or_corrupt_config_is_rejected(folder, model, content):
     (folder / CONFIG).unlink()
     if content is not None:
         (folder / CONFIG).write_text(content)
     assert CONFIG in refused(folder, model)
 
 
-def test_weights_that_are_no_safetensors_are_refused(folder, model):
+def test_invalid_safetensors_are_rejected(folder, model):
     (folder / WEIGHTS).write_bytes(b"\x80\x04 not tensors")
-    assert "is no safetensors file" in refused(folder, model)
+    assert "not a safetensors file" in refused(folder, model)
 
 
 @pytest.mark.parametrize(
@@ -81,13 +81,13 @@ def test_weights_that_are_no_safetensors_are_refused(folder, model):
         ({"lora_alpha": None}, "`lora_alpha`: Input should be a valid number"),
         ({"lora_alpha": float("nan")}, "`lora_alpha`: Input should be a finite number"),
         ({"rank_pattern": {"q_proj": 0}}, "`rank_pattern`: Input should be greater than or equal to 1"),
-        ({"rank_pattern": {"(q_proj": 2}}, "'(q_proj' is no regular expression"),
+        ({"rank_pattern": {"(q_proj": 2}}, "'(q_proj' is not a regular expression"),
         ({"alpha_pattern": {"q_proj": None}}, "`alpha_pattern`: Input should be a valid number"),
-        ({"target_modules": "(q_proj"}, "'(q_proj' is no regular expression"),
-        ({"layers_pattern": "h", "layers_to_transform": None}, "is no LoRA config"),
+        ({"target_modules": "(q_proj"}, "'(q_proj' is not a regular expression"),
+        ({"layers_pattern": "h", "layers_to_transform": None}, "not a LoRA config"),
     ],
 )
-def test_settings_that_would_change_the_answer_are_refused(folder, model, changes, found):
+def test_unsupported_settings_are_rejected(folder, model, changes, found):
     set_config(folder, **changes)
     assert found in refused(folder, model)
 
@@ -101,33 +101,33 @@ def test_settings_that_would_change_the_answer_are_refused(folder, model, change
         ({Q_PROJ.format("A"): torch.zeros(4, 8, 4)}, "has shape [4, 8, 4]"),
         ({Q_PROJ.format("A").replace("layers.0", "layers.9"): torch.zeros(4, 32)}, "no linear layer `model.layers.9"),
         ({"base_model.model.model.embed_tokens.lora_A.weight": torch.zeros(4, 32)}, "no linear layer"),
-        ({"base_model.model.lm_head.weight": torch.zeros(264, 32)}, "is no LoRA weight"),
-        ({Q_PROJ.format("A"): torch.full((4, 32), float("nan"))}, "holds NaN or infinity"),
+        ({"base_model.model.lm_head.weight": torch.zeros(264, 32)}, "not a LoRA weight"),
+        ({Q_PROJ.format("A"): torch.full((4, 32), float("nan"))}, "NaN or infinity"),
     ],
 )
-def test_tensors_that_are_not_of_the_model_are_refused(folder, model, changes, found):
+def test_tensors_of_another_model_are_rejected(folder, model, changes, found):
     set_tensors(folder, **changes)
     assert found in refused(folder, model)
 
 
-def test_a_file_without_tensors_is_refused(folder, model):
+def test_file_without_tensors_is_rejected(folder, model):
     save_file({}, folder / WEIGHTS)
-    assert "holds no weights" in refused(folder, model)
+    assert "no weights" in refused(folder, model)
 
 
 @pytest.mark.parametrize("attached_before", [False, True])
-def test_weights_that_are_not_those_of_the_config_leave_no_trace(folder, adapter_folders, model, attached_before):
+def test_mismatched_weights_leave_the_model_unchanged(folder, adapter_folders, model, attached_before):
     set_tensors(folder, **{Q_PROJ.format("A"): None})
     bank = AdapterBank(model)
     if attached_before:
         bank.add("b", read_adapter_folder(adapter_folders["b"], bank.base))
-    with pytest.raises(ArtifactError, match=r"does not fit its config, first at `.*q_proj\.lora_A\.weight` \[4, 32\]"):
+    with pytest.raises(ArtifactError, match=r"`.*q_proj\.lora_A\.weight` \[4, 32\]"):
         bank.add("a", read_adapter_folder(folder, bank.base))
     assert bank.handles == (("b",) if attached_before else ())
     assert (bank.peft is not None) == attached_before
 
 
-def test_an_adapter_that_fails_while_it_is_filled_leaves_no_trace(folder, model, monkeypatch):
+def test_failed_weight_loading_leaves_the_model_unchanged(folder, model, monkeypatch):
     bank, found = AdapterBank(model), read_adapter_folder(folder, model)
     with monkeypatch.context() as patched:
         patched.setattr("lmray.engines._native.adapters.set_peft_model_state_dict", fail)
@@ -142,7 +142,7 @@ def fail(*args, **kwargs):
     raise MemoryError("no room")
 
 
-def test_a_config_that_targets_nothing_is_refused_when_attached(folder, model):
+def test_config_without_matching_targets_is_rejected(folder, model):
     set_config(folder, target_modules=["no_such_layer"])
     bank = AdapterBank(model)
     with pytest.raises(ArtifactError, match="cannot be attached: Target modules"):

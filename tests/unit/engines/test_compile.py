@@ -1,4 +1,4 @@
-"""A compiled forward says what the plain one does."""
+"""The compiled forward pass matches the eager one."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ COMPILED = Native(max_batch_size=4, max_length=80, max_prefill_tokens=16, torch_
 
 @pytest.fixture(params=["aot_eager", pytest.param("inductor", marks=pytest.mark.slow)])
 def _compiler(request, monkeypatch) -> None:
-    """Traced and taken apart as always; run by PyTorch's own kernels, which takes no minute, or by those it makes."""
+    """Always traces and decomposes; then runs either PyTorch's stock kernels, which is fast, or generated ones."""
     if request.param == "inductor" and shutil.which("g++") is None:
         pytest.skip("there is no C++ compiler")
     monkeypatch.setattr(torch, "compile", partial(torch.compile, backend=request.param))
 
 
 @pytest.mark.usefixtures("_compiler")
-def test_compiled_greedy_text_is_that_of_transformers(model, adapter_folders, prompts, expected):
+def test_compiled_greedy_output_matches_transformers(model, adapter_folders, prompts, expected):
     torch.compiler.reset()
     counters.clear()
     stepper = COMPILED.make_stepper(model, stop_token_ids=STOP)
@@ -48,10 +48,10 @@ def test_compiled_greedy_text_is_that_of_transformers(model, adapter_folders, pr
             answers[name] += [] if outcome.token_id is None else [outcome.token_id]
     assert answers == {name: expected[adapter][place] for name, (adapter, place) in asked.items()}
     assert counters["stats"]["unique_graphs"] >= 4, "something was compiled"
-    assert not counters["graph_break"], "and none of it in pieces"
+    assert not counters["graph_break"], "without graph breaks"
 
 
-def test_without_a_compiler_it_is_refused(model, monkeypatch):
+def test_missing_compiler_is_rejected(model, monkeypatch):
     monkeypatch.setenv("CXX", "no-such-compiler")
     with pytest.raises(ConfigError, match="there is no `no-such-compiler` to compile with") as caught:
         COMPILED.make_stepper(model, stop_token_ids=STOP)
@@ -63,7 +63,7 @@ def test_without_a_compiler_it_is_refused(model, monkeypatch):
         COMPILED._check_compiler("cuda")
 
 
-def test_a_model_that_runs_through_its_own_forward_is_not_compiled(model):
+def test_slot_core_cannot_be_compiled(model):
     model.model.layers[1].mlp.register_forward_hook(lambda *_: None)
     with pytest.raises(ConfigError, match="`native` cannot compile this model: LlamaMLP has hooks") as caught:
         COMPILED.make_stepper(model, stop_token_ids=STOP)

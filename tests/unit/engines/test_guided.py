@@ -1,4 +1,4 @@
-"""What an engine tells besides tokens, and answers held to a grammar."""
+"""Log-probabilities and structured output in the native engine."""
 
 from __future__ import annotations
 
@@ -27,33 +27,33 @@ pytestmark = pytest.mark.usefixtures("way")
 
 
 def stepped(model, *requests: Request, tokenizer=None, **changes) -> dict[str, list[TokenEvent]]:
-    """Events of all `requests`, stepped side by side. Raises what one ended with."""
+    """The events of all `requests`, batched together. Raises a request's error."""
     told = {"stop_token_ids": STOP, "tokenizer": tokenizer}
-    stepper = Native(**{"max_batch_size": 4, "max_length": 128, **changes}).make_stepper(model, **told)
+    core = Native(**{"max_batch_size": 4, "max_length": 128, **changes}).make_stepper(model, **told)
     events: dict[str, list[TokenEvent]] = {request.id: [] for request in requests}
     for request in requests:
-        stepper.add(request)
-    while stepper.busy:
-        for request_id, outcome in stepper.step():
+        core.add(request)
+    while core.busy:
+        for request_id, outcome in core.step():
             if isinstance(outcome, LmrayError):
                 raise outcome
             events[request_id].append(outcome)
     return events
 
 
-def own_logprobs(model, ids: list[int]) -> torch.Tensor:
-    """[T, V]: row t are the log probabilities of what follows token t."""
+def model_logprobs(model, ids: list[int]) -> torch.Tensor:
+    """[T, V]: row t holds the log-probabilities of the token after t."""
     with torch.no_grad():
         return model(torch.tensor([ids])).logits[0].log_softmax(-1)
 
 
 @pytest.mark.parametrize("prefill", [512, 7, 1])
-def test_logprobs_of_prompt_and_answer_are_the_models(model, prompts, prefill):
+def test_prompt_and_completion_logprobs_match_the_model(model, prompts, prefill):
     prompt = prompts[1]
     asked = Sampling(6, logprobs=2, prompt_logprobs=1)
     told = stepped(
         model,
-        Request("before", prompt, Sampling(9)),  # whose keys and values it could share
+        Request("before", prompt, Sampling(9)),  # fills the prefix cache
         Request("b", prompts[0], Sampling(9)),
         Request("a", prompt, asked),
         max_prefill_tokens=prefill,
@@ -62,7 +62,7 @@ def test_logprobs_of_prompt_and_answer_are_the_models(model, prompts, prefill):
     assert [event.token_id for event in told["before"]] == greedy(model, prompt, 9)
     answer = [event.token_id for event in events if event.token_id is not None]
     assert answer == greedy(model, prompt, 6)
-    expected = own_logprobs(model, [*prompt, *answer])
+    expected = model_logprobs(model, [*prompt, *answer])
     read = events[0].prompt_logprobs
     assert read is not None and read[0] is None
     assert [one.token_id for one in read[1:] if one] == list(prompt[1:])
@@ -75,7 +75,7 @@ def test_logprobs_of_prompt_and_answer_are_the_models(model, prompts, prefill):
     assert events[0].prefill_s is not None and events[0].prefill_s > 0
 
 
-def test_a_stop_token_is_told_by_its_logprob_alone(model, prompts):
+def test_stop_token_has_a_logprob_but_no_token_id(model, prompts):
     chosen = Sampling(9, logit_bias=((STOP[0], 1000.0),), logprobs=0)
     [event] = stepped(model, Request("a", prompts[0], chosen))["a"]
     assert (event.token_id, event.finish_reason) == (None, "stop")
@@ -83,7 +83,7 @@ def test_a_stop_token_is_told_by_its_logprob_alone(model, prompts):
     assert event.logprob.token_id == STOP[0]
 
 
-def test_without_tokens_to_draw_a_prompt_is_only_read(model, prompts):
+def test_zero_max_tokens_only_prefills(model, prompts):
     full = (5,) * 128
     events = stepped(
         model,
@@ -99,7 +99,7 @@ def test_without_tokens_to_draw_a_prompt_is_only_read(model, prompts):
 
 @pytest.fixture
 def guided(model):
-    """Steps requests on an engine that knows what tokens say."""
+    """Runs requests on an engine with a tokenizer."""
     pytest.importorskip("llguidance")
     return lambda *requests: stepped(model, *requests, tokenizer=tiny_tokenizer())
 
@@ -110,7 +110,7 @@ def grammar(schema: dict) -> str:
 
 
 @pytest.mark.parametrize("temperature", [0.0, 1.5])
-def test_an_answer_matches_its_grammar_and_its_neighbours_feel_nothing(guided, model, prompts, temperature):
+def test_completion_matches_its_grammar_without_affecting_the_batch(guided, model, prompts, temperature):
     held = [
         Request(str(seed), prompts[seed], Sampling(99, temperature, seed=seed, grammar=grammar(SCHEMA)))
         for seed in range(3)
@@ -123,21 +123,21 @@ def test_an_answer_matches_its_grammar_and_its_neighbours_feel_nothing(guided, m
         jsonschema.validate(json.loads(tiny_tokenizer().decode(ids)), SCHEMA)
 
 
-def test_a_grammar_that_is_none_ends_its_request_alone(guided, prompts):
-    with pytest.raises(DataError, match="grammar: cannot be followed"):
+def test_invalid_grammar_fails_its_request(guided, prompts):
+    with pytest.raises(DataError, match="grammar: cannot be enforced"):
         guided(Request("a", prompts[0], Sampling(9, grammar="start: missing")))
 
 
-def test_a_grammar_that_is_none_leaves_its_neighbours_alone(model, prompts):
+def test_invalid_grammar_does_not_affect_the_batch(model, prompts):
     pytest.importorskip("llguidance")
     told = {"stop_token_ids": STOP, "tokenizer": tiny_tokenizer()}
-    stepper = Native(max_batch_size=3, max_length=128).make_stepper(model, **told)
+    core = Native(max_batch_size=3, max_length=128).make_stepper(model, **told)
     asked = [(0, None), (1, "start: missing"), (3, None)]
     for place, held in asked:
-        stepper.add(Request(str(place), prompts[place], Sampling(NUM_NEW, grammar=held)))
+        core.add(Request(str(place), prompts[place], Sampling(NUM_NEW, grammar=held)))
     outcomes: dict[str, list] = {str(place): [] for place, _ in asked}
-    while stepper.busy:
-        for request_id, outcome in stepper.step():
+    while core.busy:
+        for request_id, outcome in core.step():
             outcomes[request_id].append(outcome)
     [error] = outcomes["1"]
     assert isinstance(error, LmrayError)
@@ -146,7 +146,7 @@ def test_a_grammar_that_is_none_leaves_its_neighbours_alone(model, prompts):
         assert ids == greedy(model, prompts[place])
 
 
-def test_an_engine_that_knows_no_tokens_refuses_a_grammar(model, prompts):
+def test_engine_without_tokenizer_rejects_grammars(model, prompts):
     async def main() -> None:
         engine = Native(max_batch_size=1, max_length=128).start(model, stop_token_ids=STOP, threads=1)
         try:
@@ -155,5 +155,5 @@ def test_an_engine_that_knows_no_tokens_refuses_a_grammar(model, prompts):
         finally:
             await engine.close()
 
-    with pytest.raises(DataError, match="this engine holds answers to no grammar"):
+    with pytest.raises(DataError, match="structured output"):
         asyncio.run(main())

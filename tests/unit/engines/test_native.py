@@ -1,4 +1,4 @@
-"""The engine from the outside: an event loop, one worker thread, and what happens when either goes wrong."""
+"""The native engine's async interface: event loop, worker thread and failures."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.unit.engines.conftest import NUM_NEW, STOP
 
 
 class Running:
-    """A started engine for the length of a block."""
+    """Context manager for a started engine."""
 
     def __init__(self, model, **changes):
         config = Native(**{"max_batch_size": 4, "max_length": 128, **changes})
@@ -33,7 +33,7 @@ async def tokens(engine, request: Request) -> list[int]:
     return [event.token_id async for event in engine.submit(request) if event.token_id is not None]
 
 
-def test_a_request_joins_while_another_runs(model, prompts, expected):
+def test_request_joins_a_running_batch(model, prompts, expected):
     async def main():
         async with Running(model) as engine:
             first = engine.submit(Request("first", prompts[0], Sampling(NUM_NEW)))
@@ -45,7 +45,7 @@ def test_a_request_joins_while_another_runs(model, prompts, expected):
     assert asyncio.run(main()) == (expected[None][0], expected[None][3])
 
 
-def test_closing_the_generator_frees_the_row_for_who_waits(model, prompts, expected):
+def test_closing_the_generator_frees_the_slot(model, prompts, expected):
     async def main():
         async with Running(model, max_batch_size=1) as engine:
             async with aclosing(engine.submit(Request("long", prompts[0], Sampling(120)))) as events:
@@ -60,7 +60,7 @@ def test_closing_the_generator_frees_the_row_for_who_waits(model, prompts, expec
     assert stats["generated_tokens"] < 120
 
 
-def test_cancelling_the_task_frees_the_row_too(model, prompts, expected):
+def test_cancelling_the_task_frees_the_slot(model, prompts, expected):
     async def main():
         async with Running(model, max_batch_size=1) as engine:
             begun = asyncio.Event()
@@ -77,7 +77,7 @@ def test_cancelling_the_task_frees_the_row_too(model, prompts, expected):
     assert asyncio.run(main()) == expected[None][1]
 
 
-def test_adapters_come_and_go_while_requests_run(model, adapter_folders, prompts, expected):
+def test_adapters_load_and_unload_while_requests_run(model, adapter_folders, prompts, expected):
     async def main():
         async with Running(model) as engine:
             base = engine.submit(Request("base", prompts[0], Sampling(NUM_NEW)))
@@ -100,7 +100,7 @@ def test_adapters_come_and_go_while_requests_run(model, adapter_folders, prompts
     assert left == ["b"]
 
 
-def test_an_adapter_that_leaves_is_refused_at_once_and_its_name_is_free_after(model, adapter_folders, prompts):
+def test_removed_adapter_is_rejected_at_once_and_its_handle_is_freed_later(model, adapter_folders, prompts):
     async def main():
         async with Running(model) as engine:
             await engine.add_adapter("a", adapter_folders["a"])
@@ -110,7 +110,7 @@ def test_an_adapter_that_leaves_is_refused_at_once_and_its_name_is_free_after(mo
             await asyncio.wait({leaving}, timeout=0)
             with pytest.raises(ArtifactError, match="unknown adapter `a`"):
                 await tokens(engine, Request("late", prompts[1], Sampling(1), "a"))
-            with pytest.raises(ArtifactError, match="is loaded already"):
+            with pytest.raises(ArtifactError, match="already loaded"):
                 await engine.add_adapter("a", adapter_folders["b"])
             with pytest.raises(ArtifactError, match="is not loaded"):
                 await engine.remove_adapter("a")
@@ -122,7 +122,7 @@ def test_an_adapter_that_leaves_is_refused_at_once_and_its_name_is_free_after(mo
     assert asyncio.run(main())
 
 
-def test_a_name_stands_for_its_new_content_after_a_reload(model, adapter_folders, prompts, expected):
+def test_reloaded_handle_uses_the_new_weights(model, adapter_folders, prompts, expected):
     async def main():
         async with Running(model) as engine:
             answers = []
@@ -135,22 +135,20 @@ def test_a_name_stands_for_its_new_content_after_a_reload(model, adapter_folders
     assert asyncio.run(main()) == [expected["a"][3], expected["b"][3]]
 
 
-def test_a_bad_adapter_is_refused_and_its_name_stays_free(model, adapter_folders, tmp_path):
+def test_invalid_adapter_is_rejected_and_its_handle_stays_free(model, adapter_folders, tmp_path):
     async def main():
         async with Running(model, max_adapters=1) as engine:
             with pytest.raises(ArtifactError, match=r"adapter_config\.json: cannot be read"):
                 await engine.add_adapter("a", tmp_path)
             await engine.add_adapter("a", adapter_folders["a"])
-            with pytest.raises(CapacityError, match="1 adapters are loaded already"):
+            with pytest.raises(CapacityError, match="1 adapters"):
                 await engine.add_adapter("b", adapter_folders["b"])
             return engine.stats()["failure"]
 
     assert asyncio.run(main()) is None
 
 
-def test_an_adapter_that_fails_while_it_is_put_costs_nothing_but_itself(
-    model, adapter_folders, prompts, expected, monkeypatch
-):
+def test_adapter_load_failure_does_not_affect_the_engine(model, adapter_folders, prompts, expected, monkeypatch):
     put, num_put = Linears.put, 0
 
     def fail_later(self, *args):
@@ -179,11 +177,11 @@ def test_an_adapter_that_fails_while_it_is_put_costs_nothing_but_itself(
     [
         ((), "the prompt is empty"),
         ((5,) * 128, "the prompt has 128 tokens\n  allowed: up to 127"),
-        ((5, 264), "token 264 is none of the model's\n  allowed: 0 to 263"),
-        ((-1,), "token -1"),
+        ((5, 264), "264 is outside the vocabulary\n  allowed: 0 to 263"),
+        ((-1,), "token id -1"),
     ],
 )
-def test_prompts_that_cannot_be_run_are_refused(model, prompt, found):
+def test_invalid_prompts_are_rejected(model, prompt, found):
     async def main():
         async with Running(model) as engine:
             await tokens(engine, Request("r", prompt, Sampling(1)))
@@ -193,20 +191,20 @@ def test_prompts_that_cannot_be_run_are_refused(model, prompt, found):
     assert found in str(caught.value)
 
 
-def test_an_id_that_runs_already_is_refused(model, prompts):
+def test_duplicate_request_id_is_rejected(model, prompts):
     async def main():
         async with (
             Running(model) as engine,
             aclosing(engine.submit(Request("same", prompts[0], Sampling(99)))) as events,
         ):
             await anext(events)
-            with pytest.raises(DataError, match="is running already"):
+            with pytest.raises(DataError, match="already running"):
                 await tokens(engine, Request("same", prompts[1], Sampling(1)))
 
     asyncio.run(main())
 
 
-def test_a_step_that_fails_ends_every_request_and_the_engine_says_so(model, prompts, adapter_folders, monkeypatch):
+def test_failed_step_fails_all_requests_and_is_reported(model, prompts, adapter_folders, monkeypatch):
     async def main():
         async with Running(model, max_batch_size=1) as engine:
             running = engine.submit(Request("runs", prompts[0], Sampling(120)))
@@ -234,7 +232,7 @@ def test_a_step_that_fails_ends_every_request_and_the_engine_says_so(model, prom
     assert (stats["running"], stats["waiting"]) == (0, 0)
 
 
-def test_closing_the_engine_ends_its_requests_and_its_thread(model, prompts):
+def test_close_ends_requests_and_the_thread(model, prompts):
     async def main():
         async with Running(model) as engine:
             running = engine.submit(Request("runs", prompts[0], Sampling(120)))
@@ -250,7 +248,7 @@ def test_closing_the_engine_ends_its_requests_and_its_thread(model, prompts):
     assert not asyncio.run(main())._thread.is_alive()
 
 
-def test_the_last_event_of_an_answer_says_why_it_ended(model, prompts, expected):
+def test_last_event_has_the_finish_reason(model, prompts, expected):
     async def main():
         async with Running(model) as engine:
             return [event async for event in engine.submit(Request("r", prompts[0], Sampling(2)))]

@@ -1,4 +1,4 @@
-"""Engines behind HTTP: what is asked, and what comes back."""
+"""Remote engines: request bodies and response parsing."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ SAMPLINGS: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("sampling", SAMPLINGS.values(), ids=SAMPLINGS)
-def test_every_way_to_draw_gives_the_events_of_the_embedded_engine(vllm, empty, model, prompts, sampling):
+def test_remote_events_match_the_native_engine_for_all_sampling_parameters(vllm, empty, model, prompts, sampling):
     native = Native(max_batch_size=4, max_length=MAX_LENGTH).start(model, stop_token_ids=STOP, threads=1)
 
     async def ask_native():
@@ -58,7 +58,7 @@ def test_every_way_to_draw_gives_the_events_of_the_embedded_engine(vllm, empty, 
 
 
 def plain(event: TokenEvent) -> tuple[Any, ...]:
-    """An event without its numbers."""
+    """An event without its floating-point values."""
     told = [event.logprob, *(event.prompt_logprobs or ())]
     tokens = [one and (one.token_id, [token for token, _ in one.top]) for one in told]
     return event.token_id, event.finish_reason, event.prompt_logprobs is None, tokens
@@ -69,7 +69,7 @@ def numbers(event: TokenEvent) -> list[float]:
     return [value for one in told for value in (one.logprob, *(logprob for _, logprob in one.top))]
 
 
-def test_all_that_a_server_could_have_a_default_for_is_told(vllm, empty):
+def test_all_sampling_parameters_are_sent_explicitly(vllm, empty):
     server, url = vllm
     run(url, empty, lambda engine: events(engine, request()))
     assert server.bodies[-1] == {
@@ -79,7 +79,7 @@ def test_all_that_a_server_could_have_a_default_for_is_told(vllm, empty):
     }  # fmt: skip
 
 
-def test_json_schemas_are_told_by_vllms_name_and_other_grammars_refused(empty):
+def test_json_schemas_use_vllms_field_and_other_grammars_are_rejected(empty):
     server = Scripted(chunk(token_ids=[70], finish_reason="length"))
     schema = {"type": "object", "properties": {"city": {"type": "string"}}}
     wanted = ResponseFormat(type="json_schema", json_schema=JsonSchema(name="place", schema=schema))
@@ -87,7 +87,7 @@ def test_json_schemas_are_told_by_vllms_name_and_other_grammars_refused(empty):
     async def ask(engine):
         await events(engine, request(grammar=grammar_of(wanted)))
         for grammar in ('start: "a"', "[]", '{"grammars": [{"lark_grammar": "start: \'a\'"}]}'):
-            with pytest.raises(DataError, match="this grammar is none"):
+            with pytest.raises(DataError, match="JSON schema"):
                 await events(engine, request(grammar=grammar))
 
     with listening(server.app()) as url:
@@ -96,14 +96,14 @@ def test_json_schemas_are_told_by_vllms_name_and_other_grammars_refused(empty):
 
 
 @pytest.mark.parametrize(
-    ("template", "found"), [("helper", "names every adapter alike"), ("{nam}", "cannot be filled in"), ("{", "cannot")]
+    ("template", "found"), [("helper", "the same name"), ("{nam}", "not a valid template"), ("{", "not a valid")]
 )
-def test_templates_that_name_no_adapter_are_refused(template, found):
+def test_invalid_adapter_name_templates_are_rejected(template, found):
     with pytest.raises(ValidationError, match=found):
         Openai(url="http://x", model="m", adapters=template)
 
 
-def test_adapters_come_by_path_and_go_when_their_last_request_is_done(vllm, empty, adapter_folders, prompts, expected):
+def test_adapters_load_by_path_and_unload_after_their_last_request(vllm, empty, adapter_folders, prompts, expected):
     server, url = vllm
 
     async def ask(engine):
@@ -116,7 +116,7 @@ def test_adapters_come_by_path_and_go_when_their_last_request_is_done(vllm, empt
             await events(engine, request(adapter="a@1", name="late"))
         with pytest.raises(ArtifactError, match="is not loaded"):
             await engine.remove_adapter("a@1")
-        with pytest.raises(ArtifactError, match="is loaded already"):
+        with pytest.raises(ArtifactError, match="already loaded"):
             await engine.add_adapter("a@1", adapter_folders["a"])
         assert named(server) == ["a@1"]
         got += [event.token_id async for event in answer if event.token_id is not None]
@@ -128,16 +128,14 @@ def test_adapters_come_by_path_and_go_when_their_last_request_is_done(vllm, empt
 
 
 def named(server: VllmServer) -> list[str]:
-    """The handles of the adapters there, without what the engine adds to them."""
+    """The handles of the server's adapters, without the digest suffix."""
     return [name.rpartition("-")[0] for name in server.adapters]
 
 
-def test_a_folder_that_was_trained_into_again_is_another_adapter(
-    model_folder, empty, adapter_folders, prompts, expected, tmp_path
-):
+def test_retrained_folder_gets_a_new_server_name(model_folder, empty, adapter_folders, prompts, expected, tmp_path):
     folder = tmp_path / "out"
 
-    async def ask(engine):  # and the server keeps it
+    async def ask(engine):  # the server retains the adapter
         await engine.add_adapter(str(folder), folder)
         return [event.token_id for event in await events(engine, request(prompts[0], adapter=str(folder)))]
 
@@ -149,7 +147,7 @@ def test_a_folder_that_was_trained_into_again_is_another_adapter(
     assert found == {name: expected[name][0] for name in ("a", "b")}
 
 
-def test_an_adapter_that_the_server_forgot_is_loaded_again(vllm, empty, adapter_folders, prompts, expected):
+def test_adapter_lost_by_the_server_is_reloaded(vllm, empty, adapter_folders, prompts, expected):
     server, url = vllm
 
     async def ask(engine):
@@ -164,14 +162,14 @@ def test_an_adapter_that_the_server_forgot_is_loaded_again(vllm, empty, adapter_
     assert run(url, empty, ask) == expected["a"][0]
 
 
-def test_adapters_that_cannot_be_served_are_refused(vllm, empty, adapter_folders, model_folder):
+def test_unservable_adapters_are_rejected(vllm, empty, adapter_folders, model_folder):
     server, url = vllm
 
     async def ask(engine):
         with pytest.raises(ArtifactError, match=r"adapter_config.json"):
             await engine.add_adapter("a", model_folder)
         await engine.add_adapter("a", adapter_folders["a"])
-        with pytest.raises(CapacityError, match="1 adapters are loaded already"):
+        with pytest.raises(CapacityError, match="1 adapters"):
             await engine.add_adapter("b", adapter_folders["b"])
         await engine.remove_adapter("a")
         await engine.add_adapter("b", adapter_folders["b"])
@@ -181,7 +179,7 @@ def test_adapters_that_cannot_be_served_are_refused(vllm, empty, adapter_folders
         with pytest.raises(ArtifactError, match="has already been loaded"):
             await engine.add_adapter("b", adapter_folders["b"])
         server.adapters[name] = str(adapter_folders["b"])
-        await engine.add_adapter("b", adapter_folders["b"])  # by a process before this one
+        await engine.add_adapter("b", adapter_folders["b"])  # loaded by an earlier process
         del server.adapters[name]
         await engine.remove_adapter("b")
         return engine.stats()["adapters"]
@@ -189,7 +187,7 @@ def test_adapters_that_cannot_be_served_are_refused(vllm, empty, adapter_folders
     assert run(url, empty, ask, max_adapters=1) == []
 
 
-def test_a_server_that_loads_no_adapters_is_told_apart(model_folder, empty, adapter_folders):
+def test_server_without_runtime_lora_loading_is_reported(model_folder, empty, adapter_folders):
     def ask(engine):
         return engine.add_adapter("a", adapter_folders["a"])
 
@@ -198,7 +196,7 @@ def test_a_server_that_loads_no_adapters_is_told_apart(model_folder, empty, adap
         run(url, empty, ask)
 
 
-def test_adapters_that_a_server_has_by_itself_go_by_their_names(empty, adapter_folders):
+def test_preloaded_adapters_are_addressed_by_template(empty, adapter_folders):
     server = Scripted(chunk(token_ids=[70], finish_reason="length"))
 
     async def ask(engine):
@@ -215,7 +213,7 @@ def test_adapters_that_a_server_has_by_itself_go_by_their_names(empty, adapter_f
 
 @contextmanager
 def gateway(model_folder):
-    """lmray's own endpoint over the embedded engine."""
+    """lmray's own endpoint over the native engine."""
     tokenizer = load_tokenizer(model_folder)
     config = Native(max_batch_size=4, max_length=MAX_LENGTH)
     native = config.start(load_model(model_folder, "float32"), stop_token_ids=STOP, threads=1, tokenizer=tokenizer)
@@ -231,9 +229,9 @@ def gateway(model_folder):
     asyncio.run(native.close())
 
 
-def test_a_server_that_tells_text_alone_gives_the_same_text(model_folder, empty, model, prompts):
+def test_text_only_server_gives_the_same_text(model_folder, empty, model, prompts):
     tokenizer = load_tokenizer(model_folder)
-    biases = tuple((token, 50.0 * (token % 3)) for token in range(68, 130))  # letters, else bytes that are no text
+    biases = tuple((token, 50.0 * (token % 3)) for token in range(68, 130))  # force valid text
     asked = [request(prompt, logit_bias=biases, max_tokens=12, repetition_penalty=1.5) for prompt in prompts]
     native = Native(max_length=MAX_LENGTH).start(model, stop_token_ids=STOP, threads=1)
 
@@ -243,11 +241,11 @@ def test_a_server_that_tells_text_alone_gives_the_same_text(model_folder, empty,
         finally:
             await native.close()
 
-    def said(found: list[TokenEvent]) -> str:
+    def decode(found: list[TokenEvent]) -> str:
         return str(tokenizer.decode([event.token_id for event in found if event.token_id is not None]))
 
     async def ask(engine):
-        with pytest.raises(DataError, match="log probabilities are not told by text alone"):
+        with pytest.raises(DataError, match="log-probabilities"):
             await events(engine, request(logprobs=1))
         assert not engine.capabilities.exact_tokens
         return [await events(engine, one) for one in asked]
@@ -255,15 +253,15 @@ def test_a_server_that_tells_text_alone_gives_the_same_text(model_folder, empty,
     wanted = asyncio.run(ask_native())
     with gateway(model_folder) as url:
         found = run(f"{url}/v1/", empty, ask, tokenizer, tokens="text")
-    assert [said(one) for one in found] == [said(one) for one in wanted]
-    assert len({said(one) for one in wanted}) > 1
+    assert [decode(one) for one in found] == [decode(one) for one in wanted]
+    assert len({decode(one) for one in wanted}) > 1
     assert [one[-1].finish_reason for one in found] == [one[-1].finish_reason for one in wanted]
 
 
-def test_a_job_is_checked_without_the_server(empty, adapter_folders, model_folder):
+def test_check_needs_no_server(empty, adapter_folders, model_folder):
     config = Openai(url="http://nowhere", model="m", max_length=512)
     config.check(empty, adapter_folders)
     with pytest.raises(ArtifactError, match="cannot be read"):
         config.check(empty, {"model": model_folder})
-    with pytest.raises(ConfigError, match="more than LlamaForCausalLM has positions for"):
+    with pytest.raises(ConfigError, match="context length of LlamaForCausalLM"):
         Openai(url="http://nowhere", model="m", max_length=4096).check(empty, {})

@@ -1,4 +1,4 @@
-"""Draws against `transformers`' own warpers."""
+"""Sampling against the logits warpers of `transformers`."""
 
 from __future__ import annotations
 
@@ -56,16 +56,18 @@ def expected(logits_V: torch.Tensor, sampling: Sampling) -> torch.Tensor:
     ],
     ids=str,
 )
-def test_tokens_come_as_often_as_transformers_says(sampling, spread):
+def test_token_frequencies_match_transformers(sampling, spread):
     logits_V = logits(spread)
-    drawn = torch.bincount(torch.tensor([draw(logits_V, sampling, uniform) for uniform in GRID]), minlength=VOCABULARY)
+    sample_tokens = torch.bincount(
+        torch.tensor([draw(logits_V, sampling, uniform) for uniform in GRID]), minlength=VOCABULARY
+    )
     probability = expected(logits_V, sampling)
-    torch.testing.assert_close(drawn.double() / len(GRID), probability, atol=2 / len(GRID), rtol=0)
-    assert not drawn[probability == 0].any()
+    torch.testing.assert_close(sample_tokens.double() / len(GRID), probability, atol=2 / len(GRID), rtol=0)
+    assert not sample_tokens[probability == 0].any()
 
 
 @pytest.mark.parametrize("uniform", [0.0, 1.0 - 2**-53])
-def test_the_ends_of_the_range_are_tokens_too(uniform):
+def test_extreme_uniform_values_yield_tokens(uniform):
     for sampling in (Sampling(1, temperature=1.0), Sampling(1, temperature=1.0, top_k=3, top_p=0.7)):
         assert 0 <= draw(logits(1.0), sampling, uniform) < VOCABULARY
 
@@ -89,38 +91,38 @@ def test_the_ends_of_the_range_are_tokens_too(uniform):
         ("prompt_logprobs", -1),
     ],
 )
-def test_values_out_of_range_are_refused_by_name(field, value):
+def test_out_of_range_values_are_rejected_by_name(field, value):
     with pytest.raises(DataError, match=rf"{field}: is {value}"):
         Sampling(**{"max_tokens": 1, field: value})
 
 
 @pytest.mark.parametrize("told", [{"temperature": 1e-310}, {"temperature": 1e-6}, {"temperature": 1.0, "top_p": 0.0}])
-def test_a_draw_that_is_greedy_in_all_but_name_is_greedy(told):
+def test_effectively_greedy_parameters_become_greedy(told):
     assert Sampling(1, **told) == Sampling(1, temperature=0.0)
 
 
-def test_the_repetition_penalty_is_transformers_over_prompt_and_answer():
+def test_repetition_penalty_matches_transformers():
     logits_V, seen = logits(3.0), [3, 3, 8, 11]
     sampling = Sampling(1, repetition_penalty=1.3)
     found = process(logits_V, sampling, Counter(seen[2:]), prompt=frozenset(seen[:2]))
     expected_V = RepetitionPenaltyLogitsProcessor(1.3)(torch.tensor([seen]), logits_V.clone()[None])[0]
     torch.testing.assert_close(found, expected_V)
-    assert torch.equal(logits_V, logits(3.0)), "what it was given stays as it was"
+    assert torch.equal(logits_V, logits(3.0)), "the input is not modified"
 
 
-def test_frequency_and_presence_penalties_count_the_answer_alone():
+def test_frequency_and_presence_penalties_ignore_the_prompt():
     sampling = Sampling(1, frequency_penalty=0.5, presence_penalty=0.25)
     found = process(torch.zeros(6), sampling, Counter([2, 2, 2, 5]), prompt=frozenset([1]))
     assert found.tolist() == [0.0, 0.0, -1.75, 0.0, 0.0, -0.75]
 
 
-def test_biases_are_added_and_what_is_not_allowed_cannot_be_drawn():
+def test_logit_bias_and_grammar_mask_are_applied():
     allowed_V = torch.tensor([True, False, True])
     found = process(torch.zeros(3), Sampling(1, logit_bias=((0, 1.5), (1, 100.0))), Counter(), allowed_V=allowed_V)
     assert found.tolist() == [1.5, -torch.inf, 0.0]
 
 
-def test_a_penalty_takes_no_logit_out_of_the_range_of_numbers():
+def test_penalties_do_not_overflow_logits():
     logits_V = torch.tensor([3e38, -3e38, 0.0])
     for penalty in (0.01, 100.0):
         found = process(logits_V, Sampling(1, repetition_penalty=penalty), Counter([0, 1]))
@@ -129,16 +131,16 @@ def test_a_penalty_takes_no_logit_out_of_the_range_of_numbers():
 
 
 @pytest.mark.parametrize("cut", [{}, {"min_p": 0.5}, {"top_p": 0.5}, {"top_k": 1, "min_p": 1.0}], ids=str)
-def test_an_infinite_logit_is_drawn_for_certain(cut):
+def test_infinite_logit_is_always_sampled(cut):
     logits_V = torch.tensor([0.0, torch.inf, -torch.inf])
     assert draw(logits_V, Sampling(1, temperature=0.7, **cut), 0.9) == 1
 
 
-def drawn(sampling: Sampling, num: int) -> torch.Tensor:
-    """How often each of four tokens came in `num` answers of one token, with one seed an answer."""
+def sample_tokens(sampling: Sampling, num: int) -> torch.Tensor:
+    """Counts of four tokens over `num` one-token completions, each with its own seed."""
     logits_V = torch.tensor([1.0, 0.0, -1.0, 0.5])
     choosers = (Chooser(Request("r", (0,), Sampling(**{**vars(sampling), "seed": seed}))) for seed in range(num))
-    chosen = [chooser.choose(logits_V, 0)[0] for chooser in choosers]
+    chosen = [sampler.choose(logits_V, 0)[0] for sampler in choosers]
     return torch.bincount(torch.tensor(chosen), minlength=4).double()
 
 
@@ -152,23 +154,23 @@ def drawn(sampling: Sampling, num: int) -> torch.Tensor:
     ],
     ids=str,
 )
-def test_seeded_draws_are_distributed_as_they_should_by_pearsons_test(sampling):
-    """A chi-squared statistic with 3 degrees of freedom is above 16.3 in one of 1000 sets of seeds; these are fixed."""
+def test_seeded_samples_pass_a_chi_squared_test(sampling):
+    """With 3 degrees of freedom, the statistic exceeds 16.3 for one in 1000 seed sets; these seeds are fixed."""
     logits_V = process(torch.tensor([1.0, 0.0, -1.0, 0.5]), sampling, Counter(), prompt=frozenset([0]))
     expected_V = 4000 * expected(logits_V, sampling)
-    counts_V, possible_V = drawn(sampling, 4000), expected_V > 0
+    counts_V, possible_V = sample_tokens(sampling, 4000), expected_V > 0
     assert not counts_V[~possible_V].any()
     statistic = ((counts_V - expected_V).square() / expected_V)[possible_V].sum()
     assert statistic < 16.3
 
 
-def test_penalties_follow_what_the_answer_says():
-    chooser = Chooser(Request("r", (1,), Sampling(9, frequency_penalty=1.0)))
+def test_penalties_track_generated_tokens():
+    sampler = Chooser(Request("r", (1,), Sampling(9, frequency_penalty=1.0)))
     logits_V = torch.tensor([2.7, 1.1, 0.0])
-    assert [chooser.choose(logits_V, 0)[0] for _ in range(6)] == [0, 0, 1, 0, 1, 2]
+    assert [sampler.choose(logits_V, 0)[0] for _ in range(6)] == [0, 0, 1, 0, 1, 2]
 
 
-def test_logprobs_are_the_models_own_whatever_was_drawn():
+def test_logprobs_come_from_the_raw_distribution():
     logits_V = logits(2.0)
     sampling = Sampling(1, temperature=0.1, logit_bias=((7, 100.0),), logprobs=3)
     token, told = Chooser(Request("r", (1,), sampling)).choose(logits_V, int(logits_V.argmax()))
@@ -181,14 +183,14 @@ def test_logprobs_are_the_models_own_whatever_was_drawn():
     assert Chooser(Request("r", (1,), Sampling(1))).choose(logits_V, 0)[1] is None
 
 
-def test_a_prompts_logprobs_are_those_of_each_token_after_the_ones_before():
+def test_prompt_logprobs_are_conditioned_on_earlier_tokens():
     generator = torch.Generator().manual_seed(1)
     logits_TV, prompt_ids = torch.randn(300, 9, generator=generator), tuple(place % 9 for place in range(300))
-    chooser = Chooser(Request("r", prompt_ids, Sampling(1, prompt_logprobs=2)))
-    chooser.read(torch.randn(40, 9, generator=generator))  # and then it was read from the start
+    sampler = Chooser(Request("r", prompt_ids, Sampling(1, prompt_logprobs=2)))
+    sampler.read(torch.randn(40, 9, generator=generator))  # recomputed from the start below
     for start, end in ((0, 30), (30, 31), (31, 300)):
-        chooser.read(logits_TV[start:end], start)
-    told = chooser.prompt_logprobs()
+        sampler.read(logits_TV[start:end], start)
+    told = sampler.prompt_logprobs()
     assert told is not None
     assert told[0] is None
     assert len(told) == 300
@@ -197,12 +199,12 @@ def test_a_prompts_logprobs_are_those_of_each_token_after_the_ones_before():
     assert Chooser(Request("r", prompt_ids, Sampling(1))).prompt_logprobs() is None
 
 
-def test_seeds_that_differ_in_their_sign_draw_other_tokens():
-    """Answers of one request have seeds side by side, on both sides of zero too."""
+def test_seeds_of_opposite_sign_give_different_samples():
+    """The choices of one request have consecutive seeds, which may straddle zero."""
     logits = torch.zeros(VOCABULARY)
 
-    def drawn(seed: int) -> list[int]:
-        chooser = Chooser(Request("r", (0,), Sampling(8, temperature=1.0, seed=seed)))
-        return [chooser.choose(logits, 0)[0] for _ in range(8)]
+    def sample_tokens(seed: int) -> list[int]:
+        sampler = Chooser(Request("r", (0,), Sampling(8, temperature=1.0, seed=seed)))
+        return [sampler.choose(logits, 0)[0] for _ in range(8)]
 
-    assert len({tuple(drawn(seed)) for seed in range(-3, 4)}) == 7 and drawn(-2) == drawn(-2)
+    assert len({tuple(sample_tokens(seed)) for seed in range(-3, 4)}) == 7 and sample_tokens(-2) == sample_tokens(-2)

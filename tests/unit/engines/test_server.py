@@ -1,4 +1,4 @@
-"""Servers that do not behave, requests that end early, and what a server tells of itself."""
+"""Misbehaving servers, aborted requests and server metrics."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.unit.engines.remote import Running, Scripted, chunk, events, request,
 from tests.unit.engines.vllm_server import NAME, VllmServer
 
 
-def test_closing_the_generator_hangs_up_and_frees_the_place(empty):
+def test_closing_the_generator_disconnects_and_frees_the_slot(empty):
     server = Scripted(chunk(token_ids=[70]), hangs=True)
 
     async def ask(engine):
@@ -37,7 +37,7 @@ def test_closing_the_generator_hangs_up_and_frees_the_place(empty):
         assert server.left.wait(60)
 
 
-def test_an_answer_that_nobody_waits_for_after_its_last_token_leaves_nothing_behind(empty, adapter_folders):
+def test_cancellation_while_draining_leaks_nothing(empty, adapter_folders):
     server = Scripted(chunk(token_ids=[70], finish_reason="length"), hangs=True)
 
     async def ask(engine):
@@ -50,7 +50,7 @@ def test_an_answer_that_nobody_waits_for_after_its_last_token_leaves_nothing_beh
 
         taking = asyncio.ensure_future(take())
         await came.wait()
-        taking.cancel()  # while the rest of the answer is waited for
+        taking.cancel()  # while the response is being drained
         with pytest.raises(asyncio.CancelledError):
             await taking
         await asyncio.wait_for(engine.remove_adapter("helper@1"), 60)
@@ -61,7 +61,7 @@ def test_an_answer_that_nobody_waits_for_after_its_last_token_leaves_nothing_beh
     assert (stats["running"], stats["waiting"], stats["adapters"]) == (0, 0, [])
 
 
-def test_closing_the_engine_ends_its_requests(empty):
+def test_close_ends_running_requests(empty):
     async def ask(engine):
         answer = engine.submit(request())
         await anext(answer)
@@ -78,11 +78,11 @@ def test_closing_the_engine_ends_its_requests(empty):
         assert "is closed" in run(url, empty, ask)["failure"]
 
 
-def test_an_id_that_runs_already_is_refused(empty):
+def test_duplicate_request_id_is_rejected(empty):
     async def ask(engine):
         async with aclosing(engine.submit(request())) as answer:
             await anext(answer)
-            with pytest.raises(DataError, match="is running already"):
+            with pytest.raises(DataError, match="already running"):
                 await events(engine, request())
 
     with listening(Scripted(chunk(token_ids=[70]), hangs=True).app()) as url:
@@ -90,21 +90,21 @@ def test_an_id_that_runs_already_is_refused(empty):
 
 
 REFUSALS = {
-    400: (DataError, "refused the request: no such field"),
+    400: (DataError, "rejected the request: no such field"),
     401: (RemoteError, "HTTP 401: no such field\n  hint: set `engine.api_key_file`"),
-    404: (ArtifactError, "does not know what it was asked for: no such field"),
-    429: (CapacityError, "is busy: no such field"),
+    404: (ArtifactError, "requested resource: no such field"),
+    429: (CapacityError, "is overloaded: no such field"),
     500: (RemoteError, "HTTP 500: no such field"),
-    503: (CapacityError, "is busy: no such field"),
+    503: (CapacityError, "is overloaded: no such field"),
 }
 
 
 @pytest.mark.parametrize("streamed", [False, True])
 @pytest.mark.parametrize("status", REFUSALS)
-def test_what_a_server_says_instead_of_an_answer_is_told(empty, status, streamed):
+def test_error_responses_are_translated(empty, status, streamed):
     kind, found = REFUSALS[status]
-    said = json.dumps({"error": {"message": "no such field", "code": status}})
-    server = Scripted(f"data: {said}\n\n") if streamed else Scripted(said, status=status)
+    body = json.dumps({"error": {"message": "no such field", "code": status}})
+    server = Scripted(f"data: {body}\n\n") if streamed else Scripted(body, status=status)
     with listening(server.app()) as url, pytest.raises(kind) as caught:
         run(url, empty, lambda engine: events(engine, request()))
     assert found in str(caught.value)
@@ -113,30 +113,30 @@ def test_what_a_server_says_instead_of_an_answer_is_told(empty, status, streamed
 @pytest.mark.parametrize(
     ("parts", "found"),
     [
-        ((), "the answer broke off"),
-        ((chunk(token_ids=[70]),), "the answer broke off"),
-        ((chunk(token_ids=[70]), "data: [DONE]\n\n"), "the answer broke off"),
-        ((chunk(text="hello"),), "the server tells no ids of tokens"),
-        ((chunk(token_ids=[70], finish_reason="abort"),), "the server ended an answer with `abort`"),
-        (("data: {\n\n",), "answers something else than OpenAI's protocol"),
-        (("data: {}\n\n",), "answers something else than OpenAI's protocol"),
-        (('data: {"choices": [7]}\n\n',), "answers something else than OpenAI's protocol"),
+        ((), "ended prematurely"),
+        ((chunk(token_ids=[70]),), "ended prematurely"),
+        ((chunk(token_ids=[70]), "data: [DONE]\n\n"), "ended prematurely"),
+        ((chunk(text="hello"),), "token ids"),
+        ((chunk(token_ids=[70], finish_reason="abort"),), "`abort`"),
+        (("data: {\n\n",), "OpenAI's protocol"),
+        (("data: {}\n\n",), "OpenAI's protocol"),
+        (('data: {"choices": [7]}\n\n',), "OpenAI's protocol"),
         (('data: {"error": "gone"}\n\n',), "HTTP 500: gone"),
     ],
 )
-def test_answers_that_are_none_end_the_request_and_no_other(empty, parts, found):
+def test_malformed_responses_fail_only_their_request(empty, parts, found):
     async def ask(engine):
         with pytest.raises(RemoteError) as caught:
             await events(engine, request())
         return str(caught.value), engine.stats()
 
     with listening(Scripted(*parts).app()) as url:
-        said, stats = run(url, empty, ask)
-    assert found in said
+        body, stats = run(url, empty, ask)
+    assert found in body
     assert (stats["running"], stats["waiting"], stats["failure"]) == (0, 0, None)
 
 
-def test_an_answer_arrives_whole_however_it_is_cut(empty):
+def test_response_is_parsed_however_it_is_chunked(empty):
     text = chunk(token_ids=[70, 71], text="a\u2028b\x85c") + chunk(token_ids=[72], finish_reason="length")
     text = text.replace("\\u2028", "\u2028").replace("\\x85", "\x85")
     with listening(Scripted(*text, "data: [DONE]\n\n").app()) as url:
@@ -144,27 +144,27 @@ def test_an_answer_arrives_whole_however_it_is_cut(empty):
     assert [(one.token_id, one.finish_reason) for one in found] == [(70, None), (71, None), (72, "length")]
 
 
-def test_a_token_that_the_server_stops_at_by_itself_is_not_told(empty):
+def test_server_side_stop_token_is_not_emitted(empty):
     parts = chunk(token_ids=[70]), chunk(token_ids=[99], finish_reason="stop", stop_reason=99)
     with listening(Scripted(*parts).app()) as url:
         found = run(url, empty, lambda engine: events(engine, request()))
     assert [(one.token_id, one.finish_reason) for one in found] == [(70, None), (None, "stop")]
 
 
-def test_a_server_that_went_away_is_told(empty):
+def test_unreachable_server_is_reported(empty):
     with listening(Scripted().app()) as url:
         engine = Running(url, empty).engine
 
     async def ask():
         async with aclosing(engine.submit(request())) as answer:
-            with pytest.raises(RemoteError, match="does not answer"):
+            with pytest.raises(RemoteError, match="does not respond"):
                 await anext(answer)
-        with pytest.raises(RemoteError, match="does not answer"):
+        with pytest.raises(RemoteError, match="does not respond"):
             await engine._server.models()
         await engine.close()
 
     asyncio.run(ask())
-    with pytest.raises(RemoteError, match="does not answer"):
+    with pytest.raises(RemoteError, match="does not respond"):
         Running(url, empty)
 
 
@@ -172,35 +172,35 @@ def test_a_server_that_went_away_is_told(empty):
     ("changes", "found"),
     [
         ({"model": "lmray-bas"}, "has no `lmray-bas`\n  allowed: lmray-base"),
-        ({"url": "127.0.0.1:1"}, "is no address"),
+        ({"url": "127.0.0.1:1"}, "not a valid URL"),
         ({"api_key_file": "/nowhere"}, "/nowhere cannot be read"),
-        ({"tokens": "text"}, "does not write a text piece by piece"),
+        ({"tokens": "text"}, "piece by piece"),
     ],
 )
-def test_what_cannot_work_is_refused_at_the_start(vllm, empty, changes, found):
+def test_invalid_config_is_rejected_at_start(vllm, empty, changes, found):
     config = Openai(**{"url": vllm[1], "model": NAME, **changes})
     with pytest.raises(ConfigError) as caught:
         config.start(empty, stop_token_ids=STOP, threads=1)
     assert found in str(caught.value)
 
 
-def test_the_key_is_read_from_its_file(model_folder, empty, tmp_path):
+def test_api_key_is_read_from_its_file(model_folder, empty, tmp_path):
     key = tmp_path / "key"
     with listening(VllmServer(model_folder, STOP, key="secret").app()) as url:
         with pytest.raises(RemoteError, match="HTTP 401: Unauthorized"):
             Running(url, empty)
         key.write_text("two words")
-        with pytest.raises(ConfigError, match="holds no key"):
+        with pytest.raises(ConfigError, match="does not contain a key"):
             Running(url, empty, api_key_file=str(key))
         key.write_text("secret\n")
         assert run(url, empty, lambda engine: events(engine, request()), api_key_file=str(key))
 
 
-def test_the_figures_of_a_server_are_told_once_they_are_known(vllm, empty):
+def test_server_metrics_appear_in_stats_once_fetched(vllm, empty):
     async def ask(engine):
         answer = await events(engine, request())
         assert "server" not in engine.stats()
-        await engine._asking
+        await engine._metrics_task
         return len(answer), engine.stats()["server"]
 
     num_events, found = run(vllm[1], empty, ask)
@@ -208,14 +208,14 @@ def test_the_figures_of_a_server_are_told_once_they_are_known(vllm, empty):
 
 
 @pytest.mark.parametrize("page", ["no page", "# TYPE {"])
-def test_a_server_without_such_figures_has_none(empty, page):
+def test_server_without_metrics_adds_no_stats(empty, page):
     server = Scripted()
     app = server.app()
     app.add_api_route("/metrics", lambda: Response(page), methods=["GET"])
 
     async def ask(engine):
         engine.stats()
-        await engine._asking
+        await engine._metrics_task
         return engine.stats()
 
     with listening(app) as url:

@@ -1,4 +1,4 @@
-"""Rows as a state machine, without a model."""
+"""Row assignment of the slot core, without a model."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ def names(slots: Slots) -> list[str]:
     return [row.request.id for row in slots.running]
 
 
-def test_requests_get_rows_in_the_order_they_came_and_wait_while_all_are_taken():
-    slots = Slots(max_rows=2, max_length=32)
+def test_requests_are_admitted_in_order_and_wait_for_a_free_row():
+    slots = Slots(max_num_seqs=2, max_length=32)
     for name in "abc":
         slots.add(request(name))
     assert [row.request.id for row in iter(slots.admit, None)] == ["a", "b"]
@@ -28,8 +28,8 @@ def test_requests_get_rows_in_the_order_they_came_and_wait_while_all_are_taken()
     assert [waiting.id for waiting in slots.waiting] == ["c"]
 
 
-def test_the_last_row_moves_into_the_place_of_one_that_ends():
-    slots = Slots(max_rows=3, max_length=32)
+def test_last_row_fills_the_hole_of_a_finished_one():
+    slots = Slots(max_num_seqs=3, max_length=32)
     for name in "abc":
         slots.add(request(name))
         slots.admit()
@@ -39,29 +39,29 @@ def test_the_last_row_moves_into_the_place_of_one_that_ends():
     assert names(slots) == ["c"]
 
 
-def test_a_stop_token_ends_a_row_and_is_not_sent():
+def test_stop_token_finishes_the_request_and_is_not_sent():
     row = Row(request("a"), max_length=32, length=4)
     assert row.take(7, STOP) == TokenEvent("a", 7, None)
     assert row.take(2, STOP) == TokenEvent("a", None, "stop")
     assert row.num_generated == 1
 
 
-def test_a_row_ends_with_its_last_token_at_max_tokens():
+def test_request_finishes_at_max_tokens():
     row = Row(request("a", max_tokens=2), max_length=32, length=4)
     assert row.take(7, STOP).finish_reason is None
     assert row.take(7, STOP) == TokenEvent("a", 7, "length")
 
 
-def test_a_row_ends_where_prompt_and_answer_fill_max_length():
+def test_request_finishes_at_max_length():
     row = Row(request("a", max_tokens=99), max_length=6, length=4)
     assert row.take(7, STOP).finish_reason is None
     row.length = 5
     assert row.take(7, STOP).finish_reason == "length"
 
 
-def test_equal_seeds_give_equal_draws_and_none_gives_others():
+def test_equal_seeds_give_equal_samples():
     def draws(seed: int | None) -> list[float]:
-        slots = Slots(max_rows=1, max_length=32)
+        slots = Slots(max_num_seqs=1, max_length=32)
         slots.add(Request("a", (5,), Sampling(8, temperature=1.0, seed=seed)))
         row = slots.admit()
         assert row is not None
@@ -71,8 +71,8 @@ def test_equal_seeds_give_equal_draws_and_none_gives_others():
     assert draws(None) != draws(None)
 
 
-def test_waiting_requests_can_be_dropped_and_adapters_in_use_are_known():
-    slots = Slots(max_rows=1, max_length=32)
+def test_waiting_requests_can_be_dropped_and_used_adapters_are_tracked():
+    slots = Slots(max_num_seqs=1, max_length=32)
     slots.add(request("a", adapter="x"))
     slots.add(request("b", adapter="y"))
     slots.admit()
@@ -86,8 +86,8 @@ def test_waiting_requests_can_be_dropped_and_adapters_in_use_are_known():
 
 @given(st.lists(st.integers(min_value=-1, max_value=3), max_size=60))
 def test_rows_stay_dense_and_nothing_is_lost(steps: list[int]):
-    """-1 adds and admits; a number ends that row, where there is one."""
-    slots, kept, places = Slots(max_rows=3, max_length=32), set(), {}
+    """-1 adds and admits a request; any other number releases that row, if it exists."""
+    slots, kept, places = Slots(max_num_seqs=3, max_length=32), set(), {}
     for number, step in enumerate(steps):
         if step < 0:
             slots.add(request(str(number)))

@@ -1,7 +1,7 @@
-"""What vLLM's command is, as far as a process is concerned: it listens where it is told to. Standard library only.
+"""A fake vLLM command that listens on the given port. Standard library only.
 
-What comes in goes on to the server at `$FAKE_VLLM_UPSTREAM`; arguments and environment are written to
-`$FAKE_VLLM_NOTES`. `$FAKE_VLLM_SAYS` goes to its log, `$FAKE_VLLM_FAILS` has it say that and end.
+It proxies to `$FAKE_VLLM_UPSTREAM` and records its arguments and environment in `$FAKE_VLLM_NOTES`. It logs
+`$FAKE_VLLM_SAYS`; with `$FAKE_VLLM_FAILS`, it logs that and exits.
 """
 
 import asyncio
@@ -12,14 +12,14 @@ from pathlib import Path
 
 CLI = f"""\
 import importlib.metadata, runpy
-importlib.metadata.version("vllm")  # as vLLM's own does
+importlib.metadata.version("vllm")  # like the real command
 if __name__ == "__main__":
     runpy.run_path({__file__!r}, run_name="__main__")
 """
 
 
 def install(folder, distribution):
-    """The interpreter of an environment in `folder` that has this as `vllm.entrypoints.cli.main`."""
+    """Create an environment in `folder` with this file as `vllm.entrypoints.cli.main`; return its interpreter."""
     files = {
         "vllm/entrypoints/cli/main.py": CLI,
         f"{distribution}-1.dist-info/METADATA": f"Name: {distribution}\nVersion: 1\n",

@@ -1,6 +1,6 @@
-"""vLLM's OpenAI server in miniature, over the embedded engine: its fields, its names, its ways to say no.
+"""A fake of vLLM's OpenAI server over the native engine, with vLLM's fields, names and errors.
 
-It refuses every field that vLLM 0.32 does not have, so that a request which vLLM would ignore in silence fails here.
+It rejects every field that vLLM 0.32 lacks, so that a request which vLLM would silently ignore fails here.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ NAME = "lmray-base"
 
 
 class VllmServer:
-    """One model, adapters by path; `loads` says whether they may come while it runs."""
+    """One model with adapters loaded by path; `loads` enables runtime loading."""
 
     def __init__(self, folder: Path, stops: tuple[int, ...], *, key: str | None = None, loads: bool = True, **sizes):
         self.stops, self.key, self.loads = stops, key, loads
@@ -57,7 +57,7 @@ class VllmServer:
         await self.engine.close()
 
     async def _guard(self, http: Request, call_next) -> Response:
-        """vLLM's key covers `/v1` alone, and its refusal is no error of OpenAI's form."""
+        """vLLM's key protects only `/v1`, and its 401 body is not in OpenAI's format."""
         given = http.headers.get("authorization")
         if self.key is not None and http.url.path.startswith("/v1") and given != f"Bearer {self.key}":
             return JSONResponse({"error": "Unauthorized"}, 401)
@@ -135,7 +135,8 @@ class VllmServer:
         yield "data: [DONE]\n\n"
 
     def _choice(self, events: list[TokenEvent], body: dict[str, Any]) -> dict[str, Any]:
-        """With the stop token among the ids, as vLLM has it; its text is a line that some would cut in two."""
+        """Includes the stop token in the ids, like vLLM. The text holds a character that `splitlines` would split
+        at."""
         ids = [event.token_id for event in events if event.token_id is not None]
         choice = {"index": 0, "text": "one\u2028line", "finish_reason": events[-1].finish_reason, "logprobs": None}
         if events[-1].finish_reason == "stop":

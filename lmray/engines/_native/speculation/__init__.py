@@ -1,1 +1,1 @@
-"""Who proposes tokens ahead of the model: one file, one member."""
+"""Speculative decoding methods; one file per method."""

@@ -1,6 +1,5 @@
-"""Speculative decoding: somebody cheap proposes the next tokens of a sequence, and the model reads them all in one step
-(Leviathan et al., arXiv 2211.17192). What is drawn stays what it would have been.
-"""
+"""Speculative decoding: a cheap proposer drafts the next tokens and the target model verifies them in one step
+(Leviathan et al., arXiv 2211.17192). The sampled tokens are the same as without it."""
 
 from __future__ import annotations
 
@@ -16,36 +15,36 @@ from lmray.engines._native.scheduler import Limits, Sequence
 
 
 class Proposer(Protocol):
-    """Proposes tokens for the sequences of one engine."""
+    """Proposes draft tokens for the sequences of one engine."""
 
-    def propose(self, asked: Sequence_[tuple[Sequence, int]]) -> list[list[int]]:
-        """For each sequence up to so many tokens to follow its own; its blocks have room for them."""
+    def propose(self, requests: Sequence_[tuple[Sequence, int]]) -> list[list[int]]:
+        """For each `(sequence, count)`, up to `count` draft tokens; their KV cache slots are already allocated."""
         ...
 
     def forget(self, blocks: Sequence_[int]) -> None:
-        """`blocks` were handed out anew."""
+        """Discard any state of `blocks`, which were just reallocated."""
         ...
 
 
 class Speculation(MemberConfig):
-    """Base of `lmray/engines/_native/speculation/*.py`."""
+    """Base class of the speculative decoding methods."""
 
     num_tokens: Annotated[int, Field(ge=1, le=16)] = 4
-    """Tokens that are proposed at most to a sequence in a step; fewer, or none, where that pays better."""
+    """Maximum draft tokens per sequence and step, 1 to 16. Fewer, or none, are proposed when that is faster."""
 
     @property
     def source(self) -> str | None:
-        """Of a draft model, written like `model.source`; None: it needs none."""
+        """The draft model, in the format of `model.source`; None if the method needs none."""
         return None
 
     def with_source(self, folder: Path) -> Speculation:
-        """The same with that model as a folder of this machine, as `check` and `start` want it."""
+        """A copy whose draft model is the local `folder`, as `check` and `start` require."""
         return self
 
     def check(self, model: Any) -> None:
-        """Raises ConfigError for a draft that cannot propose to `model`, which needs no weights."""
+        """Raise ConfigError if this method cannot draft for the target `model`, which needs no weights."""
 
     @abstractmethod
     def start(self, model: Any, limits: Limits) -> Proposer:
-        """A proposer for an engine over `model`. Raises what `check` raises."""
+        """Create a proposer for the target `model`. Raises the errors of `check`."""
         raise NotImplementedError

@@ -1,6 +1,5 @@
-"""A draft model: a smaller one of the same vocabulary says what it would go on with (Leviathan et al., arXiv
-2211.17192, section 2.1). A pruned copy of the model that was trained again is one too; one that was not is of no use.
-"""
+"""Speculative decoding with a draft model: a smaller model with the same vocabulary (Leviathan et al., arXiv
+2211.17192, section 2.1). A pruned copy of the target model works, but only if it was retrained after pruning."""
 
 from __future__ import annotations
 
@@ -21,16 +20,16 @@ from lmray.models.loading.quantization import check_unquantised
 from lmray.models.spec import MODEL_PATH
 
 _WHERE = "engine.speculation.model"
-_AT_ONCE = 32
-"""Tokens that a draft catches up with on its way. Where more are new to it, it reads them and drafts in the next step,
-so that steps with proposals take what they will take."""
+_MAX_CATCH_UP_TOKENS = 32
+"""Most uncomputed tokens that the draft model prefills while also drafting. With more, it only prefills and drafts in a
+later step, so that the timing of speculative steps stays representative."""
 
 
 class Draft(Speculation):
-    """Proposes the greedy continuation of a smaller model, which knows of no adapters."""
+    """Proposes the greedy continuation of a smaller draft model, which runs without adapters."""
 
     model: Annotated[str, MODEL_PATH]
-    """Written like `model.source`."""
+    """Draft model, in the format of `model.source`. It must have the target model's vocabulary."""
 
     @property
     def source(self) -> str | None:
@@ -40,26 +39,26 @@ class Draft(Speculation):
         return self.model_copy(update={"model": str(folder)})
 
     def check(self, model: Any) -> None:
-        small, hint = self._without_weights(), "take a smaller model of the same family"
-        if (reason := unfit(small)) is not None:
-            raise ConfigError(_WHERE, f"`{self.model}` cannot draft: {reason}")
-        size, own = (int(one.get_input_embeddings().weight.shape[0]) for one in (model, small))
-        if own != size:
-            raise ConfigError(_WHERE, f"`{self.model}` has a vocabulary of {own}", allowed=str(size), hint=hint)
-        folder = Path(model.name_or_path or self.model)  # a model that was made in memory says nothing of its tokens
-        if folder.is_dir() and _tokens(folder) != _tokens(Path(self.model)):
-            raise ConfigError(_WHERE, f"`{self.model}` has other tokens than the model it drafts for", hint=hint)
+        draft, hint = self._make_meta_model(), "use a smaller model of the same family"
+        if (reason := unfit(draft)) is not None:
+            raise ConfigError(_WHERE, f"`{self.model}` cannot be a draft model: {reason}")
+        expected, size = (int(each.get_input_embeddings().weight.shape[0]) for each in (model, draft))
+        if size != expected:
+            raise ConfigError(_WHERE, f"`{self.model}` has a vocabulary of {size}", allowed=str(expected), hint=hint)
+        folder = Path(model.name_or_path or self.model)  # a model created in memory has no tokenizer to compare
+        if folder.is_dir() and _load_vocabulary(folder) != _load_vocabulary(Path(self.model)):
+            raise ConfigError(_WHERE, f"`{self.model}` has a different tokenizer than the target model", hint=hint)
 
     def start(self, model: Any, limits: Limits) -> Proposer:
         self.check(model)
         weight = model.get_input_embeddings().weight
-        small: Any = load_model(Path(self.model), str(weight.dtype).removeprefix("torch."))
-        return _Drafts(small.to(weight.device).requires_grad_(False), limits)
+        draft: Any = load_model(Path(self.model), str(weight.dtype).removeprefix("torch."))
+        return _DraftModelProposer(draft.to(weight.device).requires_grad_(False), limits)
 
-    def _without_weights(self) -> Any:
+    def _make_meta_model(self) -> Any:
         if not Path(self.model).is_dir():
-            hint = "leave `speculation` out, or set it to `prompt_lookup`"
-            raise ConfigError(_WHERE, f"`{self.model}` was not looked up: drafts run in endpoints", hint=hint)
+            hint = "remove `speculation`, or set it to `prompt_lookup`"
+            raise ConfigError(_WHERE, f"`{self.model}` was not resolved: draft models only run in endpoints", hint=hint)
         try:
             config = load_config(Path(self.model))
             check_unquantised(config, Path(self.model), where=_WHERE)
@@ -67,61 +66,61 @@ class Draft(Speculation):
                 return make_model(config, "float32")
         except ValueError as error:
             first = (str(error).strip().splitlines() or [type(error).__name__])[0]
-            raise ConfigError(_WHERE, f"`{self.model}` is no causal language model: {first[:200]}") from None
+            raise ConfigError(_WHERE, f"`{self.model}` is not a causal language model: {first[:200]}") from None
 
 
-def _tokens(folder: Path) -> dict[str, int]:
+def _load_vocabulary(folder: Path) -> dict[str, int]:
     return load_tokenizer(folder, chat=False).get_vocab()
 
 
-class _Drafts:
-    """The draft's keys and values lie in blocks of the same numbers as the model's, so that they come, go and are
-    shared with them. What of a block it has not read yet, it reads when it is next asked."""
+class _DraftModelProposer:
+    """Runs the draft model. Its KV cache uses the target model's block ids, so blocks are allocated, freed and shared
+    together. Tokens that it has not computed yet are prefilled at the next proposal."""
 
     def __init__(self, model: PreTrainedModel, limits: Limits):
-        self._pass = Pass(Decoder(model), limits)
+        self._runner = Pass(Decoder(model), limits)
         self._limits = limits
         self._filled = [0] * limits.num_blocks
-        """How many tokens of each block it has read, of those that are there for good."""
+        """Number of tokens that the draft model has computed in each block, not counting draft tokens."""
 
     def forget(self, blocks: Sequence_[int]) -> None:
-        self._pass.clear(blocks)
+        self._runner.clear(blocks)
         for block in blocks:
             self._filled[block] = 0
 
-    def propose(self, asked: Sequence_[tuple[Sequence, int]]) -> list[list[int]]:
-        found: list[list[int]] = [[] for _ in asked]
-        reads = self._catch_up([sequence for sequence, _ in asked])
-        while reads:
-            for place, token_id in self._greedy(reads):
-                found[place].append(token_id)
-            going_on = [place for place, (_, count) in enumerate(asked) if 0 < len(found[place]) < count]
-            reads = {place: _behind(asked[place][0], found[place]) for place in going_on}
-        return found
+    def propose(self, requests: Sequence_[tuple[Sequence, int]]) -> list[list[int]]:
+        proposals: list[list[int]] = [[] for _ in requests]
+        inputs = self._catch_up([sequence for sequence, _ in requests])
+        while inputs:
+            for index, token_id in self._decode_greedy(inputs):
+                proposals[index].append(token_id)
+            unfinished = [index for index, (_, count) in enumerate(requests) if 0 < len(proposals[index]) < count]
+            inputs = {index: _next_input(requests[index][0], proposals[index]) for index in unfinished}
+        return proposals
 
     def _catch_up(self, sequences: Sequence_[Sequence]) -> dict[int, Read]:
-        """What of each sequence is new to it, by place; where that is much, a part, after which it cannot draft."""
-        budget, reads = self._limits.max_prefill_tokens, {}
-        for place, sequence in enumerate(sequences):
-            start, end = self._num_read(sequence), len(sequence.tokens)
-            drafts = end - start <= _AT_ONCE
-            if not drafts:
+        """The uncomputed tokens of each sequence, by index. A long backlog yields a prefill chunk without logits."""
+        budget, inputs = self._limits.max_prefill_tokens, {}
+        for index, sequence in enumerate(sequences):
+            start, end = self._count_computed(sequence), len(sequence.tokens)
+            can_draft = end - start <= _MAX_CATCH_UP_TOKENS
+            if not can_draft:
                 end = min(end - 1, start + budget)
                 budget -= end - start
             if start < end:
-                reads[place] = Read(sequence.tokens[start:end], start, sequence.blocks, int(drafts))
-                self._note(sequence, start, end)
-        return reads
+                inputs[index] = Read(sequence.tokens[start:end], start, sequence.blocks, int(can_draft))
+                self._mark_computed(sequence, start, end)
+        return inputs
 
-    def _greedy(self, reads: dict[int, Read]) -> list[tuple[int, int]]:
-        """Reads them, and says what token is likeliest to follow, for each place that asks for logits."""
-        ordered = sorted(reads.items(), key=lambda one: len(one[1].tokens) > 1)
-        logits_nV = self._pass.forward(self._pass.batch([read for _, read in ordered]))
-        places = [place for place, read in ordered if read.num_logits]
-        return list(zip(places, logits_nV.argmax(-1).tolist(), strict=True))
+    def _decode_greedy(self, inputs: dict[int, Read]) -> list[tuple[int, int]]:
+        """Run the draft model; return `(index, argmax token)` for each input that needs logits."""
+        ordered = sorted(inputs.items(), key=lambda entry: len(entry[1].tokens) > 1)
+        logits_nV = self._runner.forward(self._runner.batch([item for _, item in ordered]))
+        indices = [index for index, item in ordered if item.num_logits]
+        return list(zip(indices, logits_nV.argmax(-1).tolist(), strict=True))
 
-    def _num_read(self, sequence: Sequence) -> int:
-        """Tokens of a sequence that it has read, at most all but the last."""
+    def _count_computed(self, sequence: Sequence) -> int:
+        """Tokens of the sequence that the draft model has computed, at most all but the last."""
         count = 0
         for block in sequence.blocks:
             count += self._filled[block]
@@ -129,12 +128,12 @@ class _Drafts:
                 break
         return min(count, len(sequence.tokens) - 1)
 
-    def _note(self, sequence: Sequence, start: int, end: int) -> None:
+    def _mark_computed(self, sequence: Sequence, start: int, end: int) -> None:
         size = self._limits.block_size
         for index in range(start // size, -(-end // size)):
             self._filled[sequence.blocks[index]] = min(size, end - index * size)
 
 
-def _behind(sequence: Sequence, found: list[int]) -> Read:
-    """The last token of a draft."""
-    return Read(found[-1:], len(sequence.tokens) + len(found) - 1, sequence.blocks, 1)
+def _next_input(sequence: Sequence, proposals: list[int]) -> Read:
+    """The input that decodes the last draft token."""
+    return Read(proposals[-1:], len(sequence.tokens) + len(proposals) - 1, sequence.blocks, 1)

@@ -1,7 +1,7 @@
-"""Prompt lookup: what followed the last tokens where they stood before is proposed to follow again.
+"""Prompt lookup (n-gram) speculative decoding: proposes the tokens that followed the last n-gram earlier in the text.
 
 Saxena, "Prompt Lookup Decoding" (2023, github.com/apoorvumang/prompt-lookup-decoding), and Yang et al., "Inference with
-Reference", arXiv 2304.04487. Costs next to nothing; of use where an answer repeats its prompt or itself: summaries,
+Reference", arXiv 2304.04487. Almost free, and useful when a completion repeats its prompt or itself: summaries,
 corrections, code, extraction.
 """
 
@@ -17,56 +17,56 @@ from lmray.engines._native.scheduler import Limits, Sequence
 from lmray.engines._native.speculation.base import Proposer, Speculation
 
 _MIN_NGRAM_SIZE = 2
-"""A single token has too many places."""
+"""A single token matches too often."""
 
 
 class PromptLookup(Speculation):
-    """Proposes from the sequence's own tokens.
+    """Proposes draft tokens by n-gram lookup in the sequence's own tokens.
 
-    Differs from its sources in: the last place counts, not the first; and a proposal may run on into itself, so that a
-    loop is continued.
+    Differs from its sources in: the last match is used, not the first; a proposal may overlap itself to extend a loop.
     """
 
     num_tokens: Annotated[int, Field(ge=1, le=16)] = 8
-    """Tokens that are proposed at most to a sequence in a step; fewer, or none, where that pays better."""
+    """Maximum draft tokens per sequence and step, 1 to 16. Fewer, or none, are proposed when that is faster."""
     max_matching_ngram_size: Annotated[int, Field(ge=1, le=16)] = 3
-    """Tokens that must have stood there before; where they did not, one less, down to 2."""
+    """Longest n-gram to match, 1 to 16 tokens. Without a match, shorter n-grams are tried, down to 2."""
 
     def start(self, model: Any, limits: Limits) -> Proposer:
-        return _Lookup(range(self.max_matching_ngram_size, min(self.max_matching_ngram_size, _MIN_NGRAM_SIZE) - 1, -1))
+        longest = self.max_matching_ngram_size
+        return _NgramProposer(range(longest, min(longest, _MIN_NGRAM_SIZE) - 1, -1))
 
 
-class _Lookup:
+class _NgramProposer:
     def __init__(self, sizes: range):
-        """`sizes` of n-grams, the best first."""
+        """`sizes` are the n-gram sizes, longest first."""
         self._sizes = sizes
-        self._places: WeakKeyDictionary[Sequence, _Places] = WeakKeyDictionary()
+        self._indexes: WeakKeyDictionary[Sequence, _NgramIndex] = WeakKeyDictionary()
 
-    def propose(self, asked: Sequence_[tuple[Sequence, int]]) -> list[list[int]]:
-        return [self._of(sequence).after(sequence.tokens, count) for sequence, count in asked]
+    def propose(self, requests: Sequence_[tuple[Sequence, int]]) -> list[list[int]]:
+        return [self._get_index(sequence).lookup(sequence.tokens, count) for sequence, count in requests]
 
     def forget(self, blocks: Sequence_[int]) -> None:
-        """Nothing: it keeps nothing in blocks."""
+        """No-op: there is no state per block."""
 
-    def _of(self, sequence: Sequence) -> _Places:
-        if sequence not in self._places:
-            self._places[sequence] = _Places(self._sizes)
-        return self._places[sequence]
+    def _get_index(self, sequence: Sequence) -> _NgramIndex:
+        if sequence not in self._indexes:
+            self._indexes[sequence] = _NgramIndex(self._sizes)
+        return self._indexes[sequence]
 
 
-class _Places:
-    """Where each n-gram of one sequence ended last."""
+class _NgramIndex:
+    """The end position of the last occurrence of each n-gram in one sequence."""
 
     def __init__(self, sizes: range):
         self._ends: dict[int, dict[tuple[int, ...], int]] = {size: {} for size in sizes}
-        self._num_known = 0
+        self._num_indexed = 0
 
-    def after(self, tokens: list[int], count: int) -> list[int]:
-        """Up to `count` tokens that followed the end of `tokens` before. `tokens` only grow."""
+    def lookup(self, tokens: list[int], count: int) -> list[int]:
+        """Up to `count` tokens that followed an earlier occurrence of the last n-gram. `tokens` may only grow."""
         for size, ends in self._ends.items():
-            for end in range(max(size, self._num_known), len(tokens)):  # the last n-gram has nothing behind it yet
+            for end in range(max(size, self._num_indexed), len(tokens)):  # the last n-gram has no continuation yet
                 ends[tuple(tokens[end - size : end])] = end
-        self._num_known = len(tokens)
+        self._num_indexed = len(tokens)
         for size, ends in self._ends.items():
             end = ends.get(tuple(tokens[-size:]))
             if end is not None:
@@ -75,8 +75,8 @@ class _Places:
 
 
 def _copy(tokens: list[int], start: int, count: int) -> list[int]:
-    """`count` tokens from `start` on, where they run out those that were copied already."""
-    known = tokens[start : start + count]
-    while len(known) < count:
-        known += known[: count - len(known)]
-    return known[:count]
+    """`count` tokens from `start`; at the end of `tokens`, the copy repeats itself."""
+    copied = tokens[start : start + count]
+    while len(copied) < count:
+        copied += copied[: count - len(copied)]
+    return copied[:count]

@@ -1,4 +1,4 @@
-"""Serving quantised weights: the embedded engine answers as `transformers` does on the same quantised model."""
+"""Serving quantized weights: the native engine matches `transformers` on the same quantized model."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ def adapters(wide_model, tmp_path_factory):
     return {name: tiny_adapter_folder(wide_model, root / name, seed=seed) for seed, name in enumerate("ab", 1)}
 
 
-def quantised(folder, quantization):
+def load_quantized(folder, quantization):
     return load_model(folder, "float32", quantization=quantization)
 
 
-def answers(model, adapters, wanted, *, batch_size: int) -> tuple[list[list[int]], str]:
-    """The engine's answers to `(prompt, adapter)` pairs, asked all at once, and what ran the model."""
+def complete_all(model, adapters, wanted, *, batch_size: int) -> tuple[list[list[int]], str]:
+    """The engine's completions for concurrent `(prompt, adapter)` pairs, and its `forward` statistic."""
 
-    async def ask(engine, place, prompt, adapter):
-        request = Request(str(place), prompt, Sampling(NUM_NEW), adapter)
+    async def ask(engine, index, prompt, adapter):
+        request = Request(str(index), prompt, Sampling(NUM_NEW), adapter)
         return [event.token_id async for event in engine.submit(request) if event.token_id is not None]
 
     async def main():
@@ -39,7 +39,7 @@ def answers(model, adapters, wanted, *, batch_size: int) -> tuple[list[list[int]
         try:
             for name, folder in adapters.items():
                 await engine.add_adapter(name, folder)
-            asked = (ask(engine, place, prompt, adapter) for place, (prompt, adapter) in enumerate(wanted))
+            asked = (ask(engine, index, prompt, adapter) for index, (prompt, adapter) in enumerate(wanted))
             return await asyncio.gather(*asked), engine.stats()["forward"]
         finally:
             await engine.close()
@@ -49,11 +49,11 @@ def answers(model, adapters, wanted, *, batch_size: int) -> tuple[list[list[int]
 
 @pytest.fixture(scope="module")
 def expected(wide_model, adapters, prompts):
-    """What `transformers` answers, by kind and adapter."""
+    """The completions of `transformers`, by quantization and adapter."""
     found = {}
     for quantization in ("nf4", "int8"):
         for name in (None, *adapters):
-            model = quantised(wide_model, quantization)
+            model = load_quantized(wide_model, quantization)
             alone = model if name is None else PeftModel.from_pretrained(model, adapters[name])
             found[quantization, name] = [greedy(alone, prompt) for prompt in prompts]
     plain = load_model(wide_model, "float32")
@@ -62,16 +62,16 @@ def expected(wide_model, adapters, prompts):
     return found
 
 
-def test_four_bit_weights_answer_the_same_in_any_company(wide_model, adapters, prompts, expected):
+def test_four_bit_output_is_independent_of_batching(wide_model, adapters, prompts, expected):
     wanted = [(prompt, name) for prompt in prompts for name in (None, *adapters)]
-    found, forward = answers(quantised(wide_model, "nf4"), adapters, wanted, batch_size=4)
+    found, forward = complete_all(load_quantized(wide_model, "nf4"), adapters, wanted, batch_size=4)
     assert found == [expected["nf4", name][prompts.index(prompt)] for prompt, name in wanted]
     assert forward == "transformers: its linear layers are Linear4bit"
 
 
-def test_eight_bit_weights_answer_the_same_alone(wide_model, adapters, prompts, expected):
-    """Alone: LLM.int8() looks for outliers over all rows of a batch (arXiv 2208.07339, section 3.2)."""
+def test_eight_bit_output_matches_when_unbatched(wide_model, adapters, prompts, expected):
+    """Unbatched, because LLM.int8() selects outliers over the whole batch (arXiv 2208.07339, section 3.2)."""
     wanted = [(prompt, name) for prompt in prompts for name in (None, *adapters)]
-    found, forward = answers(quantised(wide_model, "int8"), adapters, wanted, batch_size=1)
+    found, forward = complete_all(load_quantized(wide_model, "int8"), adapters, wanted, batch_size=1)
     assert found == [expected["int8", name][prompts.index(prompt)] for prompt, name in wanted]
     assert forward == "transformers: its linear layers are Linear8bitLt"

@@ -1,4 +1,4 @@
-"""The engine's synchronous core against `transformers`, request by request."""
+"""Both engine cores against `transformers`, request by request."""
 
 from __future__ import annotations
 
@@ -55,47 +55,47 @@ def small_model(config, attention: str = "sdpa") -> transformers.PreTrainedModel
     return model.eval()
 
 
-def make_stepper(model, **changes) -> Core:
+def make_core(model, **changes) -> Core:
     config = Native(**{"max_batch_size": 4, "max_length": 128, **changes})
     return config.make_stepper(model, stop_token_ids=STOP)
 
 
 @pytest.fixture
 def make(way):
-    """`make_stepper`, each way."""
-    return make_stepper
+    """`make_core`, for each kind of core."""
+    return make_core
 
 
-def step(stepper: Core, answers: dict[str, list[int]]) -> None:
-    """One step, its tokens added to `answers` by request id. Raises what a request ended with."""
-    for request_id, outcome in stepper.step():
+def step(core: Core, completions: dict[str, list[int]]) -> None:
+    """Run one step and add its tokens to `completions` by request id. Raises a request's error."""
+    for request_id, outcome in core.step():
         if isinstance(outcome, LmrayError):
             raise outcome
         if outcome.token_id is not None:
-            answers[request_id].append(outcome.token_id)
+            completions[request_id].append(outcome.token_id)
 
 
-def run(stepper: Core) -> dict[str, list[int]]:
-    """Steps until nothing is left."""
-    answers: dict[str, list[int]] = defaultdict(list)
-    while stepper.busy:
-        step(stepper, answers)
-    return answers
+def run(core: Core) -> dict[str, list[int]]:
+    """Step until idle."""
+    completions: dict[str, list[int]] = defaultdict(list)
+    while core.busy:
+        step(core, completions)
+    return completions
 
 
 @pytest.mark.parametrize("family", FAMILIES)
-def test_ragged_batches_of_other_architectures_give_their_own_greedy_tokens(family, prompts):
+def test_ragged_batches_of_other_architectures_match_transformers(family, prompts):
     model = small_model(*FAMILIES[family])
     assert (unfit(model) is None) == (family not in ("gemma3", "gpt2"))
     expected = [greedy(model, prompt) for prompt in prompts]
-    answers = generate(model, prompts, stop_token_ids=STOP, max_new_tokens=NUM_NEW, batch_size=4, threads=1)
-    assert answers == expected
+    completions = generate(model, prompts, stop_token_ids=STOP, max_new_tokens=NUM_NEW, batch_size=4, threads=1)
+    assert completions == expected
 
 
 @pytest.mark.parametrize("batch_size", [1, 3, 99])
-def test_generate_gives_answers_in_order_and_tells_its_progress(way, model, prompts, expected, batch_size):
+def test_generate_preserves_order_and_reports_progress(way, model, prompts, expected, batch_size):
     told = []
-    answers = generate(
+    completions = generate(
         model,
         prompts,
         stop_token_ids=STOP,
@@ -104,13 +104,13 @@ def test_generate_gives_answers_in_order_and_tells_its_progress(way, model, prom
         threads=1,
         progress=told.append,
     )
-    assert answers == expected[None]
+    assert completions == expected[None]
     assert told == sorted(told)
     assert told[-1] == len(prompts)
     assert generate(model, [], stop_token_ids=STOP, max_new_tokens=1, batch_size=1, threads=1) == []
 
 
-def test_generate_runs_a_model_in_training_and_gives_it_back_as_it_came(way, model, adapter_folders, prompts, expected):
+def test_generate_restores_a_model_in_training_mode(way, model, adapter_folders, prompts, expected):
     trained = PeftModel.from_pretrained(model, adapter_folders["a"], is_trainable=True).train()
     before = {name: parameter.requires_grad for name, parameter in trained.named_parameters()}
     told = {"stop_token_ids": STOP, "max_new_tokens": NUM_NEW, "batch_size": 3, "threads": 1}
@@ -122,7 +122,7 @@ def test_generate_runs_a_model_in_training_and_gives_it_back_as_it_came(way, mod
     assert [greedy(trained.eval(), prompt) for prompt in prompts] == expected["a"]
 
 
-def test_generate_refuses_what_it_cannot_answer(model):
+def test_generate_rejects_invalid_requests(model):
     told = {"stop_token_ids": STOP, "max_new_tokens": 1, "batch_size": 1, "threads": 1}
     with pytest.raises(DataError, match="the prompt is empty"):
         generate(model, [()], **told)
@@ -130,25 +130,29 @@ def test_generate_refuses_what_it_cannot_answer(model):
         generate(model, [(5,)], **told, adapter="default")
 
 
-def test_many_requests_over_few_rows_and_all_adapters_are_exact(make, model, adapter_folders, prompts, expected):
-    stepper = make(model, max_batch_size=3)
+def test_many_requests_with_mixed_adapters_are_exact(make, model, adapter_folders, prompts, expected):
+    core = make(model, max_batch_size=3)
     for name, folder in adapter_folders.items():
-        stepper.adapters.add(name, read_adapter_folder(folder, stepper.adapters.base))
+        core.adapters.add(name, read_adapter_folder(folder, core.adapters.base))
     source = random.Random(1)
     wanted = [(place, adapter) for place in range(len(prompts)) for adapter in (None, "a", "b")]
     source.shuffle(wanted)
-    answers: dict[str, list[int]] = defaultdict(list)
+    completions: dict[str, list[int]] = defaultdict(list)
     for place, adapter in wanted:
-        stepper.add(Request(f"{place} {adapter}", prompts[place], Sampling(NUM_NEW), adapter))
+        core.add(Request(f"{place} {adapter}", prompts[place], Sampling(NUM_NEW), adapter))
         for _ in range(source.randrange(9)):
-            step(stepper, answers)
-    while stepper.busy:
-        step(stepper, answers)
-    assert {key: answers[f"{key[0]} {key[1]}"] for key in wanted} == {key: expected[key[1]][key[0]] for key in wanted}
+            step(core, completions)
+    while core.busy:
+        step(core, completions)
+    assert {key: completions[f"{key[0]} {key[1]}"] for key in wanted} == {
+        key: expected[key[1]][key[0]] for key in wanted
+    }
 
 
-def test_adapters_of_other_rank_and_layers_share_a_batch(make, model, model_folder, adapter_folders, prompts, tmp_path):
-    """A row must not feel which layers its neighbour's adapter has."""
+def test_adapters_with_different_ranks_and_targets_share_a_batch(
+    make, model, model_folder, adapter_folders, prompts, tmp_path
+):
+    """A request must be unaffected by the layers that another request's adapter targets."""
     folder = tiny_adapter_folder(model_folder, tmp_path / "small", seed=3, r=2)
     kept = {name: tensor for name, tensor in load_file(folder / WEIGHTS).items() if "layers.1.self_attn" in name}
     save_file(kept, folder / WEIGHTS)
@@ -157,67 +161,67 @@ def test_adapters_of_other_rank_and_layers_share_a_batch(make, model, model_fold
     regex = '"target_modules": ".*layers\\\\.1\\\\.self_attn\\\\.._proj"'
     (folder / "adapter_config.json").write_text(config.replace(modules, regex))
     reference = PeftModel.from_pretrained(load_model(model_folder, "float32"), folder)
-    stepper = make(model)
-    stepper.adapters.add("small", read_adapter_folder(folder, stepper.adapters.base))
-    stepper.adapters.add("a", read_adapter_folder(adapter_folders["a"], stepper.adapters.base))
+    core = make(model)
+    core.adapters.add("small", read_adapter_folder(folder, core.adapters.base))
+    core.adapters.add("a", read_adapter_folder(adapter_folders["a"], core.adapters.base))
     for place, adapter in ((0, "small"), (1, "a"), (2, None)):
-        stepper.add(Request(str(place), prompts[place], Sampling(NUM_NEW), adapter))
-    assert run(stepper)["0"] == greedy(reference, prompts[0])
+        core.add(Request(str(place), prompts[place], Sampling(NUM_NEW), adapter))
+    assert run(core)["0"] == greedy(reference, prompts[0])
 
 
-def test_its_own_forward_reads_new_prompts_up_to_the_limit_in_a_step_but_always_one(model, monkeypatch):
+def test_slot_core_prefills_up_to_the_budget_but_at_least_one_prompt(model, monkeypatch):
     monkeypatch.setattr(native, "unfit", lambda model: "the test asks for it")
-    stepper = make_stepper(model, max_prefill_tokens=10)
+    core = make_core(model, max_prefill_tokens=10)
     for name, length in (("a", 30), ("b", 4), ("c", 4), ("d", 4)):
-        stepper.add(Request(name, (5,) * length, Sampling(8)))
-    assert [request_id for request_id, _ in stepper.step()] == ["a"]
-    assert [request_id for request_id, _ in stepper.step()] == ["a", "b", "c", "d"]
+        core.add(Request(name, (5,) * length, Sampling(8)))
+    assert [request_id for request_id, _ in core.step()] == ["a"]
+    assert [request_id for request_id, _ in core.step()] == ["a", "b", "c", "d"]
 
 
-def test_cancelling_frees_the_row_and_leaves_the_others_exact(make, model, prompts, expected):
-    stepper = make(model, max_batch_size=2)
+def test_cancellation_frees_the_slot_and_leaves_others_exact(make, model, prompts, expected):
+    core = make(model, max_batch_size=2)
     for place in range(3):
-        stepper.add(Request(str(place), prompts[place], Sampling(NUM_NEW)))
-    first = stepper.step()
+        core.add(Request(str(place), prompts[place], Sampling(NUM_NEW)))
+    first = core.step()
     assert [request_id for request_id, _ in first] == ["0", "1"]
-    stepper.cancel("0")
-    stepper.cancel("no such request")
-    answers = run(stepper)
-    assert "0" not in answers
-    assert answers["2"] == expected[None][2]
-    assert [outcome.token_id for _, outcome in first[1:]] + answers["1"] == expected[None][1]
+    core.cancel("0")
+    core.cancel("no such request")
+    completions = run(core)
+    assert "0" not in completions
+    assert completions["2"] == expected[None][2]
+    assert [outcome.token_id for _, outcome in first[1:]] + completions["1"] == expected[None][1]
 
 
 def test_a_waiting_request_can_be_cancelled(make, model, prompts):
-    stepper = make(model, max_batch_size=1)
-    stepper.add(Request("runs", prompts[0], Sampling(2)))
-    stepper.add(Request("waits", prompts[1], Sampling(2)))
-    stepper.step()
-    stepper.cancel("waits")
-    assert "waits" not in run(stepper)
+    core = make(model, max_batch_size=1)
+    core.add(Request("runs", prompts[0], Sampling(2)))
+    core.add(Request("waits", prompts[1], Sampling(2)))
+    core.step()
+    core.cancel("waits")
+    assert "waits" not in run(core)
 
 
-def test_an_answer_ends_where_the_row_is_full(make, model):
-    stepper = make(model, max_length=16)
-    stepper.add(Request("a", (5,) * 10, Sampling(99)))
-    outcomes = [outcome for _ in range(6) for _, outcome in stepper.step()]
+def test_completion_ends_at_max_length(make, model):
+    core = make(model, max_length=16)
+    core.add(Request("a", (5,) * 10, Sampling(99)))
+    outcomes = [outcome for _ in range(6) for _, outcome in core.step()]
     assert len(outcomes) == 6
     assert outcomes[-1].finish_reason == "length"
-    assert not stepper.busy
+    assert not core.busy
 
 
-def test_equal_seeds_draw_equal_answers_whoever_shares_the_batch(make, model, prompts):
-    def answer(*neighbours: int) -> list[int]:
-        stepper = make(model)
-        stepper.add(Request("me", prompts[0], Sampling(NUM_NEW, temperature=1.0, top_p=0.9, seed=7)))
-        for place in neighbours:
-            stepper.add(Request(str(place), prompts[place], Sampling(NUM_NEW, temperature=1.0)))
-        return run(stepper)["me"]
+def test_seeded_samples_are_independent_of_batching(make, model, prompts):
+    def answer(*neighbors: int) -> list[int]:
+        core = make(model)
+        core.add(Request("me", prompts[0], Sampling(NUM_NEW, temperature=1.0, top_p=0.9, seed=7)))
+        for place in neighbors:
+            core.add(Request(str(place), prompts[place], Sampling(NUM_NEW, temperature=1.0)))
+        return run(core)["me"]
 
     assert answer() == answer(1, 2) != greedy(model, prompts[0])
 
 
-def test_a_broken_adapter_ends_its_own_request_only_and_leaves_no_nan_in_its_row(
+def test_nan_adapter_fails_only_its_request_and_leaves_a_clean_cache(
     make, model, adapter_folders, prompts, expected, tmp_path
 ):
     broken = tmp_path / "broken"
@@ -225,22 +229,22 @@ def test_a_broken_adapter_ends_its_own_request_only_and_leaves_no_nan_in_its_row
     (broken / "adapter_config.json").write_text((adapter_folders["a"] / "adapter_config.json").read_text())
     tensors = {name: tensor * 1e30 for name, tensor in load_file(adapter_folders["a"] / WEIGHTS).items()}
     save_file(tensors, Path(broken / WEIGHTS))
-    stepper = make(model, max_batch_size=2)
-    stepper.adapters.add("broken", read_adapter_folder(broken, stepper.adapters.base))
-    stepper.add(Request("good", prompts[0], Sampling(NUM_NEW)))
-    stepper.add(Request("bad", prompts[3], Sampling(NUM_NEW), "broken"))
-    first = dict(stepper.step())
+    core = make(model, max_batch_size=2)
+    core.adapters.add("broken", read_adapter_folder(broken, core.adapters.base))
+    core.add(Request("good", prompts[0], Sampling(NUM_NEW)))
+    core.add(Request("bad", prompts[3], Sampling(NUM_NEW), "broken"))
+    first = dict(core.step())
     assert isinstance(first["bad"], LmrayError)
-    assert "adapter `broken` answered with NaN" in str(first["bad"])
-    # a short request takes the row that held NaN while its neighbour is longer, so that masked places take part
-    stepper.add(Request("next", prompts[5], Sampling(NUM_NEW)))
-    answers = run(stepper)
-    assert [first["good"].token_id, *answers["good"]] == expected[None][0]
-    assert answers["next"] == expected[None][5]
+    assert "adapter `broken` produced NaN" in str(first["bad"])
+    # a short request reuses the NaN row next to a longer one, so that masked positions enter attention
+    core.add(Request("next", prompts[5], Sampling(NUM_NEW)))
+    completions = run(core)
+    assert [first["good"].token_id, *completions["good"]] == expected[None][0]
+    assert completions["next"] == expected[None][5]
 
 
-def test_a_draw_that_fails_ends_its_own_request_alone(make, model, prompts, expected, monkeypatch):
-    stepper, choose = make(model), Chooser.choose
+def test_sampling_failure_fails_only_its_request(make, model, prompts, expected, monkeypatch):
+    core, choose = make(model), Chooser.choose
 
     def fail(self, logits_V, greedy):
         if self._sampling.seed == 13:
@@ -248,21 +252,21 @@ def test_a_draw_that_fails_ends_its_own_request_alone(make, model, prompts, expe
         return choose(self, logits_V, greedy)
 
     monkeypatch.setattr(Chooser, "choose", fail)
-    stepper.add(Request("good", prompts[0], Sampling(NUM_NEW)))
-    stepper.add(Request("bad", prompts[3], Sampling(NUM_NEW, seed=13)))
-    first = dict(stepper.step())
+    core.add(Request("good", prompts[0], Sampling(NUM_NEW)))
+    core.add(Request("bad", prompts[3], Sampling(NUM_NEW, seed=13)))
+    first = dict(core.step())
     assert isinstance(first["bad"], LmrayError) and "IndexError: no candidate" in str(first["bad"])
-    assert [first["good"].token_id, *run(stepper)["good"]] == expected[None][0]
+    assert [first["good"].token_id, *run(core)["good"]] == expected[None][0]
 
 
-def test_the_last_adapter_leaves_the_model_as_it_was(make, model, adapter_folders):
-    stepper = make(model)
+def test_removing_the_last_adapter_restores_the_model(make, model, adapter_folders):
+    core = make(model)
     before = {name: type(module) for name, module in model.named_modules()}
     for name, folder in adapter_folders.items():
-        stepper.adapters.add(name, read_adapter_folder(folder, stepper.adapters.base))
+        core.adapters.add(name, read_adapter_folder(folder, core.adapters.base))
     for name in adapter_folders:
-        stepper.adapters.remove(name)
-    assert stepper.adapters.handles == ()
+        core.adapters.remove(name)
+    assert core.adapters.handles == ()
     assert {name: type(module) for name, module in model.named_modules()} == before
 
 
@@ -276,26 +280,26 @@ def test_the_last_adapter_leaves_the_model_as_it_was(make, model, adapter_folder
         ),
         (
             transformers.Lfm2Config(**SIZES, **TOKENS, layer_types=["conv", "full_attention"]),
-            "a layer keeps LinearAttentionLayer states",
+            "LinearAttentionLayer states",
         ),
         (
             transformers.MistralConfig(**SIZES, **TOKENS, sliding_window=100),
-            "128 tokens are more than the attention window of MistralForCausalLM\n  allowed: up to 100",
+            "128 tokens exceed the sliding attention window of MistralForCausalLM\n  allowed: up to 100",
         ),
         (
             transformers.LlamaConfig(**{**SIZES, "max_position_embeddings": 64}, **TOKENS),
-            "128 tokens are more than LlamaForCausalLM has positions for\n  allowed: up to 64",
+            "128 tokens exceed the context length of LlamaForCausalLM\n  allowed: up to 64",
         ),
     ],
     ids=["bloom", "falcon-alibi", "lfm2", "window", "positions"],
 )
-def test_models_that_slots_would_answer_wrongly_for_are_refused(config, found):
+def test_models_unsupported_by_the_slot_cache_are_rejected(config, found):
     with pytest.raises(ConfigError) as caught:
-        make_stepper(small_model(config, "eager"))
+        make_core(small_model(config, "eager"))
     assert found in str(caught.value)
 
 
-def test_attention_that_takes_no_mask_is_refused(model):
+def test_attention_without_mask_support_is_rejected(model):
     model.config._attn_implementation = "flash_attention_2"
     with pytest.raises(ConfigError, match="cannot run attention `flash_attention_2`"):
-        make_stepper(model)
+        make_core(model)

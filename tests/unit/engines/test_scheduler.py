@@ -1,4 +1,4 @@
-"""Blocks and steps as state machines, without a model."""
+"""The scheduler, block pool and LoRA slot allocator, without a model."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from lmray.engines._native.blocks import BlockPool, block_key
+from lmray.engines._native.lora_bank import SlotSpace
 from lmray.engines._native.scheduler import Chunk, Limits, Scheduler, Sequence, StepPlan
-from lmray.engines._native.slot_space import SlotSpace
 from lmray.engines.base import Request, Sampling
 
 SMALL = Limits(max_rows=3, max_length=12, num_blocks=8, block_size=2, max_prefill_tokens=5)
@@ -23,7 +23,7 @@ def request(name: str, tokens: tuple[int, ...] = (5, 6, 7, 8), max_tokens: int =
 
 
 def finish(scheduler: Scheduler, plan: StepPlan, token: int = 9) -> list[str]:
-    """The model reads what is planned and draws `token` wherever one can be drawn; the ids it was drawn for."""
+    """Simulate a step that samples `token` wherever possible; return the ids of the requests that got one."""
     drawn = []
     for chunk in plan.chunks:
         scheduler.done(chunk)
@@ -34,8 +34,8 @@ def finish(scheduler: Scheduler, plan: StepPlan, token: int = 9) -> list[str]:
     return drawn
 
 
-def guess(scheduler: Scheduler, chunk: Chunk, tokens: list[int]) -> Chunk:
-    """`chunk` with as many of `tokens` proposed to follow it as there is room for."""
+def add_draft(scheduler: Scheduler, chunk: Chunk, tokens: list[int]) -> Chunk:
+    """`chunk` with as many of `tokens` as draft tokens as fit."""
     if not chunk.generates:
         return chunk
     room, _ = scheduler.make_room(chunk, len(tokens))
@@ -43,30 +43,30 @@ def guess(scheduler: Scheduler, chunk: Chunk, tokens: list[int]) -> Chunk:
 
 
 def verify(chunk: Chunk, tokens: list[int]) -> bool:
-    """Draws `tokens`, over and over, as long as they are what was proposed; whether the sequence is done."""
+    """Sample `tokens` cyclically while they match the draft; return whether the sequence finished."""
     sequence = chunk.sequence
-    for place in range(1 + len(chunk.proposed)):
-        token = tokens[place % len(tokens)]
+    for index in range(1 + len(chunk.proposed)):
+        token = tokens[index % len(tokens)]
         if sequence.take(token, NO_STOP).finish_reason:
             return True
-        if chunk.proposed[place : place + 1] != (token,):
+        if chunk.proposed[index : index + 1] != (token,):
             return False
         sequence.length += 1
     return False
 
 
-def read(plan: StepPlan) -> list[tuple[str, int, int]]:
+def spans(plan: StepPlan) -> list[tuple[str, int, int]]:
     return [(chunk.sequence.request.id, chunk.start, chunk.end) for chunk in plan.chunks]
 
 
-def test_a_long_prompt_is_read_in_chunks_while_others_generate():
+def test_long_prompt_is_prefilled_in_chunks_while_others_decode():
     scheduler = Scheduler(Limits(max_rows=3, max_length=32, num_blocks=32, block_size=4, max_prefill_tokens=5))
     scheduler.add(request("short", (1, 2, 3)))
     scheduler.add(request("long", tuple(range(10, 22))))
     seen = []
     for _ in range(4):
         plan = scheduler.plan()
-        seen.append(read(plan))
+        seen.append(spans(plan))
         finish(scheduler, plan)
     assert seen == [
         [("short", 0, 3), ("long", 0, 2)],
@@ -76,48 +76,48 @@ def test_a_long_prompt_is_read_in_chunks_while_others_generate():
     ]
 
 
-def test_a_common_beginning_is_read_once_and_its_last_token_always():
+def test_cached_prefix_is_skipped_but_the_last_token_is_computed():
     scheduler = Scheduler(SMALL)
     scheduler.add(request("first", (1, 2, 3, 4)))
     finish(scheduler, scheduler.plan())
     scheduler.add(request("same", (1, 2, 3, 4)))
     scheduler.add(request("longer", (1, 2, 3, 4, 5)))
     plan = scheduler.plan()
-    assert read(plan)[1:] == [("same", 2, 4), ("longer", 4, 5)]
+    assert spans(plan)[1:] == [("same", 2, 4), ("longer", 4, 5)]
     first, same, longer = (sequence.blocks for sequence in scheduler.running)
     assert same[0] == longer[0] == first[0]
     assert same[1] != longer[1] == first[1]
     assert scheduler.num_hit_tokens == 6
 
 
-def test_sequences_of_another_root_share_nothing():
+def test_different_cache_salts_share_no_blocks():
     scheduler = Scheduler(SMALL)
     scheduler.add(request("base"), b"")
     finish(scheduler, scheduler.plan())
     scheduler.add(request("adapter"), b"a")
-    assert read(scheduler.plan())[1:] == [("adapter", 0, 4)]
+    assert spans(scheduler.plan())[1:] == [("adapter", 0, 4)]
 
 
-def test_what_generated_tokens_left_is_found_by_the_next_turn():
+def test_generated_tokens_are_cached_for_the_next_turn():
     scheduler = Scheduler(SMALL)
     scheduler.add(request("turn", (1, 2), max_tokens=3))
     while scheduler.running or scheduler.waiting:
         finish(scheduler, scheduler.plan())
     scheduler.add(request("next", (1, 2, 9, 9, 9, 4)))
-    assert read(scheduler.plan()) == [("next", 4, 6)]
+    assert spans(scheduler.plan()) == [("next", 4, 6)]
 
 
-def test_spoiled_blocks_are_found_by_nobody():
+def test_invalidated_blocks_are_not_matched():
     scheduler = Scheduler(SMALL)
     scheduler.add(request("bad"))
     plan = scheduler.plan()
     scheduler.done(plan.chunks[0])
     scheduler.end(plan.chunks[0].sequence, spoiled=True)
     scheduler.add(request("good"))
-    assert read(scheduler.plan()) == [("good", 0, 4)]
+    assert spans(scheduler.plan()) == [("good", 0, 4)]
 
 
-def test_where_blocks_run_out_the_last_that_came_gives_way_and_goes_on_where_it_was():
+def test_newest_sequence_is_preempted_and_resumes():
     scheduler = Scheduler(Limits(max_rows=2, max_length=8, num_blocks=5, block_size=2, max_prefill_tokens=8))
     scheduler.add(request("old", (1, 2, 3), max_tokens=5))
     scheduler.add(request("young", (4, 5), max_tokens=5))
@@ -126,13 +126,13 @@ def test_where_blocks_run_out_the_last_that_came_gives_way_and_goes_on_where_it_
         order += finish(scheduler, scheduler.plan())
     assert scheduler.num_preempted > 0
     assert Counter(order) == {"old": 5, "young": 5}
-    assert order.index("young") < 2, "it ran beside the other before it gave way"
+    assert order.index("young") < 2, "it ran next to the other before it was preempted"
     assert order[-1] == "young"
     assert scheduler.pool.num_free == 5
 
 
-def generating(*, max_tokens: int = 20, num_blocks: int = 8, max_length: int = 12) -> tuple[Scheduler, Chunk]:
-    """A sequence whose three prompt tokens are read, and a first token is drawn; and its next step."""
+def start_decoding(*, max_tokens: int = 20, num_blocks: int = 8, max_length: int = 12) -> tuple[Scheduler, Chunk]:
+    """A scheduler with one sequence after a three-token prefill, and that sequence's next decode."""
     scheduler = Scheduler(Limits(2, max_length, num_blocks, block_size=2, max_prefill_tokens=8))
     scheduler.add(request("a", (1, 2, 3), max_tokens))
     finish(scheduler, scheduler.plan())
@@ -140,11 +140,11 @@ def generating(*, max_tokens: int = 20, num_blocks: int = 8, max_length: int = 1
     return scheduler, chunk
 
 
-def test_proposed_tokens_are_read_with_a_sequences_own_and_the_rejected_give_their_blocks_back():
-    scheduler, chunk = generating()
+def test_draft_tokens_join_the_decode_and_rejected_ones_free_their_blocks():
+    scheduler, chunk = start_decoding()
     sequence = chunk.sequence
     assert (chunk.start, chunk.end, len(sequence.blocks), scheduler.pool.num_free) == (3, 4, 2, 6)
-    chunk = guess(scheduler, chunk, [9, 9, 5, 5, 5])
+    chunk = add_draft(scheduler, chunk, [9, 9, 5, 5, 5])
     assert (chunk.tokens, chunk.num_logits, chunk.stop) == ([9, 9, 9, 5, 5, 5], 6, 9)
     assert (len(sequence.blocks), scheduler.pool.num_free) == (5, 3)
     scheduler.done(chunk)
@@ -152,28 +152,28 @@ def test_proposed_tokens_are_read_with_a_sequences_own_and_the_rejected_give_the
     scheduler.settle(chunk)
     assert (sequence.tokens, sequence.length) == ([1, 2, 3, 9, 9, 9, 9], 6)
     assert (len(sequence.blocks), scheduler.pool.num_free) == (4, 4)
-    assert read(scheduler.plan()) == [("a", 6, 7)]
+    assert spans(scheduler.plan()) == [("a", 6, 7)]
     scheduler.add(request("b", (1, 2, 3, 9, 9, 9, 5, 5)))
-    assert read(scheduler.plan())[1] == ("b", 6, 8), "blocks of accepted tokens are shared, others are not"
+    assert spans(scheduler.plan())[1] == ("b", 6, 8), "blocks of accepted tokens are shared, others are not"
 
 
-def test_nobody_gives_way_for_a_guess_and_no_more_is_guessed_than_may_follow():
-    scheduler, chunk = generating(num_blocks=6)
+def test_lookahead_never_preempts_or_exceeds_length_limits():
+    scheduler, chunk = start_decoding(num_blocks=6)
     other = request("other", (5, 5, 5, 5))
     scheduler.add(other)
     assert len(scheduler.plan().chunks) == 2
     assert scheduler.pool.num_free == 2
-    assert guess(scheduler, chunk, [7] * 9).proposed == (7,) * 4
+    assert add_draft(scheduler, chunk, [7] * 9).proposed == (7,) * 4
     assert [sequence.request.id for sequence in scheduler.running] == ["a", "other"]
     assert scheduler.pool.num_free == 0
     for changes in ({"max_tokens": 3}, {"max_length": 6}):
-        scheduler, chunk = generating(**changes)
-        assert guess(scheduler, chunk, [7, 7, 7]).proposed == (7,)
-    scheduler, chunk = generating(max_tokens=2)
-    assert guess(scheduler, chunk, [7]).proposed == ()
+        scheduler, chunk = start_decoding(**changes)
+        assert add_draft(scheduler, chunk, [7, 7, 7]).proposed == (7,)
+    scheduler, chunk = start_decoding(max_tokens=2)
+    assert add_draft(scheduler, chunk, [7]).proposed == ()
 
 
-def test_idle_blocks_go_before_the_beginning_they_follow():
+def test_later_blocks_are_evicted_before_their_prefix():
     pool = BlockPool(3)
     blocks = pool.take(3)
     assert blocks is not None
@@ -187,7 +187,7 @@ def test_idle_blocks_go_before_the_beginning_they_follow():
 
 
 class Scheduling(RuleBasedStateMachine):
-    """Requests come, are cancelled and end in any order; now and then one is spoiled."""
+    """Requests arrive, are cancelled and finish in any order; some have their blocks invalidated."""
 
     def __init__(self):
         super().__init__()
@@ -209,24 +209,24 @@ class Scheduling(RuleBasedStateMachine):
 
     @rule(
         tokens=st.lists(st.integers(0, 1), min_size=1, max_size=5),
-        guesses=st.lists(st.integers(0, 1), max_size=5),
-        spoil=st.integers(0, 9),
+        drafts=st.lists(st.integers(0, 1), max_size=5),
+        invalidate=st.integers(0, 9),
     )
-    def step(self, tokens, guesses, spoil):
+    def step(self, tokens, drafts, invalidate):
         before = list(self.scheduler.running)
         plan = self.scheduler.plan()
         self.check_plan(plan, before)
         running = list(self.scheduler.running)
-        chunks = [guess(self.scheduler, chunk, guesses) for chunk in plan.chunks]
-        assert self.scheduler.running == running, "nobody gives way for a guess"
+        chunks = [add_draft(self.scheduler, chunk, drafts) for chunk in plan.chunks]
+        assert self.scheduler.running == running, "lookahead never preempts"
         for chunk in chunks:
             self.scheduler.done(chunk)
-        for place, chunk in enumerate(chunks):
+        for index, chunk in enumerate(chunks):
             if not chunk.is_last:
                 continue
             ends = verify(chunk, tokens)
             self.scheduler.settle(chunk)
-            if spoil == place:
+            if invalidate == index:
                 self.scheduler.end(chunk.sequence, spoiled=True)
                 del self.asked[chunk.sequence.request.id]
             elif ends:
@@ -234,7 +234,7 @@ class Scheduling(RuleBasedStateMachine):
                 self.scheduler.end(chunk.sequence)
 
     def check_plan(self, plan: StepPlan, before: list[Sequence]):
-        assert plan.chunks or not (self.scheduler.running or self.scheduler.waiting), "somebody always goes on"
+        assert plan.chunks or not (self.scheduler.running or self.scheduler.waiting), "some sequence always advances"
         running = self.scheduler.running
         assert [chunk.sequence for chunk in plan.chunks] == [
             sequence for sequence in running if any(chunk.sequence is sequence for chunk in plan.chunks)
@@ -242,21 +242,21 @@ class Scheduling(RuleBasedStateMachine):
         prompts = sum(chunk.end - chunk.start for chunk in plan.chunks if len(chunk.sequence.tokens) > chunk.start + 1)
         assert prompts <= SMALL.max_prefill_tokens
         assert all(chunk.sequence.length == chunk.start < chunk.end for chunk in plan.chunks)
-        for sequence in running:  # what generates, goes on; the first that came always does
+        for sequence in running:  # decodes and the oldest sequence always advance
             generates = sequence in before and sequence.num_unread == 1
             assert not generates or any(chunk.sequence is sequence for chunk in plan.chunks)
         if before:
             assert plan.chunks[0].sequence is before[0]
 
-    @rule(place=st.integers(0, 5))
-    def cancel(self, place):
+    @rule(index=st.integers(0, 5))
+    def cancel(self, index):
         names = list(self.asked)
-        if place < len(names):
-            self.scheduler.cancel(names[place])
-            del self.asked[names[place]]
+        if index < len(names):
+            self.scheduler.cancel(names[index])
+            del self.asked[names[index]]
 
     @invariant()
-    def requests_are_there_in_the_order_they_came(self):
+    def requests_stay_in_arrival_order(self):
         names = [sequence.request.id for sequence in (*self.scheduler.running, *self.scheduler.waiting)]
         assert names == sorted(self.asked, key=int)
         assert len(self.scheduler.running) <= SMALL.max_rows
@@ -265,26 +265,26 @@ class Scheduling(RuleBasedStateMachine):
     def no_block_is_lost_or_owned_twice(self):
         pool = self.scheduler.pool
         held = Counter(block for sequence in self.scheduler.running for block in sequence.blocks)
-        assert [held[block] for block in range(pool.num_blocks)] == pool._num_holders
+        assert [held[block] for block in range(pool.num_blocks)] == pool._ref_counts
         assert len(pool._free) == len(set(pool._free))
-        parts = [set(pool._free), set(pool._idle), set(held)]
+        parts = [set(pool._free), set(pool._evictable), set(held)]
         assert sum(map(len, parts)) == len(set.union(*parts)) == pool.num_blocks
         assert all(not sequence.blocks for sequence in self.scheduler.waiting)
 
     @invariant()
-    def blocks_hold_what_their_keys_say(self):
+    def cached_blocks_match_their_hashes(self):
         pool, size = self.scheduler.pool, SMALL.block_size
-        assert {key: block for block, key in pool._key_of.items()} == pool._by_key
-        assert set(pool._idle) <= set(pool._key_of)
+        assert {key: block for block, key in pool._hash_by_block.items()} == pool._block_by_hash
+        assert set(pool._evictable) <= set(pool._hash_by_block)
         for sequence in self.scheduler.running:
             assert len(set(sequence.blocks)) == len(sequence.blocks) >= -(-sequence.length // size)
-            assert len(sequence.blocks) <= -(-len(sequence.tokens) // size), "guesses gave theirs back"
+            assert len(sequence.blocks) <= -(-len(sequence.tokens) // size), "rejected draft tokens freed their blocks"
             key = sequence.root
             for index, block in enumerate(sequence.blocks[: sequence.length // size]):
                 key = block_key(key, sequence.tokens[index * size : (index + 1) * size])
-                assert pool._key_of.get(block) in (key, None)
+                assert pool._hash_by_block.get(block) in (key, None)
             unread = sequence.blocks[-(-sequence.length // size) :]
-            assert not any(block in pool._key_of for block in unread)
+            assert not any(block in pool._hash_by_block for block in unread)
 
     def teardown(self):
         for _ in range(1000):
@@ -295,14 +295,14 @@ class Scheduling(RuleBasedStateMachine):
 
 
 class Ranks(RuleBasedStateMachine):
-    """Adapters of different ranks come and go."""
+    """Adapters of different ranks are added and removed."""
 
     def __init__(self):
         super().__init__()
         self.space, self.ranks = SlotSpace(), {}
 
     @rule(name=st.sampled_from("abcdef"), rank=st.integers(1, 9))
-    def come(self, name, rank):
+    def add(self, name, rank):
         if name not in self.ranks:
             before = self.space.size
             run = self.space.take(name, rank)
@@ -311,12 +311,12 @@ class Ranks(RuleBasedStateMachine):
             assert run.start <= before, "there is no gap before what is taken at the end"
 
     @rule(name=st.sampled_from("abcdef"))
-    def go(self, name):
+    def remove(self, name):
         if self.ranks.pop(name, None):
             self.space.free(name)
 
     @invariant()
-    def each_has_its_own(self):
+    def slots_do_not_overlap(self):
         assert {name: len(self.space[name]) for name in self.space.handles} == self.ranks
         owned = [rank for name in self.ranks for rank in self.space[name]]
         assert len(owned) == len(set(owned))
