@@ -1,4 +1,4 @@
-"""The OpenAPI document of an endpoint: what `protocol/openai.py` reads and `protocol/replies.py` tells."""
+"""The OpenAPI document of an endpoint, built from the models in `protocol/openai.py` and `protocol/replies.py`."""
 
 from __future__ import annotations
 
@@ -15,39 +15,39 @@ from lmray.serve.protocol.replies import Alive, ChatReply, CompletionReply, Erro
 _REQUESTS: tuple[type[BaseModel], ...] = (ChatRequest, CompletionRequest)
 _REPLIES: tuple[type[BaseModel], ...] = (ChatReply, CompletionReply, ErrorReply, ModelCard, ModelList, Alive, Ready)
 _ERRORS = {
-    400: "A field is wrong; `param` names it.",
-    401: "No API key, or a wrong one.",
-    403: "The key may not do this.",
+    400: "A field is invalid; `param` names it.",
+    401: "The API key is missing or invalid.",
+    403: "The API key lacks permission.",
     404: "No such model.",
-    408: "The body did not come in time.",
-    413: "The body is too long.",
-    429: "The key has used what it may, or too many requests are waiting.",
-    500: "The server failed.",
-    503: "No replica answers.",
-    504: "The answer took too long.",
+    408: "Reading the request body timed out.",
+    413: "The request body is too large.",
+    429: "The key's rate limit is exceeded, or the endpoint is overloaded.",
+    500: "Internal server error.",
+    503: "No replica is available.",
+    504: "The completion timed out.",
 }
-_LATER = {"Retry-After": {"description": "Seconds.", "schema": {"type": "integer", "minimum": 1}}}
-_SILENT = {IGNORED: {"description": "Fields of the request that had no say.", "schema": {"type": "string"}}}
-_ASKING, _LISTING = (400, 401, 403, 404, 408, 413, 429, 500, 503, 504), (401, 429, 500, 503)
+_RETRY_HEADER = {"Retry-After": {"description": "Seconds.", "schema": {"type": "integer", "minimum": 1}}}
+_IGNORED_HEADER = {IGNORED: {"description": "Request fields that were ignored.", "schema": {"type": "string"}}}
+_POST_ERRORS, _GET_ERRORS = (400, 401, 403, 404, 408, 413, 429, 500, 503, 504), (401, 429, 500, 503)
 
 
 def openapi_document(*, version: str, has_keys: bool) -> dict[str, Any]:
-    """The document of an endpoint that asks for a key, or does not."""
+    """The OpenAPI document of an endpoint with or without API keys."""
     security: dict[str, Any] = {"security": [{"key": []}]} if has_keys else {}
     name = {"name": "name", "in": "path", "required": True, "schema": {"type": "string", "minLength": 1}}
-    metrics = {"description": "The counts.", "content": {"text/plain": {"schema": {"type": "string"}}}}
+    metrics = {"description": "Metrics in the text format.", "content": {"text/plain": {"schema": {"type": "string"}}}}
     paths: dict[str, Any] = {
-        "/v1/chat/completions": {"post": {**_asks(ChatRequest, ChatReply), **security}},
-        "/v1/completions": {"post": {**_asks(CompletionRequest, CompletionReply), **security}},
-        "/v1/models": {"get": {**_tells("Models that may be asked.", ModelList, _LISTING), **security}},
+        "/v1/chat/completions": {"post": {**_post_operation(ChatRequest, ChatReply), **security}},
+        "/v1/completions": {"post": {**_post_operation(CompletionRequest, CompletionReply), **security}},
+        "/v1/models": {"get": {**_operation("List the available models.", ModelList, _GET_ERRORS), **security}},
         "/v1/models/{name}": {
-            "get": {**_tells("One model.", ModelCard, (*_LISTING, 403, 404)), "parameters": [name], **security}
+            "get": {**_operation("One model.", ModelCard, (*_GET_ERRORS, 403, 404)), "parameters": [name]} | security
         },
-        "/health": {"get": _tells("Whether the gateway runs.", Alive, ())},
-        "/ready": {"get": _tells("Whether requests are answered.", Ready, (429, 500, 503))},
+        "/health": {"get": _operation("Liveness of the gateway.", Alive, ())},
+        "/ready": {"get": _operation("Readiness to serve requests.", Ready, (429, 500, 503))},
         "/metrics": {
             "get": {
-                "summary": "Counts for Prometheus.",
+                "summary": "Prometheus metrics.",
                 "responses": {"200": metrics} | {str(code): _error(code) for code in (401, 403)},
                 **security,
             }
@@ -60,22 +60,22 @@ def openapi_document(*, version: str, has_keys: bool) -> dict[str, Any]:
     return {"openapi": "3.1.0", "info": info, "paths": paths, "components": components}
 
 
-def _asks(request: type[BaseModel], reply: type[BaseModel]) -> dict[str, Any]:
-    told = _tells((request.__doc__ or "").splitlines()[0], reply, _ASKING)
-    events = {"type": "string", "description": "Server-sent events, where `stream` is true; the last one is `[DONE]`."}
-    told["responses"]["200"]["content"]["text/event-stream"] = {"schema": events}
-    told["responses"]["200"]["headers"] = _SILENT
-    return {**told, "requestBody": {"required": True, "content": {"application/json": {"schema": _ref(request)}}}}
+def _post_operation(request: type[BaseModel], reply: type[BaseModel]) -> dict[str, Any]:
+    operation = _operation((request.__doc__ or "").splitlines()[0], reply, _POST_ERRORS)
+    events = {"type": "string", "description": "Server-sent events if `stream` is true; the last one is `[DONE]`."}
+    operation["responses"]["200"]["content"]["text/event-stream"] = {"schema": events}
+    operation["responses"]["200"]["headers"] = _IGNORED_HEADER
+    return {**operation, "requestBody": {"required": True, "content": {"application/json": {"schema": _ref(request)}}}}
 
 
-def _tells(summary: str, reply: type[BaseModel], errors: tuple[int, ...]) -> dict[str, Any]:
-    done = {"description": "Done.", "content": {"application/json": {"schema": _ref(reply)}}}
-    return {"summary": summary, "responses": {"200": done} | {str(code): _error(code) for code in sorted(errors)}}
+def _operation(summary: str, reply: type[BaseModel], errors: tuple[int, ...]) -> dict[str, Any]:
+    success = {"description": "Success.", "content": {"application/json": {"schema": _ref(reply)}}}
+    return {"summary": summary, "responses": {"200": success} | {str(code): _error(code) for code in sorted(errors)}}
 
 
 def _error(code: int) -> dict[str, Any]:
-    told = {"description": _ERRORS[code], "content": {"application/json": {"schema": _ref(ErrorReply)}}}
-    return told | ({"headers": _LATER} if code in (429, 503) else {})
+    response = {"description": _ERRORS[code], "content": {"application/json": {"schema": _ref(ErrorReply)}}}
+    return response | ({"headers": _RETRY_HEADER} if code in (429, 503) else {})
 
 
 def _ref(model: type[BaseModel]) -> dict[str, str]:
@@ -83,27 +83,27 @@ def _ref(model: type[BaseModel]) -> dict[str, str]:
 
 
 def _schemas() -> dict[str, Any]:
-    wanted: Any = [(model, "validation") for model in (*_REQUESTS, *_REPLIES)]
-    _, told = models_json_schema(wanted, ref_template="#/components/schemas/{model}")
-    schemas = told["$defs"]
-    for model in _parts_of(Wire):
+    models: Any = [(model, "validation") for model in (*_REQUESTS, *_REPLIES)]
+    _, spec = models_json_schema(models, ref_template="#/components/schemas/{model}")
+    schemas = spec["$defs"]
+    for model in _subclasses(Wire):
         if model.__name__ in schemas:
-            _let_more_in(schemas[model.__name__])
+            _relax_schema(schemas[model.__name__])
     for request in _REQUESTS:
-        also: dict[str, Any] = {field: {"enum": [*told.neutral, None]} for field, told in MEANT.items()}
-        also |= {field: {} for field in sorted(NO_EFFECT)}
+        extra: dict[str, Any] = {field: {"enum": [*spec.neutral, None]} for field, spec in MEANT.items()}
+        extra |= {field: {} for field in sorted(NO_EFFECT)}
         known = schemas[request.__name__]["properties"]
-        schemas[request.__name__]["properties"] = also | known
+        schemas[request.__name__]["properties"] = extra | known
     return schemas
 
 
-def _parts_of(kind: type[BaseModel]) -> set[type[BaseModel]]:
-    return {kind}.union(*(_parts_of(one) for one in kind.__subclasses__()))
+def _subclasses(kind: type[BaseModel]) -> set[type[BaseModel]]:
+    return {kind}.union(*(_subclasses(subclass) for subclass in kind.__subclasses__()))
 
 
-def _let_more_in(schema: dict[str, Any]) -> None:
-    """Null stands for a field that is left out, and what is unknown is ignored."""
-    for field, told in schema["properties"].items():
-        if field not in schema.get("required", ()) and {"type": "null"} not in told.get("anyOf", ()):
-            schema["properties"][field] = {"anyOf": [told, {"type": "null"}]}
+def _relax_schema(schema: dict[str, Any]) -> None:
+    """Allow null for optional fields, and allow unknown fields."""
+    for field, spec in schema["properties"].items():
+        if field not in schema.get("required", ()) and {"type": "null"} not in spec.get("anyOf", ()):
+            schema["properties"][field] = {"anyOf": [spec, {"type": "null"}]}
     schema["additionalProperties"] = {}

@@ -1,5 +1,5 @@
-"""Conversations with tools that other programs' clients hold, in an environment of their own: `conversations.py URL
-CLIENT` prints what came of one with whole answers and of one with streamed ones, as JSON. Nothing of lmray is here."""
+"""Tool-calling conversations through third-party clients, in their own environment and without lmray. `conversations.py
+URL CLIENT` prints the outcomes of a non-streaming and a streaming one as JSON."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from collections.abc import Callable
 from importlib import import_module
 from typing import Any
 
-os.environ |= {"LITELLM_LOCAL_MODEL_COST_MAP": "True", "LANGSMITH_TRACING": "false"}  # nobody else is asked or told
+os.environ |= {"LITELLM_LOCAL_MODEL_COST_MAP": "True", "LANGSMITH_TRACING": "false"}  # no network calls
 
 QUESTION, RESULT = "What is the weather in Osaka?", "18 degrees"
 CITY = {
@@ -22,11 +22,11 @@ CITY = {
 TOOL = {"type": "function", "function": {"name": "weather", "description": "Tells it.", "parameters": CITY}}
 SETTINGS: dict[str, Any] = {"temperature": 1.0, "max_tokens": 200, "seed": 1, "logit_bias": {"2": 3}}
 ONE: dict[str, Any] = {"parallel_tool_calls": False}
-Held = tuple[str, dict[str, Any], str]
-"""The function that was called, its arguments, and the answer to its result."""
+Outcome = tuple[str, dict[str, Any], str]
+"""The called function, its arguments, and the completion after its result."""
 
 
-def with_openai(url: str, stream: bool) -> Held:
+def with_openai(url: str, stream: bool) -> Outcome:
     chat = import_module("openai").OpenAI(base_url=url, api_key="none", max_retries=0).chat.completions
 
     def ask(messages: list[Any], choice: Any) -> Any:
@@ -36,10 +36,10 @@ def with_openai(url: str, stream: bool) -> Held:
         with chat.stream(**told) as events:
             return events.get_final_completion().choices[0].message
 
-    return _held(ask)
+    return _converse(ask)
 
 
-def with_litellm(url: str, stream: bool) -> Held:
+def with_litellm(url: str, stream: bool) -> Outcome:
     litellm = import_module("litellm")
     litellm.telemetry = False
 
@@ -48,11 +48,11 @@ def with_litellm(url: str, stream: bool) -> Held:
         answer = litellm.completion("openai/tiny", api_base=url, api_key="none", num_retries=0, **told)
         return (litellm.stream_chunk_builder(list(answer)) if stream else answer).choices[0].message
 
-    return _held(ask)
+    return _converse(ask)
 
 
-def _held(ask: Callable[[list[Any], Any], Any]) -> Held:
-    """Sends the client's own message back as it came."""
+def _converse(ask: Callable[[list[Any], Any], Any]) -> Outcome:
+    """Send the client's own message back unchanged."""
     messages: list[Any] = [{"role": "developer", "content": "Be brief."}, {"role": "user", "content": QUESTION}]
     called = ask(messages, "required")
     [call, *_] = called.tool_calls
@@ -61,7 +61,7 @@ def _held(ask: Callable[[list[Any], Any], Any]) -> Held:
     return call.function.name, json.loads(call.function.arguments), said.content
 
 
-def with_langchain_openai(url: str, stream: bool) -> Held:
+def with_langchain_openai(url: str, stream: bool) -> Outcome:
     said_by = import_module("langchain_core.messages")
     model = import_module("langchain_openai").ChatOpenAI(
         model="tiny", base_url=url, api_key="none", max_retries=0, **SETTINGS

@@ -1,6 +1,6 @@
-"""Today's clients of other programs hold a conversation with tools: a call, its result, and an answer.
+"""Current third-party clients complete a tool-calling conversation: call, result and final completion.
 
-They want other versions of libraries than lmray is tested with, and have an environment of their own.
+They need other library versions than lmray is tested with, so they get their own environment.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ def url(tmp_path_factory) -> Iterator[str]:
 
 
 @pytest.mark.parametrize("client", CLIENTS)
-def test_a_conversation_with_tools(python, url, client, tmp_path):
+def test_client_completes_a_tool_conversation(python, url, client, tmp_path):
     script = Path(__file__).with_name("conversations.py")
     command = [str(python), str(script), url, client.replace("-", "_")]
     env = {"PATH": os.environ["PATH"], "HOME": make_home(tmp_path), "NO_PROXY": "*"}

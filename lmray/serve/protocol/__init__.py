@@ -1,1 +1,1 @@
-"""What clients say and are told: OpenAI's completions, tools and JSON as text on the wire, and back."""
+"""The OpenAI-compatible wire protocol: requests, responses, tool calls and structured output."""

@@ -1,4 +1,4 @@
-"""One answer: its engine's tokens become text, log probabilities and tool calls while they come."""
+"""Incremental conversion of one completion's tokens into text, log-probabilities and tool calls."""
 
 from __future__ import annotations
 
@@ -19,53 +19,53 @@ from lmray.serve.protocol.tools import CallReader
 
 
 class Backend(Protocol):
-    """Where tokens come from: an engine in this process, or replicas somewhere."""
+    """A source of tokens: an in-process engine or remote replicas."""
 
     def stream(self, request: Request) -> AsyncGenerator[TokenEvent, None]:
-        """The tokens that continue `request`. Closing it early cancels the request. Raises LmrayError."""
+        """Stream the tokens of `request`. Closing the generator early aborts the request. Raises LmrayError."""
         ...
 
     async def adapters(self) -> tuple[str, ...]:
-        """Handles of the adapters that requests may name. Raises LmrayError while nothing can be served."""
+        """Handles of the adapters that requests may use. Raises LmrayError while nothing can be served."""
         ...
 
     async def ready(self) -> None:
-        """Raises LmrayError while no request would be answered."""
+        """Raise LmrayError unless requests can be served."""
         ...
 
     async def stats(self) -> list[dict[str, Any]]:
-        """What each engine tells of itself (`Engine.stats`). Raises LmrayError."""
+        """`Engine.stats` of each engine. Raises LmrayError."""
         ...
 
 
 @dataclass(frozen=True)
 class Question:
-    """One prompt as the engine reads it."""
+    """A tokenized prompt."""
 
     ids: tuple[int, ...]
     text: str
-    """What an answer with `echo` starts with."""
+    """The text that `echo` puts before the completion."""
 
 
 @dataclass(frozen=True)
 class Piece:
-    """What one token adds to an answer, maybe no text; the last piece carries `finish_reason`."""
+    """One token's addition to a completion, possibly without text. The last delta has a `finish_reason`."""
 
     text: str
     finish_reason: str | None = None
     calls: tuple[dict[str, Any], ...] = ()
-    """Tool calls that are whole now."""
+    """Tool calls that this token completes."""
     told: tuple[Told, ...] = ()
-    """Log probabilities of tokens, where they were asked for."""
+    """Token log-probabilities, if requested."""
     read: tuple[TokenLogprob | None, ...] = ()
-    """Those of the prompt's tokens, with the first piece."""
+    """Prompt log-probabilities, in the first delta."""
     filtered: tuple[Found, ...] = ()
-    """What filters found, once a match."""
+    """Content filter matches."""
     reasoning: str = ""
 
 
 class Answer:
-    """The text of one answer, and what goes with it, while its tokens come."""
+    """Turns the token events of one completion into deltas."""
 
     def __init__(
         self,
@@ -77,24 +77,24 @@ class Answer:
         filters: Sequence[TextFilter] = (),
         reasoning: ReasoningStream | None = None,
     ):
-        """`calls`: takes tool calls out of the text. `echo`: the answer starts with this prompt, which `filters` do not
-        see. `reasoning`: takes reasoning content out of the text."""
+        """`calls` and `reasoning` extract tool calls and reasoning content from the text. `echo` is a prompt to
+        prepend, which `filters` do not see."""
         self._reasoning, self._reasoning_filters = reasoning, FilteredText(filters)
         self._tokenizer = tokenizer
-        self._said = AnswerText(self._decoding(special=False), stops)
-        self._wanted, self._filters = tuple(filters), FilteredText(filters)
+        self._text = AnswerText(self._make_decoder(special=False), stops)
+        self._filter_configs, self._filters = tuple(filters), FilteredText(filters)
         self._calls = calls
         self._echo = echo
         self._start = len(echo.text) if echo is not None else 0
 
     def push(self, event: TokenEvent) -> Piece:
-        """What `event` adds; without text while that may be the start of a tool call. An answer with calls that the
-        model ended itself has `tool_calls` for a reason. Nothing may follow a piece with a `finish_reason`."""
-        told = self._told(event)
-        text, reason = self._said.push(event.token_id, event.finish_reason)
-        reasoning, text, in_reasoning = self._split(text, last=reason is not None)
+        """The delta for `event`; text that may start a tool call is held back. If the model stops after calling tools,
+        the finish reason is `tool_calls`. Must not be called after a delta with a `finish_reason`."""
+        logprobs = self._token_logprobs(event)
+        text, reason = self._text.push(event.token_id, event.finish_reason)
+        reasoning, text, in_reasoning = self._split_reasoning(text, last=reason is not None)
         if self._reasoning_filters.stopped:
-            return Piece("", "content_filter", (), told, event.prompt_logprobs or (), in_reasoning, reasoning)
+            return Piece("", "content_filter", (), logprobs, event.prompt_logprobs or (), in_reasoning, reasoning)
         calls: tuple[dict[str, Any], ...] = ()
         if self._calls is not None:
             text, calls = self._calls.push(text)
@@ -103,59 +103,59 @@ class Answer:
                 rest, last = self._calls.finish()
                 text, calls = text + rest, calls + last
                 reason = "tool_calls" if self._calls.num_calls and reason == "stop" else reason
-        text, calls, reason, found = self._filtered(text, calls, reason)
+        text, calls, reason, hits = self._apply_filters(text, calls, reason)
         if self._echo is not None:
             text, self._echo = self._echo.text + text, None
-        return Piece(text, reason, calls, told, event.prompt_logprobs or (), (*in_reasoning, *found), reasoning)
+        return Piece(text, reason, calls, logprobs, event.prompt_logprobs or (), (*in_reasoning, *hits), reasoning)
 
-    def _split(self, text: str, *, last: bool) -> tuple[str, str, tuple[Found, ...]]:
-        """The filtered reasoning in `text`, the rest of it, and what the filters found in the reasoning."""
+    def _split_reasoning(self, text: str, *, last: bool) -> tuple[str, str, tuple[Found, ...]]:
+        """Split `text` into filtered reasoning content, the remaining text, and the filter matches in the reasoning."""
         if self._reasoning is None:
             return "", text, ()
         reasoning, text = self._reasoning.push(text, last=last)
         is_over = last or bool(text)
         if is_over:
             self._reasoning = None
-        if not self._wanted:
+        if not self._filter_configs:
             return reasoning, text, ()
-        reasoning, found = self._reasoning_filters.push(reasoning, last=is_over)
-        return reasoning, text, tuple(found)
+        reasoning, hits = self._reasoning_filters.push(reasoning, last=is_over)
+        return reasoning, text, tuple(hits)
 
-    def _filtered(
+    def _apply_filters(
         self, text: str, calls: tuple[dict[str, Any], ...], reason: str | None
     ) -> tuple[str, tuple[dict[str, Any], ...], str | None, tuple[Found, ...]]:
-        """What the filters let through, and the reason where they end it: text and calls are filtered apart, for calls
-        are written as JSON, in which a text may look like another."""
-        if not self._wanted:
+        """Apply the content filters, which may end the completion. Tool calls are filtered separately from the text,
+        because JSON escaping could hide a match."""
+        if not self._filter_configs:
             return text, calls, reason, ()
         passed: list[dict[str, Any]] = []
-        found: list[Found] = []
+        hits: list[Found] = []
         for call in calls:
-            one, matches = filtered_call(call, self._wanted)
-            found += matches
-            if one is None:
+            filtered, matches = filtered_call(call, self._filter_configs)
+            hits += matches
+            if filtered is None:
                 reason = "content_filter"
                 break
-            passed.append(one)
+            passed.append(filtered)
         text, matches = self._filters.push(text, last=reason is not None)
-        if self._filters.stopped:  # where the answer ended before these calls
+        if self._filters.stopped:  # the completion ended before these calls
             passed, reason = [], "content_filter"
-        return text, tuple(passed), reason, (*found, *matches)
+        return text, tuple(passed), reason, (*hits, *matches)
 
-    def _told(self, event: TokenEvent) -> tuple[Told, ...]:
-        """Log probabilities of `event`'s token, behind those of an echoed prompt."""
-        place = self._start + self._said.num_chars
-        own = () if event.logprob is None else (Told(event.logprob.token_id, place, event.logprob),)
+    def _token_logprobs(self, event: TokenEvent) -> tuple[Told, ...]:
+        """Log-probability of the event's token, preceded by those of an echoed prompt."""
+        position = self._start + self._text.num_chars
+        current = () if event.logprob is None else (Told(event.logprob.token_id, position, event.logprob),)
         if self._echo is None or event.prompt_logprobs is None:
-            return own
-        reading, offset, before = Detokeniser(self._decoding(special=True)), 0, []
+            return current
+        detokenizer, offset, echoed = Detokeniser(self._make_decoder(special=True)), 0, []
         for token_id, logprob in zip(self._echo.ids, event.prompt_logprobs, strict=True):
-            before.append((token_id, offset, logprob))
-            offset += len(reading.push(token_id))
-        added = offset + len(reading.finish()) - len(self._echo.text)  # special tokens put before a text that was given
-        return (*(Told(token_id, max(0, place - added), logprob) for token_id, place, logprob in before), *own)
+            echoed.append((token_id, offset, logprob))
+            offset += len(detokenizer.push(token_id))
+        added = offset + len(detokenizer.finish()) - len(self._echo.text)  # special tokens that the tokenizer prepended
+        return (*(Told(token_id, max(0, start - added), logprob) for token_id, start, logprob in echoed), *current)
 
-    def _decoding(self, *, special: bool) -> Callable[[list[int]], str]:
+    def _make_decoder(self, *, special: bool) -> Callable[[list[int]], str]:
         if not special:
             return lambda ids: decode_output(self._tokenizer, ids)
         options = {"skip_special_tokens": False, "clean_up_tokenization_spaces": False}

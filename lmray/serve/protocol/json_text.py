@@ -1,4 +1,4 @@
-"""JSON that came from outside, in every word; and JSON to send, written while others go on."""
+"""Strict parsing of untrusted JSON, and incremental serialization that does not block other threads."""
 
 from __future__ import annotations
 
@@ -8,32 +8,31 @@ from collections.abc import Callable, Iterator
 from typing import Any, NoReturn
 
 MAX_DEPTH = 100
-"""Lists and objects within one another, in texts that are read again within a request: templates walk through them."""
-_PART = 256
-"""Items of a list that are written at a time."""
+"""Maximum nesting of JSON strings inside a request, which chat templates traverse recursively."""
+_CHUNK = 256
+"""List items serialized per call."""
 
 
 def read_json(text: str, *, max_depth: int | None = None) -> Any:
-    """Raises ValueError for what is no JSON, and for what `json` reads although it is none or says two things at once:
-    NaN and infinities, numbers beyond all range, half a character, a name that is given twice."""
-    told: dict[str, Any] = {"object_pairs_hook": _object, "parse_constant": _no_number, "parse_float": _number}
+    """Parse JSON strictly. Raises ValueError also for what `json` accepts although it is invalid or ambiguous: NaN,
+    infinities, overflowing numbers, lone surrogates and duplicate keys."""
+    hooks: Any = {"object_pairs_hook": _parse_object, "parse_constant": _reject_constant, "parse_float": _parse_float}
     try:
-        value = json.loads(text, **told)
-        json.dumps(value, ensure_ascii=False).encode()  # JSON can write half a character, which no tokenizer reads
+        value = json.loads(text, **hooks)
+        json.dumps(value, ensure_ascii=False).encode()  # fails on lone surrogates, as tokenizers would
     except RecursionError:
-        raise ValueError("too deep a recursion of lists and objects") from None
+        raise ValueError("lists and objects are nested beyond the recursion limit") from None
     if max_depth is not None and _is_deeper(value, max_depth):
-        raise ValueError(f"more than {max_depth} lists and objects within one another")
+        raise ValueError(f"more than {max_depth} levels of nested lists and objects")
     return value
 
 
 def changed_values(value: Any, change: Callable[[str], str]) -> Any:
-    """`value` of JSON with every text in it changed, but for names; and every number that `change` makes another text
-    of."""
+    """Apply `change` to every string and number in a JSON value, but not to keys. A changed number becomes a string."""
     if isinstance(value, dict):
-        return {name: changed_values(one, change) for name, one in value.items()}
+        return {name: changed_values(item, change) for name, item in value.items()}
     if isinstance(value, list):
-        return [changed_values(one, change) for one in value]
+        return [changed_values(item, change) for item in value]
     if isinstance(value, bool) or value is None:
         return value
     text = value if isinstance(value, str) else json.dumps(value)
@@ -41,59 +40,58 @@ def changed_values(value: Any, change: Callable[[str], str]) -> Any:
 
 
 def json_parts(value: Any) -> Iterator[str]:
-    """`value` as JSON, a little at a time: another thread, which would wait for `json` to write a long list, has its
-    turn in between."""
+    """Serialize `value` in small parts, so that other threads can take the GIL in between."""
     if isinstance(value, dict):
-        for place, (name, one) in enumerate(value.items()):
-            yield ("," if place else "{") + json.dumps(name, ensure_ascii=False) + ":"
-            yield from json_parts(one)
+        for index, (name, item) in enumerate(value.items()):
+            yield ("," if index else "{") + json.dumps(name, ensure_ascii=False) + ":"
+            yield from json_parts(item)
         yield "}" if value else "{}"
-    elif isinstance(value, list) and any(isinstance(one, dict | list) for one in value[:2]) and len(value) <= _PART:
-        for place, one in enumerate(value):
-            yield "," if place else "["
-            yield from json_parts(one)
+    elif isinstance(value, list) and any(isinstance(item, dict | list) for item in value[:2]) and len(value) <= _CHUNK:
+        for index, item in enumerate(value):
+            yield "," if index else "["
+            yield from json_parts(item)
         yield "]"
     elif isinstance(value, list):
         yield "["
-        for place in range(0, len(value), _PART):
-            yield ("," if place else "") + _text(value[place : place + _PART])[1:-1]
+        for index in range(0, len(value), _CHUNK):
+            yield ("," if index else "") + _dumps(value[index : index + _CHUNK])[1:-1]
         yield "]"
     else:
-        yield _text(value)
+        yield _dumps(value)
 
 
-def _text(value: Any) -> str:
+def _dumps(value: Any) -> str:
     return json.dumps(value, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
 
 
 def _is_deeper(value: Any, depth: int) -> bool:
     level = [value]
     for _ in range(depth):
-        level = [inner for one in level if isinstance(one, dict | list) for inner in _items(one)]
+        level = [inner for item in level if isinstance(item, dict | list) for inner in _items(item)]
         if not level:
             return False
-    return any(isinstance(one, dict | list) for one in level)
+    return any(isinstance(item, dict | list) for item in level)
 
 
-def _items(one: dict[str, Any] | list[Any]) -> Any:
-    return one.values() if isinstance(one, dict) else one
+def _items(item: dict[str, Any] | list[Any]) -> Any:
+    return item.values() if isinstance(item, dict) else item
 
 
-def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    found: dict[str, Any] = {}
+def _parse_object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    parsed: dict[str, Any] = {}
     for name, value in pairs:
-        if name in found:
+        if name in parsed:
             raise ValueError(f"`{name[:100]}` is given twice")
-        found[name] = value
-    return found
+        parsed[name] = value
+    return parsed
 
 
-def _number(text: str) -> float:
+def _parse_float(text: str) -> float:
     value = float(text)
     if math.isinf(value):
-        raise ValueError("a number is beyond all range")
+        raise ValueError("a number is out of range")
     return value
 
 
-def _no_number(text: str) -> NoReturn:
-    raise ValueError(f"{text} is no number")
+def _reject_constant(text: str) -> NoReturn:
+    raise ValueError(f"{text} is not a number")

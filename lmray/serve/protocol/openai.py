@@ -1,6 +1,6 @@
-"""OpenAI's completions on the wire: what is asked, and what is wrong with it.
+"""OpenAI's chat and text completion requests, and their validation.
 
-What is unknown is ignored, as OpenAI's clients expect it; what asks for another answer than there is, is refused
+Unknown fields are ignored, as OpenAI's clients expect; unsupported fields that would change the completion are rejected
 (`lmray.serve.protocol.fields`).
 """
 
@@ -23,24 +23,24 @@ from lmray.serve.protocol.tool_formats import TAGGED
 from lmray.serve.protocol.tools import CallForm
 
 MAX_CHOICES = 128
-"""Answers to one request, over all its prompts."""
+"""Completions per request, over all its prompts."""
 MAX_LOGPROBS = 20
 MAX_BIASES = 300
-"""Tokens of one request whose logits are changed, as at OpenAI."""
+"""Entries of `logit_bias`, as at OpenAI."""
 MAX_NAME = 512
 MAX_STOP_LENGTH = 1000
-"""Characters."""
+"""In characters."""
 MAX_TOOLS = 128
 MAX_PROBLEMS = 1000
-"""Of one request, beyond which none is named."""
+"""Validation errors per request above which only their number is reported."""
 MAX_SEED = 2**63 - 1 - MAX_CHOICES
-"""Seeds and those that count on from them are 64 bits wide."""
+"""The seed of every choice must fit into 64 bits."""
 MAX_STOPS = 16
 
 
-def _some_or_all(num: int) -> int:
+def _reject_zero(num: int) -> int:
     if num == 0:
-        raise ValueError("is 0, and an answer has to be greater than or equal to 1; -1 is as many as there is room for")
+        raise ValueError("is 0, but must be greater than or equal to 1, or -1 for the rest of the context")
     return num
 
 
@@ -48,11 +48,11 @@ Temperature = Annotated[float, Field(ge=0.0, le=2.0)]
 Penalty = Annotated[float, Field(ge=-2.0, le=2.0)]
 NumLogprobs = Annotated[int, Field(ge=0, le=MAX_LOGPROBS)]
 _COUNT = {"anyOf": [{"type": "integer", "minimum": 1}, {"type": "integer", "const": -1}]}
-NumTokens = Annotated[int, Field(ge=-1), AfterValidator(_some_or_all), WithJsonSchema(_COUNT)]
-"""-1, as other servers have it: as many as there is room for."""
+NumTokens = Annotated[int, Field(ge=-1), AfterValidator(_reject_zero), WithJsonSchema(_COUNT)]
+"""A token limit; -1 means the rest of the context, as on other servers."""
 StopString = Annotated[str, Field(max_length=MAX_STOP_LENGTH)]
 Prompt = str | tuple[int, ...]
-"""A text, or its tokens."""
+"""Text or token ids."""
 _Text = Annotated[str, Field(min_length=1)]
 _Tokens = Annotated[list[Annotated[int, Field(ge=0)]], Field(min_length=1)]
 _Prompts = Annotated[list[_Text | _Tokens], Field(min_length=1)]
@@ -63,22 +63,22 @@ DEFAULT_LIMITS = HttpLimits()
 class StreamOptions(Inner):
     include_usage: bool = False
     include_obfuscation: bool = False
-    """Nothing is added to pieces to hide how long they are."""
+    """Ignored: chunks are never padded to hide their length."""
     read_over = ("include_obfuscation",)
 
 
 class GenerationRequest(Wire):
-    """What all requests for answers share."""
+    """Fields common to chat and text completion requests."""
 
     model: Annotated[str, Field(max_length=MAX_NAME)]
     n: Annotated[int, Field(ge=1, le=MAX_CHOICES)] = 1
     temperature: Temperature = 1.0
     top_p: Annotated[float, Field(ge=0.0, le=1.0)] = 1.0
     top_k: Annotated[int, Field(ge=-1)] = 0
-    """0, or -1 as other servers have it: all tokens."""
+    """0, or -1 as on other servers: no limit."""
     min_p: Annotated[float, Field(ge=0.0, le=1.0)] = 0.0
     seed: Annotated[int, Field(ge=-(2**63), le=MAX_SEED)] | None = None
-    """Of the first answer to a prompt; the next ones count on from it."""
+    """Seed of a prompt's first completion; incremented for each further one."""
     frequency_penalty: Penalty = 0.0
     presence_penalty: Penalty = 0.0
     repetition_penalty: Annotated[float, Field(ge=REPETITION_PENALTIES[0], le=REPETITION_PENALTIES[1])] = 1.0
@@ -92,21 +92,21 @@ class GenerationRequest(Wire):
 
     @property
     def stop_strings(self) -> tuple[str, ...]:
-        return tuple(one for one in ([self.stop] if isinstance(self.stop, str) else self.stop) if one)
+        return tuple(stop for stop in ([self.stop] if isinstance(self.stop, str) else self.stop) if stop)
 
     @property
     def include_usage(self) -> bool:
         return self.stream_options is not None and self.stream_options.include_usage
 
-    def sampling(self, room: int, place: int) -> Sampling:
-        """For answer `place` to one prompt that leaves `room` tokens."""
+    def sampling(self, remaining: int, index: int) -> Sampling:
+        """Sampling parameters for completion `index` of a prompt that leaves `remaining` tokens of context."""
         return Sampling(
-            max_tokens=self.limit(room),
+            max_tokens=self.limit(remaining),
             temperature=self.temperature,
             top_p=self.top_p,
             top_k=max(self.top_k, 0),
             min_p=self.min_p,
-            seed=None if self.seed is None else self.seed + place,
+            seed=None if self.seed is None else self.seed + index,
             repetition_penalty=self.repetition_penalty,
             frequency_penalty=self.frequency_penalty,
             presence_penalty=self.presence_penalty,
@@ -118,21 +118,21 @@ class GenerationRequest(Wire):
 
     @cached_property
     def grammar(self) -> str | None:
-        """What answers are held to, as `llguidance` reads it; None for free text."""
+        """The `llguidance` grammar that completions must match; None for free text."""
         return grammar_of(self.response_format)
 
     @property
     def grammar_field(self) -> str:
-        """Where `grammar` comes from."""
+        """The request field that `grammar` comes from."""
         return schema_field(self.response_format)
 
-    def limit(self, room: int) -> int:
-        """Most tokens of an answer, where `room` are left."""
+    def limit(self, remaining: int) -> int:
+        """Maximum completion tokens, given `remaining` tokens of context."""
         raise NotImplementedError
 
     @property
     def num_logprobs(self) -> int | None:
-        """Alternatives told with each token of the answer; None where no log probability is."""
+        """Number of top log-probabilities per completion token; None if log-probabilities are off."""
         raise NotImplementedError
 
     @property
@@ -140,7 +140,7 @@ class GenerationRequest(Wire):
         return None
 
     def check(self) -> None:
-        """Raises RequestError for fields that contradict each other."""
+        """Raise RequestError for fields that contradict each other."""
         check_format(self.response_format)
 
 
@@ -154,27 +154,27 @@ class ChatRequest(GenerationRequest):
     top_logprobs: NumLogprobs = 0
     tools: Items[Tool] = Field(default_factory=list, max_length=MAX_TOOLS)
     tool_choice: Literal["none", "auto", "required"] | NamedTool = "auto"
-    """Whether the model is told of `tools` (all but `none`), and made to call one, or this one."""
+    """`none` hides `tools` from the model, `required` forces a call, and a named tool forces a call of that tool."""
     parallel_tool_calls: bool = True
-    """Whether an answer may call several."""
+    """Whether a completion may call several tools."""
     chat_template_kwargs: dict[str, Any] = Field(default_factory=dict)
-    """What the model's chat template is told besides, such as `enable_thinking`."""
+    """Extra variables for the chat template, such as `enable_thinking`."""
     reasoning_effort: str | None = None
-    """The same, of that name."""
-    _form: CallForm = PrivateAttr(TAGGED)
+    """Passed to the chat template under this name."""
+    _tool_format: CallForm = PrivateAttr(TAGGED)
 
     def written_in(self, form: CallForm) -> None:
-        """Calls are held to `form`; before `grammar` is asked for."""
-        self._form = form
+        """Set the format that the tool call grammar enforces. Must be called before `grammar` is read."""
+        self._tool_format = form
 
     @property
     def offered_tools(self) -> list[dict[str, Any]] | None:
-        """What the chat template is given; None where the model is to call nothing."""
+        """The tools to pass to the chat template; None if the model is not to call any."""
         return [tool.plain() for tool in self.tools] if self.tools and self.tool_choice != "none" else None
 
     @property
     def max_calls(self) -> int | None:
-        """Calls after which an answer ends; None: with the model's own end."""
+        """Number of tool calls after which the completion ends; None for no limit."""
         return None if self.parallel_tool_calls and not isinstance(self.tool_choice, NamedTool) else 1
 
     @property
@@ -183,25 +183,26 @@ class ChatRequest(GenerationRequest):
 
     @cached_property
     def grammar(self) -> str | None:
-        """That of tool calls where one has to be made, or arguments have to be those of a strict function."""
+        """A tool call grammar if a call is required or a function is strict."""
         if not self.offered_tools:
             return super().grammar
         functions = [tool.function for tool in self.tools]
         if isinstance(self.tool_choice, NamedTool):
             named = self.tool_choice.function.name
-            return self._form.grammar([one for one in functions if one.name == named], required=True, several=False)
+            chosen = [function for function in functions if function.name == named]
+            return self._tool_format.grammar(chosen, required=True, several=False)
         if self.tool_choice == "required":
-            return self._form.grammar(functions, required=True, several=self.parallel_tool_calls)
+            return self._tool_format.grammar(functions, required=True, several=self.parallel_tool_calls)
         if any(function.strict for function in functions):
-            return self._form.grammar(functions, required=False, several=self.parallel_tool_calls)
+            return self._tool_format.grammar(functions, required=False, several=self.parallel_tool_calls)
         return None
 
     @property
     def num_logprobs(self) -> int | None:
         return self.top_logprobs if self.logprobs else None
 
-    def limit(self, room: int) -> int:
-        return min([room, *(most for most in (self.max_tokens, self.max_completion_tokens) if most and most > 0)])
+    def limit(self, remaining: int) -> int:
+        return min([remaining, *(num for num in (self.max_tokens, self.max_completion_tokens) if num and num > 0)])
 
     def check(self) -> None:
         super().check()
@@ -210,14 +211,14 @@ class ChatRequest(GenerationRequest):
         self._check_tools()
         if self.offered_tools and self.response_format.type != "text":
             hint = 'set `"tool_choice": "none"`'
-            raise RequestError("response_format", "leaves no room for a call of `tools`", hint=hint)
+            raise RequestError("response_format", "cannot be combined with `tools`", hint=hint)
 
     def _check_tools(self) -> None:
         names = [tool.function.name for tool in self.tools]
         if len(set(names)) < len(names):
-            raise RequestError("tools", "two functions have one name")
-        for place, tool in enumerate(self.tools):
-            check_schema(tool.function.parameters, where=f"tools.{place}.function.parameters")
+            raise RequestError("tools", "two functions have the same name")
+        for index, tool in enumerate(self.tools):
+            check_schema(tool.function.parameters, where=f"tools.{index}.function.parameters")
         choice = self.tool_choice
         if choice == "required" and not names:
             raise RequestError("tool_choice", "is `required` without `tools`")
@@ -232,21 +233,21 @@ class CompletionRequest(GenerationRequest):
 
     prompt: tuple[Prompt, ...]
     max_tokens: Annotated[int, Field(ge=-1)] = 16
-    """0: only the prompt is read; -1: as many as there is room for."""
+    """0: prefill only. -1: the rest of the context."""
     logprobs: NumLogprobs | None = None
     prompt_logprobs: NumLogprobs | None = None
     echo: bool = False
-    """Whether the prompt stands before its answer, and its log probabilities before the answer's."""
+    """Whether the prompt and its log-probabilities precede those of the completion."""
 
     @field_validator("prompt", mode="plain", json_schema_input_type=_Text | _Tokens | _Prompts)
     @classmethod
-    def _one_or_many(cls, given: Any) -> tuple[Prompt, ...]:
-        prompts = [given] if isinstance(given, str) or _is_tokens(given) else given
-        if not isinstance(prompts, list) or not all(isinstance(one, str) or _is_tokens(one) for one in prompts):
-            raise ValueError("is neither a text nor a list of token ids, and no list of these")
+    def _parse_prompts(cls, raw: Any) -> tuple[Prompt, ...]:
+        prompts = [raw] if isinstance(raw, str) or _is_tokens(raw) else raw
+        if not isinstance(prompts, list) or not all(isinstance(item, str) or _is_tokens(item) for item in prompts):
+            raise ValueError("must be a string, a list of token ids, or a list of these")
         if not prompts or not all(prompts):
             raise ValueError("is empty")
-        return tuple(one if isinstance(one, str) else tuple(one) for one in prompts)
+        return tuple(prompt if isinstance(prompt, str) else tuple(prompt) for prompt in prompts)
 
     @property
     def num_logprobs(self) -> int | None:
@@ -255,27 +256,27 @@ class CompletionRequest(GenerationRequest):
     @property
     def num_prompt_logprobs(self) -> int | None:
         echoed = self.logprobs if self.echo else None
-        asked = [num for num in (echoed, self.prompt_logprobs) if num is not None]
-        return max(asked, default=None)
+        counts = [num for num in (echoed, self.prompt_logprobs) if num is not None]
+        return max(counts, default=None)
 
-    def limit(self, room: int) -> int:
-        return room if self.max_tokens == -1 else min(room, self.max_tokens)
+    def limit(self, remaining: int) -> int:
+        return remaining if self.max_tokens == -1 else min(remaining, self.max_tokens)
 
     def check(self) -> None:
         super().check()
         if self.stream and self.prompt_logprobs is not None:
-            raise RequestError("prompt_logprobs", "are not streamed", hint="leave `stream` out, or use `echo`")
+            raise RequestError("prompt_logprobs", "cannot be streamed", hint="remove `stream`, or use `echo`")
         if self.n * len(self.prompt) > MAX_CHOICES:
-            found = f"{len(self.prompt)} prompts with {self.n} answers each"
-            raise RequestError("prompt", found, allowed=f"{MAX_CHOICES} answers")
+            problem = f"{len(self.prompt)} prompts with {self.n} completions each"
+            raise RequestError("prompt", problem, allowed=f"{MAX_CHOICES} completions")
 
 
-def _is_tokens(given: Any) -> bool:
-    return isinstance(given, list) and bool(given) and all(type(token) is int for token in given)
+def _is_tokens(raw: Any) -> bool:
+    return isinstance(raw, list) and bool(raw) and all(type(token) is int for token in raw)
 
 
 def read_request(kind: type[R], body: Any, limits: HttpLimits = DEFAULT_LIMITS) -> R:
-    """`body` (decoded JSON) as a request. Raises RequestError naming the field."""
+    """Validate `body` (decoded JSON) as a request. Raises RequestError naming the field."""
     if not isinstance(body, dict):
         raise RequestError(None, "the body is not a JSON object")
     _check_num_parts(body.get("messages"), limits)
@@ -284,17 +285,17 @@ def read_request(kind: type[R], body: Any, limits: HttpLimits = DEFAULT_LIMITS) 
         name = OTHER_NAMES.get(key, key)
         if value is None or (name != key and body.get(name) is not None):
             continue
-        if name == "logit_bias" and isinstance(value, dict) and len(value) > MAX_BIASES:  # else each is looked at
+        if name == "logit_bias" and isinstance(value, dict) and len(value) > MAX_BIASES:  # before validating each
             raise RequestError(name, f"has {len(value)} items", allowed=f"at most {MAX_BIASES} items")
         if name in MEANT and name not in kind.model_fields:
-            if (name, value) != ("best_of", body.get("n")):  # then all are wanted
+            if (name, value) != ("best_of", body.get("n")):  # same as plain `n`
                 check_meant(name, value)
         else:
-            fields[name] = int(value) if isinstance(value, float) and value.is_integer() else value  # 8.0 is JSON's 8
-    try:
-        request = kind.model_validate_json(
-            json.dumps(fields)
-        )  # as JSON: there an object may be a part and a list a tuple
+            fields[name] = (
+                int(value) if isinstance(value, float) and value.is_integer() else value
+            )  # in JSON, 8.0 equals 8
+    try:  # in JSON mode, strict validation accepts objects as models and lists as tuples
+        request = kind.model_validate_json(json.dumps(fields))
     except ValidationError as error:
         raise _request_error(error) from None
     request.check()
@@ -302,31 +303,31 @@ def read_request(kind: type[R], body: Any, limits: HttpLimits = DEFAULT_LIMITS) 
 
 
 def _check_num_parts(messages: Any, limits: HttpLimits) -> None:
-    """Raises RequestError for more than a gateway looks at: while it looks, it does nothing else."""
+    """Raise RequestError for too many messages or parts, whose validation would block the gateway."""
     if not isinstance(messages, list):
         return
     if len(messages) > limits.max_messages:
-        raise RequestError("messages", f"are {len(messages)}", allowed=f"up to {limits.max_messages}")
+        raise RequestError("messages", f"has {len(messages)} items", allowed=f"up to {limits.max_messages}")
     num_parts = 0
-    for place, message in enumerate(messages):
+    for index, message in enumerate(messages):
         for field in ("content", "tool_calls", "annotations") if isinstance(message, dict) else ():
             num_parts += len(message[field]) if isinstance(message.get(field), list) else 0
             if num_parts > limits.max_parts:
-                where, allowed = f"messages.{place}.{field}", f"up to {limits.max_parts} in all messages"
-                raise RequestError(where, f"makes it {num_parts} parts and calls", allowed=allowed)
+                where, allowed = f"messages.{index}.{field}", f"up to {limits.max_parts} in all messages"
+                raise RequestError(where, f"brings the total to {num_parts} parts and tool calls", allowed=allowed)
 
 
 def _request_error(error: ValidationError) -> RequestError:
-    """The problem that says most: where a field may be a text or a list, the one about what was given."""
+    """The most informative validation error; for a union, that of the branch that matches the input's type."""
     if error.error_count() > MAX_PROBLEMS:
-        return RequestError(None, f"{error.error_count()} things are wrong in the body")
+        return RequestError(None, f"the body has {error.error_count()} validation errors")
 
     def depth(problem: Any) -> tuple[bool, int]:
         return problem["type"] not in ("string_type", "list_type"), len(problem["loc"])
 
-    worst = max(error.errors(include_url=False), key=depth)
-    branches = ("str", "constrained-str", "[key]", NamedTool.__name__)  # which of a field's types was tried; and these:
+    deepest = max(error.errors(include_url=False), key=depth)
+    branches = ("str", "constrained-str", "[key]", NamedTool.__name__)  # union branch labels, not field names
     path = [
-        str(part) for part in worst["loc"] if part not in branches and not str(part).startswith(("list[", "literal["))
+        str(part) for part in deepest["loc"] if part not in branches and not str(part).startswith(("list[", "literal["))
     ]
-    return RequestError(".".join(path) or None, worst["msg"])
+    return RequestError(".".join(path) or None, deepest["msg"])

@@ -1,4 +1,4 @@
-"""OpenAI's answers on the wire, as the OpenAPI document tells them. A field with a default may be missing."""
+"""OpenAI's response bodies, for the OpenAPI document. A field with a default may be absent."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ Bytes = list[Annotated[int, Field(ge=0, le=255)]]
 
 
 class Reply(BaseModel):
-    """A part of an answer. Nothing else is sent."""
+    """Base of the response models, which have no extra fields."""
 
     model_config = ConfigDict(extra="forbid")
 
@@ -27,7 +27,7 @@ class Error(Reply):
     message: str
     type: Literal["invalid_request_error", "rate_limit_error", "server_error"]
     param: str | None
-    """The field of the request."""
+    """The offending request field."""
     code: str | None
 
 
@@ -41,7 +41,7 @@ class ModelCard(Reply):
     created: int
     owned_by: str
     parent: str | None
-    """Of an adapter: the base model."""
+    """The base model, if this is an adapter."""
 
 
 class ModelList(Reply):
@@ -52,7 +52,7 @@ class ModelList(Reply):
 class CalledFunction(Reply):
     name: str
     arguments: str
-    """A JSON object as text."""
+    """A serialized JSON object."""
 
 
 class Call(Reply):
@@ -66,7 +66,7 @@ class Message(Reply):
     content: str | None
     refusal: None
     reasoning_content: str = ""
-    """With `http.separate_reasoning`, where the model reasoned."""
+    """Present with `http.separate_reasoning`, if the model produced reasoning content."""
     tool_calls: list[Call] = []
 
 
@@ -114,7 +114,7 @@ class CompletionChoice(Reply):
     logprobs: TextLogprobs | None
     finish_reason: Reason
     prompt_logprobs: list[dict[str, Any] | None] = []
-    """Where the request asks for them."""
+    """Present if requested."""
 
 
 class CompletionReply(Reply):
@@ -133,4 +133,4 @@ class Alive(Reply):
 class Ready(Reply):
     status: Literal["ready"]
     models: list[str] = []
-    """Told where no key is asked for."""
+    """Present if the endpoint requires no API key."""

@@ -1,4 +1,4 @@
-"""What single tokens say, and log probabilities as OpenAI's clients read them."""
+"""Token bytes, and log-probabilities in OpenAI's formats."""
 
 from __future__ import annotations
 
@@ -13,93 +13,94 @@ from transformers.convert_slow_tokenizer import bytes_to_unicode
 
 from lmray.engines.base import TokenLogprob
 
-_LEAST = -9999.0
-"""OpenAI's word for impossible; JSON has no infinity."""
+_MIN_LOGPROB = -9999.0
+"""OpenAI's stand-in for minus infinity, which JSON lacks."""
 _BYTES = {character: byte for byte, character in bytes_to_unicode().items()}
-"""Byte-level vocabularies write every byte as one printable character."""
+"""Byte-level vocabularies represent every byte as one printable character."""
 _ONE_BYTE = re.compile(r"<0x([0-9A-F]{2})>")
-"""A byte in the vocabularies of SentencePiece."""
+"""A SentencePiece byte-fallback token."""
 
 
 @dataclass(frozen=True)
 class Told:
-    """A token of a text and what the model thought of it."""
+    """A token with its position in the text and its log-probability."""
 
     token_id: int
     offset: int
-    """Characters of the text before it."""
+    """In characters."""
     logprob: TokenLogprob | None
     """None for the first token of a prompt."""
 
 
-@lru_cache(maxsize=2**18)  # a prompt with its alternatives asks for the same few thousand tokens over and over
+@lru_cache(maxsize=2**18)  # top log-probabilities repeat the same few thousand tokens
 def token_bytes(tokenizer: PreTrainedTokenizerBase, token_id: int) -> bytes:
-    """The bytes of one token, be they whole characters or not; none for an id without a token."""
+    """The bytes of one token, which may be partial characters; empty for an id without a token."""
     piece = tokenizer.convert_ids_to_tokens(token_id)
     if not isinstance(piece, str):
         return b""
     text = str(tokenizer.decode([token_id], skip_special_tokens=False, clean_up_tokenization_spaces=False))
     if all(character in _BYTES for character in piece):
         raw = bytes(_BYTES[character] for character in piece)
-        if raw.decode(errors="replace") == text:  # else it is no byte-level vocabulary
+        if raw.decode(errors="replace") == text:  # confirms a byte-level vocabulary
             return raw
     if (byte := _ONE_BYTE.fullmatch(piece)) is not None:
         return bytes.fromhex(byte[1])
-    space = " " if piece.startswith("\u2581") and not text.startswith(" ") else ""  # decoders strip a text's first
+    space = " " if piece.startswith("\u2581") and not text.startswith(" ") else ""  # decoders strip a leading space
     return (space + text).encode()
 
 
-def chat_logprobs(tokenizer: PreTrainedTokenizerBase, told: Iterable[Told]) -> dict[str, Any]:
-    """`logprobs` of a chat answer."""
+def chat_logprobs(tokenizer: PreTrainedTokenizerBase, tokens: Iterable[Told]) -> dict[str, Any]:
+    """The `logprobs` object of a chat completion."""
 
     def entry(token_id: int, logprob: float) -> dict[str, Any]:
         raw = token_bytes(tokenizer, token_id)
-        return {"token": raw.decode(errors="replace"), "logprob": max(logprob, _LEAST), "bytes": list(raw)}
+        return {"token": raw.decode(errors="replace"), "logprob": max(logprob, _MIN_LOGPROB), "bytes": list(raw)}
 
-    found = [one.logprob for one in told if one.logprob is not None]
+    logprobs = [token.logprob for token in tokens if token.logprob is not None]
     content = [
-        {**entry(one.token_id, one.logprob), "top_logprobs": [entry(*other) for other in one.top]} for one in found
+        {**entry(token.token_id, token.logprob), "top_logprobs": [entry(*other) for other in token.top]}
+        for token in logprobs
     ]
     return {"content": content, "refusal": None}
 
 
-def text_logprobs(tokenizer: PreTrainedTokenizerBase, told: Sequence[Told]) -> dict[str, Any]:
-    """`logprobs` of a completion: four lists, an entry a token. Of the likeliest tokens that are written alike, the
-    likeliest is told."""
+def text_logprobs(tokenizer: PreTrainedTokenizerBase, tokens: Sequence[Told]) -> dict[str, Any]:
+    """The `logprobs` object of a text completion: four lists with one entry per token. Of top tokens with the same
+    text, the most likely one is reported."""
     tops: list[dict[str, float] | None] = []
-    for one in told:
-        if one.logprob is None:
+    for token in tokens:
+        if token.logprob is None:
             tops.append(None)
             continue
         top: dict[str, float] = {}
-        for token_id, logprob in (*one.logprob.top, (one.token_id, one.logprob.logprob)):
-            top.setdefault(_written(tokenizer, token_id), max(logprob, _LEAST))
+        for token_id, logprob in (*token.logprob.top, (token.token_id, token.logprob.logprob)):
+            top.setdefault(_token_text(tokenizer, token_id), max(logprob, _MIN_LOGPROB))
         tops.append(top)
     return {
-        "tokens": [_written(tokenizer, one.token_id) for one in told],
-        "token_logprobs": [None if one.logprob is None else max(one.logprob.logprob, _LEAST) for one in told],
+        "tokens": [_token_text(tokenizer, token.token_id) for token in tokens],
+        "token_logprobs": [max(token.logprob.logprob, _MIN_LOGPROB) if token.logprob else None for token in tokens],
         "top_logprobs": tops,
-        "text_offset": [one.offset for one in told],
+        "text_offset": [token.offset for token in tokens],
     }
 
 
 def prompt_logprobs(
-    tokenizer: PreTrainedTokenizerBase, read: Iterable[TokenLogprob | None]
+    tokenizer: PreTrainedTokenizerBase, logprobs: Iterable[TokenLogprob | None]
 ) -> list[dict[str, Any] | None]:
-    """A prompt's tokens by id with what else could have stood there, as vLLM sends it."""
+    """Prompt log-probabilities by token id, in vLLM's format."""
 
-    def entries(one: TokenLogprob) -> dict[str, Any]:
-        values = {**dict(one.top), one.token_id: one.logprob}
+    def entries(token: TokenLogprob) -> dict[str, Any]:
+        values = {**dict(token.top), token.token_id: token.logprob}
         return {
-            str(token_id): {"logprob": max(logprob, _LEAST), "decoded_token": _written(tokenizer, token_id)}
+            str(token_id): {"logprob": max(logprob, _MIN_LOGPROB), "decoded_token": _token_text(tokenizer, token_id)}
             for token_id, logprob in values.items()
         }
 
-    return [None if one is None else entries(one) for one in read]
+    return [None if token is None else entries(token) for token in logprobs]
 
 
-def _written(tokenizer: PreTrainedTokenizerBase, token_id: int) -> str:
-    """A token as a text; the start or the end of a character as `bytes:` and its bytes, as OpenAI has it."""
+def _token_text(tokenizer: PreTrainedTokenizerBase, token_id: int) -> str:
+    """A token as text; a partial character as `bytes:` and its escaped bytes, as OpenAI does."""
     raw = token_bytes(tokenizer, token_id)
     try:
         return raw.decode()

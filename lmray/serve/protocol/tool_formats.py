@@ -1,4 +1,4 @@
-"""The forms of tool calls there are, and which of them a chat template asks for."""
+"""The supported tool call formats, and their detection from a chat template."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ FORMS: tuple[CallForm, ...] = (TAGGED, Llama(), Mistral())
 
 
 def form_of(template: object) -> CallForm | None:
-    """The form in which a chat template asks for calls; None where it does not, or in one not known here."""
-    return next((one for one in FORMS if one.is_of(template)), None) if isinstance(template, str) else None
+    """The tool call format of a chat template; None if it has none or an unknown one."""
+    return next((form for form in FORMS if form.is_of(template)), None) if isinstance(template, str) else None
 
 
-def read_whole(answer: str) -> tuple[str, Calls]:
-    """Text and calls of a whole answer in any form."""
+def read_whole(completion: str) -> tuple[str, Calls]:
+    """Split a finished completion into text and tool calls, in any format."""
     for form in FORMS:
-        reading = form.reader()
-        text, calls = reading.push(answer)
-        rest, more = reading.finish()
+        parser = form.reader()
+        text, calls = parser.push(completion)
+        rest, more = parser.finish()
         if calls + more:
             return text + rest, calls + more
-    return answer, ()
+    return completion, ()

@@ -1,5 +1,4 @@
-"""What all forms share in which models write the functions they call: taken out of an answer while it comes, and as a
-grammar that answers are held to."""
+"""Base classes of tool call formats: a streaming parser and a grammar for each."""
 
 from __future__ import annotations
 
@@ -13,86 +12,83 @@ from lmray.engines._native.grammar import FLEXIBLE_SPACE
 from lmray.serve.protocol.messages import Function
 
 Calls = tuple[dict[str, Any], ...]
-"""As OpenAI's clients take them."""
+"""Tool calls in OpenAI's format."""
 
 
 class CallReader(ABC):
-    """Takes the calls out of one answer, wherever pieces happen to be cut. What is no call stays text."""
+    """Extracts tool calls from one streamed completion, however it is chunked. Everything else stays text."""
 
-    def __init__(self, names: Collection[str] | None = None, most: int | None = None) -> None:
-        """`names`: of the functions there are, where it takes them to tell a call. `most`: nothing is read behind so
-        many calls."""
-        self.num_calls, self._names, self._most = 0, names, most
+    def __init__(self, names: Collection[str] | None = None, max_calls: int | None = None) -> None:
+        """`names` are the known functions, which some formats need. Parsing stops after `max_calls` calls."""
+        self.num_calls, self._names, self._max_calls = 0, names, max_calls
 
     @abstractmethod
     def push(self, piece: str) -> tuple[str, Calls]:
-        """Text and whole calls up to what may yet turn out to be a call."""
+        """Return text and complete calls, holding back what may still become a call."""
         raise NotImplementedError
 
     @abstractmethod
     def finish(self) -> tuple[str, Calls]:
-        """What was held back, now that nothing follows."""
+        """Flush what was held back, at the end of the completion."""
         raise NotImplementedError
 
     @property
     def done(self) -> bool:
-        """Whether nothing more is read."""
-        return self.num_calls == self._most
+        """Whether `max_calls` is reached."""
+        return self.num_calls == self._max_calls
 
-    def _taken(self, calls: Iterable[dict[str, Any]]) -> Calls:
-        """`calls`, of which no more than are read."""
-        room = None if self._most is None else self._most - self.num_calls
-        taken = tuple(calls)[:room]
-        self.num_calls += len(taken)
-        return taken
+    def _accept(self, calls: Iterable[dict[str, Any]]) -> Calls:
+        """Count and return `calls`, truncated to `max_calls`."""
+        remaining = None if self._max_calls is None else self._max_calls - self.num_calls
+        accepted = tuple(calls)[:remaining]
+        self.num_calls += len(accepted)
+        return accepted
 
 
 class CallForm(ABC):
-    """A way to write calls."""
+    """A tool call format."""
 
     reader: ClassVar[type[CallReader]]
-    """Reads one answer."""
     arguments: ClassVar[str] = "arguments"
-    """What a call's arguments go by."""
+    """The JSON key of a call's arguments."""
 
     @abstractmethod
     def is_of(self, template: str) -> bool:
-        """Whether a chat template asks for calls in this form."""
+        """Whether a chat template uses this format."""
         raise NotImplementedError
 
     @abstractmethod
     def start(self, *, required: bool, several: bool) -> list[str]:
-        """Rules of a grammar for answers with a `call` in them: that and nothing else where one is `required`, else
-        text or calls; one, or `several`."""
+        """Top-level rules around the rule `call`: calls if `required`, else text or calls; one unless `several`."""
         raise NotImplementedError
 
     def grammar(self, functions: Sequence[Function], *, required: bool, several: bool) -> str:
-        """A grammar of `llguidance` for answers that call `functions`, their arguments held to their parameters (of
-        those that are not strict, as far as possible)."""
+        """An `llguidance` grammar for calls of `functions` whose arguments match their parameters (as far as possible,
+        for functions that are not strict)."""
         rules = ["%llguidance {}", *self.start(required=required, several=several)]
-        rules += [f"call: {' | '.join(f'call_{place}' for place in range(len(functions)))}"]
-        for place, function in enumerate(functions):
-            before = f'{{"name": {json.dumps(function.name, ensure_ascii=False)}, "{self.arguments}": '
+        rules += [f"call: {' | '.join(f'call_{index}' for index in range(len(functions)))}"]
+        for index, function in enumerate(functions):
+            prefix = f'{{"name": {json.dumps(function.name, ensure_ascii=False)}, "{self.arguments}": '
             guidance = {**FLEXIBLE_SPACE, "lenient": not function.strict}
-            held = {"type": "object", **function.parameters, "x-guidance": guidance}
-            rules.append(f'call_{place}: {quoted(before)} %json {json.dumps(held)} "}}"')
+            schema = {"type": "object", **function.parameters, "x-guidance": guidance}
+            rules.append(f'call_{index}: {quoted(prefix)} %json {json.dumps(schema)} "}}"')
         return json.dumps({"grammars": [{"lark_grammar": "\n".join(rules)}]}, ensure_ascii=False)
 
 
 def quoted(text: str) -> str:
-    """As a literal of a grammar."""
+    """`text` as a grammar literal."""
     return json.dumps(text, ensure_ascii=False)
 
 
 def wire(name: str, arguments: dict[str, Any], call_id: str | None = None) -> dict[str, Any]:
-    """A call as OpenAI's clients take it."""
+    """A tool call in OpenAI's format."""
     function = {"name": name, "arguments": json.dumps(arguments, ensure_ascii=False)}
     return {"id": call_id or f"call_{uuid.uuid4().hex[:24]}", "type": "function", "function": function}
 
 
-def _no_number(name: str) -> None:
-    raise ValueError(f"{name} is no number")
+def _reject_constant(name: str) -> None:
+    raise ValueError(f"{name} is not a number")
 
 
-DECODER = json.JSONDecoder(parse_constant=_no_number)
-"""Of what models write: raises ValueError for what is no JSON, RecursionError for what is nested too deep."""
+DECODER = json.JSONDecoder(parse_constant=_reject_constant)
+"""Decoder for model output. Raises ValueError for invalid JSON and RecursionError for excessive nesting."""

@@ -1,8 +1,8 @@
-"""Tool calls that are the whole answer, as JSON: Llama's `{"name", "parameters"}`, Mistral's `[{"name", "arguments"}]`.
+"""Tool calls as bare JSON: Llama's `{"name", "parameters"}` and Mistral's `[{"name", "arguments"}]`.
 
-What marks them, `<|python_tag|>` or `[TOOL_CALLS]`, is a special token, and no part of an answer's text; small models
-leave it out. So an answer that begins like JSON is held back until it ends, and is calls where all of it is, of
-functions that there are.
+Their markers, `<|python_tag|>` and `[TOOL_CALLS]`, are special tokens that do not appear in the text, and small models
+omit them. So a completion that starts like JSON is held back until it ends, and is parsed as calls if it consists
+entirely of calls of known functions.
 """
 
 from __future__ import annotations
@@ -16,49 +16,49 @@ from lmray.serve.protocol.tools import DECODER, CallForm, CallReader, Calls, wir
 
 _SPACE = " \t\r\n"
 _TEXT = r"TEXT: /[^\s{\[](.|\n)*/"
-"""Of a grammar: text that no reader holds back."""
+"""Grammar rule for text that the parser does not hold back."""
 
 
 class BareCalls(CallReader):
-    """Calls where they are all there is."""
+    """Parses completions that consist only of tool calls."""
 
-    def __init__(self, names: Collection[str] | None = None, most: int | None = None) -> None:
-        super().__init__(names, most)
-        self._held = ""
+    def __init__(self, names: Collection[str] | None = None, max_calls: int | None = None) -> None:
+        super().__init__(names, max_calls)
+        self._buffer = ""
         self._is_json: bool | None = None
-        """Whether it begins so; None before it has begun."""
+        """Whether the completion starts like JSON; None before its first non-space character."""
 
     def push(self, piece: str) -> tuple[str, Calls]:
-        self._held += piece
-        if self._is_json is None and (begun := self._held.lstrip(_SPACE)):
-            self._is_json = begun[0] in "{["
+        self._buffer += piece
+        if self._is_json is None and (stripped := self._buffer.lstrip(_SPACE)):
+            self._is_json = stripped[0] in "{["
         if self._is_json is not False:
             return "", ()
-        text, self._held = self._held, ""
+        text, self._buffer = self._buffer, ""
         return text, ()
 
     def finish(self) -> tuple[str, Calls]:
-        held, self._held = self._held, ""
-        found = _values(held)
-        if not found or not all(map(self._is_call, found)):
-            return held, ()
-        # Mistral's template takes ids of nine letters and digits only
-        return "", self._taken(wire(call["name"], _arguments(call), uuid.uuid4().hex[:9]) for call in found)
+        buffered, self._buffer = self._buffer, ""
+        values = _parse_values(buffered)
+        if not values or not all(map(self._is_call, values)):
+            return buffered, ()
+        # Mistral's template requires ids of nine alphanumeric characters
+        return "", self._accept(wire(call["name"], _get_arguments(call), uuid.uuid4().hex[:9]) for call in values)
 
     def _is_call(self, value: Any) -> bool:
         if not isinstance(value, dict) or not isinstance(value.get("name"), str):
             return False
-        return isinstance(_arguments(value), dict) and (self._names is None or value["name"] in self._names)
+        return isinstance(_get_arguments(value), dict) and (self._names is None or value["name"] in self._names)
 
 
 class Bare(CallForm):
-    """What the forms share."""
+    """Base of the bare JSON formats."""
 
     reader = BareCalls
 
     @abstractmethod
     def calls(self, *, several: bool) -> str:
-        """A whole answer that is one `call`, or `several`, in a rule of a grammar."""
+        """Grammar expression for a completion of one `call`, or `several`."""
         raise NotImplementedError
 
     def start(self, *, required: bool, several: bool) -> list[str]:
@@ -67,7 +67,7 @@ class Bare(CallForm):
 
 
 class Llama(Bare):
-    """Of Llama 3.1 to 3.3, for functions of one's own; several stand behind each other."""
+    """The custom function format of Llama 3.1 to 3.3; several calls follow each other."""
 
     arguments = "parameters"
 
@@ -79,7 +79,7 @@ class Llama(Bare):
 
 
 class Mistral(Bare):
-    """Of Mistral's third tokenizer; its later ones write names and arguments apart, which is another form."""
+    """The format of Mistral's v3 tokenizer. Later versions separate names from arguments, which is not supported."""
 
     def is_of(self, template: str) -> bool:
         return "[TOOL_CALLS]" in template and "[ARGS]" not in template
@@ -88,20 +88,20 @@ class Mistral(Bare):
         return '"[" call (", " call)* "]"' if several else '"[" call "]"'
 
 
-def _arguments(call: dict[str, Any]) -> Any:
-    """Models take one word for the other."""
+def _get_arguments(call: dict[str, Any]) -> Any:
+    """Models confuse the two keys."""
     return call.get("parameters", call.get("arguments"))
 
 
-def _values(text: str) -> list[Any]:
-    """Of JSON texts behind each other, those of arrays by themselves; none where not all of it is JSON."""
-    found: list[Any] = []
+def _parse_values(text: str) -> list[Any]:
+    """Parse consecutive JSON values, flattening arrays; empty unless all of `text` is JSON."""
+    values: list[Any] = []
     rest = text.strip(_SPACE)
     try:
         while rest:
             value, end = DECODER.raw_decode(rest)
-            found += value if isinstance(value, list) else [value]
+            values += value if isinstance(value, list) else [value]
             rest = rest[end:].lstrip(_SPACE + ";")
     except (ValueError, RecursionError):
         return []
-    return found
+    return values

@@ -1,7 +1,6 @@
 """Tool calls between tags: `<tool_call>{"name", "arguments"}</tool_call>`.
 
-NousResearch's Hermes function calling, as Qwen's and SmolLM's templates have it; between the tags stands one call or an
-array of them.
+NousResearch's Hermes format, used by Qwen's and SmolLM's templates. The tags enclose one call or an array of calls.
 """
 
 from __future__ import annotations
@@ -13,58 +12,58 @@ from lmray.data.detokenize import num_unfinished
 from lmray.serve.protocol.tools import DECODER, CallForm, CallReader, Calls, quoted, wire
 
 OPEN, CLOSE = "<tool_call>", "</tool_call>"
-_OTHER_FORM = "<function="
-"""In a template whose calls are XML between the same tags."""
+_XML_MARKER = "<function="
+"""Marks a template that uses XML between the same tags."""
 
 
 class TaggedCalls(CallReader):
-    """Calls wherever they stand in a text; what is between the tags and is no call stays text."""
+    """Parses tool calls anywhere in the text. Tagged content that is not a call stays text."""
 
-    def __init__(self, names: Collection[str] | None = None, most: int | None = None) -> None:
-        super().__init__(names, most)
-        self._held = ""
-        self._between = False
-        """After a call: the space before what follows says nothing."""
+    def __init__(self, names: Collection[str] | None = None, max_calls: int | None = None) -> None:
+        super().__init__(names, max_calls)
+        self._buffer = ""
+        self._after_call = False
+        """Whether a call just ended, so that following whitespace is dropped."""
 
     def push(self, piece: str) -> tuple[str, Calls]:
-        rest, text, found = self._held + piece, "", ()
-        if self._between:
+        rest, text, parsed = self._buffer + piece, "", ()
+        if self._after_call:
             rest = rest.lstrip()
-            self._between = not rest
+            self._after_call = not rest
         while True:
             before, opened, after = rest.partition(OPEN)
-            content, closed, behind = after.partition(CLOSE)
+            content, closed, tail = after.partition(CLOSE)
             if not closed:
                 break
-            calls = self._taken(_calls(content))
+            calls = self._accept(_parse_calls(content))
             text += before if calls else before + opened + content + closed
-            found += calls
-            rest = behind.lstrip() if calls else behind
-            self._between = bool(calls) and not rest
+            parsed += calls
+            rest = tail.lstrip() if calls else tail
+            self._after_call = bool(calls) and not rest
             if self.done:
-                self._held = ""
-                return text, found
+                self._buffer = ""
+                return text, parsed
         num_held = len(opened + after) if opened else num_unfinished(rest, (OPEN,))
-        self._held = rest[len(rest) - num_held :]
-        return text + rest[: len(rest) - num_held], found
+        self._buffer = rest[len(rest) - num_held :]
+        return text + rest[: len(rest) - num_held], parsed
 
     def finish(self) -> tuple[str, Calls]:
-        held, self._held = self._held, ""
-        return held, ()
+        buffered, self._buffer = self._buffer, ""
+        return buffered, ()
 
 
 class Tagged(CallForm):
     reader = TaggedCalls
 
     def is_of(self, template: str) -> bool:
-        return OPEN in template and CLOSE in template and _OTHER_FORM not in template
+        return OPEN in template and CLOSE in template and _XML_MARKER not in template
 
     def start(self, *, required: bool, several: bool) -> list[str]:
         content, closing = r'"\n" call "\n"', quoted(CLOSE)
         if required:
             more = r' ("\n" one)*' if several else ""
             return [f"start: one{more}", f"one: {quoted(OPEN)} {content} {closing}"]
-        return [  # text up to the tag, which no other text has
+        return [  # free text up to the first tag
             f"start: one{'*' if several else '?'} TEXT",
             f"one: opening {content} {closing}",
             f"opening[lazy]: TEXT {quoted(OPEN)}",
@@ -72,16 +71,16 @@ class Tagged(CallForm):
         ]
 
 
-def _calls(content: str) -> Calls:
-    """The calls that `content` is; none where it is something else."""
+def _parse_calls(content: str) -> Calls:
+    """The calls in `content`; empty if it is anything else."""
     try:
         value = DECODER.decode(content.strip())
     except (ValueError, RecursionError):
         return ()
-    found = value if isinstance(value, list) else [value]
-    if not all(map(_is_call, found)):
+    values = value if isinstance(value, list) else [value]
+    if not all(map(_is_call, values)):
         return ()
-    return tuple(wire(call["name"], call["arguments"]) for call in found)
+    return tuple(wire(call["name"], call["arguments"]) for call in values)
 
 
 def _is_call(value: Any) -> bool:

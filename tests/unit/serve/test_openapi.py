@@ -1,4 +1,4 @@
-"""The OpenAPI document is true: schemathesis asks what it allows and what it forbids, and compares what comes."""
+"""The endpoint conforms to its OpenAPI document, checked by schemathesis with valid and invalid requests."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.unit.serve.servers import key
 schemathesis = pytest.importorskip("schemathesis")
 NUM_EXAMPLES = 40
 UNKNOWABLE = ("positive_data_acceptance",)
-"""Which models are served, and which fields contradict each other, no schema tells."""
+"""A schema cannot express which models are served or which fields contradict each other."""
 
 
 def app_with(keys=()):
@@ -41,16 +41,16 @@ def excluded() -> list[Any]:
     return [check for check in schemathesis.checks.CHECKS.get_all() if check.__name__ in UNKNOWABLE]
 
 
-@pytest.mark.slow  # all of it but the answer to a missing key is the same with keys
+@pytest.mark.slow  # differs from the next test only in authentication
 @schema.parametrize()
 @few
-def test_an_endpoint_without_keys_does_what_its_document_says(case):
+def test_endpoint_without_keys_conforms(case):
     case.call_and_validate(excluded_checks=excluded())
 
 
 @locked.parametrize()
 @few
-def test_an_endpoint_with_keys_does_what_its_document_says(case):
+def test_endpoint_with_keys_conforms(case):
     case.call_and_validate(headers={"Authorization": "Bearer mine"}, excluded_checks=excluded())
 
 
@@ -68,7 +68,7 @@ def test_every_route_of_the_protocol_is_in_the_document():
     assert set(told["paths"]) == {route.path.replace(":path", "") for route in routes} - {"/openapi.json"}
 
 
-def test_the_document_says_whether_a_key_is_asked_for():
+def test_document_declares_authentication():
     assert "security" not in document(OPEN)["paths"]["/v1/models"]["get"]
     told = document(LOCKED)
     assert told["paths"]["/v1/models"]["get"]["security"] == [{"key": []}]
@@ -76,6 +76,6 @@ def test_the_document_says_whether_a_key_is_asked_for():
     assert "security" not in told["paths"]["/health"]["get"]
 
 
-def test_nothing_in_the_document_is_fetched_from_elsewhere():
+def test_document_has_no_external_references():
     assert "http://" not in str(openapi_document(version="0", has_keys=True))
     assert "https://" not in str(openapi_document(version="0", has_keys=True))

@@ -1,4 +1,4 @@
-"""Conversations that are too many things, or too deep: refused before much is done with them."""
+"""Oversized or deeply nested conversations are rejected early."""
 
 from __future__ import annotations
 
@@ -22,20 +22,20 @@ def deep(depth: int) -> str:
 @pytest.mark.parametrize(
     ("arguments", "found"),
     [
-        (deep(120), "more than 100 lists and objects within one another"),
-        (deep(900), "more than 100 lists and objects within one another"),
-        (deep(50_000), "too deep a recursion of lists and objects"),
-        ('{"a": NaN}', "NaN is no number"),
-        ('{"a": 1e999}', "a number is beyond all range"),
+        (deep(120), "more than 100 levels"),
+        (deep(900), "more than 100 levels"),
+        (deep(50_000), "recursion limit"),
+        ('{"a": NaN}', "NaN is not a number"),
+        ('{"a": 1e999}', "out of range"),
         ('{"a": 1, "a": 2}', "`a` is given twice"),
         ('{"a": "\\ud800"}', "surrogates not allowed"),
         ('{"a": ' + "9" * 5000 + "}", "Exceeds the limit"),
-        ("[]", "are no JSON object"),
+        ("[]", "JSON object"),
         ("{", "Expecting property name"),
     ],
     ids=lambda value: value[:20],
 )
-def test_arguments_of_a_call_are_json_in_every_word(call, arguments, found):
+def test_tool_call_arguments_must_be_strict_json(call, arguments, found):
     function = {"name": "f", "arguments": arguments}
     turn = {"role": "assistant", "tool_calls": [{"id": "a", "type": "function", "function": function}]}
     body = {"model": "tiny", "messages": [{"role": "user", "content": MARKER}, turn]}
@@ -44,7 +44,7 @@ def test_arguments_of_a_call_are_json_in_every_word(call, arguments, found):
 
 
 @pytest.mark.parametrize("depth", [90, 180, 400])
-def test_what_is_nested_is_answered_or_refused(call, tokenizer, monkeypatch, depth):
+def test_nested_input_is_served_or_rejected(call, tokenizer, monkeypatch, depth):
     monkeypatch.setattr(tokenizer, "chat_template", TEMPLATE)
     turn = {"role": "assistant", "tool_calls": [{"id": "a", "function": {"name": "f", "arguments": deep(depth)}}]}
     tool = {"type": "function", "function": {"name": "f", "parameters": {"properties": json.loads(deep(depth))}}}
@@ -60,14 +60,14 @@ PARTS = [{"type": "text", "text": "x"}] * 30_000
 @pytest.mark.parametrize(
     ("messages", "param", "found"),
     [
-        ([{"role": "user", "content": "x"}] * 2001, "messages", "are 2001\n  allowed: up to 2000"),
-        ([{"role": "user", "content": PARTS}], "messages.0.content", "30000 parts and calls"),
-        ([{"role": "user", "content": PARTS[:1001]}] * 3, "messages.1.content", "2002 parts and calls"),
-        ([{"role": "assistant", "tool_calls": [0] * 2001}], "messages.0.tool_calls", "2001 parts and calls"),
-        ([{"role": "assistant", "annotations": [0] * 2001}], "messages.0.annotations", "2001 parts and calls"),
+        ([{"role": "user", "content": "x"}] * 2001, "messages", "2001 items\n  allowed: up to 2000"),
+        ([{"role": "user", "content": PARTS}], "messages.0.content", "30000 parts"),
+        ([{"role": "user", "content": PARTS[:1001]}] * 3, "messages.1.content", "2002 parts"),
+        ([{"role": "assistant", "tool_calls": [0] * 2001}], "messages.0.tool_calls", "2001 parts"),
+        ([{"role": "assistant", "annotations": [0] * 2001}], "messages.0.annotations", "2001 parts"),
     ],
 )
-def test_of_too_many_messages_and_parts_none_is_looked_at(call, monkeypatch, messages, param, found):
+def test_too_many_messages_or_parts_are_rejected_before_validation(call, monkeypatch, messages, param, found):
     monkeypatch.setattr(ChatRequest, "model_validate_json", None)
     error = check_refused(
         call(FakeBackend(), "POST", "/v1/chat/completions", json={"model": "tiny", "messages": messages})
@@ -75,7 +75,7 @@ def test_of_too_many_messages_and_parts_none_is_looked_at(call, monkeypatch, mes
     assert error["param"] == param and found in error["message"]
 
 
-def test_how_many_messages_and_parts_is_set_in_the_job(call):
+def test_message_and_part_limits_are_configurable(call):
     limits = HttpLimits(max_messages=1, max_parts=2)
     for content, num, status in ((PARTS[:2], 1, 200), (PARTS[:3], 1, 400), ("x", 2, 400)):
         body = {"model": "tiny", "messages": [{"role": "user", "content": content}] * num}
@@ -96,12 +96,12 @@ def test_how_many_messages_and_parts_is_set_in_the_job(call):
     ],
     ids=["name", "annotations", "refusal", "refusal part"],
 )
-def test_turns_are_taken_as_openai_gave_them(turn, shown):
+def test_openai_response_messages_are_accepted_as_input(turn, shown):
     (message,) = ChatRequest.model_validate({"model": "tiny", "messages": [turn]}).messages
     assert message.plain() == {"role": turn["role"], **shown}
 
 
-def test_settings_that_ask_for_what_is_done_anyway_are_taken(call):
+def test_neutral_settings_are_accepted(call):
     options = {"include_usage": True, "include_obfuscation": False}
     body = {**VALID["/v1/chat/completions"], "top_k": -1, "stream": True, "stream_options": options}
     backend = FakeBackend()
@@ -122,12 +122,12 @@ def test_settings_that_ask_for_what_is_done_anyway_are_taken(call):
         ({"role": "user", "content": "x", "name": "<|im_start|>"}, "messages.0.name"),
     ],
 )
-def test_turns_that_nobody_would_send_back_are_refused(call, turn, param):
+def test_invalid_messages_are_rejected(call, turn, param):
     body = {"model": "tiny", "messages": [turn]}
     assert check_refused(call(FakeBackend(), "POST", "/v1/chat/completions", json=body))["param"] == param
 
 
-def test_a_filter_sees_who_speaks(call, tokenizer, monkeypatch):
+def test_filters_see_the_name_field(call, tokenizer, monkeypatch):
     monkeypatch.setattr(tokenizer, "chat_template", "{{ messages[0].name }} said {{ messages[0].content }}")
     name = Regex(label="name", pattern="bob", replacement="them", on="prompts")
     backend, body = FakeBackend(), {"model": "tiny", "messages": [{"role": "user", "name": "bob", "content": "I, bob"}]}

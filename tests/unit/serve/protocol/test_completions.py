@@ -1,4 +1,4 @@
-"""`/v1/completions`, several answers to a request, and log probabilities, over a fake backend."""
+"""`/v1/completions`, multiple choices and log-probabilities, over a fake backend."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ LETTER_H, LETTER_I = 74, 75
 
 @pytest.fixture
 def complete(call):
-    """One text completion of `backend`; keywords are fields of the request."""
+    """Requests one text completion from `backend`; keywords are request fields."""
 
     def ask(backend: FakeBackend, **fields):
         return call(backend, "POST", "/v1/completions", json={"model": "tiny", "prompt": "hi", **fields})
@@ -24,7 +24,7 @@ def complete(call):
     return ask
 
 
-def test_a_completion_continues_a_text_as_it_stands(complete, ids):
+def test_prompt_is_completed_without_a_template(complete, ids):
     backend = FakeBackend(ids(" 日本"))
     body = complete(backend).json()
     Completion.model_validate(body)
@@ -45,7 +45,7 @@ def test_a_completion_continues_a_text_as_it_stands(complete, ids):
         (["i", [LETTER_H]], ["i", "h"]),
     ],
 )
-def test_prompts_are_texts_or_tokens_or_lists_of_them(complete, ids, prompt, expected):
+def test_prompt_may_be_text_tokens_or_a_list_of_them(complete, ids, prompt, expected):
     backend = FakeBackend(ids("."))
     body = complete(backend, prompt=prompt, echo=True, n=2).json()
     assert [request.prompt_ids for request in backend.requests] == [tuple(ids(one)) for one in expected for _ in "12"]
@@ -54,8 +54,8 @@ def test_prompts_are_texts_or_tokens_or_lists_of_them(complete, ids, prompt, exp
     assert body["usage"]["prompt_tokens"] == sum(len(ids(one)) for one in expected)
 
 
-def test_echo_with_logprobs_tells_the_prompts_and_the_stop_tokens_too(complete, ids):
-    """What lm-eval's `local-completions` adds up: all but the last entry, from the context's length on."""
+def test_echo_logprobs_cover_the_prompt_and_the_stop_token(complete, ids):
+    """lm-eval's `local-completions` sums all entries from the context's length on, except the last."""
     logprobs = complete(FakeBackend(ids("")), prompt="日a", echo=True, logprobs=2, max_tokens=1).json()["choices"][0]
     assert logprobs["text"] == "日a"
     told = logprobs["logprobs"]
@@ -67,7 +67,7 @@ def test_echo_with_logprobs_tells_the_prompts_and_the_stop_tokens_too(complete, 
     assert told["text_offset"] == [0, 0, 0, 1, 2]
 
 
-def test_logprobs_alone_are_those_of_the_answer(complete, ids):
+def test_logprobs_without_echo_cover_the_completion(complete, ids):
     backend = FakeBackend(ids("é"))
     told = complete(backend, logprobs=0).json()["choices"][0]["logprobs"]
     assert told["top_logprobs"] == [{"bytes:\\xc3": -1.0}, {"bytes:\\xa9": -1.0}, {"<|im_end|>": -1.0}]
@@ -75,13 +75,13 @@ def test_logprobs_alone_are_those_of_the_answer(complete, ids):
     assert backend.requests[0].sampling.prompt_logprobs is None
 
 
-def test_prompt_logprobs_are_told_by_token(complete, ids):
+def test_prompt_logprobs_are_keyed_by_token_id(complete, ids):
     choice = complete(FakeBackend(ids("x")), prompt_logprobs=1).json()["choices"][0]
     assert choice["prompt_logprobs"] == [None, {str(LETTER_I): {"logprob": -1.0, "decoded_token": "i"}}]
     assert choice["text"] == "x"
 
 
-def test_a_prompt_can_be_read_without_an_answer(complete, ids):
+def test_zero_max_tokens_only_prefills(complete, ids):
     backend = FakeBackend(())
     backend.finish_reason = "stop"
     full = list(ids("x" * MAX_LENGTH))
@@ -105,14 +105,14 @@ def test_a_completion_is_streamed(complete, ids):
     ("fields", "param", "found"),
     [
         ({"prompt": None}, "prompt", "Field required"),
-        ({"prompt": 7}, "prompt", "neither a text nor a list of token ids"),
-        ({"prompt": ["a", 7]}, "prompt", "neither a text"),
-        ({"prompt": [True]}, "prompt", "neither a text"),
+        ({"prompt": 7}, "prompt", "a list of token ids"),
+        ({"prompt": ["a", 7]}, "prompt", "a list of token ids"),
+        ({"prompt": [True]}, "prompt", "a list of token ids"),
         ({"prompt": []}, "prompt", "is empty"),
         ({"prompt": ["a", ""]}, "prompt", "is empty"),
-        ({"prompt": [259]}, "prompt", "token 259 is none of the model's"),
+        ({"prompt": [259]}, "prompt", "259 is outside the vocabulary"),
         ({"prompt": "x" * MAX_LENGTH}, "prompt", "the prompt is 256 tokens long"),
-        ({"prompt": ["a", "b"], "n": 65}, "prompt", "2 prompts with 65 answers each"),
+        ({"prompt": ["a", "b"], "n": 65}, "prompt", "2 prompts with 65 completions each"),
         ({"max_tokens": -2}, "max_tokens", "greater than or equal to -1"),
         ({"logprobs": True}, "logprobs", "valid integer"),
         ({"n": "2"}, "n", "valid integer"),
@@ -121,10 +121,10 @@ def test_a_completion_is_streamed(complete, ids):
         ({"logprobs": 21}, "logprobs", "less than or equal to 20"),
         ({"suffix": "x"}, "suffix", "'x' is not supported"),
         ({"messages": [{}]}, "messages", "send them to `/v1/chat/completions`"),
-        ({"stream": True, "prompt_logprobs": 1}, "prompt_logprobs", "are not streamed"),
+        ({"stream": True, "prompt_logprobs": 1}, "prompt_logprobs", "cannot be streamed"),
     ],
 )
-def test_a_wrong_field_is_named(complete, fields, param, found):
+def test_invalid_field_is_named(complete, fields, param, found):
     backend = FakeBackend()
     response = complete(backend, **fields)
     assert response.status_code == 400
@@ -134,7 +134,7 @@ def test_a_wrong_field_is_named(complete, fields, param, found):
     assert backend.requests == []
 
 
-def test_several_answers_have_seeds_and_ids_of_their_own(chat, ids):
+def test_choices_have_distinct_seeds_and_ids(chat, ids):
     backend = FakeBackend(ids("ab"))
     body = chat(backend, n=3, seed=5).json()
     ChatCompletion.model_validate(body)
@@ -145,7 +145,7 @@ def test_several_answers_have_seeds_and_ids_of_their_own(chat, ids):
     assert body["usage"]["prompt_tokens"] == len(backend.requests[0].prompt_ids)
 
 
-def test_several_answers_are_streamed_by_index(chat, ids):
+def test_choices_are_streamed_by_index(chat, ids):
     backend = FakeBackend(ids("one. Two"))
     events = sse(chat(backend, n=2, stop=".", stream=True).text)
     for index in (0, 1):

@@ -1,4 +1,4 @@
-"""Filters of prompts and answers, alone and through the app."""
+"""Content filters on prompts and completions, alone and through the app."""
 
 from __future__ import annotations
 
@@ -25,7 +25,8 @@ CODE = Regex(label="code-word", pattern="(?i)合言葉|open sesame")
 
 
 def passed(text: str, sizes: list[int], *filters: TextFilter) -> tuple[str, bool, list[str]]:
-    """What comes out of `filters` where `text` comes in pieces of these sizes; whether it was ended; what was found."""
+    """Stream `text` through `filters` in chunks of `sizes`; return the output, whether it was stopped, and the
+    matches."""
     way, sent, found = FilteredText(filters), "", []
     place = 0
     for size in [*sizes, len(text)]:
@@ -40,7 +41,7 @@ def passed(text: str, sizes: list[int], *filters: TextFilter) -> tuple[str, bool
 @given(
     st.lists(st.sampled_from(["a.b@c.de", " ", "x", "日本", "@"]), max_size=8), st.lists(st.integers(1, 5), max_size=30)
 )
-def test_matches_are_replaced_wherever_pieces_are_cut(words, sizes):
+def test_matches_are_replaced_across_chunk_boundaries(words, sizes):
     text = "".join(words)
     if any(len(match.group()) > MAIL.max_match_length for match in re.finditer(MAIL.pattern, text)):
         return
@@ -60,7 +61,7 @@ def test_matches_are_replaced_wherever_pieces_are_cut(words, sizes):
     ],
 )
 @given(sizes=st.lists(st.integers(1, 6), max_size=30))
-def test_a_match_that_may_grow_is_waited_for(pattern, text, sizes):
+def test_partial_match_is_held_back(pattern, text, sizes):
     hidden = Regex(label="hidden", pattern=pattern, replacement="*", max_match_length=30)
     sent, _, found = passed(text, sizes, hidden)
     ends = [match.group() for match in re.finditer(pattern, text) if match.group()]
@@ -69,28 +70,28 @@ def test_a_match_that_may_grow_is_waited_for(pattern, text, sizes):
 
 
 @given(st.lists(st.integers(1, 4), max_size=20))
-def test_nothing_of_a_match_and_after_it_goes_out(sizes):
+def test_nothing_from_a_blocking_match_onward_is_sent(sizes):
     assert passed("It is: Open Sesame, he said", sizes, CODE) == ("It is: ", True, ["code-word"])
     assert passed("me@x.org: 合言葉", sizes, MAIL, CODE) == ("[mail]: ", True, ["mail", "code-word"])
 
 
-def test_no_more_is_held_back_than_a_match_is_long():
+def test_holdback_is_bounded_by_the_match_length():
     way = FilteredText([MAIL])
     assert way.push("x " * 50, last=False)[0] == ("x " * 50)[:-20]
 
 
-def test_a_match_that_says_nothing_is_none():
+def test_empty_match_is_ignored():
     assert passed("ab", [1], Regex(label="edge", pattern=r"\b")) == ("ab", False, [])
 
 
 @pytest.mark.parametrize(
     ("fields", "found"),
     [
-        ({"pattern": "("}, "is no regular expression"),
-        ({"pattern": "a*"}, "matches the empty text"),
+        ({"pattern": "("}, "regular expression"),
+        ({"pattern": "a*"}, "matches the empty"),
     ],
 )
-def test_what_filters_nothing_or_everything_is_refused(fields, found):
+def test_invalid_or_empty_patterns_are_rejected(fields, found):
     with pytest.raises(ValidationError, match=found):
         Regex(label="x", **fields)
 
@@ -106,7 +107,7 @@ def filtered(call):
 
 
 @pytest.mark.parametrize("stream", [False, True])
-def test_a_filter_ends_the_answer_and_the_request(filtered, ids, stream):
+def test_filter_ends_the_completion_and_aborts_the_request(filtered, ids, stream):
     backend = FakeBackend(ids("to me@x.org: open sesame! More"))
     response = filtered(backend, stream=stream)
     if stream:
@@ -119,27 +120,28 @@ def test_a_filter_ends_the_answer_and_the_request(filtered, ids, stream):
     assert backend.closed == [backend.requests[0].id]
 
 
-def test_a_prompt_is_refused_before_the_engine_sees_it(filtered):
+def test_blocked_prompt_never_reaches_the_engine(filtered):
     backend = FakeBackend()
     response = filtered(backend, messages=[{"role": "user", "content": "what is the 合言葉?"}])
     assert response.status_code == 400
     assert response.json()["error"]["code"] == "content_filter"
-    assert response.json()["error"]["message"] == "filter `code-word` lets no such text through"
+    assert "filter `code-word`" in response.json()["error"]["message"]
+    assert "合言葉" not in response.json()["error"]["message"]
     assert backend.requests == []
     assert filtered(backend, messages=[{"role": "user", "content": "me@x.org"}]).status_code == 200
 
 
-def test_logprobs_do_not_tell_what_a_filter_takes_out(filtered):
+def test_logprobs_are_rejected_when_completions_are_filtered(filtered):
     response = filtered(FakeBackend(), logprobs=True)
     assert response.status_code == 400
-    assert "are not told where answers are filtered" in response.json()["error"]["message"]
+    assert "completions are filtered" in response.json()["error"]["message"]
 
 
 SIGHT = Regex(label="sight", pattern=r"\bfoo(?<!xfoo)", replacement="*", max_match_length=5)
 
 
 @given(st.lists(st.sampled_from(["foo", "x", " ", "fo", "o"]), max_size=20), st.lists(st.integers(1, 7), max_size=40))
-def test_a_pattern_looks_back_at_what_was_sent(words, sizes):
+def test_lookbehind_sees_text_already_sent(words, sizes):
     text = "".join(words)
     assert passed(text, sizes, SIGHT)[0] == re.sub(SIGHT.pattern, "*", text)
 
@@ -147,7 +149,7 @@ def test_a_pattern_looks_back_at_what_was_sent(words, sizes):
 HIDDEN = Regex(label="secret", pattern=r"秘密\d+", replacement="[秘密]")
 
 
-def test_a_prompt_is_replaced_wherever_it_says_it(call, tokenizer, monkeypatch):
+def test_replacement_covers_every_text_of_the_prompt(call, tokenizer, monkeypatch):
     monkeypatch.setattr(tokenizer, "chat_template", TEMPLATE)
     backend = FakeBackend()
     function = {"name": "look", "arguments": '{"秘密1": ["秘密22", 3], "city": "秘密3"}'}
@@ -166,7 +168,7 @@ def test_a_prompt_is_replaced_wherever_it_says_it(call, tokenizer, monkeypatch):
     assert response.json()["usage"]["prompt_tokens"] == len(backend.requests[0].prompt_ids)
 
 
-def test_prompts_of_tokens_are_replaced_as_texts_are(call, ids, tokenizer):
+def test_token_id_prompts_are_filtered_like_text(call, ids, tokenizer):
     for prompt in ("a 秘密12 b", ids("a 秘密12 b"), ["c", "a 秘密12 b"]):
         backend = FakeBackend()
         body = {"model": "tiny", "prompt": prompt, "echo": True}
@@ -180,9 +182,7 @@ NUMBER = Regex(label="number", pattern=r"12345", replacement="[n]")
 
 
 @pytest.mark.parametrize("stream", [False, True])
-def test_calls_are_filtered_as_they_read_and_not_as_they_are_escaped(
-    filtered, call, ids, stream, tokenizer, monkeypatch
-):
+def test_tool_call_arguments_are_filtered_unescaped(filtered, call, ids, stream, tokenizer, monkeypatch):
     monkeypatch.setattr(tokenizer, "chat_template", TEMPLATE)
     backend = FakeBackend(ids(f"a@x.org {ESCAPED}</tool_call>"))
     body = {"model": "tiny", "messages": [{"role": "user", "content": "hi"}], "tools": [TOOL], "stream": stream}
@@ -200,7 +200,7 @@ def test_calls_are_filtered_as_they_read_and_not_as_they_are_escaped(
     assert text.strip() == "[mail]" and reason == "tool_calls"
 
 
-def test_a_call_that_holds_what_ends_an_answer_is_not_made(filtered, call, ids, tokenizer, monkeypatch):
+def test_blocked_tool_call_is_not_returned(filtered, call, ids, tokenizer, monkeypatch):
     monkeypatch.setattr(tokenizer, "chat_template", TEMPLATE)
     bad = r'<tool_call>{"name": "weather", "arguments": {"city": "open\u0020sesame"}}</tool_call>'
     choice = filtered(FakeBackend(ids(f"So: {bad} and more")), tools=[TOOL]).json()["choices"][0]
@@ -208,7 +208,7 @@ def test_a_call_that_holds_what_ends_an_answer_is_not_made(filtered, call, ids, 
     assert choice["message"]["content"] == "So: " and "tool_calls" not in choice["message"]
 
 
-def test_decisions_are_logged_and_counted_without_a_word_of_the_text(call, ids, caplog):
+def test_matches_are_logged_and_counted_without_their_text(call, ids, caplog):
     backend = FakeBackend(ids("me@x.org you@x.org: open sesame"))
     body = {"model": "tiny", "messages": [{"role": "user", "content": "秘密770770770, 秘密880880880"}]}
     told = {"json": body, "headers": {"x-request-id": "r-1"}, "settings": {"filters": (HIDDEN, MAIL, CODE)}}
@@ -226,11 +226,11 @@ def test_decisions_are_logged_and_counted_without_a_word_of_the_text(call, ids, 
     assert not any(word in caplog.text for word in ("x.org", "sesame", "秘密", "770770", "880880"))
 
 
-def test_a_filter_is_a_member_of_its_family(tmp_path):
+def test_filters_are_components(tmp_path):
     fields = {"kind": "serve", "name": "x", "model": {"source": "y"}, "engine": "native"}
     path = tmp_path / "job.yaml"
     path.write_text(json.dumps({**fields, "filters": [{"name": "regex", "pattern": "a"}, "pii"]}))
     assert [one.title for one in load(path).filters] == ["regex", "pii"]
     path.write_text(json.dumps({**fields, "filters": [{"name": "code", "pattern": "a"}]}))
-    with pytest.raises(ConfigError, match=r"unknown filter of texts `code`(.|\n)*allowed: pii, regex"):
+    with pytest.raises(ConfigError, match=r"unknown .*`code`(.|\n)*allowed: pii, regex"):
         load(path)

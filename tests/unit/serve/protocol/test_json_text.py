@@ -1,4 +1,4 @@
-"""JSON written part by part is JSON."""
+"""Incremental JSON serialization."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ VALUES = st.recursive(
 
 
 @given(VALUES)
-def test_parts_are_the_whole(value):
+def test_parts_join_to_the_same_json(value):
     assert "".join(json_parts(value)) == json.dumps(value, ensure_ascii=False, separators=(",", ":"))
 
 
 @pytest.mark.parametrize("num", [0, 1, 255, 256, 257, 1000])
 @pytest.mark.parametrize("item", [1, {"a": [1]}, "\u65e5"])
-def test_no_part_is_long(num, item):
+def test_parts_are_short(num, item):
     value = {"choices": [{"logprobs": [item] * num}] * 3}
     parts = list(json_parts(value))
     assert json.loads("".join(parts)) == value

@@ -1,4 +1,4 @@
-"""Reasoning content apart from the answer, whole and streamed."""
+"""Separation of reasoning content, streaming and non-streaming."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ OPENS = CHATML + "{% if add_generation_prompt %}<think>\n{% endif %}"
 
 @pytest.fixture
 def ask(call, ids):
-    """Reasoning content and content of a model that says `text`, which are the same whole and streamed."""
+    """Reasoning content and content for the output `text`, checked to be the same with and without streaming."""
 
     def run(text: str, **settings) -> tuple[str, str]:
         body = {"model": "tiny", "messages": [{"role": "user", "content": "2+2?"}]}
@@ -41,12 +41,12 @@ def ask(call, ids):
         (CHATML, "<b>Four</b>", ("", "<b>Four</b>")),
     ],
 )
-def test_reasoning_is_returned_apart(ask, tokenizer, monkeypatch, template, text, expected):
+def test_reasoning_content_is_separated(ask, tokenizer, monkeypatch, template, text, expected):
     monkeypatch.setattr(tokenizer, "chat_template", template)
     assert ask(text, separate_reasoning=True) == expected
 
 
-def test_it_stays_in_the_content_unless_the_job_asks(ask):
+def test_reasoning_stays_in_the_content_by_default(ask):
     assert ask("<think>Pairs.</think>Four.") == ("", "<think>Pairs.</think>Four.")
 
 
@@ -55,7 +55,7 @@ def test_filters_see_the_reasoning(ask):
     assert found == ("To [mail]", "To [mail]")
 
 
-def test_a_call_that_is_only_considered_is_not_made(call, ids, tokenizer, monkeypatch):
+def test_tool_call_inside_reasoning_is_not_returned(call, ids, tokenizer, monkeypatch):
     monkeypatch.setattr(tokenizer, "chat_template", TEMPLATE)
     body = {"model": "tiny", "messages": [{"role": "user", "content": "?"}], "tools": [TOOL]}
     backend, settings = FakeBackend(ids(f"<think>{CALL}</think>No.")), {"separate_reasoning": True}

@@ -1,4 +1,4 @@
-"""Tools through OpenAI's own client, over the embedded engine: calls that are made, held to a schema, and answered."""
+"""Tool calling through OpenAI's client, over the native engine."""
 
 from __future__ import annotations
 
@@ -56,15 +56,17 @@ def client(folder) -> Iterator[openai.OpenAI]:
         asyncio.run(backend.engine.close())
 
 
-def told(**fields: Any) -> dict[str, Any]:
+def request_fields(**fields: Any) -> dict[str, Any]:
     return {"model": "tiny", "messages": MESSAGES, "temperature": 1.0, "max_tokens": 200, **fields}
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_call_that_is_required_is_made_whole_and_streamed_alike(client, seed):
-    asked = told(tools=[tool("weather"), tool("climate")], tool_choice="required", parallel_tool_calls=False, seed=seed)
-    whole = client.chat.completions.create(**asked).choices[0]
-    with client.chat.completions.stream(**asked) as stream:
+def test_required_call_is_the_same_with_and_without_streaming(client, seed):
+    fields = request_fields(
+        tools=[tool("weather"), tool("climate")], tool_choice="required", parallel_tool_calls=False, seed=seed
+    )
+    whole = client.chat.completions.create(**fields).choices[0]
+    with client.chat.completions.stream(**fields) as stream:
         streamed = stream.get_final_completion().choices[0]
     called = []
     for choice in (whole, streamed):
@@ -76,51 +78,53 @@ def test_a_call_that_is_required_is_made_whole_and_streamed_alike(client, seed):
     assert called[0] == called[1]
 
 
-def test_a_named_function_is_called_once_and_no_other(client):
+def test_named_function_is_called_exactly_once(client):
     choice: Any = {"type": "function", "function": {"name": "climate"}}
-    answer = client.chat.completions.create(**told(tools=[tool("weather"), tool("climate")], tool_choice=choice))
+    answer = client.chat.completions.create(
+        **request_fields(tools=[tool("weather"), tool("climate")], tool_choice=choice)
+    )
     [call] = answer.choices[0].message.tool_calls
     assert call.function.name == "climate" and answer.choices[0].finish_reason == "tool_calls"
 
 
 def test_a_strict_function_is_parsed_by_the_client(client):
     choice: Any = {"type": "function", "function": {"name": "Weather"}}
-    asked = told(tools=[openai.pydantic_function_tool(Weather)], tool_choice=choice)
-    [call] = client.chat.completions.parse(**asked).choices[0].message.tool_calls
+    fields = request_fields(tools=[openai.pydantic_function_tool(Weather)], tool_choice=choice)
+    [call] = client.chat.completions.parse(**fields).choices[0].message.tool_calls
     assert isinstance(call.function.parsed_arguments, Weather)
 
 
-def test_a_strict_function_leaves_room_for_text(client):
-    asked = told(tools=[tool("weather", strict=True)], max_tokens=20, logit_bias={"67": 100})
-    choice = client.chat.completions.create(**asked).choices[0]
+def test_strict_function_still_allows_text(client):
+    fields = request_fields(tools=[tool("weather", strict=True)], max_tokens=20, logit_bias={"67": 100})
+    choice = client.chat.completions.create(**fields).choices[0]
     assert choice.message.content == "a" * 20 and choice.message.tool_calls is None
 
 
-def test_an_answer_is_sent_back_as_it_came_and_goes_on(client):
-    asked = told(tools=[tool("weather")], tool_choice="required", parallel_tool_calls=False)
-    first = client.chat.completions.create(**asked).choices[0].message
+def test_response_message_can_be_sent_back(client):
+    fields = request_fields(tools=[tool("weather")], tool_choice="required", parallel_tool_calls=False)
+    first = client.chat.completions.create(**fields).choices[0].message
     result: Any = {"role": "tool", "tool_call_id": first.tool_calls[0].id, "content": "晴れ☀️"}
-    again = client.chat.completions.create(**{**asked, "messages": [*MESSAGES, first, result], "tool_choice": "none"})
+    again = client.chat.completions.create(**{**fields, "messages": [*MESSAGES, first, result], "tool_choice": "none"})
     assert again.choices[0].message.tool_calls is None and again.choices[0].finish_reason in ("stop", "length")
 
 
-def test_calls_side_by_side_are_one_where_only_one_is_wanted(tokenizer, ids, monkeypatch):
+def test_parallel_calls_are_limited_to_one_on_request(tokenizer, ids, monkeypatch):
     monkeypatch.setattr(tokenizer, "chat_template", TEMPLATE)
     backend = FakeBackend(ids(f"So: {CALL}\n{CALL}\nand more"))
     app = make_app(backend, tokenizer, GatewaySettings("tiny", MAX_LENGTH))
     with listening(app, path="/v1") as url, openai.OpenAI(base_url=url, api_key="none", max_retries=0) as client:
-        asked: Any = told(tools=[tool("weather")])
-        both = client.chat.completions.create(**asked).choices[0]
-        one = client.chat.completions.create(**asked, parallel_tool_calls=False).choices[0]
-        chunks = list(client.chat.completions.create(**asked, parallel_tool_calls=False, stream=True))
+        fields: Any = request_fields(tools=[tool("weather")])
+        both = client.chat.completions.create(**fields).choices[0]
+        one = client.chat.completions.create(**fields, parallel_tool_calls=False).choices[0]
+        chunks = list(client.chat.completions.create(**fields, parallel_tool_calls=False, stream=True))
     assert len(both.message.tool_calls) == 2
     assert (len(one.message.tool_calls), one.message.content, one.finish_reason) == (1, "So:", "tool_calls")
     assert sum(len(chunk.choices[0].delta.tool_calls or ()) for chunk in chunks) == 1
     assert chunks[-1].choices[0].finish_reason == "tool_calls"
-    assert len(backend.closed) == 3, "what follows the call was still asked for"
+    assert len(backend.closed) == 3, "generation continued after the call"
 
 
-def test_what_is_not_offered_is_not_found_in_openais_shape(client):
+def test_unsupported_route_returns_an_openai_404(client):
     with pytest.raises(openai.NotFoundError) as refused:
         client.embeddings.create(model="tiny", input="x")
     assert refused.value.body == {

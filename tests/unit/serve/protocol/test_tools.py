@@ -1,4 +1,4 @@
-"""Tools in requests and tool calls in answers."""
+"""Tools in requests and tool calls in completions."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def prompt(backend: FakeBackend, tokenizer) -> str:
     return tokenizer.decode(backend.requests[0].prompt_ids)
 
 
-def test_the_template_is_given_the_tools_and_what_came_of_earlier_calls(chat, tokenizer):
+def test_template_receives_tools_and_earlier_results(chat, tokenizer):
     backend = FakeBackend()
     turns = [{"role": "user", "content": "hi"}, CALLED, {"role": "tool", "content": "晴れ", "tool_call_id": "c1"}]
     assert chat(backend, tools=[TOOL], messages=turns).status_code == 200
@@ -45,14 +45,14 @@ def test_the_template_is_given_the_tools_and_what_came_of_earlier_calls(chat, to
     assert found.startswith("weather: ") and "大阪!" in found and "<|im_start|>tool\n晴れ<|im_end|>" in found
 
 
-def test_a_model_that_may_call_nothing_is_told_of_no_tools(chat, tokenizer, ids):
+def test_tool_choice_none_hides_the_tools(chat, tokenizer, ids):
     backend = FakeBackend(ids(CALL))
     body = chat(backend, tools=[TOOL], tool_choice="none").json()
     assert "weather" not in prompt(backend, tokenizer)
     assert body["choices"][0]["message"]["content"] == CALL and body["choices"][0]["finish_reason"] == "stop"
 
 
-def test_calls_are_taken_out_of_a_whole_answer(chat, ids):
+def test_calls_are_extracted_without_streaming(chat, ids):
     body = chat(FakeBackend(ids(f"Let me see.\n{CALL}\n{CALL}\n")), tools=[TOOL]).json()
     (choice,) = body["choices"]
     assert choice["finish_reason"] == "tool_calls" and choice["message"]["content"] == "Let me see."
@@ -64,7 +64,7 @@ def test_calls_are_taken_out_of_a_whole_answer(chat, ids):
     assert alone["content"] is None and len(alone["tool_calls"]) == 1
 
 
-def test_calls_are_streamed_whole_and_their_text_is_not(chat, ids):
+def test_calls_are_streamed_complete_and_not_as_text(chat, ids):
     events = sse(chat(FakeBackend(ids(f"So: {CALL}\n{CALL}")), tools=[TOOL], stream=True).text)
     deltas = [event["choices"][0]["delta"] for event in events[:-1]]
     assert "".join(delta.get("content", "") for delta in deltas) == "So: "
@@ -80,7 +80,7 @@ def test_calls_are_streamed_whole_and_their_text_is_not(chat, ids):
     "text", ["a <tool_call>{broken</tool_call> b", "<tool_call>[]</tool_call>", "x <tool_cal", "<tool_call>{", "1 < 2"]
 )
 @pytest.mark.parametrize("size", [1, 4, 100])
-def test_what_is_no_call_stays_text(text, size):
+def test_non_calls_stay_text(text, size):
     calls, said = TaggedCalls(), ""
     for start in range(0, len(text), size):
         piece, found = calls.push(text[start : start + size])
@@ -92,7 +92,7 @@ def test_what_is_no_call_stays_text(text, size):
 @pytest.mark.parametrize(
     "content", ["[" * 100_000, '{"name": "f", "arguments": {"x": NaN}}'], ids=["deep", "no number"]
 )
-def test_what_no_client_could_read_between_tags_stays_text(content):
+def test_invalid_json_between_tags_stays_text(content):
     text = f"<tool_call>{content}</tool_call>"
     assert TaggedCalls().push(text) == (text, ())
 
@@ -104,12 +104,12 @@ def test_an_array_is_several_calls():
     assert [call["function"]["name"] for call in found[1]] == ["a", "b"]
 
 
-def test_an_answer_cut_within_a_call_is_cut(chat, ids):
+def test_completion_truncated_inside_a_call_ends_with_length(chat, ids):
     choice = chat(FakeBackend(ids(CALL[:20]), finish_reason="length"), tools=[TOOL]).json()["choices"][0]
     assert choice["finish_reason"] == "length" and choice["message"]["content"] == CALL[:20]
 
 
-def test_a_template_says_in_which_form_it_asks_for_calls():
+def test_tool_format_is_detected_from_the_template():
     found = [form_of(one) for one in (TEMPLATE, LLAMA, MISTRAL, CHATML, None, [])]
     assert [type(one) for one in found[:3]] == [Tagged, Llama, Mistral] and found[3:] == [None] * 3
     assert form_of("<tool_call>\n<function=x>\n</function>\n</tool_call>") is None, "XML is not read"
@@ -123,7 +123,7 @@ ARRAY = '[{"name": "weather", "arguments": {"city": "大阪"}}]'
 @pytest.mark.parametrize("template", [LLAMA, MISTRAL], ids=["llama", "mistral"])
 @pytest.mark.parametrize("text", [ONE, f" {ONE};\n{ONE}", ARRAY, f"{ONE}\n"], ids=["one", "two", "array", "line"])
 @pytest.mark.parametrize("stream", [False, True], ids=["whole", "streamed"])
-def test_an_answer_that_is_calls_in_json_is_calls(chat, ids, tokenizer, monkeypatch, template, text, stream):
+def test_bare_json_calls_are_parsed(chat, ids, tokenizer, monkeypatch, template, text, stream):
     monkeypatch.setattr(tokenizer, "chat_template", template)
     response = chat(FakeBackend(ids(text)), tools=[TOOL], stream=stream)
     if stream:
@@ -159,7 +159,7 @@ def test_an_answer_that_is_calls_in_json_is_calls(chat, ids, tokenizer, monkeypa
     ids=lambda text: text[:30],
 )
 @pytest.mark.parametrize("size", [1, 7, 10**6])
-def test_json_that_is_no_call_stays_text(text, size):
+def test_json_that_is_not_a_call_stays_text(text, size):
     calls, said = BareCalls({"weather"}), ""
     size = size if len(text) < 1000 else 10**6
     for start in range(0, len(text), size):
@@ -170,25 +170,25 @@ def test_json_that_is_no_call_stays_text(text, size):
     assert (said + rest, found, calls.num_calls) == (text, (), 0)
 
 
-def test_text_that_is_no_json_is_not_held_back():
+def test_non_json_text_is_not_held_back():
     calls = BareCalls()
     assert [calls.push(piece)[0] for piece in (" ", "So", ' {"name"', "[")] == ["", " So", ' {"name"', "["]
 
 
-def test_no_more_calls_are_read_than_asked_for(chat, ids, tokenizer, monkeypatch):
+def test_parsing_stops_at_max_calls(chat, ids, tokenizer, monkeypatch):
     monkeypatch.setattr(tokenizer, "chat_template", LLAMA)
     body = chat(FakeBackend(ids(f"{ONE}; {ONE}")), tools=[TOOL], parallel_tool_calls=False).json()
     assert len(body["choices"][0]["message"]["tool_calls"]) == 1
 
 
 @pytest.mark.parametrize("text", [f"So:{CALL}", ONE, ARRAY])
-def test_a_whole_answer_is_read_in_any_form(text):
+def test_finished_completion_is_parsed_in_any_format(text):
     said, (call,) = read_whole(text)
     assert said == ("So:" if text.startswith("So:") else "") and call["function"]["name"] == "weather"
     assert read_whole("no call {") == ("no call {", ())
 
 
-def test_a_call_format_that_cannot_be_parsed_is_refused(chat, ids, tokenizer, monkeypatch):
+def test_unknown_tool_format_is_rejected(chat, ids, tokenizer, monkeypatch):
     template = "{% if tools %}{{ tools[0].function.name }}: <|call|>NAME(ARGUMENTS){% endif %}" + CHATML
     monkeypatch.setattr(tokenizer, "chat_template", template)
     response = chat(FakeBackend(ids("x")), tools=[TOOL])

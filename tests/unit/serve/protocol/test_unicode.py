@@ -1,4 +1,4 @@
-"""Texts of every kind, both ways, through OpenAI's own client and ours: nothing broken, nothing lost."""
+"""Unicode text round-trips through OpenAI's client and lmray's."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ TEXTS = {
 
 
 class Echo(FakeBackend):
-    """Says what stands between bars in the prompt."""
+    """Echoes the part of the prompt between bars."""
 
     def __init__(self, bar: int):
         super().__init__()
@@ -59,7 +59,7 @@ def client(url) -> Iterator[openai.OpenAI]:
 
 
 @pytest.mark.parametrize("text", TEXTS.values(), ids=TEXTS)
-def test_a_text_comes_back_as_it_was_whole_and_streamed(client, url, text):
+def test_text_round_trips_with_and_without_streaming(client, url, text):
     messages: Any = [{"role": "user", "content": f"|{text}|"}]
     told: Any = {"model": "tiny", "messages": messages, "stop": ["never said 終"]}
     assert client.chat.completions.create(**told).choices[0].message.content == text
@@ -71,7 +71,7 @@ def test_a_text_comes_back_as_it_was_whole_and_streamed(client, url, text):
 
 
 @pytest.mark.parametrize("stop", ["🏳️‍🌈", "語", "\u0301", "\u2028"])
-def test_a_stop_string_is_found_among_characters_of_many_bytes(client, stop):
+def test_stop_string_is_found_among_multibyte_characters(client, stop):
     messages: Any = [{"role": "user", "content": f"|前の{stop}後|"}]
     told: Any = {"model": "tiny", "messages": messages, "stop": stop}
     assert client.chat.completions.create(**told).choices[0].message.content == "前の"

@@ -1,5 +1,5 @@
-"""What happens to a request before the engine: its key's requests count first, then its body and its prompts are read
-beside the event loop, then its tokens count."""
+"""A request's path to the engine: the request rate limit, then parsing and tokenization off the event loop, then the
+token rate limit."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.unit.serve.servers import key
 
 
 class Gate:
-    """A tokenizer that reads marked prompts when it is let."""
+    """A tokenizer that blocks on marked prompts until it is released."""
 
     def __init__(self, tokenizer: Any):
         self._tokenizer, self.opened, self.read = tokenizer, threading.Event(), []
@@ -66,7 +66,7 @@ def completion(client: httpx.AsyncClient, prompt: str, key: str = "", **fields: 
     return client.post("/v1/completions", json=body, headers=headers)
 
 
-def test_a_prompt_that_takes_long_to_read_keeps_nobody_else_waiting(gate, ids):
+def test_slow_tokenization_does_not_block_other_requests(gate, ids):
     app = make_app(FakeBackend(ids("x")), gate, GatewaySettings("tiny", MAX_LENGTH))
 
     async def main(client: httpx.AsyncClient):
@@ -80,7 +80,7 @@ def test_a_prompt_that_takes_long_to_read_keeps_nobody_else_waiting(gate, ids):
     assert with_client(app, main) == (200, 200, 200)
 
 
-def test_a_body_that_takes_long_to_read_keeps_nobody_else_waiting(tokenizer, ids, monkeypatch):
+def test_slow_body_parsing_does_not_block_other_requests(tokenizer, ids, monkeypatch):
     app = make_app(FakeBackend(ids("x")), tokenizer, GatewaySettings("tiny", MAX_LENGTH))
     entered, opened, read = threading.Event(), threading.Event(), gateway.read_request
 
@@ -102,7 +102,7 @@ def test_a_body_that_takes_long_to_read_keeps_nobody_else_waiting(tokenizer, ids
 
 
 @pytest.mark.parametrize("body", [b"{", b'{"model": "tiny"}', b'{"model": "other", "prompt": "x"}'])
-def test_a_request_that_is_wrong_counts_too(tokenizer, ids, body):
+def test_invalid_request_counts_toward_the_rate_limit(tokenizer, ids, body):
     settings = GatewaySettings("tiny", MAX_LENGTH, keys=(key("one", requests_per_minute=1),))
     app = make_app(FakeBackend(ids("x")), tokenizer, settings)
 
@@ -113,7 +113,7 @@ def test_a_request_that_is_wrong_counts_too(tokenizer, ids, body):
     assert with_client(app, main) in ((400, 429), (404, 429))
 
 
-def test_a_key_beyond_its_requests_is_refused_before_its_body_is_there(tokenizer, ids):
+def test_rate_limited_key_is_rejected_before_its_body_arrives(tokenizer, ids):
     settings = GatewaySettings("tiny", MAX_LENGTH, keys=(key("one", requests_per_minute=1),))
     app = make_app(FakeBackend(ids("x")), tokenizer, settings)
 
@@ -128,7 +128,7 @@ def test_a_key_beyond_its_requests_is_refused_before_its_body_is_there(tokenizer
     assert with_client(app, main).status_code == 429
 
 
-def test_so_many_prompts_are_read_at_a_time_and_no_more(gate, ids):
+def test_concurrent_tokenization_is_bounded(gate, ids):
     app = make_app(FakeBackend(ids("x")), gate, GatewaySettings("tiny", MAX_LENGTH))
 
     async def main(client: httpx.AsyncClient):
@@ -143,7 +143,7 @@ def test_so_many_prompts_are_read_at_a_time_and_no_more(gate, ids):
     assert gate.most == READERS
 
 
-def test_a_key_beyond_its_requests_is_refused_before_its_prompt_is_read(gate, ids):
+def test_rate_limited_key_is_rejected_before_tokenization(gate, ids):
     keys = (key("one", requests_per_minute=1), key("alone", max_concurrent_requests=1))
     app = make_app(FakeBackend(ids("x")), gate, GatewaySettings("tiny", MAX_LENGTH, keys=keys))
 
@@ -160,7 +160,7 @@ def test_a_key_beyond_its_requests_is_refused_before_its_prompt_is_read(gate, id
     assert not {"second", "beside"} & set(gate.read)
 
 
-def test_tokens_of_a_prompt_count_once_it_is_read_and_what_is_not_left_is_not_answered(tokenizer, ids):
+def test_prompt_tokens_count_toward_the_token_limit(tokenizer, ids):
     backend = FakeBackend(ids("xy"))
     settings = GatewaySettings("tiny", MAX_LENGTH, keys=(key("few", tokens_per_minute=20),))
     app = make_app(backend, tokenizer, settings)
@@ -178,7 +178,7 @@ def test_tokens_of_a_prompt_count_once_it_is_read_and_what_is_not_left_is_not_an
 
 
 @pytest.mark.parametrize("leaves_in", ["the queue", "reading"])
-def test_a_client_that_leaves_before_its_prompt_is_read_asks_the_engine_nothing(gate, ids, leaves_in):
+def test_disconnect_before_tokenization_sends_nothing_to_the_engine(gate, ids, leaves_in):
     backend = FakeBackend(ids("x"))
     app = make_app(backend, gate, GatewaySettings("tiny", MAX_LENGTH))
 
