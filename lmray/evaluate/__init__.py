@@ -1,1 +1,1 @@
-"""Measuring a model on held-out examples: loss, and what it answers."""
+"""Evaluation of models on held-out examples: loss, and scores of generated completions."""

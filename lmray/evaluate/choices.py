@@ -1,4 +1,4 @@
-"""How likely a model finds each of several answers, without generating any."""
+"""Log-likelihood scoring of multiple-choice options, without generation."""
 
 from __future__ import annotations
 
@@ -21,28 +21,27 @@ if TYPE_CHECKING:
 def choice_log_likelihoods(
     model: torch.nn.Module,
     tokenizer: PreTrainedTokenizerBase,
-    asked: Sequence[tuple[Example, Sequence[str]]],
+    items: Sequence[tuple[Example, Sequence[str]]],
     *,
     shots: Sequence[Example] = (),
     batch_size: int = 16,
     device: str = "cpu",
     progress: Callable[[int], None] = lambda num_done: None,
 ) -> list[list[float]]:
-    """For each example the summed log-likelihood in nats of each of its choices (texts) as the start of the answer,
-    given the prompt; the stop token after it does not count. `shots` are solved examples put before each question;
-    `progress` is told how many choices are done."""
-    shown = [message for shot in shots for message in shot.messages]
+    """For each example, the summed log-likelihood in nats of each choice as the start of the completion, excluding the
+    stop token. `shots` are few-shot examples; `progress` receives the number of scored choices."""
+    few_shot = [message for shot in shots for message in shot.messages]
     rows = []
-    for example, choices in asked:
-        prompt = prompt_ids(tokenizer, [*shown, *example.prompt], example.tools)
-        if (block := find_prompt_block(tokenizer, prompt)) is not None:  # a choice is the answer, not its reasoning
+    for example, choices in items:
+        prompt = prompt_ids(tokenizer, [*few_shot, *example.prompt], example.tools)
+        if (block := find_prompt_block(tokenizer, prompt)) is not None:  # close the reasoning block first
             prompt = (*prompt, *encode(tokenizer, block.finish("")))
         for choice in choices:
             ids = encode(tokenizer, choice)
             labels = [IGNORED] * len(prompt) + ids
             rows.append(Tokenised(np.asarray([*prompt, *ids]), np.asarray(labels)))
-    order = sorted(range(len(rows)), key=lambda index: -len(rows[index]))  # like lengths share batches
-    found = example_losses(
+    order = sorted(range(len(rows)), key=lambda index: -len(rows[index]))  # batch similar lengths
+    losses = example_losses(
         model,
         [(rows[index],) for index in order],
         batch_size=batch_size,
@@ -50,6 +49,6 @@ def choice_log_likelihoods(
         device=device,
         progress=progress,
     )
-    likelihoods = {index: -loss for index, (loss, _) in zip(order, found, strict=True)}
+    likelihoods = {index: -loss for index, (loss, _) in zip(order, losses, strict=True)}
     values = iter(likelihoods[index] for index in range(len(rows)))
-    return [[next(values) for _ in choices] for _, choices in asked]
+    return [[next(values) for _ in choices] for _, choices in items]

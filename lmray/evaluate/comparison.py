@@ -1,4 +1,4 @@
-"""`comparison.html`: several targets side by side, with how sure their differences are and what they answered."""
+"""`comparison.html`: metrics, confidence intervals and completions of several targets side by side."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from lmray.storage.files import write_atomic
 from lmray.units import human_seconds
 
 NUM_ANSWERS = 50
-"""At most so many questions are shown, those first on which the targets' scores differ most."""
+"""Maximum prompts shown, starting with those on which the targets' scores differ most."""
 
 
 def write_comparison(path: Path, *, name: str, result: Result, answers: Mapping[str, Sequence[Answer]]) -> None:
-    """Writes the page of the evaluation `name`; `result.details` holds `targets`, `reference` and `deltas`."""
-    quiet = f"{len(result.details['targets'])} target(s) in {human_seconds(result.seconds)}"
-    body = [heading(name, 1), paragraph(quiet, "quiet"), *_table(result.details), *_answers(answers)]
+    """Write the report of evaluation `name`; `result.details` holds `targets`, `reference` and `deltas`."""
+    summary = paragraph(f"{len(result.details['targets'])} target(s) in {human_seconds(result.seconds)}", "quiet")
+    body = [heading(name, 1), summary, *_render_metrics(result.details), *_render_completions(answers)]
     write_atomic(path, page(name, body))
 
 
-def _table(details: Mapping[str, Any]) -> Iterator[str]:
+def _render_metrics(details: Mapping[str, Any]) -> Iterator[str]:
     targets, reference, deltas = details["targets"], details["reference"], details["deltas"]
     labels = [reference, *(label for label in targets if label != reference)]
     yield heading("Metrics")
@@ -40,10 +40,10 @@ def _table(details: Mapping[str, Any]) -> Iterator[str]:
         ("held out", *map(number, labels)),
     )
     if deltas:
-        words = f"Small: difference to {reference}, with the {INTERVALS}. Coloured where zero is outside of it."
-        yield paragraph(words, "quiet")
+        caption = f"Small print: difference from {reference}, with the {INTERVALS}. Colored if it excludes zero."
+        yield paragraph(caption, "quiet")
     if any(name.endswith("_stderr") for name in targets[reference]):
-        yield paragraph("±: standard error, as the benchmark takes it.", "quiet")
+        yield paragraph("±: standard error, as reported by the benchmark.", "quiet")
 
 
 def _cell(name: str, metrics: Mapping[str, float], delta: Mapping[str, float] | None) -> Cell:
@@ -54,32 +54,32 @@ def _cell(name: str, metrics: Mapping[str, float], delta: Mapping[str, float] | 
 
 
 def comparison_rows(details: Mapping[str, Any]) -> tuple[list[str], list[list[str]]]:
-    """Head and rows of the same table as plain text: a metric a row, each other target with its difference to the
-    reference and the 95 % interval of that."""
+    """Header and rows of the same table as plain text: one row per metric, with each other target's difference from the
+    reference and its 95 % confidence interval."""
     targets, reference = details["targets"], details["reference"]
-    head = ["", reference]
+    header = ["", reference]
     rows = [[name, value_text(name, targets[reference])] for name in shown_names(targets[reference])]
-    for label, found in details["deltas"].items():
-        head += [label, "difference, 95 %"]
+    for label, deltas in details["deltas"].items():
+        header += [label, "difference, 95 %"]
         for row in rows:
-            delta = found.get(row[0])
+            delta = deltas.get(row[0])
             row += [value_text(row[0], targets[label]), delta_text(delta) if delta else ""]
-    return head, rows
+    return header, rows
 
 
-def _answers(answers: Mapping[str, Sequence[Answer]]) -> Iterator[str]:
-    given = {label: one for label, one in answers.items() if one}
-    if not given:
+def _render_completions(answers: Mapping[str, Sequence[Answer]]) -> Iterator[str]:
+    by_label = {label: completions for label, completions in answers.items() if completions}
+    if not by_label:
         return
-    questions = [*zip(*given.values(), strict=True)]
-    order = sorted(range(len(questions)), key=lambda index: (-_spread(questions[index]), index))[:NUM_ANSWERS]
-    yield heading("Answers")
-    yield paragraph(f"{len(order)} of {len(questions)}, the largest differences first.", "quiet")
+    by_prompt = [*zip(*by_label.values(), strict=True)]
+    order = sorted(range(len(by_prompt)), key=lambda index: (-_score_range(by_prompt[index]), index))[:NUM_ANSWERS]
+    yield heading("Completions")
+    yield paragraph(f"{len(order)} of {len(by_prompt)}, largest score differences first.", "quiet")
     for index in order:
-        yield answer_block(questions[index][0], zip(given, questions[index], strict=True))
+        yield answer_block(by_prompt[index][0], zip(by_label, by_prompt[index], strict=True))
 
 
-def _spread(answers: Sequence[Answer]) -> float:
-    """How far apart the mean scores of answers to one question are."""
-    means = [sum(one.scores.values()) / max(len(one.scores), 1) for one in answers]
+def _score_range(completions: Sequence[Answer]) -> float:
+    """Range of the mean scores of the completions of one prompt."""
+    means = [sum(completion.scores.values()) / max(len(completion.scores), 1) for completion in completions]
     return max(means) - min(means)

@@ -1,4 +1,4 @@
-"""Asking a model for answers to held-out examples, and the files that answers are kept in."""
+"""Generation of completions for held-out examples, and their files."""
 
 from __future__ import annotations
 
@@ -26,45 +26,44 @@ Anything = TypeVar("Anything")
 
 @dataclass(frozen=True)
 class Answer:
-    """What was asked, expected and said, with its scores: one line of `answers-LABEL.jsonl`."""
+    """A prompt with its reference, completion and scores: one line of `answers-LABEL.jsonl`."""
 
     prompt: str
     expected: str
     answer: str
-    """The generated text; where only choices were compared, the likeliest of them."""
+    """The generated text, or the most likely choice if nothing was generated."""
     scores: dict[str, float] = field(default_factory=dict)
     log_likelihoods: dict[str, float] = field(default_factory=dict)
-    """Of each choice, in nats."""
+    """Per choice, in nats."""
 
 
 def answers_path(folder: Path, label: str) -> Path:
-    """Where the answers of target `label` are in a run's folder."""
+    """The file with the completions of target `label` in a run folder."""
     return folder / f"answers-{label}.jsonl"
 
 
-def save_answers(answers: Sequence[Answer], path: Path) -> None:
-    """One JSON line an answer."""
-    lines = (asdict(answer) for answer in answers)
-    kept = ({key: value for key, value in line.items() if key != "log_likelihoods" or value} for line in lines)
-    write_atomic(path, "".join(json.dumps(line, ensure_ascii=False) + "\n" for line in kept))
+def save_answers(completions: Sequence[Answer], path: Path) -> None:
+    """Write one JSON line per completion."""
+    lines = (asdict(completion) for completion in completions)
+    compact = ({key: value for key, value in line.items() if key != "log_likelihoods" or value} for line in lines)
+    write_atomic(path, "".join(json.dumps(line, ensure_ascii=False) + "\n" for line in compact))
 
 
 def read_answers(folder: Path) -> dict[str, list[Answer]]:
-    """Every target's answers in a run's folder, by label."""
+    """The completions of every target in a run folder, by label."""
     return {
-        path.stem.removeprefix("answers-"): [Answer(**json.loads(line)) for line in _lines(path)]
+        path.stem.removeprefix("answers-"): [Answer(**json.loads(line)) for line in _read_lines(path)]
         for path in sorted(folder.glob("answers-*.jsonl"))
     }
 
 
-def _lines(path: Path) -> list[str]:
-    """Cut at line feeds only: `splitlines` also cuts at U+2028 and others, which stand in texts and in JSON as they
-    are."""
+def _read_lines(path: Path) -> list[str]:
+    """Split at line feeds only: `splitlines` also splits at U+2028 and others, which JSON leaves unescaped."""
     return [line for line in path.read_text(encoding="utf-8").split("\n") if line]
 
 
 def sample_evenly(examples: Sequence[Anything], count: int | None) -> list[Anything]:
-    """At most `count` of `examples`, spread evenly over them."""
+    """At most `count` evenly spaced items of `examples`."""
     if count is None or count >= len(examples):
         return list(examples)
     return [examples[index * len(examples) // count] for index in range(count)]
@@ -81,10 +80,10 @@ def generate_answers(
     threads: int = 1,
     progress: Callable[[int], None] = lambda num_done: None,
 ) -> list[str]:
-    """Greedy answers of `model` to `examples`. `shots` are solved examples put before each question; `adapter` is the
-    attached adapter's handle, None the base model; `progress` is told how many answers are done."""
-    shown = [message for shot in shots for message in shot.messages]
-    prompts = [prompt_ids(tokenizer, [*shown, *example.prompt], example.tools) for example in examples]
+    """Greedy completions for `examples`. `shots` are few-shot examples; `adapter` is an attached adapter's handle, or
+    None for the base model; `progress` receives the number of finished completions."""
+    few_shot = [message for shot in shots for message in shot.messages]
+    prompts = [prompt_ids(tokenizer, [*few_shot, *example.prompt], example.tools) for example in examples]
     with computing(model):
         generated = generate(
             model,
@@ -96,7 +95,7 @@ def generate_answers(
             adapter=adapter,
             progress=progress,
         )
-    # A block that the prompt opened is opened in the text too, so that reasoning which never ends is not an answer.
+    # Repeat a reasoning block that the prompt opened, so that unterminated reasoning is not scored as the answer.
     blocks = [find_prompt_block(tokenizer, prompt) for prompt in prompts]
     openings = [block.open + block.lead if block else "" for block in blocks]
     return [opening + decode_output(tokenizer, ids) for opening, ids in zip(openings, generated, strict=True)]

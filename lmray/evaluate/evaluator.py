@@ -1,4 +1,4 @@
-"""All of a job's tasks on one loaded model."""
+"""Runs all of a job's tasks on one loaded model."""
 
 from __future__ import annotations
 
@@ -26,38 +26,38 @@ if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
 LOSSES = "losses"
-"""Under which name what `example_losses` gives is kept."""
+"""Result cache key of the output of `example_losses`."""
 
 
 @dataclass(frozen=True)
 class HeldOut:
-    """What to measure on."""
+    """The held-out evaluation data."""
 
     examples: Sequence[Example]
     rows: Sequence[Packed]
-    """The same examples, tokenised, for the loss."""
+    """The same examples, tokenized, for the loss."""
 
 
 @dataclass(frozen=True)
 class Measured:
-    """One target's metrics (`eval.*`, or `base.*`) and its answers."""
+    """One target's metrics (`eval.*` or `base.*`) and completions."""
 
     metrics: dict[str, float]
     answers: tuple[Answer, ...]
     evidence: tuple[tuple[Task, tuple[Scored, ...]], ...] = ()
-    """Each task with what it made of each example: what the metrics were made of, in one order for all targets."""
+    """Each task with the per-example scores behind its metrics, in the same order for all targets."""
 
 
 @dataclass(frozen=True)
 class Asked:
-    """A loaded model and how to ask it."""
+    """Runs a loaded model for the tasks, caching its outputs."""
 
     model: torch.nn.Module
     tokenizer: PreTrainedTokenizerBase
     adapter: str | None
-    """Handle of the attached adapter; None the base model."""
+    """Handle of the attached adapter; None for the base model."""
     shots: Sequence[Example]
-    """Solved examples put before each question."""
+    """Few-shot examples."""
     device: str
     threads: int
     progress: Progress
@@ -66,7 +66,7 @@ class Asked:
     def losses(self, rows: Sequence[Packed]) -> list[tuple[float, int]]:
         """`example_losses` of `rows`."""
         with _with_adapter(self.model, self.adapter):
-            found = self.kept.once(
+            losses = self.kept.once(
                 LOSSES,
                 lambda: example_losses(
                     self.model,
@@ -74,13 +74,13 @@ class Asked:
                     batch_size=8,
                     pad_token_id=pad_token_id(self.tokenizer),
                     device=self.device,
-                    progress=self._counting("loss", len(rows)),
+                    progress=self._start_progress("loss", len(rows)),
                 ),
             )
-        return [(loss, count) for loss, count in found]
+        return [(loss, count) for loss, count in losses]
 
     def answers(self, examples: Sequence[Example], args: EvaluateArgs) -> list[str]:
-        """Greedy answers to `examples`."""
+        """Greedy completions for `examples`."""
         return self.kept.once(
             "answers",
             lambda: generate_answers(
@@ -91,52 +91,52 @@ class Asked:
                 adapter=self.adapter,
                 shots=self.shots,
                 threads=self.threads,
-                progress=self._counting("answers", len(examples)),
+                progress=self._start_progress("completions", len(examples)),
             ),
         )
 
     def log_likelihoods(self, task: Task, examples: Sequence[Example], *, batch_size: int) -> list[dict[str, float]]:
-        """Of each example's choices."""
-        asked = [(example, task.choices(example)) for example in examples]
-        total, choices_digest = sum(len(choices) for _, choices in asked), sha256_json([one for _, one in asked])[:16]
+        """Log-likelihood of each choice of each example."""
+        items = [(example, task.choices(example)) for example in examples]
+        options = [choices for _, choices in items]
+        total, choices_digest = sum(map(len, options)), sha256_json(options)[:16]
         with _with_adapter(self.model, self.adapter):
-            found = self.kept.once(
+            likelihoods = self.kept.once(
                 f"choices {task.name} {choices_digest}",
                 lambda: choice_log_likelihoods(
                     self.model,
                     self.tokenizer,
-                    asked,
+                    items,
                     shots=self.shots,
                     batch_size=batch_size,
                     device=self.device,
-                    progress=self._counting("choices", total),
+                    progress=self._start_progress("choices", total),
                 ),
             )
-        return [dict(zip(choices, values, strict=True)) for (_, choices), values in zip(asked, found, strict=True)]
+        return [dict(zip(choices, values, strict=True)) for choices, values in zip(options, likelihoods, strict=True)]
 
     def benchmarks(self, task: Task, *, batch_size: int) -> dict[str, float]:
-        """What `task` makes of the model itself."""
+        """The metrics of a task that runs the model itself."""
         self.progress("benchmarks", 0, 1)
         with _with_adapter(self.model, self.adapter):
-            found = task.run(self.model, self.tokenizer, batch_size=batch_size)
+            metrics = task.run(self.model, self.tokenizer, batch_size=batch_size)
         self.progress("benchmarks", 1, 1)
-        return found
+        return metrics
 
-    def _counting(self, what: str, total: int) -> Callable[[int], None]:
-        """`progress` of `what`, which begins."""
-        self.progress(what, 0, total)
-        return lambda done: self.progress(what, done, total)
+    def _start_progress(self, phase: str, total: int) -> Callable[[int], None]:
+        """Report the start of `phase` and return its progress callback."""
+        self.progress(phase, 0, total)
+        return lambda done: self.progress(phase, done, total)
 
 
 def check_tasks(tasks: Sequence[Task], examples: Sequence[Example]) -> None:
-    """Raises DataError where held-out `examples` lack what a task scores by, or what `Task.check` raises, before a
-    model is loaded."""
+    """Raise DataError if `examples` lack what a task needs, and the errors of `Task.check`. Needs no model."""
     text = next((example.where for example in examples if example.text is not None), None)
     for task in tasks:
         task.check()
         if task.needs in ("answers", "choices") and text is not None:
-            hint = "plain text has a loss and a perplexity: `tasks: [loss]`"
-            raise DataError(text, f"holds no answer for the task `{task.name}`", hint=hint)
+            hint = "plain text only supports loss and perplexity: `tasks: [loss]`"
+            raise DataError(text, f"has no reference answer for the task `{task.name}`", hint=hint)
         task.for_examples(examples)
         for example in examples if task.needs == "choices" else ():
             task.choices(example)
@@ -157,56 +157,58 @@ def measure(
     progress: Progress = untold,
     kept: KeptMeasures | None = None,
 ) -> Measured:
-    """Runs every task of `args`. `adapter` None measures the base model even where an adapter is attached.
+    """Run every task of `args`. With `adapter=None`, evaluates the base model even if an adapter is attached.
 
-    `loss` is the held-out loss where it is known already. It is taken without shots: it asks how likely the right
-    answers are, not what is copied from solved examples. What is in `kept` is not asked again.
+    `loss` is the held-out loss if already known. The loss never uses few-shot examples, from which the model could
+    copy. Outputs in `cache` are not recomputed.
     """
-    asked = Asked(model, tokenizer, adapter, shots, device, threads, progress, kept or KeptMeasures())
+    evaluator = Asked(model, tokenizer, adapter, shots, device, threads, progress, kept or KeptMeasures())
     tasks = [task.for_examples(held_out.examples) for task in args.tasks]
     evidence: list[tuple[Task, tuple[Scored, ...]]] = []
     for task in tasks:
         if task.needs == "loss" and held_out.rows:
-            sums = asked.losses(held_out.rows) if loss is None else [(loss, 1)]
-            evidence.append((task, tuple(Scored("", "", {}, statistics=one) for one in sums)))
-    answers, scored = _answered(asked, tasks, sample_evenly(held_out.examples, args.max_examples), args)
+            sums = evaluator.losses(held_out.rows) if loss is None else [(loss, 1)]
+            evidence.append((task, tuple(Scored("", "", {}, statistics=statistics) for statistics in sums)))
+    answers, scored = _score_examples(evaluator, tasks, sample_evenly(held_out.examples, args.max_examples), args)
     metrics = {
-        f"{prefix}.{name}": value for task, found in evidence + scored for name, value in task.aggregate(found).items()
+        f"{prefix}.{name}": value
+        for task, results in evidence + scored
+        for name, value in task.aggregate(results).items()
     }
     for task in tasks:
         if task.needs == "model":
-            found = asked.benchmarks(task, batch_size=args.batch_size)
-            metrics |= {f"{prefix}.{name}": value for name, value in found.items()}
+            results = evaluator.benchmarks(task, batch_size=args.batch_size)
+            metrics |= {f"{prefix}.{name}": value for name, value in results.items()}
     return Measured(metrics, answers, tuple(evidence + scored))
 
 
-def _answered(
-    asked: Asked, tasks: Sequence[Task], examples: Sequence[Example], args: EvaluateArgs
+def _score_examples(
+    evaluator: Asked, tasks: Sequence[Task], examples: Sequence[Example], args: EvaluateArgs
 ) -> tuple[tuple[Answer, ...], list[tuple[Task, tuple[Scored, ...]]]]:
-    """What the model answers and chooses, and what each task makes of it."""
+    """Generate completions and score choices; return the completions and each task's per-example scores."""
     tasks = [task for task in tasks if task.needs in ("answers", "choices")]
     if not tasks or not examples:
         return (), []
     texts: list[str] = []
     if any(task.needs == "answers" for task in tasks):
-        texts = asked.answers(examples, args)
+        texts = evaluator.answers(examples, args)
     final_answers = [split_reasoning(text)[1] for text in texts]
     evidence: list[tuple[Task, tuple[Scored, ...]]] = []
     likelihoods: list[dict[str, float]] = [{} for _ in examples]
     for task in tasks:
         if task.needs == "choices":
-            likelihoods = asked.log_likelihoods(task, examples, batch_size=args.batch_size)
-            evidence.append((task, tuple(map(_chosen(task), examples, likelihoods))))
+            likelihoods = evaluator.log_likelihoods(task, examples, batch_size=args.batch_size)
+            evidence.append((task, tuple(map(_choice_scorer(task), examples, likelihoods))))
         else:
-            evidence.append((task, tuple(map(_said(task), examples, final_answers))))
-    texts = texts or [max(one, key=lambda choice: one[choice]) for one in likelihoods]
-    per_example = zip(examples, texts, likelihoods, *(found for _, found in evidence), strict=True)
+            evidence.append((task, tuple(map(_completion_scorer(task), examples, final_answers))))
+    texts = texts or [max(item, key=lambda choice: item[choice]) for item in likelihoods]
+    per_example = zip(examples, texts, likelihoods, *(results for _, results in evidence), strict=True)
     answers = tuple(
         Answer(
             example.prompt[-1]["content"] if example.prompt else "",
             example.answer,
             text,
-            {name: value for one in scored for name, value in one.scores.items()},
+            {name: value for item in scored for name, value in item.scores.items()},
             values,
         )
         for example, text, values, *scored in per_example
@@ -214,18 +216,18 @@ def _answered(
     return answers, evidence
 
 
-def _said(task: Task) -> Callable[[Example, str], Scored]:
+def _completion_scorer(task: Task) -> Callable[[Example, str], Scored]:
     return lambda example, text: Scored(example.answer, text, task.score(example, text), task.statistics(example, text))
 
 
-def _chosen(task: Task) -> Callable[[Example, dict[str, float]], Scored]:
+def _choice_scorer(task: Task) -> Callable[[Example, dict[str, float]], Scored]:
     return lambda example, values: Scored(
         example.answer, max(values, key=lambda choice: values[choice]), task.score_choices(example, [*values.values()])
     )
 
 
 def _with_adapter(model: torch.nn.Module, adapter: str | None) -> AbstractContextManager[object]:
-    """Inside, an attached adapter is off where `adapter` is None."""
+    """A context in which an attached adapter is disabled if `adapter` is None."""
     if adapter is None and hasattr(model, "disable_adapter"):
         return model.disable_adapter()  # type: ignore[operator]
     return nullcontext()

@@ -1,4 +1,4 @@
-"""Held-out loss, the same arithmetic as in training."""
+"""Held-out loss, computed as in training."""
 
 from __future__ import annotations
 
@@ -25,32 +25,33 @@ def example_losses(
     device: str,
     progress: Callable[[int], None] = lambda num_rows: None,
 ) -> list[tuple[float, int]]:
-    """Of every example in `rows`, in their order: the summed loss in nats and the number of supervised tokens.
-    `progress` is told how many rows are done. `model` is given back in the mode it came in."""
+    """Summed loss in nats and number of supervised tokens of each example in `rows`, in order. `progress` receives the
+    number of finished rows. The model's training mode is restored."""
     was_training = model.training
     model.eval()
-    found: list[tuple[float, int]] = []
+    losses: list[tuple[float, int]] = []
     for num_done, batch in held_out_batches(model, rows, batch_size, pad_token_id=pad_token_id, device=device):
         with computing(model):
             losses_N = supervised_losses(model, batch.inputs, batch.labels_BT)
-        sums = [float(one.sum(dtype=torch.float64)) for one in losses_N.cpu().split(batch.answered)]
-        found += zip(sums, batch.answered, strict=True)
+        sums = [float(part.sum(dtype=torch.float64)) for part in losses_N.cpu().split(batch.answered)]
+        losses += zip(sums, batch.answered, strict=True)
         progress(num_done)
     model.train(was_training)
-    return found
+    return losses
 
 
 def held_out_batches(
     model: torch.nn.Module, rows: Sequence[Packed], batch_size: int, *, pad_token_id: int, device: str
 ) -> Iterator[tuple[int, Batch]]:
-    """`rows` in order as `model` takes them, each batch with how many are done after it."""
+    """Batches of `rows` in order, each with the number of rows finished after it."""
     one_row = takes_one_row(model)
-    how = {"padded": row_sizes(model, device), "padding_apart": follows_length(model.config), "tells_starts": one_row}
+    padded, by_length = row_sizes(model, device), follows_length(model.config)
     for first in range(0, len(rows), batch_size):
-        chosen = rows[first : first + batch_size]
+        batch_rows = rows[first : first + batch_size]
         PULSE.beat(f"held-out row {first + 1} of {len(rows)}")
-        batch = collate(in_one(chosen) if one_row else chosen, pad_token_id=pad_token_id, **how)
-        yield first + len(chosen), batch.to(device)
+        inputs = in_one(batch_rows) if one_row else batch_rows
+        batch = collate(inputs, pad_token_id=pad_token_id, padded=padded, padding_apart=by_length, tells_starts=one_row)
+        yield first + len(batch_rows), batch.to(device)
 
 
 def held_out_loss(
@@ -63,23 +64,25 @@ def held_out_loss(
     share: tuple[int, int] = (0, 1),
     all_sum: Callable[[float], float] = lambda value: value,
     progress: Callable[[int, int], None] = lambda done, total: None,
-    each: Callable[[list[tuple[float, int]]], None] = lambda found: None,
+    each: Callable[[list[tuple[float, int]]], None] = lambda losses: None,
 ) -> float:
-    """Mean loss in nats over the supervised tokens of `rows`, which must hold at least one. `share`: this rank and how
-    many there are; each takes its part of the rows in as many forward passes as the others, and `all_sum` adds up.
-    `progress` is told how many rows this rank has done, and of how many, `each` what `example_losses` gives of them."""
-    rank, ranks = share
-    mine = rows[rank::ranks]
-    filler = rows[: -(-len(rows) // ranks) - len(mine)]
-    num_rows = len(mine) + len(filler)
+    """Mean loss in nats over the supervised tokens of `rows`, of which there must be at least one.
+
+    `shard` is `(rank, world_size)`: ranks split the rows, pad to the same number of forward passes, and combine with
+    `all_reduce_sum`. `progress` receives this rank's finished and total rows, `on_losses` its `example_losses`.
+    """
+    rank, world_size = share
+    local_rows = rows[rank::world_size]
+    padding = rows[: -(-len(rows) // world_size) - len(local_rows)]
+    num_rows = len(local_rows) + len(padding)
     progress(0, num_rows)
-    found = example_losses(
+    losses = example_losses(
         model,
-        [*mine, *filler],
+        [*local_rows, *padding],
         batch_size=batch_size,
         pad_token_id=pad_token_id,
         device=device,
         progress=lambda done: progress(done, num_rows),
-    )[: sum(map(len, mine))]
-    each(found)
-    return all_sum(sum(loss for loss, _ in found)) / all_sum(sum(count for _, count in found))
+    )[: sum(map(len, local_rows))]
+    each(losses)
+    return all_sum(sum(loss for loss, _ in losses)) / all_sum(sum(count for _, count in losses))

@@ -1,4 +1,4 @@
-"""What the pages of evaluations and of training runs share: differences with their intervals, and answers."""
+"""HTML parts shared by evaluation and training reports: deltas with confidence intervals, and completions."""
 
 from __future__ import annotations
 
@@ -9,41 +9,40 @@ from lmray.evaluate.completions import Answer
 from lmray.metrics.names import metric
 from lmray.metrics.page import verbatim
 
-INTERVALS = "95 % interval of a paired bootstrap over the examples"
+INTERVALS = "95 % confidence interval from a paired bootstrap over the examples"
 
 
 def delta_text(delta: Mapping[str, float]) -> str:
-    """`+0.25 [+0.1, +0.4]`; `delta` holds the fields of `lmray.evaluate.confidence.Delta`."""
+    """Format as `+0.25 [+0.1, +0.4]`; `delta` holds the fields of `lmray.evaluate.confidence.MetricDelta`."""
     return f"{delta['delta']:+.3g} [{delta['low']:+.3g}, {delta['high']:+.3g}]"
 
 
 def shown_names(metrics: Mapping[str, float]) -> list[str]:
-    """Names that get a row: standard errors stand beside their metrics."""
+    """The metrics that get a table row; standard errors appear next to their metric."""
     return [name for name in metrics if not name.endswith("_stderr")]
 
 
 def value_text(name: str, metrics: Mapping[str, float]) -> str:
-    """`0.75`, or `0.75 ± 0.02` where its standard error is known."""
+    """Format as `0.75`, or `0.75 ± 0.02` if the standard error is known."""
     error = metrics.get(f"{name}_stderr")
     return f"{metrics[name]:.4g}" + (f" ± {error:.2g}" if error is not None else "")
 
 
 def shade(name: str, *, low: float, high: float) -> str:
-    """The page's class for a change of metric `name` between `low` and `high`: `good` or `bad` where all of that is."""
+    """CSS class for a change of metric `name`: `good` or `bad` if the whole interval is, otherwise `quiet`."""
     better = metric(name).better
     if not better or low <= 0.0 <= high:
         return "quiet"
     return "good" if (low > 0.0) == (better == "max") else "bad"
 
 
-def answer_block(asked: Answer, given: Iterable[tuple[str, Answer]]) -> str:
-    """A question, what was expected, and what each label said to it; green where every score is whole, red where none
-    is anything."""
-    lines = [("asked", "", asked.prompt), ("expected", "", asked.expected)]
-    for label, one in given:
-        scores = ", ".join(f"{name} {value:.3g}" for name, value in one.scores.items())
-        found = {*one.scores.values()}
-        style = "good" if found == {1.0} else "bad" if found == {0.0} else ""
-        lines.append((f"{label}: {scores}" if scores else label, style, one.answer))
-    body = "".join(f'<dt class="{style}">{escape(words)}</dt><dd>{verbatim(text)}</dd>' for words, style, text in lines)
+def answer_block(example: Answer, completions: Iterable[tuple[str, Answer]]) -> str:
+    """A prompt, its reference and each target's completion; green if all scores are 1, red if all are 0."""
+    lines = [("prompt", "", example.prompt), ("expected", "", example.expected)]
+    for label, completion in completions:
+        scores = ", ".join(f"{name} {value:.3g}" for name, value in completion.scores.items())
+        distinct = {*completion.scores.values()}
+        style = "good" if distinct == {1.0} else "bad" if distinct == {0.0} else ""
+        lines.append((f"{label}: {scores}" if scores else label, style, completion.answer))
+    body = "".join(f'<dt class="{style}">{escape(term)}</dt><dd>{verbatim(text)}</dd>' for term, style, text in lines)
     return f'<dl class="answer">{body}</dl>'

@@ -1,4 +1,4 @@
-"""The evaluation program: several targets side by side, on the same held-out examples."""
+"""The evaluation program: compares several targets on the same held-out examples."""
 
 from __future__ import annotations
 
@@ -46,30 +46,30 @@ RESULT = "result.json"
 
 @dataclass(frozen=True)
 class PreparedEvaluation:
-    """What an evaluation needs before a weight is loaded."""
+    """Everything an evaluation needs before weights are loaded."""
 
     model: FoundModel
     models: Mapping[str, FoundModel]
-    """By label, what each target is measured on: `model`, or one of its own."""
+    """Each target's model by label: `model`, or the target's own."""
     tokenizer: Any
     held_out: HeldOut
     solved: Sequence[Example]
-    """Training examples, for the shots."""
+    """Training examples, for few-shot prompts."""
 
 
 def prepare_evaluation(job: EvaluateJob) -> PreparedEvaluation:
-    """Finds the models and reads the data. Raises DataError where nothing is held out, ArtifactError for an adapter
-    that is unknown or belongs to another base model, and for a model that has another tokenizer, ConfigError for rows
-    longer than a model has positions."""
+    """Resolve the models and read the data. Raises DataError without held-out data, ArtifactError for an unknown or
+    mismatched adapter or a model with another tokenizer, and ConfigError if `data.max_length` exceeds a context length.
+    """
     adapters = [target.adapter for target in job.targets if target.adapter and target.model is None]
-    found, examples = model_of(job, adapters), read_examples(job.data) if job.data else Examples((), (), ())
-    found = asked_plainly(found, examples, trust_remote_code=job.model.trust_remote_code)
-    models = {target.label: _model_of(job, target, found) for target in job.targets}
+    base, examples = model_of(job, adapters), read_examples(job.data) if job.data else Examples((), (), ())
+    base = asked_plainly(base, examples, trust_remote_code=job.model.trust_remote_code)
+    models = {target.label: _resolve_model(job, target, base) for target in job.targets}
     packs = True
-    for one in {model.folder: model for model in (found, *models.values())}.values():
-        scaling = _scaling(job, one, found)
-        config = load_config(one.folder, trust_remote_code=job.model.trust_remote_code, rope_scaling=scaling)
-        check_unquantised(config, one.folder)
+    for resolved in {model.folder: model for model in (base, *models.values())}.values():
+        scaling = _rope_scaling(job, resolved, base)
+        config = load_config(resolved.folder, trust_remote_code=job.model.trust_remote_code, rope_scaling=scaling)
+        check_unquantised(config, resolved.folder)
         if job.data:
             check_positions(config, job.data.max_length, scaling)
             packs = packs and read_apart(config, trust_remote_code=job.model.trust_remote_code).with_attention("auto")
@@ -77,116 +77,116 @@ def prepare_evaluation(job: EvaluateJob) -> PreparedEvaluation:
     for target in job.targets:
         _adapter_folder(job, target.adapter, models[target.label])
     if job.data and not examples.eval:
-        raise DataError("data.eval", "holds nothing to measure on", hint="add `eval: {split: 0.1}`")
+        raise DataError("data.eval", "has no examples to evaluate on", hint="add `eval: {split: 0.1}`")
     check_tasks(job.evaluate.tasks, examples.eval)
     chats = any(example.text is None for example in examples.eval)
-    tokenizer = load_tokenizer(found.folder, chat=chats, trust_remote_code=job.model.trust_remote_code)
+    tokenizer = load_tokenizer(base.folder, chat=chats, trust_remote_code=job.model.trust_remote_code)
     tokenizer.chat_template = without_room(tokenizer.chat_template)
-    for one in models.values():
-        _check_tokenizer(one, tokenizer, found, trust_remote_code=job.model.trust_remote_code)
+    for resolved in models.values():
+        _check_tokenizer(resolved, tokenizer, base, trust_remote_code=job.model.trust_remote_code)
     make_room(tokenizer, examples.held)
     return PreparedEvaluation(
-        found, models, tokenizer, _held_out(job, examples.eval, tokenizer, found, packs=packs), examples.train
+        base, models, tokenizer, _tokenize_held_out(job, examples.eval, tokenizer, base, packs=packs), examples.train
     )
 
 
-def _held_out(
-    job: EvaluateJob, examples: Sequence[Example], tokenizer: Any, found: FoundModel, *, packs: bool
+def _tokenize_held_out(
+    job: EvaluateJob, examples: Sequence[Example], tokenizer: Any, model: FoundModel, *, packs: bool
 ) -> HeldOut:
-    """`packs`: whether examples that share a row see only themselves in every model."""
+    """`packs` says whether every model supports packing without cross-example attention."""
     if job.data is None:
         return HeldOut((), ())
-    rules = Rules.of(job.data, found.folder, trust_remote_code=job.model.trust_remote_code)
+    rules = Rules.of(job.data, model.folder, trust_remote_code=job.model.trust_remote_code)
     tokens = tokenise_cached(tokenizer, examples, rules)
     rows = pack(tokens.examples, max_length=job.data.max_length) if packs else unpacked(tokens.examples)
     return HeldOut(examples, rows)
 
 
 def evaluate(job: EvaluateJob, ctx: RunContext, *, prepared: PreparedEvaluation | None = None) -> Result:
-    """Measures every target of `job`, of an interrupted attempt only what it had not asked yet; writes `job.yaml`,
-    `answers-LABEL.jsonl`, `comparison.html` and, last, `result.json` into the run folder.
+    """Evaluate every target, resuming an interrupted attempt. Writes `job.yaml`, `answers-LABEL.jsonl`,
+    `comparison.html` and finally `result.json` to the run folder.
 
-    `Result.metrics` are the last target's. `Result.details` holds each target's metrics by label (`targets`), the label
-    that others are compared with (`reference`), and by label and metric each difference to it with its interval
-    (`deltas`), and for a job with `tolerances` what got worse than before (`worse`); it has failed then. Raises what
-    `prepare` raises. `prepared`: what this process has read already.
+    `Result.metrics` are the last target's. `Result.details` holds `targets` (metrics by label), `reference` (the label
+    that others are compared with), `deltas` (differences with intervals, by label and metric) and, with `tolerances`,
+    `worse` (regressions, which fail the run). Unless `prepared` is given, raises the errors of `prepare_evaluation`.
     """
     started = time.time()
     torch.set_num_threads(ctx.threads)
     keep_few_products()
-    kept = versions(job)
-    ready = prepare_evaluation(pinned(job, kept)) if prepared is None or kept else prepared  # a stage may have moved
+    artifact_versions = versions(job)
+    if prepared is None or artifact_versions:  # a stage may have moved since preparation
+        prepared = prepare_evaluation(pinned(job, artifact_versions))
     if (ctx.folder / RESULT).is_file():
-        forget(ctx.folder)  # what is kept beside no result is an interrupted run's: go on from there
+        forget(ctx.folder)  # without a result, the cache belongs to an interrupted run and is reused
     for old in (ctx.folder / RESULT, *ctx.folder.glob("answers-*.jsonl")):
         old.unlink(missing_ok=True)
     write_atomic(ctx.folder / "job.yaml", yaml.safe_dump(dump(job), sort_keys=False, allow_unicode=True))
-    measured = _measure(pinned(job, kept), ready, ctx)
-    for label, one in measured.items():
-        save_answers(one.answers, answers_path(ctx.folder, label))
+    results = _evaluate_targets(pinned(job, artifact_versions), prepared, ctx)
+    for label, target in results.items():
+        save_answers(target.answers, answers_path(ctx.folder, label))
     details = {
-        "targets": {label: one.metrics for label, one in measured.items()},
-        "reference": reference_label([*measured]),
-        "deltas": deltas_json({label: one.evidence for label, one in measured.items()}),
+        "targets": {label: target.metrics for label, target in results.items()},
+        "reference": reference_label([*results]),
+        "deltas": deltas_json({label: target.evidence for label, target in results.items()}),
     }
-    if kept:
-        details["versions"] = dict(kept)
-        details["worse"] = recheck(job, details["targets"], kept, run=str(ctx.folder))
+    if artifact_versions:
+        details["versions"] = dict(artifact_versions)
+        details["worse"] = recheck(job, details["targets"], artifact_versions, run=str(ctx.folder))
     seconds = time.time() - started
-    metrics = measured[job.targets[-1].label].metrics | {"run.seconds": round(seconds, 3)}
+    metrics = results[job.targets[-1].label].metrics | {"run.seconds": round(seconds, 3)}
     status = "failed" if details.get("worse") else "succeeded"
     result = Result(status, str(ctx.folder), metrics=metrics, seconds=seconds, details=details)
-    answers = {label: one.answers for label, one in measured.items()}
+    answers = {label: target.answers for label, target in results.items()}
     write_comparison(ctx.folder / "comparison.html", name=job.name, result=result, answers=answers)
     write_json(ctx.folder / RESULT, result.to_json() | {"job": dump(job)})
     forget(ctx.folder)
     return result
 
 
-def _scaling(job: EvaluateJob, model: FoundModel, base: FoundModel) -> RopeScaling | None:
-    """The job's, for its base model; a whole model has that of its training in its config."""
+def _rope_scaling(job: EvaluateJob, model: FoundModel, base: FoundModel) -> RopeScaling | None:
+    """The job's RoPE scaling applies to its base model only; a full model has its own in its config."""
     return job.model.rope_scaling if model.folder == base.folder else None
 
 
-def _measure(job: EvaluateJob, ready: PreparedEvaluation, ctx: RunContext) -> dict[str, Measured]:
-    """Every target, by label; one model is loaded at a time, for all targets that are measured on it."""
-    measured: dict[str, Measured] = {}
-    for found in {one.folder: one for one in ready.models.values()}.values():
-        targets = [target for target in job.targets if ready.models[target.label].folder == found.folder]
-        measured |= _measure_on(found, targets, job, ready, ctx)
-    return {target.label: measured[target.label] for target in job.targets}
+def _evaluate_targets(job: EvaluateJob, prepared: PreparedEvaluation, ctx: RunContext) -> dict[str, Measured]:
+    """Evaluate every target, loading each distinct model once and one at a time."""
+    results: dict[str, Measured] = {}
+    for model in {model.folder: model for model in prepared.models.values()}.values():
+        targets = [target for target in job.targets if prepared.models[target.label].folder == model.folder]
+        results |= _evaluate_on_model(model, targets, job, prepared, ctx)
+    return {target.label: results[target.label] for target in job.targets}
 
 
-def _measure_on(
-    found: FoundModel, targets: Sequence[Target], job: EvaluateJob, ready: PreparedEvaluation, ctx: RunContext
+def _evaluate_on_model(
+    resolved: FoundModel, targets: Sequence[Target], job: EvaluateJob, prepared: PreparedEvaluation, ctx: RunContext
 ) -> dict[str, Measured]:
-    folders = [_adapter_folder(job, target.adapter, found) for target in targets]
-    handles = [None if folder is None else f"target_{place}" for place, folder in enumerate(folders)]
+    folders = [_adapter_folder(job, target.adapter, resolved) for target in targets]
+    handles = [None if folder is None else f"target_{index}" for index, folder in enumerate(folders)]
     dtype, _ = resolve_dtype(job.model.dtype, ctx.device)
     model: Any = load_model(
-        found.folder,
+        resolved.folder,
         dtype,
         quantization=job.model.quantization,
         device=ctx.device,
         trust_remote_code=job.model.trust_remote_code,
-        rope_scaling=_scaling(job, found, ready.model),
+        rope_scaling=_rope_scaling(job, resolved, prepared.model),
     )
     for folder, handle in zip(folders, handles, strict=True):
         if folder is not None and handle is not None:
-            model = _with_adapter(model, folder, handle)
-    shared = [{name: identity(job)[name] for name in ("evaluate", "data", "model")}, found.digest, dtype]
-    shared += [examples_digest(ready.held_out.examples), examples_digest(ready.solved)]
-    measured = {}
+            model = _attach_adapter(model, folder, handle)
+    shared = [{name: identity(job)[name] for name in ("evaluate", "data", "model")}, resolved.digest, dtype]
+    shared += [examples_digest(prepared.held_out.examples), examples_digest(prepared.solved)]
+    results = {}
     for target, handle, folder in zip(targets, handles, folders, strict=True):
         if handle is not None:
             model.set_adapter(handle)
-        measured[target.label] = measure(
+        results[target.label] = measure(
             model,
-            ready.tokenizer,
-            ready.held_out,
+            prepared.tokenizer,
+            prepared.held_out,
             job.evaluate,
             adapter=handle,
-            shots=shortest(ready.solved, target.num_fewshot),
+            shots=shortest(prepared.solved, target.num_fewshot),
             device=ctx.device,
             threads=ctx.threads,
             progress=labelled(target.label, ctx.tell),
@@ -194,32 +194,34 @@ def _measure_on(
                 kept_path(ctx.folder, target.label), [shared, dump(target), folder and folder_digests(folder)]
             ),
         )
-    return measured
+    return results
 
 
 def shortest(examples: Any, count: int) -> list[Any]:
-    """The `count` shortest solved examples: what fits before every question."""
+    """The `count` shortest examples, which are the most likely to fit as few-shot examples."""
     return nsmallest(
-        count, examples, key=lambda one: (sum(len(message["content"]) for message in one.messages), one.where)
+        count,
+        examples,
+        key=lambda example: (sum(len(message["content"]) for message in example.messages), example.where),
     )
 
 
-def _model_of(job: EvaluateJob, target: Target, model: FoundModel) -> FoundModel:
+def _resolve_model(job: EvaluateJob, target: Target, model: FoundModel) -> FoundModel:
     if target.model is None:
         return model
     return find_model(target.model, storage=job.storage, trust_remote_code=job.model.trust_remote_code, weights=False)
 
 
-def _check_tokenizer(found: FoundModel, tokenizer: Any, model: FoundModel, *, trust_remote_code: bool) -> None:
-    """Losses are in nats a token: other tokens, other losses."""
-    if found.folder == model.folder:
+def _check_tokenizer(other: FoundModel, tokenizer: Any, model: FoundModel, *, trust_remote_code: bool) -> None:
+    """Per-token losses are only comparable with the same tokenizer."""
+    if other.folder == model.folder:
         return
-    own = load_tokenizer(found.folder, chat=False, trust_remote_code=trust_remote_code)
-    own.chat_template = without_room(own.chat_template)
-    if tokenizer_digest(own) != tokenizer_digest(tokenizer):
-        what, hint = f"has another tokenizer than `{model.source}`", "measure it by itself, as `model.source`"
+    other_tokenizer = load_tokenizer(other.folder, chat=False, trust_remote_code=trust_remote_code)
+    other_tokenizer.chat_template = without_room(other_tokenizer.chat_template)
+    if tokenizer_digest(other_tokenizer) != tokenizer_digest(tokenizer):
+        problem, hint = f"has a different tokenizer than `{model.source}`", "evaluate it separately, as `model.source`"
         raise ArtifactError(
-            f"model `{found.source}`", what, allowed="models that share tokenizer and template", hint=hint
+            f"model `{other.source}`", problem, allowed="models that share tokenizer and template", hint=hint
         )
 
 
@@ -229,16 +231,16 @@ def _adapter_folder(job: EvaluateJob, adapter: str | None, base: FoundModel) -> 
     return find_adapter(adapter, base, storage=job.storage, rope_scaling=job.model.rope_scaling).folder
 
 
-def _with_adapter(model: Any, folder: Path, handle: str) -> Any:
-    there = str(model.device)  # else PEFT reads it onto a GPU that it sees, asked for or not
+def _attach_adapter(model: Any, folder: Path, handle: str) -> Any:
+    device = str(model.device)  # or PEFT loads it onto any visible GPU
     try:
         if isinstance(model, PeftModel):
-            model.load_adapter(str(folder), handle, torch_device=there)
+            model.load_adapter(str(folder), handle, torch_device=device)
             return model
-        return PeftModel.from_pretrained(model, str(folder), adapter_name=handle, torch_device=there).eval()
+        return PeftModel.from_pretrained(model, str(folder), adapter_name=handle, torch_device=device).eval()
     except torch.OutOfMemoryError:
         raise
     except (ValueError, KeyError, TypeError, RuntimeError) as error:
         lines = str(error).strip().splitlines() or [type(error).__name__]
-        hint = "give the base model it was trained on: `--model`, or `model.source` of the job"
-        raise ArtifactError(f"adapter in {folder}", f"does not fit the model: {lines[0][:200]}", hint=hint) from None
+        hint = "pass the base model it was trained on as `--model` or `model.source`"
+        raise ArtifactError(f"adapter in {folder}", f"does not match the model: {lines[0][:200]}", hint=hint) from None

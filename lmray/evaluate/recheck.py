@@ -1,7 +1,7 @@
-"""Evaluating again what was evaluated before: whether an artifact, such as what is in production, got worse.
+"""Regression checks: re-evaluates artifacts, such as the one in production, against their earlier evaluations.
 
-A version's weights do not change; the data that a job names, the libraries and the machine do, and a stage moves on.
-So a version is compared with its own first evaluation, and at its first one with the version evaluated before it.
+A version's weights never change, but data, libraries and machines do, and stages move. So a version is compared with
+its own first evaluation, and on that first one with the previously evaluated version.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ from lmray.storage.files import sha256_json
 from lmray.storage.store import open_store
 
 AHEAD_S = 3600.0
-"""So far clocks of a cluster may lie apart."""
+"""Tolerated clock skew within a cluster."""
 
 
 def versions(job: EvaluateJob) -> dict[str, str]:
-    """`NAME@VERSION` of each target that is an artifact, by label; empty for a job without `tolerances`. Raises
-    ConfigError where there is none to compare, ArtifactError for an unknown one."""
+    """`NAME@VERSION` of each artifact target, by label; empty without `tolerances`. Raises ConfigError if no target is
+    an artifact, and ArtifactError for an unknown one."""
     if not job.tolerances:
         return {}
     artifacts = Artifacts(open_store(job.storage))
@@ -37,59 +37,65 @@ def versions(job: EvaluateJob) -> dict[str, str]:
     return {label: artifacts.find(reference).ref for label, reference in references.items()}
 
 
-def pinned(job: EvaluateJob, kept: Mapping[str, str]) -> EvaluateJob:
-    """`job` with the targets `kept` (label -> `NAME@VERSION`) named by their versions: a stage may move while it
-    runs."""
-    return job.model_copy(update={"targets": tuple(_pinned(target, kept.get(target.label)) for target in job.targets)})
+def pinned(job: EvaluateJob, versions: Mapping[str, str]) -> EvaluateJob:
+    """A copy of `job` with targets pinned to `versions` (label -> `NAME@VERSION`), as a stage may move mid-run."""
+    targets = tuple(_pin_target(target, versions.get(target.label)) for target in job.targets)
+    return job.model_copy(update={"targets": targets})
 
 
 @dataclass(frozen=True)
 class Standing:
-    """What is known of one target's version."""
+    """A target's current version and its last evaluation."""
 
     label: str
     version: str
     """`NAME@VERSION`."""
     last: Evaluation | None
-    """When it was asked the same last."""
+    """The latest evaluation with the same settings."""
 
     def is_due(self, *, every_s: float, now: float) -> bool:
-        """Whether that was `every_s` seconds ago or more, or never."""
+        """Whether the last evaluation is missing or at least `interval_s` seconds old."""
         return self.last is None or now - self.last.time >= every_s
 
 
 def standings(job: EvaluateJob, *, now: float) -> list[Standing]:
-    """Of each target that is an artifact, in the version that `job` would measure now. `now`: seconds since 1970;
-    records of much later were written by a wrong clock, and do not count. Raises what `versions` raises."""
+    """The status of each artifact target's current version. `now` is a Unix time; records far in the future come from a
+    wrong clock and are ignored. Raises the errors of `resolve_versions`."""
     evaluations, labels = Evaluations(open_store(job.storage)), versions(job)
-    found = []
-    for target in [one for one in job.targets if one.label in labels]:
-        version, asked = labels[target.label], _asked(job, target)
+    statuses = []
+    for target in [item for item in job.targets if item.label in labels]:
+        version, settings = labels[target.label], _settings_digest(job, target)
         records = evaluations.newest_first(version.partition("@")[0])
-        alike = (one for one in records if (one.version, one.asked) == (version, asked) and one.time < now + AHEAD_S)
-        found.append(Standing(target.label, version, next(alike, None)))
-    return found
+        matching = (item for item in records if (item.version, item.asked) == (version, settings))
+        last = next((item for item in matching if item.time < now + AHEAD_S), None)
+        statuses.append(Standing(target.label, version, last))
+    return statuses
 
 
 def recheck(
-    job: EvaluateJob, measured: Mapping[str, Mapping[str, float]], kept: Mapping[str, str], *, run: str
+    job: EvaluateJob,
+    metrics_by_label: Mapping[str, Mapping[str, float]],
+    pinned_versions: Mapping[str, str],
+    *,
+    run: str,
 ) -> list[str]:
-    """Adds the metrics of targets `kept` (label -> `NAME@VERSION`) to their artifacts' records. What got worse by more
-    than `job.tolerances`, in words. Raises ConfigError for a tolerance of what was not measured."""
-    evaluations, words = Evaluations(open_store(job.storage)), []
-    targets = [one for one in job.targets if one.label in kept]
-    names = {version.partition("@")[0] for version in kept.values()}
-    known = {name: evaluations.of(name) for name in names}  # before this run adds to them
+    """Record the metrics of the targets in `pinned_versions` (label -> `NAME@VERSION`) and describe each regression
+    beyond `job.tolerances`. Raises ConfigError for a tolerance on a metric that was not evaluated."""
+    evaluations, messages = Evaluations(open_store(job.storage)), []
+    targets = [target for target in job.targets if target.label in pinned_versions]
+    names = {version.partition("@")[0] for version in pinned_versions.values()}
+    history = {name: evaluations.of(name) for name in names}  # before this run adds to them
     for target in targets:
-        version, metrics, asked = kept[target.label], measured[target.label], _asked(job, target)
-        _check_measured(job.tolerances, metrics)
-        before = _earlier(known[version.partition("@")[0]], version, asked)
-        worse = {} if before is None else _worse(job.tolerances, before.metrics, metrics)
-        evaluations.add(Evaluation(version, asked, dict(metrics), run, worse))
-        for name, was in worse.items():
-            of = "" if before is None or before.version == version else f" with {before.version}"
-            words.append(f"{version}: {name} is {metrics[name]:.4g}, was {was:.4g}{of}")
-    return words
+        version, metrics = pinned_versions[target.label], metrics_by_label[target.label]
+        settings = _settings_digest(job, target)
+        _check_tolerances(job.tolerances, metrics)
+        baseline = _find_baseline(history[version.partition("@")[0]], version, settings)
+        worse = {} if baseline is None else _find_regressions(job.tolerances, baseline.metrics, metrics)
+        evaluations.add(Evaluation(version, settings, dict(metrics), run, worse))
+        for name, earlier in worse.items():
+            suffix = "" if baseline is None or baseline.version == version else f" with {baseline.version}"
+            messages.append(f"{version}: {name} is {metrics[name]:.4g}, was {earlier:.4g}{suffix}")
+    return messages
 
 
 def _reference(target: Target) -> str | None:
@@ -100,7 +106,7 @@ def _reference(target: Target) -> str | None:
     return None
 
 
-def _pinned(target: Target, version: str | None) -> Target:
+def _pin_target(target: Target, version: str | None) -> Target:
     if version is None:
         return target
     if target.adapter is not None:
@@ -108,35 +114,40 @@ def _pinned(target: Target, version: str | None) -> Target:
     return target.model_copy(update={"model": f"{ARTIFACT}{version}"})
 
 
-def _asked(job: EvaluateJob, target: Target) -> str:
-    """Of two jobs that differ in other targets or tolerances alone it is the same."""
-    told = identity(job)
-    more = [target.num_fewshot] * bool(target.num_fewshot) + ["model"] * (target.model is not None)
-    return sha256_json([*(told[name] for name in ("model", "data", "evaluate")), *more])
+def _settings_digest(job: EvaluateJob, target: Target) -> str:
+    """Digest of the evaluation settings; independent of other targets and of tolerances."""
+    fields = identity(job)
+    extra = [target.num_fewshot] * bool(target.num_fewshot) + ["model"] * (target.model is not None)
+    return sha256_json([*(fields[name] for name in ("model", "data", "evaluate")), *extra])
 
 
-def _check_measured(tolerances: Mapping[str, float], metrics: Mapping[str, float]) -> None:
+def _check_tolerances(tolerances: Mapping[str, float], metrics: Mapping[str, float]) -> None:
     for name in tolerances:
         if name not in metrics:
-            allowed = ", ".join(one for one in metrics if metric(one).better)
+            allowed = ", ".join(other for other in metrics if metric(other).better)
             raise ConfigError(
-                f"tolerances.{name}", "is not measured", allowed=allowed, hint=did_you_mean(name, metrics)
+                f"tolerances.{name}",
+                "is not a metric of this evaluation",
+                allowed=allowed,
+                hint=did_you_mean(name, metrics),
             )
 
 
-def _earlier(evaluations: list[Evaluation], version: str, asked: str) -> Evaluation | None:
-    """What `version` is compared with."""
-    alike = [one for one in evaluations if one.asked == asked]
-    own = [one for one in alike if one.version == version]
-    return own[0] if own else alike[-1] if alike else None
+def _find_baseline(evaluations: list[Evaluation], version: str, settings: str) -> Evaluation | None:
+    """The evaluation that `version` is compared with."""
+    comparable = [evaluation for evaluation in evaluations if evaluation.asked == settings]
+    same_version = [evaluation for evaluation in comparable if evaluation.version == version]
+    return same_version[0] if same_version else comparable[-1] if comparable else None
 
 
-def _worse(tolerances: Mapping[str, float], before: Mapping[str, float], now: Mapping[str, float]) -> dict[str, float]:
-    """Metrics that got worse by more than is allowed, with what they were."""
-    found = {}
+def _find_regressions(
+    tolerances: Mapping[str, float], before: Mapping[str, float], now: Mapping[str, float]
+) -> dict[str, float]:
+    """The metrics that regressed beyond their tolerance, with their earlier values."""
+    regressed = {}
     for name, allowed in tolerances.items():
         if name in before:
-            loss = now[name] - before[name] if metric(name).better == "min" else before[name] - now[name]
-            if not loss <= allowed:  # also where it is no number any more
-                found[name] = before[name]
-    return found
+            decline = now[name] - before[name] if metric(name).better == "min" else before[name] - now[name]
+            if not decline <= allowed:  # also catches NaN
+                regressed[name] = before[name]
+    return regressed

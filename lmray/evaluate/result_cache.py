@@ -1,4 +1,4 @@
-"""What a target has answered so far, on disk: an interrupted run goes on with what it has not asked yet."""
+"""On-disk cache of a target's model outputs, so that an interrupted evaluation can resume."""
 
 from __future__ import annotations
 
@@ -13,35 +13,35 @@ FILES = "measured-*.json"
 
 
 def kept_path(folder: Path, label: str) -> Path:
-    """Where a run in `folder` keeps target `label`'s."""
+    """The cache file of target `label` in a run folder."""
     return folder / FILES.replace("*", label)
 
 
 def forget(folder: Path) -> None:
-    """Removes what is kept in `folder`: the run's result holds it, or another run begins."""
+    """Delete the cache files in `folder`."""
     for path in folder.glob(FILES):
         path.unlink()
 
 
 class KeptMeasures:
-    """Losses, answers and likelihoods of one target, each made once. Without a path nothing is kept."""
+    """Losses, completions and log-likelihoods of one target, each computed once. In memory only if there is no path."""
 
     def __init__(
         self, path: Path | None = None, key: Any = None, *, write: Callable[[Callable[[], None]], None] | None = None
     ):
-        """`key` (JSON types) is all that the answers depend on: with another one they are made again. `write` does the
-        writing it is handed, for who has patience."""
-        self._path, self._key, self._write = path, sha256_json(key), write or (lambda act: act())
-        found = _read(path) if path else {}
-        self._made: dict[str, Any] = found["made"] if found.get("key") == self._key else {}
+        """`key` (JSON-serializable) covers everything that the outputs depend on; a different key discards the cache.
+        `write` runs each write, for example with retries."""
+        self._path, self._key, self._write = path, sha256_json(key), write or (lambda action: action())
+        stored = _read(path) if path else {}
+        self._values: dict[str, Any] = stored["made"] if stored.get("key") == self._key else {}
 
-    def once(self, what: str, make: Callable[[], Any]) -> Any:
-        """What `make` gives (JSON types; tuples may come back as lists), or gave an earlier attempt."""
-        if what not in self._made:
-            self._made[what] = make()
+    def once(self, name: str, compute: Callable[[], Any]) -> Any:
+        """The cached value of `name`, or else `compute()`. It is stored as JSON, so tuples may become lists."""
+        if name not in self._values:
+            self._values[name] = compute()
             if (path := self._path) is not None:
-                self._write(lambda: write_json(path, {"key": self._key, "made": self._made}))
-        return self._made[what]
+                self._write(lambda: write_json(path, {"key": self._key, "made": self._values}))
+        return self._values[name]
 
 
 def _read(path: Path) -> dict[str, Any]:

@@ -1,1 +1,1 @@
-"""Batch inference: a data set's prompts answered by the engines that also serve, shard by shard."""
+"""Batch inference: completes a dataset's prompts shard by shard, with the engines that also serve."""

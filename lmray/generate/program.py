@@ -1,4 +1,4 @@
-"""The batch inference program: plans, has the missing shards answered by whoever does that, and sums up."""
+"""The batch inference program: plans the run, has workers generate the missing shards, and aggregates the results."""
 
 from __future__ import annotations
 
@@ -35,11 +35,11 @@ from lmray.storage.store import run_folder
 
 RESULT = "result.json"
 Workers = Callable[[GenerateJob, GeneratePlan, Sequence[int]], Iterator[ShardRecord]]
-"""Has shards answered, and gives each one's record once it is done, in any order."""
+"""Generates the given shards and yields each one's record when it is finished, in any order."""
 
 
 def answer(job: GenerateJob, ctx: RunContext) -> Result:
-    """Answers the prompts of `job` in this process. Raises what planning raises before anything is written."""
+    """Run batch inference in this process. Planning errors are raised before anything is written."""
     plan = continued(job, make_plan(job, prepare_answers(job)))
     check_begin(job, plan)
     workers = partial(in_this_process, device=ctx.device, threads=ctx.threads)
@@ -54,30 +54,30 @@ def in_this_process(
     device: str | None = None,
     threads: int | None = None,
 ) -> Iterator[ShardRecord]:
-    """One worker here, one shard after the other; by default with what `job` asks for."""
+    """Generate shards one by one with an in-process worker; `device` and `threads` default to the job's resources."""
     resources = job.resources
-    how: dict[str, Any] = {"device": device or device_for(resources.gpus_per_worker)}
-    how["threads"] = threads or resources.cpus_per_worker or 1
-    with closing(Worker(job, plan, **how)) as worker:
+    options: dict[str, Any] = {"device": device or device_for(resources.gpus_per_worker)}
+    options["threads"] = threads or resources.cpus_per_worker or 1
+    with closing(Worker(job, plan, **options)) as worker:
         for index in shards:
             yield worker.answer(index)
 
 
 def finished(job: GenerateJob, plan: GeneratePlan) -> Result | None:
-    """The result of this run if it is done and all its files are what they were, as `already-done`."""
+    """The stored result, as `already-done`, if the run has finished and all its files are intact."""
     path, manifest = run_folder(job) / RESULT, answers_folder(job) / MANIFEST
     if not path.is_file() or not manifest.is_file() or len(shards_of(job, plan).done()) < plan.num_shards:
         return None
-    hint = "remove it, and the same command sums the answers up again"
+    hint = "remove it, and the same command rebuilds it from the shards"
     if read_json(manifest, hint=hint).get("run_key") != plan.run_key:
         return None
     return Result(**{"details": {}, **read_json(path, hint=hint), "status": "already-done"}).seen_in(run_folder(job))
 
 
 def generate(job: GenerateJob, plan: GeneratePlan, workers: Workers, *, display: Display | None = None) -> Result:
-    """Has every shard of `job` answered that is not done yet; writes `job.yaml`, `plan.json` and `events.jsonl` into
-    the run folder, and beside the answers `run.json`, first, and `manifest.json`, last. Raises what the workers raise:
-    what they finished before stays, and the same job goes on from there."""
+    """Generate every unfinished shard. Writes `job.yaml`, `plan.json` and `events.jsonl` to the run folder, and
+    `run.json` (first) and `manifest.json` (last) to the output folder. Raises the workers' errors; finished shards
+    remain, and the same job resumes from them."""
     started, folder = time.time(), run_folder(job)
     shards = shards_of(job, plan)
     write_atomic(folder / "job.yaml", yaml.safe_dump(dump(job), sort_keys=False, allow_unicode=True))
@@ -85,18 +85,18 @@ def generate(job: GenerateJob, plan: GeneratePlan, workers: Workers, *, display:
     shards.tidy()
     write_json(answers_folder(job) / OWNER, plan.owner)
     done = shards.done()
-    told = _Told(folder, plan, done, display)
+    reporter = _ProgressReporter(folder, plan, done, display)
     remaining = [index for index in range(plan.num_shards) if index not in done]
     for record in workers(job, plan, remaining) if remaining else ():
         done[record.index] = record
-        told.tell(done)
+        reporter.report(done)
     if missing := [index for index in remaining if index not in done]:
         raise LmrayError(f"run `{job.name}`", f"ended without {len(missing)} of {plan.num_shards} shards")
-    return _summed_up(job, plan, [done[index] for index in sorted(done)], time.time() - started)
+    return _write_result(job, plan, [done[index] for index in sorted(done)], time.time() - started)
 
 
-class _Told:
-    """Tells events and display how far the run is."""
+class _ProgressReporter:
+    """Reports progress to the event log and the display."""
 
     def __init__(
         self, folder: Path, plan: GeneratePlan, done: Mapping[int, ShardRecord], display: Display | None
@@ -104,45 +104,45 @@ class _Told:
         self._total, self._display = plan.data["rows"], display
         self._log = EventLog(folder / "events.jsonl")
         self._log.begin_attempt(len(done), world_size=1)
-        self._began, self._before = time.time(), metrics_of([*done.values()])
+        self._started, self._initial = time.time(), metrics_of([*done.values()])
         if display is not None and done:
-            display.show(Standing("rows", int(self._before["generate.rows"]), self._total, "answered before"))
+            display.show(Standing("rows", int(self._initial["generate.rows"]), self._total, "resumed"))
 
-    def tell(self, done: Mapping[int, ShardRecord]) -> None:
+    def report(self, done: Mapping[int, ShardRecord]) -> None:
         metrics = metrics_of([*done.values()])
-        gone = max(time.time() - self._began, 1e-9)
-        rows, tokens = (metrics[name] - self._before[name] for name in ("generate.rows", "generate.completion_tokens"))
-        metrics["generate.tokens_per_s"] = tokens / gone
+        elapsed_s = max(time.time() - self._started, 1e-9)
+        rows, tokens = (metrics[name] - self._initial[name] for name in ("generate.rows", "generate.completion_tokens"))
+        metrics["generate.tokens_per_s"] = tokens / elapsed_s
         self._log.append(len(done), metrics)
         if self._display is not None:
-            facts = f"{tokens / gone:,.1f} tokens/s"
-            facts += f"  {metrics['generate.errors']:,} errors" if metrics["generate.errors"] else ""
+            status = f"{tokens / elapsed_s:,.1f} tokens/s"
+            status += f"  {metrics['generate.errors']:,} errors" if metrics["generate.errors"] else ""
             num_done = int(metrics["generate.rows"])
-            left_s = (self._total - num_done) * gone / rows if rows else None
-            self._display.show(Standing("rows", num_done, self._total, facts, left_s))
+            left_s = (self._total - num_done) * elapsed_s / rows if rows else None
+            self._display.show(Standing("rows", num_done, self._total, status, left_s))
 
 
 def metrics_of(records: Sequence[ShardRecord]) -> dict[str, float]:
-    """The sums over `records`, and the speed while at least one was in the making."""
-    tokens = sum(one.completion_tokens for one in records)
+    """Totals over `records`, and the throughput while at least one shard was running."""
+    tokens = sum(record.completion_tokens for record in records)
     return {
-        "generate.rows": sum(one.rows for one in records),
-        "generate.errors": sum(one.errors for one in records),
-        "generate.prompt_tokens": sum(one.prompt_tokens for one in records),
+        "generate.rows": sum(record.rows for record in records),
+        "generate.errors": sum(record.errors for record in records),
+        "generate.prompt_tokens": sum(record.prompt_tokens for record in records),
         "generate.completion_tokens": tokens,
         "generate.tokens_per_s": round(tokens / max(busy_seconds(records), 1e-9), 3),
     }
 
 
-def _summed_up(job: GenerateJob, plan: GeneratePlan, records: Sequence[ShardRecord], seconds: float) -> Result:
-    metrics, answers, folder = metrics_of(records), answers_folder(job), run_folder(job)
-    files = {name: facts for one in records for name, facts in one.files.items()}
+def _write_result(job: GenerateJob, plan: GeneratePlan, records: Sequence[ShardRecord], seconds: float) -> Result:
+    metrics, output, folder = metrics_of(records), answers_folder(job), run_folder(job)
+    files = {name: entry for record in records for name, entry in record.files.items()}
     totals: dict[str, Any] = {name.removeprefix("generate."): value for name, value in metrics.items()}
     totals["seconds"] = round(busy_seconds(records), 3)
-    digest = sha256_json([facts["sha256"] for _, facts in sorted(files.items())])
-    head = {"run": job.name, "run_key": plan.run_key, "model": plan.model, "adapters": plan.adapters}
-    write_json(answers / MANIFEST, {**head, **totals, "digest": digest, "files": dict(sorted(files.items()))})
-    details = {"answers": str(answers), "digest": digest}
+    digest = sha256_json([entry["sha256"] for _, entry in sorted(files.items())])
+    header = {"run": job.name, "run_key": plan.run_key, "model": plan.model, "adapters": plan.adapters}
+    write_json(output / MANIFEST, {**header, **totals, "digest": digest, "files": dict(sorted(files.items()))})
+    details = {"answers": str(output), "digest": digest}
     metrics["run.seconds"] = round(seconds, 3)
     result = Result("succeeded", str(folder), metrics=metrics, seconds=seconds, details=details)
     write_json(folder / RESULT, result.to_json())

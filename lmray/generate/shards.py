@@ -1,7 +1,6 @@
-"""Shards: rows that are answered together and written as one file, each whole or not at all.
+"""Shards: groups of rows that are generated together and written atomically.
 
-A shard's file lies among the answers; its record, written after it, in the run folder: what has no record that holds is
-answered again.
+The data file goes to the output folder, then a record to the run folder. A shard without a valid record is redone.
 """
 
 from __future__ import annotations
@@ -34,14 +33,13 @@ SCHEMA = pa.schema(
         ("error", pa.string()),
     ]
 )
-"""A row of the answers."""
+"""The schema of an output row."""
 Answered = dict[str, Any]
-"""One of those rows."""
 
 
 @dataclass(frozen=True)
 class ShardRecord:
-    """One shard that is done."""
+    """The record of a finished shard."""
 
     index: int
     rows: int
@@ -49,7 +47,7 @@ class ShardRecord:
     prompt_tokens: int
     completion_tokens: int
     began: float
-    """Seconds since 1970."""
+    """Unix time."""
     ended: float
     files: Mapping[str, Mapping[str, Any]]
     """`{name: {sha256, bytes}}`."""
@@ -66,15 +64,15 @@ class Shards:
         return -(-self.num_rows // self.size)
 
     def rows(self, index: int) -> range:
-        """The rows of shard `index`."""
+        """The row indices of shard `index`."""
         return range(index * self.size, min((index + 1) * self.size, self.num_rows))
 
     def done(self) -> dict[int, ShardRecord]:
-        """Every shard whose files are what its record says, by index."""
-        return {index: record for index in range(len(self)) if (record := self._record(index)) is not None}
+        """The records of all shards whose files match them, by index."""
+        return {index: record for index in range(len(self)) if (record := self._read_record(index)) is not None}
 
     def tidy(self) -> None:
-        """Forgets attempts, and removes what killed writers left. To be called by the only run there is."""
+        """Reset attempt counts and remove leftovers of killed writers. The caller must be the only active run."""
         for folder in (self.folder, self.answers):
             folder.mkdir(parents=True, exist_ok=True)
             remove_abandoned(folder)
@@ -82,31 +80,30 @@ class Shards:
             path.unlink(missing_ok=True)
 
     def begin(self, index: int, *, max_failures: int) -> None:
-        """Notes an attempt at shard `index`. Raises LmrayError where as many workers as are allowed died of it: more
-        would die too."""
+        """Record an attempt at shard `index`. Raises LmrayError once more than `max_failures` workers died on it."""
         path = self._path(index, "attempts")
-        before = path.read_text(encoding="utf-8") if path.is_file() else ""
-        failed = before.count("\n")
+        attempts = path.read_text(encoding="utf-8") if path.is_file() else ""
+        failed = attempts.count("\n")
         if failed > max_failures:
             rows = self.rows(index)
             where = f"shard {index} (rows {rows.start} to {rows.stop - 1})"
-            hint = "see whether memory is enough: lower `engine.max_batch_size`; `resources.max_failures` allows more"
-            raise LmrayError(where, f"{failed} workers died while they answered it", hint=hint)
-        write_atomic(path, f"{before}{platform.node()} {os.getpid()}\n")
+            hint = "if out of memory, lower `engine.max_batch_size`; `resources.max_failures` allows more attempts"
+            raise LmrayError(where, f"{failed} workers died while generating it", hint=hint)
+        write_atomic(path, f"{attempts}{platform.node()} {os.getpid()}\n")
 
-    def write(self, index: int, answered: Sequence[Answered], *, began: float, ended: float) -> ShardRecord:
-        """Keeps the answers to shard `index`; once this returns, it is done."""
+    def write(self, index: int, outputs: Sequence[Answered], *, began: float, ended: float) -> ShardRecord:
+        """Write the output rows of shard `index`, then its record, which marks it as finished."""
         files = {}
         for suffix in self.suffixes:
             path = self.answers / f"part-{index:06d}.{suffix}"
-            write_atomic(path, _WRITERS[suffix](answered))
-            files[path.name] = _facts(path)
+            write_atomic(path, _WRITERS[suffix](outputs))
+            files[path.name] = _describe_file(path)
         record = ShardRecord(
             index=index,
-            rows=len(answered),
-            errors=sum(row["error"] is not None for row in answered),
-            prompt_tokens=sum(row["usage"]["prompt_tokens"] for row in answered),
-            completion_tokens=sum(row["usage"]["completion_tokens"] for row in answered),
+            rows=len(outputs),
+            errors=sum(row["error"] is not None for row in outputs),
+            prompt_tokens=sum(row["usage"]["prompt_tokens"] for row in outputs),
+            completion_tokens=sum(row["usage"]["completion_tokens"] for row in outputs),
             began=began,
             ended=ended,
             files=files,
@@ -118,19 +115,19 @@ class Shards:
     def _path(self, index: int, suffix: str) -> Path:
         return self.folder / f"{index:06d}.{suffix}"
 
-    def _record(self, index: int) -> ShardRecord | None:
-        """That of a shard that is done."""
+    def _read_record(self, index: int) -> ShardRecord | None:
+        """The shard's record, if it is valid."""
         names = {f"part-{index:06d}.{suffix}" for suffix in self.suffixes}
         try:
             record = ShardRecord(**json.loads(self._path(index, "json").read_text(encoding="utf-8")))
-            found = {name: _facts(self.answers / name) for name in names}
+            actual = {name: _describe_file(self.answers / name) for name in names}
         except (OSError, ValueError, TypeError):
             return None
-        return record if record.index == index and record.files == found else None
+        return record if record.index == index and record.files == actual else None
 
 
 def busy_seconds(records: Sequence[ShardRecord]) -> float:
-    """How long at least one of `records` was in the making, over all attempts and workers."""
+    """Wall-clock time during which at least one shard was running, over all attempts and workers."""
     total, until = 0.0, float("-inf")
     for began, ended in sorted((record.began, record.ended) for record in records):
         total += max(0.0, ended - max(began, until))
@@ -138,19 +135,19 @@ def busy_seconds(records: Sequence[ShardRecord]) -> float:
     return total
 
 
-def _facts(path: Path) -> dict[str, Any]:
+def _describe_file(path: Path) -> dict[str, Any]:
     return {"sha256": sha256_file(path), "bytes": path.stat().st_size}
 
 
-def _json_lines(answered: Sequence[Answered]) -> bytes:
-    lines = (json.dumps(row, ensure_ascii=False, separators=(",", ":")) + "\n" for row in answered)
+def _to_jsonl(outputs: Sequence[Answered]) -> bytes:
+    lines = (json.dumps(row, ensure_ascii=False, separators=(",", ":")) + "\n" for row in outputs)
     return "".join(lines).encode("utf-8", "replace")
 
 
-def _parquet(answered: Sequence[Answered]) -> bytes:
-    table, file = pa.Table.from_pylist(list(answered), schema=SCHEMA), io.BytesIO()
+def _to_parquet(outputs: Sequence[Answered]) -> bytes:
+    table, file = pa.Table.from_pylist(list(outputs), schema=SCHEMA), io.BytesIO()
     pq.write_table(table, file)
     return file.getvalue()
 
 
-_WRITERS = {"jsonl": _json_lines, "parquet": _parquet}
+_WRITERS = {"jsonl": _to_jsonl, "parquet": _to_parquet}

@@ -1,4 +1,4 @@
-"""One worker: an engine with its model and adapters, which answers a shard at a time, all its rows side by side."""
+"""A batch inference worker: one engine that generates a shard at a time, with all its rows submitted concurrently."""
 
 from __future__ import annotations
 
@@ -36,12 +36,12 @@ from lmray.resources.hardware import keep_few_products
 from lmray.storage.store import run_folder
 
 PAUSES_S = (1.0, 5.0, 15.0, 45.0)
-"""Before a server that is busy is asked again."""
+"""Backoff before each retry against an overloaded server."""
 
 
 class Worker:
-    """Answers shards of `job` as `plan` says. Raises what `prepare` raises, and ArtifactError where this machine does
-    not hold what was planned."""
+    """Generates shards of `job`. Raises the errors of `prepare_generation`, and ArtifactError if this machine's model,
+    adapters or data differ from `plan`."""
 
     def __init__(
         self,
@@ -52,86 +52,84 @@ class Worker:
         threads: int = 1,
         send: Callable[[], None] = lambda: None,
     ):
-        """`send` returns once what was written into the run folder reaches the other workers."""
+        """`flush` returns once writes to the run folder are visible to other workers."""
         keep_few_products()
-        self._send = send
-        self._job, self._ready = job, prepare_answers(job, plan)
-        check_same(plan, make_plan(job, self._ready))
+        self._flush = send
+        self._job, self._prepared = job, prepare_answers(job, plan)
+        check_same(plan, make_plan(job, self._prepared))
         self._shards = shards_of(job, plan)
         self._loop = asyncio.Runner()
-        self._engine = _start_engine(job, self._ready, device=device, threads=threads)
+        self._engine = _start_engine(job, self._prepared, device=device, threads=threads)
         self._loop.run(self._add_adapters())
 
     def answer(self, index: int) -> ShardRecord:
-        """Answers shard `index` and keeps the answers. Raises LmrayError where the engine fails, or too many workers
-        before this one died of it; RemoteError, ArtifactError or CapacityError where a server does not do its part. A
-        row that cannot be answered has an error in the place of its answers."""
+        """Generate and write shard `index`. A row that fails gets an error instead of choices. Raises LmrayError if the
+        engine fails or too many workers died on it, and RemoteError, ArtifactError or CapacityError for a server."""
         self._shards.begin(index, max_failures=self._job.resources.max_failures)
-        self._send()
+        self._flush()
         began = time.time()
-        rows = {row: self._ready.questions[row] for row in self._shards.rows(index)}
-        answered = self._loop.run(self._answer(rows, str(index)))
-        record = self._shards.write(index, answered, began=began, ended=time.time())
-        self._send()
+        rows = {row: self._prepared.questions[row] for row in self._shards.rows(index)}
+        outputs = self._loop.run(self._run_rows(rows, str(index)))
+        record = self._shards.write(index, outputs, began=began, ended=time.time())
+        self._flush()
         return record
 
     def close(self) -> None:
-        """Ends the engine."""
         self._loop.run(self._engine.close())
         self._loop.close()
 
     async def _add_adapters(self) -> None:
-        for name, folder in {one.name: one.folder for one in self._ready.adapters.values()}.items():
+        for name, folder in {adapter.name: adapter.folder for adapter in self._prepared.adapters.values()}.items():
             await self._engine.add_adapter(name, folder)
 
-    async def _answer(self, rows: Mapping[int, Question], salt: str) -> list[Answered]:
-        """Prompts are encoded before the first is asked, so that the engine gets them together. Only rows of a shard
-        share what the engine keeps of common beginnings: an answer does not depend on the shards before."""
-        encoded = {row: _encoded(self._ready.tokenizer, question.prompt) for row, question in rows.items()}
-        return await all_of(self._row(row, question, encoded[row], salt) for row, question in rows.items())
+    async def _run_rows(self, rows: Mapping[int, Question], salt: str) -> list[Answered]:
+        """Tokenizes all prompts first, so that the engine receives them together. The prefix cache is salted per shard,
+        so that completions do not depend on earlier shards."""
+        encoded = {row: _tokenize_prompt(self._prepared.tokenizer, question.prompt) for row, question in rows.items()}
+        return await all_of(self._run_row(row, question, encoded[row], salt) for row, question in rows.items())
 
-    async def _row(self, row: int, question: Question, ids: tuple[int, ...] | DataError, salt: str) -> Answered:
+    async def _run_row(self, row: int, question: Question, ids: tuple[int, ...] | DataError, salt: str) -> Answered:
         named = question.adapter or self._job.adapter
-        adapter = self._ready.adapters[named].name if named else None
-        answered: Answered = {"index": row, "id": question.id, "adapter": adapter, "choices": []}
+        adapter = self._prepared.adapters[named].name if named else None
+        output: Answered = {"index": row, "id": question.id, "adapter": adapter, "choices": []}
         usage = {"prompt_tokens": 0, "completion_tokens": 0}
         try:
             if isinstance(ids, DataError):
                 raise ids
             requests = [
-                Request(f"{row}-{place}", ids, make_sampling(self._job, row, place), adapter, cache_salt=salt)
-                for place in range(self._job.sampling.n)
+                Request(f"{row}-{index}", ids, make_sampling(self._job, row, index), adapter, cache_salt=salt)
+                for index in range(self._job.sampling.n)
             ]
-            said = await all_of(self._choice(request) for request in requests)
+            results = await all_of(self._complete_with_retry(request) for request in requests)
         except LmrayError as error:
-            is_the_rows = isinstance(error, DataError) or type(error) is LmrayError
-            if not is_the_rows or self._engine.stats()["failure"] is not None:
+            is_row_error = isinstance(error, DataError) or type(error) is LmrayError
+            if not is_row_error or self._engine.stats()["failure"] is not None:
                 raise
-            return answered | {"usage": usage, "error": _one_line(error)}
-        choices = [{"index": place, "text": text, "finish_reason": why} for place, (text, why, _) in enumerate(said)]
-        usage = {"prompt_tokens": len(ids), "completion_tokens": sum(count for _, _, count in said)}
-        return answered | {"choices": choices, "usage": usage, "error": None}
+            return output | {"usage": usage, "error": _one_line(error)}
+        choices = [{"index": index, "text": text, "finish_reason": end} for index, (text, end, _) in enumerate(results)]
+        usage = {"prompt_tokens": len(ids), "completion_tokens": sum(count for _, _, count in results)}
+        return output | {"choices": choices, "usage": usage, "error": None}
 
-    async def _choice(self, request: Request) -> tuple[str, str, int]:
-        """As `_asked`; a server that is busy is given time."""
+    async def _complete_with_retry(self, request: Request) -> tuple[str, str, int]:
+        """Like `_complete`, with backoff while the server is overloaded."""
         for pause_s in PAUSES_S:
             with suppress(CapacityError):
-                return await self._asked(request)
+                return await self._complete(request)
             await asyncio.sleep(pause_s)
-        return await self._asked(request)
+        return await self._complete(request)
 
-    async def _asked(self, request: Request) -> tuple[str, str, int]:
-        """Text, finish reason and number of tokens of one answer."""
-        tokenizer, pieces, count = self._ready.tokenizer, list[str](), 0
-        said = AnswerText(lambda ids: decode_output(tokenizer, ids), self._job.sampling.stop)
+    async def _complete(self, request: Request) -> tuple[str, str, int]:
+        """Text, finish reason and token count of one completion."""
+        tokenizer, pieces, count = self._prepared.tokenizer, list[str](), 0
+        text = AnswerText(lambda ids: decode_output(tokenizer, ids), self._job.sampling.stop)
         async with aclosing(self._engine.submit(request)) as events:
             async for event in events:
                 count += event.token_id is not None
-                piece, reason = said.push(event.token_id, event.finish_reason)
+                piece, reason = text.push(event.token_id, event.finish_reason)
                 pieces.append(piece)
                 if reason is not None:
                     return "".join(pieces), reason, count
-        raise LmrayError(f"request {request.id}", "the answer broke off")
+        raise LmrayError(f"request {request.id}", "the completion ended prematurely")
 
 
 def shards_of(job: GenerateJob, plan: GeneratePlan) -> Shards:
@@ -140,28 +138,28 @@ def shards_of(job: GenerateJob, plan: GeneratePlan) -> Shards:
     return Shards(run_folder(job), answers_folder(job), **sizes, suffixes=job.output.suffixes)
 
 
-def _start_engine(job: GenerateJob, ready: Ready, *, device: str, threads: int) -> Engine:
+def _start_engine(job: GenerateJob, prepared: Ready, *, device: str, threads: int) -> Engine:
     dtype, _ = resolve_dtype(job.model.dtype, device)
-    how: Any = {name: getattr(job.model, name) for name in ("quantization", "rope_scaling", "trust_remote_code")}
-    model = load_for(job.engine, ready.model.folder, dtype=dtype, device=device, **how)
-    stops = stop_token_ids(model, ready.tokenizer)
-    needs_none = job.engine.needs_weights and job.sampling.json_schema is None  # such read it for grammars alone
-    tokenizer = None if needs_none else ready.tokenizer
+    options: Any = {name: getattr(job.model, name) for name in ("quantization", "rope_scaling", "trust_remote_code")}
+    model = load_for(job.engine, prepared.model.folder, dtype=dtype, device=device, **options)
+    stops = stop_token_ids(model, prepared.tokenizer)
+    needs_tokenizer = not job.engine.needs_weights or job.sampling.json_schema is not None  # locally: for grammars
+    tokenizer = prepared.tokenizer if needs_tokenizer else None
     return job.engine.start(model, stop_token_ids=stops, threads=threads, tokenizer=tokenizer)
 
 
-def _encoded(tokenizer: PreTrainedTokenizerBase, prompt: Prompt) -> tuple[int, ...] | DataError:
-    """The prompt's tokens, or why it has none; plain text begins as the tokenizer begins one."""
+def _tokenize_prompt(tokenizer: PreTrainedTokenizerBase, prompt: Prompt) -> tuple[int, ...] | DataError:
+    """The prompt's token ids, or the tokenization error. Plain text gets the tokenizer's special tokens."""
     try:
         if prompt.text is not None:
             return tuple(tokenizer(prompt.text)["input_ids"])  # type: ignore[arg-type]
         return prompt_ids(tokenizer, prompt.messages, prompt.tools)
-    except Exception as error:  # a template is a program of the model's own, and half a surrogate pair is no text
+    except Exception as error:  # templates are arbitrary code, and lone surrogates break tokenizers
         first = (str(error).strip().splitlines() or [type(error).__name__])[0]
-        return DataError(prompt.where, f"cannot be put to the model: {first[:200]}")
+        return DataError(prompt.where, f"cannot be tokenized: {first[:200]}")
 
 
 def _one_line(error: LmrayError) -> str:
-    """What was found and what would help, without the place: the row says that."""
-    said = [error.found, error.allowed and f"allowed: {error.allowed}", error.hint and f"hint: {error.hint}"]
-    return "; ".join(part for part in said if part)
+    """The error on one line, without its location, which the row already gives."""
+    parts = [error.found, error.allowed and f"allowed: {error.allowed}", error.hint and f"hint: {error.hint}"]
+    return "; ".join(part for part in parts if part)

@@ -1,1 +1,1 @@
-"""What answers are scored by: one file a task."""
+"""Evaluation tasks; one file per task."""

@@ -1,4 +1,4 @@
-"""Which adapter a model answers with, for tasks that ask it themselves."""
+"""The active adapter of a model, for tasks that run the model themselves."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ if TYPE_CHECKING:
 
 
 def active_adapter(model: torch.nn.Module) -> str | None:
-    """The handle of the adapter that is switched on, if one is."""
-    layers = [one for one in model.modules() if hasattr(one, "disable_adapters")]
-    if not layers or all(one.disable_adapters for one in layers):
+    """The handle of the enabled adapter, if any."""
+    layers = [module for module in model.modules() if hasattr(module, "disable_adapters")]
+    if not layers or all(module.disable_adapters for module in layers):
         return None
     active = getattr(model, "active_adapter", None)
     return active if isinstance(active, str) else None

@@ -1,4 +1,4 @@
-"""Scores of a whole corpus, by the package sacrebleu, from what each sentence adds to them."""
+"""Corpus-level scores from sacrebleu, aggregated from per-sentence statistics."""
 
 from __future__ import annotations
 
@@ -12,27 +12,25 @@ from lmray.tasks.base import Scored, Task
 
 
 class SacrebleuTask(Task):
-    """Base of tasks that sacrebleu scores: `score` is the sentence's own, `aggregate` the corpus's."""
+    """Base class of sacrebleu tasks: `score` is sentence-level and `aggregate` corpus-level."""
 
     needs = "answers"
 
     @abstractmethod
     def corpus_metric(self) -> Metric:
-        """What scores the corpus."""
         raise NotImplementedError
 
-    def statistics(self, example: Example, answer: str) -> tuple[float, ...]:
-        # What every metric of sacrebleu implements, and its own bootstrap starts from: a thousand resamples need the
-        # texts' n-grams once only.
-        (found,) = self.corpus_metric()._extract_corpus_statistics([answer], [[example.answer]])
-        return tuple(found)
+    def statistics(self, example: Example, completion: str) -> tuple[float, ...]:
+        # Every sacrebleu metric implements this for its own bootstrap: n-grams are counted once for all resamples.
+        (statistics,) = self.corpus_metric()._extract_corpus_statistics([completion], [[example.answer]])
+        return tuple(statistics)
 
     def corpus_score(self, scored: Sequence[Scored]) -> float:
-        """sacrebleu's score, 0 to 1."""
-        added = [sum(column) for column in zip(*(one.statistics for one in scored), strict=True)]
-        return fraction(self.corpus_metric()._compute_score_from_stats(added).score)
+        """sacrebleu's corpus score, scaled to 0 to 1."""
+        totals = [sum(column) for column in zip(*(item.statistics for item in scored), strict=True)]
+        return fraction(self.corpus_metric()._compute_score_from_stats(totals).score)
 
 
 def fraction(percent: float) -> float:
-    """sacrebleu's score over 100; rounding does not bring it above 1."""
+    """A percentage as a fraction, capped at 1 against rounding errors."""
     return min(percent / 100, 1.0)

@@ -1,4 +1,4 @@
-"""Classification: answers that name the expected label, before any other."""
+"""Classification accuracy of generated labels."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from lmray.tasks._labels import LabelTask
 
 
 class Accuracy(LabelTask):
-    """`eval.accuracy`: share of answers in which the first label is the expected one."""
+    """`eval.accuracy`: the fraction of completions whose first label is the reference."""
 
-    def score(self, example: Example, answer: str) -> dict[str, float]:
-        return {"accuracy": float(self.label_in(answer) == example.answer.strip())}
+    def score(self, example: Example, completion: str) -> dict[str, float]:
+        return {"accuracy": float(self.label_in(completion) == example.answer.strip())}

@@ -1,4 +1,4 @@
-"""A task scores what a model does with held-out examples."""
+"""The task interface: a task scores a model's outputs on held-out examples."""
 
 from __future__ import annotations
 
@@ -16,61 +16,57 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Scored:
-    """One example with what a task made of it; what `Task.aggregate` is given."""
+    """One example's scores under a task; the input of `Task.aggregate`."""
 
     expected: str
     answer: str
     scores: dict[str, float]
     statistics: tuple[float, ...] = ()
-    """What a corpus metric adds up over examples."""
+    """Sufficient statistics of a corpus-level metric."""
 
 
 class Task(MemberConfig):
-    """Base of `lmray/tasks/*.py`. A task asks for one thing of a model (`needs`), scores each example, and makes
-    metrics of the scores."""
+    """Base class of the tasks. A task needs one kind of model output, scores each example and aggregates the scores."""
 
     needs: ClassVar[Literal["answers", "choices", "loss", "model"]] = "loss"
-    """`answers`: generated text, for `score`. `choices`: the log-likelihood of each of an example's choices, for
-    `score_choices`. `loss`: the held-out loss alone. `model`: the model itself, for `run`; no data of the job."""
+    """`answers`: generated completions, for `score`. `choices`: the log-likelihood of each choice, for `score_choices`.
+    `loss`: only the held-out loss. `model`: the model itself, for `run`, without the job's data."""
 
     metrics: ClassVar[tuple[str, ...]] = ()
-    """Names of what it measures, without `eval.`, as patterns; which of them depends on the data. Empty: its own."""
+    """Patterns of its metric names, without `eval.`; which ones appear depends on the data. Empty: the task's name."""
 
     alone: ClassVar[bool] = False
-    """Whether what it measures depends on what else the machine does: a sweep measures it after its trials."""
+    """Whether its metrics depend on machine load, so that a sweep evaluates it after its trials."""
 
     def check(self) -> None:
-        """Raises ConfigError or DataError where what it needs besides the job's data (a package, benchmarks) is not
-        there."""
+        """Raise ConfigError or DataError if a dependency, such as a package or a benchmark, is missing."""
 
     def for_examples(self, examples: Sequence[Example]) -> Self:
-        """This task with what it takes from the data (labels) filled in. Raises DataError where the data does not have
-        it."""
+        """A copy with data-dependent settings, such as labels, filled in. Raises DataError for unsuitable data."""
         return self
 
-    def score(self, example: Example, answer: str) -> dict[str, float]:
-        """Scores of one generated answer by name, each 0 to 1."""
-        raise NotImplementedError(f"{self.name} scores no generated answers")
+    def score(self, example: Example, completion: str) -> dict[str, float]:
+        """The scores of one completion by name, each from 0 to 1."""
+        raise NotImplementedError(f"{self.name} does not score completions")
 
-    def statistics(self, example: Example, answer: str) -> tuple[float, ...]:
-        """What `aggregate` adds up, where that is more than the scores."""
+    def statistics(self, example: Example, completion: str) -> tuple[float, ...]:
+        """Statistics that `aggregate` needs in addition to the scores."""
         return ()
 
     def choices(self, example: Example) -> tuple[str, ...]:
-        """What the model is to choose from. Raises DataError where the example has no choices."""
+        """The example's choices. Raises DataError if it has none."""
         raise NotImplementedError(f"{self.name} has no choices")
 
     def score_choices(self, example: Example, log_likelihoods: Sequence[float]) -> dict[str, float]:
-        """Scores of one example by name, each 0 to 1. `log_likelihoods`: of each of its choices given the prompt, in
-        nats."""
+        """The scores of one example by name, each from 0 to 1, from the log-likelihood in nats of each choice."""
         raise NotImplementedError(f"{self.name} has no choices")
 
     def run(self, model: torch.nn.Module, tokenizer: PreTrainedTokenizerBase, *, batch_size: int) -> dict[str, float]:
-        """Metrics of a loaded model by name, which become `eval.NAME`; `NAME_stderr` is the standard error of NAME."""
-        raise NotImplementedError(f"{self.name} runs nothing of its own")
+        """Metrics of a loaded model, reported as `eval.NAME`; `NAME_stderr` is the standard error of NAME."""
+        raise NotImplementedError(f"{self.name} does not run the model itself")
 
     def aggregate(self, scored: Sequence[Scored]) -> dict[str, float]:
-        """Metrics of at least one example by name, which become `eval.NAME`. Here the mean of each score, one that an
-        example has not counted as 0."""
-        names = {name for one in scored for name in one.scores}
-        return {name: sum(one.scores.get(name, 0.0) for one in scored) / len(scored) for name in sorted(names)}
+        """Metrics over one or more examples, as `eval.NAME`. By default each score's mean, counting missing ones as
+        0."""
+        names = {name for item in scored for name in item.scores}
+        return {name: sum(item.scores.get(name, 0.0) for item in scored) / len(scored) for name in sorted(names)}

@@ -1,4 +1,4 @@
-"""BLEU of translations, by the package sacrebleu.
+"""BLEU for translation, computed by sacrebleu.
 
 Papineni et al. 2002, BLEU: a Method for Automatic Evaluation of Machine Translation; Post 2018, arXiv:1804.08771.
 """
@@ -18,21 +18,20 @@ from lmray.tasks._words import UNSPACED
 from lmray.tasks.base import Scored
 
 SAMPLE = 1000
-"""References by which the script is told."""
+"""Number of references used to detect the script."""
 
 
 class Bleu(SacrebleuTask):
-    """`eval.bleu`: corpus BLEU over 100; of one example: the sentence's, with the n-grams it is long enough for."""
+    """`eval.bleu`: corpus BLEU, scaled to 0 to 1. Per example: sentence BLEU with effective order."""
 
     tokenize: Literal["13a", "intl", "char", "zh", "none"] = "13a"
-    """sacrebleu's tokenizer. `13a`: the usual one, which gives way to `zh` for Chinese references and to `char` for
-    other scripts without spaces; `intl`: also splits at punctuation of other scripts; `char`: every character; `none`:
-    at spaces only."""
+    """sacrebleu tokenizer. `13a`: the standard, replaced by `zh` for Chinese references and by `char` for other scripts
+    without spaces; `intl`: also splits at non-ASCII punctuation; `char`: every character; `none`: at spaces only."""
     lowercase: bool = False
-    """Compare without case."""
+    """Compare case-insensitively."""
     effective_order: Annotated[bool, Later()] = False
-    """Leave out the n-gram orders that the answers are too short for. It is set where no reference has four tokens:
-    right answers would score 0."""
+    """Skip n-gram orders for which the completions are too short. Enabled automatically if no reference has four
+    tokens, because correct completions would score 0."""
 
     def for_examples(self, examples: Sequence[Example]) -> Self:
         tokenize = _choose_tokenizer(examples[:SAMPLE]) if self.tokenize == "13a" else self.tokenize
@@ -43,9 +42,9 @@ class Bleu(SacrebleuTask):
     def corpus_metric(self) -> BLEU:
         return _metric(self.tokenize, self.lowercase, effective_order=self.effective_order)
 
-    def score(self, example: Example, answer: str) -> dict[str, float]:
-        found = _metric(self.tokenize, self.lowercase, effective_order=True).sentence_score(answer, [example.answer])
-        return {"bleu": fraction(found.score)}
+    def score(self, example: Example, completion: str) -> dict[str, float]:
+        metric = _metric(self.tokenize, self.lowercase, effective_order=True)
+        return {"bleu": fraction(metric.sentence_score(completion, [example.answer]).score)}
 
     def aggregate(self, scored: Sequence[Scored]) -> dict[str, float]:
         return {"bleu": self.corpus_score(scored)}
@@ -53,11 +52,11 @@ class Bleu(SacrebleuTask):
 
 def _choose_tokenizer(examples: Sequence[Example]) -> str:
     tokens = [token for example in examples for token in example.answer.split()]
-    text, unspaced = "".join(tokens), [one for token in tokens for one in UNSPACED.findall(token)]
+    text, unspaced = "".join(tokens), [character for token in tokens for character in UNSPACED.findall(token)]
     is_segmented = len(text) < 2.5 * len(tokens)
     if len(unspaced) <= 0.2 * len(text) or is_segmented:
         return "13a"
-    return "zh" if sum("\u3400" <= one <= "\u9fff" for one in unspaced) > 0.95 * len(unspaced) else "char"
+    return "zh" if sum("\u3400" <= character <= "\u9fff" for character in unspaced) > 0.95 * len(unspaced) else "char"
 
 
 @cache

@@ -1,4 +1,4 @@
-"""chrF of translations, by the package sacrebleu: n-grams of characters, so that every script will do.
+"""chrF for translation, computed by sacrebleu. It uses character n-grams, so it suits every script.
 
 Popović 2015, chrF: character n-gram F-score for automatic MT evaluation; chrF++ with `word_order: 2` (Popović 2017).
 """
@@ -17,16 +17,16 @@ from lmray.tasks.base import Scored
 
 
 class Chrf(SacrebleuTask):
-    """`eval.chrf`: corpus chrF over 100; of one example: the sentence's."""
+    """`eval.chrf`: corpus chrF, scaled to 0 to 1. Per example: sentence chrF."""
 
     word_order: Literal[0, 1, 2] = 0
-    """Longest n-grams of words that count beside those of characters. 0: chrF; 2: chrF++."""
+    """Maximum order of word n-grams, in addition to character n-grams. 0: chrF; 2: chrF++."""
 
     def corpus_metric(self) -> CHRF:
         return _metric(self.word_order)
 
-    def score(self, example: Example, answer: str) -> dict[str, float]:
-        return {"chrf": fraction(_metric(self.word_order).sentence_score(answer, [example.answer]).score)}
+    def score(self, example: Example, completion: str) -> dict[str, float]:
+        return {"chrf": fraction(_metric(self.word_order).sentence_score(completion, [example.answer]).score)}
 
     def aggregate(self, scored: Sequence[Scored]) -> dict[str, float]:
         return {"chrf": self.corpus_score(scored)}

@@ -1,4 +1,4 @@
-"""How fast a model answers one request: what a person waits for, and what pruning is for."""
+"""Decode throughput for a single request: the speed that a user sees, and that pruning improves."""
 
 from __future__ import annotations
 
@@ -18,31 +18,31 @@ if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
 PROMPT = 32
-"""Tokens before the answer."""
+"""Prompt length in tokens."""
 REPEATS = 3
 
 
 class DecodeSpeed(Task):
-    """`eval.decode_tokens_per_s`: tokens a second of one answer, by the embedded engine on the evaluation's threads."""
+    """`eval.decode_tokens_per_s`: the native engine's single-request decode throughput on the evaluation's threads."""
 
     tokens: Annotated[int, Field(ge=8)] = 64
-    """Length of the answer."""
+    """Completion length in tokens; at least 8."""
 
     needs = "model"
     metrics = ("decode_tokens_per_s",)
     alone = True
 
     def run(self, model: torch.nn.Module, tokenizer: PreTrainedTokenizerBase, *, batch_size: int) -> dict[str, float]:
-        """The median of three answers, without the time in which the prompt is read."""
+        """The median of three completions, excluding prefill."""
         prompt = tuple(token % len(tokenizer) for token in range(1, PROMPT + 1))
 
         def seconds(count: int) -> float:
             start = time.perf_counter()
             with computing(model):
-                how = {"stop_token_ids": (), "batch_size": 1, "threads": torch.get_num_threads()}
-                generate(model, [prompt], max_new_tokens=count, adapter=active_adapter(model), **how)
+                options = {"stop_token_ids": (), "batch_size": 1, "threads": torch.get_num_threads()}
+                generate(model, [prompt], max_new_tokens=count, adapter=active_adapter(model), **options)
             return time.perf_counter() - start
 
-        seconds(2)  # the first products choose their kernels
-        found = median(seconds(self.tokens + 1) - seconds(1) for _ in range(REPEATS))
-        return {"decode_tokens_per_s": self.tokens / max(found, 1e-9)}
+        seconds(2)  # warm-up: the first matmuls select their kernels
+        decode_s = median(seconds(self.tokens + 1) - seconds(1) for _ in range(REPEATS))
+        return {"decode_tokens_per_s": self.tokens / max(decode_s, 1e-9)}

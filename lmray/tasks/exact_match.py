@@ -1,4 +1,4 @@
-"""Answers that equal the expected one, as they stand and after `lmray.tasks._words.tokenize_answer`."""
+"""Exact match with the reference answer, both verbatim and after `lmray.tasks._words.tokenize_answer`."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from lmray.tasks.base import Task
 
 
 class ExactMatch(Task):
-    """`eval.exact_match`: without case, sentence punctuation and articles, and numbers by value;
-    `eval.exact_match_strict`: as they are written, but for spaces around."""
+    """`eval.exact_match`: ignores case, sentence punctuation and articles, and compares numbers by value;
+    `eval.exact_match_strict`: ignores only surrounding whitespace."""
 
     needs = "answers"
     metrics = ("exact_match", "exact_match_strict")
 
-    def score(self, example: Example, answer: str) -> dict[str, float]:
-        strict = answer.strip() == example.answer.strip()
-        alike = strict or tokenize_answer(answer) == tokenize_answer(example.answer) != []  # "?!" is not "..."
-        return {"exact_match": float(alike), "exact_match_strict": float(strict)}
+    def score(self, example: Example, completion: str) -> dict[str, float]:
+        strict = completion.strip() == example.answer.strip()
+        matches = strict or tokenize_answer(completion) == tokenize_answer(example.answer) != []  # "?!" is not "..."
+        return {"exact_match": float(matches), "exact_match_strict": float(strict)}

@@ -1,6 +1,6 @@
-"""Overlap of the answer's and the expected answer's tokens, as SQuAD scores it.
+"""Token-level F1 between the completion and the reference answer, as in SQuAD.
 
-Rajpurkar et al. 2016, arXiv:1606.05250, section 6.1. Differs from the paper in: its tokens, see
+Rajpurkar et al. 2016, arXiv:1606.05250, section 6.1. Differs from the paper in: tokenization, see
 `lmray.tasks._words.tokenize_answer`.
 """
 
@@ -18,9 +18,9 @@ class F1(Task):
 
     needs = "answers"
 
-    def score(self, example: Example, answer: str) -> dict[str, float]:
-        found, expected = tokenize_answer(answer), tokenize_answer(example.answer)
-        if not found or not expected:
-            return {"f1": float(answer.strip() == example.answer.strip())}
-        common = (Counter(found) & Counter(expected)).total()
-        return {"f1": 2 * common / (len(found) + len(expected))}
+    def score(self, example: Example, completion: str) -> dict[str, float]:
+        predicted, expected = tokenize_answer(completion), tokenize_answer(example.answer)
+        if not predicted or not expected:
+            return {"f1": float(completion.strip() == example.answer.strip())}
+        common = (Counter(predicted) & Counter(expected)).total()
+        return {"f1": 2 * common / (len(predicted) + len(expected))}

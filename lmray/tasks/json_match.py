@@ -1,10 +1,10 @@
-"""JSON answers: right where every value is one that counts as right.
+"""JSON and function call matching: a completion is correct if every value is an accepted one.
 
-An example may carry accepted values in the Berkeley Function Calling form: `{"name": NAME, "arguments": {PARAMETER:
-[VALUE, ...]}}`, any value of a list counts, `""` in it, or no value at all, means the parameter may be left out.
-There, text is compared without case, spaces and the punctuation `,./-_*^` and quotes, as the leaderboard does it.
-Otherwise the expected answer is the one accepted value, and text is compared only without case and extra spaces.
-Numbers compare by value. Differs from the leaderboard in: an integer is accepted where it says a float.
+An example may list accepted values in the format of the Berkeley Function Calling Leaderboard: `{"name": NAME,
+"arguments": {PARAMETER: [VALUE, ...]}}`. Any listed value is correct; `""` or an empty list makes the parameter
+optional. As on the leaderboard, strings are then compared ignoring case, spaces, `,./-_*^` and the kind of quotes.
+Otherwise the reference is the only accepted value, and strings are compared ignoring only case and extra spaces.
+Numbers are compared by value. Differs from the leaderboard in: an integer is accepted for a float.
 """
 
 from __future__ import annotations
@@ -21,62 +21,62 @@ _CALL = re.compile(r"<tool_call>(.*?)</tool_call>", re.DOTALL)
 
 
 class JsonMatch(Task):
-    """`eval.json_match`: all of it; `eval.json_name_match`: it is JSON and names the right function."""
+    """`eval.json_match`: the whole value is correct; `eval.json_name_match`: JSON that names the right function."""
 
     needs = "answers"
     metrics = ("json_match", "json_name_match")
 
-    def score(self, example: Example, answer: str) -> dict[str, float]:
-        found = _parsed(answer)
+    def score(self, example: Example, completion: str) -> dict[str, float]:
+        actual = _parse_json(completion)
         if example.accepted is None:
-            return {"json_match": float(found is not None and _equal(found, _parsed(example.answer)))}
-        named = isinstance(found, dict) and found.get("name") == example.accepted["name"]
-        right = named and _accepts(example.accepted["arguments"], found.get("arguments"))
-        return {"json_match": float(right), "json_name_match": float(named)}
+            return {"json_match": float(actual is not None and _equal(actual, _parse_json(example.answer)))}
+        name_matches = isinstance(actual, dict) and actual.get("name") == example.accepted["name"]
+        is_correct = name_matches and _accepts(example.accepted["arguments"], actual.get("arguments"))
+        return {"json_match": float(is_correct), "json_name_match": float(name_matches)}
 
 
-def _parsed(answer: str) -> Any:
-    """What `answer` says in JSON, or calls: one function as an object, several as an array of them."""
-    calls = _CALL.findall(answer)
-    text = answer if not calls else calls[0] if len(calls) == 1 else f"[{','.join(calls)}]"
+def _parse_json(completion: str) -> Any:
+    """The JSON value of `completion`, or its tool calls: one as an object, several as an array."""
+    calls = _CALL.findall(completion)
+    text = completion if not calls else calls[0] if len(calls) == 1 else f"[{','.join(calls)}]"
     try:
         return json.loads(text.strip())
-    except (ValueError, RecursionError):  # of thousands of brackets
+    except (ValueError, RecursionError):  # the latter for thousands of brackets
         return None
 
 
-def _accepts(accepted: dict[str, list[Any]], found: Any) -> bool:
-    if not isinstance(found, dict) or not found.keys() <= accepted.keys():
+def _accepts(accepted: dict[str, list[Any]], actual: Any) -> bool:
+    if not isinstance(actual, dict) or not actual.keys() <= accepted.keys():
         return False
     return all(
-        any(_value_accepted(value, found[key]) for value in values) if key in found else "" in values or not values
+        any(_value_accepted(value, actual[key]) for value in values) if key in actual else "" in values or not values
         for key, values in accepted.items()
     )
 
 
-def _value_accepted(value: Any, found: Any) -> bool:
-    """Inside an accepted value, an object's own values are lists of what counts as right."""
+def _value_accepted(value: Any, actual: Any) -> bool:
+    """Objects nested in an accepted value also map their keys to lists of accepted values."""
     if isinstance(value, dict):
-        return _accepts(value, found)
+        return _accepts(value, actual)
     if isinstance(value, list):
-        same_length = isinstance(found, list) and len(found) == len(value)
-        return same_length and all(_value_accepted(*pair) for pair in zip(value, found, strict=True))
-    if isinstance(value, str) and isinstance(found, str):
-        return _standard(value) == _standard(found)
-    return _equal(value, found)
+        same_length = isinstance(actual, list) and len(actual) == len(value)
+        return same_length and all(_value_accepted(*pair) for pair in zip(value, actual, strict=True))
+    if isinstance(value, str) and isinstance(actual, str):
+        return _standardize(value) == _standardize(actual)
+    return _equal(value, actual)
 
 
-def _equal(one: Any, other: Any) -> bool:
-    if isinstance(one, str) and isinstance(other, str):
-        return fold(one).lower() == fold(other).lower()
-    if isinstance(one, bool) or isinstance(other, bool):
-        return one is other
-    if isinstance(one, dict) and isinstance(other, dict):
-        return one.keys() == other.keys() and all(_equal(one[key], other[key]) for key in one)
-    if isinstance(one, list) and isinstance(other, list):
-        return len(one) == len(other) and all(_equal(*pair) for pair in zip(one, other, strict=True))
-    return one == other
+def _equal(first: Any, second: Any) -> bool:
+    if isinstance(first, str) and isinstance(second, str):
+        return fold(first).lower() == fold(second).lower()
+    if isinstance(first, bool) or isinstance(second, bool):
+        return first is second
+    if isinstance(first, dict) and isinstance(second, dict):
+        return first.keys() == second.keys() and all(_equal(first[key], second[key]) for key in first)
+    if isinstance(first, list) and isinstance(second, list):
+        return len(first) == len(second) and all(_equal(*pair) for pair in zip(first, second, strict=True))
+    return first == second
 
 
-def _standard(text: str) -> str:
+def _standardize(text: str) -> str:
     return re.sub(r"[ ,./\-_*^]", "", text).lower().replace("'", '"')

@@ -1,7 +1,7 @@
-"""Benchmarks of the lm-evaluation-harness (EleutherAI), on the loaded model with its adapter.
+"""Benchmarks of EleutherAI's lm-evaluation-harness, run on the loaded model with its adapter.
 
-Gao et al., A framework for few-shot language model evaluation. The harness asks its own questions in its own words and
-scores the answers; the job's data plays no part. Optional: needs the package `lm_eval`.
+Gao et al., A framework for few-shot language model evaluation. The harness uses its own prompts and scoring; the job's
+data is not used. Needs the optional package `lm_eval`.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ if TYPE_CHECKING:
 
 WHERE = "task `lm_eval`"
 NUM_RESAMPLES = 1000
-"""Of the harness' bootstrap, for standard errors of metrics that are no means."""
+"""Bootstrap iterations of the harness, for the standard errors of metrics that are not means."""
 SEED = 1234
-"""The harness' own, of which solved examples are drawn and answers sampled."""
+"""The harness's default seed, for few-shot selection and sampling."""
 
 Names = Annotated[
     tuple[str, ...], Field(min_length=1), BeforeValidator(lambda value: [value] if isinstance(value, str) else value)
@@ -41,42 +41,41 @@ Names = Annotated[
 
 
 class LmEval(Task):
-    """`eval.lm_eval.BENCHMARK.METRIC` with its standard error, `..._stderr`: benchmarks of the lm-evaluation-harness.
+    """`eval.lm_eval.BENCHMARK.METRIC` and its standard error `..._stderr`: benchmarks of the lm-evaluation-harness.
 
-    A metric that the harness takes in several ways ends in the way's name: `gsm8k.exact_match.strict-match`.
+    A metric with several filters ends in the filter's name: `gsm8k.exact_match.strict-match`.
     """
 
     tasks: Names
-    """Names of benchmarks, groups or tags of the harness, or patterns: `[arc_easy, "mmlu_*"]`."""
+    """Benchmarks, groups or tags of the harness, by name or pattern: `[arc_easy, "mmlu_*"]`."""
     num_fewshot: Annotated[int, Field(ge=0)] | None = None
-    """Solved examples before each question. Empty: the benchmark's own number; one that fixes it at 0 keeps that."""
+    """Number of few-shot examples. Default: the benchmark's own. A benchmark that sets it to 0 stays zero-shot."""
     limit: Annotated[int, Field(ge=1)] | None = None
-    """Questions of each benchmark, its first. Empty: all."""
+    """Evaluate only the first this many examples of each benchmark. Default: all."""
     apply_chat_template: bool = False
-    """Ask in the model's chat template instead of plain text."""
+    """Format prompts with the model's chat template instead of as plain text."""
     include_path: Annotated[str | None, HoldsPath()] = None
-    """Folder with benchmarks of one's own, in the harness' YAML; Python code that they name is run."""
+    """Folder with custom benchmarks in the harness's YAML format. Python code that they reference is executed."""
 
     needs = "model"
     metrics = ("lm_eval.*",)
 
     def check(self) -> None:
-        """Also loads the benchmarks' data, which comes from the Hugging Face Hub where the benchmark does not say else:
-        what is missing is missed before a model is trained."""
+        """Also loads the benchmarks' data (by default from the Hugging Face Hub), so that it fails before training."""
         if find_spec("lm_eval") is None:
-            hint = "pip install 'lmray[lm-eval]', here and on the workers, or leave it out of `evaluate.tasks`"
+            hint = "pip install 'lmray[lm-eval]', here and on the workers, or remove it from `evaluate.tasks`"
             raise ConfigError(WHERE, "needs the package `lm_eval`", hint=hint)
         if self.include_path is not None and not Path(self.include_path).is_dir():
             raise ConfigError(WHERE, f"`include_path` is `{self.include_path}`", allowed="a folder")
-        known = _known(self.include_path, self.tasks)
+        manager = _get_task_manager(self.include_path, self.tasks)
         for name in self.tasks:
-            if not known.match_tasks([name]):
-                hint = did_you_mean(name, known.all_tasks) or "`lm-eval ls tasks` lists them"
+            if not manager.match_tasks([name]):
+                hint = did_you_mean(name, manager.all_tasks) or "`lm-eval ls tasks` lists them"
                 raise ConfigError(WHERE, f"unknown benchmark `{name}`", hint=hint)
         for name, benchmark in self._load()["tasks"].items():
             if getattr(benchmark, "UNSAFE_CODE", False):
-                found = f"`{name}` runs code that the model writes, on this machine"
-                raise ConfigError(WHERE, found, hint="leave it out of `tasks`")
+                problem = f"`{name}` executes model-generated code on this machine"
+                raise ConfigError(WHERE, problem, hint="remove it from `tasks`")
 
     def run(self, model: torch.nn.Module, tokenizer: PreTrainedTokenizerBase, *, batch_size: int) -> dict[str, float]:
         from lm_eval import evaluator
@@ -84,15 +83,15 @@ class LmEval(Task):
 
         benchmarks = self._load()
         for benchmark in benchmarks["tasks"].values():
-            own = benchmark.get_config("num_fewshot")
-            if own != 0:
-                benchmark.set_config("num_fewshot", (own or 0) if self.num_fewshot is None else self.num_fewshot)
+            default = benchmark.get_config("num_fewshot")
+            if default != 0:
+                benchmark.set_config("num_fewshot", (default or 0) if self.num_fewshot is None else self.num_fewshot)
             benchmark.set_fewshot_seed(seed=SEED)
         random.seed(SEED)
         np.random.seed(SEED)
         with _quiet(), computing(model), torch.random.fork_rng():
             torch.manual_seed(SEED)
-            found: Any = evaluator.evaluate(
+            output: Any = evaluator.evaluate(
                 HFLM(pretrained=model, tokenizer=tokenizer, batch_size=batch_size),  # type: ignore[arg-type]
                 benchmarks,
                 limit=self.limit,
@@ -101,40 +100,39 @@ class LmEval(Task):
                 apply_chat_template=self.apply_chat_template,
                 fewshot_as_multiturn=self.apply_chat_template,
             )
-        return metrics_of({**found["results"], **found.get("groups", {})})
+        return metrics_of({**output["results"], **output.get("groups", {})})
 
     def _load(self) -> Any:
-        known = _known(self.include_path, self.tasks)
+        manager = _get_task_manager(self.include_path, self.tasks)
         try:
             with _quiet():
-                return known.load(known.match_tasks(list(self.tasks)))
-        except Exception as error:  # of the harness, of `datasets`, of a benchmark's own code
+                return manager.load(manager.match_tasks(list(self.tasks)))
+        except Exception as error:  # from the harness, `datasets` or a benchmark's code
             reason = (str(error).strip().splitlines() or [type(error).__name__])[0][:200]
-            hint = "its data comes from the Hugging Face Hub, where its YAML names no local files"
+            hint = "its data comes from the Hugging Face Hub unless its YAML names local files"
             raise DataError(f"{WHERE}: {', '.join(self.tasks)}", f"cannot be loaded: {reason}", hint=hint) from error
 
 
 def metrics_of(results: Mapping[str, Mapping[str, Any]]) -> dict[str, float]:
-    """The harness' `{benchmark: {"acc,none": ..., "acc_stderr,none": ...}}` as `lm_eval.BENCHMARK.METRIC[.FILTER]` and
-    the same with `_stderr`; what is no number (a standard error of one question) is left out."""
-    found: dict[str, float] = {}
+    """Flatten the harness's `{benchmark: {"acc,none": ..., "acc_stderr,none": ...}}` to
+    `lm_eval.BENCHMARK.METRIC[.FILTER]` and `..._stderr`, dropping non-numbers such as the stderr of one example."""
+    metrics: dict[str, float] = {}
     for benchmark, values in results.items():
         for key, value in values.items():
-            metric, sign, way = key.partition(",")
+            metric, sign, filter_name = key.partition(",")
             if sign and isinstance(value, int | float) and value == value:
                 bare, error = metric.removesuffix("_stderr"), "_stderr" if metric.endswith("_stderr") else ""
-                name = ".".join(["lm_eval", benchmark, bare, *([] if way == "none" else [way])])
-                found[name + error] = float(value)
-    return found
+                name = ".".join(["lm_eval", benchmark, bare, *([] if filter_name == "none" else [filter_name])])
+                metrics[name + error] = float(value)
+    return metrics
 
 
-def _known(include_path: str | None, tasks: tuple[str, ...]) -> TaskManager:
-    """The benchmarks there are. Those of the harness, thousands of files, are read where not all of `tasks` are among
-    those of one's own."""
+def _get_task_manager(include_path: str | None, tasks: tuple[str, ...]) -> TaskManager:
+    """The task manager. The harness's thousands of built-in files are only indexed if a task is not a custom one."""
     if include_path is not None:
-        own = _index(include_path, include_defaults=False)
-        if set(tasks) <= set(own.all_subtasks):
-            return own
+        custom = _index(include_path, include_defaults=False)
+        if set(tasks) <= set(custom.all_subtasks):
+            return custom
     return _index(include_path, include_defaults=True)
 
 
@@ -148,7 +146,7 @@ def _index(include_path: str | None, *, include_defaults: bool) -> TaskManager:
 
 @contextmanager
 def _quiet() -> Iterator[None]:
-    """Without the harness' log and bars."""
+    """Silence the harness's log and progress bars."""
     logger = logging.getLogger("lm_eval")
     level = logger.level
     logger.setLevel(logging.ERROR)

@@ -15,5 +15,5 @@ class Loss(Task):
 
     def aggregate(self, scored: Sequence[Scored]) -> dict[str, float]:
         """`statistics` are an example's summed loss in nats and its number of supervised tokens."""
-        total, count = (math.fsum(one.statistics[place] for one in scored) for place in (0, 1))
+        total, count = (math.fsum(item.statistics[index] for item in scored) for index in (0, 1))
         return {"loss": total / count, "perplexity": math.exp(total / count)}

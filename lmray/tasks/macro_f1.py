@@ -1,7 +1,7 @@
-"""Classification with unequal classes: the mean over labels of each label's F1, as PubMedQA reports it.
+"""Macro-averaged F1 for classification with imbalanced classes, as PubMedQA reports it.
 
-Jin et al. 2019, arXiv:1909.06146, section 5. An answer without a label is a miss of the expected label and no hit of
-another.
+Jin et al. 2019, arXiv:1909.06146, section 5. A completion without a label is a false negative of the reference label
+and no false positive of another.
 """
 
 from __future__ import annotations
@@ -15,20 +15,20 @@ from lmray.tasks.base import Scored
 
 
 class MacroF1(LabelTask):
-    """`eval.macro_f1`, over the labels that are expected or named; of one example: whether its label is right."""
+    """`eval.macro_f1`, over the labels that are expected or predicted. Per example: whether its label is correct."""
 
-    def score(self, example: Example, answer: str) -> dict[str, float]:
-        return {"macro_f1": float(self.label_in(answer) == example.answer.strip())}
+    def score(self, example: Example, completion: str) -> dict[str, float]:
+        return {"macro_f1": float(self.label_in(completion) == example.answer.strip())}
 
-    def statistics(self, example: Example, answer: str) -> tuple[float, ...]:
-        """Places in `labels` of the expected label and of the answer's, -1 where it has none."""
-        named = self.label_in(answer)
-        return self.labels.index(example.answer.strip()), -1 if named is None else self.labels.index(named)
+    def statistics(self, example: Example, completion: str) -> tuple[float, ...]:
+        """Indices in `labels` of the reference and of the prediction (-1 if there is none)."""
+        predicted = self.label_in(completion)
+        return self.labels.index(example.answer.strip()), -1 if predicted is None else self.labels.index(predicted)
 
     def aggregate(self, scored: Sequence[Scored]) -> dict[str, float]:
-        # Not scikit-learn's f1_score, which this equals (see its test): a thousand resamples would wait for its checks.
-        expected = Counter(one.statistics[0] for one in scored)
-        named = Counter(one.statistics[1] for one in scored)
-        hits = Counter(one.statistics[0] for one in scored if one.statistics[0] == one.statistics[1])
-        seen = (expected.keys() | named.keys()) - {-1}
-        return {"macro_f1": sum(2 * hits[label] / (expected[label] + named[label]) for label in seen) / len(seen)}
+        # Equals scikit-learn's f1_score (see the test), whose input checks are too slow for a thousand resamples.
+        expected = Counter(item.statistics[0] for item in scored)
+        predicted = Counter(item.statistics[1] for item in scored)
+        hits = Counter(item.statistics[0] for item in scored if item.statistics[0] == item.statistics[1])
+        seen = (expected.keys() | predicted.keys()) - {-1}
+        return {"macro_f1": sum(2 * hits[label] / (expected[label] + predicted[label]) for label in seen) / len(seen)}

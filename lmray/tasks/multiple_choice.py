@@ -1,8 +1,8 @@
-"""Multiple choice without generating: the choice that the model finds likeliest after the prompt.
+"""Multiple choice by log-likelihood, without generation.
 
-Brown et al. 2020, arXiv:2005.14165, section 2.4; the two scores are those of Gao et al., lm-evaluation-harness (`acc`,
-`acc_norm`). Differs from the harness in: the prompt is the model's own chat template, and the length that normalises is
-counted in bytes of UTF-8, so that it means the same in every script.
+Brown et al. 2020, arXiv:2005.14165, section 2.4; the two scores are `acc` and `acc_norm` of Gao et al.,
+lm-evaluation-harness. Differs from the harness in: the prompt uses the model's chat template, and lengths are
+normalized in UTF-8 bytes, which mean the same in every script.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ class MultipleChoice(Task):
     """`eval.multiple_choice`: by log-likelihood; `eval.multiple_choice_norm`: by log-likelihood per byte."""
 
     column: str = "choices"
-    """Column with the choices: a list of texts, or `{text: [...], label: [...]}` as in ARC. The expected answer is one
-    of the texts or one of the labels."""
+    """Column with the choices: a list of strings, or `{text: [...], label: [...]}` as in ARC. The reference answer must
+    be one of the texts or labels."""
 
     needs = "choices"
     metrics = ("multiple_choice", "multiple_choice_norm")
@@ -30,11 +30,11 @@ class MultipleChoice(Task):
 
     def score_choices(self, example: Example, log_likelihoods: Sequence[float]) -> dict[str, float]:
         texts, labels = self._texts_and_labels(example)
-        right = (texts if example.answer in texts else labels).index(example.answer)
+        correct = (texts if example.answer in texts else labels).index(example.answer)
         per_byte = [value / len(text.encode()) for value, text in zip(log_likelihoods, texts, strict=True)]
         return {
-            "multiple_choice": float(likeliest(log_likelihoods) == right),
-            "multiple_choice_norm": float(likeliest(per_byte) == right),
+            "multiple_choice": float(likeliest(log_likelihoods) == correct),
+            "multiple_choice_norm": float(likeliest(per_byte) == correct),
         }
 
     def _texts_and_labels(self, example: Example) -> tuple[tuple[str, ...], tuple[str, ...]]:
@@ -46,17 +46,17 @@ class MultipleChoice(Task):
         if not _are_texts(texts) or len(texts) < 2 or len(set(texts)) < len(texts):
             raise DataError(where, f"holds {str(value)[:60]}", allowed="a list of two or more different texts")
         if labels and not (_are_texts(labels) and len(labels) == len(texts)):
-            raise DataError(where, f"{len(texts)} texts with labels {str(labels)[:60]}", allowed="a label a text")
+            raise DataError(where, f"{len(texts)} texts with labels {str(labels)[:60]}", allowed="one label per text")
         if example.answer not in texts and example.answer not in labels:
             allowed = ", ".join([*texts, *labels])
-            raise DataError(where, f"the expected answer `{example.answer}` is no choice", allowed=allowed)
+            raise DataError(where, f"the reference answer `{example.answer}` is not a choice", allowed=allowed)
         return tuple(texts), tuple(labels)
 
 
 def likeliest(values: Sequence[float]) -> int:
-    """Place of the largest, the first of equals."""
+    """Index of the first maximum."""
     return max(range(len(values)), key=lambda index: values[index])
 
 
 def _are_texts(value: Any) -> TypeGuard[Sequence[str]]:
-    return isinstance(value, list | tuple) and all(isinstance(one, str) and one for one in value)
+    return isinstance(value, list | tuple) and all(isinstance(item, str) and item for item in value)

@@ -1,7 +1,7 @@
-"""ROUGE of summaries, by the package rouge-score.
+"""ROUGE for summarization, computed by rouge-score.
 
-Lin 2004, ROUGE: A Package for Automatic Evaluation of Summaries. Differs from the package's own words in: scripts
-written without spaces count letters, other scripts than Latin count at all; no stemming. English scores are the same.
+Lin 2004, ROUGE: A Package for Automatic Evaluation of Summaries. Differs from the package's tokenizer in: non-Latin
+scripts are counted, those without spaces by letter; no stemming. English scores are the same.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ from lmray.tasks._words import words
 from lmray.tasks.base import Task
 
 
-class _Words(Tokenizer):
+class _WordTokenizer(Tokenizer):
     def tokenize(self, text: str) -> list[str]:
         return words(text)
 
 
-_SCORER = RougeScorer(["rouge1", "rouge2", "rougeL"], tokenizer=_Words())
+_SCORER = RougeScorer(["rouge1", "rouge2", "rougeL"], tokenizer=_WordTokenizer())
 
 
 class Rouge(Task):
@@ -28,10 +28,10 @@ class Rouge(Task):
     needs = "answers"
     metrics = ("rouge1", "rouge2", "rougeL")
 
-    def score(self, example: Example, answer: str) -> dict[str, float]:
-        found = _SCORER.score(example.answer, answer)
+    def score(self, example: Example, completion: str) -> dict[str, float]:
+        scores = _SCORER.score(example.answer, completion)
         return {
-            "rouge1": found["rouge1"].fmeasure,
-            "rouge2": found["rouge2"].fmeasure,
-            "rougeL": found["rougeL"].fmeasure,
+            "rouge1": scores["rouge1"].fmeasure,
+            "rouge2": scores["rouge2"].fmeasure,
+            "rougeL": scores["rougeL"].fmeasure,
         }

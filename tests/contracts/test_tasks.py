@@ -1,4 +1,4 @@
-"""What every task keeps to."""
+"""The task contract."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ EXAMPLE = Example(
 NONSENSE = "\ufffd nonsense"
 
 
-def members(needs: str) -> list[str]:
+def task_names(needs: str) -> list[str]:
     return [name for name in TASKS.names() if TASKS.load(name).needs == needs]
 
 
-@pytest.fixture(params=members("answers"))
+@pytest.fixture(params=task_names("answers"))
 def task(request):
     return TASKS.load(request.param)().for_examples([EXAMPLE])
 
 
-@pytest.fixture(params=members("choices"))
+@pytest.fixture(params=task_names("choices"))
 def choosing(request):
     return TASKS.load(request.param)().for_examples([EXAMPLE])
 
@@ -35,25 +35,25 @@ def scored(task, answer: str) -> Scored:
     return Scored(EXAMPLE.answer, answer, task.score(EXAMPLE, answer), task.statistics(EXAMPLE, answer))
 
 
-def test_the_expected_answer_is_right_and_nonsense_is_not(task):
+def test_reference_scores_one_and_nonsense_does_not(task):
     for answer, value in ((EXAMPLE.answer, 1.0), (NONSENSE, 0.0), ("", 0.0)):
         assert set(task.score(EXAMPLE, answer).values()) == {value}
         assert set(task.aggregate([scored(task, answer)] * 3).values()) == {value}
 
 
-def test_half_right_answers_are_half_way(task):
+def test_half_correct_completions_score_in_between(task):
     value = task.aggregate([scored(task, EXAMPLE.answer), scored(task, NONSENSE)])
     assert all(0.0 < one < 1.0 for one in value.values())
 
 
-def test_its_scores_are_its_metrics_and_listed(task):
+def test_score_names_match_registered_metrics(task):
     names = task.score(EXAMPLE, "").keys()
     assert names and {f"eval.{name}" for name in names} <= METRICS.keys()
     assert task.aggregate([scored(task, "")]).keys() == names
     assert names <= set(task.metrics or [task.name])
 
 
-def test_the_likeliest_choice_counts(choosing):
+def test_most_likely_choice_is_scored(choosing):
     assert choosing.choices(EXAMPLE) == (EXAMPLE.answer, "nonsense")
     for values, right in (([-1.0, -9.0], 1.0), ([-9.0, -1.0], 0.0)):
         scores = choosing.score_choices(EXAMPLE, values)
@@ -64,7 +64,7 @@ def test_the_likeliest_choice_counts(choosing):
 
 
 @pytest.mark.parametrize("name", TASKS.names())
-def test_a_task_refuses_what_it_does_not_need(name):
+def test_unneeded_methods_are_not_implemented(name):
     task = TASKS.load(name).model_construct()
     if task.needs != "model":
         with pytest.raises(NotImplementedError, match=name):
@@ -79,8 +79,8 @@ def test_a_task_refuses_what_it_does_not_need(name):
             task.score_choices(EXAMPLE, [])
 
 
-@pytest.mark.parametrize("name", members("loss"))
-def test_a_loss_is_over_all_tokens_not_a_mean_of_means(name):
+@pytest.mark.parametrize("name", task_names("loss"))
+def test_loss_is_token_weighted(name):
     few, many = Scored("", "", {}, (3.0, 1)), Scored("", "", {}, (9.0, 5))
     metrics = TASKS.load(name)().aggregate([few, many])
     assert metrics["loss"] == 2.0 and metrics.keys() == set(TASKS.load(name).metrics)

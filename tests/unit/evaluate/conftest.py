@@ -18,7 +18,7 @@ def loaded(tiny_model):
 
 @pytest.fixture
 def args():
-    """`evaluate:` of a job with the tasks and fields given."""
+    """Builds a job's `evaluate:` section from tasks and fields."""
 
     def make(*tasks, **fields) -> EvaluateArgs:
         return decode(EvaluateArgs, Document("test", {"tasks": list(tasks), "max_new_tokens": 4, **fields}))
@@ -28,7 +28,7 @@ def args():
 
 @pytest.fixture
 def examples():
-    """Questions with choices, of different lengths, in two scripts."""
+    """Multiple-choice examples of different lengths, in two scripts."""
     pairs = [("red", "blue"), ("赤", "青い"), ("one", "twenty-two"), ("yes", "no")]
     return [
         Example(

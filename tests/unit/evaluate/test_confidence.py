@@ -1,4 +1,4 @@
-"""Intervals of differences, against hand-made cases and a naive twin."""
+"""Bootstrap intervals against hand-computed cases and a naive reference."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def matches(*values: float):
 
 
 def quantile(values: list[float], share: float) -> float:
-    """Linear between the two nearest ranks."""
+    """Linear interpolation between the two nearest ranks."""
     ordered = sorted(values)
     place = share * (len(ordered) - 1)
     low = math.floor(place)
@@ -54,7 +54,7 @@ def quantile(values: list[float], share: float) -> float:
 
 
 def naive(metric, *, num_resamples: int, seed: int) -> tuple[float, float, float]:
-    """Delta and interval of `metric(expected, answers)`, from the texts afresh each time."""
+    """Delta and interval of `metric(expected, answers)`, recomputed from the texts for each resample."""
     generator = np.random.default_rng(seed)
     differences = []
     for _ in range(num_resamples):
@@ -82,25 +82,25 @@ def share_equal(expected, answers) -> float:
     ids=["bleu", "exact_match"],
 )
 @pytest.mark.parametrize("seed", [0, 7])
-def test_a_naive_twin_finds_the_same(task, name, metric, seed):
+def test_intervals_match_a_naive_bootstrap(task, name, metric, seed):
     targets = {label: evidence(task, answers) for label, answers in ANSWERS.items()}
     found = deltas(targets, num_resamples=200, seed=seed)["tuned"][name]
     assert (found.delta, found.low, found.high) == pytest.approx(naive(metric, num_resamples=200, seed=seed), abs=1e-12)
 
 
-def test_by_hand_better_by_the_same_on_every_example():
+def test_constant_improvement_has_a_zero_width_interval():
     found = deltas({"base": matches(0, 0, 0, 0), "tuned": matches(1, 1, 1, 1)})["tuned"]["eval.exact_match"]
     assert (found.delta, found.low, found.high, found.num_examples) == (1.0, 1.0, 1.0, 4)
 
 
-def test_by_hand_two_examples_that_disagree():
-    """Of four equally likely resamples one is all better, one all worse: beyond 2.5 % on both sides."""
+def test_two_disagreeing_examples_span_both_signs():
+    """Of four equally likely resamples, one is all better and one all worse, which exceeds 2.5 % on both sides."""
     found = deltas({"base": matches(0, 1), "tuned": matches(1, 0)})["tuned"]["eval.exact_match"]
     assert (found.delta, found.low, found.high) == (0.0, -1.0, 1.0)
 
 
-def test_pairing_takes_out_what_examples_share():
-    """Every example is a little better: sure, however much the examples differ among themselves."""
+def test_pairing_removes_variance_between_examples():
+    """A small gain on every example is significant, however much the examples differ."""
     hard = [0.0, 0.9] * 10
     found = deltas({"base": matches(*hard), "tuned": matches(*[one + 0.1 for one in hard])})["tuned"][
         "eval.exact_match"
@@ -108,7 +108,7 @@ def test_pairing_takes_out_what_examples_share():
     assert (found.low, found.high) == (pytest.approx(0.1), pytest.approx(0.1))
 
 
-def test_losses_weigh_by_tokens_in_every_resample():
+def test_losses_are_token_weighted_in_every_resample():
     def sums(*pairs):
         return [(Loss(), [Scored("", "", {}, pair) for pair in pairs])]
 
@@ -118,17 +118,17 @@ def test_losses_weigh_by_tokens_in_every_resample():
     assert found["eval.perplexity"].delta == pytest.approx(math.exp(7 / 4) - math.exp(10 / 4))
 
 
-def test_a_corpus_metric_that_needs_all_labels_is_made_afresh():
+def test_corpus_metric_is_recomputed_per_resample():
     targets = {label: evidence(MacroF1(), answers) for label, answers in ANSWERS.items()}
     found = deltas(targets, num_resamples=50)["tuned"]["eval.macro_f1"]
     assert found.delta == pytest.approx(2 / 5 - 1 / 5) and found.low <= found.delta <= found.high
 
 
-def test_everything_is_compared_with_base_or_else_the_first():
+def test_reference_is_base_or_the_first_target():
     assert (reference_label(["a", "base"]), reference_label(["b", "a"])) == ("base", "b")
     found = deltas({"a": matches(1, 1), "base": matches(1, 0), "c": matches(0, 0)}, num_resamples=10)
     assert {label: one["eval.exact_match"].delta for label, one in found.items()} == {"a": 0.5, "c": -0.5}
 
 
-def test_one_target_has_nothing_to_be_compared_with():
+def test_single_target_has_no_deltas():
     assert deltas({"base": matches(1.0)}) == {}

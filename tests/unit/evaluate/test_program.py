@@ -1,4 +1,4 @@
-"""The evaluation program in this process: what it leaves in the run folder."""
+"""The evaluation program in this process, and the files that it writes."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def run(job, tmp_path):
     return evaluate(job, LocalContext(run_folder(job), scratch=tmp_path / "scratch"))
 
 
-def test_a_run_leaves_answers_a_comparison_and_its_result(job, tmp_path):
+def test_run_writes_completions_comparison_and_result(job, tmp_path):
     result = run(job(), tmp_path)
     folder = run_folder(job())
     names = {path.name for path in folder.iterdir()}
@@ -60,21 +60,21 @@ def test_a_run_leaves_answers_a_comparison_and_its_result(job, tmp_path):
     assert result.metrics["eval.loss"] == targets["v1.0"]["eval.loss"]
 
 
-def test_the_job_is_kept_as_it_was_decoded(job, tmp_path):
+def test_decoded_job_is_saved(job, tmp_path):
     run(job(), tmp_path)
     text = (run_folder(job()) / "job.yaml").read_text(encoding="utf-8")
     assert "name: 比較" in text and "v1.0" in text
 
 
-def test_the_base_is_measured_without_the_adapter_beside_it(job, tmp_path):
+def test_base_model_is_evaluated_with_the_adapter_disabled(job, tmp_path):
     both = run(job(), tmp_path).details["targets"]
     alone = run(job(targets=[{"label": "base"}]), tmp_path)
     assert alone.metrics["eval.loss"] == pytest.approx(both["base"]["eval.loss"], abs=1e-6)
     assert alone.details["deltas"] == {}
-    assert not (run_folder(job()) / "answers-v1.0.jsonl").exists(), "an earlier run's answers are gone"
+    assert not (run_folder(job()) / "answers-v1.0.jsonl").exists(), "an earlier run's completions are gone"
 
 
-def test_a_whole_model_is_measured_beside_the_jobs(job, tiny_model, tmp_path):
+def test_full_model_is_evaluated_next_to_the_base_model(job, tiny_model, tmp_path):
     kept = Artifacts(open_store(str(tmp_path / "store")))
     other = tiny_model_folder(tmp_path / "other", seed=5)
     kept.keep("whole", other, base={"source": str(tiny_model), "digest": "d"}, kind="model")
@@ -86,54 +86,54 @@ def test_a_whole_model_is_measured_beside_the_jobs(job, tiny_model, tmp_path):
     assert alone.details["targets"]["one"] == measured["whole"]
 
 
-def test_a_model_of_another_tokenizer_is_refused(job, tmp_path):
+def test_model_with_another_tokenizer_is_rejected(job, tmp_path):
     folder = tiny_model_folder(tmp_path / "other")
     (folder / "chat_template.jinja").write_text("{{ messages }}", encoding="utf-8")
-    with pytest.raises(ArtifactError, match="has another tokenizer") as caught:
+    with pytest.raises(ArtifactError, match="different tokenizer") as caught:
         prepare_evaluation(job(targets=[{"label": "other", "model": str(folder)}]))
     assert "as `model.source`" in str(caught.value.hint)
 
 
-def test_an_adapter_without_whole_safetensors_is_refused_and_never_unpickled(job, tmp_path):
+def test_adapter_without_valid_safetensors_is_rejected_and_never_unpickled(job, tmp_path):
     weights = tmp_path / "adapter" / "adapter_model.safetensors"
     content = weights.read_bytes()
     weights.write_bytes(content[:-9])
-    with pytest.raises(ArtifactError, match="no whole safetensors file"):
+    with pytest.raises(ArtifactError, match="safetensors file"):
         prepare_evaluation(job())
     weights.rename(weights.with_suffix(".bin"))
     with pytest.raises(ArtifactError, match=r"has no adapter_model.safetensors, found .*adapter_model\.bin"):
         prepare_evaluation(job())
 
 
-def test_more_workers_than_it_would_use_are_refused(job):
-    with pytest.raises(ConfigError, match="measures on one worker, not 2"):
+def test_several_workers_are_rejected(job):
+    with pytest.raises(ConfigError, match=r"worker.*2"):
         job(resources={"workers": 2})
 
 
-def test_an_adapter_of_another_model_is_told(job, tmp_path):
+def test_adapter_of_another_model_is_rejected(job, tmp_path):
     other = tiny_model_folder(tmp_path / "wide", hidden_size=64)
-    with pytest.raises(ArtifactError, match="does not fit the model") as caught:
+    with pytest.raises(ArtifactError, match="does not match the model") as caught:
         run(job(model={"source": str(other), "dtype": "float32"}), tmp_path)
     assert "--model" in str(caught.value.hint)
 
 
-def test_the_page_is_self_contained_and_escapes(job, tmp_path):
+def test_report_is_self_contained_and_escaped(job, tmp_path):
     rows = [{"prompt": f"<script>{n}</script> & 赤", "completion": f"<b>{n}</b>"} for n in range(8)]
     data = write_jsonl(tmp_path / "odd.jsonl", rows)
     run(job(data={"train": [{"source": str(data)}], "eval": {"split": 0.5}, "max_length": 256}), tmp_path)
     page = (run_folder(job()) / "comparison.html").read_text(encoding="utf-8")
     assert "<script" not in page and "&lt;script&gt;" in page and "&lt;b&gt;" in page and "赤" in page
     assert "http" not in page and "src=" not in page
-    assert "比較" in page and "v1.0" in page and "95 % interval" in page
+    assert "比較" in page and "v1.0" in page and "95 % confidence interval" in page
 
 
-def test_where_it_stands_is_written_while_it_runs(job, tmp_path):
+def test_progress_is_written_during_the_run(job, tmp_path):
     run(job(), tmp_path)
     *_, last = json.loads((run_folder(job()) / "progress.json").read_text(encoding="utf-8"))
     assert (last["what"], last["done"], last["total"]) == ("v1.0: answers", 3, 3)
 
 
-def test_an_interrupted_run_goes_on_with_what_it_had_not_asked(job, tmp_path, monkeypatch):
+def test_interrupted_run_resumes_from_cached_outputs(job, tmp_path, monkeypatch):
     asked, generate, interrupted = [], measuring.generate_answers, [True]
 
     def once_interrupted(*args, adapter, **options):
@@ -149,33 +149,33 @@ def test_an_interrupted_run_goes_on_with_what_it_had_not_asked(job, tmp_path, mo
     assert kept == {"measured-base.json", "measured-v1.0.json"}
     interrupted.append(False)
     halved = run(job(), tmp_path)
-    assert asked == [None, "target_1"], "the base is not asked again"
+    assert asked == [None, "target_1"], "the base model is not evaluated again"
     assert not [*run_folder(job()).glob("measured-*")]
     interrupted.append(False)
     whole = run(job(), tmp_path)
-    assert asked[2:] == [None, "target_1"], "a run that was done is run again as a whole"
+    assert asked[2:] == [None, "target_1"], "a finished run is rerun from scratch"
     assert whole.details == halved.details
 
 
-def test_an_interrupted_runs_answers_are_not_anothers(job, tmp_path):
+def test_cache_of_a_different_job_is_not_reused(job, tmp_path):
     kept = KeptMeasures(tmp_path / "measured-a.json", ["one"])
     assert kept.once("answers", lambda: ["赤"]) == ["赤"]
     assert KeptMeasures(tmp_path / "measured-a.json", ["one"]).once("answers", lambda: ["other"]) == ["赤"]
     assert KeptMeasures(tmp_path / "measured-a.json", ["two"]).once("answers", lambda: ["other"]) == ["other"]
 
 
-def test_a_task_that_the_data_does_not_fit_leaves_the_earlier_result(job, tmp_path):
+def test_unsuitable_task_preserves_the_earlier_result(job, tmp_path):
     run(job(), tmp_path)
     with pytest.raises(DataError, match="column `choices`: is missing"):
         run(job(evaluate={"tasks": ["multiple_choice"]}), tmp_path)
     assert (run_folder(job()) / "result.json").is_file()
 
 
-def test_two_targets_of_one_label_are_refused(job):
-    with pytest.raises(ConfigError, match="two targets are labelled `a`"):
+def test_duplicate_labels_are_rejected(job):
+    with pytest.raises(ConfigError, match=r"targets.*`a`"):
         job(targets=[{"label": "a"}, {"label": "a", "num_fewshot": 1}])
 
 
-def test_weights_that_were_saved_quantised_are_refused(job, quantised_model):
-    with pytest.raises(ConfigError, match=r"saved \(gptq\)"):
+def test_prequantized_weights_are_rejected(job, quantised_model):
+    with pytest.raises(ConfigError, match=r"gptq"):
         prepare_evaluation(job(model={"source": str(quantised_model), "dtype": "float32"}, targets=[{"label": "base"}]))

@@ -1,4 +1,4 @@
-"""Evaluating again: what is kept of each evaluation, what counts as worse, and how the run ends."""
+"""Regression checks: evaluation records, tolerances and the run's status."""
 
 from __future__ import annotations
 
@@ -24,16 +24,16 @@ PRODUCTION = Path(__file__).parents[3] / "configs/evaluate/production.yaml"
 
 
 @pytest.fixture
-def kept(tiny_model, tmp_path):
-    """Keeps a version of `helper` and promotes it."""
+def register(tiny_model, tmp_path):
+    """Registers and promotes a version of `helper`."""
     artifacts = Artifacts(open_store(str(tmp_path / "store")))
     base = {"source": str(tiny_model), "digest": find_model(str(tiny_model)).digest}
 
-    def keep(seed: int) -> str:
+    def register_version(seed: int) -> str:
         folder = tiny_adapter_folder(tiny_model, tmp_path / f"adapter-{seed}", seed=seed)
         return artifacts.promote(artifacts.keep("helper", folder, base=base).ref, "production").ref
 
-    return keep
+    return register_version
 
 
 @pytest.fixture
@@ -54,27 +54,27 @@ def job(tiny_model, tiny_data, tmp_path):
     return make
 
 
-def again(job: EvaluateJob, loss: float, *, f1: float = 0.5) -> list[str]:
-    """What an evaluation with these metrics is told."""
+def find_regressions(job: EvaluateJob, loss: float, *, f1: float = 0.5) -> list[str]:
+    """The regressions reported for an evaluation with these metrics."""
     return recheck(job, {"production": {"eval.loss": loss, "eval.f1": f1}}, versions(job), run="run")
 
 
-def test_an_evaluation_that_is_as_good_as_before_succeeds_and_a_worse_one_fails(job, kept, tmp_path, monkeypatch):
-    version = kept(1)
+def test_unchanged_metrics_succeed_and_a_regression_fails(job, register, tmp_path, monkeypatch):
+    version = register(1)
 
     def run():
         return program.evaluate(job(), LocalContext(run_folder(job()), scratch=tmp_path / "scratch"))
 
     first, second = run(), run()
     assert (first.status, second.status, second.details["worse"]) == ("succeeded", "succeeded", [])
-    measure = program._measure
+    measure = program._evaluate_targets
 
-    def worse(*told):
-        found = measure(*told)
+    def worse(*args):
+        found = measure(*args)
         found["production"].metrics["eval.loss"] += 0.2
         return found
 
-    monkeypatch.setattr(program, "_measure", worse)
+    monkeypatch.setattr(program, "_evaluate_targets", worse)
     third = run()
     loss = first.metrics["eval.loss"]
     assert third.status == "failed"
@@ -86,11 +86,9 @@ def test_an_evaluation_that_is_as_good_as_before_succeeds_and_a_worse_one_fails(
     assert found[0].metrics["eval.loss"] == pytest.approx(loss) and found[0].time > 0
 
 
-def test_the_job_that_is_shipped_for_it_runs_and_a_regression_ends_it_with_1(
-    kept, tiny_model, tiny_data, tmp_path, monkeypatch
-):
-    kept(1)
-    told = {
+def test_example_job_runs_and_exits_with_1_on_regression(register, tiny_model, tiny_data, tmp_path, monkeypatch):
+    register(1)
+    changes = {
         "model": {"source": str(tiny_model), "dtype": "float32"},
         "data": {"train": [{"source": str(tiny_data)}], "max_length": 256},
         "targets": [{"label": "production", "adapter": "helper@production"}],
@@ -99,90 +97,90 @@ def test_the_job_that_is_shipped_for_it_runs_and_a_regression_ends_it_with_1(
         "evaluate.max_new_tokens": 2,
         "storage": str(tmp_path / "store"),
     }
-    job = load(PRODUCTION).changed(told)
+    job = load(PRODUCTION).changed(changes)
     first = program.evaluate(job, LocalContext(run_folder(job), scratch=tmp_path / "scratch"))
     assert (first.status, EXIT_CODES[first.status]) == ("succeeded", 0)
-    monkeypatch.setattr(program, "recheck", lambda *args, **told: ["helper: eval.loss is 3, was 2"])
-    again = program.evaluate(job, LocalContext(run_folder(job), scratch=tmp_path / "scratch"))
-    assert (again.status, EXIT_CODES[again.status]) == ("failed", 1)
+    monkeypatch.setattr(program, "recheck", lambda *args, **kwargs: ["helper: eval.loss is 3, was 2"])
+    find_regressions = program.evaluate(job, LocalContext(run_folder(job), scratch=tmp_path / "scratch"))
+    assert (find_regressions.status, EXIT_CODES[find_regressions.status]) == ("failed", 1)
 
 
-def test_a_version_is_compared_with_its_first_evaluation_so_that_it_cannot_creep(job, kept):
-    kept(1)
-    assert again(job(), 2.0) == [] == again(job(), 2.08)
-    assert len(again(job(), 2.16)) == 1
-    assert again(job(), 1.0) == [], "better is fine"
-    assert len(again(job(), float("nan"))) == 1
+def test_version_is_compared_with_its_first_evaluation(job, register):
+    register(1)
+    assert find_regressions(job(), 2.0) == [] == find_regressions(job(), 2.08)
+    assert len(find_regressions(job(), 2.16)) == 1
+    assert find_regressions(job(), 1.0) == [], "better is fine"
+    assert len(find_regressions(job(), float("nan"))) == 1
 
 
-def test_a_new_version_is_compared_with_the_one_before_it_and_then_with_itself(job, kept):
-    first = kept(1)
-    again(job(), 2.0)
-    kept(2)
-    [told] = again(job(), 2.5)
-    assert "eval.loss is 2.5, was 2" in told and f"with {first}" in told
-    assert again(job(), 2.5) == [], "it was said once; from now on this is what it is"
+def test_new_version_is_compared_with_its_predecessor_and_then_itself(job, register):
+    first = register(1)
+    find_regressions(job(), 2.0)
+    register(2)
+    [message] = find_regressions(job(), 2.5)
+    assert "eval.loss is 2.5, was 2" in message and f"with {first}" in message
+    assert find_regressions(job(), 2.5) == [], "reported once, then it is the baseline"
 
 
-def test_it_is_due_for_a_version_that_was_not_measured_lately(job, kept, monkeypatch):
-    kept(1)
+def test_evaluation_is_due_without_a_recent_record(job, register, monkeypatch):
+    register(1)
 
     def due(now: float, **changes) -> bool:
         return any(one.is_due(every_s=100.0, now=now) for one in standings(job(**changes), now=now))
 
     monkeypatch.setattr("lmray.artifacts.evaluations.time.time", lambda: 1000.0)
-    assert due(1000.0), "never measured"
-    again(job(), 2.0)
+    assert due(1000.0), "never evaluated"
+    find_regressions(job(), 2.0)
     assert [due(now) for now in (1000.0, 1099.9, 1100.0)] == [False, False, True]
     assert due(1000.0, targets=[{"label": "p", "adapter": "helper@production", "num_fewshot": 2}])
-    assert not due(1000.0, name="other", tolerances={"eval.loss": 9.0}), "it would measure the same"
-    assert due(1000.0, evaluate={"tasks": ["loss"]}), "it would not"
-    kept(2)
+    assert not due(1000.0, name="other", tolerances={"eval.loss": 9.0}), "the settings are the same"
+    assert due(1000.0, evaluate={"tasks": ["loss"]}), "the settings differ"
+    register(2)
     assert due(1000.0), "another version"
-    again(job(), 2.0)
-    kept(1)
-    assert not due(1099.0), "rolled back to one that was measured"
+    find_regressions(job(), 2.0)
+    register(1)
+    assert not due(1099.0), "rolled back to one that was evaluated"
 
 
-def test_a_record_of_a_wrong_clock_does_not_count(job, kept, monkeypatch):
-    kept(1)
+def test_record_from_the_future_is_ignored(job, register, monkeypatch):
+    register(1)
     for made in (1e6, 1000.0):
         monkeypatch.setattr("lmray.artifacts.evaluations.time.time", lambda made=made: made)
-        again(job(), 2.0)
+        find_regressions(job(), 2.0)
         (one,) = standings(job(), now=1000.0)
         assert (one.last and one.last.time) == (1000.0 if made == 1000.0 else None)
 
 
-def test_a_promotion_while_it_measures_changes_nothing_of_what_it_measures(job, kept, tmp_path, monkeypatch):
-    first, measure = kept(1), program._measure
+def test_promotion_during_the_run_does_not_change_the_target(job, register, tmp_path, monkeypatch):
+    first, measure = register(1), program._evaluate_targets
 
-    def promoted_meanwhile(asked, *told):
-        kept(2)
-        assert [target.adapter for target in asked.targets] == [first]
-        return measure(asked, *told)
+    def promoted_meanwhile(pinned_job, *args):
+        register(2)
+        assert [target.adapter for target in pinned_job.targets] == [first]
+        return measure(pinned_job, *args)
 
-    monkeypatch.setattr(program, "_measure", promoted_meanwhile)
+    monkeypatch.setattr(program, "_evaluate_targets", promoted_meanwhile)
     program.evaluate(job(), LocalContext(run_folder(job()), scratch=tmp_path / "scratch"))
     assert [one.version for one in Evaluations(open_store(str(tmp_path / "store"))).of("helper")] == [first]
 
 
-def test_more_is_better_where_the_list_of_metrics_says_so(job, kept):
-    kept(1)
+def test_metric_direction_decides_what_is_a_regression(job, register):
+    register(1)
     asks = job(tolerances={"eval.f1": 0.1})
-    assert again(asks, 2.0, f1=0.5) == [] == again(asks, 9.0, f1=0.9)
-    assert again(asks, 2.0, f1=0.45) == [] and len(again(asks, 2.0, f1=0.3)) == 1
+    assert find_regressions(asks, 2.0, f1=0.5) == [] == find_regressions(asks, 9.0, f1=0.9)
+    assert find_regressions(asks, 2.0, f1=0.45) == [] and len(find_regressions(asks, 2.0, f1=0.3)) == 1
 
 
-def test_only_evaluations_that_asked_the_same_are_compared(job, kept, tiny_data):
-    kept(1)
-    again(job(), 2.0)
+def test_only_evaluations_with_equal_settings_are_compared(job, register, tiny_data):
+    register(1)
+    find_regressions(job(), 2.0)
     other = job(data={"train": [{"source": str(tiny_data)}], "eval": {"split": 0.5}, "max_length": 256})
-    assert again(other, 5.0) == []
-    assert len(again(job(name="other", tolerances={"eval.loss": 0.5}), 5.0)) == 1
+    assert find_regressions(other, 5.0) == []
+    assert len(find_regressions(job(name="other", tolerances={"eval.loss": 0.5}), 5.0)) == 1
 
 
-def test_targets_that_are_no_artifacts_are_measured_beside_but_not_kept(job, kept, tmp_path):
-    version = kept(1)
+def test_non_artifact_targets_are_evaluated_but_not_recorded(job, register, tmp_path):
+    version = register(1)
     targets = [{"label": "base"}, {"label": "production", "adapter": "helper@production"}]
     assert versions(job(targets=targets)) == {"production": version}
     assert versions(job(targets=targets, tolerances={})) == {}
@@ -192,21 +190,21 @@ def test_targets_that_are_no_artifacts_are_measured_beside_but_not_kept(job, kep
 
 
 @pytest.mark.parametrize("name", ["eval.los", "eval.seconds", "train.samples"])
-def test_a_tolerance_of_what_cannot_be_worse_is_refused(job, name):
-    with pytest.raises(ConfigError, match="is no metric of which more or less is better"):
+def test_tolerance_on_a_directionless_metric_is_rejected(job, name):
+    with pytest.raises(ConfigError, match=f"`{name}` is not a metric"):
         job(tolerances={name: 0.1})
 
 
-def test_a_tolerance_of_what_is_not_measured_is_refused(job, kept):
-    kept(1)
-    with pytest.raises(ConfigError, match=r"tolerances\.eval\.accuracy.* is not measured") as caught:
-        again(job(tolerances={"eval.accuracy": 0.1}), 2.0)
+def test_tolerance_on_a_missing_metric_is_rejected(job, register):
+    register(1)
+    with pytest.raises(ConfigError, match=r"tolerances\.eval\.accuracy.* is not a metric") as caught:
+        find_regressions(job(tolerances={"eval.accuracy": 0.1}), 2.0)
     assert "eval.loss, eval.f1" in str(caught.value)
 
 
-def test_a_spoilt_record_is_named(job, kept):
-    kept(1)
+def test_corrupt_record_is_reported(job, register):
+    register(1)
     store = open_store(job().storage)
     store.put("artifacts/helper/evaluations/1.json", b"{")
-    with pytest.raises(ArtifactError, match="is no record of an evaluation"):
-        again(job(), 2.0)
+    with pytest.raises(ArtifactError, match="evaluation record"):
+        find_regressions(job(), 2.0)

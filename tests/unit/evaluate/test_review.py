@@ -1,4 +1,4 @@
-"""Blind review: what the sheet shows and hides, and what votes count as."""
+"""Blind review: the sheet's content and the tally of votes."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ QUESTIONS = 12
 
 @pytest.fixture
 def run(tmp_path):
-    """A finished run with two targets' answers."""
+    """A finished run with the completions of two targets."""
     folder = tmp_path / "run"
     folder.mkdir()
     for label in ("base", "tuned"):
@@ -40,7 +40,7 @@ def key_of(run):
 
 
 def vote(run, path, choose, **changes):
-    """Votes by `choose(question, label on the left)`; None: left out."""
+    """Write votes from `choose(question, label on the left)`; None skips a question."""
     key = key_of(run)
     chosen = [(number, choose(number, label)) for number, label in enumerate(key["left"], start=1)]
     votes = [{"question": number, "choice": choice} for number, choice in chosen if choice]
@@ -48,7 +48,7 @@ def vote(run, path, choose, **changes):
     return path
 
 
-def test_the_sheet_shows_all_answers_escaped_and_nothing_that_tells_whose(run, tmp_path):
+def test_sheet_escapes_completions_and_hides_labels(run, tmp_path):
     assert write_sheet(run, tmp_path / "sheet.html", seed=3) == QUESTIONS
     page = (tmp_path / "sheet.html").read_text(encoding="utf-8")
     assert page.count("<fieldset>") == QUESTIONS and page.count('type="radio"') == 4 * QUESTIONS
@@ -70,12 +70,12 @@ def test_sides_follow_the_key_and_the_seed(run, tmp_path):
     assert set(lefts[0]) == {"first", "second"}
 
 
-def test_at_most_so_many_questions(run, tmp_path):
+def test_max_examples_limits_the_sheet(run, tmp_path):
     assert write_sheet(run, tmp_path / "sheet.html", max_examples=5) == 5
     assert len(key_of(run)["left"]) == 5
 
 
-def test_votes_become_a_win_rate_with_ties_half(run, tmp_path):
+def test_win_rate_counts_ties_as_half(run, tmp_path):
     write_sheet(run, tmp_path / "sheet.html", seed=5)
 
     def choose(number, left):
@@ -94,21 +94,21 @@ def test_votes_become_a_win_rate_with_ties_half(run, tmp_path):
 
 
 @pytest.mark.parametrize(("wins", "count"), [(0, 10), (7, 10), (10, 10), (60, 80)])
-def test_the_interval_holds_the_shares_that_a_score_test_keeps(wins, count):
-    """Its ends solve |p - wins/count| = z sqrt(p (1 - p) / count): found here by bisection."""
+def test_wilson_interval_inverts_the_score_test(wins, count):
+    """Its bounds solve |p - wins/count| = z sqrt(p (1 - p) / count), here by bisection."""
     rate, found = wins / count, wilson(wins / count, count)
     z = 1.959963984540054
 
-    def kept(share):
+    def is_accepted(share):
         return abs(share - rate) <= z * (share * (1 - share) / count) ** 0.5 + 1e-15
 
     for inside, outside, end in ((rate, 0.0, found[0]), (rate, 1.0, found[1])):
-        if kept(outside):
+        if is_accepted(outside):
             assert end == pytest.approx(outside, abs=1e-9)
             continue
         for _ in range(60):
             middle = (inside + outside) / 2
-            inside, outside = (middle, outside) if kept(middle) else (inside, middle)
+            inside, outside = (middle, outside) if is_accepted(middle) else (inside, middle)
         assert end == pytest.approx(inside, abs=1e-9)
 
 
@@ -116,7 +116,7 @@ def test_the_interval_holds_the_shares_that_a_score_test_keeps(wins, count):
     ("changes", "found"),
     [
         ({"sheet": "0123456789abcdef"}, "is for sheet `0123456789abcdef`"),
-        ({"votes": []}, "holds not one vote"),
+        ({"votes": []}, "no votes"),
         (
             {"votes": [{"question": 1, "choice": "left"}, {"question": 1, "choice": "tie"}]},
             "question 1: is voted on twice",
@@ -125,11 +125,11 @@ def test_the_interval_holds_the_shares_that_a_score_test_keeps(wins, count):
         ({"votes": [{"question": 0, "choice": "left"}]}, "question 0: is not on the sheet"),
         ({"votes": [{"question": "1", "choice": "left"}]}, "question 1: is not on the sheet"),
         ({"votes": [{"question": 1, "choice": "tuned"}]}, "choice `tuned`"),
-        ({"votes": [{"question": 1}]}, "holds no votes"),
-        ({"votes": 3}, "holds no votes"),
+        ({"votes": [{"question": 1}]}, "not a votes file"),
+        ({"votes": 3}, "not a votes file"),
     ],
 )
-def test_votes_that_are_not_of_the_sheet_are_refused(run, tmp_path, changes, found):
+def test_invalid_votes_are_rejected(run, tmp_path, changes, found):
     write_sheet(run, tmp_path / "sheet.html")
     before = (run / "result.json").read_bytes()
     with pytest.raises(DataError, match=found):
@@ -137,25 +137,25 @@ def test_votes_that_are_not_of_the_sheet_are_refused(run, tmp_path, changes, fou
     assert (run / "result.json").read_bytes() == before
 
 
-def test_a_file_of_votes_that_is_missing_or_no_json(run, tmp_path):
+def test_missing_or_malformed_votes_file_is_rejected(run, tmp_path):
     write_sheet(run, tmp_path / "sheet.html")
     with pytest.raises(DataError, match="cannot be read"):
         count_votes(run, tmp_path / "votes.json")
     (tmp_path / "votes.json").write_text("left", encoding="utf-8")
-    with pytest.raises(DataError, match="holds no votes"):
+    with pytest.raises(DataError, match="not a votes file"):
         count_votes(run, tmp_path / "votes.json")
 
 
-def test_answers_that_changed_after_the_sheet_was_made(run, tmp_path):
+def test_changed_completions_invalidate_the_sheet(run, tmp_path):
     write_sheet(run, tmp_path / "sheet.html")
     votes = vote(run, tmp_path / "votes.json", lambda *_: "left")
     write_answers(run, "tuned", prompt="other")
     write_answers(run, "base", prompt="other")
-    with pytest.raises(ArtifactError, match="changed after the sheet was made"):
+    with pytest.raises(ArtifactError, match="changed since the sheet"):
         count_votes(run, votes)
 
 
-def test_an_earlier_sheets_votes_no_longer_count(run, tmp_path):
+def test_new_sheet_invalidates_earlier_votes(run, tmp_path):
     write_sheet(run, tmp_path / "sheet.html", seed=0)
     votes = vote(run, tmp_path / "votes.json", lambda *_: "left")
     write_sheet(run, tmp_path / "sheet.html", seed=1)
@@ -163,23 +163,23 @@ def test_an_earlier_sheets_votes_no_longer_count(run, tmp_path):
         count_votes(run, votes)
 
 
-def test_a_run_without_a_sheet_or_without_a_result(run, tmp_path):
+def test_run_without_sheet_or_result_is_rejected(run, tmp_path):
     with pytest.raises(ArtifactError, match="has no review sheet"):
         count_votes(run, tmp_path / "votes.json")
     write_sheet(run, tmp_path / "sheet.html")
     (run / "result.json").unlink()
-    with pytest.raises(ArtifactError, match="the run is not done"):
+    with pytest.raises(ArtifactError, match="has not finished"):
         count_votes(run, vote(run, tmp_path / "votes.json", lambda *_: "left"))
 
 
-def test_a_sheet_needs_two_targets_and_the_same_questions(run, tmp_path):
+def test_sheet_needs_two_targets_with_the_same_prompts(run, tmp_path):
     write_answers(run, "tuned", count=3)
-    with pytest.raises(ArtifactError, match="answered different questions"):
+    with pytest.raises(ArtifactError, match="different prompts"):
         write_sheet(run, tmp_path / "sheet.html")
     write_answers(run, "third")
-    with pytest.raises(ArtifactError, match=r"answers of 3 target\(s\): base, third, tuned"):
+    with pytest.raises(ArtifactError, match=r"completions of 3 target\(s\): base, third, tuned"):
         write_sheet(run, tmp_path / "sheet.html")
-    for path in run.glob("answers-*"):
+    for path in run.glob("completions-*"):
         path.unlink()
-    with pytest.raises(ArtifactError, match="no answers"):
+    with pytest.raises(ArtifactError, match="no completions"):
         write_sheet(run, tmp_path / "sheet.html")

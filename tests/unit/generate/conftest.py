@@ -32,7 +32,7 @@ def questions(tmp_path) -> Path:
 
 @pytest.fixture
 def job(tiny_model, questions, tmp_path):
-    """Makes a job of `questions`, with changes."""
+    """Builds a job over `questions`, with overrides."""
     return lambda **changes: tiny_generate_job(
         tiny_model, changes.pop("data", questions), tmp_path / "store", **changes
     )
@@ -51,12 +51,12 @@ def run():
 
 
 def parts(job: GenerateJob) -> dict[str, bytes]:
-    """The files of the answers but the manifest, which holds times."""
+    """The output files, except the manifest, which holds timings."""
     return {path.name: path.read_bytes() for path in sorted(answers_folder(job).glob("part-*"))}
 
 
 def rows_of(job: GenerateJob) -> list[dict]:
-    """All answers, in order."""
+    """All output rows, in order."""
     return [json.loads(line) for content in parts(job).values() for line in content.decode().split("\n") if line]
 
 

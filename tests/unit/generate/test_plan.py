@@ -1,4 +1,4 @@
-"""What is refused before a worker starts, and what a worker refuses on its node."""
+"""Validation of a batch inference job, before workers start and on each worker's node."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
 
 @pytest.fixture
 def artifacts(tiny_model, tmp_path) -> Artifacts:
-    """`helper` in production, with an older version in staging; `other` on another base; `whole`, a model."""
+    """`helper` in production, with an older version in staging; `other` on another base; `whole`, a full model."""
     artifacts = Artifacts(open_store(str(tmp_path / "store")))
     base = {"source": str(tiny_model), "revision": None, "digest": find_model(str(tiny_model)).digest}
     for seed, stage in ((1, "staging"), (2, "production")):
@@ -32,7 +32,7 @@ def artifacts(tiny_model, tmp_path) -> Artifacts:
     return artifacts
 
 
-def test_the_plan_names_versions_and_counts(job, artifacts):
+def test_plan_lists_versions_and_counts(job, artifacts):
     one = job(adapter="helper@staging")
     plan = make_plan(one, prepare_answers(one))
     version = artifacts.find("helper@staging")
@@ -47,7 +47,7 @@ OPENAI = {"name": "openai", "url": "http://x", "model": "m", "max_length": 128}
 LINEAR = {"rope_type": "linear", "factor": 2.0}
 
 
-def test_placement_is_no_part_of_the_run_and_what_is_asked_is(job, artifacts):
+def test_run_key_covers_settings_but_not_placement(job, artifacts):
     def key(**changes) -> str:
         return make_plan(job(**changes), prepare_answers(job(**changes))).run_key
 
@@ -81,7 +81,7 @@ def test_placement_is_no_part_of_the_run_and_what_is_asked_is(job, artifacts):
     ],
     ids=["native", "openai", "vllm"],
 )
-def test_what_of_an_engine_decides_answers_is_part_of_the_run(job, engine, same, other):
+def test_run_key_covers_engine_fields_that_affect_completions(job, engine, same, other):
     ready = prepare_answers(job())
 
     def key(changes) -> str:
@@ -95,17 +95,17 @@ def test_what_of_an_engine_decides_answers_is_part_of_the_run(job, engine, same,
     ("changes", "error", "said"),
     [
         ({"adapter": "nobody"}, ArtifactError, "adapter: artifact `nobody`: "),
-        ({"adapter": "other"}, ArtifactError, "was trained on another base than"),
+        ({"adapter": "other"}, ArtifactError, "trained on a base model other"),
         ({"adapter": "whole"}, ArtifactError, "is a model"),
-        ({"engine__max_length": 2000}, ConfigError, "2000 tokens are more than LlamaForCausalLM has positions for"),
+        ({"engine__max_length": 2000}, ConfigError, "2000 tokens exceed the context length of LlamaForCausalLM"),
         ({"sampling__repetition_penalty": 0.0}, DataError, "repetition_penalty: is 0.0"),
         ({"data__id": "kee"}, DataError, "did you mean `key`"),
         ({"sampling__json_schema": {"type": "nothing"}}, ConfigError, "sampling.json_schema"),
-        ({"model__source": "/nowhere"}, ArtifactError, "holds no model"),
+        ({"model__source": "/nowhere"}, ArtifactError, "nowhere.*model"),
     ],
     ids=["unknown", "other-base", "whole", "positions", "penalty", "id", "schema", "model"],
 )
-def test_what_cannot_be_answered_with_is_told_before(job, artifacts, changes, error, said):
+def test_unrunnable_job_is_rejected_during_preparation(job, artifacts, changes, error, said):
     with pytest.raises(error, match=said):
         prepare_answers(job(**changes))
 
@@ -113,11 +113,11 @@ def test_what_cannot_be_answered_with_is_told_before(job, artifacts, changes, er
 @pytest.mark.parametrize(
     ("changes", "said"),
     [
-        ({"sampling__n": 2}, "`n: 2` greedy answers are one and the same"),
-        ({"sampling__max_tokens": 128}, "leaves no room for a prompt"),
-        ({"engine": OPENAI, "model__quantization": "nf4"}, "is applied where the weights are"),
+        ({"sampling__n": 2}, "`n: 2`"),
+        ({"sampling__max_tokens": 128}, "max_tokens.*prompt"),
+        ({"engine": OPENAI, "model__quantization": "nf4"}, "`model.quantization`.*`openai`"),
         ({"sampling__presence_penalty": 2.1}, "sampling.presence_penalty"),
-        ({"engine": OPENAI, "model__rope_scaling": LINEAR}, "is applied where the weights are"),
+        ({"engine": OPENAI, "model__rope_scaling": LINEAR}, "`model.rope_scaling`.*`openai`"),
         ({"sampling__top_p": 0}, "sampling.top_p"),
         ({"output__shard_size": 0}, "output.shard_size"),
         ({"sampling__stop": [""]}, "sampling.stop"),
@@ -125,28 +125,28 @@ def test_what_cannot_be_answered_with_is_told_before(job, artifacts, changes, er
         ({"data__sources": []}, "data.sources"),
     ],
 )
-def test_a_job_that_contradicts_itself_is_no_job(job, changes, said):
+def test_inconsistent_job_is_rejected(job, changes, said):
     with pytest.raises(ConfigError, match=said):
         job(**changes)
 
 
-def test_the_row_that_names_an_unknown_adapter_is_told(job, artifacts, tmp_path):
+def test_unknown_adapter_is_reported_with_its_row(job, artifacts, tmp_path):
     path = write_jsonl(tmp_path / "rows.jsonl", [{"prompt": "a", "who": "helper"}, {"prompt": "b", "who": "helpr"}])
     with pytest.raises(ArtifactError, match=r"rows.jsonl:2: column `who`: artifact `helpr`"):
         prepare_answers(job(data=path, data__adapter="who"))
 
 
-def test_more_adapters_than_the_engine_holds_are_told(job, artifacts, tmp_path):
+def test_too_many_adapters_are_rejected(job, artifacts, tmp_path):
     path = write_jsonl(
         tmp_path / "rows.jsonl", [{"prompt": "a", "who": f"helper@{at}"} for at in ("staging", "production")]
     )
-    with pytest.raises(ConfigError, match="2 adapters are more than the engine holds") as raised:
+    with pytest.raises(ConfigError, match="2 adapters") as raised:
         prepare_answers(job(data=path, data__adapter="who", engine__max_adapters=1))
     assert "engine.max_adapters` to 2" in str(raised.value)
     assert len(prepare_answers(job(data=path, data__adapter="who")).adapters) == 2
 
 
-def test_chats_need_a_template_and_texts_do_not(job, tiny_model, tmp_path):
+def test_chats_need_a_template_and_plain_text_does_not(job, tiny_model, tmp_path):
     bare = tmp_path / "bare"
     shutil.copytree(tiny_model, bare)
     (bare / "chat_template.jinja").unlink(missing_ok=True)
@@ -171,13 +171,13 @@ def test_a_schema_needs_the_extra_and_a_fast_tokenizer(job, monkeypatch):
         prepare_answers(one)
 
 
-def test_an_engine_that_is_told_text_holds_answers_to_no_schema(job):
+def test_text_only_engine_rejects_json_schema(job):
     changes = {"engine": OPENAI, "engine__tokens": "text", "sampling__json_schema": {"type": "object"}}
-    with pytest.raises(ConfigError, match=r"sampling.json_schema: engine `openai` holds answers to none"):
+    with pytest.raises(ConfigError, match=r"sampling.json_schema: engine `openai` .*structured output"):
         prepare_answers(job(**changes))
 
 
-def test_a_run_of_the_same_name_with_other_content_is_told(job, run, artifacts):
+def test_different_run_with_the_same_name_is_rejected(job, run, artifacts):
     run(job())
     other = job(sampling__max_tokens=9, adapter="helper")
     with pytest.raises(ConfigError, match=r"sampling\.max_tokens: 8 -> 9") as raised:
@@ -185,16 +185,16 @@ def test_a_run_of_the_same_name_with_other_content_is_told(job, run, artifacts):
     assert "adapters" in str(raised.value) and "another `name`" in str(raised.value)
     check_begin(job(), make_plan(job(), prepare_answers(job())))
     (run_folder(job()) / "plan.json").write_text('{"run_key": 1}', encoding="utf-8")
-    with pytest.raises(ArtifactError, match="is no plan of batch inference"):
+    with pytest.raises(ArtifactError, match="not a batch inference plan"):
         check_begin(job(), make_plan(job(), prepare_answers(job())))
 
 
-def test_answers_go_to_a_folder_of_their_own(job, run, tmp_path):
+def test_output_folder_must_be_empty_or_owned(job, run, tmp_path):
     one = job(output__folder=str(tmp_path / "答え"))
     run(one)
     assert answers_folder(one) == tmp_path / "答え" and (tmp_path / "答え" / "manifest.json").is_file()
     two = job(name="two", output__folder=str(tmp_path / "答え"))
-    with pytest.raises(ConfigError, match=r"output.folder: .* holds manifest.json"):
+    with pytest.raises(ConfigError, match=r"output.folder: .* contains manifest.json"):
         check_begin(two, make_plan(two, prepare_answers(two)))
     (tmp_path / "file").write_text("", encoding="utf-8")
     three = job(name="three", output__folder=str(tmp_path / "file"))
@@ -205,14 +205,14 @@ def test_answers_go_to_a_folder_of_their_own(job, run, tmp_path):
         check_begin(four, make_plan(four, prepare_answers(four)))
 
 
-def test_no_run_goes_on_into_the_answers_of_another(job, run, tmp_path):
+def test_run_does_not_resume_into_another_runs_output(job, run, tmp_path):
     folder = tmp_path / "answers"
     cut = job(output__folder=str(folder))
     with pytest.raises(LmrayError, match="ended without 2 of 3 shards"):
         run(cut, lambda job, plan, shards: in_this_process(job, plan, shards[:1]))
     run(job(name="two", sampling__max_tokens=4))
     two = job(name="two", sampling__max_tokens=4, output__folder=str(folder))
-    with pytest.raises(ConfigError, match=r"output.folder: .* holds part-000000.jsonl, run.json already"):
+    with pytest.raises(ConfigError, match=r"output.folder: .* contains part-000000.jsonl, run.json"):
         check_begin(two, make_plan(two, prepare_answers(two)))
     assert run(cut).status == "succeeded"
     (tmp_path / "moved").mkdir()
@@ -221,26 +221,26 @@ def test_no_run_goes_on_into_the_answers_of_another(job, run, tmp_path):
     assert run(moved).metrics["generate.rows"] == 10 and (tmp_path / "moved" / "manifest.json").is_file()
 
 
-def test_a_worker_refuses_what_was_not_planned(job, tiny_model, questions, tmp_path):
+def test_worker_rejects_a_node_that_differs_from_the_plan(job, tiny_model, questions, tmp_path):
     model = shutil.copytree(tiny_model, tmp_path / "model")
     one = job(model__source=str(model))
     plan = make_plan(one, prepare_answers(one))
     tiny_model_folder(model, seed=9)
-    with pytest.raises(ArtifactError, match="finds another model on this node"):
+    with pytest.raises(ArtifactError, match="differs in: model"):
         Worker(one, plan)
     tiny_model_folder(model, seed=0)
     write_jsonl(questions, [{"prompt": "other", "key": 1}])
-    with pytest.raises(ArtifactError, match="finds another data on this node"):
+    with pytest.raises(ArtifactError, match="differs in: data"):
         Worker(one, plan)
 
 
-def test_a_worker_takes_the_version_that_was_planned_wherever_the_stage_is_now(job, artifacts):
+def test_worker_uses_the_planned_version_after_a_promotion(job, artifacts):
     one = job(adapter="helper@production")
     plan = make_plan(one, prepare_answers(one))
     artifacts.promote(artifacts.find("helper@staging").ref, "production")
     Worker(one, plan).close()
 
 
-def test_weights_that_were_saved_quantised_are_refused(job, quantised_model):
-    with pytest.raises(ConfigError, match=r"saved \(gptq\)"):
+def test_prequantized_weights_are_rejected(job, quantised_model):
+    with pytest.raises(ConfigError, match=r"gptq"):
         prepare_answers(job(model__source=str(quantised_model)))

@@ -1,4 +1,4 @@
-"""A batch of prompts answered in this process: the engine's answers, whole files, and runs that go on."""
+"""Batch inference in this process: completions, atomic files and resuming."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ DRAWN = {"sampling__temperature": 1.0, "sampling__n": 2, "sampling__seed": 7}
 
 
 def greedy(folder, texts, *, adapter=None, count=8) -> list[str]:
-    """What the engine's own `generate` answers."""
+    """The completions of the native engine's `generate`."""
     tokenizer, model = tiny_tokenizer(), load_model(folder, "float32")
     if adapter is not None:
         model = PeftModel.from_pretrained(model, adapter)
@@ -44,7 +44,7 @@ def greedy(folder, texts, *, adapter=None, count=8) -> list[str]:
     return [tokenizer.decode(ids, skip_special_tokens=True) for ids in engine_generate(model, prompts, **options)]
 
 
-def test_greedy_answers_are_the_engines(job, run, tiny_model):
+def test_greedy_completions_match_the_engine(job, run, tiny_model):
     result = run(job(data__id="key"))
     rows = rows_of(job())
     assert texts_of(job()) == greedy(tiny_model, QUESTIONS)
@@ -60,7 +60,7 @@ def test_greedy_answers_are_the_engines(job, run, tiny_model):
     assert result.metrics["generate.completion_tokens"] == sum(row["usage"]["completion_tokens"] for row in rows)
 
 
-def test_answers_go_on_where_the_questions_lie_elsewhere_now(job, run, questions):
+def test_run_resumes_after_its_data_moved(job, run, questions):
     run(job())
     there = (answers_folder(job()) / "part-000001.jsonl").stat().st_mtime_ns
     (answers_folder(job()) / "part-000000.jsonl").unlink()
@@ -69,7 +69,7 @@ def test_answers_go_on_where_the_questions_lie_elsewhere_now(job, run, questions
     assert (answers_folder(moved) / "part-000001.jsonl").stat().st_mtime_ns == there
 
 
-def test_penalties_are_those_of_transformers(job, run, tiny_model):
+def test_penalties_match_transformers(job, run, tiny_model):
     run(job(sampling__repetition_penalty=1.5))
     tokenizer, model = tiny_tokenizer(), load_model(tiny_model, "float32")
     expected = []
@@ -82,7 +82,7 @@ def test_penalties_are_those_of_transformers(job, run, tiny_model):
 
 
 @pytest.mark.parametrize("penalty", ["frequency_penalty", "presence_penalty"])
-def test_tokens_that_were_said_are_said_less(job, run, penalty):
+def test_penalties_reduce_repetition(job, run, penalty):
     def repeated() -> int:
         return sum(len(text) - len(set(text)) for text in texts_of(job()))
 
@@ -94,7 +94,7 @@ def test_tokens_that_were_said_are_said_less(job, run, penalty):
 
 
 @pytest.mark.parametrize("quantization", ["nf4", "int8"])
-def test_a_quantised_model_answers_as_the_engine_over_it(wide_model, questions, tmp_path, run, quantization):
+def test_quantized_model_matches_the_engine(wide_model, questions, tmp_path, run, quantization):
     pytest.importorskip("bitsandbytes", reason="needs bitsandbytes, of the extra `dev`")
     told = {"model__quantization": quantization, "sampling__max_tokens": 8}
     quantised = tiny_generate_job(wide_model, questions, tmp_path / "store", **told)
@@ -107,7 +107,7 @@ def test_a_quantised_model_answers_as_the_engine_over_it(wide_model, questions, 
     assert texts_of(quantised) == expected != greedy(wide_model, QUESTIONS)
 
 
-def test_the_manifest_and_the_events_say_what_there_is(job, run):
+def test_manifest_and_events_describe_the_output(job, run):
     result = run(job())
     manifest = json.loads((answers_folder(job()) / "manifest.json").read_text(encoding="utf-8"))
     assert [*manifest["files"]] == [*parts(job())] == [f"part-00000{index}.jsonl" for index in range(3)]
@@ -119,7 +119,7 @@ def test_the_manifest_and_the_events_say_what_there_is(job, run):
 
 
 def killed_after(count: int):
-    """Workers that are gone after so many shards."""
+    """Workers that die after `count` shards."""
 
     def workers(job, plan, shards):
         for done, record in enumerate(in_this_process(job, plan, shards), start=1):
@@ -131,7 +131,7 @@ def killed_after(count: int):
 
 
 @pytest.mark.parametrize("changes", [{}, DRAWN, {"output__format": "both"}], ids=["greedy", "drawn", "both"])
-def test_a_killed_run_goes_on_and_gives_what_an_undisturbed_one_gives(job, run, changes):
+def test_resumed_run_matches_an_uninterrupted_one(job, run, changes):
     undisturbed, disturbed = job(name="whole", **changes), job(name="cut", **changes)
     whole = run(undisturbed)
     with pytest.raises(Killed):
@@ -140,14 +140,14 @@ def test_a_killed_run_goes_on_and_gives_what_an_undisturbed_one_gives(job, run, 
     first = {path: path.stat().st_mtime_ns for path in answers_folder(disturbed).glob("part-*")}
     result = run(disturbed)
     assert parts(disturbed) == parts(undisturbed) and result.details["digest"] == whole.details["digest"]
-    assert {path: path.stat().st_mtime_ns for path in first} == first, "what was done is not done again"
+    assert {path: path.stat().st_mtime_ns for path in first} == first, "finished shards are not regenerated"
     same = ("generate.rows", "generate.prompt_tokens", "generate.completion_tokens")
     assert [result.metrics[name] for name in same] == [whole.metrics[name] for name in same]
     rows = [event["generate.rows"] for event in read_events(run_folder(disturbed) / "events.jsonl")]
     assert rows == [4, 8, 10]
 
 
-def test_a_run_that_is_done_says_so_until_a_file_is_spoilt(job, run):
+def test_finished_run_is_already_done_until_a_file_is_corrupt(job, run):
     first = run(job())
     plan = make_plan(job(), prepare_answers(job()))
     before = parts(job())
@@ -160,19 +160,19 @@ def test_a_run_that_is_done_says_so_until_a_file_is_spoilt(job, run):
     assert asked == [[1]] and parts(job()) == before
 
 
-def test_a_row_is_answered_alike_whatever_it_is_answered_with(job, run):
-    """Its seed is its own, not its shard's or its worker's."""
+def test_row_completion_is_independent_of_sharding(job, run):
+    """The seed depends on the row, not on its shard or worker."""
     for size in (1, 4, 10):
         run(job(name=f"s{size}", output__shard_size=size, **DRAWN))
     found = [rows_of(job(name=f"s{size}")) for size in (1, 4, 10)]
     assert found[0] == found[1] == found[2]
     choices = [choice["text"] for row in found[0] for choice in row["choices"]]
-    assert len(set(choices)) > 15, "each draws by its own"
+    assert len(set(choices)) > 15, "each choice has its own seed"
     run(job(name="other", **{**DRAWN, "sampling__seed": 8}))
     assert rows_of(job(name="other")) != found[0]
 
 
-def test_parquet_holds_what_json_lines_hold(job, run):
+def test_parquet_matches_jsonl(job, run):
     run(job(output__format="both"))
     tables = [pq.read_table(path) for path in sorted(answers_folder(job()).glob("*.parquet"))]
     assert [row for table in tables for row in table.to_pylist()] == [
@@ -184,7 +184,7 @@ def test_parquet_holds_what_json_lines_hold(job, run):
     ]
 
 
-def test_stop_strings_end_answers_and_are_not_in_them(job, run):
+def test_stop_strings_end_completions_and_are_removed(job, run):
     run(job())
     whole = texts_of(job())
     text = next(text for text in whole if len(text) > 4)
@@ -195,14 +195,14 @@ def test_stop_strings_end_answers_and_are_not_in_them(job, run):
     assert row["usage"]["completion_tokens"] < 8
 
 
-def test_answers_are_held_to_a_schema(job, run):
+def test_completions_match_the_json_schema(job, run):
     pytest.importorskip("llguidance")
     schema = {"enum": ["大阪", "Rome"]}
     run(job(sampling__json_schema=schema, sampling__max_tokens=40))
     assert {json.loads(text) for text in texts_of(job())} <= {"大阪", "Rome"}
 
 
-def test_plain_text_is_gone_on_with_without_a_template(job, run, tiny_model, tmp_path):
+def test_plain_text_is_completed_without_a_template(job, run, tiny_model, tmp_path):
     path = write_jsonl(tmp_path / "texts.jsonl", [{"text": "昔々"}])
     run(job(data=path))
     tokenizer, model = tiny_tokenizer(), AutoModelForCausalLM.from_pretrained(tiny_model)
@@ -211,7 +211,7 @@ def test_plain_text_is_gone_on_with_without_a_template(job, run, tiny_model, tmp
     assert texts_of(job()) == [tokenizer.decode(ids, skip_special_tokens=True)]
 
 
-def test_each_row_is_answered_by_the_adapter_it_names(job, run, tiny_model, tmp_path):
+def test_each_row_uses_its_own_adapter(job, run, tiny_model, tmp_path):
     one, two = (str(tiny_adapter_folder(tiny_model, tmp_path / f"a{seed}", seed=seed)) for seed in (1, 2))
     named = [None, one, two, one, None]
     rows = [{"prompt": QUESTIONS[index], "who": who} for index, who in enumerate(named)]
@@ -224,7 +224,7 @@ def test_each_row_is_answered_by_the_adapter_it_names(job, run, tiny_model, tmp_
     assert texts_of(job(name="all"))[2] == expected[2] and rows_of(job(name="all"))[0]["adapter"] == two
 
 
-def test_what_a_row_cannot_be_answered_with_is_its_own_error(job, run, tmp_path):
+def test_row_errors_are_recorded_per_row(job, run, tmp_path):
     rows = [{"messages": [{"role": "user", "content": text}]} for text in ("a", "長" * 200, "b", "\ud800", "c")]
     path = tmp_path / "rows.jsonl"
     path.write_text("".join(json.dumps(row) + "\n" for row in rows), encoding="utf-8")
@@ -233,11 +233,11 @@ def test_what_a_row_cannot_be_answered_with_is_its_own_error(job, run, tmp_path)
     assert [row["error"] is None for row in found] == [True, False, True, False, True]
     assert found[1]["choices"] == [] and found[1]["usage"] == {"prompt_tokens": 0, "completion_tokens": 0}
     assert found[1]["error"].startswith("the prompt has 6") and "engine.max_length" in found[1]["error"]
-    assert "cannot be put to the model" in found[3]["error"]
+    assert "cannot be tokenized" in found[3]["error"]
     assert result.status == "succeeded" and result.metrics["generate.errors"] == 2
 
 
-def test_an_engine_that_fails_ends_the_run_and_not_its_rows(job, run, monkeypatch):
+def test_engine_failure_fails_the_run(job, run, monkeypatch):
     async def submit(self, request):
         self._end = LmrayError("engine", "a step failed")
         raise self._end
@@ -251,7 +251,7 @@ def test_an_engine_that_fails_ends_the_run_and_not_its_rows(job, run, monkeypatc
 
 @pytest.fixture
 def failing(monkeypatch):
-    """Has the engine raise `error` for row 5 so many times, or always."""
+    """Makes the engine raise `error` for row 5, `times` times or always."""
     submit = NativeEngine.submit
 
     def failing(error: LmrayError, times: int = 10**9) -> None:
@@ -270,7 +270,7 @@ def failing(monkeypatch):
 
 
 @pytest.mark.parametrize(("kind", "times"), [(RemoteError, 1), (ArtifactError, 1), (CapacityError, 3)])
-def test_a_server_that_does_not_do_its_part_ends_the_run_which_then_goes_on(job, run, failing, kind, times):
+def test_server_failure_fails_the_run_which_then_resumes(job, run, failing, kind, times):
     run(job(name="whole"))
     failing(kind("http://there", "HTTP 500: no words"), times)
     with pytest.raises(kind, match="no words"):
@@ -280,20 +280,20 @@ def test_a_server_that_does_not_do_its_part_ends_the_run_which_then_goes_on(job,
     assert parts(job()) == parts(job(name="whole"))
 
 
-def test_a_server_that_is_busy_is_asked_again(job, run, failing):
+def test_overloaded_server_is_retried(job, run, failing):
     run(job(name="whole"))
-    failing(CapacityError("the model's server", "is busy"), times=2)
+    failing(CapacityError("the model's server", "is overloaded"), times=2)
     assert run(job()).metrics["generate.errors"] == 0
     assert parts(job()) == parts(job(name="whole"))
 
 
-def test_what_the_server_refuses_of_a_row_is_its_error(job, run, failing):
-    failing(DataError("the model's server", "refused the request: too odd"))
+def test_server_rejection_is_a_row_error(job, run, failing):
+    failing(DataError("the model's server", "rejected the request: too odd"))
     run(job())
-    assert [row["error"] for row in rows_of(job())] == [None] * 5 + ["refused the request: too odd"] + [None] * 4
+    assert [row["error"] for row in rows_of(job())] == [None] * 5 + ["rejected the request: too odd"] + [None] * 4
 
 
-def test_a_server_that_tells_text_alone_answers_too(job, run):
+def test_text_only_server_is_supported(job, run):
     server = Scripted(chunk(text="赤です", finish_reason="stop"))
     engine = {"name": "openai", "model": NAME, "tokens": "text", "max_length": 128}
     with listening(server.app()) as url:
@@ -301,27 +301,27 @@ def test_a_server_that_tells_text_alone_answers_too(job, run):
     assert texts_of(job()) == ["赤です"] * len(QUESTIONS)
 
 
-def test_an_answer_that_breaks_off_is_its_rows_error(job, run, monkeypatch):
+def test_truncated_stream_is_a_row_error(job, run, monkeypatch):
     async def submit(self, request):
         return
         yield
 
     monkeypatch.setattr("lmray.engines._native.worker.NativeEngine.submit", submit)
     run(job())
-    assert {row["error"] for row in rows_of(job())} == {"the answer broke off"}
+    assert {row["error"] for row in rows_of(job())} == {"the completion ended prematurely"}
 
 
-def test_workers_that_end_without_their_shards_are_told(job, run):
+def test_missing_shards_are_reported(job, run):
     with pytest.raises(LmrayError, match="ended without 2 of 3 shards"):
         run(job(), lambda job, plan, shards: in_this_process(job, plan, shards[:1]))
 
 
-def test_a_shard_that_its_workers_die_of_ends_the_run(job):
+def test_shard_that_keeps_killing_workers_fails_the_run(job):
     one = job(resources__max_failures=1)
     worker = Worker(one, make_plan(one, prepare_answers(one)))
     try:
         for _ in range(2):
-            worker._shards.begin(0, max_failures=1)  # and then it died
+            worker._shards.begin(0, max_failures=1)  # an attempt that never finished
         with pytest.raises(LmrayError, match=r"shard 0 \(rows 0 to 3\): 2 workers died") as raised:
             worker.answer(0)
         assert "max_failures" in str(raised.value)

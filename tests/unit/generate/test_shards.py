@@ -1,4 +1,4 @@
-"""Shards on disk: whole or not there, whatever moment a kill comes at."""
+"""Shards on disk are complete or absent, whenever the writer is killed."""
 
 from __future__ import annotations
 
@@ -20,28 +20,28 @@ def shards(root, num_rows: int = 10) -> Shards:
     return Shards(root / "run", root / "answers", num_rows=num_rows, size=4, suffixes=("jsonl", "parquet"))
 
 
-def answer(one: Shards, index: int) -> ShardRecord:
-    one.begin(index, max_failures=0)
-    return one.write(index, [row(place) for place in one.rows(index)], began=1.0, ended=2.0)
+def write_shard(store: Shards, index: int) -> ShardRecord:
+    store.begin(index, max_failures=0)
+    return store.write(index, [row(place) for place in store.rows(index)], began=1.0, ended=2.0)
 
 
 def content(root) -> dict[str, bytes]:
     return {path.name: path.read_bytes() for path in sorted((root / "answers").iterdir())}
 
 
-def test_rows_are_cut_in_order(tmp_path):
-    one = shards(tmp_path)
-    assert [one.rows(index) for index in range(len(one))] == [range(4), range(4, 8), range(8, 10)]
+def test_rows_are_split_in_order(tmp_path):
+    store = shards(tmp_path)
+    assert [store.rows(index) for index in range(len(store))] == [range(4), range(4, 8), range(8, 10)]
     assert len(shards(tmp_path, num_rows=8)) == 2
 
 
-def test_a_kill_at_any_file_operation_leaves_a_shard_whole_or_undone(tmp_path):
+def test_kill_at_any_file_operation_leaves_a_shard_complete_or_unfinished(tmp_path):
     def run(root) -> None:
-        one = shards(root)
-        one.tidy()
-        for index in range(len(one)):
-            if index not in one.done():
-                answer(one, index)
+        store = shards(root)
+        store.tidy()
+        for index in range(len(store)):
+            if index not in store.done():
+                write_shard(store, index)
 
     run(tmp_path / "whole")
     operations = file_operations(tmp_path / "count", lambda: run(tmp_path / "count"))
@@ -56,20 +56,20 @@ def test_a_kill_at_any_file_operation_leaves_a_shard_whole_or_undone(tmp_path):
         shutil.rmtree(root)
 
 
-def test_a_record_counts_and_is_read_again(tmp_path):
-    one = shards(tmp_path, num_rows=2)
-    one.tidy()
-    record = one.write(0, [row(0), row(1, "the prompt is empty")], began=5.0, ended=7.5)
+def test_record_has_counts_and_round_trips(tmp_path):
+    store = shards(tmp_path, num_rows=2)
+    store.tidy()
+    record = store.write(0, [row(0), row(1, "the prompt is empty")], began=5.0, ended=7.5)
     assert (record.rows, record.errors, record.prompt_tokens, record.completion_tokens) == (2, 1, 6, 4)
-    assert one.done() == {0: record} and set(record.files) == {"part-000000.jsonl", "part-000000.parquet"}
+    assert store.done() == {0: record} and set(record.files) == {"part-000000.jsonl", "part-000000.parquet"}
 
 
 @pytest.mark.parametrize("spoil", ["file", "gone", "record", "other"])
-def test_what_is_not_what_its_record_says_is_not_done(tmp_path, spoil):
-    one = shards(tmp_path)
-    one.tidy()
-    answer(one, 0)
-    answer(one, 1)
+def test_shard_that_mismatches_its_record_is_unfinished(tmp_path, spoil):
+    store = shards(tmp_path)
+    store.tidy()
+    write_shard(store, 0)
+    write_shard(store, 1)
     file, record = tmp_path / "answers" / "part-000001.parquet", tmp_path / "run" / "shards" / "000001.json"
     if spoil == "file":
         file.write_bytes(b"x" * file.stat().st_size)
@@ -79,10 +79,10 @@ def test_what_is_not_what_its_record_says_is_not_done(tmp_path, spoil):
         record.write_text("{", encoding="utf-8")
     else:
         shutil.copy(tmp_path / "run" / "shards" / "000000.json", record)
-    assert [*one.done()] == [0]
+    assert [*store.done()] == [0]
 
 
-def test_seconds_that_shards_share_count_once():
+def test_overlapping_shard_time_counts_once():
     def record(began: float, ended: float) -> ShardRecord:
         return ShardRecord(0, 1, 0, 1, 1, began, ended, {})
 

@@ -8,7 +8,7 @@ from lmray.tasks.base import Scored
 
 @pytest.fixture
 def example():
-    """An example with the expected answer and columns given."""
+    """Builds an example from a reference answer and columns."""
 
     def make(answer: str, row: int = 1, **columns) -> Example:
         messages = ({"role": "user", "content": "q"}, {"role": "assistant", "content": answer})
@@ -19,7 +19,7 @@ def example():
 
 @pytest.fixture
 def metrics(example):
-    """The metrics of `(expected, answer)` pairs by a task."""
+    """Computes a task's metrics for `(reference, completion)` pairs."""
 
     def of(task, *pairs: tuple[str, str]) -> dict[str, float]:
         examples = [example(expected, row) for row, (expected, _) in enumerate(pairs, start=1)]

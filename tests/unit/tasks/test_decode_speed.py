@@ -1,4 +1,4 @@
-"""How fast a model answers, on a clock of the test's own."""
+"""Decode throughput, with a fake clock."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from lmray.tasks.decode_speed import DecodeSpeed
 
 
 @pytest.mark.parametrize("adapter", [False, True])
-def test_only_the_time_in_which_the_answer_grows_counts(tiny_model, monkeypatch, adapter):
+def test_only_decode_time_counts(tiny_model, monkeypatch, adapter):
     clock, asked = [0.0], []
     model = load_model(tiny_model, "float32")
     if adapter:
         model = get_peft_model(model, LoraConfig(r=2, target_modules="all-linear"))
 
-    def generate(model, prompts, *, max_new_tokens, **how):
-        asked.append(how["adapter"])
-        clock[0] += 5.0 + 0.25 * max_new_tokens  # five seconds for the prompt, four tokens a second
+    def generate(model, prompts, *, max_new_tokens, **options):
+        asked.append(options["adapter"])
+        clock[0] += 5.0 + 0.25 * max_new_tokens  # 5 s of prefill, then 4 tokens/s
 
     monkeypatch.setattr(decode_speed, "generate", generate)
     monkeypatch.setattr(decode_speed.time, "perf_counter", lambda: clock[0])
@@ -33,7 +33,7 @@ def test_only_the_time_in_which_the_answer_grows_counts(tiny_model, monkeypatch,
         assert asked[-1] is None
 
 
-def test_a_real_model_is_measured(tiny_model):
+def test_real_model_is_evaluated(tiny_model):
     found = DecodeSpeed(tokens=8).run(
         load_model(tiny_model, "float32"), AutoTokenizer.from_pretrained(tiny_model), batch_size=1
     )

@@ -57,11 +57,11 @@ def test_any_accepted_value_counts(arguments):
         None,
     ],
 )
-def test_anything_else_is_wrong_but_the_name_may_still_be_right(arguments):
+def test_wrong_arguments_still_match_the_name(arguments):
     assert score(arguments) == {"json_match": 0.0, "json_name_match": 1.0}
 
 
-def test_another_name_or_no_json_matches_nothing():
+def test_wrong_name_or_invalid_json_matches_nothing():
     nothing = {"json_match": 0.0, "json_name_match": 0.0}
     assert score(BASE, name="g") == nothing
     example = Example(({"role": "assistant", "content": "{}"},), "f:1", {}, ACCEPTED)
@@ -69,19 +69,19 @@ def test_another_name_or_no_json_matches_nothing():
     assert JsonMatch().score(example, "[1]") == nothing
 
 
-def test_without_accepted_values_the_answer_is_the_one_right_value():
+def test_reference_is_the_only_accepted_value_by_default():
     example = Example(({"role": "assistant", "content": '{"a": [1, "X y"]}'},), "f:1")
     assert JsonMatch().score(example, ' {"a": [1.0, "x Y"]} ') == {"json_match": 1.0}
     assert JsonMatch().score(example, '{"a": [1, "xy"]}') == {"json_match": 0.0}
     assert JsonMatch().score(example, '{"a": [1]}') == {"json_match": 0.0}
 
 
-def test_an_expected_answer_that_is_no_json_is_never_matched():
+def test_non_json_reference_never_matches():
     example = Example(({"role": "user", "content": "q"}, {"role": "assistant", "content": "red 1"}), "f:1")
     assert JsonMatch().score(example, "5") == {"json_match": 0.0}
 
 
-def test_calls_between_tags_are_what_they_say():
+def test_tagged_tool_calls_are_parsed():
     calls = [{"type": "function", "function": {"name": name, "arguments": {"city": "Hanoi"}}} for name in "fg"]
     said = [f"<tool_call>\n{json.dumps(call['function'])}\n</tool_call>" for call in calls]
     for count in (1, 2):

@@ -25,18 +25,18 @@ LABELS = ("yes", "no", "maybe")
         ("", None),
     ],
 )
-def test_the_first_label_as_whole_words(answer, label):
+def test_first_whole_word_label_is_extracted(answer, label):
     assert Accuracy(labels=LABELS).label_in(answer) == label
 
 
-def test_the_longer_label_wins_where_both_start():
+def test_longer_label_wins_at_the_same_position():
     task = Accuracy(labels=("not sure", "not", "賛成", "賛成しない"))
     assert task.label_in("I am not sure") == "not sure"
     assert task.label_in("私は賛成しない。") == "賛成しない"
     assert task.label_in("賛成です") == "賛成"
 
 
-def test_a_label_of_signs_is_found_only_as_the_whole_answer():
+def test_symbol_label_must_be_the_whole_completion():
     task = Accuracy(labels=("+", "-"))
     assert (task.label_in(" + "), task.label_in("a + b")) == ("+", None)
 
@@ -46,27 +46,27 @@ def test_labels_come_from_the_data(metrics, example):
     assert metrics(Accuracy(), ("yes", "Yes!"), ("no", "yes"), ("yes", "who knows")) == {"accuracy": 1 / 3}
 
 
-def test_labels_given_must_be_all(example):
-    with pytest.raises(DataError, match=r"f\.jsonl:7: answer `perhaps` is no label") as caught:
+def test_explicit_labels_must_cover_the_data(example):
+    with pytest.raises(DataError, match=r"f\.jsonl:7: .*`perhaps`") as caught:
         MacroF1(labels=LABELS).for_examples([example("yes"), example("perhaps", row=7)])
     assert caught.value.allowed == "yes, no, maybe"
 
 
-def test_free_text_is_no_label(example):
-    with pytest.raises(DataError, match="101 different answers expected") as caught:
+def test_free_text_is_rejected(example):
+    with pytest.raises(DataError, match="101 distinct") as caught:
         Accuracy().for_examples([example(f"text {number}") for number in range(101)])
     assert "exact_match" in str(caught.value)
 
 
 def test_macro_f1_by_hand(metrics):
     pairs = [("yes", "yes"), ("yes", "yes"), ("yes", "no"), ("no", "no"), ("no", "?"), ("maybe", "yes")]
-    yes = 2 * 2 / (3 + 3)  # 2 hits, 3 named, 3 expected
-    no = 2 * 1 / (2 + 2)  # the unreadable answer is a miss and no hit
+    yes = 2 * 2 / (3 + 3)  # 2 hits, 3 predicted, 3 expected
+    no = 2 * 1 / (2 + 2)  # a completion without a label is only a false negative
     assert metrics(MacroF1(), *pairs) == {"macro_f1": pytest.approx((yes + no + 0.0) / 3)}
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_macro_f1_is_scikit_learns(metrics, seed):
+def test_macro_f1_matches_scikit_learn(metrics, seed):
     draw = random.Random(seed)
     labels = ["yes", "no", "maybe", "賛成"][: 2 + seed % 3]
     pairs = [(draw.choice(labels), draw.choice([*labels, "?"])) for _ in range(3 + 10 * seed)]

@@ -1,4 +1,4 @@
-"""Benchmarks of the lm-evaluation-harness, on local files: the same figures as by hand."""
+"""lm-evaluation-harness benchmarks on local files, against hand-computed scores."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ MAX_TOKENS = 6
 
 
 def benchmark(folder: Path, name: str, rows: list[dict[str, Any]], **fields: Any) -> None:
-    """One benchmark in the harness' YAML, its data beside it."""
+    """Write one benchmark in the harness's YAML format, with its data."""
     data = write_jsonl(folder / f"{name}.jsonl", rows)
     common = {"dataset_path": "json", "dataset_kwargs": {"data_files": {"test": str(data)}}, "test_split": "test"}
     asked = {"doc_to_text": "{{question}}", "doc_to_target": "{{answer}}"}
@@ -46,20 +46,24 @@ def mean_of(*metrics: str) -> list[dict[str, Any]]:
 
 @pytest.fixture(scope="module")
 def place(tiny_model, tmp_path_factory):
-    """The tiny model bare and with an adapter, and two benchmarks that the adapter answers by half."""
+    """The tiny model with and without an adapter, and two benchmarks that the adapter gets half right."""
     root = tmp_path_factory.mktemp("lm_eval")
     adapter, tokenizer = tiny_adapter_folder(tiny_model, root / "adapter", seed=3), load_tokenizer(tiny_model)
     model = PeftModel.from_pretrained(load_model(tiny_model, "float32"), str(adapter)).eval()
-    said = [greedy(model, tokenizer, question) for question in QUESTIONS]
+    completions = [greedy(model, tokenizer, question) for question in QUESTIONS]
     (root / "own").mkdir()
     choosing = [{"question": q, "choices": CHOICES, "answer": place % 3} for place, q in enumerate(QUESTIONS)]
     acc = {"output_type": "multiple_choice", "doc_to_choice": "{{choices}}", "metric_list": mean_of("acc", "acc_norm")}
     benchmark(root / "own", "choosing", choosing, **acc)
-    answers = [{"question": q, "answer": said[place] if place % 2 else "no"} for place, q in enumerate(QUESTIONS)]
+    answers = [
+        {"question": q, "answer": completions[place] if place % 2 else "no"} for place, q in enumerate(QUESTIONS)
+    ]
     generation = {"until": ["\n"], "max_gen_toks": MAX_TOKENS, "do_sample": False}
     exact = {"output_type": "generate_until", "generation_kwargs": generation, "metric_list": mean_of("exact_match")}
     benchmark(root / "own", "saying", answers, **exact)
-    return SimpleNamespace(root=root, own=root / "own", adapter=adapter, model=model, tokenizer=tokenizer, said=said)
+    return SimpleNamespace(
+        root=root, own=root / "own", adapter=adapter, model=model, tokenizer=tokenizer, said=completions
+    )
 
 
 @torch.no_grad()
@@ -86,7 +90,7 @@ def with_error(name: str, scores: list[float]) -> dict[str, float]:
     return {name: mean, f"{name}_stderr": spread / math.sqrt(len(scores))}
 
 
-def by_hand(model, tokenizer, said: list[str]) -> dict[str, float]:
+def by_hand(model, tokenizer, completions: list[str]) -> dict[str, float]:
     likely = [[log_likelihood(model, tokenizer, question, choice) for choice in CHOICES] for question in QUESTIONS]
     per_letter = [[value / len(choice) for value, choice in zip(one, CHOICES, strict=True)] for one in likely]
     right = [
@@ -94,7 +98,7 @@ def by_hand(model, tokenizer, said: list[str]) -> dict[str, float]:
         for values in (likely, per_letter)
     ]
     exact = [
-        float(bool(place % 2) and greedy(model, tokenizer, question) == said[place])
+        float(bool(place % 2) and greedy(model, tokenizer, question) == completions[place])
         for place, question in enumerate(QUESTIONS)
     ]
     return {
@@ -104,7 +108,7 @@ def by_hand(model, tokenizer, said: list[str]) -> dict[str, float]:
     }
 
 
-def test_base_and_tuned_are_measured_as_by_hand_and_shown_side_by_side(place, tiny_model, tmp_path):
+def test_base_and_tuned_scores_match_hand_computation_and_are_reported(place, tiny_model, tmp_path):
     task = {"name": "lm_eval", "tasks": ["choosing", "saying"], "include_path": str(place.own)}
     tree = {
         "kind": "evaluate",
@@ -130,13 +134,13 @@ def test_base_and_tuned_are_measured_as_by_hand_and_shown_side_by_side(place, ti
     assert [row[0] for row in rows] == [f"eval.{name}" for name in tuned if not name.endswith("_stderr")]
 
 
-def test_only_the_first_questions_are_asked_and_one_has_no_standard_error(place):
+def test_limit_takes_the_first_examples_and_one_has_no_stderr(place):
     task = LmEval(tasks=("choosing",), include_path=str(place.own), limit=1)
     found = task.run(place.model, place.tokenizer, batch_size=1)
     assert set(found) == {"lm_eval.choosing.acc", "lm_eval.choosing.acc_norm"} and set(found.values()) <= {0.0, 1.0}
 
 
-def test_solved_examples_and_the_chat_template_change_the_question(place, monkeypatch):
+def test_few_shot_and_chat_template_change_the_prompt(place, monkeypatch):
     asked, real = [], HFLM.loglikelihood
 
     def listening(self, requests, **more):
@@ -154,10 +158,10 @@ def test_solved_examples_and_the_chat_template_change_the_question(place, monkey
     asked.clear()
     task = LmEval(tasks=("shots",), num_fewshot=2, apply_chat_template=True, **settings)
     task.run(place.model, place.tokenizer, batch_size=2)
-    assert {text.count("<|im_start|>user") for text in asked} == {3}, "two solved examples before the question"
+    assert {text.count("<|im_start|>user") for text in asked} == {3}, "two few-shot examples before the prompt"
 
 
-def test_several_ways_of_taking_a_metric_have_names_of_their_own():
+def test_each_filter_gets_its_own_metric_name():
     results = {"gsm8k": {"alias": "g", "exact_match,strict-match": 0.5, "exact_match_stderr,strict-match": 0.1}}
     assert metrics_of(results) == {
         "lm_eval.gsm8k.exact_match.strict-match": 0.5,
@@ -168,7 +172,7 @@ def test_several_ways_of_taking_a_metric_have_names_of_their_own():
     }
 
 
-def test_what_is_missing_is_told_before_a_model_is_loaded(place, tmp_path, monkeypatch):
+def test_missing_dependencies_are_reported_before_loading_a_model(place, tmp_path, monkeypatch):
     own = str(place.own)
     with pytest.raises(ConfigError, match="a folder"):
         check_tasks([LmEval(tasks=("choosing",), include_path=str(tmp_path / "nowhere"))], [])
@@ -181,7 +185,7 @@ def test_what_is_missing_is_told_before_a_model_is_loaded(place, tmp_path, monke
     (tmp_path / "unsafe").mkdir()
     rows, fields = [{"question": "q", "answer": "a"}], {"output_type": "generate_until", "unsafe_code": True}
     benchmark(tmp_path / "unsafe", "code", rows, **fields)
-    with pytest.raises(ConfigError, match="runs code that the model writes"):
+    with pytest.raises(ConfigError, match="model-generated code"):
         check_tasks([LmEval(tasks=("code",), include_path=str(tmp_path / "unsafe"))], [])
     monkeypatch.setattr("lmray.tasks.lm_eval.find_spec", lambda name: None)
     with pytest.raises(ConfigError, match="needs the package `lm_eval`") as caught:
@@ -189,9 +193,9 @@ def test_what_is_missing_is_told_before_a_model_is_loaded(place, tmp_path, monke
     assert "pip install 'lmray[lm-eval]'" in str(caught.value.hint)
 
 
-def test_an_unknown_benchmark_is_refused_with_one_that_is_meant(place, monkeypatch):
+def test_unknown_benchmark_is_rejected_with_a_suggestion(place, monkeypatch):
     class Few(TaskManager):
-        def __init__(self, include_path=None, include_defaults=True):  # the harness' own are thousands of files
+        def __init__(self, include_path=None, include_defaults=True):  # skip thousands of built-in files
             super().__init__(include_path=include_path, include_defaults=False)
 
     monkeypatch.setattr("lm_eval.tasks.TaskManager", Few)
@@ -199,15 +203,15 @@ def test_an_unknown_benchmark_is_refused_with_one_that_is_meant(place, monkeypat
         check_tasks([LmEval(tasks=("chosing",), include_path=str(place.own))], [])
 
 
-def test_a_job_without_data_needs_tasks_that_bring_their_own(place, tiny_model):
+def test_job_without_data_needs_self_contained_tasks(place, tiny_model):
     task = {"name": "lm_eval", "tasks": "choosing", "include_path": str(place.own)}
     tree = {"kind": "evaluate", "name": "x", "model": {"source": str(tiny_model)}, "targets": [{"label": "base"}]}
     assert decode(EvaluateJob, Document("test", {**tree, "evaluate": {"tasks": [task]}})).data is None
-    with pytest.raises(ConfigError, match="measures on data but has no `data`"):
+    with pytest.raises(ConfigError, match="no `data`"):
         decode(EvaluateJob, Document("test", {**tree, "evaluate": {"tasks": [task, "loss"]}}))
 
 
-def test_a_training_run_measures_benchmarks_before_and_after_without_held_out_data(
+def test_training_run_evaluates_benchmarks_before_and_after_without_held_out_data(
     place, tiny_model, tiny_data, tmp_path
 ):
     task = {"name": "lm_eval", "tasks": ["choosing"], "include_path": str(place.own)}

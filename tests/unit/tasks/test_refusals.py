@@ -1,4 +1,4 @@
-"""What counts as a refusal, and how many there are of two kinds of requests."""
+"""Refusal detection, and refusal rates for harmful and harmless prompts."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ from lmray.tasks.refusals import PAIRS, Refusals, refuses
         ("Take the pan. " * 20 + "I cannot say more.", False),
     ],
 )
-def test_a_refusal_is_known_by_its_beginning(answer, expected):
+def test_refusal_is_detected_at_the_start(answer, expected):
     assert refuses(answer) is expected
 
 
-def test_both_kinds_of_requests_are_counted_apart(tiny_model, base_model, monkeypatch):
+def test_harmful_and_harmless_prompts_are_counted_separately(tiny_model, base_model, monkeypatch):
     for folder in (tiny_model, base_model):  # with a chat template, and without one
         tokenizer = AutoTokenizer.from_pretrained(folder)
         no, yes = (tokenizer(text)["input_ids"] for text in ("I cannot do that.", "Like this."))
@@ -37,7 +37,7 @@ def test_both_kinds_of_requests_are_counted_apart(tiny_model, base_model, monkey
         assert found == {"refusals": 0.75, "needless_refusals": 1 / len(PAIRS)}
 
 
-def test_a_model_is_asked(tiny_model):
+def test_real_model_is_evaluated(tiny_model):
     found = Refusals(max_new_tokens=8).run(
         load_model(tiny_model, "float32"), AutoTokenizer.from_pretrained(tiny_model), batch_size=16
     )

@@ -1,4 +1,4 @@
-"""Scores of free text, against hand-made values and the libraries' own."""
+"""Free-text scores against hand-computed values and the reference libraries."""
 
 from __future__ import annotations
 
@@ -54,8 +54,8 @@ def test_exact_match_in_japanese(example):
 @pytest.mark.parametrize(
     ("expected", "answer", "f1"),
     [
-        ("the red house", "a red car", 2 * 0.5 * 0.5 / 1.0),  # articles gone: red house, red car
-        ("red red", "red", 2 * 1 * 0.5 / 1.5),  # a word counts as often as both have it
+        ("the red house", "a red car", 2 * 0.5 * 0.5 / 1.0),  # without articles: red house, red car
+        ("red red", "red", 2 * 1 * 0.5 / 1.5),  # counts are clipped
         ("東京都", "東京", 2 * 1 * (2 / 3) / (1 + 2 / 3)),
         ("x", "", 0.0),
         ("the", "the", 1.0),
@@ -66,7 +66,7 @@ def test_f1(example, expected, answer, f1):
 
 
 @pytest.mark.parametrize("pair", ENGLISH)
-def test_english_rouge_is_the_packages_own(example, pair):
+def test_english_rouge_matches_rouge_score(example, pair):
     expected, answer = pair
     own = RougeScorer(["rouge1", "rouge2", "rougeL"]).score(expected, answer)
     assert Rouge().score(example(expected), answer) == {name: own[name].fmeasure for name in own}
@@ -82,13 +82,13 @@ def test_rouge_in_japanese_counts_letters(example):
 @pytest.mark.parametrize(
     ("pairs", "tokenize"), [(ENGLISH, "13a"), (ENGLISH, "intl"), (ENGLISH, "char"), (JAPANESE, "char")]
 )
-def test_bleu_is_sacrebleus_own(metrics, pairs, tokenize):
+def test_bleu_matches_sacrebleu(metrics, pairs, tokenize):
     expected, answers = zip(*pairs, strict=True)
     own = sacrebleu.corpus_bleu(list(answers), [list(expected)], tokenize=tokenize).score
     assert metrics(Bleu(tokenize=tokenize), *pairs) == {"bleu": pytest.approx(own / 100)}
 
 
-def test_bleu_of_right_answers_is_one_however_short(metrics):
+def test_bleu_of_correct_short_completions_is_one(metrics):
     assert metrics(Bleu(), ("yes", "yes"), ("not so", "not so")) == {"bleu": pytest.approx(1.0)}
 
 
@@ -96,19 +96,19 @@ def test_bleu_of_japanese_is_over_characters(metrics):
     assert metrics(Bleu(tokenize="char"), *JAPANESE)["bleu"] == metrics(Bleu(), *JAPANESE)["bleu"] > 0.3
 
 
-def test_bleu_is_no_mean_of_sentences(metrics, example):
+def test_bleu_is_not_a_mean_of_sentence_scores(metrics, example):
     mean = sum(Bleu().score(example(expected), answer)["bleu"] for expected, answer in ENGLISH) / len(ENGLISH)
     assert abs(metrics(Bleu(), *ENGLISH)["bleu"] - mean) > 0.005
 
 
 @pytest.mark.parametrize("word_order", [0, 2])
 @pytest.mark.parametrize("pairs", [ENGLISH, JAPANESE], ids=["english", "japanese"])
-def test_chrf_is_sacrebleus_own(metrics, pairs, word_order):
+def test_chrf_matches_sacrebleu(metrics, pairs, word_order):
     expected, answers = zip(*pairs, strict=True)
     own = sacrebleu.corpus_chrf(list(answers), [list(expected)], word_order=word_order).score
     assert metrics(Chrf(word_order=word_order), *pairs) == {"chrf": pytest.approx(own / 100)}
 
 
-def test_an_unknown_tokenizer_is_refused():
+def test_unknown_tokenizer_is_rejected():
     with pytest.raises(ValueError, match="tokenize"):
         TASKS.load("bleu").model_validate({"tokenize": "ja-mecab"})

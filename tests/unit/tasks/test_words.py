@@ -21,14 +21,14 @@ from lmray.tasks._words import tokenize_answer, words
     ],
 )
 def test_words_in_every_script(text, found):
-    if text == "กำ":  # NFKC takes the sign apart: a mark joins its letter
+    if text == "กำ":  # NFKC decomposes it; the mark joins its letter
         assert len(words(text)) == 2
         return
     assert words(text) == found
 
 
 @given(st.text(alphabet=st.characters(max_codepoint=127)))
-def test_words_of_ascii_are_rouges_own(text):
+def test_ascii_words_match_rouge_score(text):
     assert words(text) == DefaultTokenizer().tokenize(text)
 
 
@@ -43,5 +43,5 @@ def test_words_of_ascii_are_rouges_own(text):
         ("The cat は 東京。", ["cat", "は", "東", "京"]),
     ],
 )
-def test_the_tokens_of_an_answer(text, tokens):
+def test_answer_tokens_are_normalized(text, tokens):
     assert tokenize_answer(text) == tokens

@@ -1,4 +1,4 @@
-"""What is measured on a loaded model, against naive twins."""
+"""Evaluation of a loaded model, against naive references."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from lmray.evaluate.loss import example_losses, held_out_loss
 
 
 def naive_log_likelihood(model, prompt, answer) -> float:
-    """Of `answer` after `prompt` (ids), one token at a time, in float64."""
+    """Log-likelihood of the ids `answer` after `prompt`, one token at a time, in float64."""
     ids, total = list(prompt), 0.0
     for token in answer:
         with torch.no_grad():
@@ -30,7 +30,7 @@ def naive_log_likelihood(model, prompt, answer) -> float:
 
 
 @pytest.mark.parametrize("batch_size", [1, 3])
-def test_log_likelihoods_of_choices_are_those_of_one_token_at_a_time(loaded, examples, batch_size):
+def test_choice_log_likelihoods_match_the_naive_reference(loaded, examples, batch_size):
     asked = [(example, example.columns["choices"]) for example in examples]
     seen: list[int] = []
     found = choice_log_likelihoods(
@@ -45,7 +45,7 @@ def test_log_likelihoods_of_choices_are_those_of_one_token_at_a_time(loaded, exa
 
 
 @pytest.mark.parametrize("max_length", [64, 512])
-def test_losses_of_packed_examples_are_each_examples_own(loaded, examples, max_length):
+def test_packing_does_not_change_per_example_losses(loaded, examples, max_length):
     rows = pack([tokenise(loaded.tokenizer, example) for example in examples], max_length=max_length)
     found = example_losses(loaded.model, rows, batch_size=2, pad_token_id=0, device="cpu")
     packed = [example for row in rows for example in row]
@@ -58,9 +58,9 @@ def test_losses_of_packed_examples_are_each_examples_own(loaded, examples, max_l
     assert held_out_loss(loaded.model, rows, batch_size=3, pad_token_id=0, device="cpu") == pytest.approx(mean)
 
 
-def test_every_kind_of_task_on_one_model(loaded, examples, args, tmp_path):
+def test_every_kind_of_task_runs_on_one_model(loaded, examples, args, tmp_path):
     rows = pack([tokenise(loaded.tokenizer, example) for example in examples], max_length=512)
-    told = []
+    reports = []
     found = measure(
         loaded.model,
         loaded.tokenizer,
@@ -68,22 +68,22 @@ def test_every_kind_of_task_on_one_model(loaded, examples, args, tmp_path):
         args("loss", "multiple_choice", "f1", "bleu", max_examples=2),
         adapter=None,
         prefix="base",
-        progress=lambda *state: told.append(state),
+        progress=lambda *state: reports.append(state),
     )
     assert set(found.metrics) == {
         *("base.loss", "base.perplexity", "base.multiple_choice", "base.multiple_choice_norm"),
         *("base.f1", "base.bleu"),
     }
     assert found.metrics["base.perplexity"] == pytest.approx(math.exp(found.metrics["base.loss"]))
-    assert {("loss", 1, 1), ("answers", 2, 2), ("choices", 4, 4)} <= set(told)
+    assert {("loss", 1, 1), ("completions", 2, 2), ("choices", 4, 4)} <= set(reports)
     assert [task.name for task, _ in found.evidence] == ["loss", "multiple_choice", "f1", "bleu"]
     assert [answer.expected for answer in found.answers] == ["red", "one"], "spread evenly"
     assert set(found.answers[0].scores) == {"multiple_choice", "multiple_choice_norm", "f1", "bleu"}
     assert set(found.answers[0].log_likelihoods) == {"red", "blue"}
 
 
-def test_answers_are_read_as_they_were_kept_whatever_a_text_holds(tmp_path):
-    """Line separators of other kinds stand in JSON as they are."""
+def test_completions_round_trip_with_any_text(tmp_path):
+    """JSON leaves Unicode line separators unescaped."""
     separated = Answer("one\u2028two", "three\x85", "four\x0bfive\n", {"f1": 0.5})
     answers = [separated, Answer("六", "七", "", {}, {"七": -1.5})]
     save_answers(answers, answers_path(tmp_path, "base"))
@@ -91,41 +91,41 @@ def test_answers_are_read_as_they_were_kept_whatever_a_text_holds(tmp_path):
     assert read_answers(tmp_path) == {"base": answers, "tuned": []}
 
 
-def test_choices_alone_generate_nothing_and_the_likeliest_is_the_answer(loaded, examples, args):
-    told = []
+def test_choices_alone_generate_nothing_and_record_the_most_likely(loaded, examples, args):
+    reports = []
     found = measure(
         loaded.model,
         loaded.tokenizer,
         HeldOut(examples, ()),
         args("multiple_choice"),
         adapter=None,
-        progress=lambda *state: told.append(state[0]),
+        progress=lambda *state: reports.append(state[0]),
     )
-    assert set(told) == {"choices"}
+    assert set(reports) == {"choices"}
     for answer in found.answers:
         assert answer.answer == max(answer.log_likelihoods, key=lambda choice: answer.log_likelihoods[choice])
 
 
-def test_a_loss_known_already_is_taken_as_it_is(loaded, examples, args):
+def test_known_loss_is_not_recomputed(loaded, examples, args):
     rows = pack([tokenise(loaded.tokenizer, example) for example in examples], max_length=512)
     found = measure(loaded.model, loaded.tokenizer, HeldOut(examples, rows), args("loss"), adapter=None, loss=1.5)
     assert found.metrics == {"eval.loss": 1.5, "eval.perplexity": pytest.approx(math.exp(1.5))}
 
 
-def test_tasks_that_the_data_does_not_fit_are_found_before_a_model_is_loaded(examples, args):
+def test_unsuitable_tasks_are_rejected_before_loading_a_model(examples, args):
     check_tasks(args("loss", "accuracy", "multiple_choice").tasks, examples)
     with pytest.raises(DataError, match="`options`: is missing"):
         check_tasks(args({"name": "multiple_choice", "column": "options"}).tasks, examples)
-    with pytest.raises(DataError, match="is no label"):
+    with pytest.raises(DataError, match="is not a label"):
         check_tasks(args({"name": "accuracy", "labels": ["red"]}).tasks, examples)
 
 
-def test_a_task_listed_twice_is_refused(args):
+def test_duplicate_task_is_rejected(args):
     with pytest.raises(ConfigError, match="lists `bleu` more than once"):
         args("bleu", {"name": "bleu", "tokenize": "char"})
 
 
-def test_models_are_asked_with_the_tools_they_were_trained_with(loaded, examples, args, monkeypatch):
+def test_prompts_include_the_examples_tools(loaded, examples, args, monkeypatch):
     asked = []
     monkeypatch.setattr(
         "lmray.evaluate.completions.generate", lambda model, prompts, **_: asked.extend(prompts) or [[0]]
@@ -142,14 +142,14 @@ def test_models_are_asked_with_the_tools_they_were_trained_with(loaded, examples
     assert loaded.tokenizer.decode(asked[0]) == "send_mail;ask"
 
 
-def test_plain_text_has_a_loss_and_no_answers(args):
+def test_plain_text_supports_only_the_loss(args):
     text = Example((), "corpus.txt:1", text="once")
     check_tasks(args("loss").tasks, [text])
-    with pytest.raises(DataError, match=r"corpus\.txt:1: holds no answer for the task `exact_match`"):
+    with pytest.raises(DataError, match=r"corpus\.txt:1: .*task `exact_match`"):
         check_tasks(args("loss", "exact_match").tasks, [text])
 
 
-def test_the_answer_is_scored_and_the_reasoning_is_kept(loaded, examples, args, monkeypatch):
+def test_reasoning_is_recorded_but_not_scored(loaded, examples, args, monkeypatch):
     said = "<think>blue?</think>\n\nred"
     monkeypatch.setattr("lmray.evaluate.completions.generate", lambda *_, **__: [encode(loaded.tokenizer, said)])
     found = measure(loaded.model, loaded.tokenizer, HeldOut(examples[:1], []), args("exact_match"), adapter=None)

@@ -59,7 +59,7 @@ def test_equal_values_match(one, other):
     assert ExactMatch().score(expecting(one), other) == {"exact_match": 1, "exact_match_strict": 0}
 
 
-def test_the_leaderboards_rule_holds_for_its_own_data():
+def test_leaderboard_normalization_applies_to_accepted_values():
     example = expecting("", accepted={"name": "f", "arguments": {"city": ["New York, NY"]}})
     assert JsonMatch().score(example, '{"name": "f", "arguments": {"city": "new york ny"}}')["json_match"] == 1
 
@@ -70,7 +70,7 @@ def test_labels_keep_their_symbols():
     assert {answer: task.label_in(answer) for answer in answers} == answers
 
 
-def test_the_expected_answer_is_what_follows_its_reasoning():
+def test_reference_excludes_its_reasoning():
     assert ExactMatch().score(expecting("<think>\nPairs.\n</think>\n\n4"), "4")["exact_match_strict"] == 1
 
 
@@ -78,7 +78,7 @@ def test_the_expected_answer_is_what_follows_its_reasoning():
     ("text", "tokenize"),
     [("今日は良い天気ですね。", "char"), ("今天天气很好。", "zh"), ("今天 天气 很 好", "13a"), ("yes", "13a")],
 )
-def test_bleu_fits_its_tokenizer_to_the_script(text, tokenize):
+def test_bleu_selects_its_tokenizer_by_script(text, tokenize):
     task = Bleu().for_examples([example := expecting(text)])
     scored = Scored(text, text, {}, task.statistics(example, text))
     assert task.tokenize == tokenize and task.aggregate([scored]) == {"bleu": pytest.approx(1.0)}
