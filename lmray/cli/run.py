@@ -1,4 +1,4 @@
-"""`lmray run`: a job to its end, and how that is said."""
+"""`lmray run`: runs a job and prints its result."""
 
 from __future__ import annotations
 
@@ -19,19 +19,16 @@ if TYPE_CHECKING:
     from lmray.launcher.supervisor import Ending
 
 Config = Annotated[str, typer.Argument(metavar="CONFIG", help="A job file.")]
-Anew = Annotated[
-    bool, typer.Option("--restart", "--anew", help="Start from scratch; an earlier run of this name is archived.")
-]
+Anew = Annotated[bool, typer.Option("--restart", "--anew", help="Start from scratch and archive the earlier run.")]
 JOB_VARIABLE = "RAY_JOB_CONFIG_JSON_ENV_VAR"
-"""Set by Ray in what it starts for a submission."""
+"""Set by Ray in the entrypoint of a submission."""
 EXIT_CODES = {"succeeded": 0, "already-done": 0, "failed": 1, "stopped": 130}
 
 
 def run(config: Config, overrides: Overrides = None, restart: Anew = False, as_json: AsJson = False) -> None:
-    """Run a job to its end. On the cluster RAY_ADDRESS names, else on this machine.
+    """Run a job to completion: on the cluster at RAY_ADDRESS, else on this machine.
 
-    An endpoint reads its file anew at a SIGUSR1, and changes without a lost request."""
-
+    An endpoint reloads its job file on SIGUSR1, without dropping a request."""
     overrides = overrides or []
 
     def read_job() -> Any:
@@ -57,8 +54,7 @@ def _supervise_job(config: str, overrides: Sequence[str], *, as_json: bool) -> A
 
 
 def _content(config: str, overrides: Sequence[str]) -> Mapping[str, Any]:
-    """Of a job file, before anything heavy is there to decode it; empty where it is wrong, which decoding tells, and
-    for a pipe, which is read once."""
+    """The job file's undecoded tree. Empty if it is invalid (decoding reports that) or a pipe (readable once)."""
     from lmray.config import read_document, with_overrides
     from lmray.errors import ConfigError
 
@@ -88,34 +84,33 @@ def in_own_process(work: Callable[[int], None], content: Mapping[str, Any], *, a
         work(attempt)
 
 
-def left(ending: Ending, error: Callable[[Ending], Exception], *, as_json: bool) -> NoReturn:
-    """Leaves as the process did that did the work, or with the `error` of one that died."""
+def left(exit_info: Ending, error: Callable[[Ending], Exception], *, as_json: bool) -> NoReturn:
+    """Exits with the child's exit code, or raises `error` if the child died."""
     from lmray.context import Result
 
-    if not ending.died:
-        raise typer.Exit(abs(ending.code))
-    if not ending.num_signals:
-        raise error(ending)
-    report(Result("stopped", run=ending.began.folder if ending.began else ""), as_json=as_json)
+    if not exit_info.died:
+        raise typer.Exit(abs(exit_info.code))
+    if not exit_info.num_signals:
+        raise error(exit_info)
+    report(Result("stopped", run=exit_info.began.folder if exit_info.began else ""), as_json=as_json)
 
 
 def ended(job: Any, *, again: Callable[[], Any] | None = None, anew: bool = False) -> Result:
-    """Runs `job` to its end, also to the one that Ctrl-C makes. `again`, `anew`: see `lmray.launcher.run.run`."""
-    from lmray.launcher.run import run as run_job
+    """Runs `job` through `lmray.run`; Ctrl-C gives a `stopped` result."""
+    from lmray.launcher.run import run as launch
 
-    over = {"restart": True} if anew else {}
+    options: dict[str, Any] = {"restart": True} if anew else {}
     try:
-        return run_job(job, again=again, **over)
+        return launch(job, again=again, **options)
     except KeyboardInterrupt:
         return interrupted(job)
     except RuntimeError as error:
-        if isinstance(error.__context__, KeyboardInterrupt):  # Ray was starting, and stumbled on its way out
+        if isinstance(error.__context__, KeyboardInterrupt):  # Ray's startup failed while handling Ctrl-C
             return interrupted(job)
         raise
 
 
 def interrupted(job: Any) -> Result:
-    """What is said of a run that was ended before it could say anything itself."""
     from lmray.context import Result
     from lmray.storage.store import run_folder
 
@@ -124,7 +119,7 @@ def interrupted(job: Any) -> Result:
 
 
 def report(result: Result, *, as_json: bool) -> NoReturn:
-    """Prints how a run ended and leaves with its exit code."""
+    """Prints a run's result and exits with its exit code."""
     emit(result.to_json(), "\n".join(_lines(result)), as_json=as_json)
     raise typer.Exit(EXIT_CODES[result.status])
 
@@ -135,40 +130,40 @@ def _lines(result: Result) -> list[str]:
     lines = [f"{result.status} in {human_seconds(result.seconds)}"]
     lines += [f"run       {result.run}"] if result.run else []
     lines += [f"artifact  {result.artifact}"] if result.artifact else []
-    lines += [f"answers   {result.details['answers']}"] if "answers" in result.details else []
-    lines += [f"worse     {one}" for one in result.details.get("worse", ())]
-    lines += [f"failed    {one}" for one in result.details.get("failed", ())]
+    lines += [f"output    {result.details['answers']}"] if "answers" in result.details else []
+    lines += [f"regressed {text}" for text in result.details.get("worse", ())]
+    lines += [f"failed    {text}" for text in result.details.get("failed", ())]
     if "steps" in result.details:
-        return [*lines, _steps(result.details["steps"])]
+        return [*lines, _format_steps(result.details["steps"])]
     deltas = result.details.get("deltas", {})
     if deltas and "targets" in result.details:
         from lmray.evaluate.comparison import comparison_rows
 
         return [*lines, table(*comparison_rows(result.details))]
     width = max((len(name) for name in result.metrics), default=0)
-    changes = {name: _change(delta) for name, delta in deltas.get("tuned", {}).items()}
+    changes = {name: _format_delta(delta) for name, delta in deltas.get("tuned", {}).items()}
     return lines + [
-        f"{name:<{width}}  {_number(value)}{changes.get(name, '')}" for name, value in result.metrics.items()
+        f"{name:<{width}}  {_format_number(value)}{changes.get(name, '')}" for name, value in result.metrics.items()
     ]
 
 
-def _steps(steps: Mapping[str, Any]) -> str:
-    """A pipeline's steps, each with the metrics that say how good its result is."""
+def _format_steps(steps: Mapping[str, Any]) -> str:
+    """Table of a pipeline's steps with their evaluation metrics."""
     from lmray.units import human_seconds
 
     rows = []
     for name, step in steps.items():
-        shown = {one: value for one, value in step["metrics"].items() if one.startswith("eval.")}
-        figures = "  ".join(f"{one} {_number(value)}" for one, value in shown.items())
+        metrics = {metric: value for metric, value in step["metrics"].items() if metric.startswith("eval.")}
+        figures = "  ".join(f"{metric} {_format_number(value)}" for metric, value in metrics.items())
         rows.append((name, step["state"], human_seconds(step["seconds"]) if step["seconds"] else "-", figures))
     return table(("step", "state", "time", ""), rows)
 
 
-def _change(delta: Mapping[str, float]) -> str:
+def _format_delta(delta: Mapping[str, float]) -> str:
     from lmray.evaluate.page import delta_text
 
-    return f"  ({delta_text(delta)} to base, 95 %)"
+    return f"  ({delta_text(delta)} vs. base, 95% CI)"
 
 
-def _number(value: Any) -> str:
+def _format_number(value: Any) -> str:
     return f"{value:.6g}" if isinstance(value, float) else str(value)

@@ -28,7 +28,7 @@ def is_retryable(error: BaseException) -> bool:
 
 @contextmanager
 def unwrapped() -> Iterator[None]:
-    """Raises the LmrayError inside whatever the block raises; anything without one passes as it is."""
+    """Re-raises the LmrayError wrapped in the block's exception, if there is one."""
     try:
         yield
     except Exception as error:
@@ -39,28 +39,29 @@ def unwrapped() -> Iterator[None]:
 
 
 def error_inside(error: BaseException) -> LmrayError | None:
-    """The LmrayError that `error` is, or carries as a cause or as a worker's failure."""
-    waiting, seen = [error], set()
-    while waiting:
-        one = waiting.pop(0)
-        if id(one) in seen:
+    """The LmrayError that `error` is, or wraps as a cause or a worker's failure."""
+    pending, seen = [error], set()
+    while pending:
+        current = pending.pop(0)
+        if id(current) in seen:
             continue
-        seen.add(id(one))
-        # Ray makes a class that is both its own error and the cause's; the message of the two is a traceback.
-        if isinstance(one, LmrayError) and not hasattr(one, "traceback_str") and getattr(one, "cause", None) is None:
-            return one
-        waiting += [inner for inner in _inside(one) if isinstance(inner, BaseException)]
+        seen.add(id(current))
+        # Skip Ray's dynamic subclass of the cause's class: its message is a traceback.
+        is_wrapper = hasattr(current, "traceback_str") or getattr(current, "cause", None) is not None
+        if isinstance(current, LmrayError) and not is_wrapper:
+            return current
+        pending += [inner for inner in _list_causes(current) if isinstance(inner, BaseException)]
     return None
 
 
-def _inside(error: BaseException) -> list:
+def _list_causes(error: BaseException) -> list:
     workers = getattr(error, "worker_failures", None) or {}
-    named = [getattr(error, name, None) for name in ("cause", "controller_failure", "__cause__", "__context__")]
-    return [*workers.values(), *named]
+    causes = [getattr(error, name, None) for name in ("cause", "controller_failure", "__cause__", "__context__")]
+    return [*workers.values(), *causes]
 
 
 def reason(error: BaseException | None) -> str:
-    """Why something failed, in a line or a few: the LmrayError inside, else the last line of Ray's traceback."""
+    """A short reason: the wrapped LmrayError, else the last line of Ray's traceback."""
     if error is None:
         return "unknown"
     inner = error_inside(error)

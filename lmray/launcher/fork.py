@@ -41,12 +41,12 @@ def fork_supervised(on_exit: Callable[[Ending], NoReturn]) -> Iterator[Child]:
     # With the default handler the child writes to stderr itself, in order with its progress display.
     is_routed = len(logging.getLogger(ROOT).handlers) > 1 or bool(logging.getLogger().handlers)
 
-    def start(attempt: int, link: Connection, scratch: Path) -> Forked | None:
+    def start(attempt: int, connection: Connection, scratch: Path) -> Forked | None:
         sys.stdout.flush()
         sys.stderr.flush()
         if pid := os.fork():
             return Forked(pid)
-        Child(link, parent=parent, attempt=attempt, scratch=scratch, forwards_logs=is_routed)
+        Child(connection, parent=parent, attempt=attempt, scratch=scratch, forwards_logs=is_routed)
         return None
 
     if (exit_info := outlasted(start)) is not None:

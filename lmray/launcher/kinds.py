@@ -89,7 +89,7 @@ def _list_pipeline_outputs(job: Any) -> list[Any]:
     from lmray.pipeline.resolve import step_job
 
     jobs = [step_job(job, name) for name, step in job.steps.items() if step.job is not None]
-    return _list_run_outputs(job) + [output for one in jobs for output in JOB_KINDS[one.kind].list_outputs(one)]
+    return _list_run_outputs(job) + [output for inner in jobs for output in JOB_KINDS[inner.kind].list_outputs(inner)]
 
 
 class JobKind(NamedTuple):

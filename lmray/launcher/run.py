@@ -52,13 +52,13 @@ def run(
 
 @contextmanager
 def sigterm_as_interrupt() -> Iterator[None]:
-    """Within the block SIGTERM is handled as SIGINT is, whoever handles that."""
+    """Passes SIGTERM to the current SIGINT handler within the block."""
     with handling({signal.SIGTERM: _interrupt}):
         yield
 
 
 def _interrupt(number: int, frame: Any) -> None:
-    """Calls SIGINT's handler instead of raising it: drivers of submitted jobs may have it blocked or ignored."""
+    """Calls the handler directly: the driver of a submitted job may have SIGINT blocked or ignored."""
     handler = signal.getsignal(signal.SIGINT)
     if not callable(handler):
         raise KeyboardInterrupt
@@ -67,13 +67,13 @@ def _interrupt(number: int, frame: Any) -> None:
 
 @contextmanager
 def handling(handlers: dict[int, Callable[..., Any]]) -> Iterator[None]:
-    """Within the block these handle signals."""
+    """Installs signal handlers within the block."""
     if threading.current_thread() is not threading.main_thread():  # only the main thread may set handlers
         yield
         return
-    before = {number: signal.signal(number, handler) for number, handler in handlers.items()}
+    previous = {number: signal.signal(number, handler) for number, handler in handlers.items()}
     try:
         yield
     finally:
-        for number, handler in before.items():
+        for number, handler in previous.items():
             signal.signal(number, handler)

@@ -1,7 +1,4 @@
-"""A new process does the work of one that has threads, or libraries that do not outlast a fork.
-
-It is given a function and its arguments, and where this process finds modules; `__main__` is not run again.
-"""
+"""Calls a function in a supervised subprocess, when forking is unsafe. `__main__` is not run again."""
 
 from __future__ import annotations
 
@@ -27,14 +24,14 @@ BEGIN = (
     "sys.path[:] = link.recv(); from lmray.launcher.spawn import main; main(link, *sys.argv[2:])"
 )
 LAST_WORDS_S = 2.0
-"""So long a process that has ended is listened to: a Ray that it started may have its output open for ever."""
+"""Time to drain a child's output after it exits: a Ray that it started may hold the pipe open forever."""
 Start = Callable[[int, Connection, Path], subprocess.Popen[bytes]]
 
 
 def in_new_process(function: Callable[..., Any], *arguments: Any, **environment: str) -> Any:
-    """What `function` gives there, or raises. `environment`: variables that it has besides this one's. Raises
-    KeyboardInterrupt where it was asked to stop and did not say how that ended, RemoteError where it died."""
-    return _outcome(outlasted(_starting(environment), sys.path, (function, arguments)))
+    """Returns or raises as `function` does in a child with the extra variables `environment`. Raises KeyboardInterrupt
+    if the child was stopped without a result, RemoteError if it died."""
+    return _unpack_outcome(outlasted(_make_starter(environment), sys.path, (function, arguments)))
 
 
 def in_named_process(name: str, function: Callable[..., Any], *arguments: Any, **environment: str) -> Any:
@@ -70,35 +67,32 @@ def _call_capturing_output(
     listener = threading.Thread(target=listen, name="lmray-output", daemon=True)
     listener.start()
     try:
-        return _outcome(outlasted(_starting(environment, write), sys.path, (function, arguments), log=log))
+        return _unpack_outcome(outlasted(_make_starter(environment, write), sys.path, (function, arguments), log=log))
     finally:
         os.close(write)
         listener.join(LAST_WORDS_S)
 
 
-def _starting(environment: Mapping[str, str], output: int | None = None) -> Start:
-    """Starts new processes with those variables besides this one's, whose output goes to `output`, by default where
-    this one's goes."""
-
+def _make_starter(environment: Mapping[str, str], output: int | None = None) -> Start:
     def start(attempt: int, link: Connection, scratch: Path) -> subprocess.Popen[bytes]:
-        words = [link.fileno(), os.getpid(), attempt, scratch]
-        command, variables = [sys.executable, "-c", BEGIN, *map(str, words)], {**os.environ, **environment}
+        argv = [link.fileno(), os.getpid(), attempt, scratch]
+        command, variables = [sys.executable, "-c", BEGIN, *map(str, argv)], {**os.environ, **environment}
         return subprocess.Popen(command, env=variables, pass_fds=[link.fileno()], stdout=output, stderr=output)
 
     return start
 
 
-def _outcome(ending: Ending | None) -> Any:
-    assert ending is not None
-    if ending.outcome is None:
-        raise KeyboardInterrupt if ending.num_signals else ending.error()
-    if ending.outcome.error is not None:
-        raise ending.outcome.error
-    return ending.outcome.value
+def _unpack_outcome(exit_info: Ending | None) -> Any:
+    assert exit_info is not None
+    if exit_info.outcome is None:
+        raise KeyboardInterrupt if exit_info.num_signals else exit_info.error()
+    if exit_info.outcome.error is not None:
+        raise exit_info.outcome.error
+    return exit_info.outcome.value
 
 
 def main(link: Connection, parent: str, attempt: str, scratch: str) -> None:
-    """What the new process does."""
+    """Entry point of the child."""
     child = Child(link, parent=int(parent), attempt=int(attempt), scratch=Path(scratch), forwards_logs=True)
     try:
         function, arguments = link.recv()
@@ -107,15 +101,15 @@ def main(link: Connection, parent: str, attempt: str, scratch: str) -> None:
     except KeyboardInterrupt:
         outcome = Outcome(error=KeyboardInterrupt())
     except Exception as error:
-        outcome = Outcome(error=_portable(error))
+        outcome = Outcome(error=_make_picklable(error))
     child.ends(outcome)
 
 
-def _portable(error: Exception) -> Exception:
-    """`error` as another process can raise it, with the place it comes from."""
+def _make_picklable(error: Exception) -> Exception:
+    """`error` in a form that survives pickling, with its traceback as a note."""
     error.add_note("".join(traceback.format_tb(error.__traceback__)))
     try:
-        pickle.dumps(copy(error))  # which makes it anew, as another process does
-    except Exception:  # whatever its class does
+        pickle.dumps(copy(error))  # copying reconstructs it, as unpickling does
+    except Exception:
         return RuntimeError(f"{type(error).__name__}: {error}")
     return error

@@ -1,7 +1,4 @@
-"""This process as the child of `lmray.launcher.supervisor`: it ends with its parent, stops when asked, and may fail.
-
-Brings in nothing heavy: a child begins with this, and is asked to stop from the first moment on.
-"""
+"""The child's side of supervision. Imports nothing heavy, so that it handles signals from the start."""
 
 from __future__ import annotations
 
@@ -25,27 +22,26 @@ from lmray.logs import ROOT, get_logger
 
 logger = get_logger(__name__)
 _PR_SET_PDEATHSIG = 1
-"""Its number in Linux's prctl.h."""
+"""From Linux's prctl.h."""
 
 
 class Child:
-    """What this process knows of itself. To be made in its main thread, as soon as it runs."""
+    """State of a supervised process, which dies with its parent. Create it in the main thread, right after startup."""
 
     own: ClassVar[Child | None] = None
-    """None in a process that is no such child."""
+    """None in an unsupervised process."""
 
-    def __init__(self, link: Connection, *, parent: int, attempt: int, scratch: Path, forwards_logs: bool):
-        self.attempt, self.scratch, self._link = attempt, scratch, link
+    def __init__(self, connection: Connection, *, parent: int, attempt: int, scratch: Path, forwards_logs: bool):
+        self.attempt, self.scratch, self._connection = attempt, scratch, connection
         self._lock = threading.Lock()
         self.asked = False
-        """Whether it was asked to stop."""
         self.saves = False
-        """Whether there is something to save first: then the work is to look at `asked`, and is not interrupted."""
+        """True once there is progress to save: a signal then sets `stop_requested` instead of interrupting."""
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-        if os.getppid() != parent:  # which has ended already
+        if os.getppid() != parent:  # the parent has already exited
             os._exit(AGAIN)
-        self._hears()
-        gc.disable()  # looking for cycles among what is imported takes a quarter of that time, and finds none
+        self._install_signal_handlers()
+        gc.disable()  # collection takes a quarter of the import time and finds nothing
         Child.own = self
         if forwards_logs:
             root = logging.getLogger(ROOT)
@@ -63,17 +59,17 @@ class Child:
         return cls.own is not None and cls.own.attempt > 0
 
     def imported(self) -> None:
-        """What is heavy is there: cycles are looked for from here on, and not among that."""
+        """Re-enables garbage collection after the heavy imports, whose objects it excludes."""
         gc.freeze()
         gc.enable()
 
-    def _hears(self) -> None:
+    def _install_signal_handlers(self) -> None:
         for number in (signal.SIGINT, signal.SIGTERM):
             if number == signal.SIGTERM or signal.getsignal(number) != signal.SIG_IGN:
-                signal.signal(number, self._stop)
+                signal.signal(number, self._request_stop)
 
-    def _stop(self, number: int, frame: FrameType | None) -> None:
-        """The first signal counts: a terminal sends it to parent and child, and the parent passes it on."""
+    def _request_stop(self, number: int, frame: FrameType | None) -> None:
+        """Only the first signal counts: a terminal sends it to both processes, and the parent forwards it too."""
         if self.asked:
             return
         self.asked = True
@@ -81,20 +77,20 @@ class Child:
             raise KeyboardInterrupt
 
     def ends(self, outcome: Outcome) -> None:
-        """Nothing is left to stop: a signal that comes late changes nothing."""
+        """Sends the outcome and ignores later signals."""
         for number in (signal.SIGINT, signal.SIGTERM):
             signal.signal(number, signal.SIG_IGN)
         self.tell(outcome)
 
-    def tell(self, word: Began | Said | Outcome) -> None:
-        """Says `word` to the parent, from any thread."""
+    def tell(self, message: Began | Said | Outcome) -> None:
+        """Sends `message` to the parent; thread-safe."""
         with self._lock:
-            self._link.send(word)
+            self._connection.send(message)
 
     @contextmanager
     def restart_on_error(self, started: Began) -> Iterator[None]:
         """Has the supervisor restart this process if it dies in the block, or the block raises a retryable error."""
-        self._hears()  # a library may have replaced them
+        self._install_signal_handlers()  # a library may have replaced them
         self.tell(started)
         try:
             yield
@@ -102,7 +98,7 @@ class Child:
             if not is_retryable(error) or self.asked or self.attempt >= started.max_failures:
                 raise
             text = str(error) if isinstance(error, LmrayError) else f"{type(error).__name__}: {error}"
-            logger.warning(f"{text}\nanother goes on from what is saved")
+            logger.warning(f"{text}\nrestarting from the last checkpoint")
             raise SystemExit(AGAIN) from None
 
 

@@ -1,7 +1,4 @@
-"""The parent of a process that does a job's work: passes signals on, and starts another where it dies.
-
-Brings in nothing heavy: a parent that does no more than this is there at once and takes little memory.
-"""
+"""The process supervisor: forwards signals to a job's process and restarts it if it dies. Imports nothing heavy."""
 
 from __future__ import annotations
 
@@ -25,39 +22,36 @@ from lmray.logs import get_logger
 from lmray.train.watchdog import hang_error
 
 AGAIN = 75
-"""Exit status of a child that another may succeed: `EX_TEMPFAIL`, with which a worker that hangs ends, too."""
+"""Exit status that asks for a restart: `EX_TEMPFAIL`, which the hang watchdog uses too."""
 LOOK_S = 0.2
-STOPPING = "stopping: the last finished step is saved; once more ends all at once"
-RAN_OUT = "the kernel kills a process when memory runs out, and `lmray check` says how much the job takes"
+STOPPING = "stopping: saving the last finished step; interrupt again to exit immediately"
+RAN_OUT = "the kernel kills a process that runs out of memory; `lmray check` estimates the job's memory"
 
 
 class Process(Protocol):
-    """As `subprocess.Popen` has it."""
+    """The part of `subprocess.Popen` that the supervisor uses."""
 
     pid: int
 
-    def poll(self) -> int | None:
-        """Its exit status, below zero where a signal ended it; None while it runs."""
-        ...
+    def poll(self) -> int | None: ...
 
 
 @dataclass(frozen=True)
 class Began:
-    """What a child says where it begins with work that another can go on with: its death does not end that. Said again
-    where it gets on for good: what failed before does not count any more."""
+    """Message from a child that has begun resumable work. Sending it again resets the failure count."""
 
     name: str
     folder: str
     max_failures: int
     saves: bool = True
-    """Whether it takes a while to stop, for there is something to save first."""
+    """Stopping takes a while, because a checkpoint is saved first."""
     is_told: bool = False
-    """Whether whoever stops this process tells the child, too, as Ray does: then the first signal is not passed on."""
+    """The sender of a signal also signals the child, as Ray does, so the first signal is not forwarded."""
 
 
 @dataclass(frozen=True)
 class Said:
-    """A line for people, who read at the parent."""
+    """A child's log record, for the parent's logger."""
 
     text: str
     level: int = logging.INFO
@@ -69,7 +63,7 @@ class Said:
 
 @dataclass(frozen=True)
 class Outcome:
-    """What a child's work gave, or raised."""
+    """A child's return value or exception."""
 
     value: Any = None
     error: BaseException | None = None
@@ -77,37 +71,35 @@ class Outcome:
 
 @dataclass
 class Ending:
-    """How a child ended, and what it had said."""
+    """A child's exit status and messages."""
 
     code: int = 0
     began: Began | None = None
     gets_on: bool = False
-    """Whether it said more than once that it began."""
+    """It sent `Started` more than once."""
     outcome: Outcome | None = None
     num_signals: int = 0
-    """That this process was given meanwhile: one asks the child to stop, two end it."""
+    """Signals that the supervisor received: the first asks the child to stop, the second kills it."""
 
     @property
     def died(self) -> bool:
-        """Whether another may go on: it ended without a word on how the work ended, or asked for another."""
+        """It exited without an outcome, or asked for a restart."""
         return self.outcome is None or self.code == AGAIN
 
     @property
     def by(self) -> str:
-        """What ended it."""
         return signal.Signals(-self.code).name if self.code < 0 else f"status {self.code}"
 
     def error(self) -> LmrayError:
-        """What to raise of a child that died."""
-        began = self.began
-        if began and self.code > 0 and (hung := hang_error(began.name, Path(began.folder))) is not None:
-            return hung
-        hint = f"{RAN_OUT}; " if self.code == -signal.SIGKILL else ""
-        if self.began is None:
+        """The error to raise for a child that died."""
+        started, hint = self.began, f"{RAN_OUT}; " if self.code == -signal.SIGKILL else ""
+        if started is None:
             return RemoteError("the job's process", f"ended by {self.by} before the work began", hint=hint[:-2] or None)
-        hint += "the same command goes on from what is saved; `resources.max_failures` allows more"
-        attempts = self.began.max_failures + 1
-        return RemoteError(f"run {self.began.name}", f"its process ended by {self.by}, {attempts} time(s)", hint=hint)
+        if self.code > 0 and (hang := hang_error(started.name, Path(started.folder))) is not None:
+            return hang
+        hint += "the same command resumes from the last checkpoint; `resources.max_failures` allows more restarts"
+        found = f"its process ended by {self.by}, {started.max_failures + 1} time(s)"
+        return RemoteError(f"run {started.name}", found, hint=hint)
 
 
 def outlasted(
@@ -120,88 +112,86 @@ def outlasted(
     with signals_given() as signals:
         for attempt in count():
             scratch = Path(tempfile.mkdtemp(prefix="lmray-"))
-            here, there = Pipe()
+            parent_end, child_end = Pipe()
             try:
-                if (child := start(attempt, there, scratch)) is None:
+                if (child := start(attempt, child_end, scratch)) is None:
                     return None
-                there.close()
-                with suppress(OSError):  # it has ended already
-                    for one in inputs:
-                        here.send(one)
-                ending = _followed(child, here, signals, log)
+                child_end.close()
+                with suppress(OSError):  # it has already exited
+                    for value in inputs:
+                        parent_end.send(value)
+                exit_info = _monitor(child, parent_end, signals, log)
             finally:
-                here.close()
+                parent_end.close()
                 if os.getpid() == pid:
                     shutil.rmtree(scratch, ignore_errors=True)
-            failures = 1 if ending.gets_on else failures + 1
-            if not ending.died or signals or ending.began is None or failures > ending.began.max_failures:
-                return ending
-            if ending.code != AGAIN:  # which it has given a reason for
-                log(
-                    Said(f"the run's process ended by {ending.by}; another goes on from what is saved", logging.WARNING)
-                )
+            failures = 1 if exit_info.gets_on else failures + 1
+            if not exit_info.died or signals or exit_info.began is None or failures > exit_info.began.max_failures:
+                return exit_info
+            if exit_info.code != AGAIN:  # else it has logged the reason
+                text = f"the run's process ended by {exit_info.by}; restarting from the last checkpoint"
+                log(Said(text, logging.WARNING))
     raise AssertionError("unreachable")
 
 
-def _followed(child: Process, link: Connection, signals: list[int], log: Callable[[Said], None]) -> Ending:
-    """Hears what `child` logs, and passes on what this process is told, until it ends."""
-    ending, passed, silent = Ending(), 0, threading.Event()
+def _monitor(child: Process, connection: Connection, signals: list[int], log: Callable[[Said], None]) -> Ending:
+    """Receives the child's messages and forwards signals until it exits."""
+    exit_info, num_forwarded, idle = Ending(), 0, threading.Event()
     while (code := child.poll()) is None:
-        if len(signals) > passed:
-            passed = len(signals)
-            while _heard(link, ending, 0, log):  # what it said before
+        if len(signals) > num_forwarded:
+            num_forwarded = len(signals)
+            while _receive(connection, exit_info, 0, log):  # drain earlier messages
                 pass
-            if passed == 1 and ending.began is not None and ending.began.saves:
+            if num_forwarded == 1 and exit_info.began is not None and exit_info.began.saves:
                 log(Said(STOPPING))
-            if passed > 1 or ending.began is None or not ending.began.is_told:
+            if num_forwarded > 1 or exit_info.began is None or not exit_info.began.is_told:
                 with suppress(ProcessLookupError):
-                    os.kill(child.pid, signal.SIGTERM if passed == 1 else signal.SIGKILL)
-        if not _heard(link, ending, LOOK_S, log):
-            silent.wait(LOOK_S / 10)  # it is about to end
-    while _heard(link, ending, 0, log):
+                    os.kill(child.pid, signal.SIGTERM if num_forwarded == 1 else signal.SIGKILL)
+        if not _receive(connection, exit_info, LOOK_S, log):
+            idle.wait(LOOK_S / 10)  # it is about to exit
+    while _receive(connection, exit_info, 0, log):
         pass
-    ending.code, ending.num_signals = code, len(signals)
-    return ending
+    exit_info.code, exit_info.num_signals = code, len(signals)
+    return exit_info
 
 
-def _heard(link: Connection, ending: Ending, wait_s: float, log: Callable[[Said], None]) -> bool:
-    """Waits for the child's next word; False where there are no more."""
+def _receive(connection: Connection, exit_info: Ending, wait_s: float, log: Callable[[Said], None]) -> bool:
+    """Handles the child's next message; False if there are no more."""
     try:
-        if not link.poll(wait_s):
+        if not connection.poll(wait_s):
             return wait_s > 0
-        word = link.recv()
+        message = connection.recv()
     except (EOFError, OSError):
         return False
-    if isinstance(word, Began):
-        ending.gets_on, ending.began = ending.began is not None, word
-    elif isinstance(word, Said):
-        log(word)
+    if isinstance(message, Began):
+        exit_info.gets_on, exit_info.began = exit_info.began is not None, message
+    elif isinstance(message, Said):
+        log(message)
     else:
-        ending.outcome = word
+        exit_info.outcome = message
     return True
 
 
-_given: list[int] = []
-"""What the main thread's block of `signals_given` is told; others share it."""
+_signals: list[int] = []
+"""The signals collected by the main thread, shared with other threads."""
 
 
 @contextmanager
 def signals_given() -> Iterator[list[int]]:
-    """Those that this process is given within the block, instead of what they would do. Only the main thread may set
-    handlers: a block in another thread is told what the main thread's is, so that all children are asked to stop. A
-    SIGINT that is ignored, as of commands that a shell runs in the background, stays so."""
-    global _given
+    """Collects SIGINT and SIGTERM in a list within the block. Other threads, which cannot set handlers, share the main
+    thread's list so that all children stop. An ignored SIGINT (as in a shell's background job) stays ignored."""
+    global _signals
     if threading.current_thread() is not threading.main_thread():
-        yield _given
+        yield _signals
         return
-    given = _given = []
-    numbers = [one for one in (signal.SIGINT, signal.SIGTERM) if signal.getsignal(one) != signal.SIG_IGN]
-    before = {one: signal.signal(one, lambda number, _: given.append(number)) for one in numbers}
-    here = os.getpid()
+    signals = _signals = []
+    numbers = [signum for signum in (signal.SIGINT, signal.SIGTERM) if signal.getsignal(signum) != signal.SIG_IGN]
+    previous = {signum: signal.signal(signum, lambda number, _: signals.append(number)) for signum in numbers}
+    pid = os.getpid()
     try:
-        yield given
+        yield signals
     finally:
-        _given = []
-        if os.getpid() == here:  # else it is a fork, which has handlers of its own
-            for number, handler in before.items():
+        _signals = []
+        if os.getpid() == pid:  # else this is a fork, with its own handlers
+            for number, handler in previous.items():
                 signal.signal(number, handler)

@@ -1,1 +1,1 @@
-"""The one floor that imports Ray: adapters that give programs their surroundings, file for file."""
+"""The only layer that imports Ray: a launcher for each kind of job, and the programs' contexts on a cluster."""

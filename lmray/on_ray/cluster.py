@@ -1,7 +1,7 @@
-"""The connection to Ray: the cluster that RAY_ADDRESS names, else a local Ray that is stopped again; in the driver.
+"""Connects the driver to the cluster at RAY_ADDRESS, or to a temporary local Ray.
 
-A local Ray asks for a token (on one machine other users can reach its ports too). Where the user has none, one is made
-for this process only and handed to Ray's own processes by environment: nothing is written into the user's home.
+A local Ray requires a token, since other users of the machine can reach its ports. If the user has none, one is
+generated and passed to Ray's processes by environment: nothing is written to the home folder.
 """
 
 from __future__ import annotations
@@ -27,21 +27,21 @@ from lmray.errors import CapacityError, ConfigError, RemoteError
 from lmray.job import Resources
 from lmray.on_ray import private
 from lmray.on_ray.autoscaler import read_autoscaler
-from lmray.on_ray.cluster_state import to_machine
 from lmray.on_ray.environment import package_environment, user_token
 from lmray.on_ray.gpus import HIDES
 from lmray.on_ray.metrics import told
+from lmray.on_ray.placement import list_live_nodes
 from lmray.resources.capacity import check_room, room_for
 from lmray.scheduling.queue import Cluster, to_needs
 
 PROBE_TIMEOUT_S = 5.0
 OBJECT_STORE_BYTES = 256 * 2**20
-"""Of a local Ray. Data and checkpoints go through storage, so little passes through Ray's own object store."""
+"""For a local Ray. Small, because data and checkpoints go through storage."""
 START_ATTEMPTS = 2
 LISTEN_S = 0.2
 RAY_WAITS_S = 30
-"""For a local Ray's own processes to start; set in Ray."""
-TOKEN_HINT = "where it asks for a token, set RAY_AUTH_MODE=token and RAY_AUTH_TOKEN_PATH to a file with it"
+"""Ray's own, fixed timeout for starting its processes."""
+TOKEN_HINT = "if it requires a token, set RAY_AUTH_MODE=token and RAY_AUTH_TOKEN_PATH to the token's file"
 _TOKEN = secrets.token_hex(32)
 _IS_LOCAL = threading.Event()
 """Set while this process is connected to a Ray that it started."""
@@ -49,7 +49,7 @@ _IS_LOCAL = threading.Event()
 
 @dataclass(frozen=True)
 class Node:
-    """What one node of the cluster offers in total, used or not."""
+    """A node's total resources, used or not."""
 
     address: str
     cpus: float
@@ -61,7 +61,7 @@ class Node:
 
 @dataclass(frozen=True)
 class ClusterResources:
-    """The nodes that are alive."""
+    """The live nodes."""
 
     nodes: tuple[Node, ...]
 
@@ -74,66 +74,62 @@ class ClusterResources:
         return sum(node.gpus for node in self.nodes)
 
     def room_for(self, *, cpus: float, gpus: float, memory_bytes: float = 0) -> int:
-        """How many workers of that size fit, each whole on one node."""
+        """Number of workers of that size that fit; a worker cannot span nodes."""
         return room_for(self.nodes, cpus=cpus, gpus=gpus, memory_bytes=memory_bytes)
 
     def select(self, resources: Resources) -> ClusterResources:
-        """The nodes with the accelerator type and labels of `resources`. Raises CapacityError where there is none."""
-        own = to_needs(resources)
-        if (selected := tuple(filter(own.selects, self.nodes))) or not resources.selects_nodes:
+        """The nodes with the accelerator type and labels of `resources`. Raises CapacityError if there is none."""
+        request = to_needs(resources)
+        if (selected := tuple(filter(request.selects, self.nodes))) or not resources.selects_nodes:
             return ClusterResources(selected)
         types = sorted({node.accelerator_type for node in self.nodes if node.accelerator_type})
-        if own.accelerator_type and own.accelerator_type not in types:
-            found, allowed = f"no node has {own.accelerator_type} GPUs", ", ".join(types) or "no node has a known GPU"
+        if request.accelerator_type and request.accelerator_type not in types:
+            found = f"no node has {request.accelerator_type} GPUs"
+            allowed = ", ".join(types) or "no node has a known GPU"
             hint = f"set `resources.accelerator_type={types[0] if types else 'null'}`, or add such a node"
             raise CapacityError("resources.accelerator_type", found, allowed=allowed, hint=hint)
-        there = {f"{key}={node.labels[key]}" for node in self.nodes for key in own.label_selector if key in node.labels}
-        found, allowed = f"no node fits {own.describe()}", ", ".join(sorted(there)) or "no node has these labels"
+        keys = request.label_selector
+        labels = {f"{key}={node.labels[key]}" for node in self.nodes for key in keys if key in node.labels}
+        found, allowed = f"no node fits {request.describe()}", ", ".join(sorted(labels)) or "no node has these labels"
         hint = "`ray start --labels KEY=VALUE` labels a node"
         raise CapacityError("resources.label_selector", found, allowed=allowed, hint=hint)
 
 
 def joins() -> bool:
-    """Whether `connected` joins a cluster that is there, whose machines need not be like this one."""
+    """Whether `connect_ray` joins an existing cluster, whose machines may differ from this one."""
     return ray.is_initialized() or os.environ.get("RAY_ADDRESS", "") not in ("", "local")
 
 
 @contextmanager
 def connected(
-    job: Any = None,
-    *,
-    num_cpus: int | None = None,
-    num_gpus: int | None = None,
-    runtime_env: dict[str, Any] | None = None,
+    job: Any = None, *, num_cpus: int | None = None, num_gpus: int | None = None, runtime_env: dict | None = None
 ) -> Iterator[ClusterResources]:
-    """Connects this process to Ray for the length of the block and gives what the cluster offers.
+    """Connects to Ray within the block, or reuses an existing connection. On a cluster, exports metrics for `job`.
 
-    A connection that exists already is used and left alone. The metrics of a cluster tell of `job` meanwhile.
-    `num_cpus`, `num_gpus` are what a local Ray pretends to have; by default what the machine has. `runtime_env`: that
-    of the workers on a cluster that is joined; by default it sends this package. Raises RemoteError for a cluster that
-    does not answer, ConfigError for an address of another kind.
+    `num_cpus`, `num_gpus`: logical resources of a local Ray. `runtime_env`: for a joined cluster; by default it uploads
+    this package. Raises RemoteError for an unreachable cluster, ConfigError for an unsupported address.
     """
     if ray.is_initialized():
         yield cluster_resources()
         return
     local, others = not joins(), set(psutil.Process().children())
-    with _same_sigterm():
+    with _preserve_sigterm_handler():
         if local:
             _start_local(num_cpus, num_gpus)
         else:
             _join(os.environ["RAY_ADDRESS"], runtime_env)
     try:
-        with _as_local() if local else told(job) if job is not None else nullcontext():
+        with _mark_local() if local else told(job) if job is not None else nullcontext():
             yield cluster_resources()
     finally:
-        if local:
-            _end_helpers(others)
+        if local:  # Ray's monitors hold no state, and with SIGTERM blocked each would be awaited for a second
+            _end_ray_processes(others, suffix=".py")
         ray.shutdown()
 
 
 @contextmanager
-def _as_local() -> Iterator[None]:
-    """This machine's own Ray has no autoscaler, and needs no process that listens for preemption notices."""
+def _mark_local() -> Iterator[None]:
+    """A local Ray has no autoscaler and needs no preemption watcher."""
     name = private.PREEMPTION_WATCHER_VARIABLE
     is_set = name in os.environ
     os.environ.setdefault(name, "0")
@@ -148,17 +144,13 @@ def _as_local() -> Iterator[None]:
 
 def cluster_resources() -> ClusterResources:
     """The connected cluster's nodes, in a stable order."""
-    nodes = [_node(facts) for facts in ray.nodes() if facts["Alive"]]
+    nodes = [Node(node["NodeManagerAddress"], **asdict(machine)) for node, machine in list_live_nodes()]
     return ClusterResources(tuple(sorted(nodes, key=lambda node: node.address)))
-
-
-def _node(facts: dict) -> Node:
-    return Node(facts["NodeManagerAddress"], **asdict(to_machine(facts["Resources"], facts.get("Labels"))))
 
 
 def read_cluster() -> Cluster:
     """The connected cluster's nodes, and those that its autoscaler may add."""
-    machines = tuple(to_machine(facts["Resources"], facts.get("Labels")) for facts in ray.nodes() if facts["Alive"])
+    machines = tuple(machine for _, machine in list_live_nodes())
     if _IS_LOCAL.is_set():
         return Cluster(machines)
     autoscaler = read_autoscaler(private.connect_gcs(ray.get_runtime_context().gcs_address))
@@ -166,8 +158,7 @@ def read_cluster() -> Cluster:
 
 
 def check_resources(resources: Resources) -> None:
-    """Raises CapacityError where the connected cluster can never place the workers, or the fewest of a range, that
-    `resources` asks for."""
+    """Raises CapacityError if the connected cluster can never place the minimum number of workers."""
     check_room(
         cluster_resources().select(resources).nodes,
         workers=resources.workers,
@@ -178,22 +169,22 @@ def check_resources(resources: Resources) -> None:
 
 
 @contextmanager
-def _same_sigterm() -> Iterator[None]:
-    """Connecting makes SIGTERM end the process; a handler that was there before stays."""
-    before = signal.getsignal(signal.SIGTERM)
+def _preserve_sigterm_handler() -> Iterator[None]:
+    """`ray.init` makes SIGTERM kill the process; this restores an earlier handler."""
+    previous = signal.getsignal(signal.SIGTERM)
     yield
-    if callable(before) and threading.current_thread() is threading.main_thread():
-        signal.signal(signal.SIGTERM, before)
+    if callable(previous) and threading.current_thread() is threading.main_thread():
+        signal.signal(signal.SIGTERM, previous)
 
 
 def _start_local(num_cpus: int | None, num_gpus: int | None) -> None:
-    """Raises RemoteError where it takes longer than Ray waits, twice."""
+    """Raises RemoteError if Ray's startup times out twice."""
     os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
     os.environ.setdefault(HIDES, "1")
     others = set(psutil.Process().children())
     for _ in range(START_ATTEMPTS):
         try:
-            with _own_token(), private.disable_api_server(), _deaf_to_sigterm():
+            with _temporary_token(), private.disable_api_server(), _block_sigterm():
                 ray.init(
                     address="local",
                     num_cpus=num_cpus,
@@ -209,46 +200,39 @@ def _start_local(num_cpus: int | None, num_gpus: int | None) -> None:
                 raise
             ray.shutdown()
             _end_ray_processes(others)
-    hint = "is the machine busy? RAY_ADDRESS names a Ray that runs already"
-    raise RemoteError("this machine's own Ray", f"did not start within {RAY_WAITS_S} s, twice", hint=hint)
+    hint = "is the machine busy? set RAY_ADDRESS to use a running Ray"
+    raise RemoteError("local Ray", f"did not start within {RAY_WAITS_S} s, twice", hint=hint)
 
 
 @contextmanager
-def _deaf_to_sigterm() -> Iterator[None]:
-    """Children inherit the mask: a SIGTERM to the whole process group (Slurm, `timeout`) leaves the local Ray up until
-    its workers have saved and this process ends it. A thread hears it for this process meanwhile: Ray has a handler of
-    its own, which aborts."""
-    handler, over, heard = signal.getsignal(signal.SIGTERM), threading.Event(), list[int]()
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
-    handled = callable(handler) and threading.current_thread() is threading.main_thread()
+def _block_sigterm() -> Iterator[None]:
+    """Children inherit the mask, so a SIGTERM to the process group (Slurm, `timeout`) leaves the local Ray up until its
+    workers have saved. Meanwhile a thread receives it for this process, since Ray's own handler would abort."""
+    handler, done, received = signal.getsignal(signal.SIGTERM), threading.Event(), list[int]()
+    previous = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+    has_handler = callable(handler) and threading.current_thread() is threading.main_thread()
 
-    def hear() -> None:
-        while not over.is_set():
+    def receive() -> None:
+        while not done.is_set():
             if signal.sigtimedwait({signal.SIGTERM}, LISTEN_S) is not None:
-                heard.append(signal.SIGTERM)
+                received.append(signal.SIGTERM)
                 interrupt_main(signal.SIGTERM)
 
-    if handled:
-        threading.Thread(target=hear, name="lmray-sigterm", daemon=True).start()
+    if has_handler:
+        threading.Thread(target=receive, name="lmray-sigterm", daemon=True).start()
     try:
         yield
-    except SystemExit:  # Ray's handler was there already
-        raise KeyboardInterrupt if heard else SystemExit from None
+    except SystemExit:  # Ray's handler was already installed
+        raise KeyboardInterrupt if received else SystemExit from None
     finally:
-        over.set()
-        if handled:
-            signal.signal(signal.SIGTERM, handler)  # before one that came just now is let in
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)
-
-
-def _end_helpers(others: Collection[psutil.Process]) -> None:
-    """Ends the local Ray's monitors, children of this process that are not among `others`. They keep nothing; deaf to
-    SIGTERM, they would be waited for a second each."""
-    _end_ray_processes(others, suffix=".py")
+        done.set()
+        if has_handler:
+            signal.signal(signal.SIGTERM, handler)  # before a pending signal is unblocked
+        signal.pthread_sigmask(signal.SIG_SETMASK, previous)
 
 
 def _end_ray_processes(others: Collection[psutil.Process], *, suffix: str = "") -> None:
-    """Kills children of this process that are not among `others` and run a file of Ray's that ends with `suffix`."""
+    """Kills children, except `others`, that run a file of Ray's ending in `suffix`."""
     package = Path(ray.__file__).parent
     with suppress(psutil.Error, OSError):
         for child in set(psutil.Process().children()) - set(others):
@@ -258,11 +242,10 @@ def _end_ray_processes(others: Collection[psutil.Process], *, suffix: str = "") 
 
 
 @contextmanager
-def _own_token() -> Iterator[None]:
-    """Ray switches authentication on for a local cluster and writes `~/.ray/auth_token` where it finds no token;
-    giving it one prevents that. Ray's processes inherit the environment, so it is needed for their start only."""
+def _temporary_token() -> Iterator[None]:
+    """Sets a token so that Ray does not write `~/.ray/auth_token`. Its processes inherit it: needed at start only."""
     names = ("RAY_AUTH_MODE", "RAY_AUTH_TOKEN")
-    before = {name: os.environ[name] for name in names if name in os.environ}
+    previous = {name: os.environ[name] for name in names if name in os.environ}
     if os.environ.get("RAY_AUTH_MODE", "token") == "token" and not user_token():
         os.environ["RAY_AUTH_TOKEN"] = _TOKEN
     try:
@@ -270,45 +253,45 @@ def _own_token() -> Iterator[None]:
     finally:
         for name in names:
             os.environ.pop(name, None)
-        os.environ.update(before)
+        os.environ.update(previous)
 
 
 def way_here() -> dict[str, str]:
-    """Variables by which another process on this machine joins the Ray that this one is connected to."""
-    found = {"RAY_ADDRESS": ray.get_runtime_context().gcs_address}
+    """Variables with which another local process joins the Ray that this one is connected to."""
+    variables = {"RAY_ADDRESS": ray.get_runtime_context().gcs_address}
     if os.environ.get("RAY_ADDRESS", "") not in ("", "local") or os.environ.get("RAY_AUTH_MODE", "token") != "token":
-        return found
-    return found | {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": user_token() or _TOKEN}
+        return variables
+    return variables | {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": user_token() or _TOKEN}
 
 
 def _join(address: str, runtime_env: dict[str, Any] | None = None) -> None:
     where = f"RAY_ADDRESS `{address}`"
     if "://" in address:
         hint = "`lmray submit CONFIG --address http://HOST:8265` runs a job there; unset RAY_ADDRESS to run it here"
-        raise ConfigError(where, "is not a cluster's own address", allowed="HOST:6379, auto, local", hint=hint)
+        raise ConfigError(where, "is not a GCS address", allowed="HOST:6379, auto, local", hint=hint)
     if address != "auto":
         _probe(address, where)
-    # A submitted job brought its package; a driver from outside brings it here, so that workers run the same code.
+    # Workers must run the driver's code; a submitted job has already uploaded it.
     is_submitted = private.JOB_CONFIG_VARIABLE in os.environ
-    brought = runtime_env if runtime_env is not None or is_submitted else package_environment()
+    environment = runtime_env if runtime_env is not None or is_submitted else package_environment()
     logging.getLogger(private.PACKAGING_LOGGER).setLevel(logging.ERROR)
     private.enable_token_auth()
     try:
-        ray.init(address=address, log_to_driver=False, logging_level=logging.ERROR, runtime_env=brought)
+        ray.init(address=address, log_to_driver=False, logging_level=logging.ERROR, runtime_env=environment)
     except AuthenticationError:
-        raise RemoteError(where, "the cluster refused this token, or asks for one", hint=TOKEN_HINT) from None
+        raise RemoteError(where, "the cluster refused the token, or requires one", hint=TOKEN_HINT) from None
     except (ConnectionError, RuntimeError) as error:
         hint = "start it with `ray start --head`, or unset RAY_ADDRESS to run here; " + TOKEN_HINT
         raise RemoteError(where, f"no cluster to connect to: {error}", hint=hint) from None
 
 
 def _probe(address: str, where: str) -> None:
-    """Ray itself waits two minutes for a head that is not there, and then ends the process."""
+    """Fails fast: Ray itself waits two minutes for a missing head, then kills the process."""
     host, _, port = address.rpartition(":")
     if not host or not port.isdigit():
-        raise ConfigError(where, "is no address", allowed="HOST:6379, auto, local")
+        raise ConfigError(where, "is not a valid address", allowed="HOST:6379, auto, local")
     try:
         socket.create_connection((host.strip("[]"), int(port)), timeout=PROBE_TIMEOUT_S).close()
     except OSError as error:
         hint = "check host and port, or unset RAY_ADDRESS to run on this machine"
-        raise RemoteError(where, f"no cluster answers: {error.strerror or error}", hint=hint) from None
+        raise RemoteError(where, f"no cluster responds: {error.strerror or error}", hint=hint) from None

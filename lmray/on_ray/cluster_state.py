@@ -1,4 +1,4 @@
-"""What a cluster says of its submissions and nodes over HTTP, as facts for `lmray.scheduling.queue`. Without Ray."""
+"""Parses the dashboard's HTTP responses about submissions and nodes for the job queue. Imports no Ray."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ JOBS = "/api/jobs/"
 NODES = "/api/v0/nodes?detail=true&limit=10000&filter_keys=state&filter_predicates=%3D&filter_values=ALIVE"
 """Without limit and filter Ray returns 100 nodes in arbitrary order, of which most may be dead."""
 ACCELERATOR_PREFIX = "accelerator_type:"
-"""Of the resource by which Ray marks a node's kind of GPU."""
+"""Prefix of the resource that marks a node's GPU type."""
 ENDED = ("SUCCEEDED", "FAILED", "STOPPED")
 RUNS_LMRAY = re.compile(r"\blmray\b|\bjobs/run\.py\b")
 TELLS_WITHIN_MS = 60_000
-"""So long a submission of plain Ray is given to say what it needs, which its parent finds out."""
+"""Time for a plain `ray job submit` to publish its resource request."""
 
 
-def machines(answer: Mapping[str, Any]) -> tuple[Machine, ...]:
-    """The nodes that are alive, of an answer to NODES."""
-    alive = [node for node in answer["data"]["result"]["result"] if node["state"] == "ALIVE"]
+def machines(response: Mapping[str, Any]) -> tuple[Machine, ...]:
+    """The live nodes in a response to NODES."""
+    alive = [node for node in response["data"]["result"]["result"] if node["state"] == "ALIVE"]
     return tuple(to_machine(node["resources_total"], node.get("labels")) for node in alive)
 
 
@@ -34,22 +34,23 @@ def to_machine(resources: Mapping[str, float], labels: Mapping[str, str] | None 
 
 
 def is_autoscaled(report: Mapping[str, Any] | None) -> bool:
-    """Whether machines may come. Where none do, Ray's monitor, which writes that `report`, knows each node by its id
-    only; an autoscaler that runs elsewhere, as KubeRay's does, need not write one."""
-    kinds = {**(report or {}).get("nodeTypeMapping", {}), **(report or {}).get("node_type_mapping", {})}
-    return not kinds or any(kind != f"node_{id}" for id, kind in kinds.items())
+    """Whether nodes may be added. On a static cluster Ray's monitor reports each node's type as `node_ID`; an external
+    autoscaler, like KubeRay's, may write no report."""
+    node_types = {**(report or {}).get("nodeTypeMapping", {}), **(report or {}).get("node_type_mapping", {})}
+    return not node_types or any(node_type != f"node_{id}" for id, node_type in node_types.items())
 
 
-def before(own: str, records: Iterable[Mapping[str, Any]], *, now_ms: float) -> list[Needs | None]:
-    """What those need that were submitted before `own` and have not ended, the earliest first, of an answer to JOBS.
-    None of one of lmray's that is about to say it; what is not lmray's waits for nobody, and nobody for it."""
-    jobs = {one["submission_id"]: one for one in records if one["submission_id"]}
-    since = {id: (one["start_time"] or 0, id) for id, one in jobs.items()}
-    earlier = [id for id in sorted(jobs, key=since.__getitem__) if since[id] < since.get(own, (now_ms, own))]
-    return [_needs(jobs[id], now_ms) for id in earlier if jobs[id]["status"] not in ENDED]
+def before(submission_id: str, records: Iterable[Mapping[str, Any]], *, now_ms: float) -> list[Needs | None]:
+    """Requests of the unfinished submissions ahead of `submission_id`, oldest first, from a response to JOBS. None for
+    an lmray job that has yet to publish its request; other programs' jobs request nothing."""
+    jobs = {record["submission_id"]: record for record in records if record["submission_id"]}
+    since = {id: (record["start_time"] or 0, id) for id, record in jobs.items()}
+    submitted = since.get(submission_id, (now_ms, submission_id))
+    earlier = [id for id in sorted(jobs, key=since.__getitem__) if since[id] < submitted]
+    return [_read_request(jobs[id], now_ms) for id in earlier if jobs[id]["status"] not in ENDED]
 
 
-def _needs(record: Mapping[str, Any], now_ms: float) -> Needs | None:
-    told = read_needs(record["metadata"])
+def _read_request(record: Mapping[str, Any], now_ms: float) -> Needs | None:
+    request = read_needs(record["metadata"])
     is_new = now_ms - (record["start_time"] or 0) < TELLS_WITHIN_MS
-    return None if told is None and is_new and RUNS_LMRAY.search(record["entrypoint"] or "") else told or Needs()
+    return None if request is None and is_new and RUNS_LMRAY.search(record["entrypoint"] or "") else request or Needs()

@@ -1,5 +1,4 @@
-"""What a worker says to the people at the driver: lines through the cluster's own key-value store, which is there when
-the run's store is not. Workers' own stderr stays in Ray's logs."""
+"""Forwards workers' messages to the driver through Ray's key-value store, which works while the run's store is down."""
 
 from __future__ import annotations
 
@@ -21,26 +20,21 @@ def _prefix(run: str) -> str:
 
 
 def say_to_driver(run: str, text: str) -> None:
-    """Says `text` of `run`: here, into the worker's log, and at the driver."""
+    """Logs `text` in this worker and in the driver of `run`."""
     log_line(text)
     key = f"{_prefix(run)}{time.time():017.6f}-{secrets.token_hex(4)}"
     put_message(NAMESPACE, key, text)
 
 
-def notices(run: str) -> list[str]:
-    """What was said of `run` since the last call, in order."""
-    return pop_messages(NAMESPACE, _prefix(run))
-
-
 @contextmanager
 def heard(run: str) -> Iterator[None]:
-    """Prints on stderr what workers say of `run`, for the length of the block."""
+    """Logs the messages of `run`'s workers within the block."""
 
     def listen() -> None:
-        with suppress(Exception):  # the cluster is gone; the fit itself says so
-            for text in notices(run):
+        with suppress(Exception):  # the cluster is gone, which the job itself reports
+            for text in pop_messages(NAMESPACE, _prefix(run)):
                 log_line(text)
 
-    # A cluster that is gone may keep the last look waiting.
+    # The last poll may block if the cluster is gone.
     with looking(listen, every_s=POLL_S, name="lmray-notices", wait_s=10 * POLL_S):
         yield

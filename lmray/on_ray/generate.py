@@ -1,7 +1,7 @@
-"""Batch inference on Ray Data: shards are the rows of a data set that a pool of workers, an engine each, maps over.
+"""Batch inference on Ray Data: an actor pool, with one engine per actor, maps over the shard indices.
 
-What passes through Ray Data is a shard's number and its record; prompts and answers go through files. It sends a shard
-whose worker died to another one, and between `resources.workers.min` and `max` the pool follows the room there is.
+Prompts and completions go through files. Ray Data retries the shard of a dead worker, and scales the pool between
+`resources.workers.min` and `max`.
 """
 
 from __future__ import annotations
@@ -40,10 +40,7 @@ from lmray.storage.retry import Patience
 
 
 def generate(job: GenerateJob, *, progress: bool = True) -> Result:
-    """Answers the prompts of `job` on the cluster; after an interrupt or a failure the same job goes on with the shards
-    that are missing. Raises what planning raises before Ray is started or anything written.
-
-    `progress`: show it on stderr."""
+    """Runs batch inference on the cluster. An interrupted or failed job resumes with the missing shards."""
     preamble = GeneratePreamble(job, logs_plan=progress)
     if preamble.result is not None:
         return preamble.result
@@ -57,70 +54,69 @@ def generate(job: GenerateJob, *, progress: bool = True) -> Result:
             storage.kept(Patience(), attempt=attempt),
             storage.followed(),
         ):
-            return generate_program(job, preamble.plan, partial(_pool, attempt=attempt), display=display)
+            return generate_program(job, preamble.plan, partial(_run_shards, attempt=attempt), display=display)
 
 
-def _pool(job: GenerateJob, plan: GeneratePlan, shards: Sequence[int], *, attempt: str) -> Iterator[ShardRecord]:
-    """Records of `shards` as they are done, by a pool of workers. `attempt`: see `Home.take_up`."""
+def _run_shards(job: GenerateJob, plan: GeneratePlan, shards: Sequence[int], *, attempt: str) -> Iterator[ShardRecord]:
+    """Yields each shard's record as it finishes. `attempt`: an id shared by the processes that write the run."""
     resources = job.resources
-    with DataContext.current(_context()):
-        numbers = ray.data.from_items([{"shard": index} for index in shards], override_num_blocks=len(shards))
-        records = numbers.map_batches(
-            _Answers,
+    with DataContext.current(_make_data_context()):
+        indices = ray.data.from_items([{"shard": index} for index in shards], override_num_blocks=len(shards))
+        records = indices.map_batches(
+            _GenerateActor,
             batch_size=1,
             compute=ActorPoolStrategy(
                 min_size=min(resources.workers.min, len(shards)),
                 max_size=min(resources.workers.max, len(shards)),
-                max_tasks_in_flight_per_actor=1,  # a shard that waits for one worker could be done by another
+                max_tasks_in_flight_per_actor=1,  # else a queued shard could wait while another actor idles
             ),
             **to_options(to_needs(resources)),
             fn_constructor_kwargs={"job": job, "plan": plan, "folder": os.getcwd(), "attempt": attempt},
         )
         for batch in records.iter_batches(batch_size=None, prefetch_batches=0):
-            for told in batch["told"]:
-                yield _record(json.loads(str(told)))
+            for reply in batch["reply"]:
+                yield _parse_reply(json.loads(str(reply)))
 
 
-def _context() -> DataContext:
-    """Ray Data's settings for work of which a piece may take hours, and of which lmray shows the progress."""
+def _make_data_context() -> DataContext:
+    """Ray Data's settings for shards that may take hours, and whose progress lmray displays itself."""
     context = DataContext.get_current().copy()
     context.enable_progress_bars = False
     context.print_on_execution_start = False
     context.execution_no_progress_timeout_s = -1
-    context.autoscaling_config.actor_pool_util_upscaling_threshold = 1.0  # of shards a worker: it has one at a time
+    context.autoscaling_config.actor_pool_util_upscaling_threshold = 1.0  # an actor has one shard at a time
     for handler in logging.getLogger("ray.data").handlers:
         if handler.name == "console":  # Ray Data's own
-            handler.setLevel(logging.CRITICAL)  # what fails is raised
+            handler.setLevel(logging.CRITICAL)  # failures are raised
     return context
 
 
-class _Answers:
-    """A worker of the pool. What it raises on purpose it hands back: of an exception Ray Data keeps the text alone."""
+class _GenerateActor:
+    """An actor of the pool. Returns an LmrayError as data, since Ray Data keeps only an exception's text."""
 
     def __init__(self, job: GenerateJob, plan: GeneratePlan, folder: str, attempt: str):
         self._job, self._plan, self._folder = job, plan, folder
-        self._home, self._attempt = run_home(job), attempt
+        self._storage, self._attempt = run_home(job), attempt
         self._worker: Worker | None = None
 
     def __call__(self, batch: dict[str, Any]) -> dict[str, list[str]]:
         try:
-            self._home.take_up(self._attempt)
-            worker = self._worker = self._worker or self._started()
-            told = [{"record": asdict(worker.answer(int(index)))} for index in batch["shard"]]
+            self._storage.take_up(self._attempt)
+            worker = self._worker = self._worker or self._start_worker()
+            replies = [{"record": asdict(worker.answer(int(index)))} for index in batch["shard"]]
         except LmrayError as error:
             fields = {"where": error.where, "found": error.found, "allowed": error.allowed, "hint": error.hint}
-            told = [{"error": type(error).__name__, "fields": fields}]
-        return {"told": [json.dumps(one) for one in told]}
+            replies = [{"error": type(error).__name__, "fields": fields}]
+        return {"reply": [json.dumps(reply) for reply in replies]}
 
-    def _started(self) -> Worker:
+    def _start_worker(self) -> Worker:
         resources = self._job.resources
         device = device_for(resources.gpus_per_worker)
-        how = {"device": device, "threads": resources.cpus_per_worker or 1, "send": self._home.send}
-        return in_folder(self._folder, Worker, self._job, self._plan, **how)
+        options = {"device": device, "threads": resources.cpus_per_worker or 1, "send": self._storage.send}
+        return in_folder(self._folder, Worker, self._job, self._plan, **options)
 
 
-def _record(told: dict[str, Any]) -> ShardRecord:
-    """What a worker told. Raises the error that it handed back."""
-    if "error" in told:
-        raise getattr(errors, told["error"], LmrayError)(**told["fields"])
-    return ShardRecord(**told["record"])
+def _parse_reply(reply: dict[str, Any]) -> ShardRecord:
+    if "error" in reply:
+        raise getattr(errors, reply["error"], LmrayError)(**reply["fields"])
+    return ShardRecord(**reply["record"])

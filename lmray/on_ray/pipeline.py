@@ -1,6 +1,4 @@
-"""Runs a pipeline from this process, which needs no Ray itself: each step runs in a process of its own, as `lmray run`
-runs its job, on the cluster that RAY_ADDRESS names, else on this machine.
-"""
+"""Runs a pipeline without Ray in this process: each step runs in its own process, as with `lmray run`."""
 
 from __future__ import annotations
 
@@ -30,10 +28,7 @@ from lmray.storage.retry import Patience, log_line
 
 
 def pipeline(job: PipelineJob, *, progress: bool = True) -> Result:
-    """Runs `job`; the same job goes on where an earlier attempt stopped. The first SIGINT or SIGTERM asks the steps
-    that run to save and end, the second ends them at once.
-
-    `progress`: show it on stderr, what steps say with their names before it."""
+    """Runs or resumes `job`. The first SIGINT or SIGTERM asks running steps to save and exit; the second kills them."""
     storage, log = run_home(job), log_line if progress else lambda text: None
     storage.bring()
     check_writable(storage.folder)
@@ -43,46 +38,42 @@ def pipeline(job: PipelineJob, *, progress: bool = True) -> Result:
         signals_given() as signals,
         placed_here(job, stop=lambda: bool(signals), retry=Patience(say=log)) as context,
     ):
-        machine = None if _on_cluster() else _Machine()
+        on_cluster = os.environ.get("RAY_ADDRESS", "") not in ("", "local")  # which queues the steps itself
+        machine = None if on_cluster else _LocalCapacity()
         run_step = partial(_run_step, machine=machine, progress=progress)
         can_start = machine.fits if machine else lambda job, running: True
         return pipeline_program(job, context, Surroundings(run_step, in_named_process, can_start, log))
 
 
-def _on_cluster() -> bool:
-    """Whether steps run on a cluster, which has its own way to make them wait."""
-    return os.environ.get("RAY_ADDRESS", "") not in ("", "local")
-
-
-def _run_step(job: Job, /, *, machine: _Machine | None, progress: bool, anew: bool = False) -> Result:
+def _run_step(job: Job, /, *, machine: _LocalCapacity | None, progress: bool, anew: bool = False) -> Result:
     with machine.gpus_for(job) if machine else nullcontext({}) as variables:
         launch = partial(run, progress=progress, restart=anew)
         return in_named_process(job.name.rpartition(".")[2], launch, job, **variables)
 
 
-class _Machine:
-    """This machine: its cores and GPUs are shared by the steps that run on it."""
+class _LocalCapacity:
+    """This machine's cores and GPUs, shared by the running steps."""
 
     def __init__(self) -> None:
-        named = os.environ.get("CUDA_VISIBLE_DEVICES")
-        count = torch.cuda.device_count()  # which takes no memory on them
-        self._free = named.split(",")[:count] if named else [str(index) for index in range(count)]
-        self._share, self._lock = Share(cores_here(), count), threading.Lock()
+        visible = os.environ.get("CUDA_VISIBLE_DEVICES")
+        count = torch.cuda.device_count()  # allocates no GPU memory
+        self._free = visible.split(",")[:count] if visible else [str(index) for index in range(count)]
+        self._capacity, self._lock = Share(cores_here(), count), threading.Lock()
 
     def fits(self, job: Job | None, running: Sequence[Job | None]) -> bool:
-        return fits(job, running, self._share)
+        return fits(job, running, self._capacity)
 
     @contextmanager
     def gpus_for(self, job: Any) -> Iterator[dict[str, str]]:
-        """The variable that shows a step the GPUs that are its own for the length of the block."""
-        if not self._share.gpus:
+        """Assigns GPUs to a step within the block, as CUDA_VISIBLE_DEVICES."""
+        if not self._capacity.gpus:
             yield {}
             return
         with self._lock:
-            count = int(share_of(job, self._share).gpus)
-            own, self._free = self._free[:count], self._free[count:]
+            count = int(share_of(job, self._capacity).gpus)
+            assigned, self._free = self._free[:count], self._free[count:]
         try:
-            yield {"CUDA_VISIBLE_DEVICES": ",".join(own)}
+            yield {"CUDA_VISIBLE_DEVICES": ",".join(assigned)}
         finally:
             with self._lock:
-                self._free += own
+                self._free += assigned

@@ -65,21 +65,21 @@ def enable_token_auth() -> None:
 
 
 def get_auth_headers() -> dict[str, str]:
-    """HTTP headers with the cluster's token, if it asks for one."""
+    """HTTP headers with the cluster's token, if it requires one."""
     from ray._private.authentication.http_token_authentication import get_auth_headers_if_auth_enabled
 
     return get_auth_headers_if_auth_enabled({})
 
 
 def get_available_resources() -> dict[str, dict[str, float]]:
-    """Node id -> what is free there. `ray.available_resources` gives the cluster's sum only."""
+    """Free resources by node id. `ray.available_resources` gives the cluster's sum only."""
     from ray._private.state import available_resources_per_node
 
     return available_resources_per_node()
 
 
 def put_message(namespace: bytes, key: str, text: str) -> None:
-    """Into the cluster's key-value store."""
+    """Writes to the cluster's key-value store."""
     from ray.experimental.internal_kv import _internal_kv_put
 
     _internal_kv_put(key.encode(), text.encode(), namespace=namespace)
@@ -113,7 +113,7 @@ def read_dashboard_address(gcs: Any) -> str | None:
 
 
 def read_autoscaler_report(gcs: Any) -> dict[str, Any] | None:
-    """What `ray status` prints; None until Ray's monitor has written one."""
+    """The report behind `ray status`; None until Ray's monitor has written one."""
     from ray._private.ray_constants import DEBUG_AUTOSCALING_STATUS
 
     return json.loads(gcs.internal_kv_get(DEBUG_AUTOSCALING_STATUS.encode(), None) or b"{}").get("autoscaler_report")
@@ -146,7 +146,7 @@ def request_dashboard(client: Any, path: str, *, timeout_s: float) -> Any:
 
 
 def get_preemption_info() -> Any:
-    """From this worker's memory. `ray.train.get_preemption_info` makes all workers meet in an actor at every call."""
+    """Reads this worker's local copy. `ray.train.get_preemption_info` synchronizes all workers on every call."""
     from ray.train.v2._internal.execution.context import get_train_context
 
     return get_train_context().preemption_context.preemption_info
@@ -157,28 +157,28 @@ def make_trainer(train_fn: Callable[[], Any], *, count_workers: Callable[[], int
     `count_workers()`, called in the controller. (`TorchTrainer` would import torch there.)"""
     from ray.train.v2.api.data_parallel_trainer import DataParallelTrainer
 
-    class Trainer(DataParallelTrainer):
+    class LeanTrainer(DataParallelTrainer):
         def _create_default_callbacks(self) -> list[Any]:
             callbacks = super()._create_default_callbacks()
-            return [one for one in callbacks if type(one).__name__ not in UNUSED_TRAIN_CALLBACKS]
+            return [callback for callback in callbacks if type(callback).__name__ not in UNUSED_TRAIN_CALLBACKS]
 
         def _initialize_and_run_controller(self, **arguments: Any) -> Any:
             if self.scaling_config.elasticity_enabled:
                 arguments["scaling_policy"] = make_elastic_policy(self.scaling_config, count_workers)
             return super()._initialize_and_run_controller(**arguments)
 
-    return Trainer(train_fn, **config)
+    return LeanTrainer(train_fn, **config)
 
 
 def make_elastic_policy(scaling_config: Any, count_workers: Callable[[], int]) -> Any:
     """Ray's own policy counts the nodes' total resources, whatever actors and tasks hold, and ignores labels."""
     from ray.train.v2._internal.execution.scaling_policy.elastic import ElasticScalingPolicy
 
-    class Policy(ElasticScalingPolicy):
+    class FreeCapacityPolicy(ElasticScalingPolicy):
         def _count_possible_workers(self, reserved_resources: Any) -> int:
             return min(super()._count_possible_workers(reserved_resources), count_workers())
 
-    return Policy(scaling_config)
+    return FreeCapacityPolicy(scaling_config)
 
 
 # Ray Serve
@@ -197,7 +197,7 @@ def delete_application(name: str) -> None:
 
 
 def get_serve_controller() -> Any:
-    """Raises ValueError where Ray Serve does not run."""
+    """Raises ValueError if Ray Serve is not running."""
     import ray
     from ray.serve._private.constants import SERVE_CONTROLLER_NAME, SERVE_NAMESPACE
 
@@ -217,7 +217,7 @@ def stop_serve_controller(*, timeout_s: float) -> None:
 
 
 def get_replica_log_handlers() -> list[logging.Handler]:
-    """Those that write to this replica's log file, and not to the driver's terminal."""
+    """The handlers that write to this replica's log file rather than the driver's terminal."""
     return [one for one in logging.getLogger("ray.serve").handlers if isinstance(one, logging.handlers.MemoryHandler)]
 
 

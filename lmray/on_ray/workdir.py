@@ -1,4 +1,4 @@
-"""Workers work in the folder in which the command was given, so that relative paths lead where they do for people."""
+"""Runs workers in the driver's working directory, so that relative paths resolve as they do for the user."""
 
 from __future__ import annotations
 
@@ -10,10 +10,9 @@ from typing import Any
 from lmray.on_ray.gpus import keep_to_own_gpus
 
 
-def in_folder(folder: str, function: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
-    """`function` called in `folder`, where this machine has it: a folder that a job was submitted with lies on every
-    machine, and its workers begin in it. It sees the GPUs that it was given, and no others."""
+def in_folder(folder: str, function: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+    """Calls `function` in `folder` if this node has it (else Ray's uploaded working directory), with its own GPUs."""
     keep_to_own_gpus()
     with suppress(OSError):
         os.chdir(folder)
-    return function(*arguments, **named)
+    return function(*arguments, **options)

@@ -12,11 +12,11 @@ if TYPE_CHECKING:
     from lmray.on_ray.jobs.submission import Run as Run
     from lmray.on_ray.jobs.submission import submit as submit
 
-_FUNCTIONS = ("submit", "list_jobs", "find", "submission_stem", "last_result")
-_CONSTANTS = ("ENTRYPOINT", "STOP_WAIT_S", "POLL_S", "ENDED", "MAX_MISSED_POLLS")
+_NAMES = ("Run", "submit", "list_jobs", "find", "submission_stem", "last_result")
+_NAMES += ("ENTRYPOINT", "STOP_WAIT_S", "POLL_S", "ENDED", "MAX_MISSED_POLLS")
 
 
 def __getattr__(name: str) -> Any:
-    if name in ("Run", *_FUNCTIONS, *_CONSTANTS):
+    if name in _NAMES:
         return getattr(import_module("lmray.on_ray.jobs.submission"), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

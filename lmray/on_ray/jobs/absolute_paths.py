@@ -1,4 +1,4 @@
-"""Makes a job fit to run in another working directory: relative paths become absolute, or are refused. Pure."""
+"""Makes a job's relative paths absolute, so that it can run in another working directory."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ HINT = "the job runs elsewhere: give the absolute path of a place that every nod
 
 
 def portable(job: Job, *, folder: Path) -> Any:
-    """`job` with every relative path made absolute against `folder`. Raises ConfigError for one that leads nowhere."""
-    moved = {}
-    for key, text, mark in paths(job):
+    """`job` with relative paths resolved against `folder`. Raises ConfigError for one that does not exist."""
+    changes = {}
+    for key, text, annotation in paths(job):
         if text.startswith("~"):
-            moved[key] = str(Path(text).expanduser())
-        elif is_relative(text) and (mark.is_made or leads_from(folder, text)):
-            moved[key] = str((folder / text).absolute())
-        elif is_relative(text) and (not mark.or_name or text.startswith(("./", "../"))):
-            found = f"relative path `{text}` leads to nothing in {folder}"
+            changes[key] = str(Path(text).expanduser())
+        elif is_relative(text) and (annotation.is_made or leads_from(folder, text)):
+            changes[key] = str((folder / text).absolute())
+        elif is_relative(text) and (not annotation.or_name or text.startswith(("./", "../"))):
+            found = f"relative path `{text}` does not exist in {folder}"
             raise ConfigError(f"job `{job.name}`: {key}", found, hint=HINT)
-    return job.changed(moved) if moved else job
+    return job.changed(changes) if changes else job

@@ -1,4 +1,4 @@
-"""What can be known of a cluster before a job is sent there: whether lmray runs on it, and the job ever fits."""
+"""Checks before submission: whether the cluster's versions are supported, and whether the job can ever fit."""
 
 from __future__ import annotations
 
@@ -9,42 +9,40 @@ from typing import Any
 from ray.job_submission import JobSubmissionClient
 
 from lmray.errors import RemoteError
+from lmray.logs import get_logger
 from lmray.on_ray.cluster_state import NODES, is_autoscaled, machines
 from lmray.on_ray.jobs.client import ask
 from lmray.on_ray.jobs.supervisor import check_fits
 from lmray.scheduling.queue import Cluster, Needs
-from lmray.storage.retry import say_on_stderr
 
+logger = get_logger(__name__)
 VERSIONS, STATUS = "/api/v0/cluster_metadata", "/api/cluster_status"
 OLDEST = {"Python": ("pythonVersion", "3.11"), "Ray": ("rayVersion", "2.60")}
-"""That lmray runs on. Sent are the job and the package, which run with what the cluster has: its versions need not be
-those of this machine."""
-
+"""Minimum versions on the cluster, where the job runs; they need not match this machine's."""
 NEWEST_RAY = "2.61"
-"""The newest minor version that is tested."""
+"""The newest tested minor version."""
 
 
 def check_cluster(client: JobSubmissionClient, needs: Needs) -> None:
-    """Raises RemoteError for a cluster that is too old, CapacityError for a job that can never run there. What the
-    cluster does not tell is not checked here."""
+    """Raises RemoteError if the cluster is too old, CapacityError if the job can never fit; skips unreported facts."""
     where = client.get_address()
-    if (found := ask(client, VERSIONS)) is not None:
-        check_versions(where, found["data"])
+    if (response := ask(client, VERSIONS)) is not None:
+        check_versions(where, response["data"])
     nodes, status = ask(client, NODES), ask(client, STATUS) or {}
     report = ((status.get("data") or {}).get("clusterStatus") or {}).get("autoscalerReport")
-    if nodes is not None and not is_autoscaled(report):  # else the job's parent there knows more
+    if nodes is not None and not is_autoscaled(report):  # else the job's supervisor knows more
         check_fits(needs, Cluster(machines(nodes)))
 
 
-def check_versions(where: str, found: Mapping[str, Any]) -> None:
-    """Raises RemoteError where lmray does not run with what the cluster has; warns of a Ray that is not tested."""
-    if _number(version := found.get("rayVersion", NEWEST_RAY)) > _number(NEWEST_RAY):
-        say_on_stderr(f"warning: {where} runs Ray {version}; lmray is tested with {OLDEST['Ray'][1]} to {NEWEST_RAY}")
+def check_versions(where: str, versions: Mapping[str, Any]) -> None:
+    """Raises RemoteError for an unsupported version; warns of an untested Ray."""
+    if _parse_version(version := versions.get("rayVersion", NEWEST_RAY)) > _parse_version(NEWEST_RAY):
+        logger.warning(f"{where} runs Ray {version}; lmray is tested with {OLDEST['Ray'][1]} to {NEWEST_RAY}")
     for name, (key, oldest) in OLDEST.items():
-        if _number(found.get(key, oldest)) < _number(oldest):
+        if _parse_version(versions.get(key, oldest)) < _parse_version(oldest):
             hint = "the job runs there with the cluster's own packages: update them, or submit to another cluster"
-            raise RemoteError(where, f"runs {name} {found[key]}", allowed=f"{name} {oldest} or later", hint=hint)
+            raise RemoteError(where, f"runs {name} {versions[key]}", allowed=f"{name} {oldest} or later", hint=hint)
 
 
-def _number(version: str) -> tuple[int, ...]:
+def _parse_version(version: str) -> tuple[int, ...]:
     return tuple(int(part) for part in re.findall(r"\d+", version)[:2])

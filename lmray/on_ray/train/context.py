@@ -1,14 +1,14 @@
-"""The run context inside a Ray Train worker: the run folder is kept as `LocalContext` keeps it, by rank 0.
+"""The run context of a Ray Train worker. Rank 0 maintains the run folder, as in `LocalContext`.
 
-Nothing is reported to Ray Train. Its own register of checkpoints would be a second truth: it takes up an upload some
-time after `ray.train.report` returned, so a kill in between loses a checkpoint that is whole; and a register that a
-kill cut off, or another version of Ray wrote, keeps a run from starting.
+Nothing is reported to Ray Train, whose checkpoint index would be a second source of truth: it lags behind
+`ray.train.report`, so a kill loses a complete checkpoint, and a truncated or incompatible index blocks a restart.
 """
 
 from __future__ import annotations
 
 import shutil
 import tempfile
+import time
 from collections.abc import Mapping
 from contextlib import ExitStack
 from pathlib import Path
@@ -18,31 +18,44 @@ import ray.train
 from lmray.context import WRITER_LOCK, WRITER_WAIT_S
 from lmray.on_ray.driver_log import say_to_driver
 from lmray.on_ray.metrics import RunGauges
-from lmray.on_ray.train.preemption import PreemptionNotice
+from lmray.on_ray.private import get_preemption_info
 from lmray.runs.storage import FolderHome, Home
 from lmray.storage.retry import Patience
 from lmray.train.group import GroupContext
+from lmray.units import human_seconds
 
 
 class RayContext(GroupContext):
     """One Ray Train worker's `RunContext`."""
 
     def __init__(self, folder: Path, *, device: str, threads: int, home: Home | None = None):
-        place, home = ray.train.get_context(), home or FolderHome(folder)
+        train_context, home = ray.train.get_context(), home or FolderHome(folder)
         patience = Patience(say=lambda text: say_to_driver(home.place, text))
         super().__init__(
             folder,
-            rank=place.get_world_rank(),
-            world_size=place.get_world_size(),
+            rank=train_context.get_world_rank(),
+            world_size=train_context.get_world_size(),
             scratch=Path(tempfile.mkdtemp(prefix="lmray-")),
             device=device,
             threads=threads,
             stop=home.is_asked_to_stop,
-            warned=PreemptionNotice(patience.say),
+            warned=self._has_new_preemption_notice,
             patience=patience,
             home=home,
         )
-        self._held, self._gauges = ExitStack(), RunGauges(folder)
+        self._stack, self._gauges = ExitStack(), RunGauges(folder)
+        self._last_notice: ray.train.PreemptionInfo | None = None
+
+    def _has_new_preemption_notice(self) -> bool:
+        """True once per notice that a node (spot instance, drained node) is about to be preempted."""
+        notice = get_preemption_info()
+        if notice is None or notice == self._last_notice:
+            return False
+        self._last_notice, ranks = notice, ", ".join(map(str, notice.preempted_ranks))
+        deadline_ms = notice.deadline_ms
+        when = f"in {human_seconds(max(0.0, deadline_ms / 1000 - time.time()))}" if deadline_ms else "soon"
+        self.patience.say(f"notice: the node of worker {ranks} will be preempted {when}; saving the last finished step")
+        return True
 
     def report(self, step: int, metrics: Mapping[str, float]) -> None:
         super().report(step, metrics)
@@ -50,14 +63,14 @@ class RayContext(GroupContext):
             self._gauges.report(step, metrics)
 
     def open(self) -> None:
-        """Waits until no worker of an earlier attempt writes here. Raises CapacityError where one still does,
-        ConfigError where the workers do not share the run folder."""
+        """Takes the worker's lock. Raises CapacityError if an earlier attempt's worker still holds it, ConfigError if
+        the workers do not share the run folder."""
         self.agreed(
-            lambda: self._held.enter_context(self.home.only_writer(lock_name=WRITER_LOCK, wait_s=WRITER_WAIT_S))
+            lambda: self._stack.enter_context(self.home.only_writer(lock_name=WRITER_LOCK, wait_s=WRITER_WAIT_S))
         )
-        self.keep(self._held)
+        self.keep(self._stack)
 
     def close(self, error: BaseException | None = None) -> None:
-        """Removes the scratch folder and lets the next writer in. `error`: what ended the work."""
+        """Removes the scratch folder and releases the lock. `error`: the exception that ended the work."""
         shutil.rmtree(self.scratch, ignore_errors=True)
-        self._held.__exit__(type(error) if error else None, error, None)
+        self._stack.__exit__(type(error) if error else None, error, None)

@@ -1,8 +1,5 @@
-"""Runs the training program under Ray Train: plans in the driver, trains in a worker group that outlives failures.
-
-The run folder alone says where a run stands (see `lmray.on_ray.train.context`), so the same command goes on from the
-last committed checkpoint. Ctrl-C asks the workers to save and end; a second one ends them at once.
-"""
+"""Training on Ray Train: plans in the driver and trains in a fault-tolerant worker group. The run folder alone holds
+the state to resume from. Ctrl-C asks the workers to save and exit; a second one kills them."""
 
 from __future__ import annotations
 
@@ -50,52 +47,49 @@ from lmray.train.watchdog import hang_error
 logger = get_logger(__name__)
 
 RAY_FOLDER = "ray-train"
-"""In the run folder: what Ray Train writes for itself."""
+"""Ray Train's own files, inside the run folder."""
 LOOK_S = 0.2
 Work = Callable[[], Result | LmrayError]
-"""What each worker does."""
 
 
 def train(job: TrainJob, *, progress: bool = True, place: str | None = None, until: int | None = None) -> Result:
-    """Trains `job` on the cluster, by a plan for the machines that its workers run on. Raises what planning raises
-    before anything is written, and before a Ray of this machine's own is started; CapacityError for resources that are
-    not there, and what a worker raised once its failures exceed `resources.max_failures`. `place`: of its run folder in
-    its store, where that is not its own; `until`: an optimizer step after which it stops."""
+    """Trains `job` on the cluster, planned for its workers' nodes. Raises planning errors before anything is written or
+    a local Ray is started, CapacityError for missing resources, and a worker's error once `resources.max_failures` is
+    exceeded. `place`: the run's key in its store. `until`: an optimizer step to stop after."""
     preamble = TrainPreamble(job, place)
     if preamble.result is not None:
         return preamble.result
-    home, plan = preamble.storage, None if joins() else preamble.make_plan(job)
+    storage, plan = preamble.storage, None if joins() else preamble.make_plan(job)
     with connected(job):
-        with reserve_workers(job, home) as job:
+        with reserve_workers(job, storage) as job:
             if plan is None:
                 machines = cluster_machines(on_gpu=job.resources.gpus_per_worker > 0, resources=job.resources)
                 plan = preamble.make_plan(job, machines)
-            _say_room(job.resources)
+            _log_elastic_capacity(job.resources)
         if progress:
             logger.info("\n".join(plan.head()))
-        with lock_run(home, progress=progress, remote=True), heard(home.place):
-            if place is None:  # else the request is its sweep's
-                home.forget_stop()
+        with lock_run(storage, progress=progress, remote=True), heard(storage.place):
+            if place is None:  # else the stop request belongs to the sweep
+                storage.forget_stop()
             with answer_workers(job, plan) as names, report_waiting(_to_train_needs(job.resources)):
-                return _fit(job, _work(job, plan, place, until=until, names=names), home).seen_in(home.folder)
+                return _fit(job, _work(job, plan, place, until=until, names=names), storage).seen_in(storage.folder)
 
 
 def _to_train_needs(resources: Resources) -> Needs:
-    """Of the worker group alone, without the workers that only generate."""
+    """The request of the worker group alone, without rollout workers."""
     return replace(to_needs(resources), workers=resources.workers.min, most=resources.workers.max)
 
 
-def _say_room(resources: Resources) -> None:
-    """Says on stderr where an elastic run starts with fewer workers than it may have."""
-    room = count_workers(to_needs(resources)) - resources.answer_workers
-    if resources.workers.elastic and room < resources.workers.max:
-        text = f"note: {resources.workers} workers, room for {resources.workers.within(room)} now"
-        logger.info(f"{text}; the run grows as nodes come or are freed")
+def _log_elastic_capacity(resources: Resources) -> None:
+    """Logs if an elastic run starts below its maximum number of workers."""
+    capacity = count_workers(to_needs(resources)) - resources.answer_workers
+    if resources.workers.elastic and capacity < resources.workers.max:
+        text = f"note: {resources.workers} workers, capacity for {resources.workers.within(capacity)} now"
+        logger.info(f"{text}; the run grows as nodes are added or freed")
 
 
 def _trainer(job: TrainJob, work: Work, folder: Path) -> Any:
-    """The controller unpickles all of it but the workers' function, which it hands on: the job is bound to that, for
-    unpickling a job imports torch, transformers and peft."""
+    """The controller unpickles all but `work`, so only that holds the job, whose unpickling imports torch."""
     resources = job.resources
     return make_trainer(
         work,
@@ -112,17 +106,11 @@ def _trainer(job: TrainJob, work: Work, folder: Path) -> Any:
 
 
 def _work(
-    job: TrainJob,
-    plan: TrainPlan,
-    place: str | None = None,
-    *,
-    until: int | None = None,
-    names: Sequence[str] = (),
+    job: TrainJob, plan: TrainPlan, place: str | None = None, *, until: int | None = None, names: Sequence[str] = ()
 ) -> Work:
-    """What each worker does; `names`: of those that answer for it. (Ray Train gives its configuration to what takes
-    arguments.)"""
-    worker, here = _worker, os.getcwd()
-    return lambda: in_folder(here, worker, job, plan, place, until, names)
+    """`names`: the rollout workers. The function takes no arguments, or Ray Train would pass it a config."""
+    worker, cwd = _worker, os.getcwd()
+    return lambda: in_folder(cwd, worker, job, plan, place, until, names)
 
 
 def _scaling(resources: Resources) -> ray.train.ScalingConfig:
@@ -143,33 +131,35 @@ def _worker(
     try:
         device = "cpu" if device_for(job.resources.gpus_per_worker) == "cpu" else str(get_device())
     except LmrayError as error:
-        return error  # another attempt would find the same
-    join_process_group(device, job.resources.step_timeout_s)  # left when the process ends
-    home, ended = run_home(job, place), None
+        return error  # a retry would fail the same way
+    join_process_group(device, job.resources.step_timeout_s)  # destroyed when the process exits
+    home, failure = run_home(job, place), None
     context = RayContext(home.folder, device=device, threads=job.resources.cpus_per_worker or 1, home=home)
     context.answering = Asks(names) if names else None
     try:
         context.open()
         return train_program(job, context, plan=plan, until=until)
     except BaseException as error:
-        ended = error
+        failure = error
         # OOM is raised to end the other workers, which wait for this one in a collective.
         if not isinstance(error, LmrayError) or isinstance(error, OutOfMemoryError) or is_retryable(error):
             raise
         return error  # Ray Train would retry if it were raised
     finally:
-        context.close(ended)
+        context.close(failure)
 
 
-def _fit(job: TrainJob, work: Work, home: Home) -> Result:
-    """Fits in a thread, so that an interrupt reaches this one: Ray Train's own handler would abort without saving.
-    Interrupted before the workers have begun with steps, it leaves them where they are: there is nothing to save."""
-    future, left, folder = Future[ray.train.Result](), threading.Event(), home.folder
-    earlier = len(read_attempts(folder))
+def _fit(job: TrainJob, work: Work, storage: Home) -> Result:
+    """Fits in a thread so that Ctrl-C reaches this one: Ray Train's own handler would abort without saving. Before the
+    first step there is nothing to save, and the workers are abandoned."""
+    future, abandoned, folder = Future[ray.train.Result](), threading.Event(), storage.folder
+    num_attempts = len(read_attempts(folder))
 
     def fit() -> None:
         try:
-            future.set_result(with_new_workers(lambda: _outlasting_controllers(job, work, folder, left=left)))
+            future.set_result(
+                with_new_workers(lambda: _fit_with_controller_restarts(job, work, folder, abandoned=abandoned))
+            )
         except BaseException as error:
             future.set_exception(error)
 
@@ -179,26 +169,25 @@ def _fit(job: TrainJob, work: Work, home: Home) -> Result:
     except KeyboardInterrupt:
         logger.info(STOPPING)
         try:
-            _ask_to_stop(home)
-            _wait(future, when=lambda: len(read_attempts(folder)) > earlier)
+            _request_stop(storage)
+            _wait(future, when=lambda: len(read_attempts(folder)) > num_attempts)
         finally:
-            left.set()
+            abandoned.set()
         if not future.done():
             return Result("stopped", str(folder))
-    return _result(future, job, folder)
+    return _get_result(future, job, folder)
 
 
 def _wait(future: Future[Any], *, when: Callable[[], bool] = lambda: True) -> None:
-    """Returns once `future` is done, or there is no reason to wait any more. Looks again and again: a signal that
-    another thread was given wakes nobody."""
+    """Waits for `future` while `when()` holds. Polls, since a signal delivered to another thread wakes no one."""
     while wait([future], timeout=LOOK_S).not_done and when():
         pass
 
 
-def _result(future: Future[ray.train.Result], job: TrainJob, folder: Path) -> Result:
+def _get_result(future: Future[ray.train.Result], job: TrainJob, folder: Path) -> Result:
     try:
         result = future.result().return_value
-    except ray.train.WorkerGroupError as error:  # a worker that hung has ended its process: Ray knows no more of it
+    except ray.train.WorkerGroupError as error:  # a hung worker kills its own process, which is all that Ray sees
         if error_inside(error) is None and (hung := hang_error(job.name, folder)) is not None:
             raise hung from None
         raise
@@ -209,31 +198,30 @@ def _result(future: Future[ray.train.Result], job: TrainJob, folder: Path) -> Re
     return result
 
 
-def _ask_to_stop(home: Home) -> None:
+def _request_stop(storage: Home) -> None:
     try:
-        home.ask_to_stop()
+        storage.ask_to_stop()
     except OSError as error:
-        found = f"cannot be written to, so the workers end unasked: {error.strerror}"
-        raise CheckpointError(home.place, found) from None
+        found = f"is not writable, so the workers exit without saving: {error.strerror}"
+        raise CheckpointError(storage.place, found) from None
 
 
-def _outlasting_controllers(
-    job: TrainJob, work: Work, folder: Path, *, left: threading.Event | None = None
+def _fit_with_controller_restarts(
+    job: TrainJob, work: Work, folder: Path, *, abandoned: threading.Event | None = None
 ) -> ray.train.Result:
-    """Fits; where Ray Train's controller dies, its workers do too, and another one goes on from the last checkpoint,
-    unless the run is `left`."""
-    taken = set(placement_group_table())
+    """Fits; if the controller dies, and its workers with it, a new one resumes, unless the run is `abandoned`."""
+    existing = set(placement_group_table())
     for attempt in range(job.resources.max_failures + 1):
         try:
             return _trainer(job, work, folder).fit()
         except RayActorError as error:
-            if left is not None and left.is_set():  # asking Ray for anything would start another one
+            if abandoned is not None and abandoned.is_set():  # any call to Ray would start a new one
                 raise
-            free_bundles(taken)
+            free_bundles(existing)
             if attempt == job.resources.max_failures:
-                hint = "the same command goes on from the last checkpoint; `resources.max_failures` allows more"
+                hint = "the same command resumes from the last checkpoint; `resources.max_failures` allows more"
                 raise RemoteError(f"run {job.name}", f"lost its controller: {_first_line(error)}", hint=hint) from None
-            logger.warning("the run's controller died; going on from the last checkpoint")
+            logger.warning("the run's controller died; restarting from the last checkpoint")
     raise AssertionError("unreachable")
 
 

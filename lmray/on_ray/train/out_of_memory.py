@@ -1,8 +1,5 @@
-"""A worker that ran out of memory ends its worker group at once; the driver starts another where the run can go on.
-
-The other workers wait for it in a collective, which only their end resolves. What a group ends with here is Ray Train's
-controller's error, not a worker's, so none of `resources.max_failures` is used up.
-"""
+"""A worker's OOM ends its whole group, which waits for it in a collective; the driver then starts a new group. The
+error is raised in the controller, so it does not count toward `resources.max_failures`."""
 
 from __future__ import annotations
 
@@ -18,7 +15,7 @@ T = TypeVar("T")
 
 
 class EndsOutOfMemory(UserCallback):
-    """Runs in the controller. What a callback raises is not tried again, and `fit` raises it."""
+    """Runs in the controller. Ray Train does not retry a callback's error: `fit` raises it."""
 
     def after_exception(self, run_context: Any, worker_exceptions: Mapping[int, BaseException]) -> None:
         for error in worker_exceptions.values():
@@ -28,8 +25,7 @@ class EndsOutOfMemory(UserCallback):
 
 
 def with_new_workers(fit: Callable[[], T]) -> T:
-    """What `fit()` gives, done again while the run goes on with a smaller micro-batch, which its folder says: at most
-    half of the one before. Raises OutOfMemoryError where it does not go on."""
+    """Repeats `fit()` while the run folder holds a halved micro-batch size to try. Else raises OutOfMemoryError."""
     while True:
         try:
             return fit()

@@ -1,5 +1,4 @@
-"""Workers that answer for those that train: actors with an engine each, to which an adapter goes through Ray's object
-store before each round. One that dies starts again, and is asked again."""
+"""Rollout workers: restartable actors with one engine each, which get the adapter through Ray's object store."""
 
 from __future__ import annotations
 
@@ -30,37 +29,37 @@ TRIES = 3
 
 @ray.remote(max_restarts=-1, max_task_retries=TRIES)
 class AnswerWorker:
-    """A process with an engine, which it starts when it is asked first."""
+    """An actor that starts its engine on the first request. Deployed KubeRay manifests match its class name."""
 
     def __init__(self, folder: str, job: TrainJob, dtype: str):
         self._folder, self._job, self._dtype = folder, job, dtype
-        self._answerer: Answerer | None = None
+        self._sampler: Answerer | None = None
 
-    def answer(self, files: dict[str, bytes], asked: Sequence[Asked]) -> list[Sampled] | LmrayError:
-        """Answers with the adapter whose `files` these are; what went wrong, where the same would again."""
+    def sample(self, files: dict[str, bytes], requests: Sequence[Asked]) -> list[Sampled] | LmrayError:
+        """Samples with the adapter made of `files`. Returns an LmrayError instead of raising it, to avoid a retry."""
         try:
-            return in_folder(self._folder, self._answer, files, asked)
+            return in_folder(self._folder, self._sample, files, requests)
         except LmrayError as error:
             return error
 
-    def _answer(self, files: dict[str, bytes], asked: Sequence[Asked]) -> list[Sampled]:
-        if self._answerer is None:
+    def _sample(self, files: dict[str, bytes], requests: Sequence[Asked]) -> list[Sampled]:
+        if self._sampler is None:
             resources = self._job.resources
-            how = {"device": device_for(resources.gpus_per_worker), "threads": resources.cpus_per_worker or 1}
-            self._answerer = Answerer(self._job, dtype=self._dtype, **how)
-        with tempfile.TemporaryDirectory(prefix="lmray-answers-") as folder:
+            options = {"device": device_for(resources.gpus_per_worker), "threads": resources.cpus_per_worker or 1}
+            self._sampler = Answerer(self._job, dtype=self._dtype, **options)
+        with tempfile.TemporaryDirectory(prefix="lmray-rollouts-") as folder:
             for name, content in files.items():
                 Path(folder, name).write_bytes(content)
-            return self._answerer.answer(Path(folder), asked)
+            return self._sampler.answer(Path(folder), requests)
 
 
 @contextmanager
 def answer_workers(job: TrainJob, plan: TrainPlan) -> Iterator[Sequence[str]]:
-    """Names of the workers that only answer, for the length of the block."""
-    own, count = to_needs(job.resources), job.resources.answer_workers
-    names = [f"lmray-answers-{secrets.token_hex(8)}" for _ in range(count)]
+    """Starts the rollout workers for the block, and yields their names."""
+    request, count = to_needs(job.resources), job.resources.answer_workers
+    names = [f"lmray-rollouts-{secrets.token_hex(8)}" for _ in range(count)]
     workers: list[Any] = [
-        AnswerWorker.options(name=name, **to_options(own)).remote(os.getcwd(), job, plan.dtype)  # type: ignore[attr-defined]
+        AnswerWorker.options(name=name, **to_options(request)).remote(os.getcwd(), job, plan.dtype)  # type: ignore[attr-defined]
         for name in names
     ]
     try:
@@ -71,27 +70,27 @@ def answer_workers(job: TrainJob, plan: TrainPlan) -> Iterator[Sequence[str]]:
 
 
 class Asks:
-    """What a worker that trains asks the others by; see `lmray.context.Answering`."""
+    """The trainer's client for the rollout workers."""
 
     def __init__(self, names: Sequence[str]):
         self._workers: list[Any] = [ray.get_actor(name) for name in names]
 
     def __call__(self, adapter: Path, asked: Sequence[Asked], progress: Callable[[int], None]) -> list[Sampled]:
-        """Raises what an engine raises, and RemoteError where a worker dies again and again."""
+        """Raises an engine's error, and RemoteError if a worker keeps dying."""
         files = ray.put({path.name: path.read_bytes() for path in adapter.iterdir()})
-        size = -(-len(asked) // len(self._workers))  # behind each other: answers to one question share its beginning
+        size = -(-len(asked) // len(self._workers))  # contiguous, so that a prompt's completions share its prefix
         parts = [asked[first : first + size] for first in range(0, len(asked), size)]
-        tasks = [worker.answer.remote(files, part) for worker, part in zip(self._workers, parts, strict=False)]
-        waiting = list(tasks)
-        while waiting:
-            _, waiting = ray.wait(waiting, num_returns=len(waiting), timeout=LOOK_S)
-            progress(sum(len(part) for part, task in zip(parts, tasks, strict=True) if task not in waiting))
+        tasks = [worker.sample.remote(files, part) for worker, part in zip(self._workers, parts, strict=False)]
+        pending = list(tasks)
+        while pending:
+            _, pending = ray.wait(pending, num_returns=len(pending), timeout=LOOK_S)
+            progress(sum(len(part) for part, task in zip(parts, tasks, strict=True) if task not in pending))
         try:
-            found = ray.get(tasks)
+            results = ray.get(tasks)
         except RayActorError as error:
-            hint = "the same command goes on; see the worker's log below `/tmp/ray/session_latest/logs`"
-            raise RemoteError("a worker that answers", f"died {TRIES + 1} times: {error}", hint=hint) from None
-        for one in found:
-            if isinstance(one, LmrayError):
-                raise one
-        return [answer for part in found for answer in part]
+            hint = "the same command resumes the run; see the worker's log below `/tmp/ray/session_latest/logs`"
+            raise RemoteError("a rollout worker", f"died {TRIES + 1} times: {error}", hint=hint) from None
+        for result in results:
+            if isinstance(result, LmrayError):
+                raise result
+        return [sample for part in results for sample in part]
