@@ -1,4 +1,4 @@
-"""The commands as a user types them, on a tiny model, with a home of their own."""
+"""Commands as a user types them, on a tiny model, with their own home folder."""
 
 from __future__ import annotations
 
@@ -30,18 +30,18 @@ ROOT = Path(__file__).resolve().parents[2]
 
 @dataclass
 class Shell:
-    """Runs commands in a folder of its own; nothing of the user's environment that lmray or Ray read leaks in."""
+    """Runs commands in its own folder, isolated from the user's lmray and Ray variables."""
 
     folder: Path
     env: dict[str, str] = field(default_factory=dict)
     started: list[subprocess.Popen[str]] = field(default_factory=list)
 
     def lmray(self, *arguments: str, **options) -> subprocess.CompletedProcess[str]:
-        """`lmray ARGUMENTS`, to its end."""
+        """Runs `lmray ARGUMENTS` to completion."""
         return self.python("-m", "lmray", *arguments, **options)
 
     def lmray_here(self, *arguments: str) -> subprocess.CompletedProcess[str]:
-        """The same in this process, for what is to end before Ray starts: another process costs seconds."""
+        """Runs it in this process, for commands that end before Ray starts: a subprocess costs seconds."""
         out, err = io.StringIO(), io.StringIO()
         with ExitStack() as stack:
             stack.enter_context(patch.dict(os.environ, self.env, clear=True))
@@ -53,14 +53,14 @@ class Shell:
         return subprocess.CompletedProcess(arguments, int(left.value.code or 0), out.getvalue(), err.getvalue())
 
     def python(self, *arguments: str, timeout_s: float = 500) -> subprocess.CompletedProcess[str]:
-        """The tests' own Python with `arguments`."""
+        """Runs the tests' Python with `arguments`."""
         command = [sys.executable, *arguments]
         return subprocess.run(
             command, cwd=self.folder, env=self.env, capture_output=True, text=True, timeout=timeout_s, check=False
         )
 
     def start(self, *arguments: str) -> subprocess.Popen[str]:
-        """`lmray ARGUMENTS` in the background, in a session of its own; what is left of it ends with the test."""
+        """Starts `lmray ARGUMENTS` in its own session, which is killed after the test."""
         command = [sys.executable, "-m", "lmray", *arguments]
         process = subprocess.Popen(
             command,
@@ -70,18 +70,18 @@ class Shell:
             stderr=subprocess.PIPE,
             text=True,
             start_new_session=True,
-            preexec_fn=_hear_interrupts,
+            preexec_fn=_restore_sigint,
         )
         self.started.append(process)
         return process
 
     def alive(self, process: subprocess.Popen[str]) -> list[psutil.Process]:
-        """What `process`, a started one, and all it started still have running."""
-        return [one for one in psutil.process_iter() if _session(one.pid) == process.pid and _runs(one)]
+        """The running processes in the session of `process`."""
+        return [one for one in psutil.process_iter() if _session(one.pid) == process.pid and _is_running(one)]
 
 
 def words(process: psutil.Process) -> str:
-    """Of its command line; none where it has ended."""
+    """Its command line; empty if it has exited."""
     try:
         return " ".join(process.cmdline())
     except psutil.NoSuchProcess:
@@ -95,15 +95,15 @@ def _session(pid: int) -> int | None:
         return None
 
 
-def _runs(process: psutil.Process) -> bool:
+def _is_running(process: psutil.Process) -> bool:
     try:
         return process.status() != psutil.STATUS_ZOMBIE
     except psutil.NoSuchProcess:
         return False
 
 
-def _hear_interrupts() -> None:
-    """A shell starts background commands deaf to SIGINT, and children inherit that."""
+def _restore_sigint() -> None:
+    """A shell starts background commands with SIGINT ignored, and children inherit that."""
     signal.signal(signal.SIGINT, signal.SIG_DFL)
 
 
@@ -131,7 +131,7 @@ def shell(tmp_path) -> Iterator[Shell]:
 
 @pytest.fixture
 def train_file(shell, tiny_model, tiny_data) -> Path:
-    """A training job that keeps the artifact `colours`."""
+    """A training job that registers the artifact `colours`."""
     job = tiny_job(
         tiny_model, tiny_data, shell.folder, output={"artifact": "colours"}, resources={"cpus_per_worker": 1}
     )
@@ -148,7 +148,7 @@ def one_json(text: str) -> dict:
 
 
 def last_step(run: Path) -> int:
-    """Of the last whole line in the log of the run in folder `run`; 0 where there is none."""
+    """The step of the last complete line in the event log of the folder `run`; 0 if there is none."""
     path = run / "events.jsonl"
     lines = path.read_bytes().rpartition(b"\n")[0].splitlines() if path.is_file() else []
     return json.loads(lines[-1])["step"] if lines else 0

@@ -1,4 +1,4 @@
-"""Twenty kills over one run, of worker, controller and driver by turns: nothing is lost and nothing is done twice."""
+"""Twenty kills in one run, of worker, controller and driver in turn: no step is lost or repeated."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ CHANGES = (f"train.max_steps={STEPS}", f"train.save_steps={SAVE_STEPS}", "resour
 
 
 def victims(shell, driver, name: str, run, target: int) -> list[psutil.Process]:
-    """Once the run is at step `target`: the driver itself, or what it started that runs the actor `name`."""
+    """Once the run is at step `target`: the driver itself, or its descendants that run the actor `name`."""
     found = []
 
     def there() -> bool:
@@ -35,8 +35,8 @@ def victims(shell, driver, name: str, run, target: int) -> list[psutil.Process]:
 
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
-def test_twenty_kills_cost_no_step_and_repeat_none(shell, train_file, tmp_path):
-    shell.env["RAY_ADDRESS"] = "local"  # one worker would go without Ray
+def test_twenty_kills_lose_and_repeat_no_step(shell, train_file, tmp_path):
+    shell.env["RAY_ADDRESS"] = "local"  # else one worker would run without Ray
     chance = random.Random(SEED)
     run = tmp_path / "store" / "runs" / "tiny"
     straight = load(str(train_file), *CHANGES, f"storage={tmp_path / 'straight'}")
@@ -53,7 +53,7 @@ def test_twenty_kills_cost_no_step_and_repeat_none(shell, train_file, tmp_path):
     driver = drivers[-1]
     out, errors = driver.communicate(timeout=300)
     assert driver.returncode == 0, errors
-    # A worker outlives its killed driver by seconds, which may be all the last steps took.
+    # A worker outlives its killed driver by seconds, which may be enough for the last steps.
     assert one_json(out)["status"] in ("succeeded", "already-done")
     events = read_events(run / "events.jsonl")
     assert [event["step"] for event in events] == list(range(1, STEPS + 1))

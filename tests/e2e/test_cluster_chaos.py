@@ -1,7 +1,5 @@
-"""A simulated cluster that fails: workers killed, a node lost, one drained with notice, one gone and another come.
-
-Whatever happens, the curve is that of a run left alone, over the same rows.
-"""
+"""A simulated cluster with killed workers and lost, drained and replaced nodes: the loss curve and the data order
+always match an uninterrupted run."""
 
 from __future__ import annotations
 
@@ -33,7 +31,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.solo, pytest.mark.timeout(580)]
 STEPS, KILLS, SEED = 240, 5, 0
 NODE = {"num_cpus": 1, "object_store_memory": 80 * 2**20}
 DRAIN_S = 5.0
-"""From a notice until the node is taken away."""
+"""Time from a drain notice until the node is removed."""
 SETTINGS = {
     "OMP_NUM_THREADS": "1",
     "RAY_USAGE_STATS_ENABLED": "0",
@@ -45,7 +43,7 @@ SETTINGS = {
     "RAY_health_check_failure_threshold": "10",
 }
 COUNTED = ("train.tokens", "train.supervised_tokens", "train.epoch", "train.samples")
-"""What tells one step's rows from another's."""
+"""The metrics that distinguish one step's batch from another's."""
 
 
 @pytest.fixture(scope="module")
@@ -69,7 +67,7 @@ def ray_cluster(tmp_path_factory) -> Iterator[Cluster]:
 
 @pytest.fixture
 def nodes(ray_cluster) -> Iterator[Callable[[int], None]]:
-    """Adds so many; what is left of them goes after the test."""
+    """Adds nodes, which are removed after the test."""
 
     def add(count: int) -> None:
         for _ in range(count):
@@ -82,7 +80,7 @@ def nodes(ray_cluster) -> Iterator[Callable[[int], None]]:
 
 @pytest.fixture(scope="module")
 def job(tiny_model, tmp_path_factory):
-    """16 rows a step, on two workers where nothing else is said."""
+    """16 sequences per step, on two workers by default."""
     root = tmp_path_factory.mktemp("jobs")
     data = write_jsonl(root / "data.jsonl", tiny_rows(96))
 
@@ -96,8 +94,8 @@ def job(tiny_model, tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def undisturbed(job, tmp_path_factory) -> TrainJob:
-    """The same in this process."""
+def uninterrupted(job, tmp_path_factory) -> TrainJob:
+    """The same job, run in this process."""
     alone = job("undisturbed", 1, sharding="single", train__gradient_accumulation_steps=4)
     run_here(alone, tmp_path_factory.mktemp("scratch"))
     return alone
@@ -138,7 +136,7 @@ def workers() -> dict[int, str]:
 
 
 def since(before: dict[int, str]) -> dict[int, str]:
-    """Those that were not there `before`."""
+    """The workers that are not in `before`."""
     return {pid: node for pid, node in workers().items() if pid not in before}
 
 
@@ -147,23 +145,23 @@ def lose(cluster: Cluster, node_id: str) -> None:
     cluster.remove_node(node, allow_graceful=False)
 
 
-def look_now() -> None:
-    """Lets Ray count its nodes; it does so every 20 s by itself."""
+def recount_nodes() -> None:
+    """Makes Ray count its nodes now; it does so every 20 s by itself."""
     coordinator = ray.get_actor("AutoscalingCoordinator", namespace="AutoscalingCoordinator")
     ray.get(coordinator.get_reserved_resources.remote("nobody", recompute=True), timeout=30)
 
 
-def assert_as_if_undisturbed(one: TrainJob, undisturbed: TrainJob) -> None:
-    """One curve, and every row of it once."""
+def assert_matches_uninterrupted(one: TrainJob, uninterrupted: TrainJob) -> None:
+    """The same loss curve, with every example seen once."""
     assert curve(one, "step") == list(range(1, STEPS + 1))
     for name in COUNTED:
-        assert curve(one, name) == curve(undisturbed, name), name
-    assert curve(one) == pytest.approx(curve(undisturbed), abs=1e-5)
+        assert curve(one, name) == curve(uninterrupted, name), name
+    assert curve(one) == pytest.approx(curve(uninterrupted), abs=1e-5)
     assert curve(one)[-1] < curve(one)[0] - 0.5, "the curve must move, else equality says nothing"
     assert not list(run_folder(one).glob(".*.tmp"))
 
 
-def test_workers_killed_at_any_step(nodes, job, undisturbed):
+def test_workers_killed_at_any_step(nodes, job, uninterrupted):
     chance, old = random.Random(SEED), {}
     nodes(2)
     run = Running(one := job("killed"))
@@ -173,10 +171,10 @@ def test_workers_killed_at_any_step(nodes, job, undisturbed):
         os.kill(chance.choice(sorted(since(old))), signal.SIGKILL)
         old = old | workers()
     assert run.succeeded()
-    assert_as_if_undisturbed(one, undisturbed)
+    assert_matches_uninterrupted(one, uninterrupted)
 
 
-def test_a_node_that_is_lost(ray_cluster, nodes, job, undisturbed):
+def test_run_survives_a_lost_node(ray_cluster, nodes, job, uninterrupted):
     nodes(3)
     run = Running(one := job("lost"))
     run.until(lambda: run.at_step(50), "step 50")
@@ -186,11 +184,11 @@ def test_a_node_that_is_lost(ray_cluster, nodes, job, undisturbed):
     run.until(lambda: len(since(before)) == 2, "two new workers")
     assert lost not in since(before).values()
     assert run.succeeded()
-    assert_as_if_undisturbed(one, undisturbed)
+    assert_matches_uninterrupted(one, uninterrupted)
 
 
-def test_a_node_that_is_drained_with_notice(ray_cluster, nodes, job, undisturbed, capfd):
-    """Nothing is lost but what was done after the notice, and `max_failures` is for failures."""
+def test_run_saves_before_a_node_is_drained(ray_cluster, nodes, job, uninterrupted, capfd):
+    """Only the steps after the notice are lost, and preemption does not count toward `max_failures`."""
     nodes(3)
     resources = {"workers": 2, "cpus_per_worker": 1, "max_failures": 0}
     run = Running(one := job("drained", resources=resources, train__save_steps=STEPS))
@@ -208,11 +206,11 @@ def test_a_node_that_is_drained_with_notice(ray_cluster, nodes, job, undisturbed
     lose(ray_cluster, drained)
     assert run.succeeded()
     assert [path.name for path in committed(run.folder)] == [just_in_time.name, checkpoint_name(STEPS)]
-    assert capfd.readouterr().err.count("notice: the machine of worker") == 1
-    assert_as_if_undisturbed(one, undisturbed)
+    assert capfd.readouterr().err.count("notice: the node of worker") == 1
+    assert_matches_uninterrupted(one, uninterrupted)
 
 
-def test_from_two_workers_to_one_and_back(ray_cluster, nodes, job, undisturbed):
+def test_elastic_run_shrinks_and_grows(ray_cluster, nodes, job, uninterrupted):
     nodes(2)
     elastic = {"min": 1, "max": 2, "resize_interval_s": 0.5}
     run = Running(one := job("elastic", elastic, sharding="fsdp2"))
@@ -220,13 +218,13 @@ def test_from_two_workers_to_one_and_back(ray_cluster, nodes, job, undisturbed):
     both = workers()
     assert len(both) == 2
     lose(ray_cluster, sorted(both.values())[0])
-    look_now()
+    recount_nodes()
     run.until(lambda: len(since(both)) == 1, "one worker")
     alone = since(both)
     newest = committed(run.folder)[-1]
     run.until(lambda: committed(run.folder)[-1] != newest, "a checkpoint of one worker")
     ray_cluster.add_node(**NODE)
-    look_now()
+    recount_nodes()
     run.until(lambda: len(since(both | alone)) == 2, "two workers again")
     assert run.succeeded()
-    assert_as_if_undisturbed(one, undisturbed)
+    assert_matches_uninterrupted(one, uninterrupted)

@@ -1,4 +1,4 @@
-"""`lmray run` of a pipeline, killed in the middle. Its quick twin is `tests/unit/pipeline/test_program.py`."""
+"""`lmray run` of a pipeline that is killed midway. Its fast twin is `tests/unit/pipeline/test_program.py`."""
 
 from __future__ import annotations
 
@@ -35,9 +35,7 @@ def pipeline_file(shell: Shell, train_file):
 
 
 @pytest.mark.slow  # two minutes
-def test_killed_in_the_middle_it_ends_with_the_same_artifact_and_a_gate_that_fails_changes_nothing(
-    shell, pipeline_file, tmp_path
-):
+def test_killed_pipeline_gives_the_same_artifact_and_a_failed_gate_changes_nothing(shell, pipeline_file, tmp_path):
     whole = shell.lmray("run", pipeline_file.name, "name=whole", "--json")
     assert whole.returncode == 0, whole.stderr
     assert "train: step " in whole.stderr and "evaluate: done in" in whole.stderr

@@ -1,5 +1,5 @@
-"""The native engine's greedy text of SmolLM2-135M in float32 is that of `transformers`, in whatever company it is made.
-The tiny model has the same under tests/unit/engines; a real one has its ties, lengths and outliers."""
+"""The native engine's greedy output for SmolLM2-135M in float32 matches `transformers` in any batch. tests/unit/engines
+covers the tiny model; a real one has ties, long sequences and outliers."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def prompts(folder) -> list[tuple[int, ...]]:
 
 @pytest.fixture(scope="module")
 def adapter_folders(folder, tmp_path_factory) -> dict[str, Path]:
-    """Of different rank and targets, a tenth of the weights' own size."""
+    """Adapters of different ranks and targets, with deltas a tenth the size of the weights."""
     root, found = tmp_path_factory.mktemp("adapters"), {}
     for seed, (name, r, targets) in enumerate([("a", 8, "all-linear"), ("b", 3, ["q_proj", "v_proj", "down_proj"])]):
         torch.manual_seed(seed)
@@ -67,7 +67,7 @@ def adapter_folders(folder, tmp_path_factory) -> dict[str, Path]:
 
 @pytest.fixture(scope="module")
 def expected(folder, adapter_folders, prompts) -> dict[Any, list[int]]:
-    """What `transformers` and `peft` generate, one prompt at a time."""
+    """The output of `transformers` and `peft`, one prompt at a time."""
     answers = {(None, one): greedy(load_model(folder, "float32"), one) for one in prompts}
     for name, adapter in adapter_folders.items():
         adapted = PeftModel.from_pretrained(load_model(folder, "float32"), adapter)
@@ -77,7 +77,7 @@ def expected(folder, adapter_folders, prompts) -> dict[Any, list[int]]:
 
 
 def draft(folder: Path, to: Path) -> Draft:
-    """The model without three of its layers, not healed: some of what it proposes is right."""
+    """The model without three of its layers, not retrained: some of its proposals are accepted."""
     load_tokenizer(folder).save_pretrained(to)
     model = load_model(folder, "float32")
     shallower(model, [layer for layer in range(30) if layer not in (12, 16, 20)]).save_pretrained(to)
@@ -85,16 +85,15 @@ def draft(folder: Path, to: Path) -> Draft:
 
 
 SIZES = [(4, 512, None), (16, 9, 400), (2, 5, 112)]
-"""Rows, tokens of prompts in a step, tokens that the cache holds."""
+"""Maximum sequences, prefill tokens per step, KV cache tokens."""
 
 
 @pytest.mark.parametrize(("rows", "prefill", "cache"), SIZES)
 @pytest.mark.parametrize("speculation", ["none", "prompt_lookup", "pruned draft"])
-def test_greedy_text_is_that_of_transformers_in_every_company(
+def test_greedy_output_matches_transformers_in_any_batch(
     folder, adapter_folders, prompts, expected, tmp_path, rows, prefill, cache, speculation
 ):
-    """Batches of base and adapters, prompts that are shared and cut in pieces, caches that are too small, neighbours
-    that are cancelled, proposals."""
+    """With mixed adapters, prefix caching, chunked prefill, preemption, canceled requests and speculative decoding."""
     how: dict[str, Any] = {"max_batch_size": rows, "max_prefill_tokens": prefill, "cache_tokens": cache}
     if speculation != "none":
         ways = {"prompt_lookup": lambda: PromptLookup(), "pruned draft": lambda: draft(folder, tmp_path)}
@@ -108,7 +107,7 @@ def test_greedy_text_is_that_of_transformers_in_every_company(
     assert speculation != "pruned draft" or stats["speculation"]["accepted"] > 0
 
 
-def test_an_adapter_merged_answers_as_it_does_attached(folder, adapter_folders, prompts, expected):
+def test_merged_adapter_matches_the_attached_one(folder, adapter_folders, prompts, expected):
     for name, adapter in adapter_folders.items():
         merged = PeftModel.from_pretrained(load_model(folder, "float32"), adapter).merge_and_unload()
         stepper = make(merged, max_batch_size=8)

@@ -1,4 +1,4 @@
-"""One local Ray for all tests of this folder: starting one takes longer than most of them."""
+"""One local Ray for all tests of this folder: its startup takes longer than most of them."""
 
 from __future__ import annotations
 
@@ -18,6 +18,6 @@ def ray_cluster(tmp_path_factory):
 
 @pytest.fixture(autouse=True)
 def _own_home(request, monkeypatch, tmp_path_factory):
-    """Many of Ray's functions start a head by themselves where there is none."""
+    """Many of Ray's functions start a head by themselves if there is none."""
     if "ray_cluster" not in request.fixturenames:
         monkeypatch.setenv("HOME", make_home(tmp_path_factory.getbasetemp() / "home"))

@@ -1,4 +1,4 @@
-"""A cluster that asks for a token, with a dashboard, as a process of its own."""
+"""A cluster with token authentication and a dashboard, in its own process."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ PORTS += ("runtime-env-agent-port", "metrics-export-port", "ray-client-server-po
 
 @pytest.fixture(scope="module")
 def head(tmp_path_factory, bucket_server):
-    """A Ray head that asks for TOKEN and finds the tests' buckets: `url` of its dashboard, `address` of the cluster."""
+    """A Ray head that requires TOKEN and reaches the tests' buckets: the dashboard's `url`, the GCS `address`."""
     root, state = tmp_path_factory.mktemp("head"), tempfile.mkdtemp(prefix="lmray-")  # sockets need a short path
     numbers: set[int] = set()
     while len(numbers) < len(PORTS):
@@ -46,7 +46,7 @@ def head(tmp_path_factory, bucket_server):
         process = subprocess.Popen(command, env=environment, stdout=log, stderr=log, start_new_session=True)
     url = f"http://127.0.0.1:{ports['dashboard-port']}"
 
-    def answers() -> bool:
+    def responds() -> bool:
         assert process.poll() is None, (root / "head.log").read_text()
         try:
             return requests.get(f"{url}/api/version", headers={"Authorization": f"Bearer {TOKEN}"}, timeout=5).ok
@@ -54,17 +54,17 @@ def head(tmp_path_factory, bucket_server):
             return False
 
     try:
-        wait_until(answers, "the head's dashboard")
+        wait_until(responds, "the head's dashboard")
         yield SimpleNamespace(url=url, address=f"127.0.0.1:{ports['port']}")
     finally:
-        os.killpg(process.pid, signal.SIGKILL)  # asked to end, it would wait half a minute for what it ran
+        os.killpg(process.pid, signal.SIGKILL)  # on SIGTERM it would wait half a minute for its jobs
         process.wait()
         shutil.rmtree(state, ignore_errors=True)
 
 
 @pytest.fixture
 def no_token_of_other_tests():
-    """Ray reads a token once a process."""
+    """Ray reads the token once per process."""
     AuthenticationTokenLoader.instance().reset_cache()
     yield
     AuthenticationTokenLoader.instance().reset_cache()
@@ -72,8 +72,8 @@ def no_token_of_other_tests():
 
 @pytest.fixture
 def token(monkeypatch, tmp_path_factory):
-    """The head's token in a file, as a user has it. The file outlasts the test: a Ray that this process is connected to
-    reads it at any moment, and ends the process where it is missing or empty."""
+    """The head's token in a file that outlives the test: a connected Ray may read it at any time, and kills the process
+    if it is missing or empty."""
     path = tmp_path_factory.mktemp("token") / "token"
     path.write_text(TOKEN + "\n")
     for name in ("RAY_AUTH_TOKEN", "RAY_ADDRESS", "RAY_API_SERVER_ADDRESS"):

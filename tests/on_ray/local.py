@@ -1,4 +1,4 @@
-"""A Ray of four logical CPUs, with home, cache and store in a folder of the tests' own."""
+"""A local Ray with four logical CPUs, and its home, cache and store in a temporary folder."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.homes import make_home
 
 OBJECT_STORE_BYTES = 100 * 2**20
 BESIDE_OTHER_TESTS = {"RAY_worker_niceness": "5"}
-"""At Ray's 15 a worker gets a thirtieth of a core that another test uses, and takes minutes to start."""
+"""At Ray's default of 15, a worker gets a thirtieth of a busy core and takes minutes to start."""
 
 
 @contextmanager
@@ -26,11 +26,11 @@ def local_ray(root: Path) -> Iterator[None]:
         "RAY_DEDUP_LOGS": "0",
         "RAY_prestart_worker_first_driver": "0",
         **BESIDE_OTHER_TESTS,
-        # A replica that is slow to say how much it does is not passed over: a busy machine is no reason to move.
+        # On a busy machine, do not skip a replica that is slow to report its queue length.
         "RAY_SERVE_QUEUE_LENGTH_RESPONSE_DEADLINE_S": "30",
         "RAY_SERVE_MAX_QUEUE_LENGTH_RESPONSE_DEADLINE_S": "30",
         "RAY_TRAIN_HEALTH_CHECK_INTERVAL_S": "0.2",
-        "RAY_TRAIN_ENABLE_PREEMPTION_WATCHER": "0",  # as where `connected` starts a Ray of its own
+        "RAY_TRAIN_ENABLE_PREEMPTION_WATCHER": "0",  # as for lmray's own local Ray
         "RAY_USAGE_STATS_ENABLED": "0",
     }
     with pytest.MonkeyPatch.context() as patch:

@@ -1,4 +1,4 @@
-"""What an autoscaler may add, read from its own config."""
+"""The autoscaler's node types, read from its config."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ available_node_types:
 """
 
 
-def test_kinds_of_machines_of_a_cluster_that_ray_up_made(monkeypatch, tmp_path):
+def test_node_types_of_a_ray_up_cluster(monkeypatch, tmp_path):
     path = tmp_path / "config.yaml"
     monkeypatch.setattr(autoscaler, "OF_RAY_UP", path)
     monkeypatch.delenv("RAY_CLUSTER_NAME", raising=False)
@@ -22,13 +22,13 @@ def test_kinds_of_machines_of_a_cluster_that_ray_up_made(monkeypatch, tmp_path):
     path.write_text(CONFIG)
     assert autoscaler.read_kinds() == ((Machine(8), 3), (Machine(16, 4, 0, "L4", {"pool": "a"}), 2))
     path.write_text("{max_workers: 3, available_node_types: {local.cluster.node: {resources: {}}}}")
-    assert autoscaler.read_kinds() == (), "SSH hosts say what they have once they have joined"
+    assert autoscaler.read_kinds() == (), "SSH hosts report their resources only after joining"
     path.write_text("available_node_types: [")
     assert autoscaler.read_kinds() == (), "then the autoscaler itself is asked"
 
 
-def test_kinds_of_machines_of_kuberay(monkeypatch, tmp_path):
-    """Ray's own reader makes a config of what Kubernetes answers, which is given here."""
+def test_node_types_of_kuberay(monkeypatch, tmp_path):
+    """Ray's own reader builds the config from a faked Kubernetes response."""
     container = {"resources": {"limits": {"cpu": "8", "memory": "8Gi", "nvidia.com/gpu": "2"}}}
     group = {"groupName": "gpu", "minReplicas": 0, "maxReplicas": 5, "rayStartParams": {}}
     group["template"] = {"spec": {"containers": [container]}}
@@ -37,14 +37,14 @@ def test_kinds_of_machines_of_kuberay(monkeypatch, tmp_path):
         "metadata": {"namespace": "ml", "name": "models"},
         "spec": {"headGroupSpec": head, "workerGroupSpecs": [group]},
     }
-    asked = []
+    requests = []
 
     class Kubernetes:
         def __init__(self, namespace):
-            asked.append(namespace)
+            requests.append(namespace)
 
         def get(self, path):
-            asked.append(path)
+            requests.append(path)
             return cluster
 
     module = "ray.autoscaler._private.kuberay.autoscaling_config.node_provider.KubernetesHttpApiClient"
@@ -53,4 +53,4 @@ def test_kinds_of_machines_of_kuberay(monkeypatch, tmp_path):
     monkeypatch.setattr(autoscaler, "NAMESPACE", tmp_path / "namespace")
     (tmp_path / "namespace").write_text("ml")
     monkeypatch.setenv("RAY_CLUSTER_NAME", "models")
-    assert autoscaler.read_kinds() == ((Machine(8, 2, 8 * 2**30), 5),) and asked == ["ml", "rayclusters/models"]
+    assert autoscaler.read_kinds() == ((Machine(8, 2, 8 * 2**30), 5),) and requests == ["ml", "rayclusters/models"]

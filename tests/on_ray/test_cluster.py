@@ -1,4 +1,4 @@
-"""Connecting to Ray, and what comes back from it."""
+"""Connecting to Ray, and unwrapping its errors."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ from tests.homes import BOOTSTRAP, make_home
 from tests.on_ray.local import BESIDE_OTHER_TESTS
 
 
-def test_a_connection_that_is_there_is_used_and_left_alone(ray_cluster):
+def test_existing_connection_is_reused(ray_cluster):
     with connected() as offered:
         assert offered == cluster_resources() and (offered.cpus, offered.gpus) == (4, 0)
     assert ray.is_initialized()
 
 
-def test_workers_fit_whole_on_a_node():
+def test_worker_cannot_span_nodes():
     offered = ClusterResources((Node("a", 3, 0, 1e9), Node("b", 8, 2, 1e9)))
     assert offered.room_for(cpus=2, gpus=0) == 5
     assert offered.room_for(cpus=2, gpus=1) == 2
@@ -37,32 +37,32 @@ def test_workers_fit_whole_on_a_node():
 @pytest.mark.parametrize(
     ("asked", "found"),
     [
-        ({"gpus_per_worker": 1}, "but there is none"),
-        ({"workers": 5}, "room for 4"),
-        ({"cpus_per_worker": 5}, "room for 0"),
+        ({"gpus_per_worker": 1}, "gpus_per_worker"),
+        ({"workers": 5}, "capacity for 4"),
+        ({"cpus_per_worker": 5}, "capacity for 0"),
         ({"workers": 3, "cpus_per_worker": 2}, "lower `resources.workers` to 2"),
     ],
 )
-def test_what_can_never_fit_is_refused(ray_cluster, asked, found):
+def test_oversized_request_is_refused(ray_cluster, asked, found):
     with pytest.raises(CapacityError, match=found):
         check_resources(Resources(**asked))
 
 
-def test_what_fits_is_let_through(ray_cluster):
+def test_fitting_request_is_accepted(ray_cluster):
     check_resources(Resources(workers=2, cpus_per_worker=2))
 
 
 @pytest.mark.parametrize(
     ("address", "error", "found"),
     [
-        ("127.0.0.1:9", RemoteError, "no cluster answers"),
+        ("127.0.0.1:9", RemoteError, "no cluster responds"),
         ("auto", RemoteError, "ray start --head"),
         ("http://127.0.0.1:8265", ConfigError, "lmray submit CONFIG --address"),
         ("ray://127.0.0.1:10001", ConfigError, "HOST:6379, auto, local"),
-        ("somewhere", ConfigError, "is no address"),
+        ("somewhere", ConfigError, "not a valid address"),
     ],
 )
-def test_an_address_that_leads_nowhere(monkeypatch, tmp_path, address, error, found):
+def test_unusable_address_raises(monkeypatch, tmp_path, address, error, found):
     monkeypatch.setattr(ray, "is_initialized", lambda: False)
     monkeypatch.setenv("RAY_ADDRESS", address)
     monkeypatch.setenv("RAY_TMPDIR", str(tmp_path))
@@ -76,7 +76,7 @@ def _no_cluster(**options):
     raise ConnectionError("Could not find any running Ray instance.")
 
 
-def test_a_refused_token_says_what_to_set(monkeypatch):
+def test_refused_token_hints_at_the_variables(monkeypatch):
     def refuse(**options):
         raise ray.exceptions.AuthenticationError("no")
 
@@ -112,7 +112,7 @@ assert "RAY_TRAIN_ENABLE_PREEMPTION_WATCHER" not in os.environ
 """
 
 
-def test_a_local_ray_has_a_token_and_leaves_nothing_behind(tmp_path):
+def test_local_ray_has_a_token_and_leaves_nothing_behind(tmp_path):
     environment = {name: value for name, value in os.environ.items() if not name.startswith("RAY_")}
     environment |= {"HOME": make_home(tmp_path)}
     done = subprocess.run(
@@ -135,7 +135,7 @@ with connected(num_cpus=1):
 """
 
 
-def test_a_local_ray_contacts_nobody_and_writes_nothing_into_the_home(tmp_path):
+def test_local_ray_makes_no_requests_and_leaves_the_home_empty(tmp_path):
     """In a user's home, which has no bootstrap file; every HTTP request ends at this test's proxy."""
     requested = []
 
@@ -161,11 +161,11 @@ def test_a_local_ray_contacts_nobody_and_writes_nothing_into_the_home(tmp_path):
 
 
 @pytest.mark.parametrize("failures", [0, 1, 2])
-def test_a_local_ray_that_starts_too_slowly_is_started_once_more(monkeypatch, failures):
+def test_local_ray_retries_a_startup_timeout_once(monkeypatch, failures):
     attempts, ended = [], []
 
-    def start(**told):
-        attempts.append(told["address"])
+    def start(**options):
+        attempts.append(options["address"])
         if len(attempts) <= failures:
             raise Exception("The current node timed out during startup. This could happen because ...")
 
@@ -180,8 +180,8 @@ def test_a_local_ray_that_starts_too_slowly_is_started_once_more(monkeypatch, fa
     assert len(attempts) == min(failures + 1, 2) and ended == ["connection", "processes"] * failures
 
 
-def test_any_other_failure_to_start_passes_as_it_is(monkeypatch):
-    def start(**told):
+def test_other_startup_errors_pass_through(monkeypatch):
+    def start(**options):
         raise ValueError("num_cpus is negative")
 
     monkeypatch.setattr(ray, "init", start)
@@ -189,7 +189,7 @@ def test_any_other_failure_to_start_passes_as_it_is(monkeypatch):
         cluster._start_local(-1, None)
 
 
-def test_the_users_token_is_found_where_ray_looks(monkeypatch, tmp_path):
+def test_user_token_is_found_where_ray_looks(monkeypatch, tmp_path):
     for name in ("RAY_AUTH_TOKEN", "RAY_AUTH_TOKEN_PATH"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("HOME", str(tmp_path))
@@ -204,14 +204,14 @@ def test_the_users_token_is_found_where_ray_looks(monkeypatch, tmp_path):
     assert user_token() == "three"
 
 
-def test_a_token_file_that_is_named_must_be_there(monkeypatch, tmp_path):
+def test_configured_token_file_must_exist(monkeypatch, tmp_path):
     with monkeypatch.context() as patch, pytest.raises(ConfigError, match="gone"):
-        # For Python alone: a connected Ray would end the process.
+        # Patched for Python only: a connected Ray would kill the process.
         patch.setattr(os, "environ", {"RAY_AUTH_TOKEN_PATH": str(tmp_path / "gone")})
         user_token()
 
 
-def test_the_error_of_a_worker_arrives_as_it_was_raised(ray_cluster):
+def test_worker_error_is_unwrapped(ray_cluster):
     @ray.remote
     def fails():
         raise DataError("rows.jsonl:3", "bad row", hint="mend it")
@@ -221,7 +221,7 @@ def test_the_error_of_a_worker_arrives_as_it_was_raised(ray_cluster):
     assert type(caught.value) is DataError and str(caught.value) == "rows.jsonl:3: bad row\n  hint: mend it"
 
 
-def test_an_error_is_found_in_whatever_ray_wraps_it():
+def test_error_is_found_in_nested_wrappers():
     inner = DataError("rows.jsonl:3", "bad row")
 
     group, controller = RuntimeError("workers"), RuntimeError("controller")
@@ -234,6 +234,6 @@ def test_an_error_is_found_in_whatever_ray_wraps_it():
     assert reason(RuntimeError()) == "RuntimeError" and reason(None) == "unknown"
 
 
-def test_an_error_without_one_of_ours_passes_as_it_is():
+def test_foreign_error_passes_through():
     with pytest.raises(ZeroDivisionError), unwrapped():
         raise ZeroDivisionError

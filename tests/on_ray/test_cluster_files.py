@@ -1,4 +1,4 @@
-"""What Ray itself makes of the files in `cluster/`: its autoscaler of pods, `ray up` of machines. No cluster needed."""
+"""Ray's own parsing of the files in `cluster/`: KubeRay's autoscaler and `ray up`. No cluster needed."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ ROOT = KUBERAY.parents[1]
 
 
 @pytest.mark.parametrize("folder", WITH_RAY)
-def test_the_autoscaler_sees_what_pods_have(folder):
+def test_autoscaler_sees_the_pods_resources(folder):
     (cluster,) = clusters(composed(KUBERAY / folder))
     made = {"metadata": {"name": "lmray", "namespace": "lmray"}, "spec": cluster}
     types = _derive_autoscaling_config_from_ray_cr(made)["available_node_types"]
@@ -30,7 +30,7 @@ def test_the_autoscaler_sees_what_pods_have(folder):
 
 
 @pytest.mark.parametrize(("folder", "name"), [("gpu", "L4"), ("gpu-8x", "H100"), ("gpu-8x-rdma", "H100")])
-def test_the_autoscaler_knows_the_gpus_of_a_group_without_pods(folder, name):
+def test_autoscaler_knows_the_gpus_of_an_empty_group(folder, name):
     (cluster,) = clusters(composed(KUBERAY / folder))
     made = {"metadata": {"name": "lmray", "namespace": "lmray"}, "spec": cluster}
     seen = _derive_autoscaling_config_from_ray_cr(made)["available_node_types"]["gpu"]
@@ -40,7 +40,7 @@ def test_the_autoscaler_knows_the_gpus_of_a_group_without_pods(folder, name):
     assert name in product.split("-"), "the pods would claim a GPU that their node may not have"
 
 
-def test_a_pod_that_ends_waits_for_every_kind_of_worker_and_for_nothing_else():
+def test_terminating_pod_waits_only_for_workers():
     (cluster,) = clusters(composed(KUBERAY / "cpu"))
     (container,) = cluster["workerGroupSpecs"][0]["template"]["spec"]["containers"]
     (names,) = re.findall(r"workers='(.*?)'", container["lifecycle"]["preStop"]["exec"]["command"][-1])
@@ -54,8 +54,8 @@ def test_a_pod_that_ends_waits_for_every_kind_of_worker_and_for_nothing_else():
     assert not any(re.match(names, one) for one in ("IDLE", "ProxyActor", "DashboardAgent", "RuntimeEnvAgent"))
 
 
-def test_ray_up_takes_the_file_for_machines(monkeypatch):
-    monkeypatch.chdir(ROOT)  # a path in it leads from there
+def test_ray_up_accepts_the_cluster_file(monkeypatch):
+    monkeypatch.chdir(ROOT)  # it has a path relative to the root
     told = yaml.safe_load((ROOT / "cluster" / "machines" / "cluster.yaml").read_text(encoding="utf-8"))
     prepared = util.prepare_config(told)
     util.validate_config(prepared)

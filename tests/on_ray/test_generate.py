@@ -1,4 +1,4 @@
-"""Batch inference on Ray Data: a pool of workers, of which one dies, and what is told before Ray starts."""
+"""Batch inference on Ray Data: a killed worker, and errors before Ray starts."""
 
 from __future__ import annotations
 
@@ -38,11 +38,11 @@ def parts(job) -> dict[str, bytes]:
 
 
 def kill_a_worker(job, killed: list[int]) -> None:
-    """Once it has begun a shard."""
+    """Kills a worker once it has started a shard."""
 
     def kill() -> bool:
         for path in (run_folder(job) / "shards").glob("*.attempts"):
-            with suppress(FileNotFoundError):  # it is done already: then another one's
+            with suppress(FileNotFoundError):  # already finished; try another
                 _, pid = path.read_text(encoding="utf-8").split()
                 os.kill(int(pid), signal.SIGKILL)
                 killed.append(int(pid))
@@ -52,38 +52,38 @@ def kill_a_worker(job, killed: list[int]) -> None:
     wait_until(kill, "a shard that is begun")
 
 
-@pytest.mark.slow  # what becomes of shards is tested in tests/unit/generate
-def test_shards_of_a_worker_that_is_killed_are_answered_all_the_same(ray_cluster, job, capfd):
+@pytest.mark.slow  # tests/unit/generate covers the shards
+def test_shards_of_a_killed_worker_are_retried(ray_cluster, job, capfd):
     long = {"sampling__max_tokens": 100, "engine__max_length": 256}
-    whole, two = job(name="whole", **long), job(name="two", resources__workers=2, **long)
-    generate_program(whole, make_plan(whole, prepare_answers(whole)), in_this_process)
+    reference, two = job(name="whole", **long), job(name="two", resources__workers=2, **long)
+    generate_program(reference, make_plan(reference, prepare_answers(reference)), in_this_process)
     killed: list[int] = []
     killer = threading.Thread(target=kill_a_worker, args=(two, killed))
     killer.start()
     result = generate(two)
     killer.join()
-    assert killed, "else the test says nothing"
+    assert killed, "else the test proves nothing"
     assert result.status == "succeeded" and result.metrics["generate.rows"] == 12
-    assert parts(two) == parts(whole)
-    said = capfd.readouterr()
-    assert "rows 12/12" in said.err and "tokens/s" in said.err and "Traceback" not in said.err
+    assert parts(two) == parts(reference)
+    output = capfd.readouterr()
+    assert "rows 12/12" in output.err and "tokens/s" in output.err and "Traceback" not in output.err
     again = generate(two)
     assert again.status == "already-done" and again.metrics == result.metrics
     assert again.details == {"answers": str(answers_folder(two)), "digest": result.details["digest"]}
 
 
-@pytest.mark.slow  # an error inside Ray's own is found in test_cluster
-def test_what_a_worker_raises_is_raised(ray_cluster, job, tmp_path, capfd):
+@pytest.mark.slow  # test_cluster covers unwrapping
+def test_worker_error_reaches_the_driver(ray_cluster, job, tmp_path, capfd):
     model = tiny_model_folder(tmp_path / "model")
     weights = model / "model.safetensors"
     save_file({**load_file(weights), "model.norm.weight": torch.zeros(7)}, weights, metadata={"format": "pt"})
     with pytest.raises(ArtifactError, match="cannot be loaded") as raised:
-        generate(job(name="spoilt", model__source=str(model)), progress=False)
+        generate(job(name="corrupt", model__source=str(model)), progress=False)
     assert str(model) in raised.value.where and raised.value.hint == "download or convert it again"
     assert "Traceback" not in capfd.readouterr().err
 
 
-def test_a_run_that_cannot_begin_is_told_before_ray_starts(job, monkeypatch):
+def test_preamble_errors_precede_ray_startup(job, monkeypatch):
     monkeypatch.setattr("lmray.on_ray.generate.connected", lambda: pytest.fail("Ray started"))
     one = job(name="one", resources__workers=2)
     generate_program(one, make_plan(one, prepare_answers(one)), in_this_process)
@@ -92,7 +92,7 @@ def test_a_run_that_cannot_begin_is_told_before_ray_starts(job, monkeypatch):
         generate(job(name="one", sampling__seed=1))
 
 
-def test_relative_paths_of_a_batch_become_absolute(job, tiny_model, tmp_path):
+def test_relative_paths_become_absolute(job, tiny_model, tmp_path):
     (tmp_path / "rows.jsonl").touch()
     (tmp_path / "adapter").mkdir()
     relative = {"data__sources": [{"source": "rows.jsonl"}], "adapter": "adapter", "output__folder": "made"}

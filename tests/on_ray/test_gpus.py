@@ -1,4 +1,4 @@
-"""What a worker sees of its machine's GPUs."""
+"""GPU visibility in workers."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ with connected(num_cpus=2, num_gpus=4):
 
 
 @pytest.mark.slow
-def test_a_local_ray_hides_the_gpus_from_who_asked_for_none(tmp_path):
-    """From the start: libraries may look for one as they are imported."""
+def test_local_ray_hides_gpus_from_cpu_workers(tmp_path):
+    """From the start, since libraries may probe for a GPU on import."""
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("RAY_", "CUDA_"))}
     command = [sys.executable, "-c", FOUR]
     environment |= {"HOME": make_home(tmp_path)}
@@ -34,8 +34,8 @@ def test_a_local_ray_hides_the_gpus_from_who_asked_for_none(tmp_path):
 
 
 @pytest.mark.parametrize(("given", "seen"), [([], ""), (["2", "3"], "2,3")])
-def test_so_does_a_worker_of_any_other_cluster(monkeypatch, given, seen, tmp_path):
-    """Else a job on CPUs takes memory on the GPU of another."""
+def test_worker_hides_gpus_on_any_other_cluster(monkeypatch, given, seen, tmp_path):
+    """Else a CPU job allocates memory on another job's GPU."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", ",".join(given) or "0,1,2,3")
     monkeypatch.setattr(ray, "get_gpu_ids", lambda: given)

@@ -1,4 +1,4 @@
-"""What runs, sweeps and jobs tell Ray's metrics, and that dashboards find it in a real Prometheus."""
+"""Metrics of runs, sweeps and jobs, and the dashboards' queries against a real Prometheus."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ DASHBOARDS = Path(__file__).parents[2] / "dashboards"
 
 @pytest.fixture
 def recorded(monkeypatch) -> dict[str, dict[tuple[str, ...], float]]:
-    """What is told: metric -> values of its labels -> the last value, or the sum of a counter."""
+    """Metric -> label values -> a gauge's last value or a counter's sum."""
     found: dict[str, dict[tuple[str, ...], float]] = defaultdict(dict)
 
     class Fake:
@@ -57,8 +57,8 @@ def recorded(monkeypatch) -> dict[str, dict[tuple[str, ...], float]]:
     return found
 
 
-def test_a_run_tells_where_it_stands_and_what_it_reports(tmp_path, recorded):
-    folder = tmp_path / "日本語"  # which Ray's labels cannot hold
+def test_run_exports_progress_and_metrics(tmp_path, recorded):
+    folder = tmp_path / "日本語"  # Ray's labels must be ASCII
     folder.mkdir()
     (folder / "plan.json").write_text('{"steps": 40}')
     gauges, run = RunGauges(folder), ("\\u65e5\\u672c\\u8a9e",)
@@ -70,7 +70,7 @@ def test_a_run_tells_where_it_stands_and_what_it_reports(tmp_path, recorded):
     assert last == {**steps, "lmray_train_loss": 1.5, "lmray_eval_loss": 1.75}
 
 
-def test_what_was_told_is_said_again_while_it_has_an_owner(recorded):
+def test_gauges_refresh_while_their_owner_lives(recorded):
     gauges = Gauges(("lmray_sweep_best",), ("run",))
     gauges.set("lmray_sweep_best", 0.5, {"run": "sweep"})
     recorded.clear()
@@ -83,7 +83,7 @@ def test_what_was_told_is_said_again_while_it_has_an_owner(recorded):
     assert recorded == {}
 
 
-def test_a_sweep_tells_states_that_no_trial_is_in_any_more_as_0(recorded):
+def test_sweep_reports_empty_states_as_zero(recorded):
     gauges = SweepGauges("sweep")
     gauges.report(["unfinished", "unfinished"], None)
     assert "lmray_sweep_best" not in recorded
@@ -94,7 +94,7 @@ def test_a_sweep_tells_states_that_no_trial_is_in_any_more_as_0(recorded):
 
 
 @pytest.mark.parametrize(("raised", "state"), [(None, "done"), (KeyboardInterrupt, "done"), (ValueError, "failed")])
-def test_a_job_tells_how_it_ended(recorded, raised, state):
+def test_job_exports_its_outcome(recorded, raised, state):
     job, gauges = SimpleNamespace(name="job", kind="train"), JobGauges(list)
     with pytest.raises(raised) if raised else nullcontext(), gauges.driven(job):
         assert recorded["lmray_jobs"] == {("job", "train", "running"): 1}
@@ -108,7 +108,7 @@ def submission(name: str, status: JobStatus, **more: Any) -> JobDetails:
     return JobDetails(type=JobType.SUBMISSION, status=status, entrypoint="", metadata=told, **more)
 
 
-def test_jobs_that_wait_are_told_by_one_that_runs(recorded):
+def test_running_job_reports_the_waiting_ones(recorded):
     driver = DriverInfo(id="1", node_ip_address="", pid="1")
     there = [
         submission("waits", JobStatus.RUNNING),
@@ -124,7 +124,7 @@ def test_jobs_that_wait_are_told_by_one_that_runs(recorded):
 
 
 def queries() -> dict[str, str]:
-    """What each panel about a cluster asks, for every run; but for what only a GPU has to tell."""
+    """The query of each cluster panel, for all runs, except the GPU panels."""
     boards = [json.loads((DASHBOARDS / f"{name}.json").read_text(encoding="utf-8")) for name in ("train", "jobs")]
     asked = (
         (panel["title"], target["expr"]) for board in boards for panel in board["panels"] for target in panel["targets"]
@@ -134,7 +134,7 @@ def queries() -> dict[str, str]:
 
 @pytest.fixture
 def ask(tmp_path):
-    """Asks a Prometheus that reads the exporter of the Ray of these tests every second."""
+    """Queries a Prometheus that scrapes the tests' Ray every second."""
     (node,) = ray.nodes()
     exporter = f"{node['NodeManagerAddress']}:{node['MetricsExportPort']}"
     (tmp_path / "ray.json").write_text(json.dumps([{"targets": [exporter]}]))

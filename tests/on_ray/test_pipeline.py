@@ -1,4 +1,4 @@
-"""A pipeline's surroundings: which GPUs a step sees, what starting over sets aside. None of it starts Ray."""
+"""The pipeline launcher: GPU assignment and restarts. None of it starts Ray."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from lmray.job import PipelineJob, Promotion, Step
 from lmray.launcher.run import run
 from lmray.on_ray import pipeline as module
 from lmray.on_ray.jobs.submission import Run
-from lmray.on_ray.pipeline import _Machine
+from lmray.on_ray.pipeline import _LocalCapacity
 from lmray.storage.store import open_store, run_folder
 from lmray.testing.jobs import tiny_job
 from lmray.testing.tiny import tiny_adapter_folder
@@ -29,13 +29,13 @@ def store(tmp_path):
 
 @pytest.fixture
 def release(tiny_model, tmp_path, store):
-    """Promotes an adapter that is there."""
+    """A pipeline that promotes an existing adapter."""
     folder = tiny_adapter_folder(tiny_model, tmp_path / "adapter", seed=0)
-    kept = Artifacts(open_store(store)).keep("colours", folder, base={"source": str(tiny_model)})
-    return PipelineJob(name="release", storage=store, steps={"promote": Step(promote=Promotion(artifact=kept.ref))})
+    artifact = Artifacts(open_store(store)).keep("colours", folder, base={"source": str(tiny_model)})
+    return PipelineJob(name="release", storage=store, steps={"promote": Step(promote=Promotion(artifact=artifact.ref))})
 
 
-def test_a_pipeline_runs_goes_on_and_starts_over(release, capsys):
+def test_pipeline_runs_resumes_and_restarts(release, capsys):
     results = [run(release), run(release), run(release, restart=True), run(release, anew=True)]
     assert [result.status for result in results] == ["succeeded", "already-done", "succeeded", "succeeded"]
     assert "promote: starts" in capsys.readouterr().err
@@ -48,14 +48,14 @@ class TestInABucket:
     def store(self, bucket):
         return bucket
 
-    def test_another_machine_goes_on_where_a_pipeline_stopped(self, release, tmp_path, monkeypatch):
+    def test_another_machine_resumes_the_pipeline(self, release, tmp_path, monkeypatch):
         assert run(release).status == "succeeded"
         monkeypatch.setenv("LMRAY_CACHE", str(tmp_path / "elsewhere"))
         assert run(release).status == "already-done"
         assert (run_folder(release) / "report.html").is_file()
 
 
-def test_who_waits_for_a_submitted_pipeline_is_told_why_it_failed():
+def test_submitted_pipeline_reports_why_it_failed():
     why = "evaluate: does not pass `eval.loss < 1`: 1.5 against 1"
     printed = Result("failed", "/run", details={"failed": [why], "steps": {}}).to_json()
     client: Any = SimpleNamespace(
@@ -66,17 +66,17 @@ def test_who_waits_for_a_submitted_pipeline_is_told_why_it_failed():
         Run("release", client).result()
 
 
-def test_steps_side_by_side_see_gpus_of_their_own(tiny_model, tiny_data, tmp_path, monkeypatch):
+def test_concurrent_steps_get_their_own_gpus(tiny_model, tiny_data, tmp_path, monkeypatch):
     monkeypatch.setattr(module.torch.cuda, "device_count", lambda: 3)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,5,6")
     job: Any = tiny_job(tiny_model, tiny_data, tmp_path)
     one, two, none = (job.changed({"resources.gpus_per_worker": count}) for count in (1, 2, 0))
-    machine = _Machine()
+    machine = _LocalCapacity()
     with machine.gpus_for(one) as first, machine.gpus_for(two) as second, machine.gpus_for(none) as third:
         seen = [variables["CUDA_VISIBLE_DEVICES"] for variables in (first, second, third)]
     assert seen == ["4", "5,6", ""]
     with machine.gpus_for(two) as again:
         assert len(again["CUDA_VISIBLE_DEVICES"].split(",")) == 2
     monkeypatch.setattr(module.torch.cuda, "device_count", lambda: 0)
-    with _Machine().gpus_for(none) as variables:
+    with _LocalCapacity().gpus_for(none) as variables:
         assert variables == {}

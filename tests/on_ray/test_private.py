@@ -1,4 +1,4 @@
-"""One test for each private part of Ray that lmray uses: what fails here after an upgrade names what has moved."""
+"""One test for each private part of Ray that lmray uses: a failure after an upgrade names what has moved."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ SOURCES = {
     "MemoryHandler": "serve/_private/logging_utils.py",
     "getLogger(__name__)": private.PACKAGING_LOGGER.removeprefix("ray.").replace(".", "/") + ".py",
 }
-"""A text that lmray relies on -> the file of Ray that has it."""
+"""A text that lmray relies on -> the file of Ray that contains it."""
 
 
 @cache
@@ -58,14 +58,14 @@ def test_the_api_server_is_started_through_the_function_that_is_replaced():
     assert services.start_api_server is start and "services.start_api_server(" in read_source("_private/node.py")
 
 
-def test_a_token_that_the_user_has_is_sent(token, monkeypatch):
-    """In a process of its own: Ray reads the mode once."""
+def test_user_token_is_sent(token, monkeypatch):
+    """In its own process: Ray reads the mode once."""
     monkeypatch.delenv("RAY_AUTH_MODE", raising=False)
     code = "from lmray.on_ray import private; private.enable_token_auth(); print(*private.get_auth_headers().values())"
     assert python(code).stdout.split() == ["Bearer", token.read_text().strip()]
 
 
-def test_free_resources_are_told_by_node(ray_cluster):
+def test_free_resources_are_listed_by_node(ray_cluster):
     (node,) = ray.nodes()
     assert private.HEAD_NODE_RESOURCE in private.get_available_resources()[node["NodeID"]]
 
@@ -87,7 +87,7 @@ def test_the_job_client_makes_requests():
     inspect.signature(JobSubmissionClient._do_request).bind(None, "GET", "/api/version", timeout=1)
 
 
-def test_the_elastic_policy_takes_no_more_workers_than_there_is_room_for():
+def test_elastic_policy_is_capped_by_free_capacity():
     scaling, reserved = ray.train.ScalingConfig(num_workers=(1, 4)), {"node": {"CPU": 3}}
     for free, expected in ((2, 2), (9, 3)):
         policy = private.make_elastic_policy(scaling, lambda free=free: free)
@@ -99,7 +99,7 @@ def test_a_deployment_keeps_its_version():
     assert private.set_deployment_version(serve.deployment(SimpleNamespace), "one")._version == "one"
 
 
-def test_serve_has_what_ends_it_quietly(ray_cluster):
+def test_serve_has_the_calls_for_a_quiet_shutdown(ray_cluster):
     from ray.serve._private.client import ServeControllerClient  # noqa: PLC0415
     from ray.serve._private.controller import ServeController  # noqa: PLC0415
     from ray.serve.context import _get_global_client  # noqa: F401, PLC0415
@@ -111,7 +111,7 @@ def test_serve_has_what_ends_it_quietly(ray_cluster):
         private.stop_serve_controller(timeout_s=1)
 
 
-def test_the_handlers_of_a_replicas_file_are_told_from_the_others(monkeypatch):
+def test_replica_file_handlers_are_distinguished(monkeypatch):
     file = logging.handlers.MemoryHandler(1)
     monkeypatch.setattr(logging.getLogger("ray.serve"), "handlers", [logging.StreamHandler(), file])
     assert private.get_replica_log_handlers() == [file]
@@ -120,16 +120,16 @@ def test_the_handlers_of_a_replicas_file_are_told_from_the_others(monkeypatch):
 def test_the_others_are_tested_where_they_are_used():
     """A function that is added here needs a test."""
     elsewhere = {
-        "update_job_metadata": "test_amendment.py",
+        "update_job_metadata": "jobs/test_enqueue.py",
         "read_kuberay_config": "test_autoscaler.py",
-        "get_preemption_info": "test_context.py",
-        "make_trainer": "test_controller.py",
+        "get_preemption_info": "train/test_context.py",
+        "make_trainer": "train/test_controller.py",
         "make_router_base": "test_routing.py",
-        "request_dashboard": "test_jobs.py",
+        "request_dashboard": "jobs/test_submission.py",
         "delete_application": "test_serve_updates.py",
         "get_serve_controller": "test_serve_failures.py",
     }
     own = Path(__file__).read_text(encoding="utf-8")
     names = [name for name, one in vars(private).items() if getattr(one, "__module__", None) == private.__name__]
     untested = [name for name in names if f"private.{name}(" not in own and name not in {*elsewhere, "AppBuilder"}]
-    assert untested == [] and all(Path(__file__).with_name(name).is_file() for name in elsewhere.values())
+    assert untested == [] and all(any(Path(__file__).parent.rglob(name)) for name in elsewhere.values())

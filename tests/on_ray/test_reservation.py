@@ -1,4 +1,4 @@
-"""Waiting for nodes, and the hardware that every kind of worker asks Ray for."""
+"""Waiting for nodes, and the hardware that each kind of worker requests."""
 
 from __future__ import annotations
 
@@ -45,24 +45,24 @@ def held_cores(count):
 
 
 @pytest.fixture
-def said(monkeypatch):
+def messages(monkeypatch):
     lines = []
-    monkeypatch.setattr(reservation, "say_on_stderr", lines.append)
+    monkeypatch.setattr(reservation.logger, "info", lines.append)
     monkeypatch.setattr(reservation, "QUIET_S", 0.0)
     return lines
 
 
 def test_every_kind_of_worker_asks_for_the_hardware():
-    asked = Resources(**H100, cpus_per_worker=3)
+    requested = Resources(**H100, cpus_per_worker=3)
     bundle = {"CPU": 3, "GPU": 1, "memory": 2 * 2**30, "accelerator_type:H100": 0.001}
-    scaling, trial = _scaling(asked), request_resources(asked, default_cpus=1)
+    scaling, trial = _scaling(requested), request_resources(requested, default_cpus=1)
     assert (scaling.resources_per_worker, scaling.label_selector) == (bundle, {"zone": "a"})
     assert trial.bundles == [bundle] and "{'zone': 'a'}" in repr(trial)
     options = {"num_cpus": 3, "num_gpus": 1, "memory": 2 * 2**30, "accelerator_type": "H100"}
-    assert to_options(to_needs(asked)) == options | {"label_selector": {"zone": "a"}}
+    assert to_options(to_needs(requested)) == options | {"label_selector": {"zone": "a"}}
 
 
-def test_hardware_that_no_node_has_is_named_with_what_there_is():
+def test_missing_hardware_error_lists_the_available():
     nodes = ClusterResources((Node("a", 8, 1, 9e9, "L4", {"zone": "a"}), Node("b", 8, 1, 9e9, "H100", {"zone": "b"})))
     assert [one.address for one in nodes.select(Resources(label_selector={"zone": "!a"})).nodes] == ["b"]
     with pytest.raises(CapacityError, match=r"(?s)accelerator_type: no node has A100 GPUs.*H100, L4"):
@@ -71,30 +71,30 @@ def test_hardware_that_no_node_has_is_named_with_what_there_is():
         nodes.select(Resources(**H100))
 
 
-def test_a_job_waits_for_busy_cores_and_says_so(ray_cluster, said):
+def test_job_waits_for_busy_cores_and_logs_it(ray_cluster, messages):
     def work():
         with reserve(Needs(2, 2, 2), check=lambda: None):
-            said.append([one["state"] for one in get_own_groups().values()])
+            messages.append([one["state"] for one in get_own_groups().values()])
 
     with held_cores(1):
         thread = threading.Thread(target=work, daemon=True)
         thread.start()
-        wait_until(lambda: said, "the reason")
+        wait_until(lambda: messages, "the reason")
     thread.join(60)
-    assert said == ["waits for 2 workers with 2 CPUs each: other jobs use the nodes that fit", PLACED, ["CREATED"]]
+    assert messages == ["waits for 2 workers with 2 CPUs each: other jobs use the nodes that fit", PLACED, ["CREATED"]]
     assert get_own_groups() == {}
 
 
-def test_a_wait_that_ends_leaves_no_request(ray_cluster, said, monkeypatch, tiny_model, tiny_data, tmp_path):
+def test_ended_wait_leaves_no_placement_group(ray_cluster, messages, monkeypatch, tiny_model, tiny_data, tmp_path):
     monkeypatch.setattr(reservation, "read_cluster", lambda: Cluster((Machine(4),), grows=True))
     job = tiny_job(tiny_model, tiny_data, tmp_path, resources=H100)
-    with pytest.raises(RemoteError, match="stopped"), reserve_workers(job, run_home(job), ended=lambda: bool(said)):
+    with pytest.raises(RemoteError, match="stopped"), reserve_workers(job, run_home(job), ended=lambda: bool(messages)):
         pass
-    assert said[0].endswith("1 H100 GPU and 2 GiB each on nodes with zone=a: the autoscaler is asked for nodes")
+    assert messages[0].endswith("1 H100 GPU and 2 GiB each on nodes with zone=a: the autoscaler is asked for nodes")
     with run_home(job).only_writer(), pytest.raises(CapacityError, match="another process"):
         reserve_workers(job, run_home(job)).__enter__()
     monkeypatch.setattr("lmray.on_ray.jobs.supervisor.NODE_TIMEOUT_S", 0.0)
-    with pytest.raises(CapacityError, match="no nodes came in"), reserve_workers(job, run_home(job)):
+    with pytest.raises(CapacityError, match="no nodes arrived within"), reserve_workers(job, run_home(job)):
         pass
     assert get_own_groups() == {}
 
@@ -103,13 +103,13 @@ def test_a_wait_that_ends_leaves_no_request(ray_cluster, said, monkeypatch, tiny
     ("asked", "found"),
     [({"memory_per_worker_gib": 9000}, "memory_per_worker_gib"), ({"label_selector": {"zone": "a"}}, "label_selector")],
 )
-def test_what_a_cluster_without_autoscaler_lacks_is_refused(ray_cluster, said, tmp_path, asked, found):
-    job = tiny_job(tmp_path, tmp_path, tmp_path, resources=asked)
+def test_static_cluster_refuses_missing_hardware(ray_cluster, messages, tmp_path, requested, found):
+    job = tiny_job(tmp_path, tmp_path, tmp_path, resources=requested)
     with pytest.raises(CapacityError, match=f"resources.{found}"), reserve_workers(job, run_home(job)):
         pass
 
 
-def test_a_check_plans_for_the_nodes_to_come(ray_cluster, monkeypatch):
+def test_check_plans_for_nodes_to_be_added(ray_cluster, monkeypatch):
     monkeypatch.setattr(resources, "read_cluster", lambda: Cluster((Machine(4),), ((Machine(4), 3),), grows=True))
     machines = resources.survey_machines(Resources(workers=5, cpus_per_worker=2))
     assert [(one.name == "to be added", one.cpus) for one in machines] == [(False, 4), (True, 4), (True, 4)]
@@ -117,7 +117,7 @@ def test_a_check_plans_for_the_nodes_to_come(ray_cluster, monkeypatch):
         resources.survey_machines(Resources(workers=7, cpus_per_worker=2))
 
 
-def test_room_counts_what_is_free_and_what_the_job_holds(ray_cluster, said):
+def test_capacity_counts_free_and_own_resources(ray_cluster, messages):
     with held_cores(2) as holder:
         group = placement_group([{"CPU": 2}])
         assert group.wait(60)
@@ -125,20 +125,20 @@ def test_room_counts_what_is_free_and_what_the_job_holds(ray_cluster, said):
         assert count_workers(Needs(1, 1, 1)) == 2 and count_workers(Needs(1, 1, 1, label_selector={"a": "b"})) == 0
         remove_placement_group(group)
         with report_waiting(Needs(3, 3, 1), every_s=0.05):
-            wait_until(lambda: said, "the reason")
+            wait_until(lambda: messages, "the reason")
             ray.kill(holder)
-            wait_until(lambda: PLACED in said, "the end of the wait")
-    assert said[0].startswith("waits for 3 workers")
+            wait_until(lambda: PLACED in messages, "the end of the wait")
+    assert messages[0].startswith("waits for 3 workers")
 
 
 @pytest.mark.slow
 def test_an_elastic_run_starts_with_what_is_free(ray_cluster, tiny_model, tiny_data, tmp_path, capfd):
-    asked = {"workers": {"min": 1, "max": 2}, "cpus_per_worker": 2}
-    job = tiny_job(tiny_model, tiny_data, tmp_path, resources=asked, sharding="ddp")
+    requested = {"workers": {"min": 1, "max": 2}, "cpus_per_worker": 2}
+    job = tiny_job(tiny_model, tiny_data, tmp_path, resources=requested, sharding="ddp")
     with held_cores(1):
         assert train(job, progress=False).status == "succeeded"
     assert [one.world_size for one in read_attempts(run_home(job).folder)] == [1]
-    assert "1 to 2 workers, room for 1 now" in capfd.readouterr().err
+    assert "1 to 2 workers, capacity for 1" in capfd.readouterr().err
 
 
 def test_an_address_is_found_at_its_interface():

@@ -1,8 +1,9 @@
-"""Running a job of any kind: which adapter, and what a signal does."""
+"""`lmray.run`: dispatch to a launcher, and signals."""
 
 from __future__ import annotations
 
 import os
+import re
 import signal
 import sys
 import threading
@@ -18,8 +19,8 @@ from lmray.on_ray.serve import driver
 
 
 @pytest.fixture
-def adapter(monkeypatch):
-    """Puts a function in the place of the adapter of kind `train`."""
+def launcher(monkeypatch):
+    """Replaces the Ray launcher of kind `train`."""
 
     def put(function):
         monkeypatch.setitem(sys.modules, "lmray.on_ray.train.driver", SimpleNamespace(train=function))
@@ -30,21 +31,21 @@ def adapter(monkeypatch):
 JOB = SimpleNamespace(kind="train", name="x")
 
 
-def test_a_job_goes_to_its_kinds_adapter(ray_cluster, adapter):
-    adapter(lambda job, progress: Result("succeeded", f"{job.name} {progress}"))
+def test_job_goes_to_its_launcher(ray_cluster, launcher):
+    launcher(lambda job, progress: Result("succeeded", f"{job.name} {progress}"))
     assert run(JOB, progress=False).run == "x False"
 
 
-def test_an_adapters_error_is_the_one_inside(ray_cluster, adapter):
+def test_launcher_error_is_unwrapped(ray_cluster, launcher):
     def fails(job, progress):
         raise RuntimeError("wrapped") from DataError("rows.jsonl:3", "bad row")
 
-    adapter(fails)
+    launcher(fails)
     with pytest.raises(DataError, match="bad row"):
         run(JOB)
 
 
-def test_sigterm_interrupts_as_ctrl_c_does(ray_cluster, adapter):
+def test_sigterm_interrupts_as_ctrl_c_does(ray_cluster, launcher):
     def stopped(job, progress):
         try:
             os.kill(os.getpid(), signal.SIGTERM)
@@ -52,7 +53,7 @@ def test_sigterm_interrupts_as_ctrl_c_does(ray_cluster, adapter):
         except KeyboardInterrupt:
             return Result("stopped", "")
 
-    adapter(stopped)
+    launcher(stopped)
     before = signal.getsignal(signal.SIGTERM)
     assert run(JOB).status == "stopped"
     assert signal.getsignal(signal.SIGTERM) == before
@@ -69,7 +70,7 @@ def test_sigterm_interrupts_where_sigint_is_ignored():
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_a_service_runs_until_a_signal_and_is_taken_down(ray_cluster, monkeypatch, capsys, number):
+def test_endpoint_runs_until_a_signal_and_shuts_down(ray_cluster, monkeypatch, capsys, number):
     stopped = []
 
     def serve(job, ended):
@@ -83,13 +84,11 @@ def test_a_service_runs_until_a_signal_and_is_taken_down(ray_cluster, monkeypatc
     assert "serving at http://127.0.0.1:8000" in capsys.readouterr().err
 
 
-def test_a_service_reads_its_job_anew_at_a_signal_and_goes_on_where_that_cannot_be_served(
-    ray_cluster, monkeypatch, capsys, caplog
-):
+def test_endpoint_reloads_on_sigusr1_and_survives_an_invalid_job(ray_cluster, monkeypatch, capsys, caplog):
     other = SimpleNamespace(kind="train", name="other")
-    mistakes = ConfigError("file.yaml: kind", "unknown kind"), ZeroDivisionError("by zero")
-    jobs = iter((SimpleNamespace(kind="serve", name="new"), other, *mistakes))
-    told, stopped = [], []
+    errors = ConfigError("file.yaml: kind", "unknown kind"), ZeroDivisionError("by zero")
+    jobs = iter((SimpleNamespace(kind="serve", name="new"), other, *errors))
+    updated, stopped = [], []
 
     def again():
         found = next(jobs)
@@ -101,32 +100,32 @@ def test_a_service_reads_its_job_anew_at_a_signal_and_goes_on_where_that_cannot_
 
     def serve(job, ended):
         os.kill(os.getpid(), signal.SIGUSR1)
-        changed = {"update": lambda job: told.append(job.name), "stop": lambda: stopped.append(job.name)}
+        changed = {"update": lambda job: updated.append(job.name), "stop": lambda: stopped.append(job.name)}
         return SimpleNamespace(name=job.name, url="http://127.0.0.1:8000", **changed)
 
     monkeypatch.setattr(driver, "prepare_endpoint", lambda job, listens: None)
     monkeypatch.setitem(sys.modules, "lmray.on_ray.serve.endpoint", SimpleNamespace(serve=serve))
     assert run(SimpleNamespace(kind="serve", name="old"), again=again).status == "stopped"
-    assert (told, stopped) == (["new"], ["old"])
-    said = capsys.readouterr().err
-    assert "old: updated" in said and "old: not updated; its job stays what it was\nfile.yaml: kind: unknown" in said
-    assert "kind: is `train` now" in said
+    assert (updated, stopped) == (["new"], ["old"])
+    stderr = capsys.readouterr().err
+    assert "old: updated" in stderr and re.search(r"old: not updated.*\nfile\.yaml: kind: unknown", stderr)
+    assert "kind: is `train` now" in stderr
     assert "ZeroDivisionError: by zero" in caplog.text
 
 
-def test_a_signal_ends_a_service_that_has_not_started_or_changed_yet(ray_cluster, monkeypatch):
+def test_signal_stops_an_endpoint_during_startup(ray_cluster, monkeypatch):
     def serve(job, ended):
         assert not ended()
         os.kill(os.getpid(), signal.SIGTERM)
         assert ended(), "while the main thread is busy"
-        raise RemoteError("endpoint", "was stopped before it answered")
+        raise RemoteError("endpoint", "was stopped")
 
     monkeypatch.setattr(driver, "prepare_endpoint", lambda job, listens: None)
     monkeypatch.setitem(sys.modules, "lmray.on_ray.serve.endpoint", SimpleNamespace(serve=serve))
     assert run(SimpleNamespace(kind="serve", name="x")).status == "stopped"
 
 
-def test_a_service_that_does_not_start_fails(ray_cluster, monkeypatch):
+def test_endpoint_that_does_not_start_fails(ray_cluster, monkeypatch):
     def serve(job, ended):
         raise RemoteError("endpoint", "did not start")
 
@@ -144,8 +143,8 @@ def test_every_launcher_of_the_table_loads(kind):
     )
 
 
-def test_signals_are_left_alone_outside_the_main_thread(ray_cluster, adapter):
-    adapter(lambda job, progress: Result("succeeded", ""))
+def test_signals_are_left_alone_outside_the_main_thread(ray_cluster, launcher):
+    launcher(lambda job, progress: Result("succeeded", ""))
     outcome = []
     thread = threading.Thread(target=lambda: outcome.append(run(JOB).status))
     thread.start()

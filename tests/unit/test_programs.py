@@ -1,4 +1,4 @@
-"""One table from kind to program: what it runs, without Ray, and what it says of the rest."""
+"""The in-process runner."""
 
 from __future__ import annotations
 
@@ -18,23 +18,23 @@ from lmray.storage.store import run_folder
 from lmray.testing.jobs import tiny_generate_job, tiny_job
 
 
-def test_a_kind_that_one_process_runs_has_an_adapter_for_one_worker_and_one_on_ray():
+def test_import_loads_neither_torch_nor_ray():
     code = "import sys; from lmray.programs import run; sys.exit('torch' in sys.modules or 'ray' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 
-def test_jobs_of_every_kind_of_the_table_run_through_it(tiny_model, tiny_data, tmp_path):
+def test_train_evaluate_and_generate_run_in_process(tiny_model, tiny_data, tmp_path):
     train = tiny_job(tiny_model, tiny_data, tmp_path, output={"artifact": "tiny"}, train__max_steps=2)
-    kept = in_this_process(train).artifact
-    asked = {name: dump(train)[name] for name in ("storage", "model", "data", "resources")}
-    asked |= {"name": "measured", "evaluate": {"tasks": ["loss"]}, "targets": [{"label": "tuned", "adapter": kept}]}
-    assert "eval.loss" in in_this_process(decode(EvaluateJob, Document("test", asked))).metrics
-    answers = tiny_generate_job(tiny_model, tiny_data, tmp_path, data__max_rows=4)
-    assert in_this_process(answers).metrics["generate.rows"] == 4
-    assert in_this_process(answers).status == "already-done"
+    artifact = in_this_process(train).artifact
+    tree = {name: dump(train)[name] for name in ("storage", "model", "data", "resources")}
+    tree |= {"name": "measured", "evaluate": {"tasks": ["loss"]}, "targets": [{"label": "tuned", "adapter": artifact}]}
+    assert "eval.loss" in in_this_process(decode(EvaluateJob, Document("test", tree))).metrics
+    generate_job = tiny_generate_job(tiny_model, tiny_data, tmp_path, data__max_rows=4)
+    assert in_this_process(generate_job).metrics["generate.rows"] == 4
+    assert in_this_process(generate_job).status == "already-done"
 
 
-def test_a_run_that_starts_anew_leaves_the_earlier_one_aside(tiny_model, tiny_data, tmp_path):
+def test_restart_archives_the_earlier_run(tiny_model, tiny_data, tmp_path):
     job = tiny_job(tiny_model, tiny_data, tmp_path, train__max_steps=1)
     in_this_process(job)
     other: Any = job.changed({"train.learning_rate": 0.02})
@@ -45,6 +45,6 @@ def test_a_run_that_starts_anew_leaves_the_earlier_one_aside(tiny_model, tiny_da
 
 
 @pytest.mark.parametrize("kind", [name for name, kind in JOB_KINDS.items() if kind.load_local_launcher is None])
-def test_a_kind_that_no_one_process_runs_says_so(kind):
+def test_multi_process_kinds_are_refused(kind):
     with pytest.raises(ConfigError, match=f"`{kind}` job cannot run"):
         run(SimpleNamespace(kind=kind, name="x"), SimpleNamespace())  # type: ignore[arg-type]

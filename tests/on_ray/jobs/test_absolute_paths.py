@@ -29,7 +29,7 @@ def test_relative_paths_become_absolute(job, tiny_data, tmp_path):
     assert Path(moved.storage).is_absolute()
 
 
-def test_a_relative_path_that_leads_nowhere_is_refused(job, tmp_path):
+def test_missing_relative_path_is_refused(job, tmp_path):
     with pytest.raises(ConfigError, match=r"data\.train\.0\.source: relative path `gone.jsonl`") as caught:
         portable(job(data__train=[{"source": "gone.jsonl"}]), folder=tmp_path)
     assert "every node sees" in str(caught.value)
@@ -37,7 +37,7 @@ def test_a_relative_path_that_leads_nowhere_is_refused(job, tmp_path):
         portable(job(model__source="./gone"), folder=tmp_path)
 
 
-def test_the_steps_of_a_pipeline_become_portable_and_what_they_refer_to_stays(job, tiny_data, tmp_path):
+def test_pipeline_steps_become_absolute_and_references_stay(job, tiny_data, tmp_path):
     train = job(data__train=[{"source": tiny_data.name}], output={"artifact": "x"})
     steps = {"train": Step(job=train), "last": Step(promote=Promotion(artifact="${steps.train.artifact}"))}
     again = job(model__source="artifact:${steps.last.artifact}", data__train=[{"source": "${steps.train.run}/rows"}])
@@ -47,7 +47,7 @@ def test_the_steps_of_a_pipeline_become_portable_and_what_they_refer_to_stays(jo
     assert (moved.steps["last"], moved.steps["again"]) == (pipeline.steps["last"], pipeline.steps["again"])
 
 
-def test_names_and_home_folders_stay_what_they_are(job, tmp_path):
+def test_names_stay_and_home_folders_are_not_made_relative(job, tmp_path):
     moved = portable(job(model__source="smollm2-135m", data__train=[{"source": "~/x.jsonl"}]), folder=tmp_path)
     assert moved.model.source == "smollm2-135m" and moved.data.train[0].source == str(Path.home() / "x.jsonl")
 

@@ -1,4 +1,4 @@
-"""Jobs on a cluster of their own that asks for a token, through Ray's Jobs API; and what needs no cluster."""
+"""The Ray Jobs API, on a cluster with token authentication and with fakes."""
 
 from __future__ import annotations
 
@@ -51,20 +51,20 @@ def job(tiny_model, tiny_data, tmp_path):
 
 
 @pytest.mark.slow  # its steps are jobs
-def test_a_pipeline_outlasts_its_driver(head, token, job, monkeypatch, tmp_path):
+def test_pipeline_survives_a_killed_driver(head, token, job, monkeypatch, tmp_path):
     monkeypatch.setenv("RAY_API_SERVER_ADDRESS", head.url)
     for name in SECRETS:
         monkeypatch.setenv(name, f"hunter2-{name}")
     train = job(train__max_steps=40, train__save_steps=5, output={"artifact": "関数"}, resources__cpus_per_worker=1)
     place = tmp_path / "hunter2-of-the-file"
-    undisturbed = in_this_process(train.model_copy(update={"name": "undisturbed", "storage": str(place)})).artifact
-    run = submit(one := released(train, "eval.loss <= 100", place))
+    reference = in_this_process(train.model_copy(update={"name": "undisturbed", "storage": str(place)})).artifact
+    run = submit(one := make_release(train, "eval.loss <= 100", place))
     assert run.id.startswith("release-") and submit(one).id == run.id, "it is started once"
     wait_until(lambda: committed(place / "runs" / "release.train"), "a checkpoint")
     _driver(run.id).kill()
-    assert (run.result().status, run.status()) == ("succeeded", "succeeded") and run.result().artifact == undisturbed
-    assert Artifacts(open_store(str(place))).find("関数@production").ref == undisturbed
-    assert "train: step 40/40" in "".join(run.follow()) and "another goes on from what is saved" in run.logs()
+    assert (run.result().status, run.status()) == ("succeeded", "succeeded") and run.result().artifact == reference
+    assert Artifacts(open_store(str(place))).find("関数@production").ref == reference
+    assert "train: step 40/40" in "".join(run.follow()) and "restarting" in run.logs()
     info = run.info()
     assert (info.metadata["lmray.kind"], info.metadata["lmray.name"]) == ("pipeline", "release")
     assert info.metadata["lmray.version"] == lmray.__version__ and read_needs(info.metadata) == Needs(1, 1, 1)
@@ -73,46 +73,46 @@ def test_a_pipeline_outlasts_its_driver(head, token, job, monkeypatch, tmp_path)
 
 
 @pytest.mark.slow  # gates are tested without a cluster, in tests/unit/pipeline
-def test_a_gate_that_fails_changes_nothing(head, token, job, tmp_path):
+def test_failed_gate_changes_nothing(head, token, job, tmp_path):
     train = job(train__max_steps=2, output={"artifact": "関数"}, resources__cpus_per_worker=1)
-    kept = Artifacts(open_store(train.storage))
-    kept.promote(in_this_process(train.model_copy(update={"name": "before"})).artifact, "production")
-    before, gate = kept.log("関数"), "eval.loss < production.eval.loss - 50"
+    artifacts = Artifacts(open_store(train.storage))
+    artifacts.promote(in_this_process(train.model_copy(update={"name": "before"})).artifact, "production")
+    before, gate = artifacts.log("関数"), "eval.loss < production.eval.loss - 50"
     with pytest.raises(RemoteError, match=r"does not pass `eval\.loss < production\.eval\.loss - 50`"):
-        submit(released(train, gate, train.storage), address=head.url).result()
-    assert kept.log("関数") == before, "production is as it was"
+        submit(make_release(train, gate, train.storage), address=head.url).result()
+    assert artifacts.log("関数") == before, "production is as it was"
 
 
 @pytest.mark.slow
-def test_in_a_bucket_it_also_outlasts_a_server_that_fails_for_ten_seconds(head, token, job, bucket, bucket_server):
+def test_pipeline_in_a_bucket_survives_a_ten_second_outage(head, token, job, bucket, bucket_server):
     train = job(train__max_steps=200, train__save_steps=5, output={"artifact": "kept"}, resources__cpus_per_worker=1)
     store = open_store(bucket)
-    run = submit(released(train, "eval.loss <= 100", bucket), address=head.url)
+    run = submit(make_release(train, "eval.loss <= 100", bucket), address=head.url)
     wait_until(lambda: any(key.endswith(MANIFEST) for key in store.list("runs/release.train")), "a checkpoint")
     _driver(run.id).kill()
-    wait_until(lambda: "another goes on" in run.logs(), "another driver")
+    wait_until(lambda: "restarting" in run.logs(), "another driver")
     bucket_server.down, refused = 503, len(bucket_server.requests)
     Timer(10.0, bucket_server.healthy).start()
     result = run.result()
     assert result.status == "succeeded" and len(bucket_server.requests) > refused
-    undisturbed = train.model_copy(update={"name": "undisturbed", "storage": bucket})
-    assert result.artifact == in_this_process(undisturbed).artifact == Artifacts(store).find("kept@production").ref
+    reference = train.model_copy(update={"name": "undisturbed", "storage": bucket})
+    assert result.artifact == in_this_process(reference).artifact == Artifacts(store).find("kept@production").ref
 
 
-def released(train: TrainJob, gate: str, place: Path | str) -> PipelineJob:
-    """Trains, measures and promotes what passes `gate`."""
+def make_release(train: TrainJob, gate: str, place: Path | str) -> PipelineJob:
+    """A pipeline that trains, evaluates, and promotes if `gate` passes."""
     adapter = "${steps.train.artifact}"
-    measure = {"kind": "evaluate", "name": "m", "targets": [{"label": "tuned", "adapter": adapter}]}
-    measure |= {name: dump(train)[name] for name in ("model", "data", "resources")} | {"evaluate": {"tasks": ["loss"]}}
+    evaluate = {"kind": "evaluate", "name": "m", "targets": [{"label": "tuned", "adapter": adapter}]}
+    evaluate |= {name: dump(train)[name] for name in ("model", "data", "resources")} | {"evaluate": {"tasks": ["loss"]}}
     steps = {
         "train": {"job": {**dump(train), "storage": None}},
-        "evaluate": {"job": measure, "gate": [gate]},
+        "evaluate": {"job": evaluate, "gate": [gate]},
         "promote": {"promote": {"artifact": adapter}},
     }
     return decode(PipelineJob, Document("release", {"name": "release", "storage": str(place), "steps": steps}))
 
 
-def test_a_job_runs_to_its_result(head, token, job, monkeypatch, tiny_data):
+def test_submitted_job_returns_its_result(head, token, job, monkeypatch, tiny_data):
     monkeypatch.setenv("RAY_API_SERVER_ADDRESS", head.url)
     monkeypatch.chdir(tiny_data.parent)
     for name in SECRETS:
@@ -132,30 +132,30 @@ def test_a_job_runs_to_its_result(head, token, job, monkeypatch, tiny_data):
     shown = requests.get(f"{head.url}/api/jobs/", headers={"Authorization": f"Bearer {TOKEN}"}, timeout=60).text
     assert run.id in shown and TOKEN not in shown and "hunter2" not in shown
     assert read_needs(info.metadata) == Needs(1, 1, None)
-    told = said([info])[run.id]
-    assert told.standing is not None and (told.standing.done, told.standing.total) == (2, 2) and told.loss
+    status = said([info])[run.id]
+    assert status.standing is not None and (status.standing.done, status.standing.total) == (2, 2) and status.loss
 
 
-@pytest.mark.slow  # how a child that dies is followed by another is in tests/unit/alone
-def test_a_driver_that_was_killed_starts_again_and_goes_on(head, token, job):
+@pytest.mark.slow  # tests/unit/launcher covers the restart itself
+def test_killed_driver_restarts_and_resumes(head, token, job):
     run = submit(one := job(name="killed", train__max_steps=60, train__save_steps=5), address=head.url)
     wait_until(lambda: committed(run_folder(one)), "a checkpoint")
     _driver(run.id).kill()
     assert run.result().status == "succeeded"
-    assert "ended by SIGKILL; another goes on from what is saved" in run.logs()
+    assert "ended by SIGKILL; restarting" in run.logs()
     second = [event["step"] for event in read_events(run_folder(one) / "events.jsonl") if event["attempt"] == 2]
-    assert min(second) > 5 and max(second) == 60, "it went on from the checkpoint"
+    assert min(second) > 5 and max(second) == 60, "it resumed from the checkpoint"
 
 
-def test_a_job_that_never_fits_is_refused_before_anything_is_sent(head, token, job):
-    with pytest.raises(CapacityError, match="1 worker with 64 CPUs each can never run there") as caught:
+def test_oversized_job_is_refused_before_upload(head, token, job):
+    with pytest.raises(CapacityError, match="1 worker with 64 CPUs each can never run") as caught:
         submit(job(name="large", resources__cpus_per_worker=64), address=head.url)
-    assert "1 machine(s), the largest: 1 with 2 CPUs" in str(caught.value)
+    assert "1 node(s), the largest: 1 with 2 CPUs" in str(caught.value)
     assert not [one for one in list_jobs(head.url) if str(one.submission_id).startswith("large")]
 
 
 @pytest.mark.slow
-def test_an_endpoint_whose_driver_was_killed_serves_again(head, token, tiny_model, tmp_path):
+def test_endpoint_serves_again_after_its_driver_is_killed(head, token, tiny_model, tmp_path):
     port = free_port()
     tree = {"name": "e", "storage": str(tmp_path), "model": {"source": str(tiny_model), "dtype": "float32"}}
     tree |= {"engine": {"name": "native", "max_length": 512}, "http": {"port": port}}
@@ -167,7 +167,7 @@ def test_an_endpoint_whose_driver_was_killed_serves_again(head, token, tiny_mode
             return requests.get(f"http://127.0.0.1:{port}/ready", timeout=5).ok
         return False
 
-    wait_until(lambda: "serving at" in run.logs(), "the endpoint")  # which is ready a moment before it says so
+    wait_until(lambda: "serving at" in run.logs(), "the endpoint")  # it is ready just before it logs that
     _driver(run.id).kill()
     wait_until(lambda: run.logs().count("serving at") == 2, "another driver", timeout_s=120)
     assert is_ready()
@@ -194,7 +194,7 @@ main(["run", "job.yaml", "--json"])
 
 @pytest.mark.slow
 def test_twenty_jobs_at_once_run_in_order_and_once(head, token, job, monkeypatch, tmp_path):
-    """Everything but the trainings themselves, each of which would import torch twice."""
+    """With the training faked, since each would import torch twice."""
     (tmp_path / "store").mkdir()
     (tmp_path / "stand_in.py").write_text(STAND_IN)
     monkeypatch.setattr("lmray.on_ray.jobs.submission.ENTRYPOINT", f"exec {sys.executable} {tmp_path / 'stand_in.py'}")
@@ -209,7 +209,7 @@ def test_twenty_jobs_at_once_run_in_order_and_once(head, token, job, monkeypatch
 
 
 def _driver(run_id):
-    """The process whose parent is the first of those that Ray started for the run."""
+    """The child of the supervisor that Ray started for the run."""
     found = []
     for process in psutil.process_iter():
         with suppress(psutil.Error):
@@ -221,7 +221,7 @@ def _driver(run_id):
 
 
 @pytest.mark.slow
-def test_a_job_is_started_once_and_stops_with_what_it_has(head, token, job):
+def test_job_is_submitted_once_and_saves_when_stopped(head, token, job):
     one = job(name="long", train__max_steps=100_000)
     run = submit(one, address=head.url)
     assert submit(one, address=head.url).id == run.id
@@ -243,9 +243,7 @@ def test_a_job_is_started_once_and_stops_with_what_it_has(head, token, job):
 
 
 @pytest.mark.slow
-def test_a_working_folder_that_was_submitted_holds_job_model_and_data(
-    head, token, job, tiny_model, tiny_data, tmp_path
-):
+def test_submitted_working_dir_provides_job_model_and_data(head, token, job, tiny_model, tiny_data, tmp_path):
     """`ray job submit --working-dir . -- lmray run jobs/job.yaml`."""
     folder, store = tmp_path / "project", tmp_path / "store"
     shutil.copytree(tiny_model, folder / "model")
@@ -262,11 +260,13 @@ def test_a_working_folder_that_was_submitted_holds_job_model_and_data(
     assert Run(id, client).result().status == "succeeded"
     assert committed(store / "runs" / "tiny")
     metadata = Run(id, client).info().metadata
-    assert read_needs(metadata) == Needs(1, 1, None) and metadata["lmray.name"] == "tiny", "others see it in the line"
+    assert read_needs(metadata) == Needs(1, 1, None) and metadata["lmray.name"] == "tiny", (
+        "other jobs see it in the queue"
+    )
 
 
-@pytest.mark.slow  # which words are told is in the tests without a cluster below
-def test_a_job_that_fails_says_why(head, token, job, tiny_data):
+@pytest.mark.slow  # the tests without a cluster below cover the messages
+def test_failed_job_reports_its_error(head, token, job, tiny_data):
     tiny_data.write_text('{"prompt": "no completion"}\n')
     run = submit(job(name="fails"), address=head.url)
     with pytest.raises(RemoteError, match=r"row|column|completion") as caught:
@@ -287,7 +287,7 @@ with connected() as offered:
 
 
 @pytest.mark.slow
-def test_a_driver_from_outside_brings_its_package(head, token, tmp_path):
+def test_external_driver_uploads_its_package(head, token, tmp_path):
     environment = {name: value for name, value in os.environ.items() if name != "RAY_AUTH_MODE"}
     environment |= {"HOME": make_home(tmp_path), "RAY_ADDRESS": head.address}
     command = [sys.executable, "-c", JOINED]
@@ -297,12 +297,12 @@ def test_a_driver_from_outside_brings_its_package(head, token, tmp_path):
     assert cpus == "2.0" and "py_modules" in origin and origin != lmray.__file__
 
 
-def test_an_unknown_run_names_those_there_are(head, token):
+def test_unknown_run_is_refused(head, token):
     with pytest.raises(ConfigError, match="is not known"):
         find("nothing", head.url)
 
 
-def test_without_a_token_the_error_says_what_to_set(head, monkeypatch, tmp_path):
+def test_missing_token_hints_at_the_variables(head, monkeypatch, tmp_path):
     for name in ("RAY_AUTH_TOKEN", "RAY_AUTH_TOKEN_PATH"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("HOME", str(tmp_path))
@@ -319,8 +319,8 @@ def test_a_wrong_token_is_refused(head, token):
 
 
 @pytest.mark.parametrize("address", ["http://127.0.0.1:9", "127.0.0.1:9"])
-def test_no_cluster_there(token, address):
-    with pytest.raises(RemoteError, match="no cluster's Jobs API answers"):
+def test_unreachable_cluster_raises(token, address):
+    with pytest.raises(RemoteError, match="no Jobs API responds"):
         connect(address)
 
 
@@ -329,23 +329,23 @@ def test_a_client_address_is_refused():
         connect("ray://127.0.0.1:10001")
 
 
-def test_what_the_api_answers_with_a_failure_is_a_remote_error():
+def test_api_failure_becomes_remote_error():
     with pytest.raises(RemoteError, match="status code 500: broken"), speaking("http://there"):
         raise RuntimeError("Request failed with status code 500: broken.\nTraceback ...")
 
 
-def test_a_cluster_that_has_just_started_is_asked_again(monkeypatch):
+def test_submission_retries_while_the_cluster_starts(monkeypatch):
     monkeypatch.setattr(job_client, "AGAIN_S", 0.0)
-    answers = [RuntimeError("status code 500: No available agent to submit job, please try again"), None]
+    replies = [RuntimeError("status code 500: No available agent to submit job, please try again"), None]
 
     class Starting:
-        def submit_job(self, **told):
-            if (answer := answers.pop(0)) is not None:
-                raise answer
+        def submit_job(self, **options):
+            if (reply := replies.pop(0)) is not None:
+                raise reply
 
     job_client.start_job(Starting(), entrypoint="x")
-    assert not answers
-    answers += [RuntimeError("status code 500: broken"), None]
+    assert not replies
+    replies += [RuntimeError("status code 500: broken"), None]
     with pytest.raises(RuntimeError, match="broken"):
         job_client.start_job(Starting(), entrypoint="x")
 
@@ -378,7 +378,7 @@ def test_the_result_is_the_last_object_a_job_printed():
 
 
 class Client:
-    """Answers as Ray's client does, without a cluster."""
+    """A fake of Ray's job client."""
 
     def __init__(self, status, logs="", message=None):
         self.facts, self.logs = SimpleNamespace(status=SimpleNamespace(value=status), message=message), logs
@@ -390,7 +390,7 @@ class Client:
         return self.logs
 
 
-def test_a_job_that_died_without_a_word_shows_rays_message():
+def test_job_without_a_result_shows_rays_message():
     run = Run("x-1", Client("FAILED", message="python: not found"))
     with pytest.raises(RemoteError, match="python: not found"):
         run.result()

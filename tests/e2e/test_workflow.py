@@ -1,4 +1,4 @@
-"""The whole road as a user walks it: check, run, promote, export, serve, ask; what is wrong on the way is told."""
+"""A user's whole workflow: check, run, promote, export, serve, query, with the errors on the way."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from lmray.testing.waiting import wait_until
 from tests.e2e.conftest import ROOT, one_json, words
 
 
-def answers(url: str) -> bool:
+def responds(url: str) -> bool:
     try:
         return urllib.request.urlopen(url, timeout=5).status == 200
     except OSError:
@@ -43,7 +43,7 @@ def serve_file(shell, train_file, port: int):
 
 
 def compare(shell, train_file):
-    """Several targets on one base, one of them the artifact just kept."""
+    """Evaluates several targets on one base model, among them the new artifact."""
     tree = yaml.safe_load(train_file.read_text(encoding="utf-8"))
     job = {key: tree[key] for key in ("model", "data", "resources")} | {"kind": "evaluate", "name": "compare"}
     job["targets"] = [{"label": "base"}, {"label": "shots", "num_fewshot": 2}, {"label": "tuned", "adapter": "colours"}]
@@ -61,7 +61,7 @@ def compare(shell, train_file):
 
 
 @pytest.mark.timeout(1200)
-def test_train_keep_serve_ask(shell, train_file, tmp_path):
+def test_train_register_serve_query(shell, train_file, tmp_path):
     checked = shell.lmray_here("check", "train.yaml", "--json")
     assert checked.returncode == 0, checked.stderr
     assert one_json(checked.stdout)["steps"] == 6
@@ -91,7 +91,7 @@ def test_train_keep_serve_ask(shell, train_file, tmp_path):
     port = free_port()
     service = shell.start("run", str(serve_file(shell, train_file, port)))
     try:
-        wait_until(lambda: answers(f"http://127.0.0.1:{port}/ready") or service.poll() is not None, "readiness")
+        wait_until(lambda: responds(f"http://127.0.0.1:{port}/ready") or service.poll() is not None, "readiness")
         assert service.poll() is None, service.communicate()
         taken = shell.lmray_here("run", "serve.yaml", "name=second")
         assert taken.returncode == 2 and f"{port}" in taken.stderr, taken.stderr
@@ -108,12 +108,12 @@ def test_train_keep_serve_ask(shell, train_file, tmp_path):
         os.killpg(service.pid, signal.SIGINT)
         _, errors = service.communicate(timeout=300)
     assert service.returncode == 130, errors
-    assert not answers(f"http://127.0.0.1:{port}/health")
+    assert not responds(f"http://127.0.0.1:{port}/health")
 
 
-@pytest.mark.slow  # two minutes; kills at every write, and of workers and controllers on Ray, are tests of every day
-def test_killed_in_the_middle_the_same_command_goes_on(shell, train_file, tmp_path):
-    """kill -9 of the driver; the Ray it started goes with it, so nothing writes beside the second attempt."""
+@pytest.mark.slow  # two minutes; kills at every write, and of workers and controllers, have fast tests
+def test_killed_command_resumes(shell, train_file, tmp_path):
+    """kill -9 of the driver; its local Ray dies with it, so nothing writes alongside the second attempt."""
     events = tmp_path / "store" / "runs" / "tiny" / "events.jsonl"
     arguments = ("run", "train.yaml", "train.max_steps=300", "train.save_steps=20", "--json")
     first = shell.start(*arguments)
@@ -130,15 +130,15 @@ def test_killed_in_the_middle_the_same_command_goes_on(shell, train_file, tmp_pa
 
 
 def _writes(process: psutil.Process) -> bool:
-    """Ray's two node agents outlive a killed raylet by a while; they touch nothing of ours."""
+    """Ray's two node agents outlive a killed raylet for a while, but touch none of our files."""
     told = words(process)
     return bool(told) and not any(agent in told for agent in ("DashboardAgent", "RuntimeEnvAgent"))
 
 
-@pytest.mark.slow  # three minutes; on the shared cluster a run that is asked to stop is a test of every day
+@pytest.mark.slow  # three minutes; a stop request on the shared cluster has a fast test
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_asked_to_end_it_saves_and_leaves_with_130(shell, train_file, tmp_path, number):
-    """As a terminal's Ctrl-C, `timeout` and Slurm do it: the signal reaches the local Ray's processes too."""
+def test_signal_saves_and_exits_with_130(shell, train_file, tmp_path, number):
+    """As with a terminal's Ctrl-C, `timeout` and Slurm, the signal reaches the local Ray's processes too."""
     folder = tmp_path / "store" / "runs" / "tiny"
     long = [
         "train.max_steps=100000",
@@ -155,7 +155,7 @@ def test_asked_to_end_it_saves_and_leaves_with_130(shell, train_file, tmp_path, 
     assert int(checkpoint.name.rpartition("-")[2]) == len(read_events(folder / "events.jsonl"))
 
 
-def test_jobs_run_py_says_what_is_wrong_as_the_command_does(shell, train_file):
+def test_jobs_run_py_reports_errors_like_the_command(shell, train_file):
     shutil.copytree(ROOT / "jobs", shell.folder / "jobs")
     done = shell.python("jobs/run.py", "train.yaml", "train.max_stepz=1")
     assert done.returncode == 2 and "did you mean `max_steps`" in done.stderr, done.stderr

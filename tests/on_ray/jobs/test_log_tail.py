@@ -1,4 +1,4 @@
-"""How far a submission is, read from the end of its log."""
+"""A submission's progress, read from the tail of its log."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ def test_the_last_step_counts():
     assert read_log(log) == Said(standing=STEP, loss=2.3401)
 
 
-def test_what_follows_the_steps_keeps_their_loss():
+def test_later_phase_keeps_the_last_loss():
     asked = Standing("asked", 3, 40)
     assert read_log(f"{STEP.line(3)}\n{asked.line(5)}") == Said(standing=asked, loss=2.3401)
 
 
-def test_a_job_that_waits_says_for_what():
-    waits = "waits for 2 GPUs; 1 before it"
-    assert read_log(f"{STEP.line(3)}\nwaits for 2 GPUs; 2 before it\n{waits}\n") == Said(waits=waits)
+def test_waiting_job_has_a_wait_reason():
+    waits = "waits for 2 GPUs; 1 ahead in the queue"
+    assert read_log(f"{STEP.line(3)}\nwaits for 2 GPUs; 2 ahead in the queue\n{waits}\n") == Said(waits=waits)
     assert read_log(f"{waits}\nits turn has come\n") == Said()
     assert read_log("") == Said()

@@ -1,4 +1,4 @@
-"""Relative paths lead where they do for who gives the command, on every worker."""
+"""Relative paths resolve in the driver's working directory on every worker."""
 
 from __future__ import annotations
 
@@ -13,25 +13,25 @@ from lmray.launcher.run import run
 from lmray.storage.store import open_store
 from lmray.testing.jobs import tiny_generate_job, tiny_job
 
-pytestmark = pytest.mark.slow  # a run of every day that does so is in test_train
+pytestmark = pytest.mark.slow  # train/test_driver.py has a fast twin
 
 
 @pytest.fixture
 def train_job(tiny_model, tiny_data, tmp_path, monkeypatch):
-    """A job whose model and data are named by relative paths from the current folder, in which no worker began."""
+    """A job whose model and data are relative to the current folder, in which no worker started."""
     (tmp_path / "model").symlink_to(tiny_model)
     monkeypatch.chdir(tmp_path)
     small = {"resources__cpus_per_worker": 1, "train__max_steps": 2, "output": {"artifact": "mine"}}
     return tiny_job(Path("model"), Path(tiny_data.name), tmp_path / "store", **small)
 
 
-def test_a_run_reads_model_and_data_by_relative_paths(ray_cluster, train_job, tmp_path, monkeypatch):
+def test_training_reads_relative_paths(ray_cluster, train_job, tmp_path, monkeypatch):
     assert run(train_job).status == "succeeded"
-    kept = Artifacts(open_store(train_job.storage)).find("mine")
-    assert kept.base["source"] == str(tmp_path / "model"), "an artifact is used from elsewhere, too"
+    artifact = Artifacts(open_store(train_job.storage)).find("mine")
+    assert artifact.base["source"] == str(tmp_path / "model"), "an artifact is used from elsewhere, too"
 
 
-def test_so_do_trials_evaluations_and_answers(ray_cluster, train_job, tmp_path):
+def test_sweep_evaluate_and_generate_read_relative_paths(ray_cluster, train_job, tmp_path):
     tree, targets = dump(train_job), [{"label": "base"}]
     space, search = {"adapter.r": {"choice": [2]}}, {"num_trials": 1}
     sweep = {"job": tree, "space": space, "search": search, "objectives": {"eval.loss": "min"}}

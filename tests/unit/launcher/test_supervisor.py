@@ -1,4 +1,4 @@
-"""A parent and its child: signals, deaths and failures, in processes that import next to nothing."""
+"""The supervisor and its child: signals, deaths and failures, in lightweight processes."""
 
 from __future__ import annotations
 
@@ -41,75 +41,75 @@ with fork_supervised(on_exit) as child:
 """
 
 
-def family(steps: str, before: str = "pass") -> tuple[list[str], str]:
-    """What a parent and its children print whose work is `steps`, once all of them have ended."""
+def run_supervised(steps: str, before: str = "pass") -> tuple[list[str], str]:
+    """The stdout lines and stderr of a supervisor and its children, which run `steps`."""
     code = FORKED.format(steps=steps, before=before)
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
     return done.stdout.splitlines(), done.stderr
 
 
-def test_a_child_that_dies_is_followed_by_another_as_often_as_its_job_allows():
-    out, errors = family("if attempt < 2: os.kill(os.getpid(), signal.SIGSEGV)")
+def test_dead_child_restarts_up_to_max_failures():
+    out, errors = run_supervised("if attempt < 2: os.kill(os.getpid(), signal.SIGSEGV)")
     assert out == ["0", "1", "2", "0 0 "]
-    assert errors.count("the run's process ended by SIGSEGV; another goes on from what is saved") == 2
-    out, errors = family("os.kill(os.getpid(), signal.SIGKILL)")
+    assert errors.count("the run's process ended by SIGSEGV; restarting") == 2
+    out, errors = run_supervised("os.kill(os.getpid(), signal.SIGKILL)")
     assert out[:4] == ["0", "1", "2", "-9 0 run x: its process ended by SIGKILL, 3 time(s)"]
-    assert "memory runs out" in out[4] and "`resources.max_failures` allows more" in out[4]
+    assert "out of memory" in out[4] and "`resources.max_failures` allows more" in out[4]
 
 
-def test_a_child_that_ends_without_a_word_has_died():
-    """As `faulthandler` ends one that hangs and lets nothing else run."""
-    out, errors = family("if not attempt: os._exit(1)")
-    assert out == ["0", "1", "0 0 "] and "ended by status 1; another goes on" in errors
+def test_exit_without_an_outcome_counts_as_death():
+    """As when `faulthandler` kills a hung process."""
+    out, errors = run_supervised("if not attempt: os._exit(1)")
+    assert out == ["0", "1", "0 0 "] and "ended by status 1; restarting" in errors
 
 
-def test_deaths_are_counted_anew_once_the_work_gets_on():
+def test_progress_resets_the_failure_count():
     done = "if attempt in (2, 4): child.tell(Began('x', '/nowhere', 2))"
-    out, _ = family(f"{done}\n        os.kill(os.getpid(), signal.SIGKILL)")
+    out, _ = run_supervised(f"{done}\n        os.kill(os.getpid(), signal.SIGKILL)")
     assert out[:7] == ["0", "1", "2", "3", "4", "5", "6"] and "ended by SIGKILL, 3 time(s)" in out[7]
 
 
-def test_a_child_that_dies_before_its_work_began_is_not_followed():
-    out, _ = family("pass", before="os.kill(os.getpid(), signal.SIGKILL)")
+def test_child_that_dies_before_starting_is_not_restarted():
+    out, _ = run_supervised("pass", before="os.kill(os.getpid(), signal.SIGKILL)")
     assert out[0] == "-9 0 the job's process: ended by SIGKILL before the work began"
 
 
-def test_a_failure_that_may_pass_is_tried_again_and_wrong_input_is_not():
-    out, errors = family("if not attempt: raise OSError('away')")
-    assert out == ["0", "1", "0 0 "] and "warning: OSError: away\nanother goes on" in errors
-    out, errors = family("raise DataError('rows.jsonl:3', 'bad row')")
+def test_retryable_error_restarts_and_wrong_input_does_not():
+    out, errors = run_supervised("if not attempt: raise OSError('away')")
+    assert out == ["0", "1", "0 0 "] and "warning: OSError: away\nrestarting" in errors
+    out, errors = run_supervised("raise DataError('rows.jsonl:3', 'bad row')")
     assert out == ["0", "1 0 "] and "bad row" in errors
-    out, errors = family("raise OSError('away')")
+    out, errors = run_supervised("raise OSError('away')")
     assert out == ["0", "1", "2", "1 0 "] and "OSError: away" in errors
 
 
-def test_the_first_signal_asks_a_child_to_stop_and_the_second_ends_it():
+def test_first_signal_requests_a_stop_and_the_second_kills():
     asks = "tell_parent(signal.SIGTERM); until(lambda: child.asked)"
-    out, errors = family(asks)
-    assert out == ["0", "0 1 "] and "stopping: the last finished step is saved" in errors
-    out, _ = family(f"{asks}; tell_parent(signal.SIGINT); until(lambda: False)")
+    out, errors = run_supervised(asks)
+    assert out == ["0", "0 1 "] and "stopping: saving" in errors
+    out, _ = run_supervised(f"{asks}; tell_parent(signal.SIGINT); until(lambda: False)")
     assert out[1].startswith("-9 2 ")
 
 
-def test_before_its_work_began_a_signal_interrupts_a_child_once():
-    """A terminal sends it to both, and the parent passes it on."""
+def test_signal_before_start_interrupts_the_child_once():
+    """A terminal sends it to both processes, and the parent forwards it too."""
     here = "os.kill(os.getpid(), signal.SIGINT)"
     again = f"try: until(lambda: False)\n    finally: {here}; print('tidied', flush=True)"
-    out, errors = family("pass", before=f"tell_parent(signal.SIGINT)\n    {again}")
+    out, errors = run_supervised("pass", before=f"tell_parent(signal.SIGINT)\n    {again}")
     assert out[0] == "tidied" and out[1].startswith("-2 1 ") and errors.splitlines().count("KeyboardInterrupt") == 1
 
 
-def test_a_signal_that_comes_late_changes_nothing():
+def test_late_signal_is_ignored():
     late = "import atexit; atexit.register(os.kill, os.getpid(), signal.SIGTERM)"
-    assert family(late)[0] == ["0", "0 0 "]
+    assert run_supervised(late)[0] == ["0", "0 0 "]
 
 
-def test_a_child_ends_with_its_parent():
-    out, _ = family("tell_parent(signal.SIGKILL); until(lambda: False)")  # returns once nobody has its stdout open
+def test_child_dies_with_its_parent():
+    out, _ = run_supervised("tell_parent(signal.SIGKILL); until(lambda: False)")  # returns once its stdout is closed
     assert out == ["0"]
 
 
-def test_a_new_process_gives_and_raises_what_its_function_does():
+def test_subprocess_returns_and_raises_like_its_function():
     assert in_new_process(os.getpid) != os.getpid()
     assert in_new_process(os.getenv, "ASKED", ASKED="yes") == "yes"
     assert in_new_process(gc.isenabled)
@@ -163,11 +163,11 @@ def work(name):
 """
 
 
-def test_named_processes_speak_by_name_and_are_all_asked_to_stop(tmp_path):
-    """From threads, of which none may handle signals."""
+def test_named_processes_prefix_their_output_and_all_stop(tmp_path):
+    """From threads, which cannot handle signals."""
     (tmp_path / "named.py").write_text(WORK, encoding="utf-8")
     code = NAMED.format(folder=str(tmp_path))
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
     assert sorted(done.stdout.splitlines()) == ["1", "a interrupted", "b interrupted"], done.stderr
-    said = sorted(done.stderr.splitlines())
-    assert said == [f"{name}: {text}" for name in ("a", "b") for text in ("of a child", "one", "two")]
+    lines = sorted(done.stderr.splitlines())
+    assert lines == [f"{name}: {text}" for name in ("a", "b") for text in ("of a child", "one", "two")]

@@ -1,4 +1,4 @@
-"""Which jobs need no Ray."""
+"""The table of job kinds, and the choice of launcher."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def test_table_has_every_job_kind():
     assert JOB_KINDS.keys() == KINDS.keys()
 
 
-def test_one_worker_needs_no_ray_unless_one_is_named(job, monkeypatch):
+def test_one_worker_runs_locally_unless_ray_address_is_set(job, monkeypatch):
     assert runs_alone(job) and runs_in_fork(dump(job))
     for address in ("local", "10.0.0.1:6379"):
         monkeypatch.setenv("RAY_ADDRESS", address)
@@ -47,7 +47,7 @@ def test_endpoints_and_sweeps_need_ray(job):
     assert not any(runs_in_fork({**dump(job), "kind": kind}) for kind in ("serve", "sweep"))
 
 
-def test_what_a_script_defines_needs_ray_which_sends_it(job, monkeypatch):
+def test_class_defined_in_a_script_needs_ray(job, monkeypatch):
     class Own(type(job.method)):
         pass
 
@@ -58,12 +58,12 @@ def test_what_a_script_defines_needs_ray_which_sends_it(job, monkeypatch):
     assert not runs_alone(defined), "in the script itself"
 
 
-def test_a_worker_without_gpus_is_not_to_see_those_that_a_plan_looks_at(job, tmp_path):
+def test_cpu_job_on_a_gpu_machine_is_not_forked(job, tmp_path):
     (tmp_path / "nvidia0").touch()
     assert runs_alone(job) and not runs_in_fork(dump(job))
     assert runs_in_fork(dump(job.changed({"resources.gpus_per_worker": 1})))
 
 
 @pytest.mark.parametrize("resources", [None, [], "two"])
-def test_a_file_that_says_nothing_of_workers_means_one_and_a_wrong_one_is_told_later(resources):
+def test_missing_resources_mean_one_worker_and_invalid_ones_are_not_forked(resources):
     assert runs_in_fork({"kind": "train", "resources": resources}) is (resources in (None, []))

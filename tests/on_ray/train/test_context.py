@@ -1,8 +1,9 @@
-"""What a worker's context adds to that of any group, and what the driver outlasts. No cluster needed."""
+"""The Ray Train worker's context and the driver's failure handling. No cluster needed."""
 
 from __future__ import annotations
 
 import os
+import re
 import signal
 import threading
 import time
@@ -28,22 +29,22 @@ from lmray.testing.waiting import wait_until
 
 
 @pytest.fixture
-def told():
-    """What Ray Train keeps of a worker; a notice is put where its watcher puts it."""
+def train_context():
+    """Ray Train's state of a worker, where its watcher puts a preemption notice."""
     return SimpleNamespace(preemption_context=PreemptionContext())
 
 
 @pytest.fixture
-def ctx(tmp_path, monkeypatch, told):
+def ctx(tmp_path, monkeypatch, train_context):
     place = SimpleNamespace(get_world_rank=lambda: 0, get_world_size=lambda: 1)
     monkeypatch.setattr(ray.train, "get_context", lambda: place)
-    monkeypatch.setattr("ray.train.v2._internal.execution.context.get_train_context", lambda: told)
+    monkeypatch.setattr("ray.train.v2._internal.execution.context.get_train_context", lambda: train_context)
     made = RayContext(tmp_path / "run", device="cpu", threads=1)
     yield made
     made.close()
 
 
-def test_a_writer_that_does_not_go_is_named(ctx, monkeypatch):
+def test_open_fails_while_another_worker_holds_the_lock(ctx, monkeypatch):
     monkeypatch.setattr(context, "WRITER_WAIT_S", 0)
     with (
         only_writer(ctx.folder, lock_name=context.WRITER_LOCK),
@@ -53,41 +54,43 @@ def test_a_writer_that_does_not_go_is_named(ctx, monkeypatch):
     ctx.open()
 
 
-def test_a_file_in_the_run_folder_asks_to_stop(ctx):
-    assert ctx.wish() == "go on"
+def test_stop_file_requests_a_stop(ctx):
+    assert ctx.wish() == "continue"
     (ctx.folder / STOP).touch()
     assert ctx.wish() == "stop"
 
 
-def test_each_notice_is_said_and_saves_once(ctx, told, monkeypatch):
-    said = []
-    monkeypatch.setattr(context, "say_to_driver", lambda folder, text: said.append((folder, text)))
-    wishes = []
+def test_each_preemption_notice_logs_and_saves_once(ctx, train_context, monkeypatch):
+    messages = []
+    monkeypatch.setattr(context, "say_to_driver", lambda folder, text: messages.append((folder, text)))
+    signals = []
     in_a_minute = int((time.time() + 61) * 1000)
     for info in (None, PreemptionInfo(in_a_minute, {"n1": [1]}), PreemptionInfo(None, {"n1": [1], "n2": [0, 3]})):
-        told.preemption_context.preemption_info = info
-        wishes += [ctx.wish(), ctx.wish()]
-    assert wishes == ["go on", "go on", "save", "go on", "save", "go on"]
-    assert [folder for folder, _ in said] == [str(ctx.folder)] * 2
-    assert "worker 1 is taken away in 1 min" in said[0][1] and "worker 0, 1, 3 is taken away soon" in said[1][1]
+        train_context.preemption_context.preemption_info = info
+        signals += [ctx.wish(), ctx.wish()]
+    assert signals == ["continue", "continue", "save", "continue", "save", "continue"]
+    assert [folder for folder, _ in messages] == [str(ctx.folder)] * 2
+    assert re.search("worker 1 .*preempted in 1 min", messages[0][1])
+    assert re.search("worker 0, 1, 3 .*preempted soon", messages[1][1])
 
 
 @pytest.mark.parametrize(("workers", "asked"), [(2, 2), ({"min": 1, "max": 4, "resize_interval_s": 5}, (1, 4))])
-def test_a_range_is_handed_to_ray_train_as_one(tmp_path, workers, asked):
+def test_worker_range_becomes_elastic_scaling(tmp_path, workers, asked):
     scaling = driver._scaling(tiny_job(tmp_path, tmp_path, tmp_path, resources={"workers": workers}).resources)
     assert scaling.num_workers == asked
     assert scaling.elastic_resize_monitor_interval_s == (60 if asked == 2 else 5)
 
 
-def test_a_range_beyond_the_cluster_is_said(tmp_path, monkeypatch, capfd):
+def test_elastic_run_below_its_maximum_is_logged(tmp_path, monkeypatch, capfd):
     nodes = ClusterResources((Node("head", 0, 0, 1e9), Node("a", 2, 0, 1e9)))
     monkeypatch.setattr(reservation, "cluster_resources", lambda: nodes)
     monkeypatch.setattr(driver, "count_workers", lambda own: 2)
     for workers in (2, {"min": 1, "max": 2}, {"min": 1, "max": 3}):
         job = reservation.placed(tiny_job(tmp_path, tmp_path, tmp_path, resources={"workers": workers}))
         assert job.resources.cpus_per_worker == 1, "a head without cores counts for nothing"
-        driver._say_room(job.resources)
-    assert capfd.readouterr().err == "note: 1 to 3 workers, room for 2 now; the run grows as nodes come or are freed\n"
+        driver._log_elastic_capacity(job.resources)
+    (line,) = capfd.readouterr().err.splitlines()
+    assert "1 to 3 workers, capacity for 2" in line
     with pytest.raises(CapacityError, match="at least 3 worker"):
         reservation.placed(tiny_job(tmp_path, tmp_path, tmp_path, resources={"workers": {"min": 3, "max": 4}}))
 
@@ -104,17 +107,17 @@ class DyingTrainer:
 
 
 @pytest.mark.parametrize("deaths", [2, 3])
-def test_the_run_outlasts_as_many_controllers_as_failures_are_allowed(tmp_path, monkeypatch, capfd, deaths):
+def test_controller_restarts_up_to_max_failures(tmp_path, monkeypatch, capfd, deaths):
     job, trainer = tiny_job(tmp_path, tmp_path, tmp_path, resources={"max_failures": 2}), DyingTrainer(deaths)
     monkeypatch.setattr(driver, "_trainer", lambda *_: trainer)
     monkeypatch.setattr(driver, "placement_group_table", dict)
     monkeypatch.setattr(driver, "free_bundles", lambda taken: None)
     if deaths == 2:
-        assert driver._outlasting_controllers(job, None, tmp_path) == "result"
+        assert driver._fit_with_controller_restarts(job, None, tmp_path) == "result"
     else:
         with pytest.raises(RemoteError, match="lost its controller") as caught:
-            driver._outlasting_controllers(job, None, tmp_path)
-        assert "same command goes on" in str(caught.value)
+            driver._fit_with_controller_restarts(job, None, tmp_path)
+        assert "same command resumes" in str(caught.value)
     assert capfd.readouterr().err.count("the run's controller died") == 2
 
 
@@ -126,16 +129,14 @@ def test_the_run_outlasts_as_many_controllers_as_failures_are_allowed(tmp_path, 
         (True, CapacityError("resources", "are gone"), ray.train.WorkerGroupError, "the workers died"),
     ],
 )
-def test_workers_that_hung_until_no_failure_was_left_are_an_error_of_that(
-    tmp_path, monkeypatch, left, failure, expected, said
-):
-    def fails(job, plan, folder, left):
+def test_hang_after_the_last_retry_raises_hang_error(tmp_path, monkeypatch, left, failure, expected, said):
+    def fails(job, plan, folder, abandoned):
         raise ray.train.WorkerGroupError("the workers died", {1: failure})
 
     if left:
         head = "rank 1 of 2 at step 7, its batches: no progress for 20.0 s"
         (tmp_path / "stacks-1.txt").write_text(f"{head}\n\nThread\n", encoding="utf-8")
-    monkeypatch.setattr(driver, "_outlasting_controllers", fails)
+    monkeypatch.setattr(driver, "_fit_with_controller_restarts", fails)
     with pytest.raises(expected, match=said) as caught:
         driver._fit(tiny_job(tmp_path, tmp_path, tmp_path), None, FolderHome(tmp_path))
     assert expected is not HangError or str(tmp_path / "stacks-1.txt") in str(caught.value)
@@ -143,34 +144,36 @@ def test_workers_that_hung_until_no_failure_was_left_are_an_error_of_that(
 
 @pytest.fixture
 def fitting(tmp_path, monkeypatch):
-    """A fit that never ends, whose thread does `act` first."""
+    """A fit that never ends, whose thread calls `act` first."""
     over = threading.Event()
 
     def fit(act):
         monkeypatch.setattr(driver, "LOOK_S", 0.01)
-        monkeypatch.setattr(driver, "_outlasting_controllers", lambda job, plan, folder, left: (act(), over.wait(60)))
+        monkeypatch.setattr(
+            driver, "_fit_with_controller_restarts", lambda job, plan, folder, abandoned: (act(), over.wait(60))
+        )
         return driver._fit(tiny_job(tmp_path, tmp_path, tmp_path), None, FolderHome(tmp_path))
 
     yield fit
     over.set()
 
 
-def test_interrupted_before_the_workers_began_with_steps_it_waits_for_nobody(tmp_path, fitting):
+def test_interrupt_before_the_first_step_returns_at_once(tmp_path, fitting):
     assert fitting(lambda: os.kill(os.getpid(), signal.SIGINT)).status == "stopped"
-    assert (tmp_path / STOP).is_file(), "in case that they begin just now"
+    assert (tmp_path / STOP).is_file(), "in case the workers are just starting"
 
 
-def test_interrupted_again_it_ends_though_the_workers_still_save(tmp_path, fitting):
+def test_second_interrupt_exits_while_workers_save(tmp_path, fitting):
     def act() -> None:
         EventLog(tmp_path / "events.jsonl").begin_attempt(0, world_size=1)
         os.kill(os.getpid(), signal.SIGINT)
-        wait_until((tmp_path / STOP).exists, "the first to be heard")
+        wait_until((tmp_path / STOP).exists, "the stop file")
         os.kill(os.getpid(), signal.SIGINT)
 
     with pytest.raises(KeyboardInterrupt):
         fitting(act)
 
 
-def test_a_store_that_is_away_cannot_be_asked_to_stop(tmp_path):
-    with pytest.raises(CheckpointError, match="end unasked"):
-        driver._ask_to_stop(FolderHome(tmp_path / "away"))
+def test_stop_request_fails_if_the_store_is_unreachable(tmp_path):
+    with pytest.raises(CheckpointError, match="without saving"):
+        driver._request_stop(FolderHome(tmp_path / "away"))

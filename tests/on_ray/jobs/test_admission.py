@@ -1,4 +1,4 @@
-"""What is known of a cluster before a job is sent there; servers of this process stand for one."""
+"""Checks of a cluster before submission, against fakes in this process."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ def status(kind):
 
 
 @pytest.fixture
-def answers(monkeypatch):
-    """What the dashboard answers, by path."""
+def responses(monkeypatch):
+    """The dashboard's responses, by path."""
     found = {admission.NODES: NODES, admission.STATUS: status("node_8022")}
     monkeypatch.setattr(admission, "ask", lambda client, path: found.get(path))
     return found
@@ -36,53 +36,53 @@ class Client:
         return WHERE
 
 
-def test_a_job_that_can_never_run_there_is_refused(answers):
+def test_job_that_can_never_fit_is_refused(responses):
     check_cluster(Client(), Needs(2, 2, 1))
-    with pytest.raises(CapacityError, match="3 workers with 1 CPU each can never run there") as caught:
+    with pytest.raises(CapacityError, match="3 workers with 1 CPU each can never run") as caught:
         check_cluster(Client(), Needs(3, 3, 1))
-    assert "1 machine(s), the largest: 1 with 2 CPUs" in str(caught.value)
+    assert "1 node(s), the largest: 1 with 2 CPUs" in str(caught.value)
 
 
-def test_where_machines_may_come_the_cluster_itself_decides(answers):
-    answers[admission.STATUS] = status("gpu-group")
+def test_autoscaled_cluster_decides_for_itself(responses):
+    responses[admission.STATUS] = status("gpu-group")
     check_cluster(Client(), Needs(3, 3, 1))
-    answers.clear()
+    responses.clear()
     check_cluster(Client(), Needs(3, 3, 1))
 
 
 @pytest.mark.parametrize(
     ("key", "version", "found"), [("pythonVersion", "3.9.18", "Python"), ("rayVersion", "2.9.3", "Ray")]
 )
-def test_a_cluster_that_is_too_old(answers, key, version, found):
-    answers[admission.VERSIONS] = {"data": {"pythonVersion": "3.13.1", "rayVersion": "2.61.0", key: version}}
+def test_outdated_cluster_is_refused(responses, key, version, found):
+    responses[admission.VERSIONS] = {"data": {"pythonVersion": "3.13.1", "rayVersion": "2.61.0", key: version}}
     with pytest.raises(RemoteError, match=f"{WHERE}: runs {found} {version}") as caught:
         check_cluster(Client(), Needs())
     assert f"{found} {OLDEST[found][1]} or later" in str(caught.value)
 
 
-def test_other_versions_than_here_do(answers):
+def test_versions_may_differ_from_the_clients(responses):
     check_versions(WHERE, {"pythonVersion": "3.13.1", "rayVersion": "2.61.0"})
     check_versions(WHERE, {})
 
 
-def test_a_ray_that_is_not_tested_is_warned_of(capfd):
+def test_untested_ray_version_warns(capfd):
     check_versions(WHERE, {"rayVersion": f"{NEWEST_RAY}.3"})
     check_versions(WHERE, {"rayVersion": "2.99.0"})
     assert capfd.readouterr().err == f"warning: {WHERE} runs Ray 2.99.0; lmray is tested with 2.60 to {NEWEST_RAY}\n"
 
 
-def test_the_oldest_versions_are_those_of_the_package():
+def test_minimum_versions_match_pyproject():
     project = tomllib.loads(Path("pyproject.toml").read_text(encoding="utf-8"))["project"]
     assert project["requires-python"] == f">={OLDEST['Python'][1]}"
     assert any(one.startswith("ray[") and f">={OLDEST['Ray'][1]}," in one for one in project["dependencies"])
 
 
-def test_an_address_that_does_not_answer_is_given_up_soon(monkeypatch):
-    """As behind a firewall: whoever listens there never says a word."""
+def test_unresponsive_address_times_out_quickly(monkeypatch):
+    """As behind a firewall: the listener never responds."""
     assert job_client.CONNECT_TIMEOUT_S < 5
     monkeypatch.setattr(job_client, "CONNECT_TIMEOUT_S", 0.05)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         url = f"http://127.0.0.1:{silent.getsockname()[1]}"
-        with pytest.raises(RemoteError, match=r"no answer within 0\.05 s") as caught:
+        with pytest.raises(RemoteError, match=r"no response within 0\.05 s") as caught:
             connect(url)
     assert "firewall" in str(caught.value)

@@ -1,4 +1,4 @@
-"""How a worker's shortage of memory ends its group, and when the driver starts another. No cluster needed."""
+"""A worker's OOM ends its group, and the driver starts another. No cluster needed."""
 
 from __future__ import annotations
 
@@ -11,22 +11,22 @@ from lmray.errors import DataError, OutOfMemoryError
 from lmray.on_ray.train.out_of_memory import EndsOutOfMemory, with_new_workers
 
 
-def shortage(micro_batch: int | None) -> OutOfMemoryError:
+def make_oom(micro_batch: int | None) -> OutOfMemoryError:
     error = OutOfMemoryError("run `x`", "ran out of memory")
     error.micro_batch = micro_batch
     return error
 
 
-def test_the_controller_ends_with_what_the_worker_that_ran_out_raised():
+def test_controller_raises_the_workers_oom():
     end = EndsOutOfMemory().after_exception
     end(SimpleNamespace(), {0: RuntimeError("connection closed"), 1: DataError("rows", "are empty")})
     with pytest.raises(OutOfMemoryError) as caught:
-        end(SimpleNamespace(), {0: RuntimeError("connection closed"), 1: shortage(2)})
+        end(SimpleNamespace(), {0: RuntimeError("connection closed"), 1: make_oom(2)})
     assert caught.value.micro_batch == 2
 
 
-def test_it_is_fitted_again_as_long_as_there_is_a_smaller_micro_batch():
-    ends = [ControllerError(shortage(4)), WorkerGroupError("died", {1: shortage(2)}), "result"]
+def test_fit_repeats_while_a_smaller_micro_batch_exists():
+    ends = [ControllerError(make_oom(4)), WorkerGroupError("died", {1: make_oom(2)}), "result"]
 
     def fit():
         end = ends.pop(0)
@@ -35,14 +35,14 @@ def test_it_is_fitted_again_as_long_as_there_is_a_smaller_micro_batch():
         return end
 
     assert with_new_workers(fit) == "result"
-    ends += [ControllerError(shortage(1)), ControllerError(shortage(None)), "never"]
+    ends += [ControllerError(make_oom(1)), ControllerError(make_oom(None)), "never"]
     with pytest.raises(OutOfMemoryError):
         with_new_workers(fit)
     assert ends.pop() == "never"
 
 
 @pytest.mark.parametrize("error", [ControllerError(ValueError("x")), DataError("rows", "are empty")])
-def test_what_else_ends_a_fit_passes(error):
+def test_other_errors_pass_through(error):
     def fit():
         raise error
 

@@ -1,4 +1,4 @@
-"""Answers to a data set with one worker and without Ray: a death costs no shard that is done."""
+"""Local batch inference: a killed process loses no finished shard."""
 
 from __future__ import annotations
 
@@ -39,17 +39,18 @@ finally:
 """
 
 
-@pytest.mark.slow  # test_train has a command that outlasts a kill, tests/unit/generate the shards
-def test_a_command_outlasts_a_kill_and_answers_each_shard_once(tiny_model, tiny_data, tmp_path):
-    whole, alone = (tiny_generate_job(tiny_model, tiny_data, tmp_path / name) for name in ("whole", "alone"))
-    generate(whole, make_plan(whole, prepare_answers(whole)), in_this_process)
-    (tmp_path / "job.yaml").write_text(yaml.safe_dump(dump(alone)), encoding="utf-8")
+@pytest.mark.slow  # test_train covers a kill, tests/unit/generate the shards
+def test_killed_command_generates_each_shard_once(tiny_model, tiny_data, tmp_path):
+    reference, killed = (tiny_generate_job(tiny_model, tiny_data, tmp_path / name) for name in ("whole", "alone"))
+    generate(reference, make_plan(reference, prepare_answers(reference)), in_this_process)
+    (tmp_path / "job.yaml").write_text(yaml.safe_dump(dump(killed)), encoding="utf-8")
     command = [sys.executable, "-c", COMMAND, "run", str(tmp_path / "job.yaml"), "--json"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout)["status"] == "succeeded" and "rows 24/24" in done.stderr
-    assert "ended by SIGKILL; another goes on from what is saved" in done.stderr
+    assert "ended by SIGKILL; restarting" in done.stderr
     parts = [
-        {path.name: path.read_bytes() for path in sorted(answers_folder(job).glob("part-*"))} for job in (whole, alone)
+        {path.name: path.read_bytes() for path in sorted(answers_folder(job).glob("part-*"))}
+        for job in (reference, killed)
     ]
     assert parts[0] == parts[1] and len(parts[0]) == 6

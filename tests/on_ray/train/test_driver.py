@@ -1,4 +1,4 @@
-"""What Ray adds to a training run: the same curve, and going on after a worker or the controller is killed."""
+"""Training on Ray: the same loss curve as locally, and resuming after a worker or the controller is killed."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def weights(job) -> dict:
 
 
 def assert_same(one, expected, *, atol: float) -> None:
-    """Each step once, with the losses that were expected, and in the end the weights."""
+    """Each step ran once, with the expected losses and final weights."""
     steps = [event["step"] for event in read_events(run_folder(one) / "events.jsonl")]
     assert steps == list(range(1, one.train.max_steps + 1))
     assert curve(one) == pytest.approx(curve(expected), abs=atol)
@@ -61,17 +61,17 @@ def assert_same(one, expected, *, atol: float) -> None:
 
 
 def processes(name: str) -> set[int]:
-    """Of the local Ray, those that run the actor `name`."""
+    """The local Ray's processes that run the actor `name`."""
     found = set()
     for one in psutil.Process().children(recursive=True):
-        with suppress(psutil.Error):  # it has ended meanwhile
+        with suppress(psutil.Error):  # it has exited meanwhile
             if name in " ".join(one.cmdline()):
                 found.add(one.pid)
     return found
 
 
 def waiting_at(step: int, gate: Path):
-    """What a worker runs that waits in the loss of `step` until there is `gate`."""
+    """A worker function that blocks in the loss of `step` until the file `gate` exists."""
     worker = on_ray._worker
 
     def work(job, plan, *where):
@@ -90,7 +90,7 @@ def waiting_at(step: int, gate: Path):
 
 @pytest.fixture
 def train_and(monkeypatch, tmp_path):
-    """Trains a job, and does something beside it once there are `at` steps: the run waits for it soon after."""
+    """Trains a job and calls `act` after `at` steps; the run waits for it two steps later."""
 
     def run(job, act: Callable[[], object], *, at: int) -> Result:
         events, gate = run_folder(job) / "events.jsonl", tmp_path / "gate"
@@ -109,8 +109,8 @@ def train_and(monkeypatch, tmp_path):
 
 
 def killing(actor: str, count: int = 1) -> Callable[[], None]:
-    """Kills one of the `count` processes of `actor` that are not there yet."""
-    earlier = processes(actor)  # of other tests, on their way out
+    """Kills one of the `count` processes of `actor` that start from now on."""
+    earlier = processes(actor)  # of other tests, still exiting
 
     def kill() -> None:
         new = processes(actor) - earlier
@@ -120,10 +120,10 @@ def killing(actor: str, count: int = 1) -> Callable[[], None]:
     return kill
 
 
-def test_a_killed_worker_loses_nothing_and_the_curve_is_the_local_one(
+def test_killed_worker_resumes_with_the_local_loss_curve(
     ray_cluster, job, train_and, tiny_model, tiny_data, tmp_path, monkeypatch
 ):
-    """Its paths are relative to the current folder, in which no worker began."""
+    """Its paths are relative to the current folder, in which no worker started."""
     (tmp_path / "model").symlink_to(tiny_model)
     monkeypatch.chdir(tmp_path)
     changes = {"train__max_steps": 16, "train__save_steps": 4, "output": {"artifact": "kept"}}
@@ -151,14 +151,12 @@ def test_a_killed_worker_loses_nothing_and_the_curve_is_the_local_one(
         ("zero 3", "full", False),
     ],
 )
-def test_two_workers_give_the_curve_of_one_also_when_one_is_killed(
-    ray_cluster, job, train_and, tmp_path, strategy, adapter, killed
-):
+def test_two_workers_match_one_even_if_one_is_killed(ray_cluster, job, train_and, tmp_path, strategy, adapter, killed):
     steps = 12 if killed else 4
     changes = {"train__max_steps": steps, "train__save_steps": 4, "evaluate": {"tasks": ["loss"]}}
     local = job("local", adapter=adapter, **changes, **shared_by(1))
     remote = job("remote", adapter=adapter, **changes, **shared_by(2), sharding=sharding(strategy, tmp_path))
-    alone = run_here(local, tmp_path / "scratch")
+    reference = run_here(local, tmp_path / "scratch")
     if killed:
         result = train_and(remote, killing("RayTrainWorker", 2), at=6)
     else:
@@ -166,13 +164,13 @@ def test_two_workers_give_the_curve_of_one_also_when_one_is_killed(
     assert result.status == "succeeded"
     assert_same(remote, local, atol=1e-5)
     for name in ("eval.loss", "base.loss"):
-        assert result.metrics[name] == pytest.approx(alone.metrics[name], abs=1e-5)
+        assert result.metrics[name] == pytest.approx(reference.metrics[name], abs=1e-5)
     assert not list(run_folder(remote).glob(".*.tmp"))
 
 
 def hanging_at(step: int, until: int):
-    """What a worker runs whose loss never comes at `step`, in the attempts before number `until`. Then, and no sooner,
-    its watchdog loses patience: how long steps take here says nothing."""
+    """A worker function that hangs at `step` in the attempts before number `until`. The watchdog's timeout is shortened
+    only then, so slow steps do not trigger it."""
     worker = on_ray._worker
 
     def work(job, plan, *where):
@@ -184,21 +182,19 @@ def hanging_at(step: int, until: int):
                 threading.Event().wait()
             return loss(model, batch)
 
-        def loses_patience(watchdog):
+        def shorten_timeout(watchdog):
             if hangs.is_set():
                 watchdog.timeout_s = 1.0
             return look(watchdog)
 
-        sft.sft_loss, hang.Watchdog.look, hang.LONGEST_LOOK_S = never_comes_back, loses_patience, 0.5
+        sft.sft_loss, hang.Watchdog.look, hang.LONGEST_LOOK_S = never_comes_back, shorten_timeout, 0.5
         return worker(job, plan, *where)
 
     return work
 
 
-@pytest.mark.slow  # two waits of its watchdog; that it ends all ranks is a test without Ray
-def test_a_worker_that_hangs_starts_again_and_one_that_hangs_on_is_an_error(
-    ray_cluster, job, tmp_path, monkeypatch, capfd
-):
+@pytest.mark.slow  # two watchdog timeouts; ending all ranks is tested without Ray
+def test_hung_worker_restarts_and_a_repeated_hang_raises(ray_cluster, job, tmp_path, monkeypatch, capfd):
     local, remote = (job(name, train__max_steps=12, train__save_steps=4) for name in ("local", "remote"))
     run_here(local, tmp_path / "scratch")
     remote = remote.changed({"resources.step_timeout_s": 120.0, "resources.max_failures": 1})
@@ -211,8 +207,8 @@ def test_a_worker_that_hangs_starts_again_and_one_that_hangs_on_is_an_error(
         assert "in never_comes_back" in (folder / name).read_text(encoding="utf-8")
     assert [(one.attempt, one.after_step) for one in read_attempts(folder)] == [(1, 0), (2, 4)]
     assert train(remote, progress=False).status == "succeeded"
-    said = capfd.readouterr().err
-    assert said.count("rank 0 of 1 at step 7, micro-batch 1 of 1: no progress for") >= 2, "the driver hears of each"
+    stderr = capfd.readouterr().err
+    assert stderr.count("rank 0 of 1 at step 7, micro-batch 1 of 1: no progress for") >= 2, "the driver logs each"
     assert curve(remote) == pytest.approx(curve(local), abs=1e-6)
     events = read_events(folder / "events.jsonl")
     assert [(event["step"], event["attempt"]) for event in events] == [
@@ -225,7 +221,7 @@ def test_a_worker_that_hangs_starts_again_and_one_that_hangs_on_is_an_error(
 @pytest.mark.slow
 @pytest.mark.parametrize("workers", [1, 4])
 @pytest.mark.parametrize(("strategy", "adapter"), [("fsdp2", "lora"), ("zero 3", "full")])
-def test_what_two_workers_saved_goes_on_on_one_and_on_four(
+def test_checkpoint_of_two_workers_resumes_on_one_and_on_four(
     ray_cluster, job, train_and, tmp_path, strategy, adapter, workers
 ):
     changes = {"adapter": adapter, "train__max_steps": 12, "train__save_steps": 1000}
@@ -238,8 +234,8 @@ def test_what_two_workers_saved_goes_on_on_one_and_on_four(
     assert_same(remote, local, atol=1e-5)
 
 
-@pytest.mark.slow  # without Ray it is a test of every day
-def test_asked_to_stop_it_saves_and_the_same_job_goes_on(ray_cluster, job, train_and, tmp_path):
+@pytest.mark.slow  # has a fast twin without Ray
+def test_stop_request_saves_and_the_job_resumes(ray_cluster, job, train_and, tmp_path):
     remote = job("remote", name="実験", train__max_steps=12, train__save_steps=1000)
     local = job("local", train__max_steps=12, train__save_steps=1000)
     run_here(local, tmp_path / "scratch")
@@ -252,17 +248,17 @@ def test_asked_to_stop_it_saves_and_the_same_job_goes_on(ray_cluster, job, train
     assert_same(remote, local, atol=1e-6)
 
 
-def test_what_is_not_there_is_refused_before_anything_is_written(ray_cluster, job):
-    with pytest.raises(CapacityError, match="there is none"):
+def test_missing_resources_are_refused_before_anything_is_written(ray_cluster, job):
+    with pytest.raises(CapacityError, match="gpus_per_worker"):
         train(job("s").model_copy(update={"resources": job("s").resources.model_copy(update={"gpus_per_worker": 1})}))
     with pytest.raises(ConfigError, match="nope"):
         train(job("s", adapter__target_modules=["nope"]))
     assert not run_folder(job("s")).exists()
 
 
-@pytest.mark.slow  # what is planned for other machines is tested without Ray
-def test_workers_do_what_was_planned_whatever_the_driver_is_like(ray_cluster, job, monkeypatch, capfd):
-    """The faked nodes are fast in another type than this machine."""
+@pytest.mark.slow  # planning for other machines is tested without Ray
+def test_workers_follow_the_plan_not_the_drivers_hardware(ray_cluster, job, monkeypatch, capfd):
+    """The faked nodes are fast in another dtype than this machine."""
     wanted = "float32" if this_machine().cpu_bfloat16 else "bfloat16"
     nodes = [Machine(f"node-{one}", 2, 0, 2**36, cpu_bfloat16="AMX" if wanted == "bfloat16" else None) for one in "ab"]
     monkeypatch.setattr(on_ray, "cluster_machines", lambda **_: nodes)
@@ -281,31 +277,29 @@ def test_workers_do_what_was_planned_whatever_the_driver_is_like(ray_cluster, jo
     monkeypatch.setattr(on_ray, "_worker", noting)
     one = job("remote", model__dtype="auto", sharding="ddp", resources__workers=2, train__max_steps=1)
     assert train(one).status == "succeeded"
-    said, plan = capfd.readouterr().err, json.loads((run_folder(one) / "plan.json").read_text())
-    assert f"{wanted} on cpu" in said and "machines   2 with 2 cores" in said
+    stderr, plan = capfd.readouterr().err, json.loads((run_folder(one) / "plan.json").read_text())
+    assert f"{wanted} on cpu" in stderr and "machines   2 with 2 cores" in stderr
     assert (plan["dtype"], plan["machines"]) == (wanted, ["2 with 2 cores, 64.0 GiB"])
     assert [(run_folder(one) / f"computed-{rank}").read_text() for rank in (0, 1)] == [f"torch.{wanted}"] * 2
 
 
 def register(folder, *, known: str) -> None:
-    """What Ray Train's own register of checkpoints looks like after a kill: it knows an older one only."""
+    """Writes Ray Train's checkpoint index as a kill leaves it: with an older checkpoint only."""
     known_one = {"version": 0, "checkpoint_dir_name": known, "metrics": {}}
     state = {"ray_version": ray.__version__, "checkpoint_results": [known_one], "checkpoint_report_indices": [0]}
     state |= {"latest_checkpoint_result": known_one, "current_report_index": 1}
     (folder / "checkpoint_manager_snapshot.json").write_text(json.dumps(state), encoding="utf-8")
 
 
-@pytest.mark.slow  # what follows a controller's death is in test_context, which checkpoint is taken in tests/unit
-def test_whole_checkpoints_that_nobody_registered_are_taken_up_and_spoilt_ones_are_not(
-    ray_cluster, job, train_and, tmp_path, capfd
-):
-    """And the controller is killed once: another one goes on by itself."""
+@pytest.mark.slow  # test_context covers the controller's death, tests/unit the choice of checkpoint
+def test_unindexed_checkpoints_are_resumed_and_corrupt_ones_are_not(ray_cluster, job, train_and, tmp_path, capfd):
+    """The controller is also killed once, and its replacement resumes."""
     changes = {"train__max_steps": 24, "train__save_steps": 4}
     local, remote = job("local", **changes), job("remote", **changes)
     run_here(local, tmp_path / "scratch")
     run_here(remote, tmp_path / "scratch", stop_at=10)  # leaves checkpoints 8 and 10
     folder = run_folder(remote)
-    register(folder, known="checkpoint-00000004")  # which is removed already
+    register(folder, known="checkpoint-00000004")  # already removed
     shutil.copytree(folder / "checkpoint-00000010", folder / "checkpoint-00000012")
     (folder / "checkpoint-00000012" / "weights.safetensors").write_bytes(b"half")
     (folder / "checkpoint-00000016").mkdir(parents=True)
@@ -317,10 +311,10 @@ def test_whole_checkpoints_that_nobody_registered_are_taken_up_and_spoilt_ones_a
         wait_until(lambda: not workers & processes("RayTrainWorker"), "the worker's end")
 
     result = train_and(remote, kill_with_its_worker, at=13)
-    said = capfd.readouterr().err
+    stderr = capfd.readouterr().err
     assert result.status == "succeeded"
-    assert "checkpoint-00000012 is set aside, going on from checkpoint-00000010" in said
-    assert "the run's controller died; going on" in said
+    assert "checkpoint-00000012, resuming from checkpoint-00000010" in stderr
+    assert "the run's controller died" in stderr
     assert_same(remote, local, atol=1e-6)
     assert [path.name for path in sorted(folder.glob("*checkpoint-*"))] == [
         "checkpoint-00000020",
@@ -331,11 +325,11 @@ def test_whole_checkpoints_that_nobody_registered_are_taken_up_and_spoilt_ones_a
 
 
 @pytest.fixture
-def poor_job(job, monkeypatch):
-    """Of two workers, the second of which has room for two rows."""
+def oom_job(job, monkeypatch):
+    """A job with two workers, of which the second has memory for two sequences."""
     worker = on_ray._worker
 
-    def poor_worker(job, plan, *where):
+    def oom_worker(job, plan, *where):
         real = Policy._loss
 
         def loss(self, batch):
@@ -347,25 +341,23 @@ def poor_job(job, monkeypatch):
             Policy._loss = loss
         return worker(job, plan, *where)
 
-    monkeypatch.setattr(on_ray, "_worker", poor_worker)
+    monkeypatch.setattr(on_ray, "_worker", oom_worker)
     return job("remote").changed({"sharding": "ddp", "resources.workers": 2, "resources.max_failures": 0})
 
 
-@pytest.mark.slow  # what becomes of the error is a test without a cluster, and that it ends all ranks one without Ray
-def test_one_worker_that_runs_out_of_memory_ends_all(ray_cluster, poor_job):
-    with pytest.raises(OutOfMemoryError, match=r"at step 1 with 4 row\(s\) a forward pass, on worker 1") as caught:
-        train(poor_job, progress=False)
+@pytest.mark.slow  # the error and the end of all ranks are tested without a cluster
+def test_oom_on_one_worker_ends_all(ray_cluster, oom_job):
+    with pytest.raises(OutOfMemoryError, match=r"at step 1 with micro-batch size 4, on worker 1") as caught:
+        train(oom_job, progress=False)
     assert "on_oom=halve" in caught.value.hint
 
 
-@pytest.mark.slow  # three starts of workers; the same is learnt without Ray in tests/distributed
-def test_one_worker_that_runs_out_of_memory_ends_all_and_halved_the_run_goes_on(
-    ray_cluster, job, poor_job, tmp_path, capfd
-):
-    """It is no failure of those that `max_failures` allows."""
-    local, remote = job("local", train__per_device_train_batch_size=8), poor_job
+@pytest.mark.slow  # starts workers three times; tests/distributed covers it without Ray
+def test_oom_on_one_worker_resumes_with_half_the_micro_batch(ray_cluster, job, oom_job, tmp_path, capfd):
+    """It does not count toward `max_failures`."""
+    local, remote = job("local", train__per_device_train_batch_size=8), oom_job
     run_here(local, tmp_path / "scratch")
     result = train(remote.changed({"resources.on_oom": "halve"}), progress=False)
     assert result.status == "succeeded" and result.details["micro_batch"] == 2
-    assert "2 row(s) a forward pass instead of 4" in capfd.readouterr().err
+    assert "micro-batch size 2 instead of 4" in capfd.readouterr().err
     assert curve(remote) == pytest.approx(curve(local), abs=1e-5)

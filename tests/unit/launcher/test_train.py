@@ -1,4 +1,4 @@
-"""Training with one worker and without Ray: the run folder and the curve are what they are in one process."""
+"""Local training: the run folder and the loss curve match an in-process run."""
 
 from __future__ import annotations
 
@@ -53,28 +53,28 @@ def job(tiny_model, tiny_data, tmp_path):
     )
 
 
-def test_a_command_outlasts_a_kill_saves_when_asked_to_stop_and_goes_on(job, tmp_path, capfd):
-    local, alone = job("local"), job("alone")
-    run_here(local, tmp_path / "scratch")
-    (tmp_path / "job.yaml").write_text(yaml.safe_dump(dump(alone)), encoding="utf-8")
+def test_command_survives_a_kill_saves_on_stop_and_resumes(job, tmp_path, capfd):
+    reference, supervised = job("local"), job("alone")
+    run_here(reference, tmp_path / "scratch")
+    (tmp_path / "job.yaml").write_text(yaml.safe_dump(dump(supervised)), encoding="utf-8")
     command = [sys.executable, "-c", COMMAND, "run", str(tmp_path / "job.yaml"), "--json"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 130, done.stderr
     assert json.loads(done.stdout)["status"] == "stopped"
-    assert "ended by SIGKILL; another goes on from what is saved" in done.stderr
-    assert "stopping: the last finished step is saved" in done.stderr
-    folder = run_folder(alone)
-    assert [(one.attempt, one.after_step) for one in read_attempts(folder)] == [(1, 0), (2, 2)]
+    assert "ended by SIGKILL; restarting" in done.stderr
+    assert "stopping: saving" in done.stderr
+    folder = run_folder(supervised)
+    assert [(attempt.attempt, attempt.after_step) for attempt in read_attempts(folder)] == [(1, 0), (2, 2)]
     done_before = len(read_events(folder / "events.jsonl"))
     assert (folder / f"checkpoint-{done_before:08d}").is_dir()
-    result = train(alone)
-    assert result.status == "succeeded" and train(alone).status == "already-done"
-    assert curve(alone) == curve(local)
+    result = train(supervised)
+    assert result.status == "succeeded" and train(supervised).status == "already-done"
+    assert curve(supervised) == curve(reference)
     assert "step 9/9" in capfd.readouterr().err
 
 
-def test_gpus_that_are_not_there_are_refused_before_anything_is_written(job):
-    asks = job("alone", resources__gpus_per_worker=1)
-    with pytest.raises(CapacityError, match="there is none"):
-        train(asks)
-    assert not run_folder(asks).exists()
+def test_missing_gpus_are_refused_before_anything_is_written(job):
+    gpu_job = job("alone", resources__gpus_per_worker=1)
+    with pytest.raises(CapacityError, match="gpus_per_worker"):
+        train(gpu_job)
+    assert not run_folder(gpu_job).exists()

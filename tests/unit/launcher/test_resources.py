@@ -1,4 +1,4 @@
-"""What a worker gets of this machine."""
+"""A worker's share of this machine."""
 
 from __future__ import annotations
 
@@ -12,9 +12,7 @@ from lmray.testing.jobs import tiny_job
 
 
 @pytest.mark.parametrize(("limit", "cores"), [("max 100000", 8), ("300000 100000", 3), ("50000 100000", 1), (None, 8)])
-def test_a_worker_computes_on_the_cores_that_its_container_may_use(
-    tiny_model, tiny_data, tmp_path, monkeypatch, limit, cores
-):
+def test_worker_uses_the_containers_cpu_quota(tiny_model, tiny_data, tmp_path, monkeypatch, limit, cores):
     if limit is not None:
         (tmp_path / "cpu.max").write_text(limit)
     monkeypatch.setattr(resources, "QUOTA", tmp_path / "cpu.max")

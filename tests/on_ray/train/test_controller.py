@@ -1,4 +1,4 @@
-"""What Ray Train's controller is given imports nothing heavy: no worker starts before it has. No cluster needed."""
+"""Ray Train's controller imports nothing heavy, since the workers wait for it. No cluster needed."""
 
 from __future__ import annotations
 
@@ -27,9 +27,7 @@ print(*sorted(set(sys.modules) - before))
 
 
 @pytest.mark.parametrize("workers", [2, {"min": 1, "max": 2}])
-def test_the_controller_imports_neither_torch_nor_what_a_job_needs(
-    tiny_model, tiny_data, tmp_path, monkeypatch, workers
-):
+def test_controller_imports_neither_torch_nor_the_job(tiny_model, tiny_data, tmp_path, monkeypatch, workers):
     job = tiny_job(tiny_model, tiny_data, tmp_path / "store", resources={"workers": workers}, sharding="ddp")
     trainer = _trainer(job, _work(job, make_plan(job)), tmp_path)
     given = {}
@@ -46,13 +44,15 @@ def test_the_controller_imports_neither_torch_nor_what_a_job_needs(
     done = python(CONTROLLER, str(path))
     assert done.returncode == 0, done.stderr
     found = set(done.stdout.split())
-    assert "lmray.on_ray.train.rendezvous" in found, "else this test says nothing"
+    assert "lmray.on_ray.train.rendezvous" in found, "else this test proves nothing"
     assert ("lmray.on_ray.placement" in found) == (workers != 2), "an elastic run counts what is free"
     assert sorted(found & HEAVY) == []
 
 
-def test_no_process_is_started_for_what_no_run_uses(tiny_model, tiny_data, tmp_path):
+def test_unused_callbacks_are_removed(tiny_model, tiny_data, tmp_path):
     job = tiny_job(tiny_model, tiny_data, tmp_path / "store")
     trainer = _trainer(job, _work(job, make_plan(job)), tmp_path)
-    made, own = DataParallelTrainer._create_default_callbacks(trainer), trainer._create_default_callbacks()
-    assert {type(one).__name__ for one in made} - {type(one).__name__ for one in own} == UNUSED_TRAIN_CALLBACKS
+    defaults, remaining = DataParallelTrainer._create_default_callbacks(trainer), trainer._create_default_callbacks()
+    assert {type(callback).__name__ for callback in defaults} - {
+        type(callback).__name__ for callback in remaining
+    } == UNUSED_TRAIN_CALLBACKS

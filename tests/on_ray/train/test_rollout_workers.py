@@ -1,0 +1,68 @@
+"""Rollout workers do not change what a run learns, even when one of them dies."""
+
+from __future__ import annotations
+
+import os
+import signal
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+import pytest
+
+from lmray.errors import CapacityError, ConfigError
+from lmray.on_ray.train.driver import train
+from lmray.testing.jobs import curve, run_here, tiny_job
+
+METHOD = {"name": "grpo", "num_questions": 4, "num_generations": 4, "max_completion_length": 6}
+
+
+@pytest.fixture
+def job(tiny_model, tiny_data, tmp_path):
+    def make(name: str, **changes):
+        rewards = [{"name": "python", "function": "tests.on_ray.train.test_rollout_workers:vowels"}]
+        size = {
+            "train__per_device_train_batch_size": 8,
+            "resources__cpus_per_worker": 1,
+            "resources__answer_workers": 1,
+        }
+        settings = {"method": {**METHOD, "rewards": rewards}, **size, **changes}
+        return tiny_job(tiny_model, tiny_data, tmp_path / "store", name=name, **settings)
+
+    return make
+
+
+def vowels(completions, prompts):
+    """Reward: the number of vowels. Kills the rollout workers once if a marker file exists."""
+    marker = Path(os.environ.get("LMRAY_STORE", "/"), "end-it")
+    if marker.is_file():
+        marker.unlink()
+        for process in psutil.process_iter():
+            with suppress(psutil.Error):
+                if "AnswerWorker" in " ".join(process.cmdline()):
+                    process.send_signal(signal.SIGKILL)
+    return [sum(letter in "aeiou01234" for letter in text) for text in completions]
+
+
+@pytest.mark.slow  # tests/unit/train covers it without Ray and without a death
+def test_rollout_workers_match_local_rollouts_and_may_die(ray_cluster, job, tmp_path):
+    remote, local = job("apart"), job("alone", resources__answer_workers=0)
+    run_here(local, tmp_path / "scratch")
+    marker = Path(os.environ["LMRAY_STORE"], "end-it")
+    marker.parent.mkdir(parents=True, exist_ok=True)
+    marker.touch()
+    assert train(remote, progress=False).status == "succeeded"
+    assert not marker.exists(), "no worker was killed"
+    for name in ("train.loss", "train.reward", "eval.reward"):
+        assert curve(remote, name) == pytest.approx(curve(local, name), abs=1e-4)
+
+
+def test_rollout_workers_that_do_not_fit_or_apply_are_refused(ray_cluster, job):
+    with pytest.raises(CapacityError, match=r"rollout_workers: 8 .* 1 training"):
+        train(job("many", resources__answer_workers=8), progress=False)
+    with pytest.raises(ConfigError, match=r"online method.*`sft`"):
+        job("none", method="sft")
+    with pytest.raises(ConfigError, match="sent adapters"):
+        job("whole", adapter="full")
+    with pytest.raises(ConfigError, match="`vllm` needs its own workers"):
+        job("vllm", method__engine="vllm", resources__answer_workers=0)
