@@ -1,1 +1,1 @@
-"""Decisions as plain data and pure functions, standard library only: Ray Serve pickles a policy by value."""
+"""Scheduling decisions as pure functions. Standard library only, because Ray Serve pickles a policy by value."""

@@ -1,10 +1,9 @@
-"""How many replicas there are, and how fast they come and go: three presets, each with what it costs.
+"""Replica autoscaling policy and its three presets.
 
-A policy looks at what waits: prompt tokens that no replica has read yet against how fast replicas read them, requests
-against rows of a batch, and the time to the first token against its target. Ray Serve then holds its answer within the
-job's bounds, and waits `upscale_delay_s` or `downscale_delay_s` for it to stay the same. Measured with Ray's own policy
-from the start of overload to the first extra replica: 35 s with its defaults, 7 s with delay 0 and look-back 2 s,
-besides the time a replica takes to load its model.
+The policy compares queued prompt tokens with prefill throughput, requests with batch slots, and time to first token
+(TTFT) with its target. Ray Serve clamps the result to the job's bounds and applies it once it has held for
+`upscale_delay_s` or `downscale_delay_s`. With Ray's own policy, the first extra replica was requested 35 s after
+overload began with the defaults, and 7 s with delay 0 and a 2 s look-back; model loading comes on top.
 """
 
 from __future__ import annotations
@@ -15,19 +14,19 @@ from dataclasses import dataclass
 from typing import Any
 
 REPORT_S = 1.0
-"""Replicas and gateways tell Ray Serve what they have to do this often; its own default is 10 s."""
+"""Interval at which replicas and gateways report their load to Ray Serve (its default: 10 s)."""
 SPARE_S = 10.0
-"""Beyond the longest answer: until a replica knows that it is to go, and what it has said is on its way."""
+"""Shutdown time beyond the longest response: for the replica to learn of its shutdown and flush its output."""
 
 
 @dataclass(frozen=True)
 class Preset:
-    """Numbers behind one word."""
+    """The settings of an autoscaling preset."""
 
     load_fraction: float
-    """Share of a replica's batch that is in use when another is asked for."""
+    """Batch utilization at which another replica is requested."""
     first_token_s: float
-    """Target: a request should have its first token after so long."""
+    """Target TTFT."""
     upscale_delay_s: float
     downscale_delay_s: float
     look_back_period_s: float
@@ -42,35 +41,34 @@ PRESETS = {
 
 @dataclass(frozen=True)
 class Demand:
-    """What all replicas have to do, and how they fare."""
+    """The load of all replicas together."""
 
     replicas: int
     requests: float
-    """Running and waiting, those that wait for a replica too."""
+    """Running and queued requests, including those not yet assigned to a replica."""
     waiting_tokens: float = 0.0
-    """Of prompts that are not read yet."""
+    """Prompt tokens that await prefill."""
     tokens_per_s: float = 0.0
-    """Prompt tokens that one busy replica reads; 0 while that is not known."""
+    """Prefill throughput of one busy replica; 0 if unknown."""
     first_token_s: float = 0.0
-    """How long requests lately waited for it, on the replica where they wait longest."""
+    """Recent TTFT on the slowest replica."""
 
 
 def replicas_for(demand: Demand, preset: Preset, *, max_batch_size: int) -> int:
-    """How many replicas would meet `demand`; none where there is nothing to do, and no more than there are requests:
-    one prompt is read by one replica."""
+    """The replica count that meets `demand`: zero if idle, and at most one per request, since a prompt is not split."""
     if demand.requests <= 0:
         return 0
-    by_rows = demand.requests / (preset.load_fraction * max_batch_size)
+    by_slots = demand.requests / (preset.load_fraction * max_batch_size)
     by_tokens = 0.0
     if demand.tokens_per_s > 0:
         by_tokens = demand.waiting_tokens / (demand.tokens_per_s * preset.first_token_s)
-    wanted = max(1, math.ceil(by_rows), math.ceil(by_tokens))
-    late = demand.first_token_s > preset.first_token_s and demand.waiting_tokens > 0
-    return min(max(wanted, demand.replicas + 1) if late else wanted, math.ceil(demand.requests))
+    desired = max(1, math.ceil(by_slots), math.ceil(by_tokens))
+    is_late = demand.first_token_s > preset.first_token_s and demand.waiting_tokens > 0
+    return min(max(desired, demand.replicas + 1) if is_late else desired, math.ceil(demand.requests))
 
 
 class TokenPolicy:
-    """`replicas_for` as Ray Serve calls it. Its replicas report `requests`, `waiting_tokens`, `tokens_per_s`,
+    """`compute_num_replicas` as a Ray Serve policy. Replicas report `requests`, `waiting_tokens`, `tokens_per_s`,
     `tokens_per_request` and `first_token_s`."""
 
     def __init__(self, preset: str, max_batch_size: int):
@@ -89,8 +87,8 @@ class TokenPolicy:
 def demand_of(
     reported: Mapping[str, Mapping[Any, float]], *, replicas: int, requests: float, unassigned: float
 ) -> Demand:
-    """`reported`: metric -> replica -> value. `unassigned` requests wait for a replica; each counts with as many tokens
-    as requests had lately. `requests`, which has looks at a replica in it as well, counts until a replica reports."""
+    """`reported`: metric -> replica -> value. Each `unassigned` request counts with the recent mean prompt length.
+    `requests` includes stats calls, so it is used only until a replica reports."""
 
     def values(name: str) -> list[float]:
         return [value for value in reported.get(name, {}).values() if value > 0]
@@ -107,10 +105,10 @@ def demand_of(
 
 
 def autoscaling_arguments(preset: str, *, min_replicas: int, max_replicas: int) -> dict[str, Any]:
-    """Keyword arguments of Ray Serve's `AutoscalingConfig` besides its policy. An endpoint that may have no replica
-    starts with one all the same, so that what keeps it from starting shows at once.
+    """Keyword arguments of Ray Serve's `AutoscalingConfig`, except the policy. An endpoint that scales to zero still
+    starts with one replica, so that startup errors show at once.
 
-    Raises KeyError for a preset that is not in PRESETS; a job's decoding refuses it before.
+    Raises KeyError for an unknown preset; job validation rejects it earlier.
     """
     chosen = PRESETS[preset]
     return {
@@ -125,6 +123,5 @@ def autoscaling_arguments(preset: str, *, min_replicas: int, max_replicas: int) 
 
 
 def shutdown_s(answer_timeout_s: float) -> float:
-    """How long a replica that is to go may take for the answers it has begun: none takes longer than
-    `answer_timeout_s`."""
+    """Time for a replica to drain its in-flight requests, each of which takes at most `answer_timeout_s`."""
     return answer_timeout_s + SPARE_S

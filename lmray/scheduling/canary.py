@@ -1,8 +1,8 @@
-"""When a new version of an adapter is taken back: its share of the traffic is compared with what the rest sees.
+"""Canary rollback rule: compares a new adapter version with the current one.
 
-Each measure is a mean over requests with its standard error; a version is taken back once a measure is worse than
-allowed by more than chance explains (one-sided, 95 %). It is asked after every request, so over a long time chance gets
-more tries than one: what is allowed is the margin for that. Standard library only; everything here is a value.
+Each metric is a mean over requests with its standard error. The canary is rolled back once a metric is significantly
+worse than allowed (one-sided, 95 %). The test is repeated after every request, which inflates false positives; the
+allowed margin absorbs that. Standard library only, immutable values.
 """
 
 from __future__ import annotations
@@ -14,28 +14,28 @@ from dataclasses import dataclass, field, replace
 Z_95 = 1.645
 """One-sided quantile of the normal distribution."""
 PRIOR = 2.0
-"""Failures and successes added to those seen, so that few requests do not look certain (Agresti, Coull 1998)."""
+"""Pseudo-counts of failures and successes, so that small samples do not look certain (Agresti, Coull 1998)."""
 MIN_LOST = 3
-"""Requests that get no answer, before a version is taken back for that; each may have ended the replicas it met."""
+"""Lost requests needed for a rollback; each may have crashed the replicas it reached."""
 
 
 @dataclass(frozen=True)
 class Rule:
-    """What is allowed."""
+    """Thresholds of a rollback."""
 
     min_requests: int = 50
-    """Of each version, before anything is decided."""
+    """Requests per version before any decision."""
     max_error_increase: float = 0.02
-    """How much larger the share of failed requests may be."""
+    """Allowed absolute increase of the error rate."""
     max_latency_increase: float = 0.5
-    """How much larger, as a fraction, the time to the first token may be (geometric mean)."""
+    """Allowed relative increase of the TTFT (geometric mean)."""
     max_score_drop: float = 0.05
-    """How much lower the mean score may be."""
+    """Allowed drop of the mean score."""
 
 
 @dataclass(frozen=True)
 class Moments:
-    """Count, sum and sum of squares of a measure."""
+    """Count, sum and sum of squares of a metric."""
 
     count: int = 0
     total: float = 0.0
@@ -56,33 +56,31 @@ class Moments:
 
 @dataclass(frozen=True)
 class Tally:
-    """What was seen of one version."""
+    """Request statistics of one version."""
 
     requests: int = 0
     errors: int = 0
     lost: int = 0
-    """Requests, of none of the above, that no replica answered and the version before did."""
+    """Requests that no replica completed with this version but the current one did; not in `requests` or `errors`."""
     log_first_token_s: Moments = field(default_factory=Moments)
     scores: Moments = field(default_factory=Moments)
 
     def answered(self, first_token_s: float) -> Tally:
-        """With one more request, whose first token took that long."""
         moments = self.log_first_token_s.add(math.log(max(first_token_s, 1e-6)))
         return replace(self, requests=self.requests + 1, log_first_token_s=moments)
 
     def failed(self, *, answered: bool = False) -> Tally:
-        """With one more failure; `answered`: of a request that was counted when its first token came."""
+        """`has_started`: the request was already counted at its first token."""
         return replace(self, requests=self.requests + (not answered), errors=self.errors + 1)
 
     def lost_one(self) -> Tally:
-        """With one more request that only the version before answered."""
         return replace(self, lost=self.lost + 1)
 
     def scored(self, score: float) -> Tally:
         return replace(self, scores=self.scores.add(score))
 
     def summary(self) -> dict[str, float | int | None]:
-        """For people: counts, seconds, means."""
+        """Counts and means for reports."""
         latency, scores = self.log_first_token_s, self.scores
         return {
             "requests": self.requests,
@@ -95,46 +93,46 @@ class Tally:
 
 
 def takes_canary(key: str, share: float) -> bool:
-    """Whether requests with `key` go to the new version: the same for equal keys, and who is in a share is in every
-    larger one."""
-    drawn = int.from_bytes(hashlib.sha256(key.encode()).digest()[:8], "big")
-    return drawn < share * 2**64
+    """Whether requests with `key` go to the canary. Deterministic; a key within one share is within every larger
+    one."""
+    hashed = int.from_bytes(hashlib.sha256(key.encode()).digest()[:8], "big")
+    return hashed < share * 2**64
 
 
 def objection(rule: Rule, current: Tally, canary: Tally) -> str | None:
-    """Why the new version is to be taken back; None while nothing speaks against it."""
+    """The reason to roll the canary back, if any."""
     tried = canary.requests + canary.lost
     if canary.lost >= MIN_LOST and _exceeds(*_smoothed_rate(canary.lost, tried), rule.max_error_increase):
-        return f"no answer to {_of(canary.lost, tried)} requests, before to all"
+        return f"no response to {_format_count(canary.lost, tried)} requests that the current version served"
     if min(current.requests, canary.requests) >= rule.min_requests:
         counts = (current.errors, current.requests), (canary.errors, canary.requests)
-        if _more_often(*counts, rule.max_error_increase):
-            return f"errors: {_of(*counts[1])} requests, before {_of(*counts[0])}"
-    now, new = current.log_first_token_s, canary.log_first_token_s
-    if min(now.count, new.count) >= rule.min_requests:
-        variance = now.variance_of_mean + new.variance_of_mean
-        if _exceeds(new.mean - now.mean, variance, math.log1p(rule.max_latency_increase)):
-            return f"first token after {math.exp(new.mean):.3f} s, before {math.exp(now.mean):.3f} s"
-    now, new = current.scores, canary.scores
-    if min(now.count, new.count) >= rule.min_requests:
-        variance = now.variance_of_mean + new.variance_of_mean
-        if _exceeds(now.mean - new.mean, variance, rule.max_score_drop):
-            return f"score {new.mean:.3f}, before {now.mean:.3f}"
+        if _has_more_errors(*counts, rule.max_error_increase):
+            return f"errors: {_format_count(*counts[1])} requests, current version {_format_count(*counts[0])}"
+    old, new = current.log_first_token_s, canary.log_first_token_s
+    if min(old.count, new.count) >= rule.min_requests:
+        variance = old.variance_of_mean + new.variance_of_mean
+        if _exceeds(new.mean - old.mean, variance, math.log1p(rule.max_latency_increase)):
+            return f"TTFT {math.exp(new.mean):.3f} s, current version {math.exp(old.mean):.3f} s"
+    old, new = current.scores, canary.scores
+    if min(old.count, new.count) >= rule.min_requests:
+        variance = old.variance_of_mean + new.variance_of_mean
+        if _exceeds(old.mean - new.mean, variance, rule.max_score_drop):
+            return f"score {new.mean:.3f}, current version {old.mean:.3f}"
     return None
 
 
-def _of(some: int, every: int) -> str:
-    return f"{some} of {every}"
+def _format_count(count: int, total: int) -> str:
+    return f"{count} of {total}"
 
 
-def _more_often(current: tuple[int, int], canary: tuple[int, int], allowed: float) -> bool:
-    """Whether the share of failures among requests has grown by more than `allowed`."""
-    (now, now_variance), (new, new_variance) = _smoothed_rate(*current), _smoothed_rate(*canary)
-    return _exceeds(new - now, new_variance + now_variance, allowed)
+def _has_more_errors(current: tuple[int, int], canary: tuple[int, int], allowed: float) -> bool:
+    """Whether the error rate has grown significantly by more than `allowed`."""
+    (old, old_variance), (new, new_variance) = _smoothed_rate(*current), _smoothed_rate(*canary)
+    return _exceeds(new - old, new_variance + old_variance, allowed)
 
 
 def _smoothed_rate(failures: int, requests: int) -> tuple[float, float]:
-    """The share of failures, and the variance of that."""
+    """The smoothed failure rate and its variance."""
     count = requests + 2 * PRIOR
     rate = (failures + PRIOR) / count
     return rate, rate * (1.0 - rate) / count

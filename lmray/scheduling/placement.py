@@ -1,9 +1,8 @@
-"""Which replica a request goes to, so that an adapter is loaded on few of them and a hot one on as many as it needs,
-and what prompts have in common is read once.
+"""Multi-LoRA and prefix-aware routing: an adapter is loaded on few replicas, a hot one on as many as it needs, and a
+shared prompt prefix is prefilled once.
 
-Rendezvous hashing (Thaler, Ravishankar 1998) gives each key an order of all replicas that hardly changes when one
-comes or goes; bounded loads (Mirrokni, Thorup, Zadimoghaddam 2018) skip those that have much more to do than others.
-Standard library only.
+Rendezvous hashing (Thaler, Ravishankar 1998) gives each key a replica order that hardly changes when replicas come or
+go. Bounded loads (Mirrokni, Thorup, Zadimoghaddam 2018) skip overloaded replicas. Standard library only.
 """
 
 from __future__ import annotations
@@ -13,25 +12,25 @@ import math
 from collections.abc import Mapping, Sequence
 
 SLACK = 1.25
-"""How much more than the mean a replica may have to do before requests go on to the next."""
+"""Load of a replica, relative to the mean, above which requests spill over to the next."""
 PREFIX = 64
-"""Tokens by which prompts to the base model are told apart: what is longer is shared where they agree in these."""
+"""Length of the prompt prefix that routes requests to the base model."""
 
 
 def key_of(adapter: str | None, prompt_ids: Sequence[int], salt: str) -> str:
-    """What requests share that should meet: their adapter, which holds what was read of their prompts, too; of the base
-    model the beginning of their prompts, where `salt` lets them share it."""
+    """The routing key: the adapter, which also scopes the prefix cache, or else the cache salt and the prompt
+    prefix."""
     if adapter is not None:
         return adapter
-    return f"\n{salt}\n{' '.join(map(str, prompt_ids[:PREFIX]))}"  # no name of an adapter has line breaks
+    return f"\n{salt}\n{' '.join(map(str, prompt_ids[:PREFIX]))}"  # adapter names have no line breaks
 
 
 def ranked(key: str, loads: Mapping[str, int], *, slack: float = SLACK, light: int = 1) -> list[str]:
-    """Replicas to try for `key`, one after another. `loads`: replica -> requests it has now.
+    """Replicas to try for `key`, in order. `loads`: replica -> its current requests.
 
-    First those whose load stays within `slack` times the mean with this request, in the order of `key`; then the
-    others, the least loaded first. Below `light` requests a replica is never passed over: to batch a few requests
-    costs less than to load their adapter elsewhere.
+    First come those that stay within `slack` times the mean load with this request, in the hash order of `key`; then
+    the others, least loaded first. A replica with fewer than `light` requests is never skipped: batching a few requests
+    costs less than loading their adapter elsewhere.
     """
     bound = max(light, math.ceil(slack * (sum(loads.values()) + 1) / max(len(loads), 1)))
     order = sorted(loads, key=lambda replica: _weight(key, replica), reverse=True)
