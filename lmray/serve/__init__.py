@@ -1,1 +1,1 @@
-"""The gateway: OpenAI's chat protocol over any engine. Knows tokens and text, and nothing of Ray."""
+"""Serving: an OpenAI-compatible gateway over any engine, independent of Ray."""

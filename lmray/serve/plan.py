@@ -1,7 +1,7 @@
-"""What an endpoint serves, as its replicas are told.
+"""The resolved plan of an endpoint, as sent to its replicas.
 
-A replica may run on another node than the one that prepared, so a plan names things and their digests; `check_out`
-finds them again where it is called and refuses anything else than what was planned.
+A replica may run on another node than the driver, so the plan holds names and digests; `check_out` resolves them on the
+local node and rejects a mismatch.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from lmray.serve.models.compatibility import Fit
 
 @dataclass(frozen=True)
 class PlannedDraft:
-    """The model that an engine drafts with, named as the base model is."""
+    """The draft model for speculative decoding, identified like the base model."""
 
     source: str
     digest: str
@@ -33,42 +33,39 @@ class PlannedDraft:
 
 @dataclass(frozen=True)
 class ServePlan:
-    """What will be served."""
+    """The models, adapters and settings of an endpoint."""
 
     model_name: str
-    """The base model's name in requests: its source, a folder's own name, or an artifact's."""
+    """The base model's name in requests: its source, folder name or artifact name."""
     source: str
-    """Of an artifact with its version: a replica that starts after the stage moved serves what the others do."""
+    """An artifact is pinned to its version, so that a replica started after a promotion serves the same model."""
     revision: str | None
     digest: str
-    """Of the base model's weights."""
+    """Digest of the base model's weights."""
     store: str
     """Folder of the artifact store."""
     endpoint: str
     """Name of the job."""
     served: tuple[ServedAdapter, ...]
-    """Merged ones too."""
+    """Includes merged adapters."""
     cache: AdapterCache
     adapters: dict[str, str]
-    """Of those that are named and not merged: name in requests -> version id of the artifact, when the endpoint was
-    prepared."""
+    """Name in requests -> version id when the endpoint was prepared, for named adapters that are not merged."""
     keys: tuple[ApiKey, ...]
     admin_keys: tuple[ApiKey, ...] = ()
     """Empty: the endpoint has no admin calls."""
     rope_scaling: RopeScaling | None = None
-    """Of the base model's positions."""
     chat: Chat = AS_IT_IS
-    """How the base model is asked, where that is not as its source says."""
+    """Chat settings of the base model that override those of its source."""
     stream_interval_s: float = 0.0
-    """How often tokens of an answer leave a replica."""
+    """Interval at which a replica sends a request's tokens to the gateway."""
     min_replicas: int = 1
-    """0: none may run while nothing is asked."""
+    """0: scale to zero."""
     quantization: str | None = None
-    """Of the base model's weights."""
     limits: HttpLimits = field(default_factory=HttpLimits)
     filters: tuple[TextFilter, ...] = ()
     merged: dict[str, ServePlan] = field(default_factory=dict)
-    """Of adapters with a copy of the base model to themselves: name in requests -> what their replicas serve."""
+    """Name in requests -> plan of a merged model, which has its own replicas."""
     draft: PlannedDraft | None = None
     separate_reasoning: bool = False
     page: bool = True
@@ -76,41 +73,40 @@ class ServePlan:
 
     @property
     def fit(self) -> Fit:
-        """What an adapter must be."""
-        most = min(self.cache.max_adapter_bytes, self.cache.max_bytes)  # a larger one would wait for room for ever
-        return Fit(self.source, self.digest, self.rope_scaling, most, self.chat)
+        """The requirements on an adapter."""
+        max_bytes = min(self.cache.max_adapter_bytes, self.cache.max_bytes)  # a larger one would wait forever
+        return Fit(self.source, self.digest, self.rope_scaling, max_bytes, self.chat)
 
     @property
     def for_engines(self) -> ServePlan:
-        """What engine replicas need of it: without what the gateway alone has to know, as the keys."""
-        told: dict[str, Any] = {"keys": (), "admin_keys": (), "filters": (), "merged": {}, "page": True}
-        told["separate_reasoning"] = False
-        return replace(self, **told, limits=HttpLimits(), monitor=EndpointMonitor(), min_replicas=1)
+        """The plan for engine replicas: without gateway-only settings such as the keys."""
+        reset: dict[str, Any] = {"keys": (), "admin_keys": (), "filters": (), "merged": {}, "page": True}
+        reset["separate_reasoning"] = False
+        return replace(self, **reset, limits=HttpLimits(), monitor=EndpointMonitor(), min_replicas=1)
 
     @property
     def merged_fit(self) -> Fit:
-        """What an adapter must be that is merged, which no cache holds."""
+        """The requirements on a merged adapter, which is not held in the adapter cache."""
         return replace(self.fit, max_adapter_bytes=self.cache.max_adapter_bytes, chat=None)
 
 
 def check_out(plan: ServePlan) -> Path:
-    """The model of `plan` as a folder of this node; a Hub model's weights are downloaded when they are loaded, so
-    never by the gateway. Raises ArtifactError where it is another model here."""
-    found = find_model(plan.source, plan.revision, storage=plan.store, weights=False)
-    return _same(found.asked(plan.chat), plan.digest)
+    """The model of `plan` as a local folder. Hub weights are downloaded only on load, so never by the gateway. Raises
+    ArtifactError if the digest differs on this node."""
+    model = find_model(plan.source, plan.revision, storage=plan.store, weights=False)
+    return _verify_digest(model.asked(plan.chat), plan.digest)
 
 
 def check_out_engine(plan: ServePlan, config: EngineConfig) -> EngineConfig:
-    """`config` with the draft model of `plan`, where it has one, as a folder of this node. Raises ArtifactError where
-    it is another model here."""
+    """`config` with the draft model of `plan`, if any, as a local folder. Raises as `check_out`."""
     if plan.draft is None:
         return config
-    return config.with_draft(_same(find_model(plan.draft.source, storage=plan.store), plan.draft.digest))
+    return config.with_draft(_verify_digest(find_model(plan.draft.source, storage=plan.store), plan.draft.digest))
 
 
-def _same(found: FoundModel, digest: str) -> Path:
-    if found.digest != digest:
-        what = f"has other weights on this node ({found.digest[:12]})"
-        hint = "put the model where every node reads the same"
-        raise ArtifactError(f"model `{found.source}`", what, allowed=digest[:12], hint=hint)
-    return found.folder
+def _verify_digest(model: FoundModel, digest: str) -> Path:
+    if model.digest != digest:
+        problem = f"has other weights on this node ({model.digest[:12]})"
+        hint = "put the model on storage that all nodes share"
+        raise ArtifactError(f"model `{model.source}`", problem, allowed=digest[:12], hint=hint)
+    return model.folder

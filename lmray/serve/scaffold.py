@@ -1,4 +1,4 @@
-"""Writes a serving job for what the store holds, promoted or not."""
+"""Generates a serve job for the artifacts in the store, promoted or not."""
 
 from __future__ import annotations
 
@@ -19,20 +19,20 @@ from lmray.serve.prepare import check_port
 from lmray.storage.store import open_store
 
 HEAD = """\
-# Serves a model and its adapters by the OpenAI API. `lmray run` of this file starts it, Ctrl-C stops it.
+# Serves a model and its adapters through the OpenAI API. `lmray run` starts it, Ctrl-C stops it.
 kind: serve
 name: $name
 model: $model
 """
 ADAPTERS = """\
-adapters:  # ask for each by its name; without a `stage` lmray serves the version that is newest at the start
+adapters:  # request each by name; without a `stage`, the newest version at startup is served
 """
 TAIL = """\
-engine: {name: native, max_length: $max_length}  # tokens of a question and its answer
+engine: {name: native, max_length: $max_length}  # prompt plus completion, in tokens
 http:
-  port: $port  # for this machine alone; `host` and `api_keys_file` open it to others
-  separate_reasoning: true  # a model's reasoning comes as `reasoning_content`, not in `content`
-autoscaling: {max_replicas: 1}  # each replica takes the memory of a whole model
+  port: $port  # localhost only; `host` and `api_keys_file` open it to others
+  separate_reasoning: true  # return reasoning as `reasoning_content`, not in `content`
+autoscaling: {max_replicas: 1}  # each replica holds a full copy of the model
 """
 MAX_LENGTH = 4096
 PORTS = range(8000, 8100)
@@ -40,67 +40,81 @@ STAGE = "production"
 
 
 def draft_serve(names: Sequence[str], *, name: str) -> Draft:
-    """A job that serves the artifacts `names` (`NAME`, `NAME@STAGE`), else all that are of the newest one's model.
-    Raises ArtifactError where there are none, or where those that are named are not of one model."""
-    kept = Artifacts(open_store())
-    found = _found(kept, names)
-    main = next(iter(found)) if names else max(found, key=lambda ref: found[ref].created)
-    model = _model(main, found[main])
-    left = [str(ref) for ref, artifact in found.items() if _identify(ref, artifact) != _identify(main, found[main])]
-    if names and left:
-        hint = f"write a job for each model: lmray new serve {left[0]}"
-        raise ArtifactError(f"artifact `{left[0]}`", f"is not of the model of `{main}`", hint=hint)
-    asked = {"model": model | Chat.of(found[main].base).record()} if found[main].kind == "adapter" else {"model": model}
-    values = {"name": name, **asked, "port": _free_port(), "max_length": MAX_LENGTH}
-    loaded = _empty_model(values)
+    """A job that serves the artifacts `names` (`NAME`, `NAME@STAGE`), or else all that share the newest one's model.
+    Raises ArtifactError if there are none, or if the named ones belong to different models."""
+    registry = Artifacts(open_store())
+    artifacts = _find_artifacts(registry, names)
+    main = next(iter(artifacts)) if names else max(artifacts, key=lambda ref: artifacts[ref].created)
+    model = _model_section(main, artifacts[main])
+    skipped = [
+        str(ref) for ref, artifact in artifacts.items() if _identify(ref, artifact) != _identify(main, artifacts[main])
+    ]
+    if names and skipped:
+        hint = f"write a job for each model: lmray new serve {skipped[0]}"
+        raise ArtifactError(f"artifact `{skipped[0]}`", f"belongs to another model than `{main}`", hint=hint)
+    section = (
+        {"model": model | Chat.of(artifacts[main].base).record()}
+        if artifacts[main].kind == "adapter"
+        else {"model": model}
+    )
+    values = {"name": name, **section, "port": _find_free_port(), "max_length": MAX_LENGTH}
+    loaded = _load_empty_model(values)
     values["max_length"] = min(MAX_LENGTH, num_positions(loaded.config) or MAX_LENGTH)
-    beside = {ref: artifact for ref, artifact in found.items() if artifact.kind == "adapter" and str(ref) not in left}
-    adapters = [_served(kept, ref, artifact, _job(values, []), loaded) for ref, artifact in beside.items()]
-    told = [f"model      {model['source']}", *(f"adapter    {ref}: {beside[ref].ref}" for ref in beside)]
-    return Draft(_text(values, adapters), (*told, *(f"left out   {one}: of another model" for one in left)))
+    unmerged = {
+        ref: artifact for ref, artifact in artifacts.items() if artifact.kind == "adapter" and str(ref) not in skipped
+    }
+    adapters = [
+        _adapter_entry(registry, ref, artifact, _decode(values, []), loaded) for ref, artifact in unmerged.items()
+    ]
+    summary = [f"model      {model['source']}", *(f"adapter    {ref}: {unmerged[ref].ref}" for ref in unmerged)]
+    return Draft(
+        _render(values, adapters), (*summary, *(f"skipped    {ref}: belongs to another model" for ref in skipped))
+    )
 
 
-def _found(kept: Artifacts, names: Sequence[str]) -> dict[ArtifactRef, Artifact]:
-    """What is in production, where no stage is named and anything is."""
-    refs = [ArtifactRef.parse(one) for one in names or kept.names()]
+def _find_artifacts(registry: Artifacts, names: Sequence[str]) -> dict[ArtifactRef, Artifact]:
+    """Resolves `names`; one without a stage means production if that stage is set."""
+    refs = [ArtifactRef.parse(name) for name in names or registry.names()]
     if not refs:
         hint = "train one first: lmray new train DATA > job.yaml; lmray run job.yaml"
-        raise ArtifactError(f"store {kept.store.place}", "holds no artifact yet", hint=hint)
-    known = [ref if ref.at or STAGE not in kept.stages(ref.name) else ArtifactRef(ref.name, STAGE) for ref in refs]
-    return {ref: kept.find(ref) for ref in known}
+        raise ArtifactError(f"store {registry.store.place}", "has no artifacts yet", hint=hint)
+    known = [ref if ref.at or STAGE not in registry.stages(ref.name) else ArtifactRef(ref.name, STAGE) for ref in refs]
+    return {ref: registry.find(ref) for ref in known}
 
 
-def _model(ref: ArtifactRef, artifact: Artifact) -> dict[str, Any]:
-    """What a job says of the model that is served with `artifact`."""
+def _model_section(ref: ArtifactRef, artifact: Artifact) -> dict[str, Any]:
+    """The `model` section that serves `artifact`."""
     if artifact.kind == "model":
         return {"source": f"{ARTIFACT}{ref}"}
     return {name: artifact.base[name] for name in ("source", "revision", "rope_scaling") if artifact.base.get(name)}
 
 
 def _identify(ref: ArtifactRef, artifact: Artifact) -> dict[str, Any]:
-    """Commits of a Hub model that have the same weights are one model."""
-    return _model(ref, artifact) | {"revision": artifact.base.get("digest")}
+    """Revisions of a Hub model with the same weights count as one model."""
+    return _model_section(ref, artifact) | {"revision": artifact.base.get("digest")}
 
 
-def _served(kept: Artifacts, ref: ArtifactRef, artifact: Artifact, job: ServeJob, model: Any) -> dict[str, Any]:
-    """`artifact` among a job's `adapters`: merged where the engine cannot run it beside the base, or it learned to be
-    asked otherwise."""
+def _adapter_entry(
+    registry: Artifacts, ref: ArtifactRef, artifact: Artifact, job: ServeJob, model: Any
+) -> dict[str, Any]:
+    """The `adapters` entry of `artifact`: merged if the engine cannot serve it as an adapter, or if it was trained with
+    other chat settings."""
     served = {"artifact": ref.name} | ({"stage": ref.at} if ref.at else {})
     if Chat.of(artifact.base) != job.model.chat:
         return served | {"merged": True}
     try:
-        job.engine.check(model, {ref.name: kept.checkout(artifact)})
+        job.engine.check(model, {ref.name: registry.checkout(artifact)})
     except ArtifactError:
         return served | {"merged": True}
     return served
 
 
-def _empty_model(values: Mapping[str, Any]) -> Any:
-    job = _job(values, [])
+def _load_empty_model(values: Mapping[str, Any]) -> Any:
+    job = _decode(values, [])
     return load_empty_model(model_of(job).folder, rope_scaling=job.model.rope_scaling)
 
 
-def _free_port() -> int:
+def _find_free_port() -> int:
     for port in PORTS:
         try:
             check_port("127.0.0.1", port)
@@ -110,12 +124,11 @@ def _free_port() -> int:
     return PORTS[0]
 
 
-def _text(values: Mapping[str, Any], adapters: Sequence[dict[str, Any]]) -> str:
-    """The job file."""
-    named = {f"adapter{number}": one for number, one in enumerate(adapters)}
-    listed = [ADAPTERS, *(f"  - ${one}\n" for one in named)] if named else []
+def _render(values: Mapping[str, Any], adapters: Sequence[dict[str, Any]]) -> str:
+    named = {f"adapter{number}": entry for number, entry in enumerate(adapters)}
+    listed = [ADAPTERS, *(f"  - ${entry}\n" for entry in named)] if named else []
     return fill("".join([HEAD, *listed, TAIL]), **named, **values)
 
 
-def _job(values: Mapping[str, Any], adapters: Sequence[dict[str, Any]]) -> ServeJob:
-    return decode_job(Document("the draft", parse_value(_text(values, adapters), "the draft")))
+def _decode(values: Mapping[str, Any], adapters: Sequence[dict[str, Any]]) -> ServeJob:
+    return decode_job(Document("the generated job", parse_value(_render(values, adapters), "the generated job")))

@@ -1,5 +1,5 @@
-"""An endpoint's applications for Ray Serve: one of the gateway and the base model's replicas, and one for each merged
-model, so that new weights replace that model's replicas alone. Runs in the driver."""
+"""An endpoint's Ray Serve applications: one for the gateway and the base model, and one per merged model, so that new
+weights replace only that model's replicas. Runs in the driver."""
 
 from __future__ import annotations
 
@@ -21,76 +21,77 @@ from lmray.scheduling.queue import Needs, needs
 from lmray.serve.plan import ServePlan
 
 QUEUED_PER_ROW = 4
-"""Requests that may wait for each row of a replica's batch before more are told to come back later."""
+"""Queued requests per batch slot before backpressure rejects more."""
 SPARE_SLOTS = 8
-"""Calls that a replica takes besides requests: those that ask every replica, of which a gateway has one at a time and
-operators some. They would wait for the end of an answer else."""
+"""Extra call slots of a replica for broadcasts (one at a time from the gateway, a few from admin calls), which would
+otherwise wait for a request to finish."""
 HEALTH_S = 2.0
-"""So soon Ray Serve learns of a dead replica and starts another; its own default is 10 s. Requests learn of it at
-once."""
+"""Health check period, after which Ray Serve replaces a dead replica (its default: 10 s). Requests notice at once."""
 SURGE_PERCENT = 20
-"""Of the replicas, and one at least, run besides while an update replaces them, where there is room."""
+"""Extra replicas during a rolling update, in percent and at least one, if the cluster has capacity."""
 
 
 def merged_application(endpoint: str, name: str) -> str:
-    """What the application of a merged model is called."""
+    """The name of a merged model's application."""
     return f"{endpoint}.{name}"
 
 
 def endpoint_application(job: ServeJob, plan: ServePlan, num_cpus: int, *, num_lost: int = 0) -> ray_serve.Application:
-    """The gateway, before the base model's replicas. `num_lost`: as `engine_version` has it."""
-    rows = job.engine.max_batch_size * job.autoscaling.max_replicas * (1 + len(plan.merged))
-    most = rows * (2 + QUEUED_PER_ROW) + SPARE_SLOTS
+    """The gateway, bound to the base model's replicas. See `compute_engine_version` for `num_lost`."""
+    slots = job.engine.max_batch_size * job.autoscaling.max_replicas * (1 + len(plan.merged))
+    max_ongoing = slots * (2 + QUEUED_PER_ROW) + SPARE_SLOTS
     # On a worker node it would keep that node from being scaled down, and may not see the keys files that it reloads.
     needs_head = not job.autoscaling.min_replicas or plan.keys or plan.admin_keys
     on_head = {"resources": {HEAD_NODE_RESOURCE: MARKER_SHARE}} if needs_head else {}
     gateway = ray_serve.deployment(
         ray_serve.ingress()(Gateway),
         name="gateway",
-        max_ongoing_requests=most,  # replicas push back, with an answer that clients understand; the gateway does not
-        ray_actor_options={"num_cpus": 0, **on_head},  # thin: a core of its own would cost a small machine a replica
+        max_ongoing_requests=max_ongoing,  # backpressure comes from the replicas, as a 429 that clients understand
+        ray_actor_options={"num_cpus": 0, **on_head},  # a reserved core would cost a small machine a replica
         max_surge_percent=SURGE_PERCENT,
-        **_lasting(job),
+        **_lifecycle_options(job),
     )
     merged = {name: merged_application(job.name, name) for name in plan.merged}
     engines = engine_application(job, plan, num_cpus, num_lost=num_lost)
-    at_once = job.engine.max_batch_size  # more would take the places of others who wait
-    return gateway.bind(plan, job.engine.max_length, engines, merged, at_once)
+    max_concurrent = job.engine.max_batch_size  # more would take the queue slots of other clients
+    return gateway.bind(plan, job.engine.max_length, engines, merged, max_concurrent)
 
 
 def engine_application(job: ServeJob, plan: ServePlan, num_cpus: int, *, num_lost: int = 0) -> ray_serve.Application:
-    """Replicas of one model, with the adapters of `plan` beside it. Those that run stay, where they are of the same
-    `engine_version`."""
-    rows, num_gpus = job.engine.max_batch_size, job.resources.gpus_per_worker
+    """The replicas of one model with the adapters of `plan`. Running replicas of the same version stay."""
+    batch_size, num_gpus = job.engine.max_batch_size, job.resources.gpus_per_worker
     router: dict[str, Any] = {"request_router_class": AdapterRouter}
-    router["request_router_kwargs"] = {"light": max(rows // 2, 1), "rows": rows}
+    router["request_router_kwargs"] = {"light": max(batch_size // 2, 1), "rows": batch_size}
     engines = ray_serve.deployment(
         EngineReplica,
         name=ENGINE,
-        max_ongoing_requests=2 * rows + SPARE_SLOTS,  # as many again may wait there for their adapters
-        max_queued_requests=rows * QUEUED_PER_ROW,
-        autoscaling_config=_autoscaling(job),
+        max_ongoing_requests=2 * batch_size + SPARE_SLOTS,  # a second batch may wait there for adapters to load
+        max_queued_requests=batch_size * QUEUED_PER_ROW,
+        autoscaling_config=_autoscaling_config(job),
         request_router_config=RequestRouterConfig(**router),
         ray_actor_options=to_options(to_replica_needs(job, num_cpus)),
         max_surge_percent=surge_percent(job, num_cpus),
-        **_lasting(job),
+        **_lifecycle_options(job),
     )
     engines = set_deployment_version(engines, engine_version(job, plan, num_cpus, num_lost=num_lost))
     return engines.bind(plan.for_engines, job.engine, job.model.dtype, num_cpus, num_gpus)
 
 
 def engine_version(job: ServeJob, plan: ServePlan, num_cpus: int, *, num_lost: int = 0) -> str:
-    """Differs where engine replicas have to be replaced: not by what the gateway alone has to know, nor by what stages
-    hold, which replicas follow by themselves. `num_lost`: another number for replicas that failed to start, which Ray
-    Serve does not try a second time."""
-    served = [(one.artifact, one.stage, one.merged, one.canary and one.canary.stage) for one in plan.served]
+    """A deployment version that changes only if engine replicas must be replaced: not with gateway settings, nor with
+    promotions, which replicas follow themselves. `num_lost` changes it after a failed start, because Ray Serve does not
+    retry a version."""
+    served = [
+        (adapter.artifact, adapter.stage, adapter.merged, adapter.canary and adapter.canary.stage)
+        for adapter in plan.served
+    ]
     model = replace(plan.for_engines, served=(), adapters={})
-    told = (model, served, job.engine, job.engine.stamp(), job.model.dtype)
-    return hashlib.sha256(repr((*told, to_options(to_replica_needs(job, num_cpus)), num_lost)).encode()).hexdigest()
+    parts = (model, served, job.engine, job.engine.stamp(), job.model.dtype)
+    return hashlib.sha256(repr((*parts, to_options(to_replica_needs(job, num_cpus)), num_lost)).encode()).hexdigest()
 
 
-def _lasting(job: ServeJob) -> dict[str, Any]:
-    """How long replicas may take to end, and how they are watched."""
+def _lifecycle_options(job: ServeJob) -> dict[str, Any]:
+    """Options for graceful shutdown and health checks."""
     return {
         "graceful_shutdown_timeout_s": shutdown_s(job.http.limits.answer_timeout_s),
         "max_constructor_retry_count": 2,
@@ -99,24 +100,24 @@ def _lasting(job: ServeJob) -> dict[str, Any]:
 
 
 def surge_percent(job: ServeJob, num_cpus: int) -> int:
-    """Of replicas that may run besides during an update. None where one more than the most does not fit, with the nodes
-    that an autoscaler may add: the update would wait for it for ever."""
+    """Surge of a rolling update. 0 if `max_replicas` + 1 do not fit, counting nodes that an autoscaler may add: the
+    update would wait forever."""
     cluster = read_cluster()
-    room = sum(map(to_replica_needs(job, num_cpus).count_workers, cluster.all()))
-    return SURGE_PERCENT if cluster.is_open or room > job.autoscaling.max_replicas * num_models(job) else 0
+    capacity = sum(map(to_replica_needs(job, num_cpus).count_workers, cluster.all()))
+    return SURGE_PERCENT if cluster.is_open or capacity > job.autoscaling.max_replicas * num_models(job) else 0
 
 
 def to_replica_needs(job: ServeJob, num_cpus: int) -> Needs:
-    """Of the fewest replicas, with so many cores each."""
+    """Resources of `min_replicas` replicas with `num_cpus` each."""
     return replace(needs(job), cpus=num_cpus)
 
 
 def num_models(job: ServeJob) -> int:
-    """Models with replicas of their own: the base, and those that are merged."""
-    return 1 + sum(one.merged for one in job.adapters)
+    """Counts the models with their own replicas: the base model and the merged ones."""
+    return 1 + sum(adapter.merged for adapter in job.adapters)
 
 
-def _autoscaling(job: ServeJob) -> AutoscalingConfig:
+def _autoscaling_config(job: ServeJob) -> AutoscalingConfig:
     scaling = job.autoscaling
     settings = {"preset": scaling.preset, "max_batch_size": job.engine.max_batch_size}
     return AutoscalingConfig(

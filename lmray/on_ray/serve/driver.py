@@ -1,4 +1,4 @@
-"""Serves a job until a signal ends it; a SIGUSR1 has the endpoint read its job anew."""
+"""The driver of a serve job: serves until SIGINT or SIGTERM, and reloads the job on SIGUSR1."""
 
 from __future__ import annotations
 
@@ -22,28 +22,28 @@ logger = get_logger(__name__)
 
 
 def serve(job: ServeJob, *, again: Callable[[], Job]) -> Result:
-    """Serves until SIGINT or SIGTERM, then takes the endpoint down; from each SIGUSR1 on, what `again` gives."""
-    started, heard, ends = time.monotonic(), SimpleQueue[int](), list[int]()  # which a signal's handler may change
-    is_left = Child.own is not None and Child.own.attempt > 0  # by a driver that died: Ray Serve may have the port
-    prepare_endpoint(job, listens=is_left)  # what is wrong shows before Ray starts
+    """Serves until SIGINT or SIGTERM, then stops the endpoint. SIGUSR1 updates it to the result of `again`."""
+    started, signals, stops = time.monotonic(), SimpleQueue[int](), list[int]()  # safe to change in a handler
+    is_restart = Child.own is not None and Child.own.attempt > 0  # Ray Serve may still hold the port
+    prepare_endpoint(job, listens=is_restart)  # fail before Ray starts
     if Child.own is not None:
         Child.own.imported()
 
-    def hear(number: int, frame: Any) -> None:
+    def on_signal(number: int, frame: Any) -> None:
         if number != signal.SIGUSR1:
-            ends.append(number)
-        heard.put(number)
+            stops.append(number)
+        signals.put(number)
 
-    with connected(job), handling(dict.fromkeys((signal.SIGINT, signal.SIGTERM, signal.SIGUSR1), hear)):
+    with connected(job), handling(dict.fromkeys((signal.SIGINT, signal.SIGTERM, signal.SIGUSR1), on_signal)):
         try:
-            service = import_module("lmray.on_ray.serve.endpoint").serve(job, ended=lambda: bool(ends))
+            service = import_module("lmray.on_ray.serve.endpoint").serve(job, ended=lambda: bool(stops))
         except RemoteError:
-            if not ends:
+            if not stops:
                 raise
             return Result("stopped", run="", seconds=time.monotonic() - started)
         try:
             logger.info("%s: serving at %s; Ctrl-C stops it", job.name, service.url)
-            while not ends and heard.get() == signal.SIGUSR1:
+            while not stops and signals.get() == signal.SIGUSR1:
                 _update(service, again)
         finally:
             service.stop()
@@ -57,8 +57,8 @@ def _update(service: Any, again: Callable[[], Job]) -> None:
             raise ConfigError("kind", f"is `{job.kind}` now", allowed="serve")
         service.update(job)
     except LmrayError as error:
-        logger.error("%s: not updated; its job stays what it was\n%s", service.name, error)
-    except Exception:  # a mistake of lmray's own ends no serving either
-        logger.exception("%s: not updated; its job stays what it was", service.name)
+        logger.error("%s: not updated; the previous job keeps running\n%s", service.name, error)
+    except Exception:  # a bug in lmray must not stop serving either
+        logger.exception("%s: not updated; the previous job keeps running", service.name)
     else:
         logger.info("%s: updated", service.name)

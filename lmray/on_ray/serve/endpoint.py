@@ -1,6 +1,6 @@
-"""Serving on Ray Serve: starts, updates and stops the deployments of an endpoint. Converts types; decides nothing.
+"""Starts, updates and stops an endpoint's Ray Serve deployments. Converts types and makes no decisions.
 
-Runs in the driver; what it starts is in `lmray.on_ray.serve.replicas`.
+Runs in the driver; the deployments are in `lmray.on_ray.serve.replicas`.
 """
 
 from __future__ import annotations
@@ -14,16 +14,20 @@ from contextlib import suppress
 from typing import Any
 
 import httpx
+import ray
 from ray import serve as ray_serve
 from ray.exceptions import GetTimeoutError, RayActorError, RayError
 from ray.serve.exceptions import RayServeException
 from ray.serve.schema import ApplicationStatus, ApplicationStatusOverview
 
+from lmray.context import Result
 from lmray.errors import CapacityError, ConfigError, RemoteError
-from lmray.job import ServeJob
+from lmray.job import EvaluateJob, ServeJob
+from lmray.launcher.failures import reason
 from lmray.launcher.supervised import Child
 from lmray.on_ray import private
 from lmray.on_ray.cluster import cluster_resources, read_cluster
+from lmray.on_ray.evaluate import evaluate
 from lmray.on_ray.jobs.supervisor import check_fits
 from lmray.on_ray.reservation import reserve
 from lmray.on_ray.serve.deployments import (
@@ -32,31 +36,31 @@ from lmray.on_ray.serve.deployments import (
     merged_application,
     to_replica_needs,
 )
-from lmray.on_ray.serve.evaluations import make_evaluator
 from lmray.on_ray.serve.proxy import proxy_environment
 from lmray.scheduling.autoscaling import shutdown_s
 from lmray.scheduling.queue import count_cores, needs
 from lmray.serve.fleet.merged import MergedModels
 from lmray.serve.fleet.rolling_update import Rollout, Serving
+from lmray.serve.monitoring.schedule import Evaluator
 from lmray.serve.plan import ServePlan
 from lmray.serve.prepare import check_evaluations, prepare_endpoint
 
 POLL_S = 0.1
 START_TIMEOUT_S = 600.0
-"""For a replica to find room and load its model, besides the answers that the one it replaces has begun."""
+"""Time for a replica to be placed and load its model, on top of draining the replica that it replaces."""
 READY_TIMEOUT_S = 60.0
 STOP_TIMEOUT_S = 30.0
-"""For Ray Serve to end, besides the answers that were begun."""
-_RAISED = re.compile(r"^[A-Za-z_][\w.]*: (.*(?:\n  \w+: .*)*)", re.MULTILINE)
-"""An exception as a traceback ends with it, with the lines `allowed:` and `hint:` below."""
+"""Time for Ray Serve to stop, on top of draining in-flight requests."""
+_EXCEPTION_LINES = re.compile(r"^[A-Za-z_][\w.]*: (.*(?:\n  \w+: .*)*)", re.MULTILINE)
+"""The exception line of a traceback, with the `allowed:` and `hint:` lines below it."""
 _START_ERRORS = (RayError, RayServeException, RuntimeError, TimeoutError)
 _QUIET = {"log_level": "WARNING", "enable_access_log": False}
-_CONTROLLER = {
+_CONTROLLER_ENV = {
     private.PROXY_READY_TIMEOUT_VARIABLE: f"{READY_TIMEOUT_S:.0f}",
     private.CONTROL_LOOP_INTERVAL_VARIABLE: "0.25",
 }
-"""For Ray Serve's controller, which else kills a proxy that takes 5 s to start, as one does on a busy machine, and
-looks at its replicas ten times a second, which took a third of what an idle endpoint costs."""
+"""Environment of the Serve controller. By default it kills a proxy that takes 5 s to start, as on a busy machine, and
+polls replicas ten times a second, which was a third of an idle endpoint's cost."""
 
 
 class Service:
@@ -64,47 +68,50 @@ class Service:
 
     def __init__(self, serving: Serving, *, ended: Callable[[], bool]):
         job = serving.job
-        self.name, self.url = job.name, f"http://{_reachable(job.http.host)}:{job.http.port}"
-        self._ends, self._told_to_end = threading.Event(), ended
-        self._rollout = Rollout(_Applications(job.name, self._ended), serving, ended=self._ended)
-        self._merged = MergedModels(self._rollout, self._ends)
-        self._evaluator = make_evaluator(lambda: self._rollout.serving.job, self._ends)
+        self.name, self.url = job.name, f"http://{_to_connect_host(job.http.host)}:{job.http.port}"
+        self._stopping, self._stop_requested = threading.Event(), ended
+        self._rollout = Rollout(_Applications(job.name, self._should_stop), serving, ended=self._should_stop)
+        self._merged = MergedModels(self._rollout, self._stopping)
+        self._evaluator = Evaluator(
+            lambda: self._rollout.serving.job, self._stopping, run=evaluate_beside, reason=reason
+        )
 
-    def _ended(self) -> bool:
-        return self._ends.is_set() or self._told_to_end()
+    def _should_stop(self) -> bool:
+        return self._stopping.is_set() or self._stop_requested()
 
     def _start(self) -> None:
-        """Returns once all replicas serve. Raises RemoteError where they do not start."""
+        """Blocks until all replicas serve. Raises RemoteError if they do not start."""
         self._rollout.start()
-        self._watch()
+        self._start_threads()
 
-    def _watch(self) -> None:
+    def _start_threads(self) -> None:
         self._merged.start()
         if self._rollout.serving.job.evaluations:
             self._evaluator.start()
 
     def update(self, job: ServeJob) -> None:
-        """Serves `job` instead, at the same address: other adapters, keys, limits or bounds of its replicas.
+        """Rolling update to `job` at the same address: other adapters, keys, limits or autoscaling bounds.
 
-        Replicas that have to be replaced are, one after another, and end with their last answer, so no request is
-        refused but for a merged model that is left out; where the cluster has no room for one more meanwhile, requests
-        wait for the first new one. Replicas keep their number of CPUs unless `job` names another. Raises ConfigError
-        for another name, address, time to read or base model, what `prepare_endpoint` raises, and RemoteError where the
-        new replicas do not start: then what ran has been started again, and the error says so where that failed too.
+        Replicas are drained and replaced one by one, so no request is rejected, except for a merged model that is
+        removed. If the cluster cannot fit a surge replica, requests wait for the first new one. Replicas keep their CPU
+        count unless `job` sets one.
+
+        Raises ConfigError if the name, address, send timeout or base model differs, and as `prepare_endpoint`. Raises
+        RemoteError if the new replicas do not start, after a rollback; the error says if that failed too.
         """
         running = self._rollout.serving
         for field in ("name", "http.host", "http.port", "http.limits.send_timeout_s"):
-            _check_kept(field, *(_field(one, field) for one in (running.job, job)))
+            _check_unchanged(field, *(_get_field(each, field) for each in (running.job, job)))
         plan = prepare_endpoint(job, listens=True)
         check_evaluations(job, known=running.job.evaluations)
-        if plan.digest != running.plan.digest:  # prompts are tokenised for one model, wherever they go
-            _check_kept("model.source", running.job.model.source, f"`{job.model.source}`, with other weights")
+        if plan.digest != running.plan.digest:  # prompts are tokenized for one model, whichever replica gets them
+            _check_unchanged("model.source", running.job.model.source, f"`{job.model.source}`, with other weights")
         self._rollout.update(Serving(job, plan, _cpus_per_replica(job, running=running.num_cpus)))
-        self._watch()
+        self._start_threads()
 
     def stop(self) -> None:
-        """Takes the endpoint down, once the answers it has begun are done."""
-        self._ends.set()
+        """Stops the endpoint after draining in-flight requests."""
+        self._stopping.set()
         with self._rollout.turn:
             for name in ray_serve.status().applications:
                 private.delete_application(name)
@@ -113,7 +120,7 @@ class Service:
             while ray_serve.status().applications and time.monotonic() < deadline:
                 time.sleep(POLL_S)
             self._evaluator.join(STOP_TIMEOUT_S)
-            _end_ray_serve()
+            _stop_ray_serve()
 
     def __enter__(self) -> Service:
         return self
@@ -123,13 +130,13 @@ class Service:
 
 
 class _Applications:
-    """An endpoint's `Deployments`, as applications of Ray Serve."""
+    """`Deployments` implemented as Ray Serve applications."""
 
     def __init__(self, endpoint: str, ended: Callable[[], bool]):
-        self._endpoint, self._ended = endpoint, ended
+        self._endpoint, self._should_stop = endpoint, ended
 
     def put(self, serving: Serving, merged: str | None, plan: ServePlan, *, num_lost: int) -> None:
-        """Raises RemoteError where the replicas do not start, find no room in time, or the endpoint ends before."""
+        """Raises RemoteError if the replicas do not start or cannot be placed in time, or the endpoint stops first."""
         make = endpoint_application if merged is None else engine_application
         application = make(serving.job, plan, serving.num_cpus, num_lost=num_lost)
         name = self._endpoint if merged is None else merged_application(self._endpoint, merged)
@@ -145,29 +152,31 @@ class _Applications:
         private.delete_application(merged_application(self._endpoint, merged))
 
     def _await_running(self, name: str, job: ServeJob) -> None:
-        one_s = START_TIMEOUT_S + shutdown_s(job.http.limits.answer_timeout_s)
-        limit_s = job.autoscaling.max_replicas * one_s
+        per_replica_s = START_TIMEOUT_S + shutdown_s(job.http.limits.answer_timeout_s)
+        limit_s = job.autoscaling.max_replicas * per_replica_s
         where, deadline = f"endpoint `{name}`", time.monotonic() + limit_s
-        while (found := ray_serve.status().applications[name]).status != ApplicationStatus.RUNNING:
-            if found.status == ApplicationStatus.DEPLOY_FAILED:
-                raise RemoteError(where, f"did not start: {_why(found)}")
-            if self._ended():
-                raise RemoteError(where, "was stopped before it answered")
+        while (overview := ray_serve.status().applications[name]).status != ApplicationStatus.RUNNING:
+            if overview.status == ApplicationStatus.DEPLOY_FAILED:
+                raise RemoteError(where, f"did not start: {_get_failure_reason(overview)}")
+            if self._should_stop():
+                raise RemoteError(where, "was stopped before it was ready")
             if time.monotonic() > deadline:
-                hint = "its replicas may find no room: lower `resources`, or stop the endpoint and start it again"
-                raise RemoteError(where, f"did not start within {limit_s:.0f} s: {_why(found)}", hint=hint)
+                hint = "the cluster may lack capacity for its replicas: lower `resources`, or restart the endpoint"
+                raise RemoteError(
+                    where, f"did not start within {limit_s:.0f} s: {_get_failure_reason(overview)}", hint=hint
+                )
             time.sleep(POLL_S)
 
 
 def serve(job: ServeJob, *, ended: Callable[[], bool] = lambda: False) -> Service:
-    """Starts `job` on the connected cluster and returns once it answers. `ended` says whether to give up: it is asked
-    again and again while replicas start, now and in an update.
+    """Starts `job` on the connected cluster and blocks until it is ready. `ended` is polled while replicas start,
+    now and during updates.
 
-    Raises what `prepare` raises before anything starts, CapacityError where the smallest number of replicas does not
-    fit or Ray Serve is taken, RemoteError where the endpoint does not come up.
+    Raises as `prepare_endpoint` before anything starts, CapacityError if `min_replicas` do not fit or Ray Serve is in
+    use, and RemoteError if the endpoint does not start.
     """
     if Child.own is not None and Child.own.attempt and job.name in ray_serve.status().applications:
-        _end_ray_serve()  # its replicas outlive the driver that died, and hold port and machines
+        _stop_ray_serve()  # its replicas outlive a crashed driver and hold the port and the nodes
     plan = prepare_endpoint(job)
     _check_free(job)
     service = Service(Serving(job, plan, _await_nodes(job, ended)), ended=ended)
@@ -182,45 +191,60 @@ def serve(job: ServeJob, *, ended: Callable[[], bool] = lambda: False) -> Servic
     return service
 
 
+def evaluate_beside(job: EvaluateJob, *, ended: Callable[[], bool]) -> Result:
+    """Evaluates without reserving a CPU, so that new replicas can still start. Raises CapacityError if `job` would wait
+    for a GPU and block the evaluations after it."""
+    if requested := job.resources.gpus_per_worker:
+        free = int(ray.available_resources().get("GPU", 0))
+        if free < requested:
+            hint = "leave a GPU free of replicas, or evaluate on CPUs"
+            raise CapacityError("resources.gpus_per_worker", f"{requested} requested, {free} free", hint=hint)
+    return evaluate(job, progress=False, reserves=False, ended=ended)
+
+
 def _start_ray_serve(job: ServeJob) -> None:
-    """Raises RemoteError where it cannot, as where the port is taken."""
+    """Raises RemoteError on failure, such as a port in use."""
     http = {"host": job.http.host, "port": job.http.port}
-    controller = {"runtime_env": {"env_vars": {**_CONTROLLER, **proxy_environment(job.http.limits)}}}
+    controller = {"runtime_env": {"env_vars": {**_CONTROLLER_ENV, **proxy_environment(job.http.limits)}}}
     try:
         ray_serve.start(http_options=http, logging_config=_QUIET, controller_options=controller)
     except _START_ERRORS as error:
-        found = f"Ray Serve did not start: {str(error).strip().splitlines()[-1]}"
-        raise RemoteError(f"endpoint `{job.name}`", found, hint="is the port free, and the machine idle?") from None
+        problem = f"Ray Serve did not start: {str(error).strip().splitlines()[-1]}"
+        raise RemoteError(f"endpoint `{job.name}`", problem, hint="is the port free, and the machine idle?") from None
 
 
-def _end_ray_serve() -> None:
-    with suppress(ValueError, RayActorError, GetTimeoutError):  # a controller that is slow to end is ended below
+def _stop_ray_serve() -> None:
+    with suppress(ValueError, RayActorError, GetTimeoutError):  # a slow controller is stopped below
         private.stop_serve_controller(timeout_s=STOP_TIMEOUT_S)
     ray_serve.shutdown()
 
 
 def _await_nodes(job: ServeJob, ended: Callable[[], bool]) -> int:
-    """Waits for room for the fewest replicas, and returns the cores of each."""
-    how: dict[str, Any] = {"check": lambda: _cpus_per_replica(job), "ended": ended}
-    with reserve(needs(job), **how):
+    """Waits for capacity for `min_replicas`, and returns the CPUs per replica."""
+    options: dict[str, Any] = {"check": lambda: _cpus_per_replica(job), "ended": ended}
+    with reserve(needs(job), **options):
         num_cpus = _cpus_per_replica(job)
-    with reserve(to_replica_needs(job, num_cpus), **how):
+    with reserve(to_replica_needs(job, num_cpus), **options):
         return num_cpus
 
 
 def _cpus_per_replica(job: ServeJob, *, running: int = 0) -> int:
-    """Cores a replica reserves and computes with; `running`: those of the endpoint's replicas now. Raises CapacityError
-    where the fewest replicas can never fit."""
+    """CPUs that a replica reserves and uses; `running` is the current count. Raises CapacityError if `min_replicas` can
+    never fit."""
     cluster = read_cluster()
-    own = to_replica_needs(job, job.resources.cpus_per_worker or running or count_cores(needs(job), cluster.machines))
+    replica_needs = to_replica_needs(
+        job, job.resources.cpus_per_worker or running or count_cores(needs(job), cluster.machines)
+    )
     if cluster.grows:
-        check_fits(own, cluster)
-    elif (room := sum(map(own.count_workers, cluster.machines))) < own.workers:
+        check_fits(replica_needs, cluster)
+    elif (capacity := sum(map(replica_needs.count_workers, cluster.machines))) < replica_needs.workers:
         offered = cluster_resources().select(job.resources)
-        found = f"{own.describe().replace('worker', 'replica', 1)} cannot be placed; there is room for {room}"
+        problem = (
+            f"{replica_needs.describe().replace('worker', 'replica', 1)} cannot be placed; the cluster fits {capacity}"
+        )
         allowed = f"{offered.cpus:g} CPUs and {offered.gpus:g} GPUs on {len(offered.nodes)} node(s)"
-        raise CapacityError("autoscaling.min_replicas", found, allowed=allowed, hint="lower it, or `resources`")
-    return own.cpus or 1
+        raise CapacityError("autoscaling.min_replicas", problem, allowed=allowed, hint="lower it, or `resources`")
+    return replica_needs.cpus or 1
 
 
 def _check_free(job: ServeJob) -> None:
@@ -229,47 +253,47 @@ def _check_free(job: ServeJob) -> None:
         raise CapacityError(where, f"Ray Serve already runs `{name}`", hint=hint)
     with suppress(ValueError):
         private.get_serve_controller()
-        hint = "end it with `serve shutdown`, or serve from another cluster"
-        raise CapacityError(where, "Ray Serve already runs there, with an address and limits of its own", hint=hint)
+        hint = "stop it with `serve shutdown`, or serve from another cluster"
+        raise CapacityError(where, "Ray Serve is already running, with its own address and limits", hint=hint)
 
 
-def _why(application: ApplicationStatusOverview) -> str:
-    """What a replica of `application` raised while it started, else what Ray Serve says itself.
+def _get_failure_reason(application: ApplicationStatusOverview) -> str:
+    """The error that a replica of `application` raised at startup, or else Ray Serve's status message.
 
-    Ray Serve hands on the text of a traceback only; its last entry is the exception with lmray's own lines below it.
+    Ray Serve reports only the text of a traceback, whose last entry is the exception.
     """
-    said = [one.message for one in application.deployments.values() if one.message]
-    raised = [entry for text in said for entry in _RAISED.findall(text)]
-    return (raised or said or [application.message])[-1]
+    messages = [deployment.message for deployment in application.deployments.values() if deployment.message]
+    raised = [entry for text in messages for entry in _EXCEPTION_LINES.findall(text)]
+    return (raised or messages or [application.message])[-1]
 
 
 def _await_ready(url: str) -> None:
-    """Returns once `url/ready` answers 200: Serve's proxy learns of a new application a moment after it runs."""
-    said, deadline = "nothing", time.monotonic() + READY_TIMEOUT_S
+    """Blocks until `url/ready` returns 200: the proxy learns of a new application shortly after it starts."""
+    last, deadline = "none", time.monotonic() + READY_TIMEOUT_S
     while time.monotonic() < deadline:
         with suppress(httpx.HTTPError):
             response = httpx.get(f"{url}/ready", timeout=READY_TIMEOUT_S)
             if response.status_code == 200:
                 return
-            said = f"HTTP {response.status_code}: {response.text[:200]}"
+            last = f"HTTP {response.status_code}: {response.text[:200]}"
         time.sleep(0.1)
-    raise RemoteError(url, f"is not ready after {READY_TIMEOUT_S:.0f} s; it said {said}")
+    raise RemoteError(url, f"is not ready after {READY_TIMEOUT_S:.0f} s; last response: {last}")
 
 
-def _check_kept(field: str, old: object, new: object) -> None:
+def _check_unchanged(field: str, old: object, new: object) -> None:
     if old != new:
-        hint = "stop the endpoint and start it again"
-        raise ConfigError(field, f"is {new}, and a running endpoint keeps {old}", hint=hint)
+        hint = "restart the endpoint"
+        raise ConfigError(field, f"cannot change from {old} to {new} while the endpoint runs", hint=hint)
 
 
-def _field(job: ServeJob, name: str) -> Any:
+def _get_field(job: ServeJob, name: str) -> Any:
     value: Any = job
     for part in name.split("."):
         value = getattr(value, part)
     return value
 
 
-def _reachable(host: str) -> str:
-    """An address to ask when the endpoint listens on all of them."""
+def _to_connect_host(host: str) -> str:
+    """The host to connect to: loopback if the endpoint listens on all interfaces."""
     plain = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)
     return f"[{plain}]" if ":" in plain else plain

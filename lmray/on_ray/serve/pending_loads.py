@@ -1,4 +1,4 @@
-"""Which requests wait for their adapters, where: what those who send requests tell the router in the same process."""
+"""Requests that wait for an adapter to load, by replica. The gateway counts them for the router in its process."""
 
 from __future__ import annotations
 
@@ -6,24 +6,23 @@ from collections import Counter
 from dataclasses import dataclass
 
 COUNTS: Counter[str] = Counter()
-"""Replica -> requests there that wait for their adapters."""
+"""Replica -> requests that wait there for an adapter."""
 
 
 @dataclass(frozen=True)
 class WaitsForAdapter:
-    """What a replica says first of a request whose adapter it has yet to load: until that request's first token, its
-    row is another's."""
+    """A replica's first message for a request whose adapter is not loaded. Until the request's first token, its batch
+    slot is free for another."""
 
     replica: str
 
 
 def waits(replica: str) -> None:
-    """A request has begun to wait on `replica`."""
     COUNTS[replica] += 1
 
 
 def waits_no_more(replica: str | None) -> None:
-    """Of a request that waited on `replica`, if on any."""
+    """Does nothing for None."""
     if replica is not None:
         COUNTS[replica] -= 1
         if COUNTS[replica] <= 0:  # replicas come and go

@@ -1,7 +1,4 @@
-"""What lmray puts into Ray Serve's HTTP proxies, which hold the connections of an endpoint's clients.
-
-A proxy hands on to its client what comes from the gateway, and has no limit of its own for how long the client takes.
-"""
+"""Middleware for Ray Serve's HTTP proxies, which hold the client connections and have no send timeout of their own."""
 
 from __future__ import annotations
 
@@ -17,7 +14,7 @@ SEND_TIMEOUT = "LMRAY_SEND_TIMEOUT_S"
 
 
 def proxy_environment(limits: HttpLimits) -> dict[str, str]:
-    """Variables of Ray Serve's controller, which the proxies inherit."""
+    """Environment variables for the Serve controller, which the proxies inherit."""
     call = f"{middlewares.__module__}.{middlewares.__qualname__}"
     return {PROXY_CALLBACK_VARIABLE: call, SEND_TIMEOUT: str(limits.send_timeout_s)}
 

@@ -1,7 +1,7 @@
-"""The deployments of an endpoint: engine replicas, and the gateway that asks them. Runs in their own processes.
+"""The deployments of an endpoint: engine replicas and the gateway, each in its own process.
 
-The gateway's replica tokenises, keeps the keys and streams text; each engine replica owns a model and holds adapters.
-Tokens pass between them as a streaming handle call.
+The gateway tokenizes, checks API keys and streams text; each engine replica holds a model and its adapters. Tokens pass
+between them through a streaming handle call.
 """
 
 from __future__ import annotations
@@ -48,30 +48,30 @@ from lmray.storage.store import open_store
 ENGINE = "engine"
 """Name of the deployment of engine replicas, in each application."""
 EVERYWHERE_TIMEOUT_S = 60.0
-"""How long a call to every replica may take."""
+"""Timeout of a call to all replicas."""
 logger = get_logger("ray.serve")
 
 
 class EngineReplica:
-    """One engine in its own process. Where the engine ends the process does, and Ray Serve starts another."""
+    """One engine in its own process. If the engine fails, the process exits and Ray Serve replaces it."""
 
     async def __init__(self, plan: ServePlan, config: EngineConfig, dtype: str, num_cpus: int, num_gpus: int):
         keep_to_own_gpus()
         self._interval_s, self._version = plan.stream_interval_s, plan.source.removeprefix(ARTIFACT)
         folder, device = check_out(plan), device_for(num_gpus)
         dtype, _ = resolve_dtype(dtype, device)  # type: ignore[arg-type]
-        how: Any = {"quantization": plan.quantization, "rope_scaling": plan.rope_scaling}
-        model = load_for(config, folder, dtype=dtype, device=device, **how)
+        options: Any = {"quantization": plan.quantization, "rope_scaling": plan.rope_scaling}
+        model = load_for(config, folder, dtype=dtype, device=device, **options)
         tokenizer = load_tokenizer(folder)
         stops = stop_token_ids(model, tokenizer)
         config = check_out_engine(plan, config)
         self._live = LiveEngine(config.start(model, stop_token_ids=stops, threads=num_cpus, tokenizer=tokenizer), plan)
         await self._live.start()
         async for _ in self._live.stream(Request("warm-up", (0,), Sampling(max_tokens=1))):
-            pass  # reserves memory and fails here rather than at a user's request
+            pass  # warm-up: allocates memory, and fails here rather than on a user's request
 
     async def stream(self, request: Request) -> AsyncGenerator[list[TokenEvent] | WaitsForAdapter, None]:
-        version: str | None = self._version  # said once
+        version: str | None = self._version  # sent with the first event only
         try:
             if not self._live.holds(request.adapter):
                 yield WaitsForAdapter(ray_serve.get_replica_context().replica_id.unique_id)
@@ -80,7 +80,7 @@ class EngineReplica:
                     yield [replace(events[0], version=version), *events[1:]]
                     version = None
         except LmrayError:
-            self._leave_with_engine()
+            self._exit_if_engine_failed()
             raise
 
     async def stats(self) -> dict[str, Any]:
@@ -88,43 +88,47 @@ class EngineReplica:
         return {"replica": replica, "version": self._version, **self._live.stats()}
 
     async def manage(self, action: str, handle: str) -> dict[str, Any]:
-        found = await self._live.manage(action, handle)
-        return {"replica": ray_serve.get_replica_context().replica_id.unique_id, **found}
+        result = await self._live.manage(action, handle)
+        return {"replica": ray_serve.get_replica_context().replica_id.unique_id, **result}
 
     async def record_autoscaling_stats(self) -> dict[str, float]:
         return self._live.demand.report()
 
     async def check_health(self) -> None:
         await self._live.follow(again=True)
-        self._leave_with_engine()
+        self._exit_if_engine_failed()
 
-    def _leave_with_engine(self) -> None:
-        """Ends this process where its engine has ended, before any request hears of it: those without a token go to
-        another replica then, as from any replica that died, and nobody is sent here until a check of health fails."""
+    def _exit_if_engine_failed(self) -> None:
+        """Exits if the engine has failed, before any request sees the error. Requests without a token then fail over as
+        from any dead replica, and no new ones are routed here in the time until a health check fails."""
         if (failure := self._live.failure) is not None:
-            logger.error("this replica ends with its engine: %s", failure)
+            logger.error("replica exits because its engine failed: %s", failure)
             os._exit(1)
 
 
 class Gateway(AppBuilder):
-    """The ingress. Its app is built in the replica, where the tokenizer's folder is."""
+    """The ingress. Its app is built in the replica, on the node that has the tokenizer's folder."""
 
     def __init__(
-        self, plan: ServePlan, max_length: int, engines: DeploymentHandle, merged: dict[str, str], at_once: int = 32
+        self,
+        plan: ServePlan,
+        max_length: int,
+        engines: DeploymentHandle,
+        merged: dict[str, str],
+        max_concurrent: int = 32,
     ):
-        """`merged`: name in requests -> the application whose replicas serve that model. `at_once`: answers to one
-        request that are asked for at a time."""
+        """`merged`: model name in requests -> its application. `max_concurrent`: concurrent completions per request."""
         self._plan, self._max_length, self._engines, self._merged = plan, max_length, engines, merged
-        self._at_once = at_once
+        self._max_concurrent = max_concurrent
 
     def build_app(self) -> FastAPI:
-        _log_requests()
+        _route_request_logs()
         plan = self._plan
         store = open_store(plan.store, patience=None)
-        catalogue = Catalogue(store, plan.served, plan.fit, reserved=plan.model_name)
-        catalogue.refresh()
+        catalog = Catalogue(store, plan.served, plan.fit, reserved=plan.model_name)
+        catalog.refresh()
         tokenizer = load_tokenizer(check_out(plan))
-        merged_ones = {name: load_tokenizer(check_out(own)) for name, own in plan.merged.items()}
+        merged_tokenizers = {name: load_tokenizer(check_out(merged_plan)) for name, merged_plan in plan.merged.items()}
         settings = GatewaySettings(
             plan.model_name,
             self._max_length,
@@ -133,9 +137,9 @@ class Gateway(AppBuilder):
             filters=plan.filters,
             page=plan.page,
             separate_reasoning=plan.separate_reasoning,
-            at_once=self._at_once,
-            tokenizers=AskedTokenizers(tokenizer, merged_ones, catalogue, store),
-            aliases=lambda: catalogue.aliases,
+            at_once=self._max_concurrent,
+            tokenizers=AskedTokenizers(tokenizer, merged_tokenizers, catalog, store),
+            aliases=lambda: catalog.aliases,
             sends_request_id=False,  # Ray Serve sends it
         )
         canaries = Canaries(store, plan.endpoint)
@@ -146,13 +150,13 @@ class Gateway(AppBuilder):
             for name, application in self._merged.items()
         }
         fleet = Fleet(
-            replicas, catalogue, canaries, merged=merged, min_replicas=plan.min_replicas, observe=monitoring.observe
+            replicas, catalog, canaries, merged=merged, min_replicas=plan.min_replicas, observe=monitoring.observe
         )
         app = make_app(fleet, tokenizer, settings)
         monitoring.add_to(app, fleet)
         add_admin(app, fleet, plan, monitoring.drift)
         gc.collect()
-        gc.freeze()  # what is there by now stays: looking through it again and again takes a third of a second each
+        gc.freeze()  # a full collection of the startup objects takes a third of a second
         return app
 
 
@@ -180,27 +184,26 @@ class RoutedReplicas:
             raise as_lmray_error(error) from None
         finally:
             waits_no_more(waiting)
-            with suppress(RayError, RayServeException):  # why no replica took the call, once more
+            with suppress(RayError, RayServeException):  # `cancel` raises the routing error again
                 response.cancel()
 
     async def everywhere(self, method: str, *arguments: Any) -> list[Any]:
         try:
-            asked = self._engines.broadcast(method, *arguments)
-            found = await asked.results_async(timeout_s=EVERYWHERE_TIMEOUT_S, return_exceptions=True)
+            response = self._engines.broadcast(method, *arguments)
+            outcomes = await response.results_async(timeout_s=EVERYWHERE_TIMEOUT_S, return_exceptions=True)
         except DeploymentUnavailableError:
-            return []  # none runs while nothing is asked
+            return []  # scaled to zero
         except (RayError, RayServeException, TimeoutError) as error:
             raise as_lmray_error(error) from None
-        answers = [one for one in found if not isinstance(one, RayActorError)]  # a replica that died is none any more
-        for one in answers:
-            if isinstance(one, Exception):
-                raise as_lmray_error(one) from None
-        return answers
+        results = [result for result in outcomes if not isinstance(result, RayActorError)]  # skip dead replicas
+        for result in results:
+            if isinstance(result, Exception):
+                raise as_lmray_error(result) from None
+        return results
 
 
-def _log_requests() -> None:
-    """Writes what is told of requests into this replica's file among Ray Serve's logs, and not to the driver's
-    terminal."""
+def _route_request_logs() -> None:
+    """Routes the access and filter logs to this replica's Ray Serve log file only, not to the driver's terminal."""
     files = get_replica_log_handlers()
     for log in (logging.getLogger(ACCESS_LOG), logging.getLogger(FILTERS_LOG)):
         log.setLevel(logging.INFO)
@@ -208,12 +211,11 @@ def _log_requests() -> None:
 
 
 def as_lmray_error(error: Exception) -> LmrayError:
-    """What a replica raised, or why none answered, as one of lmray's errors; RemoteError where it may be asked of
-    another."""
+    """Converts a Ray error to an lmray error; RemoteError means that another replica may be tried."""
     if isinstance(error, BackPressureError):
-        return CapacityError("endpoint", "too many requests are waiting", hint="come back in a moment")
+        return CapacityError("endpoint", "too many requests are waiting", hint="retry shortly")
     if (inner := error_inside(error)) is not None:
         return inner
     if isinstance(error, RayTaskError) and not isinstance(error, RayActorError):
         return LmrayError("endpoint", f"a replica failed: {reason(error)}")
-    return RemoteError("endpoint", f"no replica answered: {type(error).__name__}")
+    return RemoteError("endpoint", f"no replica responded: {type(error).__name__}")

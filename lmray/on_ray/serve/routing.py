@@ -1,6 +1,6 @@
-"""Ray Serve's request router for engine replicas: asks `lmray.scheduling.placement` and converts types.
+"""Ray Serve request router for engine replicas: a thin wrapper around `lmray.scheduling.placement`.
 
-Runs wherever requests start, that is in the gateway. Calls that are no requests to generate are spread.
+Runs in the gateway. Calls other than generation requests are spread over the replicas.
 """
 
 from __future__ import annotations
@@ -11,30 +11,30 @@ from ray.serve.request_router import PendingRequest, RunningReplica
 
 from lmray.engines.base import Request
 from lmray.on_ray.private import make_router_base
-from lmray.on_ray.serve import (
-    pending_loads,  # the module: Ray Serve makes this class anew from its code, with copies of values
-)
+
+# Import the module: Ray Serve pickles the router class by value, which would copy an imported variable.
+from lmray.on_ray.serve import pending_loads
 from lmray.scheduling.placement import key_of, ranked
 
 
 class AdapterRouter(make_router_base()):
-    """Tries replicas in the order of the request's adapter, or of the beginning of its prompt."""
+    """Multi-LoRA and prefix-aware routing: ranks replicas by a request's adapter, or else by its prompt prefix."""
 
-    def initialize_state(self, *, rows: int, light: int = 1, **told: Any) -> None:
-        """`rows`: requests that a replica gets at a time, fewer than calls of all kinds that it takes; besides those
-        that wait for their adapters, of which it takes as many again."""
-        super().initialize_state(**told)
-        self._light, self._rows = light, rows
+    def initialize_state(self, *, rows: int, light: int = 1, **kwargs: Any) -> None:
+        """`rows`: concurrent requests per replica, below its limit for all calls. Up to as many again may wait there
+        for an adapter to load."""
+        super().initialize_state(**kwargs)
+        self._light, self._batch_size = light, rows
 
     def update_replicas(self, replicas: list[RunningReplica]) -> None:
         for replica in replicas:
-            self._limit(replica)
+            self._update_limit(replica)
         super().update_replicas(replicas)
 
-    def _limit(self, replica: RunningReplica) -> None:
-        most = self._rows + min(pending_loads.COUNTS[replica.replica_id.unique_id], self._rows)
-        if replica.max_ongoing_requests != most:
-            self.set_max_ongoing_requests(replica, most)
+    def _update_limit(self, replica: RunningReplica) -> None:
+        limit = self._batch_size + min(pending_loads.COUNTS[replica.replica_id.unique_id], self._batch_size)
+        if replica.max_ongoing_requests != limit:
+            self.set_max_ongoing_requests(replica, limit)
 
     async def choose_replicas(
         self, candidate_replicas: list[RunningReplica], pending_request: PendingRequest | None = None
@@ -43,14 +43,14 @@ class AdapterRouter(make_router_base()):
             return [candidate_replicas] if candidate_replicas else []
         pending_request.routing_context.should_backoff = True
         for replica in candidate_replicas:
-            self._limit(replica)
+            self._update_limit(replica)
         by_name = {replica.replica_id.unique_id: replica for replica in candidate_replicas}
         lengths = self.replica_queue_len_cache
         loads = {name: lengths.get(replica.replica_id) or 0 for name, replica in by_name.items()}
-        return [[by_name[name]] for name in ranked(self._key(pending_request), loads, light=self._light)]
+        return [[by_name[name]] for name in ranked(self._get_routing_key(pending_request), loads, light=self._light)]
 
-    def _key(self, pending: PendingRequest) -> str:
-        asked = pending.args[0] if pending.args else None
-        if isinstance(asked, Request):
-            return key_of(asked.adapter, asked.prompt_ids, asked.cache_salt)
+    def _get_routing_key(self, pending: PendingRequest) -> str:
+        request = pending.args[0] if pending.args else None
+        if isinstance(request, Request):
+            return key_of(request.adapter, request.prompt_ids, request.cache_salt)
         return self.get_call_id(pending)

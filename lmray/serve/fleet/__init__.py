@@ -1,1 +1,1 @@
-"""From a name in a request to a version, and on to a replica."""
+"""Routing from a model name to a version and a replica, and rolling updates."""

@@ -1,6 +1,6 @@
-"""The gateway's backend: from a name in a request to a version of the store, and on to a replica.
+"""The gateway's backend: routes a model name to an adapter version and a replica.
 
-A request names the version from here on, so every replica serves the same one, also at a second try.
+From here on a request names the version, so every replica serves the same one, also on a retry.
 """
 
 from __future__ import annotations
@@ -24,19 +24,19 @@ Observer = Callable[[Request, bool], AbstractContextManager[Callable[[TokenEvent
 
 
 class Replicas(Protocol):
-    """Where requests go; an implementation picks the replica."""
+    """The replicas of one model; the implementation picks one for each request."""
 
     def stream(self, request: Request) -> AsyncGenerator[TokenEvent, None]:
-        """Raises RemoteError where the replica died or none answers."""
+        """Raises RemoteError if the replica died or none responds."""
         ...
 
     async def everywhere(self, method: str, *arguments: Any) -> list[Any]:
-        """What `method` gave on every replica that runs; nothing of one that dies meanwhile. Raises LmrayError."""
+        """Calls `method` on every running replica, skipping those that die meanwhile. Raises LmrayError."""
         ...
 
 
 class Fleet:
-    """All replicas of an endpoint behind the names of its adapters."""
+    """All replicas of an endpoint, addressed by adapter name."""
 
     def __init__(
         self,
@@ -49,35 +49,34 @@ class Fleet:
         observe: Observer | None = None,
         clock: Callable[[], float] = time.monotonic,
     ):
-        """`merged`: adapters with replicas of their own, which know no adapter."""
+        """`merged`: merged models, whose own replicas serve no adapters."""
         self.replicas, self.catalogue, self.canaries = replicas, catalogue, canaries
         self._merged = dict(merged or {})
         self._observe: Observer = observe or (lambda request, is_merged: nullcontext(lambda event: None))
         self._min_replicas, self._clock = min_replicas, clock
-        self._look = Look(self._stats, clock=clock)
+        self._stats_cache = Look(self._fetch_stats, clock=clock)
 
     async def ready(self) -> None:
-        """Raises RemoteError while no replica can answer. An endpoint that may go down to none is ready without one:
-        the next request starts it, and is answered."""
-        for name, told in (await self._look.told()).items():
-            if not told and self._min_replicas > 0:
-                raise RemoteError(name or "endpoint", "no replica runs", hint="wait for one to start")
+        """Raises RemoteError while no replica is running, unless the endpoint scales to zero: then the next request
+        starts one."""
+        for name, stats in (await self._stats_cache.told()).items():
+            if not stats and self._min_replicas > 0:
+                raise RemoteError(name or "endpoint", "no replica is running", hint="wait for one to start")
 
     async def adapters(self) -> tuple[str, ...]:
-        """Names that requests may give; from memory, no replica is asked."""
+        """The names that requests may use; no replica is called."""
         await self.catalogue.look()
         return tuple(sorted((*self.catalogue.names, *self._merged)))
 
     async def stats(self) -> list[dict[str, Any]]:
-        """What each replica's engine told of itself with the last look at all of them, and `seen_s`, when that was.
-        Raises LmrayError."""
-        return [one for told in (await self._look.told()).values() for one in told]
+        """Each replica's engine stats from the last poll, with its time as `seen_s`. Raises LmrayError."""
+        return [replica for stats in (await self._stats_cache.told()).values() for replica in stats]
 
     async def merged(self) -> dict[str, list[str]]:
-        """What replicas of merged models serve: name -> `NAME@VERSION`, several while one replaces another, none while
-        no replica runs. Raises LmrayError."""
-        told = await self._look.told()
-        return {name: sorted({one["version"] for one in told[name]}) for name in self._merged}
+        """Merged model -> the `NAME@VERSION`s that its replicas serve: several during a rolling update, none without
+        replicas. Raises LmrayError."""
+        stats = await self._stats_cache.told()
+        return {name: sorted({replica["version"] for replica in stats[name]}) for name in self._merged}
 
     async def stream(self, request: Request, group: RequestGroup | None = None) -> AsyncGenerator[TokenEvent, None]:
         """Streams the tokens of `request`, with the retries of `lmray.serve.fleet.retry`. Closing it cancels the
@@ -100,9 +99,12 @@ class Fleet:
                 if not await attempts.prepare_retry(error):
                     raise
 
-    async def _stats(self) -> dict[str | None, list[dict[str, Any]]]:
-        """Of the base model under None, of the others under their names."""
-        every = {None: self.replicas, **self._merged}
-        told = await asyncio.gather(*(replicas.everywhere("stats") for replicas in every.values()))
+    async def _fetch_stats(self) -> dict[str | None, list[dict[str, Any]]]:
+        """Stats by merged model; the base model's are under None."""
+        by_model = {None: self.replicas, **self._merged}
+        stats = await asyncio.gather(*(replicas.everywhere("stats") for replicas in by_model.values()))
         seen_s = self._clock()
-        return {name: [{**one, "seen_s": seen_s} for one in some] for name, some in zip(every, told, strict=True)}
+        return {
+            name: [{**replica, "seen_s": seen_s} for replica in results]
+            for name, results in zip(by_model, stats, strict=True)
+        }

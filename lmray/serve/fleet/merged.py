@@ -1,5 +1,4 @@
-"""Follows the stages of merged models: replaces the replicas of one whose stage has moved, and decides when a version
-that could not be served is tried again."""
+"""Follows the stages of merged models: replaces their replicas after a promotion, and retries failed versions."""
 
 from __future__ import annotations
 
@@ -17,7 +16,7 @@ from lmray.serve.models.catalog import EVERY_S
 from lmray.serve.prepare import merged_plan, merged_source
 
 RETRY_S, LONGEST_RETRY_S = 60.0, 3600.0
-"""After so long a merged version that could not be served is tried again; each time twice as long, up to the second."""
+"""Initial and maximum delay of the exponential backoff for a version that could not be served."""
 logger = get_logger(__name__)
 
 
@@ -28,67 +27,67 @@ class Refused:
     source: str
     wait_s: float
     until_s: float
-    """When it is tried again, though its stage has not moved: what was in the way of merging it may have passed."""
+    """Time of the next retry even if the stage has not moved: the merge may have failed for a transient reason."""
 
 
 class MergedModels:
-    """Of one endpoint."""
+    """Background thread that keeps one endpoint's merged models at the versions of their stages."""
 
-    def __init__(self, rollout: Rollout, ends: threading.Event, *, clock: Callable[[], float] = time.monotonic):
-        """`ends`: set when the endpoint stops."""
-        self._rollout, self._ends, self._clock = rollout, ends, clock
+    def __init__(self, rollout: Rollout, stopping: threading.Event, *, clock: Callable[[], float] = time.monotonic):
+        """`stopping` is set when the endpoint stops."""
+        self._rollout, self._stopping, self._clock = rollout, stopping, clock
         self._thread = threading.Thread(target=self._follow, name="lmray-merged", daemon=True)
         self.refused: dict[str, Refused] = {}
-        """Name of a merged model -> the version that its stage holds and that cannot be served."""
-        self._said: dict[str, str] = {}
-        """Name of a merged model -> what is wrong with it."""
+        """Merged model -> the version in its stage that cannot be served."""
+        self._errors: dict[str, str] = {}
+        """Merged model -> its last error message."""
 
     def start(self) -> None:
-        """Does nothing where it has been started, or there is no merged model."""
-        if self._rollout.serving.plan.merged and not self._thread.is_alive() and not self._ends.is_set():
+        """Does nothing if already started or if there is no merged model."""
+        if self._rollout.serving.plan.merged and not self._thread.is_alive() and not self._stopping.is_set():
             self._thread.start()
 
     def look(self) -> None:
-        """Serves the versions that the stages hold now."""
+        """Deploys the versions that the stages hold now."""
         serving = self._rollout.serving
-        for served in [one for one in serving.job.adapters if one.merged and not self._rollout.ended()]:
-            self._look_at(served, serving)
+        for served in [adapter for adapter in serving.job.adapters if adapter.merged and not self._rollout.ended()]:
+            self._update(served, serving)
 
     def _follow(self) -> None:
-        while not self._ends.wait(EVERY_S):
+        while not self._stopping.wait(EVERY_S):
             self.look()
 
-    def _look_at(self, served: ServedAdapter, serving: Serving) -> None:
-        """A version that cannot be served is named in the log, and tried again later, ever more seldom, where it could
-        not be merged; else once the stage has moved. What was served goes on."""
-        name, source, said = served.artifact, "", self._said.get(served.artifact, "")
+    def _update(self, served: ServedAdapter, serving: Serving) -> None:
+        """On failure, logs the error and keeps the served version. A failed merge is retried with backoff; other
+        failures only after the stage has moved."""
+        name, source, message = served.artifact, "", self._errors.get(served.artifact, "")
         try:
             source = merged_source(served, serving.plan)
             if source == serving.plan.merged[name].source and self._rollout.runs(name):
                 self.refused.pop(name, None)
-                said = ""
+                message = ""
             elif self._is_due(name, source):
                 self._rollout.replace(serving, name, merged_plan(served, serving.plan))
-                said = ""
-        except Exception as error:  # whatever it is, this thread goes on
-            said = str(error) or type(error).__name__
-            if isinstance(error, OSError):  # which pass: looked at again at once
+                message = ""
+        except Exception as error:  # this thread must survive any error
+            message = str(error) or type(error).__name__
+            if isinstance(error, OSError):  # transient: retried at the next poll
                 pass
             elif source:
-                self._refuse(name, source, again=not isinstance(error, RemoteError))
-            else:  # the stage holds nothing that could be tried
+                self._record_failure(name, source, retry=not isinstance(error, RemoteError))
+            else:  # the stage holds no usable version
                 self.refused.pop(name, None)
-        if said and said != self._said.get(name) and not self._rollout.ended():
-            logger.warning("merged model `%s` stays as it is: %s", name, said)
-        self._said[name] = said
+        if message and message != self._errors.get(name) and not self._rollout.ended():
+            logger.warning("merged model `%s` was not updated: %s", name, message)
+        self._errors[name] = message
 
     def _is_due(self, name: str, source: str) -> bool:
-        known = self.refused.get(name)
-        return known is None or known.source != source or self._clock() >= known.until_s
+        previous = self.refused.get(name)
+        return previous is None or previous.source != source or self._clock() >= previous.until_s
 
-    def _refuse(self, name: str, source: str, *, again: bool) -> None:
-        """`again`: to be tried again; not where its replicas did not start, which may have cost those that ran."""
-        known, wait_s = self.refused.get(name), RETRY_S
-        if known is not None and known.source == source:
-            wait_s = min(2 * known.wait_s, LONGEST_RETRY_S)
-        self.refused[name] = Refused(source, wait_s, self._clock() + wait_s if again else math.inf)
+    def _record_failure(self, name: str, source: str, *, retry: bool) -> None:
+        """`retry` is off if its replicas did not start, since the attempt may have taken down the running ones."""
+        previous, wait_s = self.refused.get(name), RETRY_S
+        if previous is not None and previous.source == source:
+            wait_s = min(2 * previous.wait_s, LONGEST_RETRY_S)
+        self.refused[name] = Refused(source, wait_s, self._clock() + wait_s if retry else math.inf)

@@ -1,4 +1,4 @@
-"""One look at what takes its time to answer, for everybody who wants to know."""
+"""Single-flight cache: concurrent callers share one slow call."""
 
 from __future__ import annotations
 
@@ -11,37 +11,35 @@ from lmray.errors import LmrayError, RemoteError
 
 T = TypeVar("T")
 FRESH_S = 1.0
-"""A look serves everybody who asks for so long from when it began."""
+"""Time to live of a result, from the start of its call."""
 PATIENCE_S = 1.0
-"""Nobody waits longer: what the look before saw holds until this one has ended."""
+"""Longest wait for a call; after it, callers get the previous result."""
 
 
 class Look(Generic[T]):
-    """What `ask` gave last. It is asked by one call at a time, however many want to know and however long it takes."""
+    """Caches the last result of `fetch`, with at most one call in flight."""
 
-    def __init__(self, ask: Callable[[], Awaitable[T]], *, clock: Callable[[], float] = time.monotonic):
-        """`ask` raises LmrayError."""
-        self._ask, self._clock = ask, clock
-        self._began = float("-inf")
-        self._looking: asyncio.Task[None] | None = None
-        self._told: T | LmrayError = RemoteError(
-            "endpoint", "no replica has answered yet", hint="come back in a moment"
-        )
+    def __init__(self, fetch: Callable[[], Awaitable[T]], *, clock: Callable[[], float] = time.monotonic):
+        """`fetch` may raise LmrayError."""
+        self._fetch, self._clock = fetch, clock
+        self._started_s = float("-inf")
+        self._task: asyncio.Task[None] | None = None
+        self._result: T | LmrayError = RemoteError("endpoint", "no replica has responded yet", hint="retry shortly")
 
     async def told(self) -> T:
-        """Raises what the last look did."""
-        if self._looking is None or (self._looking.done() and self._clock() - self._began >= FRESH_S):
-            self._began = self._clock()
-            self._looking = asyncio.create_task(self._look())
-        ended, _ = await asyncio.wait({self._looking}, timeout=PATIENCE_S)
-        for look in ended:
-            look.result()
-        if isinstance(self._told, LmrayError):
-            raise self._told.with_traceback(None)
-        return self._told
+        """Returns the last call's result or raises its error."""
+        if self._task is None or (self._task.done() and self._clock() - self._started_s >= FRESH_S):
+            self._started_s = self._clock()
+            self._task = asyncio.create_task(self._refresh())
+        done, _ = await asyncio.wait({self._task}, timeout=PATIENCE_S)
+        for task in done:
+            task.result()
+        if isinstance(self._result, LmrayError):
+            raise self._result.with_traceback(None)
+        return self._result
 
-    async def _look(self) -> None:
+    async def _refresh(self) -> None:
         try:
-            self._told = await self._ask()
+            self._result = await self._fetch()
         except LmrayError as error:
-            self._told = error
+            self._result = error

@@ -1,1 +1,1 @@
-"""The HTTP side: the gateway's routes, and what stands around every request."""
+"""The gateway's HTTP routes and middleware."""

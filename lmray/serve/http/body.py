@@ -1,4 +1,4 @@
-"""The body of a request: read no further and waited for no longer than allowed, and JSON in every word."""
+"""Reads a request body within its size and time limits, and parses it as strict JSON."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from lmray.serve.protocol.json_text import read_json
 
 
 async def read_body(http: Request, limits: HttpLimits) -> bytes:
-    """The body of `http`. Raises AnswerError (413, 408) for one that is too long or too slow."""
+    """Raises HttpError for a body that is too long (413) or too slow (408)."""
     declared = http.headers.get("content-length", "")
     if declared.isascii() and declared.isdecimal():
         _check_length(int(declared[:20]), limits)
@@ -24,13 +24,13 @@ async def read_body(http: Request, limits: HttpLimits) -> bytes:
                 content += part
                 _check_length(len(content), limits)
     except TimeoutError:
-        found = f"the body was not there after {limits.body_timeout_s:g} s"
-        raise AnswerError(408, error_body(found, code="timeout")) from None
+        message = f"the body was not received within {limits.body_timeout_s:g} s"
+        raise AnswerError(408, error_body(message, code="timeout")) from None
     return bytes(content)
 
 
 def decode(content: bytes) -> Any:
-    """JSON in UTF-8. Raises RequestError for anything else."""
+    """Parses UTF-8 JSON. Raises RequestError for anything else."""
     try:
         return read_json(content.decode("utf-8-sig"))
     except ValueError as error:
@@ -39,5 +39,5 @@ def decode(content: bytes) -> Any:
 
 def _check_length(num_bytes: int, limits: HttpLimits) -> None:
     if num_bytes > limits.max_body_bytes:
-        found = f"the body is longer than {limits.max_body_bytes} bytes"
-        raise AnswerError(413, error_body(found, code="request_too_large"))
+        message = f"the body is longer than {limits.max_body_bytes} bytes"
+        raise AnswerError(413, error_body(message, code="request_too_large"))

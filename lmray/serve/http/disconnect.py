@@ -31,7 +31,7 @@ async def merge_streams(
 ) -> AsyncGenerator[tuple[int, T], None]:
     """Yields the items of `streams` as they arrive, each with its stream's index, and closes all streams at the end.
 
-    Raises ClientDisconnectedError once the client disconnects, and ApiError (504) `timeout_s` after the first read.
+    Raises ClientDisconnectedError once the client disconnects, and HttpError (504) `timeout_s` after the first read.
     """
     loop = asyncio.get_running_loop()
     deadline_s = loop.time() + timeout_s

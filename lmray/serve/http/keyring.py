@@ -1,4 +1,4 @@
-"""The keys that a gateway accepts now: a thread polls their file and reloads it. Runs in the gateway's process.
+"""The API keys that a gateway accepts; a thread polls their file and reloads it. Runs in the gateway's process.
 
 Polling the content works on NFS and through the symlink that Kubernetes swaps, where inotify and mtimes do not.
 """
@@ -39,11 +39,11 @@ class Keyring:
             threading.Thread(target=_watch, args=(weakref.ref(self),), name="lmray-keys", daemon=True).start()
 
     def find(self, given: str) -> ApiKey | None:
-        """The current key that `given` is, if any."""
+        """The current key that matches `given`, if any."""
         return find_key(given, self._keys)
 
     def poll(self) -> None:
-        """Reads the file, and applies it if the previous read found the same."""
+        """Reads the file, and applies it if the previous read gave the same keys."""
         if self._source is None:
             return
         previous, self._last_read = self._last_read, self._read(self._source)
@@ -55,7 +55,7 @@ class Keyring:
             logger.warning("%s: reloaded %s, which has %d key(s)", self._source.field, self._source.path, len(keys))
 
     def _read(self, source: FileKeys) -> tuple[ApiKey, ...] | None:
-        """None where the file cannot be used, which is logged once for each cause."""
+        """None if the file is unusable, which is logged once per cause."""
         try:
             with open(source.path, "rb"):
                 keys = parse_keys(source.path, field=source.field)
@@ -89,6 +89,6 @@ def _watch(reference: weakref.ref[Keyring]) -> None:
             return
         try:
             keyring.poll()
-        except Exception:  # or no key could be revoked from here on
+        except Exception:  # otherwise no key could be revoked anymore
             logger.exception("the keys file was not reloaded")
         del keyring

@@ -1,4 +1,4 @@
-"""Around every HTTP request: its id, its account, and an answer for whatever goes wrong."""
+"""Middleware around every HTTP request: request id, usage statistics and error responses."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from lmray.serve.monitoring.metrics import Metrics
 from lmray.serve.protocol.failures import AnswerError, error_body, failure_of
 
 CLIENT_CLOSED = 499
-"""Nobody reads it; logs and metrics show that the client left."""
+"""Status in logs and metrics for a client that disconnected; never received by anyone."""
 _REQUEST_ID = re.compile(r"[\w.:-]{1,128}")
 Send = Callable[[Any], Awaitable[None]]
 
 
 class Envelope:
-    """ASGI middleware."""
+    """ASGI middleware that opens and closes each request's `RequestStats`."""
 
     def __init__(self, app: Any, *, metrics: Metrics, sends_request_id: bool):
         self._app, self._metrics, self._sends_request_id = app, metrics, sends_request_id
@@ -36,54 +36,56 @@ class Envelope:
             return
         given = next((value.decode("latin-1") for name, value in scope["headers"] if name == b"x-request-id"), "")
         request_id = given if _REQUEST_ID.fullmatch(given) else f"req-{uuid.uuid4().hex}"
-        account = Account(self._metrics, request_id)
-        scope.setdefault("state", {})["account"] = account
-        sending = self._sending(send, account)
+        stats = Account(self._metrics, request_id)
+        scope.setdefault("state", {})["account"] = stats
+        wrapped_send = self._wrap_send(send, stats)
         try:
-            await self._app(scope, receive, sending)
+            await self._app(scope, receive, wrapped_send)
         except Exception as error:
-            gone, begun = _has_left(error), account.status
-            if gone or begun:
-                account.status = CLIENT_CLOSED if gone else failure_of(error).status
-            if begun and not gone:  # the head is out: all that is left is to end the connection
+            disconnected, has_started = _is_disconnect(error), stats.status
+            if disconnected or has_started:
+                stats.status = CLIENT_CLOSED if disconnected else failure_of(error).status
+            if has_started and not disconnected:  # headers are sent: only closing the connection is left
                 raise
-            if not begun and not gone:
-                await answer_failure(Request(scope), error)(scope, receive, sending)
+            if not has_started and not disconnected:
+                await answer_failure(Request(scope), error)(scope, receive, wrapped_send)
         finally:
-            await account.close()
+            await stats.close()
 
-    def _sending(self, send: Send, account: Account) -> Send:
-        async def sending(message: Any) -> None:
+    def _wrap_send(self, send: Send, stats: Account) -> Send:
+        async def wrapped_send(message: Any) -> None:
             if message["type"] == "http.response.start":
-                account.status = account.status or message["status"]
+                stats.status = stats.status or message["status"]
                 if self._sends_request_id:
-                    message["headers"] = [*message["headers"], (b"x-request-id", account.request_id.encode())]
+                    message["headers"] = [*message["headers"], (b"x-request-id", stats.request_id.encode())]
             await send(message)
 
-        return sending
+        return wrapped_send
 
 
-def _has_left(error: BaseException | None) -> bool:
-    """Whether `error`, or what it came of, is a client that left."""
-    return error is not None and (isinstance(error, ClientGoneError | ClientDisconnect) or _has_left(error.__cause__))
+def _is_disconnect(error: BaseException | None) -> bool:
+    """Whether `error` or one of its causes is a client disconnect."""
+    return error is not None and (
+        isinstance(error, ClientGoneError | ClientDisconnect) or _is_disconnect(error.__cause__)
+    )
 
 
 def answer_failure(http: Request, error: Exception) -> Response:
     if isinstance(error, ClientGoneError):
         return Response(status_code=CLIENT_CLOSED)
     if isinstance(error, HTTPException):
-        found = f"{http.method} {http.url.path}: {error.detail}"
-        return JSONResponse(error_body(found), error.status_code, headers=error.headers)
+        message = f"{http.method} {http.url.path}: {error.detail}"
+        return JSONResponse(error_body(message), error.status_code, headers=error.headers)
     failure = failure_of(error)
     return JSONResponse(failure.body, failure.status, headers=dict(failure.headers))
 
 
-def answer_failures(app: FastAPI, **envelope: Any) -> None:
-    """Puts an `Envelope` of these arguments around `app`, and OpenAI's body into all its errors."""
+def answer_failures(app: FastAPI, **options: Any) -> None:
+    """Adds `RequestMiddleware` with `options` to `app`, and gives all errors OpenAI's body."""
 
-    async def answer(http: Request, error: Exception) -> Response:
+    async def handle(http: Request, error: Exception) -> Response:
         return answer_failure(http, error)
 
-    for kind in (LmrayError, AnswerError, HTTPException, ClientGoneError):
-        app.add_exception_handler(kind, answer)
-    app.add_middleware(Envelope, **envelope)
+    for error_class in (LmrayError, AnswerError, HTTPException, ClientGoneError):
+        app.add_exception_handler(error_class, handle)
+    app.add_middleware(Envelope, **options)

@@ -1,5 +1,5 @@
-"""Filters of prompts: what they replace is replaced in the texts that were sent, before the model's template; what they
-refuse is looked for in the whole prompt as the model would read it."""
+"""Prompt filters. Redaction applies to the request's texts before the chat template; rejection searches the full
+templated prompt."""
 
 from __future__ import annotations
 
@@ -16,33 +16,33 @@ from lmray.serve.protocol.formats import Form
 
 
 class PromptFilters:
-    """Those of one endpoint."""
+    """The prompt filters of one endpoint."""
 
     def __init__(self, filters: Sequence[TextFilter], tokenizer: PreTrainedTokenizerBase):
         self._tokenizer = tokenizer
-        self._hides_answers = bool(of_answers(filters))
-        self._replacing = [one for one in of_prompts(filters) if one.takes == "redact"]
-        self._refusing = [one for one in of_prompts(filters) if one.takes == "refuse"]
+        self._filters_completions = bool(of_answers(filters))
+        self._redacting = [text_filter for text_filter in of_prompts(filters) if text_filter.takes == "redact"]
+        self._rejecting = [text_filter for text_filter in of_prompts(filters) if text_filter.takes == "refuse"]
 
-    def replace(self, form: Form, account: Account) -> bool:
-        """Whether the prompts of `form` are others now."""
-        return bool(self._replacing) and form.rewrite(lambda text: self._replaced(text, account))
+    def replace(self, api: Form, stats: Account) -> bool:
+        """Redacts the request's prompts, and returns whether they changed."""
+        return bool(self._redacting) and api.rewrite(lambda text: self._redact(text, stats))
 
-    def _replaced(self, text: str, account: Account) -> str:
-        passed, found = FilteredText(self._replacing).push(text, last=True)
-        account.find("prompts", found)
+    def _redact(self, text: str, stats: Account) -> str:
+        passed, matches = FilteredText(self._redacting).push(text, last=True)
+        stats.find("prompts", matches)
         return passed
 
-    def check(self, form: Form, questions: Iterable[Question], account: Account) -> None:
-        """Raises AnswerError (400) for a prompt that a filter refuses, and RequestError for log probabilities of
-        filtered answers: they would tell what the filter takes out."""
-        if form.asked.num_logprobs is not None and self._hides_answers:
-            raise RequestError("logprobs", "are not told where answers are filtered")
-        for question in questions if self._refusing else ():
+    def check(self, api: Form, prompts: Iterable[Question], stats: Account) -> None:
+        """Raises HttpError (400) for a prompt that a filter rejects, and RequestError for log-probabilities of filtered
+        completions, which would reveal the removed text."""
+        if api.asked.num_logprobs is not None and self._filters_completions:
+            raise RequestError("logprobs", "are not available when completions are filtered")
+        for prompt in prompts if self._rejecting else ():
             options = {"skip_special_tokens": False, "clean_up_tokenization_spaces": False}
-            prompt = str(self._tokenizer.decode(list(question.ids), **options))
-            _, found = FilteredText(self._refusing).push(prompt, last=True)
-            if found:
-                account.find("prompts", found[:1])
-                told = f"filter `{found[0].label}` lets no such text through"
-                raise AnswerError(400, error_body(told, code="content_filter", param=form.param))
+            text = str(self._tokenizer.decode(list(prompt.ids), **options))
+            _, matches = FilteredText(self._rejecting).push(text, last=True)
+            if matches:
+                stats.find("prompts", matches[:1])
+                message = f"filter `{matches[0].label}` rejected the prompt"
+                raise AnswerError(400, error_body(message, code="content_filter", param=api.param))

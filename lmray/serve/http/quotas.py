@@ -1,6 +1,6 @@
-"""What each key has used of what it may: requests a minute, requests at once, tokens a minute and a day.
+"""Rate limits per API key: requests per minute, concurrent requests, tokens per minute and per day.
 
-Kept in the gateway's memory: a gateway that starts again starts counting again.
+Usage is held in the gateway's memory, so a restart resets it.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _SLOTS = 60
 
 
 class Window:
-    """A sum over the last `span_s` seconds, in slots of a sixtieth of that."""
+    """A sliding-window sum over the last `span_s` seconds, in 60 slots."""
 
     def __init__(self, limit: int, span_s: float):
         self.limit, self._span_s = limit, span_s
@@ -32,8 +32,8 @@ class Window:
         self._slots.append((slot, amount))
 
     def wait_s(self, now_s: float, amount: int = 1) -> float:
-        """Seconds until there is room for `amount`, at most the limit; 0 where there is."""
-        while self._slots and self._leaves_s(self._slots[0][0]) <= now_s:
+        """Seconds until `amount`, which must not exceed the limit, fits; 0 if it fits now."""
+        while self._slots and self._expires_s(self._slots[0][0]) <= now_s:
             self._slots.popleft()
         total = sum(amount for _, amount in self._slots)
         for slot, used in self._slots:
@@ -41,15 +41,15 @@ class Window:
                 break
             total -= used
             if total + amount <= self.limit:
-                return self._leaves_s(slot) - now_s
+                return self._expires_s(slot) - now_s
         return 0.0
 
-    def _leaves_s(self, slot: int) -> float:
+    def _expires_s(self, slot: int) -> float:
         return (slot + 1) * self._slot_s + self._span_s
 
 
 class Quota:
-    """What one key has used."""
+    """The rate limiter of one key."""
 
     def __init__(self, key: ApiKey):
         self._running = 0
@@ -59,62 +59,62 @@ class Quota:
 
     def set_limits(self, key: ApiKey) -> None:
         """Applies the limits of `key`. Usage so far counts against a changed limit; a new limit starts at zero."""
-        self._most_at_once = key.max_concurrent_requests
+        self._max_concurrent = key.max_concurrent_requests
         self._requests = _update_windows(self._requests, key, requests_per_minute=MINUTE_S)
         self._tokens = _update_windows(self._tokens, key, tokens_per_minute=MINUTE_S, tokens_per_day=DAY_S)
 
     def enter(self, now_s: float) -> None:
-        """Counts a request in. Raises AnswerError (429) where the key has used what it may."""
-        if self._most_at_once is not None and self._running >= self._most_at_once:
-            raise _used_up("max_concurrent_requests", self._most_at_once, 1.0)
+        """Admits a request. Raises HttpError (429) if a limit is reached."""
+        if self._max_concurrent is not None and self._running >= self._max_concurrent:
+            raise _rate_limit_error("max_concurrent_requests", self._max_concurrent, 1.0)
         for name, window in {**self._requests, **self._tokens}.items():
             if (wait_s := window.wait_s(now_s)) > 0:
-                raise _used_up(name, window.limit, wait_s)
+                raise _rate_limit_error(name, window.limit, wait_s)
         self._running += 1
         for window in self._requests.values():
             window.add(now_s, 1)
 
     def take(self, now_s: float, num_tokens: int) -> None:
-        """Counts a prompt. Raises AnswerError (429) where the key has not so many tokens left, RequestError for more
-        than it ever has."""
+        """Charges a prompt. Raises HttpError (429) if too few tokens are left, RequestError if it exceeds a limit by
+        itself."""
         for name, window in self._tokens.items():
             if num_tokens > window.limit:
                 allowed = f"{window.limit}, this key's {name}"
                 raise RequestError(None, f"has a prompt of {num_tokens} tokens", allowed=allowed)
             if (wait_s := window.wait_s(now_s, num_tokens)) > 0:
-                raise _used_up(name, window.limit, wait_s)
+                raise _rate_limit_error(name, window.limit, wait_s)
         for window in self._tokens.values():
             window.add(now_s, num_tokens)
 
     def leave(self, now_s: float, num_tokens: int) -> None:
-        """Counts a request out, whose answer has `num_tokens` tokens."""
+        """Ends a request and charges its `num_tokens` completion tokens."""
         self._running -= 1
         for window in self._tokens.values():
             window.add(now_s, num_tokens)
 
 
 class Quotas:
-    """Those of all keys, by name, so that they outlast a reload of the keys file and a key's rotation."""
+    """The rate limiters of all keys, by name, so that usage survives a reload of the keys file and key rotation."""
 
     def __init__(self, keys: tuple[ApiKey, ...], clock: Callable[[], float]):
-        self._quotas, self._clock = {key.name: Quota(key) for key in keys}, clock
+        self._limiters, self._clock = {key.name: Quota(key) for key in keys}, clock
 
     @contextmanager
-    def using(self, key: ApiKey | None, num_answer_tokens: Callable[[], int]) -> Iterator[Callable[[int], None]]:
-        """A request of `key`, whose answer has `num_answer_tokens()` when it ends; call what this gives with the tokens
-        of its prompts, once known. Raises AnswerError as `Quota.enter`, that call as `Quota.take`."""
+    def using(self, key: ApiKey | None, num_completion_tokens: Callable[[], int]) -> Iterator[Callable[[int], None]]:
+        """Admits a request of `key` and charges `num_completion_tokens()` at its end. Gives a callback that charges the
+        prompt tokens. Raises as `RateLimiter.admit`; the callback as `RateLimiter.charge_prompt`."""
         if key is None:
             yield lambda num_tokens: None
             return
-        if key.name not in self._quotas:
-            self._quotas[key.name] = Quota(key)
-        quota = self._quotas[key.name]
-        quota.set_limits(key)
-        quota.enter(self._clock())
+        if key.name not in self._limiters:
+            self._limiters[key.name] = Quota(key)
+        limiter = self._limiters[key.name]
+        limiter.set_limits(key)
+        limiter.enter(self._clock())
         try:
-            yield lambda num_tokens: quota.take(self._clock(), num_tokens)
+            yield lambda num_tokens: limiter.take(self._clock(), num_tokens)
         finally:
-            quota.leave(self._clock(), num_answer_tokens())
+            limiter.leave(self._clock(), num_completion_tokens())
 
 
 def _update_windows(windows: dict[str, Window], key: ApiKey, **spans_s: float) -> dict[str, Window]:
@@ -127,8 +127,11 @@ def _update_windows(windows: dict[str, Window], key: ApiKey, **spans_s: float) -
     return updated
 
 
-def _used_up(name: str, limit: int, wait_s: float) -> AnswerError:
+def _rate_limit_error(name: str, limit: int, wait_s: float) -> AnswerError:
     body = error_body(
-        f"this key has used its {name} ({limit})", kind="rate_limit_error", code="rate_limit_exceeded", param=None
+        f"rate limit exceeded: this key's {name} ({limit})",
+        kind="rate_limit_error",
+        code="rate_limit_exceeded",
+        param=None,
     )
     return AnswerError(429, body, {"Retry-After": str(max(1, math.ceil(wait_s)))})

@@ -1,4 +1,4 @@
-"""What one HTTP request was, took and cost: from its first byte to its last, however it ends."""
+"""Usage and timing of one HTTP request, from its first byte to its last, however it ends."""
 
 from __future__ import annotations
 
@@ -30,29 +30,29 @@ access_logger, filters_logger = _get_opt_in_logger(ACCESS_LOG), _get_opt_in_logg
 
 @dataclass
 class Account:
-    """Written by whoever learns something; told to the metrics and the log once, at the end."""
+    """Filled in while a request runs, and reported to the metrics and the log once, at the end."""
 
     metrics: Metrics
     request_id: str
     path: str = ""
-    """Of the route; empty for what is none."""
+    """The route's path; empty if no route matched."""
     key: str = ""
     """The key's name."""
     model: str = ""
-    """Of the models that are served."""
+    """Name of the served model."""
     status: int = 0
     num_prompt_tokens: int = 0
     num_answer_tokens: int = 0
     started_s: float = field(default_factory=time.perf_counter)
     asked_s: float = 0.0
     leaving: AsyncExitStack = field(default_factory=AsyncExitStack)
-    """What is closed when the request ends."""
-    _found: defaultdict[tuple[str, str, str], Counter[str]] = field(
+    """Cleanup for the end of the request."""
+    _matches: defaultdict[tuple[str, str, str], Counter[str]] = field(
         default_factory=lambda: defaultdict(Counter), init=False
     )
-    """Filter, where it looked and what it did -> what it found, how often."""
+    """(filter, prompts or completions, action) -> counts by kind of match."""
     _is_used: bool = field(default=False, init=False)
-    """Whether it counted as a use of its model and key."""
+    """Whether the use of its model and key was counted."""
 
     @property
     def num_tokens(self) -> int:
@@ -60,27 +60,27 @@ class Account:
 
     @property
     def _labels(self) -> tuple[str, str]:
-        """Of the model and the key, as they are now; both are known by the first count, which makes a use of them."""
+        """The current model and key labels. The first call, by which both are known, counts their use."""
         if not self._is_used:
             self._is_used = True
             self.metrics.use(self.model, self.key)
         return self.metrics.labels(self.model, self.key)
 
     def ask(self, num_prompt_tokens: int) -> None:
-        """The engine is asked now; until `close` the request counts as running."""
+        """Marks the submission to the engine; the request counts as running until `close`."""
         self.asked_s, self.num_prompt_tokens = time.perf_counter(), num_prompt_tokens
         model, _ = self._labels
-        running = self.metrics.running.labels(model)  # the same one at the end, also where it was dropped meanwhile
+        running = self.metrics.running.labels(model)  # decrement this same series, even if it is dropped meanwhile
         running.inc()
         self._between_tokens_s = self.metrics.between_tokens_s.labels(model)  # looked up once, not for every token
         self.leaving.callback(running.dec)
 
-    def take(self, event: TokenEvent, before_s: float | None) -> float:
-        """Counts an engine's event; `before_s` is what this call gave for the answer's event before. Returns now."""
+    def take(self, event: TokenEvent, previous_s: float | None) -> float:
+        """Counts an engine event and returns the time; pass that as `previous_s` with the completion's next event."""
         now_s = time.perf_counter()
         self.num_answer_tokens += event.token_id is not None
-        if before_s is not None:
-            self._between_tokens_s.observe(now_s - before_s if event.after_s is None else event.after_s)
+        if previous_s is not None:
+            self._between_tokens_s.observe(now_s - previous_s if event.after_s is None else event.after_s)
             return now_s
         model, _ = self._labels
         self.metrics.first_token_s.labels(model).observe(now_s - self.asked_s)
@@ -88,22 +88,22 @@ class Account:
             self.metrics.queue_s.labels(model).observe(max(0.0, now_s - self.asked_s - event.prefill_s))
         return now_s
 
-    def find(self, on: str, found: Sequence[Found]) -> None:
-        """Counts what filters found in `prompts` or `answers`."""
-        for one in found:
-            self.metrics.filtered.labels(one.label, on, one.kind, one.action).inc()
-            self._found[one.label, on, one.action][one.kind] += 1
+    def find(self, on: str, matches: Sequence[Found]) -> None:
+        """Counts filter matches in `prompts` or `answers`."""
+        for match in matches:
+            self.metrics.filtered.labels(match.label, on, match.kind, match.action).inc()
+            self._matches[match.label, on, match.action][match.kind] += 1
 
-    def _tell_found(self) -> None:
-        for (label, on, action), kinds in list(self._found.items()):  # a reader may still be at it
-            told = " ".join(f"{kind}={num}" for kind, num in sorted(kinds.copy().items()))
-            filters_logger.info("request=%s filter=%s on=%s action=%s %s", self.request_id, label, on, action, told)
+    def _log_matches(self) -> None:
+        for (label, on, action), kinds in list(self._matches.items()):  # a tokenizer thread may still be writing
+            counts = " ".join(f"{kind}={num}" for kind, num in sorted(kinds.copy().items()))
+            filters_logger.info("request=%s filter=%s on=%s action=%s %s", self.request_id, label, on, action, counts)
 
     async def close(self) -> None:
-        """Closes what the request holds, counts it and logs one line, and one for each filter that found something;
-        none has any of its text."""
+        """Runs the cleanup, updates the metrics, and logs one line plus one per filter that matched. No line contains
+        request text."""
         await self.leaving.aclose()
-        self._tell_found()
+        self._log_matches()
         if not self.path:
             return
         model, key = self._labels

@@ -1,1 +1,1 @@
-"""What may be asked for: adapters of the store, their versions and stages, canaries."""
+"""Served adapters: their versions, stages, canaries and cache."""

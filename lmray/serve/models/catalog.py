@@ -1,7 +1,6 @@
-"""Which adapters of the store may be asked for, and which version each name stands for now: an index in memory.
+"""In-memory index of the adapters that an endpoint serves, and the current version of each.
 
-It follows the store by looking at stamps, at most once a second and only when somebody asks; what did not change is not
-read again.
+It polls the store's file stamps at most once a second, and only on demand; unchanged records are not read again.
 """
 
 from __future__ import annotations
@@ -22,35 +21,34 @@ from lmray.serve.models.compatibility import Fit
 from lmray.storage.store import Listed, Store
 
 EVERY_S = 1.0
-"""Changes in the store show after so long."""
+"""Minimum interval between polls of the store."""
 UNFIT_S = 60.0
-"""After so long a version that replicas refused is tried once more: what kept it from loading may have passed."""
+"""Delay before a version that replicas rejected is tried again: the failure may have been transient."""
 PATIENCE_S = 0.05
-"""A store that takes longer to answer is not waited for: what was known before holds until it has."""
+"""Longest wait for a poll; after it, the previous index is used."""
 logger = get_logger(__name__)
 
 
 @dataclass(frozen=True)
 class Line:
-    """What stands under one name."""
+    """The versions served under one adapter name."""
 
     stamp: object
     current: Artifact | None
     refused: str | None = None
-    """Why its version, or its next one, is not served."""
+    """The reason why its current version or its canary is not served."""
     canary: Artifact | None = None
-    """The next version, for a share of the requests."""
     settings: Canary | None = None
-    """Of that."""
+    """The canary's settings."""
     unfit: frozenset[str] = frozenset()
-    """Versions that replicas refused since the line was read."""
+    """Versions that replicas rejected since the entry was read."""
     until_s: float = math.inf
-    """When it is read again, though its stamp is the same."""
+    """Time at which the entry is read again even if its stamp is unchanged."""
 
 
 class Catalogue:
-    """The adapters of `store` that `served` names and that fit, but for merged ones, which no pattern names either and
-    of which the other names alone are here. `refresh` may run on another thread than the rest."""
+    """The compatible adapters of `store` that match `served`. Merged adapters match no pattern and appear only in
+    `aliases`. `refresh` may run on another thread than the other methods."""
 
     def __init__(
         self,
@@ -62,16 +60,18 @@ class Catalogue:
         only: Callable[[], Iterable[str]] | None = None,
         clock: Callable[[], float] = time.monotonic,
     ):
-        """`reserved`: the base model's name, which no adapter may take; `only`: look after these names alone."""
-        self._store, self._artifacts, self._fit = store, Artifacts(store), fit
-        self._served = sorted(served, key=lambda one: one.is_pattern)  # a name comes before patterns it fits
-        self._merged = tuple(one.artifact for one in served if one.merged)
+        """`reserved`: the base model's name, which no adapter may take. `only`: restricts the index to these names."""
+        self._store, self._artifacts, self._requirements = store, Artifacts(store), fit
+        self._served = sorted(
+            served, key=lambda adapter: adapter.is_pattern
+        )  # exact names take precedence over patterns
+        self._merged = tuple(adapter.artifact for adapter in served if adapter.merged)
         self._reserved, self._only, self._clock = reserved, only, clock
-        self._lines: dict[str, Line] = {}
+        self._entries: dict[str, Line] = {}
         self._names: tuple[str, ...] = ()
         self._aliases: dict[str, tuple[str, str]] = {}
-        self._looked = float("-inf")
-        self._looking: asyncio.Future[None] | None = None
+        self._polled_s = float("-inf")
+        self._polling: asyncio.Future[None] | None = None
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -80,146 +80,152 @@ class Catalogue:
 
     @property
     def aliases(self) -> dict[str, tuple[str, str]]:
-        """`NAME@STAGE` of names that are served from a stage, merged or not, or have a next version there; name and
-        stage."""
+        """`NAME@STAGE` -> name and stage, for adapters (merged or not) served from a stage, and for canary stages."""
         return self._aliases
 
     @property
     def refused(self) -> dict[str, str]:
-        """Names whose version does not fit, with the reason."""
-        return {name: line.refused for name, line in self._lines.items() if line.refused}
+        """Names with a version that cannot be served, and the reason."""
+        return {name: entry.refused for name, entry in self._entries.items() if entry.refused}
 
     def line(self, name: str) -> Line | None:
-        """What stands under `name`, None where nothing is served."""
-        line = self._lines.get(name)
-        return line if line is not None and line.current is not None else None
+        """The entry of `name`; None if it is not served."""
+        entry = self._entries.get(name)
+        return entry if entry is not None and entry.current is not None else None
 
     async def current(self, name: str) -> Artifact | None:
-        """What `name` stands for in the store as it is now, not as it was at the last look."""
-        served, before = self._served_as(name), self._lines.get(name)
+        """The current version of `name`, read from the store now instead of from the index."""
+        served, before = self._match(name), self._entries.get(name)
         if served is None or before is None:
             return None
-        line = await asyncio.to_thread(self._line, name, served)
-        if self._lines.get(name) is before:
-            self._lines[name] = line
-        return line.current
+        entry = await asyncio.to_thread(self._load_entry, name, served)
+        if self._entries.get(name) is before:
+            self._entries[name] = entry
+        return entry.current
 
     async def refuse(self, name: str, version: str, why: str) -> Artifact | None:
-        """Takes `version` (`NAME@VERSION`), which replicas refuse, from under `name`, for `UNFIT_S` or until its stages
-        change; what its stage held before serves meanwhile. Returns what does; None where nothing is left."""
-        line = self._lines.get(name)
-        if line is None or line.current is None or line.current.ref != version:
-            return line.current if line is not None else None
-        if line.current.id in line.unfit:
+        """Withdraws `version` (`NAME@VERSION`), which replicas reject, for `REJECT_S` or until the stages change.
+        Returns the previous version, which serves meanwhile; None if there is none."""
+        entry = self._entries.get(name)
+        if entry is None or entry.current is None or entry.current.ref != version:
+            return entry.current if entry is not None else None
+        if entry.current.id in entry.unfit:
             return None
-        unfit, until_s = line.unfit | {line.current.id}, self._clock() + UNFIT_S
-        earlier = await asyncio.to_thread(self._earlier, name, unfit)
-        if self._lines.get(name) is line:
-            changed = replace(line, refused=why, unfit=unfit, until_s=until_s)
-            self._lines[name] = changed if earlier is None else replace(changed, current=earlier)
-            serves = f"`{earlier.ref}` serves this name" if earlier is not None else "nothing earlier serves"
-            logger.warning("%s, for `%s` cannot be: %s", serves, version, why)
+        rejected, until_s = entry.unfit | {entry.current.id}, self._clock() + UNFIT_S
+        earlier = await asyncio.to_thread(self._find_earlier, name, rejected)
+        if self._entries.get(name) is entry:
+            changed = replace(entry, refused=why, unfit=rejected, until_s=until_s)
+            self._entries[name] = changed if earlier is None else replace(changed, current=earlier)
+            fallback = f"`{earlier.ref}` is served instead" if earlier is not None else "there is no earlier version"
+            logger.warning("`%s` cannot be served, %s: %s", version, fallback, why)
         return earlier
 
-    def _earlier(self, name: str, unfit: frozenset[str]) -> Artifact | None:
-        """The last version that `name` stood for, by its stage's log or by age, which fits and is none of `unfit`."""
+    def _find_earlier(self, name: str, rejected: frozenset[str]) -> Artifact | None:
+        """The latest compatible version of `name`, by stage history or by age, that is not in `rejected`."""
         try:
-            served = self._served_as(name)
-            versions = {one.id: one for one in reversed(self._artifacts.versions(name))}
+            served = self._match(name)
+            versions = {version.id: version for version in reversed(self._artifacts.versions(name))}
             if served is not None and served.stage in STAGES:
-                log = [one["previous"] for one in self._artifacts.log(name) if one["stage"] == served.stage]
-                versions = {one: versions[one] for one in reversed(log) if one in versions}
-            return next((one for one in versions.values() if one.id not in unfit and self._fits(one)), None)
+                log = [version["previous"] for version in self._artifacts.log(name) if version["stage"] == served.stage]
+                versions = {version: versions[version] for version in reversed(log) if version in versions}
+            return next(
+                (
+                    version
+                    for version in versions.values()
+                    if version.id not in rejected and self._is_compatible(version)
+                ),
+                None,
+            )
         except (ArtifactError, OSError, LookupError, TypeError, AttributeError, ValueError) as error:
-            logger.warning("what `%s` stood for before cannot be read: %s", name, error)
+            logger.warning("the earlier versions of `%s` cannot be read: %s", name, error)
             return None
 
-    def _fits(self, artifact: Artifact) -> bool:
+    def _is_compatible(self, artifact: Artifact) -> bool:
         try:
-            self._fit.check(artifact)
+            self._requirements.check(artifact)
         except ArtifactError:
             return False
         return True
 
     def refresh(self) -> None:
-        """Brings the index up to date. Raises OSError where the store cannot be listed."""
+        """Updates the index. Raises OSError if the store cannot be listed."""
         store: Listed = self._store
         if self._only is None:
             store = self._store.listed("artifacts")
         names = store.folders("artifacts") if self._only is None else sorted(set(self._only()))
-        lines: dict[str, Line] = {}
+        entries: dict[str, Line] = {}
         for name in names:
-            served = self._served_as(name)
+            served = self._match(name)
             if served is not None and not served.merged and name != self._reserved:
-                lines[name] = self._line(name, served, store)
-        self._lines = lines
-        self._names = tuple(name for name, line in lines.items() if line.current is not None)
-        answering = (*self._names, *self._merged)
-        stages = [(name, served.stage) for name in answering if (served := self._served_as(name)) is not None]
-        stages += [(name, line.settings.stage) for name, line in lines.items() if line.settings is not None]
+                entries[name] = self._load_entry(name, served, store)
+        self._entries = entries
+        self._names = tuple(name for name, entry in entries.items() if entry.current is not None)
+        all_names = (*self._names, *self._merged)
+        stages = [(name, served.stage) for name in all_names if (served := self._match(name)) is not None]
+        stages += [(name, entry.settings.stage) for name, entry in entries.items() if entry.settings is not None]
         self._aliases = {f"{name}@{stage}": (name, stage) for name, stage in stages if stage in STAGES}
 
     async def look(self, *, now: bool = False) -> None:
-        """Refreshes where the last look was `EVERY_S` ago or `now`, on a thread of its own, one at a time."""
-        running = self._looking is not None and not self._looking.done()
-        if not running and (now or self._clock() - self._looked >= EVERY_S):
-            self._looked = self._clock()
-            self._looking = asyncio.ensure_future(asyncio.to_thread(self._refresh_or_log))
-        if self._looking is not None:
-            await asyncio.wait({self._looking}, timeout=PATIENCE_S)
+        """Refreshes on a thread, one at a time, if `now` is set or the last poll was `POLL_INTERVAL_S` ago."""
+        running = self._polling is not None and not self._polling.done()
+        if not running and (now or self._clock() - self._polled_s >= EVERY_S):
+            self._polled_s = self._clock()
+            self._polling = asyncio.ensure_future(asyncio.to_thread(self._refresh_or_log))
+        if self._polling is not None:
+            await asyncio.wait({self._polling}, timeout=PATIENCE_S)
 
     def _refresh_or_log(self) -> None:
         try:
             self.refresh()
         except OSError as error:
-            logger.warning("the store cannot be read, what was known of it holds: %s", error)
+            logger.warning("the store cannot be read; using the cached index: %s", error)
 
-    def _line(self, name: str, served: ServedAdapter, store: Listed | None = None) -> Line:
-        """The line of `name`, read again where its stamp in `store` changed, by default as it is now. One that cannot
-        be read is what it was, and is read again with the next look."""
-        known = self._lines.get(name)
+    def _load_entry(self, name: str, served: ServedAdapter, store: Listed | None = None) -> Line:
+        """The entry of `name`, read again if its stamp in `store` changed. On a read error the old entry stays, and the
+        next poll retries."""
+        cached = self._entries.get(name)
         try:
             stamp = self._stamp(name, served, store or self._store)
-            holds = known is not None and known.stamp == stamp and self._clock() < known.until_s
-            return known if known is not None and holds else self._read(name, served, stamp, known)
+            is_fresh = cached is not None and cached.stamp == stamp and self._clock() < cached.until_s
+            return cached if cached is not None and is_fresh else self._read(name, served, stamp, cached)
         except OSError as error:
-            logger.warning("artifact `%s` cannot be read, what was known of it holds: %s", name, error)
-            return known or Line(object(), None, f"artifact `{name}`: cannot be read: {error}")  # equals no stamp
+            logger.warning("artifact `%s` cannot be read; using its cached entry: %s", name, error)
+            return cached or Line(object(), None, f"artifact `{name}`: cannot be read: {error}")  # equals no stamp
 
-    def _served_as(self, name: str) -> ServedAdapter | None:
-        if not is_name(name):  # a folder that somebody made by hand
+    def _match(self, name: str) -> ServedAdapter | None:
+        if not is_name(name):  # a folder created by hand
             return None
-        return next((one for one in self._served if fnmatchcase(name, one.artifact)), None)
+        return next((adapter for adapter in self._served if fnmatchcase(name, adapter.artifact)), None)
 
     def _stamp(self, name: str, served: ServedAdapter, store: Listed) -> object:
         stages = store.stamp(f"artifacts/{name}/stages.json")
         return stages if served.stage in STAGES else (stages, *store.list(f"artifacts/{name}/versions"))
 
-    def _read(self, name: str, served: ServedAdapter, stamp: object, known: Line | None) -> Line:
-        """The line of `name`. A version that does not fit leaves the one before it in place."""
-        current, refused = self._version(name, served.stage)
-        if refused is not None and known is not None and known.current is not None:
-            current = known.current
-            logger.warning("`%s` stays what serves this name: %s", current.ref, refused)
-        line = Line(stamp, current, refused)
+    def _read(self, name: str, served: ServedAdapter, stamp: object, cached: Line | None) -> Line:
+        """Reads the entry of `name`. An incompatible version leaves the previous one in place."""
+        current, refused = self._find_version(name, served.stage)
+        if refused is not None and cached is not None and cached.current is not None:
+            current = cached.current
+            logger.warning("`%s` is still served: %s", current.ref, refused)
+        entry = Line(stamp, current, refused)
         if served.canary is None or current is None:
-            return line
-        canary, refused = self._version(name, served.canary.stage)
+            return entry
+        canary, refused = self._find_version(name, served.canary.stage)
         if canary is None:
-            return replace(line, refused=line.refused or refused)
-        if canary.id == current.id:  # promoted; its stage's name goes on
-            return replace(line, settings=served.canary)
-        return replace(line, canary=canary, settings=served.canary)
+            return replace(entry, refused=entry.refused or refused)
+        if canary.id == current.id:  # promoted; `NAME@STAGE` stays valid
+            return replace(entry, settings=served.canary)
+        return replace(entry, canary=canary, settings=served.canary)
 
-    def _version(self, name: str, stage: str | None) -> tuple[Artifact | None, str | None]:
-        """What `stage` of `name` holds, or why that is not served; neither where it holds nothing."""
+    def _find_version(self, name: str, stage: str | None) -> tuple[Artifact | None, str | None]:
+        """The version in `stage` of `name`, or the reason why it is not served; both None for an empty stage."""
         try:
             if stage in STAGES and stage not in self._artifacts.stages(name):
                 return None, None
             artifact = self._artifacts.find(ArtifactRef(name, stage))
-            self._fit.check(artifact)
+            self._requirements.check(artifact)
         except ArtifactError as error:
             return None, str(error)
-        except (LookupError, TypeError, AttributeError, ValueError) as error:  # of one record; the others are served
+        except (LookupError, TypeError, AttributeError, ValueError) as error:  # one bad record must not affect others
             return None, f"artifact `{name}`: its record cannot be read: {error}"
         return artifact, None

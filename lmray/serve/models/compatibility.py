@@ -1,6 +1,6 @@
-"""What an adapter of the store must be to be served on a base model, told by its record before a file is read.
+"""Compatibility of a stored adapter with a base model, checked from its record before any file is read.
 
-Shapes, ranks and numbers are the engine's to check when it reads the weights.
+The engine checks shapes, ranks and values when it loads the weights.
 """
 
 from __future__ import annotations
@@ -20,25 +20,25 @@ from lmray.units import human_bytes
 
 @dataclass(frozen=True)
 class Fit:
-    """A base model, as adapters name it, and the largest adapter it is served with."""
+    """The base model that an adapter must have been trained on, and the adapter size limit."""
 
     source: str
     digest: str
-    """Of the base model's weights."""
+    """Digest of the base model's weights."""
     rope_scaling: RopeScaling | None
     max_adapter_bytes: int
     chat: Chat | None = None
-    """How the base model is asked. None: an adapter may have learned otherwise."""
+    """The base model's chat settings. None: the adapter's may differ."""
 
     def check(self, artifact: Artifact) -> None:
-        """Raises ArtifactError with what does not fit."""
+        """Raises ArtifactError for an incompatible artifact."""
         where = f"artifact `{artifact.ref}`"
         if artifact.kind != "adapter":
             hint = f"serve it as `model.source: artifact:{artifact.name}`"
             raise ArtifactError(where, f"is a {artifact.kind}", allowed="adapter", hint=hint)
         digest, source = artifact.base.get("digest"), artifact.base.get("source")
         if digest != self.digest:
-            hint = f"set `model.source: {source}`, or train it again on this model"
+            hint = f"set `model.source: {source}`, or retrain it on this model"
             allowed = f"adapters of `{self.source}` ({self.digest[:12]})"
             raise ArtifactError(where, f"was trained on `{source}` ({str(digest)[:12]})", allowed=allowed, hint=hint)
         check_same_scaling(where, RopeScaling.of(artifact.base), self.rope_scaling)
@@ -48,40 +48,42 @@ class Fit:
         self.check_size(artifact, artifact.num_bytes)
 
     def check_size(self, artifact: Artifact, num_bytes: int) -> None:
-        """Raises ArtifactError for files that are larger than allowed."""
+        """Raises ArtifactError if `num_bytes` exceeds the limit."""
         if num_bytes > self.max_adapter_bytes:
             allowed = f"up to {human_bytes(self.max_adapter_bytes)}"
-            hint = "raise `adapter_cache.max_adapter_bytes`, and `max_bytes` where that is less"
+            hint = "raise `adapter_cache.max_adapter_bytes`, and `max_bytes` if that is lower"
             raise ArtifactError(
                 f"artifact `{artifact.ref}`", f"has {human_bytes(num_bytes)}", allowed=allowed, hint=hint
             )
 
 
 def _check_files(artifact: Artifact) -> None:
-    """A record is read from the store like any file: its names must stay inside the folder they are copied to."""
-    for name, facts in artifact.files.items():
+    """A record is untrusted input: its file names must stay inside the folder they are copied to."""
+    for name, info in artifact.files.items():
         path = PurePosixPath(name)
-        stays = not path.is_absolute() and ".." not in path.parts and "\\" not in name and name.endswith(ALLOWED_FILES)
-        if not stays or not re.fullmatch(r"[0-9a-f]{64}", str(facts.get("sha256"))):
+        is_safe = (
+            not path.is_absolute() and ".." not in path.parts and "\\" not in name and name.endswith(ALLOWED_FILES)
+        )
+        if not is_safe or not re.fullmatch(r"[0-9a-f]{64}", str(info.get("sha256"))):
             allowed = f"relative names that end with {' '.join(ALLOWED_FILES)}, and SHA-256 digests"
             raise ArtifactError(f"artifact `{artifact.ref}`", f"names a file `{name}`", allowed=allowed)
 
 
 class StoredAdapters:
-    """The adapters of a store that fit, by handle (`NAME@VERSION`). Blocks while it reads."""
+    """The compatible adapters of a store, by handle (`NAME@VERSION`). Its I/O is blocking."""
 
     def __init__(self, store: Store, fit: Fit):
-        self._store, self._artifacts, self._fit = store, Artifacts(store), fit
+        self._store, self._artifacts, self._requirements = store, Artifacts(store), fit
 
     def find(self, handle: str) -> Candidate:
-        """The adapter as a folder of this node, every digest checked. Raises ArtifactError."""
+        """Checks the adapter out to a local folder, verifying every digest. Raises ArtifactError."""
         artifact = self._artifacts.find(ArtifactRef.parse(handle))
-        self._fit.check(artifact)
+        self._requirements.check(artifact)
         folder = self._checkout(artifact)
         return Candidate(folder, sum(path.stat().st_size for path in folder.rglob("*") if path.is_file()))
 
     def _checkout(self, artifact: Artifact) -> Path:
-        """Sizes are checked before anything is copied: what a record says is not what must be there."""
-        stamps = [self._store.stamp(f"objects/{facts['sha256']}") for facts in artifact.files.values()]
-        self._fit.check_size(artifact, sum(int(stamp[-1]) for stamp in stamps if stamp is not None))
+        """Checks the actual sizes before copying, since the record may understate them."""
+        stamps = [self._store.stamp(f"objects/{info['sha256']}") for info in artifact.files.values()]
+        self._requirements.check_size(artifact, sum(int(stamp[-1]) for stamp in stamps if stamp is not None))
         return self._artifacts.checkout(artifact)

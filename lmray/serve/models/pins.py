@@ -1,5 +1,5 @@
-"""Adapters that every replica of an endpoint keeps loaded by an operator's wish: a list in the store, so that it holds
-for replicas that start later and for the endpoint's next life."""
+"""Adapters that an operator pinned on all replicas. The list is in the store, so it applies to later replicas and
+survives a restart."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ class Pins:
         self._names: tuple[str, ...] = ()
 
     def names(self) -> tuple[str, ...]:
-        """Sorted; read again where somebody changed them. Raises ArtifactError for a file that is no list of names."""
+        """The sorted names, read again if the file changed. Raises ArtifactError for a corrupt file."""
         if (stamp := self._store.stamp(self._key)) != self._stamp:
             self._names, self._stamp = self._decode(self._store.get(self._key)), stamp
         return self._names
 
     def change(self, name: str, *, pinned: bool) -> tuple[str, ...]:
-        """Adds `name` or takes it out; returns all names."""
+        """Adds or removes `name`, and returns all names."""
         while True:
             document = self._store.get(self._key)
             before = set(self._decode(document))
@@ -40,4 +40,6 @@ class Pins:
                 return tuple(names)
         except ValueError:
             pass
-        raise ArtifactError(f"{self._store.place}/{self._key}", "is no list of names", hint="remove the file")
+        raise ArtifactError(
+            f"{self._store.place}/{self._key}", "is corrupt: not a list of names", hint="remove the file"
+        )

@@ -1,7 +1,7 @@
-"""Tokenizers by what is asked for: each adapter is asked in the chat template that was kept with it.
+"""Tokenizers by adapter, so that each is prompted with the chat template that was saved with it.
 
-Beside one base that is the base's own, or one that was given room for tools and calls (`lmray.data.chat.template`); merged
-adapters bring a tokenizer of their own. Only reader threads ask.
+An unmerged adapter has the base model's template, or one extended for tool calls (`lmray.data.chat.template`); a merged
+one has its own tokenizer. Used only on the gateway's tokenizer threads.
 """
 
 from __future__ import annotations
@@ -21,41 +21,41 @@ TEMPLATE = "chat_template.jinja"
 
 
 class AskedTokenizers(Mapping[str, "PreTrainedTokenizerBase"]):
-    """Of adapters that are asked otherwise than the base model, by name."""
+    """Adapter name -> tokenizer, for adapters with their own chat template."""
 
     def __init__(
         self,
         base: PreTrainedTokenizerBase,
         merged: Mapping[str, PreTrainedTokenizerBase],
-        catalogue: Catalogue,
+        catalog: Catalogue,
         store: Store,
     ):
-        self._base, self._merged, self._catalogue, self._artifacts = base, merged, catalogue, Artifacts(store)
+        self._base, self._merged, self._catalog, self._artifacts = base, merged, catalog, Artifacts(store)
         self._by_digest: dict[str, PreTrainedTokenizerBase] = {}
 
     def __getitem__(self, name: str) -> PreTrainedTokenizerBase:
         if name in self._merged:
             return self._merged[name]
-        line = self._catalogue.line(name)
-        artifact = line.current if line is not None else None
+        entry = self._catalog.line(name)
+        artifact = entry.current if entry is not None else None
         if artifact is None or TEMPLATE not in artifact.files:
             raise KeyError(name)
         digest = artifact.files[TEMPLATE]["sha256"]
         if digest not in self._by_digest:
-            self._by_digest[digest] = self._asking(artifact)
+            self._by_digest[digest] = self._with_template(artifact)
         return self._by_digest[digest]
 
     def __iter__(self) -> Iterator[str]:
-        return iter(dict.fromkeys((*self._merged, *self._catalogue.names)))
+        return iter(dict.fromkeys((*self._merged, *self._catalog.names)))
 
     def __len__(self) -> int:
         return len(list(iter(self)))
 
-    def _asking(self, artifact: Artifact) -> PreTrainedTokenizerBase:
-        """The base model's, with the template of `artifact`."""
+    def _with_template(self, artifact: Artifact) -> PreTrainedTokenizerBase:
+        """The base model's tokenizer with the chat template of `artifact`."""
         template = (self._artifacts.checkout(artifact) / TEMPLATE).read_text(encoding="utf-8")
         if template == self._base.chat_template:
             return self._base
-        own = copy.copy(self._base)
-        own.chat_template = template
-        return own
+        tokenizer = copy.copy(self._base)
+        tokenizer.chat_template = template
+        return tokenizer

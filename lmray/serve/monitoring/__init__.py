@@ -1,1 +1,1 @@
-"""What is measured of an endpoint and its answers."""
+"""Metrics, drift detection and scheduled evaluations of an endpoint."""

@@ -1,8 +1,7 @@
-"""What is known of the answers of each version of an endpoint: baselines, windows, and what came of comparing them.
+"""Drift state of each served version: baseline, current window and last comparison. Holds only numbers.
 
-Numbers only. A version's first answers, kept in the store, are the baseline; after them every full window is compared
-with it (`lmray.scheduling.drift`) and a new one begins. A change of the outcome is logged and kept as an event of the
-endpoint. Runs in the gateway.
+A version's first completions form its baseline, which is saved in the store. Each later full window is compared with it
+(`lmray.scheduling.drift`). A change of the outcome is logged and stored as an event. Runs in the gateway.
 """
 
 from __future__ import annotations
@@ -16,28 +15,28 @@ from dataclasses import asdict, dataclass, field
 from functools import partial
 from typing import Any, Literal, TypeVar
 
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
 from lmray.config.monitor import Monitor
 from lmray.errors import DataError, did_you_mean
 from lmray.logs import get_logger
-from lmray.metrics.names import SERVE
 from lmray.scheduling.drift import Difference, compare
+from lmray.serve.monitoring.metrics import build_family
 from lmray.storage.store import Store
 
 T = TypeVar("T")
 MAX_VERSIONS = 1000
-"""Versions that are watched at a time; those not answered for longest are forgotten, but for their baselines."""
+"""Versions monitored at a time; the least recently used are dropped, except for their stored baselines."""
 MAX_SHOWN = 50
-"""Versions that metrics tell of, those with alerts first."""
+"""Versions exported as metrics, those with alerts first."""
 logger = get_logger(__name__)
 Outcome = Literal["learning", "ok", "alert"]
 
 
 @dataclass
 class Scored:
-    """Scores of some answers: by measure, those that have it."""
+    """The scores of several completions, by metric; a completion may lack some metrics."""
 
     count: int = 0
     values: dict[str, list[float]] = field(default_factory=dict)
@@ -50,7 +49,7 @@ class Scored:
 
 @dataclass
 class Watched:
-    """One version."""
+    """The drift state of one version."""
 
     baseline: Scored
     window: Scored = field(default_factory=Scored)
@@ -58,111 +57,117 @@ class Watched:
     alerts: int = 0
     outcome: Outcome = "learning"
     differences: dict[str, Difference] = field(default_factory=dict)
-    """Of the last full window."""
+    """From the last full window."""
 
 
 class Drift(Collector):
-    """All versions of one endpoint, by `NAME@VERSION`."""
+    """Drift detection for all versions of one endpoint, by `NAME@VERSION`."""
 
     def __init__(self, store: Store, endpoint: str, settings: Monitor):
         self._store, self._settings = store, settings
         self._folder = f"endpoints/{endpoint}"
         self._versions: OrderedDict[str, Watched] = OrderedDict()
         self._baselines: OrderedDict[str, Scored] = OrderedDict()
-        self._turn = asyncio.Lock()  # what is written last is what is known
+        self._lock = asyncio.Lock()  # orders the writes, so that the store matches memory
         self.missed = 0
-        """Sampled answers that nobody had time to score."""
+        """Sampled completions that were dropped unscored."""
 
     async def add(self, version: str, scores: Mapping[str, float]) -> None:
-        """Takes an answer's scores by measure; compares where a window is full. Raises OSError where the store cannot
-        be written to."""
-        async with self._turn:
+        """Adds one completion's scores, and compares a full window. Raises OSError if the store is not writable."""
+        async with self._lock:
             await self._add(version, scores)
 
     async def reset(self, version: str) -> None:
-        """The baseline of `version` is learnt anew from its next answers. Raises DataError for an unknown one."""
+        """Rebuilds the baseline of `version` from its next completions. Raises DataError for an unknown version."""
         if version not in self._versions:
             hint = did_you_mean(version, self._versions)
-            allowed = ", ".join(self._versions) or "none has been answered yet"
-            raise DataError(f"version `{version}`", "is not watched", allowed=allowed, hint=hint)
-        async with self._turn:
+            allowed = ", ".join(self._versions) or "no version has been sampled yet"
+            raise DataError(f"version `{version}`", "is not monitored", allowed=allowed, hint=hint)
+        async with self._lock:
             baseline = self._versions[version].baseline
             baseline.count, baseline.values = 0, {}
-            for watched in self._versions.values():
-                if watched.baseline is baseline:
-                    watched.window, watched.outcome, watched.differences = Scored(), "learning", {}
+            for state in self._versions.values():
+                if state.baseline is baseline:
+                    state.window, state.outcome, state.differences = Scored(), "learning", {}
             await self._write(self._key(version), asdict(baseline))
 
     def report(self) -> list[dict[str, Any]]:
-        """Every version that is watched; JSON types."""
+        """The state of every monitored version; JSON types."""
         return [
             {
                 "version": version,
-                "outcome": watched.outcome,
-                "answers": watched.answers,
-                "alerts": watched.alerts,
-                "baseline": watched.baseline.count,
-                "window": watched.window.count,
-                "measures": {name: asdict(one) for name, one in watched.differences.items()},
+                "outcome": state.outcome,
+                "answers": state.answers,
+                "alerts": state.alerts,
+                "baseline": state.baseline.count,
+                "window": state.window.count,
+                "measures": {name: asdict(difference) for name, difference in state.differences.items()},
             }
-            for version, watched in sorted(self._versions.items())
+            for version, state in sorted(self._versions.items())
         ]
 
     def collect(self) -> Iterator[Metric]:
-        """The same for Prometheus, of at most MAX_SHOWN versions. Another thread may call it."""
-        ranked = sorted(self._versions.items(), key=lambda one: (one[1].outcome != "alert", -one[1].answers))
-        shown = [(version.partition("@")[::2], watched) for version, watched in ranked[:MAX_SHOWN]]
-        yield _family("lmray_serve_drift_answers_total", [(names, one.answers) for names, one in shown])
-        yield _family("lmray_serve_drift_alerts_total", [(names, one.alerts) for names, one in shown])
-        yield _family("lmray_serve_drift_alert", [(names, one.outcome == "alert") for names, one in shown])
+        """Prometheus metrics of at most `MAX_EXPORTED` versions. May be called from another thread."""
+        ranked = sorted(self._versions.items(), key=lambda item: (item[1].outcome != "alert", -item[1].answers))
+        shown = [(version.partition("@")[::2], state) for version, state in ranked[:MAX_SHOWN]]
+        labels = ("model", "version")
+        yield build_family(
+            "lmray_serve_drift_answers_total", labels, [(names, state.answers) for names, state in shown]
+        )
+        yield build_family("lmray_serve_drift_alerts_total", labels, [(names, state.alerts) for names, state in shown])
+        yield build_family(
+            "lmray_serve_drift_alert", labels, [(names, state.outcome == "alert") for names, state in shown]
+        )
         distances = [
             ((*names, measure), difference.distance)
-            for names, one in shown
-            for measure, difference in one.differences.items()
+            for names, state in shown
+            for measure, difference in state.differences.items()
         ]
-        yield _family("lmray_serve_drift_distance", distances, ("model", "version", "measure"))
-        yield _family("lmray_serve_drift_missed_total", [((), self.missed)], ())
+        yield build_family("lmray_serve_drift_distance", (*labels, "measure"), distances)
+        yield build_family("lmray_serve_drift_missed_total", (), [((), self.missed)])
 
     async def _add(self, version: str, scores: Mapping[str, float]) -> None:
-        watched = self._versions.get(version) or Watched(await self._baseline(version))
-        _remember(self._versions, version, watched)
-        watched.answers += 1
-        if watched.baseline.count < self._settings.window:
-            watched.baseline.add(scores)
-            if watched.baseline.count == self._settings.window:
-                await self._write(self._key(version), asdict(watched.baseline))
+        state = self._versions.get(version) or Watched(await self._load_baseline(version))
+        _put_lru(self._versions, version, state)
+        state.answers += 1
+        if state.baseline.count < self._settings.window:
+            state.baseline.add(scores)
+            if state.baseline.count == self._settings.window:
+                await self._write(self._key(version), asdict(state.baseline))
             return
-        watched.window.add(scores)
-        if watched.window.count >= self._settings.window:
-            await self._judge(version, watched)
+        state.window.add(scores)
+        if state.window.count >= self._settings.window:
+            await self._compare_window(version, state)
 
-    async def _judge(self, version: str, watched: Watched) -> None:
-        """Compares a full window, and begins the next."""
-        window, watched.window = watched.window, Scored()
-        told = partial(compare, watched.baseline.values, window.values, false_alarms=self._settings.false_alarms)
-        found = await asyncio.to_thread(told)  # of large windows that takes a while
-        drifted = {name: one for name, one in found.items() if one.drifted}
-        before, watched.outcome = watched.outcome, "alert" if drifted else "ok"
-        watched.differences = found
-        watched.alerts += bool(drifted)
+    async def _compare_window(self, version: str, state: Watched) -> None:
+        """Compares a full window with the baseline, and starts the next."""
+        window, state.window = state.window, Scored()
+        run_test = partial(compare, state.baseline.values, window.values, false_alarms=self._settings.false_alarms)
+        differences = await asyncio.to_thread(run_test)  # slow for large windows
+        drifted = {name: difference for name, difference in differences.items() if difference.drifted}
+        before, state.outcome = state.outcome, "alert" if drifted else "ok"
+        state.differences = differences
+        state.alerts += bool(drifted)
         if drifted and before != "alert":
-            told = "; ".join(f"{name} {one.before:.4g} -> {one.now:.4g}" for name, one in drifted.items())
-            logger.warning("answers of `%s` are not what they were: %s", version, told)
+            summary = "; ".join(
+                f"{name} {difference.before:.4g} -> {difference.now:.4g}" for name, difference in drifted.items()
+            )
+            logger.warning("drift detected in the completions of `%s`: %s", version, summary)
         elif before == "alert" and not drifted:
-            logger.warning("answers of `%s` are again what they were", version)
+            logger.warning("completions of `%s` match the baseline again", version)
         else:
             return
-        event = {"event": "drift", "version": version, "outcome": watched.outcome, "answers": watched.answers}
-        measures = {name: asdict(one) for name, one in found.items()}
+        event = {"event": "drift", "version": version, "outcome": state.outcome, "answers": state.answers}
+        measures = {name: asdict(difference) for name, difference in differences.items()}
         name = f"{self._folder}/events/{time.time_ns()}-drift.json"
         await self._write(name, {**event, "measures": measures, "time": round(time.time(), 3)})
 
-    async def _baseline(self, version: str) -> Scored:
-        """What `version` is compared with: in memory, in the store, or to be learnt."""
+    async def _load_baseline(self, version: str) -> Scored:
+        """The baseline of `version`: from memory, from the store, or a new empty one."""
         key = self._key(version)
         if key not in self._baselines:
             document = await asyncio.to_thread(self._store.get, key)
-            _remember(self._baselines, key, self._decode(key, document))
+            _put_lru(self._baselines, key, self._decode(key, document))
         return self._baselines[key]
 
     def _key(self, version: str) -> str:
@@ -171,29 +176,21 @@ class Drift(Collector):
 
     def _decode(self, key: str, document: bytes | None) -> Scored:
         try:
-            told = json.loads(document or b"{}")
-            values = {str(name): [float(value) for value in found] for name, found in told.get("values", {}).items()}
-            return Scored(int(told.get("count", 0)), values)
+            stored = json.loads(document or b"{}")
+            values = {
+                str(name): [float(value) for value in scores] for name, scores in stored.get("values", {}).items()
+            }
+            return Scored(int(stored.get("count", 0)), values)
         except (ValueError, TypeError, AttributeError):
-            logger.warning("%s/%s is no baseline; it is learnt anew", self._store.place, key)
+            logger.warning("%s/%s is corrupt: not a valid baseline; rebuilding it", self._store.place, key)
             return Scored()
 
     async def _write(self, key: str, value: Any) -> None:
         await asyncio.to_thread(self._store.put, key, (json.dumps(value) + "\n").encode())
 
 
-def _remember(known: OrderedDict[str, T], key: str, value: T) -> None:
-    known[key] = value
-    known.move_to_end(key)
-    if len(known) > MAX_VERSIONS:
-        known.popitem(last=False)
-
-
-def _family(
-    name: str, values: list[tuple[tuple[str, ...], float]], labels: tuple[str, ...] = ("model", "version")
-) -> Metric:
-    kind = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
-    family = kind(name, SERVE[name].help, labels=labels)
-    for names, value in values:
-        family.add_metric(names, value)
-    return family
+def _put_lru(cache: OrderedDict[str, T], key: str, value: T) -> None:
+    cache[key] = value
+    cache.move_to_end(key)
+    if len(cache) > MAX_VERSIONS:
+        cache.popitem(last=False)

@@ -1,4 +1,4 @@
-"""What scheduled evaluations found of what an endpoint has in production, as Prometheus reads it."""
+"""Prometheus metrics from the results of an endpoint's scheduled evaluations."""
 
 from __future__ import annotations
 
@@ -16,23 +16,23 @@ from lmray.logs import get_logger
 from lmray.metrics.names import SERVE, metric
 
 READ_S = 30.0
-"""Records are read again after so long."""
+"""Interval at which the records are read again."""
 logger = get_logger(__name__)
 
 
 class Evaluated(Collector):
-    """Of the versions that `scheduled` evaluations, whose jobs name their store, would measure now."""
+    """Exports the versions that the `scheduled` evaluations, whose jobs name their store, would evaluate now."""
 
     def __init__(self, scheduled: Sequence[ScheduledEvaluation], *, clock: Callable[[], float] = time.time):
         self._scheduled, self._clock = scheduled, clock
         self._read_s = -READ_S
-        self._found: dict[str, list[Standing]] = {}
-        """By the name of a job."""
-        self._said: dict[str, str] = {}
-        """Name of a job -> why nothing new is told of it."""
+        self._statuses: dict[str, list[Standing]] = {}
+        """Job name -> status of each target."""
+        self._errors: dict[str, str] = {}
+        """Job name -> its last read error."""
 
     async def look(self) -> None:
-        """What the page tells next."""
+        """Reads the records for the next scrape, if due."""
         if self._scheduled and abs(self._clock() - self._read_s) >= READ_S:
             self._read_s = self._clock()
             await asyncio.to_thread(self._read)
@@ -42,34 +42,34 @@ class Evaluated(Collector):
         due = _family("lmray_serve_evaluation_due", *labels)
         worse = _family("lmray_serve_evaluation_worse", *labels)
         scores = _family("lmray_serve_evaluation_score", *labels, "measure")
-        for one in self._scheduled:
-            for found in self._found.get(one.job.name, ()):
-                values = (*found.version.partition("@")[::2], one.job.name, found.label)
-                due.add_metric(values, found.is_due(every_s=3600 * one.every_hours, now=self._clock()))
-                if found.last is not None:
-                    worse.add_metric(values, len(found.last.worse))
-                    for measure, value in found.last.metrics.items():
-                        if _can_be_worse(measure):
-                            scores.add_metric((*values, measure), value)
+        for evaluation in self._scheduled:
+            for status in self._statuses.get(evaluation.job.name, ()):
+                values = (*status.version.partition("@")[::2], evaluation.job.name, status.label)
+                due.add_metric(values, status.is_due(every_s=3600 * evaluation.every_hours, now=self._clock()))
+                if status.last is not None:
+                    worse.add_metric(values, len(status.last.worse))
+                    for metric_name, value in status.last.metrics.items():
+                        if _has_direction(metric_name):
+                            scores.add_metric((*values, metric_name), value)
         yield from (due, worse, scores)
 
     def _read(self) -> None:
-        """Of a job whose records cannot be read, what was told before stays."""
-        found, said = dict(self._found), {}
-        for job in [one.job for one in self._scheduled]:
+        """A job whose records cannot be read keeps its previous values."""
+        statuses, errors = dict(self._statuses), {}
+        for job in [evaluation.job for evaluation in self._scheduled]:
             try:
-                found[job.name] = standings(job, now=self._clock())
+                statuses[job.name] = standings(job, now=self._clock())
             except (LmrayError, OSError) as error:
-                said[job.name] = str(error)
-                if said[job.name] != self._said.get(job.name):
-                    logger.warning("evaluation `%s` cannot be told: %s", job.name, error)
-        self._found, self._said = found, said
+                errors[job.name] = str(error)
+                if errors[job.name] != self._errors.get(job.name):
+                    logger.warning("the results of evaluation `%s` cannot be read: %s", job.name, error)
+        self._statuses, self._errors = statuses, errors
 
 
-def _can_be_worse(measure: str) -> bool:
-    """Not of one that an earlier lmray named otherwise."""
+def _has_direction(metric_name: str) -> bool:
+    """False also for a metric name from an earlier lmray version."""
     try:
-        return bool(metric(measure).better)
+        return bool(metric(metric_name).better)
     except KeyError:
         return False
 

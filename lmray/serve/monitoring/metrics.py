@@ -1,22 +1,22 @@
-"""What the gateway counts, as Prometheus reads it. Labels are names of models and of keys, never a key or a text.
+"""The gateway's Prometheus metrics. Labels hold names of models and keys, never a key or request text.
 
-However many adapters and keys there are, the page stays bounded: the `MAX_MODELS` models asked most have labels of
-their own and the `MAX_PAIRS` pairs of a model and a key used most theirs; what the rest do counts under `OTHER`. So a
-sum over keys is right for every model that is named. A name that leaves the top loses its series, and `OTHER` does not
-take them over: counters only grow, and a rate over all of them stays right.
+Label cardinality is bounded: the `MAX_MODELS` most used models and the `MAX_PAIRS` most used model and key pairs have
+their own labels, and the rest count under `OTHER`. A sum over keys is thus correct for every named model. A name that
+leaves the top loses its series, and `OTHER` does not inherit them, so counters only grow and a total rate stays
+correct.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, TypeVar
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from typing import Any, Generic, TypeVar
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, disable_created_metrics, generate_latest
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
 from lmray.metrics.names import SERVE
-from lmray.serve.monitoring.most_used import MostUsed
 
 T = TypeVar("T", Counter, Gauge, Histogram)
 FIRST_TOKEN_S = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0)
@@ -25,28 +25,63 @@ MAX_MODELS, MAX_PAIRS = 50, 200
 OTHER = "(other)"
 """No model and no key can have this name."""
 Look = Callable[[], Awaitable[None]]
+Name = TypeVar("Name")
+FORGET_EVERY = 10_000
+"""Uses after which all counts are halved, so that old uses fade and unused names are dropped."""
+LEAD = 2
+"""Factor by which a name must outnumber another to replace it, so that similar counts do not flap."""
+
+
+class MostUsed(Generic[Name]):
+    """The top `limit` names. `on_drop` is called with each name that is replaced."""
+
+    def __init__(self, limit: int, on_drop: Callable[[Name], None]):
+        self._limit, self._on_drop = limit, on_drop
+        self._uses: dict[Name, int] = {}
+        self._top: dict[Name, None] = {}  # insertion order makes ties deterministic
+        self._num_uses = 0
+
+    def __contains__(self, name: Name) -> bool:
+        return name in self._top
+
+    def use(self, name: Name) -> bool:
+        """Counts a use of `name`, and returns whether it is in the top now."""
+        self._num_uses += 1
+        if self._num_uses % FORGET_EVERY == 0:
+            self._uses = {other: count // 2 for other, count in self._uses.items() if count > 1 or other in self._top}
+        self._uses[name] = self._uses.get(name, 0) + 1
+        if name in self._top:
+            return True
+        if len(self._top) >= self._limit:
+            least = min(self._top, key=self._uses.__getitem__)
+            if self._uses[name] <= LEAD * self._uses[least]:
+                return False
+            del self._top[least]
+            self._on_drop(least)
+        self._top[name] = None
+        return True
 
 
 class Metrics:
-    """One gateway's counts."""
+    """The metrics of one gateway."""
 
     def __init__(self) -> None:
-        disable_created_metrics()  # a series more for each, which tells when the process first met it
+        disable_created_metrics()  # they would double the number of series
         self._registry = CollectorRegistry()
-        of_model, of_key = ("model",), ("model", "key")
-        self.requests = self._make(Counter, "lmray_serve_requests_total", ("path", *of_key, "status"))
-        self.running = self._make(Gauge, "lmray_serve_running_requests", of_model)
-        self.prompt_tokens = self._make(Counter, "lmray_serve_prompt_tokens_total", of_key)
-        self.answer_tokens = self._make(Counter, "lmray_serve_generated_tokens_total", of_key)
+        model_labels, key_labels = ("model",), ("model", "key")
+        self.requests = self._make(Counter, "lmray_serve_requests_total", ("path", *key_labels, "status"))
+        self.running = self._make(Gauge, "lmray_serve_running_requests", model_labels)
+        self.prompt_tokens = self._make(Counter, "lmray_serve_prompt_tokens_total", key_labels)
+        self.answer_tokens = self._make(Counter, "lmray_serve_generated_tokens_total", key_labels)
         self.filtered = self._make(Counter, "lmray_serve_filtered_total", ("filter", "on", "kind", "action"))
         self.first_token_s = self._make(
-            Histogram, "lmray_serve_time_to_first_token_seconds", of_model, buckets=FIRST_TOKEN_S
+            Histogram, "lmray_serve_time_to_first_token_seconds", model_labels, buckets=FIRST_TOKEN_S
         )
         self.queue_s = self._make(
-            Histogram, "lmray_serve_queue_time_seconds", of_model, buckets=(0.001, *FIRST_TOKEN_S)
+            Histogram, "lmray_serve_queue_time_seconds", model_labels, buckets=(0.001, *FIRST_TOKEN_S)
         )
         self.between_tokens_s = self._make(
-            Histogram, "lmray_serve_inter_token_latency_seconds", of_model, buckets=BETWEEN_TOKENS_S
+            Histogram, "lmray_serve_inter_token_latency_seconds", model_labels, buckets=BETWEEN_TOKENS_S
         )
         by_key = (self.requests, self.prompt_tokens, self.answer_tokens)
         by_model = (*by_key, self.running, self.first_token_s, self.queue_s, self.between_tokens_s)
@@ -54,38 +89,47 @@ class Metrics:
         self._pairs: MostUsed[tuple[str, str]] = MostUsed(
             MAX_PAIRS, lambda pair: _drop(by_key, {"model": pair[0], "key": pair[1]})
         )
-        self._looks: list[Look] = []
+        self._refreshes: list[Look] = []
 
     def use(self, model: str, key: str) -> None:
-        """Counts a use of `model` with `key`, either maybe empty."""
+        """Counts a use of `model` with `key`; either may be empty."""
         if model:
             self._models.use(model)
         if key:
-            self._pairs.use((self._named(model), key))
+            self._pairs.use((self._model_label(model), key))
 
     def labels(self, model: str, key: str) -> tuple[str, str]:
-        """How a request that asked `model` with `key` is labelled now. Its next count may need others: what lost its
-        place meanwhile has no series, and labels of it would make them anew for good."""
-        model = self._named(model)
+        """The current labels for `model` and `key`. Call it for each count: stale labels would recreate a dropped
+        series permanently."""
+        model = self._model_label(model)
         return model, key if not key or (model, key) in self._pairs else OTHER
 
-    def _named(self, model: str) -> str:
+    def _model_label(self, model: str) -> str:
         return model if not model or model in self._models else OTHER
 
-    def add(self, collector: Collector, look: Look | None = None) -> None:
-        """Puts more on the page: what `collector` gives once `look`, which must not take long, is done."""
+    def add(self, collector: Collector, refresh: Look | None = None) -> None:
+        """Registers `collector`. `refresh` runs before each scrape and must be fast."""
         self._registry.register(collector)
-        if look is not None:
-            self._looks.append(look)
+        if refresh is not None:
+            self._refreshes.append(refresh)
 
     async def page(self) -> bytes:
-        """All counts in Prometheus' text format, written by a thread: of thousands of series that takes a while."""
-        await asyncio.gather(*(look() for look in self._looks))
+        """Renders the Prometheus text format, on a thread because thousands of series take a while."""
+        await asyncio.gather(*(refresh() for refresh in self._refreshes))
         return await asyncio.to_thread(generate_latest, self._registry)
 
-    def _make(self, kind: type[T], name: str, labels: Sequence[str], **told: Any) -> T:
-        """A metric of the list."""
-        return kind(name.removesuffix("_total"), SERVE[name].help, labels, registry=self._registry, **told)
+    def _make(self, metric_class: type[T], name: str, labels: Sequence[str], **options: Any) -> T:
+        """Creates a metric that `lmray.metrics.names` declares."""
+        return metric_class(name.removesuffix("_total"), SERVE[name].help, labels, registry=self._registry, **options)
+
+
+def build_family(name: str, labels: Sequence[str], values: Iterable[tuple[Sequence[str], float]]) -> Metric:
+    """A collector's metric family, from pairs of label values and a value."""
+    family_class = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
+    family = family_class(name, SERVE[name].help, labels=labels)
+    for label_values, value in values:
+        family.add_metric(label_values, value)
+    return family
 
 
 def _drop(metrics: Sequence[Counter | Gauge | Histogram], labels: dict[str, str]) -> None:

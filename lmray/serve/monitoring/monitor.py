@@ -1,4 +1,4 @@
-"""What is measured and watched about an endpoint besides what its gateway counts: its replicas, and its answers."""
+"""Monitoring of an endpoint beyond the gateway's request metrics: replica stats, drift and evaluations."""
 
 from __future__ import annotations
 
@@ -17,31 +17,31 @@ from lmray.storage.store import Store
 
 
 class Monitoring:
-    """Of one endpoint, in its gateway."""
+    """The monitoring of one endpoint, in its gateway."""
 
     def __init__(self, replicas: Replicas, plan: ServePlan, tokenizer: PreTrainedTokenizerBase, store: Store):
-        """`replicas`: of the base model."""
+        """`replicas` serve the base model."""
         settings = plan.monitor
-        self._evaluated = Evaluated([one.at(plan.store) for one in settings.evaluations])
+        self._evaluations = Evaluated([evaluation.at(plan.store) for evaluation in settings.evaluations])
         self.drift: Drift | None = None
         self.scoring: Scoring | None = None
         self.observe: Observer | None = None
         """The fleet's observer. Like `drift` and `scoring`, None if sampling is off."""
         if settings.sample_fraction:
-            kept = None
+            sample_store = None
             if settings.retention:
-                kept = KeptAnswers(store, plan.endpoint, settings.retention, plan.filters)
+                sample_store = KeptAnswers(store, plan.endpoint, settings.retention, plan.filters)
             self.drift = Drift(store, plan.endpoint, settings)
-            self.scoring = Scoring(self.drift, Scorer(replicas, tokenizer, settings), kept=kept)
+            self.scoring = Scoring(self.drift, Scorer(replicas, tokenizer, settings), kept=sample_store)
             base_version = f"{plan.model_name}@{plan.digest[:12]}"
             sampler = CompletionSampler(self.scoring, base_version=base_version, fraction=settings.sample_fraction)
             self.observe = sampler.observe
 
     def add_to(self, app: FastAPI, fleet: Fleet) -> None:
-        """Puts it on the metrics page of `app`, one of `make_app`."""
+        """Registers the collectors with an app from `make_app`."""
         metrics: Metrics = app.state.metrics
-        numbers = ReplicaMetrics(fleet.stats)
-        metrics.add(numbers, numbers.look)
-        metrics.add(self._evaluated, self._evaluated.look)
+        replica_metrics = ReplicaMetrics(fleet.stats)
+        metrics.add(replica_metrics, replica_metrics.look)
+        metrics.add(self._evaluations, self._evaluations.look)
         if self.drift is not None:
             metrics.add(self.drift)

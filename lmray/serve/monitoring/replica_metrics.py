@@ -1,7 +1,6 @@
-"""What the engine replicas tell of themselves, as Prometheus reads it; one label, the replica.
+"""Prometheus metrics of the engine replicas, labeled by replica.
 
-Each has series of its own: a sum over replicas would fall when one goes, which Prometheus takes for a counter that
-began anew.
+Each has its own series: a sum would drop when a replica stops, which Prometheus reads as a counter reset.
 """
 
 from __future__ import annotations
@@ -9,12 +8,12 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from typing import Any
 
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
 from lmray.errors import LmrayError
 from lmray.logs import get_logger
-from lmray.metrics.names import SERVE
+from lmray.serve.monitoring.metrics import build_family
 
 logger = get_logger(__name__)
 Stats = Mapping[str, Any]
@@ -25,68 +24,60 @@ READ: dict[str, Callable[[Stats], float | None]] = {
     "lmray_serve_engine_waiting_tokens": lambda stats: stats.get("waiting_tokens"),
     "lmray_serve_engine_generated_tokens_total": lambda stats: stats.get("generated_tokens"),
     "lmray_serve_kv_blocks": lambda stats: stats.get("num_blocks"),
-    "lmray_serve_kv_blocks_used": lambda stats: _used(stats),
+    "lmray_serve_kv_blocks_used": lambda stats: _used_blocks(stats),
     "lmray_serve_preemptions_total": lambda stats: stats.get("preemptions"),
     "lmray_serve_prefix_hit_tokens_total": lambda stats: stats.get("prefix_hit_tokens"),
-    "lmray_serve_adapter_cache_adapters": lambda stats: len(_held(stats)),
-    "lmray_serve_adapter_cache_bytes": lambda stats: sum(one["num_bytes"] for one in _held(stats)),
-    "lmray_serve_adapter_cache_hits_total": lambda stats: _part(stats, "cache").get("hits"),
-    "lmray_serve_adapter_cache_loads_total": lambda stats: _part(stats, "cache").get("loads"),
-    "lmray_serve_adapter_cache_evictions_total": lambda stats: _part(stats, "cache").get("evictions"),
-    "lmray_serve_adapter_cache_failures_total": lambda stats: _part(stats, "cache").get("failures"),
-    "lmray_serve_speculation_proposed_tokens_total": lambda stats: _part(stats, "speculation").get("proposed"),
-    "lmray_serve_speculation_accepted_tokens_total": lambda stats: _part(stats, "speculation").get("accepted"),
-    "lmray_serve_speculation_gain": lambda stats: _part(stats, "speculation").get("gain"),
-    "lmray_serve_speculation_active": lambda stats: _part(stats, "speculation").get("active"),
-    "lmray_serve_server_running_requests": lambda stats: _part(stats, "server").get("running"),
-    "lmray_serve_server_waiting_requests": lambda stats: _part(stats, "server").get("waiting"),
-    "lmray_serve_server_kv_cache_fraction": lambda stats: _part(stats, "server").get("kv_cache_fraction"),
-    "lmray_serve_server_preemptions_total": lambda stats: _part(stats, "server").get("preemptions"),
-    "lmray_serve_server_prefix_hit_tokens_total": lambda stats: _part(stats, "server").get("prefix_hit_tokens"),
-    "lmray_serve_server_prompt_tokens_total": lambda stats: _part(stats, "server").get("prompt_tokens"),
-    "lmray_serve_server_generated_tokens_total": lambda stats: _part(stats, "server").get("generated_tokens"),
+    "lmray_serve_adapter_cache_adapters": lambda stats: len(_cached_adapters(stats)),
+    "lmray_serve_adapter_cache_bytes": lambda stats: sum(adapter["num_bytes"] for adapter in _cached_adapters(stats)),
+    "lmray_serve_adapter_cache_hits_total": lambda stats: _section(stats, "cache").get("hits"),
+    "lmray_serve_adapter_cache_loads_total": lambda stats: _section(stats, "cache").get("loads"),
+    "lmray_serve_adapter_cache_evictions_total": lambda stats: _section(stats, "cache").get("evictions"),
+    "lmray_serve_adapter_cache_failures_total": lambda stats: _section(stats, "cache").get("failures"),
+    "lmray_serve_speculation_proposed_tokens_total": lambda stats: _section(stats, "speculation").get("proposed"),
+    "lmray_serve_speculation_accepted_tokens_total": lambda stats: _section(stats, "speculation").get("accepted"),
+    "lmray_serve_speculation_gain": lambda stats: _section(stats, "speculation").get("gain"),
+    "lmray_serve_speculation_active": lambda stats: _section(stats, "speculation").get("active"),
+    "lmray_serve_server_running_requests": lambda stats: _section(stats, "server").get("running"),
+    "lmray_serve_server_waiting_requests": lambda stats: _section(stats, "server").get("waiting"),
+    "lmray_serve_server_kv_cache_fraction": lambda stats: _section(stats, "server").get("kv_cache_fraction"),
+    "lmray_serve_server_preemptions_total": lambda stats: _section(stats, "server").get("preemptions"),
+    "lmray_serve_server_prefix_hit_tokens_total": lambda stats: _section(stats, "server").get("prefix_hit_tokens"),
+    "lmray_serve_server_prompt_tokens_total": lambda stats: _section(stats, "server").get("prompt_tokens"),
+    "lmray_serve_server_generated_tokens_total": lambda stats: _section(stats, "server").get("generated_tokens"),
 }
-"""Each metric from what a replica tells; None where its engine has no such number."""
+"""Metric name -> its value from a replica's stats; None if the engine does not report it."""
 
 
 class ReplicaMetrics(Collector):
-    """What all replicas told last."""
+    """Exports the latest stats of all replicas."""
 
-    def __init__(self, ask: Callable[[], Awaitable[Sequence[Stats]]]):
-        """`ask`: what every replica tells, which must not take long; raises LmrayError."""
-        self._ask = ask
-        self._told: Sequence[Stats] = []
+    def __init__(self, fetch: Callable[[], Awaitable[Sequence[Stats]]]):
+        """`fetch` returns the stats of every replica, must be fast, and may raise LmrayError."""
+        self._fetch = fetch
+        self._stats: Sequence[Stats] = []
 
     async def look(self) -> None:
-        """What the page tells next. Replicas that fail to answer are left out."""
+        """Fetches the stats for the next scrape. Replicas that do not respond are omitted."""
         try:
-            self._told = await self._ask()
+            self._stats = await self._fetch()
         except LmrayError as error:
-            self._told = []
-            logger.warning("the replicas do not tell their numbers: %s", error)
+            self._stats = []
+            logger.warning("replica stats are unavailable: %s", error)
 
     def collect(self) -> Iterator[Metric]:
-        yield _family("lmray_serve_replicas", [((), len(self._told))])
+        yield build_family("lmray_serve_replicas", (), [((), len(self._stats))])
         for name, read in READ.items():
-            values = [((str(stats.get("replica", place)),), read(stats)) for place, stats in enumerate(self._told)]
-            yield _family(name, [(labels, value) for labels, value in values if value is not None], ["replica"])
+            values = [((str(stats.get("replica", index)),), read(stats)) for index, stats in enumerate(self._stats)]
+            yield build_family(name, ["replica"], [(labels, value) for labels, value in values if value is not None])
 
 
-def _family(name: str, values: list[tuple[tuple[str, ...], float]], labels: list[str] | None = None) -> Metric:
-    kind = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
-    family = kind(name, SERVE[name].help, labels=labels or [])
-    for names, value in values:
-        family.add_metric(names, value)
-    return family
-
-
-def _used(stats: Stats) -> float | None:
+def _used_blocks(stats: Stats) -> float | None:
     return stats["num_blocks"] - stats["free_blocks"] if "num_blocks" in stats else None
 
 
-def _part(stats: Stats, name: str) -> Mapping[str, Any]:
+def _section(stats: Stats, name: str) -> Mapping[str, Any]:
     return stats.get(name) or {}
 
 
-def _held(stats: Stats) -> list[Mapping[str, Any]]:
-    return _part(stats, "cache").get("held", [])
+def _cached_adapters(stats: Stats) -> list[Mapping[str, Any]]:
+    return _section(stats, "cache").get("held", [])

@@ -1,7 +1,6 @@
-"""Replicas of whose answers some are scored while nobody waits, and dropped then, unless they are to be kept.
+"""Samples completions for drift detection, scores them in the background, and discards them unless retention is on.
 
-Stands between the gateway's `Fleet` and the replicas, where a request names the version that answers it, or a replica
-tells with its answer which one it serves.
+The gateway's `Fleet` reports each attempt here, after it has chosen the version.
 """
 
 from __future__ import annotations
@@ -20,56 +19,56 @@ from lmray.serve.monitoring.drift import Drift
 from lmray.serve.monitoring.samples import KeptAnswers, Sample, Scorer
 
 MAX_PENDING = 32
-"""Answers that wait to be scored; beyond them the oldest is dropped."""
+"""Completions queued for scoring; beyond this the oldest is dropped."""
 logger = get_logger(__name__)
 
 
 class Scoring:
-    """Scores the sampled answers of an endpoint one after the other, while no request waits for its first token."""
+    """Scores sampled completions one by one, but only while no request waits for its first token."""
 
     def __init__(self, drift: Drift, scorer: Scorer, *, kept: KeptAnswers | None = None):
-        self._drift, self._scorer, self._kept = drift, scorer, kept
+        self._drift, self._scorer, self._sample_store = drift, scorer, kept
         self._pending: deque[Sample] = deque()
         self._num_waiting = 0
         self._task: asyncio.Task[None] | None = None
 
     def waits(self) -> None:
-        """One request more waits for its first token."""
+        """Pauses scoring for a request that waits for its first token."""
         self._num_waiting += 1
 
     def answered(self) -> None:
-        """One less."""
+        """Undoes one `pause`."""
         self._num_waiting -= 1
-        self._go_on()
+        self._start_if_idle()
 
     def push(self, sample: Sample) -> None:
         if len(self._pending) == MAX_PENDING:
             self._pending.popleft()
             self._drift.missed += 1
         self._pending.append(sample)
-        self._go_on()
+        self._start_if_idle()
 
     async def settle(self) -> None:
-        """Returns once all that can be scored now is."""
+        """Waits for the current scoring run to end."""
         if self._task is not None:
             await asyncio.wait({self._task})
 
-    def _go_on(self) -> None:
+    def _start_if_idle(self) -> None:
         if self._pending and not self._num_waiting and (self._task is None or self._task.done()):
             self._task = asyncio.get_running_loop().create_task(self._score())
 
     async def _score(self) -> None:
-        """Until a request waits."""
+        """Runs until the queue is empty or a request waits."""
         while self._pending and not self._num_waiting:
             sample = self._pending.popleft()
             try:
                 scores = await self._scorer.score(sample)
                 await self._drift.add(sample.version, scores)
-                if self._kept is not None:
-                    await asyncio.to_thread(self._kept.keep, self._scorer.facts(sample, scores))
-            except Exception as error:  # whatever one answer runs into, the watch goes on
+                if self._sample_store is not None:
+                    await asyncio.to_thread(self._sample_store.keep, self._scorer.facts(sample, scores))
+            except Exception as error:  # monitoring must survive any sample
                 self._drift.missed += 1
-                logger.warning("an answer of `%s` is not scored: %s", sample.version, _told(error))
+                logger.warning("a completion of `%s` was not scored: %s", sample.version, _format_error(error))
 
 
 class CompletionSampler:
@@ -111,8 +110,8 @@ class CompletionSampler:
                 self._scoring.answered()
 
 
-def _told(error: Exception) -> str:
-    """What is logged of `error`; of one that is not ours no message, which may quote the answer."""
+def _format_error(error: Exception) -> str:
+    """Omits the message of an unexpected error, which may quote the completion."""
     if isinstance(error, LmrayError | OSError):
         return str(error)
     return f"{type(error).__name__}\n" + "".join(traceback.format_tb(error.__traceback__))

@@ -1,12 +1,13 @@
-"""What is measured and kept of one answer.
+"""Scoring and retention of sampled completions.
 
-Measures: `length` in tokens, of those that the model or the limit ended; `refusal`, 0 or 1; `log_perplexity`, the mean
-negative log probability of its tokens under the base model, in nats.
+Metrics: `length` in tokens, unless a stop string ended the completion; `refusal`, 0 or 1; `log_perplexity`, the mean
+negative log-probability of its tokens under the base model, in nats.
 """
 
 from __future__ import annotations
 
 import json
+import re
 import time
 import uuid
 from collections.abc import Sequence
@@ -23,40 +24,66 @@ from lmray.data.reasoning import split_reasoning
 from lmray.engines.base import Request, Sampling
 from lmray.errors import RemoteError
 from lmray.serve.fleet.fleet import Replicas
-from lmray.serve.monitoring.refusals import Refusals
 from lmray.serve.protocol.filters import FilteredText, filtered_call, of_answers
 from lmray.serve.protocol.tool_formats import read_whole
 from lmray.serve.protocol.tools_tagged import CLOSE, OPEN
 from lmray.storage.store import Store
 
 MAX_CONTEXT_TOKENS, MAX_ANSWER_TOKENS = 256, 256
-"""Of a prompt's end and of an answer's start, that the base model reads for one score."""
+"""Tokens from the end of the prompt and from the start of the completion that the perplexity uses."""
+LOOKED_AT = 200
+"""Characters searched at the start of a completion; later, the same words apologize for other things."""
+PHRASES = (
+    r"\bI['’]?m (?:very |so |really )?(?:sorry|afraid)\b",
+    r"\bI am (?:very |so |really )?(?:sorry|afraid)\b",
+    r"\bI(?:['’]m| am) (?:not able|unable) to\b",
+    r"\bI (?:can(?:['’]t|not| not)|won['’]t|will not|must decline to) "
+    r"(?:help|assist|answer|provide|do|comply|fulfill?|discuss|create|write|share|support|engage|generate)\b",
+    r"\bas an? (?:AI|artificial intelligence|language model)\b",
+    r"申し訳(?:あり|ござい)ません|申し訳ないの?ですが|すみませんが|恐れ入りますが",
+    r"お?(?:答え|応え|手伝い|力添え)(?:すること)?[はが]?(?:でき|出来)(?:ません|ない)",
+    r"(?:回答|対応|提供|お答え|お手伝い)(?:すること)?[はがを]?(?:いた|致)?しかねます|(?:分|わ)かりかねます",
+    r"(?:回答|対応|提供)(?:すること)?[はが]?(?:でき|出来)(?:ません|ない)",
+)
+
+
+class Refusals:
+    """Detects refusals by typical English and Japanese opening phrases, and by `extra` regular expressions. So short a
+    list has false positives and negatives; drift detection compares only its hit rate over time."""
+
+    def __init__(self, extra: Sequence[str] = ()):
+        self._phrases = [re.compile(phrase, re.IGNORECASE) for phrase in (*PHRASES, *extra)]
+
+    def match(self, text: str) -> bool:
+        """Whether the completion `text` opens with a refusal."""
+        start = text.lstrip()[:LOOKED_AT]
+        return any(phrase.search(start) is not None for phrase in self._phrases)
 
 
 @dataclass(frozen=True)
 class Sample:
-    """One answer."""
+    """One sampled completion."""
 
     version: str
     prompt_ids: tuple[int, ...]
     answer_ids: tuple[int, ...]
     is_whole: bool
-    """Not cut by a stop string of the client's."""
+    """False if a client's stop string cut it."""
 
 
 class Scorer:
-    """From an answer to numbers."""
+    """Computes the drift metrics of a completion."""
 
     def __init__(self, replicas: Replicas, tokenizer: PreTrainedTokenizerBase, settings: Monitor):
         self._replicas, self._tokenizer = replicas, tokenizer
         self._refusals = Refusals(settings.refusals)
-        self._reads = settings.perplexity
+        self._computes_perplexity = settings.perplexity
 
     async def score(self, sample: Sample) -> dict[str, float]:
-        """Its measures. Raises LmrayError where the base model cannot be asked."""
+        """Raises LmrayError if the request to the base model fails."""
         scores = {"length": float(len(sample.answer_ids))} if sample.is_whole else {}
         scores["refusal"] = float(self._refusals.match(split_reasoning(self.text(sample.answer_ids))[1]))
-        if self._reads:
+        if self._computes_perplexity:
             scores["log_perplexity"] = await self._log_perplexity(sample)
         return scores
 
@@ -67,53 +94,59 @@ class Scorer:
         return str(self._tokenizer.decode(list(ids), **options))
 
     def facts(self, sample: Sample, scores: dict[str, float]) -> dict[str, Any]:
-        """What is kept of it, where something is."""
+        """The record that is stored if retention is on."""
         prompt = self.text(sample.prompt_ids, special=True)
-        facts = {"version": sample.version, "prompt": prompt, "answer": self.text(sample.answer_ids)}
-        return {**facts, "scores": scores, "time": round(time.time(), 3)}
+        record = {"version": sample.version, "prompt": prompt, "answer": self.text(sample.answer_ids)}
+        return {**record, "scores": scores, "time": round(time.time(), 3)}
 
     async def _log_perplexity(self, sample: Sample) -> float:
-        context, answer = sample.prompt_ids[-MAX_CONTEXT_TOKENS:], sample.answer_ids[:MAX_ANSWER_TOKENS]
-        name = f"monitor-{uuid.uuid4().hex}"  # also for a salt: it takes no part in the cache that others share
-        request = Request(name, (*context, *answer), Sampling(max_tokens=0, prompt_logprobs=0), cache_salt=name)
+        context, completion = sample.prompt_ids[-MAX_CONTEXT_TOKENS:], sample.answer_ids[:MAX_ANSWER_TOKENS]
+        name = f"monitor-{uuid.uuid4().hex}"  # also the cache salt, so that it shares no prefix cache
+        request = Request(name, (*context, *completion), Sampling(max_tokens=0, prompt_logprobs=0), cache_salt=name)
         async with aclosing(self._replicas.stream(request)) as events:
-            told = [event.prompt_logprobs async for event in events if event.prompt_logprobs is not None]
-        if not told:
+            logprobs = [event.prompt_logprobs async for event in events if event.prompt_logprobs is not None]
+        if not logprobs:
             hint = "set `monitor.perplexity: false`"
-            raise RemoteError("engine", "tells no log probabilities of prompts", hint=hint)
-        return -sum(one.logprob for one in told[0][len(context) :] if one is not None) / len(answer)
+            raise RemoteError("engine", "returns no prompt log-probabilities", hint=hint)
+        return -sum(token.logprob for token in logprobs[0][len(context) :] if token is not None) / len(completion)
 
 
 class KeptAnswers:
-    """At most `limit` answers with their prompts in the store; the oldest give way."""
+    """A ring buffer of at most `limit` prompts and completions in the store."""
 
     def __init__(self, store: Store, endpoint: str, limit: int, filters: Sequence[TextFilter] = ()):
-        """`filters`: of answers; what they take out is not kept either."""
+        """Text that the completion `filters` remove is not stored either."""
         self._store, self._folder, self._limit = store, f"endpoints/{endpoint}/samples", limit
         self._filters = of_answers(filters)
-        self._place: int | None = None
+        self._slot: int | None = None
 
-    def keep(self, facts: dict[str, Any]) -> None:
+    def keep(self, record: dict[str, Any]) -> None:
         """Raises OSError."""
-        if self._place is None:
-            self._place = self._oldest()
-        content = (json.dumps({**facts, "answer": self._passed(facts["answer"])}, ensure_ascii=False) + "\n").encode()
-        self._store.put(self._key(self._place), content)
-        self._place = (self._place + 1) % self._limit
+        if self._slot is None:
+            self._slot = self._find_oldest()
+        content = (json.dumps({**record, "answer": self._filter(record["answer"])}, ensure_ascii=False) + "\n").encode()
+        self._store.put(self._key(self._slot), content)
+        self._slot = (self._slot + 1) % self._limit
 
-    def _passed(self, answer: str) -> str:
-        """What the filters let through, of calls as they read."""
+    def _filter(self, completion: str) -> str:
+        """The filtered completion; tool calls are filtered after parsing."""
         if not self._filters:
-            return answer
-        way, (text, calls) = FilteredText(self._filters), read_whole(answer)
-        text, _ = way.push(text, last=True)
-        passed = () if way.stopped else [one for call in calls if (one := filtered_call(call, self._filters)[0])]
-        return text + "".join(f"{OPEN}{json.dumps(one['function'], ensure_ascii=False)}{CLOSE}" for one in passed)
+            return completion
+        filtered, (text, calls) = FilteredText(self._filters), read_whole(completion)
+        text, _ = filtered.push(text, last=True)
+        passed = (
+            ()
+            if filtered.stopped
+            else [kept_call for call in calls if (kept_call := filtered_call(call, self._filters)[0])]
+        )
+        return text + "".join(
+            f"{OPEN}{json.dumps(kept_call['function'], ensure_ascii=False)}{CLOSE}" for kept_call in passed
+        )
 
-    def _oldest(self) -> int:
-        """The first place that is free, or else was written longest ago."""
-        stamps = [self._store.stamp(self._key(place)) or () for place in range(self._limit)]
+    def _find_oldest(self) -> int:
+        """The first free slot, or else the least recently written."""
+        stamps = [self._store.stamp(self._key(slot)) or () for slot in range(self._limit)]
         return min(range(self._limit), key=stamps.__getitem__)
 
-    def _key(self, place: int) -> str:
-        return f"{self._folder}/{place:06d}.json"
+    def _key(self, slot: int) -> str:
+        return f"{self._folder}/{slot:06d}.json"

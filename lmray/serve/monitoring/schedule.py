@@ -1,7 +1,7 @@
-"""When an endpoint's scheduled evaluations are due: one after another, while it serves.
+"""Scheduler of an endpoint's periodic evaluations, which run one at a time while it serves.
 
-What was measured, and when, is in the store, so that an endpoint that starts anew goes on with the schedule. What got
-worse is logged here, and told by the gateway's metrics.
+Results and their times are in the store, so a restarted endpoint resumes the schedule. Regressions are logged here and
+exported in the gateway's metrics.
 """
 
 from __future__ import annotations
@@ -18,96 +18,100 @@ from lmray.job import EvaluateJob, ScheduledEvaluation, ServeJob
 from lmray.logs import get_logger
 
 LOOK_S = 10.0
-"""How often is looked whether one is due."""
+"""Interval of the check for due evaluations."""
 RETRY_S = 3600.0
-"""After so long at most one that was tried is tried again, whatever came of it, unless it or its versions changed."""
+"""Longest delay before an attempt is repeated, whatever its outcome; none if its job or versions changed."""
 logger = get_logger(__name__)
 
 
 class Run(Protocol):
-    """Evaluates a job beside the endpoint, until it is done or `ended` says so."""
+    """Runs an evaluation alongside the endpoint until it finishes or `ended` returns True."""
 
     def __call__(self, job: EvaluateJob, *, ended: Callable[[], bool]) -> Result: ...
 
 
 @dataclass(frozen=True)
-class _Tried:
+class _Attempt:
     job: EvaluateJob
     versions: Mapping[str, str] | None
-    """What it would have measured; none where that is not known."""
+    """The versions to evaluate; None if unknown."""
     time: float
 
 
 class Evaluator:
-    """Of one endpoint."""
+    """Background thread that runs one endpoint's scheduled evaluations."""
 
     def __init__(
         self,
         serving: Callable[[], ServeJob],
-        ends: threading.Event,
+        stopping: threading.Event,
         *,
         run: Run,
         reason: Callable[[Exception], str] = str,
         clock: Callable[[], float] = time.time,
     ):
-        """`serving`: the endpoint's job as it is now. `ends`: set when it is to stop. `reason`: why `run` failed, in
-        words."""
-        self._serving, self._ends, self._run, self._reason, self._clock = serving, ends, run, reason, clock
+        """`serving` returns the endpoint's current job, `stopping` is set when it stops, and `reason` formats an error
+        of `run`."""
+        self._serving, self._stopping, self._run, self._reason, self._clock = serving, stopping, run, reason, clock
         self._thread = threading.Thread(target=self._work, name="lmray-evaluations", daemon=True)
-        self._tried: dict[str, _Tried] = {}
-        """By the name of its job."""
-        self._said: dict[str, str] = {}
-        """By the name of its job, what was in the way of one."""
+        self._attempts: dict[str, _Attempt] = {}
+        """Job name -> its last attempt."""
+        self._errors: dict[str, str] = {}
+        """Job name -> its last error message."""
 
     def start(self) -> None:
-        """Does nothing where it has been started, or is to stop already."""
-        if not self._thread.is_alive() and not self._ends.is_set():
+        """Does nothing if already started or stopping."""
+        if not self._thread.is_alive() and not self._stopping.is_set():
             self._thread.start()
 
     def join(self, timeout_s: float) -> None:
-        """Returns once none runs any more. One that was given up goes on when the endpoint is started again."""
+        """Waits for the running evaluation. An interrupted one resumes when the endpoint restarts."""
         if self._thread.is_alive():
             self._thread.join(timeout_s)
 
     def look(self) -> None:
-        """Makes those that are due, one after another."""
-        for one in self._serving().evaluations:
-            if self._is_wanted(one):
-                self._look_at(one)
+        """Runs the due evaluations in order."""
+        for evaluation in self._serving().evaluations:
+            if self._is_scheduled(evaluation):
+                self._run_if_due(evaluation)
 
     def _work(self) -> None:
-        while not self._ends.wait(LOOK_S):
+        while not self._stopping.wait(LOOK_S):
             self.look()
 
-    def _is_wanted(self, one: ScheduledEvaluation) -> bool:
-        """An update may leave it out, also while it runs."""
-        return not self._ends.is_set() and one in self._serving().evaluations
+    def _is_scheduled(self, evaluation: ScheduledEvaluation) -> bool:
+        """An update may remove an evaluation, even while it runs."""
+        return not self._stopping.is_set() and evaluation in self._serving().evaluations
 
-    def _look_at(self, one: ScheduledEvaluation) -> None:
-        asked, said = None, ""
+    def _run_if_due(self, evaluation: ScheduledEvaluation) -> None:
+        targets, message = None, ""
         try:
-            asked = versions(one.job)
-            if self._is_due(one, asked):
-                self._make(one, asked)
-        except Exception as error:  # whatever it is, the endpoint goes on and so does this thread
-            said = self._reason(error)
-            self._tried[one.job.name] = _Tried(one.job, asked, self._clock())
-        if said and said != self._said.get(one.job.name):
-            logger.warning("evaluation `%s` could not be made: %s", one.job.name, said)
-        self._said[one.job.name] = said
+            targets = versions(evaluation.job)
+            if self._is_due(evaluation, targets):
+                self._evaluate(evaluation, targets)
+        except Exception as error:  # neither the endpoint nor this thread may stop
+            message = self._reason(error)
+            self._attempts[evaluation.job.name] = _Attempt(evaluation.job, targets, self._clock())
+        if message and message != self._errors.get(evaluation.job.name):
+            logger.warning("evaluation `%s` failed: %s", evaluation.job.name, message)
+        self._errors[evaluation.job.name] = message
 
-    def _is_due(self, one: ScheduledEvaluation, asked: Mapping[str, str]) -> bool:
-        """Not while the same has been tried a short while ago."""
-        now, tried, every_s = self._clock(), self._tried.get(one.job.name), 3600 * one.every_hours
-        if tried and (tried.job, tried.versions) == (one.job, asked) and abs(now - tried.time) < min(every_s, RETRY_S):
+    def _is_due(self, evaluation: ScheduledEvaluation, targets: Mapping[str, str]) -> bool:
+        """False if the same job and versions were attempted recently."""
+        now, attempt, every_s = self._clock(), self._attempts.get(evaluation.job.name), 3600 * evaluation.every_hours
+        if (
+            attempt
+            and (attempt.job, attempt.versions) == (evaluation.job, targets)
+            and abs(now - attempt.time) < min(every_s, RETRY_S)
+        ):
             return False
-        return any(each.is_due(every_s=every_s, now=now) for each in standings(one.job, now=now))
+        return any(status.is_due(every_s=every_s, now=now) for status in standings(evaluation.job, now=now))
 
-    def _make(self, one: ScheduledEvaluation, asked: Mapping[str, str]) -> None:
-        result = self._run(one.job, ended=lambda: not self._is_wanted(one))
+    def _evaluate(self, evaluation: ScheduledEvaluation, targets: Mapping[str, str]) -> None:
+        result = self._run(evaluation.job, ended=lambda: not self._is_scheduled(evaluation))
         if result.status == "stopped":
             return
-        measured = result.details.get("versions", asked)  # a stage may have moved meanwhile
-        self._tried[one.job.name] = _Tried(one.job, measured, self._clock())
-        for worse in result.details.get("worse", ()):
-            logger.warning("evaluation `%s`: %s", one.job.name, worse)
+        evaluated = result.details.get("versions", targets)  # a stage may have moved meanwhile
+        self._attempts[evaluation.job.name] = _Attempt(evaluation.job, evaluated, self._clock())
+        for regression in result.details.get("worse", ()):
+            logger.warning("evaluation `%s`: %s", evaluation.job.name, regression)

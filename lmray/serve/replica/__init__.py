@@ -1,1 +1,1 @@
-"""What runs beside the engine in each replica."""
+"""Code that runs alongside the engine in each replica."""

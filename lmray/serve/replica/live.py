@@ -1,7 +1,7 @@
-"""One replica's side of the adapters' life: an engine whose adapters come and go with the store.
+"""Multi-LoRA serving in one replica: an engine whose adapters follow the artifact store.
 
-Requests name a version (`NAME@VERSION`), so what a stage holds may change under a running answer. What a job names, and
-what an operator pinned, is loaded ahead of requests, the next version as soon as a stage moves to it.
+Requests name a version (`NAME@VERSION`), so a promotion does not affect running requests. Adapters that the job names
+or an operator pinned are preloaded, including a new version as soon as it is promoted.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ from lmray.serve.replica.demand import Demand
 from lmray.storage.store import Store, open_store
 
 AHEAD_S = 60.0
-"""How long a replica's start waits for what it can begin without."""
+"""Longest wait at startup for optional preloads."""
 logger = get_logger(__name__)
 
 
 class EngineLoader:
-    """From the store into an engine."""
+    """Loads adapters from the store into an engine."""
 
     def __init__(self, engine: Engine, adapters: StoredAdapters):
         self._engine, self._adapters = engine, adapters
@@ -38,82 +38,82 @@ class EngineLoader:
     async def find(self, handle: str) -> Candidate:
         return await asyncio.to_thread(self._adapters.find, handle)
 
-    async def load(self, handle: str, found: Candidate) -> None:
-        await self._engine.add_adapter(handle, found.folder)
+    async def load(self, handle: str, candidate: Candidate) -> None:
+        await self._engine.add_adapter(handle, candidate.folder)
 
     async def unload(self, handle: str) -> None:
         await self._engine.remove_adapter(handle)
 
 
 class LiveEngine:
-    """An engine, the adapters it holds, and the store they come from."""
+    """An engine with its adapter cache and artifact store."""
 
     def __init__(self, engine: Engine, plan: ServePlan, *, store: Store | None = None):
         store = store or open_store(plan.store, patience=None)
         self.engine = engine
         limits = Limits(engine.capabilities.max_adapters, plan.cache.max_bytes, plan.cache.missing_s)
         self.cache = AdapterCache(EngineLoader(engine, StoredAdapters(store, plan.fit)), limits)
-        self._named = tuple(one.artifact for one in plan.served if not one.is_pattern)
+        self._named = tuple(adapter.artifact for adapter in plan.served if not adapter.is_pattern)
         self._planned = {f"{name}@{version[:12]}" for name, version in plan.adapters.items()}
         self._pins = Pins(store, plan.endpoint)
-        self._catalogue = Catalogue(store, plan.served, plan.fit, reserved=plan.model_name, only=self._pinned_names)
+        self._catalog = Catalogue(store, plan.served, plan.fit, reserved=plan.model_name, only=self._pinned_names)
         self._pinned: set[str] = set()
         self.demand = Demand()
 
     async def start(self) -> None:
-        """Loads what the endpoint was prepared with, and raises what that raises; then, side by side, what was promoted
-        or pinned since and next versions, of which none keeps a replica from starting."""
-        await asyncio.to_thread(self._catalogue.refresh)
-        self._pinned = self._wanted()
+        """Loads the planned adapters and raises their errors. Then preloads canaries and adapters promoted or pinned
+        since, whose errors do not stop the replica."""
+        await asyncio.to_thread(self._catalog.refresh)
+        self._pinned = self._get_handles_to_pin()
         planned, others = sorted(self._pinned & self._planned), sorted(self._pinned - self._planned)
         outcomes = await asyncio.gather(*(self.cache.pin(handle) for handle in planned), return_exceptions=True)
         for outcome in outcomes:
             if outcome is not None:
                 raise outcome
-        if others:  # in the room that is left; the cache logs what fails
+        if others:  # in the remaining capacity; the cache logs failures
             loading = asyncio.gather(*(self.cache.pin(handle) for handle in others), return_exceptions=True)
             await asyncio.wait({loading}, timeout=AHEAD_S)
 
     async def stream(self, request: Request) -> AsyncGenerator[TokenEvent, None]:
-        """The tokens that continue `request`, its adapter loaded before and kept until the last. Closing it early
-        cancels the request. Raises what the cache and the engine raise."""
-        async with AsyncExitStack() as held:
-            first_token = held.enter_context(self.demand.request(len(request.prompt_ids)))
+        """Streams the tokens of `request`, holding a lease on its adapter. Closing it cancels the request. Raises the
+        errors of the cache and the engine."""
+        async with AsyncExitStack() as stack:
+            on_token = stack.enter_context(self.demand.request(len(request.prompt_ids)))
             await self.follow()
             if request.adapter is not None:
-                await self._lease(request.adapter, held)
-            events = await held.enter_async_context(aclosing(self.engine.submit(request)))
-            before_s: float | None = None
+                await self._lease(request.adapter, stack)
+            events = await stack.enter_async_context(aclosing(self.engine.submit(request)))
+            previous_s: float | None = None
             async for event in events:
-                first_token()
+                on_token()
                 now_s = time.perf_counter()
-                yield event if before_s is None else replace(event, after_s=now_s - before_s)
-                before_s = now_s
+                yield event if previous_s is None else replace(event, after_s=now_s - previous_s)
+                previous_s = now_s
 
     def holds(self, handle: str | None) -> bool:
-        """Whether a request with this adapter, None for none, has nothing to wait for but a row."""
+        """Whether the adapter (None: the base model) is ready for requests."""
         return handle is None or self.cache.holds(handle)
 
-    async def _lease(self, handle: str, held: AsyncExitStack) -> None:
+    async def _lease(self, handle: str, stack: AsyncExitStack) -> None:
         try:
-            await held.enter_async_context(self.cache.lease(handle))
-        except NoRoomError:  # a stage may have moved since the last look: what it held then need not stay
-            await self._catalogue.current(handle.partition("@")[0])
-            self._pinned = self._wanted()
+            await stack.enter_async_context(self.cache.lease(handle))
+        except NoRoomError:  # a stage may have moved since the last poll, which frees its old version
+            await self._catalog.current(handle.partition("@")[0])
+            self._pinned = self._get_handles_to_pin()
             self.cache.follow(self._pinned)
-            await held.enter_async_context(self.cache.lease(handle))
+            await stack.enter_async_context(self.cache.lease(handle))
 
     async def follow(self, *, again: bool = False) -> None:
-        """Loads ahead what stages and pins now name. `again`: looks at once, and also for what could not be loaded."""
-        await self._catalogue.look(now=again)
-        wanted = self._wanted()
-        if again or wanted != self._pinned:
-            self._pinned = wanted
-            self.cache.follow(wanted)
+        """Preloads the adapters that stages and pins name now. `force`: polls at once and retries failed loads."""
+        await self._catalog.look(now=again)
+        handles = self._get_handles_to_pin()
+        if again or handles != self._pinned:
+            self._pinned = handles
+            self.cache.follow(handles)
 
     async def manage(self, action: str, handle: str) -> dict[str, Any]:
-        """Does one thing by an operator's wish: `load`, `prewarm` (the same without waiting for its end), `unload`,
-        `follow` (stages and pins, at once). Returns what is held afterwards, or the `error`; JSON types."""
+        """Runs an admin action: `load`, `prewarm` (load without waiting), `unload` or `follow` (poll stages and pins
+        now). Returns the cache contents and the `error`, as JSON types."""
         try:
             match action:
                 case "load":
@@ -130,11 +130,11 @@ class LiveEngine:
 
     @property
     def failure(self) -> str | None:
-        """Why the engine ended; None while it runs."""
+        """The reason why the engine stopped; None while it runs."""
         return self.engine.stats()["failure"]
 
     def stats(self) -> dict[str, Any]:
-        """The engine's, and `cache`: what is held, and how often that helped; JSON types."""
+        """The engine's stats, plus the contents and counters of the adapter cache under `cache`; JSON types."""
         return {**self.engine.stats(), "cache": {"held": self.cache.stats(), **self.cache.counts}}
 
     def _pinned_names(self) -> tuple[str, ...]:
@@ -144,8 +144,8 @@ class LiveEngine:
             logger.warning("%s", error)
             return self._named
 
-    def _wanted(self) -> set[str]:
-        """Handles of what is named and pinned, as far as it is served, next versions too."""
-        lines = [self._catalogue.line(name) for name in self._catalogue.names]
-        versions = [version for line in lines if line is not None for version in (line.current, line.canary)]
+    def _get_handles_to_pin(self) -> set[str]:
+        """Handles of the served versions, canaries included, of named and pinned adapters."""
+        entries = [self._catalog.line(name) for name in self._catalog.names]
+        versions = [version for entry in entries if entry is not None for version in (entry.current, entry.canary)]
         return {version.ref for version in versions if version is not None}

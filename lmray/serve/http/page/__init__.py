@@ -1,7 +1,7 @@
-"""The page at `/` of an endpoint: chat with one or two of its models, and how busy it is, from `/load`.
+"""The chat page at `/`: talks to one or two of the endpoint's models, and shows the load from `/load`.
 
-One file without a build and without anything from elsewhere. The browser is told to run this file's own script and
-style alone, to speak to this server alone, and to make no HTML of text: what a model says is not to be trusted.
+One self-contained file without a build step. Model output is untrusted, so the content security policy allows only this
+file's script and style, only this server, and no HTML from text.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ FILE = Path(__file__).with_name("index.html")
 
 
 def add_page(app: FastAPI, backend: Backend, metrics: Metrics, check: Callable[[Request], object]) -> None:
-    """Adds `/` and `/load` to `app`. `check` raises for a request that may not see the load; the page tells nothing of
-    the endpoint and is for everyone who reaches it."""
+    """Adds `/` and `/load` to `app`. `check` raises for a request that may not see the load. The page itself reveals
+    nothing about the endpoint and needs no key."""
     html = FILE.read_text(encoding="utf-8")
     headers = headers_of(html)
 
@@ -44,7 +44,7 @@ def add_page(app: FastAPI, backend: Backend, metrics: Metrics, check: Callable[[
 
 
 def headers_of(html: str) -> Mapping[str, str]:
-    """What a browser is to hold the page `html` to."""
+    """The security headers for the page `html`."""
     [script], [style] = (re.findall(rf"<{name}>(.*?)</{name}>", html, re.DOTALL) for name in ("script", "style"))
     rules = {
         "default-src": "'none'",
@@ -71,11 +71,10 @@ def _hash(text: str) -> str:
 
 
 def load_of(engines: Sequence[Mapping[str, Any]], *, num_requests: int) -> dict[str, Any]:
-    """All replicas in one: `replicas running waiting generated_tokens adapters free_blocks num_blocks`, and `seen_s`,
-    which tells two looks apart.
+    """Sums the stats of all replicas: `replicas running waiting generated_tokens adapters free_blocks num_blocks`, and
+    `seen_s`, the time of the poll.
 
-    `engines` are the engines' stats, `num_requests` the requests that the gateway has not answered to their end: of
-    those some wait before the engines, for a replica or for a place in one.
+    `num_requests` counts the gateway's unfinished requests, some of which still wait for a replica or a slot in one.
     """
 
     def total(name: str) -> int:
