@@ -1,5 +1,5 @@
-"""Load and faults on a running endpoint: 200 requests and more over 20 adapters, each of which answers with a text of
-its own, while replicas come, go, die and are replaced."""
+"""Load and faults on a running endpoint: over 200 requests to 20 adapters with distinct outputs, while replicas scale,
+crash and are replaced."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.solo, pytest.mark.timeout(580)]
 NAMES = tuple(f"adapter-{number}" for number in range(20))
 MAX_TOKENS, AT_ONCE, ROWS = 32, 8, 4
 GROWTH_BYTES = 48 * 2**20
-"""What a replica or the gateway may hold more after two hundred answers than after one from each adapter."""
+"""Allowed memory growth of a replica or the gateway between one request per adapter and 200 requests."""
 
 
 @pytest.fixture(scope="module")
@@ -35,7 +35,7 @@ def ray_cluster(tmp_path_factory):
         yield
 
 
-def test_no_request_is_lost_nor_answered_by_another_adapter(ray_cluster, tmp_path, monkeypatch):
+def test_no_request_is_lost_or_served_by_another_adapter(ray_cluster, tmp_path, monkeypatch):
     quick = dataclasses.replace(PRESETS["fast"], downscale_delay_s=2.0)
     monkeypatch.setitem(PRESETS, "fast", quick)
     root = tmp_path / "load"
@@ -56,7 +56,7 @@ def test_no_request_is_lost_nor_answered_by_another_adapter(ray_cluster, tmp_pat
             service.update(job.changed({"http.limits.max_body_bytes": 2000}))
             load.wait_for(max(40, 200 - len(load.outcomes)))
         wait_until(lambda: len(replica_actors(job)) == 1, "one replica again")
-        service.update(job.changed({"autoscaling.max_replicas": 1}))  # what is measured below is the same process
+        service.update(job.changed({"autoscaling.max_replicas": 1}))  # so that one process is measured below
         now = ask(service.url, NAMES, max_tokens=MAX_TOKENS)
         allowed[NAMES[0]].add(now[NAMES[0]])
         assert len(allowed[NAMES[0]]) == 2, "the promoted version is what answers now"
@@ -79,12 +79,12 @@ def test_no_request_is_lost_nor_answered_by_another_adapter(ray_cluster, tmp_pat
 
 
 def _resident(job: ServeJob) -> dict[int, int]:
-    """Bytes that the gateway and the replica hold, by process."""
+    """Resident bytes of the gateway and the replica, by process."""
     return resident_by_process(job) | resident_by_process(job, "gateway")
 
 
 @pytest.mark.parametrize("cpus", [1, 4], ids=["beside the old replica", "in its place"])
-def test_an_update_that_fails_leaves_the_endpoint_as_it_was(ray_cluster, tmp_path, cpus):
+def test_failed_update_leaves_the_endpoint_unchanged(ray_cluster, tmp_path, cpus):
     root = tmp_path / f"update-{cpus}"
     root.mkdir()
     job = make_job(root, NAMES[:1], **{"autoscaling.max_replicas": 1, "resources.cpus_per_worker": cpus})

@@ -1,5 +1,4 @@
-"""What tests of running endpoints share: their replicas, and a load of many clients that goes on until it is told
-to stop."""
+"""Helpers for tests of running endpoints: replica inspection and a load generator."""
 
 from __future__ import annotations
 
@@ -24,13 +23,13 @@ MESSAGES: Any = [{"role": "user", "content": "hi"}]
 
 
 def replica_actors(job: ServeJob) -> list[str]:
-    """Actor names of the engine replicas that are there, also of those that start or end."""
+    """Actor names of the engine replicas, including starting and stopping ones."""
     names = ray.util.list_named_actors(all_namespaces=True)
     return [one["name"] for one in names if f"{job.name}#engine" in one["name"]]
 
 
 def kill_replica(job: ServeJob) -> None:
-    """One of those that are there; one that ends by itself meanwhile is none."""
+    """Kills one replica; one that exits by itself meanwhile does not count."""
 
     def killed() -> bool:
         for name in replica_actors(job):
@@ -48,18 +47,18 @@ def resident_bytes(job: ServeJob, deployment: str = "engine") -> list[int]:
 
 
 def resident_by_process(job: ServeJob, deployment: str = "engine") -> dict[int, int]:
-    """The same, by process id."""
+    """Resident bytes by process id."""
     found = {}
     for process in psutil.process_iter():
         with suppress(psutil.Error):
-            title = "".join(process.cmdline()[:1])  # of one that has just ended there is none
+            title = "".join(process.cmdline()[:1])  # empty for a process that just exited
             if f"ServeReplica:{job.name}:{deployment}" in title:
                 found[process.pid] = process.memory_info().rss
     return found
 
 
 def ask(url: str, names: Sequence[str], *, max_tokens: int = 8) -> dict[str, str]:
-    """What each adapter answers."""
+    """The completion of each adapter."""
     with openai.OpenAI(base_url=f"{url}/v1", api_key="none", max_retries=0) as client:
         told = {"messages": MESSAGES, "temperature": 0, "max_tokens": max_tokens}
         return {
@@ -75,14 +74,14 @@ class Outcome:
     text: str
     started_s: float
     begun: bool
-    """Whether a first token came."""
+    """Whether the first token arrived."""
     first_s: float = 0.0
     error: str = ""
     ended_s: float = 0.0
 
 
 class Load:
-    """`at_once` clients that ask the adapters in turn, each answer streamed, until `stop`."""
+    """`at_once` clients that stream from the adapters in turn until `stop`."""
 
     def __init__(
         self,
@@ -94,8 +93,7 @@ class Load:
         messages: Any = MESSAGES,
         rest_s: float = 0.0,
     ):
-        """`rest_s`: what each client leaves between its requests, so that replicas that start get some of a small
-        machine."""
+        """`rest_s`: pause between a client's requests, which leaves CPU for starting replicas on a small machine."""
         self.outcomes: list[Outcome] = []
         self._rest_s = rest_s
         self._url = url
@@ -111,7 +109,7 @@ class Load:
         wait_until(lambda: len(self.outcomes) >= goal, f"{num} more answers")
 
     def stop(self) -> list[Outcome]:
-        """Lets running requests end, and gives all."""
+        """Waits for running requests and returns all outcomes."""
         self._ends.set()
         for client in self._clients:
             client.result()

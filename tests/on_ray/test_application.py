@@ -1,4 +1,4 @@
-"""What a Serve config may not ask of an endpoint. No cluster needed."""
+"""Invalid arguments of the Serve config application. Needs no cluster."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ MERGED = [{"artifact": "function-calls", "merged": True}]
 @pytest.mark.parametrize(
     ("args", "found"),
     [
-        ({}, "name no job"),
+        ({}, "has no `job`"),
         ({"job": DEMO, "engine.max_bach_size": 3}, "max_batch_size"),
         ({"job": DEMO.replace("serve", "train")}, "of kind `train`"),
-        ({"job": DEMO, "adapters": MERGED}, "needs the process that `lmray run` keeps"),
-        ({"job": DEMO}, "no API key is asked for"),
+        ({"job": DEMO, "adapters": MERGED}, "`lmray run`"),
+        ({"job": DEMO}, "no API key"),
     ],
 )
-def test_bad_arguments_are_told_before_anything_starts(args: dict[str, Any], found: str):
+def test_bad_arguments_are_rejected_before_anything_starts(args: dict[str, Any], found: str):
     with pytest.raises(ConfigError, match=found):
         endpoint(args)

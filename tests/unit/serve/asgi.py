@@ -1,4 +1,4 @@
-"""A client in plain ASGI, so that the moment it leaves and the parts it sends are the test's."""
+"""A raw ASGI client, so that a test controls the request's parts and the moment of the disconnect."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from typing import Any
 async def post(
     app: Any, path: str, body: dict[str, Any] | list[Any], *, gone: asyncio.Event | None = None, send: Any = None
 ) -> None:
-    """One request: `body` whole, or the messages that come of it. The client leaves when `gone` is set, never without
-    it; `send` hears the answer."""
+    """Sends one request; `body` is JSON or a list of ASGI messages. The client disconnects when `gone` is set, and
+    `send` receives the response."""
     if isinstance(body, dict):
         body = [{"type": "http.request", "body": json.dumps(body).encode(), "more_body": False}]
     inbox = iter(body)

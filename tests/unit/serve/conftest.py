@@ -1,4 +1,4 @@
-"""What every test of the gateway needs: a tokenizer, and a client that speaks to the app without a network."""
+"""Fixtures of the gateway tests: a tokenizer and an in-process HTTP client."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ MAX_LENGTH = 256
 
 @pytest.fixture(scope="session", autouse=True)
 def _schemas_made_once():
-    """Four fifths of the time that a gateway takes to be made go into the schemas that it tells."""
+    """The OpenAPI schemas take four fifths of the time to build a gateway."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(openapi, "_schemas", cache(openapi._schemas))
         yield
@@ -33,7 +33,7 @@ def tokenizer():
 
 @pytest.fixture
 def ids(tokenizer) -> Callable[[str], list[int]]:
-    """Ids of a text: one a byte."""
+    """Token ids of a text, one per byte."""
     return lambda text: tokenizer(text, add_special_tokens=False)["input_ids"]
 
 

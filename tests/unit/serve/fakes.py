@@ -1,4 +1,4 @@
-"""A backend that says what it is told to, and remembers what it was asked."""
+"""A scripted backend that records its requests."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ BLOCKS = {"free_blocks": 6, "num_blocks": 8}
 
 
 class FakeBackend:
-    """Answers every request with `ids`, then `finish_reason`; raises `error` after `fails_after` of them."""
+    """Streams `ids`, then `finish_reason`; raises `error` after `fails_after` tokens."""
 
     def __init__(
         self,
@@ -44,7 +44,7 @@ class FakeBackend:
             raise self.down
 
     async def stats(self) -> list[dict[str, Any]]:
-        """Two engines, one of which has blocks."""
+        """Two engines, one with KV cache blocks."""
         self.looks += 1
         if self.down is not None:
             raise self.down
@@ -65,7 +65,7 @@ class FakeBackend:
             self.closed.append(request.id)
 
     def _event(self, request: Request, place: int, token_id: int | None, reason: FinishReason | None) -> TokenEvent:
-        """With log probabilities of -1 for what was asked, and -2 for the token `a`."""
+        """Log-probabilities, if requested, are -1 for the token and -2 for `a`."""
         sampling, told = request.sampling, None
         if sampling.logprobs is not None:
             told = _logprob(STOP if token_id is None else token_id, sampling.logprobs)

@@ -1,4 +1,4 @@
-"""A loader of which a test says when each step ends, and how."""
+"""An adapter loader whose steps a test finishes or fails by hand."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ SIZES = {"a": 10, "b": 20, "c": 30, "d": 40, "huge": 1000}
 
 
 class FakeLoader:
-    """Every step waits until the test ends it; `self.steps` are those that wait."""
+    """Every step waits in `self.steps` until the test finishes it."""
 
     def __init__(self, *, by_hand: bool = True):
         self.by_hand = by_hand
@@ -24,12 +24,12 @@ class FakeLoader:
         await self._step("find", handle)
         return Candidate(Path(handle), SIZES[handle])
 
-    async def load(self, handle: str, found: Candidate) -> None:
+    async def load(self, handle: str, candidate: Candidate) -> None:
         assert handle not in self.arriving and handle not in self.loaded, f"{handle} is loaded twice"
         self.arriving.add(handle)
         try:
             await self._step("load", handle)
-            self.loaded[handle] = found.num_bytes
+            self.loaded[handle] = candidate.num_bytes
         finally:
             self.arriving.discard(handle)
 

@@ -1,4 +1,4 @@
-"""What an app serves in these tests: the embedded engine as a backend, and keys."""
+"""The native engine as a gateway backend, and API keys."""
 
 from __future__ import annotations
 
@@ -20,8 +20,6 @@ def key(name: str, **limits) -> ApiKey:
 
 
 class EngineBackend:
-    """The embedded engine as a backend."""
-
     def __init__(self, folder, adapters: Mapping[str, Path] | None = None, **changes):
         self._waiting = dict(adapters or {})
         model, tokenizer = load_model(folder, "float32"), load_tokenizer(folder)

@@ -1,4 +1,4 @@
-"""Endpoints' jobs over the tiny model and adapters that are really in a store."""
+"""Serve jobs over the tiny model and real adapters in a store."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def make_job(root: Path, names: Sequence[str], **changes: Any) -> ServeJob:
 
 
 def keep_version(root: Path, name: str, *, seed: int) -> str:
-    """Puts another version of adapter `name` into production; equal seeds give equal answers."""
+    """Promotes a new version of adapter `name` to production; equal seeds give equal outputs."""
     model = root / "tiny"
     artifacts = Artifacts(open_store(str(root / "store")))
     folder = tiny_adapter_folder(model, root / f"seed-{seed}", seed=seed)
@@ -47,7 +47,7 @@ def keep_version(root: Path, name: str, *, seed: int) -> str:
 
 
 def evaluated_job(root: Path, rows: Path, *names: str, **changes: Any) -> ServeJob:
-    """An endpoint's job with a daily evaluation under each of `names`, of what `adapter-0` has in production."""
+    """A serve job with a daily evaluation of `adapter-0@production` under each of `names`."""
     job = make_job(root, ("adapter-0",))
     asked = {
         "model": {"source": job.model.source, "dtype": "float32"},

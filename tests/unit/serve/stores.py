@@ -1,4 +1,4 @@
-"""A store with adapters that no test computes with, and an engine that computes nothing."""
+"""A store of dummy adapters, and a fake engine."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def plan_of(small: SmallStore, *served: str, admin_keys: tuple[str, ...] = ()) -
 
 
 class FakeEngine:
-    """Holds handles and answers with one token a request."""
+    """Holds adapter handles and streams one token per request."""
 
     def __init__(self, max_adapters: int = 2):
         self.capabilities = Capabilities(4, max_adapters, 64, 256)

@@ -1,4 +1,4 @@
-"""The client against a gateway in this process, and against servers that are something else."""
+"""The chat client against an in-process gateway and against non-conforming servers."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ MESSAGES = [{"role": "user", "content": "hi"}]
 
 @pytest.fixture
 def server():
-    """A server on loopback that answers every request with what `says` holds: status and body."""
+    """A loopback server that responds with the status and body in `says`."""
     says: dict = {}
     heard: list[tuple[str, str | None, bytes]] = []
 
@@ -48,7 +48,7 @@ def stream(text: str) -> str:
 
 
 @pytest.mark.parametrize("suffix", ["", "/", "/v1", "/v1/"])
-def test_a_turn_is_streamed_piece_by_piece(server, suffix):
+def test_response_is_streamed_in_deltas(server, suffix):
     url, says, heard = server
     says |= {"status": 200, "body": stream("日本")}
     assert list(chat_stream(url + suffix, "tiny", MESSAGES, api_key="k", max_tokens=5)) == ["日", "本", ""]
@@ -74,12 +74,12 @@ def test_models_are_listed(server):
         ),
         (429, '{"error": {"message": "come back"}}', "HTTP 429: come back"),
         (502, "<html>bad gateway</html>", "HTTP 502: <html>bad gateway</html>"),
-        (500, "", "HTTP 500: nothing"),
-        (200, 'data: {"error": {"message": "broke"}}\n\n', "the answer broke off: broke"),
-        (200, "data: <html>\n\n", "answers something else than OpenAI's protocol"),
+        (500, "", "HTTP 500: empty response"),
+        (200, 'data: {"error": {"message": "broke"}}\n\n', "interrupted: broke"),
+        (200, "data: <html>\n\n", "OpenAI protocol"),
     ],
 )
-def test_what_the_server_said_is_the_error(server, status, body, found):
+def test_error_carries_the_servers_message(server, status, body, found):
     url, says, _ = server
     says |= {"status": status, "body": body}
     with pytest.raises(RemoteError) as caught:
@@ -88,7 +88,7 @@ def test_what_the_server_said_is_the_error(server, status, body, found):
     assert caught.value.exit_code == (2 if status in (401, 404) else 1)
 
 
-def test_the_end_of_an_answer_tells_its_reason_and_usage(server):
+def test_last_events_carry_finish_reason_and_usage(server):
     url, says, heard = server
     pieces = (
         'data:{"choices": [{"delta": {"content": null}}]}',
@@ -104,7 +104,7 @@ def test_the_end_of_an_answer_tells_its_reason_and_usage(server):
 
 
 @pytest.mark.parametrize("url", ["http://127.0.0.1:1", "nonsense", "http://"])
-def test_a_server_that_is_not_there_is_named(url):
+def test_unreachable_server_is_reported(url):
     for ask in (lambda: list(chat_stream(url, "tiny", MESSAGES)), lambda: list_models(url)):
-        with pytest.raises(RemoteError, match="does not answer"):
+        with pytest.raises(RemoteError, match="does not respond"):
             ask()

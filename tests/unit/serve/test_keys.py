@@ -1,4 +1,4 @@
-"""Keys from a file, and who is let in."""
+"""API key files and authentication."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ def test_each_line_is_a_key_and_only_its_hash_is_kept(file):
 
 
 HASH = "2c26b46b68ffc68ff99b453c1d30413413422d706483bfa0f98a5e886266e7ae"
-"""Of `foo`, as `printf %s foo | sha256sum` prints it."""
+"""SHA-256 of `foo`, from `printf %s foo | sha256sum`."""
 
 
-def test_a_yaml_file_holds_hashes_and_what_each_key_may_do(tmp_path):
+def test_yaml_file_has_hashes_and_permissions(tmp_path):
     path = tmp_path / "keys.yaml"
     path.write_text(f"keys:\n  - {{name: team-a, sha256: {HASH}, models: [helper], requests_per_minute: 3}}\n")
     [key] = read_keys(str(path))
@@ -48,25 +48,25 @@ def test_a_yaml_file_holds_hashes_and_what_each_key_may_do(tmp_path):
         ("keys: []", "keys"),
     ],
 )
-def test_a_yaml_file_with_anything_else_is_refused_by_name(tmp_path, content, found):
+def test_invalid_yaml_file_is_rejected_with_its_field(tmp_path, content, found):
     path = tmp_path / "keys.yaml"
     path.write_text(content)
     with pytest.raises(ConfigError, match=found):
         read_keys(str(path))
 
 
-def test_without_a_file_no_key_is_asked_for():
+def test_no_key_is_required_without_a_file():
     assert read_keys(None) == ()
 
 
 @pytest.mark.parametrize("content", ["", "# only this\n\n"])
-def test_a_file_without_keys_is_refused(file, content):
+def test_file_without_keys_is_rejected(file, content):
     file.write_text(content)
-    with pytest.raises(ConfigError, match="holds no key"):
+    with pytest.raises(ConfigError, match="no key"):
         read_keys(str(file))
 
 
-def test_a_file_that_cannot_be_read_is_refused(file):
+def test_unreadable_file_is_rejected(file):
     with pytest.raises(ConfigError, match=r"http\.api_keys_file: .* cannot be read: No such file"):
         read_keys(str(file) + "x")
     file.write_bytes(b"\xff\xfe")
@@ -81,6 +81,6 @@ def test_loopback_needs_no_key(host):
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "::", "10.0.0.1", "example.org"])
 def test_an_open_address_needs_a_key(host):
-    with pytest.raises(ConfigError, match="is open to other machines and no API key is asked for"):
+    with pytest.raises(ConfigError, match="is open to other machines and no API key"):
         check_exposure(host, ())
     check_exposure(host, (ApiKey(name="a", sha256=HASH),))

@@ -1,4 +1,4 @@
-"""What is refused before an endpoint starts, and what a replica checks again."""
+"""Preflight checks of an endpoint, and the checks that a replica repeats."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def model(root):
 
 @pytest.fixture(scope="module")
 def artifacts(root, model) -> Artifacts:
-    """`helper` in production, `other` on another base, `whole` that is a model, `wide` whose base is mistold."""
+    """`helper` in production, `other` on another base, `whole` as a full model, `wide` with a wrong base record."""
     artifacts = Artifacts(open_store(str(root / "store")))
     folder = tiny_adapter_folder(model, root / "adapter", seed=1)
     base = {"source": str(model), "revision": None, "digest": find_model(str(model)).digest}
@@ -74,7 +74,7 @@ def job(root, model, artifacts, free_port) -> ServeJob:
     )
 
 
-def test_a_filter_whose_library_is_missing_is_refused(job, monkeypatch):
+def test_filter_with_a_missing_library_is_rejected(job, monkeypatch):
     monkeypatch.setattr(filters, "find_spec", lambda name: None)
     with pytest.raises(ConfigError, match=r"`pii` needs the package `presidio_analyzer`(.|\n)*lmray\[pii\]"):
         prepare_endpoint(ServeJob.model_validate({**job.model_dump(exclude={"kind"}), "filters": ["pii"]}))
@@ -88,7 +88,7 @@ def test_a_plan_names_versions_and_digests(job, model, artifacts):
     assert check_out(plan) == model
 
 
-def test_a_replica_refuses_a_model_that_is_not_the_planned_one(job):
+def test_replica_rejects_a_model_with_another_digest(job):
     plan = dataclasses.replace(prepare_endpoint(job), digest="f" * 64)
     with pytest.raises(ArtifactError, match="has other weights on this node"):
         check_out(plan)
@@ -122,13 +122,13 @@ def test_a_draft_is_planned_by_version_and_digest_and_checked_like_the_model(job
         ([{"artifact": "wide"}], "allowed: [32, rank], rank up to 512"),
     ],
 )
-def test_adapters_that_cannot_be_served_are_refused(job, adapters, found):
+def test_unservable_adapters_are_rejected(job, adapters, found):
     with pytest.raises(ArtifactError) as caught:
         prepare_endpoint(job.changed({"adapters": adapters}))
     assert found in str(caught.value)
 
 
-def test_a_kept_model_is_served_under_its_name_and_by_its_version(job, root, artifacts):
+def test_model_artifact_is_served_by_name_and_pinned_version(job, root, artifacts):
     plan = prepare_endpoint(job.changed({"model.source": "artifact:whole@production", "adapters": []}))
     assert (plan.model_name, plan.source) == ("whole", f"artifact:{artifacts.find('whole').ref}")
     served = check_out(plan)
@@ -139,43 +139,43 @@ def test_a_kept_model_is_served_under_its_name_and_by_its_version(job, root, art
         prepare_endpoint(job.changed({"model.source": "artifact:whole"}))
 
 
-def test_two_versions_under_one_name_are_refused(job):
+def test_two_versions_under_one_name_are_rejected(job):
     twice = [{"artifact": "helper"}, {"artifact": "helper", "stage": "production"}]
-    with pytest.raises(ConfigError, match="the name `helper` is taken"):
+    with pytest.raises(ConfigError, match="the name `helper` is already in use"):
         prepare_endpoint(job.changed({"adapters": twice}))
 
 
-def test_more_adapters_than_the_engine_holds_are_refused(job):
+def test_more_adapters_than_max_adapters_are_rejected(job):
     for artifact in ("helper", "h*"):
-        with pytest.raises(ConfigError, match="1 are more than the engine holds"):
+        with pytest.raises(ConfigError, match="adapters: 1 exceed"):
             prepare_endpoint(job.changed({"engine.max_adapters": 0, "adapters": [{"artifact": artifact}]}))
 
 
-def test_an_unknown_model_and_an_open_address_are_refused(job, root):
-    with pytest.raises(ArtifactError, match="holds no model"):
+def test_unknown_model_and_open_address_are_rejected(job, root):
+    with pytest.raises(ArtifactError, match="no model"):
         prepare_endpoint(job.changed({"model.source": str(root)}))
     with pytest.raises(ConfigError, match="is open to other machines"):
         prepare_endpoint(job.changed({"http.host": "0.0.0.0"}))
 
 
-def test_admin_keys_are_keys_of_their_own(job, root):
+def test_admin_keys_must_differ_from_api_keys(job, root):
     ours, theirs = root / "keys", root / "admin-keys"
     ours.write_text("one\ntwo\n")
     theirs.write_text("three\n")
     files = {"http.api_keys_file": str(ours), "http.admin_keys_file": str(theirs)}
     assert len(prepare_endpoint(job.changed(files)).admin_keys) == 1
     theirs.write_text("two\n")
-    with pytest.raises(ConfigError, match=r"http\.admin_keys_file: holds a key of `http\.api_keys_file`"):
+    with pytest.raises(ConfigError, match=r"http\.admin_keys_file: .*`http\.api_keys_file`"):
         prepare_endpoint(job.changed(files))
     theirs.write_text("# none\n")
-    with pytest.raises(ConfigError, match=r"http\.admin_keys_file: .* holds no key"):
+    with pytest.raises(ConfigError, match=r"http\.admin_keys_file: .* no key"):
         prepare_endpoint(job.changed(files))
 
 
 @pytest.mark.parametrize(
     ("told", "found"),
     [
-        ("models: [helper]", r"http\.admin_keys_file: key `ops` has models, which `/admin` does not know"),
+        ("models: [helper]", r"http\.admin_keys_file: key `ops` has models, which `/admin`"),
         ("requests_per_minute: 3", "has requests_per_minute"),
         ("model: helper", r"admin-keys\.yaml:1: keys\.0\.model"),
     ],
@@ -190,27 +190,25 @@ def test_admin_keys_have_hashes_too_and_no_limits(job, root, told, found):
         prepare_endpoint(job.changed(changes))
 
 
-def test_a_model_that_the_engine_cannot_run_is_refused_before_it_is_loaded(job):
-    with pytest.raises(ConfigError, match=r"engine\.max_length: 2000 tokens are more than LlamaForCausalLM has"):
+def test_unsupported_model_is_rejected_before_loading(job):
+    with pytest.raises(ConfigError, match=r"engine\.max_length: 2000 tokens .*LlamaForCausalLM"):
         prepare_endpoint(job.changed({"engine.max_length": 2000}))
 
 
-@pytest.mark.parametrize(
-    ("kind", "found"), [("nothing-we-know", "cannot be loaded"), ("vit", "is no causal language model")]
-)
-def test_a_folder_that_holds_no_causal_model_is_refused(job, model, tmp_path, kind, found):
+@pytest.mark.parametrize(("kind", "found"), [("nothing-we-know", "cannot be loaded"), ("vit", "causal language model")])
+def test_folder_without_a_causal_model_is_rejected(job, model, tmp_path, kind, found):
     folder = Path(shutil.copytree(model, tmp_path / "odd"))
     (folder / "config.json").write_text(json.dumps({"model_type": kind}))
     with pytest.raises(ArtifactError, match=found):
         prepare_endpoint(job.changed({"model.source": str(folder), "adapters": []}))
 
 
-def test_workers_mean_nothing_to_an_endpoint(job):
-    with pytest.raises(ConfigError, match="2 says nothing to an endpoint"):
+def test_resources_workers_is_rejected(job):
+    with pytest.raises(ConfigError, match=r"resources\.workers: 2 "):
         prepare_endpoint(job.changed({"resources.workers": 2}))
 
 
-def test_a_port_in_use_is_refused(job):
+def test_port_in_use_is_rejected(job):
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", job.http.port))
         taken.listen()
@@ -221,17 +219,17 @@ def test_a_port_in_use_is_refused(job):
         check_port("192.0.2.1", job.http.port)
 
 
-def test_the_page_can_be_left_out(job):
+def test_page_can_be_disabled(job):
     assert prepare_endpoint(job).page is True
     assert prepare_endpoint(job.changed({"http.page": False})).page is False
 
 
-def test_an_endpoint_runs_no_code_of_a_model(job):
-    with pytest.raises(ConfigError, match="runs no code"):
+def test_trust_remote_code_is_rejected(job):
+    with pytest.raises(ConfigError, match=r"model\.trust_remote_code"):
         prepare_endpoint(job.changed({"model.trust_remote_code": True}))
 
 
-def test_a_merged_adapter_is_a_model_of_its_own_at_the_version_its_stage_holds(job, root, model, artifacts):
+def test_merged_adapter_is_planned_as_a_model_at_its_stages_version(job, root, model, artifacts):
     merged = {"artifact": "helper", "stage": "production", "merged": True}
     plan = prepare_endpoint(job.changed({"adapters": [merged], "engine.max_adapters": 0}))
     own = plan.merged["helper"]
@@ -244,25 +242,25 @@ def test_a_merged_adapter_is_a_model_of_its_own_at_the_version_its_stage_holds(j
 @pytest.mark.parametrize(
     ("adapter", "found"),
     [
-        ({"artifact": "*", "merged": True}, "`*` names many, and `merged` makes replicas for each"),
-        ({"artifact": "helper", "merged": True, "canary": {}}, "`canary` is for adapters beside the base model"),
+        ({"artifact": "*", "merged": True}, "is a pattern, but `merged`"),
+        ({"artifact": "helper", "merged": True, "canary": {}}, "`canary` does not support merged"),
     ],
 )
-def test_what_cannot_be_merged_is_refused_with_the_job(job, adapter, found):
+def test_unmergeable_adapter_is_rejected_with_the_job(job, adapter, found):
     with pytest.raises(ConfigError) as caught:
         job.changed({"adapters": [adapter]})
     assert found in str(caught.value)
 
 
-def test_a_merged_adapter_must_fit_the_base_and_have_a_name_of_its_own(job):
+def test_merged_adapter_must_be_compatible_and_uniquely_named(job):
     merged = {"artifact": "helper", "stage": "production", "merged": True}
-    with pytest.raises(ConfigError, match="the name `helper` is taken"):
+    with pytest.raises(ConfigError, match="the name `helper` is already in use"):
         prepare_endpoint(job.changed({"adapters": [merged, {"artifact": "helper"}]}))
     with pytest.raises(ArtifactError, match="was trained on `another-model`"):
         prepare_endpoint(job.changed({"adapters": [{"artifact": "other", "merged": True}]}))
 
 
-def test_a_quantised_model_is_planned_where_it_can_be_quantised(job, monkeypatch):
+def test_quantization_is_planned_where_supported(job, monkeypatch):
     monkeypatch.setattr(quantization, "is_installed", lambda name: True)
     assert prepare_endpoint(job).quantization is None
     assert prepare_endpoint(job.changed({"model.quantization": "int8"})).quantization == "int8"
@@ -277,31 +275,31 @@ def test_a_quantised_model_is_planned_where_it_can_be_quantised(job, monkeypatch
     "changes", [{"quantization": "int8"}, {"rope_scaling": {"rope_type": "linear", "factor": 2.0}}]
 )
 @pytest.mark.parametrize("engine", [{"name": "openai", "url": "http://x", "model": "m"}, {"name": "vllm"}])
-def test_weights_that_are_elsewhere_cannot_be_changed_here(job, changes, engine):
+def test_remote_weights_cannot_be_modified(job, changes, engine):
     changed = {f"model.{name}": value for name, value in changes.items()}
-    with pytest.raises(ConfigError, match="is applied where the weights are"):
+    with pytest.raises(ConfigError, match="needs local weights"):
         job.changed({"engine": engine, **changed})
 
 
 @pytest.mark.parametrize("speculation", [{"name": "prompt_lookup"}, {"name": "draft", "model": "/nowhere"}])
-def test_nobody_speculates_for_quantised_weights(job, speculation):
-    with pytest.raises(ConfigError, match="cannot speculate with quantised weights"):
+def test_speculative_decoding_is_rejected_with_quantization(job, speculation):
+    with pytest.raises(ConfigError, match="needs unquantized weights"):
         job.changed({"model.quantization": "int8", "engine.speculation": speculation})
 
 
-def test_a_server_with_a_model_of_its_own_serves_no_merged_one(job):
+def test_remote_engine_serves_no_merged_model(job):
     engine = {"name": "openai", "url": "http://x", "model": "m"}
-    with pytest.raises(ConfigError, match="asks a server for its own model"):
+    with pytest.raises(ConfigError, match="remote server's model"):
         job.changed({"engine": engine, "adapters": [{"artifact": "helper", "merged": True}]})
 
 
-def test_an_engine_without_weights_is_planned_without_its_server(job, artifacts):
+def test_remote_engine_is_planned_without_its_server(job, artifacts):
     engine = {"name": "openai", "url": "http://nowhere", "model": "m", "max_length": 512}
     plan = prepare_endpoint(job.changed({"engine": engine}))
     assert plan.adapters == {"helper": artifacts.find("helper@production").id}
 
 
-def test_a_model_without_weights_knows_its_type_and_where_answers_end(model):
+def test_empty_model_has_its_dtype_and_stop_tokens(model):
     empty = load_empty_model(model, dtype="bfloat16")
     assert empty.dtype == torch.bfloat16 and empty.device.type == "meta"
     assert empty.name_or_path == str(model)
@@ -310,12 +308,12 @@ def test_a_model_without_weights_knows_its_type_and_where_answers_end(model):
     )
 
 
-def test_a_draft_that_was_saved_quantised_is_refused(job, quantised_model):
+def test_prequantized_draft_model_is_rejected(job, quantised_model):
     asked = {"engine.speculation": {"name": "draft", "model": str(quantised_model)}}
     with pytest.raises(ConfigError, match=r"engine\.speculation\S*: .*saved \(gptq\)"):
         prepare_endpoint(job.changed({**asked, "adapters": []}))
 
 
-def test_weights_that_were_saved_quantised_are_refused(job, quantised_model):
+def test_prequantized_weights_are_rejected(job, quantised_model):
     with pytest.raises(ConfigError, match=r"saved \(gptq\)"):
         prepare_endpoint(job.changed({"model.source": str(quantised_model), "adapters": []}))

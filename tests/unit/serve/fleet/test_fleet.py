@@ -1,4 +1,4 @@
-"""From names to versions to replicas: what a request is turned into, and what happens when a replica dies."""
+"""Routing from names to versions and replicas: retries, failover and canary statistics."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.unit.serve.stores import FIT, SmallStore
 
 
 class FakeReplicas:
-    """Each attempt sends tokens, then ends as it is told."""
+    """Each attempt streams tokens, then raises its entry of `endings`, if any."""
 
     def __init__(self, *endings: Exception | None, num_tokens: tuple[int, ...] = ()):
         self.endings, self.num_tokens = list(endings), list(num_tokens)
@@ -64,10 +64,10 @@ def ask(
     return asyncio.run(main())
 
 
-DEAD = RemoteError("endpoint", "no replica answered: ActorDiedError")
+DEAD = RemoteError("endpoint", "no replica responded: ActorDiedError")
 
 
-def test_a_request_names_the_version_its_name_stands_for(small):
+def test_request_is_sent_with_the_current_version(small):
     artifact = small.keep("helper", stage="production")
     replicas = FakeReplicas()
     fleet = make(small, replicas)
@@ -78,7 +78,7 @@ def test_a_request_names_the_version_its_name_stands_for(small):
         ask(fleet, "helpr")
 
 
-def test_a_request_whose_replica_died_before_its_first_token_is_sent_again(small):
+def test_request_is_retried_if_its_replica_dies_before_the_first_token(small):
     small.keep("helper", stage="production")
     replicas = FakeReplicas(DEAD, num_tokens=(0, 3))
     assert ask(make(small, replicas), "helper") == [0, 1, 2]
@@ -94,13 +94,13 @@ def test_a_request_whose_replica_died_before_its_first_token_is_sent_again(small
         (FakeReplicas(CapacityError("endpoint", "too many"), num_tokens=(0,)), 1),
     ],
 )
-def test_nothing_is_sent_again_after_a_token_nor_for_ever(small, replicas, num_requests):
+def test_no_retry_after_a_token_and_attempts_are_bounded(small, replicas, num_requests):
     with pytest.raises((RemoteError, CapacityError)):
         ask(make(small, replicas))
     assert len(replicas.requests) == num_requests
 
 
-def test_a_request_whose_replica_died_waits_for_room_on_the_others(small, monkeypatch):
+def test_failover_waits_for_capacity(small, monkeypatch):
     monkeypatch.setattr(retry, "RETRY_INTERVAL_S", 0.0)
     full = CapacityError("endpoint", "too many requests are waiting")
     replicas = FakeReplicas(DEAD, full, full, num_tokens=(0, 0, 0, 2))
@@ -112,7 +112,7 @@ def test_a_request_whose_replica_died_waits_for_room_on_the_others(small, monkey
     assert 5 < len(for_ever.requests) < 20, "the clock of this test goes on by a second a look"
 
 
-def test_a_second_try_gets_the_version_of_the_first_whatever_was_promoted_meanwhile(small):
+def test_retry_keeps_its_version_despite_a_promotion(small):
     first = small.keep("helper", "one", stage="production").ref
 
     class Promoting(FakeReplicas):
@@ -132,7 +132,7 @@ def test_a_second_try_gets_the_version_of_the_first_whatever_was_promoted_meanwh
 
 
 @pytest.mark.parametrize("promoted", [True, False])
-def test_a_version_whose_room_a_promotion_took_is_answered_by_what_was_promoted(small, promoted):
+def test_version_evicted_by_a_promotion_falls_back_to_the_new_one(small, promoted):
     old = small.keep("helper", "old", stage="production").ref
     replicas = FakeReplicas(NoRoomError("adapter", "does not fit"), num_tokens=(0, 2))
     fleet = make(small, replicas)
@@ -146,7 +146,7 @@ def test_a_version_whose_room_a_promotion_took_is_answered_by_what_was_promoted(
 
 
 @pytest.mark.parametrize("min_replicas", [0, 1])
-def test_an_endpoint_is_ready_while_a_replica_runs_or_none_has_to(small, min_replicas):
+def test_ready_needs_a_replica_unless_scaled_to_zero(small, min_replicas):
     replicas = FakeReplicas()
     fleet = make(small, replicas, min_replicas=min_replicas)
     replicas.running = [{"failure": None}]
@@ -155,11 +155,11 @@ def test_an_endpoint_is_ready_while_a_replica_runs_or_none_has_to(small, min_rep
     if min_replicas == 0:
         asyncio.run(fleet.ready())
     else:
-        with pytest.raises(RemoteError, match="no replica runs\n  hint: wait for one to start"):
+        with pytest.raises(RemoteError, match=r"no replica.*\n  hint: wait"):
             asyncio.run(fleet.ready())
 
 
-def test_a_merged_model_has_replicas_of_its_own_that_know_no_adapter(small):
+def test_merged_model_has_its_own_replicas_without_adapters(small):
     small.keep("helper", stage="production")
     base, own = FakeReplicas(), FakeReplicas(DEAD, num_tokens=(0, 1))
     fleet = make(small, base, merged={"fast": own})
@@ -167,24 +167,24 @@ def test_a_merged_model_has_replicas_of_its_own_that_know_no_adapter(small):
     assert ask(fleet, "fast") == [0] and ask(fleet, "helper") == [0, 1]
     assert [(request.id, request.adapter) for request in own.requests] == [("r", None), ("r-2", None)]
     base.running = [{"failure": None}]
-    with pytest.raises(RemoteError, match="fast: no replica runs"):
+    with pytest.raises(RemoteError, match="fast: no replica"):
         asyncio.run(fleet.ready())
     assert asyncio.run(fleet.merged()) == {"fast": []}
     own.running = [{"version": "fast@2"}, {"version": "fast@1"}, {"version": "fast@2"}]
     assert asyncio.run(fleet.merged()) == {"fast": ["fast@1", "fast@2"]}
 
 
-def test_a_merged_model_hides_no_other_whatever_it_is_called(small):
+def test_merged_model_named_endpoint_does_not_hide_the_base_model(small):
     base, own = FakeReplicas(), FakeReplicas()
     own.running = [{"version": "endpoint@1"}]
     fleet = make(small, base, merged={"endpoint": own})
-    with pytest.raises(RemoteError, match="no replica runs"):
+    with pytest.raises(RemoteError, match="no replica"):
         asyncio.run(fleet.ready())
 
 
 @pytest.fixture
 def versions(small) -> tuple[str, str]:
-    """What production and staging hold."""
+    """The versions in production and staging."""
     current = small.keep("helper", "one", stage="production").ref
     return current, small.keep("helper", "two", stage="staging").ref
 
@@ -206,7 +206,7 @@ class Versioned(FakeReplicas):
             raise LmrayError("request", "answered with NaN")
 
 
-def test_a_share_of_the_requests_goes_to_the_next_version(small, versions):
+def test_canary_gets_its_share_of_requests(small, versions):
     replicas = FakeReplicas()
     fleet = make(small, replicas, Canary(share=0.25))
     for index in range(200):
@@ -218,7 +218,7 @@ def test_a_share_of_the_requests_goes_to_the_next_version(small, versions):
     assert report["canary"]["first_token_s"] == pytest.approx(1.0) and report["taken_back"] is None
 
 
-def test_all_answers_to_one_request_come_from_one_version(small, versions):
+def test_completions_of_one_request_use_one_version(small, versions):
     replicas = FakeReplicas()
     fleet = make(small, replicas, Canary(share=0.5))
     for index in range(80):
@@ -228,7 +228,7 @@ def test_all_answers_to_one_request_come_from_one_version(small, versions):
     assert all(len(set(asked[start : start + 4])) == 1 for start in range(0, 80, 4))
 
 
-def test_a_visitor_with_a_key_always_gets_the_same_version(small, versions):
+def test_api_key_sticks_to_one_version(small, versions):
     replicas = FakeReplicas()
     fleet = make(small, replicas, Canary(share=0.5))
     seen = set()
@@ -241,7 +241,7 @@ def test_a_visitor_with_a_key_always_gets_the_same_version(small, versions):
     assert seen == set(versions)
 
 
-def test_a_bad_next_version_is_taken_back_costs_nobody_an_answer_and_is_not_tried_again(small, versions):
+def test_bad_canary_is_rolled_back_for_good_without_failing_requests(small, versions):
     current, coming = versions
     replicas = Versioned(coming)
     fleet = make(small, replicas, Canary(share=0.5, min_requests=10))
@@ -260,7 +260,7 @@ def test_a_bad_next_version_is_taken_back_costs_nobody_an_answer_and_is_not_trie
     assert replicas.requests[-1].adapter not in versions, "another version gets its own chance"
 
 
-def test_what_was_taken_back_stays_so_when_production_moves(small, versions):
+def test_rollback_persists_when_production_changes(small, versions):
     replicas = Versioned(versions[1])
     fleet = make(small, replicas, Canary(share=0.5, min_requests=10))
     for index in range(100):
@@ -273,7 +273,7 @@ def test_what_was_taken_back_stays_so_when_production_moves(small, versions):
     assert {request.adapter for request in replicas.requests} == {moved}
 
 
-def test_a_replica_that_died_says_nothing_about_a_version(small, versions):
+def test_replica_death_does_not_count_against_a_version(small, versions):
     fleet = make(small, FakeReplicas(DEAD, DEAD, num_tokens=(0, 0, 2)), Canary(share=1.0))
     assert ask(fleet, "helper") == [0, 1]
     (report,) = fleet.canaries.report()
@@ -281,7 +281,7 @@ def test_a_replica_that_died_says_nothing_about_a_version(small, versions):
 
 
 class Deadly(FakeReplicas):
-    """Requests for the versions `bad` end the replicas that get them, after some tokens."""
+    """Requests for the `bad` versions crash their replica after `num_tokens` tokens."""
 
     def __init__(self, *bad: str, num_tokens: int = 0):
         super().__init__()
@@ -298,7 +298,7 @@ class Deadly(FakeReplicas):
 
 
 @pytest.mark.parametrize("apart_s", [60.0, 1.0, 0.01])
-def test_a_next_version_that_ends_replicas_is_taken_back_before_it_ends_many(small, versions, apart_s):
+def test_canary_that_crashes_replicas_is_rolled_back_early(small, versions, apart_s):
     fleet = make(small, replicas := Deadly(versions[1]), Canary(share=0.5))
     fleet._clock = lambda: apart_s * len(replicas.requests)
     for index in range(60):
@@ -308,12 +308,12 @@ def test_a_next_version_that_ends_replicas_is_taken_back_before_it_ends_many(sma
     if apart_s < 1:
         assert report["taken_back"] is None and report["canary"]["lost"] == 1, "all of one moment are one"
     else:
-        assert report["taken_back"] == "no answer to 3 of 3 requests, before to all"
+        assert report["taken_back"].startswith("no response to 3 of 3 requests")
         assert tried == 6 if apart_s > 10 else 6 < tried <= 40, "each is sent twice"
 
 
 @pytest.mark.parametrize("bad", [(0, 1), (0,)])
-def test_what_ends_replicas_whichever_version_reads_it_says_nothing_about_a_version(small, versions, bad):
+def test_crashes_of_the_current_version_do_not_count_against_the_canary(small, versions, bad):
     fleet = make(small, replicas := Deadly(*(versions[one] for one in bad)), Canary(share=0.5))
     fleet._clock = lambda: 60.0 * len(replicas.requests)
     for index in range(40):
@@ -324,7 +324,7 @@ def test_what_ends_replicas_whichever_version_reads_it_says_nothing_about_a_vers
 
 
 @pytest.mark.parametrize(("apart_s", "errors"), [(60.0, 20), (0.01, 1)])
-def test_answers_that_break_off_with_their_replica_count_once_for_each(small, versions, apart_s, errors):
+def test_interrupted_responses_count_once_per_crash(small, versions, apart_s, errors):
     fleet = make(small, replicas := Deadly(versions[1], num_tokens=2), Canary(share=1.0, min_requests=50))
     fleet._clock = lambda: apart_s * len(replicas.requests)
     for index in range(20):
@@ -334,7 +334,7 @@ def test_answers_that_break_off_with_their_replica_count_once_for_each(small, ve
     assert report["canary"]["errors"] == errors and report["canary"]["requests"] == 20
 
 
-def test_an_answer_that_broke_off_counts_once_and_is_not_answered_twice(small, versions):
+def test_interrupted_response_counts_once_and_is_not_retried(small, versions):
     fleet = make(small, Versioned(versions[1], after=2), Canary(share=1.0))
     with pytest.raises(LmrayError, match="NaN"):
         ask(fleet, "helper")
@@ -351,16 +351,16 @@ def test_a_promotion_ends_the_comparison(small, versions):
     assert line.current.ref == versions[1] and line.canary is None
 
 
-def test_scores_are_counted_by_the_id_of_the_answer(small, versions):
+def test_scores_are_matched_by_response_id(small, versions):
     fleet = make(small, FakeReplicas(), Canary(share=1.0))
     ask(fleet, "helper", name="chatcmpl-1-0")
     fleet.canaries.score("chatcmpl-1", 0.5)
     assert fleet.canaries.report()[0]["canary"]["score"] == 0.5
-    with pytest.raises(DataError, match="answer `chatcmpl-2`: is none of an adapter with a canary"):
+    with pytest.raises(DataError, match=r"`chatcmpl-2`: .*canary"):
         fleet.canaries.score("chatcmpl-2", 0.5)
 
 
-def test_a_spoilt_record_of_canaries_is_named(small):
+def test_corrupt_canary_record_is_reported(small):
     small.store.put("endpoints/endpoint/canaries.json", b"[1]")
-    with pytest.raises(ArtifactError, match="is no record of canaries"):
+    with pytest.raises(ArtifactError, match=r"canaries\.json: is corrupt"):
         Canaries(small.store, "endpoint")

@@ -1,4 +1,4 @@
-"""Merged models follow their stages: which version is served, what is said, and when a refused one is tried again."""
+"""Merged models follow their stages: served version, logged errors and retry backoff."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from lmray.job import ServeJob
 from lmray.serve.fleet import merged as module
 from lmray.serve.fleet.merged import MergedModels
 from lmray.testing.waiting import wait_until
-from tests.unit.serve.rollouts import FakeDeployments, merged_version, merging_job, started
+from tests.unit.serve.deployments import FakeDeployments, merged_version, merging_job, started
 
 
 class Following:
-    """The merged model `fn` of a running endpoint. What its stage holds, and how that is merged, is set here."""
+    """The merged model `fn` of a running endpoint, with a scripted stage and merge."""
 
     def __init__(self, job: ServeJob, monkeypatch: pytest.MonkeyPatch):
         self.deployments, self.time, self.ends = FakeDeployments(), 0.0, threading.Event()
@@ -35,7 +35,7 @@ class Following:
         return self.stage
 
     def look(self, *, times: int = 1) -> list[str]:
-        """What is deployed by as many looks."""
+        """The deployments that `times` polls make."""
         self.deployments.done.clear()
         for _ in range(times):
             self.models.look()
@@ -54,29 +54,29 @@ def failing(error: Exception) -> Callable[[str], Any]:
     return fail
 
 
-def test_a_promoted_version_replaces_the_one_that_was_served_once(fn):
+def test_promotion_is_deployed_once(fn):
     assert fn.look() == []
     fn.stage = "fn@2"
     assert fn.look(times=3) == ["fn@2"]
 
 
-def test_one_that_cannot_be_merged_is_said_once_and_the_next_is_served(fn, caplog):
+def test_merge_failure_is_logged_once_and_the_next_version_is_served(fn, caplog):
     fn.stage, fn.merge = "fn@2", failing(ValueError("NaNs detected"))
     assert fn.look(times=3) == []
-    assert [one.getMessage() for one in caplog.records] == ["merged model `fn` stays as it is: NaNs detected"]
+    assert [one.getMessage() for one in caplog.records] == ["merged model `fn` was not updated: NaNs detected"]
     fn.stage, fn.merge = "fn@3", merged_version
     assert fn.look() == ["fn@3"]
 
 
-def test_one_that_the_disk_refuses_is_tried_at_each_look_and_said_once(fn, caplog):
+def test_os_error_is_retried_at_each_poll_and_logged_once(fn, caplog):
     fn.stage, fn.merge = "fn@2", failing(OSError("disk full"))
     assert fn.look(times=3) == []
     fn.merge = merged_version
     assert fn.look() == ["fn@2"], "disks are emptied"
-    assert [one.getMessage() for one in caplog.records] == ["merged model `fn` stays as it is: disk full"]
+    assert [one.getMessage() for one in caplog.records] == ["merged model `fn` was not updated: disk full"]
 
 
-def test_a_refused_version_is_tried_ever_more_seldom_and_goes_on_being_tried(fn):
+def test_failed_version_is_retried_with_capped_backoff(fn):
     tries: list[float] = []
 
     def refuse(source: str) -> Any:
@@ -92,7 +92,7 @@ def test_a_refused_version_is_tried_ever_more_seldom_and_goes_on_being_tried(fn)
     assert fn.look() == ["fn@2"]
 
 
-def test_a_refused_version_is_tried_again_once_the_stage_has_been_elsewhere(fn):
+def test_failed_version_is_retried_after_the_stage_has_moved(fn):
     fn.stage, fn.merge = "fn@2", failing(ArtifactError("adapter", "cannot be merged"))
     fn.look()
     fn.stage, fn.merge = "fn@1", merged_version
@@ -101,7 +101,7 @@ def test_a_refused_version_is_tried_again_once_the_stage_has_been_elsewhere(fn):
     assert fn.look() == ["fn@2"]
 
 
-def test_a_stage_that_holds_nothing_is_said_once_and_looked_at_again(fn, caplog):
+def test_empty_stage_is_logged_once_and_polled_again(fn, caplog):
     fn.stage = ArtifactError("artifact `fn`", "has nothing in production")
     assert fn.look(times=20) == [] and not fn.models.refused
     fn.stage = "fn@2"
@@ -109,7 +109,7 @@ def test_a_stage_that_holds_nothing_is_said_once_and_looked_at_again(fn, caplog)
     assert len([one for one in caplog.records if "has nothing" in one.getMessage()]) == 1
 
 
-def test_one_whose_replicas_do_not_start_is_not_tried_again_and_what_was_served_comes_back(fn):
+def test_version_that_fails_to_start_is_rolled_back_and_not_retried(fn):
     fn.deployments.fails = {"fn@2"}
     fn.stage = "fn@2"
     assert fn.look() == ["fn@2", "fn@1"]
@@ -117,7 +117,7 @@ def test_one_whose_replicas_do_not_start_is_not_tried_again_and_what_was_served_
     assert fn.look() == [], "each try might cost the replicas that run"
 
 
-def test_a_model_that_is_lost_comes_back_with_its_stage_and_costs_no_other_its_replicas(fn):
+def test_lost_model_recovers_with_its_stage_without_affecting_others(fn):
     fn.deployments.fails = {"fn@1", "fn@2"}
     fn.stage = "fn@2"
     assert fn.look() == ["fn@2", "fn@1"]
@@ -125,7 +125,7 @@ def test_a_model_that_is_lost_comes_back_with_its_stage_and_costs_no_other_its_r
     assert fn.look() == ["fn@1, lost 1"], "Ray Serve does not try the same a second time"
 
 
-def test_a_store_that_cannot_be_read_for_a_moment_forgets_no_refusal(fn):
+def test_transient_store_error_keeps_the_failure_record(fn):
     fn.deployments.fails = {"fn@2"}
     fn.stage = "fn@2"
     fn.look()
@@ -134,7 +134,7 @@ def test_a_store_that_cannot_be_read_for_a_moment_forgets_no_refusal(fn):
     assert fn.models.refused == refused != {}
 
 
-def test_it_looks_until_the_endpoint_stops(fn, monkeypatch):
+def test_polls_until_the_endpoint_stops(fn, monkeypatch):
     monkeypatch.setattr(module, "EVERY_S", 0.001)
     fn.stage = "fn@2"
     fn.models.start()

@@ -1,4 +1,4 @@
-"""Admin calls over two replicas in this process: who is let in, and what each call does."""
+"""Admin routes over two in-process replicas: authentication and actions."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class HereReplicas:
 
 
 class Merged:
-    """Replicas of a merged model, that serve `versions`."""
+    """Replicas of a merged model that serve `versions`."""
 
     def __init__(self, *versions: str):
         self.versions = versions
@@ -54,7 +54,7 @@ def small(tmp_path, monkeypatch) -> SmallStore:
 
 @pytest.fixture
 def visit(small, tokenizer):
-    """Makes calls one after another on a running endpoint with two replicas."""
+    """Makes calls in order on an endpoint with two replicas."""
 
     def calls(
         *told: tuple,
@@ -63,7 +63,7 @@ def visit(small, tokenizer):
         merged: dict[str, list[str]] | None = None,
         num_replicas: int = 2,
     ) -> list[httpx.Response]:
-        """`merged`: name -> versions that replicas of its own tell."""
+        """`merged`: name -> versions that its replicas report."""
         names = merged or {}
 
         async def main():
@@ -97,13 +97,13 @@ def held(response: httpx.Response) -> list[list[str]]:
     return [[one["handle"] for one in replica["held"]] for replica in response.json()["replicas"]]
 
 
-def test_without_admin_keys_there_are_no_such_routes(visit):
+def test_routes_do_not_exist_without_admin_keys(visit):
     (response,) = visit(("GET", "/adapters"), admin_keys=())
     assert response.status_code == 404
 
 
 @pytest.mark.parametrize(("key", "found"), [("", "no admin key"), ("another", "wrong admin key")])
-def test_whoever_has_no_admin_key_is_refused(visit, small, key, found):
+def test_request_without_an_admin_key_is_rejected(visit, small, key, found):
     small.keep("helper", stage="production")
     for response in visit(
         ("GET", "/adapters"), ("POST", "/adapters/helper/load"), ("POST", "/adapters/helper/pin"), key=key
@@ -112,7 +112,7 @@ def test_whoever_has_no_admin_key_is_refused(visit, small, key, found):
     assert Pins(small.store, "endpoint").names() == ()
 
 
-def test_adapters_are_listed_with_what_is_wrong_with_them(visit, small):
+def test_adapters_are_listed_with_their_errors(visit, small):
     good = small.keep("good", stage="production")
     small.keep("other-base", base={"source": "other", "digest": "e" * 64}, stage="production")
     (response,) = visit(("GET", "/adapters"))
@@ -122,7 +122,7 @@ def test_adapters_are_listed_with_what_is_wrong_with_them(visit, small):
     assert held(response) == [[], []]
 
 
-def test_a_merged_one_is_listed_with_what_answers_and_has_nothing_to_load(visit, small):
+def test_merged_model_is_listed_by_version_and_cannot_be_loaded(visit, small):
     for name in ("fast", "helper"):
         small.keep(name, stage="production")
     Pins(small.store, "endpoint").change("fast", pinned=True)
@@ -157,14 +157,14 @@ def test_a_version_is_loaded_on_every_replica_ahead_of_its_promotion_and_unloade
     assert again.status_code == 409 and "is not loaded" in again.json()["error"]["message"]
 
 
-def test_prewarming_answers_before_the_adapter_is_there(visit, small):
+def test_prewarm_returns_before_the_adapter_is_loaded(visit, small):
     small.keep("helper", stage="production")
     begun, done = visit(("POST", "/adapters/helper/prewarm"), ("POST", "/adapters/helper/load"))
     assert [replica["held"][0]["state"] for replica in begun.json()["replicas"]] == ["waiting", "waiting"]
     assert [replica["held"][0]["state"] for replica in done.json()["replicas"]] == ["ready", "ready"]
 
 
-def test_pins_hold_on_every_replica_and_for_later_ones(visit, small):
+def test_pins_apply_to_current_and_later_replicas(visit, small):
     artifact = small.keep("helper", stage="production")
     pinned, loaded, refused, listed = visit(
         ("POST", "/adapters/helper/pin"),
@@ -188,12 +188,12 @@ def test_pins_hold_on_every_replica_and_for_later_ones(visit, small):
         ("/helpr/load", "`helpr`: is not served\n  hint: did you mean `helper`?"),
         ("/helpr/pin", "did you mean `helper`?"),
         ("/helper@staging/load", "no version or stage `staging`"),
-        ("/helper/lode", "unknown action `lode`; there are: load, prewarm, unload, pin, unpin; did you mean `load`?"),
+        ("/helper/lode", "unknown action `lode`; available: load, prewarm, unload, pin, unpin; did you mean `load`?"),
         ("/..%2F..%2Fetc/load", "Not Found"),
-        ("/..@production/load", "is no artifact reference"),
+        ("/..@production/load", "valid reference"),
     ],
 )
-def test_what_is_unknown_is_named(visit, small, path, found):
+def test_unknown_action_or_adapter_is_reported(visit, small, path, found):
     small.keep("helper", stage="production")
     (response,) = visit(("POST", f"/adapters{path}"))
     assert response.status_code == 404 and found in response.json()["error"]["message"]
@@ -202,20 +202,20 @@ def test_what_is_unknown_is_named(visit, small, path, found):
 @pytest.mark.parametrize(
     ("body", "found"),
     [
-        ({"id": "x", "score": 1}, "answer `x`: is none of an adapter with a canary"),
+        ({"id": "x", "score": 1}, "response `x`: "),
         ({"id": "x"}, "Field required"),
         ({"id": "x", "score": 1, "version": "y"}, "Extra inputs"),
         ([], "Input should be an object"),
     ],
 )
-def test_scores_that_belong_to_nothing_are_refused(visit, body, found):
+def test_invalid_scores_are_rejected(visit, body, found):
     listed, refused = visit(("GET", "/canaries"), ("POST", "/canaries/scores", body))
     assert listed.json() == {"canaries": []}
     assert refused.status_code == 400 and found in refused.json()["error"]["message"]
 
 
 @pytest.mark.parametrize("action", ["load", "prewarm", "unload"])
-def test_where_no_replica_runs_nothing_was_done(visit, small, action):
+def test_action_fails_without_replicas(visit, small, action):
     small.keep("helper", stage="production")
     (response,) = visit(("POST", f"/adapters/helper/{action}"), num_replicas=0)
-    assert response.status_code == 409 and "no replica runs" in response.json()["error"]["message"]
+    assert response.status_code == 409 and "no replica is running" in response.json()["error"]["message"]

@@ -1,5 +1,4 @@
-"""Every wrong field, name, schema and text: an answer in OpenAI's shape that says what is wrong, and no word of the
-prompt in what is logged or printed."""
+"""Invalid fields, names, schemas and texts get an OpenAI-style error, and the prompt is never logged or printed."""
 
 from __future__ import annotations
 
@@ -43,7 +42,7 @@ TYPES = {str: "string", int: "integer", bool: "boolean", list: "array"}
 
 
 def alternatives(schema: dict[str, Any]) -> Iterator[dict[str, Any]]:
-    """`schema` as the types that it is any of."""
+    """The alternatives of `schema`, flattened."""
     if "$ref" in schema:
         schema = SCHEMAS[schema["$ref"].rpartition("/")[2]]
     if "anyOf" in schema:
@@ -86,7 +85,7 @@ def _outside(one: dict[str, Any]) -> Iterator[Any]:
 
 
 def cases() -> Iterator[tuple[str, str, str, Any]]:
-    """Name, path, field, and a value that is wrong there."""
+    """Name, path, field and an invalid value."""
     for path, name in PATHS.items():
         schema = SCHEMAS[name]
         for field, told in schema["properties"].items():
@@ -98,7 +97,7 @@ def cases() -> Iterator[tuple[str, str, str, Any]]:
 
 
 @pytest.fixture(autouse=True)
-def _says_nothing_of_prompts(caplog, capfd):
+def _assert_prompts_are_not_logged(caplog, capfd):
     with caplog.at_level(logging.DEBUG):
         yield
     said = capfd.readouterr()
@@ -108,7 +107,7 @@ def _says_nothing_of_prompts(caplog, capfd):
 
 
 def check_refused(response: httpx.Response, *statuses: int) -> dict[str, Any]:
-    """The error of `response`, which has OpenAI's shape."""
+    """The error of `response`, checked for OpenAI's format."""
     assert response.status_code in (statuses or (400,)), response.text[:500]
     assert response.headers["content-type"] == "application/json"
     assert set(response.json()) == {"error"}
@@ -118,7 +117,7 @@ def check_refused(response: httpx.Response, *statuses: int) -> dict[str, Any]:
     return error
 
 
-def test_every_wrong_field_is_named_and_nothing_is_asked(tokenizer):
+def test_every_invalid_field_is_named_and_never_reaches_the_engine(tokenizer):
     backend, odd = FakeBackend(), list[str]()
     app = make_app(backend, tokenizer, GatewaySettings("tiny", MAX_LENGTH))
 
@@ -145,7 +144,7 @@ def test_every_wrong_field_is_named_and_nothing_is_asked(tokenizer):
     "name",
     ["../../etc/passwd", "%2e%2e%2fhelper", "tiny:../helper", "a\x00b", "\n", "", "日本" * 100, "é\u0301\u202e", "@"],
 )
-def test_a_name_that_is_none_is_unknown_whatever_it_looks_like(call, name):
+def test_odd_model_name_is_not_found(call, name):
     for path, body in VALID.items():
         error = check_refused(call(FakeBackend(), "POST", path, json={**body, "model": name}), 404)
         assert (error["param"], error["code"]) == ("model", "model_not_found")
@@ -159,13 +158,13 @@ def test_a_path_that_names_no_model_is_not_found(call, name):
     assert len(response.text) < 3000
 
 
-def test_of_many_models_an_error_names_a_few(call):
+def test_error_lists_only_a_few_models(call):
     names = [f"adapter-{place}" for place in range(1000)]
     error = check_refused(call(FakeBackend(adapters=names), "GET", "/v1/models/adapter-1001"), 404)
     assert "adapter-8, tiny:adapter-8, adapter-9 and 1981 more" in error["message"]
 
 
-def test_without_the_right_to_an_adapter_nothing_is_told_of_it(call):
+def test_forbidden_adapter_is_not_revealed(call):
     told = {"headers": {"Authorization": "Bearer few"}, "settings": {"keys": (key("few", models=("other",)),)}}
     for path, body in VALID.items():
         response = call(FakeBackend(), "POST", path, json={**body, "model": "helper"}, **told)
@@ -197,7 +196,7 @@ def test_without_the_right_to_an_adapter_nothing_is_told_of_it(call):
     ],
     ids=lambda value: str(value)[:40],
 )
-def test_what_is_too_much_is_refused(call, path, fields, param):
+def test_oversized_fields_are_rejected(call, path, fields, param):
     backend = FakeBackend()
     error = check_refused(call(backend, "POST", path, json={**VALID[path], **fields}))
     assert error["param"].startswith(param) and len(error["param"]) <= 200
@@ -217,7 +216,7 @@ CALLS = {"role": "assistant", "tool_calls": [0] * MANY}
         ({"tools": [0] * 128}, "tools.0"),
     ],
 )
-def test_of_many_items_that_are_wrong_one_is_looked_at(call, fields, param):
+def test_validation_stops_at_the_first_invalid_item(call, fields, param):
     body = {**VALID["/v1/chat/completions"], **fields}
     with pytest.raises(ValidationError) as found:
         ChatRequest.model_validate_json(json.dumps(body))
@@ -225,22 +224,22 @@ def test_of_many_items_that_are_wrong_one_is_looked_at(call, fields, param):
     assert check_refused(call(FakeBackend(), "POST", "/v1/chat/completions", json=body))["param"] == param
 
 
-def test_of_too_many_biases_none_is_looked_at(call, monkeypatch):
+def test_too_many_biases_are_rejected_before_validation(call, monkeypatch):
     monkeypatch.setattr(ChatRequest, "model_validate_json", None)
     body = {**VALID["/v1/chat/completions"], "logit_bias": {f"x{place}": "x" for place in range(MAX_BIASES + 1)}}
     error = check_refused(call(FakeBackend(), "POST", "/v1/chat/completions", json=body))
     assert error["param"] == "logit_bias" and "has 301 items\n  allowed: at most 300 items" in error["message"]
 
 
-def test_of_too_many_problems_only_their_number_is_told(call, monkeypatch):
+def test_too_many_errors_are_reported_by_count(call, monkeypatch):
     biases = {f"x{place}": 0 for place in range(MAX_BIASES)}
     monkeypatch.setattr(openai, "MAX_PROBLEMS", MAX_BIASES - 1)
     body = {**VALID["/v1/chat/completions"], "logit_bias": biases}
     error = check_refused(call(FakeBackend(), "POST", "/v1/chat/completions", json=body))
-    assert error["param"] is None and "300 things are wrong in the body" in error["message"]
+    assert error["param"] is None and "300 validation errors" in error["message"]
 
 
-def test_more_log_probabilities_than_a_gateway_can_hold_are_refused(tokenizer, monkeypatch):
+def test_too_many_logprobs_are_rejected(tokenizer, monkeypatch):
     app = make_app(backend := FakeBackend(), tokenizer, GatewaySettings("tiny", 10_000))
     body = {**VALID["/v1/chat/completions"], "n": 128, "logprobs": True, "top_logprobs": 20}
     error = check_refused(asyncio.run(post(app, json.dumps(body).encode())))
@@ -287,7 +286,7 @@ SCHEMAS_THAT_ARE_NONE: dict[str, Any] = {
 
 
 @pytest.mark.parametrize("name", SCHEMAS_THAT_ARE_NONE)
-def test_a_schema_that_is_none_is_refused_for_answers_and_for_tools(call, tokenizer, monkeypatch, name):
+def test_invalid_schema_is_rejected_for_responses_and_tools(call, tokenizer, monkeypatch, name):
     pytest.importorskip("llguidance")
     schema = SCHEMAS_THAT_ARE_NONE[name]
     form = {"type": "json_schema", "json_schema": {"name": "x", "schema": schema}}
@@ -309,14 +308,14 @@ LOOPS: dict[str, Any] = {
 
 
 @pytest.mark.parametrize("name", LOOPS)
-def test_a_schema_that_names_itself_ends(call, name):
+def test_recursive_schema_terminates(call, name):
     pytest.importorskip("llguidance")
     form = {"type": "json_schema", "json_schema": {"name": "x", "schema": LOOPS[name]}}
     body = {**VALID["/v1/chat/completions"], "response_format": form}
     assert call(FakeBackend(), "POST", "/v1/chat/completions", json=body).status_code in (200, 400)
 
 
-def test_patterns_that_are_merged_with_nothing_may_be_many(call):
+def test_many_unmerged_patterns_are_accepted(call):
     pytest.importorskip("llguidance")
     schema = {"type": "object", "properties": {f"p{n}": {"type": "string", "pattern": "[a-z]+"} for n in range(50)}}
     form = {"type": "json_schema", "json_schema": {"name": "x", "schema": schema}}
@@ -324,7 +323,7 @@ def test_patterns_that_are_merged_with_nothing_may_be_many(call):
     assert call(FakeBackend(), "POST", "/v1/chat/completions", json=body).status_code == 200
 
 
-def test_a_tokenizer_that_fails_is_our_failure_and_is_told_without_the_text(tokenizer, call, monkeypatch):
+def test_tokenizer_failure_is_a_server_error_without_the_text(tokenizer, call, monkeypatch):
     def fail(text: str, **options: Any):
         raise ValueError(f"cannot read {text}")
 
@@ -341,7 +340,7 @@ def test_a_tokenizer_that_fails_is_our_failure_and_is_told_without_the_text(toke
 
 
 @pytest.mark.parametrize("stream", [False, True])
-def test_a_decoder_that_fails_on_the_way_ends_the_answer_without_the_text(tokenizer, ids, monkeypatch, stream):
+def test_decoder_failure_ends_the_response_without_the_text(tokenizer, ids, monkeypatch, stream):
     app = make_app(FakeBackend(ids("abc")), tokenizer, GatewaySettings("tiny", MAX_LENGTH))
     said: list[Any] = []
 

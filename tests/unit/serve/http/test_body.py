@@ -1,4 +1,4 @@
-"""Bodies of requests: their length, their time, and what counts as JSON."""
+"""Request bodies: size limit, timeout and strict JSON."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.unit.serve.fakes import FakeBackend
 
 
 @pytest.mark.parametrize("value", [{"a": [1, 2.5, "日本語🙂", None, True]}, [], "x", 1e300, -0.0])
-def test_json_is_read_as_it_is(value):
+def test_valid_json_round_trips(value):
     for text in (json.dumps(value), json.dumps(value, ensure_ascii=False), "\ufeff" + json.dumps(value)):
         assert decode(text.encode()) == value
 
@@ -34,10 +34,10 @@ def test_json_is_read_as_it_is(value):
         ("{}".encode("utf-16"), "invalid start byte"),
         (b'"\\ud800"', "surrogates not allowed"),
         (b'{"\\udc00": 1}', "surrogates not allowed"),
-        (b"NaN", "NaN is no number"),
-        (b'{"a": [-Infinity]}', "-Infinity is no number"),
-        (b"1e999", "beyond all range"),
-        (b"-1e999", "beyond all range"),
+        (b"NaN", "NaN is not a number"),
+        (b'{"a": [-Infinity]}', "-Infinity is not a number"),
+        (b"1e999", "out of range"),
+        (b"-1e999", "out of range"),
         (b"9" * 5000, "Exceeds the limit"),
         (b"[" * 100_000, "recursion"),
         (b'{"a":' * 100_000, "recursion"),
@@ -46,13 +46,13 @@ def test_json_is_read_as_it_is(value):
     ],
     ids=lambda value: str(value)[:20],
 )
-def test_what_is_no_json_or_says_two_things_is_refused(content, found):
+def test_invalid_or_ambiguous_json_is_rejected(content, found):
     with pytest.raises(RequestError, match="the body is not JSON: ") as refused:
         decode(content)
     assert found in str(refused.value)
 
 
-def test_a_hundred_megabytes_are_refused_by_their_length_alone(call):
+def test_oversized_body_is_rejected_by_content_length(call):
     async def body() -> AsyncIterator[bytes]:
         raise AssertionError("read although it said how long it is")
         yield b""
@@ -63,7 +63,7 @@ def test_a_hundred_megabytes_are_refused_by_their_length_alone(call):
     assert response.json()["error"]["code"] == "request_too_large"
 
 
-def test_a_hundred_megabytes_without_a_length_are_read_up_to_the_limit(call):
+def test_oversized_body_without_content_length_is_read_up_to_the_limit(call):
     sent = []
 
     async def body() -> AsyncIterator[bytes]:

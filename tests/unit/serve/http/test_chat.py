@@ -1,4 +1,4 @@
-"""An endpoint over a base model asks each adapter as it learned to be asked, or says how it can be."""
+"""An endpoint prompts each adapter with the chat template it was trained with, or explains how to serve it."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.unit.serve.fakes import FakeBackend
 
 @pytest.fixture(scope="module")
 def root(tmp_path_factory):
-    """A store with `pairs`, which learned plain text, and `turns`, which learned ChatML with tokens of its own."""
+    """A store with `pairs`, trained on plain text, and `turns`, trained on ChatML with added tokens."""
     with pytest.MonkeyPatch.context() as patch:
         root = tmp_path_factory.mktemp("chat")
         patch.setenv("LMRAY_CACHE", str(root / "cache"))
@@ -42,7 +42,7 @@ def job(root, *adapters: dict, **model) -> ServeJob:
     )
 
 
-def test_a_base_without_a_template_is_asked_as_its_adapters_learned(root):
+def test_base_without_a_template_uses_that_of_its_adapters(root):
     plan = prepare_endpoint(job(root, {"artifact": "pairs"}))
     assert plan.chat.template == "plain"
     assert plan.model_name == "base" and plan.source == str(root / "base")
@@ -50,8 +50,8 @@ def test_a_base_without_a_template_is_asked_as_its_adapters_learned(root):
     assert template == load_tokenizer(root / "store" / "runs" / "pairs" / "adapter").chat_template
 
 
-def test_one_that_learned_otherwise_is_refused_and_served_merged(root):
-    with pytest.raises(ArtifactError, match=r"`turns@.* learned to be asked with chat_template: chatml") as caught:
+def test_adapter_with_another_template_is_served_only_merged(root):
+    with pytest.raises(ArtifactError, match=r"`turns@.* trained with chat_template: chatml") as caught:
         prepare_endpoint(job(root, {"artifact": "pairs"}, {"artifact": "turns"}, chat_template="plain"))
     assert "`merged: true`" in str(caught.value.hint)
     plan = prepare_endpoint(job(root, {"artifact": "pairs"}, {"artifact": "turns", "merged": True}))
@@ -59,14 +59,14 @@ def test_one_that_learned_otherwise_is_refused_and_served_merged(root):
     assert load_tokenizer(check_out(plan.merged["turns"])).eos_token == "<|im_end|>"
 
 
-def test_one_with_tokens_of_its_own_is_served_merged(root):
-    with pytest.raises(ArtifactError, match="has tokens of its own") as caught:
+def test_adapter_with_added_tokens_is_served_merged(root):
+    with pytest.raises(ArtifactError, match="its own tokens") as caught:
         prepare_endpoint(job(root, {"artifact": "turns"}))
     assert "`merged: true`" in str(caught.value.hint)
     prepare_endpoint(job(root, {"artifact": "turns", "merged": True}))
 
 
-def test_the_gateway_writes_what_is_asked_of_a_merged_model_in_its_own_template(root, call):
+def test_gateway_prompts_a_merged_model_with_its_own_template(root, call):
     own = load_tokenizer(root / "store" / "runs" / "turns" / "adapter")
     backend = FakeBackend([67], adapters=("turns",))
     settings = {"tokenizers": {"turns": own}, "aliases": lambda: {"turns@production": ("turns", "production")}}

@@ -1,4 +1,4 @@
-"""Clients that are not ours against the app on loopback, over the embedded engine and a tiny model."""
+"""Third-party clients against the app on loopback, over the native engine and a tiny model."""
 
 from __future__ import annotations
 
@@ -50,13 +50,13 @@ def client(url) -> Iterator[openai.OpenAI]:
 
 
 def greedy(folder, ids: tuple[int, ...], num: int) -> list[int]:
-    """What `transformers` generates."""
+    """The greedy tokens of `transformers`."""
     model = load_model(folder, "float32")
     told = {"attention_mask": torch.ones(1, len(ids)), "max_new_tokens": num, "do_sample": False}
     return model.generate(torch.tensor([ids]), **told)[0, len(ids) :].tolist()
 
 
-def test_a_chat_is_answered_as_transformers_does_whole_and_streamed(client, folder):
+def test_streamed_and_unstreamed_chat_match_transformers(client, folder):
     tokenizer = load_tokenizer(folder)
     expected = tokenizer.decode(greedy(folder, prompt_ids(tokenizer, MESSAGES), 24), skip_special_tokens=True)
     told = {"model": "tiny", "messages": MESSAGES, "temperature": 0, "max_completion_tokens": 24}
@@ -67,7 +67,7 @@ def test_a_chat_is_answered_as_transformers_does_whole_and_streamed(client, fold
     assert pieces[-1].usage == whole.usage
 
 
-def test_a_seed_gives_the_same_answers_again_and_each_of_them_another(client):
+def test_seed_is_reproducible_and_choices_differ(client):
     told = {"model": "tiny", "messages": MESSAGES, "max_tokens": 12, "n": 3, "temperature": 1.2, "top_p": 0.95}
     first, again, other = (client.chat.completions.create(**told, seed=seed) for seed in (7, 7, 100))
     texts = [[choice.message.content for choice in answer.choices] for answer in (first, again, other)]
@@ -75,7 +75,7 @@ def test_a_seed_gives_the_same_answers_again_and_each_of_them_another(client):
     assert len({*texts[0], *texts[2]}) == 6
 
 
-def test_a_bias_and_its_logprobs(client):
+def test_logit_bias_with_logprobs(client):
     told = {"model": "tiny", "messages": MESSAGES, "max_tokens": 2, "logit_bias": {"67": 100}, "temperature": 0}
     answer = client.chat.completions.create(**told, logprobs=True, top_logprobs=2)
     assert answer.choices[0].message.content == "aa"
@@ -89,7 +89,7 @@ class Weather(BaseModel):
     degrees: Literal[1, 20, 30]
 
 
-def test_an_answer_is_parsed_as_the_schema_that_was_asked_for(client):
+def test_structured_output_parses_as_the_schema(client):
     pytest.importorskip("llguidance")
     told = {"model": "tiny", "messages": MESSAGES, "max_tokens": 200, "seed": 1}
     answer = client.chat.completions.parse(**told, response_format=Weather)
@@ -97,7 +97,7 @@ def test_an_answer_is_parsed_as_the_schema_that_was_asked_for(client):
 
 
 def test_japanese_is_streamed_in_whole_characters(client):
-    """The tiny model writes one byte a token; a schema makes them Japanese."""
+    """The tiny model emits one byte per token; a schema forces Japanese."""
     pytest.importorskip("llguidance")
     wanted: Any = {"name": "cities", "schema": {"enum": list(CITIES)}}
     form: Any = {"type": "json_schema", "json_schema": wanted}
@@ -110,7 +110,7 @@ def test_japanese_is_streamed_in_whole_characters(client):
     assert all(json.loads(text) in CITIES for text in texts)
 
 
-def test_a_json_object_is_one(client):
+def test_json_object_format_gives_a_json_object(client):
     pytest.importorskip("llguidance")
     told = {"model": "tiny", "messages": MESSAGES, "max_tokens": 300, "temperature": 0, "logit_bias": {"95": 20}}
     answer = client.chat.completions.create(**told, response_format={"type": "json_object"})
@@ -120,7 +120,7 @@ def test_a_json_object_is_one(client):
 @pytest.mark.parametrize(
     "schema", [{"type": "object", "not": {"type": "string"}}, {"type": "objct"}, {"$ref": "http://example.org/x"}]
 )
-def test_a_schema_that_answers_cannot_be_held_to_is_refused(client, schema):
+def test_unsupported_schema_is_rejected(client, schema):
     pytest.importorskip("llguidance")
     form = {"type": "json_schema", "json_schema": {"name": "x", "schema": schema}}
     with pytest.raises(openai.BadRequestError) as refused:
@@ -129,7 +129,7 @@ def test_a_schema_that_answers_cannot_be_held_to_is_refused(client, schema):
 
 
 @pytest.mark.parametrize("name", LOOPS)
-def test_a_schema_that_names_itself_ends_in_the_engine_too(client, name):
+def test_recursive_schema_terminates_in_the_engine(client, name):
     pytest.importorskip("llguidance")
     form = {"type": "json_schema", "json_schema": {"name": "x", "schema": LOOPS[name]}}
     told = {"model": "tiny", "messages": MESSAGES, "max_tokens": 20, "response_format": form}
@@ -143,17 +143,17 @@ def test_a_schema_that_names_itself_ends_in_the_engine_too(client, name):
 @pytest.mark.parametrize(
     "fields", [{"seed": 2**63 - 200}, {"top_k": 10**12}, {"max_tokens": 10**12, "stop": "a"}], ids=str
 )
-def test_numbers_beyond_all_need_do_no_harm(client, fields):
+def test_extreme_numbers_are_harmless(client, fields):
     told: Any = {"model": "tiny", "messages": MESSAGES, "max_tokens": 2, "n": 2, "extra_body": fields}
     assert len(client.chat.completions.create(**told).choices) == 2
 
 
-def test_a_bias_of_a_token_that_is_none_is_refused(client):
-    with pytest.raises(openai.BadRequestError, match="token 99999 is none of the model's"):
+def test_bias_outside_the_vocabulary_is_rejected(client):
+    with pytest.raises(openai.BadRequestError, match="99999 is outside the vocabulary"):
         client.chat.completions.create(model="tiny", messages=MESSAGES, logit_bias={"99999": 1})
 
 
-def test_errors_are_those_that_the_client_knows(url, client):
+def test_errors_map_to_the_clients_exceptions(url, client):
     with pytest.raises(openai.BadRequestError) as refused:
         client.chat.completions.create(model="tiny", messages=MESSAGES, temperature=3)
     assert (refused.value.param, refused.value.code) == ("temperature", "invalid_value")
@@ -186,7 +186,7 @@ def test_tools_are_called_through_the_client(tokenizer, ids, monkeypatch):
 
 
 def own_logprobs(folder, context: str, continuation: str) -> tuple[float, bool]:
-    """The log probability of `continuation`, and whether it is what the model would say."""
+    """The log-probability of `continuation`, and whether it is the greedy one."""
     tokenizer = load_tokenizer(folder)
     before, after = (tokenizer(text, add_special_tokens=False)["input_ids"] for text in (context, continuation))
     with torch.no_grad():
@@ -204,7 +204,7 @@ def test_an_echoed_prompt_has_the_models_logprobs(client, folder):
     assert sum(answer.logprobs.token_logprobs[3:]) == pytest.approx(expected, abs=1e-3)
 
 
-def test_lm_eval_finds_the_loglikelihoods_of_the_model_itself(url, folder, monkeypatch):
+def test_lm_eval_loglikelihoods_match_the_model(url, folder, monkeypatch):
     for package in ("lm_eval", "tenacity"):
         pytest.importorskip(package)
     api = pytest.importorskip("lm_eval.models.openai_completions")
@@ -224,7 +224,7 @@ def test_lm_eval_finds_the_loglikelihoods_of_the_model_itself(url, folder, monke
 
 
 def greedy_pair(folder) -> tuple[str, str]:
-    """A letter, and the letter that the model itself would write after it."""
+    """A letter and the model's greedy next letter."""
     tokenizer = load_tokenizer(folder)
     for letter in string.ascii_letters:
         [token] = greedy(folder, tuple(tokenizer(letter, add_special_tokens=False)["input_ids"]), 1)

@@ -1,4 +1,4 @@
-"""A client that leaves, as servers tell it: what was being made for it is closed."""
+"""A client disconnect closes the request's streams."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from lmray.serve.http.disconnect import merge_streams
 
 
 @pytest.mark.parametrize("num_made", [0, 1])
-def test_items_are_closed_where_the_server_cancels_at_every_await(num_made):
-    """As Starlette does for a streamed response, once its own listener heard that the client left."""
+def test_streams_are_closed_when_the_server_cancels_at_every_await(num_made):
+    """Starlette does so for a streamed response once it sees the disconnect."""
 
     async def main() -> None:
         waits, closed = asyncio.Event(), asyncio.Event()

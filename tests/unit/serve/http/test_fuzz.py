@@ -1,4 +1,4 @@
-"""Whatever is sent, the answer is one of OpenAI's: never a failure of ours, never another shape."""
+"""Any request body gets an OpenAI-style response, never a server error."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ NEAR = {
 
 
 def bodies(kind) -> st.SearchStrategy:
-    """Requests of `kind` with some fields of any value, most near to what is right."""
+    """Requests of `kind` with some arbitrary field values, most of them nearly valid."""
     names = st.sampled_from([*sorted(kind.model_fields), "metadata", "unknown"])
     changes = st.lists(names, max_size=4).flatmap(
         lambda chosen: st.fixed_dictionaries({name: NEAR.get(name, ANY) | ANY for name in chosen})
@@ -51,7 +51,7 @@ def bodies(kind) -> st.SearchStrategy:
     max_examples=150, deadline=None, derandomize=True, suppress_health_check=[HealthCheck.function_scoped_fixture]
 )
 @given(data=st.data())
-def test_no_body_makes_it_fail(tokenizer, ids, path, kind, data):
+def test_no_body_causes_a_server_error(tokenizer, ids, path, kind, data):
     body = json.dumps(data.draw(bodies(kind)))
     app = make_app(FakeBackend(ids("日a")), tokenizer, GatewaySettings("tiny", MAX_LENGTH))
 

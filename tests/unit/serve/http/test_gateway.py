@@ -1,4 +1,4 @@
-"""The gateway over a fake backend: OpenAI's protocol, its errors, keys, limits and clients that leave."""
+"""The gateway over a fake backend: OpenAI protocol, errors, keys, limits and disconnects."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def text_of(events: list) -> str:
     return "".join(event["choices"][0]["delta"].get("content", "") for event in events[:-1] if event["choices"])
 
 
-def test_a_whole_answer_has_openais_shape(chat, ids):
+def test_response_has_the_openai_format(chat, ids):
     backend = FakeBackend(ids("日本語🙂"))
     response = chat(backend)
     body = response.json()
@@ -58,7 +58,7 @@ def test_a_whole_answer_has_openais_shape(chat, ids):
     ChatCompletion.model_validate(body)
 
 
-def test_a_streamed_answer_is_role_text_reason_and_done(chat, ids):
+def test_stream_sends_role_text_finish_reason_and_done(chat, ids):
     response = chat(FakeBackend(ids("é🙂")), stream=True)
     assert response.headers["content-type"].startswith("text/event-stream")
     events = sse(response.text)
@@ -71,7 +71,7 @@ def test_a_streamed_answer_is_role_text_reason_and_done(chat, ids):
         ChatCompletionChunk.model_validate(event)
 
 
-def test_usage_is_streamed_last_where_it_is_asked_for(chat, ids):
+def test_usage_is_streamed_last_on_request(chat, ids):
     events = sse(chat(FakeBackend(ids("abc")), stream=True, stream_options={"include_usage": True}).text)
     assert events[-2]["choices"] == []
     assert events[-2]["usage"]["completion_tokens"] == 3
@@ -79,7 +79,7 @@ def test_usage_is_streamed_last_where_it_is_asked_for(chat, ids):
 
 
 @pytest.mark.parametrize("stream", [False, True])
-def test_stop_strings_end_the_answer_and_the_request(chat, ids, stream):
+def test_stop_string_ends_the_completion_and_the_request(chat, ids, stream):
     backend = FakeBackend(ids("one. Two. Three"))
     response = chat(backend, stop=["nothing", ". T"], stream=stream)
     if stream:
@@ -93,7 +93,7 @@ def test_stop_strings_end_the_answer_and_the_request(chat, ids, stream):
 
 
 @pytest.mark.parametrize("stream", [False, True])
-def test_an_answer_cut_by_length_says_so_and_sends_what_it_held_back(chat, ids, stream):
+def test_length_finish_flushes_buffered_text(chat, ids, stream):
     response = chat(FakeBackend(ids("abEN"), finish_reason="length"), stop="END", stream=stream)
     if stream:
         events = sse(response.text)
@@ -139,11 +139,11 @@ def test_models_are_listed_and_described(call):
     assert call(FakeBackend(), "GET", "/v1/models/other").status_code == 404
 
 
-def test_an_unknown_model_is_told_which_there_are(chat):
+def test_unknown_model_error_lists_the_available_ones(chat):
     response = chat(FakeBackend(), model="helpr")
     assert response.status_code == 404
     assert response.json()["error"] == {
-        "message": "unknown model `helpr`; there are: tiny, helper, tiny:helper; did you mean `helper`?",
+        "message": "unknown model `helpr`; available: tiny, helper, tiny:helper; did you mean `helper`?",
         "type": "invalid_request_error",
         "param": "model",
         "code": "model_not_found",
@@ -155,25 +155,25 @@ def test_an_unknown_model_is_told_which_there_are(chat):
     [
         ({"n": 0}, "n", "greater than or equal to 1"),
         ({"n": 129}, "n", "less than or equal to 128"),
-        ({"best_of": 2}, "best_of", "2 is not supported\n  allowed: 1, or leave it out"),
-        ({"echo": True}, "echo", "True is not supported\n  allowed: False, or leave it out"),
+        ({"best_of": 2}, "best_of", "2 is not supported\n  allowed: 1, or omit it"),
+        ({"echo": True}, "echo", "True is not supported\n  allowed: False, or omit it"),
         ({"top_logprobs": 2}, "top_logprobs", "is given without `logprobs`"),
         ({"logprobs": True, "top_logprobs": 21}, "top_logprobs", "less than or equal to 20"),
         ({"tools": [{"type": "function"}]}, "tools.0.function", "Field required"),
         ({"tool_choice": "any"}, "tool_choice", "'none', 'auto' or 'required'"),
         ({"tool_choice": "required"}, "tool_choice", "is `required` without `tools`"),
         ({"tools": [TOOL], "tool_choice": OTHER}, "tool_choice", "not in `tools`\n  allowed: weather"),
-        ({"tools": [TOOL, TOOL]}, "tools", "two functions have one name"),
-        ({"tools": [STRING_TOOL]}, "tools.0.function.parameters", "no schema of an object"),
-        ({"tools": [TOOL], "response_format": {"type": "json_object"}}, "response_format", "leaves no room for a call"),
-        ({"tools": [TOOL]}, "tools", "chat template has no place for them"),
-        ({"messages": [CALLED]}, "messages", "no place for `tool_calls`"),
-        ({"messages": [{**CALLED, "role": "user"}]}, "messages.0", "are the assistant's"),
-        ({"messages": [{"role": "user", "content": "x", "tool_call_id": "1"}]}, "messages.0", "belongs to role `tool`"),
+        ({"tools": [TOOL, TOOL]}, "tools", "the same name"),
+        ({"tools": [STRING_TOOL]}, "tools.0.function.parameters", "schema of an object"),
+        ({"tools": [TOOL], "response_format": {"type": "json_object"}}, "response_format", "`tools`"),
+        ({"tools": [TOOL]}, "tools", "chat template"),
+        ({"messages": [CALLED]}, "messages", "`tool_calls`"),
+        ({"messages": [{**CALLED, "role": "user"}]}, "messages.0", "role `assistant`"),
+        ({"messages": [{"role": "user", "content": "x", "tool_call_id": "1"}]}, "messages.0", "role `tool`"),
         ({"messages": [{"role": "user"}]}, "messages.0", "content is missing"),
-        ({"messages": [MISCALLED]}, "messages.0.tool_calls.0.function.arguments", "no JSON object"),
+        ({"messages": [MISCALLED]}, "messages.0.tool_calls.0.function.arguments", "JSON object"),
         ({"response_format": {"type": "xml"}}, "response_format.type", "'json_object' or 'json_schema'"),
-        ({"response_format": {"type": "json_schema"}}, "response_format", "and that needs it"),
+        ({"response_format": {"type": "json_schema"}}, "response_format", "`json_schema`"),
         ({"frequency_penalty": 2.5}, "frequency_penalty", "less than or equal to 2"),
         ({"presence_penalty": -2.5}, "presence_penalty", "greater than or equal to -2"),
         ({"repetition_penalty": 0}, "repetition_penalty", "greater than or equal to 0.01"),
@@ -191,12 +191,12 @@ def test_an_unknown_model_is_told_which_there_are(chat):
         ({"messages": []}, "messages", "at least 1 item"),
         ({"messages": None}, "messages", "Field required"),
         ({"messages": [{"role": "robot", "content": "x"}]}, "messages.0.role", "'tool' or 'function'"),
-        ({"messages": [{"role": "user", "content": "x", "images": ["y"]}]}, "messages.0", "reads text alone"),
+        ({"messages": [{"role": "user", "content": "x", "images": ["y"]}]}, "messages.0", "only supports text"),
         ({"messages": [{"role": "user", "content": [{"type": "image_url"}]}]}, "messages.0.content.0", "`image_url`"),
         ({"messages": [{"role": "user", "content": "x" * MAX_LENGTH}]}, "messages", "the messages are 275 tokens"),
     ],
 )
-def test_what_would_change_the_answer_is_refused_not_ignored(chat, fields, param, found):
+def test_unsupported_fields_that_change_the_output_are_rejected(chat, fields, param, found):
     backend = FakeBackend()
     response = chat(backend, **fields)
     error = response.json()["error"]
@@ -222,22 +222,22 @@ def test_fields_that_change_nothing_are_accepted(chat):
     assert chat(FakeBackend(), **fields, response_format={"type": "text"}).status_code == 200
 
 
-def test_messages_that_the_template_refuses_are_a_bad_request(call, tokenizer, monkeypatch):
+def test_messages_that_the_template_rejects_are_a_bad_request(call, tokenizer, monkeypatch):
     monkeypatch.setattr(tokenizer, "chat_template", "{{ raise_exception('roles must alternate') }}")
     body = {"model": "tiny", "messages": [{"role": "user", "content": "hi"}]}
     response = call(FakeBackend(), "POST", "/v1/chat/completions", json=body)
     assert response.status_code == 400
-    assert "the model's chat template refuses them: roles must alternate" in response.json()["error"]["message"]
+    assert "rejects them: roles must alternate" in response.json()["error"]["message"]
 
 
 @pytest.mark.parametrize("content", [b"{", b"[]", b"\xff", b"", b"[" * 100_000, b'{"model": "\\ud800"}'])
-def test_a_body_that_is_no_json_object_is_a_bad_request(call, content):
+def test_non_object_body_is_a_bad_request(call, content):
     response = call(FakeBackend(), "POST", "/v1/chat/completions", content=content)
     assert response.status_code == 400
     assert "the body is not" in response.json()["error"]["message"]
 
 
-def test_a_body_that_is_too_long_is_not_read_to_its_end(call):
+def test_oversized_body_is_not_read_to_its_end(call):
     async def body():
         yield b"x" * 90
         yield b"x" * 90
@@ -249,7 +249,7 @@ def test_a_body_that_is_too_long_is_not_read_to_its_end(call):
     assert response.json()["error"]["message"] == "the body is longer than 100 bytes"
 
 
-def test_other_paths_and_methods_are_answered_in_the_same_shape(call):
+def test_unknown_paths_and_methods_get_openai_errors(call):
     assert call(FakeBackend(), "GET", "/v2").json()["error"]["message"] == "GET /v2: Not Found"
     assert call(FakeBackend(), "GET", "/v1/chat/completions").status_code == 405
 
@@ -262,7 +262,7 @@ def keyed(tmp_path) -> dict:
 
 @pytest.mark.parametrize("header", [None, "Bearer wrong", "secret", "Basic secret", "Bearer", "Bearer sécret"])
 @pytest.mark.parametrize("path", ["/v1/models", "/v1/models/tiny", "/v1/chat/completions"])
-def test_without_a_known_key_nothing_is_told(call, keyed, path, header):
+def test_missing_or_wrong_key_reveals_nothing(call, keyed, path, header):
     headers = {} if header is None else {"Authorization": header.encode()}
     method = "POST" if path.endswith("completions") else "GET"
     response = call(FakeBackend(), method, path, headers=headers, **keyed)
@@ -272,13 +272,13 @@ def test_without_a_known_key_nothing_is_told(call, keyed, path, header):
 
 
 @pytest.mark.parametrize("key", ["secret", "other"])
-def test_any_of_the_keys_lets_in(call, keyed, key):
+def test_every_configured_key_is_accepted(call, keyed, key):
     assert (
         call(FakeBackend(), "GET", "/v1/models", headers={"Authorization": f"Bearer {key}"}, **keyed).status_code == 200
     )
 
 
-def test_health_and_readiness_ask_for_no_key_and_tell_no_lies(call, keyed):
+def test_health_and_readiness_need_no_key_and_reflect_the_backend(call, keyed):
     assert call(FakeBackend(), "GET", "/health", **keyed).status_code == 200
     assert call(FakeBackend(), "GET", "/ready", **keyed).json()["status"] == "ready"
     down = FakeBackend()
@@ -287,7 +287,7 @@ def test_health_and_readiness_ask_for_no_key_and_tell_no_lies(call, keyed):
     assert call(down, "GET", "/ready", **keyed).status_code == 503
 
 
-def test_no_other_origin_is_let_in(call):
+def test_cors_is_off(call):
     headers = {"Origin": "https://elsewhere.example", "Access-Control-Request-Method": "POST"}
     response = call(FakeBackend(), "OPTIONS", "/v1/chat/completions", headers=headers)
     assert not [name for name in response.headers if name.startswith("access-control")]
@@ -312,23 +312,23 @@ def test_failures_before_the_first_token_are_statuses(chat, stream, error, statu
     assert ("retry-after" in response.headers) == (status in (429, 503))
 
 
-def test_a_failure_on_the_way_is_an_event_and_no_done(chat, ids):
+def test_mid_stream_failure_is_an_event_without_done(chat, ids):
     events = sse(chat(FakeBackend(ids("abcd"), error=LmrayError("engine", "broke"), fails_after=2), stream=True).text)
     assert text_of(events) == "ab"
     assert events[-1]["error"]["message"] == "broke"
 
 
-def test_an_answer_without_an_end_is_a_failure(chat):
+def test_stream_without_a_finish_reason_is_a_failure(chat):
     response = chat(FakeBackend(finish_reason="length"))
     assert response.status_code == 503
     assert "finish reason" in response.json()["error"]["message"]
 
 
-def test_json_needs_the_library_that_reads_schemas(chat, monkeypatch):
+def test_structured_output_needs_its_library(chat, monkeypatch):
     monkeypatch.setattr(guided, "find_spec", lambda name: None)
     response = chat(FakeBackend(), response_format={"type": "json_object"})
     assert response.status_code == 400
-    assert "hint: install `lmray[guided]` where it runs" in response.json()["error"]["message"]
+    assert "hint: install `lmray[guided]`" in response.json()["error"]["message"]
 
 
 def test_json_reaches_the_engine_as_a_grammar(chat):
@@ -341,7 +341,7 @@ def test_json_reaches_the_engine_as_a_grammar(chat):
     assert grammar["json_schema"]["enum"] == schema["enum"]
 
 
-def test_a_bug_is_told_in_one_word_only(chat):
+def test_internal_error_reveals_no_details(chat):
     class Broken(FakeBackend):
         async def adapters(self):
             raise ZeroDivisionError("a detail of ours")
@@ -353,8 +353,8 @@ def test_a_bug_is_told_in_one_word_only(chat):
 
 @pytest.mark.parametrize("stream", [False, True])
 @pytest.mark.parametrize("hangs_after", [0, 2])
-def test_a_client_that_leaves_closes_its_request(tokenizer, ids, stream, hangs_after):
-    """Plain ASGI, so that the moment of leaving is ours: the backend hangs, the client goes, the request must end."""
+def test_disconnect_cancels_the_request(tokenizer, ids, stream, hangs_after):
+    """Raw ASGI, to disconnect exactly while the backend hangs."""
 
     async def main() -> FakeBackend:
         backend = FakeBackend(ids("abcd"))

@@ -1,4 +1,4 @@
-"""The gateway over a store's catalogue: names, rights, counts and visitors of adapters that stand for versions."""
+"""The gateway over a fleet: names, stages, permissions and metrics of versioned adapters."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from lmray.serve.http.admin import add_admin
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.serve.models.canaries import Canaries
 from lmray.serve.models.catalog import Catalogue
-from tests.unit.serve.http.test_envelope import api_key, metrics
+from tests.unit.serve.http.test_middleware import api_key, metrics
 from tests.unit.serve.stores import FIT, SmallStore, plan_of
 
 KEYS = (api_key("all", metrics=True), api_key("few", models=("helper",)))
@@ -44,7 +44,7 @@ def small(tmp_path) -> SmallStore:
 
 @pytest.fixture
 def session(small, tokenizer):
-    """Requests one after another: `(method, path, key, body)` each; what came, and what the replicas were asked."""
+    """Runs `(method, path, key, body)` requests in order; returns the responses and the replicas."""
 
     def run(
         *asked, canary: Canary | None = None, keys=KEYS, merged: tuple[str, ...] = ()
@@ -86,7 +86,7 @@ def chat(key: str, model: str, **fields):
     return ("POST", "/v1/chat/completions", key, body)
 
 
-def test_rights_hold_for_names_whatever_version_they_stand_for(session, small):
+def test_permissions_apply_to_names_in_any_version(session, small):
     artifact = small.keep("helper", stage="production")
     other = small.keep("other", stage="production")
     small.keep("waits")
@@ -108,7 +108,7 @@ def test_rights_hold_for_names_whatever_version_they_stand_for(session, small):
     assert answers[0].json()["model"] == "helper"
 
 
-def test_a_name_with_the_stage_it_is_served_from_is_the_name(session, small):
+def test_name_with_its_served_stage_is_an_alias(session, small):
     small.keep("helper", stage="production")
     card, *answers = session(
         ("GET", "/v1/models/helper@production", "few", None),
@@ -121,7 +121,7 @@ def test_a_name_with_the_stage_it_is_served_from_is_the_name(session, small):
     assert answers[0].json()["model"] == "helper@production"
 
 
-def test_a_merged_model_is_asked_by_its_stage_too_and_by_no_other(session, small):
+def test_merged_model_accepts_only_its_own_stage(session, small):
     small.keep("fast", stage="production")
     small.keep("fast", "two", stage="staging")
     answers, replicas = session(
@@ -133,7 +133,7 @@ def test_a_merged_model_is_asked_by_its_stage_too_and_by_no_other(session, small
     assert replicas.requests == [], "its own replicas answer"
 
 
-def test_what_a_stage_moves_to_is_listed_and_counted_under_the_same_name(session, small):
+def test_canary_is_counted_under_the_adapters_name(session, small):
     small.keep("helper", "one", stage="production")
     new = small.keep("helper", "two", stage="staging")
     canary = Canary(share=1.0)
@@ -147,7 +147,7 @@ def test_what_a_stage_moves_to_is_listed_and_counted_under_the_same_name(session
 
 
 @pytest.mark.parametrize("share", [0.0, 1.0])
-def test_a_stage_in_the_name_is_that_stages_version_whatever_share_the_next_one_has(session, small, share):
+def test_explicit_stage_bypasses_the_canary_split(session, small, share):
     old = small.keep("helper", "one", stage="production")
     new = small.keep("helper", "two", stage="staging")
     names = ("helper@production", "helper@staging", "tiny:helper@staging", "helper", "helper@candidate")
@@ -158,7 +158,7 @@ def test_a_stage_in_the_name_is_that_stages_version_whatever_share_the_next_one_
 
 
 @pytest.mark.parametrize("fields", [{}, {"stream": True}, {"n": 3}], ids=str)
-def test_the_visitor_is_known_wherever_an_answer_is_made(session, small, fields):
+def test_key_name_reaches_routing_for_every_completion(session, small, fields):
     small.keep("helper", stage="production")
     (one, two), replicas = session(chat("few", "helper", **fields), chat("all", "helper", **fields))
     assert (one.status_code, two.status_code) == (200, 200)
@@ -166,7 +166,7 @@ def test_the_visitor_is_known_wherever_an_answer_is_made(session, small, fields)
     assert replicas.keys == ["few"] * num + ["all"] * num
 
 
-def test_how_a_key_is_written_makes_no_other_visitor_and_without_keys_there_are_none(session, small):
+def test_routing_key_ignores_whitespace_and_is_empty_without_keys(session, small):
     small.keep("helper", stage="production")
     _, replicas = session(chat("few", "helper"), chat(" few", "helper"))
     assert replicas.keys == ["few", "few"]
@@ -174,7 +174,7 @@ def test_how_a_key_is_written_makes_no_other_visitor_and_without_keys_there_are_
     assert one.status_code == 200 and replicas.keys == ["", ""]
 
 
-def test_keys_share_no_beginnings_of_prompts(session, small):
+def test_keys_share_no_prefix_cache(session, small):
     _, replicas = session(chat("all", "tiny"), chat("all", "tiny"))
     assert [request.cache_salt for request in replicas.requests] == ["all", "all"]
     small.keep("helper", stage="production")
@@ -191,7 +191,7 @@ def test_admin_calls_are_counted_and_logged_with_their_keys_name(session, small,
             ("GET", "/metrics", "all", None),
         )[0]
     name = 'lmray_serve_requests_total{{key="{}",model="",path="/admin/adapters/{{reference}}/{{action}}",status="{}"}}'
-    assert metrics(page.text)[name.format("admin-0", 409)] == 1  # for no replica runs
+    assert metrics(page.text)[name.format("admin-0", 409)] == 1  # no replica is running
     assert metrics(page.text)[name.format("", 401)] == 1
     assert "path=/admin/adapters/{reference}/{action} model=- key=admin-0 status=409" in caplog.text
     assert "operator" not in caplog.text

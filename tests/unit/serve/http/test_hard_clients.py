@@ -25,7 +25,7 @@ BODY = {"model": "tiny", "messages": [{"role": "user", "content": "hi"}], "strea
 
 
 class Endless(FakeBackend):
-    """Answers without an end; says when it is asked, and when it is not any more."""
+    """Streams forever, and signals when a request starts and ends."""
 
     def __init__(self):
         super().__init__()
@@ -68,7 +68,7 @@ def head(*fields: str) -> bytes:
     return "\r\n".join([*lines, "", ""]).encode()
 
 
-def test_a_prompt_of_a_hundred_megabytes_is_refused_in_the_clients_own_words(url):
+def test_oversized_prompt_raises_the_clients_own_exception(url):
     with openai.OpenAI(base_url=url, api_key="none", max_retries=0) as client:
         with pytest.raises(openai.APIStatusError) as refused:
             client.completions.create(model="tiny", prompt="x" * 100 * MEGABYTE)
@@ -76,20 +76,20 @@ def test_a_prompt_of_a_hundred_megabytes_is_refused_in_the_clients_own_words(url
         assert client.models.list().data, "the next request is answered"
 
 
-def test_a_body_without_an_end_is_refused_while_it_still_comes(connection):
+def test_endless_body_is_rejected_while_it_arrives(connection):
     connection.sendall(head("Transfer-Encoding: chunked"))
     for _ in range(LIMITS.max_body_bytes // 2**16 + 1):
         connection.sendall(b"10000\r\n" + b" " * 2**16 + b"\r\n")
     assert connection.recv(4096).startswith(b"HTTP/1.1 413")
 
 
-def test_a_body_that_comes_too_slowly_is_answered(connection):
+def test_slow_body_times_out(connection):
     connection.sendall(head("Content-Length: 1000") + b'{"model": ')
     answer = connection.recv(4096)
     assert answer.startswith(b"HTTP/1.1 408")
 
 
-def test_who_does_not_read_an_answer_is_not_answered_for_long(connection, backend):
+def test_client_that_does_not_read_is_disconnected(connection, backend):
     backend.begun.clear()
     backend.ended.clear()
     body = json.dumps(BODY).encode()
@@ -99,7 +99,7 @@ def test_who_does_not_read_an_answer_is_not_answered_for_long(connection, backen
     assert is_cut(connection), "what it left unread would be held for ever"
 
 
-def test_who_hangs_up_is_not_answered_any_more(connection, backend):
+def test_hang_up_cancels_the_request(connection, backend):
     backend.begun.clear()
     backend.ended.clear()
     body = json.dumps({**BODY, "stream": False}).encode()

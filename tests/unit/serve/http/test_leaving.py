@@ -1,4 +1,4 @@
-"""Clients that leave, over the embedded engine: at each stage the engine's place is free at once."""
+"""A disconnect at any stage frees the request's slot in the native engine at once."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ PROMPT = "a prompt that is read in many steps " * 8
 
 
 class Held(EngineBackend):
-    """An engine that stops before a step, as often as it is told, until the test lets it go on."""
+    """An engine that pauses before a given step until the test releases it."""
 
     def __init__(self, folder):
         super().__init__(folder, max_batch_size=1, max_prefill_tokens=CHUNK)
@@ -54,11 +54,11 @@ def folder(tmp_path_factory):
 
 @pytest.mark.parametrize("stream", [False, True])
 @pytest.mark.parametrize("stage", ["queued", "prefill", "decoding"])
-def test_a_client_that_leaves_gives_its_place_back_at_once(folder, stage, stream):
+def test_disconnect_frees_the_slot_at_once(folder, stage, stream):
     async def main() -> dict[str, Any]:
         backend = Held(folder)
         app = make_app(backend, load_tokenizer(folder), GatewaySettings("tiny", MAX_LENGTH))
-        # the prompt's chunks, then one token a step
+        # chunked prefill, then one token per step
         backend.steps_before = {"queued": 1, "prefill": 4, "decoding": len(PROMPT) // CHUNK + 5}[stage]
         gone = asyncio.Event()
         other = None
@@ -68,13 +68,13 @@ def test_a_client_that_leaves_gives_its_place_back_at_once(folder, stage, stream
         leaving = asyncio.ensure_future(post(app, "/v1/completions", body, gone=gone))
         await asyncio.to_thread(backend.reached.wait, 60)
         while len(backend.asked) < 2 + (other is not None):
-            await asyncio.sleep(0)  # a step of the loop, not a time
+            await asyncio.sleep(0)  # one event loop iteration
         gone.set()
         await leaving
         backend.go_on.set()
         if other is not None:
             await other
-        await answer(backend, Request("next", (5, 6, 7), Sampling(2)))  # there is one place, and it is free
+        await answer(backend, Request("next", (5, 6, 7), Sampling(2)))  # the only slot is free
         stats = backend.engine.stats()
         await backend.engine.close()
         return stats

@@ -1,5 +1,5 @@
-"""The lm-evaluation-harness through `local-completions` finds what its own `hf` backend finds, in fp32: for the base
-model, an adapter and the two merged, on a task with choices, one with answers and one with a perplexity."""
+"""lm-evaluation-harness gives the same results through `local-completions` as with its `hf` backend, in fp32: for the
+base, adapter and merged model, on multiple-choice, generation and perplexity tasks."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ TASKS: dict[str, dict[str, Any]] = {
 def place(tmp_path_factory) -> Any:
     """The tasks, and folders of the model, an adapter, and the two merged."""
     root = tmp_path_factory.mktemp("lm_eval_client")
-    # as wide as the tokenizer: the harness cuts a model with an adapter to that, which would change what is likely
+    # vocabulary of the tokenizer's size: the harness truncates an adapted model to it, which changes probabilities
     base = tiny_model_folder(root / "tiny", vocab_size=len(tiny_tokenizer()))
     adapter = tiny_adapter_folder(base, root / "adapter", seed=3)
     merged: Any = PeftModel.from_pretrained(load_model(base, "float32"), str(adapter)).merge_and_unload()
@@ -79,7 +79,7 @@ def place(tmp_path_factory) -> Any:
 
 @pytest.fixture(scope="module")
 def urls(place) -> Iterator[dict[str, tuple[str, str]]]:
-    """Where each of the three is served, and under which name."""
+    """URL and model name of each of the three."""
     attached, merged = EngineBackend(place.base, {"helper": place.adapter}), EngineBackend(place.merged)
     tokenizer, settings = load_tokenizer(place.base), GatewaySettings("tiny", MAX_LENGTH)
     try:
@@ -94,7 +94,7 @@ def urls(place) -> Iterator[dict[str, tuple[str, str]]]:
 
 
 def answers(model: Any, folder: Path) -> dict[str, list[list[Any]]]:
-    """What `model` answered to each question of each task: log probabilities and whether they are greedy, or texts."""
+    """The results of `model` per task and prompt: log-probabilities with their greedy flags, or texts."""
     lm_eval, tasks = pytest.importorskip("lm_eval"), pytest.importorskip("lm_eval.tasks")
     manager = tasks.TaskManager(include_path=str(folder), include_defaults=False)
     told: Any = {"tasks": list(TASKS), "task_manager": manager, "bootstrap_iters": 0, "log_samples": True}
@@ -114,7 +114,7 @@ def flat(value: Any) -> Iterator[Any]:
 @pytest.mark.parametrize(
     "target", ["adapter", *(pytest.param(one, marks=pytest.mark.slow) for one in ("base", "merged"))]
 )
-def test_the_harness_finds_through_http_what_it_finds_with_the_model_itself(place, urls, monkeypatch, target):
+def test_http_results_match_the_hf_backend(place, urls, monkeypatch, target):
     remote = pytest.importorskip("lm_eval.models.openai_completions").LocalCompletionsAPI
     local = pytest.importorskip("lm_eval.models.huggingface").HFLM
     monkeypatch.setenv("OPENAI_API_KEY", "none")
@@ -133,8 +133,8 @@ def test_the_harness_finds_through_http_what_it_finds_with_the_model_itself(plac
             assert [float(value) for value in one] == pytest.approx([float(value) for value in other], abs=1e-3)
 
 
-def test_the_three_are_told_apart(place, urls, monkeypatch):
-    """Or the adapter was never asked."""
+def test_base_adapter_and_merged_results_are_distinguishable(place, urls, monkeypatch):
+    """Guards against the adapter never being used."""
     remote = pytest.importorskip("lm_eval.models.openai_completions").LocalCompletionsAPI
     monkeypatch.setenv("OPENAI_API_KEY", "none")
     told = {"tokenizer_backend": "huggingface", "tokenizer": str(place.base), "max_length": MAX_LENGTH - 1}

@@ -1,5 +1,5 @@
-"""Requests as people's clients send them: what is unknown is ignored and named, what is known by another name is read,
-and what would make the answer a lie is refused."""
+"""Requests as real clients send them: unknown fields are ignored and reported, aliases are read, and unsupported fields
+that would change the output are rejected."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ KNOWS = "{% for one in messages %}{{ one.role }}:{{ one.reasoning_content }}:{{ 
 
 @pytest.fixture
 def asked(call, tokenizer, monkeypatch):
-    """What a chat of these fields becomes: the answer's header, the prompt and the settings of the draw."""
+    """The ignored-fields header, prompt and sampling parameters of a chat request with these fields."""
 
     def ask(template: str = CHATML, **fields: Any) -> tuple[str | None, str, Sampling]:
         monkeypatch.setattr(tokenizer, "chat_template", template)
@@ -59,18 +59,18 @@ def asked(call, tokenizer, monkeypatch):
     ],
     ids=str,
 )
-def test_what_is_unknown_is_ignored_and_named(asked, fields, ignored):
+def test_unknown_fields_are_ignored_and_reported(asked, fields, ignored):
     header, prompt, sampling = asked(**fields)
     assert header == ignored
     assert (prompt, sampling) == asked()[1:]
 
 
-def test_the_best_of_as_many_as_are_wanted_are_all_of_them(call):
+def test_best_of_equal_to_n_is_accepted(call):
     body = {"model": "tiny", "prompt": "hi", "n": 3, "best_of": 3}
     assert len(call(FakeBackend(), "POST", "/v1/completions", json=body).json()["choices"]) == 3
 
 
-def test_of_many_a_header_names_a_few(asked):
+def test_header_lists_only_a_few_ignored_fields(asked):
     header, *_ = asked(**{f"field-{place}": 1 for place in range(1000)})
     assert header.startswith("field-0, field-1, ") and header.endswith(f" and {1000 - MAX_NAMED} more")
 
@@ -98,7 +98,7 @@ def test_a_header_comes_with_streams_and_completions_too(call, stream):
     ],
     ids=str,
 )
-def test_messages_bring_along_what_is_not_read(asked, message, ignored):
+def test_unused_message_fields_are_reported(asked, message, ignored):
     header, prompt, _ = asked(messages=[message])
     assert header == ignored and prompt == asked()[1]
 
@@ -118,14 +118,14 @@ def test_messages_bring_along_what_is_not_read(asked, message, ignored):
     ],
     ids=str,
 )
-def test_settings_that_other_servers_take_are_taken(asked, fields, sampling):
+def test_sampling_fields_of_other_servers_are_accepted(asked, fields, sampling):
     header, prompt, found = asked(**fields)
     expected = {"max_tokens": MAX_LENGTH - len(prompt), "temperature": 1.0, **sampling}
     assert found.max_tokens == expected.pop("max_tokens") or found.max_tokens > 100
     assert {name: getattr(found, name) for name in expected} == expected and header is None
 
 
-def test_a_template_is_told_what_it_knows(asked):
+def test_template_gets_the_kwargs_it_uses(asked):
     told = {"enable_thinking": False, "other": 1}
     header, prompt, _ = asked(THINKS, chat_template_kwargs=told, reasoning_effort="low")
     assert header == "chat_template_kwargs.other" and prompt.startswith("<think=False,low><|im_start|>user")
@@ -134,14 +134,14 @@ def test_a_template_is_told_what_it_knows(asked):
 @pytest.mark.parametrize(
     ("kwargs", "found"),
     [
-        ({"tokenize": True}, "`tokenize` is given by the endpoint"),
-        ({"chat_template": "x"}, "`chat_template` is given by the endpoint"),
-        ({"messages": []}, "`messages` is given by the endpoint"),
+        ({"tokenize": True}, "`tokenize` is set by the endpoint"),
+        ({"chat_template": "x"}, "`chat_template` is set by the endpoint"),
+        ({"messages": []}, "`messages` is set by the endpoint"),
         ({"enable_thinking": 1, "range": 2}, "fails with range"),
         (5, "should be an object"),
     ],
 )
-def test_a_template_is_told_nothing_that_is_not_the_clients(call, tokenizer, monkeypatch, kwargs, found):
+def test_reserved_template_kwargs_are_rejected(call, tokenizer, monkeypatch, kwargs, found):
     monkeypatch.setattr(tokenizer, "chat_template", "{% for i in range(2) %}x{% endfor %}" + CHATML)
     body = {"model": "tiny", "messages": [HI], "chat_template_kwargs": kwargs}
     response = call(FakeBackend(), "POST", "/v1/chat/completions", json=body)
@@ -149,7 +149,7 @@ def test_a_template_is_told_nothing_that_is_not_the_clients(call, tokenizer, mon
     assert response.json()["error"]["param"] == "chat_template_kwargs"
 
 
-def test_thoughts_and_the_developer_are_shown_to_templates_that_know_them(asked):
+def test_reasoning_and_developer_role_reach_templates_that_support_them(asked):
     turns = [{"role": "developer", "content": "Be brief."}, {**HI, "role": "assistant", "reasoning_content": "greet"}]
     header, prompt, _ = asked(KNOWS, messages=[*turns, HI])
     assert prompt.startswith("system:") and "assistant:greet:hi" in prompt and header is None
@@ -157,7 +157,7 @@ def test_thoughts_and_the_developer_are_shown_to_templates_that_know_them(asked)
     assert asked(messages=turns)[0] == "messages.reasoning_content"
 
 
-def test_a_filter_sees_what_the_assistant_thought(call, tokenizer, monkeypatch):
+def test_filters_see_the_assistants_reasoning(call, tokenizer, monkeypatch):
     monkeypatch.setattr(tokenizer, "chat_template", KNOWS)
     name = Regex(label="name", pattern="bob", replacement="them", on="prompts")
     body = {"model": "tiny", "messages": [{**HI, "role": "assistant", "reasoning_content": "it is bob"}]}
@@ -181,12 +181,12 @@ def test_a_filter_sees_what_the_assistant_thought(call, tokenizer, monkeypatch):
     ],
     ids=["function_call", "streamed", "an object"],
 )
-def test_calls_come_back_in_every_form_that_clients_have(asked, turns):
+def test_tool_calls_are_accepted_in_every_client_format(asked, turns):
     prompt = asked(TEMPLATE, messages=[HI, *turns])[1]
     assert prompt.startswith("大阪!") and "<|im_start|>tool\n18<|im_end|>" in prompt
 
 
-def test_a_call_without_arguments_and_a_silent_result_are_taken(asked):
+def test_tool_call_without_arguments_and_empty_result_are_accepted(asked):
     call = {"id": "a", "function": {"name": "now", "arguments": ""}}
     turns = [{"role": "assistant", "content": None, "tool_calls": [call]}, {"role": "tool", "content": None}]
     template = "{% for one in messages %}{{ one.tool_calls | tojson if one.tool_calls }}{% endfor %}" + CHATML
@@ -194,7 +194,7 @@ def test_a_call_without_arguments_and_a_silent_result_are_taken(asked):
 
 
 @pytest.mark.parametrize("name", MEANT)
-def test_what_asks_for_another_answer_is_refused_with_a_way_out(call, name):
+def test_unsupported_field_is_rejected_with_a_hint(call, name):
     for path, body in {"chat/completions": {"messages": [HI]}, "completions": {"prompt": "hi"}}.items():
         if name in body or (name, path) == ("echo", "completions"):
             continue
@@ -205,7 +205,7 @@ def test_what_asks_for_another_answer_is_refused_with_a_way_out(call, name):
 
 
 @pytest.mark.parametrize("form", [{"type": "json_object"}, {"type": "json_schema"}])
-def test_a_schema_without_a_name_holds_the_answer(asked, form):
+def test_unnamed_schema_constrains_the_output(asked, form):
     pytest.importorskip("llguidance")
     schema = {"type": "object", "properties": {"marked": {"const": 1}}}
     assert "marked" in str(asked(response_format={**form, "schema": schema})[2].grammar)

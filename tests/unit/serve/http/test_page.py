@@ -1,4 +1,4 @@
-"""The page at `/` and the load that it shows: what is sent, to whom, and what a browser is held to."""
+"""The chat page at `/` and its load route: content, access and content security policy."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from lmray.serve.http import page
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from tests.unit.serve.conftest import MAX_LENGTH
 from tests.unit.serve.fakes import FakeBackend
-from tests.unit.serve.http.test_envelope import KEYS
+from tests.unit.serve.http.test_middleware import KEYS
 
 HTML = page.FILE.read_text(encoding="utf-8")
 IDLE = {
@@ -41,7 +41,7 @@ def rules(response: httpx.Response) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("settings", [{}, {"keys": KEYS}])
-def test_the_page_is_for_everyone_who_reaches_the_endpoint(call, settings):
+def test_page_needs_no_key(call, settings):
     response = call(FakeBackend(), "GET", "/", settings=settings)
     assert response.status_code == 200
     assert response.headers["content-type"] == "text/html; charset=utf-8"
@@ -49,7 +49,7 @@ def test_the_page_is_for_everyone_who_reaches_the_endpoint(call, settings):
     assert response.text == HTML
 
 
-def test_a_browser_runs_the_scripts_and_styles_of_the_file_alone(call):
+def test_policy_allows_only_the_pages_own_script_and_style(call):
     found = rules(call(FakeBackend(), "GET", "/"))
     assert found["default-src"] == found["frame-ancestors"] == found["base-uri"] == "'none'"
     assert found["connect-src"] == "'self'" and found["require-trusted-types-for"] == "'script'"
@@ -60,19 +60,19 @@ def test_a_browser_runs_the_scripts_and_styles_of_the_file_alone(call):
     assert not re.search(r"<(?:script|style)\s|\sstyle=|\son\w+=", HTML), "what no hash allows"
 
 
-def test_the_file_names_nothing_of_elsewhere_and_makes_no_html_of_text():
+def test_page_has_no_external_resources_and_no_html_injection():
     assert not re.search(r"https?:|//\w+\.|@import|url\(|<link (?!rel=\"icon\" href=\"data:,\")", HTML)
     assert not re.search(r"(inner|outer)HTML|insertAdjacent|document\.write|\beval\b|localStorage", HTML)
     assert len(HTML.splitlines()) <= 450
 
 
-def test_an_endpoint_without_the_page(call):
+def test_page_can_be_disabled(call):
     for path in ("/", "/load"):
         response = call(FakeBackend(), "GET", path, settings={"page": False})
         assert response.status_code == 404 and "message" in response.json()["error"]
 
 
-def test_the_load_is_that_of_all_replicas(call):
+def test_load_sums_all_replicas(call):
     response = call(FakeBackend(), "GET", "/load")
     load = response.json()
     assert load.pop("seen_s") > 0
@@ -81,7 +81,7 @@ def test_the_load_is_that_of_all_replicas(call):
 
 
 @pytest.mark.parametrize(("key", "status"), [(None, 401), ("wrong", 401), ("few", 403), ("all", 200)])
-def test_the_load_is_for_those_who_may_read_metrics(call, key, status):
+def test_load_needs_the_metrics_permission(call, key, status):
     headers = bearer(key) if key else {}
     response = call(FakeBackend(), "GET", "/load", settings={"keys": KEYS}, headers=headers)
     assert response.status_code == status
@@ -91,27 +91,27 @@ def test_the_load_is_for_those_who_may_read_metrics(call, key, status):
     )
 
 
-def test_replicas_that_do_not_answer_are_an_error(call):
+def test_unresponsive_replicas_are_an_error(call):
     backend = FakeBackend()
     backend.down = RemoteError("endpoint", "no replica answered")
     assert call(backend, "GET", "/load").status_code == 503
 
 
-def test_a_load_tells_when_the_replicas_told_it():
+def test_load_has_the_time_of_its_poll():
     told = {"running": 1, "seen_s": 100.0}
     assert page.load_of([told, told], num_requests=2)["seen_s"] == 100.0
 
 
-def test_what_waits_for_a_replica_is_seen_by_the_gateway_alone():
+def test_load_counts_requests_queued_in_the_gateway():
     assert page.load_of([], num_requests=3)["waiting"] == 3
     running = {"waiting": 0, "running": 2, "generated_tokens": 5, "adapters": []}
     assert page.load_of([running], num_requests=5)["waiting"] == 3
-    several = {**running, "running": 8, "waiting": 2}  # one request may be several of the engine's
+    several = {**running, "running": 8, "waiting": 2}  # one HTTP request may be several engine requests
     assert page.load_of([several], num_requests=1)["waiting"] == 2
 
 
 def test_a_running_request_is_in_the_load(tokenizer, ids, monkeypatch):
-    """While no replica runs it waits for one."""
+    """It counts as waiting while no replica is running."""
     backend = FakeBackend(ids("ab"))
     backend.hangs_after = 1
     app = make_app(backend, tokenizer, GatewaySettings("tiny", MAX_LENGTH))
@@ -134,7 +134,7 @@ def test_a_running_request_is_in_the_load(tokenizer, ids, monkeypatch):
     assert asyncio.run(main()) == [0, 1]
 
 
-def test_one_look_at_all_replicas_is_for_everyone_who_asks():
+def test_concurrent_callers_share_one_stats_poll():
     asked = []
 
     class Replicas:
@@ -142,7 +142,7 @@ def test_one_look_at_all_replicas_is_for_everyone_who_asks():
             asked.append((method, *arguments))
             return [{"running": 1}, {"running": 2}]
 
-    fleet = Fleet(Replicas(), None, None, clock=lambda: 100.0)  # type: ignore[arg-type]  # neither is looked at
+    fleet = Fleet(Replicas(), None, None, clock=lambda: 100.0)  # type: ignore[arg-type]  # neither is used
 
     async def main() -> list[list[dict]]:
         await fleet.ready()

@@ -1,5 +1,5 @@
-"""The page as people use it: headless Chromium against the app on loopback, over the embedded engine and a tiny
-model with two adapters, and over answers that are made up."""
+"""The chat page in headless Chromium against the app on loopback, over a tiny model with two adapters and over scripted
+responses."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.testing.listening import listening
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder, tiny_tokenizer
 from tests.unit.serve.fakes import FakeBackend
-from tests.unit.serve.http.test_envelope import KEYS
+from tests.unit.serve.http.test_middleware import KEYS
 from tests.unit.serve.servers import MAX_LENGTH, EngineBackend
 
 playwright = pytest.importorskip("playwright.sync_api", reason="needs playwright, which drives a browser")
@@ -37,7 +37,7 @@ HOSTILE = (
 
 
 class LocalEngine(EngineBackend):
-    """A request whose prompt holds `HOLD` stops after `HELD_TOKENS`, until it is cancelled."""
+    """A request whose prompt contains `HOLD` pauses after `HELD_TOKENS` until it is canceled."""
 
     HOLD = "待って"
 
@@ -68,7 +68,7 @@ def browser() -> Iterator:
     found = next((path for name in BROWSERS if (path := shutil.which(name))), None)
     if found is None:
         pytest.skip(f"needs one of {', '.join(BROWSERS)}")
-    sandbox = ["--no-sandbox"] if os.geteuid() == 0 else []  # which Chromium has not for root
+    sandbox = ["--no-sandbox"] if os.geteuid() == 0 else []  # Chromium has no sandbox for root
     with playwright.sync_playwright() as driver:
         browser = driver.chromium.launch(executable_path=found, args=sandbox)
         yield browser
@@ -77,7 +77,7 @@ def browser() -> Iterator:
 
 @contextmanager
 def visiting(browser, url: str, *, errors: tuple[str, ...] = (), **context) -> Iterator:
-    """The page at `url`. Afterwards: nothing else was asked for anything, and the console holds `errors` alone."""
+    """Opens `url`; afterwards checks that no other origin was contacted and the console has only `errors`."""
     seen, hosts = [], set()
     with browser.new_context(**context) as place:
         place.set_default_timeout(TIMEOUT_MS)
@@ -118,7 +118,7 @@ def url(engine) -> Iterator[str]:
 
 @pytest.fixture
 def made_up():
-    """A backend that says a text."""
+    """A backend that streams a given text."""
 
     def backend(text: str, **told) -> FakeBackend:
         return FakeBackend(tiny_tokenizer()(text, add_special_tokens=False)["input_ids"], **told)
@@ -136,7 +136,7 @@ def done(page) -> None:
 
 
 def greedy(url: str, model: str, *contents: str) -> str:
-    """What the endpoint answers to a conversation, where the page's settings are `temperature` 0 and 24 tokens."""
+    """The endpoint's response to a conversation, at temperature 0 and 24 tokens as set on the page."""
     roles = ("user", "assistant")
     messages = [{"role": roles[place % 2], "content": content} for place, content in enumerate(contents)]
     body = {"model": model, "messages": messages, "temperature": 0, "max_tokens": 24}
@@ -144,7 +144,7 @@ def greedy(url: str, model: str, *contents: str) -> str:
 
 
 def shown(page, column: int = 0) -> list[str]:
-    """The texts of a column as they stand in the page."""
+    """The texts that a column shows."""
     return page.locator(".column").nth(column).locator(".text").evaluate_all("all => all.map(one => one.textContent)")
 
 
@@ -163,7 +163,7 @@ def test_a_conversation_with_a_model_and_then_an_adapter(browser, url):
         first = greedy(url, "tiny", "こんにちは")
         assert shown(page) == ["こんにちは", first]
         note = page.locator(".assistant .note").text_content()
-        assert "first token" in note and "tokens/s" in note
+        assert "TTFT" in note and "tokens/s" in note
         page.get_by_label("Model 1").select_option("関数")
         say(page, "again")
         playwright.expect(page.locator(".assistant .note")).to_have_count(2)
@@ -177,7 +177,7 @@ def test_a_conversation_with_a_model_and_then_an_adapter(browser, url):
 def test_two_adapters_side_by_side(browser, url):
     with visiting(browser, url) as page:
         settle(page)
-        page.get_by_label("Two side by side").check()
+        page.get_by_label("Compare two models").check()
         page.get_by_label("Model 1").select_option("helper")
         page.get_by_label("Model 2").select_option("関数")
         say(page, "こんにちは")
@@ -186,14 +186,14 @@ def test_two_adapters_side_by_side(browser, url):
         answers = [greedy(url, name, "こんにちは") for name in ADAPTERS]
         assert [shown(page, column)[1] for column in (0, 1)] == answers
         assert answers[0] != answers[1]
-        assert all("first token" in note for note in page.locator(".assistant .note").all_text_contents())
-        page.get_by_label("Two side by side").uncheck()
+        assert all("TTFT" in note for note in page.locator(".assistant .note").all_text_contents())
+        page.get_by_label("Compare two models").uncheck()
         assert page.locator(".column").count() == 1 and shown(page) == ["こんにちは", answers[0]]
-        page.get_by_label("Two side by side").check()
-        assert shown(page, 1) == shown(page, 0), "the second goes on from the first one's conversation"
+        page.get_by_label("Compare two models").check()
+        assert shown(page, 1) == shown(page, 0), "the second starts with the first one's conversation"
 
 
-def test_stop_cancels_the_answer_and_the_load_is_live(browser, url, engine):
+def test_stop_cancels_generation_and_the_load_is_live(browser, url, engine):
     with visiting(browser, url) as page:
         expect, waiting = playwright.expect, page.locator("#waiting")
         settle(page)
@@ -213,7 +213,7 @@ def test_stop_cancels_the_answer_and_the_load_is_live(browser, url, engine):
         done(page)
 
 
-def test_what_a_model_says_is_text_and_nothing_else(browser, made_up):
+def test_model_output_is_rendered_as_plain_text(browser, made_up):
     with endpoint(made_up(HOSTILE)) as url, visiting(browser, url, errors=("TrustedHTML",)) as page:
         say(page, HOSTILE)
         playwright.expect(page.locator(".assistant .note")).to_be_visible()
@@ -225,7 +225,7 @@ def test_what_a_model_says_is_text_and_nothing_else(browser, made_up):
         assert page.locator("#message").count() == 1
 
 
-def test_keys_that_write_and_keys_that_send(browser, made_up):
+def test_keyboard_shortcuts(browser, made_up):
     backend = made_up("ok")
     with endpoint(backend) as url, visiting(browser, url) as page:
         message = page.get_by_label("Message")
@@ -234,7 +234,7 @@ def test_keys_that_write_and_keys_that_send(browser, made_up):
         page.keyboard.type("二")
         assert message.input_value() == "一\n二"
         composing = "one => one.dispatchEvent(new KeyboardEvent('keydown', {key: 'Enter', isComposing: true}))"
-        message.evaluate(composing)  # an input method's Enter takes a word
+        message.evaluate(composing)  # an input method's Enter confirms a word
         assert message.input_value() == "一\n二" and not backend.requests
         page.get_by_label("System prompt").fill("親切に")
         message.press("Enter")
@@ -243,7 +243,7 @@ def test_keys_that_write_and_keys_that_send(browser, made_up):
         assert list(backend.requests[0].prompt_ids) == list(prompt_ids(tiny_tokenizer(), asked))
 
 
-def test_errors_are_shown_as_they_are_and_the_question_is_not_remembered(browser, made_up):
+def test_errors_are_shown_and_the_prompt_is_dropped(browser, made_up):
     backend = made_up("ok", error=CapacityError("endpoint", "too many <b>requests</b> are waiting"))
     with endpoint(backend) as url, visiting(browser, url, errors=("429", "503")) as page:
         say(page, "one")
@@ -262,7 +262,7 @@ def test_errors_are_shown_as_they_are_and_the_question_is_not_remembered(browser
         assert shown(page)[-1] == "o"
 
 
-def test_a_key_is_asked_for_where_the_endpoint_has_keys(browser, made_up):
+def test_page_prompts_for_a_key_if_required(browser, made_up):
     with endpoint(made_up("ok"), keys=KEYS) as url, visiting(browser, url, errors=("401", "403")) as page:
         expect, field = playwright.expect, page.get_by_label("API key")
         for key in ("wrong", "few"):
@@ -283,7 +283,7 @@ def test_the_page_fits_narrow_and_wide_screens(browser, made_up, scheme, width):
     text = "長い" * 40 + "x" * 150
     size = {"width": width, "height": 720}
     with endpoint(made_up(text)) as url, visiting(browser, url, viewport=size, color_scheme=scheme) as page:
-        page.get_by_label("Two side by side").check()
+        page.get_by_label("Compare two models").check()
         say(page, text)
         playwright.expect(page.locator(".assistant .note")).to_have_count(2)
         inside = (

@@ -1,4 +1,4 @@
-"""What a key has used of what it may, on a clock of our own."""
+"""Rate limits per API key, on a fake clock."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class Clock:
 
 
 def use(quotas: Quotas, key: ApiKey, num_tokens: int = 0) -> int:
-    """Seconds that a request of `key` is told to wait; 0 where it passed."""
+    """The Retry-After of a request of `key`, in seconds; 0 if it was admitted."""
     try:
         with quotas.using(key, lambda: num_tokens):
             return 0
@@ -38,7 +38,7 @@ def key(**limits) -> ApiKey:
     return ApiKey(name="a", sha256="0" * 64, **limits)
 
 
-def test_a_window_sums_what_is_not_too_old_and_says_when_there_is_room():
+def test_sliding_window_reports_the_wait_for_capacity():
     window = Window(limit=10, span_s=60.0)
     window.add(0.0, 4)
     window.add(30.0, 5)
@@ -58,7 +58,7 @@ def test_requests_per_minute(clock):
 
 
 @pytest.mark.parametrize(("field", "span_s"), [("tokens_per_minute", 60.0), ("tokens_per_day", DAY_S)])
-def test_tokens_count_once_an_answer_is_done(clock, field, span_s):
+def test_completion_tokens_are_charged_at_the_end(clock, field, span_s):
     mine = key(**{field: 100})
     quotas = Quotas((mine,), clock)
     assert use(quotas, mine, num_tokens=99) == 0
@@ -69,7 +69,7 @@ def test_tokens_count_once_an_answer_is_done(clock, field, span_s):
     assert use(quotas, mine) == 0
 
 
-def test_requests_at_once_are_given_back_however_they_end(clock):
+def test_concurrency_slot_is_released_however_a_request_ends(clock):
     mine, other = key(max_concurrent_requests=1), ApiKey(name="b", sha256="1" * 64)
     quotas = Quotas((mine, other), clock)
     with suppress(ZeroDivisionError), quotas.using(mine, lambda: 0):

@@ -1,4 +1,4 @@
-"""Clients that take their time, on both of uvicorn's loops; `test_hard_clients` has them before the gateway."""
+"""Slow clients on both of uvicorn's event loops; `test_hard_clients` tests them against the gateway."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from lmray.serve.http.slow_clients import SlowClients
 from lmray.testing.listening import is_cut, listening
 
 SIZE = 16 * 2**20
-"""More than the system holds on the way to one who does not read."""
+"""More than the kernel buffers for a client that does not read."""
 PIECE = 2**18
 REQUEST = b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"
 
 
 async def large(scope, receive, send) -> None:
-    """A large answer in one piece; of others, the path is the answer."""
+    """Sends one large chunk, or for other paths the path itself."""
     body = b"x" * SIZE if scope["path"] == "/" else scope["path"].encode()
     head = [(b"content-length", str(len(body)).encode())]
     await send({"type": "http.response.start", "status": 200, "headers": head})
@@ -39,16 +39,16 @@ def connection(request) -> Iterator[socket.socket]:
         yield one
 
 
-def test_one_large_piece_that_nobody_reads_is_not_held_for_long(connection):
+def test_unread_large_chunk_is_dropped(connection):
     connection.sendall(REQUEST)
     assert is_cut(connection)
 
 
-def test_who_reads_slowly_gets_all_of_it_and_the_next_answer(connection):
+def test_slow_reader_gets_everything_and_the_next_response(connection):
     connection.sendall(REQUEST)
     received, num_pauses, pause = 0, 0, threading.Event()
     while received < SIZE:
-        if received >= num_pauses * SIZE / 10:  # altogether longer than a client has that takes nothing
+        if received >= num_pauses * SIZE / 10:  # in total longer than the send timeout
             num_pauses += 1
             pause.wait(0.1)
         received += len(some := connection.recv(PIECE))
@@ -60,7 +60,7 @@ def test_who_reads_slowly_gets_all_of_it_and_the_next_answer(connection):
         assert some, "it was cut"
 
 
-def test_who_hangs_up_in_the_middle_leaves_no_error(connection, caplog):
+def test_hang_up_mid_response_logs_no_error(connection, caplog):
     connection.sendall(REQUEST)
     assert connection.recv(10)
     place = connection.getpeername()
@@ -71,7 +71,7 @@ def test_who_hangs_up_in_the_middle_leaves_no_error(connection, caplog):
     assert [one.getMessage() for one in caplog.records if one.levelno >= logging.WARNING] == []
 
 
-def test_a_server_without_a_connection_to_cut_is_told_that_the_client_left():
+def test_server_without_a_transport_gets_a_disconnect_error():
     async def send(message):
         if message["type"] == "http.response.body":
             await asyncio.Event().wait()

@@ -10,8 +10,8 @@ import pytest
 
 import lmray
 from tests.unit.serve.asgi import post
+from tests.unit.serve.monitoring.test_monitor import Endpoint
 from tests.unit.serve.replica.test_live import Place
-from tests.unit.serve.watch.test_monitor import Endpoint
 
 MAX_GENERATORS = 8
 RAY_ONLY = ("RoutedReplicas.stream", "EngineReplica.stream")

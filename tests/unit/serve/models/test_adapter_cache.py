@@ -1,4 +1,4 @@
-"""The cache of adapters: what it promises, one by one, and that no order of events breaks it."""
+"""The adapter cache: each guarantee, and its invariants under any order of events."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ SMALL = sorted(set(SIZES) - {"huge"})
 
 
 async def idle() -> None:
-    """Returns once nothing on the loop can go on by itself."""
+    """Runs the event loop until every task is blocked."""
     for _ in range(50):
         await asyncio.sleep(0)
 
@@ -34,7 +34,7 @@ async def use(cache: AdapterCache, *handles: str) -> None:
         await idle()
 
 
-def test_requests_for_one_adapter_share_one_loading_and_others_load_beside_it():
+def test_requests_for_one_adapter_share_a_load_and_others_load_concurrently():
     async def main():
         cache, loader = make(by_hand=True)
         tasks = [asyncio.create_task(cache.prewarm(handle)) for handle in ("a", "a", "b", "a")]
@@ -52,7 +52,7 @@ def test_requests_for_one_adapter_share_one_loading_and_others_load_beside_it():
     asyncio.run(main())
 
 
-def test_the_least_recently_used_goes_first_by_count_and_by_bytes():
+def test_lru_eviction_by_count_and_by_bytes():
     async def main():
         cache, loader = make()
         await use(cache, "a", "b", "a", "c")
@@ -64,7 +64,7 @@ def test_the_least_recently_used_goes_first_by_count_and_by_bytes():
     asyncio.run(main())
 
 
-def test_what_is_in_use_stays_and_who_needs_its_room_waits():
+def test_adapter_in_use_is_not_evicted():
     async def main():
         cache, loader = make(max_adapters=1)
         async with cache.lease("a"):
@@ -78,7 +78,7 @@ def test_what_is_in_use_stays_and_who_needs_its_room_waits():
     asyncio.run(main())
 
 
-def test_a_hot_adapter_lets_one_in_that_waits_for_its_room():
+def test_hot_adapter_is_drained_for_a_waiting_one():
     async def main():
         cache, loader = make(max_adapters=1)
         async with AsyncExitStack() as running:
@@ -98,7 +98,7 @@ def test_a_hot_adapter_lets_one_in_that_waits_for_its_room():
     asyncio.run(main())
 
 
-def test_a_drained_adapter_is_used_again_where_another_made_room_first():
+def test_draining_stops_if_another_adapter_frees_capacity_first():
     async def main():
         cache, loader = make(max_adapters=2)
         async with cache.lease("a"):
@@ -114,7 +114,7 @@ def test_a_drained_adapter_is_used_again_where_another_made_room_first():
     asyncio.run(main())
 
 
-def test_what_cannot_be_loaded_is_refused_for_a_while_without_another_look():
+def test_load_failure_is_cached_for_a_while():
     async def main():
         now = 0.0
         cache, loader = make(by_hand=True, clock=lambda: now)
@@ -132,7 +132,7 @@ def test_what_cannot_be_loaded_is_refused_for_a_while_without_another_look():
     asyncio.run(main())
 
 
-def test_a_failure_of_the_engine_is_not_remembered_and_a_bad_adapter_does_not_delay_a_good_one():
+def test_engine_failure_is_not_cached_and_a_bad_adapter_delays_no_other():
     async def main():
         cache, loader = make(by_hand=True)
         bad = asyncio.create_task(cache.prewarm("a"))
@@ -148,7 +148,7 @@ def test_a_failure_of_the_engine_is_not_remembered_and_a_bad_adapter_does_not_de
     asyncio.run(main())
 
 
-def test_pinned_adapters_stay_and_what_does_not_fit_beside_them_is_refused():
+def test_pinned_adapters_stay_and_one_that_cannot_fit_is_rejected():
     async def main():
         cache, loader = make(max_adapters=2, max_bytes=70)
         await cache.pin("c")
@@ -167,7 +167,7 @@ def test_pinned_adapters_stay_and_what_does_not_fit_beside_them_is_refused():
     asyncio.run(main())
 
 
-def test_following_pins_what_is_wanted_and_lets_go_of_the_rest():
+def test_set_pinned_unpins_the_rest():
     async def main():
         cache, loader = make(max_adapters=2)
         cache.follow(["a", "b"])
@@ -180,7 +180,7 @@ def test_following_pins_what_is_wanted_and_lets_go_of_the_rest():
     asyncio.run(main())
 
 
-def test_following_an_adapter_that_cannot_be_loaded_is_logged(caplog):
+def test_failed_preload_is_logged(caplog):
     async def main():
         cache, _ = make()
         cache.follow(["huge"])
@@ -191,7 +191,7 @@ def test_following_an_adapter_that_cannot_be_loaded_is_logged(caplog):
     assert "adapter `huge`: 1000 bytes do not fit" in caplog.text
 
 
-def test_unloading_waits_for_the_running_ones_and_refuses_what_is_pinned_or_unknown():
+def test_unload_waits_for_leases_and_rejects_pinned_or_unknown_adapters():
     async def main():
         cache, loader = make()
         with pytest.raises(ArtifactError, match="`a`: is not loaded\n  allowed: none"):
@@ -211,7 +211,7 @@ def test_unloading_waits_for_the_running_ones_and_refuses_what_is_pinned_or_unkn
     asyncio.run(main())
 
 
-def test_an_engine_that_ended_does_not_keep_others_from_going():
+def test_stopped_engine_does_not_block_eviction():
     async def main():
         cache, loader = make(max_adapters=1)
         await cache.prewarm("a")
@@ -226,7 +226,7 @@ def test_an_engine_that_ended_does_not_keep_others_from_going():
 
 
 class AnyOrder(RuleBasedStateMachine):
-    """Requests come, end and give up, loadings end well or badly, adapters are pinned and unloaded, in any order."""
+    """Requests start, finish and cancel, loads succeed or fail, and adapters are pinned and unloaded, in any order."""
 
     MAX_ADAPTERS, MAX_BYTES = 2, 70
 
@@ -327,7 +327,7 @@ class AnyOrder(RuleBasedStateMachine):
             assert not task.done() or task.exception() is None
 
     def teardown(self):
-        """Whatever happened: once nothing is pinned, requests end and loadings succeed, everyone is served."""
+        """Liveness: once nothing is pinned, requests finish and loads succeed, every request is served."""
 
         async def settle():
             self.cache.follow([])

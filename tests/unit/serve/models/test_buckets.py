@@ -1,4 +1,4 @@
-"""An endpoint follows a store in a bucket, and goes on with what it knows while that is away."""
+"""An endpoint follows a store in a bucket, and uses its cached index during an outage."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def small(bucket, tmp_path) -> SmallStore:
     return small
 
 
-def test_a_promotion_in_a_bucket_is_seen_and_a_look_at_many_adapters_is_one_request(small, bucket_server):
+def test_promotion_is_seen_and_a_poll_is_one_request(small, bucket_server):
     before = [small.keep(name, stage="production") for name in ("one", "two", "three")]
     catalogue = Catalogue(small.store, [ServedAdapter(artifact="*", stage="production")], FIT)
     catalogue.refresh()
@@ -40,7 +40,7 @@ def test_a_promotion_in_a_bucket_is_seen_and_a_look_at_many_adapters_is_one_requ
     assert catalogue.names == ("one", "three")
 
 
-def test_a_bucket_that_is_away_leaves_what_was_known(small, bucket_server):
+def test_outage_keeps_the_cached_index(small, bucket_server):
     kept = small.keep("one", stage="production")
     catalogue = Catalogue(small.store, [ServedAdapter(artifact="one", stage="production")], FIT)
     catalogue.refresh()

@@ -9,7 +9,7 @@ from lmray.serve.models.pins import Pins
 from lmray.storage.file_store import FileStore
 
 
-def test_pins_are_shared_and_last(tmp_path):
+def test_pins_are_shared_and_persistent(tmp_path):
     ours, theirs = (Pins(FileStore(tmp_path), "endpoint") for _ in range(2))
     assert ours.names() == ()
     assert theirs.change("日本語", pinned=True) == ("日本語",)
@@ -19,9 +19,9 @@ def test_pins_are_shared_and_last(tmp_path):
     assert Pins(FileStore(tmp_path), "other").names() == ()
 
 
-def test_a_file_that_is_no_list_is_named(tmp_path):
+def test_corrupt_pins_file_is_reported(tmp_path):
     store = FileStore(tmp_path)
     for content in (b"{", b'{"a": 1}', b"[1]"):
         store.put("endpoints/endpoint/pins.json", content)
-        with pytest.raises(ArtifactError, match="is no list of names"):
+        with pytest.raises(ArtifactError, match=r"pins\.json: is corrupt"):
             Pins(store, "endpoint").names()

@@ -1,4 +1,4 @@
-"""What a replica tells of its work."""
+"""Load statistics of a replica."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_prompts_wait_until_their_first_token():
         assert (report["tokens_per_s"], report["first_token_s"]) == (100.0, 2.5)
 
 
-def test_a_request_that_gave_up_waits_no_longer_and_idle_time_slows_nothing():
+def test_canceled_request_stops_waiting_and_idle_time_does_not_lower_throughput():
     now = 0.0
     demand = Demand(lambda: now)
     with demand.request(50):
@@ -48,7 +48,7 @@ def test_a_request_that_gave_up_waits_no_longer_and_idle_time_slows_nothing():
     assert demand.report()["first_token_s"] == 0.0 and demand.report()["tokens_per_s"] == 100.0
 
 
-def test_requests_count_from_their_start_to_their_last_token_however_short_they_are():
+def test_short_requests_count_in_the_time_average():
     now = 0.0
     demand = Demand(lambda: now)
     with demand.request(50) as first_token:
@@ -59,6 +59,6 @@ def test_requests_count_from_their_start_to_their_last_token_however_short_they_
     with demand.request(50) as first_token:
         first_token()
         now = 2.0
-        assert demand.report()["requests"] == 1.0, "it goes on after its first token"
+        assert demand.report()["requests"] == 1.0, "it continues after its first token"
     now = 3.0
     assert demand.report()["requests"] == 0.0

@@ -80,7 +80,7 @@ async def text(live: LiveEngine, adapter: str | None, name: str = "r") -> list[i
     return [event.token_id async for event in live.stream(request(adapter, name))]
 
 
-def test_each_token_says_how_long_after_the_one_before_it_came(place):
+def test_tokens_carry_their_inter_token_latency(place):
     async def main():
         live = place.start()
         await live.start()
@@ -95,7 +95,7 @@ def test_each_token_says_how_long_after_the_one_before_it_came(place):
     assert all(event.after_s > 0 for event in others) and sum(event.after_s for event in others) < seconds
 
 
-def test_a_version_is_loaded_when_it_is_first_asked_for(place):
+def test_version_is_loaded_on_its_first_request(place):
     artifact = place.keep("helper", seed=1)
 
     async def main():
@@ -113,7 +113,7 @@ def test_a_version_is_loaded_when_it_is_first_asked_for(place):
     asyncio.run(main())
 
 
-def test_a_promotion_is_loaded_ahead_and_what_runs_ends_with_the_old_version(place):
+def test_promotion_is_preloaded_and_running_requests_keep_the_old_version(place):
     first = place.keep("helper", seed=1)
 
     async def main():
@@ -139,7 +139,7 @@ def test_a_promotion_is_loaded_ahead_and_what_runs_ends_with_the_old_version(pla
     asyncio.run(main())
 
 
-def test_a_version_promoted_since_the_last_look_takes_the_room_of_the_one_it_replaces(place, monkeypatch):
+def test_version_promoted_since_the_last_poll_evicts_its_predecessor(place, monkeypatch):
     first = place.keep("helper", seed=1)
 
     async def main():
@@ -156,7 +156,7 @@ def test_a_version_promoted_since_the_last_look_takes_the_room_of_the_one_it_rep
     asyncio.run(main())
 
 
-def test_pins_of_an_operator_are_followed_and_survive(place):
+def test_operator_pins_are_followed_and_persist(place):
     artifact = place.keep("helper", seed=1)
     Pins(place.store, "endpoint").change("helper", pinned=True)
 
@@ -174,7 +174,7 @@ def test_pins_of_an_operator_are_followed_and_survive(place):
     asyncio.run(main())
 
 
-def test_an_adapter_whose_shapes_do_not_fit_is_refused_and_others_go_on(place, tmp_path):
+def test_adapter_with_wrong_shapes_is_rejected_and_others_are_served(place, tmp_path):
     good = place.keep("good", seed=1)
     folder = place.root / "adapter-1" / "adapter_config.json"
     folder.write_text(folder.read_text().replace('"r": 4', '"r": 8'))
@@ -183,10 +183,10 @@ def test_an_adapter_whose_shapes_do_not_fit_is_refused_and_others_go_on(place, t
     async def main():
         live = place.start("*")
         await live.start()
-        with pytest.raises(ArtifactError, match="does not fit its config"):
+        with pytest.raises(ArtifactError, match="match its config"):
             await text(live, bad.ref)
         assert await text(live, good.ref)
-        with pytest.raises(ArtifactError, match="does not fit its config"):
+        with pytest.raises(ArtifactError, match="match its config"):
             await text(live, bad.ref)
         assert live.cache.counts["failures"] == 1, "it was read again at once"
         await live.engine.close()
@@ -194,7 +194,7 @@ def test_an_adapter_whose_shapes_do_not_fit_is_refused_and_others_go_on(place, t
     asyncio.run(main())
 
 
-def test_a_bad_version_keeps_no_replica_from_starting_but_the_one_that_was_prepared(place):
+def test_only_a_bad_planned_version_fails_the_start(place):
     good = place.keep("good", seed=1)
     folder = place.root / "adapter-2"
     tiny_adapter_folder(place.model, folder, seed=2)
@@ -207,14 +207,14 @@ def test_a_bad_version_keeps_no_replica_from_starting_but_the_one_that_was_prepa
         assert live.stats()["adapters"] == [good.ref]
         await live.engine.close()
         prepared = place.start("good", "bad", adapters={"bad": bad.id})
-        with pytest.raises(ArtifactError, match="is no safetensors file"):
+        with pytest.raises(ArtifactError, match="safetensors file"):
             await prepared.start()
         await prepared.engine.close()
 
     asyncio.run(main())
 
 
-def test_pins_take_no_room_from_what_was_prepared_and_their_failures_stop_no_start(place, monkeypatch):
+def test_pins_yield_to_planned_adapters_and_do_not_fail_the_start(place, monkeypatch):
     pinned = place.keep("a-pinned", seed=1)
     named = place.keep("named", seed=2)
     Pins(place.store, "endpoint").change("a-pinned", pinned=True)

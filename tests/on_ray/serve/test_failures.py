@@ -1,0 +1,220 @@
+"""Startup failures of an endpoint: error messages and cleanup."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import torch
+from ray import serve as ray_serve
+from ray.exceptions import ActorDiedError, ActorUnavailableError, RayTaskError
+from ray.serve._private.common import DeploymentID
+from ray.serve.exceptions import BackPressureError, DeploymentUnavailableError
+from safetensors.torch import load_file, save_file
+
+from lmray.errors import CapacityError, DataError, RemoteError
+from lmray.job import ServeJob
+from lmray.on_ray.private import get_serve_controller
+from lmray.on_ray.serve import deployments
+from lmray.on_ray.serve import endpoint as module
+from lmray.on_ray.serve.endpoint import serve
+from lmray.on_ray.serve.replicas import RoutedReplicas, as_lmray_error
+from lmray.scheduling.queue import Cluster, Machine
+from lmray.testing.listening import free_port
+from lmray.testing.tiny import tiny_model_folder
+
+
+@pytest.fixture
+def job(ray_cluster, tmp_path) -> ServeJob:
+    return ServeJob.model_validate(
+        {
+            "name": "endpoint",
+            "model": {"source": str(tiny_model_folder(tmp_path / "tiny"))},
+            "engine": {"name": "native", "max_length": 64},
+            "http": {"port": free_port()},
+            "resources": {"cpus_per_worker": 1},
+            "storage": str(tmp_path / "store"),
+        }
+    )
+
+
+@pytest.mark.slow  # Ray Serve tries twice
+def test_unreadable_weights_report_the_replicas_error(job, tmp_path):
+    weights = tmp_path / "tiny" / "model.safetensors"
+    save_file({**load_file(weights), "model.norm.weight": torch.zeros(7)}, weights, metadata={"format": "pt"})
+    with pytest.raises(RemoteError) as caught:
+        serve(job)
+    assert f"did not start: model folder {tmp_path / 'tiny'}: cannot be loaded" in str(caught.value)
+    assert "hint: download or convert it again" in str(caught.value)
+    assert ray_serve.status().applications == {}
+
+
+@pytest.mark.slow
+def test_ray_serve_that_fails_to_start_is_reported_and_stopped(job, monkeypatch):
+    begin = ray_serve.start
+
+    def late(**told):
+        begin(**told)
+        raise TimeoutError("HTTP proxies not available after 60s.")
+
+    monkeypatch.setattr(ray_serve, "start", late)
+    with pytest.raises(RemoteError, match="Ray Serve did not start: HTTP proxies not available"):
+        serve(job)
+    with pytest.raises(ValueError, match="Failed to look up actor"):
+        get_serve_controller()
+
+
+@pytest.mark.slow
+def test_foreign_idle_ray_serve_is_left_alone(job):
+    ray_serve.start(http_options={"port": free_port()})
+    try:
+        with pytest.raises(CapacityError, match="Ray Serve is already running"):
+            serve(job)
+        assert get_serve_controller()
+    finally:
+        ray_serve.shutdown()
+
+
+def test_unplaceable_replicas_are_rejected(job):
+    with pytest.raises(CapacityError, match=r"1 replica.* 64 CPUs.* fits 0"):
+        serve(job.changed({"resources.cpus_per_worker": 64}))
+
+
+def test_readiness_check_times_out(monkeypatch):
+    monkeypatch.setattr(module, "READY_TIMEOUT_S", 0.01)
+    with pytest.raises(RemoteError, match="not ready after 0 s"):
+        module._await_ready("http://127.0.0.1:1")
+
+
+def test_startup_error_is_extracted_from_the_traceback():
+    error = "Traceback, many lines\nlmray.errors.ArtifactError: folder x: cannot be read\n  hint: download it again\n"
+    told: Any = {"gateway": SimpleNamespace(message=""), "engine": SimpleNamespace(message=f"failed:\n{error}")}
+    said = module._get_failure_reason(SimpleNamespace(deployments=told, message="DEPLOY_FAILED"))
+    assert said == "folder x: cannot be read\n  hint: download it again"
+    told["engine"].message = "no node has the room"
+    assert (
+        module._get_failure_reason(SimpleNamespace(deployments=told, message="DEPLOY_FAILED")) == "no node has the room"
+    )
+    assert module._get_failure_reason(SimpleNamespace(deployments={}, message="DEPLOY_FAILED")) == "DEPLOY_FAILED"
+
+
+def test_replica_errors_become_lmray_errors():
+    error = DataError("request r", "the prompt is empty")
+    assert as_lmray_error(RayTaskError("stream", "a traceback", error).as_instanceof_cause()) is error
+    assert isinstance(as_lmray_error(BackPressureError(9, 8)), CapacityError)
+    dead = as_lmray_error(ActorDiedError())
+    assert isinstance(dead, RemoteError) and "no replica responded: ActorDiedError" in str(dead)
+    assert isinstance(as_lmray_error(ActorUnavailableError("not now", None)), RemoteError)
+
+
+def test_replica_bug_is_not_retried():
+    bug = RayTaskError("stream", "a traceback\nZeroDivisionError: by zero", ZeroDivisionError("by zero"))
+    error = as_lmray_error(bug.as_instanceof_cause())
+    assert not isinstance(error, RemoteError) and "a replica failed: ZeroDivisionError: by zero" in str(error)
+
+
+@pytest.mark.parametrize(("host", "asked"), [("127.0.0.1", "127.0.0.1"), ("0.0.0.0", "127.0.0.1"), ("::", "[::1]")])
+def test_endpoint_on_all_interfaces_is_reached_at_loopback(host, asked):
+    assert module._to_connect_host(host) == asked
+
+
+@pytest.mark.parametrize(
+    ("cluster", "percent"),
+    [
+        (Cluster((Machine(2),)), 0),
+        (Cluster((Machine(3),)), 20),
+        (Cluster((Machine(0), Machine(1)), ((Machine(1), 2),), grows=True), 0),
+        (Cluster((Machine(0), Machine(1)), ((Machine(1), 3),), grows=True), 20),
+        (Cluster((Machine(0), Machine(1)), grows=True), 20),
+    ],
+)
+def test_rolling_update_surges_only_with_spare_capacity(monkeypatch, tmp_path, cluster, percent):
+    monkeypatch.setattr(deployments, "read_cluster", lambda: cluster)
+    job = ServeJob.model_validate(
+        {
+            "name": "endpoint",
+            "model": {"source": "tiny"},
+            "adapters": [{"artifact": "helper", "merged": True}],
+            "engine": {"name": "native"},
+            "storage": str(tmp_path),
+        }
+    )
+    assert deployments.surge_percent(job, 1) == percent, "the base and the merged model take a core each"
+
+
+def test_a_replica_shares_the_cores_of_the_nodes_that_can_run_it(monkeypatch):
+    nodes = (Machine(0), Machine(2), Machine(8, 1, accelerator_type="L4"), Machine(96, 8, accelerator_type="H100"))
+    monkeypatch.setattr(module, "read_cluster", lambda: Cluster(nodes))
+    job = ServeJob.model_validate({"name": "endpoint", "model": {"source": "x"}, "engine": "native"})
+    job = job.changed({"resources.gpus_per_worker": 1, "autoscaling.max_replicas": 4})
+    assert module._cpus_per_replica(job) == 8
+    assert module._cpus_per_replica(job.changed({"resources.accelerator_type": "H100"})) == 12
+
+
+class BroadcastHandle:
+    """A handle whose broadcast returns `found`."""
+
+    def __init__(self, *found: object):
+        self.found = found
+
+    def options(self, **told) -> BroadcastHandle:
+        return self
+
+    def broadcast(self, method: str, *arguments: object) -> BroadcastHandle:
+        return self
+
+    async def results_async(self, **told) -> list[object]:
+        if isinstance(self.found[0], TimeoutError | DeploymentUnavailableError):
+            raise self.found[0]
+        return list(self.found)
+
+
+def broadcast(*found: object) -> list[object]:
+    handle: Any = BroadcastHandle(*found)
+    return asyncio.run(RoutedReplicas(handle).everywhere("stats"))
+
+
+def test_broadcast_skips_a_dead_replica():
+    assert broadcast({"held": 1}, ActorDiedError()) == [{"held": 1}]
+    assert broadcast(ActorDiedError()) == broadcast(DeploymentUnavailableError(DeploymentID("engine"))) == []
+
+
+def test_broadcast_raises_a_replicas_error():
+    error = DataError("adapter `x`", "is none")
+    with pytest.raises(DataError, match="adapter `x`: is none"):
+        broadcast(1, RayTaskError("manage", "a traceback", error).as_instanceof_cause())
+    with pytest.raises(RemoteError, match="no replica responded: TimeoutError"):
+        broadcast(TimeoutError())
+
+
+@pytest.mark.parametrize(
+    ("error", "raised", "said"),
+    [
+        (RuntimeError("no proxy"), RemoteError, "endpoint `endpoint`: Ray Serve did not start: no proxy"),
+        (KeyboardInterrupt(), KeyboardInterrupt, None),
+    ],
+)
+def test_failure_while_ray_serve_starts_leaves_nothing_running(monkeypatch, error, raised, said):
+    """Ray Serve is mocked."""
+    done: list[str] = []
+
+    def start(**options: Any) -> None:
+        done.append("start")
+        raise error
+
+    for name, given in (("prepare_endpoint", None), ("_await_nodes", 1), ("_check_free", None)):
+        monkeypatch.setattr(module, name, lambda *_, given=given: given)
+    monkeypatch.setattr(module.ray_serve, "start", start)
+    monkeypatch.setattr(module.Service, "stop", lambda self: done.append("stop"))
+    own = ServeJob.model_validate({"name": "endpoint", "model": {"source": "x"}, "engine": "native"})
+    with pytest.raises(raised, match=said):
+        serve(own)
+    assert done == ["start", "stop"]
+
+
+def test_graceful_shutdown_outlasts_the_response_timeout():
+    fields = {"name": "endpoint", "model": {"source": "tiny"}, "engine": {"name": "native", "max_length": 16}}
+    job = ServeJob.model_validate({**fields, "http": {"limits": {"answer_timeout_s": 4000.0}}})
+    assert deployments._lifecycle_options(job)["graceful_shutdown_timeout_s"] > 4000
