@@ -85,10 +85,11 @@ class Batch:
 
     def _map_tensors(self, transform: Callable[[torch.Tensor], torch.Tensor]) -> Batch:
         ids, positions, labels = map(transform, (self.input_ids_BT, self.position_ids_BT, self.labels_BT))
-        starts_E = None if self.starts_E is None else transform(self.starts_E)
+        ends_E = None if self.starts_E is None else transform(self.starts_E)
         extras = {name: transform(tensor) for name, tensor in self.more.items()}
-        changed = {"input_ids_BT": ids, "position_ids_BT": positions, "labels_BT": labels, "starts_E": starts_E}
-        return replace(self, **changed, more=extras)
+        return replace(
+            self, input_ids_BT=ids, position_ids_BT=positions, labels_BT=labels, starts_E=ends_E, more=extras
+        )
 
     def by_example(self, values_N: torch.Tensor) -> torch.Tensor:
         """(E,) per-example sums of `values_N`."""

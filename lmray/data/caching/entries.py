@@ -22,7 +22,7 @@ from lmray.errors import ArtifactError, CapacityError
 from lmray.models.tensors import save_tensors
 from lmray.storage.files import fsync, read_sealed, seal, temporary_beside
 
-_T = TypeVar("Found")
+_T = TypeVar("_T")
 
 
 def entry(

@@ -16,18 +16,10 @@ import numpy as np
 
 from lmray.data.base import Example
 from lmray.data.caching.row_locations import Places
+from lmray.data.chat.template import Messages, Tools, render
 from lmray.data.tokenization.encode import encode_documents
 from lmray.data.tokenization.options import Rules
-from lmray.data.tokenization.spans import (
-    Conventions,
-    Document,
-    Messages,
-    Tools,
-    documents,
-    encode,
-    render,
-    rendered_turns,
-)
+from lmray.data.tokenization.spans import Conventions, Document, documents, encode, rendered_turns
 from lmray.data.tokenization.table import IGNORED, Part, Table, Tokenised
 from lmray.data.tokenization.truncate import Chunk, fitted, torn
 from lmray.errors import DataError
@@ -43,7 +35,8 @@ CHUNK = 1000
 CHUNK_CHARS = 4_000_000
 """Maximum characters of a chunk; encoding briefly takes a hundred bytes per character."""
 MIN_CUT_CHARS, MAX_TOKEN_CHARS = 1_000_000, 256
-_Item, _Result = TypeVar("_Item"), TypeVar("_Result")
+_Item = TypeVar("_Item")
+_Result = TypeVar("_Result")
 
 
 @dataclass(frozen=True)

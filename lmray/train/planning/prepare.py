@@ -104,10 +104,8 @@ def prepare_training(job: TrainJob) -> PreparedTraining:
         train, validation = (_encode_pairs(tokenizer, part, options, data_kind) for part in splits)
         rows, eval_rows = pair_rows(train.examples), pair_rows(validation.examples)
         counts = count_rows(examples, {"trained": train.examples, "held_out": validation.examples}, paired=True)
-        chosen = better_rows(validation.examples)
-        extra: dict[str, Any] = {"answer_rows": chosen, "apart": support, "row_counts": counts}
-        empty = TokenisedData(Table([]))
-        return PreparedTraining(model, tokenizer, examples, train, validation, rows, eval_rows, empty, None, **extra)
+        parts = model, tokenizer, examples, train, validation, rows, eval_rows, TokenisedData(Table([])), None
+        return PreparedTraining(*parts, answer_rows=better_rows(validation.examples), apart=support, row_counts=counts)
     train, validation = (
         tokenise_cached(tokenizer, examples.train, train_options),
         tokenise_cached(tokenizer, examples.eval, options),
@@ -117,10 +115,10 @@ def prepare_training(job: TrainJob) -> PreparedTraining:
     eval_rows = pack(validation.examples, max_length=job.data.max_length)
     if job.adapter.virtual_tokens or not support.with_attention(job.model.attn_implementation):
         eval_rows = unpacked(validation.examples)
-    extra = {"search": search, "search_rows": search_rows, "num_held_out_too": len(duplicates), "apart": support}
     tables = {"trained": train.examples, "searched": search.examples, "held_out": validation.examples}
-    extra["row_counts"] = count_rows(examples, tables, paired=False, duplicates=duplicates)
-    return PreparedTraining(model, tokenizer, examples, train, validation, rows, eval_rows, **extra)
+    counts = count_rows(examples, tables, paired=False, duplicates=duplicates)
+    parts = model, tokenizer, examples, train, validation, rows, eval_rows, search, search_rows
+    return PreparedTraining(*parts, num_held_out_too=len(duplicates), apart=support, row_counts=counts)
 
 
 def examples_of(job: TrainJob) -> Examples:
