@@ -1,4 +1,4 @@
-"""What every mapping keeps to."""
+"""The contract of every mapping."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ ROWS = {
     "sharegpt": {"conversations": [{"from": "human", "value": "2+2?"}, {"from": "gpt", "value": "4"}]},
     "text": {"text": "2+2 is 4"},
 }
-"""A good row for each; a new mapping adds its own."""
+"""A valid row per mapping; a new mapping adds one."""
 
 
 @pytest.fixture(params=MAPPINGS.names())
@@ -42,7 +42,7 @@ def mapping(request):
     return MAPPINGS.load(request.param)()
 
 
-def test_a_good_row_becomes_a_conversation_or_a_text(mapping):
+def test_valid_row_becomes_conversation_or_text(mapping):
     row = Row("file.jsonl:7", ROWS[mapping.name] | {"topic": "sums"})
     assert mapping.takes(row)
     example = mapping.example(row)
@@ -54,27 +54,27 @@ def test_a_good_row_becomes_a_conversation_or_a_text(mapping):
         assert example.messages[-1]["role"] == "assistant" and example.answer
 
 
-def test_a_row_is_read_and_not_changed(mapping):
+def test_row_is_not_mutated(mapping):
     row = Row("file.jsonl:7", deepcopy(ROWS[mapping.name]))
     assert mapping.example(row) == mapping.example(row)
     assert row.value == ROWS[mapping.name]
 
 
-def test_columns_that_it_does_not_read_are_there_to_split_by(mapping):
+def test_unread_columns_are_available_for_splitting(mapping):
     example = mapping.example(Row("file.jsonl:7", ROWS[mapping.name] | {"topic": "sums"}))
     assert example.columns["topic"] == "sums"
 
 
 @pytest.mark.parametrize("value", [{}, {"messages": 3, "prompt": 3, "question": 3}])
-def test_a_row_of_another_shape_is_named(mapping, value):
+def test_wrong_shape_reports_the_row(mapping, value):
     with pytest.raises(DataError) as caught:
         mapping.example(Row("file.jsonl:7", value))
     assert caught.value.where.startswith("file.jsonl:7") and caught.value.exit_code == 2
 
 
 @pytest.mark.parametrize("cell", [3, None, [], {}, [3], [[]], [{}], "", "[", True])
-def test_odd_cells_are_read_or_refused_and_never_break_it(mapping, cell):
-    """Whatever one column holds, the outcome is an example or a DataError with the row."""
+def test_odd_cells_never_crash_the_mapping(mapping, cell):
+    """Any value in one column gives either an example or a DataError with the row."""
     for column in ROWS[mapping.name]:
         row = Row("file.jsonl:7", ROWS[mapping.name] | {column: cell})
         try:
@@ -84,7 +84,7 @@ def test_odd_cells_are_read_or_refused_and_never_break_it(mapping, cell):
             assert error.where.startswith("file.jsonl:7")
 
 
-def test_it_is_named_in_a_job_by_its_file(mapping):
+def test_name_in_a_job_is_the_file_name(mapping):
     source = decode(DataSource, Document("test", {"source": "x.jsonl", "mapping": mapping.name}))
     assert source.mapping == mapping
     assert decode(DataSource, Document("test", dump(source))) == source

@@ -1,4 +1,4 @@
-"""Every wrong input ends with exit code 2 and a message that helps; nothing is written."""
+"""Every invalid input exits with code 2 and a helpful message, and writes nothing."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def empty_data(path, tmp):
     edit(path, data__train=[{"source": str(write_jsonl(tmp / "empty.jsonl", []))}])
 
 
-def a_row_of_the_wrong_shape(path, tmp):
+def malformed_row(path, tmp):
     rows = [{"prompt": "a", "completion": "b", "topic": "c"}, {"prompt": "a", "completion": True, "topic": "c"}]
     edit(path, data__train=[{"source": str(write_jsonl(tmp / "rows.jsonl", rows))}])
 
@@ -46,7 +46,7 @@ def zero_supervised_tokens(path, _tmp):
     edit(path, data__max_length=10)
 
 
-def a_corrupted_model(path, tmp):
+def corrupt_model(path, tmp):
     model = tmp / "model"
     model.mkdir()
     tree = yaml.safe_load(path.read_text(encoding="utf-8"))
@@ -56,19 +56,19 @@ def a_corrupted_model(path, tmp):
     edit(path, model__source=str(model))
 
 
-def a_gpu_where_there_is_none(path, _tmp):
+def missing_gpu(path, _tmp):
     edit(path, resources={"gpus_per_worker": 1})
 
 
-def a_path_as_a_name(path, _tmp):
+def path_as_run_name(path, _tmp):
     edit(path, name="../escape")
 
 
-def a_path_as_an_artifacts_name(path, _tmp):
+def path_as_artifact_name(path, _tmp):
     edit(path, output={"artifact": "../../escape"})
 
 
-def an_unknown_model(path, _tmp):
+def unknown_model(path, _tmp):
     edit(path, model__source="./no-such-folder")
 
 
@@ -77,26 +77,26 @@ CASES = {
     unknown_key: ("train.learning_rat: unknown key", "did you mean `learning_rate`?"),
     missing_data_file: ("data source `nope.jsonl`", "no such file"),
     empty_data: ("empty.jsonl", "is empty"),
-    a_row_of_the_wrong_shape: ("rows.jsonl:2: column `completion`", "holds a bool"),
+    malformed_row: ("rows.jsonl:2: column `completion`", "holds a bool"),
     zero_supervised_tokens: ("no supervised token", "hint:"),
-    a_corrupted_model: ("model.safetensors", "is no whole safetensors file"),
-    a_gpu_where_there_is_none: ("gpus_per_worker", "there is none"),
-    a_path_as_a_name: ("name: '../escape' is not a name", "allowed:"),
-    a_path_as_an_artifacts_name: ("output.artifact", "is not a name"),
-    an_unknown_model: ("holds no model", "allowed:"),
+    corrupt_model: ("model.safetensors", "not a complete safetensors file"),
+    missing_gpu: ("gpus_per_worker", "no GPU"),
+    path_as_run_name: ("name: '../escape'", "not a valid name", "allowed:"),
+    path_as_artifact_name: ("output.artifact", "not a valid name"),
+    unknown_model: ("contains no model", "allowed:"),
 }
 
 
-ON_THEIR_OWN = {a_row_of_the_wrong_shape}
-"""In a process of their own."""
+IN_SUBPROCESS = {malformed_row}
+"""These run in a separate process."""
 
 
-@pytest.mark.parametrize("spoil", CASES, ids=lambda case: case.__name__)
-def test_wrong_jobs_cost_nothing(shell, train_file, tmp_path, spoil):
-    spoil(train_file, tmp_path)
-    run = shell.lmray if spoil in ON_THEIR_OWN else shell.lmray_here
+@pytest.mark.parametrize("break_job", CASES, ids=lambda case: case.__name__)
+def test_invalid_job_exits_2_and_writes_nothing(shell, train_file, tmp_path, break_job):
+    break_job(train_file, tmp_path)
+    run = shell.lmray if break_job in IN_SUBPROCESS else shell.lmray_here
     done = run("run", "train.yaml", "--json")
-    for expected in CASES[spoil]:
+    for expected in CASES[break_job]:
         assert expected in done.stderr + done.stdout, done.stderr
     assert done.returncode == 2, done.stderr
     assert "Traceback" not in done.stderr
@@ -104,7 +104,7 @@ def test_wrong_jobs_cost_nothing(shell, train_file, tmp_path, spoil):
     assert not (tmp_path / "escape").exists()
 
 
-def test_a_missing_job_file(shell):
+def test_missing_job_file(shell):
     done = shell.lmray_here("run", "nope.yaml")
     assert done.returncode == 2 and "nope.yaml: cannot be read" in done.stderr
 

@@ -1,4 +1,4 @@
-"""Rows that cannot be read: told all at once, or left out."""
+"""Unreadable rows are reported together, or skipped."""
 
 import json
 
@@ -32,7 +32,7 @@ BAD = {
 }
 
 
-def test_all_bad_rows_are_told_at_once(tmp_path):
+def test_all_bad_rows_are_reported_together(tmp_path):
     path = tmp_path / "x.jsonl"
     with pytest.raises(DataError) as caught:
         read_examples(spec(path, with_bad(BAD)))
@@ -40,10 +40,10 @@ def test_all_bad_rows_are_told_at_once(tmp_path):
     assert text[0] == "data: 5 of 60 rows cannot be read"
     numbered = [line for line in text if line.startswith("  ") and line[2].isdigit()]
     assert [line.split(": ")[0] for line in numbered] == [f"  {n}. {path}:{row}" for n, row in enumerate(BAD, start=1)]
-    assert text[-1] == "  hint: mend them, or go on without them: `data.bad_rows=skip`"
+    assert text[-1].startswith("  hint: ") and "`data.bad_rows=skip`" in text[-1]
 
 
-def test_very_many_are_counted_and_the_first_are_named(tmp_path):
+def test_only_the_first_bad_rows_are_listed(tmp_path):
     bad = dict.fromkeys(range(10, 60), '{"conversations": []}')
     with pytest.raises(DataError) as caught:
         read_examples(spec(tmp_path / "x.jsonl", with_bad(bad)))
@@ -51,29 +51,29 @@ def test_very_many_are_counted_and_the_first_are_named(tmp_path):
     assert text.count("an empty list") == MAX_NAMED and "and 30 more" in text and text.count("allowed:") == 1
 
 
-def test_one_bad_row_is_told_as_it_is(tmp_path):
+def test_single_bad_row_keeps_its_own_error(tmp_path):
     with pytest.raises(DataError) as caught:
         read_examples(spec(tmp_path / "x.jsonl", with_bad({7: "{"})))
     assert caught.value.where == f"{tmp_path / 'x.jsonl'}:7" and "data.bad_rows=skip" in str(caught.value)
 
 
-def test_a_file_in_which_nothing_can_be_read_is_not_read_to_its_end(tmp_path):
+def test_unreadable_file_fails_early(tmp_path):
     with pytest.raises(DataError) as caught:
         read_examples(spec(tmp_path / "x.jsonl", ['{"conversations": []}'] * 1000))
     assert str(caught.value).startswith("data: no row can be read") and "more" not in str(caught.value)
 
 
-def test_bad_rows_are_left_out_counted_and_named(tmp_path):
+def test_skip_policy_drops_counts_and_lists_bad_rows(tmp_path):
     found = read_examples(spec(tmp_path / "x.jsonl", with_bad(BAD), bad_rows="skip", eval={"split": 0.2}))
     assert len(found.train) + len(found.eval) == 55
     assert found.left_out is not None and found.left_out.count == 5
     assert [line.split(": ")[0] for line in found.left_out.named] == [f"{tmp_path / 'x.jsonl'}:{row}" for row in BAD]
-    assert "5 that cannot be read left out" in found.formats[0]
+    assert "5 unreadable" in found.formats[0]
     with pytest.raises(DataError, match="no row can be read"):
         read_examples(spec(tmp_path / "x.jsonl", ['{"a', "["], bad_rows="skip"))
 
 
-def test_without_bad_rows_nothing_changes(tmp_path):
+def test_skip_policy_has_no_effect_on_clean_data(tmp_path):
     skipping, strict = (spec(tmp_path / "x.jsonl", LINES, bad_rows=how) for how in ("skip", "error"))
     assert read_examples(skipping).digest == read_examples(strict).digest
     assert read_examples(skipping).left_out is None

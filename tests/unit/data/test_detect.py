@@ -1,4 +1,4 @@
-"""Which mapping a source gets when the job names none."""
+"""Format detection for sources without a mapping."""
 
 import pytest
 
@@ -50,7 +50,7 @@ def spec(path, **source) -> DataSpec:
         (COLUMNS | {"label": "true"}, Preference(system="system"), ("columns",)),
     ],
 )
-def test_the_most_telling_columns_decide(value, mapping, also):
+def test_most_specific_format_wins(value, mapping, also):
     reading = detect([Row("f:1", value)] * 3)
     assert (reading.mapping, reading.also) == (mapping, also)
 
@@ -69,7 +69,7 @@ def test_the_most_telling_columns_decide(value, mapping, also):
         ({"type": "news", "text": "a"}, "text"),
     ],
 )
-def test_names_of_what_is_found(value, name):
+def test_detected_format_names(value, name):
     assert detect([Row("f:1", value)]).mapping.name == name
 
 
@@ -83,27 +83,27 @@ def test_names_of_what_is_found(value, name):
         ({"contents": [{"role": "user", "parts": [{"text": "a"}]}]}, Gemini()),
     ],
 )
-def test_columns_are_known_in_any_letters(value, mapping):
+def test_column_names_are_case_insensitive(value, mapping):
     assert detect([Row("f:1", value)]).mapping == mapping
 
 
-def test_the_first_row_that_can_be_read_decides():
+def test_first_readable_row_decides():
     rows = [Row("f:1", {"id": 1}), Row("f:2", {"conversations": "x"}), Row("f:3", {"conversations": SHARED})]
     assert reading_of(rows).mapping == Sharegpt()
 
 
-def test_token_ids_are_refused_with_the_reason():
+def test_pretokenized_rows_are_rejected():
     with pytest.raises(DataError, match="holds token ids") as caught:
         detect([Row("f:1", {"input_ids": [1], "labels": [1]})])
     assert "tokenizer.decode" in str(caught.value)
 
 
-def test_another_reading_is_told_only_where_it_fits_all_rows():
+def test_alternative_is_listed_only_if_it_fits_all_rows():
     rows = [Row("f:1", MESSAGES | {"text": "a"}), Row("f:2", MESSAGES)]
     assert detect(rows).also == ()
 
 
-def test_unknown_columns_name_the_nearest_that_are_known():
+def test_unknown_columns_suggest_the_nearest_names():
     with pytest.raises(DataError, match="columns instrution, output") as caught:
         detect([Row("f:1", {"instrution": "a", "output": "b"})])
     assert "column `instrution`: did you mean `instruction`?" in str(caught.value)
@@ -112,7 +112,7 @@ def test_unknown_columns_name_the_nearest_that_are_known():
 
 
 @pytest.mark.parametrize("place", [2, 20, 21, 300])
-def test_a_row_of_another_format_is_named_wherever_it_stands(tmp_path, place):
+def test_row_in_another_format_is_reported_at_any_position(tmp_path, place):
     rows = [MESSAGES] * (place - 1) + [ALPACA] + [MESSAGES] * 3
     path = write_jsonl(tmp_path / "x.jsonl", rows)
     with pytest.raises(DataError, match="in the format `alpaca`, the rows before it in `messages`") as caught:
@@ -121,7 +121,7 @@ def test_a_row_of_another_format_is_named_wherever_it_stands(tmp_path, place):
 
 
 @pytest.mark.parametrize("place", [1, 2, 20, 21, 300])
-def test_a_bad_row_is_found_wherever_it_stands(tmp_path, place):
+def test_bad_row_is_reported_at_any_position(tmp_path, place):
     rows = [COLUMNS] * (place - 1) + [COLUMNS | {"completion": True}] + [COLUMNS] * 3
     path = write_jsonl(tmp_path / "x.jsonl", rows)
     with pytest.raises(DataError, match="holds a bool") as caught:
@@ -129,7 +129,7 @@ def test_a_bad_row_is_found_wherever_it_stands(tmp_path, place):
     assert caught.value.where == f"{path}:{place}: column `completion`"
 
 
-def test_a_file_of_another_format_in_a_folder_is_named(tmp_path):
+def test_file_in_another_format_in_a_folder_is_reported(tmp_path):
     write_jsonl(tmp_path / "a.jsonl", [MESSAGES] * 30)
     other = write_jsonl(tmp_path / "b.jsonl", [COLUMNS])
     with pytest.raises(DataError, match="format `columns`") as caught:
@@ -137,20 +137,20 @@ def test_a_file_of_another_format_in_a_folder_is_named(tmp_path):
     assert caught.value.where == f"{other}:1"
 
 
-def test_a_named_mapping_is_not_second_guessed(tmp_path):
+def test_explicit_mapping_skips_detection(tmp_path):
     path = write_jsonl(tmp_path / "x.jsonl", [MESSAGES | COLUMNS, ALPACA | COLUMNS])
     assert len(read_examples(spec(path, mapping="columns")).train) == 2
 
 
-def test_the_plan_says_what_was_found(tmp_path):
+def test_plan_shows_the_detected_format(tmp_path):
     call = {"role": "assistant", "content": "", "tool_calls": [{"name": "f", "arguments": {}}]}
     rows = [MESSAGES | {"text": "t"}, {"messages": [MESSAGES["messages"][0], call], "text": "t"}]
     path = write_jsonl(tmp_path / "x.jsonl", rows)
     (line,) = read_examples(spec(path)).formats
-    assert line == f"{path}: messages with tools, could also be read as text; 2 rows, 2 an epoch"
+    assert line == f"{path}: messages with tools, could also be read as text; 2 rows, 2 per epoch"
 
 
-def test_preferences_are_not_trained_on_by_supervision_unless_the_job_says_so(tmp_path):
+def test_sft_on_preferences_needs_use_chosen(tmp_path):
     rows = [{"prompt": "a", "chosen": "b", "rejected": "c"}] * 2
     path = write_jsonl(tmp_path / "x.jsonl", rows)
     with pytest.raises(DataError, match="is a preference") as caught:
@@ -163,7 +163,7 @@ def test_preferences_are_not_trained_on_by_supervision_unless_the_job_says_so(tm
     assert pairs.digest != chosen.digest
 
 
-def test_labels_that_are_false_are_left_out_of_supervision(tmp_path):
+def test_sft_skips_false_labels(tmp_path):
     path = write_jsonl(tmp_path / "x.jsonl", [COLUMNS | {"label": False}, COLUMNS | {"label": True}])
     with pytest.raises(DataError, match="is a preference"):
         read_examples(spec(path))
@@ -171,11 +171,11 @@ def test_labels_that_are_false_are_left_out_of_supervision(tmp_path):
     assert [one.where for one in chosen.train] == [f"{path}:2"]
 
 
-def test_blank_text_is_passed_over_but_not_in_silence(tmp_path):
+def test_blank_text_is_skipped_and_counted(tmp_path):
     path = write_jsonl(tmp_path / "x.jsonl", [{"text": " "}, {"text": "a"}, {"text": ""}])
     examples = read_examples(spec(path))
     assert [one.text for one in examples.train] == ["a"]
-    assert examples.formats == (f"{path}: text; 1 rows, 2 more passed over, 1 an epoch",)
+    assert examples.formats == (f"{path}: text; 1 rows, 2 more skipped by the mapping, 1 per epoch",)
     blank = write_jsonl(tmp_path / "blank.jsonl", [{"text": " "}])
-    with pytest.raises(DataError, match="no row that the mapping `text` takes"):
+    with pytest.raises(DataError, match="no row that the mapping `text` accepts"):
         read_examples(spec(blank))

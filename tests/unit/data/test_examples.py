@@ -15,7 +15,7 @@ def spec(path, **changes) -> DataSpec:
     return decode(DataSpec, Document("test", {"train": [{"source": str(path)}], **changes}))
 
 
-def test_a_split_by_column_shares_no_value_and_loses_no_row(tiny_data):
+def test_split_by_column_shares_no_value_and_loses_no_row(tiny_data):
     examples = read_examples(spec(tiny_data, eval={"split": 0.25, "by": "topic"}))
     topics = [{example.columns["topic"] for example in part} for part in (examples.train, examples.eval)]
     assert topics[0] and topics[1] and not topics[0] & topics[1]
@@ -23,7 +23,7 @@ def test_a_split_by_column_shares_no_value_and_loses_no_row(tiny_data):
     assert 0.25 <= len(examples.eval) / len(tiny_rows()) < 0.5
 
 
-def test_a_split_is_the_same_again_and_another_with_another_seed(tiny_data):
+def test_split_is_deterministic_and_depends_on_the_seed(tiny_data):
     def held_out(seed):
         return [one.where for one in read_examples(spec(tiny_data, eval={"split": 0.5, "seed": seed})).eval]
 
@@ -31,14 +31,14 @@ def test_a_split_is_the_same_again_and_another_with_another_seed(tiny_data):
     assert len(held_out(0)) == 12
 
 
-def test_weights_repeat_and_thin_out(tiny_data):
+def test_weights_upsample_and_downsample(tiny_data):
     def count(weight):
         return len(read_examples(spec(tiny_data, train=[{"source": str(tiny_data), "weight": weight}])).train)
 
     assert [count(weight) for weight in (0.5, 1.0, 2.25)] == [12, 24, 54]
 
 
-def test_held_out_files_of_their_own(tiny_data, tmp_path):
+def test_separate_validation_sources(tiny_data, tmp_path):
     other = write_jsonl(tmp_path / "held.jsonl", tiny_rows(3))
     examples = read_examples(spec(tiny_data, eval={"sources": [{"source": str(other)}]}))
     assert (len(examples.train), len(examples.eval)) == (24, 3)
@@ -59,14 +59,14 @@ def test_formats_are_detected_from_the_first_row():
         ({"prompt": "a", "completion": True}, ":2: column `completion`", "holds a bool"),
     ],
 )
-def test_a_row_of_the_wrong_shape_is_named(tmp_path, row, where, message):
+def test_malformed_row_is_reported(tmp_path, row, where, message):
     path = write_jsonl(tmp_path / "x.jsonl", [{"prompt": "a", "completion": "b"}, row])
     with pytest.raises(DataError, match=message) as caught:
         read_examples(spec(path))
     assert caught.value.where == f"{path}{where}"
 
 
-def test_a_wrong_column_in_the_job_names_the_nearest(tmp_path):
+def test_wrong_column_suggests_the_nearest(tmp_path):
     path = write_jsonl(tmp_path / "x.jsonl", [{"question": "a", "answer": "b"}])
     source = {"source": str(path), "mapping": {"prompt": "qestion", "completion": "answer"}}
     with pytest.raises(DataError, match="is missing") as caught:
@@ -86,14 +86,14 @@ def test_a_wrong_column_in_the_job_names_the_nearest(tmp_path):
         (["hello"], "a str"),
     ],
 )
-def test_malformed_conversations_are_named(tmp_path, messages, message):
+def test_malformed_conversations_are_reported(tmp_path, messages, message):
     path = write_jsonl(tmp_path / "x.jsonl", [{"messages": messages}])
     with pytest.raises(DataError, match=message) as caught:
         read_examples(spec(path))
     assert f"{path}:1: column `messages`" in caught.value.where
 
 
-def test_empty_data_and_an_empty_rest_are_refused(tmp_path, tiny_data):
+def test_empty_data_and_empty_training_split_are_rejected(tmp_path, tiny_data):
     empty = tmp_path / "empty.jsonl"
     empty.write_text("\n", encoding="utf-8")
     with pytest.raises(DataError, match="is empty"):
@@ -104,13 +104,13 @@ def test_empty_data_and_an_empty_rest_are_refused(tmp_path, tiny_data):
         )
 
 
-def test_an_unknown_column_to_split_by(tiny_data):
+def test_unknown_split_column_is_rejected(tiny_data):
     with pytest.raises(ConfigError, match="no column `nope`") as caught:
         read_examples(spec(tiny_data, eval={"split": 0.2, "by": "nope"}))
     assert "topic" in str(caught.value)
 
 
-def test_the_digest_follows_the_content(tiny_data, tmp_path):
+def test_digest_follows_the_content(tiny_data, tmp_path):
     same = write_jsonl(tmp_path / "copy.jsonl", tiny_rows())
     other = write_jsonl(tmp_path / "other.jsonl", tiny_rows(23))
     digests = [read_examples(spec(path)).digest for path in (tiny_data, same, other)]
@@ -122,7 +122,7 @@ def mixture(first, second, **more) -> DataSpec:
     return decode(DataSpec, Document("test", {"train": sources, **more}))
 
 
-def test_a_mixture_holds_out_first_and_weighs_the_rest_of_each_source(tmp_path):
+def test_mixture_splits_before_weighting(tmp_path):
     big = write_jsonl(tmp_path / "big.jsonl", tiny_rows(40))
     small = write_jsonl(tmp_path / "small.jsonl", tiny_rows(10))
     examples = read_examples(mixture((big, 0.25), (small, 2.5), eval={"split": 0.2}))
@@ -133,8 +133,8 @@ def test_a_mixture_holds_out_first_and_weighs_the_rest_of_each_source(tmp_path):
     assert counts == expected
     assert not {one.where for one in examples.train} & {one.where for one in examples.eval}
     assert examples.formats == (
-        f"{big}: columns; 40 rows, {held[big]} held out, {counts[0]} an epoch (weight 0.25)",
-        f"{small}: columns; 10 rows, {held[small]} held out, {counts[1]} an epoch (weight 2.5)",
+        f"{big}: columns; 40 rows, {held[big]} held out, {counts[0]} per epoch (weight 0.25)",
+        f"{small}: columns; 10 rows, {held[small]} held out, {counts[1]} per epoch (weight 2.5)",
     )
 
 
@@ -150,7 +150,7 @@ def test_a_mixture_holds_out_first_and_weighs_the_rest_of_each_source(tmp_path):
         (1.1, [0, 1, 2, 3, 4, 5, 0]),
     ],
 )
-def test_a_fraction_takes_examples_at_even_distances(tmp_path, weight, places):
+def test_fractional_weight_takes_evenly_spaced_examples(tmp_path, weight, places):
     path = write_jsonl(tmp_path / "x.jsonl", tiny_rows(6))
     train = read_examples(spec(path, train=[{"source": str(path), "weight": weight}])).train
     assert [int(one.where.rpartition(":")[2]) - 1 for one in train] == places
@@ -165,26 +165,26 @@ def test_the_split_does_not_depend_on_the_weights(tmp_path):
     assert list(held[0]) == list(held[1])
 
 
-def test_a_weight_that_leaves_nothing_is_refused(tmp_path, tiny_data):
+def test_weight_that_leaves_no_example_is_rejected(tmp_path, tiny_data):
     path = write_jsonl(tmp_path / "x.jsonl", tiny_rows(4))
     with pytest.raises(DataError, match=r"`weight: 0.1` of 4 example\(s\) leaves none"):
         read_examples(mixture((tiny_data, 1.0), (path, 0.1)))
 
 
-def test_held_out_data_has_no_weights(tiny_data):
-    with pytest.raises(ConfigError, match="has no weights"):
+def test_validation_data_cannot_have_weights(tiny_data):
+    with pytest.raises(ConfigError, match="cannot have weights"):
         spec(tiny_data, eval={"sources": [{"source": str(tiny_data), "weight": 2.0}]})
 
 
-def test_held_out_sources_stand_in_the_plan(tiny_data):
+def test_validation_sources_appear_in_the_plan(tiny_data):
     examples = read_examples(spec(tiny_data, eval={"sources": [{"source": str(tiny_data)}]}))
     assert examples.formats == (
-        f"{tiny_data}: columns; 24 rows, 24 an epoch",
+        f"{tiny_data}: columns; 24 rows, 24 per epoch",
         f"{tiny_data}: columns; 24 rows, 24 held out",
     )
 
 
-def test_tools_text_and_rejected_answers_change_the_digest_and_nothing_else_does(tmp_path):
+def test_only_tools_text_and_rejected_change_the_digest(tmp_path):
     plain = Example(({"role": "user", "content": "a"}, {"role": "assistant", "content": "b"}), "f:1")
     others = [
         replace(plain, tools=({"type": "function", "function": {"name": "f"}},)),
@@ -204,37 +204,37 @@ def test_tools_text_and_rejected_answers_change_the_digest_and_nothing_else_does
 CHAT = [{"role": "user", "content": "2+2?"}, {"role": "assistant", "content": "4"}]
 
 
-def test_answers_labelled_as_bad_are_left_out_and_counted(tmp_path):
+def test_undesirable_completions_are_dropped_and_counted(tmp_path):
     rows = [{"messages": CHAT, "label": label} for label in (True, False, "False", 0, None, "spam")]
     path = write_jsonl(tmp_path / "x.jsonl", rows)
     examples = read_examples(spec(path))
     assert [one.where for one in examples.train] == [f"{path}:{row}" for row in (1, 4, 5, 6)]
-    assert "4 rows, 2 more left out, whose answer is marked as a bad one, 4 an epoch" in examples.formats[0]
-    with pytest.raises(DataError, match="marks all 1 answers as bad ones"):
+    assert "4 rows, 2 more dropped as labeled undesirable, 4 per epoch" in examples.formats[0]
+    with pytest.raises(DataError, match="all 1 completions as undesirable"):
         read_examples(spec(write_jsonl(tmp_path / "y.jsonl", rows[1:2])))
 
 
-def test_a_label_that_is_the_answer_is_learned(tmp_path):
+def test_label_column_can_be_the_completion(tmp_path):
     path = write_jsonl(tmp_path / "x.jsonl", [{"text": "good", "label": "true"}, {"text": "bad", "label": "false"}])
     source = {"source": str(path), "mapping": {"prompt": "text", "completion": "label"}}
     assert [one.answer for one in read_examples(spec(path, train=[source])).train] == ["true", "false"]
 
 
-def test_images_beside_the_text_are_named(tmp_path):
+def test_image_columns_are_reported(tmp_path):
     asked = {"role": "user", "content": "<image> What is it?"}
     path = write_jsonl(tmp_path / "x.jsonl", [{"messages": CHAT, "images": ["a.png"]}])
     assert len(read_examples(spec(path)).train) == 1, "no text refers to them"
     path = write_jsonl(tmp_path / "y.jsonl", [{"messages": [asked, CHAT[1]], "images": ["a.png"]}])
-    with pytest.raises(DataError, match="`<image>` in a turn stands for") as caught:
+    with pytest.raises(DataError, match="`<image>` in a turn") as caught:
         read_examples(spec(path))
     assert caught.value.where == f"{path}:1: column `images`"
 
 
-def test_a_system_column_that_is_not_read_is_named_with_the_way_to_read_it(tmp_path):
+def test_unread_system_column_is_reported_with_a_hint(tmp_path):
     rows = [{"prompt": "a", "completion": "b", "system": "Be brief."}] * 2
     source = {"source": str(write_jsonl(tmp_path / "x.jsonl", rows))}
-    told = read_examples(DataSpec.model_validate({"train": [source]})).formats[0]
-    assert "`system` is not read, `mapping: {prompt: prompt, completion: completion, system: system}` reads it" in told
+    line = read_examples(DataSpec.model_validate({"train": [source]})).formats[0]
+    assert "`system` is not read, `mapping: {prompt: prompt, completion: completion, system: system}` reads it" in line
     source["mapping"] = {"prompt": "prompt", "completion": "completion", "system": "system"}
     read = read_examples(DataSpec.model_validate({"train": [source]}))
     assert "not read" not in read.formats[0] and read.train[0].messages[0]["role"] == "system"

@@ -1,4 +1,4 @@
-"""Columns with names of their own are told apart as a reader would."""
+"""Guessing a mapping from arbitrary column names."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from lmray.data.mappings.text import Text
 ASK, ANSWER = "Where is my order?", "It left our store yesterday and arrives tomorrow."
 
 
-def guessed(*rows: dict):
+def guess_rows(*rows: dict):
     return guess([Row(f"a.csv:{number}", row) for number, row in enumerate(rows, start=2)])
 
 
 @pytest.mark.parametrize(
-    ("columns", "question", "answer"),
+    ("columns", "prompt", "completion"),
     [
         (("Question", "Answer"), "Question", "Answer"),
         (("A", "Q"), "Q", "A"),
@@ -31,29 +31,29 @@ def guessed(*rows: dict):
         (("", "reply"), "", "reply"),
     ],
 )
-def test_two_columns_are_told_by_their_names_or_else_their_order(columns, question, answer):
+def test_two_columns_are_assigned_by_name_then_by_order(columns, prompt, completion):
     row = dict.fromkeys(columns, ASK)
-    assert guessed(row, row) == Columns(prompt=question, completion=answer)
+    assert guess_rows(row, row) == Columns(prompt=prompt, completion=completion)
 
 
-def test_what_no_name_tells_the_longest_texts_do():
+def test_longest_texts_decide_when_names_do_not():
     row = {"id": "17", "day": "Monday", "said": ASK, "then": ANSWER, "count": 3}
-    assert guessed(row, row) == Columns(prompt="said", completion="then")
+    assert guess_rows(row, row) == Columns(prompt="said", completion="then")
 
 
-def test_what_a_question_is_about_stands_beside_it():
+def test_context_column_is_added_to_the_prompt():
     row = {"context": ANSWER, "question": ASK, "answer": "tomorrow"}
-    assert guessed(row) == Alpaca(instruction="question", input="context", output="answer")
+    assert guess_rows(row) == Alpaca(instruction="question", input="context", output="answer")
     rows = [
         {"instruction": ASK, "input": "", "response": ANSWER},
         {"instruction": ASK, "input": "x", "response": ANSWER},
     ]
-    assert guessed(*rows) == Alpaca(input="input", output="response")
+    assert guess_rows(*rows) == Alpaca(input="input", output="response")
 
 
-def test_a_single_column_of_text_is_text():
-    assert guessed({"n": 1, "chapter": ANSWER}) == Text(column="chapter")
+def test_single_text_column_is_plain_text():
+    assert guess_rows({"n": 1, "chapter": ANSWER}) == Text(column="chapter")
 
 
-def test_numbers_alone_are_no_text():
-    assert guessed({"n": 1, "m": 2.5, "none": None}) is None
+def test_numeric_columns_are_not_text():
+    assert guess_rows({"n": 1, "m": 2.5, "none": None}) is None

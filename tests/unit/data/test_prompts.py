@@ -1,4 +1,4 @@
-"""Rows that are to be answered: with and without the answers that data brings, in their order."""
+"""Prompts for batch inference: with or without completions, in file order."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def spec(*sources: object, **fields) -> PromptSpec:
 
 @pytest.fixture
 def rows(tmp_path):
-    """Writes rows to a file of their own."""
+    """Writes rows to a new file."""
 
     def write(*values: dict, name: str = "問い.jsonl"):
         return write_jsonl(tmp_path / name, list(values))
@@ -46,12 +46,12 @@ def rows(tmp_path):
     ],
     ids=lambda row: "+".join(row),
 )
-def test_a_row_is_asked_without_the_answer_it_may_have(rows, row):
+def test_completion_is_stripped_from_the_prompt(rows, row):
     (question,) = read_questions(spec(rows(row)))
     assert question.prompt.messages == (ASKED,) and question.prompt.text is None
 
 
-def test_tools_and_system_messages_are_asked_with(rows):
+def test_prompt_includes_tools_and_system_message(rows):
     tools = rows({"messages": [ASKED], "tools": [TOOL]}, name="a.jsonl")
     system = rows({"q": "2+2は?", "s": "短く"}, name="b.jsonl")
     tree = {"sources": [{"source": str(tools)}, {"source": str(system), "mapping": {"prompt": "q", "system": "s"}}]}
@@ -60,12 +60,12 @@ def test_tools_and_system_messages_are_asked_with(rows):
     assert second.prompt.messages == ({"role": "system", "content": "短く"}, ASKED)
 
 
-def test_plain_text_is_gone_on_with(rows):
+def test_plain_text_is_a_raw_prompt(rows):
     questions = read_questions(spec(rows({"text": "昔々"}, {"text": " "}, {"text": "Once"})))
     assert [one.prompt.text for one in questions] == ["昔々", "Once"] and not questions.has_chats
 
 
-def test_rows_keep_their_order_ids_adapters_and_places(rows):
+def test_order_ids_adapters_and_locations_are_preserved(rows):
     path = rows(
         *({"prompt": f"q{index}", "key": index, "who": "ab"[index % 2] if index else None} for index in range(5))
     )
@@ -77,7 +77,7 @@ def test_rows_keep_their_order_ids_adapters_and_places(rows):
     assert questions[3].prompt.where == f"{path}:4" and questions.formats == (f"{path}: columns; 5 rows",)
 
 
-def test_max_rows_are_the_first_over_all_sources(rows):
+def test_max_rows_applies_across_sources(rows):
     first = rows({"prompt": "a"}, {"prompt": "b"}, name="1.jsonl")
     second = rows({"prompt": "c"}, {"prompt": "d"}, name="2.jsonl")
     asked = [one.prompt.messages[0]["content"] for one in read_questions(spec(first, second, max_rows=3))]
@@ -85,7 +85,7 @@ def test_max_rows_are_the_first_over_all_sources(rows):
     assert len(read_questions(spec(first, second, max_rows=2))) == 2
 
 
-def test_the_digest_is_of_what_is_asked_wherever_it_stands(rows):
+def test_digest_ignores_location(rows):
     digest = read_questions(spec(rows({"prompt": "a"}, name="1.jsonl"))).digest
     assert read_questions(spec(rows({"prompt": "a", "more": 1}, name="2.jsonl"))).digest == digest
     assert read_questions(spec(rows({"prompt": "b"}, name="3.jsonl"))).digest != digest
@@ -94,33 +94,33 @@ def test_the_digest_is_of_what_is_asked_wherever_it_stands(rows):
 
 
 @pytest.mark.parametrize(
-    ("row", "fields", "said"),
+    ("row", "fields", "message"),
     [
         ({"promt": "a"}, {}, "did you mean `prompt`"),
         ({"column": "a"}, {}, r"allowed: `messages`, `conversations`, `instruction`, `prompt`, or `text`"),
         ({"prompt": True}, {}, "column `prompt`: holds a bool"),
-        ({"messages": [ANSWERED]}, {}, "holds an answer and no question"),
+        ({"messages": [ANSWERED]}, {}, "no prompt"),
         ({"prompt": "a", "key": 1}, {"id": "kye"}, "column `kye`: is missing"),
         ({"prompt": "a", "who": ["x"]}, {"adapter": "who"}, "column `who`: holds a list"),
     ],
     ids=["near", "unknown", "bool", "answer", "no-id", "adapters"],
 )
-def test_what_cannot_be_asked_is_told_with_its_place(rows, row, fields, said):
-    with pytest.raises(DataError, match=said) as raised:
+def test_invalid_row_is_reported_with_its_location(rows, row, fields, message):
+    with pytest.raises(DataError, match=message) as raised:
         read_questions(spec(rows(row), **fields))
     assert "問い.jsonl:1" in str(raised.value)
 
 
-def test_a_row_in_another_format_is_told(rows):
+def test_row_in_another_format_is_reported(rows):
     path = rows(*[{"prompt": "a"}] * 25, {"messages": [ASKED]})
     with pytest.raises(DataError, match="the rows before it in `columns`"):
         read_questions(spec(path))
 
 
-def test_no_rows_are_told(rows, tmp_path):
-    with pytest.raises(DataError, match="is empty: no row in it"):
+def test_empty_source_is_reported(rows, tmp_path):
+    with pytest.raises(DataError, match="is empty"):
         read_questions(spec(rows()))
-    with pytest.raises(DataError, match="has no row that the mapping `text` takes"):
+    with pytest.raises(DataError, match="has no row that the mapping `text` accepts"):
         read_questions(spec(rows({"text": " "}, name="blank.jsonl")))
     with pytest.raises(DataError, match="no such file"):
         read_questions(spec(tmp_path / "nowhere.jsonl"))

@@ -1,4 +1,4 @@
-"""Files and rows as they are published, and the limits beyond which they are refused."""
+"""Layouts of published datasets, and size limits."""
 
 from __future__ import annotations
 
@@ -69,23 +69,23 @@ PAIR = {"chosen": "4.", "rejected": "No."}
         ),
     ],
 )
-def test_pairs_are_read_as_published(example, row, prompt):
+def test_published_preference_layouts_are_read(example, row, prompt):
     pair = example(row, preferences=True)
     assert pair.messages == (*prompt, assistant("4.")) and pair.rejected == (*prompt, assistant("No."))
 
 
-def test_only_the_response_of_a_preference_is_learned(example):
+def test_only_the_response_of_a_preference_is_supervised(example):
     pair = example({"prompt": HISTORY, **PAIR}, preferences=True)
     single = example({"prompt": HISTORY, "completion": "4.", "label": False}, preferences=True)
     for side in (*Sides([pair]), *Mismatched([single])):
         assert [turn.get("weight") for turn in side.messages] == [None, 0, None, None]
 
 
-def test_an_equal_pair_is_a_bad_row(tmp_path):
+def test_identical_pair_is_a_bad_row(tmp_path):
     path = write_jsonl(
         tmp_path / "rows.jsonl", [{"prompt": "q", **PAIR}, {"prompt": "q", "chosen": "a", "rejected": "a"}]
     )
-    with pytest.raises(DataError, match=r"rows.jsonl:2: has the same answer"):
+    with pytest.raises(DataError, match=r"rows.jsonl:2: has identical"):
         read(path, preferences=True)
     assert read(path, preferences=True, bad_rows="skip").left_out.count == 1
 
@@ -95,17 +95,17 @@ def call(id="a", **function):
 
 
 @pytest.mark.parametrize("key", ["arguments", "parameters", "args", "input"])
-def test_a_call_keeps_its_arguments_under_any_usual_key(example, key):
+def test_call_arguments_are_read_under_common_keys(example, key):
     found = example({"messages": [user("q"), assistant("", tool_calls=[call(**{key: {"flight": 7}})])]})
     assert json.loads(found.answer) == {"name": "gate", "arguments": {"flight": 7}}
 
 
-def test_arguments_under_another_key_are_refused(example):
+def test_arguments_under_an_unknown_key_are_rejected(example):
     with pytest.raises(DataError, match="has `values`"):
         example({"messages": [user("q"), assistant("", tool_calls=[call(values={"flight": 7})])]})
 
 
-def test_results_follow_their_calls(example):
+def test_tool_results_are_sorted_into_call_order(example):
     results = [{"role": "tool", "tool_call_id": id, "content": id} for id in "ba"]
     found = example(
         {"messages": [user("q"), assistant("", tool_calls=[call("a"), call("b")]), *results, assistant("ok")]}
@@ -113,7 +113,7 @@ def test_results_follow_their_calls(example):
     assert [one["content"] for one in found.messages[2:4]] == ["a", "b"]
 
 
-def test_nulls_that_arrow_filled_in_are_dropped_and_others_stay(example):
+def test_only_nulls_added_by_arrow_are_dropped(example):
     calling = assistant("", tool_calls=[call(arguments={"flight": 7, "city": None})])
     tools = [{"name": "gate", "parameters": {"properties": {"flight": {"type": "integer"}, "city": None}}}]
     filled = example({"messages": [user("q") | {"tool_calls": None}, calling], "tools": tools})
@@ -121,23 +121,23 @@ def test_nulls_that_arrow_filled_in_are_dropped_and_others_stay(example):
     assert '"city": null' in example({"messages": [user("q"), calling]}).answer
 
 
-def test_roles_may_be_in_any_case_and_an_image_on_a_turn_is_refused(example):
+def test_roles_are_case_insensitive_and_images_are_rejected(example):
     turns = [{"from": "Human", "value": "q"}, {"from": "GPT", "value": "a"}]
     assert example({"conversations": turns}).messages == (user("q"), assistant("a"))
     with pytest.raises(DataError, match="has `images`"):
         example({"messages": [user("q") | {"images": ["cat.png"]}, assistant("A cat.")]})
 
 
-def test_a_prompt_of_turns_takes_an_answer_of_text(example):
+def test_conversational_prompt_accepts_a_text_completion(example):
     found = example({"prompt": [user("1 + 41?")], "answer": 42}, source={"mapping": {"completion": "answer"}})
     assert found.messages == (user("1 + 41?"), assistant("42"))
 
 
-def test_a_workbook_that_is_not_read_is_named(tmp_path):
+def test_skipped_workbook_is_noted(tmp_path):
     (folder := tmp_path / "rows").mkdir()
     write_jsonl(folder / "rows.jsonl", ROWS)
     openpyxl.Workbook().save(folder / "more.xlsx")
-    assert read(folder).findings["notes"] == [f"{folder}: beside other tables, workbooks are not read: more.xlsx"]
+    assert read(folder).findings["notes"] == [f"{folder}: workbooks next to other tables are not read: more.xlsx"]
 
 
 def test_a_workbook_is_read_by_sheet(tmp_path):
@@ -161,7 +161,7 @@ def test_a_workbook_is_read_by_sheet(tmp_path):
     with pytest.raises(DataError, match="did you mean `More`"):
         read(path, source={"sheet": "more"})
     path.write_bytes(b"PK no workbook")
-    with pytest.raises(DataError, match=r"is no readable \.xlsx file"):
+    with pytest.raises(DataError, match=r"is not a readable \.xlsx file"):
         read(path)
 
 
@@ -183,7 +183,7 @@ def test_arrow_files_and_saved_datasets_are_read(tmp_path):
     assert len(read(tmp_path / "rows.arrow").train) == 6
 
 
-def test_held_out_prompts_that_occur_in_training_are_counted_and_can_be_kept_apart(tmp_path):
+def test_prompt_overlap_is_counted_and_by_prompt_removes_it(tmp_path):
     path = write_jsonl(
         tmp_path / "rows.jsonl", [{"prompt": f"q{at % 10}", "completion": f"a{at}"} for at in range(100)]
     )
@@ -194,7 +194,7 @@ def test_held_out_prompts_that_occur_in_training_are_counted_and_can_be_kept_apa
     assert read(path, eval={"split": 0.3}).digest == read(path, eval={"split": 0.3, "by_prompt": True}).digest
 
 
-def test_an_empty_completion_leaves_the_split_of_the_other_rows_as_it_is(tmp_path):
+def test_empty_completion_does_not_shift_the_split(tmp_path):
     before = read(write_jsonl(tmp_path / "a.jsonl", ROWS), eval={"split": 0.3})
     emptied = [row | {"completion": " "} if row["completion"] == before.train[0].answer else row for row in ROWS]
     after = read(write_jsonl(tmp_path / "b.jsonl", emptied), eval={"split": 0.3})
@@ -202,7 +202,7 @@ def test_an_empty_completion_leaves_the_split_of_the_other_rows_as_it_is(tmp_pat
 
 
 @pytest.mark.parametrize("name", ["rows.jsonl.gz", "rows.csv", "quoted.csv", "rows.json", "rows.arrow"])
-def test_a_row_beyond_the_size_limit_is_refused_with_its_place(tmp_path, name):
+def test_oversized_row_is_rejected_with_its_location(tmp_path, name):
     rows, path = [ROWS[0], {"prompt": "x" * MAX_ROW_BYTES + "x", "completion": "a"}], tmp_path / name
     if name == "rows.arrow":
         feather.write_feather(pa.Table.from_pylist(rows), path)
@@ -219,7 +219,7 @@ def test_a_row_beyond_the_size_limit_is_refused_with_its_place(tmp_path, name):
 
 @pytest.mark.parametrize("depth", [200, 100_000])
 @pytest.mark.parametrize("name", ["rows.json", "rows.jsonl"])
-def test_deep_nesting_is_refused_with_its_place(tmp_path, name, depth):
+def test_deep_nesting_is_rejected_with_its_location(tmp_path, name, depth):
     deep = '{"prompt": "q", "completion": "a", "x": ' + "[" * depth + "]" * depth + "}"
     (tmp_path / name).write_text(f"{deep}\n{json.dumps(ROWS[0])}\n")
     with pytest.raises(DataError, match=f"{name}:1: (is nested too deeply|malformed JSON)"):

@@ -1,4 +1,4 @@
-"""Reasoning content: split from the answer, whole or streamed, and learned with templates that cut or open it."""
+"""Reasoning content: splitting it from the answer, streaming it, and training with templates that strip or open it."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ WORDS = st.text("ab <>/\n", max_size=12)
 
 
 @given(st.sampled_from(MARKERS), WORDS, WORDS, st.sampled_from(["none", "opened", "written", "cut"]), st.integers(1, 9))
-def test_a_stream_gives_what_the_whole_text_gives(markers, reasoning, answer, block, size):
+def test_streaming_matches_whole_text(markers, reasoning, answer, block, size):
     start = markers.open + markers.lead
     texts = {"none": answer, "opened": markers.finish(reasoning) + answer, "cut": start + reasoning}
     text, opened = texts.get(block, start + texts["opened"]), markers if block == "opened" else None
@@ -53,13 +53,13 @@ def test_a_stream_gives_what_the_whole_text_gives(markers, reasoning, answer, bl
     assert tuple(map("".join, zip(*pieces, strict=True))) == split_reasoning(text, opened=opened)
 
 
-def test_only_a_prompt_that_ends_in_an_open_block_opens_one():
+def test_open_block_is_detected_only_at_the_end_of_a_prompt():
     assert find_open_block("assistant\n<think>\n") == THINK
     assert find_open_block("assistant\n<think>\n\n</think>\n\n") is None
 
 
 def learn(template: str, *messages) -> list[tuple[tuple[int, ...], str]]:
-    """Of each sequence, the ids before the learned text, and that text."""
+    """Per sequence: the ids before the supervised text, and that text."""
     tokenizer = tiny_tokenizer()
     tokenizer.chat_template = template
     found = tokenise_all(tokenizer, [Example(messages, "rows:1")], max_length=999, over_long="error").examples
@@ -80,19 +80,19 @@ def learn(template: str, *messages) -> list[tuple[tuple[int, ...], str]]:
         ("<think>\n\n</think>\n\n", {"content": "Four."}, "Four."),
     ],
 )
-def test_a_turn_is_learned_as_it_follows_the_generation_prompt(opening, answer, learned):
+def test_turn_is_supervised_as_it_follows_the_generation_prompt(opening, answer, learned):
     tokenizer, template = tiny_tokenizer(), CUTS.replace("OPENING", opening)
     tokenizer.chat_template = template
     expected = (prompt_ids(tokenizer, [QUESTION]), f"{learned}<|im_end|>")
     assert learn(template, QUESTION, {"role": "assistant", **answer}) == [expected]
 
 
-def test_reasoning_that_the_prompt_switches_off_is_refused_with_the_switch():
+def test_disabled_reasoning_is_rejected_with_the_template_switch():
     template = CUTS.replace("OPENING", "{% if not enable_thinking %}<think></think>{% endif %}")
     with pytest.raises(DataError, match=r"chat_template_kwargs\.enable_thinking=true"):
         learn(template, QUESTION, {"role": "assistant", "content": "Four.", "reasoning_content": "Pairs."})
 
 
-def test_a_template_that_prints_the_time_gives_the_same_tokens_at_any_time():
+def test_tokens_do_not_depend_on_the_date():
     template, answer = "{{ strftime_now('%Y %f') }}" + CHATML, {"role": "assistant", "content": "Four."}
     assert learn(template, QUESTION, answer) == learn(template, QUESTION, answer)

@@ -1,4 +1,4 @@
-"""Any format in, the same conversation out."""
+"""Every input format gives the same conversations."""
 
 import csv
 import json

@@ -1,8 +1,9 @@
-"""Faults of training data that leave the loss looking healthy and the model bad, one test each.
+"""Data bugs that leave the loss looking healthy and the model bad, one test each.
 
-Held by tests elsewhere: accumulation that averages by micro-batch and packing that changes loss or gradient
-(`tests/numerics/test_equivalences.py`), packing that leaks (`tests/numerics/test_packing.py`), stale or broken cache
-entries (`tests/unit/data/test_cache.py`), ids beyond the embedding (`tests/unit/train/test_prepare.py`).
+Covered elsewhere: accumulation that averages per micro-batch and packing that changes the loss or gradient
+(`tests/numerics/test_equivalences.py`), cross-example attention (`tests/numerics/test_packing.py`), stale or corrupt
+cache entries (`tests/unit/data/tokenization/test_cache.py`), ids outside the vocabulary
+(`tests/unit/train/planning/test_prepare.py`).
 """
 
 import json
@@ -34,7 +35,7 @@ EXAMPLE = Example(
 LONG = {"max_length": 1000, "over_long": "error"}
 
 
-def test_the_mask_needs_no_generation_markers_and_finds_answers_by_place_not_by_text():
+def test_loss_mask_needs_no_generation_markers_and_locates_completions_by_position():
     tokenizer = tiny_tokenizer()
     assert "generation %}" not in CHATML
     tokens = tokenise(tokenizer, EXAMPLE)
@@ -43,13 +44,13 @@ def test_the_mask_needs_no_generation_markers_and_finds_answers_by_place_not_by_
     assert places == [*range(first, first + 7), *range(second, second + 5)], "answer and user, each with its stop token"
 
 
-def test_a_mask_that_is_zero_everywhere_is_an_error_that_names_rows():
+def test_all_zero_loss_mask_is_an_error_with_rows():
     with pytest.raises(DataError, match="no supervised token in 5 example") as caught:
         tokenise_all(tiny_tokenizer(), [Example(EXAMPLE.messages[:2], f"file:{n}") for n in range(1, 6)], **LONG)
     assert caught.value.where == "file:1, file:2, file:3 and after"
 
 
-def test_the_stop_token_is_learned_after_every_answer_also_where_it_pads():
+def test_eos_is_supervised_even_if_it_is_the_pad_token():
     tokenizer = tiny_tokenizer()
     tokenizer.pad_token = tokenizer.eos_token
     short = Example(EXAMPLE.messages[:3], "file:2")
@@ -61,7 +62,7 @@ def test_the_stop_token_is_learned_after_every_answer_also_where_it_pads():
     assert int((batch.labels_BT != IGNORED).sum()) == batch.num_supervised
 
 
-def test_no_second_start_token_where_tokenizer_and_template_both_write_one():
+def test_bos_is_not_doubled_by_tokenizer_and_template():
     tokenizer = tiny_tokenizer()
     tokenizer.bos_token = "<|endoftext|>"
     tokenizer.chat_template = "{{ bos_token }}" + CHATML
@@ -74,8 +75,8 @@ def test_no_second_start_token_where_tokenizer_and_template_both_write_one():
     assert prompt_ids(tokenizer, EXAMPLE.messages[:2]).count(0) == 1
 
 
-def test_the_template_travels_with_the_adapter(tiny_model, tiny_data, tmp_path):
-    """What the kept adapter's folder asks with is what the model was trained on."""
+def test_template_is_saved_with_the_adapter(tiny_model, tiny_data, tmp_path):
+    """The saved adapter prompts with the template it was trained on."""
     model = shutil.copytree(tiny_model, tmp_path / "model")
     template = CHATML.replace("<|im_start|>", "<|im_start|>!")
     (model / "chat_template.jinja").write_text(template)
@@ -88,7 +89,7 @@ def test_the_template_travels_with_the_adapter(tiny_model, tiny_data, tmp_path):
 
 
 @pytest.mark.parametrize("file", ["chat_template.jinja", "tokenizer.json"])
-def test_another_template_or_tokenizer_is_another_run(file, tiny_model, tiny_data, tmp_path):
+def test_template_and_tokenizer_are_part_of_the_run_key(file, tiny_model, tiny_data, tmp_path):
     model = shutil.copytree(tiny_model, tmp_path / "model")
     job = tiny_job(model, tiny_data, tmp_path / "store")
     before = make_plan(job)

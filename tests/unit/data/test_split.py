@@ -1,4 +1,4 @@
-"""The split and the weights on arrays, beside the slow way of doing the same."""
+"""The vectorized split matches a naive reference."""
 
 import hashlib
 import random
@@ -12,8 +12,8 @@ from lmray.data.split import group_number, held_out
 
 
 def slow_held_out(examples: list[Example], spec: EvalData) -> list[bool]:
-    """Groups in the order of SHA-256 of seed and name, until there are enough; without a column each place is a
-    group, named by its number in order of appearance."""
+    """Takes groups in the order of the SHA-256 of seed and name until there are enough. Without a column, each location
+    is a group, named by order of appearance."""
     assert spec.split is not None
     groups = [str(one.columns[spec.by]) if spec.by else one.where for one in examples]
     names = {group: group if spec.by else str(number) for number, group in enumerate(dict.fromkeys(groups))}
@@ -30,7 +30,9 @@ def slow_held_out(examples: list[Example], spec: EvalData) -> list[bool]:
 def test_whole_groups_are_held_out_in_the_order_of_their_digests(split, by):
     chance = random.Random(f"{split} {by}")
     for seed in range(5):
-        places = [f"file:{number}" for number in range(40)] + [f"file:{number}" for number in range(10)]  # some twice
+        places = [f"file:{number}" for number in range(40)] + [
+            f"file:{number}" for number in range(10)
+        ]  # with duplicates
         examples = [Example((), place, {"topic": chance.choice(("赤", "b", 3, None))}) for place in places]
         spec = EvalData(split=split, by=by, seed=seed)
         numbers = np.array([group_number(one, spec) for one in examples], dtype=np.uint64)

@@ -1,0 +1,78 @@
+from __future__ import annotations
+
+import pytest
+
+from lmray.data.tokenization.table import IGNORED, Table, Tokenised
+from lmray.data.tokenization.tokenize import TokenisedData
+from lmray.testing.jobs import tiny_job, write_jsonl
+from lmray.train.planning.data_facts import data_facts, data_warnings, preview, visible
+from lmray.train.planning.prepare import prepare_training
+
+
+@pytest.fixture
+def prepared(tiny_model, tiny_data, tmp_path):
+    return prepare_training(tiny_job(tiny_model, tiny_data, tmp_path / "store"))
+
+
+def with_examples(prepared, examples, **counts):
+    return type(prepared)(**{**vars(prepared), "train": TokenisedData(Table.of(examples), **counts)})
+
+
+def test_lengths_are_nearest_rank_percentiles(prepared):
+    many = [Tokenised(tuple(range(n)), (IGNORED,) * (n - 1) + (2,)) for n in range(2, 102)]
+    facts = data_facts(with_examples(prepared, many), max_length=256)
+    names = ("tokens_median", "tokens_p90", "tokens_p95", "tokens_p99", "tokens_max")
+    assert [facts[name] for name in names] == [51, 91, 96, 100, 101]
+    assert facts["supervised_tokens"] == 100
+
+
+def test_clean_data_has_no_warnings(prepared):
+    facts = data_facts(prepared, max_length=256)
+    assert facts["stop"] == {"token": "<|im_end|>", "id": 2, "examples": facts["train_examples"], "share": 1.0}
+    assert facts["bos"]["examples"] == facts["train_examples"] and facts["bos"]["doubled"] == 0
+    assert data_warnings(facts) == []
+
+
+def test_silent_data_faults_are_warned_about(prepared):
+    doubled = Tokenised((1, 1, 5, 6), (IGNORED, IGNORED, 5, 6))
+    unsupervised = Tokenised((1, *[7] * 500, 2), (IGNORED,) * 501 + (2,))
+    facts = data_facts(with_examples(prepared, [doubled, unsupervised], num_dropped=9), max_length=600)
+    warnings = "\n".join(data_warnings(facts))
+    assert "1 of 2 examples do not end with the EOS token" in warnings
+    assert "begin with two <|im_start|>" in warnings and "9 of" in warnings and "0.59% of the tokens" in warnings
+
+
+def test_dropped_speaker_names_are_warned_about(tiny_model, tmp_path):
+    turns = [{"role": "user", "content": "2+2?", "name": "ann"}, {"role": "assistant", "content": "4"}]
+    job = tiny_job(tiny_model, write_jsonl(tmp_path / "r.jsonl", [{"messages": turns}]), tmp_path, data__eval=None)
+    (warning,) = data_warnings(data_facts(prepare_training(job), max_length=256))
+    assert "`name`" in warning
+
+
+def test_template_shims_are_saved_with_the_tokenizer(tiny_model, tmp_path):
+    call = {"name": "add", "arguments": {"numbers": [2, 2]}}
+    turns = [{"role": "user", "content": "2+2?"}, {"role": "assistant", "content": None, "function_call": call}]
+    rows = [{"messages": turns, "functions": [{"name": "add"}]}]
+    job = tiny_job(
+        tiny_model, write_jsonl(tmp_path / "r.jsonl", rows), tmp_path, data__max_length=1024, data__eval=None
+    )
+    prepared = prepare_training(job)
+    assert "<tool_call>" in str(prepared.tokenizer.chat_template)
+    (pieces,) = preview(prepared, 1, max_chars=2000)
+    learned = "".join(one.text for one in pieces if one.supervised)
+    assert learned == '<tool_call>↵\n{"name": "add", "arguments": {"numbers": [2, 2]}}↵\n</tool_call><|im_end|>'
+
+
+def test_preview_is_short_and_shows_hidden_characters(tiny_model, tmp_path):
+    rows = [{"prompt": "赤\u3000い\t\x1b[31m" + "x" * 900, "completion": "はい"}] * 3
+    data = write_jsonl(tmp_path / "r.jsonl", rows)
+    job = tiny_job(tiny_model, data, tmp_path, data__max_length=1024, data__eval=None)
+    (one,) = preview(prepare_training(job), 1, max_chars=100)
+    asked, answered = one
+    assert not asked.supervised and answered.supervised and answered.text == "はい<|im_end|>"
+    assert "赤\\u3000い\\t\\x1b[31m" in asked.text and "characters …" in asked.text and len(asked.text) < 160
+    assert len(preview(prepare_training(job), 2)) == 2
+
+
+def test_visible_marks_line_breaks_and_keeps_text():
+    assert visible("a b\n日本\u200b") == "a b↵\n日本\\u200b"

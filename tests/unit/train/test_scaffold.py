@@ -1,0 +1,98 @@
+"""The training job that `lmray new` derives from the data and the machine."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+from lmray.config import is_name
+from lmray.job import load
+from lmray.storage.files import write_json
+from lmray.storage.store import run_folder
+from lmray.testing.jobs import write_jsonl
+from lmray.train.planning.plan import make_plan
+from lmray.train.scaffold import draft_train, held_out_share, length_for, name_of, steps_of
+
+
+@pytest.mark.parametrize(
+    ("source", "name"),
+    [
+        ("faq.csv", "faq"),
+        ("data/My FAQ (v1.2) [final].jsonl.gz", "My-FAQ-v1.2-final"),
+        ("./chats/*.jsonl", "chats"),
+        ("質問/", "質問"),
+        ("hf:OWNER/NAME:train", "NAME-train"),
+        ("data/dataset_info.json:dolly", "dolly"),
+        ("-_.csv", "own-data"),
+        ("a" * 100 + ".csv", "a" * 64),
+        ("😀.csv", "own-data"),
+        ("cafe\u0301.csv", "café"),
+    ],
+)
+def test_name_is_derived_from_the_source(source, name):
+    assert name_of(source) == name and is_name(name)
+
+
+@pytest.mark.parametrize(("num", "share"), [(1, None), (2, 0.2), (199, 0.2), (200, 0.1), (5000, 0.1), (100_000, 0.005)])
+def test_validation_fraction_shrinks_with_dataset_size(num, share):
+    assert held_out_share(num) == share
+
+
+@pytest.mark.parametrize(
+    ("lengths", "positions", "expected"),
+    [
+        ([40, 50], 1024, 64),
+        ([64], None, 64),
+        ([100] * 995 + [140] * 5, 1024, 192),
+        ([100] * 999 + [9000], 8192, 128),
+        ([900], 512, 512),
+    ],
+)
+def test_max_length_covers_all_but_outliers(lengths, positions, expected):
+    assert length_for(np.array(lengths), positions) == expected
+
+
+@pytest.mark.parametrize(
+    ("num_rows", "fitting", "on_gpu", "expected"),
+    [
+        (1, 500, False, (10, 2, 4)),
+        (80, 1, False, (6, 1, 8)),
+        (800, 7, True, (3, 4, 2)),
+        (16_000, None, True, (1, 1, 8)),
+        (240, 0, False, (3, 1, 8)),
+    ],
+)
+def test_small_datasets_get_more_epochs_at_a_constant_batch_size(num_rows, fitting, on_gpu, expected):
+    chosen = steps_of(num_rows, fitting, on_gpu=on_gpu)
+    assert tuple(chosen.values()) == expected and chosen["rows"] * chosen["accumulation"] == 8
+
+
+def test_taken_name_gets_a_number(tmp_path, tiny_model):
+    def scaffold(row: dict):
+        data = write_jsonl(tmp_path / "faq.jsonl", [row] * 4)
+        path = tmp_path / "job.yaml"
+        path.write_text(draft_train([str(data)], model=str(tiny_model), name="faq").text, encoding="utf-8")
+        return load(path)
+
+    first = scaffold({"prompt": "one?", "completion": "1"})
+    write_json(run_folder(first) / "plan.json", make_plan(first).to_json())
+    assert scaffold({"prompt": "one?", "completion": "1"}) == first, "the same run resumes"
+    other = scaffold({"prompt": "two?", "completion": "2"})
+    assert (other.name, other.output.artifact) == ("faq-2", "faq-2")
+
+
+@pytest.mark.parametrize(("count", "packing"), [(40, False), (1200, True)])
+def test_small_datasets_are_unpacked_and_get_enough_steps(tmp_path, tiny_model, count, packing):
+    data = write_jsonl(tmp_path / "rows.jsonl", [{"prompt": f"{one}?", "completion": "1"} for one in range(count)])
+    path = tmp_path / "job.yaml"
+    path.write_text(draft_train([str(data)], model=str(tiny_model), name="few").text, encoding="utf-8")
+    job = load(path)
+    assert job.data.packing == packing and make_plan(job).steps >= 30
+
+
+def test_single_example_has_no_validation_set(tmp_path, tiny_model):
+    data = write_jsonl(tmp_path / "one.jsonl", [{"prompt": "one?", "completion": "1"}])
+    path = tmp_path / "job.yaml"
+    path.write_text(draft_train([str(data)], model=str(tiny_model), name="one").text, encoding="utf-8")
+    job = load(path)
+    assert job.data.eval is None and make_plan(job).steps == 2
