@@ -53,7 +53,7 @@ class TextFilter(MemberConfig):
     @property
     @abstractmethod
     def takes(self) -> Action:
-        """Whether a match is replaced or ends the text; for a prompt, the latter refuses the request."""
+        """The action on a match: `redact` replaces it; `refuse` ends a completion or rejects a request."""
         raise NotImplementedError
 
     @abstractmethod
