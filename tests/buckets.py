@@ -1,7 +1,7 @@
-"""Buckets for tests: an S3 server on loopback, which can be told to fail for a while.
+"""Buckets for tests: an S3 server on loopback with fault injection.
 
-`bucket` gives the URL of a new, empty bucket and sets the environment that finds it. Nothing that a test starts with
-this environment asks a cloud: credentials are set, and the addresses that hand them out point to a closed port.
+The `bucket` fixture returns the URL of a new, empty bucket and sets the environment to reach it. No process with this
+environment contacts a cloud: credentials are set, and the credential services' addresses point to a closed port.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 NOWHERE = "http://127.0.0.1:1"
-"""Nothing listens there."""
+"""A closed port."""
 NO_CLOUD = {
     "AWS_ACCESS_KEY_ID": "test",
     "AWS_SECRET_ACCESS_KEY": "not-to-be-seen",
@@ -31,46 +31,51 @@ NO_CLOUD = {
     "IDENTITY_ENDPOINT": NOWHERE,
 }
 Trouble = int | tuple[int, str] | str | None
-"""How a request goes wrong: a status, a status with S3's error code, `drop` (the connection ends without a word),
-`silent` (no response until `healthy`) or `lost` (it is done, and the answer is a 500); None: it does not."""
+"""A fault: a status, a status with S3's error code, `drop` (the connection closes without a response), `silent` (no
+response until `healthy`) or `lost` (the request succeeds, but the response is a 500). None: no fault."""
 
 
 class BucketServer:
-    """Moto's S3 in this process. Its conditional writes are not atomic between threads, so writes go one by one.
+    """Moto's S3 in this process. Writes are serialized, because its conditional writes are not atomic across threads.
 
-    Moto is imported when a server starts: it takes two seconds, and few tests need it."""
+    Moto is imported when a server starts: that takes two seconds, and few tests need it.
+    """
 
     def __init__(self) -> None:
         moto = pytest.importorskip("moto.moto_server.werkzeug_app")
         quiet = type("Quiet", (moto.MotoRequestHandler,), {"log": lambda *_: None})
         serving = pytest.importorskip("werkzeug.serving")
-        self._app, self._writes, self._made = moto.DomainDispatcherApplication(moto.create_backend_app), Lock(), 0
-        self._trouble: deque[Trouble] = deque()
+        self._app, self._writes, self._num_buckets = (
+            moto.DomainDispatcherApplication(moto.create_backend_app),
+            Lock(),
+            0,
+        )
+        self._faults: deque[Trouble] = deque()
         self.down: Trouble = None
-        """While it is set, every request goes wrong like this."""
+        """While set, every request fails with this fault."""
         self.ignored_headers: list[str] = []
-        """Request headers that it does not implement."""
+        """Request headers that the server ignores."""
         self._healthy = Event()
         self.requests: list[str] = []
-        """`METHOD PATH?QUERY` of all, oldest first."""
-        self._server = serving.make_server("127.0.0.1", 0, self._answer, threaded=True, request_handler=quiet)
+        """`METHOD PATH?QUERY` of every request, oldest first."""
+        self._server = serving.make_server("127.0.0.1", 0, self._handle, threaded=True, request_handler=quiet)
         self.url = f"http://127.0.0.1:{self._server.server_port}"
         Thread(target=self._server.serve_forever, daemon=True).start()
 
     def new_bucket(self) -> str:
         """URL of an empty bucket."""
-        self._made += 1
-        name = f"bucket-{self._made}"
+        self._num_buckets += 1
+        name = f"bucket-{self._num_buckets}"
         urllib.request.urlopen(urllib.request.Request(f"{self.url}/{name}", method="PUT")).close()
         return f"s3://{name}"
 
     def trouble(self, *next_requests: Trouble) -> None:
-        """The next requests go wrong like this, one after another."""
-        self._trouble.extend(next_requests)
+        """Queues one fault for each of the next requests."""
+        self._faults.extend(next_requests)
 
     def healthy(self) -> None:
-        """No request goes wrong any more."""
-        self._trouble.clear()
+        """Clears all faults."""
+        self._faults.clear()
         self.down, self.ignored_headers = None, []
         self._healthy.set()
         self._healthy = Event()
@@ -79,33 +84,33 @@ class BucketServer:
         self._server.shutdown()
         self._server.server_close()
 
-    def _answer(self, environ: dict[str, Any], start: Callable[..., Any]) -> Iterable[bytes]:
+    def _handle(self, environ: dict[str, Any], start: Callable[..., Any]) -> Iterable[bytes]:
         query = f"?{environ['QUERY_STRING']}" if environ["QUERY_STRING"] else ""
         self.requests.append(f"{environ['REQUEST_METHOD']} {environ['PATH_INFO']}{query}")
         for header in self.ignored_headers:
             environ.pop(f"HTTP_{header.upper().replace('-', '_')}", None)
         healthy = self._healthy
-        trouble = self.down or (self._trouble.popleft() if self._trouble else None)
-        if trouble is None:
-            return self._do(environ, start)
-        if trouble == "lost":
-            b"".join(self._do(environ, lambda *_: None))
-            trouble = 500
+        fault = self.down or (self._faults.popleft() if self._faults else None)
+        if fault is None:
+            return self._forward(environ, start)
+        if fault == "lost":
+            b"".join(self._forward(environ, lambda *_: None))
+            fault = 500
         else:
             environ["wsgi.input"].read(int(environ.get("CONTENT_LENGTH") or 0))
-        if trouble == "silent":
+        if fault == "silent":
             healthy.wait(120)
-        if trouble in ("drop", "silent"):
+        if fault in ("drop", "silent"):
             with suppress(OSError):
                 environ["werkzeug.socket"].shutdown(socket.SHUT_RDWR)
             start("500 TROUBLE", [])
             return []
-        status, code = trouble if isinstance(trouble, tuple) else (trouble, "")
+        status, code = fault if isinstance(fault, tuple) else (fault, "")
         body = f"<Error><Code>{code}</Code></Error>".encode() if code else b""
         start(f"{status} TROUBLE", [("Content-Type", "text/plain"), ("Content-Length", str(len(body)))])
         return [body]
 
-    def _do(self, environ: dict[str, Any], start: Callable[..., Any]) -> Iterable[bytes]:
+    def _forward(self, environ: dict[str, Any], start: Callable[..., Any]) -> Iterable[bytes]:
         if environ["REQUEST_METHOD"] != "PUT":
             return self._app(environ, start)
         with self._writes:
@@ -121,7 +126,7 @@ def bucket_server() -> Iterator[BucketServer]:
 
 @pytest.fixture
 def bucket(bucket_server: BucketServer, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
-    """URL of a new bucket; the environment finds it."""
+    """URL of a new bucket, with the environment set to reach it."""
     for name, value in {**NO_CLOUD, "AWS_ENDPOINT_URL": bucket_server.url}.items():
         monkeypatch.setenv(name, value)
     yield bucket_server.new_bucket()

@@ -1,7 +1,7 @@
-"""Artifacts: immutable versions under a name, with parents and metrics; stages point at versions.
+"""The model registry: named artifacts with immutable versions, lineage and metrics; stages point at versions.
 
-In the store: `objects/DIGEST` holds each file once, `artifacts/NAME/versions/ID.json` describes a version.
-A version's id is a digest of what it is (files, kind, base, parents): keeping the same thing twice gives one version.
+In the store, `objects/DIGEST` holds each file once and `artifacts/NAME/versions/ID.json` describes a version. A
+version's id is a digest of its files, kind, base and parents, so registering the same content twice gives one version.
 """
 
 from __future__ import annotations
@@ -18,19 +18,19 @@ from typing import Any
 from pydantic import TypeAdapter, ValidationError
 
 from lmray.artifacts.gc_guard import undisturbed
-from lmray.artifacts.objects import Objects
 from lmray.artifacts.stages import STAGES, StageLog, as_document, check_stage, spoilt
 from lmray.config import Name
 from lmray.config.places import cache_root
 from lmray.errors import ArtifactError, did_you_mean
-from lmray.storage.files import build_once, folder_digests, sha256_json
+from lmray.storage.files import build_once, folder_digests, sha256_file, sha256_json
 from lmray.storage.store import Store
 
 KINDS = {"adapter": ("adapter_config.json",), "model": ("config.json", "*.safetensors", "tokenizer_config.json")}
-"""What an artifact may be, with the files that make it one: an adapter in PEFT's layout, a whole model with its
-tokenizer in Hugging Face's."""
+"""Required files by artifact kind: an adapter in PEFT's layout, or a full model and tokenizer in Hugging Face's."""
 ALLOWED_FILES = (".safetensors", ".json", ".jinja", ".txt", ".model")
-"""Endings an artifact may hold: tensors, JSON, and a tokenizer's text files. Never pickles."""
+"""Allowed file extensions: tensors, JSON and tokenizer files. Never pickles."""
+OBJECTS = "objects"
+"""Folder of the store that holds the files of all artifacts, each once, under its SHA-256."""
 
 _ID = re.compile(r"[0-9a-f]{64}")
 
@@ -44,19 +44,16 @@ class ArtifactRef:
 
     @classmethod
     def parse(cls, text: str) -> ArtifactRef:
-        """Raises ArtifactError for text that is no reference."""
-        name, sign, at = text.partition("@")
+        """Raises ArtifactError if `text` is not a valid reference."""
+        name, separator, at = text.partition("@")
+        where = f"artifact `{text}`"
         try:
             name = TypeAdapter(Name).validate_python(name)
         except ValidationError:
-            raise ArtifactError(
-                f"artifact `{text}`", "is no artifact reference", allowed="NAME, NAME@STAGE, NAME@VERSION"
-            ) from None
-        if sign and not re.fullmatch(r"[a-z]+|[0-9a-f]{8,64}", at):
-            raise ArtifactError(
-                f"artifact `{text}`", f"`{at}` is neither a stage nor a version", allowed=", ".join(STAGES)
-            )
-        return cls(name, at if sign else None)
+            raise ArtifactError(where, "is not a valid reference", allowed="NAME, NAME@STAGE, NAME@VERSION") from None
+        if separator and not re.fullmatch(r"[a-z]+|[0-9a-f]{8,64}", at):
+            raise ArtifactError(where, f"`{at}` is neither a stage nor a version", allowed=", ".join(STAGES))
+        return cls(name, at if separator else None)
 
     def __str__(self) -> str:
         return f"{self.name}@{self.at}" if self.at else self.name
@@ -64,25 +61,24 @@ class ArtifactRef:
 
 @dataclass(frozen=True)
 class Artifact:
-    """One version of something kept."""
+    """One version of a registered adapter or model."""
 
     name: str
     id: str
     kind: str
     """`adapter` or `model`; see KINDS."""
     base: Mapping[str, Any]
-    """The model it was trained from: `source`, `revision`, `digest` of its weights."""
+    """The base model: `source`, `revision`, and the `digest` of its weights."""
     files: Mapping[str, Mapping[str, Any]]
     """`{path: {sha256, bytes}}`."""
     parents: tuple[str, ...] = ()
-    """`NAME@VERSION` of the artifacts it was made from."""
+    """`NAME@VERSION` of the artifacts it was derived from."""
     run_key: str = ""
     metrics: Mapping[str, float] = field(default_factory=dict)
     created: float = 0.0
-    """Seconds since 1970."""
+    """Seconds since the epoch."""
     origin: Mapping[str, Any] = field(default_factory=dict)
-    """Where it came from, if another program made it: `source`, a folder or a place on the Hub. The same files from
-    elsewhere are the same version."""
+    """For an imported artifact, its `source`: a folder or a Hub repository. Not part of the version's id."""
 
     @property
     def ref(self) -> str:
@@ -90,21 +86,21 @@ class Artifact:
 
     @property
     def num_bytes(self) -> int:
-        return sum(facts["bytes"] for facts in self.files.values())
+        return sum(entry["bytes"] for entry in self.files.values())
 
     def facts(self) -> dict[str, Any]:
-        """Its record, as JSON types."""
-        found = asdict(self)
-        if not self.origin:  # what was trained here says it by its parents and its run
-            del found["origin"]
-        return found
+        """The version's record, as JSON types."""
+        record = asdict(self)
+        if not self.origin:  # a trained artifact is traced by its parents and its run
+            del record["origin"]
+        return record
 
 
 class Artifacts:
-    """The artifacts in a store."""
+    """The model registry of a store."""
 
     def __init__(self, store: Store):
-        self.store, self._objects = store, Objects(store)
+        self.store = store
 
     def keep(
         self,
@@ -118,17 +114,21 @@ class Artifacts:
         metrics: Mapping[str, float] | None = None,
         origin: Mapping[str, Any] | None = None,
     ) -> Artifact:
-        """Stores every file of `folder` as a version of `name`; the version's record is written last. Raises
-        ArtifactError for files that may hold code, or that are no artifact of `kind`."""
+        """Registers the files of `folder` as a version of `name`; the version's record is written last. Raises
+        ArtifactError for files that may contain code, or if a file that `kind` requires is missing."""
         files = folder_digests(folder)
         if kind not in KINDS:
             raise ArtifactError(f"kind `{kind}`", "unknown", allowed=", ".join(KINDS), hint=did_you_mean(kind, KINDS))
         for pattern in KINDS[kind]:
             if not fnmatch.filter(files, pattern):
-                raise ArtifactError(str(folder), f"is no {kind}: it has no {pattern}", allowed=", ".join(KINDS[kind]))
+                raise ArtifactError(
+                    str(folder), f"is not a valid {kind}: it has no {pattern}", allowed=", ".join(KINDS[kind])
+                )
         for path in files:
             if not path.endswith(ALLOWED_FILES):
-                raise ArtifactError(str(folder / path), "cannot be kept", allowed=" ".join(ALLOWED_FILES))
+                raise ArtifactError(
+                    str(folder / path), "this file type cannot be registered", allowed=" ".join(ALLOWED_FILES)
+                )
         content = {"kind": kind, "base": dict(base), "files": files, "parents": list(parents), "run_key": run_key}
         artifact = Artifact(
             name,
@@ -144,8 +144,9 @@ class Artifacts:
         )
 
         def write() -> None:
-            for path, facts in files.items():
-                self._objects.keep(facts["sha256"], folder / path)
+            for path, entry in files.items():
+                if not self._is_intact(entry["sha256"]):
+                    self.store.put(_object_key(entry["sha256"]), folder / path)
             self.store.compare_and_swap(record_key(artifact.name, artifact.id), None, as_document(artifact.facts()))
 
         undisturbed(self.store, write)
@@ -165,39 +166,41 @@ class Artifacts:
         return StageLog(self.store, name).held()
 
     def find(self, ref: ArtifactRef | str) -> Artifact:
-        """The version that `ref` names; without stage or version, the newest. ArtifactError lists what there is."""
+        """The version that `ref` names; for a bare name, the latest. Raises ArtifactError, listing the choices."""
         ref = ArtifactRef.parse(ref) if isinstance(ref, str) else ref
         versions = self.versions(ref.name)
         if not versions:
             names = self.names()
-            allowed = ", ".join(names) or "nothing is kept yet"
-            hint = did_you_mean(ref.name, names) or "`lmray run` of a job with `output.artifact` keeps one"
+            allowed = ", ".join(names) or "nothing is registered yet"
+            hint = did_you_mean(ref.name, names) or "`lmray run` of a job with `output.artifact` registers one"
             raise ArtifactError(f"artifact `{ref}`", f"unknown name in {self.store.place}", allowed=allowed, hint=hint)
         if ref.at is None:
             return versions[-1]
         wanted = self.stages(ref.name).get(ref.at, ref.at)
-        found = [artifact for artifact in versions if len(wanted) >= 8 and artifact.id.startswith(wanted)]
-        if len(found) != 1:
+        matches = [artifact for artifact in versions if len(wanted) >= 8 and artifact.id.startswith(wanted)]
+        if len(matches) != 1:
             allowed = ", ".join([*self.stages(ref.name), *(artifact.id[:12] for artifact in versions)])
-            what = f"no version or stage `{ref.at}`" if not found else f"`{ref.at}` fits {len(found)} versions"
+            problem = (
+                f"no version or stage `{ref.at}`" if not matches else f"`{ref.at}` matches {len(matches)} versions"
+            )
             hint = f"lmray artifacts promote {ref.name} {ref.at}" if ref.at in STAGES else did_you_mean(ref.at, STAGES)
-            raise ArtifactError(f"artifact `{ref}`", what, allowed=allowed, hint=hint)
-        return found[0]
+            raise ArtifactError(f"artifact `{ref}`", problem, allowed=allowed, hint=hint)
+        return matches[0]
 
     def verify(self, artifact: Artifact) -> None:
-        """Reads every stored file again and compares digests. Raises ArtifactError at the first that differs."""
-        for path, facts in artifact.files.items():
-            if not self._objects.is_intact(facts["sha256"]):
-                raise self._corrupted(artifact, path)
+        """Hashes every stored file. Raises ArtifactError at the first mismatch."""
+        for path, entry in artifact.files.items():
+            if not self._is_intact(entry["sha256"]):
+                raise self._corrupt_error(artifact, path)
 
     def checkout(self, artifact: Artifact) -> Path:
-        """A local folder with the version's files, verified once; the same folder on every call. Raises ArtifactError
-        where a stored file is not what was kept."""
+        """A cached local folder with the version's files, verified once. Raises ArtifactError if one is corrupt."""
 
         def build(folder: Path) -> None:
-            for path, facts in artifact.files.items():
-                if not self._objects.fetch(facts["sha256"], folder / path):
-                    raise self._corrupted(artifact, path)
+            for path, entry in artifact.files.items():
+                key = _object_key(entry["sha256"])
+                if not self.store.fetch(key, folder / path) or sha256_file(folder / path) != entry["sha256"]:
+                    raise self._corrupt_error(artifact, path)
 
         return build_once(cache_root() / "artifacts" / artifact.id, build)
 
@@ -209,52 +212,62 @@ class Artifacts:
         stages.change("promote", stage, lambda log: artifact.id)
         if self.store.stamp(record_key(artifact.name, artifact.id)) is None:
             stages.withdraw(stage, artifact.id)
-            raise ArtifactError(f"artifact `{artifact.ref}`", "was removed meanwhile", hint="promote another version")
+            raise ArtifactError(
+                f"artifact `{artifact.ref}`", "was removed during the promotion", hint="promote another version"
+            )
         return artifact
 
     def rollback(self, name: str, stage: str) -> Artifact:
-        """Points `stage` at the version it held before its last change. Raises ArtifactError where there was none, or
-        where it was removed."""
+        """Points `stage` at its previous version. Raises ArtifactError if there is none, or it was removed."""
         stages = StageLog(self.store, name)
 
-        def earlier(log: list[dict[str, Any]]) -> str:
+        def previous(log: list[dict[str, Any]]) -> str:
             version = stages.before(log, stage)
             if self.store.stamp(record_key(name, version)) is None:
                 hint = f"lmray artifacts promote {name}@VERSION {stage}"
-                raise ArtifactError(f"artifact `{name}@{stage}`", f"{version[:12]}, before it, was removed", hint=hint)
+                problem = f"the previous version {version[:12]} was removed"
+                raise ArtifactError(f"artifact `{name}@{stage}`", problem, hint=hint)
             return version
 
-        return self.find(ArtifactRef(name, stages.change("rollback", stage, earlier)))
+        return self.find(ArtifactRef(name, stages.change("rollback", stage, previous)))
 
     def withdraw(self, name: str, stage: str) -> str | None:
-        """Takes `stage` from its version, whose id is returned: it holds nothing then. A rollback gives it back."""
+        """Clears `stage` and returns the id of the version it held. A rollback restores it."""
         check_stage(stage)
-        held = self.stages(name).get(stage)
-        if held is not None:
+        version = self.stages(name).get(stage)
+        if version is not None:
             StageLog(self.store, name).change("withdraw", stage, lambda log: None)
-        return held
+        return version
 
     def log(self, name: str) -> list[dict[str, Any]]:
-        """Every change of a stage of `name`, oldest first."""
+        """The stage history of `name`, oldest first."""
         return StageLog(self.store, name).entries()
 
-    def _corrupted(self, artifact: Artifact, path: str) -> ArtifactError:
-        found = f"is missing or corrupted in {self._objects.place(artifact.files[path]['sha256'])}"
-        return ArtifactError(f"{artifact.ref}: {path}", found, hint="keep it again")
+    def _is_intact(self, digest: str) -> bool:
+        return self.store.digest(_object_key(digest)) == digest
+
+    def _corrupt_error(self, artifact: Artifact, path: str) -> ArtifactError:
+        problem = f"is missing or corrupt in {self.store.place}/{_object_key(artifact.files[path]['sha256'])}"
+        return ArtifactError(f"{artifact.ref}: {path}", problem, hint="register it again")
 
     def _read(self, key: str) -> Artifact:
         try:
             fields = json.loads(self.store.get(key) or b"{}")
-            artifact = Artifact(**{"kind": "adapter", **fields, "parents": tuple(fields["parents"])})  # one kind, once
+            artifact = Artifact(
+                **{"kind": "adapter", **fields, "parents": tuple(fields["parents"])}
+            )  # old records: no kind
         except (ValueError, TypeError, KeyError):
-            raise spoilt(self.store, key, "no record of a version") from None
-        if key != record_key(artifact.name, artifact.id) or not _ID.fullmatch(
-            str(artifact.id)
-        ):  # both become parts of paths
-            raise spoilt(self.store, key, "no record of the version it is named after")
+            raise spoilt(self.store, key, "not a version record") from None
+        # Both name and id become parts of paths.
+        if key != record_key(artifact.name, artifact.id) or not _ID.fullmatch(str(artifact.id)):
+            raise spoilt(self.store, key, "not the record of the version it is named after")
         return artifact
 
 
 def record_key(name: str, version: str) -> str:
-    """Where a store holds what is known of the version of that id."""
+    """The store key of a version's record."""
     return f"artifacts/{name}/versions/{version}.json"
+
+
+def _object_key(digest: str) -> str:
+    return f"{OBJECTS}/{digest}"

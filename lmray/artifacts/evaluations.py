@@ -1,4 +1,4 @@
-"""What versions of an artifact measured over time: `artifacts/NAME/evaluations/`, an object an evaluation."""
+"""Evaluation history of an artifact: one object per evaluation in `artifacts/NAME/evaluations/`."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import time
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, field
 
+from lmray.artifacts.stages import as_document
 from lmray.errors import ArtifactError
 from lmray.storage.store import Store
 
@@ -18,18 +19,18 @@ class Evaluation:
     version: str
     """`NAME@VERSION`."""
     asked: str
-    """Digest of what was measured, on what data; only evaluations that asked the same can be compared."""
+    """Digest of the tasks and their data; only evaluations with the same digest are comparable."""
     metrics: Mapping[str, float]
     run: str
     """Folder of the run."""
     worse: Mapping[str, float] = field(default_factory=dict)
-    """Metrics that got worse by more than allowed, each with what it was before."""
+    """Metrics that regressed by more than allowed, each with its previous value."""
     time: float = 0.0
-    """Seconds since 1970."""
+    """Seconds since the epoch."""
 
 
 class Evaluations:
-    """Of all artifacts in a store."""
+    """The evaluation history of all artifacts in a store."""
 
     def __init__(self, store: Store):
         self._store = store
@@ -38,14 +39,14 @@ class Evaluations:
         name = evaluation.version.partition("@")[0]
         content = {**asdict(evaluation), "time": round(time.time(), 3)}
         key = f"artifacts/{name}/evaluations/{time.time_ns()}.json"
-        self._store.put(key, (json.dumps(content, indent=2, ensure_ascii=False) + "\n").encode())
+        self._store.put(key, as_document(content))
 
     def of(self, name: str) -> list[Evaluation]:
-        """Those of all versions of `name`, oldest first. Raises ArtifactError for a record that is none."""
+        """Evaluations of all versions of `name`, oldest first. Raises ArtifactError for a corrupt record."""
         return [self._read(key) for key in self._store.list(f"artifacts/{name}/evaluations")]
 
     def newest_first(self, name: str) -> Iterator[Evaluation]:
-        """The same from the other end, each read when it is asked for."""
+        """Like `history`, newest first and read lazily."""
         for key in reversed(list(self._store.list(f"artifacts/{name}/evaluations"))):
             yield self._read(key)
 
@@ -53,6 +54,5 @@ class Evaluations:
         try:
             return Evaluation(**json.loads(self._store.get(key) or b""))
         except (ValueError, TypeError):
-            raise ArtifactError(
-                f"{self._store.place}/{key}", "is no record of an evaluation", hint="remove the file"
-            ) from None
+            where = f"{self._store.place}/{key}"
+            raise ArtifactError(where, "is not an evaluation record", hint="remove the file") from None

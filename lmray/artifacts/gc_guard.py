@@ -1,8 +1,8 @@
-"""Keeping and removing at the same moment: an artifact's files are there before anything lists them, and a file that
-two versions share is stored once, so what removes files and what lists them must hear of each other.
+"""Coordination of garbage collection with concurrent registrations.
 
-`objects/.removal.json` says whether files are being removed, and changes with every removal. Whoever keeps something
-looks at it before and after: where it changed, all is done again, and what is there already is not written twice.
+An artifact's files are stored before its record lists them, and versions share files, so a collection could remove a
+file that a registration needs. `objects/.removal.json` records whether a collection is running and changes with each
+one. A registration reads it before and after writing, and repeats if it changed; intact files are not written twice.
 """
 
 from __future__ import annotations
@@ -19,17 +19,17 @@ from lmray.storage.store import Store
 
 KEY = "objects/.removal.json"
 LOOK_S = 1.0
-"""Between two looks at a removal that is under way."""
+"""Interval at which a running collection is polled."""
 LOST_S = 120.0
-"""One that gave no sign for so long was killed: longer than a single request of it may wait for a bucket."""
+"""A collection without a renewal for this long was killed. Longer than one of its bucket requests may wait."""
 
 
-def undisturbed(store: Store, write: Callable[[], None], **waiting: Any) -> None:
-    """Does `write`, which stores files and then lists them; again where files were removed meanwhile."""
-    before = at_rest(store, **waiting)
+def undisturbed(store: Store, write: Callable[[], None], **timing: Any) -> None:
+    """Runs `write`, which stores files and then their record, repeating it if a collection overlapped."""
+    before = at_rest(store, **timing)
     while True:
         write()
-        after = at_rest(store, **waiting)
+        after = at_rest(store, **timing)
         if after == before:
             return
         before = after
@@ -38,48 +38,48 @@ def undisturbed(store: Store, write: Callable[[], None], **waiting: Any) -> None
 def at_rest(
     store: Store, *, clock: Callable[[], float] = time.monotonic, sleep: Callable[[float], None] = time.sleep
 ) -> bytes | None:
-    """What the store says of removals, once none is under way."""
-    seen, since, looked = None, 0.0, 0.0
+    """Waits until no collection is running and returns the content of KEY."""
+    seen, since, polled = None, 0.0, 0.0
     while _is_running(document := store.get(KEY)):
         now = clock()
-        if document != seen or now - looked > LOST_S / 4:  # where this process could not look, the other may wait too
+        if document != seen or now - polled > LOST_S / 4:  # an outage that stalled us may stall the owner too
             seen, since = document, now
         elif now - since >= LOST_S:
-            store.compare_and_swap(KEY, document, _document(running=False))
+            store.compare_and_swap(KEY, document, _new_state(running=False))
             continue
-        looked = now
+        polled = now
         sleep(LOOK_S)
     return document
 
 
 @contextmanager
-def removing(store: Store, **waiting: Any) -> Iterator[Callable[[], None]]:
-    """Within the block this process alone removes files. It calls what it is given before each of them, which raises
-    CapacityError where another process has taken over."""
-    mine = _document(running=True)
-    while not store.compare_and_swap(KEY, at_rest(store, **waiting), mine):
+def removing(store: Store, **timing: Any) -> Iterator[Callable[[], None]]:
+    """Holds the exclusive right to remove files. Yields a function to call before each removal, which renews the lock
+    and raises CapacityError if another process has taken it over."""
+    state = _new_state(running=True)
+    while not store.compare_and_swap(KEY, at_rest(store, **timing), state):
         continue
 
-    def sign() -> None:
-        nonlocal mine
-        following = _document(running=True)
-        if not store.compare_and_swap(KEY, mine, following):
-            raise CapacityError(store.place, "another process took over, for this one gave no sign", hint="try again")
-        mine = following
+    def renew() -> None:
+        nonlocal state
+        renewed = _new_state(running=True)
+        if not store.compare_and_swap(KEY, state, renewed):
+            raise CapacityError(store.place, "the removal lock expired and was taken over", hint="try again")
+        state = renewed
 
     try:
-        yield sign
+        yield renew
     finally:
-        store.compare_and_swap(KEY, mine, _document(running=False))
+        store.compare_and_swap(KEY, state, _new_state(running=False))
 
 
-def _document(*, running: bool) -> bytes:
-    """Equal to no other."""
+def _new_state(*, running: bool) -> bytes:
+    """A lock state with a unique token."""
     return (json.dumps({"running": running, "sign": secrets.token_hex(8)}) + "\n").encode()
 
 
 def _is_running(document: bytes | None) -> bool:
     try:
         return bool(json.loads(document or b"{}").get("running"))
-    except (ValueError, AttributeError):  # spoilt: nobody writes it
+    except (ValueError, AttributeError):  # corrupt, so no process is renewing it
         return False

@@ -1,4 +1,4 @@
-"""What of a store an endpoint serves, and how: the part of a serving job that is about artifacts."""
+"""The sections of a serving job that select artifacts: served adapters, canaries and the adapter cache."""
 
 from __future__ import annotations
 
@@ -12,43 +12,46 @@ Share = Annotated[float, Field(ge=0.0, le=1.0)]
 
 
 class Canary(Config):
-    """A share of an adapter's requests goes to its next version, until it is promoted or does worse than allowed. A
-    request that it does not answer, as when it ends its replicas, is answered by the current version; three of these
-    can be enough to take it back."""
+    """Canary release: routes a fraction of an adapter's requests to its next version, until that is promoted or rolled
+    back for exceeding a threshold. A request that the canary fails to answer, for example by crashing its replicas,
+    falls back to the current version; three such failures can be enough for a rollback."""
 
     stage: Literal["candidate", "staging"] = "staging"
-    """Holds the next version."""
+    """Stage that holds the canary version."""
     share: Share = 0.05
+    """Fraction of the traffic routed to the canary, from 0 (none) to 1 (all)."""
     sticky: Literal["key", "request"] = "key"
-    """Whether an API key always gets the same version; requests without a key are drawn one by one."""
+    """Traffic split: `key` pins each API key to one version; `request`, like having no key, samples per request."""
     min_requests: Annotated[int, Field(ge=10)] = 50
-    """Of each version, before the next one can be taken back."""
+    """Minimum number of requests to each version before the canary's metrics can trigger a rollback."""
     max_error_increase: Share = 0.02
-    """How much larger its share of failed requests may be."""
+    """Rollback threshold for the error rate: the canary's fraction of failed requests minus the current version's."""
     max_latency_increase: Annotated[float, Field(ge=0.0)] = 0.5
-    """How much longer, as a fraction, its first token may take (geometric mean)."""
+    """Rollback threshold for the time to first token: the relative increase of its geometric mean (0.5 is 50%)."""
     max_score_drop: Annotated[float, Field(ge=0.0)] = 0.05
-    """How much lower the mean of its scores may be (`POST /admin/canaries/scores`)."""
+    """Rollback threshold for quality: the drop in the mean score sent to `POST /admin/canaries/scores`."""
 
 
 class ServedAdapter(Config):
+    """An adapter from the model registry to serve."""
+
     artifact: str
-    """Name of an artifact, which is loaded before the endpoint answers, or a pattern with `*`: all artifacts of the
-    store that it fits and that fit the model, each loaded when it is first asked for."""
+    """Artifact name, loaded before the endpoint starts serving; or a pattern with `*`, which selects all matching
+    artifacts that are compatible with the model, each loaded on its first request."""
     stage: str | None = None
-    """The stage whose version is served; once another version is promoted to it, that one. Empty: the newest."""
+    """Stage whose version is served; the endpoint follows promotions to it. Default: the latest version."""
     canary: Canary | None = None
     merged: bool = False
-    """Merged into a copy of the base model, with replicas of its own, which answer as fast as the base model's; another
-    version that is promoted to `stage` replaces them one after another. There is nothing of it to load or pin. Else it
-    is one of many beside the base."""
+    """Merge the adapter into a copy of the base model with its own replicas, which are as fast as the base model's. A
+    promotion to `stage` replaces them by a rolling update, and the adapter cannot be loaded or pinned. If false, it
+    shares the base model's replicas with other adapters (multi-LoRA serving)."""
 
     @model_validator(mode="after")
-    def _merged_by_name(self):
+    def _check_merged(self):
         if self.merged and self.is_pattern:
-            raise ValueError(f"`{self.artifact}` names many, and `merged` makes replicas for each; name one")
+            raise ValueError(f"`{self.artifact}` is a pattern, but `merged` needs a single artifact name")
         if self.merged and self.canary is not None:
-            raise ValueError("`canary` is for adapters beside the base model; leave out `merged`, or the canary")
+            raise ValueError("`canary` does not support merged adapters; remove `merged` or `canary`")
         return self
 
     @property
@@ -57,14 +60,16 @@ class ServedAdapter(Config):
 
     @field_validator("artifact")
     @classmethod
-    def _named(cls, value: str):
+    def _check_name(cls, value: str):
         return value if "*" in value else checked_name(value)
 
 
 class AdapterCache(Config):
+    """Limits of each replica's cache of loaded adapters."""
+
     max_bytes: Annotated[int, Field(ge=1)] = 8 * 2**30
-    """Of the adapters' files that a replica holds at a time; what is least recently used goes first."""
+    """Cache capacity per replica, in bytes of adapter files; the least recently used adapter is evicted first."""
     max_adapter_bytes: Annotated[int, Field(ge=1)] = 2**30
-    """An adapter with larger files is not served."""
+    """Maximum size of one adapter's files, in bytes; a larger adapter is not served."""
     missing_s: Annotated[float, Field(ge=0.0)] = 10.0
-    """For so long after an adapter could not be loaded it is refused without another look."""
+    """Negative caching: seconds for which an adapter that failed to load is rejected without another attempt."""

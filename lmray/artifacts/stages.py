@@ -1,5 +1,4 @@
-"""Stages of an artifact: `artifacts/NAME/stages.json` lists every change, which also says what each stage holds: one
-write a change."""
+"""Stages of an artifact, derived from the log `artifacts/NAME/stages.json`, so that a change is a single write."""
 
 from __future__ import annotations
 
@@ -16,7 +15,7 @@ STAGES = ("candidate", "staging", "production")
 
 Log = list[dict[str, Any]]
 Version = TypeVar("Version", str, str | None)
-"""A version's id; None where a stage holds nothing any more."""
+"""A version id, or None for a cleared stage."""
 
 
 def check_stage(stage: str) -> None:
@@ -26,7 +25,7 @@ def check_stage(stage: str) -> None:
 
 
 class StageLog:
-    """Every change of a stage of one artifact."""
+    """The stage history of one artifact."""
 
     def __init__(self, store: Store, name: str):
         self._store, self._name, self._key = store, name, f"artifacts/{name}/stages.json"
@@ -37,84 +36,84 @@ class StageLog:
 
     def held(self) -> dict[str, str]:
         """`{stage: version id}`."""
-        return _held(self.entries())
+        return _current_versions(self.entries())
 
     def change(self, action: str, stage: str, choose: Callable[[Log], Version]) -> Version:
-        """Points `stage` at the version that `choose` makes of the log, and returns it. The log's new end is written if
-        nobody else wrote one meanwhile, else it is all done again; what the stage holds already is not written."""
+        """Points `stage` at the version that `choose` derives from the log, and returns it. Appends by compare-and-swap
+        and retries on a conflict; writes nothing if the stage already holds that version."""
         while True:
             log, document = self._read()
-            held, version = _held(log).get(stage), choose(log)
-            entry = {"action": action, "stage": stage, "version": version, "previous": held}
+            current, version = _current_versions(log).get(stage), choose(log)
+            entry = {"action": action, "stage": stage, "version": version, "previous": current}
             entry |= {"time": round(time.time(), 3), "by": getpass.getuser()}
-            if version == held or self._store.compare_and_swap(self._key, document, as_document([*log, entry])):
+            if version == current or self._store.compare_and_swap(self._key, document, as_document([*log, entry])):
                 return version
 
     def withdraw(self, stage: str, version: str) -> None:
-        """Takes `version`, which is gone, from `stage`, which holds what it held before, if it held anything."""
+        """Reverts `stage` to its previous version, if any, provided that it still holds the removed `version`."""
 
-        def earlier(log: Log) -> str | None:
-            held = _held(log).get(stage)
-            return _changes(log, stage)[-1]["previous"] if held == version else held
+        def previous(log: Log) -> str | None:
+            current = _current_versions(log).get(stage)
+            return _changes(log, stage)[-1]["previous"] if current == version else current
 
-        self.change("withdraw", stage, earlier)
+        self.change("withdraw", stage, previous)
 
     def before(self, log: Log, stage: str) -> str:
-        """The version that `stage` held before its last change. Raises ArtifactError where there was none."""
-        found = _changes(log, stage)
-        if found and found[-1]["previous"] is not None:
-            return found[-1]["previous"]
+        """The version that `stage` held before its last change. Raises ArtifactError if there was none."""
+        changes = _changes(log, stage)
+        if changes and changes[-1]["previous"] is not None:
+            return changes[-1]["previous"]
         hint = f"lmray artifacts show {self._name} lists versions and stages"
-        raise ArtifactError(f"artifact `{self._name}@{stage}`", "there is no earlier version to go back to", hint=hint)
+        raise ArtifactError(f"artifact `{self._name}@{stage}`", "no previous version to roll back to", hint=hint)
 
     def _read(self) -> tuple[Log, bytes | None]:
-        """The log, and the document it was read from."""
+        """The log and its raw document."""
         document = self._store.get(self._key)
-        found = decoded(self._store, self._key, document, "no list of changes") if document else []
-        return (self._of_old_layout(found) if isinstance(found, dict) else found), document
+        parsed = decoded(self._store, self._key, document, "not a list of stage changes") if document else []
+        return (self._read_legacy_layout(parsed) if isinstance(parsed, dict) else parsed), document
 
-    def _of_old_layout(self, stages: Mapping[str, str]) -> Log:
-        """Stages were written first and logged apart, so a kill between lost the entry; it is told by what is there."""
+    def _read_legacy_layout(self, stages: Mapping[str, str]) -> Log:
+        """Reads the legacy layout, which stored stages and log separately; reconstructs entries lost to a kill."""
         keys = self._store.list(f"artifacts/{self._name}/log")
         log = [json.loads(self._store.get(key) or b"{}") for key in keys]
         lost = [
-            {"action": "not logged", "stage": stage, "version": version, "previous": _held(log).get(stage)}
+            {"action": "not logged", "stage": stage, "version": version, "previous": _current_versions(log).get(stage)}
             | {"time": None, "by": None}
             for stage, version in stages.items()
-            if _held(log).get(stage) != version
+            if _current_versions(log).get(stage) != version
         ]
         return [*log, *lost]
 
 
-def spoilt(store: Store, key: str, found: str) -> ArtifactError:
-    """The error for a file of the store that is not what it should be."""
-    hint = "restore it from a copy of the store; without the file, what it says is forgotten"
-    return ArtifactError(f"{store.place}/{key}", f"is {found}", hint=hint)
+def spoilt(store: Store, key: str, problem: str) -> ArtifactError:
+    """The error for a corrupt file in the store."""
+    hint = "restore it from a backup of the store, or remove it and lose its content"
+    return ArtifactError(f"{store.place}/{key}", f"is corrupt: {problem}", hint=hint)
 
 
 def read_document(store: Store, key: str) -> Any:
-    """What the JSON under `key` holds, None where there is none. Raises ArtifactError where it is no JSON."""
+    """Parses the JSON at `key`; None if it is missing. Raises ArtifactError if it is corrupt."""
     document = store.get(key)
-    return None if document is None else decoded(store, key, document, "no JSON")
+    return None if document is None else decoded(store, key, document, "not valid JSON")
 
 
-def decoded(store: Store, key: str, document: bytes, otherwise: str) -> Any:
-    """What `document` of `key` holds. Raises ArtifactError, which says that it is `otherwise`."""
+def decoded(store: Store, key: str, document: bytes, problem: str) -> Any:
+    """Parses `document`, the content of `key`. Raises ArtifactError with `problem` if it is corrupt."""
     try:
         return json.loads(document)
     except ValueError:
-        raise spoilt(store, key, otherwise) from None
+        raise spoilt(store, key, problem) from None
 
 
 def as_document(value: Any) -> bytes:
-    """`value` as the JSON that the store keeps for people to read."""
+    """`value` as indented JSON bytes."""
     return (json.dumps(value, indent=2, ensure_ascii=False) + "\n").encode()
 
 
-def _held(log: Log) -> dict[str, str]:
+def _current_versions(log: Log) -> dict[str, str]:
     """`{stage: version id}` after all changes of `log`."""
-    held = {entry["stage"]: entry["version"] for entry in log}
-    return {stage: version for stage, version in held.items() if version is not None}
+    current = {entry["stage"]: entry["version"] for entry in log}
+    return {stage: version for stage, version in current.items() if version is not None}
 
 
 def _changes(log: Log, stage: str) -> Log:

@@ -1,4 +1,4 @@
-"""Starting over under a used name: the earlier run is set aside, whole, and nothing of it is lost."""
+"""Archiving an earlier run, so that a job can restart from scratch under the same name."""
 
 from __future__ import annotations
 
@@ -9,33 +9,30 @@ from pathlib import Path
 
 from lmray.runs.storage import FolderHome, Home
 
-HINT = "`--anew` sets the earlier run aside and starts over; or give the job another `name`"
+HINT = "`--restart` archives the earlier run and starts from scratch; or give the job another `name`"
 
 
 @contextmanager
-def set_aside(places: Sequence[Path | Home]) -> Iterator[dict[Path, Path]]:
-    """Renames those of `places`, folders or where runs live, that are there to `NAME.1`, or the first number that is
-    free, for the block to make them anew; gives by folder where each is now. Where the block fails before it made one,
-    the earlier one takes its place again.
-
-    Raises CapacityError where another process still writes to one."""
+def set_aside(runs: Sequence[Path | Home]) -> Iterator[dict[Path, Path]]:
+    """Renames each existing run to `NAME.1`, or the first free number, and yields `{old folder: new folder}`. Moves it
+    back if the block fails before recreating it. Raises CapacityError if a run is in use."""
     moved: list[tuple[Home, Home]] = []
-    homes = [FolderHome(one) if isinstance(one, Path) else one for one in places]
+    storages = [FolderHome(run) if isinstance(run, Path) else run for run in runs]
     try:
-        for home in homes:
-            if home.exists():
-                with home.only_writer():
-                    moved.append((home, _moved(home)))
-        yield {home.folder: aside.folder for home, aside in moved}
+        for storage in storages:
+            if storage.exists():
+                with storage.only_writer():
+                    moved.append((storage, _archive(storage)))
+        yield {storage.folder: archived.folder for storage, archived in moved}
     except BaseException:
-        for home, aside in moved:
-            if not home.exists():
-                aside.move(home.folder.name)
+        for storage, archived in moved:
+            if not storage.exists():
+                archived.move(storage.folder.name)
         raise
 
 
-def _moved(home: Home) -> Home:
-    name = home.folder.name
-    aside = next(one for number in count(1) if not (one := home.beside(f"{name}.{number}")).exists())
-    home.move(aside.folder.name)
-    return aside
+def _archive(storage: Home) -> Home:
+    name = storage.folder.name
+    archived = next(candidate for number in count(1) if not (candidate := storage.beside(f"{name}.{number}")).exists())
+    storage.move(archived.folder.name)
+    return archived

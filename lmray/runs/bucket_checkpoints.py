@@ -1,7 +1,7 @@
-"""A run's checkpoints in a bucket: the same promises as `checkpoints` gives for a folder, without a rename.
+"""Checkpoints in an object store: the guarantees of `checkpoints`, without an atomic rename.
 
-Each rank uploads its own part, and the manifest comes last: a checkpoint without one was never committed, or is about
-to go. A node fetches only the files that its ranks read, each once, and checks them against the manifest.
+Each rank uploads its own part, and the manifest is written last: a checkpoint without one was never committed, or is
+being removed. A node fetches only the files that its ranks read, each once, and verifies them against the manifest.
 """
 
 from __future__ import annotations
@@ -35,39 +35,38 @@ FILE_LOCKS = ".fetching"
 
 
 class BucketCheckpoints:
-    """Those of the run at `prefix` of `store`. `folder`: this machine's copy of the run, where they are fetched to."""
+    """The checkpoints of the run at `prefix` of `store`; `folder` is the local mirror they are fetched into."""
 
     def __init__(self, store: Bucket, prefix: str, folder: Path):
         self._store, self._prefix, self._folder = store, prefix, folder
         self._uploaded = set[tuple[str, int, int, int]]()
-        """Files of the last checkpoint that are there already: an upload that failed half-way goes on."""
+        """Files of the latest checkpoint that are already uploaded, so that a retry skips them."""
         self._verified = set[tuple[Path, str, int, int]]()
         """Local files that this process has hashed: path, digest, modification time and inode."""
-        self._damaged = dict[str, ArtifactError]()
-        """By name, checkpoints of which a file that `fetch_file` was asked for is damaged."""
+        self._corrupt = dict[str, ArtifactError]()
+        """Errors that `fetch_file` raised, by checkpoint name."""
 
     def begin(self, step: int) -> str:
-        """The name of the checkpoint of `step`, which does not count any more where there was one."""
+        """Returns the checkpoint name for `step`, and invalidates an existing checkpoint of that name."""
         name = checkpoint_name(step)
         self._store.remove(self._key(name, MANIFEST))
         return name
 
     def add_part(self, part: Path, name: str, rank: int) -> None:
-        """Uploads the sealed folder `part` of `rank`; done again, it gives the same."""
-        self._damaged.pop(name, None)
-        self._uploaded = {one for one in self._uploaded if one[0].startswith(self._key(name, ""))}
-        for path in sorted(one for one in part.rglob("*") if one.is_file()):
-            file, facts = path.relative_to(part).as_posix(), path.stat()
+        """Uploads the finished folder `part` of `rank`. Idempotent."""
+        self._corrupt.pop(name, None)
+        self._uploaded = {entry for entry in self._uploaded if entry[0].startswith(self._key(name, ""))}
+        for path in sorted(entry for entry in part.rglob("*") if entry.is_file()):
+            file, stat = path.relative_to(part).as_posix(), path.stat()
             key = self._key(name, part_manifest(rank) if file == MANIFEST else file)
-            known = (key, facts.st_size, facts.st_mtime_ns, facts.st_ino)
-            if known not in self._uploaded:
+            identity = (key, stat.st_size, stat.st_mtime_ns, stat.st_ino)
+            if identity not in self._uploaded:
                 PULSE.beat(f"uploading {file}")
                 self._store.put(key, path)
-                self._uploaded.add(known)
+                self._uploaded.add(identity)
 
     def commit(self, name: str, *, num_parts: int, check: Callable[[], None]) -> None:
-        """Makes the parts of all ranks the checkpoint `name`; done again, it goes on where it failed. `check` raises
-        where this process may not write any more."""
+        """Commits all ranks' parts as checkpoint `name`; safe to retry. `check` raises if the write lock is lost."""
         keys = [self._key(name, part_manifest(rank)) for rank in range(num_parts)]
         if self._store.get(self._key(name, MANIFEST)) is None:
             parts = [self._store.get(key) for key in keys]
@@ -80,9 +79,11 @@ class BucketCheckpoints:
             self._store.remove(key)
 
     def adopt(self, part: Path, name: str, *, whole: bool = False) -> None:
-        """Moves the files of `part` to where they would be fetched to. What lies on another disk stays there: it is
-        fetched, if it is ever needed. `whole`: there are no other parts."""
-        files = sorted((one for one in part.rglob("*") if one.is_file()), key=lambda one: one.name == MANIFEST)
+        """Moves the files of `part` into the local mirror, which saves a later download. Files on another file system
+        are left, and fetched if needed. `is_complete`: there are no other parts."""
+        files = sorted(
+            (entry for entry in part.rglob("*") if entry.is_file()), key=lambda entry: entry.name == MANIFEST
+        )
         with suppress(OSError):
             for path in files if whole else files[:-1]:
                 target = self._folder / name / path.relative_to(part)
@@ -92,43 +93,43 @@ class BucketCheckpoints:
             shutil.rmtree(older, ignore_errors=True)
 
     def here(self, name: str, *, again: bool = False) -> Path:
-        """The folder of checkpoint `name` on this machine, whole. `again`: checked though it was before. Raises
-        ArtifactError where it is not what its manifest says."""
+        """Fetches all of checkpoint `name` and returns its local folder. `reverify` hashes files that were verified
+        before. Raises ArtifactError if it does not match its manifest."""
         if again:
             self._verified.clear()
         return self.fetch(name, lambda files: files)
 
     def fetch(self, name: str, select: Callable[[Iterable[str]], Iterable[str]]) -> Path:
-        """The local folder of checkpoint `name`, with its manifest and the files that `select` picks from it, verified.
-        Raises ArtifactError where one of them is damaged, or `fetch_file` found another one to be."""
-        if name in self._damaged:
-            raise self._damaged[name]
+        """Fetches and verifies the manifest of checkpoint `name` and the files that `select` picks; returns the local
+        folder. Raises ArtifactError if one of them is corrupt, or `fetch_file` found another one to be."""
+        if name in self._corrupt:
+            raise self._corrupt[name]
         digests = self._fetch_manifest(name)
         for file in select(digests):
-            self._bring(name, file, digests[file])
+            self._download(name, file, digests[file])
         return self._folder / name
 
     def fetch_file(self, name: str, file: str) -> Path:
-        """One more file of a checkpoint that was fetched in part. Raises ArtifactError where it is damaged."""
+        """Fetches one more file of a partially fetched checkpoint. Raises ArtifactError if it is corrupt."""
         try:
             digests = json.loads((self._folder / name / MANIFEST).read_bytes())["files"]
-            self._bring(name, file, digests[file]["sha256"])
+            self._download(name, file, digests[file]["sha256"])
         except ArtifactError as error:
-            self._damaged[name] = error
+            self._corrupt[name] = error
             raise
         return self._folder / name / file
 
     def _fetch_manifest(self, name: str) -> dict[str, str]:
-        """The digest of each file. Removes local files that it does not list: another attempt wrote them."""
+        """Returns each file's digest, and removes unlisted local files, which another attempt wrote."""
         folder, where = self._folder / name, f"{self._store.place}/{self._prefix}/{name}"
         content = self._store.get(self._key(name, MANIFEST))
         if content is None:
-            raise ArtifactError(where, "has no manifest", hint="it was not finished")
+            raise ArtifactError(where, "has no manifest", hint="the checkpoint is incomplete")
         try:
-            digests = {file: facts["sha256"] for file, facts in dict(json.loads(content)["files"]).items()}
+            digests = {file: entry["sha256"] for file, entry in dict(json.loads(content)["files"]).items()}
         except (ValueError, TypeError, KeyError) as error:
-            found = f"no readable manifest: {error}"
-            raise ArtifactError(f"{where}/{MANIFEST}", found, hint="it was not finished") from None
+            problem = f"unreadable manifest: {error}"
+            raise ArtifactError(f"{where}/{MANIFEST}", problem, hint="the checkpoint is incomplete") from None
         listed = {MANIFEST, *digests}
         with FileLock(self._folder / LOCK):
             write_atomic(folder / MANIFEST, content)
@@ -137,39 +138,37 @@ class BucketCheckpoints:
                     path.unlink()
         return digests
 
-    def _bring(self, name: str, file: str, digest: str) -> None:
-        """Fetches `file` unless it is here already."""
+    def _download(self, name: str, file: str, digest: str) -> None:
+        """Fetches `file` unless an intact local copy exists."""
         path, key = self._folder / name / file, self._key(name, file)
         with PULSE.waiting(f"fetching {file}"), FileLock(self._folder / FILE_LOCKS / sha256_json(file)):
             if self._is_intact(path, digest):
                 return
             path.unlink(missing_ok=True)
             if not self._store.fetch(key, path) or not self._is_intact(path, digest):
-                found, hint = "is missing or not what its manifest says", "restore it, or remove the checkpoint"
-                raise ArtifactError(f"{self._store.place}/{key}", found, hint=hint)
+                problem, hint = "is missing or does not match its manifest", "restore it, or remove the checkpoint"
+                raise ArtifactError(f"{self._store.place}/{key}", problem, hint=hint)
 
     def _is_intact(self, path: Path, digest: str) -> bool:
         if not path.is_file():
             return False
-        facts = path.stat()
-        known = (path, digest, facts.st_mtime_ns, facts.st_ino)
-        if known not in self._verified and sha256_file(path) == digest:
-            self._verified.add(known)
-        return known in self._verified
+        stat = path.stat()
+        identity = (path, digest, stat.st_mtime_ns, stat.st_ino)
+        if identity not in self._verified and sha256_file(path) == digest:
+            self._verified.add(identity)
+        return identity in self._verified
 
     def newest_good(self, say: Callable[[str], None]) -> str | None:
-        """The newest checkpoint that is what its manifest says, fetched; see `checkpoints.newest_good`. To be called by
-        the run's only writer: what was not finished goes."""
+        """Cleans up and fetches the latest valid checkpoint; see `checkpoints`. Requires the write lock."""
         where = f"{self._store.place}/{self._prefix}"
-        found = first_good(self.tidy(), lambda name: self.here(name, again=True), self.set_aside, say, run=where)
+        latest = first_good(self.tidy(), lambda name: self.here(name, again=True), self.set_aside, say, run=where)
         self.remove_old()
-        return found
+        return latest
 
     def tidy(self) -> list[str]:
-        """Removes what killed commits left, and lists the committed checkpoints, oldest first. To be called by the
-        run's only writer."""
-        committed = self._committed()
-        for name in self._names() - {*committed}:
+        """Removes leftovers of killed commits; returns the committed ones, oldest first. Requires the write lock."""
+        committed = self._list_committed()
+        for name in self._list_names() - {*committed}:
             self._remove(name)
         for name in committed:  # a commit may have been killed right after its manifest
             below = self._key(name, "")
@@ -177,34 +176,34 @@ class BucketCheckpoints:
         return committed
 
     def remove_old(self) -> None:
-        """See `checkpoints.remove_old`; here and in the bucket."""
-        committed = self._committed()
+        """Like `checkpoints.remove_old`, both locally and in the bucket."""
+        committed = self._list_committed()
         if not committed:
             return
-        kept = committed[-CHECKPOINTS_KEPT:]
-        there = {*self._names(), *(path.name for path in self._folder.glob("checkpoint-*"))}
-        for name in there:
-            if name < committed[-1] and name not in kept:
+        retained = committed[-CHECKPOINTS_KEPT:]
+        names = {*self._list_names(), *(path.name for path in self._folder.glob("checkpoint-*"))}
+        for name in names:
+            if name < committed[-1] and name not in retained:
                 self._remove(name)
-        for name in self._names(REJECTED):
+        for name in self._list_names(REJECTED):
             if name.removeprefix(REJECTED) <= committed[-1]:
                 self._remove(name)
 
-    def _names(self, before: str = "") -> set[str]:
-        return {one for one in self._store.folders(self._prefix) if one.startswith(f"{before}checkpoint-")}
+    def _list_names(self, prefix: str = "") -> set[str]:
+        return {name for name in self._store.folders(self._prefix) if name.startswith(f"{prefix}checkpoint-")}
 
-    def _committed(self) -> list[str]:
-        """Those that carry their manifest, oldest first."""
-        return [one for one in sorted(self._names()) if self._store.get(self._key(one, MANIFEST)) is not None]
+    def _list_committed(self) -> list[str]:
+        """Checkpoints that have a manifest, oldest first."""
+        return [name for name in sorted(self._list_names()) if self._store.get(self._key(name, MANIFEST)) is not None]
 
     def set_aside(self, name: str) -> None:
-        """Renames a damaged checkpoint."""
+        """Renames a corrupt checkpoint to `rejected-NAME`."""
         for key in self._store.list_all(self._key(name, "")):
             self._store.copy(key, key.replace(f"/{name}/", f"/{REJECTED}{name}/", 1))
         self._remove(name)
 
     def _remove(self, name: str) -> None:
-        """The manifest first: what is left of a removal that is killed is no checkpoint."""
+        """Removes the manifest first, so that an interrupted removal does not leave a checkpoint."""
         self._store.remove(self._key(name, MANIFEST))
         self._store.remove(self._key(name, ""))
         shutil.rmtree(self._folder / name, ignore_errors=True)

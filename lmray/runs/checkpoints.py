@@ -1,7 +1,7 @@
-"""A run's checkpoint folders: committed by a rename, verified when they are taken up again, tidied after a kill.
+"""Checkpoint folders of a run: committed by rename, verified on resume, cleaned up after a kill.
 
-What lies in the run folder is the only truth: a folder `checkpoint-STEP` that is what its manifest says was committed,
-whoever was killed meanwhile. A folder that is not is set aside as `rejected-checkpoint-STEP` until the run is past it.
+The run folder is the only source of truth: a folder `checkpoint-STEP` that matches its manifest is committed, whichever
+process was killed since. One that does not is renamed to `rejected-checkpoint-STEP` until the run passes that step.
 """
 
 from __future__ import annotations
@@ -29,33 +29,31 @@ def checkpoint_name(step: int) -> str:
 
 
 def committed(folder: Path) -> list[Path]:
-    """Checkpoint folders of a run that carry their manifest, oldest first."""
-    return [path for path in _folders(folder) if (path / MANIFEST).is_file()]
+    """Checkpoint folders that have a manifest, oldest first."""
+    return [path for path in _list_folders(folder) if (path / MANIFEST).is_file()]
 
 
-def _folders(folder: Path) -> list[Path]:
-    """With or without a manifest, oldest first. What is being written has another name: these were whole once."""
+def _list_folders(folder: Path) -> list[Path]:
+    """All checkpoint folders, oldest first. Each was complete once: checkpoints are written under a temporary name."""
     return sorted(folder.glob("checkpoint-*"))
 
 
 def commit(source: Path, folder: Path, step: int) -> None:
-    """Makes the finished folder `source` the checkpoint of `step` of the run in `folder`: it is there whole or not at
-    all. Raises OSError where it cannot, also where the run folder is gone: making it anew would write below the place
-    where a store was mounted."""
+    """Atomically commits the finished folder `source` as the checkpoint of `step` in the run `folder`. Raises OSError
+    on failure, also if `folder` is gone: recreating it could write below an unmounted mount point."""
     if not folder.is_dir():
         raise OSError(errno.ENOENT, os.strerror(errno.ENOENT), str(folder))
     replace_folder(source, folder / checkpoint_name(step))
 
 
 def staging_for(folder: Path, step: int) -> Path:
-    """Where the ranks of the run in `folder` put their parts of the checkpoint of `step`; `tidy` removes what is left
-    of it."""
+    """Staging folder for the ranks' parts of the checkpoint of `step`; `clean_up` removes leftovers."""
     return temporary_beside(folder / checkpoint_name(step))
 
 
 def add_part(part: Path, staging: Path, rank: int) -> None:
-    """Copies the sealed folder `part` of `rank` into `staging`, its manifest under the rank's name; done again, it
-    gives the same. Raises OSError where it cannot, also where the run folder is gone."""
+    """Copies the finished folder `part` of `rank` into `staging`, with its manifest under a per-rank name. Idempotent.
+    Raises OSError on failure, also if the run folder is gone."""
     staging.mkdir(exist_ok=True)
     for source in sorted(path for path in part.rglob("*") if path.is_file()):
         name = source.relative_to(part)
@@ -67,10 +65,10 @@ def add_part(part: Path, staging: Path, rank: int) -> None:
 
 
 def commit_parts(staging: Path, folder: Path, step: int, *, num_parts: int) -> None:
-    """Makes `staging`, to which every rank has added its part, `num_parts` in all, the checkpoint of `step`; done
-    again, it goes on where it failed. Raises OSError where it cannot, also where parts are not seen (yet)."""
+    """Commits `staging`, which holds `num_parts` parts, as the checkpoint of `step`; safe to retry. Raises OSError on
+    failure, also if parts are not visible yet."""
     target = folder / checkpoint_name(step)
-    if not staging.exists() and (target / MANIFEST).is_file():  # only the last of it failed
+    if not staging.exists() and (target / MANIFEST).is_file():  # only the final fsync failed
         fsync(folder)
         return
     parts = [staging / part_manifest(rank) for rank in range(num_parts)]
@@ -87,95 +85,90 @@ def commit_parts(staging: Path, folder: Path, step: int, *, num_parts: int) -> N
 
 
 def part_manifest(rank: int) -> str:
-    """Under which name the manifest of a rank's part lies beside the others."""
+    """File name of the manifest of a rank's part."""
     return f"part-{rank:05d}.json"
 
 
 def is_part_manifest(file: str) -> bool:
-    """Whether `file` of a checkpoint has such a name."""
     return re.fullmatch(r"part-\d+\.json", file) is not None
 
 
 def whole_manifest(parts: Sequence[bytes]) -> bytes:
-    """That of the checkpoint whose parts have these manifests."""
+    """Merges the manifests of all parts into the checkpoint's manifest."""
     if len(parts) == 1:
         return parts[0]
-    manifests = [json.loads(one) for one in parts]
-    files = [item for one in manifests for item in one["files"].items()]
+    manifests = [json.loads(manifest) for manifest in parts]
+    files = [item for manifest in manifests for item in manifest["files"].items()]
     assert len(dict(files)) == len(files), "two ranks wrote a file of the same name"
     return to_json({**manifests[0], "files": dict(sorted(files))}).encode()
 
 
 def newest_good(folder: Path, say: Callable[[str], None]) -> Path | None:
-    """The newest checkpoint that is what its manifest says, or None where none was ever committed.
+    """The latest checkpoint that matches its manifest, or None if none was ever committed. Newer invalid ones are
+    rejected and logged. If all are invalid, raises CheckpointError and moves nothing."""
 
-    Newer ones that are not, or lost it, are set aside, and `say` hears what is wrong with each. Raises CheckpointError
-    where there are checkpoints and none is good; then nothing is moved.
-    """
-
-    def set_aside(name: str) -> None:
+    def reject(name: str) -> None:
         _remove(folder / (REJECTED + name))
         os.replace(folder / name, folder / (REJECTED + name))
 
-    names = [path.name for path in _folders(folder)]
-    found = first_good(names, lambda name: read_sealed(folder / name), set_aside, say, run=str(folder))
-    return None if found is None else folder / found
+    names = [path.name for path in _list_folders(folder)]
+    latest = first_good(names, lambda name: read_sealed(folder / name), reject, say, run=str(folder))
+    return None if latest is None else folder / latest
 
 
 def first_good(
     names: Sequence[str],
     check: Callable[[str], object],
-    set_aside: Callable[[str], None],
+    reject: Callable[[str], None],
     say: Callable[[str], None],
     *,
     run: str,
 ) -> str | None:
-    """The last of `names` that passes `check`; see `newest_good`."""
-    bad: list[tuple[str, ArtifactError]] = []
+    """The last of `names` that passes `check`; see `find_latest_valid`."""
+    invalid: list[tuple[str, ArtifactError]] = []
     for name in reversed(names):
         try:
             check(name)
         except ArtifactError as error:
-            bad.append((name, error))
+            invalid.append((name, error))
             continue
-        for spoilt, error in bad:
-            say(f"warning: {error.where}: {error.found}; {spoilt} is set aside, going on from {name}")
-            set_aside(spoilt)
+        for corrupt, error in invalid:
+            say(f"warning: {error.where}: {error.found}; rejected {corrupt}, resuming from {name}")
+            reject(corrupt)
         return name
-    if not bad:
+    if not invalid:
         return None
-    _, error = bad[0]
-    hint = f"restore it, or remove {run} to start over"
-    raise CheckpointError(error.where, f"{error.found}; no checkpoint of this run is good", hint=hint)
+    _, error = invalid[0]
+    hint = f"restore it, or remove {run} to start from scratch"
+    raise CheckpointError(error.where, f"{error.found}; the run has no valid checkpoint", hint=hint)
 
 
 def tidy(folder: Path) -> None:
-    """Removes what a killed writer of the run in `folder` left: temporary files, and checkpoints beyond the last
-    CHECKPOINTS_KEPT. To be called by the run's only writer."""
+    """Removes what a killed writer left in `folder`: temporary files and old checkpoints. Requires the write lock."""
     for path in list(folder.rglob(".*.tmp")):
         _remove(path)
     remove_old(folder)
 
 
 def remove_old(folder: Path) -> None:
-    """Removes all but the last CHECKPOINTS_KEPT checkpoints, and what is no good and the run is past."""
-    there = committed(folder)
-    if not there:
+    """Removes all but the last MAX_CHECKPOINTS committed checkpoints, and invalid ones that the run has passed."""
+    existing = committed(folder)
+    if not existing:
         return
-    for path in _folders(folder):
-        if path < there[-1] and path not in there[-CHECKPOINTS_KEPT:]:
+    for path in _list_folders(folder):
+        if path < existing[-1] and path not in existing[-CHECKPOINTS_KEPT:]:
             _remove(path)
     for path in folder.glob(f"{REJECTED}checkpoint-*"):
-        if path.name.removeprefix(REJECTED) <= there[-1].name:
+        if path.name.removeprefix(REJECTED) <= existing[-1].name:
             _remove(path)
 
 
 def _remove(path: Path) -> None:
-    """Folders by another name first: what is left of a removal that is killed is no checkpoint."""
+    """Renames a folder first, so that an interrupted removal does not leave a checkpoint."""
     if path.is_dir():
-        aside = path if path.suffix == ".tmp" else temporary_beside(path)
-        if aside != path:
-            os.replace(path, aside)
-        shutil.rmtree(aside)
+        trash = path if path.suffix == ".tmp" else temporary_beside(path)
+        if trash != path:
+            os.replace(path, trash)
+        shutil.rmtree(trash)
     else:
         path.unlink(missing_ok=True)

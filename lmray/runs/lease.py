@@ -1,7 +1,7 @@
-"""One writer a run in a bucket, where there are no locks: an object that its owner writes again and again.
+"""Leases: the write lock of a run in an object store, held by periodically rewriting an object.
 
-It is taken over once it has not changed for a while, by the clock of who wants it: no machine trusts another's. Where
-its owner was a process of this machine that has ended, it is taken over at once.
+A lease expires when its object has not changed for a while, measured on the contender's clock, so clock skew does not
+matter. A lease whose owner was a process on this machine that has exited is taken over at once.
 """
 
 from __future__ import annotations
@@ -18,19 +18,22 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from lmray.errors import CapacityError
+from lmray.logs import get_logger
 from lmray.storage.files import is_running
-from lmray.storage.retry import passing, say_on_stderr
+from lmray.storage.retry import passing
 from lmray.units import human_seconds
 
+logger = get_logger(__name__)
+
 RENEW_S = 10.0
-"""Between two writes of the owner."""
+"""Interval between the owner's renewals."""
 LOST_S = 60.0
-"""An object that has not changed for so long has no owner any more."""
+"""A lease that was not renewed for this long has expired."""
 LOOK_S = 1.0
-"""Between two looks of who wants it."""
+"""Interval at which a contender polls the lease."""
 FREE = b"{}\n"
 KERNEL, PROCESSES = Path("/proc/sys/kernel/random/boot_id"), Path("/proc/self/ns/pid")
-"""Linux's names for a machine since it was switched on, and for those of its processes that see each other."""
+"""Linux's identifiers of the current boot and of the PID namespace."""
 
 
 class LeaseHeldError(CapacityError):
@@ -38,14 +41,14 @@ class LeaseHeldError(CapacityError):
 
 
 class Objects(Protocol):
-    """What a lease asks of a bucket."""
+    """The store operations that a lease needs."""
 
     def get(self, key: str) -> bytes | None: ...
     def compare_and_swap(self, key: str, expected: bytes | None, content: bytes) -> bool: ...
 
 
 class Lease:
-    """One process's hold on `key`. `clock`, `sleep` and `say` are for tests."""
+    """One process's lease on `key`. `clock` and `sleep` are for tests."""
 
     def __init__(
         self,
@@ -53,56 +56,56 @@ class Lease:
         key: str,
         *,
         place: str,
-        say: Callable[[str], None] = say_on_stderr,
         clock: Callable[[], float] = time.monotonic,
         sleep: Callable[[float], None] = time.sleep,
     ):
-        self._store, self._key, self._place = store, key, place
-        self._say, self._clock, self._sleep = say, clock, sleep
+        self._store, self._key, self._location = store, key, place
+        self._clock, self._sleep = clock, sleep
         self._owner = {
             "host": platform.node(),
             "pid": os.getpid(),
-            "machine": _machine(),
+            "machine": _machine_id(),
             "token": secrets.token_hex(8),
         }
         self._beats, self._written, self._lock = 0, b"", threading.Lock()
 
     def take(self, *, wait_s: float = 0) -> None:
-        """Returns once it is this process's. Raises CapacityError where another one is alive that has not given it back
-        within `wait_s`; whether it is alive shows within LOST_S."""
-        began, seen, since = self._clock(), None, 0.0
+        """Blocks until this process holds the lease. Raises CapacityError if a live owner has not released it within
+        `wait_s`; finding out whether the owner is alive takes up to TTL_S."""
+        started, seen, since = self._clock(), None, 0.0
         while True:
-            held, now = self._store.get(self._key), self._clock()
-            owner = _owner(held)
-            if owner is not None and owner["token"] == self._owner["token"]:  # written, though the answer got lost
-                self._written = held or b""
+            stored, now = self._store.get(self._key), self._clock()
+            owner = _owner(stored)
+            if (
+                owner is not None and owner["token"] == self._owner["token"]
+            ):  # our write succeeded, but its response was lost
+                self._written = stored or b""
                 return
-            if owner is None or _has_ended(owner) or (held == seen and now - since >= LOST_S):
-                if self._write(held):
+            if owner is None or _has_exited(owner) or (stored == seen and now - since >= LOST_S):
+                if self._write(stored):
                     return
                 continue
-            if held != seen:
-                if seen is not None and now - began >= wait_s:
-                    raise self._busy(owner)
+            if stored != seen:
+                if seen is not None and now - started >= wait_s:
+                    raise self._held_error(owner)
                 if seen is None:
-                    self._say(
-                        f"{self._place} belongs to {_name(owner)}; waiting up to {human_seconds(LOST_S)} for a sign"
-                    )
-                seen, since = held, now
+                    ttl = human_seconds(LOST_S)
+                    logger.info(f"{self._location} is locked by {_describe(owner)}; waiting up to {ttl} for its lease")
+                seen, since = stored, now
             self._sleep(LOOK_S)
 
     def renew(self) -> None:
-        """Keeps it. Raises CapacityError where another process has taken it over."""
+        """Renews the lease. Raises CapacityError if another process has taken it over."""
         with self._lock:
             while not self._write(self._written):
-                held = self._store.get(self._key)
-                owner = _owner(held)
-                if held is None or owner is None or owner["token"] != self._owner["token"]:
-                    raise self._busy(owner or {})
-                self._written = held  # a write that was done, though its answer got lost
+                stored = self._store.get(self._key)
+                owner = _owner(stored)
+                if stored is None or owner is None or owner["token"] != self._owner["token"]:
+                    raise self._held_error(owner or {})
+                self._written = stored  # our write succeeded, but its response was lost
 
     def give_back(self) -> None:
-        """Lets the next one in at once."""
+        """Releases the lease, so that a contender need not wait for it to expire."""
         with self._lock:
             self._store.compare_and_swap(self._key, self._written, FREE)
 
@@ -114,69 +117,69 @@ class Lease:
         self._written = content
         return True
 
-    def _busy(self, owner: dict[str, Any]) -> LeaseHeldError:
-        who = f" ({_name(owner)})" if owner else ""
+    def _held_error(self, owner: dict[str, Any]) -> LeaseHeldError:
+        holder = f" ({_describe(owner)})" if owner else ""
         hint = "wait for it, stop it, or choose another `name`"
-        return LeaseHeldError(self._place, f"another process is running this run{who}", hint=hint)
+        return LeaseHeldError(self._location, f"the run is in use by another process{holder}", hint=hint)
 
 
 class Renewing:
-    """Renews `lease` beside the length of a block, and gives it back after it. Only the loss of the lease ends
-    the renewals; `say` gets a warning for that, and one for each other error that is not transient."""
+    """Renews `lease` in a background thread and releases it on exit. Only losing the lease ends the renewals; that is
+    logged as a warning, as is each other error that is not transient."""
 
-    def __init__(self, lease: Lease, *, say: Callable[[str], None] = say_on_stderr):
-        self._lease, self._say, self._over = lease, say, threading.Event()
-        self._thread = threading.Thread(target=self._work, name="lmray-lease", daemon=True)
+    def __init__(self, lease: Lease):
+        self._lease, self._stopped = lease, threading.Event()
+        self._thread = threading.Thread(target=self._run, name="lmray-lease", daemon=True)
 
     def __enter__(self) -> Lease:
         self._thread.start()
         return self._lease
 
     def __exit__(self, *_: object) -> None:
-        self._over.set()
+        self._stopped.set()
         self._thread.join()
         try:
             self._lease.give_back()
         except Exception as error:
-            if passing(error) is None:  # else it ends by itself
+            if passing(error) is None:  # after a transient error the lease expires by itself
                 raise
 
-    def _work(self) -> None:
+    def _run(self) -> None:
         reported = None
-        while not self._over.wait(RENEW_S):
+        while not self._stopped.wait(RENEW_S):
             try:
                 self._lease.renew()
             except LeaseHeldError as error:
-                self._say(f"warning: lost the lease on {error.where}: {error.found}")
+                logger.warning(f"lost the lease on {error.where}: {error.found}")
                 return
             except Exception as error:
                 if passing(error) is None and str(error) != reported:
                     reported = str(error)
-                    self._say(f"warning: renewing the lease failed and is retried: {error}")
+                    logger.warning(f"renewing the lease failed and will be retried: {error}")
             else:
                 reported = None
 
 
-def _owner(held: bytes | None) -> dict[str, Any] | None:
-    """Who wrote the object; nobody where it was given back, or is none."""
+def _owner(stored: bytes | None) -> dict[str, Any] | None:
+    """The owner recorded in a lease object; None if it is released, missing or corrupt."""
     try:
-        found = json.loads(held or FREE)
+        owner = json.loads(stored or FREE)
     except ValueError:
         return None
-    return found if isinstance(found, dict) and {"host", "pid", "machine", "token"} <= found.keys() else None
+    return owner if isinstance(owner, dict) and {"host", "pid", "machine", "token"} <= owner.keys() else None
 
 
-def _name(owner: dict[str, Any]) -> str:
+def _describe(owner: dict[str, Any]) -> str:
     return f"process {owner['pid']} on {owner['host']}"
 
 
-def _has_ended(owner: dict[str, Any]) -> bool:
-    return owner["machine"] is not None and owner["machine"] == _machine() and not is_running(owner["pid"])
+def _has_exited(owner: dict[str, Any]) -> bool:
+    return owner["machine"] is not None and owner["machine"] == _machine_id() and not is_running(owner["pid"])
 
 
 @cache
-def _machine() -> str | None:
-    """Where a process's number names one process; None where there is no telling."""
+def _machine_id() -> str | None:
+    """Identifier of the scope in which process ids are unique, or None if it cannot be determined."""
     try:
         return f"{KERNEL.read_text(encoding='ascii').strip()} {os.readlink(PROCESSES)}"
     except OSError:

@@ -1,4 +1,4 @@
-"""The runs in a store: what each is, how far it came, what it holds, and removing those that nobody needs."""
+"""Listing, summarizing and removing the runs of a store."""
 
 from __future__ import annotations
 
@@ -22,72 +22,72 @@ from lmray.storage.store import Store, read_all
 
 FOLDER = "runs"
 LOCKS = (".lock", WRITER_LOCK)
-"""What the process that runs a run holds, and its worker."""
+"""Locks held by a run's driver and by its writing worker."""
 TOLD = ("job.yaml", "result.json", "diverged.json")
 
 
 @dataclass(frozen=True)
 class RunFacts:
-    """One run as it stands."""
+    """Summary of one run."""
 
     name: str
     kind: str
-    """That of its job, like `train`; empty where it has none yet."""
+    """The job's kind, like `train`; empty if no job is stored yet."""
     state: str
-    """`running`, or how it ended: `succeeded`, `stopped`, `failed`; `unfinished` where it can go on."""
+    """`running`, `succeeded`, `stopped`, `failed`, or `unfinished` if it can be resumed."""
     step: int | None
     loss: float | None
     num_bytes: int
     time: float
-    """When it last wrote one of its files; seconds since 1970."""
+    """Time of its last write, in seconds since the epoch."""
     artifact: str | None = None
-    """`NAME@VERSION` of what it kept."""
+    """`NAME@VERSION` of the artifact that it registered."""
     metrics: Mapping[str, float] = field(default_factory=dict)
 
 
 def list_runs(store: Store, names: Sequence[str] | None = None) -> list[RunFacts]:
-    """All runs, or those of `names`, the one that wrote last at the end."""
+    """Summaries of all runs, or of `names`, ordered by their last write."""
     names = run_names(store) if names is None else names
     sizes = store.sizes(FOLDER if len(names) != 1 else f"{FOLDER}/{names[0]}")
-    told = read_all(store, [key for name in names for key in _keys(name, *TOLD) if key in sizes])
-    going = [name for name in names if f"{FOLDER}/{name}/result.json" not in told]
-    told |= read_all(store, [key for name in going for key in _keys(name, "events.jsonl") if key in sizes])
-    return sorted((_facts(store, name, sizes, told) for name in names), key=lambda run: run.time)
+    documents = read_all(store, [key for name in names for key in _keys(name, *TOLD) if key in sizes])
+    unfinished = [name for name in names if f"{FOLDER}/{name}/result.json" not in documents]
+    documents |= read_all(store, [key for name in unfinished for key in _keys(name, "events.jsonl") if key in sizes])
+    return sorted((_summarize(store, name, sizes, documents) for name in names), key=lambda run: run.time)
 
 
 def find_run(store: Store, name: str) -> RunFacts:
-    """The run of that name. Raises ArtifactError, which lists what there is."""
+    """The summary of run `name`. Raises ArtifactError, listing the existing runs, if there is none."""
     names = run_names(store)
     if name not in names:
-        allowed = ", ".join(names) or "nothing ran there yet"
-        found = f"no such run in {store.place}"
-        raise ArtifactError(f"run `{name}`", found, allowed=allowed, hint=did_you_mean(name, names))
+        allowed = ", ".join(names) or "the store has no runs yet"
+        problem = f"no such run in {store.place}"
+        raise ArtifactError(f"run `{name}`", problem, allowed=allowed, hint=did_you_mean(name, names))
     return list_runs(store, [name])[0]
 
 
 def run_names(store: Store) -> list[str]:
-    """Sorted."""
+    """Sorted names of all runs."""
     return [name for name in store.folders(FOLDER) if not name.startswith(".")]
 
 
 def remove_run(store: Store, name: str) -> None:
-    """Removes all that the run wrote, here and in the store. Raises CapacityError where a process works on it."""
-    home = home_of(store, f"{FOLDER}/{name}")
-    with ExitStack() as held:
+    """Removes the run from the store and from the local mirror. Raises CapacityError if it is in use."""
+    storage = home_of(store, f"{FOLDER}/{name}")
+    with ExitStack() as locks:
         for lock in LOCKS:
-            held.enter_context(home.only_writer(lock_name=lock))
+            locks.enter_context(storage.only_writer(lock_name=lock))
         store.remove(f"{FOLDER}/{name}/")
-        if not home.is_shared:
-            shutil.rmtree(home.folder, ignore_errors=True)
+        if not storage.is_shared:
+            shutil.rmtree(storage.folder, ignore_errors=True)
 
 
 def _keys(name: str, *files: str) -> list[str]:
     return [f"{FOLDER}/{name}/{file}" for file in files]
 
 
-def _facts(store: Store, name: str, sizes: Mapping[str, int], told: Mapping[str, bytes]) -> RunFacts:
-    job, result, diverged = (_decoded(key, told.get(key, b"")) for key in _keys(name, *TOLD))
-    event = _last_event(told.get(f"{FOLDER}/{name}/events.jsonl", b""))
+def _summarize(store: Store, name: str, sizes: Mapping[str, int], documents: Mapping[str, bytes]) -> RunFacts:
+    job, result, diverged = (_parse(key, documents.get(key, b"")) for key in _keys(name, *TOLD))
+    event = _last_event(documents.get(f"{FOLDER}/{name}/events.jsonl", b""))
     metrics = result.get("metrics") or {key: value for key, value in event.items() if "." in key}
     state = result.get("status") or ("running" if _is_running(store, name) else "failed" if diverged else "unfinished")
     step = metrics.get("train.steps", event.get("step"))
@@ -105,17 +105,17 @@ def _facts(store: Store, name: str, sizes: Mapping[str, int], told: Mapping[str,
     )
 
 
-def _decoded(key: str, document: bytes) -> dict[str, Any]:
-    """What a file of a run says; nothing where it is missing or spoilt, for the others still tell something."""
+def _parse(key: str, document: bytes) -> dict[str, Any]:
+    """Parses a run's file; empty if it is missing or corrupt, so that the other files still give a summary."""
     try:
-        found = yaml.safe_load(document) if key.endswith(".yaml") else json.loads(document or b"{}")
+        parsed = yaml.safe_load(document) if key.endswith(".yaml") else json.loads(document or b"{}")
     except (yaml.YAMLError, ValueError):
         return {}
-    return found if isinstance(found, dict) else {}
+    return parsed if isinstance(parsed, dict) else {}
 
 
 def _last_event(log: bytes) -> dict[str, Any]:
-    """The last whole line: a kill may have cut one."""
+    """The last complete event; a kill may have truncated the final line."""
     for line in reversed(log.splitlines()):
         try:
             return dict(json.loads(line))
@@ -125,12 +125,12 @@ def _last_event(log: bytes) -> dict[str, Any]:
 
 
 def _is_running(store: Store, name: str) -> bool:
-    """Whether a process holds one of the run's locks: a file's in a folder, in a bucket an object that it renews."""
+    """True if a process holds one of the run's locks: a file lock in a folder, a live lease in a bucket."""
     if isinstance(store, FileStore):
         folder = store.root / FOLDER / name
         return any((folder / lock).is_file() and _is_held(folder, lock) for lock in LOCKS)
     leases = read_all(store, _keys(name, *LOCKS))
-    stamps = [store.stamp(key) for key, held in leases.items() if held != FREE]
+    stamps = [store.stamp(key) for key, content in leases.items() if content != FREE]
     return any(stamp is not None and time.time() - int(stamp[0]) / 1e9 < LOST_S for stamp in stamps)
 
 

@@ -1,7 +1,7 @@
-"""This machine's copy of a run folder that lies in a bucket: programs write ordinary files, and the copy sends them.
+"""Local mirror of a run folder in an object store: programs write ordinary files, and the mirror uploads them.
 
-What is in the bucket counts. An index in the copy says of every file what it was when both held the same, so that
-only what changed since is brought or sent. Checkpoints have a module of their own: `bucket_checkpoints`.
+The bucket is the source of truth. An index records each file's state at the last sync, so that only changes are
+transferred. Checkpoints are handled by `bucket_checkpoints`.
 """
 
 from __future__ import annotations
@@ -19,20 +19,19 @@ from filelock import FileLock, Timeout
 from lmray.storage.files import MANIFEST, temporary_beside
 
 INDEX, LOCK = ".copy.json", ".copy.lock"
-"""Hidden, as all that belongs to one machine alone."""
+"""Hidden, like all machine-local files."""
 APART = ("checkpoint-", "rejected-", "ray-train", "trials")
-"""Folders whose names begin so are not sent: checkpoints, what Ray Train writes for itself, and a sweep's trials,
-each of which is a run of its own."""
+"""Name prefixes that are not synced: checkpoints, Ray Train's own files, and sweep trials, which are separate runs."""
 LAST = (MANIFEST, "result.json")
-"""They say that what lies beside them is whole."""
+"""Uploaded last, because they mark the files beside them as complete."""
 PROGRESS = "progress.json"
-"""How far an attempt is; nothing to whoever takes the run up after it."""
+"""Progress of one attempt; a later attempt ignores it."""
 SMALL_BYTES = 16 * 2**20
-"""Larger files are sent once they are whole, not while they are written."""
+"""Background syncs skip larger files, which may still be being written."""
 
 
 class Bucket(Protocol):
-    """What a run asks of a `lmray.storage.bucket_store.BucketStore`."""
+    """The operations of `lmray.storage.bucket_store.BucketStore` that a run needs."""
 
     root: Path
     place: str
@@ -51,59 +50,61 @@ class Bucket(Protocol):
 
 @dataclass
 class Index:
-    """What copy and bucket held when both were the same."""
+    """State of the mirror and the bucket at the last sync."""
 
     attempt: str = ""
-    """The last one that took the copy up."""
+    """The last attempt that used the mirror."""
     files: dict[str, list[Any]] = field(default_factory=dict)
-    """By name: the tag in the bucket, and the facts of the file here."""
+    """By file name: the ETag in the bucket and the stamp of the local file."""
 
 
 class RunCopy:
-    """The copy of the folder at `prefix` of `store`. Processes of one machine share it, one at a time."""
+    """Mirror of the folder at `prefix` of `store`. Processes on one machine share it and sync one at a time."""
 
     def __init__(self, store: Bucket, prefix: str):
         self.store, self.prefix, self.folder = store, prefix, store.root / prefix
 
     def bring(self, *, attempt: str | None = None, below: str = "", passing: bool = False) -> None:
-        """Fetches what others changed in the bucket, and removes what they removed. `attempt` names who takes the run
-        up: the first of its processes on a machine makes the copy exactly what the bucket holds, whatever an earlier
-        one left here. `below`: only what lies in that folder. `passing`: nothing where another process of this machine
-        brings or sends."""
-        with suppress(_BusyError), self._alone(wait=not passing) as index:
-            exactly = attempt is not None and index.attempt != attempt
-            there = {name: tag for name, tag in self._there().items() if name.startswith(below)}
-            for name, tag in there.items():
-                if exactly and name == PROGRESS:
+        """Downloads remote changes and applies remote deletions.
+
+        The first call with a new `attempt` on a machine resets the mirror to the bucket's content, discarding local
+        leftovers. `subfolder` limits the sync to that folder. With `background`, does nothing if another process on
+        this machine is syncing.
+        """
+        with suppress(_BusyError), self._locked_index(wait=not passing) as index:
+            reset = attempt is not None and index.attempt != attempt
+            remote = {name: tag for name, tag in self._remote_files().items() if name.startswith(below)}
+            for name, tag in remote.items():
+                if reset and name == PROGRESS:
                     continue
-                known, path = index.files.get(name), self.folder / name
-                if known is None or known[0] != tag or (exactly and known[1] != _facts(path)):
-                    self._fetch(name, path)
-                    index.files[name] = [tag, _facts(path)]
-            known_here = {*index.files, *(self._here() if exactly else ())}
-            for name in [one for one in known_here if one.startswith(below) and one not in there]:
+                synced, path = index.files.get(name), self.folder / name
+                if synced is None or synced[0] != tag or (reset and synced[1] != _stamp(path)):
+                    self._download(name, path)
+                    index.files[name] = [tag, _stamp(path)]
+            local_names = {*index.files, *(self._local_files() if reset else ())}
+            for name in [file for file in local_names if file.startswith(below) and file not in remote]:
                 (self.folder / name).unlink(missing_ok=True)
                 index.files.pop(name, None)
             index.attempt = attempt or index.attempt
 
     def send(self, *, passing: bool = False) -> None:
-        """Puts into the bucket what changed here since: first what others refer to, then what refers to it, and last
-        removes what is gone. `passing`: only what is small and may change again, and nothing where another process of
-        this machine brings or sends."""
-        with suppress(_BusyError), self._alone(wait=not passing) as index:
-            here = self._here()
-            changed = [name for name, facts in here.items() if index.files.get(name, [None, None])[1] != facts]
+        """Uploads local changes, completion markers last, then applies local deletions. With `background`, skips large
+        files and completion markers, and does nothing if another process on this machine is syncing."""
+        with suppress(_BusyError), self._locked_index(wait=not passing) as index:
+            local = self._local_files()
+            changed = [name for name, stamp in local.items() if index.files.get(name, [None, None])[1] != stamp]
             if passing:
-                changed = [name for name in changed if here[name][0] <= SMALL_BYTES and _last(name) == 0]
-            sent = {name: here[name] for name in sorted(changed, key=lambda one: (_last(one), one)) if self._send(name)}
-            tags = self._there() if sent else {}
-            index.files |= {name: [tags[name], facts] for name, facts in sent.items() if name in tags}
-            for name in [one for one in index.files if one not in here]:
+                changed = [name for name in changed if local[name][0] <= SMALL_BYTES and _upload_order(name) == 0]
+            changed.sort(key=lambda name: (_upload_order(name), name))
+            uploaded = {name: local[name] for name in changed if self._upload(name)}
+            tags = self._remote_files() if uploaded else {}
+            index.files |= {name: [tags[name], stamp] for name, stamp in uploaded.items() if name in tags}
+            for name in [file for file in index.files if file not in local]:
                 self.store.remove(f"{self.prefix}/{name}")
                 del index.files[name]
 
-    def _send(self, name: str) -> bool:
-        """False for a file that is gone meanwhile."""
+    def _upload(self, name: str) -> bool:
+        """Returns False if the file has been removed."""
         path = self.folder / name
         try:
             self.store.put(f"{self.prefix}/{name}", path if path.stat().st_size > SMALL_BYTES else path.read_bytes())
@@ -111,8 +112,8 @@ class RunCopy:
             return False
         return True
 
-    def _fetch(self, name: str, path: Path) -> None:
-        """Removed in the bucket meanwhile, the file stays as it is: the next one sees to it."""
+    def _download(self, name: str, path: Path) -> None:
+        """Leaves the local file if the object has been removed; the next pull deletes it."""
         path.parent.mkdir(parents=True, exist_ok=True)
         temporary = temporary_beside(path)
         try:
@@ -121,26 +122,26 @@ class RunCopy:
         finally:
             temporary.unlink(missing_ok=True)
 
-    def _there(self) -> dict[str, str]:
-        """Every loose file in the bucket, with its tag."""
-        found = {key.removeprefix(f"{self.prefix}/"): tag for key, tag in self.store.tags(f"{self.prefix}/").items()}
-        return {name: tag for name, tag in found.items() if is_sent(name.split("/"))}
+    def _remote_files(self) -> dict[str, str]:
+        """The ETag of every synced file in the bucket."""
+        etags = {key.removeprefix(f"{self.prefix}/"): tag for key, tag in self.store.tags(f"{self.prefix}/").items()}
+        return {name: tag for name, tag in etags.items() if is_sent(name.split("/"))}
 
-    def _here(self) -> dict[str, list[int]]:
-        """Every loose file in the copy, with its facts."""
-        found = {}
+    def _local_files(self) -> dict[str, list[int]]:
+        """The stamp of every synced local file."""
+        stamps = {}
         for folder, folders, files in os.walk(self.folder):
-            place = Path(folder).relative_to(self.folder).parts
-            folders[:] = [one for one in folders if is_sent([one])]
-            for name in filter(lambda one: is_sent([one]), files):
-                if (facts := _facts(Path(folder, name))) is not None:
-                    found["/".join([*place, name])] = facts
-        return found
+            parts = Path(folder).relative_to(self.folder).parts
+            folders[:] = [entry for entry in folders if is_sent([entry])]
+            for name in filter(lambda entry: is_sent([entry]), files):
+                if (stamp := _stamp(Path(folder, name))) is not None:
+                    stamps["/".join([*parts, name])] = stamp
+        return stamps
 
     @contextmanager
-    def _alone(self, *, wait: bool = True) -> Iterator[Index]:
-        """The index, for this process alone, and kept afterwards, also of what was done before an error. Raises
-        _BusyError where another is at it and this one does not `wait`."""
+    def _locked_index(self, *, wait: bool = True) -> Iterator[Index]:
+        """Locks the mirror and yields its index, which is saved on exit even after an error. Without `wait`, raises
+        _BusyError if another process holds the lock."""
         self.folder.mkdir(parents=True, exist_ok=True)
         lock = FileLock(self.folder / LOCK, timeout=-1 if wait else 0)
         try:
@@ -148,48 +149,48 @@ class RunCopy:
         except Timeout:
             raise _BusyError from None
         try:
-            index = _read(self.folder / INDEX)
-            before = _text(index)
+            index = _read_index(self.folder / INDEX)
+            before = _serialize(index)
             try:
                 yield index
             finally:
-                if (now := _text(index)) != before:
+                if (after := _serialize(index)) != before:
                     temporary = temporary_beside(self.folder / INDEX)
-                    temporary.write_text(now, encoding="utf-8")
+                    temporary.write_text(after, encoding="utf-8")
                     os.replace(temporary, self.folder / INDEX)
         finally:
             lock.release()
 
 
 class _BusyError(Exception):
-    """Another process of this machine brings or sends."""
+    """Another process on this machine is syncing."""
 
 
 def is_sent(parts: Iterable[str]) -> bool:
-    """Whether a file with these parts of a path is part of the run, and no checkpoint's."""
+    """True if a file with these path components is synced by the mirror."""
     return not any(part.startswith((".", *APART)) for part in parts)
 
 
-def _last(name: str) -> int:
-    """The place in the order in which files are sent."""
+def _upload_order(name: str) -> int:
+    """Upload order: 0 for ordinary files, higher for completion markers."""
     return LAST.index(file) + 1 if (file := name.rpartition("/")[2]) in LAST else 0
 
 
-def _facts(path: Path) -> list[int] | None:
-    """What is another once the file was written again."""
+def _stamp(path: Path) -> list[int] | None:
+    """Size, modification time and inode, which change when the file is rewritten; None if it is missing."""
     try:
-        facts = path.stat()
+        stat = path.stat()
     except FileNotFoundError:
         return None
-    return [facts.st_size, facts.st_mtime_ns, facts.st_ino]
+    return [stat.st_size, stat.st_mtime_ns, stat.st_ino]
 
 
-def _read(path: Path) -> Index:
+def _read_index(path: Path) -> Index:
     try:
         return Index(**json.loads(path.read_text(encoding="utf-8")))
     except (OSError, ValueError, TypeError):  # there is none yet, or the machine went off in the midst
         return Index()
 
 
-def _text(index: Index) -> str:
+def _serialize(index: Index) -> str:
     return json.dumps({"attempt": index.attempt, "files": index.files})

@@ -1,6 +1,6 @@
-"""A run's name belongs to what it began as: the same name with other content is refused.
+"""Resume check: a run's name cannot be reused for a job with different settings, model or data.
 
-The same model and data, read from another place, are no other content.
+The same model and data read from another location count as unchanged.
 """
 
 from __future__ import annotations
@@ -15,50 +15,53 @@ from lmray.storage.files import read_json
 
 DIGESTED = ("model", "data")
 LONGER = ("train.max_steps:", "train.num_train_epochs:")
-"""What is changed to train for longer."""
+"""Fields that users change to train for longer."""
 PLACE = "source"
-"""Fields of this name say where something lies that a digest stands for."""
+"""Fields of this name hold the location of content that is compared by digest instead."""
 
 
-def is_same_plan(one: Mapping[str, Any], other: Mapping[str, Any], *, others: Sequence[str] = ()) -> bool:
-    """Whether both are plans of one run; they have what `check_same_plan` says."""
-    return one["run_key"] == other["run_key"] or _content(one, others) == _content(other, others)
+def is_same_plan(plan: Mapping[str, Any], other: Mapping[str, Any], *, others: Sequence[str] = ()) -> bool:
+    """True if both plans describe the same run; see `check_same_plan` for their keys."""
+    return plan["run_key"] == other["run_key"] or _content(plan, others) == _content(other, others)
 
 
 def check_same_plan(
-    before: Mapping[str, Any], now: Mapping[str, Any], folder: Path, *, others: Sequence[str] = ()
+    stored: Mapping[str, Any], current: Mapping[str, Any], folder: Path, *, others: Sequence[str] = ()
 ) -> None:
-    """Raises ConfigError where plan `before`, which the run in `folder` began with, is of another run than plan `now`.
-
-    Both have `run_key`, `fields` (those that decide the result, by dotted path), `model` and `data` with a `digest`,
-    and the entries `others`. The error names what differs.
-    """
-    if is_same_plan(before, now, others=others):
+    """Raises ConfigError, naming the differences, if plan `current` cannot resume the run of plan `stored`. Both have
+    `run_key`, `fields` (those that affect the result), `model` and `data` with a `digest`, and `extra_keys`."""
+    if is_same_plan(stored, current, others=others):
         return
-    was, fields = before["fields"], now["fields"]
-    keys = sorted({*was, *fields})
-    changed = [f"{key}: {was.get(key)} -> {fields.get(key)}" for key in keys if was.get(key) != fields.get(key)]
-    changed += [f"{part} digest" for part in DIGESTED if before[part]["digest"] != now[part]["digest"]]
-    changed += [other for other in others if before[other] != now[other]]
+    stored_fields, fields = stored["fields"], current["fields"]
+    keys = sorted({*stored_fields, *fields})
+    changed = [
+        f"{key}: {stored_fields.get(key)} -> {fields.get(key)}"
+        for key in keys
+        if stored_fields.get(key) != fields.get(key)
+    ]
+    changed += [f"{part} digest" for part in DIGESTED if stored[part]["digest"] != current[part]["digest"]]
+    changed += [other for other in others if stored[other] != current[other]]
     only_longer = all(change.startswith(LONGER) for change in changed)
-    hint = (only_longer and _training_on(now["name"], folder)) or HINT
-    raise ConfigError(f"run `{now['name']}`", "is already there with other content: " + "; ".join(changed), hint=hint)
+    hint = (only_longer and _further_training_hint(current["name"], folder)) or HINT
+    raise ConfigError(
+        f"run `{current['name']}`", "already exists with different settings: " + "; ".join(changed), hint=hint
+    )
 
 
-def _training_on(name: str, folder: Path) -> str | None:
-    """How to go on from the result of the run in `folder`, where it is done and kept."""
+def _further_training_hint(name: str, folder: Path) -> str | None:
+    """A hint on training further from the run's artifact, or None if it registered none."""
     path = folder / "result.json"
-    kept = read_json(path, hint=HINT).get("artifact") if path.is_file() else None
-    return kept and f"`name={name}-2 model.source=artifact:{kept}` trains on from its result; {HINT}"
+    artifact = read_json(path, hint=HINT).get("artifact") if path.is_file() else None
+    return artifact and f"`name={name}-2 model.source=artifact:{artifact}` continues training from its result; {HINT}"
 
 
 def _content(plan: Mapping[str, Any], others: Sequence[str]) -> list[Any]:
     digests = [plan[part]["digest"] for part in DIGESTED]
-    return [_without_places(plan["fields"]), digests, [plan[other] for other in others]]
+    return [_without_sources(plan["fields"]), digests, [plan[other] for other in others]]
 
 
-def _without_places(value: Any) -> Any:
+def _without_sources(value: Any) -> Any:
     if isinstance(value, Mapping):
-        kept = {key: inner for key, inner in value.items() if key.rpartition(".")[2] != PLACE}
-        return {key: _without_places(inner) for key, inner in kept.items()}
-    return [_without_places(inner) for inner in value] if isinstance(value, (list, tuple)) else value
+        remaining = {key: inner for key, inner in value.items() if key.rpartition(".")[2] != PLACE}
+        return {key: _without_sources(inner) for key, inner in remaining.items()}
+    return [_without_sources(inner) for inner in value] if isinstance(value, (list, tuple)) else value

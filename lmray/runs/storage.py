@@ -1,6 +1,6 @@
-"""Where a run lives: a folder that all its machines see, or a bucket, of which each machine has a copy.
+"""Run storage: a folder shared by all machines, or a bucket with a local mirror on each.
 
-Contexts and adapters ask a `Home`, and know nothing of the difference. For a folder most of it does nothing.
+Contexts and launchers use `RunStorage` and do not know the difference. For a shared folder most methods are no-ops.
 """
 
 from __future__ import annotations
@@ -21,68 +21,68 @@ from lmray.storage.store import HasRuns, Store, open_store
 
 
 class Home(Protocol):
-    """A run's."""
+    """Storage of one run: its files, write lock, stop request and checkpoints."""
 
     folder: Path
     """The run folder on this machine."""
     place: str
-    """Its name for people, the same on all machines."""
+    """Path or URL for messages, the same on all machines."""
     is_shared: bool
-    """Whether all machines see `folder` itself."""
+    """True if all machines see `folder` itself."""
 
     def bring(self) -> None:
-        """Makes `folder` what the store holds, without checkpoints; to be called before a process reads it."""
+        """Syncs `folder` from the store, except for checkpoints. Call it before reading the folder."""
         ...
 
     def exists(self) -> bool:
-        """Whether there is anything of it."""
+        """True if the run has any files."""
         ...
 
     def beside(self, name: str) -> Home:
-        """Where a run of that name lives, in the same place."""
+        """Storage of the run `name` in the same parent folder."""
         ...
 
     def move(self, name: str) -> None:
-        """Gives the run another name, which is free. To be called by its only writer."""
+        """Renames the run to the unused `name`. Requires the write lock."""
         ...
 
     def only_writer(self, *, lock_name: str = ".lock", wait_s: float = 0) -> AbstractContextManager[None]:
-        """See `lmray.storage.files.only_writer`; over all machines."""
+        """Like `lmray.storage.files.write_lock`, across all machines."""
         ...
 
     def kept(self, patience: Patience, *, attempt: str | None = None) -> AbstractContextManager[None]:
-        """What a process writes into `folder` within the block lasts: it is sent beside the work, and all of it has
-        been at the block's end. `attempt`: the same for all processes that work on the run together."""
+        """Uploads files written to `folder` in the background, and all remaining ones on exit. `attempt` is shared by
+        all processes that work on the run together."""
         ...
 
     def followed(self) -> AbstractContextManager[None]:
-        """Within the block `folder` shows what others write, a few seconds late."""
+        """Keeps `folder` up to date with other machines' writes, with a delay of a few seconds."""
         ...
 
     def look(self) -> None:
-        """Brings what others wrote meanwhile; what is written here stays. Nothing where the store is away."""
+        """Pulls remote changes once and keeps local ones. Does nothing if the store is unavailable."""
         ...
 
     def take_up(self, attempt: str) -> None:
-        """`bring` for one of several processes that work on the run together, which `attempt` names."""
+        """Like `pull`, for one of several processes that share `attempt`."""
         ...
 
     def send(self) -> None:
-        """Returns once what was written into `folder` so far lasts."""
+        """Blocks until everything written to `folder` so far is in the store."""
         ...
 
     def ask_to_stop(self) -> None:
-        """Asks the workers of the run to save and end, wherever they are."""
+        """Asks the run's workers, on any machine, to save and exit."""
         ...
 
     def is_asked_to_stop(self) -> bool: ...
 
     def forget_stop(self) -> None:
-        """Nobody has asked the next attempt to stop."""
+        """Clears the stop request before the next attempt."""
         ...
 
     def begin(self, step: int) -> str:
-        """Where the ranks put their parts of the checkpoint of `step`: a name for `add_part` and `commit_parts`."""
+        """Starts the checkpoint of `step`; returns the staging name for `add_part` and `commit_parts`."""
         ...
 
     def add_part(self, part: Path, name: str, rank: int) -> None: ...
@@ -90,27 +90,27 @@ class Home(Protocol):
     def commit_parts(self, name: str, step: int, *, num_parts: int) -> None: ...
 
     def adopt(self, part: Path, name: str) -> None:
-        """This rank needs its `part` no more, and may have to read it again."""
+        """Hands over this rank's committed `part`, which may serve as a local cache for reading it back."""
         ...
 
     def commit(self, source: Path, step: int) -> None:
-        """Makes the sealed folder `source` the checkpoint of `step`, there whole or not at all."""
+        """Atomically commits the finished folder `source` as the checkpoint of `step`."""
         ...
 
     def newest_good(self, say: Callable[[str], None]) -> Path | None:
-        """What `lmray.runs.checkpoints.newest_good` gives, after tidying. To be called by the only writer."""
+        """Cleans up, then returns `lmray.runs.checkpoints.find_latest_valid`. Requires the write lock."""
         ...
 
     def here(self, folder: Path) -> Path:
-        """`folder`, which lies in the run folder, once this machine has all of it; or one file of the checkpoint that
-        the run resumes from. Raises ArtifactError where a checkpoint's file is damaged."""
+        """Makes a subfolder of the run, or one file of the checkpoint being resumed, available on this machine and
+        returns its path. Raises ArtifactError if a checkpoint file is corrupt."""
         ...
 
     def remove_old(self) -> None: ...
 
 
 class FolderHome:
-    """A folder that all machines see."""
+    """Storage of a run in a folder shared by all machines."""
 
     is_shared = True
 
@@ -184,28 +184,28 @@ class FolderHome:
 
 
 def home_of(store: Store, prefix: str) -> Home:
-    """Where the run at `prefix` of `store` lives, which does not wait for a bucket itself."""
+    """Storage of the run at `prefix` of `store`, which must not retry by itself."""
     if isinstance(store, FileStore):
         return FolderHome(store.root / prefix)
     return BucketHome(cast("Bucket", store), prefix)
 
 
 def run_home(job: HasRuns, place: str | None = None) -> Home:
-    """Where a job of any kind runs; see `run_folder`. `place`: elsewhere in its store, as trials of a sweep do."""
+    """Storage of the run of `job`; see `run_folder`. `prefix` overrides its place in the store, as for sweep trials."""
     return home_of(open_store(job.storage, patience=None), place or f"runs/{job.name}")
 
 
 def brought(job: HasRuns) -> Path:
-    """The run folder of `job` on this machine, with what the store holds of it."""
-    home = run_home(job)
-    home.bring()
-    return home.folder
+    """Pulls the run of `job` from the store and returns its local folder."""
+    storage = run_home(job)
+    storage.bring()
+    return storage.folder
 
 
 def named_run(name: str, place: str | None = None) -> Home | None:
-    """Where the run of that name in the store at `place` lives, brought to this machine; None where there is none."""
-    home = home_of(open_store(place, patience=None), f"runs/{name}")
-    if not home.exists():
+    """Pulls the run `name` from the store at `location` and returns its storage, or None if it does not exist."""
+    storage = home_of(open_store(place, patience=None), f"runs/{name}")
+    if not storage.exists():
         return None
-    home.bring()
-    return home
+    storage.bring()
+    return storage

@@ -1,6 +1,6 @@
-"""The store in a bucket, one object a key: S3 and what speaks like it, Google Cloud Storage, Azure.
+"""Object store backend, one object per key: S3 and compatible servers, Google Cloud Storage, Azure.
 
-Options and credentials are read from the environment under the names that the clouds' own tools use.
+Options and credentials are read from the environment variables that the clouds' own tools use.
 """
 
 from __future__ import annotations
@@ -36,64 +36,64 @@ T = TypeVar("T")
 
 SCHEMES = ("s3", "gs", "az")
 PART_BYTES = 16 * 2**20
-"""Larger files travel in parts of this size, CONNECTIONS of them at a time."""
+"""Larger files are transferred in parts of this size, CONNECTIONS parts at a time."""
 CONNECTIONS = 8
 SMALL_UPLOAD_BYTES = 256 * 2**10
 """Up to this size an upload is an ordinary request, which READ_TIMEOUT limits; see `bucket_upload` for larger ones."""
 READ_TIMEOUT = "30s"
 COPIED_BYTES = 5 * 10**9
-"""S3 copies no larger object in one request."""
+"""The largest object that S3 copies in one request."""
 MOST_PARTS = 9000
-"""A cloud takes 10,000 at most."""
+"""Clouds accept at most 10,000 parts."""
 ENDPOINTS = ("AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT", "AZURE_STORAGE_ENDPOINT", "AZURE_ENDPOINT")
 WAITING = Patience()
 MARK = ".lmray"
 """The object on which conditional writes are tested."""
 _REACHED: set[str] = set()
-"""Places at which a request of this process has succeeded."""
+"""Locations to which a request from this process has succeeded."""
 
 
 class BucketStore:
-    """Keys are objects below a URL like `s3://bucket/path`."""
+    """A store whose keys are objects below a URL like `s3://bucket/path`."""
 
     def __init__(self, url: str, *, patience: Patience | None = WAITING, retries: int = 2):
-        """`patience` waits where the bucket is away for a while; with None that is a StoreAwayError at once. Either
-        begins after a few quick `retries`. Raises ConfigError for a URL of no bucket."""
+        """Each request is repeated up to `retries` times in quick succession. After that `retry` backs off through an
+        outage; with None, StoreUnavailableError is raised at once. Raises ConfigError for an invalid URL."""
         self.place = checked_url(url)
         self.root = cache_root() / "buckets" / hashlib.sha256(self.place.encode()).hexdigest()[:16]
-        self._patience, self._retries = patience, retries
+        self._retry, self._retries = patience, retries
         self._upload_clients: dict[int, ObjectStore] = {}
         self._is_checked = False
 
     def get(self, key: str) -> bytes | None:
-        held = self._ask(f"reading {self.place}/{key}", lambda: self._held(key))
-        return None if held is None else held[0]
+        stored = self._ask(f"reading {self.place}/{key}", lambda: self._read(key))
+        return None if stored is None else stored[0]
 
     def put(self, key: str, content: bytes | Path) -> None:
         size = len(content) if isinstance(content, bytes) else content.stat().st_size
         part = max(PART_BYTES, -(-size // MOST_PARTS))
-        what = f"writing {self.place}/{key}"
-        PULSE.beat(what)
+        action = f"writing {self.place}/{key}"
+        PULSE.beat(action)
         if size <= SMALL_UPLOAD_BYTES:
-            self._ask(what, lambda: obstore.put(self._bucket, key, content))
+            self._ask(action, lambda: obstore.put(self._client, key, content))
             return
         client = self._upload_client(min(size, part * CONNECTIONS))
         self._upload(
-            what, lambda: obstore.put_async(client, key, content, chunk_size=part, max_concurrency=CONNECTIONS)
+            action, lambda: obstore.put_async(client, key, content, chunk_size=part, max_concurrency=CONNECTIONS)
         )
 
-    def _upload(self, what: str, request: Callable[[], Awaitable[object]]) -> None:
-        """Runs a request whose response may take long, for as long as the server answers other requests."""
+    def _upload(self, action: str, request: Callable[[], Awaitable[object]]) -> None:
+        """Runs a slow request for as long as the server responds to health probes."""
 
         async def is_alive() -> bool:
-            PULSE.beat(what)
+            PULSE.beat(action)
             try:
-                await obstore.head_async(self._bucket_once, MARK)
+                await obstore.head_async(self._client_without_retries, MARK)
             except (BaseError, OSError) as error:
                 return not is_unanswered(error)
             return True
 
-        self._ask(what, lambda: run_while_alive(request, is_alive, place=self.place))
+        self._ask(action, lambda: run_while_alive(request, is_alive, place=self.place))
 
     def fetch(self, key: str, path: Path) -> bool:
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -101,7 +101,7 @@ class BucketStore:
         try:
             with open(path, "wb") as file:
                 done: set[tuple[str | None, int]] = set()
-                if self._ask(f"reading {self.place}/{key}", lambda: self._bring(key, file.fileno(), done)):
+                if self._ask(f"reading {self.place}/{key}", lambda: self._download(key, file.fileno(), done)):
                     return True
         except BaseException:
             path.unlink(missing_ok=True)
@@ -112,11 +112,11 @@ class BucketStore:
     def digest(self, key: str) -> str | None:
         def read() -> str | None:
             PULSE.beat(f"reading {self.place}/{key}")
-            found, digest = self._found(key), hashlib.sha256()
-            for part in found.stream(PART_BYTES) if found else ():
+            response, digest = self._open(key), hashlib.sha256()
+            for part in response.stream(PART_BYTES) if response else ():
                 digest.update(part)
                 PULSE.beat(f"reading {self.place}/{key}")
-            return digest.hexdigest() if found else None
+            return digest.hexdigest() if response else None
 
         return self._ask(f"reading {self.place}/{key}", read)
 
@@ -124,47 +124,49 @@ class BucketStore:
         return sorted(self.sizes(prefix))
 
     def sizes(self, prefix: str) -> dict[str, int]:
-        return {one["path"]: one["size"] for one in self._below(prefix) if not _is_hidden(one["path"])}
+        return {meta["path"]: meta["size"] for meta in self._list_objects(prefix) if not _is_hidden(meta["path"])}
 
     def tags(self, prefix: str) -> dict[str, str]:
-        """The keys of `list`, each with what is another whenever it holds something else."""
-        return {one["path"]: one["e_tag"] or "" for one in self._below(prefix) if not _is_hidden(one["path"])}
+        """The ETag of each key of `list`."""
+        return {
+            meta["path"]: meta["e_tag"] or "" for meta in self._list_objects(prefix) if not _is_hidden(meta["path"])
+        }
 
     def list_all(self, prefix: str) -> Sequence[str]:
-        """The keys of `list` and the hidden ones."""
-        return sorted(one["path"] for one in self._below(prefix))
+        """Like `list`, including hidden keys."""
+        return sorted(meta["path"] for meta in self._list_objects(prefix))
 
     def listed(self, prefix: str) -> Listing:
-        return Listing({one["path"]: _stamp(one) for one in self._below(prefix)})
+        return Listing({meta["path"]: _stamp(meta) for meta in self._list_objects(prefix)})
 
-    def _below(self, prefix: str) -> Sequence[ObjectMeta]:
-        """All objects below folder `prefix`, hidden ones too."""
+    def _list_objects(self, prefix: str) -> Sequence[ObjectMeta]:
+        """Metadata of all objects below folder `prefix`, including hidden ones."""
 
-        def ask() -> Sequence[ObjectMeta]:
+        def request() -> Sequence[ObjectMeta]:
             return [
-                one for page in obstore.list(self._bucket, prefix.strip("/") or None, chunk_size=1000) for one in page
+                meta for page in obstore.list(self._client, prefix.strip("/") or None, chunk_size=1000) for meta in page
             ]
 
-        return self._ask(f"listing {self.place}/{prefix}", ask)
+        return self._ask(f"listing {self.place}/{prefix}", request)
 
     def folders(self, prefix: str) -> list[str]:
-        """From the keys: a listing by delimiter still names emptied folders on servers with real ones (SeaweedFS)."""
+        """Derived from the keys: with real folders (SeaweedFS), a listing by delimiter includes empty ones."""
         return [*self.listed(prefix).folders(prefix)]
 
     def stamp(self, key: str) -> tuple[int | str, ...] | None:
-        def ask() -> tuple[int | str, ...] | None:
+        def request() -> tuple[int | str, ...] | None:
             try:
-                facts = obstore.head(self._bucket, key)
+                meta = obstore.head(self._client, key)
             except FileNotFoundError:
                 return None
-            return _stamp(facts)
+            return _stamp(meta)
 
-        return self._ask(f"looking at {self.place}/{key}", ask)
+        return self._ask(f"checking {self.place}/{key}", request)
 
     def compare_and_swap(self, key: str, expected: bytes | None, content: bytes) -> bool:
-        """Where an answer is lost, the write is asked for again, and what is there then counts as its own if it is
-        equal: `content` that two may write at once must say whose it is. Raises CapacityError where the server ignores
-        conditional writes."""
+        """If a response is lost the write is retried, and stored content equal to `content` counts as success. Content
+        that two processes may write concurrently must therefore identify its writer. Raises CapacityError if the server
+        ignores conditional writes."""
         if not self._is_checked:
             self.check_writable()
         tries = 0
@@ -172,13 +174,18 @@ class BucketStore:
         def swap() -> bool:
             nonlocal tries
             tries += 1
-            held = self._held(key) if expected is not None or tries > 1 else None
-            if tries > 1 and held is not None and held[0] == content:
+            stored = self._read(key) if expected is not None or tries > 1 else None
+            if tries > 1 and stored is not None and stored[0] == content:
                 return True
-            if (None if held is None else held[0]) != expected:
+            if (None if stored is None else stored[0]) != expected:
                 return False
             try:
-                obstore.put(self._bucket_once, key, content, mode="create" if held is None else _version(held[1]))
+                obstore.put(
+                    self._client_without_retries,
+                    key,
+                    content,
+                    mode="create" if stored is None else _precondition(stored[1]),
+                )
             except (AlreadyExistsError, PreconditionError):
                 return False
             return True
@@ -186,9 +193,9 @@ class BucketStore:
         return self._ask(f"writing {self.place}/{key}", swap)
 
     def copy(self, key: str, target: str) -> None:
-        """Sets `target` to what `key` holds; the content stays where it is, unless it is more than a cloud copies."""
+        """Copies `key` to `target`: on the server, or through this machine if it exceeds MAX_COPY_BYTES."""
         if (size := int((self.stamp(key) or [0])[-1])) <= COPIED_BYTES:
-            client = self._upload_client(min(size, PART_BYTES * CONNECTIONS))  # a server may answer only at the end
+            client = self._upload_client(min(size, PART_BYTES * CONNECTIONS))  # a server may respond only at the end
             self._upload(f"copying {self.place}/{key}", lambda: obstore.copy_async(client, key, target))
             return
         with tempfile.TemporaryDirectory(prefix="lmray-") as scratch:
@@ -196,32 +203,32 @@ class BucketStore:
                 self.put(target, Path(scratch) / "object")
 
     def remove(self, *keys: str) -> None:
-        found = [
-            one for key in keys for one in ([key] if key[-1] != "/" else [one["path"] for one in self._below(key)])
-        ]
+        targets = []
+        for key in keys:
+            targets += [meta["path"] for meta in self._list_objects(key)] if key.endswith("/") else [key]
 
-        def ask() -> None:
+        def request() -> None:
             try:
-                obstore.delete(self._bucket, found)
-            except FileNotFoundError as error:  # some clouds say so of a key, and may have left out those after it
+                obstore.delete(self._client, targets)
+            except FileNotFoundError as error:  # some clouds report a missing key and may skip the keys after it
                 if is_no_bucket(error):
                     raise
-                for key in found:
+                for key in targets:
                     with suppress(FileNotFoundError):
-                        obstore.delete(self._bucket, key)
+                        obstore.delete(self._client, key)
 
-        if found:
-            self._ask(f"removing {self.place}/{found[0]}", ask)
+        if targets:
+            self._ask(f"removing {self.place}/{targets[0]}", request)
 
     def check_writable(self) -> None:
         self._ask(f"writing to {self.place}", self._check_conditional_writes)
         self._is_checked = True
 
     def _check_conditional_writes(self) -> None:
-        """Needs the server, the bucket and the right to write, and demands a refusal for each kind of condition."""
-        if self._write_mark("create") and self._write_mark("create"):
+        """Checks the server, the bucket and write permission, and that both kinds of precondition are enforced."""
+        if self._write_probe("create") and self._write_probe("create"):
             ignored = "If-None-Match"
-        elif self._write_mark({"e_tag": f'"{"0" * 32}"', "version": "1"}):
+        elif self._write_probe({"e_tag": f'"{"0" * 32}"', "version": "1"}):
             ignored = "If-Match"
         else:
             return
@@ -232,55 +239,55 @@ class BucketStore:
             hint="upgrade the server, or set `storage` in the job, or LMRAY_STORE, to a folder that all nodes share",
         )
 
-    def _write_mark(self, condition: Any) -> bool:
-        """Whether the server accepted the write."""
+    def _write_probe(self, condition: Any) -> bool:
+        """Writes the probe object; returns whether the server accepted the write."""
         try:
-            obstore.put(self._bucket_once, MARK, b"a store of lmray\n", mode=condition)
+            obstore.put(self._client_without_retries, MARK, b"a store of lmray\n", mode=condition)
         except (AlreadyExistsError, PreconditionError):
             return False
         return True
 
-    def _held(self, key: str) -> tuple[bytes, ObjectMeta] | None:
-        found = self._found(key)
-        return None if found is None else (bytes(found.bytes()), found.meta)
+    def _read(self, key: str) -> tuple[bytes, ObjectMeta] | None:
+        response = self._open(key)
+        return None if response is None else (bytes(response.bytes()), response.meta)
 
-    def _found(self, key: str) -> GetResult | None:
+    def _open(self, key: str) -> GetResult | None:
         try:
-            return obstore.get(self._bucket, key)
+            return obstore.get(self._client, key)
         except FileNotFoundError as error:
             if is_no_bucket(error):
                 raise
             return None
 
-    def _bring(self, key: str, file: int, done: set[tuple[str | None, int]]) -> bool:
-        """Writes the content of `key` to `file`; parts in `done` are there already, from an earlier try."""
-        found = self._found(key)
-        if found is None:
+    def _download(self, key: str, file: int, done: set[tuple[str | None, int]]) -> bool:
+        """Downloads `key` to the descriptor `file`, skipping the parts in `done`, which an earlier attempt wrote."""
+        response = self._open(key)
+        if response is None:
             return False
-        size, version = found.meta["size"], found.meta["e_tag"]
+        size, version = response.meta["size"], response.meta["e_tag"]
         os.ftruncate(file, size)
         if size <= PART_BYTES:
-            os.pwrite(file, found.bytes(), 0)
+            os.pwrite(file, response.bytes(), 0)
             return True
 
         def part(start: int) -> None:
             if (version, start) not in done:
                 options: Any = {"range": (start, min(start + PART_BYTES, size)), "if_match": version}
-                os.pwrite(file, obstore.get(self._bucket, key, options=options).bytes(), start)
+                os.pwrite(file, obstore.get(self._client, key, options=options).bytes(), start)
                 done.add((version, start))
                 PULSE.beat(f"reading {self.place}/{key}")
 
         with ThreadPoolExecutor(CONNECTIONS) as pool:
             try:
                 list(pool.map(part, range(0, size, PART_BYTES)))
-            except PreconditionError:  # written again meanwhile
-                return self._bring(key, file, done)
+            except PreconditionError:  # overwritten during the download
+                return self._download(key, file, done)
         return True
 
-    def _ask(self, what: str, request: Callable[[], T]) -> T:
-        """What `request` gives, waited for; errors in lmray's words, without the address of the request."""
+    def _ask(self, action: str, request: Callable[[], T]) -> T:
+        """Runs `request` with retries and translates its errors, which also strips the request URL."""
 
-        def explaining() -> T:
+        def attempt() -> T:
             try:
                 result = request()
             except (BaseError, FileNotFoundError) as error:
@@ -288,17 +295,17 @@ class BucketStore:
             _REACHED.add(self.place)
             return result
 
-        if self._patience is None:
-            return explaining()
-        return self._patience(what, explaining, hint=f"once {self.place} answers, the same command goes on")
+        if self._retry is None:
+            return attempt()
+        return self._retry(action, attempt, hint=f"rerun the command once {self.place} is reachable")
 
     @cached_property
-    def _bucket(self) -> ObjectStore:
+    def _client(self) -> ObjectStore:
         return self._connect(self._retries)
 
     @cached_property
-    def _bucket_once(self) -> ObjectStore:
-        """For conditional writes: one that is asked for again unseen would be refused by what it wrote itself."""
+    def _client_without_retries(self) -> ObjectStore:
+        """Client without retries, for conditional writes: a hidden retry would conflict with its own first write."""
         return self._connect(0)
 
     def _upload_client(self, bytes_in_flight: int) -> ObjectStore:
@@ -314,7 +321,7 @@ class BucketStore:
         if upload_timeout_s is not None:
             options.pop("read_timeout")
             options["timeout"] = timedelta(seconds=upload_timeout_s)
-            # A slow part that fails is sent again, not the whole file; longer, and its signature could expire.
+            # Retry a slow part that fails, not the whole file. With a longer timeout its signature could expire.
             config["retry_timeout"] = timedelta(minutes=4)
         try:
             return from_url(self.place, client_options=options, retry_config=config)
@@ -323,7 +330,7 @@ class BucketStore:
 
 
 class Listing:
-    """What one listing of a folder says, under the verbs of a store."""
+    """Snapshot of a folder listing; implements `KeyListing`."""
 
     def __init__(self, stamps: Mapping[str, tuple[int | str, ...]]):
         self._stamps = stamps
@@ -337,19 +344,18 @@ class Listing:
 
     def folders(self, prefix: str) -> Sequence[str]:
         below = f"{prefix.strip('/')}/".lstrip("/")
-        found = (key.removeprefix(below) for key in self._stamps if key.startswith(below))
-        return sorted({rest.partition("/")[0] for rest in found if "/" in rest})
+        relative = (key.removeprefix(below) for key in self._stamps if key.startswith(below))
+        return sorted({rest.partition("/")[0] for rest in relative if "/" in rest})
 
 
 def client_options(environment: Mapping[str, str]) -> ClientConfig:
-    """How to connect: limits that notice a server that fell silent, and not one that sends much. Raises ConfigError for
-    an endpoint that is no URL."""
+    """Options whose timeouts detect a silent server but allow long downloads. Raises ConfigError for a bad URL."""
     options: ClientConfig = {"connect_timeout": "5s", "read_timeout": READ_TIMEOUT, "allow_http": False}
     options["timeout"] = "30days"  # obstore cannot turn it off, and `digest` reads an object of any size in one request
     for name in ENDPOINTS:
         endpoint = environment.get(name) or "https://"
         if not re.match(r"https?://", endpoint):
-            raise ConfigError(name, "is no URL", allowed="like http://minio.example:9000")
+            raise ConfigError(name, "is not a URL", allowed="like http://minio.example:9000")
         options["allow_http"] = options["allow_http"] or endpoint.startswith("http://")
     if bundle := environment.get("AWS_CA_BUNDLE"):
         options["root_certificate"] = Path(bundle).read_bytes()
@@ -357,28 +363,30 @@ def client_options(environment: Mapping[str, str]) -> ClientConfig:
 
 
 def checked_url(url: str) -> str:
-    """`url` without a slash at its end. Raises ConfigError for one that names no bucket, or that holds a secret."""
+    """Returns `url` without a trailing slash. Raises ConfigError if it names no bucket or may contain a secret."""
     scheme, _, rest = url.partition("://")
     if scheme not in SCHEMES:
-        allowed = "a folder that every node sees, " + ", ".join(f"{one}://BUCKET/PATH" for one in SCHEMES)
-        raise ConfigError("storage", f"`{scheme}://` is no store", allowed=allowed, hint=did_you_mean(scheme, SCHEMES))
+        allowed = "a folder shared by all nodes, " + ", ".join(f"{known}://BUCKET/PATH" for known in SCHEMES)
+        problem = f"unsupported scheme `{scheme}://`"
+        raise ConfigError("storage", problem, allowed=allowed, hint=did_you_mean(scheme, SCHEMES))
     if re.search(r"[@?#:]", rest):
         hint = "credentials belong in the environment, where the cloud's own tools look for them"
-        raise ConfigError("storage", f"`{scheme}://...` holds more than a place", allowed="s3://BUCKET/PATH", hint=hint)
+        problem = f"`{scheme}://...` contains more than a bucket and a path"
+        raise ConfigError("storage", problem, allowed="s3://BUCKET/PATH", hint=hint)
     rest = rest.rstrip("/")
     if not rest or any(part in ("", ".", "..") for part in rest.split("/")):
         raise ConfigError("storage", f"`{url}` names no bucket", allowed=f"{scheme}://BUCKET/PATH")
     return f"{scheme}://{rest}"
 
 
-def _stamp(facts: ObjectMeta) -> tuple[int | str, ...]:
-    """The same of a key that was looked at and of one that was listed: the time is told in seconds or finer."""
-    return int(facts["last_modified"].timestamp()) * 10**9, facts["e_tag"] or "", facts["size"]
+def _stamp(meta: ObjectMeta) -> tuple[int | str, ...]:
+    """Truncates the time to seconds, so that HEAD and LIST responses give the same stamp."""
+    return int(meta["last_modified"].timestamp()) * 10**9, meta["e_tag"] or "", meta["size"]
 
 
-def _version(facts: ObjectMeta) -> Any:
-    """Names the object that was read: Google goes by its version, the others by its tag."""
-    return {name: value for name in ("e_tag", "version") if (value := facts.get(name)) is not None}
+def _precondition(meta: ObjectMeta) -> Any:
+    """Precondition that identifies the object: Google uses its version, the other clouds its ETag."""
+    return {name: value for name in ("e_tag", "version") if (value := meta.get(name)) is not None}
 
 
 def _is_hidden(key: str) -> bool:

@@ -1,8 +1,8 @@
-"""Large uploads, which tell a slow link from a dead server.
+"""Large uploads, with timeouts that distinguish a slow link from a dead server.
 
 obstore's `read_timeout` runs from the start of a request to its response, so it also ends an upload that is merely
-slow, and obstore reports no progress within a part. These uploads therefore have no read timeout. A HEAD request
-beside them checks that the server is alive, and a timeout by size ends a single connection that stalls.
+slow, and obstore reports no progress within a part. These uploads therefore have no read timeout. A concurrent HEAD
+request checks that the server is alive, and a size-based timeout ends a single connection that stalls.
 """
 
 from __future__ import annotations
@@ -16,21 +16,21 @@ from lmray.units import human_seconds
 
 PROBE_INTERVAL_S = 10.0
 MAX_SILENCE_S = 60.0
-"""An upload is cancelled when no probe was answered for this long. One lost probe on a saturated link is not enough."""
+"""An upload is canceled when no probe succeeded for this long. One lost probe on a saturated link is not enough."""
 MIN_BYTES_PER_S = 64 * 2**10
-"""The slowest link, for one process, on which an upload finishes: 0.5 Mbit/s."""
+"""Minimum bandwidth per process at which an upload finishes: 0.5 Mbit/s."""
 
 
 def request_timeout_s(bytes_in_flight: int) -> int:
-    """Timeout of one request of an upload whose concurrent requests carry so many bytes together. Sizes are rounded up
-    to a power of two, so that few clients serve all uploads."""
+    """Per-request timeout of an upload with `bytes_in_flight` in its concurrent requests. Sizes are rounded up to a
+    power of two, so that a few clients serve all uploads."""
     return 30 + (1 << (bytes_in_flight - 1).bit_length()) // MIN_BYTES_PER_S
 
 
 def run_while_alive(
     request: Callable[[], Awaitable[object]], is_alive: Callable[[], Awaitable[bool]], *, place: str
 ) -> None:
-    """Runs `request` to its end. Cancels it and raises StoreAwayError when `is_alive` stays false or hangs."""
+    """Runs `request` to completion. Cancels it and raises StoreUnavailableError if `is_alive` stays false or hangs."""
 
     async def run() -> None:
         running, silence = asyncio.ensure_future(request()), asyncio.ensure_future(_wait_for_silence(is_alive))
@@ -40,9 +40,9 @@ def run_while_alive(
             return
         running.cancel()
         silence.result()
-        raise StoreAwayError(f"{place} does not answer (silent for {human_seconds(MAX_SILENCE_S)})")
+        raise StoreAwayError(f"{place} is not responding (silent for {human_seconds(MAX_SILENCE_S)})")
 
-    with ThreadPoolExecutor(1, thread_name_prefix="lmray-upload") as thread:  # the caller's may run an event loop
+    with ThreadPoolExecutor(1, thread_name_prefix="lmray-upload") as thread:  # the caller may be in an event loop
         thread.submit(lambda: asyncio.run(run())).result()
 
 

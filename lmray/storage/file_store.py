@@ -1,4 +1,4 @@
-"""The store on a file system: rename for whole writes, a lock file for compare-and-swap."""
+"""File system backend: atomic writes by rename, compare-and-swap by a lock file."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from lmray.storage.files import (
 
 
 class FileStore:
-    """Keys are files below `root`; a shared file system makes it a cluster's store."""
+    """A store whose keys are files below `root`. On a shared file system it serves a whole cluster."""
 
     def __init__(self, root: Path):
         self.root, self.place = root, str(root)
@@ -69,8 +69,8 @@ class FileStore:
         return {path.relative_to(self.root).as_posix(): path.stat().st_size for path in sorted(self._files(prefix))}
 
     def _files(self, prefix: str) -> Iterator[Path]:
-        found = (self.root / prefix).rglob("*")
-        return (path for path in found if path.is_file() and not path.name.startswith("."))
+        paths = (self.root / prefix).rglob("*")
+        return (path for path in paths if path.is_file() and not path.name.startswith("."))
 
     def folders(self, prefix: str) -> list[str]:
         try:
@@ -84,10 +84,10 @@ class FileStore:
 
     def stamp(self, key: str) -> tuple[int, ...] | None:
         try:
-            facts = os.stat(f"{self.root}/{key}")  # asked often, for many keys
+            stat = os.stat(f"{self.root}/{key}")  # hot path: avoids building a Path
         except FileNotFoundError:
             return None
-        return facts.st_mtime_ns, facts.st_ino, facts.st_size  # a write is a rename: another inode at once
+        return stat.st_mtime_ns, stat.st_ino, stat.st_size  # each write is a rename, so the inode changes
 
     def compare_and_swap(self, key: str, expected: bytes | None, content: bytes) -> bool:
         with self._lock(key):
@@ -102,10 +102,10 @@ class FileStore:
             if not key.endswith("/"):
                 path.unlink(missing_ok=True)
                 continue
-            aside = temporary_beside(path)  # whole or not at all, for who looks
+            trash = temporary_beside(path)  # readers see the whole folder or none of it
             with suppress(FileNotFoundError):
-                os.replace(path, aside)
-                shutil.rmtree(aside)
+                os.replace(path, trash)
+                shutil.rmtree(trash)
 
     def check_writable(self) -> None:
         check_writable(self.root)

@@ -1,4 +1,4 @@
-"""Files written so that a reader sees the old content or the new, never half of it; and digests of files."""
+"""Atomic file and folder writes, write locks, digests and manifests."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from lmray.heartbeat import PULSE
 
 MANIFEST = "manifest.json"
 STOP = "stop"
-"""A file of this name in the run folder asks all workers to save and end."""
+"""A file of this name in the run folder asks all workers to save and exit."""
 WRITER_LOCK = ".writer.lock"
-"""Held by the worker that writes: that of a driver that was killed may outlive it by seconds."""
+"""Lock held by the writing worker, which may outlive a killed driver by seconds."""
 ABANDONED_S = 24 * 3600.0
-"""A temporary file that nobody touched for so long is nobody's."""
+"""Age after which an untouched temporary file counts as abandoned."""
 
 
 def write_atomic(path: Path, content: bytes | str) -> None:
@@ -44,17 +44,17 @@ def write_atomic(path: Path, content: bytes | str) -> None:
 
 
 def temporary_beside(path: Path) -> Path:
-    """A name that nothing else uses, hidden, on the same file system as `path`; it tells whose it is."""
-    return path.with_name(f".{path.name}.{_writer()}-{secrets.token_hex(4)}.tmp")
+    """A unique hidden path in the folder of `path`, tagged with this host and process id."""
+    return path.with_name(f".{path.name}.{_writer_id()}-{secrets.token_hex(4)}.tmp")
 
 
-def _writer() -> str:
+def _writer_id() -> str:
     return f"{platform.node()}-{os.getpid()}"
 
 
 def remove_abandoned(folder: Path) -> None:
-    """Removes temporary files in `folder` that a killed process left: its number is free on this machine, or the file
-    is older than ABANDONED_S, for those of other machines."""
+    """Removes temporary files that killed processes left in `folder`: those of this machine whose process is gone, and
+    those of other machines that are older than ABANDONED_AFTER_S."""
     for path in folder.glob(".*.tmp"):
         writer, _, _ = path.name.rpartition("-")
         node, _, pid = writer.rpartition("-")
@@ -65,12 +65,12 @@ def remove_abandoned(folder: Path) -> None:
                 abandoned = time.time() - path.stat().st_mtime > ABANDONED_S
             if abandoned:
                 path.unlink()
-        except FileNotFoundError:  # its writer was done, or another process tidies too
+        except FileNotFoundError:  # its writer finished, or another process removed it
             continue
 
 
 def is_running(pid: int) -> bool:
-    """Whether this machine has a process of that number."""
+    """True if a process with this id exists on this machine."""
     try:
         os.kill(pid, 0)
     except ProcessLookupError:
@@ -81,26 +81,25 @@ def is_running(pid: int) -> bool:
 
 
 def write_json(path: Path, value: Any) -> None:
-    """`value` as readable JSON, atomically."""
+    """Writes `value` atomically as indented JSON."""
     write_atomic(path, to_json(value))
 
 
 def to_json(value: Any) -> str:
-    """`value` as readable JSON."""
+    """`value` as indented JSON."""
     return json.dumps(value, indent=2, ensure_ascii=False) + "\n"
 
 
 def read_json(path: Path, *, hint: str) -> Any:
-    """What the JSON file `path` holds. Raises ArtifactError with `hint` where it is spoilt, OSError where it cannot be
-    read."""
+    """Parses a JSON file. Raises ArtifactError with `hint` if it is corrupt, OSError if it cannot be read."""
     try:
         return json.loads(path.read_text(encoding="utf-8"))
     except ValueError as error:
-        raise ArtifactError(str(path), f"is spoilt: {error}", hint=hint) from None
+        raise ArtifactError(str(path), f"is corrupt: {error}", hint=hint) from None
 
 
 def fsync(path: Path) -> None:
-    """Makes the content of a file durable, or the names inside a folder."""
+    """Flushes a file's content, or a folder's entries, to disk."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)
@@ -109,27 +108,24 @@ def fsync(path: Path) -> None:
 
 
 def check_writable(folder: Path) -> None:
-    """Raises CapacityError where `folder`, which need not be there yet, cannot be written to; writes nothing."""
-    there = next(path for path in (folder, *folder.parents) if path.exists())
-    if not there.is_dir() or not os.access(there, os.W_OK | os.X_OK):
-        found = "cannot be written to" if there.is_dir() else "is a file"
-        hint = "set `storage` in the job, or LMRAY_STORE, to a folder that can be written to"
-        raise CapacityError(
-            str(there), found, allowed="a folder of yours, on a file system mounted to write", hint=hint
-        )
+    """Raises CapacityError if `folder`, which need not exist yet, is not writable. Writes nothing."""
+    existing = next(path for path in (folder, *folder.parents) if path.exists())
+    if not existing.is_dir() or not os.access(existing, os.W_OK | os.X_OK):
+        problem = "is not writable" if existing.is_dir() else "is a file"
+        hint = "set `storage` in the job, or LMRAY_STORE, to a writable folder"
+        raise CapacityError(str(existing), problem, allowed="a folder of yours, on a read-write mount", hint=hint)
 
 
 @contextmanager
 def only_writer(folder: Path, *, lock_name: str = ".lock", wait_s: float = 0) -> Iterator[None]:
-    """Keeps a second writer out of `folder` for the length of the block; the lock ends with its process, however that
-    ends. Raises CapacityError where another process still writes there after `wait_s`."""
+    """Locks `folder` until the block or process ends. Raises CapacityError if it is still held after `wait_s`."""
     folder.mkdir(parents=True, exist_ok=True)
     lock = FileLock(folder / lock_name, timeout=wait_s)
     try:
         lock.acquire()
     except Timeout:
         hint = "wait for it, stop it, or choose another `name`"
-        raise CapacityError(str(folder), "another process is running this run", hint=hint) from None
+        raise CapacityError(str(folder), "the run is in use by another process", hint=hint) from None
     try:
         yield
     finally:
@@ -148,8 +144,7 @@ def replace_folder(source: Path, target: Path) -> None:
 
 
 def move_folder(source: Path, target: Path) -> None:
-    """Renames folder `source` to `target`, on the same file system, once all of it is on disk; an older `target` is
-    replaced."""
+    """Flushes folder `source` and renames it to `target` on the same file system, replacing an existing `target`."""
     replaced = temporary_beside(target)
     for path in (source, *source.rglob("*")):
         fsync(path)
@@ -163,10 +158,8 @@ def move_folder(source: Path, target: Path) -> None:
 
 
 def build_once(folder: Path, build: Callable[[Path], None]) -> Path:
-    """`folder`, made by `build` where it is not there yet: whole or not at all, once, however many processes ask.
-
-    `build` is given the path of a folder to make; what a killed one left is removed.
-    """
+    """Returns `folder`, first creating it atomically if it is missing; concurrent callers build it once. `build`
+    receives the path of the folder to create. Leftovers of a killed build are removed."""
     folder.parent.mkdir(parents=True, exist_ok=True)
     scratch = folder.with_name(f".{folder.name}.tmp")
     with FileLock(folder.with_name(f".{folder.name}.lock")):
@@ -199,33 +192,32 @@ def sha256_json(value: Any) -> str:
 def folder_digests(folder: Path, *, skip: Iterable[str] = (MANIFEST,)) -> dict[str, dict[str, Any]]:
     """`{relative path: {sha256, bytes}}` of every file below `folder`, sorted by path."""
     skipped = set(skip)
-    found = sorted(path for path in folder.rglob("*") if path.is_file() and path.name not in skipped)
+    paths = sorted(path for path in folder.rglob("*") if path.is_file() and path.name not in skipped)
     return {
         path.relative_to(folder).as_posix(): {"sha256": sha256_file(path), "bytes": path.stat().st_size}
-        for path in found
+        for path in paths
     }
 
 
-def seal(folder: Path, **facts: Any) -> None:
-    """Writes the manifest of a finished folder, last: digests of all its files, and `facts`."""
-    write_json(folder / MANIFEST, {**facts, "files": folder_digests(folder)})
+def seal(folder: Path, **metadata: Any) -> None:
+    """Writes the manifest of a finished folder: the digests of all its files, and `metadata`. Call it last."""
+    write_json(folder / MANIFEST, {**metadata, "files": folder_digests(folder)})
 
 
 def read_sealed(folder: Path) -> dict[str, Any]:
-    """The manifest of `folder`, after checking every file against it. Raises ArtifactError naming the first that
-    differs."""
+    """Verifies every file of `folder` and returns its manifest. Raises ArtifactError for the first mismatch."""
     path = folder / MANIFEST
     try:
         manifest = json.loads(path.read_text(encoding="utf-8"))
         files = dict(manifest["files"])
     except FileNotFoundError:
-        raise ArtifactError(str(folder), "has no manifest", hint="the folder was not finished") from None
+        raise ArtifactError(str(folder), "has no manifest", hint="the folder is incomplete") from None
     except (OSError, ValueError, TypeError, KeyError) as error:
-        raise ArtifactError(str(path), f"no readable manifest: {error}", hint="the folder was not finished") from None
-    found = folder_digests(folder)
-    for name, facts in files.items():
-        if found.get(name) != facts:
+        raise ArtifactError(str(path), f"unreadable manifest: {error}", hint="the folder is incomplete") from None
+    actual = folder_digests(folder)
+    for name, expected in files.items():
+        if actual.get(name) != expected:
             raise ArtifactError(
-                str(folder / name), "is missing or not what its manifest says", hint="restore it or remove the folder"
+                str(folder / name), "is missing or does not match its manifest", hint="restore it or remove the folder"
             )
     return manifest

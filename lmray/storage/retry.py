@@ -1,4 +1,4 @@
-"""Patience with a store that is full or away: a write is tried again with growing pauses, for a bounded time."""
+"""Retry with exponential backoff, for a bounded time, while storage is full or unavailable."""
 
 from __future__ import annotations
 
@@ -12,12 +12,14 @@ from typing import TypeVar
 
 from lmray.errors import CheckpointError
 from lmray.heartbeat import PULSE
+from lmray.logs import get_logger
 from lmray.units import human_seconds
 
 T = TypeVar("T")
+logger = get_logger(__name__)
 
 TOTAL_S = 600.0
-"""How long one write is tried, all its pauses together."""
+"""Total time for which one operation is retried."""
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.5, 30.0
 PASSING = frozenset(
     getattr(errno, name)
@@ -27,75 +29,80 @@ PASSING = frozenset(
     )
     if hasattr(errno, name)
 )
-"""What a full disk, a mount that went away or a file server that restarts answers; all of it may pass."""
+"""Transient error numbers: a full disk, a lost mount or a restarting file server."""
 
 
 class StoreAwayError(OSError):
-    """A bucket that fails, is overloaded or does not answer; its text says which."""
+    """An object store is failing, overloaded or not responding."""
 
 
 def say_on_stderr(text: str) -> None:
-    """One line for people."""
+    """Prints one line to stderr."""
     print(text, file=sys.stderr, flush=True)
 
 
-class Patience:
-    """Does writes, and does them again while the store is full or away.
+def log_line(text: str) -> None:
+    """Logs a formatted line: as a warning if it starts with "warning: ", else as info."""
+    if text.startswith("warning: "):
+        logger.warning(text.removeprefix("warning: "))
+    else:
+        logger.info(text)
 
-    `say` hears of it once when waiting begins and once when the write is done; `clock` and `sleep` are for tests.
-    """
+
+class Patience:
+    """Retries storage operations with exponential backoff. `log` is called when retries begin and when they succeed;
+    workers use it to forward the lines to their driver. `clock` and `sleep` are for tests."""
 
     def __init__(
         self,
         *,
-        say: Callable[[str], None] = say_on_stderr,
+        say: Callable[[str], None] = log_line,
         total_s: float = TOTAL_S,
         clock: Callable[[], float] = time.monotonic,
         sleep: Callable[[float], None] = time.sleep,
     ):
         self.say, self.total_s, self._clock, self._sleep = say, total_s, clock, sleep
 
-    def __call__(self, what: str, write: Callable[[], T], *, hint: str) -> T:
-        """What `write` gives; `what` says what it does ("writing FILE"). It must be fit to be done again after it
-        failed half-way. Raises CheckpointError with `hint` once the time is over; an error that no waiting mends
-        passes as it is."""
-        began, pause = None, FIRST_PAUSE_S
+    def __call__(self, action: str, operation: Callable[[], T], *, hint: str) -> T:
+        """Runs `operation`, which must be safe to repeat after a partial failure; `action` describes it ("writing
+        FILE"). Raises CheckpointError with `hint` after `total_s`. Non-transient errors propagate unchanged."""
+        started, backoff_s = None, FIRST_PAUSE_S
         while True:
             try:
-                result = write()
+                result = operation()
             except Exception as error:
-                trouble = passing(error)
-                if trouble is None:
+                reason = passing(error)
+                if reason is None:
                     raise
             else:
-                if began is not None:
-                    self.say(f"{what}: done, the run goes on")
+                if started is not None:
+                    self.say(f"{action}: succeeded after retrying")
                 return result
-            if began is None:
-                began = self._clock()
-                self.say(f"{what} failed: {trouble}; trying again for up to {human_seconds(self.total_s)}")
-            left = began + self.total_s - self._clock()
-            if left <= 0:
-                raise CheckpointError(what, f"failed for {human_seconds(self.total_s)}: {trouble}", hint=hint)
-            with PULSE.waiting(f"{what} again"):
-                self._sleep(min(pause, left))
-            pause = min(pause * 2, LONGEST_PAUSE_S)
+            if started is None:
+                started = self._clock()
+                self.say(f"{action} failed: {reason}; retrying for up to {human_seconds(self.total_s)}")
+            remaining_s = started + self.total_s - self._clock()
+            if remaining_s <= 0:
+                raise CheckpointError(action, f"failed for {human_seconds(self.total_s)}: {reason}", hint=hint)
+            with PULSE.waiting(f"{action} (retrying)"):
+                self._sleep(min(backoff_s, remaining_s))
+            backoff_s = min(backoff_s * 2, LONGEST_PAUSE_S)
 
 
 def passing(error: Exception) -> str | None:
-    """What is wrong with the store, in words, where `error` is of a kind that may pass; else None."""
+    """A description of `error` if it is transient, else None."""
     if isinstance(error, StoreAwayError):
         return str(error)
     if isinstance(error, OSError) and error.errno is None and error.args and isinstance(error.args[0], list):
         return str(error.args[0][-1][-1])  # shutil.Error: (source, target, reason) of each file of a tree
-    number = error.errno if isinstance(error, OSError) else _number_in(str(error))
+    number = error.errno if isinstance(error, OSError) else _parse_errno(str(error))
     if number not in PASSING or number is None:
         return None
-    place = getattr(error, "filename", None)
-    return os.strerror(number) + (f" ({place})" if place else "")
+    filename = getattr(error, "filename", None)
+    return os.strerror(number) + (f" ({filename})" if filename else "")
 
 
-def _number_in(text: str) -> int | None:
-    """Libraries in Rust (safetensors, tokenizers) raise errors of their own, with the number in their text."""
-    found = re.search(r"\(os error (\d+)\)|\bcode: (\d+), kind: ", text)
-    return int(found.group(1) or found.group(2)) if found else None
+def _parse_errno(text: str) -> int | None:
+    """Extracts the errno from the message of a Rust library (safetensors, tokenizers), which raise their own types."""
+    match = re.search(r"\(os error (\d+)\)|\bcode: (\d+), kind: ", text)
+    return int(match.group(1) or match.group(2)) if match else None

@@ -1,4 +1,4 @@
-"""The storage port: a few verbs over keys like `artifacts/NAME/stages.json`; everything that lasts goes through it."""
+"""The `Store` interface for all persistent data, with keys like `artifacts/NAME/stages.json`."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from lmray.storage.files import check_writable
 from lmray.storage.retry import Patience
 
 READERS = 16
-"""Files of a store that are read at a time: a bucket takes its time for each."""
+"""Concurrent reads from a store; they hide the per-request latency of a bucket."""
 
 
 class HasRuns(Protocol):
-    """What of a job says where it runs."""
+    """The fields of a job that locate its run folder."""
 
     @property
     def name(self) -> str: ...
@@ -28,29 +28,29 @@ class HasRuns(Protocol):
 
 
 class Listed(Protocol):
-    """What can be known without reading a file."""
+    """Queries about keys that do not read their content."""
 
     def list(self, prefix: str) -> Sequence[str]:
-        """Keys below folder `prefix`, sorted, but for hidden ones, whose last part starts with a dot."""
+        """Sorted keys below folder `prefix`, without hidden ones (whose last part starts with a dot)."""
         ...
 
     def folders(self, prefix: str) -> Sequence[str]:
-        """Names of the folders right below folder `prefix`, sorted."""
+        """Sorted names of the direct subfolders of `prefix`."""
         ...
 
     def stamp(self, key: str) -> tuple[int | str, ...] | None:
-        """Something that is another whenever `key` holds something else, without reading it. It begins with the time it
-        was written, in ns since 1970, and ends with its bytes. None where it is missing."""
+        """A value that changes whenever the content of `key` does, or None if `key` is missing. Its first item is the
+        modification time in ns since the epoch, its last the size in bytes."""
         ...
 
 
 class Store(Listed, Protocol):
-    """Keys are relative paths with `/`. Every write is seen whole or not at all."""
+    """A key-value store. Keys are relative paths with `/`; every write is atomic."""
 
     root: Path
-    """Folder of this machine where programs work on their run folders; a store in a folder has them there for good."""
+    """Local folder that holds run folders: the store itself on a file system, a mirror for a bucket."""
     place: str
-    """What names this store to another process, as a job's `storage`: the folder's absolute path, or the URL."""
+    """The absolute path or URL of the store, as in a job's `storage`."""
 
     def get(self, key: str) -> bytes | None:
         """The content of `key`, or None."""
@@ -61,41 +61,37 @@ class Store(Listed, Protocol):
         ...
 
     def fetch(self, key: str, path: Path) -> bool:
-        """Brings the content of `key` into the new file `path` of this machine; False where there is none."""
+        """Copies the content of `key` to the new local file `path`; returns False if `key` is missing."""
         ...
 
     def digest(self, key: str) -> str | None:
-        """SHA-256 of what `key` holds, read anew, or None."""
+        """SHA-256 of the content of `key`, computed on each call, or None."""
         ...
 
     def sizes(self, prefix: str) -> dict[str, int]:
-        """The keys of `list`, each with its bytes."""
+        """The size in bytes of each key of `list`."""
         ...
 
     def listed(self, prefix: str) -> Listed:
-        """All that there is to know of folder `prefix`, asked for at once: for who looks at many keys again and again,
-        each of which is a request to a bucket."""
+        """A listing of folder `prefix` that answers many queries without one bucket request each."""
         ...
 
     def compare_and_swap(self, key: str, expected: bytes | None, content: bytes) -> bool:
-        """Sets `key` if it still holds `expected` (None: nothing); says whether it did."""
+        """Sets `key` if it still holds `expected` (None: is missing); returns whether it did."""
         ...
 
     def remove(self, *keys: str) -> None:
-        """Removes `keys`; of one with a `/` at its end, all that is below that folder, hidden keys too. What is not
-        there is no error."""
+        """Removes `keys`, ignoring missing ones. A key ending in `/` removes that folder, including hidden keys."""
         ...
 
     def check_writable(self) -> None:
-        """Raises CapacityError where nothing can be written, or a bucket ignores conditional writes."""
+        """Raises CapacityError if the store is not writable, or a bucket ignores conditional writes."""
         ...
 
 
 def open_store(place: str | None = None, *, patience: Patience | None = WAITING) -> Store:
-    """The store at `place`, a folder or a URL. Empty: `$LMRAY_STORE`, else `~/.lmray/store`. Raises ConfigError for a
-    URL of no bucket.
-
-    `patience` waits for a bucket that is away; with None that is an OSError at once, as with a folder."""
+    """Opens the store at `location`, a folder or URL (default: `$LMRAY_STORE`, else `~/.lmray/store`). Without `retry`,
+    a bucket outage is an immediate OSError, as for a folder. Raises ConfigError for an invalid URL."""
     place = place or store_place()
     if "://" in place:
         return BucketStore(place, patience=patience)
@@ -103,18 +99,20 @@ def open_store(place: str | None = None, *, patience: Patience | None = WAITING)
 
 
 def check_place(job: HasRuns) -> None:
-    """Raises CapacityError where `job` cannot write its run, and an OSError where its bucket does not answer."""
+    """Raises CapacityError if `job` cannot write its run, and OSError if its bucket does not respond."""
     open_store(job.storage, patience=None).check_writable()
     check_writable(run_folder(job))
 
 
 def read_all(store: Store, keys: Iterable[str]) -> dict[str, bytes]:
-    """What `keys` hold, several read at a time; those that are gone are left out."""
+    """Reads `keys` concurrently, omitting missing ones."""
     keys = list(keys)
     with ThreadPoolExecutor(READERS) as pool:
-        return {key: held for key, held in zip(keys, pool.map(store.get, keys), strict=True) if held is not None}
+        return {
+            key: content for key, content in zip(keys, pool.map(store.get, keys), strict=True) if content is not None
+        }
 
 
 def run_folder(job: HasRuns) -> Path:
-    """Where a job of any kind runs on this machine: below its store, by name."""
+    """The local run folder of `job`."""
     return open_store(job.storage).root / "runs" / job.name

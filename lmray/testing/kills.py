@@ -1,7 +1,7 @@
-"""A process that dies at a chosen file operation, without ending this one.
+"""Simulates a kill at a chosen file operation, without ending the process.
 
-Python's audit events tell of every file that is opened to write, renamed or removed, whoever does it. At the chosen one
-the process "dies": that operation and all later ones fail, so nothing that cleans up on the way out can help.
+Python's audit events report every file that any code opens for writing, renames or removes. The chosen operation and
+all later ones fail, so cleanup handlers have no effect, as after a real kill.
 """
 
 from __future__ import annotations
@@ -18,55 +18,53 @@ from lmray.storage import files
 
 WRITES = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_APPEND
 DEAD_PID = 2**22 + 1
-"""Above the largest number a process can have."""
+"""Greater than any real process id."""
 
 
 class Killed(BaseException):
-    """What a kill is to the code that is running."""
+    """Raised in the code under test at the simulated kill."""
 
 
-class _Reaper:
-    """Counts file operations below `root` and kills at the one it is told."""
+class _KillInjector:
+    """Counts file operations below `root`, and raises Killed from operation `kill_at` on."""
 
     def __init__(self):
-        self.root, self.at = "", 0
+        self.root, self.kill_at = "", 0
         self.seen: list[tuple[str, str]] = []
-        sys.addaudithook(self._hear)
+        sys.addaudithook(self._on_event)
 
-    def _hear(self, event: str, arguments: tuple) -> None:
-        if not self.root or not self._changes(event, arguments):
+    def _on_event(self, event: str, arguments: tuple) -> None:
+        if not self.root or not self._is_write(event, arguments):
             return
-        path = next((str(one) for one in arguments if str(one).startswith(self.root)), None)
+        path = next((str(argument) for argument in arguments if str(argument).startswith(self.root)), None)
         if path is None:
             return
         self.seen.append((event, re.sub(r"-[0-9a-f]{8}\.tmp|[0-9a-f]{16,}|\d+", "N", path.removeprefix(self.root))))
-        if self.at and len(self.seen) >= self.at:
+        if self.kill_at and len(self.seen) >= self.kill_at:
             raise Killed(event, path)
 
     @staticmethod
-    def _changes(event: str, arguments: tuple) -> bool:
+    def _is_write(event: str, arguments: tuple) -> bool:
         if event == "open":
             return isinstance(arguments[2], int) and bool(arguments[2] & WRITES)
         return event in ("os.rename", "os.remove", "os.rmdir", "os.mkdir", "os.truncate", "os.link")
 
 
 @cache
-def _reaper() -> _Reaper:
-    """One a process: an audit hook stays."""
-    return _Reaper()
+def _injector() -> _KillInjector:
+    """One per process, because an audit hook cannot be removed."""
+    return _KillInjector()
 
 
 def file_operations(root: Path, run: Callable[[], object], *, kill_at: int = 0) -> list[tuple[str, str]]:
-    """What `run` does to files below `root`: `(event, path)` of each operation, numbers in paths made alike.
-
-    Raises Killed at operation `kill_at`, counted from one; temporary files then look as if their writer were gone.
-    """
-    reaper = _reaper()
-    reaper.root, reaper.at, reaper.seen = str(root), kill_at, []
-    writer = f"{files.platform.node()}-{DEAD_PID}" if kill_at else files._writer()
+    """The file operations of `run` below `root`, as `(event, path)` with numbers in paths normalized. Raises Killed at
+    operation `kill_at`, counted from 1; temporary files then look as if their writer had died."""
+    injector = _injector()
+    injector.root, injector.kill_at, injector.seen = str(root), kill_at, []
+    writer = f"{files.platform.node()}-{DEAD_PID}" if kill_at else files._writer_id()
     try:
-        with patch.object(files, "_writer", lambda: writer):
+        with patch.object(files, "_writer_id", lambda: writer):
             run()
     finally:
-        reaper.root = ""
-    return reaper.seen
+        injector.root = ""
+    return injector.seen

@@ -1,4 +1,4 @@
-"""Artifacts live the same life in every store."""
+"""Contract of the model registry, on a file system and in a bucket."""
 
 from __future__ import annotations
 
@@ -19,51 +19,55 @@ BASE = {"source": "tiny", "revision": None, "digest": "d" * 64}
 
 @pytest.fixture(params=["folder", "bucket"])
 def artifacts(request, tmp_path) -> Artifacts:
-    place = str(tmp_path / "store") if request.param == "folder" else request.getfixturevalue("bucket")
-    return Artifacts(open_store(place))
+    location = str(tmp_path / "store") if request.param == "folder" else request.getfixturevalue("bucket")
+    return Artifacts(open_store(location))
 
 
-def keep(artifacts: Artifacts, folder: Path, content: bytes = b"weights") -> Artifact:
+def register(artifacts: Artifacts, folder: Path, content: bytes = b"weights") -> Artifact:
     folder.mkdir(exist_ok=True)
     (folder / "adapter_config.json").write_text('{"r": 8}', encoding="utf-8")
     (folder / "adapter_model.safetensors").write_bytes(content)
     return artifacts.keep("calls", folder, base=BASE)
 
 
-def test_twenty_promotions_of_a_stage_at_once_are_all_in_its_history(artifacts, tmp_path):
-    kept = [keep(artifacts, tmp_path / "one", bytes([content])) for content in range(20)]
+def test_concurrent_promotions_are_all_in_the_history(artifacts, tmp_path):
+    registered = [register(artifacts, tmp_path / "one", bytes([content])) for content in range(20)]
     with ThreadPoolExecutor(20) as pool:
-        list(pool.map(lambda artifact: artifacts.promote(artifact.ref, "production"), kept))
+        list(pool.map(lambda artifact: artifacts.promote(artifact.ref, "production"), registered))
     log = artifacts.log("calls")
-    assert sorted(entry["version"] for entry in log) == sorted(artifact.id for artifact in kept)
+    assert sorted(entry["version"] for entry in log) == sorted(artifact.id for artifact in registered)
     versions = [None, *(entry["version"] for entry in log)]
-    assert [(entry["previous"], entry["version"]) for entry in log] == [*pairwise(versions)], "each on the one before"
+    assert [(entry["previous"], entry["version"]) for entry in log] == [*pairwise(versions)], (
+        "each entry follows its predecessor"
+    )
     assert artifacts.stages("calls") == {"production": versions[-1]}
     assert artifacts.rollback("calls", "production").id == versions[-2]
 
 
-def test_what_was_kept_comes_back_and_what_is_spoilt_is_told_and_mended(artifacts, tmp_path):
-    kept = keep(artifacts, tmp_path / "one")
-    assert keep(artifacts, tmp_path / "one") == kept == artifacts.find("calls") and artifacts.names() == ["calls"]
-    digest = kept.files["adapter_model.safetensors"]["sha256"]
+def test_files_round_trip_and_corruption_is_reported_and_repaired(artifacts, tmp_path):
+    registered = register(artifacts, tmp_path / "one")
+    assert register(artifacts, tmp_path / "one") == registered == artifacts.find("calls") and artifacts.names() == [
+        "calls"
+    ]
+    digest = registered.files["adapter_model.safetensors"]["sha256"]
     for content in (b"wEights", b"weigh", None):
         if content is None:
             artifacts.store.remove(f"objects/{digest}")
         else:
             artifacts.store.put(f"objects/{digest}", content)
         for use in (artifacts.verify, artifacts.checkout):
-            with pytest.raises(ArtifactError, match="safetensors: is missing or corrupted in") as caught:
-                use(kept)
+            with pytest.raises(ArtifactError, match="safetensors: is missing or corrupt in") as caught:
+                use(registered)
             assert f"{artifacts.store.place}/objects/{digest}" in str(caught.value)
-    keep(artifacts, tmp_path / "one")
-    artifacts.verify(kept)
-    out = artifacts.checkout(kept)
+    register(artifacts, tmp_path / "one")
+    artifacts.verify(registered)
+    out = artifacts.checkout(registered)
     assert {path.name: path.read_bytes() for path in out.iterdir()} == {
         path.name: path.read_bytes() for path in (tmp_path / "one").iterdir()
     }
 
 
-def test_evaluations_come_back_oldest_first(artifacts):
+def test_evaluations_are_listed_oldest_first(artifacts):
     evaluations = Evaluations(artifacts.store)
     for loss in (1.0, 2.0):
         evaluations.add(Evaluation("calls@123456789abc", "asked", {"eval.loss": loss}, "run"))
@@ -71,10 +75,10 @@ def test_evaluations_come_back_oldest_first(artifacts):
     assert next(evaluations.newest_first("calls")).metrics == {"eval.loss": 2.0}
 
 
-def test_a_spoilt_record_is_told_with_its_place(artifacts, tmp_path):
-    kept = keep(artifacts, tmp_path / "one")
-    key = f"artifacts/calls/versions/{kept.id}.json"
+def test_corrupt_record_is_reported_with_its_location(artifacts, tmp_path):
+    registered = register(artifacts, tmp_path / "one")
+    key = f"artifacts/calls/versions/{registered.id}.json"
     artifacts.store.put(key, json.dumps({"name": "calls"}).encode())
-    with pytest.raises(ArtifactError, match="no record of a version") as caught:
+    with pytest.raises(ArtifactError, match="not a version record") as caught:
         artifacts.find("calls")
     assert caught.value.where == f"{artifacts.store.place}/{key}"

@@ -1,4 +1,4 @@
-"""What nothing names can go, in every store, whatever happens at the same moment."""
+"""Garbage collection of unreferenced versions and files, in every store and under concurrent changes."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ BASE = {"source": "tiny", "revision": None, "digest": "d" * 64}
 
 @pytest.fixture(params=["folder", "bucket"])
 def kept(request, tmp_path) -> Artifacts:
-    place = str(tmp_path / "store") if request.param == "folder" else request.getfixturevalue("bucket")
-    return Artifacts(open_store(place))
+    location = str(tmp_path / "store") if request.param == "folder" else request.getfixturevalue("bucket")
+    return Artifacts(open_store(location))
 
 
 @pytest.fixture
 def keep(kept, tmp_path):
-    """Keeps a version: its weights are `content`, its config is that of all."""
+    """Registers a version whose weights are `content`; all versions share their config file."""
 
     def one(content: str, name: str = "calls", **facts) -> Artifact:
         folder: Path = tmp_path / "adapter"
@@ -37,33 +37,33 @@ def keep(kept, tmp_path):
     return one
 
 
-def gone(kept: Artifacts, *refs: str) -> list[str]:
-    """Removes `refs` and says which versions went."""
-    return [one.ref for one in remove(kept, find_removal(kept, refs)).versions]
+def collect(kept: Artifacts, *refs: str) -> list[str]:
+    """Removes `refs` and returns the removed versions."""
+    return [version.ref for version in remove(kept, find_removal(kept, refs)).versions]
 
 
-def test_a_version_goes_with_the_files_that_no_other_one_lists(kept, keep):
+def test_version_is_removed_with_its_unshared_files(kept, keep):
     first, second = keep("first"), keep("second")
     found = find_removal(kept, [first.ref])
-    assert found.num_bytes == 5 and [one.ref for one in found.versions] == [first.ref]
-    assert kept.versions("calls") == [first, second], "finding removes nothing"
+    assert found.num_bytes == 5 and [version.ref for version in found.versions] == [first.ref]
+    assert kept.versions("calls") == [first, second], "planning removes nothing"
     remove(kept, found)
     assert kept.versions("calls") == [second]
     kept.verify(second)
     assert len(kept.store.list("objects")) == 2
 
 
-def test_the_last_version_takes_the_name_with_it(kept, keep):
+def test_removing_last_version_removes_the_name(kept, keep):
     keep("first")
     keep("second")
-    assert len(gone(kept, "calls")) == 2
+    assert len(collect(kept, "calls")) == 2
     assert kept.names() == [] and kept.store.folders("artifacts") == [] and kept.store.list("objects") == []
 
 
-def test_what_a_stage_holds_stays_and_what_it_goes_back_to_unless_it_is_named(kept, keep):
+def test_staged_version_is_retained_and_rollback_target_unless_explicit(kept, keep):
     old, before, now = keep("old"), keep("before"), keep("now")
-    for one in (before, now):
-        kept.promote(one.ref, "production")
+    for version in (before, now):
+        kept.promote(version.ref, "production")
     with pytest.raises(
         ArtifactError, match=r"it is calls@production\n  hint: lmray artifacts withdraw calls production"
     ):
@@ -71,37 +71,37 @@ def test_what_a_stage_holds_stays_and_what_it_goes_back_to_unless_it_is_named(ke
     found = find_removal(kept, ["calls"])
     assert found.versions == (old,) and set(found.staying) == {before.ref, now.ref}
     assert "rollback" in found.staying[before.ref]
-    assert gone(kept, before.ref) == [before.ref]
-    with pytest.raises(ArtifactError, match="before it, was removed\n  hint: lmray artifacts promote"):
+    assert collect(kept, before.ref) == [before.ref]
+    with pytest.raises(ArtifactError, match="was removed\n  hint: lmray artifacts promote"):
         kept.rollback("calls", "production")
     assert kept.find("calls@production") == now
 
 
-def test_a_version_whose_stage_was_withdrawn_can_go(kept, keep):
-    one = keep("first")
-    kept.promote(one.ref, "production")
-    assert kept.withdraw("calls", "production") == one.id and kept.withdraw("calls", "production") is None
-    assert kept.stages("calls") == {} and kept.find("calls") == one
-    assert kept.rollback("calls", "production") == one
+def test_withdrawn_version_can_be_removed(kept, keep):
+    version = keep("first")
+    kept.promote(version.ref, "production")
+    assert kept.withdraw("calls", "production") == version.id and kept.withdraw("calls", "production") is None
+    assert kept.stages("calls") == {} and kept.find("calls") == version
+    assert kept.rollback("calls", "production") == version
     kept.withdraw("calls", "production")
-    assert gone(kept, one.ref) == [one.ref] and kept.names() == []
+    assert collect(kept, version.ref) == [version.ref] and kept.names() == []
 
 
 @pytest.mark.parametrize("by", ["parents", "base"])
-def test_what_another_version_comes_from_stays_until_that_goes_too(by, kept, keep):
+def test_ancestor_is_retained_until_descendants_are_removed(by, kept, keep):
     first = keep("first")
     source = {"base": {**BASE, "source": f"artifact:{first.ref}"}} if by == "base" else {"parents": (first.ref,)}
     child = keep("child", "children", **source)
     grandchild = keep("grandchild", "children", parents=(child.ref,))
-    with pytest.raises(ArtifactError, match=f"`{child.ref}` was made from it"):
+    with pytest.raises(ArtifactError, match=f"`{child.ref}` was derived from it"):
         find_removal(kept, [first.ref])
-    with pytest.raises(ArtifactError, match=f"`{grandchild.ref}` was made from it"):
+    with pytest.raises(ArtifactError, match=f"`{grandchild.ref}` was derived from it"):
         find_removal(kept, ["calls", child.ref])
-    assert set(gone(kept, "calls", "children")) == {first.ref, child.ref, grandchild.ref}
+    assert set(collect(kept, "calls", "children")) == {first.ref, child.ref, grandchild.ref}
 
 
 @pytest.mark.parametrize(
-    ("file", "told"),
+    ("file", "content"),
     [
         ("result.json", '{{"artifact": "{ref}"}}'),
         ("job.yaml", "model: {{source: 'artifact:{ref}'}}"),
@@ -109,42 +109,42 @@ def test_what_another_version_comes_from_stays_until_that_goes_too(by, kept, kee
         ("steps/train.json", '{{"gives": {{"artifact": "{ref}"}}}}'),
     ],
 )
-def test_what_a_run_names_stays_until_the_run_goes(file, told, kept, keep):
-    one = keep("first", run_key="e" * 64)
+def test_version_referenced_by_run_is_retained_until_run_is_removed(file, content, kept, keep):
+    version = keep("first", run_key="e" * 64)
     keep("second", "xcalls")
-    kept.store.put(f"runs/実験/{file}", told.format(ref=one.ref, key=one.run_key).encode())
-    kept.store.put("runs/other/job.yaml", f"model: {{source: 'artifact:x{one.ref}'}}".encode())
-    with pytest.raises(ArtifactError, match="run `実験` names it\n  hint: lmray runs remove 実験"):
+    kept.store.put(f"runs/実験/{file}", content.format(ref=version.ref, key=version.run_key).encode())
+    kept.store.put("runs/other/job.yaml", f"model: {{source: 'artifact:x{version.ref}'}}".encode())
+    with pytest.raises(ArtifactError, match="run `実験` references it\n  hint: lmray runs remove 実験"):
         find_removal(kept, ["calls"])
     kept.store.remove("runs/実験/")
-    assert gone(kept, "calls") == [one.ref]
+    assert collect(kept, "calls") == [version.ref]
 
 
-def test_a_name_in_another_script_is_found_however_json_writes_it(kept, keep):
-    one = keep("first", "関数")
-    kept.store.put("runs/run/result.json", json.dumps({"artifact": one.ref}).encode())
-    with pytest.raises(ArtifactError, match="run `run` names it"):
+def test_reference_is_found_in_escaped_json(kept, keep):
+    version = keep("first", "関数")
+    kept.store.put("runs/run/result.json", json.dumps({"artifact": version.ref}).encode())
+    with pytest.raises(ArtifactError, match="run `run` references it"):
         find_removal(kept, ["関数"])
 
 
-def test_files_that_no_version_lists_go_once_they_are_old(kept, keep, monkeypatch):
-    one = keep("first")
+def test_orphaned_files_are_removed_once_old(kept, keep, monkeypatch):
+    version = keep("first")
     kept.store.put("objects/" + "0" * 64, b"forgotten")
-    assert find_removal(kept, []).files == {}, "somebody may be keeping it at this moment"
+    assert find_removal(kept, []).files == {}, "a registration may be in progress"
     monkeypatch.setattr(removals, "ABANDONED_S", -1e6)
     assert remove(kept, find_removal(kept, [])).num_bytes == 9
-    kept.verify(one)
+    kept.verify(version)
 
 
-def test_what_is_kept_while_its_files_are_removed_has_them_all_the_same(kept, keep, monkeypatch):
-    """Its files are those of a version that is removed after they were found to be there already."""
+def test_registration_during_collection_keeps_its_files(kept, keep, monkeypatch):
+    """The registration finds its files already stored; then their only other version is removed."""
     shared = keep("weights")
     swap = type(kept.store).compare_and_swap
 
     def late(store, key, expected, content):
         if key.startswith("artifacts/heir"):
             monkeypatch.setattr(type(store), "compare_and_swap", swap)
-            assert gone(kept, "calls") == [shared.ref] and kept.store.list("objects") == []
+            assert collect(kept, "calls") == [shared.ref] and kept.store.list("objects") == []
         return swap(store, key, expected, content)
 
     monkeypatch.setattr(type(kept.store), "compare_and_swap", late)
@@ -152,23 +152,23 @@ def test_what_is_kept_while_its_files_are_removed_has_them_all_the_same(kept, ke
     kept.verify(heir)
 
 
-def test_a_version_that_is_promoted_while_it_goes_stays(kept, keep, monkeypatch):
-    one = keep("first")
+def test_version_promoted_during_removal_is_retained(kept, keep, monkeypatch):
+    version = keep("first")
     found, take = find_removal(kept, ["calls"]), type(kept.store).remove
 
     def late(store, *keys):
         monkeypatch.setattr(type(store), "remove", take)
-        kept.promote(one.ref, "production")
+        kept.promote(version.ref, "production")
         take(store, *keys)
 
     monkeypatch.setattr(type(kept.store), "remove", late)
-    with pytest.raises(ArtifactError, match="was promoted meanwhile, and stays"):
+    with pytest.raises(ArtifactError, match=r"was promoted .* retained"):
         remove(kept, found)
-    assert kept.find("calls@production") == one
-    kept.verify(one)
+    assert kept.find("calls@production") == version
+    kept.verify(version)
 
 
-def test_a_version_that_goes_while_it_is_promoted_leaves_the_stage_as_it_was(kept, keep, monkeypatch):
+def test_version_removed_during_promotion_leaves_stage_unchanged(kept, keep, monkeypatch):
     first, second = keep("first"), keep("second")
     kept.promote(first.ref, "production")
     find = Artifacts.find
@@ -176,29 +176,29 @@ def test_a_version_that_goes_while_it_is_promoted_leaves_the_stage_as_it_was(kep
     def late(self, ref):
         found = find(self, ref)
         monkeypatch.setattr(Artifacts, "find", find)
-        gone(kept, second.ref)
+        collect(kept, second.ref)
         return found
 
     monkeypatch.setattr(Artifacts, "find", late)
-    with pytest.raises(ArtifactError, match="was removed meanwhile"):
+    with pytest.raises(ArtifactError, match="was removed"):
         kept.promote(second.ref, "production")
     assert kept.find("calls@production") == first
     with pytest.raises(ArtifactError, match="no version or stage `staging`"):
         kept.find("calls@staging")
 
 
-def test_what_came_to_be_named_since_the_question_stays(kept, keep):
-    one = keep("first")
+def test_version_referenced_after_planning_is_retained(kept, keep):
+    version = keep("first")
     found = find_removal(kept, ["calls"])
-    kept.promote(one.ref, "production")
+    kept.promote(version.ref, "production")
     with pytest.raises(ArtifactError, match="it is calls@production"):
         remove(kept, found)
-    kept.verify(one)
-    assert at_rest(kept.store) is not None, "and the next removal need not wait"
+    kept.verify(version)
+    assert at_rest(kept.store) is not None, "the lock is released"
 
 
 class Time:
-    """A clock that only sleeping moves."""
+    """A fake clock that only `sleep` advances."""
 
     def __init__(self):
         self.now = 0.0
@@ -210,25 +210,25 @@ class Time:
         self.now += seconds
 
 
-def test_a_removal_that_was_killed_is_waited_for_and_then_taken_over(kept):
+def test_lock_of_killed_collection_expires(kept):
     time = Time()
-    with pytest.raises(CapacityError, match="another process took over"), removing(kept.store) as sign:
-        sign()
+    with pytest.raises(CapacityError, match="taken over"), removing(kept.store) as renew:
+        renew()
         at_rest(kept.store, **time.waiting())
-        sign()
+        renew()
     assert LOST_S <= time.now < 2 * LOST_S
 
 
-def test_one_that_gives_signs_is_waited_for_to_its_end(kept):
-    time, around = Time(), removing(kept.store)
-    sign = around.__enter__()
+def test_renewed_lock_is_awaited_until_released(kept):
+    time, lock = Time(), removing(kept.store)
+    renew = lock.__enter__()
 
     def sleep(seconds: float) -> None:
         time.sleep(seconds)
         if time.now > 3 * LOST_S:
-            around.__exit__(None, None, None)
+            lock.__exit__(None, None, None)
         elif time.now % 60 == 0:
-            sign()
+            renew()
 
     before = kept.store.get(KEY)
     assert at_rest(kept.store, clock=lambda: time.now, sleep=sleep) != before

@@ -1,4 +1,4 @@
-"""What ran in a store is listed, and goes when asked, in every store."""
+"""Listing and removing runs, on a file system and in a bucket."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def write(store: Store, name: str, *, job: dict | None = None, events: Sequence[
         store.put(f"runs/{name}/{file}.json", json.dumps(content).encode())
 
 
-def test_a_run_tells_what_it_is_and_how_far_it_came(store):
+def test_summary_has_kind_state_step_and_loss(store):
     metrics = {"train.steps": 6, "train.loss": 0.5}
     write(store, "done", job={"kind": "train"}, events=[{"step": 6}])
     write(store, "done", result={"status": "succeeded", "artifact": "calls@123456789abc", "metrics": metrics})
@@ -44,21 +44,21 @@ def test_a_run_tells_what_it_is_and_how_far_it_came(store):
     assert {run.name: run for run in list_runs(store)} == {"done": done, "halfway": halfway, "lost": lost}
 
 
-def test_a_log_that_a_kill_cut_and_a_spoilt_job_still_tell_the_rest(store):
+def test_summary_tolerates_truncated_log_and_corrupt_job(store):
     store.put("runs/cut/events.jsonl", b'{"step": 4, "train.loss": 1.0}\n{"step": 5, "tra')
     store.put("runs/cut/job.yaml", b"kind: [")
     assert (find_run(store, "cut").step, find_run(store, "cut").kind) == (4, "")
 
 
-def test_an_unknown_run_lists_those_there_are(store):
-    with pytest.raises(ArtifactError, match="nothing ran there yet"):
+def test_unknown_run_lists_existing_runs(store):
+    with pytest.raises(ArtifactError, match="no runs yet"):
         find_run(store, "one")
     write(store, "one", job={})
     with pytest.raises(ArtifactError, match=r"no such run in .*\n  allowed: one\n  hint: did you mean `one`"):
         find_run(store, "onne")
 
 
-def test_a_run_goes_with_all_that_is_hidden_in_it_and_with_this_machines_copy(store):
+def test_remove_deletes_hidden_files_and_local_mirror(store):
     for name in ("one", "one.1"):
         write(store, name, job={})
     store.put("runs/one/.hidden", b"")
@@ -69,12 +69,12 @@ def test_a_run_goes_with_all_that_is_hidden_in_it_and_with_this_machines_copy(st
     assert not home.folder.exists()
 
 
-def test_a_run_that_a_process_works_on_stays(store):
+def test_locked_run_is_not_removed(store):
     write(store, "one", job={"kind": "train"})
     assert find_run(store, "one").state == "unfinished"
     with home_of(store, "runs/one").only_writer():
         assert find_run(store, "one").state == "running"
-        with pytest.raises(CapacityError, match="another process is running this run"):
+        with pytest.raises(CapacityError, match="another process"):
             remove_run(store, "one")
     assert find_run(store, "one").state == "unfinished"
     remove_run(store, "one")

@@ -1,4 +1,4 @@
-"""Every store keeps the same promises: in a folder and in a bucket."""
+"""Contract of `Store`, on a file system and in a bucket."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def store(request, tmp_path) -> Store:
     return open_store(request.getfixturevalue("bucket") + ("/team/関数" if "path" in request.param else ""))
 
 
-def test_get_gives_what_was_put_and_none_where_nothing_was(store, tmp_path):
+def test_get_returns_last_put_or_none(store, tmp_path):
     assert store.get("a/b") is None
     store.put("a/b", b"bytes")
     store.put("a/b", b"others")
@@ -29,13 +29,13 @@ def test_get_gives_what_was_put_and_none_where_nothing_was(store, tmp_path):
 
 
 @pytest.mark.parametrize("name", ["関数", "a b", "100%41", "plus+and&", "empty.json"])
-def test_names_in_any_script_come_back_as_they_were(store, name):
+def test_keys_in_any_script_round_trip(store, name):
     store.put(f"{name}/{name}", b"")
     assert store.list(name) == [f"{name}/{name}"] and store.folders("") == [name]
     assert store.get(f"{name}/{name}") == b""
 
 
-def test_lists_give_keys_below_a_folder_without_hidden_ones(store):
+def test_list_omits_hidden_keys(store):
     for key in ("log/2", "log/1", "log/deep/3", "logs/4", "log/.hidden"):
         store.put(key, b"12")
     store.compare_and_swap("log/5", None, b"")
@@ -45,7 +45,7 @@ def test_lists_give_keys_below_a_folder_without_hidden_ones(store):
     assert store.get("log/.hidden") == b"12"
 
 
-def test_folders_are_those_right_below(store):
+def test_folders_lists_direct_subfolders(store):
     assert store.folders("a") == []
     for key in ("a/c/two", "a/b/one", "a/b/deep/three", "a/file", "ab/c"):
         store.put(key, b"")
@@ -53,7 +53,7 @@ def test_folders_are_those_right_below(store):
 
 
 @pytest.mark.slow
-def test_listings_and_removals_go_beyond_a_page_of_a_thousand_keys(store):
+def test_list_and_remove_paginate_beyond_1000_keys(store):
     names = [f"{number:04d}" for number in range(1050)]
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(lambda name: store.put(f"many/{name}/key", b"1"), names))
@@ -62,8 +62,8 @@ def test_listings_and_removals_go_beyond_a_page_of_a_thousand_keys(store):
     assert store.list("many") == []
 
 
-def test_a_file_comes_whole_and_one_that_is_missing_leaves_none(store, tmp_path, monkeypatch):
-    monkeypatch.setattr(bucket_store, "PART_BYTES", 5 * 2**20)  # S3 takes no smaller ones
+def test_fetch_is_complete_and_missing_key_leaves_no_file(store, tmp_path, monkeypatch):
+    monkeypatch.setattr(bucket_store, "PART_BYTES", 5 * 2**20)  # S3's minimum part size
     content = os.urandom(11 * 2**20 + 7)
     (tmp_path / "large").write_bytes(content)
     store.put("large", tmp_path / "large")
@@ -74,14 +74,14 @@ def test_a_file_comes_whole_and_one_that_is_missing_leaves_none(store, tmp_path,
     assert not (tmp_path / "new" / "none").exists()
 
 
-def test_a_put_that_fails_leaves_the_old_content(store, tmp_path):
+def test_failed_put_keeps_old_content(store, tmp_path):
     store.put("a", b"old")
     with pytest.raises(FileNotFoundError):
         store.put("a", tmp_path / "missing")
     assert store.get("a") == b"old" and store.list("") == ["a"]
 
 
-def test_stamps_tell_what_holds_something_else_and_how_much(store):
+def test_stamp_changes_with_content_and_ends_with_size(store):
     assert store.stamp("a/one") is None
     store.put("a/one", b"1")
     store.put("a/two", b"22")
@@ -91,7 +91,7 @@ def test_stamps_tell_what_holds_something_else_and_how_much(store):
     assert store.stamp("a/one") != before and store.stamp("a/one")[-1] == 3
 
 
-def test_a_listing_says_what_the_store_says(store):
+def test_snapshot_agrees_with_store(store):
     for key in ("a/b/1", "a/c/2", "a/3", "a/b/.hidden", "ab/4"):
         store.put(key, b"1")
     listed = store.listed("a")
@@ -100,7 +100,7 @@ def test_a_listing_says_what_the_store_says(store):
     assert listed.stamp("a/3") == store.stamp("a/3") and listed.stamp("a/5") is None
 
 
-def test_compare_and_swap_writes_only_over_what_was_expected(store):
+def test_compare_and_swap_requires_expected_content(store):
     assert not store.compare_and_swap("a", b"0", b"2")
     assert store.compare_and_swap("a", None, b"1")
     assert not store.compare_and_swap("a", None, b"1")
@@ -110,7 +110,7 @@ def test_compare_and_swap_writes_only_over_what_was_expected(store):
     assert store.get("a") == b"2"
 
 
-def test_many_threads_that_count_with_compare_and_swap_lose_nothing(store):
+def test_concurrent_compare_and_swap_loses_no_update(store):
     def add(_):
         while True:
             before = store.get("count")
@@ -122,13 +122,13 @@ def test_many_threads_that_count_with_compare_and_swap_lose_nothing(store):
     assert store.get("count") == b"32"
 
 
-def test_of_many_that_create_a_key_at_once_one_does(store):
+def test_exactly_one_concurrent_create_wins(store):
     with ThreadPoolExecutor(8) as pool:
         won = list(pool.map(lambda one: store.compare_and_swap("lock", None, str(one).encode()), range(16)))
     assert won.count(True) == 1 and store.get("lock") == str(won.index(True)).encode()
 
 
-def test_remove_takes_a_key_or_a_folder_with_all_that_is_hidden_in_it(store):
+def test_remove_deletes_key_or_folder_including_hidden_keys(store):
     for key in ("a/b/1", "a/b/.2", "a/b/c/3", "a/bc", "d"):
         store.put(key, b"")
     store.remove("d")
@@ -138,7 +138,7 @@ def test_remove_takes_a_key_or_a_folder_with_all_that_is_hidden_in_it(store):
     assert store.list("") == ["a/bc"] and store.get("a/b/.2") is None and store.folders("a") == []
 
 
-def test_another_process_opens_the_same_store_by_its_place(store):
+def test_store_reopens_from_its_location(store):
     store.check_writable()
     store.put("a", b"1")
     again = open_store(store.place)

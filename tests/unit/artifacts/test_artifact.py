@@ -1,4 +1,4 @@
-"""An artifact's life: keep, find, verify, check out, promote, roll back."""
+"""The model registry: register, find, verify, check out, promote, roll back."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def fill(folder: Path, content: bytes) -> Path:
     return folder
 
 
-def keep(artifacts: Artifacts, folder: Path, content: bytes = b"weights", name: str = "calls", **facts) -> Artifact:
+def register(artifacts: Artifacts, folder: Path, content: bytes = b"weights", name: str = "calls", **facts) -> Artifact:
     return artifacts.keep(name, fill(folder, content), base=BASE, **facts)
 
 
@@ -46,10 +46,10 @@ def stored(artifacts: Artifacts, artifact: Artifact, path: str = "adapter_model.
     return artifacts.store.root / "objects" / artifact.files[path]["sha256"]
 
 
-def test_a_kept_artifact_says_what_it_is(artifacts, folder):
-    kept = keep(artifacts, folder, parents=("other@123456789abc",), run_key="k", metrics={"eval.loss": 0.5})
+def test_registered_version_records_its_metadata(artifacts, folder):
+    registered = register(artifacts, folder, parents=("other@123456789abc",), run_key="k", metrics={"eval.loss": 0.5})
     found = artifacts.find("calls")
-    assert found == kept
+    assert found == registered
     assert (found.kind, found.base, found.parents, found.run_key) == ("adapter", BASE, ("other@123456789abc",), "k")
     assert found.metrics == {"eval.loss": 0.5}
     assert sorted(found.files) == ["adapter_config.json", "adapter_model.safetensors", "tokenizer/chat_template.jinja"]
@@ -57,49 +57,49 @@ def test_a_kept_artifact_says_what_it_is(artifacts, folder):
     assert found.ref == f"calls@{found.id[:12]}"
 
 
-def test_keeping_the_same_twice_gives_one_version(artifacts, folder):
-    first = keep(artifacts, folder, metrics={"eval.loss": 0.5})
-    assert keep(artifacts, folder, metrics={"eval.loss": 0.6}) == first
+def test_registering_twice_gives_one_version(artifacts, folder):
+    first = register(artifacts, folder, metrics={"eval.loss": 0.5})
+    assert register(artifacts, folder, metrics={"eval.loss": 0.6}) == first
     assert artifacts.versions("calls") == [first]
-    assert keep(artifacts, folder, b"others") != first
+    assert register(artifacts, folder, b"others") != first
     assert len(artifacts.versions("calls")) == 2
 
 
-def test_keeping_the_same_at_once_from_many_threads_gives_one_version(artifacts, folder):
+def test_concurrent_registration_gives_one_version(artifacts, folder):
     fill(folder, b"weights")
     with ThreadPoolExecutor(8) as pool:
-        kept = list(pool.map(lambda _: artifacts.keep("calls", folder, base=BASE), range(16)))
-    assert len({artifact.id for artifact in kept}) == 1
+        registered = list(pool.map(lambda _: artifacts.keep("calls", folder, base=BASE), range(16)))
+    assert len({artifact.id for artifact in registered}) == 1
     assert len(artifacts.versions("calls")) == 1
-    artifacts.verify(kept[0])
+    artifacts.verify(registered[0])
 
 
-def test_equal_files_of_two_artifacts_are_stored_once(artifacts, folder):
-    one, two = keep(artifacts, folder, name="one"), keep(artifacts, folder, name="two")
+def test_identical_files_are_stored_once(artifacts, folder):
+    one, two = register(artifacts, folder, name="one"), register(artifacts, folder, name="two")
     assert one.id == two.id
     assert len(list((artifacts.store.root / "objects").iterdir())) == 3
     assert artifacts.names() == ["one", "two"]
 
 
 @pytest.mark.parametrize("name", ["weights.bin", "model.pt", "data.pkl", "code.py", "noending"])
-def test_files_that_may_hold_code_are_not_kept(artifacts, folder, name):
+def test_files_that_may_contain_code_are_rejected(artifacts, folder, name):
     (folder / name).write_bytes(b"x")
-    with pytest.raises(ArtifactError, match="cannot be kept") as caught:
+    with pytest.raises(ArtifactError, match="cannot be registered") as caught:
         artifacts.keep("calls", folder, base=BASE)
     assert ".safetensors" in str(caught.value)
     assert artifacts.names() == []
 
 
-def test_a_whole_model_is_kept_and_a_record_without_a_kind_is_an_adapters(artifacts, folder, tmp_path):
+def test_registers_full_model_and_reads_record_without_kind_as_adapter(artifacts, folder, tmp_path):
     whole = tmp_path / "model"
     whole.mkdir()
     for name in ("config.json", "model.safetensors", "tokenizer_config.json", "tokenizer.json", "merges.txt"):
         (whole / name).write_text("{}", encoding="utf-8")
-    kept = artifacts.keep("whole", whole, base=BASE, kind="model")
+    registered = artifacts.keep("whole", whole, base=BASE, kind="model")
     assert artifacts.find("whole").kind == "model"
-    artifacts.verify(kept)
-    assert sorted(path.name for path in artifacts.checkout(kept).iterdir()) == sorted(kept.files)
-    adapter = keep(artifacts, folder)
+    artifacts.verify(registered)
+    assert sorted(path.name for path in artifacts.checkout(registered).iterdir()) == sorted(registered.files)
+    adapter = register(artifacts, folder)
     record = artifacts.store.root / "artifacts" / "calls" / "versions" / f"{adapter.id}.json"
     fields = json.loads(record.read_text(encoding="utf-8"))
     del fields["kind"]
@@ -109,16 +109,16 @@ def test_a_whole_model_is_kept_and_a_record_without_a_kind_is_an_adapters(artifa
 
 @pytest.mark.parametrize(
     ("kind", "found"),
-    [("modle", "did you mean `model`"), ("model", r"is no model: it has no config.json"), ("report", "unknown")],
+    [("modle", "did you mean `model`"), ("model", r"model: it has no config.json"), ("report", "unknown")],
 )
-def test_what_is_no_artifact_of_its_kind_is_refused(artifacts, folder, kind, found):
+def test_folder_that_does_not_match_its_kind_is_rejected(artifacts, folder, kind, found):
     with pytest.raises(ArtifactError, match=found):
         artifacts.keep("calls", folder, base=BASE, kind=kind)
     assert artifacts.names() == []
 
 
-def test_a_version_is_found_by_stage_by_version_and_as_the_newest(artifacts, folder):
-    first, second = keep(artifacts, folder), keep(artifacts, folder, b"others")
+def test_find_by_stage_version_or_latest(artifacts, folder):
+    first, second = register(artifacts, folder), register(artifacts, folder, b"others")
     artifacts.promote(first.ref, "production")
     assert artifacts.find("calls") == second
     assert artifacts.find("calls@production") == first
@@ -126,27 +126,27 @@ def test_a_version_is_found_by_stage_by_version_and_as_the_newest(artifacts, fol
     assert artifacts.find(ArtifactRef("calls", second.id)) == second
 
 
-def test_an_unknown_artifact_lists_the_names_there_are(artifacts, folder):
-    with pytest.raises(ArtifactError, match="nothing is kept yet"):
+def test_unknown_name_lists_registered_names(artifacts, folder):
+    with pytest.raises(ArtifactError, match="allowed: nothing is registered"):
         artifacts.find("calls")
-    keep(artifacts, folder)
+    register(artifacts, folder)
     with pytest.raises(ArtifactError, match="allowed: calls\n  hint: did you mean `calls`"):
         artifacts.find("cals")
 
 
-def test_an_unknown_stage_or_version_lists_those_there_are(artifacts, folder):
-    kept = keep(artifacts, folder)
+def test_unknown_stage_or_version_lists_choices(artifacts, folder):
+    registered = register(artifacts, folder)
     with pytest.raises(ArtifactError, match="hint: lmray artifacts promote calls production"):
         artifacts.find("calls@production")
     with pytest.raises(ArtifactError, match="hint: did you mean `production`"):
         artifacts.find("calls@prodction")
-    with pytest.raises(ArtifactError, match=f"no version or stage `00000000`\n  allowed: {kept.id[:12]}"):
+    with pytest.raises(ArtifactError, match=f"no version or stage `00000000`\n  allowed: {registered.id[:12]}"):
         artifacts.find("calls@00000000")
 
 
-def test_a_word_that_is_no_stage_never_selects_a_version_by_its_first_letters(artifacts, folder):
+def test_short_word_never_matches_a_version_prefix(artifacts, folder):
     for content in range(40):
-        keep(artifacts, folder, bytes([content]))
+        register(artifacts, folder, bytes([content]))
     for letter in "abcdef":
         with pytest.raises(ArtifactError, match="no version or stage"):
             artifacts.find(f"calls@{letter}")
@@ -155,8 +155,8 @@ def test_a_word_that_is_no_stage_never_selects_a_version_by_its_first_letters(ar
 @pytest.mark.parametrize(
     "text", ["", "a/b", "../x", "@production", "x@", "x@UPPER", "x@12", "x@a b", "x@../y", "x@y@z"]
 )
-def test_text_that_is_no_reference_is_refused(text):
-    with pytest.raises(ArtifactError, match=r"is no artifact reference|neither a stage nor a version"):
+def test_invalid_reference_is_rejected(text):
+    with pytest.raises(ArtifactError, match=r"not a valid reference|neither a stage nor a version"):
         ArtifactRef.parse(text)
 
 
@@ -166,9 +166,9 @@ def test_references_round_trip_in_any_script():
 
 
 @pytest.mark.parametrize("change", ["flip", "cut", "remove"])
-def test_a_corrupt_object_is_found_named_and_mended_by_keeping_it_again(artifacts, folder, change):
-    kept = keep(artifacts, folder)
-    path = stored(artifacts, kept)
+def test_corrupt_object_is_reported_and_repaired_by_registering_again(artifacts, folder, change):
+    registered = register(artifacts, folder)
+    path = stored(artifacts, registered)
     if change == "flip":
         path.write_bytes(b"wEights")
     elif change == "cut":
@@ -177,34 +177,34 @@ def test_a_corrupt_object_is_found_named_and_mended_by_keeping_it_again(artifact
         path.unlink()
     for use in (artifacts.verify, artifacts.checkout):
         with pytest.raises(ArtifactError, match=r"calls@\w{12}: adapter_model.safetensors: is missing or corrupt"):
-            use(kept)
-    keep(artifacts, folder)
-    artifacts.verify(kept)
+            use(registered)
+    register(artifacts, folder)
+    artifacts.verify(registered)
 
 
-def test_a_checkout_is_the_folder_that_was_kept(artifacts, folder):
-    kept = keep(artifacts, folder)
-    out = artifacts.checkout(kept)
+def test_checkout_equals_registered_folder(artifacts, folder):
+    registered = register(artifacts, folder)
+    out = artifacts.checkout(registered)
     found = {path.relative_to(out).as_posix(): path.read_bytes() for path in out.rglob("*") if path.is_file()}
-    assert found == {path: (folder / path).read_bytes() for path in kept.files}
-    assert artifacts.checkout(kept) == out
+    assert found == {path: (folder / path).read_bytes() for path in registered.files}
+    assert artifacts.checkout(registered) == out
 
 
-def test_replicas_that_check_out_at_once_never_see_half_a_folder(artifacts, folder):
-    kept = keep(artifacts, folder)
+def test_concurrent_checkouts_see_complete_folder(artifacts, folder):
+    registered = register(artifacts, folder)
 
     def one(_):
-        out = artifacts.checkout(kept)
+        out = artifacts.checkout(registered)
         return sorted(path.relative_to(out).as_posix() for path in out.rglob("*") if path.is_file())
 
     with ThreadPoolExecutor(8) as pool:
-        assert set(map(tuple, pool.map(one, range(16)))) == {tuple(sorted(kept.files))}
-    left = [path.name for path in artifacts.checkout(kept).parent.iterdir() if not path.name.endswith(".lock")]
-    assert left == [kept.id]
+        assert set(map(tuple, pool.map(one, range(16)))) == {tuple(sorted(registered.files))}
+    left = [path.name for path in artifacts.checkout(registered).parent.iterdir() if not path.name.endswith(".lock")]
+    assert left == [registered.id]
 
 
-def test_a_promotion_is_logged_with_what_it_replaced(artifacts, folder):
-    first, second = keep(artifacts, folder), keep(artifacts, folder, b"others")
+def test_promotion_logs_previous_version(artifacts, folder):
+    first, second = register(artifacts, folder), register(artifacts, folder, b"others")
     artifacts.promote(first.ref, "production")
     artifacts.promote("calls", "production")
     artifacts.promote("calls@production", "staging")
@@ -218,15 +218,15 @@ def test_a_promotion_is_logged_with_what_it_replaced(artifacts, folder):
     assert all(entry["by"] and entry["time"] for entry in artifacts.log("calls"))
 
 
-def test_an_unknown_stage_is_refused(artifacts, folder):
-    keep(artifacts, folder)
+def test_unknown_stage_is_rejected(artifacts, folder):
+    register(artifacts, folder)
     with pytest.raises(ArtifactError, match="did you mean `production`"):
         artifacts.promote("calls", "producton")
     assert artifacts.stages("calls") == {}
 
 
-def test_rollback_points_the_stage_at_what_it_held_before(artifacts, folder):
-    first, second = keep(artifacts, folder), keep(artifacts, folder, b"others")
+def test_rollback_restores_previous_version(artifacts, folder):
+    first, second = register(artifacts, folder), register(artifacts, folder, b"others")
     artifacts.promote(first.ref, "production")
     artifacts.promote(second.ref, "staging")
     artifacts.promote(second.ref, "production")
@@ -236,47 +236,49 @@ def test_rollback_points_the_stage_at_what_it_held_before(artifacts, folder):
     assert [entry["action"] for entry in artifacts.log("calls")][-1] == "rollback"
 
 
-def test_rollback_without_an_earlier_version_is_refused(artifacts, folder):
-    kept = keep(artifacts, folder)
-    with pytest.raises(ArtifactError, match="no earlier version"):
+def test_rollback_without_previous_version_fails(artifacts, folder):
+    registered = register(artifacts, folder)
+    with pytest.raises(ArtifactError, match="no previous version"):
         artifacts.rollback("calls", "production")
-    artifacts.promote(kept.ref, "production")
+    artifacts.promote(registered.ref, "production")
     with pytest.raises(ArtifactError, match="hint: lmray artifacts show calls"):
         artifacts.rollback("calls", "production")
 
 
-def test_promotions_at_once_are_all_logged_and_leave_one_of_them(artifacts, folder):
-    kept = [keep(artifacts, folder, bytes([content])) for content in range(4)]
+def test_concurrent_promotions_are_all_logged(artifacts, folder):
+    registered = [register(artifacts, folder, bytes([content])) for content in range(4)]
     with ThreadPoolExecutor(4) as pool:
-        list(pool.map(lambda artifact: artifacts.promote(artifact.ref, "production"), kept))
-    assert artifacts.stages("calls")["production"] in [artifact.id for artifact in kept]
-    assert sorted(entry["version"] for entry in artifacts.log("calls")) == sorted(artifact.id for artifact in kept)
+        list(pool.map(lambda artifact: artifacts.promote(artifact.ref, "production"), registered))
+    assert artifacts.stages("calls")["production"] in [artifact.id for artifact in registered]
+    assert sorted(entry["version"] for entry in artifacts.log("calls")) == sorted(
+        artifact.id for artifact in registered
+    )
 
 
-def life(store: FileStore, folder: Path) -> None:
-    """Two versions, of which the second is promoted after the first and taken back; done again it changes nothing."""
+def promote_two_versions(store: FileStore, folder: Path) -> None:
+    """Registers two versions and promotes both in turn. Idempotent."""
     artifacts = Artifacts(store)
-    first, second = keep(artifacts, folder), keep(artifacts, folder, b"others")
+    first, second = register(artifacts, folder), register(artifacts, folder, b"others")
     if artifacts.log("calls")[1:]:
         return
     for artifact in (first, second):
         artifacts.promote(artifact.ref, "production")
 
 
-def test_a_kill_at_any_file_operation_loses_no_change_of_a_stage_and_no_entry_of_the_log(tmp_path):
+def test_kill_at_any_file_operation_keeps_stages_and_log_consistent(tmp_path):
     folder = tmp_path / "adapter"
     whole = FileStore(tmp_path / "whole")
-    operations = file_operations(whole.root, lambda: life(whole, folder))
+    operations = file_operations(whole.root, lambda: promote_two_versions(whole, folder))
     files = sorted(path.relative_to(whole.root) for path in whole.root.rglob("*"))
-    assert len(operations) > 30, "few operations were heard: the test says little"
+    assert len(operations) > 30, "too few operations were recorded for a meaningful test"
     for kill, what in enumerate(operations, 1):
         store = FileStore(tmp_path / f"kill{kill}")
         with pytest.raises(Killed):
-            file_operations(store.root, lambda store=store: life(store, folder), kill_at=kill)
+            file_operations(store.root, lambda store=store: promote_two_versions(store, folder), kill_at=kill)
         artifacts = Artifacts(store)
         log = artifacts.log("calls")
         assert artifacts.stages("calls") == ({"production": log[-1]["version"]} if log else {}), what
-        life(store, folder)
+        promote_two_versions(store, folder)
         first, second = artifacts.versions("calls")
         changes = [(entry["version"], entry["previous"]) for entry in artifacts.log("calls")]
         assert changes == [(first.id, None), (second.id, first.id)], what
@@ -284,28 +286,30 @@ def test_a_kill_at_any_file_operation_loses_no_change_of_a_stage_and_no_entry_of
         assert artifacts.rollback("calls", "production") == first, what
 
 
-def test_promoting_what_a_stage_holds_is_no_change(artifacts, folder):
-    first, second = keep(artifacts, folder), keep(artifacts, folder, b"others")
+def test_promoting_current_version_is_a_no_op(artifacts, folder):
+    first, second = register(artifacts, folder), register(artifacts, folder, b"others")
     for artifact in (first, second, second):
         artifacts.promote(artifact.ref, "production")
     assert len(artifacts.log("calls")) == 2
     assert artifacts.rollback("calls", "production") == first
 
 
-def test_a_rollback_goes_by_what_another_process_wrote_meanwhile(artifacts, folder, monkeypatch):
-    kept = [keep(artifacts, folder, bytes([content])) for content in range(3)]
-    for artifact in kept[:2]:
+def test_rollback_sees_concurrent_promotion(artifacts, folder, monkeypatch):
+    registered = [register(artifacts, folder, bytes([content])) for content in range(3)]
+    for artifact in registered[:2]:
         artifacts.promote(artifact.ref, "production")
     swap, other = artifacts.store.compare_and_swap, Artifacts(FileStore(artifacts.store.root))
 
     def late(*arguments):
         monkeypatch.setattr(artifacts.store, "compare_and_swap", swap)
-        other.promote(kept[2].ref, "production")
+        other.promote(registered[2].ref, "production")
         return swap(*arguments)
 
     monkeypatch.setattr(artifacts.store, "compare_and_swap", late)
-    assert artifacts.rollback("calls", "production") == kept[1], "and not the first, as it was before the other wrote"
-    assert [entry["version"] for entry in artifacts.log("calls")] == [kept[place].id for place in (0, 1, 2, 1)]
+    assert artifacts.rollback("calls", "production") == registered[1], (
+        "the rollback must use the concurrently updated log"
+    )
+    assert [entry["version"] for entry in artifacts.log("calls")] == [registered[place].id for place in (0, 1, 2, 1)]
 
 
 PROMOTE = """
@@ -321,8 +325,8 @@ for number in range(10):
 """
 
 
-def test_two_processes_that_promote_at_once_lose_nothing(artifacts, folder):
-    first, second = keep(artifacts, folder), keep(artifacts, folder, b"others")
+def test_promotions_from_two_processes_are_all_logged(artifacts, folder):
+    first, second = register(artifacts, folder), register(artifacts, folder, b"others")
     promoters = [
         subprocess.Popen(
             [sys.executable, "-c", PROMOTE, str(artifacts.store.root), first.ref, second.ref, stage],
@@ -345,7 +349,7 @@ def test_two_processes_that_promote_at_once_lose_nothing(artifacts, folder):
 
 
 def old_layout(artifacts: Artifacts, stages: dict[str, str], log: list[tuple[str, str, str | None]]) -> None:
-    """The files of a store in which stages and log were apart."""
+    """Writes the legacy layout, which stored stages and log separately."""
     store = artifacts.store
     store.put("artifacts/calls/stages.json", json.dumps(stages).encode())
     for number, (stage, version, previous) in enumerate(log):
@@ -353,8 +357,8 @@ def old_layout(artifacts: Artifacts, stages: dict[str, str], log: list[tuple[str
         store.put(f"artifacts/calls/log/{number:08d}.json", json.dumps(entry).encode())
 
 
-def test_a_store_of_the_old_layout_is_read_and_goes_on_in_the_new_one(artifacts, folder):
-    first, second = keep(artifacts, folder), keep(artifacts, folder, b"others")
+def test_legacy_layout_is_read_and_migrated(artifacts, folder):
+    first, second = register(artifacts, folder), register(artifacts, folder, b"others")
     old_layout(artifacts, {"production": first.id}, [("production", first.id, None)])
     assert artifacts.find("calls@production") == first and len(artifacts.log("calls")) == 1
     artifacts.promote(second.ref, "production")
@@ -363,22 +367,22 @@ def test_a_store_of_the_old_layout_is_read_and_goes_on_in_the_new_one(artifacts,
     assert artifacts.stages("calls") == {"production": first.id}
 
 
-def test_an_entry_that_the_old_layout_lost_is_told_and_a_rollback_does_not_go_one_too_far(artifacts, folder):
-    kept = [keep(artifacts, folder, bytes([content])) for content in range(3)]
-    one, two, three = (artifact.id for artifact in kept)
+def test_entry_lost_by_legacy_layout_is_reconstructed_for_rollback(artifacts, folder):
+    registered = [register(artifacts, folder, bytes([content])) for content in range(3)]
+    one, two, three = (artifact.id for artifact in registered)
     old_layout(artifacts, {"production": three}, [("production", one, None), ("production", two, one)])
     last = artifacts.log("calls")[-1]
     assert (last["action"], last["version"], last["previous"]) == ("not logged", three, two)
-    assert artifacts.rollback("calls", "production") == kept[1]
+    assert artifacts.rollback("calls", "production") == registered[1]
 
 
-def test_a_spoilt_record_and_a_spoilt_list_of_stages_are_named(artifacts, folder):
-    kept = keep(artifacts, folder)
+def test_corrupt_record_and_stage_log_are_reported(artifacts, folder):
+    registered = register(artifacts, folder)
     artifacts.promote("calls", "production")
     root = artifacts.store.root / "artifacts" / "calls"
     for path, found in (
-        (root / "stages.json", "no list of changes"),
-        (root / "versions" / f"{kept.id}.json", "record"),
+        (root / "stages.json", "list of stage changes"),
+        (root / "versions" / f"{registered.id}.json", "record"),
     ):
         content = path.read_bytes()
         path.write_bytes(content[:-9])
@@ -386,10 +390,10 @@ def test_a_spoilt_record_and_a_spoilt_list_of_stages_are_named(artifacts, folder
             artifacts.find("calls@production")
         assert caught.value.where == str(path) and "restore it" in str(caught.value.hint)
         path.write_bytes(content)
-    assert artifacts.find("calls@production") == kept
+    assert artifacts.find("calls@production") == registered
 
 
 def test_a_record_is_plain_json(artifacts, folder):
-    kept = keep(artifacts, folder, name="関数")
-    path = artifacts.store.root / "artifacts" / "関数" / "versions" / f"{kept.id}.json"
+    registered = register(artifacts, folder, name="関数")
+    path = artifacts.store.root / "artifacts" / "関数" / "versions" / f"{registered.id}.json"
     assert json.loads(path.read_text(encoding="utf-8"))["name"] == "関数"

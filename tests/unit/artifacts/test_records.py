@@ -1,4 +1,4 @@
-"""A version's record must be that of the place it stands at."""
+"""A version's record must match the key it is stored under."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def artifacts(tmp_path) -> Artifacts:
 
 
 @pytest.fixture
-def kept(artifacts, tmp_path) -> Artifact:
+def registered(artifacts, tmp_path) -> Artifact:
     folder = tmp_path / "adapter"
     folder.mkdir()
     (folder / "adapter_config.json").write_text('{"r": 8}', encoding="utf-8")
@@ -27,16 +27,16 @@ def kept(artifacts, tmp_path) -> Artifact:
 @pytest.mark.parametrize(
     ("field", "value"), [("id", "../../elsewhere"), ("id", "0" * 64), ("name", "other"), ("id", 7)]
 )
-def test_a_record_that_names_another_version_is_refused(artifacts, kept, field, value):
-    path = artifacts.store.root / "artifacts" / "calls" / "versions" / f"{kept.id}.json"
+def test_record_of_another_version_is_rejected(artifacts, registered, field, value):
+    path = artifacts.store.root / "artifacts" / "calls" / "versions" / f"{registered.id}.json"
     path.write_text(json.dumps(json.loads(path.read_text(encoding="utf-8")) | {field: value}), encoding="utf-8")
-    with pytest.raises(ArtifactError, match="is no record of the version it is named after"):
+    with pytest.raises(ArtifactError, match="not the record of the version it is named after"):
         artifacts.find("calls")
 
 
-def test_a_record_under_no_id_is_refused(artifacts, kept):
-    path = artifacts.store.root / "artifacts" / "calls" / "versions" / f"{kept.id}.json"
+def test_record_with_invalid_id_is_rejected(artifacts, registered):
+    path = artifacts.store.root / "artifacts" / "calls" / "versions" / f"{registered.id}.json"
     record = json.loads(path.read_text(encoding="utf-8")) | {"id": "latest"}
     path.with_name("latest.json").write_text(json.dumps(record), encoding="utf-8")
-    with pytest.raises(ArtifactError, match="is no record of the version it is named after"):
+    with pytest.raises(ArtifactError, match="not the record of the version it is named after"):
         artifacts.find("calls")

@@ -1,4 +1,4 @@
-"""A run's name belongs to its content, wherever that lies."""
+"""The resume check compares content, not locations."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ def plan(key: str, source: str = "a.jsonl", *, steps: int = 4, digest: str = "d"
     return {"run_key": key, "name": "one", "fields": fields, "model": {"digest": "m"}, "data": {"digest": digest}}
 
 
-def test_the_same_data_at_another_place_is_the_same_run(tmp_path):
+def test_same_data_at_another_path_resumes(tmp_path):
     check_same_plan(plan("x"), plan("y", "/elsewhere/a.jsonl"), tmp_path)
 
 
-def test_other_data_at_the_same_place_is_not(tmp_path):
+def test_changed_data_at_same_path_is_rejected(tmp_path):
     with pytest.raises(ConfigError, match="data digest") as caught:
         check_same_plan(plan("x"), plan("y", digest="e"), tmp_path)
-    assert "--anew" in str(caught.value)
+    assert "--restart" in str(caught.value)
 
 
-def test_a_finished_run_with_more_steps_says_how_to_train_on(tmp_path):
+def test_more_steps_on_finished_run_hints_at_training_from_artifact(tmp_path):
     (tmp_path / "result.json").write_text(json.dumps({"artifact": "mine@0123456789ab"}))
     with pytest.raises(ConfigError, match=r"train\.max_steps: 4 -> 8") as caught:
         check_same_plan(plan("x"), plan("y", steps=8), tmp_path)

@@ -1,4 +1,4 @@
-"""A run's files here and in a bucket: what changed goes over, in an order that a kill may cut anywhere."""
+"""The mirror of a run folder: only changes are synced, in an order that is safe under a kill."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from lmray.storage.retry import StoreAwayError
 
 @pytest.fixture
 def machine(bucket, tmp_path, monkeypatch):
-    """The copy of one run on a machine of that name."""
+    """Returns the run's mirror on the machine of a given name."""
 
     def copy(name: str) -> RunCopy:
         monkeypatch.setenv("LMRAY_CACHE", str(tmp_path / name))
@@ -36,7 +36,7 @@ def files(copy: RunCopy) -> dict[str, str]:
     return {path.relative_to(copy.folder).as_posix(): path.read_text(encoding="utf-8") for path in found}
 
 
-def test_what_one_machine_sends_another_brings(machine):
+def test_pull_gets_what_another_machine_pushed(machine):
     one, other = machine("one"), machine("other")
     write(one, plan_json="1", adapter__weights="a")
     one.send()
@@ -49,7 +49,7 @@ def test_what_one_machine_sends_another_brings(machine):
     assert files(other) == {"plan.json": "2"}
 
 
-def test_only_what_changed_is_sent(machine, bucket_server):
+def test_push_uploads_only_changes(machine, bucket_server):
     one = machine("one")
     write(one, plan_json="1", events="1")
     one.send()
@@ -61,7 +61,7 @@ def test_only_what_changed_is_sent(machine, bucket_server):
     assert [one.split("/")[-1] for one in bucket_server.requests if one.startswith("PUT")] == ["events"]
 
 
-def test_what_says_that_others_are_whole_is_sent_after_them(machine, bucket_server):
+def test_completion_markers_are_uploaded_last(machine, bucket_server):
     one = machine("one")
     write(one, result_json="", answers__manifest_json="", answers__part="", zebra="")
     bucket_server.requests.clear()
@@ -70,7 +70,7 @@ def test_what_says_that_others_are_whole_is_sent_after_them(machine, bucket_serv
     assert sent == ["answers/part", "zebra", "answers/manifest.json", "result.json"]
 
 
-def test_in_passing_only_what_is_small_and_settles_nothing_is_sent(machine, monkeypatch):
+def test_background_push_skips_large_files_and_markers(machine, monkeypatch):
     monkeypatch.setattr(mirror, "SMALL_BYTES", 3)
     one, other = machine("one"), machine("other")
     write(one, result_json="", events="123", weights="1234")
@@ -82,7 +82,7 @@ def test_in_passing_only_what_is_small_and_settles_nothing_is_sent(machine, monk
     assert files(other) == files(one)
 
 
-def test_what_belongs_to_a_machine_or_is_a_checkpoint_stays(machine):
+def test_hidden_files_and_checkpoints_are_not_synced(machine):
     one, other = machine("one"), machine("other")
     write(one, **{".lock": "", "checkpoint-00000001__weights": "", "ray-train__state": "", ".half.tmp": "", "a": ""})
     one.send()
@@ -93,7 +93,7 @@ def test_what_belongs_to_a_machine_or_is_a_checkpoint_stays(machine):
     assert (one.folder / "checkpoint-00000001" / "weights").is_file()
 
 
-def test_changes_here_stay_while_others_are_brought(machine):
+def test_pull_keeps_local_changes(machine):
     one, other = machine("one"), machine("other")
     write(one, events="1", told="1")
     one.send()
@@ -105,7 +105,7 @@ def test_changes_here_stay_while_others_are_brought(machine):
     assert files(one) == {"events": "12", "told": "2"}
 
 
-def test_who_takes_a_run_up_finds_exactly_what_the_bucket_holds(machine):
+def test_new_attempt_resets_mirror_to_bucket(machine):
     one, other = machine("one"), machine("other")
     write(one, events="1", plan_json="1")
     one.send()
@@ -116,11 +116,11 @@ def test_who_takes_a_run_up_finds_exactly_what_the_bucket_holds(machine):
     one.bring(attempt="3")
     assert files(one) == {"events": "1", "plan.json": "2"}
     write(one, events="123")
-    one.bring(attempt="3")  # another process of this machine, which works on it too
+    one.bring(attempt="3")  # another process of the same attempt on this machine
     assert files(one)["events"] == "123"
 
 
-def test_taking_up_that_failed_half_way_is_done_again(machine, bucket_server):
+def test_interrupted_reset_is_repeated(machine, bucket_server):
     one, other = machine("one"), machine("other")
     write(one, a="1", b="1")
     one.send()
@@ -132,7 +132,7 @@ def test_taking_up_that_failed_half_way_is_done_again(machine, bucket_server):
     assert files(other) == files(one)
 
 
-def test_a_send_that_failed_half_way_goes_on(machine, bucket_server):
+def test_failed_push_can_be_retried(machine, bucket_server):
     one, other = machine("one"), machine("other")
     write(one, a="1", b="1")
     bucket_server.down = 503
@@ -144,17 +144,17 @@ def test_a_send_that_failed_half_way_goes_on(machine, bucket_server):
     assert files(other) == {"a": "1", "b": "1"}
 
 
-def test_one_process_a_machine_is_at_it_and_who_comes_by_does_not_wait(machine, bucket_server):
+def test_background_sync_skips_locked_mirror(machine, bucket_server):
     one = machine("one")
     write(one, a="1")
-    with one._alone():
+    with one._locked_index():
         bucket_server.requests.clear()
         one.send(passing=True)
         one.bring(passing=True)
         assert bucket_server.requests == []
 
 
-def test_a_lost_index_costs_a_look_at_all_files(machine):
+def test_corrupt_index_is_rebuilt(machine):
     one = machine("one")
     write(one, a="1")
     one.send()

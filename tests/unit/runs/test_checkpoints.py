@@ -1,4 +1,4 @@
-"""What lies in the run folder after a kill, and what the next attempt makes of it."""
+"""Checkpoint folders after a kill, and how the next attempt resumes from them."""
 
 from __future__ import annotations
 
@@ -33,18 +33,18 @@ def names(folder: Path) -> list[str]:
     return sorted(path.name for path in folder.iterdir())
 
 
-def test_a_commit_is_a_whole_folder_under_its_steps_name(tmp_path):
+def test_commit_creates_folder_named_after_step(tmp_path):
     commit(checkpoint(tmp_path / "scratch", 3), tmp_path, 7)
     assert names(tmp_path) == ["checkpoint-00000007", "scratch"]
 
 
-def test_a_run_folder_that_is_gone_is_not_made_anew(tmp_path):
+def test_commit_does_not_recreate_missing_run_folder(tmp_path):
     with pytest.raises(OSError, match="No such file"):
         commit(checkpoint(tmp_path / "scratch", 3), tmp_path / "mount" / "run", 3)
     assert names(tmp_path) == ["scratch"]
 
 
-def test_tidying_keeps_the_last_whole_ones_and_removes_what_a_kill_left(tmp_path):
+def test_clean_up_keeps_latest_checkpoints_and_removes_temporary_files(tmp_path):
     for step in (2, 4, 6):
         checkpoint(tmp_path, step)
     (tmp_path / ".checkpoint-00000010.host-1-00000000.tmp" / "adapter").mkdir(parents=True)
@@ -56,15 +56,15 @@ def test_tidying_keeps_the_last_whole_ones_and_removes_what_a_kill_left(tmp_path
     assert names(tmp_path / "adapter") == []
 
 
-def test_the_newest_good_one_is_taken_and_those_before_it_are_named_and_set_aside(tmp_path):
-    said = []
+def test_resume_uses_latest_valid_and_rejects_newer_corrupt_ones(tmp_path):
+    messages = []
     for step in (2, 4, 6):
         checkpoint(tmp_path, step)
     (tmp_path / "checkpoint-00000004" / "weights").unlink()
     (tmp_path / "checkpoint-00000006" / MANIFEST).write_text("{", encoding="utf-8")
-    assert newest_good(tmp_path, said.append) == tmp_path / "checkpoint-00000002"
-    assert "no readable manifest" in said[0] and "checkpoint-00000006 is set aside" in said[0]
-    assert "weights: is missing" in said[1] and "going on from checkpoint-00000002" in said[1]
+    assert newest_good(tmp_path, messages.append) == tmp_path / "checkpoint-00000002"
+    assert "unreadable manifest" in messages[0] and "rejected checkpoint-00000006" in messages[0]
+    assert "weights: is missing" in messages[1] and "resuming from checkpoint-00000002" in messages[1]
     assert [path.name for path in committed(tmp_path)] == ["checkpoint-00000002"]
     assert {"rejected-checkpoint-00000004", "rejected-checkpoint-00000006"} <= set(names(tmp_path))
     checkpoint(tmp_path, 5)
@@ -72,31 +72,30 @@ def test_the_newest_good_one_is_taken_and_those_before_it_are_named_and_set_asid
     assert names(tmp_path) == ["checkpoint-00000002", "checkpoint-00000005", "rejected-checkpoint-00000006"]
 
 
-def test_a_manifest_that_was_lost_is_said_and_the_one_before_is_taken(tmp_path):
-    said = []
+def test_missing_manifest_is_logged_and_previous_checkpoint_is_used(tmp_path):
+    messages = []
     for step in (2, 4, 6):
         checkpoint(tmp_path, step)
     (tmp_path / "checkpoint-00000006" / MANIFEST).unlink()
     tidy(tmp_path)
-    assert newest_good(tmp_path, said.append) == tmp_path / "checkpoint-00000004"
-    assert said == [
-        f"warning: {tmp_path / 'checkpoint-00000006'}: has no manifest; checkpoint-00000006 is set aside, going on "
-        "from checkpoint-00000004"
-    ]
+    assert newest_good(tmp_path, messages.append) == tmp_path / "checkpoint-00000004"
+    (warning,) = messages
+    assert warning.startswith(f"warning: {tmp_path / 'checkpoint-00000006'}: has no manifest")
+    assert "rejected checkpoint-00000006" in warning and "from checkpoint-00000004" in warning
     assert names(tmp_path) == ["checkpoint-00000002", "checkpoint-00000004", "rejected-checkpoint-00000006"]
 
 
-def test_what_a_killed_writer_left_is_not_worth_a_word(tmp_path):
+def test_leftovers_of_killed_writer_are_removed_silently(tmp_path):
     checkpoint(tmp_path, 2)
     half = staging_for(tmp_path, 4)
     add_part(checkpoint(tmp_path / "scratch", 4), half, 0)
     tidy(tmp_path)
-    said = []
-    assert newest_good(tmp_path, said.append) == tmp_path / "checkpoint-00000002"
-    assert said == [] and names(tmp_path) == ["checkpoint-00000002", "scratch"]
+    messages = []
+    assert newest_good(tmp_path, messages.append) == tmp_path / "checkpoint-00000002"
+    assert messages == [] and names(tmp_path) == ["checkpoint-00000002", "scratch"]
 
 
-def test_a_checkpoint_of_which_parts_are_not_seen_is_not_committed(tmp_path):
+def test_commit_fails_until_all_parts_are_visible(tmp_path):
     staging = staging_for(tmp_path, 4)
     for rank in (0, 1):
         (tmp_path / "scratch" / str(rank)).mkdir(parents=True)
@@ -109,11 +108,11 @@ def test_a_checkpoint_of_which_parts_are_not_seen_is_not_committed(tmp_path):
     add_part(tmp_path / "scratch" / "1", staging, 1)
     commit_parts(staging, tmp_path, 4, num_parts=2)
     assert newest_good(tmp_path, print) == tmp_path / "checkpoint-00000004"
-    commit_parts(staging, tmp_path, 4, num_parts=2)  # again, as where only the last of it failed
+    commit_parts(staging, tmp_path, 4, num_parts=2)  # a retry after only the final fsync failed
     assert newest_good(tmp_path, print) == tmp_path / "checkpoint-00000004"
 
 
-def test_an_older_one_without_manifest_goes_once_the_run_is_past_it(tmp_path):
+def test_checkpoint_without_manifest_is_removed_once_passed(tmp_path):
     for step in (2, 4, 6):
         checkpoint(tmp_path, step)
     (tmp_path / "checkpoint-00000004" / MANIFEST).unlink()
@@ -121,17 +120,17 @@ def test_an_older_one_without_manifest_goes_once_the_run_is_past_it(tmp_path):
     assert names(tmp_path) == ["checkpoint-00000002", "checkpoint-00000006"]
 
 
-def test_a_run_whose_only_checkpoint_lost_its_manifest_does_not_start_over_in_silence(tmp_path):
+def test_only_checkpoint_without_manifest_is_an_error(tmp_path):
     (checkpoint(tmp_path, 2) / MANIFEST).unlink()
     tidy(tmp_path)
-    with pytest.raises(CheckpointError, match="has no manifest; no checkpoint of this run is good"):
+    with pytest.raises(CheckpointError, match=r"has no manifest; .*no valid checkpoint"):
         newest_good(tmp_path, print)
     assert names(tmp_path) == ["checkpoint-00000002"]
 
 
-def test_none_at_all_is_a_fresh_start_and_none_good_is_an_error(tmp_path):
+def test_no_checkpoint_starts_fresh_and_no_valid_one_fails(tmp_path):
     assert newest_good(tmp_path, print) is None
     (checkpoint(tmp_path, 2) / "weights").write_bytes(b"x")
-    with pytest.raises(CheckpointError, match="no checkpoint of this run is good"):
+    with pytest.raises(CheckpointError, match="no valid checkpoint"):
         newest_good(tmp_path, print)
     assert names(tmp_path) == ["checkpoint-00000002"]

@@ -1,4 +1,4 @@
-"""What only a bucket needs: it may be away, a writer may lose its run, and an upload may be cut off anywhere."""
+"""Run storage in a bucket: outages, lost leases and interrupted uploads."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ def home(bucket) -> BucketHome:
 
 
 def put_keys(server) -> list[str]:
-    return [one.split("/runs/r/")[1] for one in server.requests if one.startswith("PUT")]
+    return [request.split("/runs/r/")[1] for request in server.requests if request.startswith("PUT")]
 
 
-def test_a_checkpoint_counts_last_after_the_events_up_to_it(home, bucket_server, tmp_path):
+def test_manifest_is_uploaded_last_after_events(home, bucket_server, tmp_path):
     home.folder.mkdir(parents=True)
     (home.folder / "events.jsonl").write_text("1", encoding="utf-8")
     bucket_server.requests.clear()
@@ -37,14 +37,14 @@ def test_a_checkpoint_counts_last_after_the_events_up_to_it(home, bucket_server,
     assert keys.index("events.jsonl") < keys.index(f"{checkpoint_name(2)}/{MANIFEST}") == len(keys) - 1
 
 
-def test_an_upload_that_was_cut_off_is_no_checkpoint_and_goes(home, bucket, tmp_path):
+def test_interrupted_upload_is_not_a_checkpoint_and_is_removed(home, bucket, tmp_path):
     commit(home, tmp_path, 2)
     home.add_part(part(tmp_path, 4), home.begin(4), 0)
     assert home.newest_good(print) == home.folder / checkpoint_name(2)
     assert open_store(bucket).folders("runs/r") == [checkpoint_name(2)]
 
 
-def test_an_upload_that_failed_half_way_goes_on_where_it_was(home, bucket_server, tmp_path):
+def test_retried_upload_skips_uploaded_files(home, bucket_server, tmp_path):
     source = part(tmp_path, 2)
     (source / "weights").write_text("w", encoding="utf-8")
     home.folder.mkdir(parents=True)
@@ -66,74 +66,74 @@ def test_an_upload_that_failed_half_way_goes_on_where_it_was(home, bucket_server
     assert f"{name}/shards/0" not in put_keys(bucket_server)
 
 
-def test_a_writer_that_lost_its_run_stops_before_the_next_manifest(home, bucket, tmp_path):
+def test_writer_that_lost_its_lease_cannot_commit(home, bucket, tmp_path):
     with home.only_writer():
         commit(home, tmp_path, 2)
         open_store(bucket).put("runs/r/.lock", FREE)
-        with pytest.raises(CapacityError, match="another process is running this run"):
+        with pytest.raises(CapacityError, match="another process"):
             commit(home, tmp_path, 4)
     assert home.newest_good(print) == home.folder / checkpoint_name(2)
 
 
-def test_a_bucket_that_is_away_is_said_once_and_nothing_is_missing_after(home, bucket, bucket_server, monkeypatch):
+def test_outage_is_logged_once_and_files_are_uploaded_later(home, bucket, bucket_server, monkeypatch):
     monkeypatch.setattr(bucket_storage, "EVERY_S", 0.01)
-    said = []
-    with home.kept(Patience(say=said.append)):
+    messages = []
+    with home.kept(Patience(say=messages.append)):
         bucket_server.down = 503
         (home.folder / "events.jsonl").write_text("1", encoding="utf-8")
-        while not said:
+        while not messages:
             pass
         bucket_server.healthy()
-        while len(said) < 2:
+        while len(messages) < 2:
             pass
-    assert "the run goes on, its files wait" in said[0] and "done, no file is missing" in said[1]
+    assert "503" in messages[0] and "uploaded later" in messages[0] and "recovered" in messages[1]
     assert open_store(bucket).get("runs/r/events.jsonl") == b"1"
 
 
-def test_a_bucket_that_stays_away_ends_it_with_what_to_do(home, bucket_server):
-    with pytest.raises(CheckpointError, match="the same command goes on"), home.kept(Patience(total_s=0)):
+def test_lasting_outage_fails_with_hint(home, bucket_server):
+    with pytest.raises(CheckpointError, match="hint: rerun the command"), home.kept(Patience(total_s=0)):
         (home.folder / "result.json").write_text("1", encoding="utf-8")
         bucket_server.down = 503
 
 
-def test_the_failure_of_the_work_is_not_hidden_by_that_of_the_bucket(home, bucket_server):
-    said = []
-    with pytest.raises(ZeroDivisionError), home.kept(Patience(say=said.append)):
+def test_bucket_error_does_not_mask_original_error(home, bucket_server):
+    messages = []
+    with pytest.raises(ZeroDivisionError), home.kept(Patience(say=messages.append)):
         (home.folder / "diverged.json").write_text("1", encoding="utf-8")
         bucket_server.down = 503
         _ = 1 / 0
-    assert "tells of the failure is not in s3://" in said[0]
+    assert messages[0].startswith("warning:") and str(home.folder) in messages[0] and home.place in messages[0]
 
 
 @pytest.mark.parametrize("status", [400, 403])
-def test_a_stop_arrives_after_an_error_that_is_not_transient(status, home, bucket, bucket_server, monkeypatch):
+def test_stop_request_arrives_after_non_transient_error(status, home, bucket, bucket_server, monkeypatch):
     monkeypatch.setattr(bucket_storage, "EVERY_S", 0.01)
-    said = []
-    with home.kept(Patience(say=said.append)):
+    messages = []
+    with home.kept(Patience(say=messages.append)):
         bucket_server.down = status
-        wait_until(lambda: said, "a warning", timeout_s=20)
+        wait_until(lambda: messages, "a warning", timeout_s=20)
         bucket_server.healthy()
         open_store(bucket).put("runs/r/stop", b"")
         wait_until(home.is_asked_to_stop, "the stop", timeout_s=20)
-    assert said[0].startswith(f"warning: reading {home.place}/stop failed and is retried") and str(status) in said[0]
+    assert messages[0].startswith(f"warning: reading {home.place}/stop failed") and str(status) in messages[0]
 
 
-def test_a_stop_arrives_while_an_upload_hangs(home, bucket, monkeypatch):
+def test_stop_request_arrives_while_upload_hangs(home, bucket, monkeypatch):
     monkeypatch.setattr(bucket_storage, "EVERY_S", 0.01)
     sending = []
 
-    def send(*, passing: bool = False) -> None:
-        sending.append(passing)
+    def send(**options: bool) -> None:
+        sending.append(options)
         wait_until(home.is_asked_to_stop, "the stop", timeout_s=20)
 
-    monkeypatch.setattr(home._copy, "send", send)
+    monkeypatch.setattr(home._mirror, "send", send)
     with home.kept(Patience()):
         wait_until(lambda: sending, "an upload", timeout_s=20)
         open_store(bucket).put("runs/r/stop", b"")
         wait_until(home.is_asked_to_stop, "the stop", timeout_s=10)
 
 
-def test_a_renamed_run_keeps_the_hidden_files_of_its_checkpoints_and_no_lease(home, bucket):
+def test_rename_keeps_hidden_checkpoint_files_and_drops_lease(home, bucket):
     store, metadata = open_store(bucket), f"{checkpoint_name(2)}/shards/.metadata"
     store.put(f"runs/r/{metadata}", b"1")
     with home.only_writer():
@@ -141,7 +141,7 @@ def test_a_renamed_run_keeps_the_hidden_files_of_its_checkpoints_and_no_lease(ho
     assert store.list_all("runs") == [f"runs/r.1/{metadata}"]
 
 
-def test_a_fetch_replaces_what_another_attempt_left_of_the_same_step(home, tmp_path):
+def test_fetch_replaces_stale_files_of_same_step(home, tmp_path):
     commit(home, tmp_path, 2)
     shards = home.folder / checkpoint_name(2) / "shards"
     for name in ("0", ".metadata"):

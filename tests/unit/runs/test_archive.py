@@ -1,4 +1,4 @@
-"""An earlier run is set aside whole, and comes back where nothing took its place."""
+"""Archiving an earlier run, and restoring it if nothing replaced it."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def run(tmp_path):
     return folder
 
 
-def test_each_earlier_run_gets_a_number_of_its_own(run):
+def test_each_archived_run_gets_the_next_number(run):
     for number in (1, 2):
         with set_aside([run, run.with_name("not-there")]) as moved:
             assert moved == {run: run.with_name(f"mine.{number}")} and not run.exists()
@@ -26,20 +26,20 @@ def test_each_earlier_run_gets_a_number_of_its_own(run):
     assert [(run.with_name(name) / "plan.json").read_text() for name in ("mine.1", "mine.2", "mine")] == ["1", "2", "3"]
 
 
-def test_what_fails_before_it_begins_leaves_all_as_it_was(run):
+def test_failure_before_new_run_restores_the_archived_one(run):
     with pytest.raises(ValueError, match="wrong"), set_aside([run]):
         raise ValueError("wrong")
     assert [one.name for one in run.parent.iterdir()] == ["mine"] and (run / "plan.json").read_text() == "1"
 
 
-def test_what_fails_later_leaves_both(run):
+def test_failure_after_new_run_keeps_both(run):
     with pytest.raises(ValueError, match="late"), set_aside([run]):
         run.mkdir()
         raise ValueError("late")
     assert sorted(one.name for one in run.parent.iterdir()) == ["mine", "mine.1"]
 
 
-def test_a_run_that_is_still_written_is_not_moved(run):
+def test_locked_run_is_not_archived(run):
     with only_writer(run), pytest.raises(CapacityError, match="another process"), set_aside([run]):
         pass
     assert run.is_dir()

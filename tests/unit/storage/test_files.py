@@ -1,4 +1,4 @@
-"""A reader sees the old content or the new, whatever happens to the writer."""
+"""Atomic writes, manifests and write locks, under failures and kills."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def names(folder):
     return sorted(path.name for path in folder.iterdir())
 
 
-def test_writing_makes_folders_and_replaces_what_was_there(tmp_path):
+def test_write_creates_folders_and_replaces_content(tmp_path):
     path = tmp_path / "deep" / "file"
     write_atomic(path, b"bytes")
     write_atomic(path, "日本語")
@@ -44,7 +44,7 @@ def test_writing_makes_folders_and_replaces_what_was_there(tmp_path):
 
 
 @pytest.mark.parametrize("step", ["fsync", "replace"])
-def test_a_writer_that_fails_leaves_the_old_content_and_nothing_else(tmp_path, monkeypatch, step):
+def test_failed_write_keeps_old_content_and_no_temporary_file(tmp_path, monkeypatch, step):
     path = tmp_path / "file"
     write_atomic(path, b"old")
 
@@ -58,12 +58,12 @@ def test_a_writer_that_fails_leaves_the_old_content_and_nothing_else(tmp_path, m
     assert names(tmp_path) == ["file"]
 
 
-def test_a_writer_killed_while_writing_leaves_the_old_content(tmp_path):
+def test_killed_write_keeps_old_content(tmp_path):
     path = tmp_path / "file"
     write_atomic(path, b"old")
     code = (
         "import os, signal, sys; from pathlib import Path; from lmray.storage.files import write_atomic\n"
-        "os.fsync = lambda descriptor: os.kill(os.getpid(), signal.SIGKILL)\n"  # all is written, nothing renamed
+        "os.fsync = lambda descriptor: os.kill(os.getpid(), signal.SIGKILL)\n"  # after the write, before the rename
         "write_atomic(Path(sys.argv[1]), b'new' * 100000)"
     )
     done = subprocess.run([sys.executable, "-c", code, str(path)], check=False)
@@ -73,7 +73,7 @@ def test_a_writer_killed_while_writing_leaves_the_old_content(tmp_path):
     assert path.read_bytes() == b"newer"
 
 
-def test_a_folder_is_replaced_whole(tmp_path):
+def test_replace_folder_removes_stale_files(tmp_path):
     source, target = tmp_path / "source", tmp_path / "target"
     (source / "deep").mkdir(parents=True)
     (source / "deep" / "file").write_bytes(b"new")
@@ -84,7 +84,7 @@ def test_a_folder_is_replaced_whole(tmp_path):
     assert names(tmp_path) == ["source", "target"]
 
 
-def test_a_folder_that_cannot_be_copied_leaves_the_old_one(tmp_path, monkeypatch):
+def test_failed_folder_copy_keeps_old_folder(tmp_path, monkeypatch):
     source, target = tmp_path / "source", tmp_path / "target"
     source.mkdir()
     target.mkdir()
@@ -101,7 +101,7 @@ def test_a_folder_that_cannot_be_copied_leaves_the_old_one(tmp_path, monkeypatch
     assert names(tmp_path) == ["source", "target"]
 
 
-def test_digests_are_of_content_not_of_order(tmp_path):
+def test_digests_do_not_depend_on_order(tmp_path):
     (tmp_path / "b").write_bytes(b"")
     (tmp_path / "a").write_bytes(b"x")
     (tmp_path / "manifest.json").write_bytes(b"{}")
@@ -112,35 +112,35 @@ def test_digests_are_of_content_not_of_order(tmp_path):
 
 
 @pytest.mark.parametrize("change", ["flip", "cut", "remove"])
-def test_a_sealed_folder_tells_which_file_changed(tmp_path, change):
+def test_manifest_check_names_changed_file(tmp_path, change):
     (tmp_path / "weights").write_bytes(b"weights")
     (tmp_path / "state").write_bytes(b"state")
     seal(tmp_path, step=7)
     assert read_sealed(tmp_path)["step"] == 7
     path = tmp_path / "weights"
     path.unlink() if change == "remove" else path.write_bytes({"flip": b"wEights", "cut": b"weig"}[change])
-    with pytest.raises(ArtifactError, match=r"weights: is missing or not what its manifest says"):
+    with pytest.raises(ArtifactError, match=r"weights: is missing or does not match its manifest"):
         read_sealed(tmp_path)
 
 
 @pytest.mark.parametrize("manifest", ["", "{", '{"files"', "{}", "[]", '{"files": 3}'])
-def test_a_folder_without_a_readable_manifest_was_not_finished(tmp_path, manifest):
+def test_missing_or_unreadable_manifest_is_an_error(tmp_path, manifest):
     with pytest.raises(ArtifactError, match="has no manifest"):
         read_sealed(tmp_path)
     (tmp_path / "manifest.json").write_text(manifest, encoding="utf-8")
-    with pytest.raises(ArtifactError, match="no readable manifest"):
+    with pytest.raises(ArtifactError, match="unreadable manifest"):
         read_sealed(tmp_path)
 
 
-def test_a_second_writer_is_refused_while_the_first_is_there(tmp_path):
-    held, refused = only_writer(tmp_path / "run"), pytest.raises(CapacityError, match="another process is running")
+def test_write_lock_excludes_second_writer(tmp_path):
+    held, refused = only_writer(tmp_path / "run"), pytest.raises(CapacityError, match="another process")
     with held, refused, only_writer(tmp_path / "run"):
         pass
     with only_writer(tmp_path / "run"):
         pass
 
 
-def test_a_killed_writers_lock_is_gone(tmp_path):
+def test_write_lock_is_released_by_kill(tmp_path):
     holder = subprocess.Popen(
         [
             sys.executable,
@@ -162,21 +162,21 @@ def test_a_killed_writers_lock_is_gone(tmp_path):
         pass
 
 
-def test_a_place_that_can_be_written_to_is_checked_without_writing(tmp_path):
+def test_check_writable_writes_nothing(tmp_path):
     check_writable(tmp_path / "not" / "there" / "yet")
     assert names(tmp_path) == []
 
 
-def test_a_place_that_cannot_be_written_to_is_named(tmp_path, monkeypatch):
+def test_check_writable_names_unwritable_path(tmp_path, monkeypatch):
     (tmp_path / "file").write_bytes(b"")
     with pytest.raises(CapacityError, match="file: is a file"):
         check_writable(tmp_path / "file" / "run")
-    monkeypatch.setattr(os, "access", lambda path, mode: False)  # root may write anywhere but on a read-only mount
-    with pytest.raises(CapacityError, match="cannot be written to") as caught:
+    monkeypatch.setattr(os, "access", lambda path, mode: False)  # root can write anywhere but on a read-only mount
+    with pytest.raises(CapacityError, match="not writable") as caught:
         check_writable(tmp_path / "store" / "run")
     assert caught.value.where == str(tmp_path) and caught.value.exit_code == 2
 
 
-def test_locks_of_different_names_do_not_meet(tmp_path):
+def test_locks_with_different_names_are_independent(tmp_path):
     with only_writer(tmp_path, lock_name=".writer.lock"), only_writer(tmp_path):
         pass

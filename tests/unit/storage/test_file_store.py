@@ -1,4 +1,4 @@
-"""What a store in a folder promises besides `tests/contracts/test_stores.py`."""
+"""Guarantees of `FileStore` beyond `tests/contracts/test_stores.py`."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def store(tmp_path) -> FileStore:
     return FileStore(tmp_path / "store")
 
 
-def test_list_gives_keys_below_a_folder_without_locks_and_temporary_files(store):
+def test_list_omits_locks_and_temporary_files(store):
     for key in ("log/2", "log/1", "log/deep/3", "logs/4"):
         store.put(key, b"")
     store.compare_and_swap("log/5", None, b"")
@@ -29,7 +29,7 @@ def test_list_gives_keys_below_a_folder_without_locks_and_temporary_files(store)
     assert store.list("nowhere") == []
 
 
-def test_a_put_that_fails_leaves_the_old_content_and_no_temporary_file(store, tmp_path):
+def test_failed_put_keeps_old_content_and_no_temporary_file(store, tmp_path):
     store.put("a", b"old")
     with pytest.raises(FileNotFoundError):
         store.put("a", tmp_path / "missing")
@@ -37,7 +37,7 @@ def test_a_put_that_fails_leaves_the_old_content_and_no_temporary_file(store, tm
     assert [path.name for path in store.root.iterdir()] == ["a"]
 
 
-def test_the_store_is_the_folder_given_or_the_environments(tmp_path, monkeypatch):
+def test_store_location_comes_from_argument_or_environment(tmp_path, monkeypatch):
     monkeypatch.setenv("LMRAY_STORE", str(tmp_path / "mine"))
     assert open_store().root == tmp_path / "mine"
     assert open_store(str(tmp_path / "given")).root == tmp_path / "given"
@@ -47,7 +47,7 @@ def test_the_store_is_the_folder_given_or_the_environments(tmp_path, monkeypatch
     assert open_store("~/here").root == tmp_path / "here"
 
 
-def test_places_come_from_the_environment(tmp_path, monkeypatch):
+def test_store_and_cache_roots_come_from_environment(tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path))
     for name in ("LMRAY_STORE", "LMRAY_CACHE", "XDG_CACHE_HOME"):
         monkeypatch.delenv(name, raising=False)
@@ -84,7 +84,7 @@ FileStore(Path(sys.argv[1])).compare_and_swap("log", b"first", b"never")
 """
 
 
-def test_processes_that_add_to_one_key_at_once_lose_nothing(store):
+def test_concurrent_processes_lose_no_update(store):
     writers = [
         subprocess.Popen(
             [sys.executable, "-c", WRITE_MANY, str(store.root), name, "20"],
@@ -105,16 +105,16 @@ def test_processes_that_add_to_one_key_at_once_lose_nothing(store):
 
 
 @pytest.mark.parametrize("moment", ["before", "after"])
-def test_a_writer_killed_with_the_lock_blocks_nobody_and_writes_nothing(store, moment):
+def test_writer_killed_holding_lock_blocks_nobody_and_writes_nothing(store, moment):
     store.put("log", b"first")
     done = subprocess.run([sys.executable, "-c", DIE_LOCKED, str(store.root), moment], check=False)
     assert done.returncode == -signal.SIGKILL
     assert store.compare_and_swap("log", b"first", b"second")
     assert store.get("log") == b"second"
-    assert not list(store.root.glob(".*.tmp")), "what the killed writer left is gone"
+    assert not list(store.root.glob(".*.tmp")), "the killed writer's temporary file is removed"
 
 
-def test_temporary_files_of_others_are_left_alone_until_nobody_can_own_them(store):
+def test_only_abandoned_temporary_files_are_removed(store):
     store.put("a", b"")
     mine = temporary_beside(store.root / "b")
     elsewhere, forgotten = store.root / ".b.othernode-1-00000000.tmp", store.root / ".c.othernode-1-00000000.tmp"
@@ -125,7 +125,7 @@ def test_temporary_files_of_others_are_left_alone_until_nobody_can_own_them(stor
     assert mine.exists() and elsewhere.exists() and not forgotten.exists()
 
 
-def test_stamps_tell_what_was_written_again_and_folders_what_lies_below(store):
+def test_stamp_detects_rewrite_of_same_size(store):
     assert store.stamp("a/b/one") is None and store.folders("a") == []
     store.put("a/b/one", b"1")
     store.put("a/c/two", b"2")

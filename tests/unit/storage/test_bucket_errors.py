@@ -1,4 +1,4 @@
-"""A credential service that fails for a moment is waited for; a machine that has none is told so at once."""
+"""A briefly failing credential service is retried; missing credentials are reported at once."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from lmray.storage import bucket_store
 from lmray.storage.bucket_store import BucketStore
 from lmray.storage.retry import StoreAwayError
 from tests.buckets import NOWHERE
-from tests.unit.artifacts.test_bucket_store import Time
+from tests.unit.storage.test_bucket_store import Time
 
 ROLE = {"AccessKeyId": "id", "SecretAccessKey": "not-to-be-seen", "Token": "t", "Expiration": "2100-01-01T00:00:00Z"}
 
@@ -66,33 +66,33 @@ def service(bucket, monkeypatch) -> Iterator[CredentialService]:
 
 @pytest.mark.parametrize(
     ("failure", "words"),
-    [(429, "answers 429"), (500, "answers 500"), ("drop", "does not answer"), ("silent", "answer (timed out)")],
+    [(429, "429"), (500, "500"), ("drop", "not responding"), ("silent", "(timed out)")],
 )
-def test_a_credential_service_that_fails_for_a_moment_is_retried(failure, words, service, bucket, monkeypatch):
+def test_briefly_failing_credential_service_is_retried(failure, words, service, bucket, monkeypatch):
     if failure == "silent":
         monkeypatch.setattr(bucket_store, "READ_TIMEOUT", "300ms")
     service.failure = failure
     time = Time(then=lambda: setattr(service, "failure", None), after=1)
     store = time.store(bucket)
     store.put("a", b"1")
-    assert f"the credential service for {bucket}" in time.said[0] and words in time.said[0]
+    assert f"the credential service for {bucket}" in time.messages[0] and words in time.messages[0]
     assert store.get("a") == b"1"
 
 
-def test_a_machine_without_a_role_is_told_at_once(service, bucket):
+def test_machine_without_role_fails_at_once(service, bucket):
     service.failure = 404
-    with pytest.raises(CapacityError, match="no credentials for it were found"):
+    with pytest.raises(CapacityError, match="no credentials"):
         Time().store(bucket).get("a")
 
 
-def test_a_service_that_refuses_connections_is_down_only_if_it_once_worked(service, bucket, monkeypatch):
+def test_refused_connection_is_transient_only_after_a_success(service, bucket, monkeypatch):
     def read_without_service() -> None:
         with monkeypatch.context() as patch:
             patch.setenv("AWS_METADATA_ENDPOINT", NOWHERE)
             BucketStore(bucket, patience=None, retries=0).get("a")
 
-    with pytest.raises(CapacityError, match="no credentials for it were found"):
+    with pytest.raises(CapacityError, match="no credentials"):
         read_without_service()
     BucketStore(bucket).put("a", b"1")
-    with pytest.raises(StoreAwayError, match=r"credential service .* does not answer \(Connection refused"):
+    with pytest.raises(StoreAwayError, match=r"credential service .* not responding \(Connection refused"):
         read_without_service()

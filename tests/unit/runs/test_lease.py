@@ -1,4 +1,4 @@
-"""One writer a run where there are no locks: who holds it keeps it, who is gone loses it, by a clock moved by hand."""
+"""Leases, on a fake clock: a live owner keeps its lease, and a dead one loses it."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from lmray.storage.retry import StoreAwayError
 from lmray.testing.waiting import wait_until
 
 
-class Objects(dict):
-    """A bucket with one verb for writes."""
+class FakeStore(dict):
+    """An in-memory `LeaseStore`."""
 
     def compare_and_swap(self, key: str, expected: bytes | None, content: bytes) -> bool:
         if self.get(key) != expected:
@@ -25,7 +25,7 @@ class Objects(dict):
 
 
 class Time:
-    """Passes when somebody sleeps; `beats` is done each time."""
+    """A fake clock that only `sleep` advances; each sleep calls `beats`."""
 
     def __init__(self):
         self.now, self.beats = 0.0, lambda: None
@@ -37,49 +37,49 @@ class Time:
 
 @pytest.fixture
 def make():
-    store, time, said = Objects(), Time(), []
+    store, time = FakeStore(), Time()
 
-    def made() -> Lease:
-        return Lease(store, "lock", place="s3://b/runs/one", say=said.append, clock=lambda: time.now, sleep=time.sleep)
+    def make_lease() -> Lease:
+        return Lease(store, "lock", place="s3://b/runs/one", clock=lambda: time.now, sleep=time.sleep)
 
-    made.store, made.time, made.said = store, time, said
-    return made
+    make_lease.store, make_lease.time = store, time
+    return make_lease
 
 
-def elsewhere(store: Objects, **changes) -> None:
-    """The owner's process is on another machine."""
+def elsewhere(store: FakeStore, **changes) -> None:
+    """Moves the lease's owner to another machine."""
     owner = json.loads(store["lock"]) | {"machine": "another", "host": "node-7"} | changes
     store["lock"] = json.dumps(owner).encode()
 
 
-def test_a_free_one_is_taken_at_once_and_again_after_it_was_given_back(make):
+def test_free_lease_is_acquired_at_once_and_then_excludes_others(make):
     make().take()
     assert make.time.now == 0
     with pytest.raises(CapacityError):
-        one = make()
+        holder = make()
         make.time.beats = lambda: elsewhere(make.store, beats=make.time.now)
-        one.take()
+        holder.take()
 
 
-def test_given_back_it_is_free_at_once(make):
+def test_released_lease_is_free_at_once(make, caplog):
     first, second = make(), make()
     first.take()
     first.give_back()
     second.take()
-    assert make.time.now == 0 and make.said == []
+    assert make.time.now == 0 and caplog.messages == []
 
 
-def test_an_owner_who_shows_signs_of_life_keeps_it_and_is_named(make):
+def test_renewing_owner_keeps_lease_and_is_named(make, caplog):
     owner, other = make(), make()
     owner.take()
     make.time.beats = lambda: owner.renew() if make.time.now % 10 == 0 else None
-    with pytest.raises(CapacityError, match=f"another process is running this run .process {os.getpid()}"):
+    with pytest.raises(CapacityError, match=f"another process .process {os.getpid()}"):
         other.take()
     assert 0 < make.time.now < LOST_S
-    assert "waiting up to 1 min" in make.said[0] and len(make.said) == 1
+    assert "waiting up to 1 min" in caplog.messages[0] and len(caplog.messages) == 1
 
 
-def test_who_waits_for_it_gets_it_once_it_is_given_back(make):
+def test_waiting_contender_acquires_lease_on_release(make):
     owner, other = make(), make()
     owner.take()
     make.time.beats = lambda: owner.renew() if make.time.now < 20 else owner.give_back()
@@ -88,26 +88,26 @@ def test_who_waits_for_it_gets_it_once_it_is_given_back(make):
     other.renew()
 
 
-def test_an_owner_on_another_machine_who_shows_none_loses_it_and_hears_of_it(make):
+def test_silent_owner_on_other_machine_loses_lease_after_ttl(make):
     owner, other = make(), make()
     owner.take()
     elsewhere(make.store)
     owner._written = make.store["lock"]
     other.take()
     assert LOST_S <= make.time.now <= LOST_S + 5
-    with pytest.raises(CapacityError, match="another process is running this run"):
+    with pytest.raises(CapacityError, match="another process"):
         owner.renew()
 
 
-def test_an_owner_on_this_machine_that_has_ended_loses_it_at_once(make, monkeypatch):
+def test_exited_owner_on_this_machine_loses_lease_at_once(make, monkeypatch):
     make().take()
     monkeypatch.setattr(lease, "is_running", lambda pid: False)
     make().take()
     assert make.time.now == 0
 
 
-def test_a_write_whose_answer_got_lost_is_the_owners_own(make):
-    one = make()
+def test_write_with_lost_response_is_recognized_as_own(make):
+    holder = make()
     swap = make.store.compare_and_swap
 
     def lost(*arguments) -> bool:
@@ -115,26 +115,26 @@ def test_a_write_whose_answer_got_lost_is_the_owners_own(make):
         return not swap(*arguments)
 
     make.store.compare_and_swap = lost
-    one.take()
+    holder.take()
     make.store.compare_and_swap = lost
-    one.renew()
-    one.renew()
+    holder.renew()
+    holder.renew()
     assert make.time.now == 0
 
 
-def test_what_is_no_lease_is_free(make):
-    make.store["lock"] = b"spoilt"
+def test_corrupt_lease_is_free(make):
+    make.store["lock"] = b"corrupt"
     make().take()
     assert make.time.now == 0
 
 
-def test_it_is_renewed_beside_a_block_and_given_back_after_it(make, monkeypatch):
+def test_renewer_renews_in_background_and_releases_on_exit(make, monkeypatch):
     monkeypatch.setattr(lease, "RENEW_S", 0.001)
-    one, renewed = make(), []
-    one.take()
-    renew = one.renew
-    monkeypatch.setattr(one, "renew", lambda: renewed.append(renew()))
-    with Renewing(one):
+    holder, renewed = make(), []
+    holder.take()
+    renew = holder.renew
+    monkeypatch.setattr(holder, "renew", lambda: renewed.append(renew()))
+    with Renewing(holder):
         while len(renewed) < 3:
             pass
     assert make.store["lock"] == lease.FREE
@@ -142,12 +142,12 @@ def test_it_is_renewed_beside_a_block_and_given_back_after_it(make, monkeypatch)
 
 @pytest.mark.parametrize(
     ("error", "num_warnings"),
-    [(StoreAwayError("503"), 0), (CapacityError("s3://b", "access is refused"), 1), (ValueError("a bug"), 1)],
+    [(StoreAwayError("503"), 0), (CapacityError("s3://b", "access denied"), 1), (ValueError("a bug"), 1)],
 )
-def test_no_error_ends_the_renewals(error, num_warnings, make, monkeypatch):
+def test_renewals_survive_errors(error, num_warnings, make, monkeypatch, caplog):
     monkeypatch.setattr(lease, "RENEW_S", 0.001)
-    one, errors, swap = make(), [error] * 3, make.store.compare_and_swap
-    one.take()
+    holder, errors, swap = make(), [error] * 3, make.store.compare_and_swap
+    holder.take()
     taken = make.store["lock"]
 
     def failing(*arguments) -> bool:
@@ -156,18 +156,19 @@ def test_no_error_ends_the_renewals(error, num_warnings, make, monkeypatch):
         return swap(*arguments)
 
     make.store.compare_and_swap = failing
-    with Renewing(one, say=make.said.append):
+    with Renewing(holder):
         wait_until(lambda: make.store["lock"] != taken, "a renewal after the errors", timeout_s=20)
-    assert make.said == [f"warning: renewing the lease failed and is retried: {error}"] * num_warnings
+    logged = [(record.levelname, str(error) in record.getMessage()) for record in caplog.records]
+    assert logged == [("WARNING", True)] * num_warnings
 
 
-def test_a_lost_lease_is_reported_and_left_to_its_new_owner(make, monkeypatch):
+def test_a_lost_lease_is_reported_and_left_to_its_new_owner(make, monkeypatch, caplog):
     monkeypatch.setattr(lease, "RENEW_S", 0.001)
-    one = make()
-    one.take()
+    holder = make()
+    holder.take()
     elsewhere(make.store, token="another")
     taken = make.store["lock"]
-    with Renewing(one, say=make.said.append):
-        wait_until(lambda: make.said, "a warning", timeout_s=20)
-    (warning,) = make.said
+    with Renewing(holder):
+        wait_until(lambda: caplog.messages, "a warning", timeout_s=20)
+    (warning,) = caplog.messages
     assert "lost the lease on s3://b/runs/one" in warning and "node-7" in warning and make.store["lock"] == taken

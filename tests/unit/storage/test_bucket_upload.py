@@ -1,4 +1,4 @@
-"""A slow link is not a dead server. The timeouts are scaled down from seconds to tenths of one."""
+"""Uploads distinguish a slow link from a dead server. Timeouts are scaled down to tenths of a second."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ BITS_PER_S = 8 * len(CONTENT) / 1.2
 
 @pytest.fixture
 def store(bucket, monkeypatch) -> BucketStore:
-    """It connects at its first request."""
+    """A store that connects on its first request, so tests can still change the endpoint."""
     BucketStore(bucket).put("there", CONTENT)
     monkeypatch.setattr(bucket_store, "READ_TIMEOUT", "500ms")
     monkeypatch.setattr(bucket_upload, "PROBE_INTERVAL_S", 0.05)
     return BucketStore(bucket, patience=None, retries=0)
 
 
-def test_an_upload_may_take_longer_than_every_timeout_while_the_server_answers(store, bucket_server, monkeypatch):
+def test_slow_upload_outlasts_timeouts_while_server_responds(store, bucket_server, monkeypatch):
     monkeypatch.setattr(bucket_upload, "MAX_SILENCE_S", 0.9)
     beats = PULSE.beats
     with slow_link(bucket_server.url, bits_per_s=BITS_PER_S) as url, monkeypatch.context() as patch:
@@ -39,7 +39,7 @@ def test_an_upload_may_take_longer_than_every_timeout_while_the_server_answers(s
 
 
 @pytest.mark.slow
-def test_a_download_may_take_longer_than_the_read_timeout(store, bucket_server, monkeypatch, tmp_path):
+def test_slow_download_outlasts_read_timeout(store, bucket_server, monkeypatch, tmp_path):
     with slow_link(bucket_server.url, bits_per_s=BITS_PER_S) as url:
         monkeypatch.setenv("AWS_ENDPOINT_URL", url)
         assert store.get("there") == CONTENT
@@ -49,10 +49,10 @@ def test_a_download_may_take_longer_than_the_read_timeout(store, bucket_server, 
 
 
 @pytest.mark.parametrize("verb", ["put", "get"])
-def test_a_silent_server_is_noticed(verb, store, bucket_server, monkeypatch):
+def test_silent_server_is_detected(verb, store, bucket_server, monkeypatch):
     monkeypatch.setattr(bucket_upload, "MAX_SILENCE_S", 0.2)
     bucket_server.down = "silent"
-    with pytest.raises(StoreAwayError, match=r"does not answer \(" + ("silent for" if verb == "put" else "timed out")):
+    with pytest.raises(StoreAwayError, match=r"not responding \(" + ("silent for" if verb == "put" else "timed out")):
         store.put("large", CONTENT) if verb == "put" else store.get("there")
 
 
@@ -66,7 +66,7 @@ def test_one_stalled_connection_to_a_live_server_times_out(store, bucket_server,
 
 
 @pytest.mark.parametrize("size", [0, 300_000, 2**24 + 1, 2**27])
-def test_the_timeout_of_a_request_suffices_at_the_slowest_rate(size):
+def test_request_timeout_suffices_at_minimum_bandwidth(size):
     needed_s = size / bucket_upload.MIN_BYTES_PER_S
     assert needed_s < bucket_upload.request_timeout_s(size) <= 30 + 2 * needed_s
 
