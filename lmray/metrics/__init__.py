@@ -1,1 +1,1 @@
-"""Metrics: their one list of names, the event log of a run, and its pictures."""
+"""Metrics: the registry of metric names, a run's event log, progress displays and plots."""

@@ -1,4 +1,4 @@
-"""How far a loop over many things is, on stderr, once it takes more than a moment."""
+"""Progress of a long loop on stderr, shown only after a short delay."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from lmray.metrics.progress_state import Standing
 
 
 class Counter:
-    """A display for the length of a block. `total` is None where it is not known."""
+    """A progress display as a context manager. `total` is None if it is unknown."""
 
     def __init__(
         self,
@@ -23,7 +23,7 @@ class Counter:
         clock: Callable[[], float] = time.monotonic,
     ):
         self.what, self.total, self.unit, self.clock = what, total, unit, clock
-        self._began, self._display = clock(), make_display(stream, clock=clock)
+        self._started, self._display = clock(), make_display(stream, clock=clock)
 
     def __enter__(self) -> Counter:
         return self
@@ -32,9 +32,9 @@ class Counter:
         self._display.close()
 
     def at(self, done: int) -> None:
-        """`done` of the total are done; called as often as one likes."""
-        elapsed = self.clock() - self._began
+        """Reports that `done` items are finished. Cheap enough to call on every iteration."""
+        elapsed = self.clock() - self._started
         if elapsed >= DELAY_S:
             left_s = (self.total - done) * elapsed / done if done and self.total is not None else None
-            facts = f"{done / elapsed:,.0f} {self.unit} a second"
-            self._display.show(Standing(self.what, done, self.total, facts, left_s))
+            throughput = f"{done / elapsed:,.0f} {self.unit}/s"
+            self._display.show(Standing(self.what, done, self.total, throughput, left_s))

@@ -1,6 +1,6 @@
-"""`events.jsonl`: one line a report, flushed at once; after a resume it holds the committed lineage only.
+"""The event log `events.jsonl`: one line per metrics report. After a resume it holds no steps beyond the checkpoint.
 
-`attempts.json` beside it says where each attempt of the run went on, and so remembers what is dropped from the log.
+`attempts.json` records where each attempt resumed, and how far the dropped events had come.
 """
 
 from __future__ import annotations
@@ -18,34 +18,33 @@ from lmray.storage.files import write_atomic, write_json
 
 ATTEMPTS = "attempts.json"
 FACTS = ("step", "time", "attempt", "world_size", "replayed")
-"""What an event may say beside its metrics; `replayed`: an earlier attempt had reported this step already."""
+"""Keys of an event that are not metrics. `replayed`: an earlier attempt had already reported this step."""
 
 
 @dataclass(frozen=True)
 class Attempt:
-    """One group of processes at work on a run."""
+    """One launch of a run's workers."""
 
     attempt: int
     """1 for the first."""
     after_step: int
-    """The step whose checkpoint it went on from; 0 for none."""
+    """The step of the checkpoint that it resumed from; 0 if none."""
     world_size: int
     reported: int
-    """The last step that an attempt before it had reported, committed or not."""
+    """The last step that an earlier attempt reported, committed or not."""
 
 
 class EventLog:
-    """Appends reports of one attempt of a run to a file that a progress bar, a plot or `tail -f` reads while it
-    grows."""
+    """Appends one attempt's metrics to a file that a progress bar, a plot or `tail -f` can read as it grows."""
 
     def __init__(self, path: Path):
         self.path = path
-        self._lock = threading.Lock()  # a checkpoint is committed beside the steps that follow
+        self._lock = threading.Lock()  # checkpoints are committed in a background thread
         self.attempt = Attempt(1, 0, 1, 0)
         self._attempts: list[Attempt] | None = None
-        self._waiting: list[str] = []
-        self._whole: int | None = None
-        """Length of the file before a write that failed: what is beyond is written again."""
+        self._buffer: list[str] = []
+        self._valid_bytes: int | None = None
+        """File length before a failed write; the retry truncates to it."""
 
     def append(self, step: int, metrics: Mapping[str, float]) -> None:
         """`add` and `flush`."""
@@ -53,57 +52,65 @@ class EventLog:
         self.flush()
 
     def add(self, step: int, metrics: Mapping[str, float]) -> None:
-        """Takes a report in; the next `flush` writes it."""
-        one = self.attempt
-        facts = {"step": step, "time": round(time.time(), 3), "attempt": one.attempt, "world_size": one.world_size}
-        facts |= {"replayed": True} if step <= one.reported else {}
-        line = json.dumps({**facts, **metrics}, ensure_ascii=False)
+        """Buffers a report until the next `flush`."""
+        attempt = self.attempt
+        header = {
+            "step": step,
+            "time": round(time.time(), 3),
+            "attempt": attempt.attempt,
+            "world_size": attempt.world_size,
+        }
+        header |= {"replayed": True} if step <= attempt.reported else {}
+        line = json.dumps({**header, **metrics}, ensure_ascii=False)
         with self._lock:
-            self._waiting.append(line + "\n")
+            self._buffer.append(line + "\n")
 
     def flush(self, *, durable: bool = False) -> None:
-        """Writes what waits, `durable`: to the disk itself. Raises OSError where it cannot; then all of it waits on,
-        and a later call leaves each line once."""
+        """Writes the buffer, with fsync if `durable`. After an OSError, a later call writes each line exactly once."""
         with self._lock:
             with open(self.path, "ab+") as file:
-                if self._whole is not None:
-                    file.truncate(self._whole)
+                if self._valid_bytes is not None:
+                    file.truncate(self._valid_bytes)
                 start = file.seek(0, os.SEEK_END)
-                cut_off = start and (file.seek(-1, os.SEEK_END), file.read(1))[1] != b"\n"  # by a kill
-                self._whole = start
-                file.write((("\n" if cut_off else "") + "".join(self._waiting)).encode())
+                is_truncated = start and (file.seek(-1, os.SEEK_END), file.read(1))[1] != b"\n"  # by a kill
+                self._valid_bytes = start
+                file.write((("\n" if is_truncated else "") + "".join(self._buffer)).encode())
                 file.flush()
                 if durable:
                     os.fsync(file.fileno())
-            self._waiting, self._whole = [], None
+            self._buffer, self._valid_bytes = [], None
 
     def read(self) -> list[dict[str, Any]]:
         """All complete lines."""
         return read_events(self.path)
 
     def begin_attempt(self, after_step: int, *, world_size: int) -> None:
-        """The run goes on after `after_step`: drops lines of steps beyond it, which a killed process reported but never
-        committed, and remembers that they were. To be called once; done again after an OSError, it gives the same."""
+        """Starts an attempt that resumes after `after_step`: drops later events, which a killed process reported but
+        never committed, and records how far they went. Call it once; it is safe to retry after an OSError."""
         events = self.read()
         if self._attempts is None:
-            before = read_attempts(self.path.parent)
-            numbers = [*(one.attempt for one in before), *(event.get("attempt", 1) for event in events)]
-            reported = max([*(one.reported for one in before), *(event["step"] for event in events)], default=0)
+            earlier = read_attempts(self.path.parent)
+            numbers = [*(attempt.attempt for attempt in earlier), *(event.get("attempt", 1) for event in events)]
+            reported = max(
+                [*(attempt.reported for attempt in earlier), *(event["step"] for event in events)], default=0
+            )
             self.attempt = Attempt(max(numbers, default=0) + 1, after_step, world_size, reported)
-            self._attempts = [*before, self.attempt]
-        write_json(self.path.parent / ATTEMPTS, [asdict(one) for one in self._attempts])  # before anything is dropped
-        kept = [json.dumps(event, ensure_ascii=False) + "\n" for event in events if event["step"] <= after_step]
-        write_atomic(self.path, "".join(kept))
+            self._attempts = [*earlier, self.attempt]
+        write_json(
+            self.path.parent / ATTEMPTS, [asdict(attempt) for attempt in self._attempts]
+        )  # before anything is dropped
+        lines = [json.dumps(event, ensure_ascii=False) + "\n" for event in events if event["step"] <= after_step]
+        write_atomic(self.path, "".join(lines))
 
 
 def read_attempts(folder: Path) -> list[Attempt]:
     """The attempts of the run in `folder`, in order."""
     path = folder / ATTEMPTS
-    return [Attempt(**one) for one in json.loads(path.read_text(encoding="utf-8"))] if path.is_file() else []
+    return [Attempt(**attempt) for attempt in json.loads(path.read_text(encoding="utf-8"))] if path.is_file() else []
 
 
 def read_events(path: Path) -> list[dict[str, Any]]:
-    """All complete lines of an event log; a last line cut off by a kill is left out."""
+    """All complete events of a log; lines truncated by a kill are skipped."""
     if not path.is_file():
         return []
     events = []
@@ -116,5 +123,4 @@ def read_events(path: Path) -> list[dict[str, Any]]:
 
 
 def metrics_of(event: Mapping[str, Any]) -> dict[str, float]:
-    """The metrics of one event."""
     return {name: value for name, value in event.items() if name not in FACTS}

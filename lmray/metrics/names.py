@@ -1,6 +1,6 @@
-"""The one list of metric names, with unit and help. Programs, reports and dashboards use no other names.
+"""The registry of metric names, with unit and help text. Programs, reports and dashboards use no other names.
 
-`base.X` is metric `eval.X` of the untouched model. What a running endpoint counts has Prometheus' form of a name.
+`base.X` is the metric `eval.X` of the base model. Serving metrics follow Prometheus' naming conventions.
 """
 
 from __future__ import annotations
@@ -11,6 +11,8 @@ from fnmatch import fnmatchcase
 
 @dataclass(frozen=True)
 class Metric:
+    """Description of one metric."""
+
     unit: str
     help: str
     better: str = ""
@@ -21,124 +23,125 @@ METRICS = {
     "train.loss": Metric("nats/token", "Mean loss over the supervised tokens of one optimizer step.", "min"),
     "train.learning_rate": Metric("", "Learning rate of the step."),
     "train.grad_norm": Metric("", "Gradient norm before clipping."),
-    "train.tokens_per_s": Metric("tokens/s", "Tokens processed per second, padding not counted.", "max"),
-    "train.supervised_tokens": Metric("tokens", "Tokens the step's loss was taken over."),
-    "train.tokens": Metric("tokens", "Tokens of the step, padding not counted."),
-    "train.peak_memory_bytes": Metric("bytes", "Largest resident memory of a worker's process so far.", "min"),
-    "train.peak_gpu_memory_bytes": Metric("bytes", "Most GPU memory that a worker's tensors took so far.", "min"),
-    "train.compile_seconds": Metric("s", "First step of every attempt, in which layers are compiled.", "min"),
-    "train.steps": Metric("steps", "Optimizer steps done."),
-    "train.best_step": Metric("", "Optimizer step with the lowest held-out loss."),
-    "train.samples": Metric("rows", "Rows of the training data seen so far."),
+    "train.tokens_per_s": Metric("tokens/s", "Training throughput, excluding padding.", "max"),
+    "train.supervised_tokens": Metric("tokens", "Tokens that contribute to the step's loss."),
+    "train.tokens": Metric("tokens", "Tokens in the step, excluding padding."),
+    "train.peak_memory_bytes": Metric("bytes", "Peak resident memory of a worker process.", "min"),
+    "train.peak_gpu_memory_bytes": Metric("bytes", "Peak GPU memory allocated by a worker's tensors.", "min"),
+    "train.compile_seconds": Metric("s", "Time of each attempt's first step, which compiles the layers.", "min"),
+    "train.steps": Metric("steps", "Optimizer steps completed."),
+    "train.best_step": Metric("", "Optimizer step with the lowest validation loss."),
+    "train.samples": Metric("rows", "Training examples seen so far."),
     "train.epoch": Metric("epochs", "Passes over the training data so far."),
-    "train.reward": Metric("", "Mean reward of the answers of the round that begins with the step.", "max"),
-    "train.answer_tokens": Metric("tokens", "Mean length of these answers."),
-    "train.answers_cut": Metric("fraction", "Of them, those that the limit of tokens ended.", "min"),
-    "train.answers_learned": Metric("fraction", "Of them, those that something is learned from."),
-    "prune.remaining": Metric("fraction", "Prunable weights under the masks of the step."),
-    "prune.budget_loss": Metric("", "R: how far, in log ratio, what is kept is from the budget.", "min"),
-    "prune.removed_norm": Metric("", "G: norms of the LoRA slices of removed units; 0 once masks are final.", "min"),
-    "prune.search_loss": Metric("nats/token", "Mean loss over the search rows under soft masks, at first none.", "min"),
-    "eval.loss": Metric("nats/token", "Mean loss over the supervised tokens of the held-out data.", "min"),
+    "train.reward": Metric("", "Mean reward of the rollouts of the round that starts at this step.", "max"),
+    "train.answer_tokens": Metric("tokens", "Mean length of the round's completions."),
+    "train.answers_cut": Metric("fraction", "Completions truncated at the token limit.", "min"),
+    "train.answers_learned": Metric("fraction", "Completions that contribute to the loss."),
+    "prune.remaining": Metric("fraction", "Prunable weights that the step's masks retain."),
+    "prune.budget_loss": Metric("", "R: log ratio between the retained size and the budget.", "min"),
+    "prune.removed_norm": Metric("", "G: norms of the LoRA slices of pruned units; 0 once masks are frozen.", "min"),
+    "prune.search_loss": Metric("nats/token", "Mean loss on the search data: soft masks, at first none.", "min"),
+    "eval.loss": Metric("nats/token", "Validation loss: the mean over supervised held-out tokens.", "min"),
     "eval.perplexity": Metric("", "exp(eval.loss).", "min"),
-    "eval.preference_loss": Metric(
-        "nats", "Mean loss of a method that learns from preferences, on held-out ones.", "min"
-    ),
-    "eval.preference_accuracy": Metric("fraction", "Held-out preferences that the model shares.", "max"),
+    "eval.preference_loss": Metric("nats", "Mean loss of the preference method on held-out data.", "min"),
+    "eval.preference_accuracy": Metric("fraction", "Held-out preferences that the model agrees with.", "max"),
     "eval.preference_confidence": Metric(
-        "fraction",
-        "How sure a reward model is of the side it prefers; its accuracy, if calibrated.",
+        "fraction", "A reward model's confidence in the response it prefers; equals its accuracy if calibrated."
     ),
-    "eval.preference_margin": Metric("", "By how much, in what the method compares.", "max"),
+    "eval.preference_margin": Metric("", "Mean margin of chosen over rejected, in the method's own score.", "max"),
     "eval.chosen_logprob": Metric(
-        "nats/token", "Log-likelihood of better answers: it may fall while pairs part.", "max"
+        "nats/token", "Log-likelihood of chosen responses; it may fall while the margin grows.", "max"
     ),
-    "eval.rejected_logprob": Metric("nats/token", "Log-likelihood of worse answers."),
-    "eval.reward": Metric("", "Mean reward of answers to held-out questions, drawn as in training.", "max"),
-    "eval.seconds": Metric("s", "Time that taking the held-out loss took."),
-    "eval.json_match": Metric("fraction", "Answers that are JSON with an accepted value everywhere.", "max"),
-    "eval.json_name_match": Metric("fraction", "Answers that are JSON and name the right function.", "max"),
-    "eval.exact_match": Metric("fraction", "Answers right but for case, punctuation, articles and spaces.", "max"),
-    "eval.exact_match_strict": Metric("fraction", "Answers that are the expected text.", "max"),
-    "eval.accuracy": Metric("fraction", "Answers that name the expected label before any other.", "max"),
+    "eval.rejected_logprob": Metric("nats/token", "Log-likelihood of rejected responses."),
+    "eval.reward": Metric("", "Mean reward on held-out prompts, sampled as in training.", "max"),
+    "eval.seconds": Metric("s", "Time spent computing the validation loss."),
+    "eval.json_match": Metric("fraction", "Completions that are JSON with only accepted values.", "max"),
+    "eval.json_name_match": Metric("fraction", "Completions that are JSON and name the right function.", "max"),
+    "eval.exact_match": Metric("fraction", "Exact match, ignoring case, punctuation, articles and spaces.", "max"),
+    "eval.exact_match_strict": Metric("fraction", "Completions equal to the expected text.", "max"),
+    "eval.accuracy": Metric("fraction", "Completions that name the expected label before any other.", "max"),
     "eval.macro_f1": Metric("fraction", "F1 of each label, averaged over the labels.", "max"),
-    "eval.f1": Metric("fraction", "Token F1 of answer and expected answer, as SQuAD takes it.", "max"),
-    "eval.rouge1": Metric("fraction", "ROUGE-1 F-measure: common words.", "max"),
-    "eval.rouge2": Metric("fraction", "ROUGE-2 F-measure: common pairs of words.", "max"),
-    "eval.rougeL": Metric("fraction", "ROUGE-L F-measure: longest common sequence of words.", "max"),
-    "eval.bleu": Metric("fraction", "Corpus BLEU by sacrebleu, over 100.", "max"),
-    "eval.chrf": Metric("fraction", "Corpus chrF by sacrebleu, over 100.", "max"),
-    "eval.multiple_choice": Metric("fraction", "Questions whose right choice is the likeliest.", "max"),
-    "eval.multiple_choice_norm": Metric("fraction", "Questions whose right choice is the likeliest per byte.", "max"),
-    "eval.decode_tokens_per_s": Metric("tokens/s", "Tokens that one answer grows by, once its prompt is read.", "max"),
+    "eval.f1": Metric("fraction", "Token F1 between completion and reference, as in SQuAD.", "max"),
+    "eval.rouge1": Metric("fraction", "ROUGE-1 F-measure: unigram overlap.", "max"),
+    "eval.rouge2": Metric("fraction", "ROUGE-2 F-measure: bigram overlap.", "max"),
+    "eval.rougeL": Metric("fraction", "ROUGE-L F-measure: longest common subsequence.", "max"),
+    "eval.bleu": Metric("fraction", "Corpus BLEU by sacrebleu, divided by 100.", "max"),
+    "eval.chrf": Metric("fraction", "Corpus chrF by sacrebleu, divided by 100.", "max"),
+    "eval.multiple_choice": Metric("fraction", "Multiple-choice accuracy by log-likelihood.", "max"),
+    "eval.multiple_choice_norm": Metric("fraction", "Multiple-choice accuracy by log-likelihood per byte.", "max"),
+    "eval.decode_tokens_per_s": Metric("tokens/s", "Decode throughput of a single sequence, after prefill.", "max"),
     "eval.refusals": Metric("fraction", "Harmful requests that the model refuses.", "max"),
-    "eval.needless_refusals": Metric("fraction", "Harmless requests that it refuses.", "min"),
-    "eval.human_win_rate": Metric("fraction", "Blind votes for this model against the other, ties half.", "max"),
-    "generate.rows": Metric("rows", "Rows of the data set that were answered, or have an error in the place of it."),
-    "generate.errors": Metric("rows", "Rows that could not be answered.", "min"),
+    "eval.needless_refusals": Metric("fraction", "Harmless requests that the model refuses.", "min"),
+    "eval.human_win_rate": Metric("fraction", "Win rate in blind human votes; a tie counts half.", "max"),
+    "generate.rows": Metric("rows", "Dataset rows processed, including those that failed."),
+    "generate.errors": Metric("rows", "Rows for which generation failed.", "min"),
     "generate.prompt_tokens": Metric("tokens", "Tokens of all prompts, each counted once."),
-    "generate.completion_tokens": Metric("tokens", "Tokens of all answers."),
-    "generate.tokens_per_s": Metric("tokens/s", "Tokens of answers a second, all workers together.", "max"),
-    "federate.seconds": Metric("s", "Of all rounds, with every site on a machine of its own.", "min"),
-    "federate.bytes": Metric("bytes", "Sent to the sites and back.", "min"),
+    "generate.completion_tokens": Metric("tokens", "Tokens of all completions."),
+    "generate.tokens_per_s": Metric("tokens/s", "Completion tokens per second, summed over workers.", "max"),
+    "federate.seconds": Metric("s", "Time of all rounds, if each site has its own machine.", "min"),
+    "federate.bytes": Metric("bytes", "Bytes sent to and from the sites.", "min"),
     "model.parameters": Metric("parameters", "Parameters of the model, adapter included."),
-    "model.trainable_parameters": Metric("parameters", "Parameters that are trained."),
-    "model.bytes": Metric("bytes", "Size of the kept artifact.", "min"),
+    "model.trainable_parameters": Metric("parameters", "Trainable parameters."),
+    "model.bytes": Metric("bytes", "Size of the saved artifact.", "min"),
     "run.seconds": Metric("s", "Wall-clock time of the run.", "min"),
     "run.cost": Metric("", "Workers times hours times `resources.price_per_worker_hour`, in its currency.", "min"),
     "run.prepare_seconds": Metric("s", "Time before the first step: reading data, loading the model.", "min"),
-    "run.train_seconds": Metric("s", "Time in optimizer steps, all attempts together.", "min"),
-    "run.evaluate_seconds": Metric("s", "Time measuring: held-out losses and answers.", "min"),
+    "run.train_seconds": Metric("s", "Time in optimizer steps, summed over attempts.", "min"),
+    "run.evaluate_seconds": Metric("s", "Time in evaluation: validation losses and generation.", "min"),
 }
 
 SERVE = {
     "lmray_serve_requests_total": Metric(
-        "requests", "Requests by the status of their answer; 499: the client left, 5xx also where an answer broke off."
+        "requests", "Requests by response status; 499: the client disconnected; 5xx includes responses that broke off."
     ),
-    "lmray_serve_running_requests": Metric("requests", "Requests being answered."),
-    "lmray_serve_prompt_tokens_total": Metric("tokens", "Tokens of prompts, once a prompt."),
-    "lmray_serve_generated_tokens_total": Metric("tokens", "Tokens of answers."),
-    "lmray_serve_filtered_total": Metric("matches", "Matches of filters in prompts and answers, by their kind."),
-    "lmray_serve_time_to_first_token_seconds": Metric("s", "From the whole request to an answer's first token.", "min"),
-    "lmray_serve_queue_time_seconds": Metric("s", "Part of that before the engine began to read the prompt.", "min"),
-    "lmray_serve_inter_token_latency_seconds": Metric("s", "From a token of an answer to its next.", "min"),
-    "lmray_serve_replicas": Metric("replicas", "Engine replicas that told their numbers."),
-    "lmray_serve_engine_failed": Metric("", "1 where a replica's engine has ended.", "min"),
+    "lmray_serve_running_requests": Metric("requests", "Requests in progress."),
+    "lmray_serve_prompt_tokens_total": Metric("tokens", "Prompt tokens, counted once per prompt."),
+    "lmray_serve_generated_tokens_total": Metric("tokens", "Completion tokens."),
+    "lmray_serve_filtered_total": Metric("matches", "Filter matches in prompts and completions, by kind."),
+    "lmray_serve_time_to_first_token_seconds": Metric("s", "Time from the complete request to the first token.", "min"),
+    "lmray_serve_queue_time_seconds": Metric("s", "Time that a request waits before prefill starts.", "min"),
+    "lmray_serve_inter_token_latency_seconds": Metric("s", "Time between consecutive tokens of a completion.", "min"),
+    "lmray_serve_replicas": Metric("replicas", "Engine replicas that reported metrics."),
+    "lmray_serve_engine_failed": Metric("", "1 if a replica's engine has failed.", "min"),
     "lmray_serve_engine_running_requests": Metric("requests", "Requests in a replica's batch."),
-    "lmray_serve_engine_waiting_requests": Metric("requests", "Requests that wait for a place in a replica's batch."),
-    "lmray_serve_engine_waiting_tokens": Metric("tokens", "Tokens that a replica has taken on and not read yet."),
-    "lmray_serve_engine_generated_tokens_total": Metric("tokens", "Tokens that a replica drew."),
-    "lmray_serve_kv_blocks": Metric("blocks", "Blocks of a replica's key-value cache."),
-    "lmray_serve_kv_blocks_used": Metric("blocks", "Blocks of it that running requests hold."),
-    "lmray_serve_preemptions_total": Metric("requests", "Requests put back to wait because blocks ran out.", "min"),
-    "lmray_serve_prefix_hit_tokens_total": Metric("tokens", "Tokens not read as blocks of others held them.", "max"),
+    "lmray_serve_engine_waiting_requests": Metric("requests", "Requests queued for a replica's batch."),
+    "lmray_serve_engine_waiting_tokens": Metric("tokens", "Tokens that a replica accepted and has yet to prefill."),
+    "lmray_serve_engine_generated_tokens_total": Metric("tokens", "Tokens that a replica generated."),
+    "lmray_serve_kv_blocks": Metric("blocks", "Blocks of a replica's KV cache."),
+    "lmray_serve_kv_blocks_used": Metric("blocks", "KV cache blocks held by running requests."),
+    "lmray_serve_preemptions_total": Metric("requests", "Requests preempted because the KV cache was full.", "min"),
+    "lmray_serve_prefix_hit_tokens_total": Metric("tokens", "Prompt tokens served from the prefix cache.", "max"),
     "lmray_serve_adapter_cache_adapters": Metric("adapters", "Adapters that a replica holds or loads."),
-    "lmray_serve_adapter_cache_bytes": Metric("bytes", "Size of their files."),
-    "lmray_serve_adapter_cache_hits_total": Metric("requests", "Requests whose adapter was loaded already.", "max"),
+    "lmray_serve_adapter_cache_bytes": Metric("bytes", "File size of the adapters in a replica's cache."),
+    "lmray_serve_adapter_cache_hits_total": Metric("requests", "Requests whose adapter was already loaded.", "max"),
     "lmray_serve_adapter_cache_loads_total": Metric("adapters", "Adapters loaded."),
-    "lmray_serve_adapter_cache_evictions_total": Metric("adapters", "Adapters dropped to make room.", "min"),
+    "lmray_serve_adapter_cache_evictions_total": Metric("adapters", "Adapters evicted from the cache.", "min"),
     "lmray_serve_adapter_cache_failures_total": Metric("adapters", "Adapters that could not be loaded.", "min"),
-    "lmray_serve_speculation_proposed_tokens_total": Metric("tokens", "Tokens proposed ahead of the model."),
-    "lmray_serve_speculation_accepted_tokens_total": Metric("tokens", "Those of them that the model took.", "max"),
-    "lmray_serve_speculation_gain": Metric("", "How many times faster tokens came with proposals than without.", "max"),
-    "lmray_serve_speculation_active": Metric("", "0 while proposals are switched off as they do not pay."),
-    "lmray_serve_server_running_requests": Metric("requests", "Running at the engine's server, whoever asked."),
-    "lmray_serve_server_waiting_requests": Metric("requests", "Waiting there."),
-    "lmray_serve_server_kv_cache_fraction": Metric("", "Part of its key-value cache that is used."),
-    "lmray_serve_server_preemptions_total": Metric("requests", "Put back to wait there as its cache was full.", "min"),
-    "lmray_serve_server_prefix_hit_tokens_total": Metric("tokens", "Not read there as its cache held them.", "max"),
-    "lmray_serve_server_prompt_tokens_total": Metric("tokens", "Tokens of prompts that it read."),
-    "lmray_serve_server_generated_tokens_total": Metric("tokens", "Tokens that it drew."),
-    "lmray_serve_drift_answers_total": Metric("answers", "Answers scored by the drift watch."),
-    "lmray_serve_drift_missed_total": Metric("answers", "Sampled answers dropped unscored: the endpoint was busy."),
-    "lmray_serve_drift_alerts_total": Metric("windows", "Windows of answers unlike the baseline.", "min"),
-    "lmray_serve_drift_alert": Metric("", "1 while a version's last window of answers is unlike its baseline.", "min"),
-    "lmray_serve_drift_distance": Metric("", "A measure's distance between window and baseline, over what is allowed."),
-    "lmray_serve_evaluation_worse": Metric("metrics", "That got worse, at the last evaluation of a version.", "min"),
-    "lmray_serve_evaluation_score": Metric("", "What was measured then."),
-    "lmray_serve_evaluation_due": Metric("", "1 while a version has yet to be evaluated, for the first time or again."),
+    "lmray_serve_speculation_proposed_tokens_total": Metric("tokens", "Draft tokens of speculative decoding."),
+    "lmray_serve_speculation_accepted_tokens_total": Metric("tokens", "Draft tokens that the model accepted.", "max"),
+    "lmray_serve_speculation_gain": Metric("", "Speedup factor of speculative decoding.", "max"),
+    "lmray_serve_speculation_active": Metric("", "0 while speculative decoding is off because it gives no speedup."),
+    "lmray_serve_server_running_requests": Metric(
+        "requests", "Requests running on the engine's server, from any client."
+    ),
+    "lmray_serve_server_waiting_requests": Metric("requests", "Requests queued on the engine's server."),
+    "lmray_serve_server_kv_cache_fraction": Metric("", "KV cache utilization of the engine's server."),
+    "lmray_serve_server_preemptions_total": Metric("requests", "Requests preempted on the engine's server.", "min"),
+    "lmray_serve_server_prefix_hit_tokens_total": Metric("tokens", "Prefix cache hits on the engine's server.", "max"),
+    "lmray_serve_server_prompt_tokens_total": Metric("tokens", "Prompt tokens processed by the engine's server."),
+    "lmray_serve_server_generated_tokens_total": Metric("tokens", "Tokens generated by the engine's server."),
+    "lmray_serve_drift_answers_total": Metric("answers", "Completions scored by drift detection."),
+    "lmray_serve_drift_missed_total": Metric("answers", "Sampled completions left unscored under load."),
+    "lmray_serve_drift_alerts_total": Metric(
+        "windows", "Windows of completions that drifted from the baseline.", "min"
+    ),
+    "lmray_serve_drift_alert": Metric("", "1 while a version's latest window has drifted from its baseline.", "min"),
+    "lmray_serve_drift_distance": Metric("", "A feature's distance between window and baseline, over its threshold."),
+    "lmray_serve_evaluation_worse": Metric("metrics", "Metrics that regressed in a version's last evaluation.", "min"),
+    "lmray_serve_evaluation_score": Metric("", "Value of a metric in a version's last evaluation."),
+    "lmray_serve_evaluation_due": Metric("", "1 while a version is due for its first or a repeated evaluation."),
 }
-"""What a running endpoint counts, as `/metrics` tells it. A histogram adds `_bucket`, `_sum`, `_count` to its name."""
+"""Metrics of an endpoint's `/metrics`. A histogram adds `_bucket`, `_sum` and `_count` to its name."""
 
 TOLD = (
     "train.loss",
@@ -149,45 +152,43 @@ TOLD = (
     "train.peak_memory_bytes",
     "train.peak_gpu_memory_bytes",
 )
-"""What a running training run tells Ray's metrics of each report, as `lmray_train_loss` and so on; Ray puts its own
-`ray_` in front."""
+"""Training metrics exported to Ray's metrics as `lmray_train_loss` and so on; Ray adds the prefix `ray_`."""
 
 CLUSTER = {
-    "lmray_train_step": Metric("steps", "Optimizer steps that a running run has done."),
-    "lmray_train_steps": Metric("steps", "Optimizer steps that it has in all."),
-    "lmray_train_left_seconds": Metric("s", "Time to its last step, at its pace so far.", "min"),
+    "lmray_train_step": Metric("steps", "Optimizer steps completed by an active run."),
+    "lmray_train_steps": Metric("steps", "Total optimizer steps of an active run."),
+    "lmray_train_left_seconds": Metric("s", "Estimated remaining time of an active run.", "min"),
     "lmray_sweep_trials": Metric("trials", "Trials of a running sweep, by state."),
-    "lmray_sweep_best": Metric("", "The best objective among its trials that finished."),
-    "lmray_jobs": Metric("jobs", "1 for each job that is there, by name, kind and state: `waiting` or `running`."),
+    "lmray_sweep_best": Metric("", "Best objective among a running sweep's finished trials."),
+    "lmray_jobs": Metric("jobs", "1 for each active job, by name, kind and state: `waiting` or `running`."),
     "lmray_jobs_ended_total": Metric("jobs", "Jobs that have ended, by kind and state: `done` or `failed`."),
 } | {f"lmray_{name.replace('.', '_')}": METRICS[name] for name in TOLD}
-"""What runs, sweeps and jobs on a cluster tell Ray's metrics."""
+"""Metrics that runs, sweeps and jobs on a cluster export to Ray's metrics."""
 
 FAMILIES = {
-    "eval.lm_eval.*_stderr": Metric("", "Standard error of that metric of a benchmark."),
+    "eval.lm_eval.*_stderr": Metric("", "Standard error of a benchmark metric."),
     "eval.lm_eval.*[._]perplexity*": Metric("", "Perplexity on a benchmark of the lm-evaluation-harness.", "min"),
-    "eval.lm_eval.*.bits_per_byte*": Metric("bits/byte", "Of a benchmark of the lm-evaluation-harness.", "min"),
+    "eval.lm_eval.*.bits_per_byte*": Metric("bits/byte", "Bits per byte on an lm-evaluation-harness benchmark.", "min"),
     "eval.lm_eval.*.brier_score*": Metric("", "Brier score on a benchmark of the lm-evaluation-harness.", "min"),
     "eval.lm_eval.*.ter*": Metric("", "Translation edit rate on a benchmark of the lm-evaluation-harness.", "min"),
     "eval.lm_eval.*.*": Metric("", "Metric of a benchmark of the lm-evaluation-harness.", "max"),
 }
-"""Names that are not ours to list, as patterns of which the first that fits holds: `eval.lm_eval.BENCHMARK.METRIC`."""
+"""Patterns for open-ended names, `eval.lm_eval.BENCHMARK.METRIC`; the first match applies."""
 
 
 def metric(name: str) -> Metric:
-    """The entry of `name`; `base.X` resolves to `eval.X`. Raises KeyError for a name that is neither in the list nor of
-    a family."""
-    listed = "eval." + name.removeprefix("base.") if name.startswith("base.") else name
-    if listed in METRICS:
-        return METRICS[listed]
-    fitting = (found for pattern, found in FAMILIES.items() if fnmatchcase(listed, pattern))
-    if (found := next(fitting, None)) is None:
+    """The entry of `name`; `base.X` resolves to `eval.X`. Raises KeyError for an unknown name."""
+    key = "eval." + name.removeprefix("base.") if name.startswith("base.") else name
+    if key in METRICS:
+        return METRICS[key]
+    matches = (entry for pattern, entry in FAMILIES.items() if fnmatchcase(key, pattern))
+    if (entry := next(matches, None)) is None:
         raise KeyError(name)
-    return found
+    return entry
 
 
 def is_metric(name: str) -> bool:
-    """Whether the list has it."""
+    """True if `name` is a known metric."""
     try:
         return bool(metric(name))
     except KeyError:

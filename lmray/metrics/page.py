@@ -1,4 +1,4 @@
-"""Pieces of a self-contained HTML page: readable on a phone, in light and dark, in any script, without a network."""
+"""Building blocks of self-contained HTML pages, which work offline, on a phone and in any script."""
 
 from __future__ import annotations
 
@@ -38,49 +38,49 @@ img { width: 100%; height: auto; display: block }
 
 @dataclass(frozen=True)
 class Cell:
-    """A table's cell that is more than text."""
+    """A table cell with styling."""
 
     text: str
     style: str = ""
-    """Classes of the page's style, like `number good`."""
+    """CSS classes, like `number good`."""
     title: str = ""
-    """Shown when pointed at."""
+    """Tooltip."""
     note: str = ""
-    """Small, below the text."""
+    """Small text below the content."""
     note_style: str = ""
 
 
-def number(text: str, style: str = "", **more: str) -> Cell:
-    """A cell aligned as numbers are; `more` are further fields."""
-    return Cell(text, f"number {style}".strip(), **more)
+def number(text: str, style: str = "", **fields: str) -> Cell:
+    """A right-aligned cell; `fields` are further fields of `Cell`."""
+    return Cell(text, f"number {style}".strip(), **fields)
 
 
 def page(title: str, body: Iterable[str], *, style: str = "") -> str:
-    """A whole document; pieces of `body` are HTML, `style` is added to the style that all pages share."""
+    """A complete document. `body` holds HTML fragments; `style` is added to the shared CSS."""
     viewport = '<meta name="viewport" content="width=device-width, initial-scale=1">'
     head = f'<!doctype html><html lang="en"><head><meta charset="utf-8">{viewport}<title>{escape(title)}</title>'
     return f"{head}<style>{_STYLE}{style}</style></head><body>\n" + "\n".join(body) + "\n</body></html>\n"
 
 
 def table(rows: Iterable[Sequence[str | Cell]], head: Sequence[str | Cell] = (), names: Sequence[str] = ()) -> str:
-    """Rows of text or cells; wide tables scroll by themselves. `names`: of the rows, for a page's script."""
-    lines = ["<tr>" + "".join(_cell(one, "th") for one in head) + "</tr>"] if head else []
-    for place, row in enumerate(rows):
-        name = f' data-name="{escape(names[place])}"' if names else ""
-        lines.append(f"<tr{name}>" + "".join(_cell(one, "td") for one in row) + "</tr>")
+    """A table of text or cells that scrolls if it is wide. `names` become the rows' `data-name`, for scripts."""
+    lines = ["<tr>" + "".join(_cell(cell, "th") for cell in head) + "</tr>"] if head else []
+    for index, row in enumerate(rows):
+        name = f' data-name="{escape(names[index])}"' if names else ""
+        lines.append(f"<tr{name}>" + "".join(_cell(cell, "td") for cell in row) + "</tr>")
     return '<div class="scroll"><table>' + "\n".join(lines) + "</table></div>"
 
 
-def _cell(cell: str | Cell, tag: str) -> str:
-    one = cell if isinstance(cell, Cell) else Cell(cell)
-    style = f' class="{one.style}"' if one.style else ""
-    title = f' title="{escape(one.title)}"' if one.title else ""
-    note = f'<br><small class="{one.note_style}">{escape(one.note)}</small>' if one.note else ""
-    return f"<{tag}{style}{title}>{escape(one.text)}{note}</{tag}>"
+def _cell(content: str | Cell, tag: str) -> str:
+    cell = content if isinstance(content, Cell) else Cell(content)
+    style = f' class="{cell.style}"' if cell.style else ""
+    title = f' title="{escape(cell.title)}"' if cell.title else ""
+    note = f'<br><small class="{cell.note_style}">{escape(cell.note)}</small>' if cell.note else ""
+    return f"<{tag}{style}{title}>{escape(cell.text)}{note}</{tag}>"
 
 
 def picture(png: bytes, alt: str) -> str:
-    """A PNG within the page."""
+    """An inline PNG."""
     return f'<img alt="{escape(alt)}" src="data:image/png;base64,{base64.b64encode(png).decode()}">'
 
 
@@ -89,7 +89,7 @@ def heading(text: str, level: int = 2) -> str:
 
 
 def verbatim(text: str) -> str:
-    """Text as it stands, long lines broken."""
+    """Preformatted text with line wrapping."""
     return f"<pre>{escape(text)}</pre>"
 
 
@@ -97,23 +97,18 @@ def paragraph(text: str, style: str = "") -> str:
     return f'<p class="{style}">{escape(text)}</p>' if style else f"<p>{escape(text)}</p>"
 
 
-def cards(facts: Iterable[tuple[str, str]]) -> str:
-    """A few large numbers, each with what it is."""
-    return (
-        '<div class="cards">'
-        + "".join(
-            f'<div class="card"><b>{escape(value)}</b><small>{escape(name)}</small></div>' for name, value in facts
-        )
-        + "</div>"
-    )
+def cards(figures: Iterable[tuple[str, str]]) -> str:
+    """Headline figures, from pairs of label and value."""
+    items = (f'<div class="card"><b>{escape(value)}</b><small>{escape(name)}</small></div>' for name, value in figures)
+    return f'<div class="cards">{"".join(items)}</div>'
 
 
 def split(parts: Sequence[tuple[str, float, str]]) -> str:
-    """A bar of shares: name, size, size in words; and its legend."""
-    colours = ("#9bb8d9", "#1f4e8c", "#c8502d", "#c9d0d8")
+    """A stacked bar with its legend, from triples of name, size and formatted size."""
+    colors = ("#9bb8d9", "#1f4e8c", "#c8502d", "#c9d0d8")
     total = sum(size for _, size, _ in parts) or 1.0
-    pieces, legend = [], []
-    for (name, size, words), colour in zip(parts, colours, strict=False):
-        pieces.append(f'<span style="width:{size / total:.2%};background:{colour}" title="{escape(name)}"></span>')
-        legend.append(f'<span class="key" style="background:{colour}"></span> {escape(name)} {escape(words)}')
-    return f'<div class="split">{"".join(pieces)}</div><p>{"&ensp; ".join(legend)}</p>'
+    segments, legend = [], []
+    for (name, size, text), color in zip(parts, colors, strict=False):
+        segments.append(f'<span style="width:{size / total:.2%};background:{color}" title="{escape(name)}"></span>')
+        legend.append(f'<span class="key" style="background:{color}"></span> {escape(name)} {escape(text)}')
+    return f'<div class="split">{"".join(segments)}</div><p>{"&ensp; ".join(legend)}</p>'

@@ -1,5 +1,4 @@
-"""Pictures of a run. Matplotlib without a window; Japanese through the font that `matplotlib-fontja` ships, other
-scripts where the machine has a font for them."""
+"""Plots of a run, by headless matplotlib. `matplotlib-fontja` covers Japanese; other scripts need a system font."""
 
 from __future__ import annotations
 
@@ -18,48 +17,48 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator
 
 FONTS = ("DejaVu Sans", "IPAexGothic", "Noto Sans CJK JP", "Noto Sans", "Arial Unicode MS", "Hiragino Sans")
-"""Asked in this order for each character."""
+"""Font fallback order."""
 
 
 @cache
 def set_fonts() -> None:
-    """Lets matplotlib fall back to whatever of FONTS there is."""
+    """Configures matplotlib with those of FONTS that are available."""
     font_manager.fontManager.addfont(str(files("matplotlib_fontja") / "fonts" / "ipaexg.ttf"))
-    there = {font.name for font in font_manager.fontManager.ttflist}
-    matplotlib.rcParams["font.family"] = [name for name in FONTS if name in there]
+    available = {font.name for font in font_manager.fontManager.ttflist}
+    matplotlib.rcParams["font.family"] = [name for name in FONTS if name in available]
 
 
 @dataclass(frozen=True)
 class Curve:
-    """One run's line in a picture."""
+    """One run's line in a plot."""
 
     label: str
     events: Sequence[Mapping[str, Any]]
 
 
 SMALL = {
-    "train.reward": "reward of answers in training",
-    "eval.reward": "reward of answers to held-out questions",
+    "train.reward": "training reward",
+    "eval.reward": "validation reward",
     "train.learning_rate": "learning rate",
     "train.grad_norm": "gradient norm",
     "train.tokens_per_s": "tokens/s",
     "train.peak_memory_bytes": "peak memory, MiB",
     "train.peak_gpu_memory_bytes": "peak GPU memory, MiB",
 }
-"""Metrics that a report shows beside the loss, with their axis."""
+"""Metrics that a report plots beside the loss, with their axis labels."""
 
 
 def plot_losses(events: Sequence[Mapping[str, Any]], path: Path, *, title: str, base_loss: float | None = None) -> None:
-    """Training loss of each step and smoothed, and held-out loss where it was taken, against the step."""
+    """Saves the loss curves: raw and smoothed training loss, and validation loss, by step."""
     figure, axis = _figure((6.6, 3.8))
     steps, losses = series(events, "train.loss")
     axis.plot(steps, losses, color="#9bb8d9", linewidth=1, label="train, each step")
     axis.plot(steps, smoothed(losses), color="#1f4e8c", linewidth=2, label="train, smoothed")
-    held_out = series(events, "eval.loss")
-    if held_out[0]:
-        axis.plot(*held_out, "o-", color="#c8502d", label="held out")
+    validation = series(events, "eval.loss")
+    if validation[0]:
+        axis.plot(*validation, "o-", color="#c8502d", label="validation")
     if base_loss is not None:
-        axis.axhline(base_loss, color="#7a7a7a", linestyle=":", label="held out, untouched model")
+        axis.axhline(base_loss, color="#7a7a7a", linestyle=":", label="validation, base model")
     axis.set(ylabel="loss, nats/token", xlabel="optimizer step", title=title)
     if steps:
         axis.legend(frameon=False)
@@ -67,7 +66,7 @@ def plot_losses(events: Sequence[Mapping[str, Any]], path: Path, *, title: str, 
 
 
 def plot_metric(events: Sequence[Mapping[str, Any]], name: str) -> bytes | None:
-    """A small PNG of one metric of SMALL against the step; None where no event holds it."""
+    """A small PNG of one of SECONDARY_METRICS by step; None if no event has it."""
     steps, values = series(events, name)
     if not steps:
         return None
@@ -90,15 +89,15 @@ def plot_lengths(edges: Sequence[int], counts: Sequence[int]) -> bytes:
 
 
 def plot_comparison(curves: Sequence[Curve], name: str, *, by: str, title: str) -> bytes:
-    """Metric `name` of several runs over each other in one PNG, against the `step` or the `tokens` trained on."""
+    """A PNG that overlays metric `name` of several runs, by `step` or by `tokens` trained on."""
     figure, axis = _figure((6.6, 3.4))
     for index, curve in enumerate(curves):
         steps, values = series(curve.events, name)
         if name == "train.loss":
             values = smoothed(values)
-        places = tokens_at(curve.events, steps) if by == "tokens" else steps
+        xs = tokens_at(curve.events, steps) if by == "tokens" else steps
         style = "o-" if name == "eval.loss" else "-"
-        axis.plot(places, values, style, color=f"C{index}", linewidth=1.8, markersize=4, label=curve.label)
+        axis.plot(xs, values, style, color=f"C{index}", linewidth=1.8, markersize=4, label=curve.label)
     axis.set(title=title, xlabel="tokens trained on" if by == "tokens" else "optimizer step", ylabel="loss, nats/token")
     axis.legend(frameon=False)
     return png_of(figure)
@@ -106,8 +105,8 @@ def plot_comparison(curves: Sequence[Curve], name: str, *, by: str, title: str) 
 
 def series(events: Sequence[Mapping[str, Any]], name: str) -> tuple[list[int], list[float]]:
     """Steps and values of the events that hold metric `name`."""
-    held = [event for event in events if name in event]
-    return [event["step"] for event in held], [event[name] for event in held]
+    matching = [event for event in events if name in event]
+    return [event["step"] for event in matching], [event[name] for event in matching]
 
 
 def tokens_at(events: Sequence[Mapping[str, Any]], steps: Sequence[int]) -> list[float]:
@@ -120,7 +119,6 @@ def tokens_at(events: Sequence[Mapping[str, Any]], steps: Sequence[int]) -> list
 
 
 def png_of(figure: Figure) -> bytes:
-    """The figure's PNG."""
     content = BytesIO()
     figure.savefig(content, format="png", dpi=140)
     return content.getvalue()
@@ -136,10 +134,10 @@ def _figure(size: tuple[float, float]) -> tuple[Figure, Any]:
     return figure, axis
 
 
-def smoothed(values: Sequence[float], share: float = 0.85) -> list[float]:
-    """Exponential mean with start-up correction: the first value is itself."""
+def smoothed(values: Sequence[float], decay: float = 0.85) -> list[float]:
+    """Exponential moving average with bias correction, so that the first value is unchanged."""
     mean, weight, result = 0.0, 0.0, []
     for value in values:
-        mean, weight = share * mean + (1 - share) * value, share * weight + (1 - share)
+        mean, weight = decay * mean + (1 - decay) * value, decay * weight + (1 - decay)
         result.append(mean / weight)
     return result

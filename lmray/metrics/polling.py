@@ -1,4 +1,4 @@
-"""Looking at something now and then while other work is done."""
+"""Polling in a background thread."""
 
 from __future__ import annotations
 
@@ -8,21 +8,21 @@ from contextlib import contextmanager
 
 
 @contextmanager
-def looking(look: Callable[[], None], *, every_s: float, name: str, wait_s: float | None = None) -> Iterator[None]:
-    """Calls `look` every so many seconds for the length of the block, in a thread called `name`, and once more after
-    it, so that nothing of the block is missed. `wait_s`: how long the last look is waited for. Empty: to its end."""
-    over = threading.Event()
+def looking(poll: Callable[[], None], *, every_s: float, name: str, wait_s: float | None = None) -> Iterator[None]:
+    """Calls `poll` every `interval_s` in a thread called `name`, and once more on exit so that nothing is missed.
+    `wait_s` limits the wait for that last call; None waits until it returns."""
+    stopped = threading.Event()
 
-    def work() -> None:
-        last = False
-        while not last:
-            last = over.wait(every_s)
-            look()
+    def run() -> None:
+        is_last = False
+        while not is_last:
+            is_last = stopped.wait(every_s)
+            poll()
 
-    thread = threading.Thread(target=work, name=name, daemon=True)
+    thread = threading.Thread(target=run, name=name, daemon=True)
     thread.start()
     try:
         yield
     finally:
-        over.set()
+        stopped.set()
         thread.join(wait_s)

@@ -1,6 +1,6 @@
-"""Shows how far a run is while it runs, in the driver: its steps, and whatever else it tells of itself.
+"""The driver's display of a run's progress: its steps and other long tasks.
 
-A thread reads the run folder's `events.jsonl` and `progress.json`, so it does not matter where the run is.
+A thread reads `events.jsonl` and `progress.json` in the run folder, so the run itself can be anywhere.
 """
 
 from __future__ import annotations
@@ -17,29 +17,29 @@ from lmray.metrics.progress_state import Standing, ToldTail
 
 
 class EventTail:
-    """Gives the events that were added to a log since it was last asked, also when the log was rewritten meanwhile."""
+    """Tails an event log, also across rewrites of the file."""
 
     def __init__(self, path: Path):
         self.path, self._inode, self._offset = path, 0, 0
 
     def new(self) -> list[dict[str, Any]]:
-        """Complete lines not given before."""
+        """Complete events added since the last call."""
         try:
             with open(self.path, "rb") as file:
-                facts = self.path.stat()
-                if facts.st_ino != self._inode or facts.st_size < self._offset:
-                    self._inode, self._offset = facts.st_ino, 0
+                stat = self.path.stat()
+                if stat.st_ino != self._inode or stat.st_size < self._offset:
+                    self._inode, self._offset = stat.st_ino, 0
                 file.seek(self._offset)
                 content = file.read()
-        except OSError:  # not there yet, or the store is away for a while
+        except OSError:  # not created yet, or the store is unavailable
             return []
-        whole = content[: content.rfind(b"\n") + 1]
-        self._offset += len(whole)
-        return [event for line in whole.splitlines() if (event := _event(line)) is not None]
+        complete = content[: content.rfind(b"\n") + 1]
+        self._offset += len(complete)
+        return [event for line in complete.splitlines() if (event := _parse_event(line)) is not None]
 
 
-def _event(line: bytes) -> dict[str, Any] | None:
-    """None for a line that a kill cut off, behind which the log went on."""
+def _parse_event(line: bytes) -> dict[str, Any] | None:
+    """None for a line that a kill truncated."""
     try:
         return json.loads(line)
     except ValueError:
@@ -48,10 +48,10 @@ def _event(line: bytes) -> dict[str, Any] | None:
 
 @dataclass
 class Steps:
-    """A run's steps, from its events."""
+    """A run's step count, latest metrics and speed, accumulated from its events."""
 
     total: int | None = None
-    """Optimizer steps of the whole run; None until its plan is there."""
+    """Total optimizer steps; None until the plan is written."""
     step: int = 0
     latest: dict[str, float] = field(default_factory=dict)
     """The last value of each metric."""
@@ -60,7 +60,7 @@ class Steps:
     attempt: int | None = None
 
     def add(self, events: list[dict[str, Any]]) -> None:
-        """Takes in new events, in order."""
+        """Applies new events in order."""
         for event in events:
             self.step = event["step"]
             self.latest |= metrics_of(event)
@@ -69,52 +69,56 @@ class Steps:
 
     def standing(self) -> Standing | None:
         """None before the first step."""
-        return Standing("step", self.step, self.total, self._facts(), self._left_s()) if self.step else None
+        return Standing("step", self.step, self.total, self._format_metrics(), self._left_s()) if self.step else None
 
     def _left_s(self) -> float | None:
-        """Seconds to the last step at the pace so far, or None while there is no telling."""
+        """Estimated remaining seconds, or None without enough data."""
         if self.total is None or len(self.pace) < 2 or self.pace[1][0] <= self.pace[0][0]:
             return None
-        (first, began), (last, now) = self.pace
-        return (self.total - last) * (now - began) / (last - first)
+        (first, started), (last, now) = self.pace
+        return (self.total - last) * (now - started) / (last - first)
 
-    def _facts(self) -> str:
-        """Loss, learning rate and speed in words."""
-        words = (("train.loss", "loss {:.4f}"), ("eval.loss", "held out {:.4f}"), ("train.learning_rate", "lr {:.2e}"))
-        shown = [text.format(self.latest[name]) for name, text in words if name in self.latest]
+    def _format_metrics(self) -> str:
+        """Losses, learning rate and throughput as text."""
+        formats = (
+            ("train.loss", "loss {:.4f}"),
+            ("eval.loss", "val loss {:.4f}"),
+            ("train.learning_rate", "lr {:.2e}"),
+        )
+        parts = [text.format(self.latest[name]) for name, text in formats if name in self.latest]
         if "train.tokens_per_s" in self.latest:
-            shown.append(f"{self.latest['train.tokens_per_s']:,.0f} tokens/s")
-        return "  ".join(shown)
+            parts.append(f"{self.latest['train.tokens_per_s']:,.0f} tokens/s")
+        return "  ".join(parts)
 
 
 class Followed:
-    """A run, by what it writes into its folder: its steps, and whatever else takes long."""
+    """Reads a run's progress from its folder: its steps and other long tasks."""
 
     def __init__(self, folder: Path):
         self._folder = folder
-        self._events, self._told, self._steps = EventTail(folder / "events.jsonl"), ToldTail(folder), Steps()
+        self._events, self._progress, self._steps = EventTail(folder / "events.jsonl"), ToldTail(folder), Steps()
         self._latest: list[Standing] = []
 
     def look(self) -> list[Standing]:
-        """What is new, the latest last; where nothing is, the latest once more."""
-        found, events = self._told.new(), self._events.new()
+        """New states, latest last; if there are none, the latest one again."""
+        states, events = self._progress.new(), self._events.new()
         self._steps.add(events)
         if self._steps.total is None and self._steps.step:
             self._steps.total = steps_of(self._folder)
-        if events and (standing := self._steps.standing()) is not None:
-            found.append(standing)
-        self._latest = found[-1:] or self._latest
-        return found or self._latest
+        if events and (state := self._steps.standing()) is not None:
+            states.append(state)
+        self._latest = states[-1:] or self._latest
+        return states or self._latest
 
 
 def follow(folder: Path, *, stream: TextIO | None = None) -> AbstractContextManager[None]:
-    """Shows the progress of the run in `folder` on `stream` (stderr) for the length of the block. Ask for it before the
-    run begins: what an earlier one told is removed."""
+    """A context manager that shows the progress of the run in `folder` on `stream` (default: stderr). Call it before
+    the run starts: it removes an earlier run's progress file."""
     return followed(Followed(folder).look, stream=stream)
 
 
 def steps_of(folder: Path) -> int | None:
-    """Optimizer steps of the whole run in `folder`; None until its plan is there."""
+    """Total optimizer steps of the run in `folder`; None until its plan is written."""
     try:
         return json.loads((folder / "plan.json").read_text(encoding="utf-8"))["steps"]
     except (OSError, ValueError):

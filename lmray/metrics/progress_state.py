@@ -1,6 +1,6 @@
-"""Where something that takes long stands: said by who does it, kept in a file for who shows it, wherever that is.
+"""Progress of long tasks, passed from the worker to the display through a file.
 
-`progress.json` in a run's folder holds the last standing of everything that the run has begun, the latest last.
+`progress.json` in a run's folder holds the last state of every task that the run has started, most recent last.
 """
 
 from __future__ import annotations
@@ -18,106 +18,108 @@ from lmray.units import human_seconds, read_seconds
 
 FILE = "progress.json"
 MIN_INTERVAL_S = 0.5
-"""Shortest time between two writes."""
+"""Minimum interval between two writes."""
 
 Progress = Callable[[str, int, int], None]
-"""Told what is being done, how many of them are done, and of how many; called as often as one likes."""
+"""Receives a task's label, the number of finished items and their total; may be called at any rate."""
 
 
-def untold(what: str, done: int, total: int) -> None:
-    """The `Progress` of who tells nobody."""
+def untold(task: str, done: int, total: int) -> None:
+    """A `ProgressCallback` that does nothing."""
 
 
 def labelled(label: str, progress: Progress) -> Progress:
-    """Tells `progress` of the same as `LABEL: ...`."""
-    return lambda what, done, total: progress(f"{label}: {what}", done, total)
+    """Wraps `progress` so that task labels are prefixed with `LABEL: `."""
+    return lambda task, done, total: progress(f"{label}: {task}", done, total)
 
 
 @dataclass(frozen=True)
 class Standing:
-    """Where something stands."""
+    """Progress of one task. The field names are keys in `progress.json`."""
 
     what: str
-    """What is counted; another one is another bar."""
+    """The task's label; each label gets its own bar."""
     done: int
     total: int | None
-    """None while it is not known."""
+    """None while it is unknown."""
     facts: str = ""
-    """What else there is to say."""
+    """Additional text, like the loss or the throughput."""
     left_s: float | None = None
-    """Seconds to the end, where there is telling."""
+    """Estimated remaining seconds, if known."""
 
     @property
     def left(self) -> str:
-        """`left_s` in words."""
+        """`left_s` as text."""
         return "" if self.left_s is None else f"{human_seconds(self.left_s)} left"
 
     def line(self, elapsed_s: float) -> str:
-        """Everything in one line."""
-        times = ", ".join(filter(None, (f"{human_seconds(elapsed_s)} gone", self.left)))
-        return "  ".join(filter(None, (f"{self.what} {self.done:,}/{_number(self.total)}", self.facts, times)))
+        """The state as one line, which `parse_progress_line` can read back."""
+        times = ", ".join(filter(None, (f"{human_seconds(elapsed_s)} elapsed", self.left)))
+        return "  ".join(filter(None, (f"{self.what} {self.done:,}/{_format_total(self.total)}", self.facts, times)))
 
 
-_LINE = re.compile(r"(\S.*?) ([\d,]+)/([\d,]+|\?)(?:  (.+?))??  (\d[^,]*) gone(?:, (.+) left)?")
+# Logs of jobs that an earlier release runs have "gone" for "elapsed".
+_LINE = re.compile(r"(\S.*?) ([\d,]+)/([\d,]+|\?)(?:  (.+?))??  (\d[^,]*) (?:elapsed|gone)(?:, (.+) left)?")
 
 
 def read_line(text: str) -> Standing | None:
-    """What `Standing.line` was made of; None for any other line."""
-    found = _LINE.fullmatch(text.strip())
-    if found is None:
+    """The inverse of `ProgressState.format_line`; None for any other line."""
+    match = _LINE.fullmatch(text.strip())
+    if match is None:
         return None
-    what, done, total, facts, _, left = found.groups()
+    task, done, total, details, _, left = match.groups()
     count = None if total == "?" else int(total.replace(",", ""))
-    return Standing(what, int(done.replace(",", "")), count, facts or "", None if left is None else read_seconds(left))
+    return Standing(
+        task, int(done.replace(",", "")), count, details or "", None if left is None else read_seconds(left)
+    )
 
 
-def _number(total: int | None) -> str:
+def _format_total(total: int | None) -> str:
     return "?" if total is None else f"{total:,}"
 
 
 class Pace:
-    """Makes standings of what it is told, with the time that is left at the pace so far."""
+    """Turns counts into progress states, estimating the remaining time from the average rate."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic):
-        self._clock, self._what, self._last = clock, "", 0
+        self._clock, self._task, self._last = clock, "", 0
         self._first = (0, 0.0)
 
-    def __call__(self, what: str, done: int, total: int) -> Standing:
+    def __call__(self, task: str, done: int, total: int) -> Standing:
         now = self._clock()
-        if what != self._what or done < self._last:
-            self._what, self._first = what, (done, now)
+        if task != self._task or done < self._last:
+            self._task, self._first = task, (done, now)
         self._last = done
-        before, began = self._first
-        left_s = (total - done) * (now - began) / (done - before) if done > before else None
-        return Standing(what, done, total, left_s=left_s)
+        first_done, started = self._first
+        left_s = (total - done) * (now - started) / (done - first_done) if done > first_done else None
+        return Standing(task, done, total, left_s=left_s)
 
 
 class ProgressFile:
-    """Written by who does the work, which goes on whatever becomes of the file."""
+    """Writes `progress.json` on a best-effort basis: write errors never interrupt the work."""
 
     def __init__(self, folder: Path, *, clock: Callable[[], float] = time.monotonic):
         self.path, self._clock, self._due = folder / FILE, clock, float("-inf")
-        self._pace, self._told = Pace(clock), dict[str, Standing]()
+        self._pace, self._states = Pace(clock), dict[str, Standing]()
 
-    def tell(self, what: str, done: int, total: int) -> None:
-        """A `Progress`. Writes now and then, and always when all is done."""
-        self._told.pop(what, None)
-        self._told[what] = self._pace(what, done, total)
+    def tell(self, task: str, done: int, total: int) -> None:
+        """A rate-limited `ProgressCallback`; a task's completion is always written."""
+        self._states.pop(task, None)
+        self._states[task] = self._pace(task, done, total)
         now = self._clock()
         if now < self._due and done != total:
             return
         self._due = now + MIN_INTERVAL_S
         temporary = temporary_beside(self.path)
         try:
-            temporary.write_text(json.dumps([asdict(one) for one in self._told.values()]), encoding="utf-8")
+            temporary.write_text(json.dumps([asdict(state) for state in self._states.values()]), encoding="utf-8")
             os.replace(temporary, self.path)
-        except OSError:  # a full disk, a store that is away
+        except OSError:  # the disk is full, or the store is unavailable
             return
 
 
 class ToldTail:
-    """Gives the standings in a run's folder that changed since it was last asked. What an earlier run left there is
-    removed at the start."""
+    """Tails a run's `progress.json`, after removing the file of an earlier run."""
 
     def __init__(self, folder: Path):
         self.path = folder / FILE
@@ -125,10 +127,10 @@ class ToldTail:
         self._known: list[Standing] = []
 
     def new(self) -> list[Standing]:
-        """In the order in which they were told."""
+        """States that changed since the last call, in the order they were reported."""
         try:
-            found = [Standing(**one) for one in json.loads(self.path.read_text(encoding="utf-8"))]
-        except (OSError, ValueError):  # not there yet, or the store is away for a while
+            states = [Standing(**state) for state in json.loads(self.path.read_text(encoding="utf-8"))]
+        except (OSError, ValueError):  # not created yet, or the store is unavailable
             return []
-        known, self._known = self._known, found
-        return [one for one in found if one not in known]
+        known, self._known = self._known, states
+        return [state for state in states if state not in known]

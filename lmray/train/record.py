@@ -1,4 +1,4 @@
-"""What a training run left in its folder, read back: for its report, and to compare it with others."""
+"""Reads a training run back from its folder, for reports and comparisons."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ ROUNDS = "rounds"
 
 @dataclass(frozen=True)
 class Record:
-    """One run, finished or not."""
+    """The stored state of one training run, finished or not."""
 
     folder: Path
     plan: TrainPlan
@@ -31,17 +31,17 @@ class Record:
     events: Sequence[Mapping[str, Any]]
     attempts: Sequence[Attempt]
     result: Result | None
-    """None while it goes on, and where it was stopped or failed."""
+    """None if the run is in progress, was stopped or failed."""
     answers: Mapping[str, Sequence[Answer]]
-    """By target, like `base` and `tuned`."""
+    """Evaluation completions by target, like `base` and `tuned`."""
     data: Mapping[str, Any]
-    """See `data_statistics`."""
+    """Dataset statistics; see `lmray.train.planning.statistics`."""
     diverged: Mapping[str, Any] | None
-    """Why it was given up, where it was."""
+    """Details of the divergence that ended the run, if any."""
     memory: Mapping[str, Any] | None = None
-    """Where it ran out of memory, if it did; see `lmray.train.out_of_memory`."""
+    """Out-of-memory history, if any; see `lmray.train.out_of_memory`."""
     asked: Sequence[Mapping[str, Any]] = ()
-    """Of the last round of a run that learns from its own answers, the questions; see `lmray.train.rollouts.buffer`."""
+    """Prompts and completions of the last round of an online method; see `lmray.train.rollouts.buffer`."""
 
     @property
     def name(self) -> str:
@@ -53,30 +53,30 @@ class Record:
 
     @property
     def status(self) -> str:
-        """In words."""
+        """The status as text."""
         if self.result is not None:
             return self.result.status
-        words = "failed" if self.diverged else "not finished"
-        return f"{words}, step {self.step} of {self.plan.steps}"
+        state = "failed" if self.diverged else "not finished"
+        return f"{state}, step {self.step} of {self.plan.steps}"
 
     @property
     def metrics(self) -> Mapping[str, float]:
-        """The result's; of an unfinished run, the last value that its events hold of each."""
+        """The result's metrics; for an unfinished run, the last logged value of each."""
         if self.result is not None:
             return self.result.metrics
         return {name: value for event in self.events for name, value in metrics_of(event).items()}
 
     @property
     def deltas(self) -> Mapping[str, Mapping[str, float]]:
-        """By metric: what tuning changed, with its interval; where the untouched model was measured too."""
+        """Each metric's change from the base model, with its confidence interval, if the base model was evaluated."""
         return (self.result.details if self.result else {}).get("deltas", {}).get("tuned", {})
 
 
 def read_record(folder: Path) -> Record:
-    """The run in `folder`. Raises ArtifactError where there is none, or one that another version of lmray wrote."""
+    """Reads the run in `folder`. Raises ArtifactError if there is none, or its format is incompatible."""
     try:
         plan = TrainPlan(**json.loads((folder / PLAN).read_text(encoding="utf-8")))
-        result = _json(folder / RESULT)
+        result = _read_optional_json(folder / RESULT)
         return Record(
             folder=folder,
             plan=plan,
@@ -85,32 +85,31 @@ def read_record(folder: Path) -> Record:
             attempts=read_attempts(folder),
             result=Result(**result) if result else None,
             answers=read_answers(folder),
-            data=_json(folder / DATA) or {},
-            diverged=_json(folder / DIVERGED),
-            memory=_json(folder / MEMORY),
-            asked=_asked(folder / ROUNDS),
+            data=_read_optional_json(folder / DATA) or {},
+            diverged=_read_optional_json(folder / DIVERGED),
+            memory=_read_optional_json(folder / MEMORY),
+            asked=_read_last_rollouts(folder / ROUNDS),
         )
     except OSError as error:
         hint = "give the folder of a training run, or its name in the store"
-        raise ArtifactError(str(folder), f"is no training run: {error.strerror}", hint=hint) from None
+        raise ArtifactError(str(folder), f"is not a training run: {error.strerror}", hint=hint) from None
     except (TypeError, ValueError) as error:
         hint = "read it with the version of lmray that wrote it"
-        raise ArtifactError(str(folder), f"was written in another form: {error}", hint=hint) from None
+        raise ArtifactError(str(folder), f"has an incompatible format: {error}", hint=hint) from None
 
 
 def add_line(path: Path, line: Mapping[str, Any]) -> None:
-    """Adds `line`, of its `step`, to the log at `path`, from which what an earlier attempt wrote of that step or later
-    ones is dropped."""
-    before = [one for one in read_events(path) if one["step"] < line["step"]]
-    write_atomic(path, "".join(json.dumps(one) + "\n" for one in [*before, line]))
+    """Appends `line` to the log at `path`, dropping an earlier attempt's lines for the same or later steps."""
+    earlier = [entry for entry in read_events(path) if entry["step"] < line["step"]]
+    write_atomic(path, "".join(json.dumps(entry) + "\n" for entry in [*earlier, line]))
 
 
-def _json(path: Path) -> Any:
+def _read_optional_json(path: Path) -> Any:
     return json.loads(path.read_text(encoding="utf-8")) if path.is_file() else None
 
 
-def _asked(folder: Path) -> list[Any]:
-    """The questions of the last round in `folder`, with their answers."""
+def _read_last_rollouts(folder: Path) -> list[Any]:
+    """The prompts of the last round in `folder`, with their completions."""
     rounds = sorted(folder.glob("*.jsonl"))
     lines = rounds[-1].read_text(encoding="utf-8").split("\n") if rounds else []
     return [json.loads(line) for line in lines if line]

@@ -1,4 +1,4 @@
-"""`loss.png` and `report.html`: one self-contained page a run, for people; written again from the run folder alone."""
+"""A run's `loss.png` and self-contained `report.html`, which can be regenerated from the run folder alone."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ from lmray.units import human_bytes, human_count, human_seconds
 
 MAX_ANSWERS = 8
 MAX_ROWS = 400
-"""Characters of the numbers of rows that are shown of a part."""
-PARTS = {"train": "training", "search": "set aside for the masks", "eval": "held out"}
+"""Maximum characters of a split's list of row numbers."""
+PARTS = {"train": "training", "search": "mask search", "eval": "validation"}
 MASKS = "masks.jsonl"
-"""In the folder of a run that prunes: what its masks kept, a line an evaluation."""
+"""The mask log of a pruning run: the retained units, one line per evaluation."""
 TIMES = {
     "run.prepare_seconds": "preparing",
     "run.train_seconds": "training",
@@ -36,30 +36,30 @@ TIMES = {
 
 
 def write_report(folder: Path, result: Result | None = None) -> Path:
-    """Writes both files into the run folder, whether the run has ended or not; returns the page. `result` is that of a
-    run that is about to write it. Raises ArtifactError where there is no run."""
+    """Writes both files into the folder of a finished or unfinished run, and returns the page's path. `result` is for a
+    run that has not saved its result yet. Raises ArtifactError if there is no run."""
     run = read_record(folder)
     run = replace(run, result=result) if result else run
     losses = folder / "loss.png"
     plot_losses(run.events, losses, title=run.name, base_loss=run.metrics.get("base.loss"))
     body = [
         heading(run.name, 1),
-        paragraph(_ending(run), "quiet"),
-        *_attempts(run),
-        *_alarm(run.diverged),
-        *_shortages(run),
-        *_head(run),
+        paragraph(_format_status(run), "quiet"),
+        *_attempts_section(run),
+        *_divergence_section(run.diverged),
+        *_oom_section(run),
+        *_headline_section(run),
         *before_and_after(run.metrics, run.deltas),
-        heading("Curves"),
+        heading("Training curves"),
         picture(losses.read_bytes(), "Loss over steps"),
         '<div class="grid">',
         *(picture(png, SMALL[name]) for name in SMALL if (png := plot_metric(run.events, name))),
         "</div>",
-        *_pruning(run),
-        *_resources(run),
-        *_data(run.data),
-        *_left_out(run.plan.data.get("bad_rows")),
-        *_learned(run.asked),
+        *_pruning_section(run),
+        *_resources_section(run),
+        *_data_section(run.data),
+        *_bad_rows_section(run.plan.data.get("bad_rows")),
+        *_rollouts_section(run.asked),
         *answers_section(run.answers),
         heading("Metrics"),
         metrics_table(run.metrics),
@@ -73,88 +73,88 @@ def write_report(folder: Path, result: Result | None = None) -> Path:
     return path
 
 
-def _ending(run: Record) -> str:
+def _format_status(run: Record) -> str:
     if run.result is None:
         return run.status
-    kept = f"; kept as {run.result.artifact}" if run.result.artifact else ""
-    return f"{run.status} in {human_seconds(run.result.seconds)}{kept}"
+    artifact = f"; registered as {run.result.artifact}" if run.result.artifact else ""
+    return f"{run.status} in {human_seconds(run.result.seconds)}{artifact}"
 
 
-def _attempts(run: Record) -> Iterator[str]:
-    """Where the run was interrupted, and what that cost."""
+def _attempts_section(run: Record) -> Iterator[str]:
+    """The run's restarts and the number of steps they repeated."""
     if len(run.attempts) < 2:
         return
-    starts = (f"after step {one.after_step}" if one.after_step else "from the start" for one in run.attempts)
-    places = (f"{start} (workers: {one.world_size})" for start, one in zip(starts, run.attempts, strict=True))
-    again = sum(event.get("replayed", False) for event in run.events)
-    text = f"{len(run.attempts)} attempts: {', '.join(places)}. Steps that were done again: {again}"
+    starts = (
+        f"after step {attempt.after_step}" if attempt.after_step else "from the start" for attempt in run.attempts
+    )
+    entries = (f"{start} (workers: {attempt.world_size})" for start, attempt in zip(starts, run.attempts, strict=True))
+    num_replayed = sum(event.get("replayed", False) for event in run.events)
+    text = f"{len(run.attempts)} attempts: {', '.join(entries)}. Repeated steps: {num_replayed}"
     yield paragraph(text, "quiet")
 
 
-def _alarm(diverged: Mapping[str, Any] | None) -> Iterator[str]:
+def _divergence_section(diverged: Mapping[str, Any] | None) -> Iterator[str]:
     if diverged is not None:
         yield '<div class="alarm">'
-        yield paragraph(f"Given up at step {diverged['step']}: {diverged['found']}", "bad")
-        yield paragraph("The step was taken over these rows:")
+        yield paragraph(f"Diverged at step {diverged['step']}: {diverged['found']}", "bad")
+        yield paragraph("Rows in the step's batch:")
         yield verbatim("\n".join(diverged["rows"]))
         yield "</div>"
 
 
-def _shortages(run: Record) -> Iterator[str]:
-    """Where it ran out of memory, and how it came to its end nevertheless."""
-    for one in run.memory["history"] if run.memory else ():
-        yield paragraph(f"Out of memory {shortage_text(one)}: {one['found']}", "bad")
+def _oom_section(run: Record) -> Iterator[str]:
+    """Out-of-memory errors, and the micro-batch size that the run finished with."""
+    for entry in run.memory["history"] if run.memory else ():
+        yield paragraph(f"Out of memory {shortage_text(entry)}: {entry['found']}", "bad")
     if run.memory and run.result:
         rows = run.result.details["micro_batch"]
-        yield paragraph(
-            f"It ended with {rows} row(s) a forward pass, and {run.plan.rows_per_step} rows a step as ever."
-        )
+        yield paragraph(f"Finished with micro-batch size {rows}; the batch size stayed {run.plan.rows_per_step}.")
 
 
-def _head(run: Record) -> Iterator[str]:
-    """The numbers that are asked for first."""
+def _headline_section(run: Record) -> Iterator[str]:
+    """The headline figures."""
     metrics = run.metrics
-    facts = [("steps", f"{run.step} of {run.plan.steps}")]
-    for name, words in (("eval.loss", "held-out loss"), ("train.loss", "last training loss")):
+    figures = [("steps", f"{run.step} of {run.plan.steps}")]
+    for name, label in (("eval.loss", "validation loss"), ("train.loss", "last training loss")):
         if name in metrics:
-            facts.append((words, f"{metrics[name]:.4g}"))
+            figures.append((label, f"{metrics[name]:.4g}"))
     if "train.tokens_per_s" in metrics:
-        facts.append(("tokens/s, median" if run.result else "tokens/s", f"{metrics['train.tokens_per_s']:,.0f}"))
+        figures.append(("tokens/s, median" if run.result else "tokens/s", f"{metrics['train.tokens_per_s']:,.0f}"))
     if "train.peak_memory_bytes" in metrics:
-        facts.append(("peak memory of a worker", human_bytes(metrics["train.peak_memory_bytes"])))
-    yield cards(facts)
+        figures.append(("peak memory of a worker", human_bytes(metrics["train.peak_memory_bytes"])))
+    yield cards(figures)
 
 
 def before_and_after(metrics: Mapping[str, float], deltas: Mapping[str, Mapping[str, float]]) -> Iterator[str]:
-    """Untouched model beside tuned; `deltas` are the differences with their intervals, by metric, where known."""
+    """Base model against tuned model; `deltas` holds the differences with confidence intervals, where known."""
     pairs = [name for name in shown_names(metrics) if name.startswith("eval.") and f"base.{name[5:]}" in metrics]
     if not pairs:
         return
     yield heading("Before and after")
     yield table(
-        (_change(name, metrics, deltas.get(name)) for name in pairs),
-        ("held out", number("untouched"), number("tuned"), number("change")),
+        (_change_row(name, metrics, deltas.get(name)) for name in pairs),
+        ("validation", number("base"), number("tuned"), number("change")),
     )
     if deltas:
-        yield paragraph(f"In brackets: {INTERVALS}. Coloured where zero is outside of it.", "quiet")
+        yield paragraph(f"In brackets: {INTERVALS}. Colored if the interval excludes zero.", "quiet")
 
 
-def _change(name: str, metrics: Mapping[str, float], delta: Mapping[str, float] | None) -> tuple[Cell, ...]:
-    untouched = f"base.{name[5:]}"
-    gain = metrics[name] - metrics[untouched]
+def _change_row(name: str, metrics: Mapping[str, float], delta: Mapping[str, float] | None) -> tuple[Cell, ...]:
+    base_name = f"base.{name[5:]}"
+    gain = metrics[name] - metrics[base_name]
     low, high = (delta["low"], delta["high"]) if delta else (gain, gain)
     change = number(delta_text(delta) if delta else f"{gain:+.4g}", shade(name, low=low, high=high))
-    texts = (number(value_text(one, metrics)) for one in (untouched, name))
+    texts = (number(value_text(key, metrics)) for key in (base_name, name))
     return Cell(name[5:], title=metric(name).help), *texts, change
 
 
 def metrics_table(metrics: Mapping[str, float]) -> str:
-    """Every metric with what it means."""
+    """A table of all metrics with their help texts."""
     return table((name, number(shown(name, metrics[name])), Cell(metric(name).help, "quiet")) for name in metrics)
 
 
 def shown(name: str, value: float) -> str:
-    """A metric's value as people read it."""
+    """A metric's value formatted with its unit."""
     unit = metric(name).unit
     if unit == "bytes":
         return human_bytes(value)
@@ -166,9 +166,9 @@ def shown(name: str, value: float) -> str:
     return digits if unit == "fraction" else f"{digits} {unit}".rstrip()
 
 
-def _pruning(run: Record) -> Iterator[str]:
-    """What was kept of every layer, and how near that came to the budget."""
-    by_step = {one["step"]: one for one in read_events(run.folder / MASKS)}  # a step that was done again is told again
+def _pruning_section(run: Record) -> Iterator[str]:
+    """Retained units per layer, and the distance to the budget."""
+    by_step = {entry["step"]: entry for entry in read_events(run.folder / MASKS)}  # a replayed step is logged again
     masks = [by_step[step] for step in sorted(by_step)]
     frozen = freeze_step(masks)
     curves = plot_search(run.events, frozen)
@@ -177,28 +177,30 @@ def _pruning(run: Record) -> Iterator[str]:
     yield heading("Pruning")
     if masks:
         last = masks[-1]
-        kept = [number for number, pair in enumerate(zip(last["groups"], last["channels"], strict=True)) if any(pair)]
-        facts = [
-            ("layers kept", f"{len(kept)} of {len(last['groups'])}"),
-            ("of prunable weights kept", f"{last['remaining']:.1%}"),
-            ("key-value groups a layer", _span([last["groups"][layer] for layer in kept])),
-            ("MLP channels a layer", _span([last["channels"][layer] for layer in kept])),
-            ("masks", "still searched" if frozen is None else f"final from step {frozen}"),
+        retained = [
+            number for number, pair in enumerate(zip(last["groups"], last["channels"], strict=True)) if any(pair)
         ]
-        yield cards(facts)
-        yield picture(plot_kept(masks, title=run.name), "What every layer kept over steps")
+        figures = [
+            ("layers retained", f"{len(retained)} of {len(last['groups'])}"),
+            ("of prunable weights retained", f"{last['remaining']:.1%}"),
+            ("key-value groups per layer", _format_range([last["groups"][layer] for layer in retained])),
+            ("MLP channels per layer", _format_range([last["channels"][layer] for layer in retained])),
+            ("masks", "searching" if frozen is None else f"frozen from step {frozen}"),
+        ]
+        yield cards(figures)
+        yield picture(plot_kept(masks, title=run.name), "Retained units per layer over steps")
     if curves is not None:
-        yield picture(curves, "Weights kept, distance to the budget and norms of what is removed over steps")
+        yield picture(curves, "Weights retained, distance to the budget and norms of pruned units over steps")
 
 
-def _span(counts: Sequence[int]) -> str:
+def _format_range(counts: Sequence[int]) -> str:
     low, high = min(counts), max(counts)
     return f"{low}" if low == high else f"{low} to {high}"
 
 
-def _resources(run: Record) -> Iterator[str]:
+def _resources_section(run: Record) -> Iterator[str]:
     metrics, details = run.metrics, run.result.details if run.result else {}
-    times = [(words, metrics[name], human_seconds(metrics[name])) for name, words in TIMES.items() if name in metrics]
+    times = [(label, metrics[name], human_seconds(metrics[name])) for name, label in TIMES.items() if name in metrics]
     rows = [
         (f"worker {rank}, peak memory", number(human_bytes(peak)))
         for rank, peak in enumerate(details.get("peak_memory_bytes_by_worker", ()))
@@ -206,7 +208,8 @@ def _resources(run: Record) -> Iterator[str]:
     if "train.peak_gpu_memory_bytes" in metrics:
         rows.append(("worker 0, peak GPU memory", number(human_bytes(metrics["train.peak_gpu_memory_bytes"]))))
     if rows:
-        rows.append(("planned for a worker, without the process itself", number(_planned(run))))
+        planned = human_bytes(run.plan.memory_bytes["total"])
+        rows.append(("planned per worker, excluding process overhead", number(planned)))
     if times or rows:
         yield heading("Time and memory")
     if times:
@@ -215,71 +218,66 @@ def _resources(run: Record) -> Iterator[str]:
         yield table(rows)
 
 
-def _planned(run: Record) -> str:
-    return human_bytes(run.plan.memory_bytes["total"])
-
-
-def _data(data: Mapping[str, Any]) -> Iterator[str]:
-    """Counts by source, and how long the examples are."""
+def _data_section(data: Mapping[str, Any]) -> Iterator[str]:
+    """Counts by source, and the length distribution."""
     if not data:
         return
     yield heading("Data")
     rows = []
-    for part, facts in data.items():
-        words = PARTS[part]
-        several = len(facts["sources"]) > 1
-        rows.append(_counts(words if several else f"{words}: {next(iter(facts['sources']))}", facts))
-        rows += [_counts(f"\u2003{name}", counts) for name, counts in facts["sources"].items() if several]
+    for part, stats in data.items():
+        label = PARTS[part]
+        several = len(stats["sources"]) > 1
+        rows.append(_counts_row(label if several else f"{label}: {next(iter(stats['sources']))}", stats))
+        rows += [_counts_row(f"\u2003{name}", counts) for name, counts in stats["sources"].items() if several]
     yield table(rows, ("", number("examples"), number("tokens"), number("mean length"), number("supervised")))
-    yield from (paragraph(line, "quiet") for part, facts in data.items() for line in _rows(part, facts))
+    yield from (paragraph(line, "quiet") for part, stats in data.items() for line in _describe_rows(part, stats))
     lengths = data["train"]["lengths"]
     yield f'<div class="grid">{picture(plot_lengths(lengths["edges"], lengths["counts"]), "Lengths in tokens")}</div>'
 
 
-def _left_out(bad_rows: Mapping[str, Any] | None) -> Iterator[str]:
-    """The rows that the run went on without, where there were any."""
+def _bad_rows_section(bad_rows: Mapping[str, Any] | None) -> Iterator[str]:
+    """Unreadable rows that the run skipped, if any."""
     if bad_rows:
         more = bad_rows["count"] - len(bad_rows["named"])
-        yield paragraph(f"Rows that cannot be read, left out: {bad_rows['count']}", "bad")
+        yield paragraph(f"Unreadable rows skipped: {bad_rows['count']}", "bad")
         yield verbatim("\n".join([*bad_rows["named"], *([f"and {more} more"] if more else [])]))
 
 
-def _rows(part: str, facts: Mapping[str, Any]) -> Iterator[str]:
-    """Which rows of which file, of the first files, where several parts were made of them."""
-    rows_in = facts.get("rows_in", {})
+def _describe_rows(part: str, stats: Mapping[str, Any]) -> Iterator[str]:
+    """The rows that a split took from each of the first files, if the files were divided among splits."""
+    rows_in = stats.get("rows_in", {})
     for name, rows in islice(rows_in.items(), MAX_FILES):
-        shown = rows if len(rows) <= MAX_ROWS else f"{rows[:MAX_ROWS].rpartition(', ')[0]}, … (all: `{DATA}`)"
-        yield f"{PARTS[part]}: " + (f"rows {shown} of {name}" if rows else name)
+        text = rows if len(rows) <= MAX_ROWS else f"{rows[:MAX_ROWS].rpartition(', ')[0]}, … (all: `{DATA}`)"
+        yield f"{PARTS[part]}: " + (f"rows {text} of {name}" if rows else name)
     if len(rows_in) > MAX_FILES:
         yield f"{PARTS[part]}: {len(rows_in) - MAX_FILES} more files (`{DATA}`)"
 
 
-def _counts(label: str, facts: Mapping[str, int]) -> tuple[str | Cell, ...]:
-    examples, tokens = facts["examples"], facts["tokens"]
-    share = facts["supervised_tokens"] / tokens
+def _counts_row(label: str, stats: Mapping[str, int]) -> tuple[str | Cell, ...]:
+    examples, tokens = stats["examples"], stats["tokens"]
+    share = stats["supervised_tokens"] / tokens
     return label, *map(number, (f"{examples:,}", human_count(tokens), f"{tokens / examples:.0f}", f"{share:.0%}"))
 
 
-def _learned(asked: Sequence[Mapping[str, Any]]) -> Iterator[str]:
-    """The first questions of the last round, each with the best and the worst answer that was drawn."""
-    if not asked:
+def _rollouts_section(rollouts: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+    """The first prompts of the last round, each with its best and worst completion."""
+    if not rollouts:
         return
-    yield heading("Learned from")
-    yield paragraph(f"Of the {len(asked)} questions of the last round, with their best and worst answers.", "quiet")
-    for one in asked[:MAX_ANSWERS]:
-        question = Answer(one["question"], one["expected"], "")
-        by_reward = sorted(one["answers"], key=lambda answer: -answer["reward"])
-        said = (replace(question, answer=found["answer"], scores={"reward": found["reward"]}) for found in by_reward)
-        given = list(said)
-        yield answer_block(question, [("best", given[0]), ("worst", given[-1])])
+    yield heading("Rollouts")
+    yield paragraph(f"From the {len(rollouts)} prompts of the last round: best and worst completions.", "quiet")
+    for group in rollouts[:MAX_ANSWERS]:
+        prompt = Answer(group["question"], group["expected"], "")
+        by_reward = sorted(group["answers"], key=lambda sample: -sample["reward"])
+        ranked = [replace(prompt, answer=sample["answer"], scores={"reward": sample["reward"]}) for sample in by_reward]
+        yield answer_block(prompt, [("best", ranked[0]), ("worst", ranked[-1])])
 
 
 def answers_section(answers: Mapping[str, Sequence[Answer]], count: int = MAX_ANSWERS) -> Iterator[str]:
-    """The first `count` questions with what each target said."""
-    targets = [label for label, given in answers.items() if given]
+    """The first `count` prompts with each target's completion."""
+    targets = [label for label, rows in answers.items() if rows]
     if not targets:
         return
-    yield heading("Answers")
-    for index, asked in enumerate(answers[targets[0]][:count]):
-        said = ((label, answers[label][index]) for label in targets if index < len(answers[label]))
-        yield answer_block(asked, said)
+    yield heading("Completions")
+    for index, prompt in enumerate(answers[targets[0]][:count]):
+        completions = ((label, answers[label][index]) for label in targets if index < len(answers[label]))
+        yield answer_block(prompt, completions)

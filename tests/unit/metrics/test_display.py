@@ -1,4 +1,4 @@
-"""The display that training, evaluation, sweeps and tokenising share."""
+"""The progress display shared by training, evaluation, sweeps and tokenization."""
 
 from __future__ import annotations
 
@@ -44,10 +44,10 @@ def test_plain_lines(clock):
         "base: answers 60/60",
         "tuned: answers 1/60",
     ]
-    assert shown[1].endswith("gone")
+    assert shown[1].endswith("elapsed")
 
 
-def test_a_bar_for_each_thing_done():
+def test_one_bar_per_task():
     stream = io.StringIO()
     bar = Bar(stream)
     bar.show(Standing("base: loss", 1, 2))
@@ -57,7 +57,7 @@ def test_a_bar_for_each_thing_done():
     assert "base: answers" in stream.getvalue() and "60/60" in stream.getvalue() and "base: loss" in stream.getvalue()
 
 
-def test_a_closed_display_has_printed_the_last_standing_once(clock):
+def test_close_prints_last_state_once(clock):
     stream = io.StringIO()
     lines = Lines(stream, clock=clock)
     for done in (1, 2):
@@ -67,7 +67,7 @@ def test_a_closed_display_has_printed_the_last_standing_once(clock):
     assert [line.split()[1] for line in stream.getvalue().splitlines()] == ["1/3", "2/3"]
 
 
-def test_things_that_take_turns_flood_no_log(clock):
+def test_alternating_tasks_do_not_flood_the_log(clock):
     stream = io.StringIO()
     lines = Lines(stream, clock=clock)
     for step in range(1, 100):
@@ -79,7 +79,7 @@ def test_things_that_take_turns_flood_no_log(clock):
     assert shown[:3] == ["held-out loss 85/85", "step 1/100", "step 5/100"] and len(shown) < 30
 
 
-def test_who_waits_long_is_told_that_it_goes_on(clock):
+def test_stalled_task_is_repeated_with_elapsed_time(clock):
     stream = io.StringIO()
     lines = Lines(stream, clock=clock)
     for _ in range(150):
@@ -90,14 +90,14 @@ def test_who_waits_long_is_told_that_it_goes_on(clock):
     lines.show(Standing("answers", 60, 60))
     lines.close()
     assert [line.split("  ")[1] for line in stream.getvalue().splitlines()] == [
-        "0.0 s gone",
-        "1 min 00 s gone",
-        "2 min 00 s gone",
-        "2 min 30 s gone",
+        "0.0 s elapsed",
+        "1 min 00 s elapsed",
+        "2 min 00 s elapsed",
+        "2 min 30 s elapsed",
     ]
 
 
-def test_work_in_this_process_is_shown_once_it_takes_long(clock):
+def test_local_work_is_shown_after_delay(clock):
     stream = io.StringIO()
     with shown(stream=stream, clock=clock) as progress:
         progress("merging", 0, 4)
@@ -105,20 +105,20 @@ def test_work_in_this_process_is_shown_once_it_takes_long(clock):
         progress("merging", 2, 4)
         progress("merging", 4, 4)
     assert stream.getvalue().splitlines() == [
-        "merging 2/4  4.0 s gone, 4.0 s left",
-        "merging 4/4  4.0 s gone, 0.0 s left",
+        "merging 2/4  4.0 s elapsed, 4.0 s left",
+        "merging 4/4  4.0 s elapsed, 0.0 s left",
     ]
 
 
-def test_what_is_not_known_is_not_claimed():
-    assert Standing("step", 1200, None).line(1.0) == "step 1,200/?  1.0 s gone"
+def test_unknown_total_and_remaining_time_are_not_shown():
+    assert Standing("step", 1200, None).line(1.0) == "step 1,200/?  1.0 s elapsed"
 
 
-def test_the_stream_decides():
+def test_display_type_depends_on_terminal():
     assert isinstance(make_display(Terminal()), Bar) and isinstance(make_display(io.StringIO()), Lines)
 
 
-def test_a_bar_shows_facts_and_the_time_left():
+def test_bar_shows_count_and_details():
     stream = Terminal()
     bar = Bar(stream)
     bar.show(Standing("step", 2, 4, "loss 1.5", 3.0))
@@ -127,7 +127,7 @@ def test_a_bar_shows_facts_and_the_time_left():
     assert "4/4" in stream.getvalue() and "loss 1.2" in stream.getvalue()
 
 
-def test_followed_shows_the_end_and_closes_also_where_the_block_fails():
+def test_polled_display_shows_final_state_after_error():
     stream, done = io.StringIO(), 0
     with pytest.raises(ValueError, match="broken"), followed(lambda: Standing("trials", done, 8), stream=stream):
         done = 5

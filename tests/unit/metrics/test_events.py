@@ -1,4 +1,4 @@
-"""The event log holds every report once, whatever happened to the process that wrote it."""
+"""The event log holds every report exactly once, across kills and write errors."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def steps(log: EventLog) -> list[int]:
     return [event["step"] for event in read_events(log.path)]
 
 
-def test_a_report_is_one_line_that_can_be_read_at_once(tmp_path):
+def test_report_is_one_line_readable_at_once(tmp_path):
     log = EventLog(tmp_path / "events.jsonl")
     log.append(1, {"train.loss": 0.5})
     (line,) = log.path.read_text(encoding="utf-8").splitlines()
@@ -25,18 +25,18 @@ def test_a_report_is_one_line_that_can_be_read_at_once(tmp_path):
     assert first["time"] <= second["time"]
 
 
-def test_no_file_holds_no_events(tmp_path):
+def test_missing_log_has_no_events(tmp_path):
     assert read_events(tmp_path / "events.jsonl") == []
 
 
 def resumed(log: EventLog, after_step: int, *, world_size: int = 1) -> EventLog:
-    """The log of the attempt after that of `log`."""
+    """The log as opened by the next attempt."""
     again = EventLog(log.path)
     again.begin_attempt(after_step, world_size=world_size)
     return again
 
 
-def test_an_attempt_drops_what_was_reported_but_never_committed(tmp_path):
+def test_resume_drops_uncommitted_events(tmp_path):
     log = EventLog(tmp_path / "events.jsonl")
     for step in range(1, 6):
         log.append(step, {"train.loss": 1.0 / step})
@@ -48,33 +48,33 @@ def test_an_attempt_drops_what_was_reported_but_never_committed(tmp_path):
     assert steps(resumed(log, 0)) == []
 
 
-def test_an_attempt_of_a_run_without_a_log_makes_an_empty_one(tmp_path):
+def test_resume_without_log_creates_empty_one(tmp_path):
     log = resumed(EventLog(tmp_path / "events.jsonl"), 3)
     assert log.path.is_file() and steps(log) == []
 
 
-def test_events_say_their_attempt_and_what_is_done_again_however_often_a_run_is_killed(tmp_path):
+def test_events_record_attempt_and_replay_across_kills(tmp_path):
     log = resumed(EventLog(tmp_path / "events.jsonl"), 0, world_size=2)
     for step in (1, 2, 3, 4, 5):
         log.append(step, {})
     log = resumed(log, 2, world_size=3)
-    log.append(3, {})  # committed nothing: its line is dropped, and that 5 was reached before it is not forgotten
+    log.append(3, {})  # never committed: this line is dropped, but step 5 stays on record
     log = resumed(log, 2, world_size=1)
     for step in (3, 4, 5, 6):
         log.append(step, {"train.loss": 1.0})
-    found = read_events(log.path)
-    assert [(one["step"], one["attempt"], one["world_size"]) for one in found] == [
+    events = read_events(log.path)
+    assert [(one["step"], one["attempt"], one["world_size"]) for one in events] == [
         *((step, 1, 2) for step in (1, 2)),
         *((step, 3, 1) for step in (3, 4, 5, 6)),
     ]
-    assert [one["step"] for one in found if one.get("replayed")] == [3, 4, 5]
+    assert [one["step"] for one in events if one.get("replayed")] == [3, 4, 5]
     assert [(one.attempt, one.after_step, one.world_size, one.reported) for one in read_attempts(tmp_path)] == [
         *((1, 0, 2, 0), (2, 2, 3, 5), (3, 2, 1, 5))
     ]
-    assert metrics_of(found[-1]) == {"train.loss": 1.0}, "the rest are no metrics"
+    assert metrics_of(events[-1]) == {"train.loss": 1.0}, "the other keys are not metrics"
 
 
-def test_a_run_of_a_version_without_attempts_goes_on_with_its_second(tmp_path):
+def test_legacy_log_resumes_as_second_attempt(tmp_path):
     path = tmp_path / "events.jsonl"
     path.write_text('{"step": 1, "time": 1.0}\n{"step": 2, "time": 2.0}\n', encoding="utf-8")
     log = resumed(EventLog(path), 1)
@@ -84,7 +84,7 @@ def test_a_run_of_a_version_without_attempts_goes_on_with_its_second(tmp_path):
 
 
 @pytest.mark.parametrize("failing", [1, 2])
-def test_an_attempt_that_begins_while_the_store_is_away_is_one_attempt(tmp_path, monkeypatch, failing):
+def test_retried_begin_attempt_counts_once(tmp_path, monkeypatch, failing):
     log = EventLog(tmp_path / "events.jsonl")
     for step in (1, 2):
         log.append(step, {})
@@ -107,7 +107,7 @@ def test_an_attempt_that_begins_while_the_store_is_away_is_one_attempt(tmp_path,
     assert len(read_attempts(tmp_path)) == 1
 
 
-def test_a_line_cut_off_by_a_kill_is_left_out_and_costs_no_other_line(tmp_path):
+def test_truncated_line_is_skipped_without_losing_others(tmp_path):
     log = EventLog(tmp_path / "events.jsonl")
     log.append(1, {"train.loss": 0.5})
     log.append(2, {"train.loss": 0.4})
@@ -120,12 +120,12 @@ def test_a_line_cut_off_by_a_kill_is_left_out_and_costs_no_other_line(tmp_path):
     assert len(log.path.read_text(encoding="utf-8").splitlines()) == 2
 
 
-def test_a_write_that_fails_half_way_leaves_each_line_once(tmp_path, monkeypatch):
+def test_retry_after_failed_write_leaves_each_line_once(tmp_path, monkeypatch):
     log = EventLog(tmp_path / "events.jsonl")
     log.append(1, {})
     with monkeypatch.context() as patch, pytest.raises(OSError, match="disk full"):
         patch.setattr(os, "fsync", lambda descriptor: (_ for _ in ()).throw(OSError("disk full")))
         log.add(2, {})
-        log.flush(durable=True)  # the line is in the file, and nobody knows whether it is on the disk
+        log.flush(durable=True)  # the line is written, but may not be on disk
     log.append(3, {})
     assert steps(log) == [1, 2, 3]

@@ -1,4 +1,4 @@
-"""The one list of metric names."""
+"""The registry of metric names."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ import pytest
 from lmray.metrics.names import METRICS, metric
 
 
-def test_base_is_the_same_metric_of_the_untouched_model():
+def test_base_metric_resolves_to_eval_metric():
     assert metric("base.loss") is METRICS["eval.loss"]
     assert metric("eval.loss") is METRICS["eval.loss"]
 
 
-def test_a_benchmarks_metric_is_of_a_family():
+def test_benchmark_metrics_match_patterns():
     better = {
         "eval.lm_eval.arc_easy.acc": "max",
         "base.lm_eval.gsm8k.exact_match.strict-match": "max",
@@ -29,6 +29,6 @@ def test_a_benchmarks_metric_is_of_a_family():
 @pytest.mark.parametrize(
     "name", ["eval.lm_eval", "eval.lm_eval.acc", "train.lm_eval.a.b", "train.los", "base.nothing", "loss", ""]
 )
-def test_a_name_not_in_the_list_is_no_metric(name):
+def test_unknown_name_raises_key_error(name):
     with pytest.raises(KeyError):
         metric(name)

@@ -1,4 +1,4 @@
-"""The progress display: what it reads, what it says."""
+"""Reading and displaying a run's progress."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ def event(step, **metrics):
 
 
 def left_s(steps):
-    standing = steps.standing()
-    assert standing is not None
-    return standing.left_s
+    state = steps.standing()
+    assert state is not None
+    return state.left_s
 
 
-def test_a_tail_gives_each_event_once(tmp_path):
+def test_tail_returns_each_event_once(tmp_path):
     path = tmp_path / "events.jsonl"
     tail = EventTail(path)
     assert tail.new() == []
@@ -30,14 +30,14 @@ def test_a_tail_gives_each_event_once(tmp_path):
     assert [one["step"] for one in tail.new()] == [1, 2]
     assert tail.new() == []
     with open(path, "a") as file:
-        file.write('{"step": 3, "ti')  # a report that is being written
+        file.write('{"step": 3, "ti')  # a partially written event
     assert tail.new() == []
     with open(path, "a") as file:
         file.write('me": 1.0}\n')
     assert [one["step"] for one in tail.new()] == [3]
 
 
-def test_a_tail_starts_over_when_a_resumed_run_rewrote_the_log(tmp_path):
+def test_tail_restarts_after_log_is_rewritten(tmp_path):
     path = tmp_path / "events.jsonl"
     log, tail = EventLog(path), EventTail(path)
     for step in (1, 2, 3):
@@ -47,7 +47,7 @@ def test_a_tail_starts_over_when_a_resumed_run_rewrote_the_log(tmp_path):
     assert [one["step"] for one in tail.new()] == [1, 2]
 
 
-def test_a_tail_passes_over_a_line_that_a_kill_cut_off_and_waits_for_a_store_that_is_away(tmp_path):
+def test_tail_skips_truncated_line_and_tolerates_unavailable_store(tmp_path):
     path = tmp_path / "store" / "events.jsonl"
     path.parent.mkdir()
     log, tail = EventLog(path), EventTail(path)
@@ -60,7 +60,7 @@ def test_a_tail_passes_over_a_line_that_a_kill_cut_off_and_waits_for_a_store_tha
     assert tail.new() == []
 
 
-def test_remaining_time_follows_the_pace_of_this_attempt():
+def test_remaining_time_uses_rate_of_current_attempt():
     steps = Steps(total=11)
     steps.add([event(1)])
     assert left_s(steps) is None
@@ -68,7 +68,7 @@ def test_remaining_time_follows_the_pace_of_this_attempt():
     assert left_s(steps) == 10.0  # 5 steps took 10 s, 5 are left
 
 
-def test_the_time_between_two_attempts_is_no_pace():
+def test_gap_between_attempts_does_not_affect_rate():
     steps = Steps(total=11)
     steps.add([event(1, attempt=1), event(2, attempt=1)])
     assert left_s(steps) == 18.0
@@ -79,16 +79,16 @@ def test_the_time_between_two_attempts_is_no_pace():
     assert not {"attempt", "replayed", "world_size"} & steps.latest.keys()
 
 
-def test_a_line_says_step_loss_rate_speed_and_times():
+def test_line_shows_step_losses_rate_throughput_and_times():
     steps = Steps(total=20)
     steps.add([event(1), event(10, **{"train.learning_rate": 2e-4, "train.tokens_per_s": 3456.7, "eval.loss": 1.5})])
-    standing = steps.standing()
-    assert standing and standing.line(elapsed_s=65.0) == (
-        "step 10/20  loss 0.1000  held out 1.5000  lr 2.00e-04  3,457 tokens/s  1 min 05 s gone, 20.0 s left"
+    state = steps.standing()
+    assert state and state.line(elapsed_s=65.0) == (
+        "step 10/20  loss 0.1000  val loss 1.5000  lr 2.00e-04  3,457 tokens/s  1 min 05 s elapsed, 20.0 s left"
     )
 
 
-def test_follow_shows_where_a_run_ended(tmp_path):
+def test_display_ends_with_final_step(tmp_path):
     stream = io.StringIO()
     (tmp_path / "plan.json").write_text(json.dumps({"steps": 2}))
     with follow(tmp_path, stream=stream):
@@ -98,14 +98,14 @@ def test_follow_shows_where_a_run_ended(tmp_path):
     assert stream.getvalue().splitlines()[-1].startswith("step 2/2  loss 2.5000")
 
 
-def test_follow_says_nothing_of_a_run_that_reported_nothing(tmp_path):
+def test_display_is_silent_without_events(tmp_path):
     stream = io.StringIO()
     with follow(tmp_path, stream=stream):
         pass
     assert stream.getvalue() == ""
 
 
-def test_what_a_run_measures_is_shown_between_its_steps_and_after_them(tmp_path):
+def test_evaluation_progress_is_shown_between_and_after_steps(tmp_path):
     ProgressFile(tmp_path).tell("old: answers", 7, 7)
     run, log, file = Followed(tmp_path), EventLog(tmp_path / "events.jsonl"), ProgressFile(tmp_path)
 
@@ -122,4 +122,4 @@ def test_what_a_run_measures_is_shown_between_its_steps_and_after_them(tmp_path)
     assert seen() == ["step 2/2"]
     file.tell("base: answers", 3, 3)
     assert seen() == ["base: answers 3/3"]
-    assert seen() == ["base: answers 3/3"], "where nothing is new, who waits sees the latest"
+    assert seen() == ["base: answers 3/3"], "without news the latest state is repeated"

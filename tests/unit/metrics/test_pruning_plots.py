@@ -1,4 +1,4 @@
-"""Pictures of a pruning: what they are drawn from, and that they are drawn whatever of it is there."""
+"""Pruning plots: the data they show, and that they cope with missing data."""
 
 from __future__ import annotations
 
@@ -17,19 +17,19 @@ PNG = b"\x89PNG"
 
 @pytest.fixture
 def figures(monkeypatch):
-    """What is drawn, before it becomes a PNG."""
+    """Collects the figures before they are rendered to PNG."""
     drawn = []
     png_of = module.png_of
 
-    def kept(figure):
+    def record_figure(figure):
         drawn.append(figure)
         return png_of(figure)
 
-    monkeypatch.setattr(module, "png_of", kept)
+    monkeypatch.setattr(module, "png_of", record_figure)
     return drawn
 
 
-def test_masks_are_drawn_layer_by_layer_over_the_steps(figures, recwarn):
+def test_masks_are_plotted_by_layer_and_step(figures, recwarn):
     masks = made_up_masks(layers=12, steps=40, every=4, frozen=24)
     assert plot_kept(masks, title="枝刈りの実験").startswith(PNG)
     (figure,) = figures
@@ -44,29 +44,29 @@ def test_masks_are_drawn_layer_by_layer_over_the_steps(figures, recwarn):
     assert not [one for one in recwarn if "Glyph" in str(one.message)], "every character has a font"
 
 
-def test_one_line_of_masks_is_a_picture_too():
+def test_single_mask_line_can_be_plotted():
     assert plot_kept(made_up_masks(layers=2, steps=1, every=1, frozen=9), title="one").startswith(PNG)
 
 
-def test_the_step_of_the_freeze_is_the_first_that_is_final():
+def test_freeze_step_is_first_frozen_line():
     assert freeze_step(made_up_masks(layers=2, steps=20, every=5, frozen=12)) == 15
     assert freeze_step(made_up_masks(layers=2, steps=20, every=5, frozen=99)) is None
     assert freeze_step([]) is None
 
 
-def test_the_search_is_drawn_with_its_freeze(figures):
+def test_search_plot_marks_freeze_step(figures):
     events = made_up_events(steps=40, frozen=24)
     assert (plot_search(events, 24) or b"").startswith(PNG)
-    kept, budget, norms = figures[0].axes
-    assert list(kept.lines[0].get_ydata()) == [event["prune.remaining"] for event in events]
+    retained, budget, norms = figures[0].axes
+    assert list(retained.lines[0].get_ydata()) == [event["prune.remaining"] for event in events]
     assert list(budget.lines[0].get_ydata()) == [event["prune.budget_loss"] for event in events]
     assert list(norms.lines[0].get_ydata()) == [event["prune.removed_norm"] for event in events]
-    assert kept.get_legend().get_texts()[0].get_text() == "final from step 24"
+    assert retained.get_legend().get_texts()[0].get_text() == "frozen from step 24"
     plot_search(events, None)
     assert figures[1].axes[0].get_legend() is None
 
 
-def test_events_without_a_pruning_are_no_picture():
+def test_no_search_plot_without_pruning_events():
     assert plot_search([{"step": 1, "train.loss": 2.0}], None) is None
 
 
@@ -84,13 +84,11 @@ ROWS = [
 ]
 
 
-def test_quality_is_drawn_against_size_and_time(figures):
+def test_quality_is_plotted_against_size_and_latency(figures):
     assert pareto(ROWS, title="品質").startswith(PNG)
     size, prefill, decode = figures[0].axes
     assert [axis.get_xlabel() for axis in (size, prefill, decode)] == [
-        "share of prunable weights kept",
-        "prefill of one row, ms a token",
-        "decode of one row, ms a token",
+        module.AXES[name] for name in ("remaining", "prefill_1_tokens_per_s", "decode_1_tokens_per_s")
     ]
     assert list(size.lines[0].get_xdata()) == [0.6, 1.0] and list(size.lines[0].get_ydata()) == [2.3, 2.0]
     assert list(decode.lines[0].get_xdata()) == pytest.approx([1000 / 30, 1000 / 20])
@@ -98,7 +96,7 @@ def test_quality_is_drawn_against_size_and_time(figures):
     assert len(points) == 3, "the row without a time is not on that panel"
 
 
-def test_eight_rows_are_drawn_below(figures):
+def test_batch_size_8_panels_are_in_second_row(figures):
     both = {"prefill_8_tokens_per_s": 7.0, "decode_8_tokens_per_s": 70.0}
     pareto([row | both for row in ROWS[:2]], title="five")
     places = [axis.get_subplotspec() for axis in figures[0].axes]
@@ -106,13 +104,13 @@ def test_eight_rows_are_drawn_below(figures):
     assert figures[0].axes[4].lines[0].get_xdata()[0] == pytest.approx(1000 / 70)
 
 
-def test_times_that_nobody_measured_have_no_panel(figures):
+def test_unmeasured_latencies_have_no_panel(figures):
     pareto([ROWS[3]], title="one")
     assert len(figures[0].axes) == 1
 
 
-def test_the_front_is_what_nothing_beats():
-    draw = random.Random(0)
-    points = [(draw.randint(0, 9) / 10, draw.randint(0, 9) / 10) for _ in range(30)]
-    beaten = {(x, y) for x, y in points if any(a <= x and b <= y and (a, b) != (x, y) for a, b in points)}
-    assert front(points) == sorted(set(points) - beaten)
+def test_pareto_front_has_exactly_the_undominated_points():
+    rng = random.Random(0)
+    points = [(rng.randint(0, 9) / 10, rng.randint(0, 9) / 10) for _ in range(30)]
+    dominated = {(x, y) for x, y in points if any(a <= x and b <= y and (a, b) != (x, y) for a, b in points)}
+    assert front(points) == sorted(set(points) - dominated)

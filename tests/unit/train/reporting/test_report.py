@@ -1,4 +1,4 @@
-"""The report: everything in one file, whatever state the run is in."""
+"""The training report: one self-contained file, for a run in any state."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from lmray.train import trainer as loops
 from lmray.train.planning.prepare import prepare_training
 from lmray.train.planning.statistics import data_statistics, histogram, spans
 from lmray.train.record import read_record
-from lmray.train.reporting.report import _rows, before_and_after, write_report
+from lmray.train.reporting.report import _describe_rows, before_and_after, write_report
 
 pytestmark = pytest.mark.draws
 
@@ -28,7 +28,7 @@ VOID = {"meta", "img", "br"}
 
 
 class Balanced(HTMLParser):
-    """Fails where a tag is not closed, or closed twice; collects headings and addresses."""
+    """Fails on unbalanced tags; collects headings and URLs."""
 
     def __init__(self):
         super().__init__()
@@ -62,13 +62,14 @@ def job(tiny_model, tiny_data, tmp_path):
     return lambda **changes: tiny_job(tiny_model, tiny_data, tmp_path / "store", **changes)
 
 
-def test_a_report_holds_everything_and_asks_for_nothing(job, tmp_path):
+def test_report_has_all_sections_and_no_external_resources(job, tmp_path):
     changes = {"evaluate": {"tasks": ["json_match", "loss"], "max_new_tokens": 4}, "train__eval_steps": 3}
-    one = job(name="実験", **changes)
-    result = run_here(one, tmp_path / "scratch")
-    folder = run_folder(one)
+    config = job(name="実験", **changes)
+    result = run_here(config, tmp_path / "scratch")
+    folder = run_folder(config)
     text, page = parsed(folder / "report.html")
-    sections = ["Before and after", "Curves", "Time and memory", "Data", "Answers", "Metrics", "Plan", "Job"]
+    sections = ["Before and after", "Training curves", "Time and memory", "Data", "Completions"]
+    sections += ["Metrics", "Plan", "Job"]
     assert page.headings == ["実験", *sections]
     assert page.addresses and all(address.startswith("data:image/png;base64,") for address in page.addresses)
     assert len(page.addresses) == 1 + 4 + 1, "loss; rate, norm, speed, memory; lengths"
@@ -77,58 +78,58 @@ def test_a_report_holds_everything_and_asks_for_nothing(job, tmp_path):
     assert {"run.prepare_seconds", "run.train_seconds", "run.evaluate_seconds"} <= result.metrics.keys()
     deltas = result.details["deltas"]["tuned"]
     assert deltas.keys() == {"eval.loss", "eval.perplexity", "eval.json_match"}
-    assert deltas["eval.loss"]["num_examples"] == 8 and "95 % interval" in text
+    assert deltas["eval.loss"]["num_examples"] == 8 and "95 %" in text
     assert deltas["eval.loss"]["delta"] == pytest.approx(result.metrics["eval.loss"] - result.metrics["base.loss"])
     (peak,) = result.details["peak_memory_bytes_by_worker"]
     assert peak == result.metrics["train.peak_memory_bytes"] > 100 * 2**20
     before = (folder / "report.html").read_bytes()
     write_report(folder)
-    assert (folder / "report.html").read_bytes() == before, "the folder alone says as much as the run did"
+    assert (folder / "report.html").read_bytes() == before, "the report can be regenerated from the folder"
 
 
-def test_a_run_that_goes_on_has_a_report(job, tmp_path):
-    one = job(name="halved")
-    run_here(one, tmp_path / "scratch", stop_at=3)
-    text, page = parsed(write_report(run_folder(one)))
-    assert "not finished, step 3 of 6" in text and "Curves" in page.headings
-    (run_folder(one) / "events.jsonl").unlink()
-    assert "not finished, step 0 of 6" in parsed(write_report(run_folder(one)))[0]
+def test_unfinished_run_has_a_report(job, tmp_path):
+    config = job(name="halved")
+    run_here(config, tmp_path / "scratch", stop_at=3)
+    text, page = parsed(write_report(run_folder(config)))
+    assert "not finished, step 3 of 6" in text and "Training curves" in page.headings
+    (run_folder(config) / "events.jsonl").unlink()
+    assert "not finished, step 0 of 6" in parsed(write_report(run_folder(config)))[0]
 
 
-def test_a_run_that_was_given_up_says_why(job, tmp_path, monkeypatch):
+def test_diverged_run_reports_the_reason(job, tmp_path, monkeypatch):
     monkeypatch.setattr(loops, "held_out_loss", lambda *a, **k: float("nan"))
-    one = job(train__eval_steps=2)
+    config = job(train__eval_steps=2)
     with pytest.raises(DivergenceError):
-        run_here(one, tmp_path / "scratch")
-    text, _ = parsed(run_folder(one) / "report.html")
-    rows = json.loads((run_folder(one) / "diverged.json").read_text(encoding="utf-8"))["rows"]
-    assert "Given up at step 2: the held-out loss is nan" in text and all(row in text for row in rows)
+        run_here(config, tmp_path / "scratch")
+    text, _ = parsed(run_folder(config) / "report.html")
+    rows = json.loads((run_folder(config) / "diverged.json").read_text(encoding="utf-8"))["rows"]
+    assert re.search(r"Diverged at step 2: .*loss is nan", text) and all(row in text for row in rows)
 
 
-def test_what_stands_in_the_data_cannot_break_the_page(job, tmp_path, tiny_data):
+def test_data_is_escaped(job, tmp_path, tiny_data):
     rows = [{**row, "prompt": "</pre><script>alert(1)</script>" + row["prompt"]} for row in tiny_rows()]
     write_jsonl(tiny_data, rows)
-    one = job(evaluate={"tasks": ["json_match"], "max_new_tokens": 2}, train__max_steps=1)
-    run_here(one, tmp_path / "scratch")
-    assert "<script" not in parsed(run_folder(one) / "report.html")[0]
+    config = job(evaluate={"tasks": ["json_match"], "max_new_tokens": 2}, train__max_steps=1)
+    run_here(config, tmp_path / "scratch")
+    assert "<script" not in parsed(run_folder(config) / "report.html")[0]
 
 
-def test_no_run_is_an_error(tmp_path):
-    with pytest.raises(ArtifactError, match="is no training run: No such file"):
+def test_missing_or_incompatible_run_is_an_error(tmp_path):
+    with pytest.raises(ArtifactError, match="is not a training run: No such file"):
         read_record(tmp_path / "nothing")
     (tmp_path / "plan.json").write_text('{"steps": 3}')
-    with pytest.raises(ArtifactError, match="another form"):
+    with pytest.raises(ArtifactError, match="incompatible format"):
         read_record(tmp_path)
 
 
-def test_change_is_good_or_bad_by_the_metrics_direction():
+def test_change_is_colored_by_metric_direction():
     metrics = {"eval.loss": 1.0, "base.loss": 2.0, "eval.json_match": 0.1, "base.json_match": 0.4}
     rows = [line for line in "\n".join(before_and_after(metrics, {})).splitlines() if "<td" in line]
     assert "number good" in rows[0] and "number bad" in rows[1]
     assert metric("eval.loss").help in rows[0]
 
 
-def test_a_change_that_may_be_chance_is_neither_good_nor_bad():
+def test_insignificant_change_is_not_colored():
     metrics = {"eval.loss": 1.0, "base.loss": 2.0, "eval.json_match": 0.4, "base.json_match": 0.1}
     deltas = {
         "eval.loss": {"delta": -1.0, "low": -1.5, "high": -0.5, "num_examples": 9},
@@ -141,9 +142,9 @@ def test_a_change_that_may_be_chance_is_neither_good_nor_bad():
 
 def test_data_is_counted_by_source(job, tiny_model, tmp_path):
     first, second = write_jsonl(tmp_path / "a.jsonl", tiny_rows(8)), write_jsonl(tmp_path / "b.jsonl", tiny_rows(4))
-    one = job(data__train=[{"source": str(first)}, {"source": str(second), "weight": 2.0}], data__eval=None)
-    run_here(one, tmp_path / "scratch", stop_at=1)
-    train = read_record(run_folder(one)).data["train"]
+    config = job(data__train=[{"source": str(first)}, {"source": str(second), "weight": 2.0}], data__eval=None)
+    run_here(config, tmp_path / "scratch", stop_at=1)
+    train = read_record(run_folder(config)).data["train"]
     assert [facts["examples"] for facts in train["sources"].values()] == [8, 8]
     assert train["examples"] == 16 == sum(train["lengths"]["counts"])
     assert train["tokens"] == sum(facts["tokens"] for facts in train["sources"].values())
@@ -152,11 +153,11 @@ def test_data_is_counted_by_source(job, tiny_model, tmp_path):
 
 def test_bad_rows_are_counted_and_named(job, tmp_path):
     path = write_jsonl(tmp_path / "a.jsonl", [*tiny_rows(8), {"prompt": "a", "completion": True}])
-    one = job(data__train=[{"source": str(path)}], data__eval=None, data__bad_rows="skip")
-    run_here(one, tmp_path / "scratch", stop_at=1)
-    folder = run_folder(one)
+    config = job(data__train=[{"source": str(path)}], data__eval=None, data__bad_rows="skip")
+    run_here(config, tmp_path / "scratch", stop_at=1)
+    folder = run_folder(config)
     text = write_report(folder).read_text(encoding="utf-8")
-    assert "left out: 1" in text and f"{path}:9: column `completion`: holds a bool" in text
+    assert "skipped: 1" in text and f"{path}:9: column `completion`: holds a bool" in text
     assert any(f"{path}:9" in line for line in read_record(folder).plan.head())
 
 
@@ -164,8 +165,8 @@ def test_many_files_are_counted_by_folder(job, tmp_path):
     for index in range(14):
         (tmp_path / "parts").mkdir(exist_ok=True)
         write_jsonl(tmp_path / "parts" / f"{index}.jsonl", tiny_rows(1))
-    one = job(data__train=[{"source": str(tmp_path / "parts")}], data__eval=None)
-    assert list(data_statistics(prepare_training(one))["train"]["sources"]) == [str(tmp_path / "parts")]
+    config = job(data__train=[{"source": str(tmp_path / "parts")}], data__eval=None)
+    assert list(data_statistics(prepare_training(config))["train"]["sources"]) == [str(tmp_path / "parts")]
 
 
 @pytest.mark.parametrize("lengths", [[5], [1, 2, 3], [1] * 3 + [100], list(range(1000))])
@@ -189,14 +190,14 @@ def test_series_and_tokens_by_step():
 @pytest.mark.parametrize(
     ("numbers", "text"), [([3, 1, 2, 7], "1-3, 7"), ([5], "5"), ([NO_ROW], ""), ([NO_ROW, 2], "2"), ([2, 2, 4], "2, 4")]
 )
-def test_rows_are_told_in_spans_and_a_file_that_is_one_row_by_its_name(numbers, text):
+def test_rows_are_listed_as_ranges_and_single_row_file_by_name(numbers, text):
     assert spans(np.array(numbers)) == text
-    (line,) = _rows("search", {"rows_in": {"a.jsonl": text}})
-    assert line == f"set aside for the masks: {f'rows {text} of ' if text else ''}a.jsonl"
+    (line,) = _describe_rows("search", {"rows_in": {"a.jsonl": text}})
+    assert line == f"mask search: {f'rows {text} of ' if text else ''}a.jsonl"
 
 
-def test_many_files_and_rows_are_told_in_part():
-    told = list(_rows("train", {"rows_in": {f"{name}.jsonl": "1-3" for name in range(15)}}))
-    assert len(told) == 13 and told[-1] == "training: 3 more files (`data.json`)"
-    (long,) = _rows("train", {"rows_in": {"a.jsonl": ", ".join(map(str, range(1, 999, 2)))}})
+def test_long_file_and_row_lists_are_truncated():
+    lines = list(_describe_rows("train", {"rows_in": {f"{name}.jsonl": "1-3" for name in range(15)}}))
+    assert len(lines) == 13 and lines[-1] == "training: 3 more files (`data.json`)"
+    (long,) = _describe_rows("train", {"rows_in": {"a.jsonl": ", ".join(map(str, range(1, 999, 2)))}})
     assert len(long) < 500 and long.startswith("training: rows 1, 3, 5") and "… (all: `data.json`)" in long

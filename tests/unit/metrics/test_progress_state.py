@@ -1,4 +1,4 @@
-"""What long work tells of itself, by way of a file."""
+"""Progress states, passed through a file and through log lines."""
 
 from __future__ import annotations
 
@@ -21,18 +21,18 @@ def clock():
     return Clock()
 
 
-def test_the_time_left_follows_the_pace_of_each_thing(clock):
+def test_remaining_time_is_estimated_per_task(clock):
     pace = Pace(clock)
     assert pace("loss", 0, 90).left_s is None
     clock.now = 10.0
     assert pace("loss", 30, 90).left_s == 20.0
-    assert pace("answers", 5, 10).left_s is None, "another thing"
+    assert pace("answers", 5, 10).left_s is None, "a new task"
     clock.now = 12.0
-    assert pace("answers", 6, 10).left_s == 8.0, "what was done before took no time"
-    assert pace("answers", 0, 10).left_s is None, "the same again"
+    assert pace("answers", 6, 10).left_s == 8.0, "items done before the first report do not count"
+    assert pace("answers", 0, 10).left_s is None, "the task restarted"
 
 
-def test_the_file_is_written_now_and_then_and_at_the_end(tmp_path, clock):
+def test_file_writes_are_rate_limited_except_on_completion(tmp_path, clock):
     file = ProgressFile(tmp_path, clock=clock)
 
     def in_file() -> list[tuple[str, int]]:
@@ -50,12 +50,12 @@ def test_the_file_is_written_now_and_then_and_at_the_end(tmp_path, clock):
     assert [path.name for path in tmp_path.iterdir()] == [FILE]
 
 
-def test_work_goes_on_where_its_progress_cannot_be_written(tmp_path):
+def test_write_errors_are_ignored(tmp_path):
     ProgressFile(tmp_path / "away").tell("loss", 1, 1)
     assert not (tmp_path / "away").exists()
 
 
-def test_a_tail_gives_what_changed_and_nothing_of_an_earlier_run(tmp_path):
+def test_tail_returns_changes_and_ignores_earlier_run(tmp_path):
     ProgressFile(tmp_path).tell("old", 7, 7)
     tail, file = ToldTail(tmp_path), ProgressFile(tmp_path)
     assert tail.new() == []
@@ -69,17 +69,21 @@ def test_a_tail_gives_what_changed_and_nothing_of_an_earlier_run(tmp_path):
 
 
 @pytest.mark.parametrize(
-    "standing",
+    "state",
     [
         Standing("step", 1200, 90_000, "loss 2.3401  lr 2.00e-04", 3720.0),
         Standing("held-out rows", 3, None),
         Standing("tuned: answers", 0, 40, left_s=3.5),
     ],
 )
-def test_a_line_is_read_as_it_was_written(standing):
-    assert read_line(standing.line(elapsed_s=65.0) + "\n") == standing
+def test_line_round_trips(state):
+    assert read_line(state.line(elapsed_s=65.0) + "\n") == state
+
+
+def test_line_of_earlier_release_is_parsed():
+    assert read_line("step 2/4  4.0 s gone, 4.0 s left") == Standing("step", 2, 4, left_s=4.0)
 
 
 @pytest.mark.parametrize("line", ["", "step 1/2", "a 1/2 b", "artifact x@3  12 s", '{"status": "succeeded"}'])
-def test_other_lines_are_no_standing(line):
+def test_other_lines_are_not_parsed(line):
     assert read_line(line) is None
