@@ -1,1 +1,1 @@
-"""Pipelines: steps that are jobs of their own, gates between them, promotions and exports. Without Ray."""
+"""Pipelines: graphs of jobs with quality gates, promotions and exports. Independent of Ray."""

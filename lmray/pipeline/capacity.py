@@ -1,4 +1,4 @@
-"""Which steps fit on one machine side by side: cores and GPUs, without a cluster, which makes them wait by itself."""
+"""Admission of concurrent steps on one machine, by CPUs and GPUs. On a cluster, Ray queues the steps instead."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from lmray.job import FederateJob, Job, Resources, SweepJob
 
 @dataclass(frozen=True)
 class Share:
-    """What a step takes, or a machine has."""
+    """The CPUs and GPUs that a step needs or a machine has."""
 
     cpus: float
     gpus: float
 
 
 def share_of(job: Job | None, machine: Share) -> Share:
-    """What `job` takes of `machine`: all its cores where it names no number, and never more than there is."""
+    """The resources that `job` needs, capped at `machine`; all CPUs if it does not specify a number."""
     if job is None:
         return Share(1, 0)
     if isinstance(job, FederateJob):
@@ -32,6 +32,6 @@ def share_of(job: Job | None, machine: Share) -> Share:
 
 
 def fits(job: Job | None, running: Sequence[Any], machine: Share) -> bool:
-    """Whether `machine` has room for `job` beside those that run."""
-    taken = [share_of(one, machine) for one in (job, *running)]
-    return sum(one.cpus for one in taken) <= machine.cpus and sum(one.gpus for one in taken) <= machine.gpus
+    """True if `machine` has capacity for `job` in addition to the `running` jobs."""
+    demands = [share_of(other, machine) for other in (job, *running)]
+    return sum(need.cpus for need in demands) <= machine.cpus and sum(need.gpus for need in demands) <= machine.gpus

@@ -1,4 +1,4 @@
-"""The steps of a pipeline as people see them: in lines of text, and as a picture with state and time of each."""
+"""Rendering of a pipeline's graph: as text, and as SVG with each step's state and duration."""
 
 from __future__ import annotations
 
@@ -21,64 +21,63 @@ COLOURS = {
     FAILED: ("#fbefed", "#b03a2e"),
     STOPPED: ("#fdf6e3", "#a67c1e"),
 }
-"""Of a box by the state of its step: inside, and its border."""
+"""Fill and border color of a box, by the state of its step."""
 BOX_HEIGHT, GAP_X, GAP_Y, MARGIN, LETTER = 66, 46, 18, 2, 8.4
 
 
-def direct(plain: Mapping[str, Any]) -> dict[str, tuple[str, ...]]:
-    """By step, those before it that no other one before it needs."""
-    needed = needs(plain)
+def direct(tree: Mapping[str, Any]) -> dict[str, tuple[str, ...]]:
+    """Each step's direct dependencies: the transitive reduction of the graph."""
+    needed = needs(tree)
 
-    def all_before(name: str) -> set[str]:
-        return {one for before in needed[name] for one in (before, *all_before(before))}
+    def ancestors(name: str) -> set[str]:
+        return {step for parent in needed[name] for step in (parent, *ancestors(parent))}
 
-    behind = {name: {one for before in found for one in all_before(before)} for name, found in needed.items()}
-    return {name: tuple(one for one in found if one not in behind[name]) for name, found in needed.items()}
+    indirect = {name: {step for parent in parents for step in ancestors(parent)} for name, parents in needed.items()}
+    return {name: tuple(step for step in parents if step not in indirect[name]) for name, parents in needed.items()}
 
 
 def graph_lines(job: PipelineJob) -> list[str]:
-    """The steps in the order in which they run, at most `WIDTH` columns wide; one number: side by side."""
-    plain = dump(job)["steps"]
-    before, width = direct(plain), max(map(len, plain))
+    """The steps in execution order, at most `WIDTH` columns wide; steps with the same number can run concurrently."""
+    tree = dump(job)["steps"]
+    parents, width = direct(tree), max(map(len, tree))
     lines = []
-    for number, level in enumerate(levels(plain), start=1):
+    for number, level in enumerate(levels(tree), start=1):
         for name in level:
             head = f"{number:>2}  {name:<{width}}  "
-            what = _what(job, name, plain) + (f", after {', '.join(before[name])}" if before[name] else "")
-            lines += textwrap.wrap(what, WIDTH, initial_indent=head, subsequent_indent=" " * len(head))
+            text = _describe_step(job, name, tree) + (f", after {', '.join(parents[name])}" if parents[name] else "")
+            lines += textwrap.wrap(text, WIDTH, initial_indent=head, subsequent_indent=" " * len(head))
             for gate in job.steps[name].gate:
                 lines += textwrap.wrap(f"gate {gate}", WIDTH, initial_indent=" " * len(head), subsequent_indent=" " * 8)
     return lines
 
 
-def _what(job: PipelineJob, name: str, plain: Mapping[str, Any]) -> str:
+def _describe_step(job: PipelineJob, name: str, tree: Mapping[str, Any]) -> str:
     step = job.steps[name]
     if step.promote is not None:
         return f"promotes {step.promote.artifact} to {step.promote.stage}"
-    return f"exports {step.export.artifact} as {step.export.format}" if step.export else kind_of(plain[name])
+    return f"exports {step.export.artifact} as {step.export.format}" if step.export else kind_of(tree[name])
 
 
-def picture(plain: Mapping[str, Any], records: Mapping[str, StepRecord], links: Mapping[str, str]) -> str:
-    """An SVG: a box for each step with kind, state and time, those side by side below each other. `links`: by step,
-    where its box leads."""
-    columns, before = levels(plain), direct(plain)
+def picture(tree: Mapping[str, Any], records: Mapping[str, StepRecord], links: Mapping[str, str]) -> str:
+    """An SVG with a box per step (kind, state, duration, link from `links`); concurrent steps share a column."""
+    columns, parents = levels(tree), direct(tree)
     widths = [max(150, *(int(LETTER * len(name)) + 26 for name in level)) for level in columns]
     lefts = [MARGIN + sum(widths[:column]) + column * GAP_X for column in range(len(columns))]
     height = 2 * MARGIN + max(len(level) for level in columns) * (BOX_HEIGHT + GAP_Y) - GAP_Y
     width = lefts[-1] + widths[-1] + MARGIN
-    places = {
+    boxes = {
         name: (lefts[column], MARGIN + row * (BOX_HEIGHT + GAP_Y), widths[column])
         for column, level in enumerate(columns)
         for row, name in enumerate(level)
     }
-    parts = [_line(places[one], places[name]) for name in places for one in before[name]]
-    parts += [_box(name, kind_of(plain[name]), places[name], records[name], links.get(name)) for name in places]
+    parts = [_edge(boxes[parent], boxes[name]) for name in boxes for parent in parents[name]]
+    parts += [_box(name, kind_of(tree[name]), boxes[name], records[name], links.get(name)) for name in boxes]
     size = f'width="{width}" height="{height}" viewBox="0 0 {width} {height}"'
-    label = escape(f"{len(places)} steps: {', '.join(places)}", quote=True)
+    label = escape(f"{len(boxes)} steps: {', '.join(boxes)}", quote=True)
     return f'<div class="scroll"><svg {size} role="img" aria-label="{label}">{"".join(parts)}</svg></div>'
 
 
-def _line(source: tuple[int, int, int], target: tuple[int, int, int]) -> str:
+def _edge(source: tuple[int, int, int], target: tuple[int, int, int]) -> str:
     x, y = source[0] + source[2], source[1] + BOX_HEIGHT // 2
     to_x, to_y = target[0], target[1] + BOX_HEIGHT // 2
     middle = (x + to_x) // 2
@@ -86,15 +85,15 @@ def _line(source: tuple[int, int, int], target: tuple[int, int, int]) -> str:
     return f'<path d="M{x} {y} C{middle} {y} {middle} {to_y} {to_x - 6} {to_y}" fill="none" stroke="#66707c"/>{tip}'
 
 
-def _box(name: str, kind: str, place: tuple[int, int, int], record: StepRecord, link: str | None) -> str:
-    x, y, width = place
-    inside, border = COLOURS[record.shown_state]
+def _box(name: str, kind: str, box: tuple[int, int, int], record: StepRecord, link: str | None) -> str:
+    x, y, width = box
+    fill, border = COLOURS[record.shown_state]
     time = f" {human_seconds(record.seconds)}" if record.seconds else ""
     texts = ((20, "600", name), (38, "400", kind), (55, "400", record.shown_state + time))
-    shape = f'<rect x="{x}" y="{y}" width="{width}" height="{BOX_HEIGHT}" rx="6" fill="{inside}" stroke="{border}"/>'
-    words = "".join(
-        f'<text x="{x + 12}" y="{y + down}" font-size="{14 if weight == "600" else 12}" font-weight="{weight}" '
+    shape = f'<rect x="{x}" y="{y}" width="{width}" height="{BOX_HEIGHT}" rx="6" fill="{fill}" stroke="{border}"/>'
+    labels = "".join(
+        f'<text x="{x + 12}" y="{y + offset}" font-size="{14 if weight == "600" else 12}" font-weight="{weight}" '
         f'fill="#1c2530">{escape(text)}</text>'
-        for down, weight, text in texts
+        for offset, weight, text in texts
     )
-    return f'<a href="{escape(link, quote=True)}">{shape}{words}</a>' if link else shape + words
+    return f'<a href="{escape(link, quote=True)}">{shape}{labels}</a>' if link else shape + labels

@@ -1,6 +1,5 @@
-"""The pipeline program: runs each step once those before it are done, side by side where there is room, and goes on
-from what is done. It runs jobs through the port `Runner` alone.
-"""
+"""The pipeline program: runs each step after its dependencies, concurrently where capacity allows, and resumes after
+the completed steps. It starts jobs only through a `Runner`."""
 
 from __future__ import annotations
 
@@ -16,6 +15,7 @@ from lmray.config import Config, dump
 from lmray.context import Result, RunContext
 from lmray.job import Job, PipelineJob
 from lmray.job.graph import levels, needs
+from lmray.logs import get_logger
 from lmray.pipeline.gates import check_gates
 from lmray.pipeline.record import FAILED, RUNNING, STOPPED, SUCCEEDED, StepRecord, read_steps, write_step
 from lmray.pipeline.report import write_report
@@ -23,154 +23,160 @@ from lmray.pipeline.resolve import filled, key_of, step_job
 from lmray.pipeline.step import Doing, described, do, passed_before
 from lmray.programs import Runner
 from lmray.storage.files import write_atomic, write_json
-from lmray.storage.retry import say_on_stderr
 from lmray.units import human_seconds
+
+logger = get_logger(__name__)
 
 LOOK_S = 0.2
 JOB, RESULT = "job.yaml", "result.json"
 
 
 def call_here(name: str, function: Callable[..., Any], *arguments: Any) -> Any:
-    """Does in this process what step `name` does besides jobs."""
+    """Runs the non-job work of step `name` in this process."""
     return function(*arguments)
 
 
 @dataclass(frozen=True)
 class Surroundings:
-    """What a pipeline is given to run steps with."""
+    """The functions through which a pipeline runs its steps."""
 
     run: Runner
-    """Called from threads, several at a time."""
+    """Runs a job; called from several threads at once."""
     call: Callable[..., Any] = call_here
-    """Does what takes long besides jobs: given the step's name, a function and its arguments."""
+    """Runs long work that is not a job; receives the step's name, a function and its arguments."""
     fits: Callable[[Job | None, Sequence[Job | None]], bool] = lambda job, running: True
-    """Whether a step's job has room beside those that run; None for a step without one."""
-    say: Callable[[str], None] = say_on_stderr
+    """True if a step's job fits in addition to the running ones; None stands for a step without a job."""
+    say: Callable[[str], None] = logger.info
 
 
-def pipeline(job: PipelineJob, ctx: RunContext, around: Surroundings) -> Result:
-    """Runs the steps of `job` to their end, of an earlier attempt only those that were not done, or that changed, with
-    what depends on them. A step that fails, or does not pass its gate, is the last: those beside it end first.
+def pipeline(job: PipelineJob, ctx: RunContext, executor: Surroundings) -> Result:
+    """Runs the steps of `job`. On resume, only incomplete or changed steps and their dependents run. After a step fails
+    or misses its gate no new one starts, and the running ones finish.
 
     Writes `job.yaml`, `steps/NAME.json`, `report.html` and, last, `result.json` into the run folder. `Result.details`
-    tell of each step by name (`steps`) and why it failed (`failed`); artifact and metrics are those of the last step
-    that has some. Raises ConfigError for a gate that cannot be judged, before anything starts."""
-    return _Pipeline(job, ctx, around).run()
+    has each step by name (`steps`) and the reasons for a failure (`failed`); artifact and metrics are those of the last
+    step that has any. Raises ConfigError, before anything starts, for a gate that cannot be checked.
+    """
+    return _Pipeline(job, ctx, executor).run()
 
 
 class _Pipeline:
-    def __init__(self, job: PipelineJob, ctx: RunContext, around: Surroundings):
-        self._job, self._ctx, self._around = job, ctx, around
-        self._plain = dump(job)["steps"]
-        self._needs = needs(self._plain)
-        self._order = [name for level in levels(self._plain) for name in level]
+    def __init__(self, job: PipelineJob, ctx: RunContext, executor: Surroundings):
+        self._job, self._ctx, self._executor = job, ctx, executor
+        self._tree = dump(job)["steps"]
+        self._needs = needs(self._tree)
+        self._order = [name for level in levels(self._tree) for name in level]
         self._earlier = read_steps(ctx.folder)
         self._records: dict[str, StepRecord] = {}
-        """Of the steps that this attempt has taken up, or found done."""
+        """Steps that this attempt has started or found complete."""
         self._running: dict[Future[StepRecord], str] = {}
-        self._began, self._worked = time.time(), False
+        self._started, self._has_run_step = time.time(), False
 
     def run(self) -> Result:
-        undone = [name for name in self._order if (one := self._earlier.get(name)) is None or one.state != SUCCEEDED]
-        check_gates(self._job, self._plain, undone)
+        incomplete = [
+            name for name in self._order if (record := self._earlier.get(name)) is None or record.state != SUCCEEDED
+        ]
+        check_gates(self._job, self._tree, incomplete)
         text = yaml.safe_dump(dump(self._job), sort_keys=False, allow_unicode=True)
         write_atomic(self._ctx.folder / JOB, text)
         with ThreadPoolExecutor(self._job.max_concurrent_steps, thread_name_prefix="lmray-step") as threads:
-            while self._start(threads):
-                write_report(self._ctx.folder, self._job, self._standing())
+            while self._start_ready_steps(threads):
+                write_report(self._ctx.folder, self._job, self._all_records())
                 while not (done := wait(self._running, timeout=LOOK_S, return_when=FIRST_COMPLETED).done):
-                    pass  # a signal that another thread was given wakes nobody
+                    pass  # a signal delivered to another thread does not end the wait
                 for future in done:
-                    self._settle(self._running.pop(future), future.result())
-        return self._result()
+                    self._finish(self._running.pop(future), future.result())
+        return self._write_result()
 
-    def _standing(self) -> dict[str, StepRecord]:
-        """Every step by name, in order."""
+    def _all_records(self) -> dict[str, StepRecord]:
+        """The record of every step, in execution order."""
         return {name: self._records.get(name, StepRecord()) for name in self._order}
 
-    def _start(self, threads: ThreadPoolExecutor) -> bool:
-        """Takes up whatever can be; whether anything runs."""
-        found = True
-        while found:
-            found = False
+    def _start_ready_steps(self, threads: ThreadPoolExecutor) -> bool:
+        """Starts every step that is ready; returns whether any step is running."""
+        progressed = True
+        while progressed:
+            progressed = False
             for name in self._order:
-                if name in self._records or not self._may_begin(name):
+                if name in self._records or not self._is_ready(name):
                     continue
-                doing = self._doing(name)
-                if (before := passed_before(doing)) is not None:
-                    self._settle(name, before)
-                    found = True
-                elif self._has_room(doing):
-                    begun = StepRecord(RUNNING, doing.key, time.time(), job=dump(doing.what))
-                    self._records[name] = begun
-                    self._keep(name, begun)
-                    self._around.say(f"{name}: starts")
-                    self._running[threads.submit(self._do, doing, begun)] = name
+                step = self._resolve(name)
+                if (cached := passed_before(step)) is not None:
+                    self._finish(name, cached)
+                    progressed = True
+                elif self._has_capacity(step):
+                    started = StepRecord(RUNNING, step.key, time.time(), job=dump(step.what))
+                    self._records[name] = started
+                    self._save(name, started)
+                    self._executor.say(f"{name}: starting")
+                    self._running[threads.submit(self._run_step, step, started)] = name
         return bool(self._running)
 
-    def _may_begin(self, name: str) -> bool:
+    def _is_ready(self, name: str) -> bool:
         records = self._records.values()
-        if self._ctx.asked_to_stop() or any(one.shown_state in (FAILED, STOPPED) for one in records):
+        if self._ctx.asked_to_stop() or any(record.shown_state in (FAILED, STOPPED) for record in records):
             return False
-        return all(self._records.get(one, StepRecord()).state == SUCCEEDED for one in self._needs[name])
+        return all(self._records.get(parent, StepRecord()).state == SUCCEEDED for parent in self._needs[name])
 
-    def _has_room(self, doing: Doing) -> bool:
+    def _has_capacity(self, step: Doing) -> bool:
         if len(self._running) >= self._job.max_concurrent_steps:
             return False
         running = [step_job(self._job, name) if self._job.steps[name].job else None for name in self._running.values()]
-        own = doing.what if isinstance(doing.what, Job) else None
-        return not running or self._around.fits(own, running)
+        job = step.what if isinstance(step.what, Job) else None
+        return not running or self._executor.fits(job, running)
 
-    def _doing(self, name: str) -> Doing:
+    def _resolve(self, name: str) -> Doing:
         step = self._job.steps[name]
-        what: Config | None = step_job(self._job, name) if step.job else step.promote or step.export
-        assert what is not None
-        what = filled(what, {one: record.gives for one, record in self._records.items()})
-        key = key_of(what, {one: self._records[one].key for one in self._needs[name]})
-        return Doing(name, self._job, self._plain, what, key, self._earlier.get(name))
+        config: Config | None = step_job(self._job, name) if step.job else step.promote or step.export
+        assert config is not None
+        config = filled(config, {other: record.gives for other, record in self._records.items()})
+        key = key_of(config, {parent: self._records[parent].key for parent in self._needs[name]})
+        return Doing(name, self._job, self._tree, config, key, self._earlier.get(name))
 
-    def _do(self, doing: Doing, begun: StepRecord) -> StepRecord:
-        """In a thread; gives whatever becomes of it."""
-        self._worked = True
+    def _run_step(self, step: Doing, started: StepRecord) -> StepRecord:
+        """Runs a step in a worker thread and turns any error into its record."""
+        self._has_run_step = True
         try:
-            return do(doing, begun, self._around.run, self._around.call)
+            return do(step, started, self._executor.run, self._executor.call)
         except KeyboardInterrupt:
-            return begun.ended(STOPPED)
+            return started.ended(STOPPED)
         except Exception as error:
-            return begun.ended(FAILED, error=f"{error}" or type(error).__name__)
+            return started.ended(FAILED, error=f"{error}" or type(error).__name__)
 
-    def _settle(self, name: str, record: StepRecord) -> None:
-        """Keeps what became of a step, and says it."""
-        before = self._earlier.get(name)
+    def _finish(self, name: str, record: StepRecord) -> None:
+        """Saves and logs the outcome of a step."""
+        earlier = self._earlier.get(name)
         self._records[name] = record
-        if record != before:
-            self._keep(name, record)
-        self._around.say(f"{name}: {described(record, again=record == before)}")
+        if record != earlier:
+            self._save(name, record)
+        self._executor.say(f"{name}: {described(record, again=record == earlier)}")
 
-    def _keep(self, name: str, record: StepRecord) -> None:
-        """Returns once it lasts: what comes after a step must not outlive what is known of it."""
+    def _save(self, name: str, record: StepRecord) -> None:
+        """Blocks until the record is durable, so that no later step's output can outlive it."""
         folder = self._ctx.folder
-        hint = f"once {folder} can be written, the same command goes on"
+        hint = f"rerun the command once {folder} is writable"
         self._ctx.patience(f"writing {folder}", lambda: write_step(folder, name, record), hint=hint)
         self._ctx.preserve()
 
-    def _result(self) -> Result:
-        steps = self._standing()
-        states = {one.shown_state for one in steps.values()}
-        status = next((one for one in (FAILED, STOPPED) if one in states), SUCCEEDED)
+    def _write_result(self) -> Result:
+        steps = self._all_records()
+        states = {record.shown_state for record in steps.values()}
+        status = next((state for state in (FAILED, STOPPED) if state in states), SUCCEEDED)
         if status == SUCCEEDED and states != {SUCCEEDED}:
             status = STOPPED
-        last = [one for one in steps.values() if one.state == SUCCEEDED]
-        artifact = next((one.gives["artifact"] for one in reversed(last) if "artifact" in one.gives), None)
-        metrics: Mapping[str, float] = next((one.metrics for one in reversed(last) if one.metrics), {})
-        seconds = time.time() - self._began
-        details: dict[str, Any] = {"steps": {name: one.to_json() for name, one in steps.items()}}
-        if why := [f"{name}: {text}" for name, one in steps.items() for text in one.faults]:
-            details["failed"] = why
-        if status == SUCCEEDED and not self._worked:
+        succeeded = [record for record in steps.values() if record.state == SUCCEEDED]
+        artifact = next(
+            (record.gives["artifact"] for record in reversed(succeeded) if "artifact" in record.gives), None
+        )
+        metrics: Mapping[str, float] = next((record.metrics for record in reversed(succeeded) if record.metrics), {})
+        seconds = time.time() - self._started
+        details: dict[str, Any] = {"steps": {name: record.to_json() for name, record in steps.items()}}
+        if failures := [f"{name}: {text}" for name, record in steps.items() for text in record.faults]:
+            details["failed"] = failures
+        if status == SUCCEEDED and not self._has_run_step:
             status = "already-done"
         result = Result(status, str(self._ctx.folder), artifact, metrics, seconds, details)
         write_report(self._ctx.folder, self._job, steps)
         write_json(self._ctx.folder / RESULT, result.to_json())
-        self._around.say(f"{status} in {human_seconds(seconds)}; {self._ctx.folder}/report.html shows every step")
+        self._executor.say(f"{status} in {human_seconds(seconds)}; report: {self._ctx.folder}/report.html")
         return result

@@ -1,4 +1,4 @@
-"""What a pipeline knows of its steps, a file each in its run folder: what is done stays done, whatever is killed."""
+"""Step records, one file per step in the pipeline's run folder, so that completed steps survive a kill."""
 
 from __future__ import annotations
 
@@ -18,53 +18,53 @@ WAITING, RUNNING, SUCCEEDED, FAILED, STOPPED = "waiting", "running", "succeeded"
 
 @dataclass(frozen=True)
 class Verdict:
-    """What became of one comparison of a gate."""
+    """The outcome of one gate."""
 
     gate: str
     passed: bool
     value: float | None
-    """The step's."""
+    """The step's value of the metric."""
     bound: float | None
-    """What it was held against; None where nothing was in production."""
+    """The threshold; None if there was no production value."""
     version: str | None = None
-    """`NAME@VERSION` of what was in production."""
+    """`NAME@VERSION` of the production version."""
 
     def text(self) -> str:
-        """For people, with the numbers."""
-        of = f" by {self.version}" if self.version else ""
-        numbers = f"{_number(self.value)} against {_number(self.bound)}{of}"
+        """The outcome as a sentence, with the numbers."""
+        source = f" by {self.version}" if self.version else ""
+        numbers = f"{_format_number(self.value)} against {_format_number(self.bound)}{source}"
         if self.bound is None:
-            numbers = f"{self.version} was not measured so" if self.version else "nothing is in production yet"
+            numbers = f"{self.version} has no such metric" if self.version else "nothing is in production yet"
         return f"{'passes' if self.passed else 'does not pass'} `{self.gate}`: {numbers}"
 
 
-def _number(value: float | None) -> str:
-    return "nothing" if value is None else f"{value:.4g}"
+def _format_number(value: float | None) -> str:
+    return "no value" if value is None else f"{value:.4g}"
 
 
 @dataclass(frozen=True)
 class StepRecord:
-    """One step as it stands."""
+    """The state of one step. The field names are keys in its file."""
 
     state: str = WAITING
     """`waiting`, `running`, `succeeded`, `failed` or `stopped`."""
     key: str = ""
-    """Digest of what was done, and of what the steps before did: another one is to be done again."""
+    """Cache key: a digest of the step and its dependencies. The step reruns if it changes."""
     began: float = 0.0
-    """Seconds since 1970."""
+    """Start time, in seconds since the epoch."""
     seconds: float = 0.0
     gives: Mapping[str, str] = field(default_factory=dict)
-    """What other steps may refer to: `artifact`, `run`, `answers`, `folder`."""
+    """Outputs that other steps can reference: `artifact`, `run`, `answers`, `folder`."""
     metrics: Mapping[str, float] = field(default_factory=dict)
     verdicts: tuple[Verdict, ...] = ()
     error: str = ""
     job: Mapping[str, Any] | None = None
-    """As it was run, its references replaced."""
+    """The step's config as it ran, with references resolved."""
 
     @property
     def refused(self) -> bool:
-        """Whether it ended well, and a gate does not let it pass."""
-        return self.state == SUCCEEDED and not all(one.passed for one in self.verdicts)
+        """True if the step succeeded but did not pass a gate."""
+        return self.state == SUCCEEDED and not all(verdict.passed for verdict in self.verdicts)
 
     @property
     def shown_state(self) -> str:
@@ -72,33 +72,33 @@ class StepRecord:
 
     @property
     def faults(self) -> list[str]:
-        """Why the pipeline cannot go on from here."""
+        """The reasons that this step blocks the pipeline."""
         failed = [self.error] if self.state == FAILED else []
-        return failed + [one.text() for one in self.verdicts if not one.passed]
+        return failed + [verdict.text() for verdict in self.verdicts if not verdict.passed]
 
-    def ended(self, state: str, **facts: Any) -> StepRecord:
-        """The same, now over."""
-        return replace(self, state=state, seconds=round(time.time() - self.began, 3), **facts)
+    def ended(self, state: str, **changes: Any) -> StepRecord:
+        """A copy in the final `state`, with its duration."""
+        return replace(self, state=state, seconds=round(time.time() - self.began, 3), **changes)
 
     def to_json(self) -> dict[str, Any]:
-        """What `lmray run --json` tells of it."""
-        told = {"state": self.shown_state, "seconds": self.seconds, **self.gives, "metrics": dict(self.metrics)}
-        told |= {"gate": [asdict(one) for one in self.verdicts]} if self.verdicts else {}
-        return told | ({"error": self.error} if self.error else {})
+        """The step's entry in the output of `lmray run --json`."""
+        entry = {"state": self.shown_state, "seconds": self.seconds, **self.gives, "metrics": dict(self.metrics)}
+        entry |= {"gate": [asdict(verdict) for verdict in self.verdicts]} if self.verdicts else {}
+        return entry | ({"error": self.error} if self.error else {})
 
 
 def read_steps(folder: Path) -> dict[str, StepRecord]:
-    """By name, what is known of each step of the pipeline in `folder`. Raises ArtifactError for a spoilt record."""
+    """The step records of the pipeline in `folder`, by name. Raises ArtifactError for a corrupt record."""
     return {path.stem: _read(path) for path in sorted((folder / STEPS).glob("[!.]*.json"))}
 
 
 def _read(path: Path) -> StepRecord:
-    hint = f"remove it, and the same command does the step again; {HINT}"
+    hint = f"remove it and rerun the command to repeat the step; {HINT}"
     fields = read_json(path, hint=hint)
     try:
-        return StepRecord(**{**fields, "verdicts": tuple(Verdict(**one) for one in fields["verdicts"])})
+        return StepRecord(**{**fields, "verdicts": tuple(Verdict(**verdict) for verdict in fields["verdicts"])})
     except (TypeError, KeyError):
-        raise ArtifactError(str(path), "is no record of a step", hint=hint) from None
+        raise ArtifactError(str(path), "is not a step record", hint=hint) from None
 
 
 def write_step(folder: Path, name: str, record: StepRecord) -> None:

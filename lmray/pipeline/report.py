@@ -1,4 +1,4 @@
-"""`report.html` of a pipeline: its graph with state, time and figures of each step, written after every change."""
+"""A pipeline's `report.html`: its graph with each step's state, duration and metrics, rewritten on every change."""
 
 from __future__ import annotations
 
@@ -18,22 +18,22 @@ from lmray.storage.files import write_atomic
 from lmray.units import human_seconds
 
 REPORTS = ("report.html", "comparison.html", "sweep.png")
-"""What runs write for people, each kind its own."""
+"""The report files of the different job kinds."""
 SHOWN = ("eval.", "generate.", "train.loss")
-"""What metrics begin with that are shown; a run's own report has all."""
+"""Prefixes of the metrics shown here; a run's own report has all."""
 
 
 def write_report(folder: Path, job: PipelineJob, records: Mapping[str, StepRecord]) -> None:
     """Writes the page into the pipeline's run folder."""
-    plain = dump(job)["steps"]
+    tree = dump(job)["steps"]
     links = {name: link for name, record in records.items() if (link := _link(folder, record)) is not None}
-    states = [one.shown_state for one in records.values()]
+    states = [record.shown_state for record in records.values()]
     summary = ", ".join(f"{states.count(state)} {state}" for state in dict.fromkeys(states))
     body = [
         heading(job.name, 1),
         paragraph(f"{len(states)} steps: {summary}", "quiet"),
-        picture(plain, records, links),
-        *(part for name, record in records.items() for part in _step(name, record, links.get(name))),
+        picture(tree, records, links),
+        *(part for name, record in records.items() for part in _step_section(name, record, links.get(name))),
         heading("Order"),
         verbatim("\n".join(graph_lines(job))),
     ]
@@ -41,14 +41,14 @@ def write_report(folder: Path, job: PipelineJob, records: Mapping[str, StepRecor
 
 
 def _link(folder: Path, record: StepRecord) -> str | None:
-    """The way from the page to what the step's run wrote for people."""
+    """Relative link to the report of the step's run."""
     run = Path(record.gives["run"]) if "run" in record.gives else None
-    found = next((run / name for name in REPORTS if (run / name).is_file()), None) if run else None
-    return quote(os.path.relpath(found, folder)) if found else None
+    report = next((run / name for name in REPORTS if (run / name).is_file()), None) if run else None
+    return quote(os.path.relpath(report, folder)) if report else None
 
 
-def _step(name: str, record: StepRecord, link: str | None) -> Iterator[str]:
-    """What there is to say of a step that was taken up."""
+def _step_section(name: str, record: StepRecord, link: str | None) -> Iterator[str]:
+    """The section of a step; empty if it has not started."""
     if not record.began:
         return
     yield heading(name)
@@ -57,15 +57,18 @@ def _step(name: str, record: StepRecord, link: str | None) -> Iterator[str]:
     if record.error:
         yield paragraph(record.error, "alarm")
     rows: list[tuple[str | Cell, ...]] = [
-        (Cell(one.text(), "good" if one.passed else "bad"),) for one in record.verdicts
+        (Cell(verdict.text(), "good" if verdict.passed else "bad"),) for verdict in record.verdicts
     ]
-    rows += [(f"{what}: {value}",) for what, value in record.gives.items()]
+    rows += [(f"{output}: {value}",) for output, value in record.gives.items()]
     if rows:
         yield table(rows)
     if link:
-        yield f'<p><a href="{escape(link, quote=True)}">its report</a></p>'
-    shown = {one: value for one, value in record.metrics.items() if one.startswith(SHOWN)}
+        yield f'<p><a href="{escape(link, quote=True)}">run report</a></p>'
+    shown = {metric: value for metric, value in record.metrics.items() if metric.startswith(SHOWN)}
     if shown:
         yield table(
-            [(one, number(f"{value:.4g}"), METRICS[one].unit if one in METRICS else "") for one, value in shown.items()]
+            [
+                (metric, number(f"{value:.4g}"), METRICS[metric].unit if metric in METRICS else "")
+                for metric, value in shown.items()
+            ]
         )

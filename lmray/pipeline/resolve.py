@@ -1,5 +1,4 @@
-"""What a step becomes once the steps before it are done: its job with their results in it, and what tells it from
-another."""
+"""Resolution of a step: substitutes its dependencies' outputs into its config, and computes its cache key."""
 
 from __future__ import annotations
 
@@ -17,67 +16,67 @@ from lmray.storage.store import run_folder
 
 C = TypeVar("C", bound=Config)
 PLACEMENT = ("name", "storage", "resources", "sharding", "report_to", "max_concurrent_trials")
-"""Fields of a job, or of the one that a sweep varies, that do not change what it computes."""
+"""Fields of a job, or of a sweep's inner job, that do not affect its result."""
 
 
 def step_job(job: PipelineJob, name: str) -> Job:
-    """The job of step `name` in the pipeline's store, references as they are written."""
-    own = job.steps[name].job
-    assert own is not None
-    return own.model_copy(update={"storage": job.storage})
+    """The job of step `name` in the pipeline's store, with references unresolved."""
+    inner = job.steps[name].job
+    assert inner is not None
+    return inner.model_copy(update={"storage": job.storage})
 
 
-def filled(config: C, gives: Mapping[str, Mapping[str, str]]) -> C:
-    """`config` with what each step gave in the place of its references."""
+def filled(config: C, outputs: Mapping[str, Mapping[str, str]]) -> C:
+    """`config` with its references replaced by the steps' `outputs`."""
     tree = dump(config)
     if not any(references(tree)):
         return config
-    return decode(type(config), Document(f"step `{getattr(config, 'name', '')}`", _filled(tree, gives)))
+    return decode(type(config), Document(f"step `{getattr(config, 'name', '')}`", _substitute(tree, outputs)))
 
 
-def _filled(tree: Any, gives: Mapping[str, Mapping[str, str]]) -> Any:
+def _substitute(tree: Any, outputs: Mapping[str, Mapping[str, str]]) -> Any:
     if isinstance(tree, str):
-        return REFERENCE.sub(lambda found: _given(found[1], gives), tree)
+        return REFERENCE.sub(lambda match: _look_up(match[1], outputs), tree)
     if isinstance(tree, dict):
-        return {key: _filled(value, gives) for key, value in tree.items()}
-    return [_filled(value, gives) for value in tree] if isinstance(tree, list) else tree
+        return {key: _substitute(value, outputs) for key, value in tree.items()}
+    return [_substitute(value, outputs) for value in tree] if isinstance(tree, list) else tree
 
 
-def _given(reference: str, gives: Mapping[str, Mapping[str, str]]) -> str:
-    _, step, what = reference.strip().split(".")
-    return gives[step][what]
+def _look_up(reference: str, outputs: Mapping[str, Mapping[str, str]]) -> str:
+    _, step, output = reference.strip().split(".")
+    return outputs[step][output]
 
 
 def given_by(result: Result) -> dict[str, str]:
-    """What later steps may refer to."""
-    found = {"run": result.run, "artifact": result.artifact, "answers": result.details.get("answers")}
-    return {name: str(value) for name, value in found.items() if value}
+    """The outputs of `result` that later steps can reference."""
+    outputs = {"run": result.run, "artifact": result.artifact, "answers": result.details.get("answers")}
+    return {name: str(value) for name, value in outputs.items() if value}
 
 
-def key_of(config: Config, before: Mapping[str, str]) -> str:
-    """Digest of what a step does, of the files that it reads as they look, and of the keys of the steps `before` it."""
+def key_of(config: Config, dependency_keys: Mapping[str, str]) -> str:
+    """A step's cache key: a digest of its config, the stamps of the files it reads, and its dependencies' keys."""
     tree = identity(config)
     for part in (tree, tree.get("job")):
         if isinstance(part, dict):
             for name in PLACEMENT:
                 part.pop(name, None)
-    return sha256_json([tree, _stamps(config), sorted(before.items())])
+    return sha256_json([tree, _file_stamps(config), sorted(dependency_keys.items())])
 
 
-def _stamps(config: Config) -> list[tuple[str, int, int]]:
-    """Name, size and time of the last change of every file that `config` names: cheap, and where they deceive, the run
-    of the step itself knows whether its data is another."""
-    found = []
-    for _, text, mark in paths(config):
+def _file_stamps(config: Config) -> list[tuple[str, int, int]]:
+    """Name, size and modification time of every file that `config` names. Cheap; if a stamp changes spuriously, the
+    step's own run still compares the data by digest."""
+    stamps = []
+    for _, text, annotation in paths(config):
         path = Path(entry_file(text) or text).expanduser()
-        if not mark.is_made and not text.startswith("${"):
+        if not annotation.is_made and not text.startswith("${"):
             files = path.rglob("*") if path.is_dir() else [path, *files_matching(path)]
-            found += [(one.name, (facts := one.stat()).st_size, facts.st_mtime_ns) for one in files if one.is_file()]
-    return sorted(found)
+            stamps += [(file.name, (stat := file.stat()).st_size, stat.st_mtime_ns) for file in files if file.is_file()]
+    return sorted(stamps)
 
 
 def export_folder(job: PipelineJob, name: str) -> Path:
-    """Where the step `name` writes an artifact to."""
+    """The destination folder of the export step `name`."""
     export = job.steps[name].export
     assert export is not None
     return Path(export.folder).expanduser() if export.folder else run_folder(job) / name

@@ -1,4 +1,4 @@
-"""Does one step of a pipeline: a job with its gate, a promotion, an export."""
+"""Execution of one pipeline step: a job with its gates, a promotion or an export."""
 
 from __future__ import annotations
 
@@ -25,58 +25,57 @@ from lmray.units import human_seconds
 
 @dataclass(frozen=True)
 class Doing:
-    """A step that can begin."""
+    """A step whose dependencies are complete."""
 
     name: str
     pipeline: PipelineJob
     plain: Mapping[str, Any]
-    """All steps as a plain tree."""
+    """All steps as plain data."""
     what: Config
-    """Its job, promotion or export, references replaced."""
+    """Its job, promotion or export, with references resolved."""
     key: str
     earlier: StepRecord | None
-    """What an earlier attempt left."""
+    """Its record from an earlier attempt."""
 
 
-def passed_before(doing: Doing) -> StepRecord | None:
-    """The record of a step that is done, as it was to be done; its gate is asked again unless it has passed that."""
-    earlier, gates = doing.earlier, doing.pipeline.steps[doing.name].gate
-    if earlier is None or earlier.state != SUCCEEDED or earlier.key != doing.key:
+def passed_before(step: Doing) -> StepRecord | None:
+    """The earlier record if the step succeeded with the same key; gates that it has not passed are checked again."""
+    earlier, gates = step.earlier, step.pipeline.steps[step.name].gate
+    if earlier is None or earlier.state != SUCCEEDED or earlier.key != step.key:
         return None
-    passed = {one.gate for one in earlier.verdicts if one.passed}
-    return earlier if passed.issuperset(" ".join(one.split()) for one in gates) else _judged(doing, earlier)
+    passed = {verdict.gate for verdict in earlier.verdicts if verdict.passed}
+    return earlier if passed.issuperset(" ".join(gate.split()) for gate in gates) else _with_verdicts(step, earlier)
 
 
-def do(doing: Doing, begun: StepRecord, run: Runner, call: Callable[..., Any]) -> StepRecord:
-    """How the step ends that has `begun`. Raises what its job ends with."""
-    what = doing.what
-    if isinstance(what, Promotion):
-        artifacts = Artifacts(open_store(doing.pipeline.storage))
-        return begun.ended(SUCCEEDED, gives={"artifact": artifacts.promote(what.artifact, what.stage).ref})
-    if isinstance(what, Export):
-        return _exported(doing, what, begun, call)
-    assert isinstance(what, Job)
-    result = _outcome(what, run)
+def do(step: Doing, started: StepRecord, run: Runner, call: Callable[..., Any]) -> StepRecord:
+    """Runs the step and returns its final record. Errors of its job propagate."""
+    config = step.what
+    if isinstance(config, Promotion):
+        artifacts = Artifacts(open_store(step.pipeline.storage))
+        return started.ended(SUCCEEDED, gives={"artifact": artifacts.promote(config.artifact, config.stage).ref})
+    if isinstance(config, Export):
+        return _run_export(step, config, started, call)
+    assert isinstance(config, Job)
+    result = _run_job(config, run)
     if result.status == "stopped":
-        return begun.ended(STOPPED, gives=given_by(result))
-    facts: dict[str, Any] = {"gives": given_by(result), "metrics": dict(result.metrics)}
+        return started.ended(STOPPED, gives=given_by(result))
+    changes: dict[str, Any] = {"gives": given_by(result), "metrics": dict(result.metrics)}
     if result.status == "failed":
-        return begun.ended(FAILED, error="; ".join(result.details.get("worse", ())) or "failed", **facts)
-    ended = begun.ended(SUCCEEDED, **facts)
-    if isinstance(what, EvaluateJob) and not what.tolerances and artifact_of(doing.plain, doing.name) is not None:
-        remember(what, result.metrics, run=result.run)
-    return _judged(doing, ended)
+        return started.ended(FAILED, error="; ".join(result.details.get("worse", ())) or "failed", **changes)
+    ended = started.ended(SUCCEEDED, **changes)
+    if isinstance(config, EvaluateJob) and not config.tolerances and artifact_of(step.plain, step.name) is not None:
+        remember(config, result.metrics, run=result.run)
+    return _with_verdicts(step, ended)
 
 
-def _judged(doing: Doing, record: StepRecord) -> StepRecord:
-    gates, artifact = doing.pipeline.steps[doing.name].gate, artifact_of(doing.plain, doing.name)
-    assert isinstance(doing.what, Job) or not gates
-    return replace(record, verdicts=judged(gates, record.metrics, doing.what, artifact)) if gates else record  # type: ignore[arg-type]
+def _with_verdicts(step: Doing, record: StepRecord) -> StepRecord:
+    gates, artifact = step.pipeline.steps[step.name].gate, artifact_of(step.plain, step.name)
+    assert isinstance(step.what, Job) or not gates
+    return replace(record, verdicts=judged(gates, record.metrics, step.what, artifact)) if gates else record  # type: ignore[arg-type]
 
 
-def _outcome(job: Job, run: Runner) -> Result:
-    """Runs `job`, which goes on with what is there; where that is another run, it is set aside, as where it is done and
-    kept no such artifact."""
+def _run_job(job: Job, run: Runner) -> Result:
+    """Runs or resumes `job`; restarts it if the stored run has other settings or finished without the artifact."""
     try:
         result = run(job)
     except ConfigError as error:
@@ -90,33 +89,32 @@ def _outcome(job: Job, run: Runner) -> Result:
     return result
 
 
-def _exported(doing: Doing, what: Export, begun: StepRecord, call: Callable[..., Any]) -> StepRecord:
-    """What an earlier attempt of the same export has written is whole, for it appears whole; that of another one is set
-    aside."""
-    folder, earlier = export_folder(doing.pipeline, doing.name), doing.earlier
-    facts = {"gives": {"folder": str(folder)}}
-    own = earlier is not None and earlier.gives.get("folder") == str(folder)
-    there = own and folder.is_dir() and any(folder.iterdir())
-    if there and earlier is not None and earlier.state == RUNNING and earlier.key == doing.key:
-        return begun.ended(SUCCEEDED, **facts)
-    with set_aside([folder] if there else ()):
-        call(doing.name, write_artifact, doing.pipeline.storage, what.artifact, folder, what.format)
-    return begun.ended(SUCCEEDED, **facts)
+def _run_export(step: Doing, config: Export, started: StepRecord, call: Callable[..., Any]) -> StepRecord:
+    """Exports are atomic: an interrupted attempt's output is complete. A different export's output is archived."""
+    folder, earlier = export_folder(step.pipeline, step.name), step.earlier
+    changes = {"gives": {"folder": str(folder)}}
+    is_ours = earlier is not None and earlier.gives.get("folder") == str(folder)
+    has_output = is_ours and folder.is_dir() and any(folder.iterdir())
+    if has_output and earlier is not None and earlier.state == RUNNING and earlier.key == step.key:
+        return started.ended(SUCCEEDED, **changes)
+    with set_aside([folder] if has_output else ()):
+        call(step.name, write_artifact, step.pipeline.storage, config.artifact, folder, config.format)
+    return started.ended(SUCCEEDED, **changes)
 
 
 def write_artifact(storage: str | None, artifact: str, folder: Path, format: str) -> None:
-    """Writes an artifact of the store at `storage` to `folder`."""
-    kept = Artifacts(open_store(storage))
-    export(kept, kept.find(artifact), folder, format)
+    """Exports an artifact of the store at `storage` to `folder`."""
+    registry = Artifacts(open_store(storage))
+    export(registry, registry.find(artifact), folder, format)
 
 
 def described(record: StepRecord, *, again: bool) -> str:
-    """What became of a step, for people."""
+    """The outcome of a step as text."""
     if record.state == FAILED:
         return f"failed: {record.error}"
     if record.state == STOPPED:
-        return "stopped; the same command goes on from what is saved"
-    facts = [record.gives[name] for name in ("artifact", "folder") if name in record.gives]
-    facts += [f"{name} {value:.4g}" for name, value in record.metrics.items() if name.startswith("eval.")]
-    head = "was done before" if again else f"done in {human_seconds(record.seconds)}"
-    return "\n  ".join([", ".join([head, *facts]), *(one.text() for one in record.verdicts)])
+        return "stopped; rerun the command to resume"
+    details = [record.gives[name] for name in ("artifact", "folder") if name in record.gives]
+    details += [f"{name} {value:.4g}" for name, value in record.metrics.items() if name.startswith("eval.")]
+    head = "already done" if again else f"done in {human_seconds(record.seconds)}"
+    return "\n  ".join([", ".join([head, *details]), *(verdict.text() for verdict in record.verdicts)])

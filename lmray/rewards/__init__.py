@@ -1,1 +1,1 @@
-"""What says how good an answer is: one file a reward."""
+"""Reward functions for online RL, one per module."""

@@ -1,5 +1,4 @@
-"""A reward says how good answers are, as numbers: more is better. Methods that learn from a model's own answers add
-up several, each with its weight."""
+"""Base class of rewards, which score completions; higher is better. Online methods use a weighted sum of rewards."""
 
 from __future__ import annotations
 
@@ -17,12 +16,12 @@ from lmray.errors import DataError
 
 @dataclass(frozen=True)
 class Answered:
-    """An answer with what it answers."""
+    """A completion to score, with its example."""
 
     example: Example
-    """The question, and the answer that the data has for it."""
+    """The prompt and the dataset's expected answer."""
     text: str
-    """The whole completion, reasoning included."""
+    """The full completion, including reasoning content."""
     num_tokens: int
     token_ids: tuple[int, ...] = ()
     opened: Markers | None = None
@@ -34,41 +33,37 @@ class Answered:
 
 
 Score = Callable[[Sequence[Answered]], Sequence[float]]
-"""Rewards of answers, in their order. Raises LmrayError where there is none to be had."""
+"""Maps completions to their rewards, in order. Raises LmrayError if they cannot be scored."""
 
 
 class Reward(MemberConfig):
-    """Base of `lmray/rewards/*.py`. One that is a function of an answer alone has `score`; others have `start`."""
+    """Base of `lmray/rewards/*.py`. Stateless rewards implement `score`; others override `make_scorer`."""
 
     weight: Annotated[float, Field(allow_inf_nan=False)] = 1.0
-    """What it is multiplied by before rewards are added up."""
+    """Weight of this reward in the sum of all rewards; 0 ignores it, and a negative weight makes it a penalty."""
 
     def check(self, *, storage: str | None) -> None:
-        """Raises ConfigError, ArtifactError or DataError where what it needs is not there, before a model is loaded;
-        `storage` as a job has it."""
+        """Raises ConfigError, ArtifactError or DataError for a missing requirement, before any model is loaded."""
 
     def needs_expected(self) -> bool:
-        """Whether it compares with the data's answer."""
+        """True if it compares with the dataset's expected answer."""
         return False
 
     def check_examples(self, examples: Iterable[Example]) -> None:
         """Raises DataError for a row without the expected answer that this reward compares with."""
         for example in examples if self.needs_expected() else ():
             if example.accepted is None and not example.answer.strip():
-                hint = (
-                    "name the column with it, like `mapping: {prompt: prompt, completion: answer}`, or remove the row"
-                )
-                found = (
-                    f"has no expected answer for the reward `{self.name}`; its columns: {', '.join(example.columns)}"
-                )
-                raise DataError(example.where, found, hint=hint)
+                hint = "map its column, like `mapping: {prompt: prompt, completion: answer}`, or remove the row"
+                columns = ", ".join(example.columns)
+                problem = f"has no expected answer for the reward `{self.name}`; its columns: {columns}"
+                raise DataError(example.where, problem, hint=hint)
 
     def try_out(self, example: Example) -> None:
-        """For `lmray check`: scores one completion where that is cheap and may fail. Raises what scoring raises."""
+        """For `lmray check`: scores one completion, if that is cheap and can fail. Scoring errors propagate."""
 
     def start(self, *, storage: str | None, device: str) -> Score:
-        """What scores from now on, once a worker."""
-        return lambda answers: [self.score(one) for one in answers]
+        """Creates the scoring function; called once per worker."""
+        return lambda completions: [self.score(completion) for completion in completions]
 
-    def score(self, answer: Answered) -> float:
-        raise NotImplementedError(f"{self.name} scores no answer by itself")
+    def score(self, completion: Answered) -> float:
+        raise NotImplementedError(f"{self.name} implements neither `score` nor `make_scorer`")

@@ -1,7 +1,7 @@
-"""A scorer behind HTTP: whatever says how good an answer is, in whatever language.
+"""Reward from an HTTP service.
 
-It is sent `{"answers": [{"prompt": TEXT, "answer": TEXT, "expected": TEXT}, ...]}` and answers
-`{"rewards": [NUMBER, ...]}`.
+The request is `{"answers": [{"prompt": TEXT, "answer": TEXT, "expected": TEXT}, ...]}`, and the response `{"rewards":
+[NUMBER, ...]}`.
 """
 
 from __future__ import annotations
@@ -21,29 +21,31 @@ from lmray.rewards.base import Answered, Reward, Score
 
 TRIES = 5
 FIRST_WAIT_S = 0.5
-"""Before the second try; then twice as long each time."""
+"""Delay before the first retry; it doubles each time."""
 BUSY = (429, 500, 502, 503, 504)
 
 
 class Endpoint(Reward):
-    """What a server says of answers. One that is busy or away for a moment is asked again."""
+    """Scores completions with an HTTP service, retrying with backoff if it is busy or unreachable."""
 
     url: str
+    """URL that the completions are POSTed to."""
     api_key_file: Annotated[str | None, HoldsPath()] = None
-    """File with the server's key, on every worker. Empty: it asks for none."""
+    """File with the service's API key, present on every worker. Default: no authentication."""
     timeout_s: Annotated[float, Field(gt=0.0)] = 60.0
+    """Timeout of one request, in seconds."""
     batch_size: Annotated[int, Field(ge=1)] = 64
-    """Answers of one request."""
+    """Completions per request."""
 
     @field_validator("url")
     @classmethod
-    def _is_address(cls, value: str):
+    def _check_url(cls, value: str):
         try:
             url = httpx.URL(value)
         except httpx.InvalidURL as error:
-            raise ValueError(f"is no address: {error}") from None
+            raise ValueError(f"is not a valid URL: {error}") from None
         if url.scheme not in ("http", "https") or not url.host:
-            raise ValueError("is no address; allowed: `http://HOST:PORT/PATH` or `https://...`")
+            raise ValueError("is not a valid URL; allowed: `http://HOST:PORT/PATH` or `https://...`")
         return value
 
     def check(self, *, storage: str | None) -> None:
@@ -54,41 +56,43 @@ class Endpoint(Reward):
         headers = {"Authorization": f"Bearer {key}"} if key else {}
         client = httpx.Client(headers=headers, timeout=self.timeout_s)
 
-        def score(answers: Sequence[Answered]) -> list[float]:
-            parts = (answers[at : at + self.batch_size] for at in range(0, len(answers), self.batch_size))
-            return [reward for part in parts for reward in self._asked(client, part)]
+        def score(completions: Sequence[Answered]) -> list[float]:
+            batches = (
+                completions[start : start + self.batch_size] for start in range(0, len(completions), self.batch_size)
+            )
+            return [reward for batch in batches for reward in self._score_batch(client, batch)]
 
         return score
 
-    def _asked(self, client: httpx.Client, answers: Sequence[Answered]) -> list[float]:
-        told = [
-            {"prompt": one.example.prompt[-1]["content"], "answer": one.final_answer, "expected": one.example.answer}
-            for one in answers
+    def _score_batch(self, client: httpx.Client, completions: Sequence[Answered]) -> list[float]:
+        payload = [
+            {"prompt": item.example.prompt[-1]["content"], "answer": item.final_answer, "expected": item.example.answer}
+            for item in completions
         ]
-        response = _tried(lambda: client.post(self.url, json={"answers": told}), self.url)
+        response = _send_with_retry(lambda: client.post(self.url, json={"answers": payload}), self.url)
         if response.status_code != 200:
             raise RemoteError(self.url, f"HTTP {response.status_code}: {response.text[:200]}")
         try:
-            found = [float(one) for one in response.json()["rewards"]]
+            rewards = [float(value) for value in response.json()["rewards"]]
         except (ValueError, KeyError, TypeError):
-            found = []
-        if len(found) != len(answers) or not all(map(math.isfinite, found)):
-            said = f"answers {response.text[:200]!r}"
-            raise RemoteError(self.url, said, allowed=f'{{"rewards": [...]}} with {len(answers)} finite numbers')
-        return found
+            rewards = []
+        if len(rewards) != len(completions) or not all(map(math.isfinite, rewards)):
+            problem = f"invalid response {response.text[:200]!r}"
+            raise RemoteError(self.url, problem, allowed=f'{{"rewards": [...]}} with {len(completions)} finite numbers')
+        return rewards
 
 
-def _tried(ask: Callable[[], httpx.Response], url: str) -> Any:
-    """What `ask` gives, asked again while the server is busy or away. Raises RemoteError where it stays away."""
-    for wait in range(TRIES):
+def _send_with_retry(send: Callable[[], httpx.Response], url: str) -> Any:
+    """Sends a request, retrying while the server is busy or unreachable. Raises RemoteError if it stays unreachable."""
+    for attempt in range(TRIES):
         try:
-            response = ask()
+            response = send()
         except httpx.HTTPError as error:
-            if wait == TRIES - 1:
-                found = f"does not answer: {type(error).__name__}: {error}".rstrip(": ")
-                raise RemoteError(url, found, hint="once it does, the same command goes on") from None
+            if attempt == TRIES - 1:
+                problem = f"is not responding: {type(error).__name__}: {error}".rstrip(": ")
+                raise RemoteError(url, problem, hint="rerun the command once it is reachable") from None
         else:
-            if response.status_code not in BUSY or wait == TRIES - 1:
+            if response.status_code not in BUSY or attempt == TRIES - 1:
                 return response
-        time.sleep(FIRST_WAIT_S * 2**wait)
+        time.sleep(FIRST_WAIT_S * 2**attempt)
     raise AssertionError

@@ -1,4 +1,4 @@
-"""Answers that are the expected one."""
+"""Exact-match reward."""
 
 from __future__ import annotations
 
@@ -7,13 +7,14 @@ from lmray.tasks.exact_match import ExactMatch as Task
 
 
 class ExactMatch(Reward):
-    """1 for the answer that the data has, as the task `exact_match` compares them; else 0."""
+    """1 if the final answer matches the expected one, as in the task `exact_match`; else 0."""
 
     strict: bool = False
-    """Only spaces around the answer do not count."""
+    """Strict comparison: ignore only surrounding whitespace, not case, punctuation or articles."""
 
     def needs_expected(self) -> bool:
         return True
 
-    def score(self, answer: Answered) -> float:
-        return Task().score(answer.example, answer.final_answer)["exact_match_strict" if self.strict else "exact_match"]
+    def score(self, completion: Answered) -> float:
+        scores = Task().score(completion.example, completion.final_answer)
+        return scores["exact_match_strict" if self.strict else "exact_match"]

@@ -1,4 +1,4 @@
-"""Function calls and other JSON that say what the data has."""
+"""Reward for function calls and other JSON that matches the expected answer."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from lmray.tasks.json_match import JsonMatch as Task
 
 
 class JsonMatch(Reward):
-    """1 for JSON with an accepted value everywhere, as the task `json_match` has it; else 0."""
+    """1 for JSON with an accepted value in every field, as in the task `json_match`; else 0."""
 
     name_share: Annotated[float, Field(ge=0.0, lt=1.0)] = 0.0
-    """What a call is worth that names the right function, with arguments that are wrong."""
+    """Partial reward for calling the right function with wrong arguments, from 0 (none) to below 1."""
 
     def needs_expected(self) -> bool:
         return True
 
-    def score(self, answer: Answered) -> float:
-        scores = Task().score(answer.example, answer.final_answer)
+    def score(self, completion: Answered) -> float:
+        scores = Task().score(completion.example, completion.final_answer)
         return max(scores["json_match"], self.name_share * scores.get("json_name_match", 0.0))

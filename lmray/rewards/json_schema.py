@@ -1,4 +1,4 @@
-"""JSON of a given form."""
+"""Reward for JSON that conforms to a schema."""
 
 from __future__ import annotations
 
@@ -15,32 +15,32 @@ REFERENCES = ("$ref", "$dynamicRef", "$recursiveRef")
 
 
 class JsonSchema(Reward):
-    """1 for JSON that fits a schema, else 0."""
+    """1 if the final answer is JSON that is valid under a schema, else 0."""
 
     json_schema: dict[str, Any]
-    """A JSON schema; it refers to nothing outside of itself."""
+    """The JSON schema; external references are not allowed."""
 
     @field_validator("json_schema")
     @classmethod
-    def _is_schema(cls, value: dict[str, Any]):
+    def _check_schema(cls, value: dict[str, Any]):
         try:
             validator_for(value).check_schema(value)
         except SchemaError as error:
-            raise ValueError(f"is no JSON schema: {error.message[:200]}") from None
-        told = [one[key] for one in _objects(value) for key in REFERENCES if isinstance(one.get(key), str)]
-        if not all(one.startswith("#") for one in told):
-            raise ValueError("refers to a schema elsewhere; hint: write it below `$defs`, and refer to `#/$defs/NAME`")
+            raise ValueError(f"is not a valid JSON schema: {error.message[:200]}") from None
+        targets = [node[key] for node in _objects(value) for key in REFERENCES if isinstance(node.get(key), str)]
+        if not all(target.startswith("#") for target in targets):
+            raise ValueError("refers to an external schema; hint: put it under `$defs`, and refer to `#/$defs/NAME`")
         return value
 
-    def score(self, answer: Answered) -> float:
+    def score(self, completion: Answered) -> float:
         try:
-            found = json.loads(answer.final_answer)
+            parsed = json.loads(completion.final_answer)
         except (ValueError, RecursionError):
             return 0.0
-        return float(validator_for(self.json_schema)(self.json_schema).is_valid(found))
+        return float(validator_for(self.json_schema)(self.json_schema).is_valid(parsed))
 
 
 def _objects(value: Any) -> list[dict[str, Any]]:
-    """All objects in a tree of JSON."""
-    inner = value.values() if isinstance(value, dict) else value if isinstance(value, list) else ()
-    return ([value] if isinstance(value, dict) else []) + [found for one in inner for found in _objects(one)]
+    """All objects in a JSON value, recursively."""
+    children = value.values() if isinstance(value, dict) else value if isinstance(value, list) else ()
+    return ([value] if isinstance(value, dict) else []) + [node for child in children for node in _objects(child)]

@@ -1,4 +1,4 @@
-"""Answers that are not too long.
+"""Length reward: a soft penalty for overlong completions.
 
 Yu et al., "DAPO", arXiv 2503.14476, equation 13. Differs from the paper in: counts from 0 to 1, not from -1 to 0.
 """
@@ -13,18 +13,18 @@ from lmray.rewards.base import Answered, Reward
 
 
 class Length(Reward):
-    """1 for an answer of few tokens, 0 for one of too many, between the two in proportion."""
+    """1 for a short completion, 0 for an overlong one, and linear in between."""
 
     short: Annotated[int, Field(ge=0)]
-    """Tokens up to which an answer is short enough."""
+    """Length in tokens up to which a completion gets reward 1."""
     long: Annotated[int, Field(ge=1)]
-    """Tokens from which on it is too long."""
+    """Length in tokens from which a completion gets reward 0; must be greater than `short`."""
 
     @model_validator(mode="after")
-    def _rises(self):
+    def _check_order(self):
         if self.long <= self.short:
-            raise ValueError(f"`long` {self.long} is no more than `short` {self.short}")
+            raise ValueError(f"`long` {self.long} must be greater than `short` {self.short}")
         return self
 
-    def score(self, answer: Answered) -> float:
-        return min(1.0, max(0.0, (self.long - answer.num_tokens) / (self.long - self.short)))
+    def score(self, completion: Answered) -> float:
+        return min(1.0, max(0.0, (self.long - completion.num_tokens) / (self.long - self.short)))

@@ -1,4 +1,4 @@
-"""A reward model that `method: reward` trained, or any sequence classifier with one output."""
+"""Reward model: one trained by `method: reward`, or any sequence classifier with one output."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from lmray.rewards.base import Answered, Reward, Score
 
 
 class Model(Reward):
-    """The score of a model; every worker holds a copy of it."""
+    """The score of a reward model; every worker loads its own copy."""
 
     source: Annotated[str, HoldsPath(or_name=True)]
-    """`artifact:NAME[@STAGE|@VERSION]`, or a folder; with the tokenizer and the chat template that it learned with."""
+    """The reward model, with its tokenizer and chat template: `artifact:NAME[@STAGE|@VERSION]` or a folder."""
     batch_size: Annotated[int, Field(ge=1)] = 16
-    """Answers that are scored side by side."""
+    """Completions per forward pass."""
 
     def check(self, *, storage: str | None) -> None:
         find_model(self.source, storage=storage)
@@ -33,8 +33,8 @@ class Model(Reward):
         tokenizer, model = load_tokenizer(folder), load_classifier(folder, device=device)
         padding = padding_of(model.config)
 
-        def scored(answers: Sequence[Answered]) -> list[float]:
-            texts = [_conversation(one) for one in answers]
+        def score_batch(completions: Sequence[Answered]) -> list[float]:
+            texts = [_as_conversation(completion) for completion in completions]
             rows = [tokenise(tokenizer, text).input_ids.tolist() for text in texts]
             longest = max(map(len, rows))
             ids_BT = torch.tensor([row + [padding] * (longest - len(row)) for row in rows], device=device)
@@ -42,13 +42,15 @@ class Model(Reward):
             with torch.no_grad():
                 return model(input_ids=ids_BT, attention_mask=mask_BT, use_cache=False).logits[:, 0].float().tolist()
 
-        def score(answers: Sequence[Answered]) -> list[float]:
-            parts = (answers[at : at + self.batch_size] for at in range(0, len(answers), self.batch_size))
-            return [found for part in parts for found in scored(part)]
+        def score(completions: Sequence[Answered]) -> list[float]:
+            batches = (
+                completions[start : start + self.batch_size] for start in range(0, len(completions), self.batch_size)
+            )
+            return [reward for batch in batches for reward in score_batch(batch)]
 
         return score
 
 
-def _conversation(answer: Answered):
-    turn = {"role": "assistant", "content": answer.final_answer}
-    return replace(answer.example, messages=(*answer.example.prompt, turn), assistant_only_loss=True)
+def _as_conversation(completion: Answered):
+    turn = {"role": "assistant", "content": completion.final_answer}
+    return replace(completion.example, messages=(*completion.example.prompt, turn), assistant_only_loss=True)

@@ -1,4 +1,4 @@
-"""Answers that match a pattern."""
+"""Regular-expression reward."""
 
 from __future__ import annotations
 
@@ -11,23 +11,23 @@ from lmray.rewards.base import Answered, Reward
 
 
 class Regex(Reward):
-    """1 for an answer in which a regular expression is found, else 0."""
+    """1 if a regular expression is found in the completion, else 0."""
 
     pattern: str
-    """As Python's `re` has it; `.` is a line break, too. `^` and `$` are the answer's ends. A pattern that names a
-    reasoning marker such as `</think>` is matched against the whole completion, others against the final answer."""
+    """Regular expression in Python's `re` syntax. `.` also matches a line break; `^` and `$` match at the ends of the
+    text. A pattern that contains a reasoning marker such as `</think>` is matched against the full completion, others
+    against the final answer."""
 
     @field_validator("pattern")
     @classmethod
-    def _is_pattern(cls, value: str):
+    def _check_pattern(cls, value: str):
         try:
             re.compile(value, re.DOTALL)
         except re.error as error:
-            raise ValueError(f"is no regular expression: {error}") from None
+            raise ValueError(f"is not a valid regular expression: {error}") from None
         return value
 
-    def score(self, answer: Answered) -> float:
-        names_block = any(token in self.pattern.replace("\\", "") for token in MARKER_TOKENS)
-        return float(
-            re.search(self.pattern, answer.text if names_block else answer.final_answer, re.DOTALL) is not None
-        )
+    def score(self, completion: Answered) -> float:
+        has_marker = any(token in self.pattern.replace("\\", "") for token in MARKER_TOKENS)
+        text = completion.text if has_marker else completion.final_answer
+        return float(re.search(self.pattern, text, re.DOTALL) is not None)

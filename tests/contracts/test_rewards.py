@@ -1,4 +1,4 @@
-"""What every reward keeps to: a finite number for each answer, in their order, whatever they hold."""
+"""Contract of all rewards: one finite number per completion, in order, whatever the text."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ SETTINGS = {
 ODD = ["", "red", '{"red": 1}', "\ud83d" + "\ude00", "[" * 5000, "\x00", "赤" * 400, "null", "NaN", "{" * 3]
 
 
-@pytest.mark.parametrize("name", [one for one in REWARDS.names() if SETTINGS.get(one, {}) is not None])
-def test_every_answer_gets_a_finite_number_in_its_place(name):
+@pytest.mark.parametrize("name", [name for name in REWARDS.names() if SETTINGS.get(name, {}) is not None])
+def test_every_completion_gets_a_finite_reward_in_order(name):
     reward = REWARDS.load(name)(**SETTINGS.get(name, {}))
     reward.check(storage=None)
     score = reward.start(storage=None, device="cpu")
     turns = ({"role": "user", "content": "which?"}, {"role": "assistant", "content": ODD[2]})
-    answers = [Answered(Example(turns, "data:1"), text, len(text)) for text in ODD]
-    found = list(score(answers))
-    assert len(found) == len(answers) and all(map(math.isfinite, found))
-    assert list(score(answers[::-1])) == found[::-1] and list(score([])) == []
-    assert len({*found}) > 1, "no answer is better than another"
+    completions = [Answered(Example(turns, "data:1"), text, len(text)) for text in ODD]
+    rewards = list(score(completions))
+    assert len(rewards) == len(completions) and all(map(math.isfinite, rewards))
+    assert list(score(completions[::-1])) == rewards[::-1] and list(score([])) == []
+    assert len({*rewards}) > 1, "all completions got the same reward"

@@ -1,4 +1,4 @@
-"""Pipelines whose jobs only pretend to run, and keep real artifacts."""
+"""Pipelines with fake jobs that register real artifacts."""
 
 from __future__ import annotations
 
@@ -38,13 +38,13 @@ PROMOTE = {"promote": {"artifact": "${steps.train.artifact}", "stage": "producti
 
 
 class Fake:
-    """Pretends to run jobs: another learning rate gives another adapter, and every evaluation measures `score`."""
+    """A fake runner: each learning rate gives a different adapter, and every evaluation returns `score`."""
 
     def __init__(self, root: Path):
         self.root, self.ran, self.lock = root, list[str](), threading.Lock()
         self.score, self.meets = 0.5, dict[str, threading.Barrier]()
         self.before: dict[str, Callable[[], Any]] = {}
-        self.said: list[str] = []
+        self.messages: list[str] = []
 
     def run(self, job: Any, *, anew: bool = False) -> Result:
         step = job.name.rpartition(".")[2]
@@ -56,20 +56,20 @@ class Fake:
         if job.kind == "evaluate":
             metrics = {"eval.exact_match": self.score, "eval.loss": 1.0 - self.score}
             return Result("succeeded", str(run_folder(job)), metrics=metrics)
-        return Result("succeeded", str(run_folder(job)), self._kept(job), {"train.loss": 1.0, "eval.loss": 0.6})
+        return Result("succeeded", str(run_folder(job)), self._register(job), {"train.loss": 1.0, "eval.loss": 0.6})
 
-    def _kept(self, job: Any) -> str:
+    def _register(self, job: Any) -> str:
         folder = self.root / "adapter"
         folder.mkdir(exist_ok=True)
         (folder / "adapter_config.json").write_text(f'{{"rate": {job.train.learning_rate}}}', encoding="utf-8")
         return Artifacts(open_store(job.storage)).keep(job.output.artifact, folder, base={"source": "x"}).ref
 
-    def __call__(self, job: PipelineJob, **more: Any) -> Result:
+    def __call__(self, job: PipelineJob, **options: Any) -> Result:
         """Runs the pipeline in this process."""
         self.ran.clear()
-        self.said.clear()
-        context = LocalContext(run_folder(job), scratch=self.root / "scratch", stop=more.pop("stop", lambda: False))
-        return pipeline(job, context, Surroundings(self.run, say=self.said.append, **more))
+        self.messages.clear()
+        context = LocalContext(run_folder(job), scratch=self.root / "scratch", stop=options.pop("stop", lambda: False))
+        return pipeline(job, context, Surroundings(self.run, say=self.messages.append, **options))
 
 
 @pytest.fixture
@@ -90,5 +90,5 @@ def make(tmp_path):
 
 @pytest.fixture
 def stages(tmp_path):
-    """What each stage of the trained adapter holds."""
+    """Returns the version in each stage of the trained adapter."""
     return lambda: Artifacts(open_store(str(tmp_path / "store"))).stages("colours")

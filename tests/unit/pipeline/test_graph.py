@@ -1,4 +1,4 @@
-"""The graph as people see it, and what fits on a machine."""
+"""Rendering of the graph, step capacity, gate messages and export folders."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.unit.pipeline.conftest import EVALUATE, PROMOTE, TRAIN
 GATE = ["eval.exact_match >= production.eval.exact_match + 0.01"]
 
 
-def test_the_graph_reads_in_80_columns(make):
+def test_text_graph_fits_80_columns(make):
     steps = {f"train-with-a-very-long-name-{index}": {"job": TRAIN} for index in range(4)}
     steps["last"] = {"promote": {"artifact": "colours"}, "after": list(steps)}
     lines = graph_lines(make(steps | {"train": {"job": TRAIN}, "evaluate": {"job": EVALUATE, "gate": GATE}}))
@@ -26,17 +26,17 @@ def test_the_graph_reads_in_80_columns(make):
     assert " 3 last promotes colours to production, after train-with" in text
 
 
-def test_the_picture_has_a_box_a_step_and_an_arrow_for_what_is_needed_directly(make):
+def test_svg_has_a_box_per_step_and_an_edge_per_direct_dependency(make):
     steps = {"train": {"job": TRAIN}, "evaluate": {"job": EVALUATE, "gate": GATE}, "promote": PROMOTE}
-    plain = dump(make(steps))["steps"]
+    tree = dump(make(steps))["steps"]
     records = {"train": StepRecord(SUCCEEDED, seconds=3.0), "evaluate": StepRecord(FAILED), "promote": StepRecord()}
-    svg = ElementTree.fromstring(picture(plain, records, {"train": "../a&b/report.html"}))
+    svg = ElementTree.fromstring(picture(tree, records, {"train": "../a&b/report.html"}))
     assert [one.text for one in svg.iter("text")][:3] == ["train", "train", "succeeded 3.0 s"]
     assert len(list(svg.iter("rect"))) == 3 and len(list(svg.iter("path"))) == 2 * 2
     assert [one.get("href") for one in svg.iter("a")] == ["../a&b/report.html"]
 
 
-def test_steps_share_the_cores_and_gpus_of_a_machine(make):
+def test_capacity_counts_cpus_and_gpus(make):
     def sized(**resources):
         return make({"train": {"job": {**TRAIN, "resources": resources}}}).steps["train"].job
 
@@ -53,16 +53,16 @@ def test_steps_share_the_cores_and_gpus_of_a_machine(make):
     [
         (Verdict("eval.loss <= 1", False, 1.5, 1.0), "does not pass `eval.loss <= 1`: 1.5 against 1"),
         (Verdict("g", True, 0.5, 0.4, "a@1"), "passes `g`: 0.5 against 0.4 by a@1"),
-        (Verdict("g", False, 0.5, None, "a@1"), "does not pass `g`: a@1 was not measured so"),
-        (Verdict("g", False, None, 1.0), "does not pass `g`: nothing against 1"),
+        (Verdict("g", False, 0.5, None, "a@1"), "does not pass `g`: a@1 has no such metric"),
+        (Verdict("g", False, None, 1.0), "does not pass `g`: no value against 1"),
     ],
 )
-def test_a_verdict_has_the_numbers(verdict, text):
+def test_gate_result_text_has_the_numbers(verdict, text):
     assert verdict.text() == text
 
 
-def test_the_folder_of_an_export_is_new_each_time(fake, make, tmp_path):
-    """That of another version, or of a user, is not written into."""
+def test_export_never_overwrites_a_folder(fake, make, tmp_path):
+    """Neither an earlier version's export, which is archived, nor a user's folder."""
     target = tmp_path / "out"
     export = {"export": {"artifact": "${steps.train.artifact}", "folder": str(target), "format": "peft"}}
 
@@ -79,4 +79,4 @@ def test_the_folder_of_an_export_is_new_each_time(fake, make, tmp_path):
     (tmp_path / "mine" / "file").touch()
     export["export"]["folder"] = str(tmp_path / "mine")
     result = fake(steps(0.2))
-    assert result.status == "failed" and "is there already and not empty" in result.details["steps"]["export"]["error"]
+    assert result.status == "failed" and "not empty" in result.details["steps"]["export"]["error"]

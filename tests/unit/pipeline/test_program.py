@@ -1,4 +1,4 @@
-"""Order, side by side, references, gates, going on: with jobs that only pretend to run."""
+"""Ordering, concurrency, references, gates and resume, with fake jobs."""
 
 from __future__ import annotations
 
@@ -18,31 +18,31 @@ STEPS: dict[str, Any] = {"promote": PROMOTE, "evaluate": {"job": EVALUATE, "gate
 
 
 def with_rate(rate: float) -> dict[str, Any]:
-    """The same steps, with another training."""
+    """STEPS with another learning rate."""
     return {**STEPS, "train": {"job": {**TRAIN, "train": {"learning_rate": rate}}}}
 
 
-def test_references_make_the_order_and_a_promotion_waits_for_gates(fake, make, stages):
+def test_references_define_order_and_promotion_waits_for_gates(fake, make, stages):
     result = fake(make(STEPS))
     assert (result.status, fake.ran) == ("succeeded", ["train", "evaluate"])
     steps = result.details["steps"]
     assert list(steps) == ["train", "evaluate", "promote"]
     assert result.artifact == steps["train"]["artifact"] == f"colours@{stages()['production'][:12]}"
     assert result.metrics["eval.exact_match"] == 0.5
-    assert any("nothing is in production yet" in line for line in fake.said)
+    assert any("nothing is in production yet" in line for line in fake.messages)
     json.dumps(result.to_json())
 
 
-def test_a_job_gets_what_the_step_before_gave(fake, make):
+def test_job_receives_outputs_of_its_dependency(fake, make):
     seen = []
     run = fake.run
-    fake.run = lambda job, **how: (seen.append(job), run(job, **how))[1]
+    fake.run = lambda job, **options: (seen.append(job), run(job, **options))[1]
     result = fake(make(STEPS))
     assert seen[1].targets[0].adapter == result.artifact
     assert seen[1].name == "release.evaluate" and seen[1].storage is not None
 
 
-def test_steps_that_do_not_need_each_other_run_side_by_side_as_far_as_allowed(fake, make):
+def test_independent_steps_run_concurrently_within_limits(fake, make):
     both = {name: {"job": TRAIN} for name in ("a", "b")}
     fake.meets = dict.fromkeys(both, threading.Barrier(2))
     assert fake(make(both)).status == "succeeded"
@@ -59,7 +59,7 @@ def test_steps_that_do_not_need_each_other_run_side_by_side_as_far_as_allowed(fa
         assert fake.ran == ["a", "b"] and set(most) == {1}
 
 
-def test_what_is_worse_than_production_fails_and_production_stays(fake, make, stages):
+def test_regression_fails_gate_and_leaves_production(fake, make, stages):
     fake(make(STEPS))
     before, fake.score = stages(), 0.4
     result = fake(make(with_rate(0.1)))
@@ -74,7 +74,8 @@ def test_what_is_worse_than_production_fails_and_production_stays(fake, make, st
         f"colours@{before['production'][:12]}",
     )
     assert any(
-        "does not pass `eval.exact_match >= production.eval.exact_match`: 0.4 against 0.5" in one for one in fake.said
+        "does not pass `eval.exact_match >= production.eval.exact_match`: 0.4 against 0.5" in one
+        for one in fake.messages
     )
     assert fake(make(with_rate(0.1))).status == "failed" and fake.ran == []
     lower = {**with_rate(0.1), "evaluate": {"job": EVALUATE, "gate": ["eval.exact_match >= 0.4", "eval.loss < 1"]}}
@@ -82,14 +83,14 @@ def test_what_is_worse_than_production_fails_and_production_stays(fake, make, st
     assert stages() != before
 
 
-def test_done_steps_stay_done_and_a_passed_gate_stays_passed(fake, make, stages):
+def test_completed_steps_and_passed_gates_are_not_repeated(fake, make, stages):
     stricter = {**STEPS, "evaluate": {"job": EVALUATE, "gate": ["eval.exact_match > production.eval.exact_match"]}}
     assert fake(make(stricter)).status == "succeeded"
     again = fake(make(stricter))
     assert (again.status, fake.ran) == ("already-done", [])
 
 
-def test_a_changed_step_runs_again_with_what_depends_on_it(fake, make):
+def test_changed_step_reruns_with_its_dependents(fake, make):
     steps = {
         **STEPS,
         "other": {"job": {**TRAIN, "output": {"artifact": "others"}}},
@@ -103,7 +104,7 @@ def test_a_changed_step_runs_again_with_what_depends_on_it(fake, make):
 
 
 @pytest.mark.parametrize("killed", ["train", "evaluate"])
-def test_killed_in_a_step_it_goes_on_with_that_step(fake, make, stages, killed):
+def test_resume_after_kill_starts_at_interrupted_step(fake, make, stages, killed):
     class KillError(BaseException):
         pass
 
@@ -120,7 +121,7 @@ def test_killed_in_a_step_it_goes_on_with_that_step(fake, make, stages, killed):
     assert (result.status, result.artifact) == ("succeeded", whole.artifact)
 
 
-def test_a_step_that_fails_ends_the_pipeline_and_those_beside_it_end_first(fake, make):
+def test_failed_step_ends_pipeline_after_running_steps_finish(fake, make):
     steps = {"bad": {"job": TRAIN}, "good": {"job": TRAIN}, "next": {"job": TRAIN, "after": ["good"]}}
 
     def fails():
@@ -135,7 +136,7 @@ def test_a_step_that_fails_ends_the_pipeline_and_those_beside_it_end_first(fake,
     assert fake(make(steps)).status == "succeeded" and fake.ran == ["bad", "next"]
 
 
-def test_asked_to_stop_it_begins_nothing_more(fake, make):
+def test_stop_request_starts_no_further_step(fake, make):
     asked = []
     fake.before["train"] = lambda: asked.append(True)
     result = fake(make(STEPS), stop=lambda: bool(asked))
@@ -150,27 +151,27 @@ def test_asked_to_stop_it_begins_nothing_more(fake, make):
     assert result.details["steps"]["evaluate"]["state"] == "stopped"
 
 
-def test_another_run_under_a_steps_name_is_set_aside_by_the_rules_of_runs(fake, make):
-    run, how = fake.run, []
+def test_conflicting_run_of_a_step_is_restarted(fake, make):
+    run, restarts = fake.run, []
 
     def strict(job, *, anew=False):
-        how.append(anew)
+        restarts.append(anew)
         if not anew:
-            raise ConfigError(f"run `{job.name}`", "is already there with other content", hint=HINT)
+            raise ConfigError(f"run `{job.name}`", "already exists with different settings", hint=HINT)
         return run(job)
 
     fake.run = strict
-    assert fake(make({"train": {"job": TRAIN}})).status == "succeeded" and how == [False, True]
+    assert fake(make({"train": {"job": TRAIN}})).status == "succeeded" and restarts == [False, True]
 
 
-def test_production_without_the_metric_of_a_gate_is_told_before_anything_starts(fake, make):
+def test_gate_on_metric_missing_in_production_fails_before_any_step(fake, make):
     fake(make({"train": {"job": TRAIN}, "promote": PROMOTE}, name="earlier"))
-    with pytest.raises(ConfigError, match="in production was not measured so"):
+    with pytest.raises(ConfigError, match="in production has no such metric"):
         fake(make(STEPS))
     assert fake.ran == []
 
 
-def test_the_report_shows_every_step_and_escapes_what_users_wrote(fake, make):
+def test_report_shows_every_step_and_escapes_user_text(fake, make):
     steps = {"train": {"job": TRAIN}, "evaluate": {"job": EVALUATE}}
     job = make(steps)
 
@@ -186,10 +187,10 @@ def test_the_report_shows_every_step_and_escapes_what_users_wrote(fake, make):
     assert 'href="../release.train/report.html"' in text and text.count("<rect") == 2
 
 
-def test_a_spoilt_record_of_a_step_says_what_to_do(fake, make):
+def test_corrupt_step_record_is_reported(fake, make):
     job = make({"train": {"job": TRAIN}})
     fake(job)
     path = run_folder(job) / "steps" / "train.json"
     path.write_text("[]", encoding="utf-8")
-    with pytest.raises(ArtifactError, match="is no record of a step"):
+    with pytest.raises(ArtifactError, match="not a step record"):
         fake(job)

@@ -1,14 +1,17 @@
-"""Rewards of a user's own."""
+"""Custom reward functions, as a user would write them."""
 
 from __future__ import annotations
 
 
 def number_of_words(completions, **columns):
-    return [len(one.split()) for one in completions]
+    return [len(completion.split()) for completion in completions]
 
 
 def same_topic(completions, prompts, topic):
-    return [float(one == f"{asked}: {its}") for one, asked, its in zip(completions, prompts, topic, strict=True)]
+    return [
+        float(completion == f"{prompt}: {label}")
+        for completion, prompt, label in zip(completions, prompts, topic, strict=True)
+    ]
 
 
 def too_few(completions):

@@ -1,4 +1,4 @@
-"""What rewards see of a completion, and reward functions as people write them for TRL."""
+"""The inputs that rewards receive, and compatibility with reward functions written for TRL."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from lmray.rewards.regex import Regex
 
 PROMPT = [{"role": "system", "content": "Add."}, {"role": "user", "content": "1 + 41?"}]
 EXAMPLE = Example((*PROMPT, {"role": "assistant", "content": "42"}), "rows:1", {"prompt": PROMPT, "task": "sum"})
-ANSWERS = [Answered(EXAMPLE, "42", 2, (7, 2)), Answered(EXAMPLE, "seven", 1, (9,))]
+COMPLETIONS = [Answered(EXAMPLE, "42", 2, (7, 2)), Answered(EXAMPLE, "seven", 1, (9,))]
 
 
 def test_rewards_score_the_final_answer():
@@ -28,18 +28,19 @@ def test_rewards_score_the_final_answer():
 
 def from_messages(prompts, completions, **kwargs):
     return [
-        float(prompt == PROMPT and one[0]["content"] == "42") for prompt, one in zip(prompts, completions, strict=True)
+        float(prompt == PROMPT and completion[0]["content"] == "42")
+        for prompt, completion in zip(prompts, completions, strict=True)
     ]
 
 
 def guarded(completions, **kwargs):
-    return [float(isinstance(one, list) and one[-1].get("content") == "42") for one in completions]
+    return [float(isinstance(completion, list) and completion[-1].get("content") == "42") for completion in completions]
 
 
 def not_applicable(task, completions, **kwargs):
     return [
-        1.0 if kind == "sum" and one[0]["content"] == "42" else None
-        for kind, one in zip(task, completions, strict=True)
+        1.0 if kind == "sum" and completion[0]["content"] == "42" else None
+        for kind, completion in zip(task, completions, strict=True)
     ]
 
 
@@ -49,34 +50,34 @@ async def from_ids(completion_ids, **kwargs):
 
 
 def text_contains(completions):
-    return [float("42" in one) for one in completions]
+    return [float("42" in completion) for completion in completions]
 
 
 def text_length(completions):
-    return [float(len(one) == 2) for one in completions]
+    return [float(len(completion) == 2) for completion in completions]
 
 
 def text_pattern(completions):
-    return [float(bool(re.search(r"\d", one))) for one in completions]
+    return [float(bool(re.search(r"\d", completion))) for completion in completions]
 
 
 def text_equals(completions, expected):
-    return [float(one == wanted) for one, wanted in zip(completions, expected, strict=True)]
+    return [float(completion == wanted) for completion, wanted in zip(completions, expected, strict=True)]
 
 
 def broken(completions):
-    return [one[0]["text"] for one in completions]
+    return [completion[0]["text"] for completion in completions]
 
 
 @pytest.mark.parametrize(
     "function",
     [from_messages, guarded, not_applicable, from_ids, text_contains, text_length, text_pattern, text_equals],
 )
-def test_functions_for_trl_and_for_texts_run_unchanged(function):
+def test_trl_style_and_string_functions_run_unchanged(function):
     score = Python(function=f"{__name__}:{function.__name__}").start(storage=None, device="cpu")
-    assert score(ANSWERS) == score(ANSWERS) == [1.0, 0.0]
+    assert score(COMPLETIONS) == score(COMPLETIONS) == [1.0, 0.0]
 
 
-def test_a_function_that_fails_is_found_by_a_check():
+def test_dry_run_reports_failing_function():
     with pytest.raises(ConfigError, match="failed: KeyError: 'text'"):
         Python(function=f"{__name__}:broken").try_out(EXAMPLE)

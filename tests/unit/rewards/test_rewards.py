@@ -1,4 +1,4 @@
-"""What each reward says of answers, and what it refuses."""
+"""Scores and validation errors of each reward."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from lmray.rewards.regex import Regex
 CALL = {"name": "area", "arguments": {"base": [10], "unit": ["cm", ""]}}
 
 
-def answered(text: str, *, expected: str = "The red one", accepted=None, **columns) -> Answered:
+def make_input(text: str, *, expected: str = "The red one", accepted=None, **columns) -> Answered:
     turns = ({"role": "user", "content": "which?"}, {"role": "assistant", "content": expected})
     return Answered(Example(turns, "data:1", columns, accepted), text, len(text.split()))
 
@@ -45,13 +45,13 @@ def answered(text: str, *, expected: str = "The red one", accepted=None, **colum
     ],
     ids=repr,
 )
-def test_answers_get_what_they_deserve(reward, text, expected):
-    assert reward.score(answered(text)) == expected
+def test_reward_values(reward, text, expected):
+    assert reward.score(make_input(text)) == expected
 
 
-def test_a_call_of_the_right_function_is_worth_what_the_job_says():
+def test_right_function_name_gets_partial_reward():
     right, named, none = (
-        answered(json.dumps(call), accepted=CALL)
+        make_input(json.dumps(call), accepted=CALL)
         for call in (
             {"name": "area", "arguments": {"base": 10}},
             {"name": "area", "arguments": {"base": 11}},
@@ -65,15 +65,15 @@ def test_a_call_of_the_right_function_is_worth_what_the_job_says():
 @pytest.mark.parametrize(
     ("make", "found"),
     [
-        (lambda: Regex(pattern="("), "no regular expression"),
-        (lambda: JsonSchema(json_schema={"type": "thing"}), "no JSON schema"),
-        (lambda: JsonSchema(json_schema={"$ref": "http://127.0.0.1/other"}), "a schema elsewhere"),
-        (lambda: Length(short=5, long=5), "no more than `short`"),
-        (lambda: Python(function="os.system"), "names no function"),
-        (lambda: Endpoint(url="127.0.0.1:80"), "is no address"),
+        (lambda: Regex(pattern="("), "not a valid regular expression"),
+        (lambda: JsonSchema(json_schema={"type": "thing"}), "not a valid JSON schema"),
+        (lambda: JsonSchema(json_schema={"$ref": "http://127.0.0.1/other"}), "external schema"),
+        (lambda: Length(short=5, long=5), "greater than `short`"),
+        (lambda: Python(function="os.system"), "PACKAGE.MODULE:FUNCTION"),
+        (lambda: Endpoint(url="127.0.0.1:80"), "not a valid URL"),
     ],
 )
-def test_settings_that_cannot_be_are_refused(make, found):
+def test_invalid_settings_are_rejected(make, found):
     with pytest.raises(ValueError, match=found):
         make()
 
@@ -82,14 +82,14 @@ def function(name: str) -> Python:
     return Python(function=f"tests.unit.rewards.functions:{name}")
 
 
-def test_a_function_is_given_what_it_asks_for():
-    answers = [answered("which?: t1", topic="t1"), answered("which?: t1", topic="t2")]
+def test_function_receives_the_arguments_it_names():
+    answers = [make_input("which?: t1", topic="t1"), make_input("which?: t1", topic="t2")]
     assert function("same_topic").start(storage=None, device="cpu")(answers) == [1.0, 0.0]
     assert function("number_of_words").start(storage=None, device="cpu")(answers) == [2.0, 2.0]
 
 
-def test_a_function_that_is_none_is_told_before_a_model_is_loaded():
-    for name, found in (("missing", "AttributeError"), ("NUMBER", "is no function but int")):
+def test_check_reports_missing_or_uncallable_function():
+    for name, found in (("missing", "AttributeError"), ("NUMBER", "not a function.*int")):
         with pytest.raises(ConfigError, match=found):
             function(name).check(storage=None)
     with pytest.raises(ConfigError, match="ModuleNotFoundError"):
@@ -98,21 +98,25 @@ def test_a_function_that_is_none_is_told_before_a_model_is_loaded():
 
 @pytest.mark.parametrize(
     ("name", "found"),
-    [("too_few", "1 numbers for 2 answers"), ("not_finite", "returned nan"), ("failing", "RuntimeError: no such word")],
+    [
+        ("too_few", "1 numbers for 2 completions"),
+        ("not_finite", "returned nan"),
+        ("failing", "RuntimeError: no such word"),
+    ],
 )
-def test_a_function_that_fails_is_named(name, found):
+def test_failing_function_is_reported(name, found):
     with pytest.raises(ConfigError, match=found):
-        function(name).start(storage=None, device="cpu")([answered("a"), answered("b")])
+        function(name).start(storage=None, device="cpu")([make_input("a"), make_input("b")])
 
 
 @pytest.fixture
 def scorer():
-    """A server on loopback that gives its `replies` in turn, and remembers what it was sent."""
+    """A loopback server that returns its `replies` in turn and records the requests."""
 
     class Scorer(BaseHTTPRequestHandler):
         def do_POST(self):
             body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-            server.asked.append((self.headers.get("Authorization"), body))
+            server.requests.append((self.headers.get("Authorization"), body))
             status, reply = server.replies.pop(0) if server.replies else (200, None)
             rewards = {"rewards": [float(len(one["answer"])) for one in body["answers"]]}
             content = json.dumps(rewards if reply is None else reply).encode()
@@ -125,44 +129,48 @@ def scorer():
             pass
 
     server = HTTPServer(("127.0.0.1", 0), Scorer)
-    server.asked, server.replies = [], []
+    server.requests, server.replies = [], []
     Thread(target=server.serve_forever, daemon=True).start()
     yield server
     server.shutdown()
     server.server_close()
 
 
-def test_a_server_scores_answers_in_parts_and_is_asked_again_while_it_is_busy(scorer, tmp_path, monkeypatch):
+def test_endpoint_scores_in_batches_and_retries_when_busy(scorer, tmp_path, monkeypatch):
     monkeypatch.setattr(endpoint.time, "sleep", lambda seconds: None)
     (tmp_path / "key").write_text("secret\n")
     scorer.replies += [(503, {}), (200, None)]
     url = f"http://127.0.0.1:{scorer.server_port}/score"
     reward = Endpoint(url=url, api_key_file=str(tmp_path / "key"), batch_size=2)
     reward.check(storage=None)
-    assert reward.start(storage=None, device="cpu")([answered("a"), answered("bb"), answered("ccc")]) == [1.0, 2.0, 3.0]
-    assert [len(body["answers"]) for _, body in scorer.asked] == [2, 2, 1]
-    assert {key for key, _ in scorer.asked} == {"Bearer secret"}
-    assert scorer.asked[0][1]["answers"][0] == {"prompt": "which?", "answer": "a", "expected": "The red one"}
+    assert reward.start(storage=None, device="cpu")([make_input("a"), make_input("bb"), make_input("ccc")]) == [
+        1.0,
+        2.0,
+        3.0,
+    ]
+    assert [len(body["answers"]) for _, body in scorer.requests] == [2, 2, 1]
+    assert {key for key, _ in scorer.requests} == {"Bearer secret"}
+    assert scorer.requests[0][1]["answers"][0] == {"prompt": "which?", "answer": "a", "expected": "The red one"}
 
 
 @pytest.mark.parametrize(
     ("reply", "found"),
     [
         ((400, {"error": "no"}), "HTTP 400"),
-        ((200, {"rewards": [1.0, 2.0]}), "answers"),
-        ((200, {"rewards": ["much"]}), "answers"),
-        ((200, [1.0]), "answers"),
+        ((200, {"rewards": [1.0, 2.0]}), "invalid response"),
+        ((200, {"rewards": ["much"]}), "invalid response"),
+        ((200, [1.0]), "invalid response"),
     ],
 )
-def test_what_is_no_reward_ends_the_run_with_a_reason(scorer, reply, found):
+def test_invalid_endpoint_response_is_an_error(scorer, reply, found):
     scorer.replies.append(reply)
     with pytest.raises(RemoteError, match=found):
-        Endpoint(url=f"http://127.0.0.1:{scorer.server_port}").start(storage=None, device="cpu")([answered("a")])
+        Endpoint(url=f"http://127.0.0.1:{scorer.server_port}").start(storage=None, device="cpu")([make_input("a")])
 
 
-def test_a_server_that_stays_away_is_told(scorer, monkeypatch):
+def test_endpoint_gives_up_after_max_attempts(scorer, monkeypatch):
     monkeypatch.setattr(endpoint.time, "sleep", lambda seconds: None)
     scorer.replies += [(503, {})] * endpoint.TRIES
     with pytest.raises(RemoteError, match="HTTP 503"):
-        Endpoint(url=f"http://127.0.0.1:{scorer.server_port}").start(storage=None, device="cpu")([answered("a")])
-    assert len(scorer.asked) == endpoint.TRIES
+        Endpoint(url=f"http://127.0.0.1:{scorer.server_port}").start(storage=None, device="cpu")([make_input("a")])
+    assert len(scorer.requests) == endpoint.TRIES
