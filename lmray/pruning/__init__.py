@@ -1,1 +1,1 @@
-"""What of a model can be removed, which of it is, and the smaller model that is left."""
+"""Structured pruning: prunable units, importance scores, the mask search, and building the pruned model."""

@@ -1,8 +1,8 @@
-"""Masks on a model that is being trained: the two forms of a masked layer with LoRA.
+"""Mask gates on a model in training: the two forms of a masked LoRA layer.
 
-While weights are tuned, y = (W x) * m + s B A x: what is removed now may still learn, and come back. While masks are
-searched, and whenever the model is measured, y = (W x + s B A x) * m: what will be left (arXiv 2412.14426; the two are
-equal once the rows of B of what is removed are zero, to which `shrink_removed` brings them).
+While weights are tuned, y = (W x) * m + s B A x, so a pruned unit can still learn and be restored. During the mask
+search and in evaluation, y = (W x + s B A x) * m, which is what the pruned model computes (arXiv 2412.14426). The two
+are equal once the rows of B of pruned units are zero, which `apply_group_lasso` brings about.
 
 Shapes: L layers, U units, O outputs of a linear layer.
 """
@@ -25,56 +25,56 @@ HANDLE = "default"
 
 
 class Gates:
-    """Hooks on the gated layers of `model`, which has LoRA on every layer that a unit goes through."""
+    """Forward hooks that apply masks to the gated layers of `model`."""
 
     def __init__(self, model: Any, structure: Structure):
-        """Raises ConfigError where a layer that a unit goes through has no LoRA."""
+        """Raises ConfigError unless every linear layer of a prunable unit has LoRA."""
         self.model, self.structure = model, structure
         self.layers = structure.layers(model)
         self.masks: Masks = all_kept(structure.sizes)
         self.final = False
-        """Whether weights, too, are tuned as the model is measured: nothing that is removed comes back."""
+        """True once the masks are frozen: training then uses the evaluation form, and no pruned unit is restored."""
         self.real_BT: torch.Tensor | None = None
-        """Which tokens of what the model reads are not padding, where that is said."""
-        self._on = True
+        """Mask of the non-padding tokens of the current batch, if known."""
+        self._enabled = True
         self._unit_of: dict[Kind, torch.Tensor] = {}
         for kind in KINDS:
             widths = torch.tensor(structure.sizes.widths(kind))
             self._unit_of[kind] = torch.repeat_interleave(torch.arange(len(widths)), widths)
         check_adapted(self.layers, structure)
-        for number, layer in enumerate(self.layers):
+        for index, layer in enumerate(self.layers):
             for kind in KINDS:
                 for name in structure.layout[kind].gated:
-                    self._hook(linear_in(layer, name), kind, number)
+                    self._register_hooks(linear_in(layer, name), kind, index)
 
-    def _hook(self, adapted: Any, kind: Kind, number: int) -> None:
-        def tuned(module: Any, inputs: Any, output: torch.Tensor) -> torch.Tensor | None:
-            tuning = adapted.training and not self.final
-            return self._masked(output, kind, number) if self._on and tuning else None
+    def _register_hooks(self, adapted: Any, kind: Kind, index: int) -> None:
+        def mask_base_output(module: Any, inputs: Any, output: torch.Tensor) -> torch.Tensor | None:
+            is_tuning = adapted.training and not self.final
+            return self._apply_mask(output, kind, index) if self._enabled and is_tuning else None
 
-        def all_of_it(module: Any, inputs: Any, output: torch.Tensor) -> torch.Tensor | None:
-            whole = self.final or not module.training
-            return self._masked(output, kind, number) if self._on and whole else None
+        def mask_full_output(module: Any, inputs: Any, output: torch.Tensor) -> torch.Tensor | None:
+            masks_all = self.final or not module.training
+            return self._apply_mask(output, kind, index) if self._enabled and masks_all else None
 
-        adapted.base_layer.register_forward_hook(tuned)
-        adapted.register_forward_hook(all_of_it)
+        adapted.base_layer.register_forward_hook(mask_base_output)
+        adapted.register_forward_hook(mask_full_output)
 
-    def _masked(self, output: torch.Tensor, kind: Kind, number: int) -> torch.Tensor:
-        mask_U = self.masks[kind][number].to(output.device)
+    def _apply_mask(self, output: torch.Tensor, kind: Kind, index: int) -> torch.Tensor:
+        mask_U = self.masks[kind][index].to(output.device)
         return output * mask_U[self._unit_of[kind].to(output.device)].to(output.dtype)
 
     @contextmanager
     def off(self) -> Iterator[None]:
-        """Within the block nothing is masked."""
-        self._on = False
+        """Temporarily disables the masks."""
+        self._enabled = False
         try:
             yield
         finally:
-            self._on = True
+            self._enabled = True
 
     @contextmanager
     def reading(self, real_BT: torch.Tensor) -> Iterator[None]:
-        """Within the block the model reads tokens of which `real_BT` are no padding."""
+        """Sets the mask of non-padding tokens for the forward passes within the block."""
         self.real_BT = real_BT
         try:
             yield
@@ -83,59 +83,58 @@ class Gates:
 
     @contextmanager
     def using(self, masks: Masks) -> Iterator[None]:
-        """Within the block other masks, such as soft ones with gradient."""
-        before, self.masks = self.masks, masks
+        """Temporarily applies other masks, such as soft ones that require gradients."""
+        previous, self.masks = self.masks, masks
         try:
             yield
         finally:
-            self.masks = before
+            self.masks = previous
 
 
 def check_adapted(layers: list[Any], structure: Structure) -> None:
-    """Raises ConfigError where a layer that a unit goes through has no LoRA, or one that is no plain product."""
-    for number, layer in enumerate(layers):
+    """Raises ConfigError if a linear layer of a prunable unit has no LoRA, or a variant such as DoRA."""
+    for index, layer in enumerate(layers):
         for kind in KINDS:
             for part in structure.layout[kind].parts:
                 linear = linear_in(layer, part.linear)
                 if not isinstance(linear, LoraLayer) or linear.lora_variant:
-                    found = f"layer {number}: `{part.linear}` has no plain LoRA, and units go through it"
+                    problem = f"layer {index}: `{part.linear}` is pruned, but has no plain LoRA"
                     hint = "`target_modules: all-linear` without `use_dora`"
-                    raise ConfigError("adapter.target_modules", found, hint=hint)
+                    raise ConfigError("adapter.target_modules", problem, hint=hint)
 
 
 @torch.no_grad()
 def shrink_removed(gates: Gates, strength: float) -> float:
-    """Brings the LoRA slices of removed units nearer to zero, exactly zero in the end; returns the sum of their norms
-    before.
+    """Shrinks the LoRA slices of pruned units toward zero; returns the sum of their norms before the update.
 
-    The proximal step of the group lasso: w <- w * max(0, 1 - t / ||w||) for all slices of one unit together, t =
-    `strength` times the share of all removed weights that are of this layer and kind. Infinite `strength` zeroes them.
+    The proximal step of the group lasso: w <- w * max(0, 1 - t / ||w||) over all slices of one unit, where t is
+    `strength` times this layer's and kind's fraction of all pruned weights. An infinite `strength` zeroes them.
     """
     removed = {kind: gates.masks[kind] < 0.5 for kind in KINDS}
     costs = {kind: torch.tensor(gates.structure.sizes.costs(kind)) for kind in KINDS}
-    weights = {kind: (one * costs[kind].to(one.device)).sum(1) for kind, one in removed.items()}
-    total = sum(int(one.sum()) for one in weights.values())
+    weights = {kind: (mask * costs[kind].to(mask.device)).sum(1) for kind, mask in removed.items()}
+    total = sum(int(counts.sum()) for counts in weights.values())
     norms = 0.0
     if total == 0:
         return norms
-    for number, layer in enumerate(gates.layers):
+    for index, layer in enumerate(gates.layers):
         for kind in KINDS:
-            mask_U = removed[kind][number]
+            mask_U = removed[kind][index]
             if not bool(mask_U.any()):
                 continue
-            slices = [_Slices(layer, part, gates.structure) for part in gates.structure.layout[kind].parts]
-            norm_U = torch.stack([one.squared_norms() for one in slices]).sum(0).sqrt()
+            slices = [_LoraSlices(layer, part, gates.structure) for part in gates.structure.layout[kind].parts]
+            norm_U = torch.stack([lora.squared_norms() for lora in slices]).sum(0).sqrt()
             norms += float(norm_U[mask_U.to(norm_U.device)].sum())
-            threshold = strength * float(weights[kind][number]) / total
-            kept_U = (1 - threshold / norm_U.clamp(min=1e-20)).clamp(min=0.0)
-            kept_U = torch.where(mask_U.to(kept_U.device), kept_U, 1.0)
-            for one in slices:
-                one.scale(kept_U)
+            threshold = strength * float(weights[kind][index]) / total
+            scale_U = (1 - threshold / norm_U.clamp(min=1e-20)).clamp(min=0.0)
+            scale_U = torch.where(mask_U.to(scale_U.device), scale_U, 1.0)
+            for lora in slices:
+                lora.scale(scale_U)
     return norms
 
 
-class _Slices:
-    """The LoRA weights of one layer that belong to its units: rows of B, or columns of A."""
+class _LoraSlices:
+    """The LoRA weights of one linear layer that belong to prunable units: rows of B, or columns of A."""
 
     def __init__(self, layer: Any, part: Part, structure: Structure):
         linear = linear_in(layer, part.linear)
@@ -150,19 +149,15 @@ class _Slices:
         unit_of = self.unit_of.to(squares.device)
         return torch.zeros(self.units, device=squares.device).index_add_(0, unit_of, squares)
 
-    def scale(self, kept_U: torch.Tensor) -> None:
-        factors = kept_U[self.unit_of.to(kept_U.device)].to(self.weight.dtype)
+    def scale(self, scale_U: torch.Tensor) -> None:
+        factors = scale_U[self.unit_of.to(scale_U.device)].to(self.weight.dtype)
         factors = factors[:, None] if self.by_row else factors[None]
         if isinstance(self.weight, DTensor):
-            self.weight.mul_(_replicated(factors, self.weight))
-        else:
-            self.weight.mul_(factors)
-
-
-def _replicated(tensor: torch.Tensor, like: DTensor) -> DTensor:
-    return DTensor.from_local(tensor, like.device_mesh, [Replicate()] * like.device_mesh.ndim)
+            mesh = self.weight.device_mesh
+            factors = DTensor.from_local(factors, mesh, [Replicate()] * mesh.ndim)
+        self.weight.mul_(factors)
 
 
 def kept_units(masks: Masks) -> Mapping[Kind, list[list[int]]]:
-    """By kind and layer, the units that are kept, in order."""
+    """Sorted indices of the retained units, by kind and layer."""
     return {kind: [row.nonzero().flatten().tolist() for row in masks[kind] > 0.5] for kind in KINDS}

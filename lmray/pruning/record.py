@@ -1,4 +1,4 @@
-"""`pruning.json`: beside the weights of a pruned model, what was removed, and from which model."""
+"""`pruning.json`, saved with a pruned model: the retained units and the parent model."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ from lmray.pruning.structure import KINDS, Kind, Sizes
 from lmray.storage.files import write_json
 
 KeptUnits = Mapping[Kind, Sequence[Sequence[int]]]
-"""By kind and layer, the units that are kept, in order."""
+"""Sorted indices of the retained units, by kind and layer."""
 
 
 class Counts(Config):
-    """A number of weights."""
+    """A number of weights before and after pruning."""
 
     before: int = Field(ge=1)
     after: int = Field(ge=1)
 
 
 class Parent(Config):
-    """The model that was pruned, as the base of an artifact says it."""
+    """The model that was pruned, in the format of an artifact's `base`."""
 
     source: str
     revision: str | None = None
@@ -34,46 +34,44 @@ class Parent(Config):
 
 
 class Pruning(Config):
-    """What is left of a model: `kept` units of `sizes`, which are the parent's."""
+    """The record of a pruned model: the `kept` units, indexed by the parent's `sizes`."""
 
     shape: Literal["uniform", "padded", "hetero"]
-    """`uniform`: layers keep as many units. `padded`: what is narrower is filled up with zeros. `hetero`: layers of
-    different widths."""
+    """`uniform`: equal layer sizes. `padded`: narrower layers are zero-padded. `hetero`: per-layer widths."""
     asked: float = Field(gt=0, le=1)
-    """The share of prunable weights that was to remain."""
+    """The requested fraction of prunable weights."""
     remaining: float = Field(gt=0, le=1)
-    """The share that does."""
+    """The fraction of prunable weights actually retained."""
     parent: Parent
     prunable: Counts
-    """Of what units are made of; zeros that fill up a `padded` layer are not counted."""
+    """Weights in prunable units, not counting the zeros of a `padded` layer."""
     parameters: Counts
-    """Of the whole model as it lies on disk."""
+    """Parameters of the full model as saved."""
     sizes: Sizes
     kept: dict[Kind, list[list[int]]]
-    """By kind and layer, the units that are kept. A layer of which none is, is not there any more."""
+    """Indices of the retained units, by kind and layer. A layer without any was dropped."""
 
     @model_validator(mode="after")
-    def _is_consistent(self) -> Pruning:
+    def _check_consistency(self) -> Pruning:
         sizes = self.sizes
         if sorted(self.kept) != sorted(KINDS):
-            raise ValueError(f"`kept` holds {', '.join(self.kept) or 'nothing'}, and needs {', '.join(KINDS)}")
+            raise ValueError(f"`kept` holds {', '.join(self.kept) or 'nothing'}, but needs {', '.join(KINDS)}")
         for kind, layers in self.kept.items():
             _check_layers(kind, layers, sizes)
         if self.shape == "uniform":
-            _check_alike(self.kept)
-        left = num_kept(self.kept, sizes)
-        if (self.prunable.before, self.prunable.after) != (sizes.prunable, left):
-            raise ValueError(f"`prunable` is not {sizes.prunable} before and {left} after, as units and sizes say")
+            _check_uniform(self.kept)
+        retained = num_kept(self.kept, sizes)
+        if (self.prunable.before, self.prunable.after) != (sizes.prunable, retained):
+            raise ValueError(f"`prunable` must be {sizes.prunable} before and {retained} after, by `sizes` and `kept`")
         return self
 
     def save(self, folder: Path) -> None:
-        """Beside the weights."""
+        """Writes the record into the model folder."""
         write_json(folder / PRUNING, self.model_dump(mode="json"))
 
     @classmethod
     def beside(cls, folder: Path) -> Pruning | None:
-        """What `save` wrote into `folder`; None for a model that was not pruned. Raises ArtifactError where it cannot
-        be read, or contradicts itself."""
+        """The record in `folder`; None if unpruned. Raises ArtifactError if it is corrupt or inconsistent."""
         path = folder / PRUNING
         if not path.is_file():
             return None
@@ -81,14 +79,16 @@ class Pruning(Config):
             return cls.model_validate_json(path.read_bytes())
         except ValidationError as error:
             hint = "copy the model again, or prune it again"
-            raise ArtifactError(str(path), f"is no record of a pruning: {_first(error)}", hint=hint) from None
+            raise ArtifactError(
+                str(path), f"is not a valid pruning record: {_first_problem(error)}", hint=hint
+            ) from None
 
 
 def record_of(
     sizes: Sizes, kept: KeptUnits, *, shape: str, asked: float, parent: Mapping[str, Any], parameters: Counts
 ) -> Pruning:
-    """The record of keeping units `kept`, of which `asked` was to be kept. Raises ConfigError where it contradicts
-    itself, such as layers that keep different numbers of units under `uniform`."""
+    """The record for the units `kept` and the requested fraction `asked`. Raises ConfigError if it is inconsistent,
+    such as layers of different sizes under `uniform`."""
     prunable = Counts(before=sizes.prunable, after=num_kept(kept, sizes))
     try:
         return Pruning(
@@ -102,11 +102,11 @@ def record_of(
             kept={kind: [list(units) for units in kept[kind]] for kind in KINDS},
         )
     except ValidationError as error:
-        raise ConfigError("method", f"leaves no model: {_first(error)}") from None
+        raise ConfigError("method", f"leaves no valid model: {_first_problem(error)}") from None
 
 
 def num_kept(kept: KeptUnits, sizes: Sizes) -> int:
-    """Prunable weights that units `kept` have."""
+    """The number of prunable weights in the units `kept`."""
     costs = {kind: sizes.costs(kind) for kind in KINDS}
     return sum(costs[kind][unit] for kind in kept for units in kept[kind] for unit in units)
 
@@ -114,26 +114,28 @@ def num_kept(kept: KeptUnits, sizes: Sizes) -> int:
 def _check_layers(kind: Kind, layers: list[list[int]], sizes: Sizes) -> None:
     if len(layers) != sizes.layers:
         raise ValueError(f"`kept.{kind}` has {len(layers)} layers of {sizes.layers}")
-    for number, units in enumerate(layers):
+    for index, units in enumerate(layers):
         if units != sorted(set(units)) or not set(units) <= set(range(sizes.units(kind))):
-            raise ValueError(f"`kept.{kind}` of layer {number} is not in order, or goes beyond {sizes.units(kind)}")
+            raise ValueError(
+                f"`kept.{kind}` of layer {index} is not sorted, or has an index beyond {sizes.units(kind)}"
+            )
     if not any(layers):
         raise ValueError(f"`kept.{kind}` is empty in every layer")
 
 
 def kept_layers(kept: KeptUnits) -> list[int]:
-    """The layers of which anything is kept."""
-    return [number for number, units in enumerate(zip(*(kept[kind] for kind in KINDS), strict=True)) if any(units)]
+    """Indices of the layers that retain any unit."""
+    return [index for index, units in enumerate(zip(*(kept[kind] for kind in KINDS), strict=True)) if any(units)]
 
 
-def _check_alike(kept: KeptUnits) -> None:
+def _check_uniform(kept: KeptUnits) -> None:
     for kind in KINDS:
-        counts = sorted({len(kept[kind][number]) for number in kept_layers(kept)})
+        counts = sorted({len(kept[kind][index]) for index in kept_layers(kept)})
         if len(counts) > 1:
-            raise ValueError(f"`kept.{kind}` has {counts[0]} to {counts[-1]} units a layer, which is not uniform")
+            raise ValueError(f"`kept.{kind}` has {counts[0]} to {counts[-1]} units per layer, which is not uniform")
 
 
-def _first(error: ValidationError) -> str:
-    one = error.errors()[0]
-    where = ".".join(map(str, one["loc"]))
-    return f"{where}: {one['msg']}" if where else one["msg"]
+def _first_problem(error: ValidationError) -> str:
+    problem = error.errors()[0]
+    where = ".".join(map(str, problem["loc"]))
+    return f"{where}: {problem['msg']}" if where else problem["msg"]

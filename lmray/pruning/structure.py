@@ -1,13 +1,13 @@
-"""What can be removed from a decoder layer in one piece, as data: key-value groups with their query heads, and MLP
-channels, one by one or in blocks.
+"""The prunable units of a decoder layer: key-value groups with their query heads, and MLP channels, singly or in
+blocks.
 
-A unit is the smallest thing that is kept or removed. Removing a key-value group takes its rows of `k_proj` and
-`v_proj`, the rows of `q_proj` of the heads that read it, and their columns of `o_proj`; a block of MLP channels takes
-rows of `gate_proj` and `up_proj` and columns of `down_proj`. Both leave the residual stream as wide as it was, and what
-is left is a model of the same architecture.
+A unit is the smallest structure that is retained or pruned. Pruning a key-value group removes its rows of `k_proj` and
+`v_proj`, the rows of `q_proj` of its query heads, and their columns of `o_proj`. Pruning a block of MLP channels
+removes rows of `gate_proj` and `up_proj` and columns of `down_proj`. Neither changes the width of the residual stream
+or the architecture.
 
-Differs from the paper (arXiv 2412.14426) in: its units are dimensions of every head of a layer. Those rotate in pairs
-(arXiv 2104.09864), so that what is masked before the rotation leaks into what is not, and no stock class loads them.
+Differs from the paper (arXiv 2412.14426) in: its units are head dimensions, across all heads of a layer. RoPE rotates
+those in pairs (arXiv 2104.09864), so masked dimensions leak into unmasked ones, and no stock class loads the result.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ import torch
 from peft import PeftModel
 
 from lmray.errors import ConfigError
+from lmray.models.architectures import list_model_types
 from lmray.models.layers import decoder_layers
 
 Kind = Literal["groups", "channels"]
@@ -28,24 +29,23 @@ KINDS: tuple[Kind, ...] = ("groups", "channels")
 
 @dataclass(frozen=True)
 class Part:
-    """One side of a linear layer that a unit goes through."""
+    """One dimension of a linear layer's weight that units are sliced from."""
 
     linear: str
     """Dotted path within the decoder layer."""
     side: Literal["rows", "columns"]
-    """CalibrationRows: of its outputs. Columns: of its inputs."""
+    """`rows`: its outputs. `columns`: its inputs."""
     per: Literal["group", "head", "channel"]
-    """What the side is made of: key-value heads, query heads, or single channels."""
+    """The elements of that dimension: key-value heads, query heads, or single channels."""
 
 
 @dataclass(frozen=True)
 class Layout:
-    """Where the units of one kind lie in a decoder layer."""
+    """The linear layers that make up the units of one kind."""
 
     parts: tuple[Part, ...]
     gated: tuple[str, ...]
-    """The linear layers whose outputs are multiplied by the mask. Where they are zero, so is all that the unit adds to
-    the residual stream."""
+    """Linear layers whose outputs are masked; zeroing them removes the unit's effect on the residual stream."""
 
 
 PATTERN: Mapping[Kind, Layout] = {
@@ -67,16 +67,14 @@ PATTERN: Mapping[Kind, Layout] = {
         gated=("mlp.gate_proj", "mlp.up_proj"),
     ),
 }
-"""Llama's, which most decoders share."""
-LAYOUTS: Mapping[str, Mapping[Kind, Layout]] = dict.fromkeys(
-    ("llama", "mistral", "qwen2", "qwen3", "gemma", "gemma2", "gemma3_text"), PATTERN
-)
-"""By `model_type`. Of another architecture, whose layers have linear layers of the same names, nothing needs saying."""
+"""Llama's layout, which most decoders share."""
+LAYOUTS: Mapping[str, Mapping[Kind, Layout]] = dict.fromkeys(list_model_types("pruning"), PATTERN)
+"""Layouts by `model_type`. Other architectures work without an entry if their linear layers have Llama's names."""
 
 
 @dataclass(frozen=True)
 class Sizes:
-    """Of every decoder layer alike."""
+    """Dimensions of the decoder layers, which are all equal. The field names are keys in `pruning.json`."""
 
     layers: int
     hidden: int
@@ -86,7 +84,7 @@ class Sizes:
     head_dim: int
     channels: int
     block: int
-    """MLP channels of one unit; the last unit has what is left."""
+    """MLP channels per unit; the last unit has the remainder."""
 
     @property
     def blocks(self) -> int:
@@ -97,33 +95,33 @@ class Sizes:
         return self.groups if kind == "groups" else self.blocks
 
     def widths(self, kind: Kind) -> list[int]:
-        """Of every unit: its places in the layers whose outputs are masked."""
+        """Each unit's number of outputs in the gated layers."""
         if kind == "groups":
             return [self.head_dim] * self.groups
         return [min(self.block, self.channels - start) for start in range(0, self.channels, self.block)]
 
     def costs(self, kind: Kind) -> list[int]:
-        """Of every unit: weights that go with it."""
+        """Each unit's number of weights."""
         if kind == "groups":
             return [2 * (1 + self.heads_per_group) * self.head_dim * self.hidden] * self.groups
         return [3 * width * self.hidden for width in self.widths("channels")]
 
     @property
     def prunable(self) -> int:
-        """Weights that all units have together."""
+        """The number of weights in all units."""
         return self.layers * sum(sum(self.costs(kind)) for kind in KINDS)
 
     def places(self, part: Part, kept: Sequence[int]) -> torch.Tensor:
-        """The indices of units `kept` along the side that `part` names."""
+        """The indices of the units `kept` along the dimension of `part`."""
         if part.per == "channel":
             spans = [range(unit * self.block, min((unit + 1) * self.block, self.channels)) for unit in kept]
         else:
             width = self.head_dim * (self.heads_per_group if part.per == "head" else 1)
             spans = [range(unit * width, (unit + 1) * width) for unit in kept]
-        return torch.tensor([place for span in spans for place in span], dtype=torch.long)
+        return torch.tensor([index for span in spans for index in span], dtype=torch.long)
 
     def unit_of(self, part: Part) -> torch.Tensor:
-        """The unit of every place along the side that `part` names."""
+        """The unit of every index along the dimension of `part`."""
         if part.per == "channel":
             return torch.arange(self.channels) // self.block
         width = self.head_dim * (self.heads_per_group if part.per == "head" else 1)
@@ -132,7 +130,7 @@ class Sizes:
 
 @dataclass(frozen=True)
 class Structure:
-    """What can be removed from a model."""
+    """The prunable structure of a model."""
 
     sizes: Sizes
     layout: Mapping[Kind, Layout]
@@ -144,31 +142,31 @@ class Structure:
 
 
 def structure_of(model: Any, *, block: int) -> Structure:
-    """What can be removed from `model`, MLP channels by `block`; needs no weights.
-
-    Raises ConfigError for an architecture that is not described, and for layers that are not alike.
-    """
+    """The prunable structure of `model`, with `block` MLP channels per unit; needs no weights. Raises ConfigError for
+    an unsupported architecture, and for layers of different sizes."""
     base: Any = model.get_base_model() if isinstance(model, PeftModel) else model
     config = base.config.get_text_config()
     if config is not base.config:
-        found = f"`{base.config.model_type}` holds more than a language model, of which parts cannot be cut out"
-        raise ConfigError("method.name", found, allowed=", ".join(LAYOUTS), hint="save its language model by itself")
+        problem = f"`{base.config.model_type}` contains more than a language model, and cannot be pruned"
+        raise ConfigError("method.name", problem, allowed=", ".join(LAYOUTS), hint="save its language model by itself")
     layers = decoder_layers(model)
     layout = LAYOUTS.get(config.model_type, PATTERN)
-    found = [_widths(layer, layout) for layer in layers]
-    if not found or None in found:
-        missing = next((_missing(layer, layout) for layer in layers if _missing(layer, layout)), "decoder layers")
+    widths = [_widths(layer, layout) for layer in layers]
+    if not widths or None in widths:
+        missing = next(
+            (_missing_linears(layer, layout) for layer in layers if _missing_linears(layer, layout)), "decoder layers"
+        )
         raise ConfigError(
             "method.name",
-            f"`{config.model_type}` is not described for pruning: it has no {missing}",
+            f"`{config.model_type}` is not supported for pruning: it has no {missing}",
             allowed=", ".join(LAYOUTS),
-            hint="add its linear layers to LAYOUTS in lmray/pruning/structure.py; fused ones and experts cannot be",
+            hint="add its linear layers to LAYOUTS in lmray/pruning/structure.py; fused and MoE layers are unsupported",
         )
-    if len(set(found)) > 1:
-        raise ConfigError("method.name", "the layers of this model have different widths, as pruned ones do already")
+    if len(set(widths)) > 1:
+        raise ConfigError("method.name", "the layers of this model have different widths; it may already be pruned")
     heads = config.num_attention_heads
     head_dim = getattr(config, "head_dim", None) or config.hidden_size // heads
-    (query, key, channels) = found[0]  # type: ignore[misc]
+    (query, key, channels) = widths[0]  # type: ignore[misc]
     sizes = Sizes(len(layers), config.hidden_size, key // head_dim, query // key, head_dim, channels, block)
     if not 1 <= block <= channels:
         raise ValueError(f"blocks of {block} channels in an MLP of {channels}")
@@ -176,7 +174,7 @@ def structure_of(model: Any, *, block: int) -> Structure:
 
 
 def adds_alone(model: Any, structure: Structure) -> str | None:
-    """The first linear layer that adds to the residual stream though nothing comes in, by its bias; None: no one."""
+    """The first output projection with a bias, which affects the residual stream even if fully pruned; or None."""
     parts = [part for layout in structure.layout.values() for part in layout.parts if part.side == "columns"]
     for layer in structure.layers(model):
         for part in parts:
@@ -186,21 +184,21 @@ def adds_alone(model: Any, structure: Structure) -> str | None:
 
 
 def linear_in(layer: Any, path: str) -> Any:
-    """The module at `path` of a decoder layer; None where there is none."""
-    found: Any = layer
+    """The module at `path` of a decoder layer, or None."""
+    module: Any = layer
     for name in path.split("."):
-        found = getattr(found, name, None)
-    return found
+        module = getattr(module, name, None)
+    return module
 
 
-def _missing(layer: Any, layout: Mapping[Kind, Layout]) -> str:
+def _missing_linears(layer: Any, layout: Mapping[Kind, Layout]) -> str:
     names = [part.linear for kind in layout.values() for part in kind.parts]
     return ", ".join(name for name in names if getattr(linear_in(layer, name), "in_features", None) is None)
 
 
 def _widths(layer: Any, layout: Mapping[Kind, Layout]) -> tuple[int, int, int] | None:
-    """Of queries, keys and MLP; None where a linear layer is missing."""
-    if _missing(layer, layout):
+    """Widths of queries, keys and MLP; None if a linear layer is missing."""
+    if _missing_linears(layer, layout):
         return None
-    query, key = (linear_in(layer, layout["groups"].parts[place].linear).out_features for place in (0, 1))
+    query, key = (linear_in(layer, layout["groups"].parts[index].linear).out_features for index in (0, 1))
     return query, key, linear_in(layer, layout["channels"].parts[0].linear).out_features

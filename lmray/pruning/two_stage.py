@@ -1,4 +1,4 @@
-"""Pruning in two stages, the first: a model is cut before it is tuned. The second is a training job on what is left."""
+"""Two-stage pruning, first stage: prunes a model before fine-tuning. The second stage is an ordinary training job."""
 
 from __future__ import annotations
 
@@ -28,18 +28,19 @@ DEPTH = "depth"
 WAYS = (*IMPORTANCE, DEPTH)
 
 
-def smaller_model(model: Any, way: str, rows: CalibrationRows, *, remaining: float, multiple_of: int = 64) -> Any:
-    """What `way` (one of WAYS) leaves of `model`: at most `remaining` of its prunable weights, the same width in every
-    layer, the MLP's a multiple of `multiple_of`; `depth`: fewer layers. `rows`: calibration rows of training data.
+def smaller_model(model: Any, criterion: str, rows: CalibrationRows, *, remaining: float, multiple_of: int = 64) -> Any:
+    """Prunes `model` by `criterion` (one of CRITERIA) to at most `remaining` of its prunable weights, using calibration
+    `rows`. All layers get the same width, with MLPs a multiple of `multiple_of`; `depth` drops layers instead.
 
-    Raises ConfigError for an unknown way, an architecture that is not described, and a budget too small for it.
+    Raises ConfigError for an unknown criterion, an unsupported architecture, or too small a budget.
     """
-    if way == DEPTH:
+    if criterion == DEPTH:
         return shallower(model, layers_to_keep(block_influence(model, rows), remaining))
-    if way not in IMPORTANCE:
-        raise ConfigError("importance", f"`{way}` is not known", allowed=", ".join(WAYS), hint=did_you_mean(way, WAYS))
+    if criterion not in IMPORTANCE:
+        hint = did_you_mean(criterion, WAYS)
+        raise ConfigError("importance", f"`{criterion}` is unknown", allowed=", ".join(WAYS), hint=hint)
     structure = structure_of(model, block=1)
-    scores = IMPORTANCE[way](model, structure, rows)
+    scores = IMPORTANCE[criterion](model, structure, rows)
     masks = project(
         scores,
         structure.sizes,
@@ -53,12 +54,12 @@ def smaller_model(model: Any, way: str, rows: CalibrationRows, *, remaining: flo
 
 
 def write_pruned(
-    folder: Path, target: Path, way: str, rows: CalibrationRows, *, remaining: float, multiple_of: int = 64
+    folder: Path, target: Path, criterion: str, rows: CalibrationRows, *, remaining: float, multiple_of: int = 64
 ) -> None:
-    """Writes what `way` leaves of the model in `folder` to `target`, with its tokenizer, for plain `from_pretrained`;
-    weights are weighed in float32 and written as they were. Raises what `smaller_model` raises, and ArtifactError for a
-    model that cannot be read."""
+    """Prunes the model in `folder` and saves it with its tokenizer to `target`, for plain `from_pretrained`. Scores in
+    float32 and saves in the original dtype. Raises the errors of `prune_model`, and ArtifactError for an unreadable
+    model."""
     model: Any = load_model(folder, "float32")
-    smaller = smaller_model(model, way, rows, remaining=remaining, multiple_of=multiple_of)
-    round_weights(smaller, stored_dtype(load_config(folder))).save_pretrained(target)
+    pruned = smaller_model(model, criterion, rows, remaining=remaining, multiple_of=multiple_of)
+    round_weights(pruned, stored_dtype(load_config(folder))).save_pretrained(target)
     load_tokenizer(folder, chat=False).save_pretrained(target)

@@ -1,1 +1,1 @@
-"""Shipped fakes: small models and contexts for tests of lmray and of what is built on it."""
+"""Test utilities: tiny models, jobs and fakes, for tests of lmray and of code built on it."""

@@ -1,4 +1,4 @@
-"""A base model small enough to build in a test: it knows bytes and the end of a text, no chat template and no turns."""
+"""A tiny base model for tests: a byte vocabulary and an EOS token, without a chat template."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ END = "<|endoftext|>"
 
 
 def base_tokenizer() -> PreTrainedTokenizerFast:
-    """One token a byte, and one that ends a text."""
+    """One token per byte, and an EOS token."""
     alphabet = sorted(pre_tokenizers.ByteLevel.alphabet())
     vocabulary = {token: index for index, token in enumerate((END, *alphabet))}
     tokenizer = Tokenizer(models.BPE(vocab=vocabulary, merges=[]))
@@ -23,9 +23,9 @@ def base_tokenizer() -> PreTrainedTokenizerFast:
 
 
 def base_model_folder(folder: Path, **changes) -> Path:
-    """Saves such a model, with a row for every token and no more; `changes` go to its config."""
-    facts = {"vocab_size": len(base_tokenizer()), "bos_token_id": None, "eos_token_id": 0, "pad_token_id": None}
-    tiny_model_folder(folder, **{**facts, **changes})
+    """Saves a tiny base model whose embedding has no spare rows; `changes` override its config."""
+    defaults = {"vocab_size": len(base_tokenizer()), "bos_token_id": None, "eos_token_id": 0, "pad_token_id": None}
+    tiny_model_folder(folder, **{**defaults, **changes})
     (folder / "chat_template.jinja").unlink()
     base_tokenizer().save_pretrained(folder)
     return folder

@@ -1,4 +1,4 @@
-"""Small jobs on a tiny model: what tests of programs start from."""
+"""Small jobs on a tiny model, as starting points for tests."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ WORDS = ("red", "green", "blue", "赤", "緑", "青", "one", "two")
 
 
 def tiny_rows(count: int = 24) -> list[dict[str, Any]]:
-    """Questions of different lengths with short answers, in two scripts."""
+    """Prompts of different lengths with short completions, in two scripts."""
     return [
         {
             "prompt": f"say {WORDS[index % len(WORDS)]} " * (1 + index % 3),
@@ -32,13 +32,13 @@ def tiny_rows(count: int = 24) -> list[dict[str, Any]]:
 
 
 def write_jsonl(path: Path, rows: list[dict[str, Any]]) -> Path:
-    """One JSON line a row."""
+    """Writes one JSON line per row."""
     path.write_text("".join(json.dumps(row, ensure_ascii=False) + "\n" for row in rows), encoding="utf-8")
     return path
 
 
 def tiny_job(model: Path, data: Path, storage: Path | str, **changes: Any) -> TrainJob:
-    """LoRA on the model in folder `model` with the rows in `data`; `changes` are dotted keys with `__` for the dot."""
+    """A LoRA job for the folder `model` and the file `data`; `changes` are dotted keys with `__` for the dot."""
     document = Document(
         "tiny job",
         {
@@ -53,11 +53,11 @@ def tiny_job(model: Path, data: Path, storage: Path | str, **changes: Any) -> Tr
             "train": {"per_device_train_batch_size": 4, "learning_rate": 0.01, "max_steps": 6, "save_steps": 2},
         },
     )
-    return _decoded(TrainJob, document, changes)
+    return _decode_with_changes(TrainJob, document, changes)
 
 
 def tiny_generate_job(model: Path, data: Path, storage: Path, **changes: Any) -> GenerateJob:
-    """Greedy answers of the model in folder `model` to the rows in `data`, four to a shard; `changes` as above."""
+    """A greedy batch inference job for `model` and `data`, four rows per shard; `changes` as in `tiny_job`."""
     document = Document(
         "tiny job",
         {
@@ -72,22 +72,22 @@ def tiny_generate_job(model: Path, data: Path, storage: Path, **changes: Any) ->
             "resources": {"cpus_per_worker": 1},
         },
     )
-    return _decoded(GenerateJob, document, changes)
+    return _decode_with_changes(GenerateJob, document, changes)
 
 
-def _decoded(kind: type[J], document: Document, changes: dict[str, Any]) -> J:
+def _decode_with_changes(kind: type[J], document: Document, changes: dict[str, Any]) -> J:
     for key, value in changes.items():
         document = set_value(document, key.split("__"), value, f"change {key}")
     return decode(kind, document)
 
 
 def run_here(job: TrainJob, scratch: Path, *, stop_at: int | None = None) -> Result:
-    """Trains `job` in this process; `stop_at`: asks it to stop after that many steps of this attempt."""
-    asked, home = iter(range(1, 10**9)), run_home(job)
+    """Trains `job` in this process; `stop_at` requests a stop after that many steps of this attempt."""
+    polls, storage = iter(range(1, 10**9)), run_home(job)
     context = LocalContext(
-        home.folder, scratch=scratch, stop=lambda: stop_at is not None and next(asked) >= stop_at, home=home
+        storage.folder, scratch=scratch, stop=lambda: stop_at is not None and next(polls) >= stop_at, home=storage
     )
-    with home.kept(context.patience):
+    with storage.kept(context.patience):
         return train(job, context)
 
 

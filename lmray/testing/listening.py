@@ -1,4 +1,4 @@
-"""A real server on loopback for clients that are not ours, and ports that are free."""
+"""A real HTTP server on loopback for testing third-party clients, and free ports."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ import uvicorn
 
 STARTS_S = 120.0
 PORTS = range(20500, 30000)
-"""Above those that Ray gives its workers, below those that the system gives to whoever asks for any."""
+"""Above Ray's worker ports and below the system's ephemeral ports."""
 NUM_TRIES = 100
 
 
 def free_port() -> int:
-    """One that nobody else is given meanwhile."""
+    """A free port from a range that neither Ray nor the system allocates from."""
     with socket.socket() as probe:
         for port in random.SystemRandom().sample(PORTS, NUM_TRIES):
             with suppress(OSError):
@@ -29,19 +29,19 @@ def free_port() -> int:
 
 
 def is_cut(connection: socket.socket, *, timeout_s: float = 60.0) -> bool:
-    """Whether `connection`, from which nothing is read meanwhile, is reset by the other side."""
-    watch = select.poll()
-    watch.register(connection, 0)  # resets are told in any case
-    return bool(watch.poll(timeout_s * 1000))
+    """True if the peer resets `connection` within `timeout_s`; reads nothing from it."""
+    poller = select.poll()
+    poller.register(connection, 0)  # resets are reported even with an empty event mask
+    return bool(poller.poll(timeout_s * 1000))
 
 
 class _Server(uvicorn.Server):
-    """Says when it listens."""
+    """A uvicorn server that signals when it is listening."""
 
     def __init__(self, app: Any, loop: Any):
-        # Without a configuration of its own for logging, which would close the handlers of others and their streams.
-        told: Any = {"log_config": None, "log_level": "error", "timeout_graceful_shutdown": 5}
-        super().__init__(uvicorn.Config(app, loop=loop, **told))
+        # No logging config: applying one would close other handlers and their streams.
+        options: Any = {"log_config": None, "log_level": "error", "timeout_graceful_shutdown": 5}
+        super().__init__(uvicorn.Config(app, loop=loop, **options))
         self.listens = threading.Event()
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
@@ -51,17 +51,16 @@ class _Server(uvicorn.Server):
 
 @contextmanager
 def listening(app: Any, *, path: str = "", loop: str = "auto") -> Iterator[str]:
-    """The address of `app` while it is served on uvicorn's `loop`, with `path` behind it. Raises TimeoutError where it
-    does not start."""
+    """Serves `app` on uvicorn's `loop`; yields its URL plus `path`. Raises TimeoutError if it does not start."""
     server = _Server(app, loop)
-    with socket.socket() as place:
-        place.bind(("127.0.0.1", 0))
-        thread = threading.Thread(target=server.run, args=([place],), daemon=True)
+    with socket.socket() as listener:
+        listener.bind(("127.0.0.1", 0))
+        thread = threading.Thread(target=server.run, args=([listener],), daemon=True)
         thread.start()
         if not server.listens.wait(STARTS_S):
             raise TimeoutError(f"the server does not listen after {STARTS_S:.0f} s")
         try:
-            yield f"http://127.0.0.1:{place.getsockname()[1]}{path}"
+            yield f"http://127.0.0.1:{listener.getsockname()[1]}{path}"
         finally:
             server.should_exit = True
             thread.join(60)

@@ -1,4 +1,4 @@
-"""Pictures that are not drawn: they take as long as all else that a tiny run does."""
+"""Disables plotting in tests, where it takes as long as the rest of a tiny run."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ PNG = b"\x89PNG\r\n\x1a\n"
 
 
 class Blank:
-    """Stands for a figure and for its axes: takes whatever is drawn, and is saved as the first bytes of a PNG."""
+    """A stub for a figure and its axes: accepts any call, and saves only the PNG signature."""
 
     def __getattr__(self, name: str) -> Any:
         return self
@@ -27,11 +27,11 @@ class Blank:
 
 
 def blank_figure(size: tuple[float, float]) -> tuple[Any, Any]:
-    """In place of `plots._figure`."""
+    """Replaces `plots._figure`."""
     return Blank(), Blank()
 
 
-def draw_nothing(put: Callable[[Any, str, Any], object] = setattr) -> None:
-    """From now on this process draws no picture. `put` sets an attribute, and may put it back."""
-    put(plots, "_figure", blank_figure)
-    put(Figure, "savefig", Blank.savefig)
+def draw_nothing(set_attribute: Callable[[Any, str, Any], object] = setattr) -> None:
+    """Disables plotting in this process. `set_attribute` can be `monkeypatch.setattr`, to undo it later."""
+    set_attribute(plots, "_figure", blank_figure)
+    set_attribute(Figure, "savefig", Blank.savefig)

@@ -1,6 +1,6 @@
-"""Several ranks on one machine without Ray: each a process, as `torchrun` would start it.
+"""Runs several ranks on one machine without Ray, one process each, as `torchrun` would.
 
-Ranks that only train stay for the next job: what a process does for the first time takes longer than a tiny run.
+Training processes are reused for the next job, because their warm-up takes longer than a tiny run.
 """
 
 from __future__ import annotations
@@ -31,101 +31,105 @@ _PROCESSES.set_forkserver_preload(["lmray.train.program", "lmray.train.group"])
 
 
 class RankDiedError(Exception):
-    """A rank that ended without a word."""
+    """A rank exited without returning a result."""
 
 
 class _Rank:
-    """A process that does one act after another."""
+    """A process that runs one function after another."""
 
     def __init__(self):
-        self._pipe, theirs = _PROCESSES.Pipe()
-        self._process = _PROCESSES.Process(target=_be, args=(theirs,), daemon=True)
+        self._pipe, child_pipe = _PROCESSES.Pipe()
+        self._process = _PROCESSES.Process(target=_serve, args=(child_pipe,), daemon=True)
         self._process.start()
-        theirs.close()
+        child_pipe.close()
 
-    def ask(self, place: tuple[int, int, int], act: Callable[..., Any], args: tuple[Any, ...]) -> None:
-        self._pipe.send((place, act, args))
+    def submit(self, placement: tuple[int, int, int], function: Callable[..., Any], args: tuple[Any, ...]) -> None:
+        self._pipe.send((placement, function, args))
 
     def outcome(self, timeout_s: float) -> Any:
         if not self._pipe.poll(timeout_s):
-            raise TimeoutError(f"a rank was not done after {timeout_s:.0f} s")
+            raise TimeoutError(f"a rank did not finish within {timeout_s:.0f} s")
         try:
             return self._pipe.recv()
         except EOFError:
             self._process.join()
             return RankDiedError(f"exit code {self._process.exitcode}")
 
-    def end(self) -> None:
+    def kill(self) -> None:
         self._process.kill()
         self._process.join()
         self._pipe.close()
 
 
-_WAITING: dict[str, list[_Rank]] = defaultdict(list)
-"""Ranks that stayed, by what they do."""
+_IDLE: dict[str, list[_Rank]] = defaultdict(list)
+"""Idle processes, by pool name."""
 
 
-def outcomes(count: int, act: Callable[..., Any], *args: Any, timeout_s: float = 400.0, stay: str = "") -> list[Any]:
-    """What `act(rank, *args)` gave in each of `count` processes with a process group's environment, or the exception
-    that ended it. `act` must be importable. Raises TimeoutError, after ending all of them, where one hangs. `stay`: the
-    processes are used again by acts of the same name, for `act` leaves them as these expect them."""
-    port, whole, waiting = free_port(), False, _WAITING[stay]
-    ranks = [waiting.pop(0) if waiting else _Rank() for _ in range(count)]
+def outcomes(
+    count: int, function: Callable[..., Any], *args: Any, timeout_s: float = 400.0, stay: str = ""
+) -> list[Any]:
+    """The result or exception of `function(rank, *args)` in each of `count` processes with a process group's
+    environment.
+
+    `function` must be importable. If a rank hangs, kills all of them and raises TimeoutError. Calls with the same
+    non-empty `pool` reuse the processes, so they must leave them in a compatible state.
+    """
+    port, is_reusable, idle = free_port(), False, _IDLE[stay]
+    ranks = [idle.pop(0) if idle else _Rank() for _ in range(count)]
     try:
-        for rank, one in enumerate(ranks):
-            one.ask((rank, count, port), act, args)
-        found = [one.outcome(timeout_s) for one in ranks]
-        whole = stay != "" and not any(isinstance(one, Exception) for one in found)
+        for rank, process in enumerate(ranks):
+            process.submit((rank, count, port), function, args)
+        results = [process.outcome(timeout_s) for process in ranks]
+        is_reusable = stay != "" and not any(isinstance(result, Exception) for result in results)
     finally:
-        if whole:
-            waiting[:0] = ranks
+        if is_reusable:
+            idle[:0] = ranks
         else:
-            for one in ranks:
-                one.end()
-    return found
+            for process in ranks:
+                process.kill()
+    return results
 
 
-def _be(pipe: Connection) -> None:
-    gc.freeze()  # what was there before the fork stays: each full collection would go through it
+def _serve(pipe: Connection) -> None:
+    gc.freeze()  # spares each full collection from traversing the objects inherited by the fork
     torch.set_num_threads(1)
     draw_nothing()
-    os.fsync = lambda descriptor: None  # no test has its machine lose power
-    interrupts.FIRST_LOOK_S = interrupts.NEVER_S  # what is asked at a step is asked there, however long the step takes
+    os.fsync = lambda descriptor: None  # no test simulates a power loss
+    interrupts.FIRST_LOOK_S = interrupts.NEVER_S  # stop requests are polled only between steps
     while True:
         try:
-            (rank, count, port), act, args = pipe.recv()
-        except EOFError:  # who asked is gone
+            (rank, count, port), function, args = pipe.recv()
+        except EOFError:  # the parent has exited
             return
         os.environ |= {"RANK": str(rank), "LOCAL_RANK": str(rank), "WORLD_SIZE": str(count)}
         os.environ |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
-        os.environ.setdefault("CUDA_VISIBLE_DEVICES", "")  # on CPUs, unless GPUs are named: a machine may have fewer
+        os.environ.setdefault("CUDA_VISIBLE_DEVICES", "")  # CPU by default: a machine may have fewer GPUs than ranks
         torch.manual_seed(0)
         try:
-            pipe.send(act(rank, *args))
+            pipe.send(function(rank, *args))
         except Exception as error:
             traceback.print_exc()
             pipe.send(error)
-            return  # other ranks notice that a process has ended, where they wait for it
+            return  # exiting unblocks the ranks that wait for this one
 
 
-def run_ranks(count: int, act: Callable[..., Any], *args: Any, stay: str = "") -> list[Any]:
-    """`outcomes`, of which none may be an exception: the first is raised."""
-    found = outcomes(count, act, *args, stay=stay)
-    for one in found:
-        if isinstance(one, Exception):
-            raise one
-    return found
+def run_ranks(count: int, function: Callable[..., Any], *args: Any, stay: str = "") -> list[Any]:
+    """Like `collect_outcomes`, but raises the first exception."""
+    results = outcomes(count, function, *args, stay=stay)
+    for result in results:
+        if isinstance(result, Exception):
+            raise result
+    return results
 
 
 def train_ranks(job: TrainJob, *, stop_at: int | None = None, workers: int | None = None) -> Result:
-    """Trains `job` on its workers, each a process here: as many as it allows, or `workers`. `stop_at`: asks it to
-    stop after that many steps."""
-    stay = "" if job.sharding.name == "deepspeed" else "pytorch"  # it keeps its groups for as long as its process lives
-    return run_ranks(workers or job.resources.workers.max, _train, job, stop_at, stay=stay)[0]
+    """Trains `job` on `workers` processes (default: its maximum). `stop_at` requests a stop after that many steps."""
+    pool = "" if job.sharding.name == "deepspeed" else "pytorch"  # DeepSpeed never releases its process groups
+    return run_ranks(workers or job.resources.workers.max, _train, job, stop_at, stay=pool)[0]
 
 
 def train_until_killed(job: TrainJob, *, step: int) -> list[Any]:
-    """Trains `job` on two ranks, of which the second is killed as it reports `step`: what `outcomes` gives."""
+    """Trains `job` on two ranks and kills rank 1 as it reports `step`; returns the outcome of each rank."""
     return outcomes(2, _train_and_die, job, step)
 
 
@@ -134,17 +138,17 @@ def _train_and_die(rank: int, job: TrainJob, last: int) -> None:
     with torchrun_context(home.folder, home=home) as ctx:
         report = ctx.report
 
-        def dies(step: int, metrics: Any) -> None:
+        def report_or_die(step: int, metrics: Any) -> None:
             if rank == 1 and step == last:
                 os.kill(os.getpid(), signal.SIGKILL)
             report(step, metrics)
 
-        ctx.report = dies
+        ctx.report = report_or_die
         train(job, ctx)
 
 
 def _train(rank: int, job: TrainJob, stop_at: int | None) -> Result:
-    asked, home = iter(range(1, 10**9)), run_home(job)
-    stop = lambda: stop_at is not None and next(asked) >= stop_at  # noqa: E731
+    polls, home = iter(range(1, 10**9)), run_home(job)
+    stop = lambda: stop_at is not None and next(polls) >= stop_at  # noqa: E731
     with torchrun_context(home.folder, stop=stop, home=home) as ctx:
         return train(job, ctx)

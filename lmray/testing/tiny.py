@@ -1,6 +1,6 @@
-"""A model small enough to build in a test: two Llama layers over bytes, with a ChatML template.
+"""A tiny model for tests: two Llama layers over a byte vocabulary, with a ChatML template.
 
-It is saved and loaded like any other folder, so that tests take the same road as users.
+It is saved and loaded like any other model folder, so that tests exercise the same code as users.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ CHATML = (
 
 
 def tiny_tokenizer() -> PreTrainedTokenizerFast:
-    """One token a byte, and ChatML's three special tokens."""
+    """One token per byte, and ChatML's three special tokens."""
     alphabet = sorted(pre_tokenizers.ByteLevel.alphabet())
     vocabulary = {token: index for index, token in enumerate((*SPECIAL, *alphabet))}
     tokenizer = Tokenizer(models.BPE(vocab=vocabulary, merges=[]))
@@ -40,7 +40,7 @@ def tiny_tokenizer() -> PreTrainedTokenizerFast:
 
 def tiny_config(**changes) -> LlamaConfig:
     """Two layers, width 32, four heads over two key-value heads, byte vocabulary."""
-    facts = {
+    defaults = {
         "hidden_size": 32,
         "intermediate_size": 64,
         "num_hidden_layers": 2,
@@ -53,7 +53,7 @@ def tiny_config(**changes) -> LlamaConfig:
         "eos_token_id": 2,
         "pad_token_id": 0,
     }
-    return LlamaConfig(**{**facts, **changes})
+    return LlamaConfig(**{**defaults, **changes})
 
 
 def tiny_model_folder(folder: Path, *, seed: int = 0, **changes) -> Path:
@@ -61,7 +61,7 @@ def tiny_model_folder(folder: Path, *, seed: int = 0, **changes) -> Path:
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
         model = LlamaForCausalLM(tiny_config(**changes))
-        for parameter in model.parameters():  # large enough that greedy text varies and adapters show
+        for parameter in model.parameters():  # large enough that greedy output varies and adapters have an effect
             if parameter.dim() > 1:
                 torch.nn.init.normal_(parameter, std=0.3)
     model.save_pretrained(folder)

@@ -1,4 +1,4 @@
-"""Waiting for something another process does."""
+"""Waiting for a condition that another process fulfills."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ POLL_S = 0.02
 
 
 def wait_until(condition: Callable[[], object], what: str, *, timeout_s: float = 300.0) -> None:
-    """Returns as soon as `condition()` is true. Raises TimeoutError saying `what` did not happen."""
+    """Returns as soon as `condition()` is true. Raises TimeoutError with the description `what`."""
     tick, deadline = threading.Event(), time.monotonic() + timeout_s
     while not condition():
         if time.monotonic() > deadline:
-            raise TimeoutError(f"waited {timeout_s:.0f} s in vain for: {what}")
+            raise TimeoutError(f"timed out after {timeout_s:.0f} s waiting for: {what}")
         tick.wait(POLL_S)

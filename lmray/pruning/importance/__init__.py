@@ -1,1 +1,1 @@
-"""What units are worth before anything is trained, for pruning in two stages: first cut, then tune what is left."""
+"""Importance scores of units before training, for two-stage pruning: prune first, then fine-tune."""

@@ -1,7 +1,7 @@
-"""From the worth of single weights to that of units, comparable over layers and kinds.
+"""Aggregation of per-weight importance into unit scores that are comparable across layers and kinds.
 
-`lmray.pruning.masks.project` keeps the units that are worth most a weight, so that is what a score says. Shapes: L
-decoder layers, U units of a kind in a layer, B rows, T tokens, O outputs and I inputs of a linear layer.
+A score is importance per weight, because that is what `lmray.pruning.masks.project` ranks by. Shapes: L decoder layers,
+U units of a kind in a layer, B sequences, T tokens, O outputs and I inputs of a linear layer.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from torch.utils.hooks import RemovableHandle
 from lmray.pruning.structure import KINDS, Kind, Part, Structure, linear_in
 
 CalibrationRows = Sequence[tuple[torch.Tensor, torch.Tensor]]
-"""Calibration rows of training data: ids and labels (-100 where no loss is taken), [B, T] each, without padding."""
+"""Calibration batches of training data: token ids and labels (-100 if not in the loss), [B, T] each, unpadded."""
 Scores = dict[Kind, torch.Tensor]
-"""[L, U] of each kind, float64: what a weight of a unit is worth on average, 0 or more."""
+"""[L, U] per kind, float64: the mean importance of a unit's weights, 0 or more."""
 
 
 def read_rows(model: Any, rows: CalibrationRows) -> None:
@@ -29,7 +29,7 @@ def read_rows(model: Any, rows: CalibrationRows) -> None:
 
 @contextmanager
 def hooked(handles: Iterable[RemovableHandle]) -> Iterator[None]:
-    """Hooks that are there within the block, and no longer."""
+    """Removes the hooks on exit."""
     try:
         yield
     finally:
@@ -37,31 +37,29 @@ def hooked(handles: Iterable[RemovableHandle]) -> Iterator[None]:
             handle.remove()
 
 
-def unit_scores(model: Any, structure: Structure, worth: Callable[[Any, Part], torch.Tensor | None]) -> Scores:
-    """Scores of all units, from what `worth` says of every weight, [O, I], of the linear layer that a part lies in;
-    None: its weights are not counted."""
+def unit_scores(model: Any, structure: Structure, importance: Callable[[Any, Part], torch.Tensor | None]) -> Scores:
+    """Scores of all units, from the per-weight `importance` [O, I] of each part's linear layer (None: ignored)."""
     scores = {}
     for kind in KINDS:
         costs_U = torch.tensor(structure.sizes.costs(kind), dtype=torch.float64)
         rows = []
         for layer in structure.layers(model):
-            worths_U = torch.zeros_like(costs_U)
+            sums_U = torch.zeros_like(costs_U)
             for part in structure.layout[kind].parts:
-                worths_OI = worth(linear_in(layer, part.linear), part)
-                if worths_OI is not None:
-                    sums = worths_OI.detach().double().cpu().sum(1 if part.side == "rows" else 0)
-                    worths_U.index_add_(0, structure.sizes.unit_of(part), sums)
-            rows.append(worths_U / costs_U)
+                importance_OI = importance(linear_in(layer, part.linear), part)
+                if importance_OI is not None:
+                    sums = importance_OI.detach().double().cpu().sum(1 if part.side == "rows" else 0)
+                    sums_U.index_add_(0, structure.sizes.unit_of(part), sums)
+            rows.append(sums_U / costs_U)
         scores[kind] = torch.stack(rows)
     return scores
 
 
 def relative(scores: Scores, structure: Structure) -> Scores:
-    """`scores` with a mean of 1 over the weights of each layer and kind: for worths that say which units of a layer
-    matter more, and nothing of one layer beside another."""
-    found = {}
+    """Normalizes `scores` to a mean of 1 per weight in each layer and kind, for criteria that are local to a layer."""
+    normalized = {}
     for kind, scores_LU in scores.items():
         costs_U = torch.tensor(structure.sizes.costs(kind), dtype=torch.float64)
         means_L1 = (scores_LU * costs_U).sum(1, keepdim=True) / costs_U.sum()
-        found[kind] = scores_LU / means_L1.clamp(min=1e-30)
-    return found
+        normalized[kind] = scores_LU / means_L1.clamp(min=1e-30)
+    return normalized

@@ -1,4 +1,4 @@
-"""A unit is worth the squared norm of its weights. Needs no data.
+"""Magnitude importance: the squared norm of a unit's weights. Needs no data.
 
 Han et al., "Learning both Weights and Connections for Efficient Neural Networks", arXiv 1506.02626; summed over coupled
 weights as in Ma et al., "LLM-Pruner", arXiv 2305.11627, section 3.2.
@@ -13,5 +13,5 @@ from lmray.pruning.structure import Structure
 
 
 def magnitude(model: Any, structure: Structure, rows: CalibrationRows = ()) -> Scores:
-    """Scores of all units of `model`, relative to their layer and kind."""
+    """Scores of all units of `model`, normalized per layer and kind."""
     return relative(unit_scores(model, structure, lambda linear, part: linear.weight.detach().double() ** 2), structure)

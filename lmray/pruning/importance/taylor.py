@@ -1,7 +1,7 @@
-"""A unit is worth what the loss is expected to change by without it: the first term of its Taylor series.
+"""Taylor importance: the first-order estimate of the change in loss when a unit is removed.
 
 Ma et al., "LLM-Pruner", arXiv 2305.11627, equation 3 to first order: |w * dL/dw|, summed over the coupled weights. L is
-the loss of all calibration rows, so scores of different layers and kinds are in one unit.
+the loss of all calibration rows, so scores of different layers and kinds are comparable.
 """
 
 from __future__ import annotations
@@ -15,24 +15,23 @@ from lmray.pruning.structure import KINDS, Structure, linear_in
 
 
 def taylor(model: Any, structure: Structure, rows: CalibrationRows) -> Scores:
-    """Scores of all units of `model` on calibration `rows`, in nats a supervised token and weight. Parameters are given
-    back as frozen as they came, without gradients."""
+    """Scores in nats per supervised token and weight, on `rows`. Restores `requires_grad` and clears gradients."""
     weights = {
         id(linear_in(layer, part.linear).weight)
         for layer in structure.layers(model)
         for kind in KINDS
         for part in structure.layout[kind].parts
     }
-    frozen = {parameter: parameter.requires_grad for parameter in model.parameters()}
+    original_flags = {parameter: parameter.requires_grad for parameter in model.parameters()}
     try:
-        for parameter in frozen:
+        for parameter in original_flags:
             parameter.requires_grad_(id(parameter) in weights)
             parameter.grad = None
         _backward(model, rows)
         return unit_scores(model, structure, lambda linear, part: (linear.weight.double() * linear.weight.grad).abs())
     finally:
-        for parameter, needed in frozen.items():
-            parameter.requires_grad_(needed)
+        for parameter, requires_grad in original_flags.items():
+            parameter.requires_grad_(requires_grad)
             parameter.grad = None
 
 
@@ -42,6 +41,6 @@ def _backward(model: Any, rows: CalibrationRows) -> None:
     for ids_BT, labels_BT in rows:
         logits = model(input_ids=ids_BT.to(model.device), use_cache=False).logits[:, :-1]
         logits = logits.to(torch.promote_types(logits.dtype, torch.float32))
-        wanted = labels_BT[:, 1:].to(logits.device)
-        loss = torch.nn.functional.cross_entropy(logits.flatten(0, 1), wanted.flatten(), reduction="sum")
+        targets = labels_BT[:, 1:].to(logits.device)
+        loss = torch.nn.functional.cross_entropy(logits.flatten(0, 1), targets.flatten(), reduction="sum")
         (loss / total).backward()

@@ -1,9 +1,8 @@
-"""A unit is worth what it brings into the residual stream: the weights of its columns, each times the norm of what
-comes in there.
+"""Wanda-sp importance: a unit's contribution to the residual stream, as weight magnitude times input activation norm.
 
 Sun et al., "A Simple and Effective Pruning Approach for Large Language Models" (Wanda), arXiv 2306.11695, equation 1;
-for whole structures as in An et al. (FLAP), arXiv 2312.11983, where it is called Wanda-sp: `o_proj` and `down_proj`
-alone are weighed, whose columns the units are. Shapes: L decoder layers, I inputs of a linear layer.
+for whole structures as in An et al. (FLAP), arXiv 2312.11983, where it is called Wanda-sp: only the columns of `o_proj`
+and `down_proj` are scored. Shapes: L decoder layers, I inputs of a linear layer.
 """
 
 from __future__ import annotations
@@ -19,12 +18,11 @@ from lmray.pruning.importance.base import CalibrationRows, Scores, hooked, read_
 from lmray.pruning.structure import KINDS, Kind, Part, Structure, linear_in
 
 Squares = dict[Kind, torch.Tensor]
-"""[L, I] of each kind, float64 on the CPU: of every input of the layers whose columns the units are, the sum of squares
-over tokens."""
+"""[L, I] per kind, float64 on the CPU: the squared inputs of the output projections, summed over tokens."""
 
 
 def wanda_sp(model: Any, structure: Structure, rows: CalibrationRows) -> Scores:
-    """Scores of all units of `model` on calibration `rows`, relative to their layer and kind."""
+    """Scores of all units of `model` on calibration `rows`, normalized per layer and kind."""
     squares = no_inputs(structure)
     with torch.no_grad(), adding_inputs(model, structure, squares):
         read_rows(model, rows)
@@ -32,32 +30,32 @@ def wanda_sp(model: Any, structure: Structure, rows: CalibrationRows) -> Scores:
 
 
 def no_inputs(structure: Structure) -> Squares:
-    """Of no tokens."""
+    """An empty accumulator for `accumulate_inputs`."""
     sizes = structure.sizes
-    widths = {kind: len(sizes.unit_of(_columns(structure, kind))) for kind in KINDS}
+    widths = {kind: len(sizes.unit_of(_output_part(structure, kind))) for kind in KINDS}
     return {kind: torch.zeros(sizes.layers, widths[kind], dtype=torch.float64) for kind in KINDS}
 
 
 @contextmanager
 def adding_inputs(
-    model: Any, structure: Structure, squares: Squares, tokens: Callable[[], torch.Tensor | None] | None = None
+    model: Any, structure: Structure, squares: Squares, token_mask: Callable[[], torch.Tensor | None] | None = None
 ) -> Iterator[None]:
-    """Within the block, what `model` reads is added to `squares`. `tokens` says of which of what it is reading: [B, T]
-    bool; None: of none, as where layers run again for their gradients."""
+    """Adds the squared input activations to `squares` during forward passes. `token_mask` returns the tokens to count,
+    [B, T] bool, or None to skip the pass, as for recomputation under gradient checkpointing."""
 
-    def add(kind: Kind, number: int) -> Callable[..., None]:
+    def make_hook(kind: Kind, index: int) -> Callable[..., None]:
         def hook(module: Any, inputs: tuple[torch.Tensor, ...]) -> None:
-            read_BTI = inputs[0].detach()
-            chosen_BT = tokens() if tokens else torch.ones(read_BTI.shape[:2], dtype=torch.bool)
-            if chosen_BT is not None:
-                read_NI = read_BTI[chosen_BT.to(read_BTI.device)]
-                squares[kind][number] += torch.linalg.vector_norm(read_NI, dim=0, dtype=torch.float64).cpu().square()
+            inputs_BTI = inputs[0].detach()
+            mask_BT = token_mask() if token_mask else torch.ones(inputs_BTI.shape[:2], dtype=torch.bool)
+            if mask_BT is not None:
+                inputs_NI = inputs_BTI[mask_BT.to(inputs_BTI.device)]
+                squares[kind][index] += torch.linalg.vector_norm(inputs_NI, dim=0, dtype=torch.float64).cpu().square()
 
         return hook
 
     handles = [
-        linear_in(layer, _columns(structure, kind).linear).register_forward_pre_hook(add(kind, number))
-        for number, layer in enumerate(structure.layers(model))
+        linear_in(layer, _output_part(structure, kind).linear).register_forward_pre_hook(make_hook(kind, index))
+        for index, layer in enumerate(structure.layers(model))
         for kind in KINDS
     ]
     with hooked(handles):
@@ -66,24 +64,24 @@ def adding_inputs(
 
 @torch.no_grad()
 def scores_of(model: Any, structure: Structure, squares: Squares) -> Scores:
-    """Scores of all units of `model`, plain or with an adapter, which is not counted."""
+    """Scores of all units of `model` from accumulated activations; an adapter's weights are ignored."""
     norms = {
-        linear_in(layer, _columns(structure, kind).linear): squares[kind][number].sqrt()
-        for number, layer in enumerate(structure.layers(model))
+        linear_in(layer, _output_part(structure, kind).linear): squares[kind][index].sqrt()
+        for index, layer in enumerate(structure.layers(model))
         for kind in KINDS
     }
 
-    def worth(linear: Any, part: Part) -> torch.Tensor | None:
+    def importance(linear: Any, part: Part) -> torch.Tensor | None:
         if linear not in norms:
             return None
         weight = getattr(linear, "base_layer", linear).weight
         weight = weight.full_tensor() if isinstance(weight, DTensor) else weight
         return weight.double().abs() * norms[linear].to(weight.device)
 
-    return relative(unit_scores(model, structure, worth), structure)
+    return relative(unit_scores(model, structure, importance), structure)
 
 
-def _columns(structure: Structure, kind: Kind) -> Part:
-    """The part by which units of `kind` come into the residual stream."""
+def _output_part(structure: Structure, kind: Kind) -> Part:
+    """The output projection through which units of `kind` write to the residual stream."""
     (part,) = (part for part in structure.layout[kind].parts if part.side == "columns")
     return part

@@ -1,4 +1,4 @@
-"""Small models to cut, and what they say."""
+"""Small models to prune, and their logits."""
 
 from __future__ import annotations
 
@@ -36,10 +36,10 @@ def logits(model: Any) -> torch.Tensor:
 def save(
     model: Any, structure: Structure, kept: KeptUnits, folder: Path, *, shape: Shape, asked: float = 0.6
 ) -> Pruning:
-    """What is left of `model` and its record, as a run keeps them."""
-    smaller = shrunk(model, structure, kept, shape)
-    counts = Counts(before=num_parameters(model), after=num_parameters(smaller))
+    """Prunes `model` and saves it with its pruning record, as a run does."""
+    pruned = shrunk(model, structure, kept, shape)
+    counts = Counts(before=num_parameters(model), after=num_parameters(pruned))
     record = record_of(structure.sizes, kept, shape=shape, asked=asked, parent=PARENT, parameters=counts)
-    smaller.save_pretrained(folder)
+    pruned.save_pretrained(folder)
     record.save(folder)
     return record

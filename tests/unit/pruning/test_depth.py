@@ -1,4 +1,4 @@
-"""Fewer layers by block influence."""
+"""Depth pruning by block influence."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ CONFIGS = {
 IDS = torch.randint(3, 264, (2, 11), generator=torch.Generator().manual_seed(0))
 
 
-def made(name):
+def make_model(name):
     torch.manual_seed(0)
     model = AutoModelForCausalLM.from_config(CONFIGS[name]).eval()
     for parameter in model.parameters():
@@ -39,8 +39,8 @@ def logits(model):
         return model(IDS).logits
 
 
-def test_influence_is_one_less_the_cosine_of_input_and_output_over_all_tokens():
-    model = made("llama").double()
+def test_influence_is_mean_cosine_distance_of_input_and_output():
+    model = make_model("llama").double()
     rows = [(IDS, IDS), (IDS[:1, :5], IDS[:1, :5])]
     found = block_influence(model, rows)
     inputs, outputs = ([[] for _ in model.model.layers] for _ in range(2))
@@ -56,8 +56,8 @@ def test_influence_is_one_less_the_cosine_of_input_and_output_over_all_tokens():
         assert len(angles) == 27 and found[number] == pytest.approx(sum(angles) / 27, rel=1e-9)
 
 
-def test_a_layer_that_does_nothing_is_the_first_to_go():
-    model = made("llama")
+def test_identity_layer_is_dropped_first():
+    model = make_model("llama")
     with torch.no_grad():
         model.model.layers[2].self_attn.o_proj.weight.zero_()
         model.model.layers[2].mlp.down_proj.weight.zero_()
@@ -68,11 +68,11 @@ def test_a_layer_that_does_nothing_is_the_first_to_go():
 
 
 @pytest.mark.parametrize("name", CONFIGS)
-def test_the_shallower_model_skips_the_layers_and_loads_in_plain_transformers(name, tmp_path):
-    model = made(name)
+def test_dropped_layers_are_skipped_and_model_loads_in_transformers(name, tmp_path):
+    model = make_model(name)
     whole = logits(model)
-    smaller = shallower(model, [0, 3])
-    assert torch.equal(logits(model), whole), "the model it is made of is left alone"
+    pruned = shallower(model, [0, 3])
+    assert torch.equal(logits(model), whole), "the original model is unchanged"
     hooks = [
         model.model.layers[number].register_forward_hook(
             lambda module, inputs, kwargs, output: inputs[0] if inputs else kwargs["hidden_states"], with_kwargs=True
@@ -82,27 +82,27 @@ def test_the_shallower_model_skips_the_layers_and_loads_in_plain_transformers(na
     skipped = logits(model)
     for hook in hooks:
         hook.remove()
-    assert torch.allclose(logits(smaller), skipped, atol=1e-5) and not torch.allclose(whole, skipped, atol=1e-2)
-    smaller.save_pretrained(tmp_path)
-    again = AutoModelForCausalLM.from_pretrained(tmp_path).eval()
-    assert torch.allclose(logits(again), logits(smaller), atol=1e-6)
-    assert again.config.num_hidden_layers == len(again.model.layers) == 2
+    assert torch.allclose(logits(pruned), skipped, atol=1e-5) and not torch.allclose(whole, skipped, atol=1e-2)
+    pruned.save_pretrained(tmp_path)
+    reloaded = AutoModelForCausalLM.from_pretrained(tmp_path).eval()
+    assert torch.allclose(logits(reloaded), logits(pruned), atol=1e-6)
+    assert reloaded.config.num_hidden_layers == len(reloaded.model.layers) == 2
     if getattr(model.config, "layer_types", None):
-        assert again.config.layer_types == [model.config.layer_types[layer] for layer in (0, 3)]
+        assert reloaded.config.layer_types == [model.config.layer_types[layer] for layer in (0, 3)]
 
 
-def test_the_budget_is_kept_and_none_left_is_refused():
+def test_layer_budget_is_met_and_zero_layers_is_rejected():
     influence = [0.9, 0.1, 0.5, 0.2, 0.8, 0.7, 0.3, 0.6, 0.4, 0.95]
     assert layers_to_keep(influence, 0.6) == [0, 2, 4, 5, 7, 9]
     assert layers_to_keep(influence, 0.69) == [0, 2, 4, 5, 7, 9]
     assert layers_to_keep(influence, 1.0) == [*range(10)]
-    with pytest.raises(ConfigError, match=r"0.05 of 10 layers is none of them") as caught:
+    with pytest.raises(ConfigError, match=r"remaining: 0.05 of 10 layers") as caught:
         layers_to_keep(influence, 0.05)
     assert "0.100 to 1" in str(caught.value)
 
 
-def test_padding_and_what_runs_again_have_no_influence():
-    model, real = made("llama"), torch.ones_like(IDS, dtype=torch.bool)
+def test_padding_and_recomputation_add_no_influence():
+    model, real = make_model("llama"), torch.ones_like(IDS, dtype=torch.bool)
     real[:, -2:] = False
     reading = [real, None]
     sums, short = (no_influence(model) for _ in range(2))

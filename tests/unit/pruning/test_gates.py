@@ -1,4 +1,4 @@
-"""The algebra of masked layers with LoRA, and what is left once they are cut."""
+"""Masked LoRA layers, and their equivalence with the pruned model."""
 
 from __future__ import annotations
 
@@ -60,9 +60,9 @@ def adapted(name: str, **changes):
 
 
 def some_masks(structure, *, shape="padded", target=0.6):
-    draw = torch.Generator().manual_seed(1)
+    rng = torch.Generator().manual_seed(1)
     sizes = structure.sizes
-    scores = {kind: torch.randn(sizes.layers, sizes.units(kind), generator=draw) for kind in KINDS}
+    scores = {kind: torch.randn(sizes.layers, sizes.units(kind), generator=rng) for kind in KINDS}
     return project(scores, sizes, target, shape=shape, multiple_of=8)
 
 
@@ -72,7 +72,7 @@ def logits(model) -> torch.Tensor:
 
 
 @pytest.mark.parametrize("name", CONFIGS)
-def test_nothing_removed_is_the_model_itself(name):
+def test_full_masks_do_not_change_logits(name):
     model = adapted(name)
     before = logits(model.eval())
     gates = Gates(model, structure_of(model, block=1))
@@ -84,7 +84,7 @@ def test_nothing_removed_is_the_model_itself(name):
 
 
 @pytest.mark.parametrize("name", CONFIGS)
-def test_the_two_forms_differ_until_the_slices_of_removed_units_are_zero(name):
+def test_both_forms_agree_once_pruned_slices_are_zero(name):
     model = adapted(name)
     gates = Gates(model, structure_of(model, block=1))
     gates.masks = some_masks(gates.structure)
@@ -93,7 +93,7 @@ def test_the_two_forms_differ_until_the_slices_of_removed_units_are_zero(name):
     assert torch.allclose(logits(model.train()), logits(model.eval()), atol=1e-5)
 
 
-def test_what_is_removed_still_gets_a_gradient_while_weights_are_tuned():
+def test_pruned_units_get_gradients_while_tuning():
     model = adapted("llama").train()
     gates = Gates(model, structure_of(model, block=1))
     gates.masks = some_masks(gates.structure)
@@ -103,7 +103,7 @@ def test_what_is_removed_still_gets_a_gradient_while_weights_are_tuned():
     assert removed.any() and (up.grad[removed].abs().sum(1) > 0).all()
 
 
-def test_the_proximal_step_is_exactly_zero_in_the_end_and_leaves_the_kept_ones_alone():
+def test_group_lasso_zeroes_pruned_units_and_leaves_retained_ones():
     model = adapted("llama")
     gates = Gates(model, structure_of(model, block=1))
     gates.masks = some_masks(gates.structure)
@@ -119,14 +119,14 @@ def test_the_proximal_step_is_exactly_zero_in_the_end_and_leaves_the_kept_ones_a
     assert torch.equal(b[~removed], kept_before[0]) and torch.equal(a[:, ~removed], kept_before[1])
 
 
-def test_the_proximal_step_is_that_of_the_group_lasso():
-    """Against its definition, one unit at a time, in float64."""
+def test_proximal_step_matches_group_lasso_definition():
+    """For one unit, in float64."""
     model = adapted("llama")
     gates = Gates(model, structure_of(model, block=4))
     gates.masks = some_masks(gates.structure)
     mlp = gates.layers[0].mlp
     removed = {kind: gates.masks[kind] == 0 for kind in KINDS}
-    cost = {kind: gates.structure.sizes.costs(kind)[0] for kind in KINDS}  # of weights, of units of a kind alike
+    cost = {kind: gates.structure.sizes.costs(kind)[0] for kind in KINDS}  # equal within a kind
     assert cost["groups"] != cost["channels"]
     weights = sum(int(one.sum()) * cost[kind] for kind, one in removed.items())
     share = float(removed["channels"][0].sum()) * cost["channels"] / weights
@@ -149,7 +149,7 @@ def test_the_proximal_step_is_that_of_the_group_lasso():
 
 @pytest.mark.parametrize("shape", ["uniform", "padded"])
 @pytest.mark.parametrize("name", CONFIGS)
-def test_what_is_cut_gives_the_logits_of_what_is_masked_and_loads_in_plain_transformers(name, shape, tmp_path: Path):
+def test_pruned_model_matches_masked_model_and_loads_in_transformers(name, shape, tmp_path: Path):
     model = adapted(name)
     gates = Gates(model, structure_of(model, block=1))
     gates.masks = some_masks(gates.structure, shape=shape)
@@ -157,16 +157,16 @@ def test_what_is_cut_gives_the_logits_of_what_is_masked_and_loads_in_plain_trans
     kept = kept_units(gates.masks)
     with gates.off():
         merged = model.merge_and_unload()
-    smaller = shrunk(merged, structure_of(merged, block=1), kept, shape)
-    assert torch.allclose(logits(smaller), masked, atol=1e-4)
-    smaller.save_pretrained(tmp_path)
-    again = AutoModelForCausalLM.from_pretrained(tmp_path).eval()
-    assert torch.allclose(logits(again), logits(smaller), atol=1e-6)
+    pruned = shrunk(merged, structure_of(merged, block=1), kept, shape)
+    assert torch.allclose(logits(pruned), masked, atol=1e-4)
+    pruned.save_pretrained(tmp_path)
+    reloaded = AutoModelForCausalLM.from_pretrained(tmp_path).eval()
+    assert torch.allclose(logits(reloaded), logits(pruned), atol=1e-6)
     if shape == "uniform":
-        assert again.num_parameters() < merged.num_parameters()
+        assert reloaded.num_parameters() < merged.num_parameters()
 
 
-def test_a_llama_whose_heads_do_not_divide_its_width_is_written_as_a_mistral(tmp_path: Path):
+def test_llama_with_indivisible_heads_is_saved_as_mistral(tmp_path: Path):
     model = adapted("llama")
     gates = Gates(model, structure_of(model, block=1))
     kept = {"groups": [[0, 2, 3]] * 2, "channels": [list(range(40))] * 2}  # 6 heads of 4, width 32
@@ -178,34 +178,34 @@ def test_a_llama_whose_heads_do_not_divide_its_width_is_written_as_a_mistral(tmp
     masked = logits(model.eval())
     with gates.off():
         merged = model.merge_and_unload()
-    smaller = shrunk(merged, structure_of(merged, block=1), kept, "uniform")
-    smaller.save_pretrained(tmp_path)
-    again = AutoModelForCausalLM.from_pretrained(tmp_path).eval()
-    assert type(again).__name__ == "MistralForCausalLM" and again.config.num_attention_heads == 6
-    assert torch.allclose(logits(again), masked, atol=1e-4)
+    pruned = shrunk(merged, structure_of(merged, block=1), kept, "uniform")
+    pruned.save_pretrained(tmp_path)
+    reloaded = AutoModelForCausalLM.from_pretrained(tmp_path).eval()
+    assert type(reloaded).__name__ == "MistralForCausalLM" and reloaded.config.num_attention_heads == 6
+    assert torch.allclose(logits(reloaded), masked, atol=1e-4)
 
 
-def test_a_llama_with_biases_whose_heads_do_not_divide_its_width_cannot_be_written():
+def test_llama_with_biases_and_indivisible_heads_is_rejected():
     model = AutoModelForCausalLM.from_config(LlamaConfig(**COMMON, attention_bias=True))
     kept = {"groups": [[0, 2, 3]] * 2, "channels": [list(range(40))] * 2}
-    with pytest.raises(ConfigError, match="leaves 6 heads, which do not divide the hidden width 32"):
+    with pytest.raises(ConfigError, match="leaves 6 heads, which do not divide the hidden size 32"):
         shrunk(model, structure_of(model, block=1), kept, "uniform")
 
 
-def test_a_layer_without_lora_is_refused():
+def test_layer_without_lora_is_rejected():
     model = adapted("llama", target_modules=["q_proj", "v_proj"])
-    with pytest.raises(ConfigError, match=r"layer 0: `self_attn.k_proj` has no plain LoRA") as caught:
+    with pytest.raises(ConfigError, match=r"layer 0: `self_attn.k_proj` .* no plain LoRA") as caught:
         Gates(model, structure_of(model, block=1))
     assert "all-linear" in str(caught.value)
 
 
-def test_an_architecture_that_is_not_described_says_what_to_add():
+def test_unsupported_architecture_names_missing_layers():
     model = AutoModelForCausalLM.from_config(GPT2Config(n_layer=1, n_head=2, n_embd=8, vocab_size=11))
-    with pytest.raises(ConfigError, match=r"`gpt2` is not described for pruning: it has no self_attn") as caught:
+    with pytest.raises(ConfigError, match=r"`gpt2` is not supported for pruning: it has no self_attn") as caught:
         structure_of(model, block=1)
     assert "LAYOUTS" in str(caught.value)
 
 
-def test_a_block_wider_than_the_mlp_is_refused():
+def test_block_wider_than_mlp_is_rejected():
     with pytest.raises(ValueError, match="blocks of 65 channels in an MLP of 64"):
         structure_of(adapted("llama"), block=65)

@@ -15,26 +15,26 @@ def decide(scores, noise):
     return soften(draw(scores, noise))
 
 
-def test_noise_removes_as_often_as_it_adds():
+def test_gumbel_noise_is_unbiased():
     level = {kind: torch.zeros(200, 500) for kind in KINDS}
     hard = harden(decide(level, torch.Generator().manual_seed(0)))
     assert float(hard["channels"].mean()) == pytest.approx(0.5, abs=0.01)
 
 
-def test_it_says_what_it_is_told_to_and_learns_from_there():
+def test_init_scores_sets_outputs_and_keeps_gradients():
     generator = Generator(SIZES, seed=0)
     wanted = {kind: torch.randn(SIZES.layers, SIZES.units(kind)) for kind in KINDS}
     generator.say(wanted)
-    said = generator()
+    scores = generator()
     for kind in KINDS:
-        torch.testing.assert_close(said[kind], wanted[kind], rtol=1e-4, atol=1e-5)
-    said["channels"].sum().backward()
+        torch.testing.assert_close(scores[kind], wanted[kind], rtol=1e-4, atol=1e-5)
+    scores["channels"].sum().backward()
     steepest = {name: float(one.grad.abs().max()) for name, one in generator.named_parameters() if one.grad is not None}
     assert steepest["heads.channels"] > 1
-    assert max(slope for name, slope in steepest.items() if "encoder" in name) > 0.01, "more than rounding"
+    assert max(slope for name, slope in steepest.items() if "encoder" in name) > 0.01, "larger than rounding errors"
 
 
-def test_equal_seeds_give_equal_scores_and_noise_is_a_function_of_its_seed():
+def test_scores_and_noise_are_deterministic_by_seed():
     one, two = Generator(SIZES, seed=3), Generator(SIZES, seed=3)
     assert all(torch.equal(a, b) for a, b in zip(one().values(), two().values(), strict=True))
     scores = one()

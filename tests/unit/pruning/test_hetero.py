@@ -1,4 +1,4 @@
-"""Layers of different widths on disk: read back with equal logits, and not by what would build them alike."""
+"""Models with per-layer MLP widths: saved and reloaded with equal logits, and rejected by loaders without support."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ KEPT = {"groups": [[0, 1, 3], [2], [0, 3]], "channels": [[0, 5], [1], [0, 1, 2, 
 
 
 @pytest.mark.parametrize("name", CONFIGS)
-def test_what_is_read_back_is_the_padded_model_without_its_zeros(name, tmp_path: Path):
+def test_reloaded_model_equals_padded_model_with_fewer_parameters(name, tmp_path: Path):
     model = make(CONFIGS[name]())
     structure = structure_of(model, block=8)
     padded = shrunk(model, structure, KEPT, "padded")
@@ -56,7 +56,7 @@ def test_what_is_read_back_is_the_padded_model_without_its_zeros(name, tmp_path:
     assert torch.equal(text, padded.generate(IDS[:1], max_new_tokens=8, do_sample=False))
 
 
-def test_widths_are_filled_up_to_what_kernels_like_and_change_nothing():
+def test_padding_widths_to_a_multiple_keeps_logits():
     model = make(CONFIGS["mistral"]())
     structure = structure_of(model, block=8)
     narrow, wide = (shrunk(model, structure, KEPT, "hetero", multiple_of=one) for one in (1, 16))
@@ -64,30 +64,30 @@ def test_widths_are_filled_up_to_what_kernels_like_and_change_nothing():
     assert torch.allclose(logits(wide), logits(narrow), atol=1e-5)
 
 
-def test_a_layer_that_keeps_nothing_has_zeros():
+def test_layer_without_units_of_one_kind_is_zero_padded():
     model = make(CONFIGS["mistral"]())
     kept = {"groups": [[0], [], [1]], "channels": [[0], [1], []]}
-    smaller, padded = (shrunk(model, structure_of(model, block=8), kept, shape) for shape in ("hetero", "padded"))
-    assert torch.allclose(logits(smaller), logits(padded), atol=1e-5)
-    assert smaller.model.layers[2].mlp.up_proj.out_features == 1
+    pruned, padded = (shrunk(model, structure_of(model, block=8), kept, shape) for shape in ("hetero", "padded"))
+    assert torch.allclose(logits(pruned), logits(padded), atol=1e-5)
+    assert pruned.model.layers[2].mlp.up_proj.out_features == 1
 
 
-def test_a_layer_that_keeps_nothing_of_either_kind_is_left_out():
+def test_layer_without_any_units_is_dropped():
     model = make(CONFIGS["mistral"]())
     kept = {"groups": [[0], [], [1, 2]], "channels": [[0], [], [1, 2]]}
-    smaller, padded = (shrunk(model, structure_of(model, block=8), kept, shape) for shape in ("hetero", "padded"))
-    assert torch.allclose(logits(smaller), logits(padded), atol=1e-5)
-    assert [layer.mlp.up_proj.out_features for layer in smaller.model.layers] == [8, 16]
+    pruned, padded = (shrunk(model, structure_of(model, block=8), kept, shape) for shape in ("hetero", "padded"))
+    assert torch.allclose(logits(pruned), logits(padded), atol=1e-5)
+    assert [layer.mlp.up_proj.out_features for layer in pruned.model.layers] == [8, 16]
 
 
-def test_the_type_of_the_weights_is_kept(tmp_path: Path):
+def test_dtype_is_preserved(tmp_path: Path):
     model = make(CONFIGS["mistral"](), torch.bfloat16)
     save(model, structure_of(model, block=8), KEPT, tmp_path, shape="hetero")
     again = load_empty_model(tmp_path)
     assert {parameter.dtype for parameter in again.parameters()} == {torch.bfloat16}
 
 
-def test_the_config_says_every_layer(tmp_path: Path):
+def test_config_describes_every_layer(tmp_path: Path):
     model = make(CONFIGS["llama, tied"]())
     save(model, structure_of(model, block=8), KEPT, tmp_path, shape="hetero")
     written = json.loads((tmp_path / "config.json").read_text())
@@ -98,7 +98,7 @@ def test_the_config_says_every_layer(tmp_path: Path):
     assert not any("ffn_mult" in one["ffn"] for one in written["block_configs"]), "it would be rounded to 256"
 
 
-def test_plain_transformers_refuses_it(tmp_path: Path):
+def test_plain_transformers_rejects_it(tmp_path: Path):
     model = make(CONFIGS["llama, tied"]())
     save(model, structure_of(model, block=8), KEPT, tmp_path, shape="hetero")
     code = "import sys; from transformers import AutoConfig; AutoConfig.from_pretrained(sys.argv[1])"
@@ -108,8 +108,8 @@ def test_plain_transformers_refuses_it(tmp_path: Path):
     assert done.returncode != 0 and "nemotron-nas" in done.stderr
 
 
-def test_it_can_be_cut_again(tmp_path: Path):
-    """Of equal widths, as one layer is: in any shape, and by layers whatever the widths."""
+def test_hetero_model_can_be_pruned_again(tmp_path: Path):
+    """In any shape if its widths are equal, as with a single layer; by depth in any case."""
     model = make(CONFIGS["mistral"]())
     one = {"groups": [[0, 1], [], []], "channels": [[0, 1, 2], [], []]}
     save(model, structure_of(model, block=8), one, tmp_path / "one", shape="hetero")
@@ -124,7 +124,7 @@ def test_it_can_be_cut_again(tmp_path: Path):
     assert fewer.config.mlp_widths == [12, 44] and logits(fewer).isfinite().all()
 
 
-def test_models_that_bring_their_own_code_are_left_to_it(tmp_path: Path):
+def test_model_with_remote_code_uses_its_own_classes(tmp_path: Path):
     model = make(CONFIGS["mistral"]())
     save(model, structure_of(model, block=8), KEPT, tmp_path, shape="hetero")
     path = tmp_path / "config.json"
@@ -132,48 +132,51 @@ def test_models_that_bring_their_own_code_are_left_to_it(tmp_path: Path):
     (tmp_path / "code.py").write_text(
         "from transformers import PretrainedConfig\nclass Theirs(PretrainedConfig):\n    model_type = 'nemotron-nas'\n"
     )
-    with pytest.raises(ArtifactError, match="needs Python code that lies beside its weights"):
+    with pytest.raises(ArtifactError, match="Python code"):
         load_config(tmp_path)
     assert type(load_config(tmp_path, trust_remote_code=True)).__name__ == "Theirs"
 
 
-def test_vllm_is_not_asked_for_it():
+def test_vllm_rejects_it():
     model = make(CONFIGS["mistral"]())
-    smaller = shrunk(model, structure_of(model, block=8), KEPT, "hetero")
-    with pytest.raises(ConfigError, match=r"engine.name: has layers of different widths"):
-        Vllm(max_length=64).check(smaller, {})
+    pruned = shrunk(model, structure_of(model, block=8), KEPT, "hetero")
+    with pytest.raises(ConfigError, match=r"engine.name: .*width"):
+        Vllm(max_length=64).check(pruned, {})
 
 
-def test_memory_is_planned_by_the_mean_width(tmp_path: Path):
+def test_memory_plan_uses_mean_width(tmp_path: Path):
     model = make(CONFIGS["mistral"]())
     save(model, structure_of(model, block=8), KEPT, tmp_path, shape="hetero")
     assert read_shape(tmp_path).intermediate == -(-(12 + 8 + 44) // 3)
 
 
-REFUSED = {
+UNSUPPORTED = {
     "another architecture": lambda: Qwen2Config(**COMMON),
     "biases": lambda: LlamaConfig(**COMMON, attention_bias=True),
     "a window": lambda: MistralConfig(**COMMON, sliding_window=8),
 }
 
 
-@pytest.mark.parametrize("make_config", REFUSED.values(), ids=REFUSED)
-def test_what_the_form_cannot_hold_is_refused(make_config):
+@pytest.mark.parametrize("make_config", UNSUPPORTED.values(), ids=UNSUPPORTED)
+def test_unsupported_configs_are_rejected(make_config):
     model = make(make_config())
-    with pytest.raises(ConfigError, match=r"method.shape: .* cannot have layers of different widths") as said:
+    with pytest.raises(ConfigError, match=r"method.shape: .* cannot have layers of different widths") as caught:
         shrunk(model, structure_of(model, block=8), KEPT, "hetero")
-    assert "`shape: padded`" in str(said.value)
+    assert "`shape: padded`" in str(caught.value)
 
 
-SPOILT = {
-    "a layer missing": (lambda blocks: blocks.pop(), r"says 2 layers of 3"),
-    "no width": (lambda blocks: blocks[1].pop("ffn"), r"layer 1 is none of MLPs"),
-    "another number of heads": (lambda blocks: blocks[2]["attention"].update(n_heads_in_group=4), r"layer 2 is none"),
+CORRUPTIONS = {
+    "a layer missing": (lambda blocks: blocks.pop(), r"2 layers .*3"),
+    "no width": (lambda blocks: blocks[1].pop("ffn"), r"layer 1 is not supported"),
+    "another number of heads": (
+        lambda blocks: blocks[2]["attention"].update(n_heads_in_group=4),
+        r"layer 2 is not supported",
+    ),
     "no attention": (lambda blocks: blocks[0]["attention"].update(no_op=True), r"layer 0 has no attention"),
 }
 
 
-def test_a_config_without_blocks_is_named(tmp_path: Path):
+def test_missing_block_configs_is_reported(tmp_path: Path):
     model = make(CONFIGS["mistral"]())
     save(model, structure_of(model, block=8), KEPT, tmp_path, shape="hetero")
     path = tmp_path / "config.json"
@@ -184,13 +187,13 @@ def test_a_config_without_blocks_is_named(tmp_path: Path):
         load_model(tmp_path, "float32")
 
 
-@pytest.mark.parametrize(("spoil", "said"), SPOILT.values(), ids=SPOILT)
-def test_forms_that_are_not_read_are_named(spoil, said, tmp_path: Path):
+@pytest.mark.parametrize(("corrupt", "message"), CORRUPTIONS.values(), ids=CORRUPTIONS)
+def test_unsupported_block_configs_are_reported(corrupt, message, tmp_path: Path):
     model = make(CONFIGS["mistral"]())
     save(model, structure_of(model, block=8), KEPT, tmp_path, shape="hetero")
     path = tmp_path / "config.json"
     written = json.loads(path.read_text())
-    spoil(written["block_configs"])
+    corrupt(written["block_configs"])
     path.write_text(json.dumps(written))
-    with pytest.raises(ArtifactError, match=said):
+    with pytest.raises(ArtifactError, match=message):
         load_model(tmp_path, "float32")

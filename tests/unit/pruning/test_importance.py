@@ -1,4 +1,4 @@
-"""What units are worth: each score against its definition, unit by unit, in float64."""
+"""Importance scores against their definitions, unit by unit, in float64."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ def model(request):
 
 @pytest.fixture
 def rows():
-    draw = torch.Generator().manual_seed(0)
+    rng = torch.Generator().manual_seed(0)
     made = []
     for length in (7, 12):
-        ids = torch.randint(3, 264, (2, length), generator=draw)
+        ids = torch.randint(3, 264, (2, length), generator=rng)
         labels = ids.clone()
         labels[:, : length // 2] = -100
         made.append((ids, labels))
@@ -45,7 +45,7 @@ def rows():
 
 
 def units(layer):
-    """Of each kind, of each unit: pairs of a linear layer and the index of its weights; columns last."""
+    """By kind and unit: pairs of a linear layer and the index of the unit's weights, the output projection last."""
     groups, channels = [], []
     for unit in range(2):
         query, key = slice(16 * unit, 16 * unit + 16), slice(8 * unit, 8 * unit + 8)
@@ -58,15 +58,15 @@ def units(layer):
     return {"groups": groups, "channels": channels}
 
 
-def expected(model, worth, *, columns_only=False):
-    """[L, U] of each kind from `worth(linear) -> [O, I]`: the mean over all weights of a unit."""
+def expected(model, importance, *, columns_only=False):
+    """[L, U] per kind: the mean of `importance(linear) -> [O, I]` over all weights of a unit."""
     found = {kind: [] for kind in KINDS}
     for layer in model.model.layers:
         for kind, of_kind in units(layer).items():
             found[kind].append(
                 [
                     sum(
-                        float(worth(linear)[place].detach().sum())
+                        float(importance(linear)[place].detach().sum())
                         for linear, place in (unit[-1:] if columns_only else unit)
                     )
                     / sum(linear.weight[place].numel() for linear, place in unit)
@@ -76,7 +76,7 @@ def expected(model, worth, *, columns_only=False):
     return {kind: torch.tensor(rows, dtype=torch.float64) for kind, rows in found.items()}
 
 
-def normalised(scores):
+def normalized(scores):
     costs = {"groups": [1.0, 1.0], "channels": [24.0, 24.0, 16.0]}
     found = {}
     for kind, rows in scores.items():
@@ -93,10 +93,10 @@ def assert_equal(found, wanted):
 
 def test_magnitude_is_the_squared_norm_of_all_weights_of_a_unit(model):
     found = magnitude(model, structure_of(model, block=BLOCK))
-    assert_equal(found, normalised(expected(model, lambda linear: linear.weight.detach() ** 2)))
+    assert_equal(found, normalized(expected(model, lambda linear: linear.weight.detach() ** 2)))
 
 
-def test_wanda_weighs_columns_by_what_comes_in_over_all_rows(model, rows):
+def test_wanda_weights_columns_by_input_norm_over_all_rows(model, rows):
     taken = {}
     for layer in model.model.layers:
         for linear in (layer.self_attn.o_proj, layer.mlp.down_proj):
@@ -111,11 +111,11 @@ def test_wanda_weighs_columns_by_what_comes_in_over_all_rows(model, rows):
         for linear, given in taken.items()
     }
 
-    def worth(linear):
+    def importance(linear):
         return torch.stack([abs(column) * norm for column, norm in zip(linear.weight.T, norms[linear], strict=True)]).T
 
     found = wanda_sp(model, structure_of(model, block=BLOCK), rows)
-    assert_equal(found, normalised(expected(model, worth, columns_only=True)))
+    assert_equal(found, normalized(expected(model, importance, columns_only=True)))
 
 
 def test_taylor_is_the_first_order_change_of_the_mean_loss(model, rows):
@@ -127,16 +127,16 @@ def test_taylor_is_the_first_order_change_of_the_mean_loss(model, rows):
     losses, count = [], 0
     for ids, labels in rows:
         for row, wanted in zip(ids, labels, strict=True):
-            chances = model(row[None]).logits[0].log_softmax(-1)
+            logprobs = model(row[None]).logits[0].log_softmax(-1)
             for place in range(1, len(row)):
                 if wanted[place] != -100:
-                    losses.append(-chances[place - 1, wanted[place]])
+                    losses.append(-logprobs[place - 1, wanted[place]])
                     count += 1
     (sum(losses) / count).backward()
     assert_equal(found, expected(model, lambda linear: (linear.weight * linear.weight.grad).detach().abs()))
 
 
-def test_relative_scores_say_nothing_of_one_layer_beside_another(model):
+def test_normalized_scores_are_invariant_to_layer_scale(model):
     structure = structure_of(model, block=BLOCK)
     before = magnitude(model, structure)
     with torch.no_grad():
@@ -148,7 +148,7 @@ def test_relative_scores_say_nothing_of_one_layer_beside_another(model):
 
 
 @pytest.mark.parametrize("name", SCORES)
-def test_scores_are_projected_as_they_are(name, model, rows):
+def test_projection_retains_highest_scores(name, model, rows):
     structure = structure_of(model, block=1)
     scores = SCORES[name](model, structure, rows)
     masks = project(scores, structure.sizes, 0.6, shape="uniform", multiple_of=8, worth=lambda score: score)
@@ -159,8 +159,8 @@ def test_scores_are_projected_as_they_are(name, model, rows):
             assert len(gone) == 0 or kept.min() >= gone.max()
 
 
-def test_what_a_score_is_worth_decides_between_kinds(model):
-    """Groups worth nothing leave the budget to the MLP; groups worth more than it have it all."""
+def test_importance_decides_between_groups_and_channels(model):
+    """Unimportant groups leave the budget to the MLP; more important ones are all retained."""
     structure = structure_of(model, block=1)
     sizes = structure.sizes
     scores = {"groups": torch.full((2, 2), 1e-6), "channels": torch.full((2, 64), 1.0)}

@@ -13,16 +13,16 @@ SIZES = Sizes(layers=3, hidden=32, groups=4, heads_per_group=2, head_dim=8, chan
 
 
 def random_scores(sizes: Sizes, seed: int = 0) -> dict:
-    draw = torch.Generator().manual_seed(seed)
-    return {kind: torch.randn(sizes.layers, sizes.units(kind), generator=draw) for kind in ("groups", "channels")}
+    rng = torch.Generator().manual_seed(seed)
+    return {kind: torch.randn(sizes.layers, sizes.units(kind), generator=rng) for kind in ("groups", "channels")}
 
 
-def test_everything_kept_is_all_there_is():
+def test_full_masks_retain_everything():
     assert float(remaining(all_kept(SIZES), SIZES)) == 1.0
     assert SIZES.prunable == 3 * (2 * 32 * 32 + 2 * 32 * 64 + 3 * 96 * 32)  # k, v; q, o; gate, up, down
 
 
-def test_the_budget_loss_is_the_log_of_the_ratio_either_way_and_has_a_gradient():
+def test_budget_loss_is_symmetric_log_ratio_with_gradient():
     masks = {kind: one.requires_grad_() for kind, one in all_kept(SIZES).items()}
     loss = budget_loss(masks, SIZES, 0.5)
     assert float(loss.detach()) == pytest.approx(0.6931, abs=1e-4)
@@ -33,32 +33,32 @@ def test_the_budget_loss_is_the_log_of_the_ratio_either_way_and_has_a_gradient()
 
 
 @pytest.mark.parametrize("target", [0.3, 0.6, 0.8, 1.0])
-def test_uniform_masks_keep_at_most_the_budget_and_one_step_more_would_be_too_much(target):
+def test_uniform_masks_are_within_one_step_of_budget(target):
     masks = project(random_scores(SIZES), SIZES, target, shape="uniform", multiple_of=8)
-    found = float(remaining(masks, SIZES))
+    retained = float(remaining(masks, SIZES))
     groups, channels = ({int(row.sum()) for row in masks[kind]} for kind in ("groups", "channels"))
     assert len(groups) == len(channels) == 1 and channels.pop() % 8 == 0
     step = 8 * 3 * 32 * 3 / SIZES.prunable
-    assert found <= target + 1e-6 and (found > target - step or found == pytest.approx(1.0))
+    assert retained <= target + 1e-6 and (retained > target - step or retained == pytest.approx(1.0))
 
 
 @pytest.mark.parametrize("target", [0.25, 0.6, 0.8])
-def test_masks_of_any_shape_come_as_near_as_one_channel(target):
+def test_padded_masks_are_within_one_channel_of_budget(target):
     masks = project(random_scores(SIZES), SIZES, target, shape="padded", multiple_of=8)
-    found = float(remaining(masks, SIZES))
-    assert target - 3 * 32 * 3 / SIZES.prunable < found <= target + 1e-6
+    retained = float(remaining(masks, SIZES))
+    assert target - 3 * 32 * 3 / SIZES.prunable < retained <= target + 1e-6
     assert all((masks[kind].sum(1) >= 1).all() for kind in masks)
 
 
 @pytest.mark.parametrize("target", [0.3, 0.6, 0.8])
-def test_widths_that_differ_are_multiples_and_come_as_near_as_one(target):
+def test_hetero_widths_are_multiples_within_one_step_of_budget(target):
     masks = project(random_scores(SIZES), SIZES, target, shape="hetero", multiple_of=8)
     widths = masks["channels"].sum(1)
     assert (widths % 8 == 0).all() and (widths >= 8).all()
     assert target - 8 * 3 * 32 / SIZES.prunable < float(remaining(masks, SIZES)) <= target + 1e-6
 
 
-def test_the_highest_scores_are_kept():
+def test_highest_scores_are_retained():
     scores = random_scores(SIZES)
     masks = project(scores, SIZES, 0.6, shape="uniform", multiple_of=8)
     for kind, one in masks.items():
@@ -68,7 +68,7 @@ def test_the_highest_scores_are_kept():
 
 
 @pytest.mark.parametrize("shape", ["padded", "hetero"])
-def test_layers_that_matter_more_keep_more(shape):
+def test_more_important_layers_retain_more(shape):
     scores = random_scores(SIZES)
     scores["channels"][1] += 5.0
     masks = project(scores, SIZES, 0.6, shape=shape, multiple_of=8)
@@ -77,13 +77,13 @@ def test_layers_that_matter_more_keep_more(shape):
 
 
 @pytest.mark.parametrize("shape", ["uniform", "padded", "hetero"])
-def test_a_budget_below_one_group_is_refused_with_the_least(shape):
+def test_budget_below_minimum_is_rejected_with_allowed_range(shape):
     with pytest.raises(ConfigError, match=r"method.remaining: 0.05 is less than one") as caught:
         project(random_scores(SIZES), SIZES, 0.05, shape=shape, multiple_of=8)
     assert "to 1" in str(caught.value) and least(SIZES, 8) > 0.05
 
 
-def test_a_width_that_is_no_multiple_is_kept_where_all_of_it_is():
+def test_original_width_is_allowed_even_if_not_a_multiple():
     sizes = Sizes(layers=2, hidden=32, groups=2, heads_per_group=2, head_dim=8, channels=100, block=1)
     scores = {kind: torch.randn(2, sizes.units(kind), generator=torch.manual_seed(0)) for kind in KINDS}
     cut = [project(scores, sizes, share, shape="uniform", multiple_of=64) for share in (1.0, 0.7)]
@@ -91,7 +91,7 @@ def test_a_width_that_is_no_multiple_is_kept_where_all_of_it_is():
     assert counts == [100, 64]
 
 
-def test_layers_of_different_widths_need_no_round_one():
+def test_padded_masks_ignore_multiple_of():
     sizes = Sizes(layers=2, hidden=32, groups=2, heads_per_group=2, head_dim=8, channels=96, block=1)
     padded, uniform = (Budget(sizes, 0.5, shape, multiple_of=64) for shape in ("padded", "uniform"))
     assert padded.least < 0.3 < 0.5 < uniform.least
@@ -101,7 +101,7 @@ def test_layers_of_different_widths_need_no_round_one():
 
 
 @pytest.mark.parametrize("shape", ["uniform", "padded", "hetero"])
-def test_a_layer_that_is_gone_leaves_its_share_to_the_others(shape):
+def test_dropped_layer_leaves_its_budget_to_the_others(shape):
     budget = Budget(SIZES, 0.5, shape, multiple_of=8, layers=2)
     scores = random_scores(SIZES)
     for one in scores.values():
@@ -116,7 +116,7 @@ def test_a_layer_that_is_gone_leaves_its_share_to_the_others(shape):
 
 @pytest.mark.parametrize("shape", ["uniform", "padded", "hetero"])
 @pytest.mark.parametrize("layers", range(1, 81))
-def test_layers_that_are_the_whole_budget_stay_whole(shape, layers):
+def test_layers_that_exactly_fill_the_budget_stay_unpruned(shape, layers):
     """23 / 40 * 40 is less than 23 in floating point."""
     sizes = Sizes(layers=80, hidden=24, groups=2, heads_per_group=1, head_dim=4, channels=8, block=1)
     scores = {kind: torch.zeros(80, sizes.units(kind)) for kind in KINDS}
