@@ -1,1 +1,1 @@
-"""Models: where they come from, in which precision they load, and the few facts the rest of lmray needs of them."""
+"""Models: loading, importing and exporting, chat templates, precision, RoPE scaling and training kernels."""

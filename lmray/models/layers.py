@@ -1,7 +1,7 @@
-"""What is done to a model's decoder layers for the length of a training step: run again instead of kept, compiled.
+"""Gradient checkpointing and `torch.compile` for a model's decoder layers.
 
-Chen et al., "Training Deep Nets with Sublinear Memory Cost", arXiv 1604.06174, section 4: of every layer only its
-inputs are kept, and the rest is computed again when its gradient is taken.
+Chen et al., "Training Deep Nets with Sublinear Memory Cost", arXiv 1604.06174, section 4: only each layer's inputs are
+saved, and its activations are recomputed in the backward pass.
 """
 
 from __future__ import annotations
@@ -15,18 +15,16 @@ from peft import PeftModel
 from transformers.modeling_layers import GradientCheckpointingLayer
 
 BACKEND = "inductor"
-"""What `torch.compile` compiles with."""
 
 
 def decoder_layers(model: torch.nn.Module) -> list[Any]:
-    """The layers of `model` that `transformers` can run again; none where its code knows nothing of it."""
+    """The layers that support gradient checkpointing; empty if the model's code does not."""
     return [module for module in model.modules() if isinstance(module, GradientCheckpointingLayer)]
 
 
 def checkpoint_layers(model: Any, again: Callable[[], AbstractContextManager[object]] | None) -> None:
-    """From now on training keeps the inputs of decoder layers only. `again`: what must hold while one runs again,
-    besides random numbers and autocast, which PyTorch sees to; None where layers are compiled, for then what runs again
-    is part of the compiled code."""
+    """Enables gradient checkpointing. `recompute_context` is entered during recomputation, besides the RNG state and
+    autocast that PyTorch restores. None for compiled layers, whose recomputation is part of the compiled graph."""
     base: Any = model.get_base_model() if isinstance(model, PeftModel) else model
     settings: dict[str, Any] = {"use_reentrant": False}
     if again is not None:
@@ -35,7 +33,7 @@ def checkpoint_layers(model: Any, again: Callable[[], AbstractContextManager[obj
 
 
 class Compiled:
-    """A model's decoder layers, compiled when they first run, for all lengths of rows."""
+    """A model's decoder layers, compiled on first use with dynamic shapes."""
 
     def __init__(self, model: torch.nn.Module):
         self.layers = decoder_layers(model)
@@ -43,8 +41,7 @@ class Compiled:
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """Within the block the layers run compiled; outside, where answers are generated and weights kept, the model
-        is as it was."""
+        """Runs the layers compiled within the block. Outside it, for generation and saving, the model is unchanged."""
         before = [layer._compiled_call_impl for layer in self.layers]
         for layer, call in zip(self.layers, self.calls, strict=True):
             layer._compiled_call_impl = call

@@ -1,4 +1,4 @@
-"""What a LoRA adapter changes of a model's weights: by layer, a product of low rank with its scale in it."""
+"""LoRA deltas: an adapter's weight updates by layer, as low-rank factors with the scale folded in."""
 
 from __future__ import annotations
 
@@ -21,90 +21,90 @@ from lmray.storage.files import write_json
 
 CONFIG, WEIGHTS = "adapter_config.json", "adapter_model.safetensors"
 PREFIX = "base_model.model."
-"""Of layers with an adapter."""
+"""PEFT's prefix of adapted layer names."""
 FACTOR = re.compile(re.escape(PREFIX) + r"(?P<layer>.+)\.lora_(?P<side>[AB])\.weight")
 Changes = Mapping[str, LowRank]
 
 
 def factors_of(tensors: Mapping[str, torch.Tensor], where: str) -> dict[str, LowRank]:
-    """By layer, B and A as they are trained. `tensors` have PEFT's names. Raises ArtifactError for what is neither."""
+    """Unscaled B and A by layer, from tensors under PEFT's names. Raises ArtifactError for any other tensor."""
     sides: dict[str, dict[str, torch.Tensor]] = {}
     for name, tensor in tensors.items():
         match = FACTOR.fullmatch(name)
         if match is None or tensor.dim() != 2:
-            raise ArtifactError(where, f"`{name}` is no factor of a linear layer's LoRA")
+            raise ArtifactError(where, f"`{name}` is not a LoRA factor of a linear layer")
         sides.setdefault(match["layer"], {})[match["side"]] = tensor
-    for layer, both in sides.items():
-        if len(both) < 2 or both["B"].shape[1] != len(both["A"]):
-            raise ArtifactError(where, f"the factors of `{layer}` do not fit each other")
-    return {layer: LowRank(both["B"], both["A"]) for layer, both in sides.items()}
+    for layer, pair in sides.items():
+        if len(pair) < 2 or pair["B"].shape[1] != len(pair["A"]):
+            raise ArtifactError(where, f"the factors of `{layer}` do not match")
+    return {layer: LowRank(pair["B"], pair["A"]) for layer, pair in sides.items()}
 
 
 def scaled(factors: Changes, config: Mapping[str, Any]) -> dict[str, LowRank]:
-    """The change that trained `factors` are, by the scales of PEFT's `config`, in float32."""
+    """The deltas of `factors` in float32, with the scales from PEFT's `config`."""
     return {
-        layer: LowRank(one.b_Or.float() * _scale(layer, one.rank, config), one.a_rI.float())
-        for layer, one in factors.items()
+        layer: LowRank(delta.b_Or.float() * _get_scale(layer, delta.rank, config), delta.a_rI.float())
+        for layer, delta in factors.items()
     }
 
 
-def _scale(layer: str, rank: int, config: Mapping[str, Any]) -> float:
-    own = config.get("alpha_pattern") or {}
-    alpha = own.get(get_pattern_key(list(own), layer), config["lora_alpha"])
+def _get_scale(layer: str, rank: int, config: Mapping[str, Any]) -> float:
+    alpha_pattern = config.get("alpha_pattern") or {}
+    alpha = alpha_pattern.get(get_pattern_key(list(alpha_pattern), layer), config["lora_alpha"])
     return alpha / (math.sqrt(rank) if config.get("use_rslora") else rank)
 
 
 def read_changes(folder: Path) -> dict[str, LowRank]:
-    """Those of the adapter in `folder`."""
+    """The deltas of the adapter in `folder`."""
     config = json.loads((folder / CONFIG).read_text(encoding="utf-8"))
     return scaled(factors_of(load_file(folder / WEIGHTS), str(folder / WEIGHTS)), config)
 
 
-def write_changes(folder: Path, changes: Changes, config: Mapping[str, Any]) -> None:
-    """Writes `changes` as an adapter in PEFT's layout, of one rank everywhere, which every server of adapters takes:
-    smaller ranks are filled up with zeros. `config`: PEFT's, as JSON types, of an adapter on the same layers."""
-    rank = max(one.rank for one in changes.values())
-    own = {"r": rank, "lora_alpha": rank, "rank_pattern": {}, "alpha_pattern": {}, "use_rslora": False}
+def write_changes(folder: Path, deltas: Changes, config: Mapping[str, Any]) -> None:
+    """Writes `deltas` as a PEFT adapter, zero-padded to a uniform rank, which every LoRA server supports. `config`: the
+    PEFT config, as JSON, of an adapter on the same layers."""
+    rank = max(delta.rank for delta in deltas.values())
+    overrides = {"r": rank, "lora_alpha": rank, "rank_pattern": {}, "alpha_pattern": {}, "use_rslora": False}
     folder.mkdir(parents=True, exist_ok=True)
-    write_json(folder / CONFIG, {**config, **own})
+    write_json(folder / CONFIG, {**config, **overrides})
     tensors = {}
-    for layer, one in changes.items():
-        more = rank - one.rank
-        sides = {"A": pad(one.a_rI, (0, 0, 0, more)), "B": pad(one.b_Or, (0, more))}
+    for layer, delta in deltas.items():
+        padding = rank - delta.rank
+        sides = {"A": pad(delta.a_rI, (0, 0, 0, padding)), "B": pad(delta.b_Or, (0, padding))}
         tensors |= {f"{PREFIX}{layer}.lora_{side}.weight": tensor for side, tensor in sides.items()}
     save_tensors(tensors, folder / WEIGHTS)
 
 
-def packed(changes: Changes, dtype: torch.dtype = torch.float32) -> bytes:
-    """`changes` as they are sent: safetensors, in `dtype`."""
+def packed(deltas: Changes, dtype: torch.dtype = torch.float32) -> bytes:
+    """The deltas as safetensors bytes in `dtype`, for sending."""
     sides = {
-        f"{layer}.{side}": tensor for layer, one in changes.items() for side, tensor in zip("BA", one, strict=True)
+        f"{layer}.{side}": tensor for layer, delta in deltas.items() for side, tensor in zip("BA", delta, strict=True)
     }
     return save({name: tensor.detach().to("cpu", dtype).contiguous() for name, tensor in sides.items()})
 
 
 def unpacked(content: bytes) -> dict[str, LowRank]:
-    """What `packed` gave `content` of; nothing for nothing."""
+    """The inverse of `serialize_deltas`; empty for empty `content`."""
     tensors = {name: tensor.float() for name, tensor in load(content).items()} if content else {}
     return {
         name[:-2]: LowRank(tensor, tensors[f"{name[:-2]}.A"]) for name, tensor in tensors.items() if name[-1] == "B"
     }
 
 
-def norm(changes: Changes) -> float:
-    """Of all of it together, as of one long vector (Frobenius), without any of the products."""
+def norm(deltas: Changes) -> float:
+    """The Frobenius norm over all layers, without materializing the matrices."""
     total = 0.0
-    for one in changes.values():
-        b_Or, a_rI = one.b_Or.double(), one.a_rI.double()
+    for delta in deltas.values():
+        b_Or, a_rI = delta.b_Or.double(), delta.a_rI.double()
         total += float(((b_Or.T @ b_Or) * (a_rI @ a_rI.T)).sum())
     return math.sqrt(max(total, 0.0))
 
 
 @torch.no_grad()
-def add_changes(model: torch.nn.Module, changes: Changes) -> None:
-    """Adds `changes` to the weights of `model`, which has no adapter yet; rounded once, to what they are kept in.
-    Quantised weights stay: what they give is changed. Raises ArtifactError for a layer that it does not have."""
-    for layer, one in changes.items():
+def add_changes(model: torch.nn.Module, deltas: Changes) -> None:
+    """Adds `deltas` to the weights of `model`, which has no adapter yet, rounding once. Quantized layers get a forward
+    hook instead. Raises ArtifactError for an unknown layer."""
+    for layer, delta in deltas.items():
         try:
             module: Any = model.get_submodule(layer)
         except AttributeError:
@@ -112,18 +112,18 @@ def add_changes(model: torch.nn.Module, changes: Changes) -> None:
                 f"layer `{layer}`", "is not in the model", hint="was it trained on another model?"
             ) from None
         if not module.weight.is_floating_point():
-            module.register_forward_hook(_beside(one, module.weight.device))
+            module.register_forward_hook(_make_delta_hook(delta, module.weight.device))
             continue
-        change_OI = one.whole()
-        turned = type(module).__name__ == "Conv1D"  # GPT-2's linear layer, stored transposed
-        module.weight.copy_(module.weight.float() + (change_OI.T if turned else change_OI).to(module.weight.device))
+        delta_OI = delta.whole()
+        transposed = type(module).__name__ == "Conv1D"  # GPT-2's linear layer, stored transposed
+        module.weight.copy_(module.weight.float() + (delta_OI.T if transposed else delta_OI).to(module.weight.device))
 
 
-def _beside(change: LowRank, device: torch.device) -> Callable[..., torch.Tensor]:
-    """A hook that adds what `change` makes of a layer's inputs to its outputs."""
-    b_Or, a_rI = change.b_Or.to(device), change.a_rI.to(device)
+def _make_delta_hook(delta: LowRank, device: torch.device) -> Callable[..., torch.Tensor]:
+    """A forward hook that adds `delta` applied to the layer's input to its output."""
+    b_Or, a_rI = delta.b_Or.to(device), delta.a_rI.to(device)
 
-    def added(module: Any, inputs: Sequence[torch.Tensor], output: torch.Tensor) -> torch.Tensor:
+    def add_delta(module: Any, inputs: Sequence[torch.Tensor], output: torch.Tensor) -> torch.Tensor:
         return output + linear(linear(inputs[0].to(a_rI.dtype), a_rI), b_Or).to(output.dtype)
 
-    return added
+    return add_delta

@@ -1,4 +1,4 @@
-"""Which number format a device computes fast in."""
+"""Dtype selection and mixed precision."""
 
 from __future__ import annotations
 
@@ -16,28 +16,27 @@ from lmray.resources.hardware import Machine, measure_flops, this_machine
 
 
 def resolve_dtype(dtype: str, device: str) -> tuple[str, str]:
-    """`common_dtype` of this machine's CPU or GPU."""
+    """`choose_common_dtype` for this machine's CPU or GPU."""
     return common_dtype(dtype, (this_machine(),), on_gpu=device.startswith("cuda"))
 
 
 def common_dtype(dtype: str, machines: Sequence[Machine], *, on_gpu: bool) -> tuple[str, str]:
-    """`auto` becomes `bfloat16` where the hardware of all `machines` multiplies in it, else `float32`; returns (dtype,
-    reason)."""
+    """Returns (dtype, reason). `auto` becomes `bfloat16` if all `machines` have native bf16, else `float32`."""
     if dtype != "auto":
-        return dtype, "as the job says"
-    if on_gpu and not any(one.gpus for one in machines):
-        return "float32", "there is no GPU to ask"
-    part, lacks = ("GPU", "does not multiply in bfloat16") if on_gpu else ("CPU", "has neither AMX nor AVX512-BF16")
-    slow = [one.name for one in machines if not (one.gpu_bfloat16 if on_gpu else one.cpu_bfloat16)]
-    if slow:
-        return "float32", f"the {part}{f' of {slow[0]}' if len(machines) > 1 else ''} {lacks}"
+        return dtype, "set by the job"
+    if on_gpu and not any(machine.gpus for machine in machines):
+        return "float32", "there is no GPU to query"
+    processor, lacks = ("GPU", "has no native bf16") if on_gpu else ("CPU", "has neither AMX nor AVX512-BF16")
+    unsupported = [node.name for node in machines if not (node.gpu_bfloat16 if on_gpu else node.cpu_bfloat16)]
+    if unsupported:
+        return "float32", f"the {processor}{f' of {unsupported[0]}' if len(machines) > 1 else ''} {lacks}"
     if on_gpu:
-        return "bfloat16", "the GPU multiplies in bfloat16"
-    return "bfloat16", f"the CPU has {' or '.join(sorted({str(one.cpu_bfloat16) for one in machines}))}"
+        return "bfloat16", "the GPU has native bf16"
+    return "bfloat16", f"the CPU has {' or '.join(sorted({str(machine.cpu_bfloat16) for machine in machines}))}"
 
 
 def measured(machine: Machine, dtype: str, *, on_gpu: bool) -> Machine:
-    """`machine`, which this is, with its speed in `dtype`; for `auto` in what that is here."""
+    """The local `machine` with its measured throughput in `dtype`; `auto` is resolved for it."""
     dtype, _ = common_dtype(dtype, (machine,), on_gpu=on_gpu)
     speed = measure_flops(dtype, "cuda" if on_gpu and machine.gpus else "cpu")
     return replace(machine, flops_per_s={dtype: speed})
@@ -45,39 +44,42 @@ def measured(machine: Machine, dtype: str, *, on_gpu: bool) -> Machine:
 
 @contextmanager
 def computing(model: torch.nn.Module) -> Iterator[None]:
-    """Forward passes inside multiply in the type that the model was loaded in, whatever trained weights are kept in.
+    """Runs forward passes in the dtype that the model was loaded in, whatever the dtype of its trainable weights.
 
-    What is trained of a bfloat16 model is kept in float32, so that small optimizer steps are not rounded away; without
-    this, `peft` lifts every activation to float32 for the side path, which costs most of a step's time and memory.
+    A bfloat16 model's trainable weights are float32, so that small updates are not rounded away. Without this, `peft`
+    upcasts every adapter input to float32, which costs most of a step's time and memory.
     """
     weight = model.get_input_embeddings().weight  # type: ignore[operator]
     casting = disable_input_dtype_casting(model) if _casts_inputs(model) else nullcontext()
-    low = compute_dtype(model) != torch.float32
-    with casting if low else nullcontext(), torch.autocast(weight.device.type, dtype=torch.bfloat16, enabled=low):
+    is_low_precision = compute_dtype(model) != torch.float32
+    with (
+        casting if is_low_precision else nullcontext(),
+        torch.autocast(weight.device.type, dtype=torch.bfloat16, enabled=is_low_precision),
+    ):
         yield
 
 
 def _casts_inputs(model: torch.nn.Module) -> bool:
-    """Whether the layers of an attached adapter lift their inputs to the type of its weights; not every kind's do."""
+    """Whether the attached adapter's layers cast their inputs to its weights' dtype; not all PEFT methods do."""
     layer = next((module for module in model.modules() if isinstance(module, BaseTunerLayer)), None)
     return isinstance(model, PeftModel) and hasattr(layer, "cast_input_dtype_enabled")
 
 
 def compute_dtype(model: Any) -> torch.dtype:
-    """The type that `model` was loaded in and multiplies in."""
+    """The dtype that `model` was loaded in and computes in."""
     weight = model.get_input_embeddings().weight
     stated = model.config.dtype if weight.dtype == torch.float32 else weight.dtype
     return stated if isinstance(stated, torch.dtype) else torch.float32
 
 
 def stored_dtype(config: Any) -> torch.dtype:
-    """The type that a model of `config` lies in."""
+    """The dtype of the saved weights, according to `config`."""
     return config.get_text_config().dtype or torch.float32
 
 
 def round_weights(model: Any, dtype: torch.dtype) -> Any:
-    """`model` with weights of `dtype`. Its buffers stay: rotary frequencies in bfloat16 would turn far positions by
-    a wrong angle, and `from_pretrained` keeps them in float32, too."""
+    """Casts the parameters to `dtype`, in place. Buffers are unchanged, as in `from_pretrained`: RoPE frequencies in
+    bfloat16 would give wrong angles at far positions."""
     for parameter in model.parameters():
         parameter.data = parameter.data.to(dtype)
     model.config.dtype = dtype
@@ -85,6 +87,6 @@ def round_weights(model: Any, dtype: torch.dtype) -> Any:
 
 
 def keep_masters(parameters: Iterable[torch.nn.Parameter]) -> None:
-    """Keeps `parameters` in float32 from now on; `computing` goes on multiplying in the model's own type."""
+    """Makes `parameters` float32 master weights; `mixed_precision` still computes in the model's dtype."""
     for parameter in parameters:
         parameter.data = parameter.data.float()

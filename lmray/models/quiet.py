@@ -1,4 +1,4 @@
-"""Keeps `transformers`' own progress bars and advice out of lmray's output."""
+"""Suppresses the progress bars and warnings of `transformers`."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from contextlib import contextmanager
 
 from transformers.utils import logging
 
-# `accelerate` imports deepspeed where it is installed, to look at a model that is saved; that says on stdout what it
-# looked for unless it is told, and would set up CUDA. `lmray/sharding/deepspeed.py` says what it computes on.
+# `accelerate` imports deepspeed, if installed, whenever a model is saved. Without this variable, deepspeed prints its
+# accelerator detection to stdout and initializes CUDA. `lmray/sharding/deepspeed.py` sets the real device.
 os.environ["DS_ACCELERATOR"] = "cpu"
 
 
 @contextmanager
 def quiet() -> Iterator[None]:
-    """Only errors of `transformers` are shown inside."""
+    """Shows only the errors of `transformers` within the block."""
     verbosity, bars = logging.get_verbosity(), logging.is_progress_bar_enabled()
     logging.set_verbosity_error()
     logging.disable_progress_bar()

@@ -1,4 +1,4 @@
-"""The model as it was before its adapter was trained: the adapter switched off, no second copy."""
+"""The reference model of an adapter run: the same model with the adapter disabled, without a second copy."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ import torch
 
 @contextmanager
 def without_adapter(model: torch.nn.Module) -> Iterator[None]:
-    """Within the block the layers that PEFT attached to `model` give what the base alone gives. Which weights are
-    trained stays as it is, which PEFT's own `disable_adapter` changes: sharded ones would be laid out anew."""
-    layers = [one for one in model.modules() if getattr(one, "_disable_adapters", None) is False]
+    """Disables the PEFT layers within the block. Unlike PEFT's own `disable_adapter`, it leaves `requires_grad` alone,
+    since changing that would reshard the weights."""
+    layers = [module for module in model.modules() if getattr(module, "_disable_adapters", None) is False]
     for layer in layers:
         layer._disable_adapters = True  # type: ignore[assignment]
     try:

@@ -1,7 +1,4 @@
-"""The sizes of a causal language model that memory and time follow from, read from its config and a storage-less copy.
-
-T tokens of a row, D hidden width, Q width of all query heads, K width of all key-value heads, I width of the MLP.
-"""
+"""Model sizes for memory and time estimates, read from the config and a copy on the meta device."""
 
 from __future__ import annotations
 
@@ -25,12 +22,12 @@ from lmray.models.quiet import quiet
 from lmray.models.rope import RopeScaling
 
 WIDTH = {"float32": 4, "bfloat16": 2}
-"""Bytes of one number."""
+"""Bytes per element."""
 
 
 @dataclass(frozen=True)
 class AdaptedLinear:
-    """A linear layer with a trained side path of rank `r`, or whose own weight is trained (`r` 0)."""
+    """A linear layer with a LoRA update of rank `r`, or fully trained (`r` is 0)."""
 
     name: str
     """Its dotted path."""
@@ -41,24 +38,24 @@ class AdaptedLinear:
 
     @property
     def parent(self) -> str:
-        """The block it belongs to: layers of one block that are as wide share their input."""
+        """Its parent module. Layers with the same parent and input size share their input."""
         return self.name.rpartition(".")[0]
 
 
 @dataclass(frozen=True)
 class ModelShape:
-    """Widths are of one layer; `base` parameters are loaded, `added` ones come with the adapter, `trained` ones
-    learn."""
+    """Sizes of a model with its adapter. Widths are per layer. Parameter counts: `base` are loaded, `added` come with
+    the adapter, `trained` are trainable."""
 
     base: int
     added: int
     trained: int
     trained_bytes: int
-    """Of the trained parameters, in the type they are trained in."""
+    """Size of the trainable parameters, in their training dtype."""
     weights_bytes: int
-    """Of all parameters."""
+    """Size of all parameters."""
     embedding: int
-    """Parameters of token embedding and head; once where they are tied."""
+    """Parameters of the input and output embeddings, counted once if tied."""
     layers: int
     hidden: int
     intermediate: int
@@ -67,37 +64,37 @@ class ModelShape:
     key_value_width: int
     vocabulary: int
     attention: str
-    """How it computes attention: the name that `transformers` has for it."""
+    """The attention implementation, as `transformers` names it."""
     layers_again: int
-    """Decoder layers that can be run again, or compiled, one by one."""
+    """Decoder layers that can be checkpointed or compiled individually."""
     plain_head: bool
-    """Whether the logits are what a linear head returns, so that their loss is taken chunk by chunk."""
+    """Whether the logits come straight from a linear head, which allows the chunked loss."""
     trained_shapes: tuple[tuple[int, ...], ...] = ()
-    """Of every parameter that learns."""
+    """Shapes of the trainable parameters."""
     trained_head: int = 0
-    """Parameters of a plain head that learn."""
+    """Trainable parameters of that linear head."""
     adapted: tuple[AdaptedLinear, ...] = ()
     trained_norms: int = 0
-    """Widths of all norms whose own weight is trained, summed."""
+    """Total width of the norms with trainable weights."""
     unfit: str | None = None
-    """Why its training steps cannot run fused; see `lmray.models.kernels.fused`."""
+    """The reason it cannot use the fused kernels; see `lmray.models.kernels.fused`."""
     unfit_liger: str | None = None
-    """Why they cannot run by Liger's kernels; see `lmray.models.kernels.liger`."""
+    """The reason it cannot use Liger's kernels; see `lmray.models.kernels.liger`."""
     reads_whole: str | None = None
-    """Why a worker that keeps a part of the weights cannot read that part alone; see `lmray.models.loading.sharded_load`."""
+    """The reason a worker cannot load only its own shard; see `lmray.models.loading.sharded_load`."""
 
     @property
     def total(self) -> int:
-        """Parameters with those of the adapter."""
+        """Parameter count including the adapter."""
         return self.base + self.added
 
     @property
     def trained_fraction(self) -> float:
-        """Of the base."""
+        """Trainable fraction of the base model's parameters."""
         return (self.trained - self.added) / self.base
 
     def cache_bytes(self, dtype: str, *, rows: int, tokens: int) -> int:
-        """Keys and values of `rows` sequences of `tokens` tokens."""
+        """KV cache size for `rows` sequences of `tokens` tokens."""
         return 2 * self.layers * self.key_value_width * WIDTH[dtype] * rows * tokens
 
 
@@ -112,9 +109,9 @@ def read_shape(
     trust_remote_code: bool = False,
     rope_scaling: RopeScaling | None = None,
 ) -> ModelShape:
-    """The shape of the model in `folder` as loaded in `dtype`, with the head that `headed` and the adapter that
-    `attach` gives it; no weight is read. Raises what these raise, ArtifactError where the weights' shapes are not the
-    config's, and ConfigError for what cannot be quantised or scaled and where the model has no such attention."""
+    """The shape of the model in `folder` in `dtype`, after applying `with_head` and `attach`; no weights are read.
+    Raises what these raise, ArtifactError if the saved shapes do not match the config, and ConfigError for unsupported
+    quantization, RoPE scaling or attention."""
     with quiet():
         config = load_config(folder, trust_remote_code=trust_remote_code, rope_scaling=rope_scaling)
         with torch.device("meta"):
@@ -122,17 +119,17 @@ def read_shape(
                 config, dtype, attn_implementation=attn_implementation, trust_remote_code=trust_remote_code
             ).requires_grad_(False)
             _check_weights(folder, model)
-            whole = reads_whole(model, folder)
+            full_load_reason = reads_whole(model, folder)
             model = headed(model)
             base = sum(parameter.numel() for parameter in model.parameters())
-            ends = {id(end.weight): end.weight.numel() for end in _ends(model)}
-            saved = saved_bytes(model, quantization, ends) if quantization else 0
+            embeddings = {id(embedding.weight): embedding.weight.numel() for embedding in _list_embeddings(model)}
+            saved = saved_bytes(model, quantization, embeddings) if quantization else 0
             if attach is not None:
                 model = attach(model)
             head = plain_head(model)
-    facts = config.get_text_config()
-    heads = facts.num_attention_heads
-    size = getattr(facts, "head_dim", None) or facts.hidden_size // heads
+    text_config = config.get_text_config()
+    heads = text_config.num_attention_heads
+    head_dim = getattr(text_config, "head_dim", None) or text_config.hidden_size // heads
     trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
     return ModelShape(
         base=base,
@@ -140,73 +137,72 @@ def read_shape(
         trained=sum(parameter.numel() for parameter in trained),
         trained_bytes=sum(parameter.nbytes for parameter in trained),
         weights_bytes=sum(parameter.nbytes for parameter in model.parameters()) - saved,
-        embedding=sum(ends.values()),
-        layers=facts.num_hidden_layers,
-        hidden=facts.hidden_size,
-        intermediate=_mlp_width(facts),
+        embedding=sum(embeddings.values()),
+        layers=text_config.num_hidden_layers,
+        hidden=text_config.hidden_size,
+        intermediate=_get_mlp_width(text_config),
         heads=heads,
-        query_width=heads * size,
-        key_value_width=(getattr(facts, "num_key_value_heads", None) or heads) * size,
-        vocabulary=facts.vocab_size,
+        query_width=heads * head_dim,
+        key_value_width=(getattr(text_config, "num_key_value_heads", None) or heads) * head_dim,
+        vocabulary=text_config.vocab_size,
         attention=model.config._attn_implementation or "eager",
         layers_again=len(decoder_layers(model)),
         plain_head=head is not None,
-        trained_shapes=tuple(tuple(one.shape) for one in model.parameters() if one.requires_grad),
-        trained_head=sum(one.numel() for one in head.parameters() if one.requires_grad) if head is not None else 0,
-        adapted=_adapted(model, ends),
-        trained_norms=sum(one.numel() for name, one in model.named_parameters() if _is_trained_norm(name, one)),
-        unfit="the weights are quantised" if quantization else unfit(model),
+        trained_shapes=tuple(tuple(parameter.shape) for parameter in model.parameters() if parameter.requires_grad),
+        trained_head=0 if head is None else sum(p.numel() for p in head.parameters() if p.requires_grad),
+        adapted=_list_adapted_layers(model, embeddings),
+        trained_norms=sum(p.numel() for name, p in model.named_parameters() if _is_trained_norm(name, p)),
+        unfit="the weights are quantized" if quantization else unfit(model),
         unfit_liger=liger.unfit(model),
-        reads_whole=whole,
+        reads_whole=full_load_reason,
     )
 
 
-def _mlp_width(facts: Any) -> int:
-    """Of a layer; of different ones on average."""
-    if widths := getattr(facts, "mlp_widths", None):
+def _get_mlp_width(text_config: Any) -> int:
+    """The intermediate size; the mean if layers differ."""
+    if widths := getattr(text_config, "mlp_widths", None):
         return -(-sum(widths) // len(widths))
-    return getattr(facts, "intermediate_size", None) or 4 * facts.hidden_size
+    return getattr(text_config, "intermediate_size", None) or 4 * text_config.hidden_size
 
 
 def _check_weights(folder: Path, model: Any) -> None:
-    """Raises ArtifactError where a tensor on disk has another shape than the config gives it. Weights that were
-    quantised before they were saved have shapes of their own."""
+    """Raises ArtifactError if a saved shape contradicts the config. Skips pre-quantized weights, which are packed."""
     if getattr(model.config, "quantization_config", None) is not None:
         return
     wanted = {name: tuple(tensor.shape) for name, tensor in model.state_dict().items()}
     for file, tensors in read_headers(folder, list_weight_files(folder)).items():
         for name in sorted(wanted.keys() & tensors.keys()):
-            if (found := tensors[name].shape) != wanted[name]:
-                what = f"holds `{name}` as {list(found)}, and config.json asks for {list(wanted[name])}"
-                hint = "one of them is another model's: download both again"
-                raise ArtifactError(str(folder / file), what, hint=hint)
+            if (shape := tensors[name].shape) != wanted[name]:
+                problem = f"has `{name}` with shape {list(shape)}, but config.json needs {list(wanted[name])}"
+                hint = "they belong to different models: download both again"
+                raise ArtifactError(str(folder / file), problem, hint=hint)
 
 
-def _ends(model: Any) -> list[Any]:
-    """Token embedding and head."""
-    return [end for end in (model.get_input_embeddings(), model.get_output_embeddings()) if end is not None]
+def _list_embeddings(model: Any) -> list[Any]:
+    """The input and output embeddings."""
+    return [module for module in (model.get_input_embeddings(), model.get_output_embeddings()) if module is not None]
 
 
 def _is_trained_norm(name: str, parameter: torch.nn.Parameter) -> bool:
     return parameter.requires_grad and parameter.dim() == 1 and name.endswith("norm.weight")
 
 
-def _adapted(model: torch.nn.Module, ends: Container[int]) -> tuple[AdaptedLinear, ...]:
-    """The layers that carry a low-rank side path, as `peft` builds it, and those whose weight is trained. `ends`: by
-    id, the weights of embedding and head, which keep nothing of every token."""
-    found = []
+def _list_adapted_layers(model: torch.nn.Module, embeddings: Container[int]) -> tuple[AdaptedLinear, ...]:
+    """The linear layers with a PEFT low-rank update or a trainable weight. `embeddings`: ids of the input and output
+    embedding weights, which save no per-token activations."""
+    layers = []
     for name, module in model.named_modules():
         if (
             isinstance(module, torch.nn.Linear)
             and module.weight.requires_grad
-            and id(module.weight) not in ends
+            and id(module.weight) not in embeddings
             and "lora_" not in name
         ):
-            found.append(AdaptedLinear(name, module.in_features, module.out_features, r=0, dropout=False))
+            layers.append(AdaptedLinear(name, module.in_features, module.out_features, r=0, dropout=False))
         for side in getattr(module, "lora_A", {}).values():
             dropouts = getattr(module, "lora_dropout", {}).values()
-            dropout = any(not isinstance(one, torch.nn.Identity) for one in dropouts)
+            dropout = any(not isinstance(layer, torch.nn.Identity) for layer in dropouts)
             linear: Any = module
             rank = getattr(side, "out_features", len(side) if isinstance(side, torch.nn.Parameter) else 0)
-            found.append(AdaptedLinear(name, linear.in_features, linear.out_features, r=rank, dropout=dropout))
-    return tuple(found)
+            layers.append(AdaptedLinear(name, linear.in_features, linear.out_features, r=rank, dropout=dropout))
+    return tuple(layers)

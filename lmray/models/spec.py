@@ -1,4 +1,4 @@
-"""What a job says of its model."""
+"""The `model` section of a job."""
 
 from __future__ import annotations
 
@@ -13,50 +13,51 @@ from lmray.models.rope import RopeScaling
 from lmray.models.vocabulary import Vocabulary
 
 MODEL_PATH = HoldsPath(or_name=True, names=frozenset(CATALOGUE))
-"""Of fields that name a model."""
+"""Annotation for fields that name a model."""
 
 
 class ModelSpec(Config):
+    """The model to load: its source, precision, kernels and chat format."""
+
     source: Annotated[str, MODEL_PATH]
-    """An id of the Hugging Face Hub, a folder, a `.gguf` file, `pypi:PACKAGE[==VERSION][/PATH IN THE WHEEL]`, or
-    `artifact:NAME[@STAGE|@VERSION]`: a whole model of the job's store, or an adapter of it merged into its base."""
+    """Model to load: a Hugging Face Hub id, a folder, a `.gguf` file, `pypi:PACKAGE[==VERSION][/PATH IN THE WHEEL]`, or
+    `artifact:NAME[@STAGE|@VERSION]` for a registered full model or a registered adapter merged into its base model."""
     revision: str | None = None
     """Commit, tag or branch of a Hub id; must stay empty for the other sources."""
     dtype: Literal["auto", "float32", "bfloat16"] = "auto"
-    """Type of the weights. `auto`: bfloat16 where the device computes it in hardware, else float32."""
+    """Dtype of the weights. `auto`: bfloat16 if the device has native bf16, else float32."""
     quantization: Literal["nf4", "int8"] | None = None
-    """Keep the frozen weights of linear layers in 4 or 8 bits (QLoRA), for training and measuring. What is trained is
-    not quantised; an export merges it into the weights as they were."""
+    """Quantization of the frozen linear layers to 4 or 8 bits (QLoRA), for training and evaluation. Trainable weights
+    are not quantized; an export merges them into the original weights."""
     kernels: Literal["auto", "plain", "fused", "liger"] = "auto"
-    """How training steps are computed: as `transformers` and `peft` do it, by fused functions for CPUs, or by Liger's
-    kernels for GPUs. `auto`: by what is there and fits the architecture and the adapter."""
+    """Training kernels. `plain`: stock `transformers` and `peft`. `fused`: lmray's fused CPU kernels. `liger`: Liger's
+    GPU kernels. `auto`: whichever is available and supports the architecture and the adapter."""
     attn_implementation: Literal["auto", "eager", "sdpa", "flash_attention_2", "flex_attention"] = "auto"
-    """How training steps compute attention, by the names of `transformers`. `auto`: FlashAttention on GPUs where
-    `flash-attn` is installed and it spares masks or padding, else as `transformers` chooses for the architecture; fused
-    kernels compute their own."""
+    """Attention implementation for training, as `transformers` names it. `auto`: FlashAttention on GPUs if `flash-attn`
+    is installed and avoids masks or padding, else the architecture's default. The fused kernels have their own."""
     rope_scaling: RopeScaling | None = None
-    """Positions beyond those the model was trained with. Empty: its own."""
+    """RoPE scaling, to extend the context beyond the length that the model was trained with. Default: none."""
     trust_remote_code: bool = False
-    """Run the Python code that lies beside the weights, on every worker, as the user who runs the job."""
+    """Allow the model's own Python code (remote code) to run, on every worker, as the user who runs the job."""
     chat_template: Annotated[Annotated[str, AfterValidator(read_template)] | None, Later()] = None
-    """How conversations are written for the model: a name that `lmray show templates` lists, or a `.jinja` file.
-    Special tokens of a named one that the tokenizer lacks are added. Empty: as the model's folder says."""
+    """Chat template: a name that `lmray show templates` lists, or a `.jinja` file. Special tokens of a named template
+    are added to the tokenizer if missing. Default: the model's own."""
     add_tokens: Annotated[tuple[str, ...], Later()] = ()
-    """Special tokens that the tokenizer gets, or has and is to learn: their rows in embedding and head are trained and
-    kept, also beside an adapter."""
+    """Special tokens to add to the tokenizer, or existing ones to learn. Their input and output embeddings are trained
+    and saved, also with an adapter."""
     chat_template_kwargs: Annotated[dict[str, JsonValue], Later()] = Field(default_factory=dict)
     """Variables of the chat template, such as `enable_thinking: false`, for training, evaluation and serving. They are
     saved as the template's defaults, so exports carry them; a request may override them."""
     vocabulary: Annotated[Vocabulary | None, Later()] = None
-    """Added tokens, EOS and embedding size of an imported adapter, so that it runs beside its base. `lmray new serve`,
-    `lmray evaluate` and `lmray chat` take it from the artifact."""
+    """Added tokens, EOS and embedding size of an imported adapter, so that it runs unmerged. `lmray new serve`, `lmray
+    evaluate` and `lmray chat` take it from the artifact."""
     split_special_tokens: Annotated[bool, Later()] = True
-    """Encode special tokens such as `<|im_end|>` in messages as ordinary text, except those of `add_tokens`. False:
-    as the tokens, with which any message can end its turn and open another."""
+    """Encode special tokens such as `<|im_end|>` in messages as ordinary text, except those in `add_tokens`. False:
+    encode them as special tokens, which lets any message end its turn and start another."""
 
     @field_validator("chat_template_kwargs")
     @classmethod
-    def _are_variables(cls, value: dict[str, JsonValue]):
+    def _check_variable_names(cls, value: dict[str, JsonValue]):
         for name in value:
             if not (name.isascii() and name.isidentifier()) or name in ("messages", "tools", "add_generation_prompt"):
                 raise ValueError(f"cannot set `{name}`; allowed: the template's own variables, like `enable_thinking`")
@@ -64,12 +65,12 @@ class ModelSpec(Config):
 
     @field_validator("add_tokens")
     @classmethod
-    def _are_tokens(cls, value: tuple[str, ...]):
+    def _check_tokens(cls, value: tuple[str, ...]):
         for token in value:
             if token != token.strip() or not token:
-                raise ValueError(f"holds {token!r}; allowed: tokens without spaces around them, like `<|call|>`")
+                raise ValueError(f"has {token!r}; allowed: tokens without surrounding whitespace, such as `<|call|>`")
         if len(set(value)) < len(value):
-            raise ValueError(f"names a token twice: {', '.join(value)}")
+            raise ValueError(f"lists a token twice: {', '.join(value)}")
         return value
 
     @property

@@ -1,5 +1,4 @@
-"""Tensors on disk: safetensors, whole or not at all, and whether they are those that are expected; trees of tensors and
-plain values, with JSON beside them."""
+"""Atomic safetensors writes, shape checks, and serialization of nested state as safetensors plus JSON."""
 
 from __future__ import annotations
 
@@ -18,10 +17,10 @@ from lmray.storage.files import fsync, temporary_beside, write_json
 
 def save_tensors(tensors: Mapping[str, torch.Tensor], path: Path) -> None:
     """Writes `tensors` to `path` (CPU copies, contiguous) by temporary name, fsync and rename."""
-    plain = {name: tensor.detach().to("cpu").contiguous() for name, tensor in tensors.items()}
+    on_cpu = {name: tensor.detach().to("cpu").contiguous() for name, tensor in tensors.items()}
     temporary = temporary_beside(path)
     try:
-        save_file(plain, temporary, metadata={"format": "pt"})
+        save_file(on_cpu, temporary, metadata={"format": "pt"})
         fsync(temporary)
         os.replace(temporary, path)
     finally:
@@ -29,59 +28,58 @@ def save_tensors(tensors: Mapping[str, torch.Tensor], path: Path) -> None:
 
 
 def check_same_shapes(path: Path, found: Mapping[str, torch.Tensor], expected: Mapping[str, torch.Tensor]) -> None:
-    """Raises CheckpointError where names or shapes of the tensors `found` in `path` are not those `expected`."""
-    there, wanted = ({(name, tuple(one.shape)) for name, one in part.items()} for part in (found, expected))
-    if odd := sorted(there ^ wanted):
-        name, shape = odd[0]
-        raise CheckpointError(str(path), f"does not fit the job's adapter, first at {name} {list(shape)}")
+    """Raises CheckpointError if the names or shapes of the tensors `found` in `path` differ from `expected`."""
+    actual, wanted = ({(name, tuple(tensor.shape)) for name, tensor in part.items()} for part in (found, expected))
+    if mismatched := sorted(actual ^ wanted):
+        name, shape = mismatched[0]
+        raise CheckpointError(str(path), f"does not match the job's adapter, first at {name} {list(shape)}")
 
 
 def save_tree(tree: Any, stem: Path) -> None:
-    """Writes `tree` as `STEM.safetensors` and `STEM.json`: dicts (of string and integer keys), lists and tuples of
-    tensors, numbers, strings, booleans and None. A tensor that stands in it twice is written once. Raises
-    CheckpointError for anything else in it."""
+    """Writes `tree` as `STEM.safetensors` and `STEM.json`: nested dicts (string or integer keys), lists and tuples of
+    tensors and JSON scalars. A repeated tensor is written once. Raises CheckpointError for any other type."""
     tensors: dict[str, torch.Tensor] = {}
     names: dict[int, str] = {}
 
-    def plain(value: Any, where: str) -> Any:
+    def encode(value: Any, where: str) -> Any:
         if isinstance(value, torch.Tensor):
             name = names.setdefault(id(value), where)
             tensors[name] = value
             return {"tensor": name}
         if isinstance(value, dict):
-            return {"dict": [[key, plain(item, f"{where}.{key}")] for key, item in value.items()]}
+            return {"dict": [[key, encode(item, f"{where}.{key}")] for key, item in value.items()]}
         if isinstance(value, (list, tuple)):
             kind = "list" if isinstance(value, list) else "tuple"
-            return {kind: [plain(item, f"{where}.{index}") for index, item in enumerate(value)]}
+            return {kind: [encode(item, f"{where}.{index}") for index, item in enumerate(value)]}
         if value is None or isinstance(value, (str, int, float, bool)):
             return value
-        found = f"holds a {type(value).__name__} at `{where}`"
+        found = f"contains a {type(value).__name__} at `{where}`"
         raise CheckpointError(str(stem), found, allowed="tensors, numbers, strings, lists and dicts")
 
-    written = plain(tree, stem.name)
+    written = encode(tree, stem.name)
     save_tensors(tensors, stem.with_suffix(".safetensors"))
     write_json(stem.with_suffix(".json"), written)
 
 
 def load_tree(stem: Path) -> Any:
-    """What `save_tree` wrote, its tensors on the CPU."""
+    """Loads a tree written by `save_tree`, with its tensors on the CPU."""
     tensors = load_file(stem.with_suffix(".safetensors"))
 
-    def whole(value: Any) -> Any:
+    def decode(value: Any) -> Any:
         if not isinstance(value, dict):
             return value
-        ((kind, held),) = value.items()
+        ((kind, content),) = value.items()
         if kind == "tensor":
-            return tensors[held]
+            return tensors[content]
         if kind == "dict":
-            return {key: whole(item) for key, item in held}
-        return (list if kind == "list" else tuple)(map(whole, held))
+            return {key: decode(item) for key, item in content}
+        return (list if kind == "list" else tuple)(map(decode, content))
 
-    return whole(json.loads(stem.with_suffix(".json").read_text(encoding="utf-8")))
+    return decode(json.loads(stem.with_suffix(".json").read_text(encoding="utf-8")))
 
 
 def copy_buffers(model: Any, other: Any) -> None:
-    """Gives `other`, on the CPU, what of `model` is in no state dict, like rotary frequencies."""
+    """Copies all buffers of `model` to `other` on the CPU, also non-persistent ones such as RoPE frequencies."""
     for name, buffer in model.named_buffers():
         owner, _, last = name.rpartition(".")
         module = other.get_submodule(owner)

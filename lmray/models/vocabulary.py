@@ -1,4 +1,4 @@
-"""How an imported adapter changed its base model's vocabulary: added tokens, EOS and embedding rows."""
+"""An imported adapter's changes to its base model's vocabulary: added tokens, EOS and embedding size."""
 
 from __future__ import annotations
 
@@ -25,33 +25,35 @@ class Token(Config):
 
 
 class Vocabulary(Config):
+    """Changes to the base model's vocabulary."""
+
     added_tokens: tuple[Token, ...] = ()
-    """Those that the base model's tokenizer lacks, by rising id."""
+    """Tokens that the base model's tokenizer lacks, by ascending id."""
     eos_token: str | None = None
-    """Ends an answer besides the base model's stop tokens."""
+    """An EOS token in addition to the base model's."""
     vocab_size: Annotated[int, Field(ge=1)] | None = None
-    """Rows that the embedding and the head were resized to."""
+    """Number of rows that the input and output embeddings were resized to."""
 
     def apply(self, tokenizer: Any) -> list[str]:
-        """Changes `tokenizer`; returns the tokens that did not get their id, or are missing."""
+        """Modifies `tokenizer`; returns the tokens that are missing or got another id."""
         tokens = self.added_tokens
-        for one in tokens:
-            tokenizer.add_tokens([AddedToken(one.content, **{name: getattr(one, name) for name in FLAGS})])
+        for token in tokens:
+            tokenizer.add_tokens([AddedToken(token.content, **{name: getattr(token, name) for name in FLAGS})])
         ids = tokenizer.get_vocab()
         if self.eos_token in ids:
             tokenizer.eos_token = self.eos_token
-        wrong = [one.content for one in tokens if ids.get(one.content) != one.id]
-        return wrong + [one for one in (self.eos_token,) if one is not None and one not in ids]
+        wrong = [token.content for token in tokens if ids.get(token.content) != token.id]
+        return wrong + [token for token in (self.eos_token,) if token is not None and token not in ids]
 
 
-def compare_vocabularies(own: Any, base: Any, *, stop_token_ids: tuple[int, ...], rows: int) -> Vocabulary:
-    """What the tokenizer `own` has beyond `base`, among the ids below `rows`; `stop_token_ids`: the base model's."""
+def compare_vocabularies(tokenizer: Any, base: Any, *, stop_token_ids: tuple[int, ...], rows: int) -> Vocabulary:
+    """The additions of `tokenizer` over `base`, among ids below `rows`. `stop_token_ids`: the base model's."""
     known = base.get_vocab()
     added = tuple(
-        Token(id=id, content=one.content, **{name: getattr(one, name) for name in FLAGS})
-        for id, one in sorted(own.added_tokens_decoder.items())
-        if one.content not in known and id < rows
+        Token(id=id, content=token.content, **{name: getattr(token, name) for name in FLAGS})
+        for id, token in sorted(tokenizer.added_tokens_decoder.items())
+        if token.content not in known and id < rows
     )
-    eos = own.eos_token_id
+    eos = tokenizer.eos_token_id
     is_new = eos is not None and eos < rows and eos not in (base.eos_token_id, *stop_token_ids)
-    return Vocabulary(added_tokens=added, eos_token=str(own.eos_token) if is_new else None)
+    return Vocabulary(added_tokens=added, eos_token=str(tokenizer.eos_token) if is_new else None)

@@ -1,4 +1,4 @@
-"""Whether workers fit on machines, before a cluster is asked for what it never has: cores and GPUs, without torch."""
+"""Checks without torch whether workers fit on nodes, before a cluster is asked for what it can never offer."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from lmray.resources.spec import Resources, Workers
 
 
 class Place(Protocol):
-    """A machine, or a node of a cluster, with all that it offers, used or not."""
+    """Total resources of a machine or cluster node, whether in use or not."""
 
     @property
     def cpus(self) -> float: ...
@@ -25,56 +25,58 @@ class Place(Protocol):
 P = TypeVar("P", bound=Place)
 
 
-def shares(places: Sequence[P], *, workers: int, gpus: float) -> list[tuple[P, int]]:
-    """Those of `places` that can run any of so many `workers` with so many `gpus` each, and how many are to share each:
-    as many as its GPUs allow, or an even part of them. Where none can, all."""
-    able = [one for one in places if one.cpus and one.gpus >= gpus]  # a head may offer no core
-    even = -(-workers // max(1, len(able)))
-    counts = [(one, min(workers, int(one.gpus // gpus)) if gpus else even) for one in able]
-    return counts or [(one, workers) for one in places]
+def shares(nodes: Sequence[P], *, workers: int, gpus: float) -> list[tuple[P, int]]:
+    """The nodes that can run a worker with `gpus` GPUs, each with its number of workers: as many as its GPUs allow,
+    else an even split of `workers`. All nodes if none can."""
+    eligible = [node for node in nodes if node.cpus and node.gpus >= gpus]  # a head node may offer no CPUs
+    even = -(-workers // max(1, len(eligible)))
+    counts = [(node, min(workers, int(node.gpus // gpus)) if gpus else even) for node in eligible]
+    return counts or [(node, workers) for node in nodes]
 
 
-def workers_on(places: Sequence[P], resources: Resources) -> list[P]:
-    """Those of `places` that can run a worker of `resources`; where none can, all."""
-    large = [one for one in places if one.cpus >= (resources.cpus_per_worker or 1)] or places
-    return [one for one, _ in shares(large, workers=resources.workers.max, gpus=resources.gpus_per_worker)]
+def workers_on(nodes: Sequence[P], resources: Resources) -> list[P]:
+    """The nodes that can run a worker of `resources`; all nodes if none can."""
+    large = [node for node in nodes if node.cpus >= (resources.cpus_per_worker or 1)] or nodes
+    return [node for node, _ in shares(large, workers=resources.workers.max, gpus=resources.gpus_per_worker)]
 
 
-def cores_for(places: Sequence[Place], *, workers: int, gpus: float) -> int:
-    """Cores for each of the workers that share a place, the same everywhere: what the most crowded one has for them."""
-    return max(1, min((int(one.cpus // count) for one, count in shares(places, workers=workers, gpus=gpus)), default=1))
+def cores_for(nodes: Sequence[Place], *, workers: int, gpus: float) -> int:
+    """CPU cores per worker, the same on all nodes: what the most crowded node can give."""
+    placements = shares(nodes, workers=workers, gpus=gpus)
+    return max(1, min((int(node.cpus // count) for node, count in placements), default=1))
 
 
-def room_for(places: Sequence[Place], *, cpus: float, gpus: float, memory_bytes: float = 0) -> int:
-    """How many workers of that size fit, each whole on one place."""
-    return sum(_fits(place, cpus, gpus, memory_bytes) for place in places)
+def room_for(nodes: Sequence[Place], *, cpus: float, gpus: float, memory_bytes: float = 0) -> int:
+    """Number of workers of this size that fit; a worker cannot span nodes."""
+    return sum(_count_fitting(node, cpus, gpus, memory_bytes) for node in nodes)
 
 
 def check_room(
-    places: Sequence[Place], *, workers: Workers, cpus: int | None, gpus: float, memory_bytes: int = 0
+    nodes: Sequence[Place], *, workers: Workers, cpus: int | None, gpus: float, memory_bytes: int = 0
 ) -> None:
-    """Raises CapacityError where not even the fewest `workers`, with so many cores and GPUs each, can ever run side by
-    side."""
-    cores, all_gpus = sum(one.cpus for one in places), sum(one.gpus for one in places)
-    there = f"{cores:g} cores and {all_gpus:g} GPUs on {len(places)} machine(s)"
+    """Raises CapacityError if even the minimum number of `workers` can never run at the same time."""
+    cores, all_gpus = sum(node.cpus for node in nodes), sum(node.gpus for node in nodes)
+    available = f"{cores:g} cores and {all_gpus:g} GPUs on {len(nodes)} machine(s)"
     if gpus and not all_gpus:
         hint = "set `resources.gpus_per_worker=0` to use CPUs, or RAY_ADDRESS to the cluster with the GPUs"
-        raise CapacityError(
-            "resources.gpus_per_worker", f"{gpus} GPU(s) a worker, but there is none", allowed=there, hint=hint
-        )
-    room = room_for(places, cpus=cpus or 1, gpus=gpus)
-    if room < workers.min:
+        found = f"{gpus} GPU(s) per worker, but no GPU is available"
+        raise CapacityError("resources.gpus_per_worker", found, allowed=available, hint=hint)
+    capacity = room_for(nodes, cpus=cpus or 1, gpus=gpus)
+    if capacity < workers.min:
         least, field = ("at least ", "resources.workers.min") if workers.elastic else ("", "resources.workers")
         wanted = f"{least}{workers.min} worker(s) with {cpus or 1} core(s) and {gpus} GPU(s) each"
         smaller = "lower `resources.cpus_per_worker`" + (" or `gpus_per_worker`" if gpus else "")
-        hint = f"lower `{field}` to {room}" if room else smaller
-        raise CapacityError("resources", f"{wanted} do not fit; there is room for {room}", allowed=there, hint=hint)
-    if memory_bytes and (room := room_for(places, cpus=cpus or 1, gpus=gpus, memory_bytes=memory_bytes)) < workers.min:
-        found = f"{workers.min} worker(s) with {memory_bytes / 2**30:g} GiB each do not fit; there is room for {room}"
-        allowed = f"{max(one.memory_bytes for one in places) / 2**30:.1f} GiB on the largest machine"
+        hint = f"lower `{field}` to {capacity}" if capacity else smaller
+        found = f"{wanted} do not fit; there is capacity for {capacity}"
+        raise CapacityError("resources", found, allowed=available, hint=hint)
+    capacity = room_for(nodes, cpus=cpus or 1, gpus=gpus, memory_bytes=memory_bytes) if memory_bytes else capacity
+    if capacity < workers.min:
+        wanted = f"{workers.min} worker(s) with {memory_bytes / 2**30:g} GiB each"
+        found = f"{wanted} do not fit; there is capacity for {capacity}"
+        allowed = f"{max(node.memory_bytes for node in nodes) / 2**30:.1f} GiB on the largest machine"
         raise CapacityError("resources.memory_per_worker_gib", found, allowed=allowed, hint="lower it, or add machines")
 
 
-def _fits(place: Place, cpus: float, gpus: float, memory_bytes: float) -> int:
-    sizes = ((place.cpus, cpus), (place.gpus, gpus), (place.memory_bytes, memory_bytes))
+def _count_fitting(node: Place, cpus: float, gpus: float, memory_bytes: float) -> int:
+    sizes = ((node.cpus, cpus), (node.gpus, gpus), (node.memory_bytes, memory_bytes))
     return int(min((offered // wanted for offered, wanted in sizes if wanted > 0), default=0))

@@ -1,4 +1,4 @@
-"""Free disk space on this machine, held against what is about to be written."""
+"""Checks free disk space on this machine against what is about to be written."""
 
 from __future__ import annotations
 
@@ -24,25 +24,26 @@ class DiskNeed:
 
 
 def check_disk(list_needs: Callable[[], Sequence[DiskNeed]]) -> None:
-    """Raises CapacityError where the needs on one file system together exceed its free space.
+    """Raises CapacityError if the needs on one file system add up to more than its free space.
 
-    Free space is read before and after the needs are listed, and the larger counts: another process may be writing the
-    same files meanwhile, which lowers both."""
-    before = [_read_space(one.folder) for one in list_needs()]
-    needs = [(one, _read_space(one.folder)) for one in list_needs() if one.num_bytes > 0]
+    Free space is read before and after listing the needs, and the larger value counts: another process may be writing
+    the same files, which lowers both.
+    """
+    before = [_read_space(need.folder) for need in list_needs()]
+    needs = [(need, _read_space(need.folder)) for need in list_needs() if need.num_bytes > 0]
     spaces = [space for space in (*before, *(space for _, space in needs)) if space is not None]
     for device in sorted({device for device, _ in spaces}):
         free = max(size for other, size in spaces if other == device)
-        sharing = sorted((one for one, space in needs if space and space[0] == device), key=lambda one: -one.num_bytes)
-        if (total := sum(one.num_bytes for one in sharing)) > free:
-            parts = ", ".join(f"{human_bytes(one.num_bytes)} for {one.what} in {one.folder}" for one in sharing)
+        sharing = sorted((need for need, space in needs if space and space[0] == device), key=lambda n: -n.num_bytes)
+        if (total := sum(need.num_bytes for need in sharing)) > free:
+            parts = ", ".join(f"{human_bytes(need.num_bytes)} for {need.what} in {need.folder}" for need in sharing)
             found = f"needs {human_bytes(total)} on one file system: {parts}" if len(sharing) > 1 else f"needs {parts}"
-            hint = "; or ".join(("free some space", *dict.fromkeys(one.hint for one in sharing)))
+            hint = "; or ".join(("free some space", *dict.fromkeys(need.hint for need in sharing)))
             raise CapacityError(f"disk of {platform.node()}", found, allowed=f"{human_bytes(free)} free", hint=hint)
 
 
 def count_bytes(paths: Iterable[Path]) -> int:
-    """The size of the files among `paths`; those that vanish meanwhile count as empty."""
+    """Total size of the files among `paths`; files that vanish meanwhile count as empty."""
     total = 0
     with suppress(OSError):
         for path in paths:
@@ -53,16 +54,15 @@ def count_bytes(paths: Iterable[Path]) -> int:
 
 def share_disk(first: Path, second: Path) -> bool:
     """Whether two folders are known to be on one file system."""
-    one, other = _read_space(first), _read_space(second)
-    return one is not None and other is not None and one[0] == other[0]
+    first_space, second_space = _read_space(first), _read_space(second)
+    return first_space is not None and second_space is not None and first_space[0] == second_space[0]
 
 
 def _read_space(folder: Path) -> tuple[int, int] | None:
-    """Device and free bytes of the file system that `folder` is, or will be, on. None where that does not say, as some
-    FUSE mounts."""
+    """Device and free bytes of the file system of `folder`, existing or not. None for sizeless (FUSE) mounts."""
     folder = folder.absolute()
     with suppress(OSError):
-        existing = next(one for one in (folder, *folder.parents) if one.exists())
+        existing = next(path for path in (folder, *folder.parents) if path.exists())
         if (usage := shutil.disk_usage(existing)).total:
             return existing.stat().st_dev, usage.free
     return None

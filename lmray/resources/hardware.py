@@ -1,4 +1,4 @@
-"""What a machine offers a worker: cores, memory, GPUs; and how fast it multiplies matrices."""
+"""Hardware of a machine (cores, memory, GPUs, matmul throughput), and memory tuning of the current process."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ from lmray.resources.capacity import shares
 from lmray.units import human_bytes
 
 LIMITS = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
-"""Where Linux says how much memory a container may use."""
+"""Files with the container's memory limit, for cgroups v2 and v1."""
 
 ALLOCATORS = re.compile(
     r"DefaultCPUAllocator: can't allocate memory|^std::bad_alloc$|CUDA (driver )?error: out of memory"
     r"|unable to mmap .*Cannot allocate memory|CU(BLAS|DNN)_STATUS_ALLOC_FAILED|Cuda failure (\d+ )?'out of memory'"
 )
-"""What allocators say, and what maps files, that have no exception of their own."""
+"""Out-of-memory messages of allocators and `mmap`, which have no exception type of their own."""
 _M_MMAP_THRESHOLD = -3
-"""Its number in glibc's malloc.h."""
+"""The `mallopt` parameter, from glibc's malloc.h."""
 
 
 @dataclass(frozen=True)
@@ -40,21 +40,21 @@ class Machine:
     gpus: float
     memory_bytes: int
     gpu_memory_bytes: int | None = None
-    """Of the smallest GPU; None where there is none, or it did not say."""
+    """Memory of the smallest GPU; None without GPUs, or if unknown."""
     cpu_bfloat16: str | None = None
-    """What its CPU multiplies bfloat16 with: `AMX`, `AVX512-BF16`; None where it does not."""
+    """The CPU's native bf16 instructions: `AMX`, `AVX512-BF16`, or None."""
     gpu_bfloat16: bool = False
-    """Whether its GPUs, if there are any, multiply in bfloat16."""
+    """Whether it has GPUs with native bf16."""
     libraries: tuple[str, ...] = ()
-    """Optional packages that are installed on it; see `lmray.libraries`."""
+    """Installed optional packages; see `lmray.libraries`."""
     torch_gpus: bool = True
-    """Whether its PyTorch can use GPUs at all."""
+    """Whether its PyTorch build supports GPUs."""
     flops_per_s: Mapping[str, float] = field(default_factory=dict)
-    """Of plain matrix products, by the type they are in: those that were measured."""
+    """Measured matmul throughput by dtype."""
 
     @property
     def size(self) -> str:
-        """For people."""
+        """Human-readable summary of its resources."""
         gpus = f", {self.gpus:g} GPU(s)" if self.gpus else ""
         each = f" of {human_bytes(self.gpu_memory_bytes)}" if self.gpus and self.gpu_memory_bytes else ""
         return f"{self.cpus:g} cores, {human_bytes(self.memory_bytes)}{gpus}{each}"
@@ -64,48 +64,48 @@ class Machine:
 
 
 def described(machines: Sequence[Machine]) -> tuple[str, ...]:
-    """`machines` for people, those of one size together."""
-    alike: dict[str, list[Machine]] = {}
-    for one in machines:
-        alike.setdefault(one.size, []).append(one)
-    return tuple(str(ones[0]) if len(ones) == 1 else f"{len(ones)} with {size}" for size, ones in alike.items())
+    """Human-readable descriptions of `machines`; those of equal size are grouped."""
+    by_size: dict[str, list[Machine]] = {}
+    for machine in machines:
+        by_size.setdefault(machine.size, []).append(machine)
+    return tuple(str(group[0]) if len(group) == 1 else f"{len(group)} with {size}" for size, group in by_size.items())
 
 
 def this_machine(limits: Sequence[str] = LIMITS) -> Machine:
-    """The machine this process is on; the cores it may use, the memory its container may."""
+    """This machine, limited to the process's CPU affinity and the container's memory."""
     count = torch.cuda.device_count()
     sizes = [torch.cuda.get_device_properties(index).total_memory for index in range(count)]
-    memory = min([psutil.virtual_memory().total, *filter(None, map(_limit, limits))])
+    memory = min([psutil.virtual_memory().total, *filter(None, map(_read_limit, limits))])
     return Machine(
         platform.node(),
         len(os.sched_getaffinity(0)),
         count,
         memory,
         min(sizes, default=None),
-        cpu_bfloat16=_cpu_bfloat16(),
+        cpu_bfloat16=_detect_cpu_bfloat16(),
         gpu_bfloat16=count > 0 and torch.cuda.is_bf16_supported(including_emulation=False),
         libraries=installed_here(),
         torch_gpus=torch.backends.cuda.is_built(),
     )
 
 
-def _cpu_bfloat16() -> str | None:
+def _detect_cpu_bfloat16() -> str | None:
     if torch.cpu._is_amx_tile_supported():
         return "AMX"
     return "AVX512-BF16" if torch.cpu._is_avx512_bf16_supported() else None
 
 
 def worker_memory(machines: Sequence[Machine], *, workers: int, on_gpu: bool, share: float = 1.0) -> int | None:
-    """What one of `workers` gets on the smallest machine that runs any; workers on one machine share its memory.
-    `share`: a worker's part of its GPU. None where a GPU did not say."""
-    crowds = shares(machines, workers=workers, gpus=1 if on_gpu else 0)
+    """Memory per worker on the tightest node; CPU workers on one node split its memory. `share`: a worker's fraction of
+    its GPU. None if a GPU's memory is unknown."""
+    placements = shares(machines, workers=workers, gpus=1 if on_gpu else 0)
     if not on_gpu:
-        return min(one.memory_bytes // count for one, count in crowds)
-    sizes = [one.gpu_memory_bytes for one, _ in crowds]
+        return min(machine.memory_bytes // count for machine, count in placements)
+    sizes = [machine.gpu_memory_bytes for machine, _ in placements]
     return None if None in sizes or not sizes else int(share * min(filter(None, sizes)))
 
 
-def _limit(path: str) -> int | None:
+def _read_limit(path: str) -> int | None:
     try:
         text = Path(path).read_text(encoding="ascii").strip()
     except OSError:
@@ -114,50 +114,50 @@ def _limit(path: str) -> int | None:
 
 
 def is_out_of_memory(error: BaseException) -> bool:
-    """Whether `error` says that there was not memory enough, of the process or of a GPU."""
+    """Whether `error` is a host or GPU out-of-memory error."""
     if isinstance(error, (MemoryError, torch.OutOfMemoryError)):
         return True
     return isinstance(error, RuntimeError) and ALLOCATORS.search(str(error)) is not None
 
 
 def keep_few_products() -> None:
-    """Bounds the code that oneDNN keeps for products of this process on CPUs, unless the user has. Each size has its
-    own: by default up to 1,024 are kept, which take a gigabyte. To be called before the first product."""
+    """Limits oneDNN's cache of CPU kernels, unless the user has set a limit. There is one kernel per matmul shape, and
+    the default of 1,024 takes a gigabyte. Call before the first matmul."""
     os.environ.setdefault("ONEDNN_PRIMITIVE_CACHE_CAPACITY", "64")
 
 
 def map_large_tensors() -> None:
-    """Has the C library map every block of 4 MiB and more on its own, unless a hole on its heap takes it, and give it
-    back when it is freed; to be called before there are such holes. It begins with 128 KiB, and then learns from the
-    blocks it sees to keep up to 32 MiB on its heap, in whose holes later tensors do not fit: two workers that shared
-    all of a 135M model had up to a gigabyte of holes each, and so a quarter of that. Smaller bounds leave fewer holes,
-    but mapping anew takes time: at 128 KiB there are none, and steps took half as long again. Does nothing but under
-    glibc."""
+    """Makes glibc `mmap` every allocation of 4 MiB or more that no free heap block can hold, and unmap it when freed.
+    Call before the heap is fragmented. A no-op without glibc.
+
+    By default the threshold grows from 128 KiB to 32 MiB, which fragments the heap: two workers sharding a 135M model
+    wasted up to a gigabyte each, and a quarter of that with this setting. At 128 KiB nothing is wasted, but steps took
+    50% longer.
+    """
     if platform.libc_ver()[0] == "glibc":
         ctypes.CDLL(None).mallopt(_M_MMAP_THRESHOLD, 4 * 2**20)
 
 
 def settle() -> None:
-    """To be called once a process that stays has imported what it needs: Python then no longer goes through that, a
-    million objects, whenever it looks for what nobody refers to."""
+    """Exempts the million objects of a long-lived process's imports from garbage collection. Call after them."""
     gc.collect()
     gc.freeze()
 
 
 def release_heap() -> None:
-    """Gives freed memory back to the system. What converting a model's weights freed stays with the C library
-    otherwise, in holes that a training step's larger tensors do not fill. Does nothing but under glibc."""
+    """Returns freed heap memory to the system. Otherwise glibc retains what converting a model's weights freed, in
+    fragments too small for a training step's tensors. A no-op without glibc."""
     if platform.libc_ver()[0] == "glibc":
         ctypes.CDLL(None).malloc_trim(0)
 
 
 def measure_flops(dtype: str, device: str = "cpu", *, seconds: float = 0.5, size: int = 1024) -> float:
-    """Floating point operations a second of square matrix products in `dtype`, over about `seconds`."""
+    """FLOP/s of square matmuls in `dtype`, measured for about `seconds`."""
     left = torch.randn(size, size, device=device).to(getattr(torch, dtype))
     right = torch.randn(size, size, device=device).to(getattr(torch, dtype))
-    float((left @ right)[0, 0])  # warm: the first product loads kernels
+    float((left @ right)[0, 0])  # warmup: the first matmul loads kernels
     count, start = 0, time.perf_counter()
     while (spent := time.perf_counter() - start) < seconds:
-        float((left @ right)[0, 0])  # reading a number waits for the device
+        float((left @ right)[0, 0])  # reading a value synchronizes the device
         count += 1
     return 2 * size**3 * count / spent

@@ -1,5 +1,4 @@
-"""What a job asks of machines: how many workers, a number or a range that a run keeps to while machines come and go,
-and what each of them takes."""
+"""The `resources` section of a job: the number of workers, fixed or elastic, and the resources of each."""
 
 from __future__ import annotations
 
@@ -10,23 +9,24 @@ from typing import Annotated, Any, Literal
 from pydantic import AfterValidator, Field, field_serializer, model_serializer, model_validator
 
 from lmray.config import Config, Later
+from lmray.config.annotations import Renamed
 
 
 class Workers(Config):
-    """Written as a number, or as `{min: 1, max: 4}`: then the run starts with what there is room for, and starts again
-    from its last checkpoint when that changes.
+    """A number, or `{min: 1, max: 4}` for elastic training: the run starts with as many workers as fit, and restarts
+    from its last checkpoint when that number changes.
 
-    A step is over the rows of `max` workers at whatever number there is, and so is the curve; with dropout or noise it
-    depends on the number all the same, for every worker draws its own.
+    The global batch is always that of `max` workers, so the loss curve does not depend on the number of workers, except
+    through dropout or noise, which each worker samples itself.
     """
 
     min: Annotated[int, Field(ge=1)]
-    """With fewer the run waits."""
+    """Minimum number of workers; with fewer, the run waits."""
     max: Annotated[int, Field(ge=1)]
-    """More are not taken. May be more than the cluster has: machines may come."""
+    """Maximum number of workers. May exceed the cluster's current size, since nodes may join."""
     resize_interval_s: Annotated[float, Field(gt=0.0)] = 60.0
-    """How often a run looks for room for more workers, in seconds. Growing costs a start and the steps since the last
-    checkpoint: seldom is better."""
+    """Seconds between checks for capacity to add workers. Scaling up costs a restart and the steps since the last
+    checkpoint, so avoid short intervals."""
 
     @model_validator(mode="before")
     @classmethod
@@ -34,18 +34,18 @@ class Workers(Config):
         if isinstance(value, (Mapping, Workers)):
             return value
         if isinstance(value, bool) or not isinstance(value, int) or value < 1:
-            raise ValueError(f"{value!r} is no number of workers; hint: a number from 1 on, or `{{min: 1, max: 4}}`")
+            raise ValueError(f"{value!r} is not a number of workers; hint: a positive integer, or `{{min: 1, max: 4}}`")
         return {"min": value, "max": value}
 
     @model_validator(mode="after")
-    def _ascending(self):
+    def _check_order(self):
         if self.min > self.max:
             raise ValueError(f"`min` {self.min} is above `max` {self.max}")
         return self
 
     @model_serializer(mode="wrap")
-    def _as_written(self, handler) -> Any:
-        return self.max if self == _number(self.max) else handler(self)
+    def _serialize(self, handler) -> Any:
+        return self.max if self == _make_fixed(self.max) else handler(self)
 
     @classmethod
     def __get_pydantic_json_schema__(cls, schema, handler) -> dict[str, Any]:
@@ -53,27 +53,27 @@ class Workers(Config):
 
     @property
     def elastic(self) -> bool:
-        """Whether the number may change while the run goes on."""
+        """Whether the number of workers may change during the run."""
         return self.min < self.max
 
-    def within(self, room: int) -> int:
-        """How many run where there is room for `room`."""
-        return max(self.min, min(self.max, room))
+    def within(self, capacity: int) -> int:
+        """The number of workers to run if the cluster has capacity for `capacity`."""
+        return max(self.min, min(self.max, capacity))
 
     def __str__(self) -> str:
         return f"{self.min} to {self.max}" if self.elastic else str(self.max)
 
 
-def _number(count: int) -> Workers:
+def _make_fixed(count: int) -> Workers:
     return Workers(min=count, max=count)
 
 
-ONE = _number(1)
+ONE = _make_fixed(1)
 
 
-def _whole_or_share(value: float) -> float:
+def _check_gpu_count(value: float) -> float:
     if value > 1 and value != int(value):
-        raise ValueError(f"{value:g} GPUs cannot be given; hint: a whole number, or a share below 1 like 0.5")
+        raise ValueError(f"{value:g} GPUs cannot be reserved; hint: a whole number, or a fraction below 1 such as 0.5")
     return int(value) if value == int(value) else value
 
 
@@ -93,45 +93,46 @@ def _check_selector(selector: dict[str, str]) -> dict[str, str]:
 
 
 class Resources(Config):
+    """The number of workers, and the hardware that each of them reserves."""
+
     workers: Workers = ONE
-    """A number, or a range within which a training run follows the machines that there are."""
-    gpus_per_worker: Annotated[float, Field(ge=0), AfterValidator(_whole_or_share)] = 0
-    """A worker computes on one; a replica of engine `vllm` shares its model among all of its. A share like 0.5 is for
-    runs of one worker that others are to have a GPU with: trials of a sweep."""
+    """Number of workers, or a `{min, max}` range for elastic training."""
+    gpus_per_worker: Annotated[float, Field(ge=0), AfterValidator(_check_gpu_count)] = 0
+    """GPUs per worker. A worker computes on one GPU; a `vllm` replica splits its model across all of its GPUs. A
+    fraction such as 0.5 lets single-worker runs, such as sweep trials, share a GPU."""
     cpus_per_worker: Annotated[int, Field(ge=1)] | None = None
-    """CPU cores a worker reserves and computes with. Empty: the cores of the smallest node, shared evenly."""
+    """CPU cores that each worker reserves and uses. Default: the smallest node's cores, split evenly."""
     memory_per_worker_gib: Annotated[Annotated[float, Field(gt=0)] | None, Later()] = None
-    """Host memory that Ray reserves for a worker, in GiB. It decides where workers are placed, and is not a limit."""
+    """Host memory that Ray reserves per worker, in GiB. It affects placement and is not a limit."""
     accelerator_type: Annotated[Annotated[str, Field(pattern=r"^[\w.-]+$")] | None, Later()] = None
-    """The kind of GPU, as Ray names it: `H100`, `A100-80G`, `L4`. Empty: any."""
+    """GPU type, as Ray names it: `H100`, `A100-80G`, `L4`. Default: any."""
     label_selector: Annotated[dict[str, str], AfterValidator(_check_selector), Later()] = Field(default_factory=dict)
     """Labels that a worker's node must have, in Ray's syntax: `{ray.io/market-type: spot, zone: "in(a,b)", pool:
     "!serving"}`."""
-    answer_workers: Annotated[Annotated[int, Field(ge=0)], Later()] = 0
-    """Training by a model's own answers: so many more workers, each as large as one that trains, only draw them. 0:
-    those that train do it in turn with their steps."""
+    answer_workers: Annotated[Annotated[int, Field(ge=0)], Later(), Renamed("rollout_workers")] = 0
+    """Online RL: number of extra workers, each the size of a training worker, that only generate rollouts. 0: the
+    training workers alternate between rollouts and steps."""
     max_failures: Annotated[int, Field(ge=0)] = 3
-    """How often a failed worker group starts again from the last checkpoint. Machines that are taken away with notice,
-    and changes of the number of workers, are not counted."""
+    """Maximum restarts of a failed worker group from the last checkpoint. Preemptions and resizes do not count."""
     on_oom: Literal["fail", "halve"] = "fail"
-    """What a training run does that runs out of memory. `fail`: it ends and says what would fit. `halve`: it goes on
-    from its last checkpoint with half the rows in a forward pass and as many in a step, so that its curve stays."""
+    """Response to running out of memory in training. `fail`: stop and report what would fit. `halve`: resume from the
+    last checkpoint with half the micro-batch size and the same global batch, so that the loss curve is unchanged."""
     async_checkpoints: bool = False
-    """Training: checkpoints are copied to the store beside the steps that follow; a worker's temporary folder then
-    takes two of them."""
+    """Upload checkpoints to storage in the background while training continues. A worker's temporary folder then needs
+    space for two checkpoints."""
     step_timeout_s: Annotated[float, Field(gt=0)] | None = 1800.0
-    """Time in which a worker that trains must get on by a micro-batch, a batch of held-out rows or a file of a
-    checkpoint. One that does not writes the stacks of its threads to `stacks-RANK.txt` in the run folder and ends, and
-    the group starts again. Waiting for a store and compiling do not count. Empty: never."""
+    """Hang timeout, in seconds: a training worker must finish a micro-batch, an evaluation batch or a checkpoint file
+    within it. Otherwise it dumps its thread stacks to `stacks-RANK.txt` in the run folder and exits, and the group
+    restarts. Waiting for storage and compiling do not count. Empty: no timeout."""
     price_per_worker_hour: Annotated[float, Field(ge=0.0)] | None = None
-    """What one worker costs an hour, in any currency: estimates say what a run may cost, `run.cost` what it did."""
+    """Hourly price of one worker, in any currency, for cost estimates and the metric `run.cost`."""
 
     @field_serializer("gpus_per_worker")
-    def _as_given(self, value: float) -> Any:
+    def _serialize_gpus(self, value: float) -> Any:
         return value
 
     @model_validator(mode="after")
-    def _shares_alone(self):
+    def _check_fractional_gpus(self):
         if 0 < self.gpus_per_worker < 1 and self.workers.max > 1:
             found = f"{self.workers} workers cannot share GPUs with each other"
             raise ValueError(f"{found}; hint: `gpus_per_worker: 1`, or `workers: 1`")
@@ -156,23 +157,23 @@ class Resources(Config):
 
     @property
     def gpu_share(self) -> float:
-        """The part of a GPU's memory that a worker may take."""
+        """Fraction of a GPU's memory that a worker may use."""
         return min(1.0, self.gpus_per_worker)
 
     def idle_gpus(self, *, shared: bool) -> str | None:
-        """What to tell people where GPUs are reserved that nothing computes on; `shared`: a worker uses all of its."""
+        """A warning if reserved GPUs would be idle. `shared`: a worker uses all of its GPUs."""
         if shared or self.gpus_per_worker < 2:
             return None
-        text = f"each worker computes on one of its {self.gpus_per_worker} GPUs, and the others idle"
-        return f"{text}: ask for more workers with `resources.gpus_per_worker: 1`"
+        text = f"each worker computes on one of its {self.gpus_per_worker} GPUs, and the others are idle"
+        return f"{text}: use more workers with `resources.gpus_per_worker: 1`"
 
 
-def _whole_gpus(resources: Resources) -> Resources:
+def _check_whole_gpus(resources: Resources) -> Resources:
     if resources.gpu_share not in (0, 1):
-        found = f"`gpus_per_worker` is {resources.gpus_per_worker}: its engine takes whole GPUs"
+        found = f"`gpus_per_worker` is {resources.gpus_per_worker}: the engine needs whole GPUs"
         raise ValueError(f"{found}; hint: `gpus_per_worker: 1`")
     return resources
 
 
-WHOLE_GPUS = AfterValidator(_whole_gpus)
-"""Of the resources of jobs whose engine fills the memory that it finds."""
+WHOLE_GPUS = AfterValidator(_check_whole_gpus)
+"""Validator for jobs whose inference engine claims all free GPU memory."""

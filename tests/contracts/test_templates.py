@@ -1,4 +1,4 @@
-"""What every chat template keeps to: any model can be asked with it, and its answers are learned to their end."""
+"""Contract tests for every chat template: it works with any model, and completions are supervised to their end."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ SAID = (
 
 
 @pytest.fixture
-def asked(base_model, request):
+def templated(base_model, request):
     return find_model(str(base_model)).asked(Chat(request.param))
 
 
-@pytest.mark.parametrize("asked", TEMPLATES.names(), indirect=True)
-def test_a_template_fits_any_model_and_ends_each_answer_with_its_stop(asked):
-    tokenizer, model = load_tokenizer(asked.folder), load_model(asked.folder, "float32")
+@pytest.mark.parametrize("templated", TEMPLATES.names(), indirect=True)
+def test_template_works_on_any_model_and_ends_turns_with_its_stop_token(templated):
+    tokenizer, model = load_tokenizer(templated.folder), load_model(templated.folder, "float32")
     tokens = tokenise(tokenizer, Example(SAID, "here"))
     learned = tokenizer.decode(tokens.labels[tokens.labels >= 0])
     stop = tokenizer.eos_token
@@ -36,18 +36,18 @@ def test_a_template_fits_any_model_and_ends_each_answer_with_its_stop(asked):
     assert tokens.input_ids.max() < len(model.get_input_embeddings().weight)
 
 
-@pytest.mark.parametrize("asked", TEMPLATES.names(), indirect=True)
-def test_what_is_asked_is_what_an_answer_was_learned_after(asked):
-    tokenizer = load_tokenizer(asked.folder)
+@pytest.mark.parametrize("templated", TEMPLATES.names(), indirect=True)
+def test_generation_prompt_matches_training_prefix(templated):
+    tokenizer = load_tokenizer(templated.folder)
     tokens = tokenise(tokenizer, Example(SAID, "here"))
     question = prompt_ids(tokenizer, SAID[:-1])
     assert tuple(tokens.input_ids[: len(question)]) == question
     text = tokenizer.decode(question)
-    assert all(text.count(turn["content"]) == 1 for turn in SAID[:-1]), "nothing is left out or said twice"
+    assert all(text.count(turn["content"]) == 1 for turn in SAID[:-1]), "nothing is dropped or repeated"
 
 
 @pytest.mark.parametrize("name", TEMPLATES.names())
-def test_every_special_token_of_a_template_is_in_its_text(name):
+def test_template_text_contains_all_its_special_tokens(name):
     member = TEMPLATES.load(name)
     assert all(token in member.text for token in member.tokens)
     assert member.stop is None or member.stop in member.tokens

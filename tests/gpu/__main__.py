@@ -1,11 +1,11 @@
-"""Does lmray work on this machine's GPU? One command, ten minutes at most, a line a check.
+"""Checks that lmray works on this machine's GPU: one command, at most ten minutes, one line per check.
 
     make test-gpu                        from a clone with its `.venv`
-    python tests/gpu                     with any Python that finds lmray's packages
-    python tests/gpu --device cpu        the same checks on a CPU: that they themselves work
+    python tests/gpu                     with any Python that has lmray's dependencies
+    python tests/gpu --device cpu        the same checks on a CPU, to test the checks themselves
 
-Needs no network: models and data are made on the spot. Each check is a process of its own, the most useful first; one
-that dies or hangs fails, and the others go on. Exit code: 0 where none failed, 1 where one did, 77 without a GPU.
+Needs no network: models and data are generated. Each check runs in its own process, the most useful first; one that
+crashes or hangs fails, and the others still run. Exit code: 0 if none failed, 1 if one did, 77 without a GPU.
 """
 
 from __future__ import annotations
@@ -27,16 +27,16 @@ from turns import Check, Outcome, in_turn  # noqa: E402
 
 TOTAL_S = 600.0
 NO_GPU = 77
-"""What automake's and meson's tests end with that do not apply."""
-MACHINE = Check("machine", "the GPU, its driver, the versions of what matters", 90)
+"""The exit code of a skipped test in automake and meson."""
+MACHINE = Check("machine", "the GPU, its driver, package versions", 90)
 CHECKS = (
-    Check("lora", "LoRA on a model of 316M parameters: tokens a second, peak memory", 150),
-    Check("packing", "packed rows give the loss of the same rows alone, by each attention that is installed", 150),
-    Check("endpoint", "our own engine behind the endpoint: taught answers, tokens a second", 150),
-    Check("qlora", "LoRA beside weights in 4 bits (nf4)", 120),
+    Check("lora", "LoRA on a model of 316M parameters: throughput, peak memory", 150),
+    Check("packing", "packed and unpacked examples give the same loss, for each installed attention", 150),
+    Check("endpoint", "the native engine behind the endpoint: memorized responses, throughput", 150),
+    Check("qlora", "QLoRA: LoRA on 4-bit weights (nf4)", 120),
     Check("full", "full fine-tuning", 120),
-    Check("resume", "a run goes on from a CPU's checkpoint", 120),
-    Check("workers", "two workers learn what one does", 150),
+    Check("resume", "a run resumes from a CPU checkpoint", 120),
+    Check("workers", "two workers match the loss of one", 150),
     Check("trl", "the same steps as `lora` by TRL with Liger's kernels", 150),
     Check("vllm", "vLLM behind the endpoint", 240),
     Check("marked", "the test suite's own tests for GPUs", 120),
@@ -48,12 +48,12 @@ def main() -> int:
     arguments = _arguments()
     folder = arguments.folder or Path(tempfile.mkdtemp(prefix="lmray-gpu-"))
     outcomes: list[Outcome] = []
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # of `timeout` too: what was started ends with this
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # also for `timeout`: child processes end with this one
     try:
         for outcome in _outcomes(arguments, folder.resolve()):
             outcomes.append(outcome)
-            _say(outcome)
-            if arguments.json:  # at once: who ends this may not wait
+            _print_outcome(outcome)
+            if arguments.json:  # immediately: whoever kills this process may not wait
                 told = json.dumps([one.to_json() for one in outcomes], indent=2)
                 arguments.json.write_text(told + "\n", encoding="utf-8")
     except KeyboardInterrupt:
@@ -66,7 +66,7 @@ def main() -> int:
 
 
 def _conclude(outcomes: Sequence[Outcome], names: Sequence[str], folder: Path) -> int:
-    """Says what came of all of them; returns the exit code."""
+    """Prints the summary and returns the exit code."""
     machine, *others = outcomes
     if machine.outcome == "skip":
         print(f"\nnothing was tested: {machine.figure}. On a machine with one, these would run:\n")
@@ -75,7 +75,7 @@ def _conclude(outcomes: Sequence[Outcome], names: Sequence[str], folder: Path) -
         return NO_GPU
     if machine.outcome == "fail":
         absent = missing()
-        print(f"\nnot installed, of what lmray depends on: {' '.join(absent)}" if absent else "\nnothing was tested")
+        print(f"\nmissing dependencies of lmray: {' '.join(absent)}" if absent else "\nnothing was tested")
         return 1
     print(f"\n{_table(machine, others)}")
     if failed := [one.check for one in others if one.outcome == "fail"]:
@@ -84,7 +84,7 @@ def _conclude(outcomes: Sequence[Outcome], names: Sequence[str], folder: Path) -
 
 
 def _outcomes(arguments: argparse.Namespace, folder: Path) -> Iterator[Outcome]:
-    """Of the machine, and where there is what is asked for, of all others."""
+    """The machine check's outcome and, if the requested device exists, those of all other checks."""
     chosen = [one for one in CHECKS if one.name in arguments.only]
     settings = folder / "settings.json"
     folder.mkdir(parents=True, exist_ok=True)
@@ -103,7 +103,7 @@ def _outcomes(arguments: argparse.Namespace, folder: Path) -> Iterator[Outcome]:
 
 
 def _environment(device: str, folder: Path) -> dict[str, str]:
-    """This process's, with this tree's lmray, folders of the checks' own, and no cluster but this machine."""
+    """This process's environment, with this tree's lmray, private folders, and no remote cluster."""
     kept = {name: value for name, value in os.environ.items() if name != "RAY_ADDRESS"}
     path = os.pathsep.join(filter(None, (str(HERE.parents[1]), os.environ.get("PYTHONPATH"))))
     kept |= {"PYTHONPATH": path, "HF_HUB_OFFLINE": "1", "TOKENIZERS_PARALLELISM": "false"}
@@ -111,14 +111,14 @@ def _environment(device: str, folder: Path) -> dict[str, str]:
     return kept | ({"CUDA_VISIBLE_DEVICES": ""} if device == "cpu" else {})
 
 
-def _say(one: Outcome) -> None:
+def _print_outcome(one: Outcome) -> None:
     print(f"{one.outcome}  {one.check:<9}{one.seconds:>6.1f} s  {one.figure}", flush=True)
     for line in one.last_lines:
         print(f"      | {line}", flush=True)
 
 
 def _table(machine: Outcome, others: Sequence[Outcome]) -> str:
-    """In Markdown, to be pasted into an issue."""
+    """A Markdown table, to paste into an issue."""
     rows = [f"| {one.check} | {one.outcome} | {one.seconds:.0f} | {one.figure.replace('|', '/')} |" for one in others]
     return "\n".join([machine.figure, "", "| check | | seconds | figure |", "|---|---|---|---|", *rows])
 
@@ -134,7 +134,7 @@ def _arguments() -> argparse.Namespace:
         "--vllm", metavar="PYTHON", help="interpreter of an environment with vLLM; else `vllm` is called"
     )
     parser.add_argument("--total", type=float, default=TOTAL_S, metavar="SECONDS", help="for all checks together")
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write what came of them to FILE as well")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="also write the outcomes to FILE")
     parser.add_argument("--folder", type=Path, help="keep models, runs and logs there")
     return parser.parse_args()
 

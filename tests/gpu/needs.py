@@ -1,4 +1,4 @@
-"""Which packages lmray needs and this Python lacks: all at once, for who fills a folder of wheels by hand."""
+"""Lists all of lmray's dependencies that this Python lacks, for those who collect wheels by hand."""
 
 from __future__ import annotations
 
@@ -10,10 +10,9 @@ PROJECT = Path(__file__).resolve().parents[2] / "pyproject.toml"
 
 
 def missing(project: Path = PROJECT) -> list[str]:
-    """Names as in `pip install`, of what lmray depends on and what that depends on in turn. Empty as well where
-    `packaging` is not here to read dependencies with."""
+    """Missing direct and transitive dependencies, named as for `pip install`. Also empty if `packaging` is missing."""
     try:
-        from packaging.requirements import Requirement  # noqa: PLC0415 (what may be missing too)
+        from packaging.requirements import Requirement  # noqa: PLC0415 (may be missing too)
     except ImportError:
         return []
     waiting = [*tomllib.loads(project.read_text(encoding="utf-8"))["project"]["dependencies"]]

@@ -13,7 +13,7 @@ from typing import Any
 from place import NotHereError, Place
 
 SPARE_S = 5.0
-"""So long before its limit a check that hangs says where."""
+"""A hanging check dumps its stacks this long before its time limit."""
 
 
 def main() -> None:

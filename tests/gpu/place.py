@@ -1,7 +1,7 @@
-"""What a check is given: a device, a folder, and models and data made on the spot.
+"""The context of a check: a device, a folder, and generated models and data.
 
-`small` takes a second on any device; `large` is of realistic shape, for figures of speed. Where the device is the CPU,
-which shows that the checks themselves work, both are small.
+`small` takes a second on any device; `large` has a realistic shape, for throughput. On a CPU, which only tests the
+checks themselves, both are small.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from lmray.testing.tiny import tiny_config, tiny_tokenizer
 from lmray.train.program import train
 
 SMALL = {"hidden_size": 256, "intermediate_size": 512, "num_attention_heads": 4, "num_key_value_heads": 2}
-"""Two layers with heads of 64, which all kernels for attention take, and widths that NF4's blocks divide."""
+"""Two layers with head size 64, which all attention kernels support, and widths divisible by the NF4 block size."""
 LARGE = {
     "hidden_size": 1024,
     "intermediate_size": 2816,
@@ -39,12 +39,12 @@ WORDS = ("red", "green", "blue", "one", "two", "three", "north", "south")
 
 
 class NotHereError(Exception):
-    """Why a check does not apply here."""
+    """The check does not apply on this machine."""
 
 
 @dataclass(frozen=True)
 class Place:
-    """Of one check; what they share lies in `folder`."""
+    """The context of one check; all checks share `folder`."""
 
     name: str
     folder: Path
@@ -80,7 +80,7 @@ class Place:
         return build_once(self.folder / "models" / name, build)
 
     def data(self, name: str, rows: Sequence[tuple[str, str]]) -> Path:
-        """Questions with their answers as conversations."""
+        """Writes prompt-completion pairs as conversations."""
         path = self.folder / "data" / f"{name}.jsonl"
         path.parent.mkdir(exist_ok=True, parents=True)
         turns = [[{"role": "user", "content": ask}, {"role": "assistant", "content": say}] for ask, say in rows]
@@ -88,7 +88,7 @@ class Place:
         return path
 
     def job(self, name: str, data: Path, *overrides: str, model: Path | None = None) -> Any:
-        """A job file for LoRA on `model`, else the small one, in float32 on one worker with this device; loaded with
+        """A LoRA job on `model` (default: the small one), in float32 on one worker with this device, with
         `overrides`."""
         tree = {
             "kind": "train",
@@ -111,7 +111,7 @@ class Place:
         return path
 
     def train_here(self, job: Any, *, device: str | None = None, stop_at: int | None = None) -> Result:
-        """Trains in this process, without Ray; `stop_at`: asked to stop after so many steps."""
+        """Trains in this process, without Ray; `stop_at`: request a stop after this many steps."""
         asked = iter(range(1, 10**9))
         context = LocalContext(
             run_folder(job),
@@ -123,7 +123,7 @@ class Place:
 
 
 def save_tokenizer(folder: Path, vocab_size: int) -> None:
-    """One token a byte where it reads; the others are text that a model of random weights may say."""
+    """A byte-level tokenizer, padded with text tokens that a random model may generate."""
     tiny_tokenizer().save_pretrained(folder)
     told = json.loads((folder / "tokenizer.json").read_text(encoding="utf-8"))
     words = told["model"]["vocab"]
@@ -132,7 +132,7 @@ def save_tokenizer(folder: Path, vocab_size: int) -> None:
 
 
 def speed_rows(count: int, length: int) -> list[tuple[str, str]]:
-    """Questions and answers of `length` bytes together, half of each: no row is padded."""
+    """Prompts and completions of `length` bytes in total, half each, so that nothing is padded."""
     half = length // 2
     text = " ".join(WORDS) + " "
     return [
@@ -141,17 +141,17 @@ def speed_rows(count: int, length: int) -> list[tuple[str, str]]:
 
 
 def curve(result: Result, name: str = "train.loss") -> list[float]:
-    """What the run reported of `name`, by step."""
+    """The run's metric `name`, by step."""
     return [event[name] for event in read_events(Path(result.run) / "events.jsonl") if name in event]
 
 
 def plan_of(result: Result) -> dict[str, Any]:
-    """What the run's plan says."""
+    """The run's plan."""
     return json.loads((Path(result.run) / "plan.json").read_text(encoding="utf-8"))
 
 
 def how(result: Result) -> str:
-    """What the plan took, in a few words."""
+    """A short summary of the plan's choices."""
     plan = plan_of(result)
     return f"{plan['dtype']}, attention {plan['attention']}, kernels {plan['kernels']}"
 

@@ -1,5 +1,4 @@
-"""A small model that was taught answers by heart, and an adapter that was taught others: whoever serves them says
-these, in whatever precision, or is wrong."""
+"""A small model and an adapter that have memorized different responses, which any correct engine reproduces."""
 
 from __future__ import annotations
 
@@ -24,12 +23,12 @@ ADAPTER = "taught-adapter"
 
 
 def answers(shift: int) -> dict[str, str]:
-    """What is asked, and what is to be said."""
+    """The prompts and their expected responses."""
     return {f"say {word}": f"{WORDS[(index + shift) % len(WORDS)]} {index}" for index, word in enumerate(WORDS)}
 
 
 def teach(place: Place) -> Path:
-    """The model's folder; the adapter is in production in the store. On the CPU: what is checked is who serves them."""
+    """Trains both on the CPU, since only serving is checked. Returns the model folder; the adapter is in production."""
     told = [f"train.max_steps={STEPS}", f"train.per_device_train_batch_size={len(WORDS)}", "train.save_steps=1000"]
     told += ["train.learning_rate=3e-3", "train.lr_scheduler_type=linear", "resources.gpus_per_worker=0"]
     data = place.data("taught", list(answers(1).items()))
@@ -59,7 +58,7 @@ def serve_job(place: Place, model: Path, engine: Mapping[str, Any], *, adapters:
 
 
 def check_answers(place: Place, engine: Mapping[str, Any]) -> str:
-    """Serves both by `engine`, and asks them all at once. Raises AssertionError for a wrong answer."""
+    """Serves both with `engine` and sends all prompts concurrently. Raises AssertionError for a wrong response."""
     job = serve_job(place, teach(place), engine)
     asked = [(name, ask, say) for name, shift in (("model", 1), (ADAPTER, 2)) for ask, say in answers(shift).items()]
     with connected(), serve(job) as service, ThreadPoolExecutor(len(asked)) as clients:
@@ -71,8 +70,8 @@ def check_answers(place: Place, engine: Mapping[str, Any]) -> str:
         for (name, ask, say), got in zip(asked, said, strict=True)
         if got != say
     ]
-    assert not wrong, f"{len(wrong)} of {len(asked)} answers are wrong: {wrong[0]}"
-    return f"{len(asked)} answers of a model and its adapter as they were taught, in {seconds:.1f} s"
+    assert not wrong, f"{len(wrong)} of {len(asked)} responses are wrong: {wrong[0]}"
+    return f"{len(asked)} memorized responses of a model and its adapter, in {seconds:.1f} s"
 
 
 def _ask(url: str, model: str, question: str) -> str:
@@ -80,7 +79,7 @@ def _ask(url: str, model: str, question: str) -> str:
 
 
 def measure_speed(place: Place, engine: Mapping[str, Any], *, clients: int, tokens: int) -> float:
-    """Tokens a second of all answers of the large model together, which `clients` ask for at once."""
+    """Total throughput in tokens/s of the large model, with `clients` concurrent requests."""
     job = serve_job(place, model := place.large(), engine, adapters=False)
 
     def ask(url: str) -> int:

@@ -1,4 +1,4 @@
-"""The checks for GPUs, as far as a CPU can tell whether they are right."""
+"""The GPU checks, as far as a CPU can verify them."""
 
 from __future__ import annotations
 
@@ -22,20 +22,20 @@ HERE = Path(__file__).parent
 
 @pytest.fixture
 def packing(monkeypatch, tmp_path):
-    """The check of packed rows, with a place to run it."""
+    """The packing check and its context."""
     monkeypatch.syspath_prepend(str(HERE))
     place = import_module("place").Place("packing", tmp_path, "cpu", limit_s=600.0)
     return import_module("checks.packing"), place
 
 
-def test_packed_rows_pass(packing):
+def test_packing_check_passes(packing):
     check, place = packing
     figure, found = check.check(place)
     assert list(found) == ["auto", "sdpa", "eager"] and "sdpa" in figure
 
 
-def test_rows_whose_examples_see_each_other_fail(packing, monkeypatch):
-    """As with an attention that is not told where examples begin."""
+def test_packing_check_fails_on_cross_example_attention(packing, monkeypatch):
+    """As with an attention implementation that gets no example boundaries."""
     check, place = packing
 
     def one_example(rows, **how):
@@ -45,12 +45,12 @@ def test_rows_whose_examples_see_each_other_fail(packing, monkeypatch):
 
     monkeypatch.setattr(micro_batches, "collate", one_example)
     monkeypatch.setattr(check, "attentions", lambda place: ["sdpa"])
-    with pytest.raises(AssertionError, match="sdpa: packed rows are not what they are alone"):
+    with pytest.raises(AssertionError, match="sdpa: packed and unpacked"):
         check.check(place)
 
 
 @pytest.mark.slow  # the checks themselves are in the tests above
-def test_without_a_gpu_it_says_what_it_would_do(tmp_path):
+def test_lists_the_checks_without_a_gpu(tmp_path):
     told = tmp_path / "gpu.json"
     done = subprocess.run(
         [sys.executable, str(HERE), "--json", str(told)],
@@ -60,12 +60,12 @@ def test_without_a_gpu_it_says_what_it_would_do(tmp_path):
         check=False,
     )
     assert done.returncode == 77, done.stdout + done.stderr
-    assert "nothing was tested" in done.stdout and "LoRA beside weights in 4 bits" in done.stdout
+    assert "nothing was tested" in done.stdout and "QLoRA" in done.stdout
     (machine,) = json.loads(told.read_text(encoding="utf-8"))
     assert (machine["check"], machine["outcome"]) == ("machine", "skip")
 
 
-def test_packages_that_are_missing_are_named_at_once(tmp_path):
+def test_all_missing_packages_are_listed(tmp_path):
     project = tmp_path / "pyproject.toml"
     project.write_text('[project]\ndependencies = ["peft>=0.1", "no-such-one>=2", "nor-this[extra]"]\n')
     assert missing(project) == ["no-such-one", "nor-this"]

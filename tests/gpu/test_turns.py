@@ -1,4 +1,4 @@
-"""Checks in turn, with stand-ins: small shell scripts that pass, die, hang, or leave processes behind."""
+"""The check runner, with stub checks: shell scripts that pass, crash, hang, or leave processes behind."""
 
 from __future__ import annotations
 
@@ -17,40 +17,40 @@ def run(folder: Path, *scripts: str, limit_s: float = 60.0, total_s: float = 600
     return list(in_turn(checks, lambda check: ["bash", "-c", check.does], folder, total_s=total_s))
 
 
-def test_what_a_check_found_is_told(tmp_path):
+def test_outcome_is_reported(tmp_path):
     (found,) = run(tmp_path, PASSES)
     assert (found.check, found.outcome, found.figure, found.numbers) == ("check-0", "pass", "1 of 1", {"of": 1})
     assert found.last_lines == ()
 
 
-def test_one_that_dies_fails_with_its_last_lines_and_the_others_go_on(tmp_path):
+def test_crash_fails_with_last_lines_and_later_checks_run(tmp_path):
     died, empty, passed = run(tmp_path, DIES, "exit 3", PASSES)
-    assert (died.outcome, died.figure) == ("fail", "was ended by SIGSEGV before it told what it found")
+    assert (died.outcome, died.figure) == ("fail", "was ended by SIGSEGV before it reported an outcome")
     assert list(died.last_lines) == ["one", "the last word"]
-    assert (empty.outcome, empty.figure) == ("fail", "ended with exit code 3 before it told what it found")
+    assert (empty.outcome, empty.figure) == ("fail", "ended with exit code 3 before it reported an outcome")
     assert passed.outcome == "pass"
 
 
-def test_what_it_says_of_an_earlier_time_does_not_count(tmp_path):
+def test_stale_outcome_is_ignored(tmp_path):
     assert [one.outcome for one in (*run(tmp_path, PASSES), *run(tmp_path, "exit 0"))] == ["pass", "fail"]
 
 
-def test_one_that_hangs_is_ended_and_the_others_go_on(tmp_path):
+def test_hanging_check_is_killed_and_later_checks_run(tmp_path):
     checks = [Check("hangs", HANGS, 0.5), Check("passes", PASSES, 60.0)]
     hung, passed = in_turn(checks, lambda check: ["bash", "-c", check.does], tmp_path, total_s=600.0)
-    assert (hung.outcome, hung.figure) == ("fail", "was not done after 0.5 s")
+    assert (hung.outcome, hung.figure) == ("fail", "timed out after 0.5 s")
     assert passed.outcome == "pass"
 
 
-def test_no_check_outlasts_the_time_for_all(tmp_path, monkeypatch):
+def test_total_time_limit_cuts_checks_off(tmp_path, monkeypatch):
     monkeypatch.setattr("tests.gpu.turns.LEAST_S", 0.2)
     cut, late = run(tmp_path, HANGS, PASSES, total_s=0.5)
     assert (cut.outcome, late.outcome) == ("skip", "skip")
     assert cut.figure.startswith("cut off after") and late.figure.startswith("no time was left")
 
 
-def test_what_a_check_leaves_behind_ends_with_it(tmp_path):
-    """As Ray's processes would, which have sessions of their own and hold GPU memory."""
+def test_leftover_processes_are_killed(tmp_path):
+    """Like Ray's processes, which have their own sessions and hold GPU memory."""
     pid = tmp_path / "pid"
     leaves = (
         f"setsid bash -c 'echo $$ > {pid}.tmp; mv {pid}.tmp {pid}; exec sleep 1000' & until [ -f {pid} ]; do :; done; "

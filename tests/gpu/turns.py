@@ -1,8 +1,7 @@
-"""Checks in turn, each a process of its own with a time limit: one that dies or hangs fails, and the others go on.
+"""Runs checks sequentially, each in its own process with a time limit; a crash or hang fails only that check.
 
-A check's process is told the path of a file, and writes there what came of it before it ends: `outcome`, `figure` and
-`numbers` of an `Outcome`. Whatever it started ends with it, also what has another parent by then. Knows nothing of
-lmray.
+A check gets a file path and writes its result there before it exits: `outcome`, `figure` and `numbers` of an `Outcome`.
+All its descendants are killed with it, even reparented ones. Does not import lmray.
 """
 
 from __future__ import annotations
@@ -20,16 +19,16 @@ from pathlib import Path
 from typing import Any
 
 MARK = "LMRAY_GPU_CHECK"
-"""Variable that all processes of a check inherit; each check has another value."""
+"""Environment variable that marks all processes of a check, with a different value per check."""
 LEAST_S = 10.0
-"""With less left no check begins."""
+"""No check starts with less time left."""
 NUM_LINES = 15
-"""Of what a failed check said last."""
+"""Number of output lines shown for a failed check."""
 
 
 @dataclass(frozen=True)
 class Check:
-    """`name` selects it, `does` says what it is to people."""
+    """`name` selects the check, and `does` describes it."""
 
     name: str
     does: str
@@ -38,18 +37,18 @@ class Check:
 
 @dataclass(frozen=True)
 class Outcome:
-    """What came of a check."""
+    """The result of a check."""
 
     outcome: str
     """`pass`, `fail` or `skip`."""
     figure: str
-    """One line: what was measured, what is wrong, or why it was left out."""
+    """One line: the measurement, the failure, or the reason for skipping."""
     numbers: Mapping[str, Any] = field(default_factory=dict)
-    """The same for programs; JSON types."""
+    """The same in machine-readable form; JSON types."""
     check: str = ""
     seconds: float = 0.0
     last_lines: Sequence[str] = ()
-    """Of a failed check's output."""
+    """The end of a failed check's output."""
 
     def to_json(self) -> dict[str, Any]:
         return asdict(self)
@@ -63,8 +62,8 @@ def in_turn(
     total_s: float,
     environment: Mapping[str, str] | None = None,
 ) -> Iterator[Outcome]:
-    """What comes of each of `checks`, in their order. `command` gives what starts one; the path of its file is added.
-    Logs and outcomes are kept in `folder`. No check runs once `total_s` are over."""
+    """The outcomes of `checks`, in order. `command` returns a check's command line, to which its result path is
+    appended. Logs and outcomes go to `folder`. No check runs after `total_s`."""
     deadline = time.monotonic() + total_s
     for check in checks:
         left = deadline - time.monotonic()
@@ -76,17 +75,17 @@ def in_turn(
 
 def _run(check: Check, command: Sequence[str], folder: Path, left_s: float, environment: Mapping[str, str]) -> Outcome:
     folder.mkdir(parents=True, exist_ok=True)
-    told, log, mark = folder / "outcome.json", folder / "log.txt", secrets.token_hex(8)
-    told.unlink(missing_ok=True)
+    result_file, log, mark = folder / "outcome.json", folder / "log.txt", secrets.token_hex(8)
+    result_file.unlink(missing_ok=True)
     started, limit_s = time.monotonic(), min(check.limit_s, left_s)
     with open(log, "wb") as output:
         process = subprocess.Popen(
-            [*command, str(told)],
+            [*command, str(result_file)],
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=subprocess.STDOUT,
             env={**environment, MARK: mark},
-            start_new_session=True,  # a Ctrl-C is for who waits here
+            start_new_session=True,  # Ctrl-C is for this process only
         )
         try:
             code = process.wait(limit_s)
@@ -95,7 +94,7 @@ def _run(check: Check, command: Sequence[str], folder: Path, left_s: float, envi
         finally:
             end_marked(mark)
             process.wait()
-    found = _outcome(told, code, limit_s, cut=limit_s < check.limit_s)
+    found = _outcome(result_file, code, limit_s, cut=limit_s < check.limit_s)
     lines = (
         log.read_text(encoding="utf-8", errors="replace").splitlines()[-NUM_LINES:]
         if found["outcome"] == "fail"
@@ -106,20 +105,20 @@ def _run(check: Check, command: Sequence[str], folder: Path, left_s: float, envi
     )
 
 
-def _outcome(told: Path, code: int | None, limit_s: float, *, cut: bool) -> dict[str, Any]:
-    """`code`: the exit code, None where the time was over. `cut`: because all checks' time was."""
+def _outcome(result_file: Path, code: int | None, limit_s: float, *, cut: bool) -> dict[str, Any]:
+    """`code`: the exit code, or None after a timeout. `cut`: the total time limit caused it."""
     if code is None and cut:
         return {"outcome": "skip", "figure": f"cut off after {limit_s:.0f} s, when the time for all checks was over"}
     if code is None:
-        return {"outcome": "fail", "figure": f"was not done after {limit_s:g} s"}
-    if told.is_file():
-        return json.loads(told.read_text(encoding="utf-8"))
+        return {"outcome": "fail", "figure": f"timed out after {limit_s:g} s"}
+    if result_file.is_file():
+        return json.loads(result_file.read_text(encoding="utf-8"))
     how = f"was ended by {signal.Signals(-code).name}" if code < 0 else f"ended with exit code {code}"
-    return {"outcome": "fail", "figure": f"{how} before it told what it found"}
+    return {"outcome": "fail", "figure": f"{how} before it reported an outcome"}
 
 
 def end_marked(mark: str) -> None:
-    """Ends all processes whose environment holds `mark`, wherever they stand in the tree, and those they start
+    """Kills all processes whose environment has `mark`, anywhere in the process tree, and those they start
     meanwhile."""
     while found := [pid for pid in _processes() if _has(pid, mark)]:
         for pid in found:
@@ -133,7 +132,7 @@ def _processes() -> Iterator[int]:
 
 
 def _has(pid: int, mark: str) -> bool:
-    try:  # of one that has ended and is not waited for there is nothing to read
+    try:  # a zombie has no environment to read
         return f"{MARK}={mark}".encode() in Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
     except OSError:
         return False

@@ -1,4 +1,4 @@
-"""Same job, same curve: the equivalence matrix in one process, float32, tiny model."""
+"""The same job gives the same loss curve: the equivalence matrix in one process, in float32, on a tiny model."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def trained(job, tmp_path) -> dict[str, torch.Tensor]:
     return load_file(run_folder(job) / "adapter" / "adapter_model.safetensors")
 
 
-def test_how_a_step_is_cut_into_micro_batches_does_not_change_the_curve(job, tmp_path):
+def test_micro_batch_size_does_not_change_the_loss_curve(job, tmp_path):
     curves, adapters = [], []
     for size, steps in ((8, 1), (4, 2), (1, 8)):
         one = job(train__per_device_train_batch_size=size, train__gradient_accumulation_steps=steps, name=f"cut-{size}")
@@ -50,7 +50,7 @@ def test_how_a_step_is_cut_into_micro_batches_does_not_change_the_curve(job, tmp
     assert curves[0][-1] < curves[0][0] - 0.1, "the curve must move, else equality says nothing"
 
 
-def test_packed_rows_give_the_loss_and_gradient_of_single_ones(job):
+def test_packing_does_not_change_loss_or_gradient(job):
     losses, gradients = [], []
     for packing in (False, True):
         prepared = prepare_training(job(data__packing=packing))
@@ -65,7 +65,7 @@ def test_packed_rows_give_the_loss_and_gradient_of_single_ones(job):
     torch.testing.assert_close(gradients[1], gradients[0], atol=1e-3, rtol=1e-4)
 
 
-def test_a_resumed_run_is_the_uninterrupted_one(job, tmp_path):
+def test_resume_matches_uninterrupted_run(job, tmp_path):
     straight, broken = job(name="straight", adapter__lora_dropout=0.1), job(name="broken", adapter__lora_dropout=0.1)
     expected = trained(straight, tmp_path)
     stopped = run_here(broken, tmp_path / "scratch", stop_at=3)
@@ -76,7 +76,7 @@ def test_a_resumed_run_is_the_uninterrupted_one(job, tmp_path):
     assert all(torch.equal(resumed[name], tensor) for name, tensor in expected.items())
 
 
-def test_steps_that_were_never_committed_are_done_again(job, tmp_path):
+def test_steps_after_the_last_checkpoint_are_repeated(job, tmp_path):
     straight, broken = job(name="straight"), job(name="broken")
     trained(straight, tmp_path)
     run_here(broken, tmp_path / "scratch", stop_at=5)
@@ -86,7 +86,7 @@ def test_steps_that_were_never_committed_are_done_again(job, tmp_path):
     assert curve(broken) == curve(straight)
 
 
-def test_first_loss_is_that_of_plain_transformers_and_peft(job, tmp_path):
+def test_first_loss_matches_transformers_and_peft(job, tmp_path):
     one = job(train__max_steps=1)
     run_here(one, tmp_path / "scratch")
     prepared = prepare_training(one)
@@ -114,7 +114,7 @@ def test_first_loss_is_that_of_plain_transformers_and_peft(job, tmp_path):
     assert curve(one)[0] == pytest.approx(plain, abs=1e-5)
 
 
-def test_a_merged_export_gives_the_attached_adapters_logits(job, tmp_path):
+def test_merged_export_matches_attached_adapter(job, tmp_path):
     one = job(output={"artifact": "kept"})
     result = run_here(one, tmp_path / "scratch")
     artifacts = Artifacts(open_store(one.storage))
@@ -122,9 +122,9 @@ def test_a_merged_export_gives_the_attached_adapters_logits(job, tmp_path):
     folder = artifacts.checkout(artifact)
     base = AutoModelForCausalLM.from_pretrained(one.model.source)
     ids = torch.randint(3, 250, (2, 40), generator=torch.Generator().manual_seed(0))
-    untouched = base(ids).logits
+    base_logits = base(ids).logits
     attached = PeftModel.from_pretrained(base, str(folder))(ids).logits
-    assert (attached - untouched).abs().max() > 0.1, "the adapter must show, else equality says nothing"
+    assert (attached - base_logits).abs().max() > 0.1, "the adapter must show, else equality says nothing"
     export(artifacts, artifact, tmp_path / "merged", "hf")
     merged = AutoModelForCausalLM.from_pretrained(tmp_path / "merged")
     torch.testing.assert_close(merged(ids).logits, attached, atol=1e-4, rtol=1e-4)
@@ -134,8 +134,8 @@ def test_a_merged_export_gives_the_attached_adapters_logits(job, tmp_path):
     torch.testing.assert_close(again(ids).logits, attached, atol=1e-6, rtol=1e-6)
 
 
-def test_the_kept_adapter_is_what_the_run_measured(job, tmp_path):
-    """Held-out loss of the kept folder, loaded by plain peft, equals the last `eval.loss` of the curve."""
+def test_saved_adapter_reproduces_final_eval_loss(job, tmp_path):
+    """The held-out loss of the saved folder, loaded by stock PEFT, equals the last `eval.loss`."""
     one = job(evaluate={"tasks": ["loss"]})
     result = run_here(one, tmp_path / "scratch")
     prepared = prepare_training(one)

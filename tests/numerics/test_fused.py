@@ -1,4 +1,4 @@
-"""The fused functions against naive float64, and fused training steps against plain `transformers` and `peft`."""
+"""Fused kernels against naive float64 references, and fused training steps against stock `transformers` and `peft`."""
 
 from __future__ import annotations
 
@@ -100,14 +100,14 @@ def test_packed_attention(dtype, lengths, heads):
     angles = places[:, None] * (1e-2 ** (torch.arange(width // 2).double() / width * 2))[None]
     cos, sin = (torch.cat([one, one], dim=-1) for one in (angles.cos(), angles.sin()))
 
-    def turned(x, cos, sin):
+    def rotate(x, cos, sin):
         one, two = x.chunk(2, dim=-1)
         return x * cos[:, None] + torch.cat([-two, one], dim=-1) * sin[:, None]
 
     def naive(qkv):
         q, k, v = qkv.unflatten(-1, (-1, width)).split([num_heads, num_kv_heads, num_kv_heads], dim=1)
         low_cos, low_sin = cos.to(dtype).double(), sin.to(dtype).double()
-        q, k = turned(q, low_cos, low_sin), turned(k, low_cos, low_sin)
+        q, k = rotate(q, low_cos, low_sin), rotate(k, low_cos, low_sin)
         parts = []
         for q1, k1, v1 in zip(q.split(lengths), k.split(lengths), v.split(lengths), strict=True):
             k1, v1 = (one.repeat_interleave(num_heads // num_kv_heads, dim=1) for one in (k1, v1))
@@ -141,7 +141,7 @@ ROPE = {
 
 
 def scaled(rope_type: str) -> LlamaForCausalLM:
-    """Eight original positions, so that examples go beyond them; yarn also scales cosine and sine."""
+    """An original length of eight, which the examples exceed; YaRN also scales cosine and sine."""
     config = LlamaConfig(**SHAPE, max_position_embeddings=8)
     RopeScaling(**ROPE[rope_type]).apply(config)
     model = LlamaForCausalLM(config)
@@ -160,7 +160,7 @@ MODELS = {
 
 
 def adapted(make, **lora):
-    """The model with adapters that change something, equal for equal arguments."""
+    """The model with nonzero adapters; deterministic."""
     torch.manual_seed(1)
     model = make()
     for name, parameter in model.named_parameters():
@@ -175,7 +175,7 @@ def adapted(make, **lora):
 
 
 def rows() -> list[Packed]:
-    """Examples of 1 to 30 tokens, two of them in one row."""
+    """Examples of 1 to 30 tokens, two of them packed together."""
     made = [torch.randint(64, (length,)).tolist() for length in (30, 7, 2, 18)]
     one, two, three, four = (Tokenised(tuple(ids), (-100, *ids[1:])) for ids in made)
     return [(one,), (two, three), (four,)]
@@ -189,7 +189,7 @@ def policy(model, *, fused: bool) -> Policy:
 
 
 @pytest.mark.parametrize("make", MODELS.values(), ids=MODELS)
-def test_fused_steps_are_the_plain_ones(make):
+def test_fused_steps_match_stock_steps(make):
     plain, fused = policy(adapted(make), fused=False), policy(adapted(make), fused=True)
     assert unfit(plain.model) is None
     for _ in range(3):
@@ -204,7 +204,7 @@ def test_fused_steps_are_the_plain_ones(make):
 
 
 @pytest.mark.parametrize("make", MODELS.values(), ids=MODELS)
-def test_every_gradient_is_the_plain_one(make):
+def test_fused_gradients_match_stock_gradients(make):
     plain, fused, given = adapted(make), adapted(make), rows()
     sft_loss(plain, collate(given, pad_token_id=0)).backward()
     batch = collate([tuple(chain.from_iterable(given))], pad_token_id=0)
@@ -217,7 +217,7 @@ def test_every_gradient_is_the_plain_one(make):
 
 
 @pytest.mark.parametrize("make", MODELS.values(), ids=MODELS)
-def test_outside_a_step_the_model_is_the_plain_one(make):
+def test_model_is_unpatched_outside_a_step(make):
     model, untouched = adapted(make), adapted(make)
     names = dict(model.named_modules())
     made = policy(model, fused=True)
@@ -238,18 +238,18 @@ def test_outside_a_step_the_model_is_the_plain_one(make):
         (lambda: MistralForCausalLM(MistralConfig(**SHAPE, sliding_window=8)), {}, "sliding-window"),
     ],
 )
-def test_what_does_not_fit_is_told(make, lora, reason):
+def test_unsupported_setup_gives_a_reason(make, lora, reason):
     model = make()
     model.requires_grad_(False)
     assert reason in (unfit(Lora(**lora).attach(model, seed=0)) or "")
 
 
-def test_the_plan_says_which_kernels_and_refuses_those_that_do_not_fit(tiny_model, tiny_data, tmp_path):
+def test_plan_selects_kernels_and_rejects_unsupported_ones(tiny_model, tiny_data, tmp_path):
     def plan(**changes):
         return make_plan(tiny_job(tiny_model, tiny_data, tmp_path / "store", **changes))
 
     assert (plan().kernels, plan(model__kernels="plain").kernels) == ("fused", "plain")
     without = plan(adapter__lora_dropout=0.1)
     assert without.kernels == "plain" and "dropout" in "\n".join(without.lines())
-    with pytest.raises(ConfigError, match=r"model\.kernels: `fused` does not fit: LoRA dropout"):
+    with pytest.raises(ConfigError, match=r"model\.kernels: `fused` .*LoRA dropout"):
         plan(adapter__lora_dropout=0.1, model__kernels="fused")

@@ -1,4 +1,4 @@
-"""Examples that share a row see nothing of each other, whatever computes the attention: packed = alone, by example."""
+"""No cross-example attention with any attention implementation: packed examples match unpacked ones."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def logits_by_example(model, rows) -> dict[tuple[int, ...], torch.Tensor]:
 
 @pytest.fixture(autouse=True)
 def told(monkeypatch):
-    """FlashAttention's kernels in plain PyTorch, and what they are told; flex attention that is not compiled."""
+    """FlashAttention's kernels in pure PyTorch, recording their arguments; flex attention without compilation."""
     monkeypatch.setattr(WrappedFlexAttention, "__call__", lambda _: flex_attention)
     monkeypatch.setattr(masking_utils, "create_block_mask", lambda *a, _compile, **how: create_block_mask(*a, **how))
     with flash_attention_here() as calls:
@@ -62,14 +62,14 @@ def told(monkeypatch):
 def model(request, tiny_model):
     attention, _, rope_type = request.param.partition(" ")
     config = AutoConfig.from_pretrained(tiny_model)
-    if rope_type:  # examples of one row reach beyond the eight original positions
+    if rope_type:  # a packed sequence exceeds the original length of eight
         config.max_position_embeddings = 8
         RopeScaling.model_validate({"rope_type": rope_type, "factor": 4.0}).apply(config)
     return AutoModelForCausalLM.from_pretrained(tiny_model, config=config, attn_implementation=attention).eval()
 
 
 @pytest.mark.parametrize("max_length", [66, 32], ids=["one row", "two rows and padding"])
-def test_packed_logits_are_those_of_examples_alone(model, max_length):
+def test_packed_logits_match_unpacked(model, max_length):
     rows = pack(examples(), max_length=max_length)
     assert len(rows) < len(LENGTHS)
     packed = logits_by_example(model, rows)
@@ -78,8 +78,8 @@ def test_packed_logits_are_those_of_examples_alone(model, max_length):
         torch.testing.assert_close(packed[alone[0]], alone[1], atol=1e-5, rtol=1e-5)
 
 
-def test_a_mask_that_leaks_would_be_seen(model):
-    """The same row with positions that go on is one long example; its logits differ."""
+def test_leaking_mask_would_be_detected(model):
+    """With continuing positions, the same sequence is one long example, and its logits differ."""
     (row,) = pack(examples(), max_length=66)
     batch = collate([row], pad_token_id=0)
     with torch.no_grad():
@@ -90,8 +90,8 @@ def test_a_mask_that_leaks_would_be_seen(model):
     assert (leaking[:, first:] - apart[:, first:]).abs().max() > 0.1
 
 
-def test_flash_attention_takes_rows_side_by_side_for_one_example_each(tiny_model):
-    """Why its micro-batches are one row."""
+def test_flash_attention_treats_each_batch_row_as_one_example(tiny_model):
+    """The reason that its micro-batches are a single sequence."""
     model = AutoModelForCausalLM.from_pretrained(tiny_model, attn_implementation=FLASH).eval()
     rows = pack(examples(), max_length=40)
     with torch.no_grad():
@@ -126,7 +126,7 @@ def policy(tiny_model, attention: str, change=lambda config: None) -> Policy:
 
 
 def curve(made: Policy, rows, size: int) -> list[float]:
-    """Losses and gradient norms of steps over all of `rows`, `size` a forward pass."""
+    """Losses and gradient norms of steps over all `rows`, with micro-batches of `size`."""
     how = {"padded": made.padded, "padding_apart": made.padding_apart, "tells_starts": made.tells_starts}
     parts = [rows[first : first + size] for first in range(0, len(rows), size)]
     batches = [collate(made.joined(list(part)), pad_token_id=0, **how) for part in parts]
@@ -136,7 +136,7 @@ def curve(made: Policy, rows, size: int) -> list[float]:
 
 @pytest.mark.parametrize("size", [1, 2, 5])
 @pytest.mark.parametrize("rows", ROWS.values(), ids=ROWS)
-def test_flash_attention_trains_as_examples_alone_do(tiny_model, told, rows, size):
+def test_flash_attention_training_matches_unpacked(tiny_model, told, rows, size):
     alone = [(one,) for row in rows() for one in row]
     expected = curve(policy(tiny_model, "sdpa"), alone, 1)
     assert not told
@@ -146,7 +146,7 @@ def test_flash_attention_trains_as_examples_alone_do(tiny_model, told, rows, siz
 
 @pytest.mark.parametrize("size", [1, 2, 5])
 @pytest.mark.parametrize("rows", ROWS.values(), ids=ROWS)
-def test_held_out_losses_by_flash_attention_are_those_of_examples_alone(tiny_model, rows, size):
+def test_flash_attention_eval_loss_matches_unpacked(tiny_model, rows, size):
     how = {"pad_token_id": 0, "device": "cpu"}
     model = policy(tiny_model, "sdpa").model
     expected = example_losses(model, [(one,) for row in rows() for one in row], batch_size=1, **how)

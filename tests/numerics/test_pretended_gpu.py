@@ -1,4 +1,4 @@
-"""What runs on a GPU has its tensors there: jobs and engines give on a device that is none what they give on CPUs."""
+"""Device placement: jobs and engines give the same results on a simulated GPU as on the CPU."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def curves(rank: int, model: Path, data: Path, folder: Path, changes: dict[str, 
 
 
 def curves_of_all(rank: int, model: Path, data: Path, folder: Path) -> dict[str, Any]:
-    """`curves` of each case, or how it ended."""
+    """`curves` of each case, or its error."""
     found: dict[str, Any] = {}
     for number, (case, changes) in enumerate(TRAINED.items()):
         try:
@@ -58,7 +58,7 @@ def trained(tiny_model, tmp_path_factory) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("case", TRAINED)
-def test_a_run_is_on_a_gpu_what_it_is_on_a_cpu(case, trained):
+def test_training_on_simulated_gpu_matches_cpu(case, trained):
     assert isinstance(trained[case], list), trained[case]
     expected, found = trained[case]
     assert len(expected) > 8 and found == pytest.approx(expected, rel=1e-4)
@@ -71,7 +71,7 @@ def answers(rank: int, folder: Path) -> list[list[list[int]]]:
     return [generate(load_model(folder, "float32", device=device), PROMPTS, **how) for device in ("cpu", DEVICE)]
 
 
-def test_so_is_what_the_engine_says(tiny_model):
+def test_generation_on_simulated_gpu_matches_cpu(tiny_model):
     ((expected, found),) = run_ranks(1, answers, tiny_model)
     assert [len(one) for one in expected] == [5, 5, 5] and found == expected
 
@@ -89,6 +89,6 @@ def mixed(rank: int) -> str:
         return str(error)
 
 
-def test_a_tensor_that_stayed_behind_is_noticed():
-    """Else the tests above would show nothing."""
+def test_tensor_left_on_cpu_is_detected():
+    """Otherwise the tests above would prove nothing."""
     assert "are on the CPU, others on the GPU" in run_ranks(1, mixed)[0]

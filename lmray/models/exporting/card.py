@@ -1,5 +1,7 @@
-"""The model card of a published artifact: what it was made from and how, measured how well, and how to load it. Never a
-row of its data, nor a path of this machine."""
+"""The model card of a published artifact: base model, training setup, evaluation results and usage.
+
+It never contains training data or local paths.
+"""
 
 from __future__ import annotations
 
@@ -21,23 +23,23 @@ from lmray.models.loading.hub import HUB
 from lmray.units import human_count
 
 LIBRARIES = {"peft": "peft", "hf": "transformers", "gguf": "gguf"}
-"""By format, as the Hub calls them."""
+"""The Hub's `library_name` for each export format."""
 SETTINGS = (
     "data.max_length", "train.learning_rate", "train.optim.name", "train.lr_scheduler_type.name",
     "train.per_device_train_batch_size", "train.gradient_accumulation_steps", "train.num_train_epochs", "train.seed",
 )  # fmt: skip
-"""What of a job is told; none can hold a path."""
+"""Job fields shown on the card; none can hold a path."""
 ADAPTER = (
     "peft_type", "r", "lora_alpha", "lora_dropout", "target_modules", "use_rslora", "use_dora", "modules_to_save",
     "num_virtual_tokens",
 )  # fmt: skip
-_NAMED = re.compile(r"[a-z]+:(?![/\\])\S+")
-"""Data that is called the same everywhere, like `pypi:bfcl-eval` and `hf:OWNER/NAME`."""
+_PUBLIC_DATA = re.compile(r"[a-z]+:(?![/\\])\S+")
+"""Public dataset names, such as `pypi:bfcl-eval` and `hf:OWNER/NAME`."""
 
 
 @dataclass(frozen=True)
 class Card:
-    """Of `artifact`, published as `repo` in `format`; `folder` holds its files."""
+    """The card of `artifact`, published as `repo` in `format`; `folder` holds the exported files."""
 
     kept: Artifacts
     artifact: Artifact
@@ -46,15 +48,15 @@ class Card:
     folder: Path
 
     def text(self) -> str:
-        head = yaml.safe_dump(self._front_matter(), sort_keys=False, allow_unicode=True)
-        parts = [f"# {self.repo.partition('/')[2]}", self._lead(), *self._sections()]
+        head = yaml.safe_dump(self._make_front_matter(), sort_keys=False, allow_unicode=True)
+        parts = [f"# {self.repo.partition('/')[2]}", self._render_summary(), *self._render_sections()]
         return f"---\n{head}---\n\n" + "\n\n".join(parts) + "\n"
 
     @cached_property
     def base(self) -> PublicModel:
         return public_model(self.artifact.base.get("source"), self.kept)
 
-    def _front_matter(self) -> dict[str, Any]:
+    def _make_front_matter(self) -> dict[str, Any]:
         relation = "adapter" if self.format == "peft" else "finetune"
         base = {"base_model": self.base.id, "base_model_relation": relation} if self.base.id else {}
         method = str(self._fields().get("method.name", "")) or None
@@ -69,52 +71,52 @@ class Card:
             "tags": tags,
         }
 
-    def _lead(self) -> str:
+    def _render_summary(self) -> str:
         what = "An adapter" if self.format == "peft" else "A model"
-        return f"{what} {'of' if self.format == 'peft' else 'made from'} {self._base_text()}."
+        return f"{what} {'of' if self.format == 'peft' else 'derived from'} {self._render_base()}."
 
-    def _base_text(self) -> str:
+    def _render_base(self) -> str:
         if not self.base.id:
             return "a model that is not public"
         return f"`{self.base.id}`" + (f" ({self.base.changed})" if self.base.changed else "")
 
-    def _sections(self) -> Iterator[str]:
-        yield "## How it was made\n\n" + _table(("", ""), self._making())
-        if rows := list(self._measured()):
-            yield "## Measured on held-out data\n\n" + _table(("metric", "this model", "its base", ""), rows)
-        yield "## How to load it\n\n" + "\n\n".join(self._loading())
+    def _render_sections(self) -> Iterator[str]:
+        yield "## Training details\n\n" + _render_table(("", ""), self._list_training_details())
+        if rows := list(self._list_metrics()):
+            yield "## Evaluation on held-out data\n\n" + _render_table(("metric", "this model", "base model", ""), rows)
+        yield "## Usage\n\n" + "\n\n".join(self._render_usage())
 
-    def _making(self) -> Iterator[tuple[str, str]]:
+    def _list_training_details(self) -> Iterator[tuple[str, str]]:
         plan, fields = self._plan, self._fields()
         if digest := self.artifact.base.get("digest"):
-            yield "weights of the base", f"SHA-256 `{digest}`"
+            yield "base model weights", f"SHA-256 `{digest}`"
         if fields:
             yield "method", f"`{fields.get('method.name')}`"
-            names = ", ".join(f"`{data_name(str(one.get('source')))}`" for one in fields.get("data.train") or ())
+            names = ", ".join(f"`{data_name(str(item.get('source')))}`" for item in fields.get("data.train") or ())
             data = plan["data"]
             yield "data", f"{names}: {data['train_examples']:,} examples, SHA-256 `{data['digest']}`"
             settings = ", ".join(f"{key.partition('.')[2]} {fields[key]}" for key in SETTINGS if key in fields)
-            yield "settings", f"{settings}, {plan['steps']} steps"
+            yield "hyperparameters", f"{settings}, {plan['steps']} steps"
         if adapter := self._adapter:
-            told = {key: adapter[key] for key in ADAPTER if adapter.get(key)}
-            yield "adapter", "; ".join(f"{key} {_plain(value)}" for key, value in told.items())
+            adapter_fields = {key: adapter[key] for key in ADAPTER if adapter.get(key)}
+            yield "adapter", "; ".join(f"{key} {_format_value(value)}" for key, value in adapter_fields.items())
         if parameters := self.artifact.metrics.get("model.parameters"):
             trained = self.artifact.metrics.get("model.trainable_parameters")
             yield (
                 "parameters",
-                human_count(parameters) + (f", {human_count(trained)} of them trained" if trained else ""),
+                human_count(parameters) + (f", {human_count(trained)} trainable" if trained else ""),
             )
         yield "artifact", f"`{self.artifact.ref}`"
 
-    def _measured(self) -> Iterator[tuple[str, str, str, str]]:
+    def _list_metrics(self) -> Iterator[tuple[str, str, str, str]]:
         metrics = self.artifact.metrics
         for name, value in metrics.items():
             if name.startswith("eval.") and name != "eval.seconds":
-                before, known = metrics.get("base." + name.removeprefix("eval.")), METRICS.get(name)
-                shown = f"{before:.4g}" if before is not None else ""
-                yield name.removeprefix("eval."), f"{value:.4g}", shown, known.help if known else ""
+                base_value, metric = metrics.get("base." + name.removeprefix("eval.")), METRICS.get(name)
+                shown = f"{base_value:.4g}" if base_value is not None else ""
+                yield name.removeprefix("eval."), f"{value:.4g}", shown, metric.help if metric else ""
 
-    def _loading(self) -> Iterator[str]:
+    def _render_usage(self) -> Iterator[str]:
         if self.format == "gguf":
             (file,) = (path.name for path in self.folder.glob("*.gguf"))
             yield f"```sh\nllama-cli --hf-repo {self.repo} --hf-file {file}\n```"
@@ -129,16 +131,16 @@ class Card:
         else:
             lines += [f'model = AutoModelForCausalLM.from_pretrained("{self.repo}")']
         yield "```python\n" + "\n".join([*lines, f'tokenizer = AutoTokenizer.from_pretrained("{tokenizer}")']) + "\n```"
-        yield "With lmray, to evaluate it, serve it and train on from it:"
-        said = f" --base {self.base.source or 'FOLDER'}" if self.format == "peft" else ""
-        yield f"```sh\nlmray artifacts add {HUB}{self.repo} --name {self.artifact.name}{said}\n```"
+        yield "With lmray, to evaluate, serve or fine-tune it:"
+        base_flag = f" --base {self.base.source or 'FOLDER'}" if self.format == "peft" else ""
+        yield f"```sh\nlmray artifacts add {HUB}{self.repo} --name {self.artifact.name}{base_flag}\n```"
 
     def _fields(self) -> Mapping[str, Any]:
         return self._plan.get("fields", {})
 
     @cached_property
     def _plan(self) -> Mapping[str, Any]:
-        """The plan of the run that made it; empty where it is not in the store."""
+        """The plan of the run that produced the artifact; empty if it is not in storage."""
         if not self.artifact.run_key:
             return {}
         store = self.kept.store
@@ -156,19 +158,19 @@ class Card:
 
 
 def data_name(source: str) -> str:
-    """`source` of a job without the place where it lies: its name alone, but for what is called the same everywhere."""
-    if _NAMED.fullmatch(source):
+    """The public name of a data source, or else its file name without the path."""
+    if _PUBLIC_DATA.fullmatch(source):
         return source
     return re.split(r"[?#]", source)[0].replace("\\", "/").rstrip("/").rpartition("/")[2]
 
 
-def _table(head: tuple[str, ...], rows: Any) -> str:
+def _render_table(head: tuple[str, ...], rows: Any) -> str:
     lines = [head, tuple("---" for _ in head), *rows]
     return "\n".join("| " + " | ".join(str(cell).replace("|", "\\|") for cell in line) + " |" for line in lines)
 
 
-def _plain(value: Any) -> str:
-    """Of modules their kinds: a model has the same in every layer."""
+def _format_value(value: Any) -> str:
+    """Lists of modules are reduced to their distinct names, which repeat in every layer."""
     if not isinstance(value, list):
         return str(value)
-    return ", ".join(dict.fromkeys(str(one).rpartition(".")[2] for one in value))
+    return ", ".join(dict.fromkeys(str(item).rpartition(".")[2] for item in value))

@@ -1,4 +1,4 @@
-"""What is kept in the forms that other programs read: a whole model (`hf`, `gguf`), or an adapter as it is (`peft`)."""
+"""Exports an artifact for other tools: as a full model (`hf`, `gguf`) or as an adapter (`peft`)."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ GGUF_TYPES = ("auto", *TYPES)
 
 
 def export(
-    kept: Artifacts,
+    artifacts: Artifacts,
     artifact: Artifact,
     target: Path,
     format: str = "hf",
@@ -31,63 +31,69 @@ def export(
     gguf_type: str = "auto",
     progress: Progress = untold,
 ) -> None:
-    """Writes `artifact` to folder `target`, which appears whole or not at all.
+    """Writes `artifact` to the folder `target`, atomically.
 
-    `hf`: the model, with tokenizer and chat template, for plain `from_pretrained`; an adapter is merged into its base
-    in float32, and weights are rounded once to `dtype` (`auto`: as they are, or the base's own). `peft`: the adapter's
-    own files. `gguf`: the model in one file, its matrices of `gguf_type`. `progress` is told what takes long. Raises
-    ArtifactError for an unknown format or type, one that does not fit, a folder that is not empty, or a base that is
-    not there as the adapter was trained on it.
+    `hf`: model, tokenizer and chat template for `from_pretrained`; an adapter is merged into its base model in float32,
+    and weights are cast once to `dtype` (`auto`: their own, or the base model's). `peft`: the adapter's files. `gguf`:
+    a single file with matrices of `gguf_type`.
+
+    Raises ArtifactError for an unknown or unsuitable format or dtype, a non-empty folder, or a base model that is
+    missing or has changed since training.
     """
     check_words(artifact, format, dtype, gguf_type)
     if target.exists() and (not target.is_dir() or any(target.iterdir())):
-        raise ArtifactError(str(target), "is there already and not empty", hint="name a new folder")
+        raise ArtifactError(str(target), "already exists and is not empty", hint="choose a new folder")
     target.absolute().parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=target.absolute().parent, prefix=".export-") as scratch:
         written = Path(scratch, format)
         if format == "gguf":
-            _write_gguf(kept, artifact, written, gguf_type, progress)
+            _write_gguf(artifacts, artifact, written, gguf_type, progress)
         elif format == "peft" or (artifact.kind == "model" and dtype == "auto"):
-            folder = kept.checkout(artifact)
+            folder = artifacts.checkout(artifact)
             with writing(written, artifact.num_bytes, progress):
                 shutil.copytree(folder, written)
         else:
-            _write_whole(kept, artifact, written, dtype, progress)
+            _write_full_model(artifacts, artifact, written, dtype, progress)
         move_folder(written, target)
 
 
 def check_words(artifact: Artifact, format: str, dtype: str, gguf_type: str) -> None:
-    """Raises ArtifactError for what `export` cannot write `artifact` as."""
-    for what, said, allowed in (("format", format, FORMATS), ("dtype", dtype, DTYPES), ("type", gguf_type, GGUF_TYPES)):
-        if said not in allowed:
-            raise ArtifactError(f"{what} `{said}`", "unknown", allowed=", ".join(allowed))
+    """Raises ArtifactError if `artifact` cannot be exported with these options."""
+    for option, value, allowed in (
+        ("format", format, FORMATS),
+        ("dtype", dtype, DTYPES),
+        ("type", gguf_type, GGUF_TYPES),
+    ):
+        if value not in allowed:
+            raise ArtifactError(f"{option} `{value}`", "unknown", allowed=", ".join(allowed))
     if format == "gguf" and dtype != "auto":
-        hint = f"`--gguf-type` says it: {', '.join(GGUF_TYPES)}"
-        raise ArtifactError(f"dtype `{dtype}`", "is of `hf` alone", hint=hint)
+        hint = f"use `--gguf-type`: {', '.join(GGUF_TYPES)}"
+        raise ArtifactError(f"dtype `{dtype}`", "applies only to `hf`", hint=hint)
     if format != "gguf" and gguf_type != "auto":
-        raise ArtifactError(f"type `{gguf_type}`", f"is of `gguf` alone, and the format is `{format}`")
+        raise ArtifactError(f"type `{gguf_type}`", f"applies only to `gguf`, but the format is `{format}`")
     if format == "peft" and artifact.kind == "model":
-        found, hint = "is a whole model, which PEFT's layout cannot hold", f"lmray artifacts export {artifact.ref} ..."
+        found, hint = "is a full model, not a PEFT adapter", f"lmray artifacts export {artifact.ref} ..."
         raise ArtifactError(f"artifact `{artifact.ref}`", found, allowed="--format hf", hint=hint)
 
 
-def _write_whole(kept: Artifacts, artifact: Artifact, target: Path, dtype: str, progress: Progress) -> None:
-    """A whole model with its weights in `dtype`; an adapter merged into its base."""
-    folder = kept.checkout(artifact)
-    whole = artifact.kind == "model"
-    base, adapter = (folder, None) if whole else (find_base(kept, artifact).folder, folder)
-    scaling = None if whole else RopeScaling.of(artifact.base)
+def _write_full_model(artifacts: Artifacts, artifact: Artifact, target: Path, dtype: str, progress: Progress) -> None:
+    """Writes a full model in `dtype`; an adapter is merged into its base model."""
+    folder = artifacts.checkout(artifact)
+    is_full = artifact.kind == "model"
+    base, adapter = (folder, None) if is_full else (find_base(artifacts, artifact).folder, folder)
+    scaling = None if is_full else RopeScaling.of(artifact.base)
     write_merged(base, adapter, target, dtype=dtype, rope_scaling=scaling, progress=progress)
 
 
-def _write_gguf(kept: Artifacts, artifact: Artifact, target: Path, type: str, progress: Progress) -> None:
-    """A folder with the model in one file, and the record of its pruning where there is one."""
+def _write_gguf(artifacts: Artifacts, artifact: Artifact, target: Path, type: str, progress: Progress) -> None:
+    """Writes a folder with the GGUF file and, for a pruned model, its pruning record."""
     model = target.with_name("model")
     if artifact.kind == "adapter":
-        check_architecture(find_base(kept, artifact).folder)
-        _write_whole(kept, artifact, model, {"auto": "auto", "bf16": "bfloat16"}.get(type, "float32"), progress)
+        check_architecture(find_base(artifacts, artifact).folder)
+        dtype = {"auto": "auto", "bf16": "bfloat16"}.get(type, "float32")
+        _write_full_model(artifacts, artifact, model, dtype, progress)
     else:
-        model = kept.checkout(artifact)
+        model = artifacts.checkout(artifact)
     target.mkdir()
     write_gguf(model, target / f"{artifact.name}.gguf", type=type, name=artifact.name, progress=progress)
     if (model / PRUNING).is_file():

@@ -1,10 +1,11 @@
-"""A model folder becomes one GGUF file, for llama.cpp and what is built on it.
+"""Converts a model folder to a GGUF file, for llama.cpp and tools built on it.
 
-Keys and tensor names are those of the GGUF specification, through the `gguf` package. Files of architecture `llama`
-hold the rows of queries and keys in the order of the original Llama, whose rotation pairs neighbours, where
-`transformers` pairs the halves of a head. A Mistral is a `llama` there too; where its heads do not divide its width,
-as after pruning, `transformers` cannot read the file back without being told, for it takes it for a Llama. Shapes: H
-heads, P pairs of a head.
+Keys and tensor names follow the GGUF specification, via the `gguf` package. The `llama` architecture stores query and
+key rows in the original Llama's order, where RoPE pairs adjacent dimensions; `transformers` pairs the two halves of a
+head. Mistral is also written as `llama`. If its head count does not divide its hidden size, as after pruning,
+`transformers` needs an explicit config to read the file back, since it assumes a Llama.
+
+Shapes: H heads, P RoPE pairs of a head.
 """
 
 from __future__ import annotations
@@ -32,17 +33,17 @@ from lmray.models.loading.progress import reading
 from lmray.models.quiet import quiet
 
 ROTATIONS = ("default", "linear", "llama3", "yarn")
-"""Of positions, by `rope_type`."""
+"""Values of `rope_type` that GGUF can express."""
 
 
 @dataclass(frozen=True)
 class Type:
-    """How a file holds matrices; whatever has one dimension is float32."""
+    """Storage types of a GGUF file's matrices; 1-D tensors are always float32."""
 
     matrix: GGMLQuantizationType
     file: LlamaFileType
     narrow: GGMLQuantizationType
-    """For matrices whose rows are no multiple of a block."""
+    """For matrices whose row length is not a multiple of the quantization block."""
 
 
 _F16 = GGMLQuantizationType.F16
@@ -56,48 +57,48 @@ OWN = {torch.float32: "f32", torch.float16: "f16", torch.bfloat16: "bf16"}
 
 
 def write_gguf(folder: Path, target: Path, *, type: str, name: str, progress: Progress = untold) -> None:
-    """Writes the model in `folder`, called `name`, to file `target`, its matrices as `type` (`auto`: in the type they
-    have). Raises ArtifactError for an architecture, a scaling of positions or a tokenizer that it cannot write."""
+    """Writes the model in `folder` to the file `target`, with matrices of `type` (`auto`: their own dtype). Raises
+    ArtifactError for an unsupported architecture, RoPE scaling or tokenizer."""
     model_type = check_architecture(folder)
     with quiet(), reading(progress):
         model: Any = load_model(folder, dtype_of(folder))
     writer = GGUFWriter(target, str(get_architecture(model_type).gguf))
-    how = TYPES[OWN[model.dtype] if type == "auto" else type]
+    types = TYPES[OWN[model.dtype] if type == "auto" else type]
     writer.add_name(name)
-    _add_sizes(writer, model.config, folder)
-    writer.add_file_type(how.file)
+    _add_hyperparameters(writer, model.config, folder)
+    writer.add_file_type(types.file)
     writer.add_quantization_version(gguf.GGML_QUANT_VERSION)
     add_vocabulary(writer, folder, rows=model.config.vocab_size)
-    _write_tensors(writer, model, how, progress)
+    _write_tensors(writer, model, types, progress)
 
 
 def check_architecture(folder: Path) -> str:
-    """The `model_type` of the model in `folder`. Raises ArtifactError for one that cannot be written."""
+    """The `model_type` of the model in `folder`. Raises ArtifactError if it cannot be exported."""
     try:
-        found = json.loads((folder / "config.json").read_text(encoding="utf-8"))["model_type"]
+        model_type = json.loads((folder / "config.json").read_text(encoding="utf-8"))["model_type"]
     except (OSError, ValueError, KeyError, TypeError):
-        raise ArtifactError(f"model folder {folder}", "holds no config.json that can be read") from None
-    if not get_architecture(found).gguf:
+        raise ArtifactError(f"model folder {folder}", "has no readable config.json") from None
+    if not get_architecture(model_type).gguf:
         hint = "`--format hf` exports it"
-        if found == "nemotron-nas":
-            hint = "prune it to `shape: uniform` or `padded`: layers of different widths have no GGUF that others read"
-        what = f"is a `{found}`, which cannot be written as GGUF"
-        raise ArtifactError(f"model folder {folder}", what, allowed=", ".join(list_model_types("gguf")), hint=hint)
-    return found
+        if model_type == "nemotron-nas":
+            hint = "prune it to `shape: uniform` or `padded`: GGUF readers do not support layers of different widths"
+        problem = f"is a `{model_type}`, which cannot be written as GGUF"
+        raise ArtifactError(f"model folder {folder}", problem, allowed=", ".join(list_model_types("gguf")), hint=hint)
+    return model_type
 
 
 def dtype_of(folder: Path) -> str:
-    """The type that the weights in `folder` have, as `load_model` names it."""
-    written = json.loads((folder / "config.json").read_text(encoding="utf-8"))
-    found = str(written.get("dtype") or written.get("torch_dtype") or "float32")
-    return found if found in ("float32", "float16", "bfloat16") else "float32"
+    """The dtype of the weights in `folder`, as `load_model` names it."""
+    config = json.loads((folder / "config.json").read_text(encoding="utf-8"))
+    dtype = str(config.get("dtype") or config.get("torch_dtype") or "float32")
+    return dtype if dtype in ("float32", "float16", "bfloat16") else "float32"
 
 
-def _add_sizes(writer: GGUFWriter, config: Any, folder: Path) -> None:
+def _add_hyperparameters(writer: GGUFWriter, config: Any, folder: Path) -> None:
     heads = config.num_attention_heads
     head_dim = getattr(config, "head_dim", None) or config.hidden_size // heads
     window = getattr(config, "sliding_window", None) or config.max_position_embeddings
-    writer.add_context_length(min(config.max_position_embeddings, window))  # within which a window changes nothing
+    writer.add_context_length(min(config.max_position_embeddings, window))  # within which the window has no effect
     writer.add_embedding_length(config.hidden_size)
     writer.add_block_count(config.num_hidden_layers)
     writer.add_feed_forward_length(config.intermediate_size)
@@ -115,12 +116,12 @@ def _add_sizes(writer: GGUFWriter, config: Any, folder: Path) -> None:
 
 def _add_rope_scaling(writer: GGUFWriter, config: Any, folder: Path) -> None:
     rope = config.rope_parameters
-    kind, allowed = rope["rope_type"], [one for one in ROTATIONS if one != "llama3" or writer.arch == "llama"]
+    kind, allowed = rope["rope_type"], [name for name in ROTATIONS if name != "llama3" or writer.arch == "llama"]
     custom = [key for key in ("attention_factor", "mscale", "mscale_all_dim") if rope.get(key) is not None]
     custom += ["truncate"] if rope.get("truncate") is False else []
     if kind not in allowed or custom:
         with_custom = f" with `{custom[0]}`" if custom else ""
-        found = f"has positions scaled by `{kind}`{with_custom}, which cannot be written as GGUF"
+        found = f"has RoPE scaling `{kind}`{with_custom}, which cannot be written as GGUF"
         hint = "`--format hf` exports it"
         raise ArtifactError(f"model folder {folder}", found, allowed=", ".join(allowed), hint=hint)
     if kind in ("linear", "yarn"):
@@ -134,11 +135,11 @@ def _add_rope_scaling(writer: GGUFWriter, config: Any, folder: Path) -> None:
                 getattr(writer, f"add_rope_scaling_yarn_{key}")(rope[key])
 
 
-def _write_tensors(writer: GGUFWriter, model: Any, how: Type, progress: Progress) -> None:
-    """One after the other, so that one at a time is converted."""
-    tensors = list(_named(model, writer.arch))
+def _write_tensors(writer: GGUFWriter, model: Any, types: Type, progress: Progress) -> None:
+    """Converts one tensor at a time, to bound memory."""
+    tensors = list(_rename_tensors(model, writer.arch))
     for name, tensor in tensors:
-        stored = _stored(tensor, how)
+        stored = _choose_type(tensor, types)
         shape = quant_shape_to_byte_shape(tuple(tensor.shape), stored)
         writer.add_tensor_info(name, shape, np.dtype(np.uint8), prod(shape), raw_dtype=stored)
     try:
@@ -148,26 +149,26 @@ def _write_tensors(writer: GGUFWriter, model: Any, how: Type, progress: Progress
         for done, (name, tensor) in enumerate(tensors):
             PULSE.beat(f"writing {name}")
             progress("writing tensors", done, len(tensors))
-            writer.write_tensor_data(quantize(tensor.float().numpy(), _stored(tensor, how)))
+            writer.write_tensor_data(quantize(tensor.float().numpy(), _choose_type(tensor, types)))
         progress("writing tensors", len(tensors), len(tensors))
     finally:
         writer.close()
 
 
-def _stored(tensor: torch.Tensor, how: Type) -> GGMLQuantizationType:
+def _choose_type(tensor: torch.Tensor, types: Type) -> GGMLQuantizationType:
     if tensor.dim() == 1:
         return GGMLQuantizationType.F32
-    block, _ = gguf.GGML_QUANT_SIZES[how.matrix]
-    return how.matrix if tensor.shape[-1] % block == 0 else how.narrow
+    block, _ = gguf.GGML_QUANT_SIZES[types.matrix]
+    return types.matrix if tensor.shape[-1] % block == 0 else types.narrow
 
 
-def _named(model: Any, architecture: str) -> Iterator[tuple[str, torch.Tensor]]:
-    """The weights under GGUF's names, in the order of its layers; a tied head is not written."""
+def _rename_tensors(model: Any, architecture: str) -> Iterator[tuple[str, torch.Tensor]]:
+    """The weights under their GGUF names, in layer order; a tied output head is skipped."""
     config = model.config
-    (known,) = [key for key, name in gguf.MODEL_ARCH_NAMES.items() if name == architecture]
-    names = gguf.get_tensor_name_map(known, config.num_hidden_layers)
+    (arch,) = [key for key, name in gguf.MODEL_ARCH_NAMES.items() if name == architecture]
+    names = gguf.get_tensor_name_map(arch, config.num_hidden_layers)
     if config.rope_parameters["rope_type"] == "llama3":
-        yield "rope_freqs.weight", _slowed(model)
+        yield "rope_freqs.weight", _compute_rope_divisors(model)
     for name, tensor in model.state_dict().items():
         if name == "lm_head.weight" and config.tie_word_embeddings:
             continue
@@ -175,21 +176,20 @@ def _named(model: Any, architecture: str) -> Iterator[tuple[str, torch.Tensor]]:
         layer = name.split(".")[-2]
         if architecture == "llama" and layer in heads:
             tensor = neighbours_paired(tensor, heads[layer])
-        found = names.get_name(name, try_suffixes=(".weight", ".bias"))
-        if found is None:
+        gguf_name = names.get_name(name, try_suffixes=(".weight", ".bias"))
+        if gguf_name is None:
             raise ArtifactError(f"weights `{name}`", f"have no name in GGUF's `{architecture}`")
-        yield found, tensor.detach().contiguous()
+        yield gguf_name, tensor.detach().contiguous()
 
 
 def neighbours_paired(tensor: torch.Tensor, heads: int) -> torch.Tensor:
-    """Rows of `heads` heads, of which the first half of a head is rotated with the second, in the order in which
-    neighbours are."""
+    """Reorders each head's rows from the half-split RoPE layout to the interleaved one."""
     paired_HDP = tensor.unflatten(0, (heads, 2, -1)).transpose(1, 2)
     return paired_HDP.reshape(tensor.shape)
 
 
-def _slowed(model: Any) -> torch.Tensor:
-    """By how much every frequency is divided."""
+def _compute_rope_divisors(model: Any) -> torch.Tensor:
+    """The divisor of each RoPE frequency."""
     config = model.config
     head_dim = getattr(config, "head_dim", None) or config.hidden_size // config.num_attention_heads
     powers = torch.arange(0, head_dim, 2, dtype=torch.float32) / head_dim

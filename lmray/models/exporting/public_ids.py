@@ -1,4 +1,4 @@
-"""What a model of this machine is called where everyone can read it."""
+"""Maps a local model source to its public name."""
 
 from __future__ import annotations
 
@@ -17,25 +17,24 @@ _ID = re.compile(r"[\w.\-]+/[\w.\-]+", re.ASCII)
 
 @dataclass(frozen=True)
 class PublicModel:
-    """A model without the place where it lies here."""
+    """Public identity of a model, without local paths."""
 
     id: str | None = None
-    """On the Hub, if it is there."""
+    """Its Hub id, if any."""
     source: str | None = None
-    """What lmray finds it by anywhere: a catalogue name, a Hub id."""
+    """A source that lmray resolves on any machine: a built-in name or a Hub id."""
     changed: str | None = None
-    """What is other than the model that `id` names."""
+    """Its difference from the model that `id` names."""
     license: str | None = None
-    """As the Hub writes it, where it is known."""
+    """The Hub's license identifier, if known."""
 
 
-def public_model(source: str | None, kept: Artifacts) -> PublicModel:
-    """What to call the model that a job calls `source`; nothing for one that is only on this machine. A model of the
-    store is called what it came from."""
+def public_model(source: str | None, artifacts: Artifacts) -> PublicModel:
+    """The public identity of a `model.source`: empty if it is local only, and its origin's if it is registered."""
     if source is None:
         return PublicModel()
     if source.startswith(ARTIFACT):
-        return _kept(source.removeprefix(ARTIFACT), kept)
+        return _find_artifact_origin(source.removeprefix(ARTIFACT), artifacts)
     if source.startswith(HUB):
         return PublicModel(*[HubPlace.parse(source).repo] * 2)
     path = PurePath(source)
@@ -44,21 +43,21 @@ def public_model(source: str | None, kept: Artifacts) -> PublicModel:
         model = CATALOGUE[name]
         origin, _, changed = model.origin.partition(", ")
         return PublicModel(origin, name, changed or None, model.licence.lower())
-    if found := cached_id(path):
-        return PublicModel(found, found)
+    if repo := cached_id(path):
+        return PublicModel(repo, repo)
     if _ID.fullmatch(source) and not Path(source).exists():
         return PublicModel(source, source)
     return PublicModel()
 
 
-def _kept(ref: str, kept: Artifacts) -> PublicModel:
+def _find_artifact_origin(ref: str, artifacts: Artifacts) -> PublicModel:
     try:
-        artifact = kept.find(ref)
+        artifact = artifacts.find(ref)
     except ArtifactError:
         return PublicModel()
-    came_from = str(artifact.origin.get("source", ""))
-    source = came_from if artifact.kind == "model" and came_from.startswith(HUB) else artifact.base.get("source")
-    first = public_model(source, kept)
-    if source == came_from:
-        return first
-    return PublicModel(first.id, None, f"tuned further, `{artifact.ref}` in the store it was made in", first.license)
+    origin = str(artifact.origin.get("source", ""))
+    source = origin if artifact.kind == "model" and origin.startswith(HUB) else artifact.base.get("source")
+    ancestor = public_model(source, artifacts)
+    if source == origin:
+        return ancestor
+    return PublicModel(ancestor.id, None, f"further fine-tuned, registered as `{artifact.ref}`", ancestor.license)

@@ -1,4 +1,4 @@
-"""An artifact as a repository on the Hub, with a model card."""
+"""Publishes an artifact to the Hugging Face Hub, with a model card."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from lmray.models.loading.hub import HUB, LOG_IN, XET, HubPlace, told
 from lmray.storage.files import write_json
 
 WRITTEN = (*(name for kind in KINDS for name in (kind.config, *kind.kept)), *TOKENIZER, "*.gguf")
-"""What a push may write, and removes where an earlier one left it."""
+"""Files that a push may write; stale ones from an earlier push are deleted."""
 
 
 def publish(
-    kept: Artifacts,
+    artifacts: Artifacts,
     artifact: Artifact,
     target: str,
     format: str | None = None,
@@ -33,43 +33,43 @@ def publish(
     gguf_type: str = "auto",
     progress: Progress = untold,
 ) -> str:
-    """Writes `artifact` to the repository `target` (`hf:OWNER/NAME`), which is made where it is missing, and gives its
-    address. `format`, `dtype`, `gguf_type` and `progress` as `export` takes them; an adapter goes as it is unless told
-    otherwise. Raises what `export` raises, ArtifactError for what the Hub refuses, RemoteError where it does not
-    answer."""
-    place = HubPlace.parse(target)
-    if not target.startswith(HUB) or place.folder or place.revision:
-        raise ArtifactError(f"--push {target}", "is no repository", allowed=f"{HUB}OWNER/NAME")
+    """Uploads `artifact` to the repository `target` (`hf:OWNER/NAME`), creating it if needed, and returns its URL.
+
+    The other arguments are those of `export`; by default an adapter is not merged. Raises what `export` raises,
+    ArtifactError if the Hub rejects a request, and RemoteError if it is unreachable.
+    """
+    location = HubPlace.parse(target)
+    if not target.startswith(HUB) or location.folder or location.revision:
+        raise ArtifactError(f"--push {target}", "is not a repository", allowed=f"{HUB}OWNER/NAME")
     format = format or ("peft" if artifact.kind == "adapter" else "hf")
     check_words(artifact, format, dtype, gguf_type)
-    with told(place):
+    with told(location):
         if get_token() is None:
-            raise ArtifactError(str(place), "cannot be written without a token", hint=LOG_IN)
+            raise ArtifactError(str(location), "cannot be written without a token", hint=LOG_IN)
     with tempfile.TemporaryDirectory() as scratch:
         folder = Path(scratch, "files")
-        export(kept, artifact, folder, format, dtype=dtype, gguf_type=gguf_type, progress=progress)
-        card = Card(kept, artifact, place.repo, format, folder)
-        _leave_out_paths(folder, card.base.id)
+        export(artifacts, artifact, folder, format, dtype=dtype, gguf_type=gguf_type, progress=progress)
+        card = Card(artifacts, artifact, location.repo, format, folder)
+        _remove_local_paths(folder, card.base.id)
         (folder / "README.md").write_text(card.text(), encoding="utf-8")
-        with told(place):
-            HfApi().create_repo(place.repo, private=private or None, exist_ok=True)
-        with told(place, hint=XET):
+        with told(location):
+            HfApi().create_repo(location.repo, private=private or None, exist_ok=True)
+        with told(location, hint=XET):
             HfApi().upload_folder(
-                repo_id=place.repo,
+                repo_id=location.repo,
                 folder_path=folder,
                 commit_message=f"{artifact.ref} as {format}",
                 delete_patterns=list(WRITTEN),
             )
-    return f"{constants.ENDPOINT}/{place.repo}"
+    return f"{constants.ENDPOINT}/{location.repo}"
 
 
-def _leave_out_paths(folder: Path, base: str | None) -> None:
-    """Configs name the folder that their model was loaded from: an adapter's is made its base's public name, the others
-    are removed."""
+def _remove_local_paths(folder: Path, base: str | None) -> None:
+    """Removes local paths from the configs. An adapter's base model path becomes the public name `base`."""
     for path in folder.glob("*config.json"):
         config: dict[str, Any] = json.loads(path.read_text(encoding="utf-8"))
-        named = {key for key, value in config.items() if key.endswith("name_or_path") and isinstance(value, str)}
+        path_keys = {key for key, value in config.items() if key.endswith("name_or_path") and isinstance(value, str)}
         if path.name == "adapter_config.json":
             write_json(path, config | {"base_model_name_or_path": base})
-        elif local := {key for key in named if PurePath(config[key]).is_absolute()}:
+        elif local := {key for key in path_keys if PurePath(config[key]).is_absolute()}:
             write_json(path, {key: value for key, value in config.items() if key not in local})

@@ -1,1 +1,1 @@
-"""Adapters and models that other programs made: what of a folder is kept, for which base, and whether it is whole."""
+"""Import of adapters and models from other tools: file selection, base model lookup and validation."""

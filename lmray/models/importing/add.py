@@ -1,7 +1,8 @@
-"""Takes what another program made into the store, once it is found whole and, if an adapter, to fit its base."""
+"""Imports an external adapter or model into the registry, after checking its files and an adapter's base model."""
 
 from __future__ import annotations
 
+import math
 import re
 import tempfile
 from collections.abc import Callable, Iterator
@@ -21,7 +22,6 @@ from lmray.models.chat import Chat
 from lmray.models.importing.adapter import ForeignAdapter, read_adapter_config
 from lmray.models.importing.base import find_foreign_base, known_bases, named_base
 from lmray.models.importing.folder import Asked, Part, find_part, names_in
-from lmray.models.importing.template import learned_template
 from lmray.models.loading.adapter_vocabulary import read_vocabulary
 from lmray.models.loading.hub import HUB, HubPlace
 from lmray.models.loading.load import load_config, load_tokenizer
@@ -30,135 +30,137 @@ from lmray.models.rope import RopeScaling
 from lmray.models.shape import read_shape
 
 CheckServed = Callable[[Path, nn.Module], object]
+_TEMPLATE_FILE = "chat_template.jinja"
+_PROBE_CONVERSATIONS = (
+    [{"role": "user", "content": "one"}],
+    [{"role": "user", "content": "one"}, {"role": "assistant", "content": "two"}, {"role": "user", "content": "three"}],
+    [{"role": "system", "content": "zero"}, {"role": "user", "content": "one"}],
+)
 
 
 @dataclass(frozen=True)
 class Added:
+    """The registered artifact, with notes for the user."""
+
     artifact: Artifact
     notes: tuple[str, ...]
-    """What its owner should know."""
 
 
-def add(kept: Artifacts, asked: Asked, *, check_served: CheckServed) -> Added:
-    """Keeps what `asked` names as a version of its name.
+def add(artifacts: Artifacts, request: Asked, *, check_served: CheckServed) -> Added:
+    """Registers the source of `request` as a new version of its name.
 
-    `check_served` raises ArtifactError for an adapter that cannot be served beside others, given its base without
-    weights: it is kept, and a note says what can be done with it. Raises ArtifactError for what is damaged, pickled or
-    of another model, and RemoteError where the Hub does not answer.
+    `check_served` gets an adapter folder and its base model on the meta device, and raises ArtifactError if multi-LoRA
+    serving does not support the adapter. It is then still registered, with a note on how to use it. Raises
+    ArtifactError for corrupt, pickled or mismatched files, and RemoteError if the Hub is unreachable.
     """
-    if ArtifactRef.parse(asked.name).at is not None:
-        raise ArtifactError(f"--name {asked.name}", "names a version", allowed="a name without `@`")
-    folder, origin, part = _fetch(asked)
-    if part.kind == "model":
+    if ArtifactRef.parse(request.name).at is not None:
+        raise ArtifactError(f"--name {request.name}", "names a version", allowed="a name without `@`")
+    folder, origin, content = _fetch(request)
+    if content.kind == "model":
         _check_model(folder)
-        base = named_base(asked, storage=kept.store.place) if asked.base else None
-        record, notes = _record(base), []
+        base = named_base(request, storage=artifacts.store.place) if request.base else None
+        record, notes = _make_base_record(base), []
     else:
-        base, notes = _base_of(kept, folder, asked)
-        notes += _uses(ForeignAdapter(folder, base), asked.name, check_served)
-        record = _record(base) | _learned(folder, base) | base.chat.record()
+        base, notes = _find_base(artifacts, folder, request)
+        notes += _describe_uses(ForeignAdapter(folder, base), request.name, check_served)
+        record = _make_base_record(base) | _read_base_changes(folder, base) | base.chat.record()
         if base.chat.vocabulary is not None:
             notes.append(
-                "its vocabulary is not its base's, and is kept with it; `lmray new serve` writes it into the job"
+                "its vocabulary is not the base model's and is saved with it; `lmray new serve` puts it in the job"
             )
         if "chat_template" in record:
-            notes.append("it learned a chat template that is not its base's, and which is kept with it")
-    if part.folder:
-        notes.insert(0, f"{part.folder} is the only checkpoint there, and was taken")
-    with _only(folder, part) as files:
+            notes.append("its chat template differs from the base model's and is saved with it")
+    if content.folder:
+        notes.insert(0, f"{content.folder} is the only checkpoint, and was imported")
+    with _link_files(folder, content) as files:
         parents = base.parents if base else ()
-        artifact = kept.keep(asked.name, files, kind=part.kind, base=record, parents=parents, origin={"source": origin})
+        artifact = artifacts.keep(
+            request.name, files, kind=content.kind, base=record, parents=parents, origin={"source": origin}
+        )
     return Added(artifact, tuple(notes))
 
 
-def _fetch(asked: Asked) -> tuple[Path, str, Part]:
-    """The folder on this machine of what is to be kept, where it came from, and what it is."""
-    if asked.source.startswith(HUB):
-        place, names = HubPlace.parse(asked.source).resolved()
-        part = find_part(names, asked)
-        place = place.below(part.folder)
-        return place.download(part.files), str(place), part
-    root = Path(asked.source).expanduser().absolute()
+def _fetch(request: Asked) -> tuple[Path, str, Part]:
+    """The local folder of the source, downloaded if needed, its origin, and its content."""
+    if request.source.startswith(HUB):
+        location, names = HubPlace.parse(request.source).resolved()
+        content = find_part(names, request)
+        location = location.below(content.folder)
+        return location.download(content.files), str(location), content
+    root = Path(request.source).expanduser().absolute()
     if not root.is_dir():
-        is_id = re.fullmatch(r"[\w.\-]+/[\w.\-]+", asked.source) and not root.parent.exists()
-        hint = f"on the Hub: `{asked.again(source=HUB + asked.source)}`" if is_id else None
+        is_id = re.fullmatch(r"[\w.\-]+/[\w.\-]+", request.source) and not root.parent.exists()
+        hint = f"on the Hub: `{request.again(source=HUB + request.source)}`" if is_id else None
         found = "is a file" if root.is_file() else "no such folder"
         raise ArtifactError(str(root), found, allowed="a folder, hf:OWNER/NAME", hint=hint)
-    part = find_part(names_in(root), asked)
-    return root / part.folder, str(root / part.folder), part
+    content = find_part(names_in(root), request)
+    return root / content.folder, str(root / content.folder), content
 
 
 @contextmanager
-def _only(folder: Path, part: Part) -> Iterator[Path]:
-    """A folder that holds the files of `part` and no others."""
+def _link_files(folder: Path, content: Part) -> Iterator[Path]:
+    """A temporary folder with links to the files of `content` only."""
     with tempfile.TemporaryDirectory() as scratch:
-        for name in part.files:
+        for name in content.files:
             link = Path(scratch, name)
             link.parent.mkdir(exist_ok=True)
             link.symlink_to(folder / name)
         yield Path(scratch)
 
 
-def _base_of(kept: Artifacts, folder: Path, asked: Asked) -> tuple[FoundModel, list[str]]:
-    """The model that the adapter in `folder` was trained on and fits, and what to know of it."""
-    others = partial(_others, kept, folder, asked)
-    config, storage = read_adapter_config(folder), kept.store.place
-    base, notes = find_foreign_base(folder, config, asked, storage=storage, others=others)
+def _find_base(artifacts: Artifacts, folder: Path, request: Asked) -> tuple[FoundModel, list[str]]:
+    """Finds and validates the base model of the adapter in `folder`; also returns notes for the user."""
+    others = partial(_suggest_base, artifacts, folder, request)
+    config, storage = read_adapter_config(folder), artifacts.store.place
+    base, notes = find_foreign_base(folder, config, request, storage=storage, others=others)
     try:
         base = base.asked(Chat(vocabulary=read_vocabulary(folder, base.folder)))
     except ConfigError:
-        notes = [*notes, f"its tokenizer renames tokens of its base, so use it merged only: `artifact:{asked.name}`"]
-    ForeignAdapter(folder, base).check(asked, others=others)
+        notes = [*notes, f"its tokenizer renames base model tokens, so use it only merged: `artifact:{request.name}`"]
+    ForeignAdapter(folder, base).check(request, others=others)
     return base, [*notes]
 
 
-def _others(kept: Artifacts, folder: Path, asked: Asked) -> str:
-    """Which base to name for the adapter in `folder`: one that is at hand and that it fits, where there is one."""
-    for source in known_bases(kept):
+def _suggest_base(artifacts: Artifacts, folder: Path, request: Asked) -> str:
+    """A hint on `--base` for the adapter in `folder`: a locally available model that it matches, if any."""
+    for source in known_bases(artifacts):
         try:
-            ForeignAdapter(folder, find_model(source)).check(asked, others=str)
+            ForeignAdapter(folder, find_model(source)).check(request, others=str)
         except LmrayError:
             continue
-        return f"if it was trained on `{source}`, which it fits: `{asked.again(base=source)}`"
-    return f"name the model that it was trained on: `{asked.again(base='MODEL')}`"
+        return f"if it was trained on `{source}`, which it matches: `{request.again(base=source)}`"
+    return f"specify the model that it was trained on: `{request.again(base='MODEL')}`"
 
 
-def _record(base: FoundModel | None) -> dict[str, Any]:
-    """As a training run keeps it; nothing where a whole model does not say what it was made from."""
+def _make_base_record(base: FoundModel | None) -> dict[str, Any]:
+    """The base model record, as a training run writes it; empty for a full model with unknown base."""
     return {"source": base.source, "revision": base.revision, "digest": base.digest} if base else {}
 
 
-def _learned(folder: Path, base: FoundModel) -> dict[str, Any]:
-    """How the base was changed while the adapter in `folder` was trained on it."""
-    scaling, template = RopeScaling.beside(folder), learned_template(folder, base.folder)
+def _read_base_changes(folder: Path, base: FoundModel) -> dict[str, Any]:
+    """RoPE scaling and chat template that the adapter in `folder` was trained with, if not the base model's."""
+    scaling, template = RopeScaling.beside(folder), read_changed_template(folder, base.folder)
     return ({"rope_scaling": dump(scaling)} if scaling else {}) | ({"chat_template": template} if template else {})
 
 
 def _check_model(folder: Path) -> None:
-    """Raises ArtifactError where a part of the weights, or the tokenizer, is missing or damaged."""
+    """Raises ArtifactError if weights or the tokenizer are missing or corrupt."""
     find_model(str(folder))
     load_tokenizer(folder, chat=False)
-    if getattr(load_config(folder), "quantization_config", None) is not None:  # packed: shapes and counts are others
+    if getattr(load_config(folder), "quantization_config", None) is not None:  # packed weights have other shapes
         return
-    needed, there = read_shape(folder).base, 0
+    num_expected, num_saved = read_shape(folder).base, 0
     for path in folder.glob("model*.safetensors"):
         with safe_open(path, framework="pt") as file:
             shapes = [file.get_slice(name).get_shape() for name in file.keys()]  # noqa: SIM118
-        there += sum(_size(shape) for shape in shapes)
-    if there < needed:
-        found = f"holds {there:,} of {needed:,} parameters"
-        raise ArtifactError(f"model folder {folder}", found, hint="files of weights are missing: copy it again")
+        num_saved += sum(math.prod(shape) for shape in shapes)
+    if num_saved < num_expected:
+        found = f"has {num_saved:,} of {num_expected:,} parameters"
+        raise ArtifactError(f"model folder {folder}", found, hint="weight files are missing: copy it again")
 
 
-def _size(shape: list[int]) -> int:
-    size = 1
-    for length in shape:
-        size *= length
-    return size
-
-
-def _uses(adapter: ForeignAdapter, name: str, check_served: CheckServed) -> list[str]:
-    """What can be done with an adapter that cannot be served beside others."""
+def _describe_uses(adapter: ForeignAdapter, name: str, check_served: CheckServed) -> list[str]:
+    """Notes on how to use an adapter that multi-LoRA serving does not support."""
     try:
         check_served(adapter.folder, adapter.empty_base())
         return []
@@ -166,10 +168,40 @@ def _uses(adapter: ForeignAdapter, name: str, check_served: CheckServed) -> list
         reason = error.found
     if not adapter.is_mergeable():
         export = f"lmray artifacts export {name} FOLDER --format peft"
-        uses = f"`lmray evaluate {name} --tasks loss` measures it, `{export}` writes it"
-        return [f"it cannot be served, nor merged: {reason}; {uses}"]
-    merged = f"`adapters: [{{artifact: {name}, merged: true}}]` in a serving job gives it replicas of its own"
-    uses = (
-        f"`lmray evaluate {name}`, `lmray artifacts export {name} FOLDER` and `model.source: artifact:{name}` take it"
-    )
-    return [f"it cannot be served beside others: {reason}; {merged}; {uses}"]
+        uses = f"`lmray evaluate {name} --tasks loss` evaluates it, `{export}` exports it"
+        return [f"it cannot be served or merged: {reason}; {uses}"]
+    merged = f"`adapters: [{{artifact: {name}, merged: true}}]` in a serving job gives it its own replicas"
+    uses = f"`lmray evaluate {name}`, `lmray artifacts export {name} FOLDER` and `model.source: artifact:{name}` work"
+    return [f"it cannot be served alongside other adapters: {reason}; {merged}; {uses}"]
+
+
+def read_changed_template(adapter: Path, base: Path) -> str | None:
+    """The adapter's chat template, if it renders conversations differently from the base model's; else None. Outputs
+    are compared, because trainers often rewrite a template without changing its effect."""
+    base_tokenizer: Any = load_tokenizer(base, chat=False)
+    if (adapter / "tokenizer_config.json").is_file():
+        tokenizer: Any = load_tokenizer(adapter, chat=False)
+        text = tokenizer.chat_template
+    else:
+        tokenizer = base_tokenizer
+        text = (adapter / _TEMPLATE_FILE).read_text(encoding="utf-8") if (adapter / _TEMPLATE_FILE).is_file() else None
+    if isinstance(text, dict):  # several named templates
+        text = text.get("default")
+    base_text = base_tokenizer.chat_template
+    if not text or text == base_text or _render_probes(tokenizer, text) == _render_probes(base_tokenizer, base_text):
+        return None
+    return text
+
+
+def _render_probes(tokenizer: Any, template: Any) -> list[str | None]:
+    """Renders the probe conversations; None for those that the template rejects."""
+
+    def render(conversation: list[dict[str, str]]) -> str | None:
+        try:
+            return tokenizer.apply_chat_template(
+                conversation, chat_template=template, tokenize=False, add_generation_prompt=True
+            )
+        except Exception:  # templates can raise anything, and many reject system messages
+            return None
+
+    return [render(conversation) for conversation in _PROBE_CONVERSATIONS]

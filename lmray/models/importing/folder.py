@@ -1,4 +1,4 @@
-"""What of a folder, or of a repository on the Hub, is an adapter or a model, told by the names of its files."""
+"""Detects an adapter or a model in a folder or a Hub repository, from its file names."""
 
 from __future__ import annotations
 
@@ -21,20 +21,19 @@ TOKENIZER = (
     "chat_template.jinja", "chat_template.json", f"{TEMPLATES}/*.jinja",
 )  # fmt: skip
 _CHECKPOINT = re.compile(r"checkpoint-(\d+)")
-"""Folders that `transformers` saves while it trains."""
+"""Checkpoint folders of the `transformers` Trainer."""
 
 
 @dataclass(frozen=True)
 class Kind:
-    """What an artifact may be, as other programs save it."""
+    """The files of one kind of artifact, as other tools save them."""
 
     name: Literal["adapter", "model"]
     config: str
     kept: tuple[str, ...]
-    """Besides config and tokenizer. All else that trainers leave (optimizer, arguments, logs) is neither read nor
-    copied."""
+    """Files to import besides config and tokenizer. Everything else (optimizer state, arguments, logs) is ignored."""
     pickled: str
-    """Its weights, where they may hold code."""
+    """Pattern of its pickled weights, which may contain code."""
 
 
 KINDS = (
@@ -50,24 +49,24 @@ KINDS = (
 
 @dataclass(frozen=True)
 class Asked:
-    """What `lmray artifacts add` was told."""
+    """The arguments of `lmray artifacts add`."""
 
     source: str
     """A folder, or `hf:OWNER/NAME[/FOLDER][@REVISION]`."""
     name: str
     base: str | None = None
-    """Empty: the model that the adapter names."""
+    """Default: the model that the adapter's config names."""
     more: tuple[str, ...] = ()
-    """Further words of the command."""
+    """Further command-line arguments."""
 
     def again(self, **changes: str) -> str:
-        """The command with `changes`, to be pasted."""
-        asked = replace(self, **changes)
-        base = ("--base", asked.base) if asked.base else ()
-        return shlex.join(["lmray", "artifacts", "add", asked.source, "--name", asked.name, *base, *asked.more])
+        """The command line with `changes` applied, ready to paste."""
+        request = replace(self, **changes)
+        base = ("--base", request.base) if request.base else ()
+        return shlex.join(["lmray", "artifacts", "add", request.source, "--name", request.name, *base, *request.more])
 
     def below(self, folder: str) -> str:
-        """Folder `folder` of the source, as a source."""
+        """A subfolder of the source, as a source."""
         if self.source.startswith(HUB):
             return str(HubPlace.parse(self.source).below(folder))
         return str(Path(self.source, folder))
@@ -75,82 +74,82 @@ class Asked:
 
 @dataclass(frozen=True)
 class Part:
-    """An adapter or a model, of which `files` are kept."""
+    """An adapter or a model found in the source, with the files to import."""
 
     kind: Literal["adapter", "model"]
     folder: str
-    """Within what was named; empty: itself."""
+    """Subfolder of the source; empty for the source itself."""
     files: tuple[str, ...]
 
 
 def names_in(root: Path) -> list[str]:
-    """Files right in `root`, and in those of its folders that are looked into."""
+    """Files in `root` and in its checkpoint and chat template folders."""
     inside = [path for path in root.iterdir() if path.is_dir()]
-    looked = [path for path in inside if _CHECKPOINT.fullmatch(path.name) or path.name == TEMPLATES]
-    return [path.relative_to(root).as_posix() for one in (root, *looked) for path in one.iterdir() if path.is_file()]
+    searched = [path for path in inside if _CHECKPOINT.fullmatch(path.name) or path.name == TEMPLATES]
+    return [path.relative_to(root).as_posix() for top in (root, *searched) for path in top.iterdir() if path.is_file()]
 
 
-def find_part(names: Collection[str], asked: Asked) -> Part:
-    """What lies there of which `names` are the files: the adapter or model itself, else that of the only checkpoint.
-    Raises ArtifactError where there is none, where there are several, and where weights are pickled."""
-    if part := _part_in("", names, asked):
-        return part
+def find_part(names: Collection[str], request: Asked) -> Part:
+    """The adapter or model among the files `names`: at the top level, else in the only checkpoint. Raises ArtifactError
+    if there is none, if there are several, or if the weights are pickled."""
+    if content := _find_content_in("", names, request):
+        return content
     steps = {int(found[1]) for name in names if (found := _CHECKPOINT.fullmatch(name.partition("/")[0]))}
-    parts = [part for step in sorted(steps) if (part := _part_in(f"checkpoint-{step}", names, asked))]
-    if len(parts) == 1:
-        return parts[0]
-    if parts:
-        found = f"holds {len(parts)} checkpoints: {', '.join(part.folder for part in parts)}"
-        hint = f"the last one: `{asked.again(source=asked.below(parts[-1].folder))}`"
-        raise ArtifactError(asked.source, found, allowed="one of them", hint=hint)
-    there = ", ".join(sorted({name.partition("/")[0] for name in names})[:8]) or "nothing"
+    checkpoints = [c for step in sorted(steps) if (c := _find_content_in(f"checkpoint-{step}", names, request))]
+    if len(checkpoints) == 1:
+        return checkpoints[0]
+    if checkpoints:
+        found = f"contains {len(checkpoints)} checkpoints: {', '.join(content.folder for content in checkpoints)}"
+        hint = f"the last one: `{request.again(source=request.below(checkpoints[-1].folder))}`"
+        raise ArtifactError(request.source, found, allowed="one of them", hint=hint)
+    listing = ", ".join(sorted({name.partition("/")[0] for name in names})[:8]) or "nothing"
     allowed = "adapter_config.json with adapter_model.safetensors, or config.json with model*.safetensors"
-    raise ArtifactError(asked.source, f"holds no adapter and no model, found {there}", allowed=allowed)
+    raise ArtifactError(request.source, f"contains no adapter and no model, found {listing}", allowed=allowed)
 
 
-def _part_in(folder: str, names: Iterable[str], asked: Asked) -> Part | None:
+def _find_content_in(folder: str, names: Iterable[str], request: Asked) -> Part | None:
     start = f"{folder}/" if folder else ""
     inside = [name.removeprefix(start) for name in names if name.startswith(start)]
-    here = [name for name in inside if "/" not in name or name.startswith(f"{TEMPLATES}/")]
+    candidates = [name for name in inside if "/" not in name or name.startswith(f"{TEMPLATES}/")]
     for kind in KINDS:
-        if kind.config not in here:
+        if kind.config not in candidates:
             continue
         patterns = (kind.config, *kind.kept, *TOKENIZER)
-        files = sorted({name for pattern in patterns for name in fnmatch.filter(here, pattern)})
+        files = sorted({name for pattern in patterns for name in fnmatch.filter(candidates, pattern)})
         if fnmatch.filter(files, kind.kept[0]):
             return Part(kind.name, folder, tuple(files))
-        if pickled := fnmatch.filter(here, kind.pickled):
-            raise _pickled(kind, asked, folder, pickled[0])
+        if pickled := fnmatch.filter(candidates, kind.pickled):
+            raise _make_pickle_error(kind, request, folder, pickled[0])
     return None
 
 
 def quoted(*path: str | Path) -> str:
-    """A path as Python text, in the quotes that a shell's leave alone."""
+    """A path as a Python string literal in double quotes, which survive shell quoting."""
     return json.dumps(str(Path(*path)), ensure_ascii=False)
 
 
-def _pickled(kind: Kind, asked: Asked, folder: str, file: str) -> ArtifactError:
-    """A pickle is never read here; whoever trusts it converts it, without running what may be in it."""
-    place, fetch = asked.below(folder) if folder else asked.source, ""
-    if place.startswith(HUB):
-        hub = HubPlace.parse(place)
-        place = str(Path(hub.repo.rpartition("/")[2], hub.folder))
+def _make_pickle_error(kind: Kind, request: Asked, folder: str, file: str) -> ArtifactError:
+    """The error for pickled weights, which are never loaded here. Its hint converts them without running their code."""
+    source, fetch = request.below(folder) if folder else request.source, ""
+    if source.startswith(HUB):
+        hub = HubPlace.parse(source)
+        source = str(Path(hub.repo.rpartition("/")[2], hub.folder))
         revision = ("--revision", hub.revision) if hub.revision else ()
-        fetch = shlex.join(["hf", "download", hub.repo, *revision, "--local-dir", place]) + " && "
+        fetch = shlex.join(["hf", "download", hub.repo, *revision, "--local-dir", source]) + " && "
     if kind.name == "adapter":
         program = (
             "import torch; from safetensors.torch import save_file; "
-            f'tensors = torch.load({quoted(place, file)}, map_location="cpu", weights_only=True); '
+            f'tensors = torch.load({quoted(source, file)}, map_location="cpu", weights_only=True); '
             "save_file({name: tensor.clone().contiguous() for name, tensor in tensors.items()}, "
-            f'{quoted(place, kind.kept[0])}, metadata={{"format": "pt"}})'
+            f'{quoted(source, kind.kept[0])}, metadata={{"format": "pt"}})'
         )
     else:
         program = (
             "from transformers import AutoModelForCausalLM as M, AutoTokenizer as T; "
-            f"M.from_pretrained({quoted(place)}).save_pretrained({quoted(f'{place}-safe')}); "
-            f"T.from_pretrained({quoted(place)}).save_pretrained({quoted(f'{place}-safe')})"
+            f"M.from_pretrained({quoted(source)}).save_pretrained({quoted(f'{source}-safe')}); "
+            f"T.from_pretrained({quoted(source)}).save_pretrained({quoted(f'{source}-safe')})"
         )
-    then = asked.again(source=place if kind.name == "adapter" else f"{place}-safe")
-    hint = f"where you trust it, convert it: {fetch}{shlex.join(['python', '-c', program])} && {then}"
-    found = f"holds pickled weights, {file}, which may run code when they are read"
-    return ArtifactError(asked.below(folder) if folder else asked.source, found, allowed=kind.kept[0], hint=hint)
+    import_command = request.again(source=source if kind.name == "adapter" else f"{source}-safe")
+    hint = f"if you trust it, convert it: {fetch}{shlex.join(['python', '-c', program])} && {import_command}"
+    found = f"contains pickled weights, {file}, which may run code when loaded"
+    return ArtifactError(request.below(folder) if folder else request.source, found, allowed=kind.kept[0], hint=hint)

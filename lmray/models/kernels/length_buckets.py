@@ -1,5 +1,4 @@
-"""How long the rows of a batch are made: on a CPU a product of a size not seen before takes time and memory, since
-oneDNN makes code for every size and keeps it."""
+"""Pads CPU batches to a few bucket lengths, since oneDNN compiles and caches a kernel for every matmul shape."""
 
 from __future__ import annotations
 
@@ -11,25 +10,25 @@ from lmray.models.rope import num_positions
 
 
 def row_sizes(model: torch.nn.Module, device: str) -> Callable[[int], int]:
-    """What to pad rows to on `device`, by the longest of them: never beyond the positions `model` has."""
+    """A function from a batch's longest sequence to its padded length, never beyond the model's context length."""
     if device != "cpu":
-        return _as_it_is
+        return _identity
     positions = num_positions(model.config)
     virtual = getattr(getattr(model, "active_peft_config", None), "num_virtual_tokens", 0)
-    most = None if positions is None else positions - virtual
+    max_length = None if positions is None else positions - virtual
 
-    def size(longest: int) -> int:
+    def bucket(longest: int) -> int:
         wanted = eighths(longest)
-        return wanted if most is None else max(longest, min(wanted, most))
+        return wanted if max_length is None else max(longest, min(wanted, max_length))
 
-    return size
+    return bucket
 
 
 def eighths(length: int) -> int:
-    """`length` rounded up to one of the four to eight sizes that each octave has."""
+    """Rounds `length` up to one of four to eight buckets per power of two."""
     step = max(1, 1 << (length - 1).bit_length() >> 3)
     return -(-length // step) * step
 
 
-def _as_it_is(longest: int) -> int:
+def _identity(longest: int) -> int:
     return longest

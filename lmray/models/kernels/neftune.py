@@ -1,11 +1,11 @@
-"""Noise on embeddings while training: NEFTune.
+"""NEFTune: noise on the input embeddings during training.
 
-Jain et al., "NEFTune: Noisy Embeddings Improve Instruction Finetuning", arXiv 2310.05914, algorithm 1: every number of
-an embedded example of L tokens and D numbers gets uniform noise from [-1, 1] alpha / sqrt(L D).
-Differs from the paper in: L is the example's own length, also where rows are padded or shared by several examples; so
-an example gets the same noise on average however it is packed.
+Jain et al., "NEFTune: Noisy Embeddings Improve Instruction Finetuning", arXiv 2310.05914, algorithm 1: each element of
+an embedded example of L tokens gets uniform noise from [-1, 1] alpha / sqrt(L D).
+Differs from the paper in: L is the example's own length even in padded or packed sequences, so the noise scale does not
+depend on packing.
 
-Shapes: B rows, T positions, D hidden width.
+Shapes: B batch, T positions, D hidden size.
 """
 
 from __future__ import annotations
@@ -19,8 +19,7 @@ import torch
 
 @contextmanager
 def noisy_embeddings(model: Any, alpha: float, lengths_BT: torch.Tensor) -> Iterator[None]:
-    """Within the block what `model` embeds gets noise, from the global generator, but in evaluation mode. `lengths_BT`:
-    tokens of the example that each token is of."""
+    """Adds noise from the global RNG within the block, in training mode. `lengths_BT`: each token's example length."""
 
     def add(_embedding: torch.nn.Module, _args: Any, embedded_BTD: torch.Tensor) -> torch.Tensor:
         if not model.training:

@@ -1,8 +1,9 @@
-"""Whether examples that share a row see only themselves: asked of an architecture's own code, without weights.
+"""Detects whether an architecture can pack examples without cross-example attention, by probing its code without
+weights.
 
-`transformers` masks other examples where positions start again, if the model's code hands them on. FlashAttention takes
-no mask: it is told where examples begin, in one row; in several rows, each is one example to it. What recurs through a
-row, or convolves over it, learns of neither.
+`transformers` masks other examples where position ids restart, if the model's code passes them on. FlashAttention takes
+no mask: it needs `cu_seqlens` and a batch of one sequence; in a larger batch it treats each sequence as one example.
+Recurrent and convolutional layers respect neither.
 """
 
 from __future__ import annotations
@@ -21,118 +22,117 @@ from lmray.models.quiet import quiet
 
 FLASH = "flash_attention_2"
 INSTALL_FLASH = "pip install flash-attn --no-build-isolation"
-"""It is built against the PyTorch that is there."""
+"""It must be built against the installed PyTorch."""
 WIDEST = 256
-"""Numbers of a head that FlashAttention 2 takes."""
-_ASKED = "lmray_asked"
-"""Name of an attention that computes nothing."""
-_BY_ATTENTION = {"full_attention", "sliding_attention", "chunked_attention"}
-"""Kinds of layers whose tokens learn of each other by attention alone."""
+"""Largest head dimension that FlashAttention 2 supports."""
+_PROBE = "lmray_asked"
+"""Name of the probing attention implementation, which computes nothing."""
+_ATTENTION_LAYER_TYPES = {"full_attention", "sliding_attention", "chunked_attention"}
+"""Layer types that mix tokens through attention only."""
 
 
 @dataclass(frozen=True)
 class Apart:
-    """What keeps the examples of a row apart in an architecture."""
+    """The mechanisms by which an architecture isolates packed examples."""
 
     by_mask: bool = True
-    """Attention that takes a mask: `eager`, `sdpa`, `flex_attention`."""
+    """With mask-based attention: `eager`, `sdpa`, `flex_attention`."""
     by_starts: bool = True
-    """FlashAttention, which the architecture has and which learns where examples begin."""
+    """With FlashAttention, which the architecture supports and passes the example boundaries to."""
     has_flash: bool = True
     recurs: bool = False
-    """Whether other layers than attention mix the tokens of a row."""
+    """Whether layers other than attention mix the tokens of a sequence."""
     beyond_flash: str | None = None
-    """What of its attention FlashAttention 2 does not compute."""
+    """A property of its attention that FlashAttention 2 does not support."""
 
     def with_attention(self, name: str) -> bool:
-        """Whether examples see only themselves with the attention `name`."""
+        """Whether packed examples are isolated with the attention implementation `name`."""
         return not self.recurs and (self.by_starts if name == FLASH else self.by_mask)
 
     @property
     def unfit_for_flash(self) -> str | None:
-        """Why FlashAttention cannot be chosen for the architecture, or None."""
+        """The reason FlashAttention cannot be used with the architecture, or None."""
         if self.recurs:
-            return "the model has layers that carry what they read from one example of a row into the next"
+            return "the model has recurrent or convolutional layers, which leak across packed examples"
         if not self.has_flash:
-            return "the model's code has none"
-        return self.beyond_flash if self.by_starts else "the model's code does not tell it where examples begin"
+            return "the model's code does not support it"
+        return self.beyond_flash if self.by_starts else "the model's code does not pass it the example boundaries"
 
 
-class _AskedError(Exception):
-    """Ends the forward pass at the first attention."""
+class _ProbeDoneError(Exception):
+    """Aborts the forward pass at the first attention layer."""
 
 
-class _Asked:
-    """Stands where attention and its mask are computed, and notes what a model's code hands them."""
+class _AttentionProbe:
+    """Replaces the attention and mask functions, and records what the model's code passes to them."""
 
     def __init__(self):
         self.masks: list[bool] = []
-        """Of every mask: whether it was to keep examples apart."""
-        self.given: tuple[bool, bool] | None = None
-        """Whether the first attention got such a mask, and where examples begin; None where it never came to that."""
-        self.width = 0
-        """Of its heads."""
+        """For each mask, whether it isolates examples."""
+        self.received: tuple[bool, bool] | None = None
+        """Whether the first attention layer got such a mask, and example boundaries; None if it was never reached."""
+        self.head_dim = 0
 
-    def mask(self, *, batch_size: int, q_length: int, kv_length: int, device: Any, **how: Any) -> Any:
-        self.masks.append(not how.get("allow_is_causal_skip", True))
+    def mask(self, *, batch_size: int, q_length: int, kv_length: int, device: Any, **kwargs: Any) -> Any:
+        self.masks.append(not kwargs.get("allow_is_causal_skip", True))
         return torch.ones(batch_size, 1, q_length, kv_length, device=device) > 0 if self.masks[-1] else None
 
-    def attend(self, _module: Any, q: Any, _k: Any, _v: Any, attention_mask: Any = None, *_: Any, **how: Any) -> Any:
-        starts = how.get("cu_seq_lens_q") is not None or how.get("position_ids") is not None
-        self.given, self.width = (attention_mask is not None, starts), q.shape[-1]
-        raise _AskedError
+    def attend(self, _module: Any, q: Any, _k: Any, _v: Any, attention_mask: Any = None, *_: Any, **kwargs: Any) -> Any:
+        starts = kwargs.get("cu_seq_lens_q") is not None or kwargs.get("position_ids") is not None
+        self.received, self.head_dim = (attention_mask is not None, starts), q.shape[-1]
+        raise _ProbeDoneError
 
 
 def read_apart(config: Any, *, trust_remote_code: bool = False) -> Apart:
-    """What the code of the model of `config` does; none of its weights is made."""
+    """Probes the model of `config` on the meta device."""
     with quiet(), torch.device("meta"):
         model: Any = AutoModelForCausalLM.from_config(deepcopy(config), trust_remote_code=trust_remote_code).eval()
-        found = _ask(model)
-    by_mask, by_starts = found.given or (bool(found.masks) and all(found.masks), False)
+        probe = _run_probe(model)
+    by_mask, by_starts = probe.received or (bool(probe.masks) and all(probe.masks), False)
     has_flash = bool(getattr(model, "_supports_flash_attn", False))
-    beyond = _beyond_flash(model, found.width)
-    return Apart(by_mask, by_mask and by_starts and has_flash, has_flash, recurs(model), beyond)
+    limitation = _find_flash_limitation(model, probe.head_dim)
+    return Apart(by_mask, by_mask and by_starts and has_flash, has_flash, recurs(model), limitation)
 
 
-def _beyond_flash(model: Any, width: int) -> str | None:
+def _find_flash_limitation(model: Any, head_dim: int) -> str | None:
     if FLASH not in (getattr(model, "_compatible_flash_implementations", None) or [FLASH]):
         return "the model's attention needs another version of it"
-    widest = max(width, getattr(model.config.get_text_config(), "global_head_dim", None) or 0)
-    return f"its heads have at most {WIDEST} numbers, the model's {widest}" if widest > WIDEST else None
+    widest = max(head_dim, getattr(model.config.get_text_config(), "global_head_dim", None) or 0)
+    return f"it supports head dimensions up to {WIDEST}, and the model has {widest}" if widest > WIDEST else None
 
 
-def _ask(model: Any) -> _Asked:
-    asked = _Asked()
-    AttentionInterface.register(_ASKED, asked.attend)
-    AttentionMaskInterface.register(_ASKED, asked.mask)
+def _run_probe(model: Any) -> _AttentionProbe:
+    probe = _AttentionProbe()
+    AttentionInterface.register(_PROBE, probe.attend)
+    AttentionMaskInterface.register(_PROBE, probe.mask)
     for module in model.modules():
-        if getattr(module, "rope_type", None) == "dynamic":  # it looks at the values of positions, and there are none
+        if getattr(module, "rope_type", None) == "dynamic":  # it reads position values, which fake tensors lack
             module.rope_type = "default"
-    model.config._attn_implementation = _ASKED
-    with FakeTensorMode(allow_non_fake_inputs=True), suppress(Exception):  # of code that cannot run without values
+    model.config._attn_implementation = _PROBE
+    with FakeTensorMode(allow_non_fake_inputs=True), suppress(Exception):  # some code cannot run on fake tensors
         zeros_1T = torch.zeros(1, 8, dtype=torch.int64, device="meta")
         model(input_ids=zeros_1T, position_ids=zeros_1T, **starting(zeros_1T[0, :3].int(), 4), use_cache=False)
-    return asked
+    return probe
 
 
 def recurs(model: Any) -> bool:
-    """Whether other layers than attention mix the tokens of a row."""
+    """Whether layers other than attention mix the tokens of a sequence."""
     if kinds := getattr(model.config.get_text_config(), "layer_types", None):
-        return not _BY_ATTENTION.issuperset(kinds)
+        return not _ATTENTION_LAYER_TYPES.issuperset(kinds)
     lists = [module for module in model.modules() if isinstance(module, torch.nn.ModuleList)]
-    number = model.config.get_text_config().num_hidden_layers
-    layers = next((one for one in lists if len(one) == number), model)  # an encoder of sounds may convolve
+    num_layers = model.config.get_text_config().num_hidden_layers
+    layers = next((stack for stack in lists if len(stack) == num_layers), model)  # an audio encoder may convolve
     return any(isinstance(module, torch.nn.Conv1d) for module in layers.modules())
 
 
 def takes_one_row(model: Any) -> bool:
-    """Whether `model` computes a micro-batch as one row, whose examples it is told the starts of."""
+    """Whether `model` runs a micro-batch as one packed sequence with `cu_seqlens`."""
     if not is_flash_attention_requested(model.config.get_text_config()) or recurs(model):
         return False
     return not getattr(getattr(model, "active_peft_config", None), "num_virtual_tokens", 0)
 
 
 def starting(starts: torch.Tensor, longest: int) -> dict[str, Any]:
-    """What tells FlashAttention where the examples of one row begin: int32, the row's length last. `longest`: tokens
-    that none of them has more of."""
+    """FlashAttention's arguments for one packed sequence. `starts`: the examples' offsets, then the total length, in
+    int32. `longest`: an upper bound on their lengths."""
     return {"cu_seq_lens_q": starts, "cu_seq_lens_k": starts, "max_length_q": longest, "max_length_k": longest}

@@ -1,6 +1,6 @@
-"""Reads an adapter folder without trusting it: safetensors only, known settings only, shapes checked before loading.
+"""Reads an untrusted adapter folder: safetensors only, known settings only, shapes checked before loading.
 
-PEFT's own loader would fall back to pickles and to downloads; nothing here does.
+PEFT's own loader would fall back to pickles and downloads; this one never does.
 """
 
 from __future__ import annotations
@@ -31,24 +31,24 @@ _TRAINING_ONLY = {
 }  # fmt: skip
 MERGE = "merge the adapter into the model instead"
 _CHANGES_BASE = ("pissa", "olora", "corda", "loftq", "lora_ga")
-"""Ways to start a LoRA that change the base model's weights too, so that the adapter alone is not the result."""
+"""LoRA initializations that also modify the base weights, so that the adapter alone is incomplete."""
 _KEY = re.compile(r"base_model\.model\.(?P<module>.+)\.lora_(?P<side>[AB])\.weight")
 
 
-def _regex(text: str) -> str:
+def _check_regex(text: str) -> str:
     try:
         re.compile(text)
     except re.error as error:
-        raise ValueError(f"{text!r} is no regular expression: {error}") from None
+        raise ValueError(f"{text!r} is not a regular expression: {error}") from None
     return text
 
 
-_Regex = Annotated[str, AfterValidator(_regex)]
+_Regex = Annotated[str, AfterValidator(_check_regex)]
 _Rank = Annotated[int, Field(ge=1, le=MAX_RANK)]
 
 
-class _Settings(BaseModel):
-    """Settings that PEFT computes with and does not check."""
+class _LoraSettings(BaseModel):
+    """Settings that PEFT uses without validating them."""
 
     model_config = ConfigDict(strict=True, allow_inf_nan=False)
     lora_alpha: float = 8
@@ -62,7 +62,7 @@ class _Settings(BaseModel):
 
 @dataclass(frozen=True)
 class AdapterFolder:
-    """A checked adapter: its PEFT config and its weights by PEFT's names."""
+    """A validated adapter: its PEFT config and its weights under PEFT's names."""
 
     path: Path
     config: LoraConfig
@@ -70,11 +70,11 @@ class AdapterFolder:
 
 
 def read_adapter_folder(path: Path, base: nn.Module) -> AdapterFolder:
-    """Reads the adapter in `path` after checking it against `base`. Raises ArtifactError with what does not fit."""
+    """Reads the adapter in `path` and validates it against `base`. Raises ArtifactError on a mismatch."""
     config, weights = _read_config(path / CONFIG), path / WEIGHTS
     if not weights.is_file():
         pickled = sorted(file.name for file in path.glob("*") if file.suffix in (".bin", ".pt", ".pth", ".pkl"))
-        found = f"holds no {WEIGHTS}" + (f", but {pickled[0]}, which may run code when it is read" if pickled else "")
+        found = f"has no {WEIGHTS}" + (f", only {pickled[0]}, which may run code when loaded" if pickled else "")
         raise ArtifactError(str(path), found, hint="save it with `safe_serialization=True`")
     try:
         with safe_open(weights, framework="pt") as file:
@@ -82,10 +82,10 @@ def read_adapter_folder(path: Path, base: nn.Module) -> AdapterFolder:
             _check_shapes(weights, {name: tuple(file.get_slice(name).get_shape()) for name in names}, base)
             tensors = {name: file.get_tensor(name) for name in names}
     except (SafetensorError, OSError) as error:
-        raise ArtifactError(str(weights), f"is no safetensors file: {error}", hint="export it again") from None
+        raise ArtifactError(str(weights), f"is not a safetensors file: {error}", hint="export it again") from None
     for name, tensor in tensors.items():
         if not torch.isfinite(tensor).all():
-            raise ArtifactError(str(weights), f"`{name}` holds NaN or infinity", hint="train it again")
+            raise ArtifactError(str(weights), f"`{name}` contains NaN or infinity", hint="train it again")
     return AdapterFolder(path, config, tensors)
 
 
@@ -93,51 +93,51 @@ def _read_config(path: Path) -> LoraConfig:
     try:
         fields = json.loads(path.read_text(encoding="utf-8"))
     except (OSError, ValueError) as error:
-        raise ArtifactError(str(path), f"cannot be read: {error}", hint="the folder of an adapter holds it") from None
+        raise ArtifactError(str(path), f"cannot be read: {error}", hint="an adapter folder must contain it") from None
     if not isinstance(fields, dict) or fields.get("peft_type") != "LORA":
-        found = fields.get("peft_type") if isinstance(fields, dict) else fields
-        raise ArtifactError(str(path), f"`peft_type` is {found!r}", allowed="LORA", hint=MERGE)
+        peft_type = fields.get("peft_type") if isinstance(fields, dict) else fields
+        raise ArtifactError(str(path), f"`peft_type` is {peft_type!r}", allowed="LORA", hint=MERGE)
     _check_settings(path, fields)
     used = {key: value for key, value in fields.items() if key in _USED}
     try:
         return LoraConfig(**used, inference_mode=True, task_type="CAUSAL_LM")
     except (TypeError, ValueError) as error:
-        raise ArtifactError(str(path), f"is no LoRA config: {error}") from None
+        raise ArtifactError(str(path), f"is not a LoRA config: {error}") from None
 
 
 def _check_settings(path: Path, fields: dict[str, Any]) -> None:
     if fields.get("trainable_token_indices"):
-        hint = "serve it with `merged: true`, or take `artifact:NAME` as the model"
-        raise ArtifactError(str(path), "has tokens of its own, which adapters beside others cannot have", hint=hint)
+        hint = "serve it with `merged: true`, or use `artifact:NAME` as the model"
+        raise ArtifactError(str(path), "trains its own tokens, which multi-LoRA serving does not support", hint=hint)
     defaults = LoraConfig().to_dict()
     for key, value in fields.items():
         if key not in _USED and key not in _TRAINING_ONLY and value and value != defaults.get(key):
-            raise ArtifactError(str(path), f"uses `{key}`, which this engine does not apply", hint=MERGE)
+            raise ArtifactError(str(path), f"uses `{key}`, which this engine does not support", hint=MERGE)
     if fields.get("bias", "none") != "none":
         raise ArtifactError(str(path), f"`bias` is {fields['bias']!r}", allowed="none")
-    start = str(fields.get("init_lora_weights", True)).lower()
-    if start.startswith(_CHANGES_BASE):
-        found = f"`init_lora_weights` is {start!r}, which changed the base model's weights too"
+    init = str(fields.get("init_lora_weights", True)).lower()
+    if init.startswith(_CHANGES_BASE):
+        found = f"`init_lora_weights` is {init!r}, which changed the base model's weights too"
         raise ArtifactError(str(path), found, allowed="true", hint=MERGE)
     rank = fields.get("r")
     if not isinstance(rank, int) or not 1 <= rank <= MAX_RANK:
         raise ArtifactError(str(path), f"`r` is {rank!r}", allowed=f"1 to {MAX_RANK}")
     try:
-        _Settings.model_validate(fields)
+        _LoraSettings.model_validate(fields)
     except ValidationError as error:
         first = error.errors(include_url=False)[0]
         raise ArtifactError(str(path), f"`{first['loc'][0]}`: {first['msg']}") from None
 
 
 def _check_shapes(path: Path, shapes: dict[str, tuple[int, ...]], base: nn.Module) -> None:
-    """Every tensor must be one side of a linear layer of `base`: A is [rank, in], B is [out, rank]."""
+    """Every tensor must be a LoRA factor of a linear layer of `base`: A is [rank, in], B is [out, rank]."""
     if not shapes:
-        raise ArtifactError(str(path), "holds no weights")
+        raise ArtifactError(str(path), "contains no weights")
     for name, shape in shapes.items():
         match = _KEY.fullmatch(name)
         if match is None:
-            raise ArtifactError(str(path), f"`{name}` is no LoRA weight of a linear layer", hint=MERGE)
-        sizes = _linear_sizes(base, match["module"])
+            raise ArtifactError(str(path), f"`{name}` is not a LoRA weight of a linear layer", hint=MERGE)
+        sizes = _get_linear_sizes(base, match["module"])
         if sizes is None:
             hint = "was it trained on another model?"
             raise ArtifactError(str(path), f"the model has no linear layer `{match['module']}`", hint=hint)
@@ -147,8 +147,8 @@ def _check_shapes(path: Path, shapes: dict[str, tuple[int, ...]], base: nn.Modul
             raise ArtifactError(str(path), f"`{name}` has shape {list(shape)}", allowed=allowed)
 
 
-def _linear_sizes(base: nn.Module, name: str) -> tuple[int, int] | None:
-    """(in, out) of linear layer `name`, also where PEFT wraps it; None where there is none."""
+def _get_linear_sizes(base: nn.Module, name: str) -> tuple[int, int] | None:
+    """(in, out) of the linear layer `name`, even if PEFT wraps it; None if there is no such layer."""
     try:
         module = base.get_submodule(name)
     except AttributeError:

@@ -1,4 +1,4 @@
-"""From what a job calls an adapter to a folder on this machine that belongs to a base model."""
+"""Resolves a job's adapter reference to a local folder, and checks it against the base model."""
 
 from __future__ import annotations
 
@@ -20,46 +20,45 @@ WEIGHTS = "adapter_model.safetensors"
 
 @dataclass(frozen=True)
 class FoundAdapter:
-    """An adapter on this machine, in PEFT's layout."""
+    """A local adapter in PEFT's format."""
 
     name: str
-    """`NAME@VERSION` of an artifact, whatever a stage holds later; else the folder as the job writes it."""
+    """An artifact's pinned `NAME@VERSION`, or the folder as written in the job."""
     folder: Path
     digest: str
-    """Of its files."""
+    """Digest of its files."""
 
 
 def find_adapter(
     adapter: str, base: FoundModel, *, storage: str | None = None, rope_scaling: RopeScaling | None = None
 ) -> FoundAdapter:
-    """The adapter that `adapter` names (`NAME`, `NAME@STAGE`, `NAME@VERSION`, a folder), for `base` with its positions
-    scaled as told. Raises ArtifactError where it is unknown, no adapter, or belongs to another model."""
+    """Resolves `adapter` (`NAME`, `NAME@STAGE`, `NAME@VERSION` or a folder) for `base` with `rope_scaling`. Raises
+    ArtifactError if it is unknown, not an adapter, or trained on another model."""
     folder = Path(adapter).expanduser()
     if (folder / "adapter_config.json").is_file():
         _check_weights(folder)
         check_same_scaling(f"adapter in {folder}", RopeScaling.beside(folder), rope_scaling)
         if read_vocabulary(folder, base.folder) is not None:
-            hint = f"import it, and name the artifact: lmray artifacts add {shlex.quote(str(folder))} --name NAME"
+            hint = f"import it, and use the artifact: lmray artifacts add {shlex.quote(str(folder))} --name NAME"
             raise ArtifactError(f"adapter in {folder}", f"has tokens that `{base.source}` lacks", hint=hint)
         return FoundAdapter(adapter, folder, sha256_json(folder_digests(folder)))
     artifacts = Artifacts(open_store(storage))
     artifact = artifacts.find(adapter)
     where = f"artifact `{artifact.ref}`"
     if artifact.kind != "adapter":
-        hint = f"take it as a model: `artifact:{adapter}`"
+        hint = f"use it as a model: `artifact:{adapter}`"
         raise ArtifactError(where, f"is a {artifact.kind}", allowed="adapter", hint=hint)
     if artifact.base.get("digest") != base.digest:
         allowed = f"{artifact.base.get('source')} with digest {str(artifact.base.get('digest'))[:12]}"
-        raise ArtifactError(where, f"was trained on another base than `{base.source}`", allowed=allowed)
+        raise ArtifactError(where, f"was trained on a base model other than `{base.source}`", allowed=allowed)
     check_same_scaling(where, RopeScaling.of(artifact.base), rope_scaling)
     check_same_chat(where, Chat.of(artifact.base), base.chat)
     return FoundAdapter(artifact.ref, artifacts.checkout(artifact), artifact.id)
 
 
 def _check_weights(folder: Path) -> None:
-    """Raises ArtifactError where `folder` holds no whole safetensors file: PEFT would unpickle another, or ask the
-    Hub for one."""
+    """Raises ArtifactError without a complete safetensors file: PEFT would fall back to a pickle or the Hub."""
     if not (folder / WEIGHTS).is_file():
-        there = ", ".join(sorted(path.name for path in folder.glob("*"))[:6])
-        raise ArtifactError(f"adapter in {folder}", f"has no {WEIGHTS}, found {there}", hint="save it as safetensors")
+        listing = ", ".join(sorted(path.name for path in folder.glob("*"))[:6])
+        raise ArtifactError(f"adapter in {folder}", f"has no {WEIGHTS}, found {listing}", hint="save it as safetensors")
     check_readable(folder / WEIGHTS)

@@ -1,7 +1,7 @@
-"""A model's folder with another chat template and more special tokens: what is not changed is linked.
+"""Builds a copy of a model folder with another chat template and added special tokens; unchanged files are symlinked.
 
-Its tokenizer renders the template and ends a turn with the template's stop token, its generation config stops there,
-and its embedding has a row for every token.
+Its tokenizer has the template and uses the template's end-of-turn token as EOS, its generation config stops at that
+token, and its embedding has a row for every token.
 """
 
 from __future__ import annotations
@@ -23,34 +23,32 @@ from lmray.models.loading.resize_embeddings import write_rows
 from lmray.storage.files import build_once, read_json, sha256_file, sha256_json, write_json
 
 VERSION = "chat-2"
-"""Folder of such folders; a new number where they are made otherwise."""
+"""Cache subfolder; bump the number when the content of these folders changes."""
 SMALL = (".json", ".jinja", ".model", ".txt", ".py")
-"""Endings of what lies beside weights and is part of a model."""
+"""Suffixes of a model's files other than weights."""
 END = "<|endoftext|>"
-"""Ends a text where a tokenizer has no token for it."""
+"""EOS for a tokenizer that has none."""
 ASKED, ANSWERED = "lmray asks", "lmray answers"
 TOKEN = re.compile(r"<[^\s<>]+>|\[[^\s\[\]]+\]")
-"""What is likely meant to be a special token."""
+"""Text that looks like a special token."""
 
 
 @dataclass(frozen=True)
 class ChatFolder:
-    """A model folder, and how it is asked."""
+    """A model folder with chat settings applied."""
 
     folder: Path
     chat: Chat
-    """With the tokens that the template brought."""
+    """Includes the tokens that the template added."""
     token_ids: tuple[int, ...]
-    """Of `chat.tokens`, whose rows are to be trained."""
+    """Ids of `chat.tokens`, whose embeddings are trained."""
 
 
 def chat_folder(source: Path, chat: Chat, *, digest: str, trust_remote_code: bool = False) -> ChatFolder:
-    """The model in folder `source`, whose weights have this `digest`, to be asked as `chat` says. Raises ConfigError
-    for a template that the tokenizer cannot write."""
-    small = {one.name: sha256_file(one) for one in sorted(source.iterdir()) if one.suffix in SMALL}
-    key = sha256_json(
-        [VERSION, str(source.resolve()), digest, small, _text(chat), chat.record(), chat.split_special_tokens]
-    )
+    """Applies `chat` to the model in `source`, with weights of `digest`. Raises ConfigError for a bad template."""
+    file_digests = {path.name: sha256_file(path) for path in sorted(source.iterdir()) if path.suffix in SMALL}
+    settings = [_get_template_text(chat), chat.record(), chat.split_special_tokens]
+    key = sha256_json([VERSION, str(source.resolve()), digest, file_digests, *settings])
     folder = build_once(
         cache_root() / "models" / VERSION / key,
         lambda scratch: _write(source, scratch, chat, trust_remote_code=trust_remote_code),
@@ -58,40 +56,42 @@ def chat_folder(source: Path, chat: Chat, *, digest: str, trust_remote_code: boo
     for name in list_weight_files(source):  # links to shards that are not downloaded yet, for `fetch_weights`
         with suppress(FileExistsError):
             (folder / name).symlink_to((source / name).resolve())
-    facts = read_json(folder / FACTS, hint=f"remove {folder}, which is made again")
-    return ChatFolder(folder, replace(chat, tokens=tuple(facts["tokens"])), tuple(facts["ids"]))
+    metadata = read_json(folder / FACTS, hint=f"remove {folder}, which is then rebuilt")
+    return ChatFolder(folder, replace(chat, tokens=tuple(metadata["tokens"])), tuple(metadata["ids"]))
 
 
-def _text(chat: Chat) -> str | None:
+def _get_template_text(chat: Chat) -> str | None:
     return chat.template if chat.member is None else chat.member.text
 
 
 def _write(source: Path, target: Path, chat: Chat, *, trust_remote_code: bool) -> None:
     tokenizer: Any = load_tokenizer(source, chat=False, trust_remote_code=trust_remote_code)
     if chat.vocabulary is not None and (wrong := chat.vocabulary.apply(tokenizer)):
-        found, hint = f"does not fit the model's tokenizer: `{wrong[0]}`", "use the adapter merged: `artifact:NAME`"
+        found, hint = f"does not match the model's tokenizer: `{wrong[0]}`", "use the adapter merged: `artifact:NAME`"
         raise ConfigError("model.vocabulary", found, hint=hint)
     known = sorted(set(tokenizer.get_vocab().values()))
-    tokens = list(dict.fromkeys((*chat.tokens, *_lacking(tokenizer, chat))))
+    tokens = list(dict.fromkeys((*chat.tokens, *_find_missing_tokens(tokenizer, chat))))
     tokenizer.add_tokens(tokens, special_tokens=True)
     ids = tokenizer.convert_tokens_to_ids(tokens)
     if chat.template is not None:
-        begins = tokenizer("")["input_ids"][:1] == [tokenizer.bos_token_id]
+        adds_bos = tokenizer("")["input_ids"][:1] == [tokenizer.bos_token_id]
         named = chat.member is not None
-        tokenizer.chat_template = ("{{ bos_token }}" if begins and named else "") + (_text(chat) or "")
+        tokenizer.chat_template = ("{{ bos_token }}" if adds_bos and named else "") + (_get_template_text(chat) or "")
         if chat.vocabulary is None or chat.vocabulary.eos_token is None:
-            tokenizer.eos_token = _stop(tokenizer, chat)
+            tokenizer.eos_token = _find_end_of_turn(tokenizer, chat)
     if chat.kwargs:
         tokenizer.chat_template = _with_defaults(tokenizer.chat_template, chat.kwargs)
     control = {tokenizer.eos_token, *(chat.member.tokens if chat.member else ())}
-    if own := [one for one in (*(tokenizer.init_kwargs.get(TEXT_TOKENS) or ()), *tokens) if one not in control]:
-        tokenizer.init_kwargs[TEXT_TOKENS] = list(dict.fromkeys(own))
+    candidates = (*(tokenizer.init_kwargs.get(TEXT_TOKENS) or ()), *tokens)
+    if text_tokens := [token for token in candidates if token not in control]:
+        tokenizer.init_kwargs[TEXT_TOKENS] = list(dict.fromkeys(text_tokens))
     target.mkdir()
     tokenizer.save_pretrained(target)
-    new, rows = [one for one in ids if one not in set(known)], chat.vocabulary and chat.vocabulary.vocab_size
+    new = [token_id for token_id in ids if token_id not in set(known)]
+    rows = chat.vocabulary and chat.vocabulary.vocab_size
     if new or rows:
         write_rows(source, target, new, known=known, rows=rows, trust_remote_code=trust_remote_code)
-    _write_stops(source, target, tokenizer.eos_token_id)
+    _write_generation_config(source, target, tokenizer.eos_token_id)
     write_json(target / FACTS, {"tokens": tokens, "ids": ids, "split_special_tokens": chat.split_special_tokens})
     for path in source.iterdir():
         if path.suffix in (".safetensors", *SMALL) and path.exists() and not (target / path.name).exists():
@@ -99,54 +99,52 @@ def _write(source: Path, target: Path, chat: Chat, *, trust_remote_code: bool) -
 
 
 def _with_defaults(template: Any, kwargs: Mapping[str, Any]) -> Any:
-    """The template, or each of several, with `kwargs` as the defaults of its variables. Raises ConfigError for one
-    that it does not read."""
+    """The template, or each of several, with `kwargs` as defaults. Raises ConfigError for an unused variable."""
     words = set(re.findall(r"\w+", str(template or "")))
     for name in kwargs.keys() - words:
-        found, hint = f"the chat template reads no `{name}`", did_you_mean(name, words) or "leave it out"
+        found, hint = f"the chat template does not use `{name}`", did_you_mean(name, words) or "remove it"
         raise ConfigError("model.chat_template_kwargs", found, hint=hint)
     lines = (f"{{%- set {name} = {name} if {name} is defined else {value!r} %}}\n" for name, value in kwargs.items())
     defaults = "".join(lines)
+    if isinstance(template, dict):
+        return {name: defaults + text for name, text in template.items()}
+    return defaults + template
 
-    return (
-        {name: defaults + one for name, one in template.items()} if isinstance(template, dict) else defaults + template
-    )
 
-
-def _lacking(tokenizer: Any, chat: Chat) -> Sequence[str]:
-    """Tokens of the template that the tokenizer has not."""
-    member, vocabulary = chat.member, tokenizer.get_vocab()
-    if member is None:
+def _find_missing_tokens(tokenizer: Any, chat: Chat) -> Sequence[str]:
+    """The template's special tokens that the tokenizer lacks."""
+    template, vocabulary = chat.member, tokenizer.get_vocab()
+    if template is None:
         return ()
-    needed = member.tokens if member.stop or tokenizer.eos_token else (*member.tokens, END)
+    needed = template.tokens if template.stop or tokenizer.eos_token else (*template.tokens, END)
     return [token for token in needed if token not in vocabulary]
 
 
-def _stop(tokenizer: Any, chat: Chat) -> str | None:
-    """What ends a turn: of a template from a file, the first special token after an answer. What else is wrong with one
-    is told with the first row that it writes. Raises ConfigError for a token that the tokenizer lacks."""
+def _find_end_of_turn(tokenizer: Any, chat: Chat) -> str | None:
+    """The end-of-turn token; for a custom template, the first special token after an assistant message. Other template
+    errors are reported when the first example is rendered. Raises ConfigError if the tokenizer lacks the token."""
     if chat.member is not None:
         return chat.member.stop or tokenizer.eos_token or END
     messages = [{"role": "user", "content": ASKED}, {"role": "assistant", "content": ANSWERED}]
     try:
         rest = tokenizer.apply_chat_template(messages, tokenize=False).partition(ANSWERED)[2]
-    except Exception:  # a template is a program
+    except Exception:  # templates can raise anything
         return tokenizer.eos_token
     special = {token.content for token in tokenizer.added_tokens_decoder.values() if token.special}
-    found = [(rest.find(token), -len(token), token) for token in special if token in rest]
-    if found:
-        return min(found)[2]
+    matches = [(rest.find(token), -len(token), token) for token in special if token in rest]
+    if matches:
+        return min(matches)[2]
     if (end := TOKEN.match(rest.strip())) is None:
         return tokenizer.eos_token
-    hint = f"set `model.add_tokens: [{json.dumps(end[0])}]`, and it is one"
-    found = f"ends an answer with {end[0]!r}, which is no special token of the model"
+    hint = f"set `model.add_tokens: [{json.dumps(end[0])}]` to add it"
+    found = f"ends a turn with {end[0]!r}, which is not a special token of the model"
     raise ConfigError("model.chat_template", found, hint=hint)
 
 
-def _write_stops(source: Path, target: Path, stop: int | None) -> None:
-    """A generation config that ends answers at `stop` too."""
+def _write_generation_config(source: Path, target: Path, stop: int | None) -> None:
+    """Writes a generation config that also stops at `stop`."""
     path = source / "generation_config.json"
     config = json.loads(path.read_text(encoding="utf-8")) if path.is_file() else {}
-    ids = [one for one in dict.fromkeys((stop, *stop_token_ids_in(source))) if one is not None]
+    ids = [token_id for token_id in dict.fromkeys((stop, *stop_token_ids_in(source))) if token_id is not None]
     if ids:
         write_json(target / path.name, config | {"eos_token_id": ids})

@@ -1,7 +1,7 @@
-"""A language model that scores texts instead of writing them: `transformers`' sequence classifier with one output.
+"""Reward models: the `transformers` sequence classifier with one output.
 
-While it is trained it is the causal model with another head, of one row, which begins at zero: every text is as good.
-A text ends, as `transformers` sees it, at its last token that is no padding. Shapes: B rows, T tokens, E texts.
+During training it is the causal LM with a one-row head, initialized to zero, so that all texts score the same. As in
+`transformers`, a text is scored at its last non-padding token. Shapes: B batch, T tokens, E texts.
 """
 
 from __future__ import annotations
@@ -22,23 +22,23 @@ from lmray.models.quiet import quiet
 from lmray.models.tensors import copy_buffers
 
 HEAD = "lm_head"
-"""What causal models call their output head."""
+"""Attribute name of a causal LM's output head."""
 
 
 def with_score(model: Any) -> Any:
-    """`model`, a causal one, with a head that scores. Raises ConfigError where no classifier is built like it."""
+    """Replaces the causal LM's head with a score head. Raises ConfigError if there is no matching classifier class."""
     name, head = type(model).__name__, plain_head(model)
     if head is None or getattr(model, HEAD, None) is not head:
-        raise ConfigError("method.name", f"{name} does something to its logits, which no classifier does")
+        raise ConfigError("method.name", f"{name} post-processes its logits, which a classifier does not")
     try:
         with quiet(), torch.device("meta"):
-            names = AutoModelForSequenceClassification.from_config(_config(model.config)).state_dict().keys()
+            names = AutoModelForSequenceClassification.from_config(_make_config(model.config)).state_dict().keys()
     except ValueError:
-        raise ConfigError("method.name", f"`transformers` has no classifier that is built like {name}") from None
+        raise ConfigError("method.name", f"`transformers` has no sequence classifier for {name}") from None
     if "score.weight" not in names or not names - {"score.weight"} <= model.state_dict().keys():
-        raise ConfigError("method.name", f"the weights of {name} and of its classifier have other names")
-    own = {"dtype": head.weight.dtype, "device": head.weight.device}
-    scores = torch.nn.Linear(head.in_features, 1, bias=False, **own).requires_grad_(False)
+        raise ConfigError("method.name", f"the weights of {name} and of its classifier have different names")
+    like_head = {"dtype": head.weight.dtype, "device": head.weight.device}
+    scores = torch.nn.Linear(head.in_features, 1, bias=False, **like_head).requires_grad_(False)
     torch.nn.init.zeros_(scores.weight)
     model.set_output_embeddings(scores)
     model.all_tied_weights_keys = {}
@@ -48,29 +48,29 @@ def with_score(model: Any) -> Any:
 
 
 def padding_of(config: Any) -> int:
-    """The token that texts of a batch are filled up with; where the model names none, the one that ends a text."""
-    found = config.eos_token_id if config.pad_token_id is None else config.pad_token_id
-    return (found[0] if isinstance(found, list) else found) or 0
+    """The padding token id; EOS if the model has none."""
+    token_id = config.eos_token_id if config.pad_token_id is None else config.pad_token_id
+    return (token_id[0] if isinstance(token_id, list) else token_id) or 0
 
 
 def end_scores(model: Any, inputs: dict[str, Any], lengths: Sequence[Sequence[int]]) -> torch.Tensor:
-    """(E,) the scores of the texts of `lengths` tokens that lie in the rows of `inputs`; float32, with gradient."""
+    """Scores (E,) of the texts packed in `inputs`, whose `lengths` are given per sequence; float32, with gradient."""
     ids_BT, padding = inputs["input_ids"].tolist(), padding_of(model.config)
-    rows, places = [], []
-    for row, of_row in enumerate(lengths):
+    rows, positions = [], []
+    for row, row_lengths in enumerate(lengths):
         start = 0
-        for length in of_row:
+        for length in row_lengths:
             text = ids_BT[row][start : start + length]
             rows.append(row)
-            places.append(start + next((at for at in reversed(range(length)) if text[at] != padding), 0))
+            positions.append(start + next((index for index in reversed(range(length)) if text[index] != padding), 0))
             start += length
 
     head = model.get_output_embeddings()
-    *_, weight = head.parameters()  # the trained one, where there is a copy that is not
+    *_, weight = head.parameters()  # the trainable one, if PEFT also has a frozen copy
 
     def pick(_head: Any, args: tuple[torch.Tensor, ...]) -> tuple[torch.Tensor, ...]:
-        own_BTD = args[0][:, -inputs["input_ids"].shape[1] :]  # an adapter's virtual tokens stand before them
-        return (own_BTD[rows, places].unsqueeze(0).to(weight.dtype), *args[1:])
+        hidden_BTD = args[0][:, -inputs["input_ids"].shape[1] :]  # skips an adapter's virtual tokens
+        return (hidden_BTD[rows, positions].unsqueeze(0).to(weight.dtype), *args[1:])
 
     handle = head.register_forward_pre_hook(pick)
     try:
@@ -80,35 +80,34 @@ def end_scores(model: Any, inputs: dict[str, Any], lengths: Sequence[Sequence[in
 
 
 def as_classifier(model: Any) -> Any:
-    """The classifier that `model`, of `with_score` and without adapters, is, on the CPU."""
+    """Converts a model from `add_score_head`, without adapters, to a sequence classifier on the CPU."""
     with quiet(), torch.device("meta"):
-        found = AutoModelForSequenceClassification.from_config(_config(model.config), dtype=model.dtype)
-    names = found.state_dict().keys()
+        classifier = AutoModelForSequenceClassification.from_config(_make_config(model.config), dtype=model.dtype)
+    names = classifier.state_dict().keys()
     state = {name: tensor.cpu() for name, tensor in model.state_dict().items() if name in names}
     state["score.weight"] = model.get_output_embeddings().weight.detach().cpu()
-    found.load_state_dict(state, assign=True)
-    copy_buffers(model, found)
-    return found
+    classifier.load_state_dict(state, assign=True)
+    copy_buffers(model, classifier)
+    return classifier
 
 
-def _config(config: Any) -> Any:
+def _make_config(config: Any) -> Any:
     changed = deepcopy(config)
     changed.num_labels, changed.pad_token_id = 1, padding_of(config)
     return changed
 
 
 def load_classifier(folder: Path, *, device: str) -> Any:
-    """The classifier in `folder` with one output, in the type that it lies in where `device` computes fast in that.
-    Raises ArtifactError where there is none."""
+    """Loads a one-output classifier; in float32 without native bf16. Raises ArtifactError if `folder` has none."""
     with quiet():
         try:
             model = AutoModelForSequenceClassification.from_pretrained(
                 folder, dtype="auto", use_safetensors=True, local_files_only=True
             )
-        except Exception as error:  # whatever a spoilt file leads the library to
+        except Exception as error:  # a corrupt file can raise anything
             raise unreadable(folder, error) from None
     if model.config.num_labels != 1 or not is_classifier(model.config):
         hint = "`method: reward` trains one"
-        raise ArtifactError(f"model folder {folder}", "holds no model that gives a text one score", hint=hint)
-    fast = resolve_dtype("auto", device)[0] == "bfloat16"
-    return (model if fast else model.float()).eval().to(device)
+        raise ArtifactError(f"model folder {folder}", "does not contain a reward model with a single output", hint=hint)
+    has_native_bf16 = resolve_dtype("auto", device)[0] == "bfloat16"
+    return (model if has_native_bf16 else model.float()).eval().to(device)

@@ -1,6 +1,6 @@
-"""A model of the Hugging Face Hub on this machine: one commit, and of its weights only the files that are loaded.
+"""Downloads Hub models: one pinned commit, and only the weight files that are loaded.
 
-Planning needs config, tokenizer and the Hub's metadata. The process that loads the weights downloads them.
+Planning needs only the config, the tokenizer and the Hub's metadata. The process that loads the weights downloads them.
 """
 
 from __future__ import annotations
@@ -23,11 +23,12 @@ from safetensors import safe_open
 
 from lmray.config.places import cache_root
 from lmray.errors import ArtifactError, LmrayError, RemoteError
+from lmray.logs import get_logger
 from lmray.models.loading.hub import LOG_IN
 from lmray.resources.disk import DiskNeed, check_disk, count_bytes
 from lmray.storage.files import read_json, write_json
-from lmray.storage.retry import say_on_stderr
 
+logger = get_logger(__name__)
 T = TypeVar("T")
 SMALL = ("*.json", "*.jinja", "*.model", "*.txt")
 INDEX, SINGLE = "model.safetensors.index.json", "model.safetensors"
@@ -51,18 +52,19 @@ class HubModel:
     folder: Path
     commit: str | None
     skipped: dict[str, str]
-    """SHA-256 by name of other copies of the weights in the repository's top folder. They are not downloaded, and are
-    part of the model's digest all the same, because stored artifacts name their base by it."""
+    """SHA-256 by name of alternative weight files in the repository's top folder. They are not downloaded, but count
+    towards the model's digest, by which stored artifacts identify their base model."""
     digests: dict[str, str] = field(default_factory=dict)
-    """SHA-256 by name of the weight files that the Hub names one for, downloaded or not. These need no hashing."""
+    """SHA-256 by name of the weight files, as listed by the Hub, downloaded or not. These need no hashing."""
 
 
 def download_model(repo: str, revision: str | None, *, code: bool, weights: bool = True) -> HubModel:
     """Downloads config and tokenizer. Without `weights`, the shards are left to `fetch_weights`, unless the Hub does
-    not name their digests.
+    not list their digests.
 
-    Raises ArtifactError for a gated repository, RemoteError where the Hub stays overloaded, and the library's own
-    errors otherwise."""
+    Raises ArtifactError for a gated repository, RemoteError if the Hub keeps rate limiting, and otherwise the library's
+    own errors.
+    """
     patterns = [*SMALL, *(["*.py"] if code else [])]
     with _hide_progress(True):
         folder = Path(_retry(repo, lambda: snapshot_download(repo, revision=revision, allow_patterns=patterns)))
@@ -73,7 +75,7 @@ def download_model(repo: str, revision: str | None, *, code: bool, weights: bool
         _download_shards(repo, commit or revision, missing)
     digests = {name: listed[name]["sha256"] for name in missing if name in listed and not (folder / name).is_file()}
     for path in folder.glob("*.safetensors"):
-        # Behind a mirror, a blob may be named by another hash than the file's.
+        # Behind a mirror, a blob's name may not be the file's hash.
         blob = _read_blob_name(path)
         if blob and (blob == listed[path.name]["sha256"] if path.name in listed else constants.HF_HUB_OFFLINE):
             digests[path.name] = blob
@@ -81,8 +83,8 @@ def download_model(repo: str, revision: str | None, *, code: bool, weights: bool
 
 
 def fetch_weights(folder: Path, names: Collection[str] | None = None) -> Path:
-    """Downloads the shards, or those in `names`, that `folder` lacks; does nothing unless it is a Hub model's, or links
-    to one. Returns `folder`. Raises ArtifactError, CapacityError where the cache is too small, and RemoteError."""
+    """Downloads the missing shards, or those in `names`, if `folder` is or links to a Hub model. Returns `folder`.
+    Raises ArtifactError, RemoteError, and CapacityError if the cache disk is too small."""
     missing = [name for name in list_shards(folder) if not (folder / name).is_file()]
     missing = [name for name in missing if names is None or name in names]
     if not missing or (snapshot := _find_snapshot(folder / missing[0])) is None:
@@ -100,8 +102,8 @@ def fetch_weights(folder: Path, names: Collection[str] | None = None) -> Path:
 
 
 def read_headers(folder: Path, names: Iterable[str]) -> dict[str, dict[str, TensorHeader]]:
-    """By file and name, dtype and shape of the tensors in the files `names` of `folder`. Of a shard that is not
-    downloaded, only the header is read from the Hub. Raises what `safe_open` and `fetch_weights` raise."""
+    """Dtype and shape of the tensors in the files `names`, by file and tensor name. For a shard that is not downloaded,
+    only the header is fetched. Raises what `safe_open` and `fetch_weights` raise."""
     headers = {}
     for name in names:
         if (remote := None if (folder / name).is_file() else _fetch_header(folder / name)) is not None:
@@ -109,7 +111,7 @@ def read_headers(folder: Path, names: Iterable[str]) -> dict[str, dict[str, Tens
             continue
         with safe_open(fetch_weights(folder, [name]) / name, framework="pt") as file:
             slices = {key: file.get_slice(key) for key in file.keys()}  # noqa: SIM118
-            headers[name] = {key: TensorHeader(one.get_dtype(), tuple(one.get_shape())) for key, one in slices.items()}
+            headers[name] = {key: TensorHeader(t.get_dtype(), tuple(t.get_shape())) for key, t in slices.items()}
     return headers
 
 
@@ -126,23 +128,22 @@ def list_shards(folder: Path) -> list[str]:
 
 def read_weight_map(folder: Path) -> dict[str, str]:
     """Tensor name -> shard, by the index in `folder`; empty without one."""
-    with suppress(OSError, ValueError, KeyError, TypeError, AttributeError):  # a damaged index is reported later
+    with suppress(OSError, ValueError, KeyError, TypeError, AttributeError):  # a corrupt index is reported later
         return {key: str(name) for key, name in json.loads((folder / INDEX).read_bytes())["weight_map"].items()}
     return {}
 
 
 def count_download(folder: Path) -> Download:
-    """The size of the model in `folder` on the Hub, and what of it this machine lacks; zero for other models, and where
-    the Hub gave no sizes."""
+    """Total and missing bytes of the Hub model in `folder`; zero for other models, and if the Hub lists no sizes."""
     shards = list_shards(folder)
     snapshot = next(filter(None, (_find_snapshot(folder / name) for name in shards)), None)
     return Download(0, 0) if snapshot is None else count_shards(*snapshot)
 
 
 def count_shards(repo: str, commit: str, names: Iterable[str] | None = None) -> Download:
-    """`count_download` by Hub id and commit, of all shards or those in `names`. Asks no server."""
+    """`count_download` by Hub id and commit, for all shards or those in `names`. Makes no request."""
     root = Path(constants.HF_HUB_CACHE) / f"models--{repo.replace('/', '--')}"
-    folder, memo = root / "snapshots" / commit, _lfs_memo(commit)
+    folder, memo = root / "snapshots" / commit, _get_lfs_cache_path(commit)
     listed = read_json(memo, hint="remove it") if memo.is_file() else {}
     sizes = {name: listed[name]["size"] for name in names or list_shards(folder) if name in listed}
     # Partial files first: one that another process completes meanwhile must not count as missing.
@@ -152,107 +153,107 @@ def count_shards(repo: str, commit: str, names: Iterable[str] | None = None) -> 
 
 
 def need_for_download(num_bytes: int) -> DiskNeed:
-    """So many bytes in the Hub's cache on this machine."""
+    """The disk need of `num_bytes` in this machine's Hub cache."""
     return DiskNeed("the model's download", Path(constants.HF_HUB_CACHE), num_bytes, "set HF_HOME to a larger volume")
 
 
 def _download_shards(repo: str, revision: str | None, names: Sequence[str]) -> None:
     check_disk(lambda: [need_for_download(count_shards(repo, revision, names).missing_bytes)] if revision else [])
-    say_on_stderr(f"downloading {repo}")
+    logger.info(f"downloading {repo}")
     with _hide_progress(not sys.stderr.isatty()):
         _retry(repo, lambda: snapshot_download(repo, revision=revision, allow_patterns=list(names)))
 
 
 def _find_snapshot(path: Path) -> tuple[str, str] | None:
     """Hub id and commit of a file in the Hub's cache, or of the file that `path` links to. It need not exist."""
-    for one in (path, *([path.parent / path.readlink()] if path.is_symlink() else [])):
-        if found := _SNAPSHOT.search(one.as_posix()):
-            return found["repo"].replace("--", "/"), found["commit"]
+    for candidate in (path, *([path.parent / path.readlink()] if path.is_symlink() else [])):
+        if match := _SNAPSHOT.search(candidate.as_posix()):
+            return match["repo"].replace("--", "/"), match["commit"]
     return None
 
 
 def _read_blob_name(path: Path) -> str | None:
     """The name of the LFS blob that `path` links to, which the Hub's cache takes from its SHA-256."""
-    found = re.search(r"/blobs/([0-9a-f]{64})$", path.readlink().as_posix()) if path.is_symlink() else None
-    return found[1] if found else None
+    match = re.search(r"/blobs/([0-9a-f]{64})$", path.readlink().as_posix()) if path.is_symlink() else None
+    return match[1] if match else None
 
 
-def _lfs_memo(commit: str) -> Path:
+def _get_lfs_cache_path(commit: str) -> Path:
     return cache_root() / "hub" / f"{commit}.lfs.json"
 
 
 def _list_lfs_files(repo: str, commit: str) -> dict[str, dict[str, Any]]:
-    """`sha256` and `size` of the safetensors files in the top folder, where the Hub names them. Asked once a commit."""
+    """`sha256` and `size` of the top-level safetensors files, as listed by the Hub. Requested once per commit."""
 
     def request() -> dict[str, Any]:
-        files = (one for one in HfApi().list_repo_tree(repo, revision=commit) if isinstance(one, RepoFile))
-        weights = (one for one in files if re.fullmatch(r"[^/]+\.safetensors", one.path))
-        return {one.path: {"sha256": one.lfs.sha256, "size": one.lfs.size} for one in weights if one.lfs}
+        files = (file for file in HfApi().list_repo_tree(repo, revision=commit) if isinstance(file, RepoFile))
+        weights = (file for file in files if re.fullmatch(r"[^/]+\.safetensors", file.path))
+        return {file.path: {"sha256": file.lfs.sha256, "size": file.lfs.size} for file in weights if file.lfs}
 
-    return _ask_once(_lfs_memo(commit), repo, request) or {}
+    return _request_cached(_get_lfs_cache_path(commit), repo, request) or {}
 
 
 def _fetch_header(path: Path) -> dict[str, Any] | None:
-    """Name -> dtype and shape of the tensors in a shard on the Hub, by a range request; None where that fails."""
+    """Name -> dtype and shape of the tensors in a shard on the Hub, by a range request; None if that fails."""
     if (snapshot := _find_snapshot(path)) is None:
         return None
     repo, commit = snapshot
 
     def request() -> dict[str, Any]:
         tensors = HfApi().parse_safetensors_file_metadata(repo, path.name, revision=commit).tensors
-        return {name: [one.dtype, one.shape] for name, one in tensors.items()}
+        return {name: [tensor.dtype, tensor.shape] for name, tensor in tensors.items()}
 
-    return _ask_once(cache_root() / "hub" / f"{commit}.{path.name}.json", repo, request)
+    return _request_cached(cache_root() / "hub" / f"{commit}.{path.name}.json", repo, request)
 
 
-def _ask_once(memo: Path, repo: str, request: Callable[[], dict[str, Any]]) -> dict[str, Any] | None:
-    """The Hub's answer, cached in the file `memo`; None offline, and where the Hub gives none."""
+def _request_cached(memo: Path, repo: str, request: Callable[[], dict[str, Any]]) -> dict[str, Any] | None:
+    """The Hub's response, cached in the file `memo`; None offline, or if the request fails."""
     if memo.is_file():
         return read_json(memo, hint="remove it")
     if constants.HF_HUB_OFFLINE:
         return None
     try:
-        answer = _retry(repo, request)
+        response = _retry(repo, request)
     except RemoteError:
         raise
     except Exception:  # whichever HTTP client the library uses
         return None
-    write_json(memo, answer)
-    return answer
+    write_json(memo, response)
+    return response
 
 
 def _find_skipped(repo: str, commit: str, shards: Sequence[str]) -> dict[str, str]:
-    """Asked once for each commit. Without a network, the copies that are in the Hub's cache count."""
+    """Digests of alternative weight files, requested once per commit. Offline, the copies in the Hub cache count."""
 
     def request() -> dict[str, str]:
         files = HfApi().model_info(repo, revision=commit, files_metadata=True).siblings or ()
-        weights = (one for one in files if re.fullmatch(r"[^/]+\.safetensors", one.rfilename))
-        return {one.rfilename: one.lfs.sha256 for one in weights if one.lfs and one.rfilename not in shards}
+        weights = (file for file in files if re.fullmatch(r"[^/]+\.safetensors", file.rfilename))
+        return {file.rfilename: file.lfs.sha256 for file in weights if file.lfs and file.rfilename not in shards}
 
-    return _ask_once(cache_root() / "hub" / f"{commit}.json", repo, request) or {}
+    return _request_cached(cache_root() / "hub" / f"{commit}.json", repo, request) or {}
 
 
 def _retry(repo: str, request: Callable[[], T]) -> T:
-    """Waits as the Hub says after a 429."""
+    """Retries after a 429, honoring `Retry-After`."""
     for attempt in range(1, NUM_TRIES + 1):
         try:
             return request()
         except Exception as error:
             causes = (error, error.__cause__)
-            if any(isinstance(one, GatedRepoError) for one in causes):
+            if any(isinstance(cause, GatedRepoError) for cause in causes):
                 hint = f"accept its terms on {constants.ENDPOINT}/{repo}, and log in: {LOG_IN}"
                 raise ArtifactError(f"model `{repo}`", "is gated, and you have no access yet", hint=hint) from None
-            responses = (getattr(one, "response", None) for one in causes)
-            response = next((one for one in responses if getattr(one, "status_code", None) == 429), None)
+            responses = (getattr(cause, "response", None) for cause in causes)
+            response = next((cause for cause in responses if getattr(cause, "status_code", None) == 429), None)
             if response is None:
                 raise
         if attempt < NUM_TRIES:
-            asked = str(response.headers.get("Retry-After", ""))
-            wait_s = min(float(asked) if asked.isdigit() else 2.0**attempt, MAX_WAIT_S)
-            say_on_stderr(f"the Hub limits the rate of requests; trying again in {wait_s:g} s")
+            retry_after = str(response.headers.get("Retry-After", ""))
+            wait_s = min(float(retry_after) if retry_after.isdigit() else 2.0**attempt, MAX_WAIT_S)
+            logger.info(f"rate limited by the Hub; retrying in {wait_s:g} s")
             time.sleep(wait_s)
     hint = f"try again later, or log in for a higher limit: {LOG_IN}"
-    raise RemoteError(f"model `{repo}`", f"{constants.ENDPOINT} limits the rate of requests (429)", hint=hint)
+    raise RemoteError(f"model `{repo}`", f"{constants.ENDPOINT} is rate limiting requests (429)", hint=hint)
 
 
 @contextmanager

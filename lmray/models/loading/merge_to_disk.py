@@ -1,4 +1,4 @@
-"""An adapter merged into its base: a whole model, for plain `from_pretrained`."""
+"""Merges an adapter into its base model and saves a full model for `from_pretrained`."""
 
 from __future__ import annotations
 
@@ -22,20 +22,19 @@ from lmray.resources.hardware import is_out_of_memory
 
 WEIGHTS = "adapter_model.safetensors"
 IN_A_LAYER = re.compile(r"\.\d+\.")
-"""In the name of a weight, the number of its decoder layer."""
+"""Matches the decoder layer index in a weight's name."""
 PRUNING = "pruning.json"
-"""Lies beside the weights of a pruned model, and of what it is merged into."""
+"""The pruning record, stored with a pruned model's weights and copied to models merged from it."""
 
 
 def changes_tied_ends(base: Path, adapter: Path) -> bool:
-    """Whether the adapter in folder `adapter` changes embedding or head of the model in folder `base`, where both
-    are one."""
+    """Whether the adapter changes the input or output embedding of a base model that ties them."""
     if not getattr(load_config(base).get_text_config(), "tie_word_embeddings", False):
         return False
     try:
         with safe_open(adapter / WEIGHTS, framework="pt") as file:
             return any(IN_A_LAYER.search(name) is None for name in file.keys())  # noqa: SIM118
-    except (SafetensorError, OSError):  # told when it is merged
+    except (SafetensorError, OSError):  # reported by the merge
         return False
 
 
@@ -49,21 +48,20 @@ def write_merged(
     trust_remote_code: bool = False,
     progress: Progress = untold,
 ) -> None:
-    """Writes the model in folder `base`, its positions scaled as the adapter was trained with, with the adapter in
-    folder `adapter` (None: as it is) to folder `target`.
+    """Writes the model in `base`, with `rope_scaling` and with `adapter` merged in (None: no adapter), to `target`.
 
-    Merged in float32 and rounded once to `dtype` (`float32`, `bfloat16`; `auto`: the base's own). The tokenizer is the
-    adapter's, where one lies beside it; the record of a pruning stays beside the weights. Raises ArtifactError for an
-    adapter that is no change of the weights, does not fit the base, or holds numbers that are none.
+    Merges in float32 and casts once to `dtype` (`float32`, `bfloat16`; `auto`: the base model's). Uses the adapter's
+    tokenizer if it has one, and copies the pruning record. Raises ArtifactError if the adapter is not mergeable, does
+    not match the base model, or contains NaN or infinity.
     """
     with quiet():
         with reading(progress):
             model: Any = load_model(base, "float32", trust_remote_code=trust_remote_code, rope_scaling=rope_scaling)
         if adapter is not None:
-            model = _merged(model, adapter, progress)
+            model = _attach_and_merge(model, adapter, progress)
         config = load_config(base, trust_remote_code=trust_remote_code)
         model.to((config.dtype or torch.float32) if dtype == "auto" else getattr(torch, dtype))
-        with writing(target, sum(one.nbytes for one in model.parameters()), progress):
+        with writing(target, sum(parameter.nbytes for parameter in model.parameters()), progress):
             model.save_pretrained(target)
         has_tokenizer = adapter is not None and (adapter / "tokenizer_config.json").is_file()
         tokenizer_from = adapter if has_tokenizer and adapter is not None else base
@@ -72,7 +70,7 @@ def write_merged(
         shutil.copy(base / PRUNING, target)
 
 
-def _merged(model: Any, adapter: Path, progress: Progress) -> Any:
+def _attach_and_merge(model: Any, adapter: Path, progress: Progress) -> Any:
     try:
         attached = PeftModel.from_pretrained(model, str(adapter), torch_device="cpu")
         if not attached.active_peft_config.is_prompt_learning:
@@ -84,5 +82,5 @@ def _merged(model: Any, adapter: Path, progress: Progress) -> Any:
         first = (str(error).strip().splitlines() or [type(error).__name__])[0]
         hint = "train it again, or serve another version"
         raise ArtifactError(str(adapter), f"cannot be merged: {first[:200]}", hint=hint) from None
-    found = "cannot be merged: its virtual tokens are no weights of the model"
-    raise ArtifactError(str(adapter), found, hint="`--format peft` exports it as it is")
+    found = "cannot be merged: its virtual tokens are not weights of the model"
+    raise ArtifactError(str(adapter), found, hint="`--format peft` exports it unmerged")

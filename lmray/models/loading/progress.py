@@ -1,4 +1,4 @@
-"""Tells how far the libraries are that read, merge and write models, which takes minutes for large ones."""
+"""Progress reporting while libraries load, merge and save models, which takes minutes for large ones."""
 
 from __future__ import annotations
 
@@ -19,49 +19,49 @@ MIB = 2**20
 
 @contextmanager
 def reading(progress: Progress) -> Iterator[None]:
-    """For a block in which `transformers` loads a model: `progress` is told what its own bars would show."""
+    """Forwards the progress bars of `transformers` model loading to `progress` within the block."""
 
     def make_bar(make: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         if args and isinstance(args[0], Sized):
-            args = (_counted(args[0], progress), *args[1:])
+            args = (_count_weights(args[0], progress), *args[1:])
         return make(*args, **kwargs)
 
-    before = logging.set_tqdm_hook(make_bar)
+    previous_hook = logging.set_tqdm_hook(make_bar)
     try:
         yield
     finally:
-        logging.set_tqdm_hook(before)
+        logging.set_tqdm_hook(previous_hook)
 
 
-def _counted(weights: Any, progress: Progress) -> Iterator[Any]:
-    for done, one in enumerate(weights):
+def _count_weights(weights: Any, progress: Progress) -> Iterator[Any]:
+    for done, weight in enumerate(weights):
         progress("reading weights", done, len(weights))
-        yield one
+        yield weight
     progress("reading weights", len(weights), len(weights))
 
 
 def merging(attached: Any, progress: Progress) -> AbstractContextManager[None]:
-    """For a block in which `peft` merges the adapter of `attached` into its layers, one after the other."""
+    """Reports the number of layers that `peft` has merged, within the block."""
     layers = [module for module in attached.modules() if isinstance(module, BaseTunerLayer)]
 
-    def look() -> None:
-        progress("merging layers", sum(one.merged for one in layers), len(layers))
+    def poll() -> None:
+        progress("merging layers", sum(layer.merged for layer in layers), len(layers))
 
-    return looking(look, every_s=LOOK_S, name="lmray-merging")
+    return looking(poll, every_s=LOOK_S, name="lmray-merging")
 
 
 @contextmanager
 def writing(folder: Path, num_bytes: int, progress: Progress) -> Iterator[None]:
-    """For a block in which about `num_bytes` are written below `folder`."""
+    """Reports the growth of `folder` towards about `num_bytes`, within the block."""
     total = -(-num_bytes // MIB)
 
-    def look() -> None:
+    def poll() -> None:
         try:
             written = sum(path.stat().st_size for path in folder.rglob("*") if path.is_file())
-        except OSError:  # a file was given its name meanwhile
+        except OSError:  # a file was renamed meanwhile
             return
         progress("writing MiB", min(written // MIB, total), total)
 
-    with looking(look, every_s=LOOK_S, name="lmray-writing"):
+    with looking(poll, every_s=LOOK_S, name="lmray-writing"):
         yield
     progress("writing MiB", total, total)

@@ -1,7 +1,7 @@
-"""More tokens than a model was made for: its embedding and its head get rows, each the mean of those that were there.
+"""Resizes the input and output embeddings on disk for new tokens, each initialized to the mean of the existing rows.
 
-Files that hold neither stay what they are, whatever size the model has. Hewitt, "Initializing New Word Embeddings for
-Pretrained Language Models", 2021: from the mean, a new token changes what the model says of the others least.
+Only the shards that hold embeddings are rewritten. Hewitt, "Initializing New Word Embeddings for Pretrained Language
+Models", 2021: mean initialization least disturbs the probabilities of the other tokens.
 """
 
 from __future__ import annotations
@@ -22,47 +22,47 @@ from lmray.storage.files import write_json
 
 
 def write_rows(
-    source: Path, target: Path, new: Sequence[int], *, known: Sequence[int], rows: int | None = None, **how: Any
+    source: Path, target: Path, new: Sequence[int], *, known: Sequence[int], rows: int | None = None, **kwargs: Any
 ) -> None:
-    """Writes to folder `target` the files of the weights in `source` that hold rows of tokens, with rows for the ids
-    `new` that are the mean of those of `known`, and a config with as many; `rows`: how many to resize to. `how`: as
-    `load_config` takes it. Raises ArtifactError where the files do not hold them by the model's names."""
-    model: Any = load_empty_model(source, **how)
-    ends = [end for end in (model.get_input_embeddings(), model.get_output_embeddings()) if end is not None]
-    weights = {id(one) for end in ends for one in end.parameters(recurse=False)}
-    names = {name for name, one in model.named_parameters(remove_duplicate=False) if id(one) in weights}
-    count, written = max(rows or len(ends[0].weight), max(new, default=0) + 1), set[str]()
+    """Writes the embedding shards of `source` and a matching config to `target`. The rows `new` become the mean of the
+    rows `known`; `rows` is the size to resize to; `kwargs` go to `load_empty_model`. Raises ArtifactError if the files
+    lack the embeddings under the model's names."""
+    model: Any = load_empty_model(source, **kwargs)
+    embeddings = [m for m in (model.get_input_embeddings(), model.get_output_embeddings()) if m is not None]
+    weights = {id(parameter) for embedding in embeddings for parameter in embedding.parameters(recurse=False)}
+    names = {name for name, parameter in model.named_parameters(remove_duplicate=False) if id(parameter) in weights}
+    count, written = max(rows or len(embeddings[0].weight), max(new, default=0) + 1), set[str]()
     fetch_weights(source, {file for name, file in read_weight_map(source).items() if name in names} or None)
-    for path in sorted(one for one in source.glob("*.safetensors") if one.is_file()):
+    for path in sorted(shard for shard in source.glob("*.safetensors") if shard.is_file()):
         with safe_open(path, framework="pt") as file:
             if not names & set(file.keys()):
                 continue
             tensors = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
             metadata = file.metadata()
         for name in names & tensors.keys():
-            tensors[name] = _with_rows(tensors[name], count, list(new), list(known))
+            tensors[name] = _resize(tensors[name], count, list(new), list(known))
         save_file(tensors, target / path.name, metadata=metadata or {"format": "pt"})
         written |= names & tensors.keys()
     if not written:
-        found = f"`{min(names)}` is not in its files by this name, so that it can be given no new tokens"
-        raise ArtifactError(f"model folder {source}", found, hint="take a chat template whose tokens it has")
+        found = f"`{min(names)}` is not in its weight files under this name, so tokens cannot be added"
+        raise ArtifactError(f"model folder {source}", found, hint="use a chat template whose tokens it has")
     _write_config(source, target, count)
 
 
-def _with_rows(weight: torch.Tensor, count: int, new: list[int], known: list[int]) -> torch.Tensor:
-    """`weight` [V, ...] with `count` rows."""
-    grown = weight.new_zeros((count, *weight.shape[1:]))
-    grown[: len(weight)] = weight[:count]
-    grown[[*new, *range(len(weight), count)]] = (
-        weight[[one for one in known if one < len(weight)]].float().mean(dim=0).to(weight.dtype)
+def _resize(weight: torch.Tensor, count: int, new: list[int], known: list[int]) -> torch.Tensor:
+    """Resizes `weight` [V, ...] to `count` rows."""
+    resized = weight.new_zeros((count, *weight.shape[1:]))
+    resized[: len(weight)] = weight[:count]
+    resized[[*new, *range(len(weight), count)]] = (
+        weight[[token_id for token_id in known if token_id < len(weight)]].float().mean(dim=0).to(weight.dtype)
     )
-    return grown
+    return resized
 
 
 def _write_config(source: Path, target: Path, count: int) -> None:
     config = json.loads((source / "config.json").read_text(encoding="utf-8"))
-    told = [config, *(part for part in config.values() if isinstance(part, dict))]
-    for part in told:
-        if "vocab_size" in part:
-            part["vocab_size"] = count
+    sections = [config, *(section for section in config.values() if isinstance(section, dict))]
+    for section in sections:
+        if "vocab_size" in section:
+            section["vocab_size"] = count
     write_json(target / "config.json", config)

@@ -1,7 +1,6 @@
-"""From what a job calls a model to a folder on this machine: catalogue name, folder, `.gguf` file, wheel, artifact, or
-Hub id.
+"""Resolves `model.source` (a built-in name, folder, `.gguf` file, wheel, artifact or Hub id) to a local folder.
 
-Digest: over the weights' files, so that a run knows whether its base changed.
+A digest of the weight files lets a run detect that its base model changed.
 """
 
 from __future__ import annotations
@@ -38,49 +37,49 @@ from lmray.storage.wheels import wheel_folder
 WEIGHTS = (".gguf", ".safetensors")
 PICKLES = ("*.bin", "*.pt", "*.pth", "*.pkl", "*.ckpt")
 CONVERTED, MERGED = "converted-2", "merged-1"
-"""Folders of converted and of merged models; a new number where the conversion or the merging changes."""
+"""Cache subfolders of converted and merged models; bump a number when the conversion or the merge changes."""
 MERGED_APART = "merged-2"
-"""In the digest of a merged model whose embedding and head were one and are two, for earlier ones are other models."""
+"""Version in the digest of a merged model with untied embeddings, which differs from what earlier merges produced."""
 ARTIFACT = "artifact:"
-"""What a source begins with that is kept in the store."""
+"""Prefix of a source in the model registry."""
 NUM_HASHERS = 4
-"""Files that are hashed at a time."""
+"""Number of files hashed in parallel."""
 
 
 @dataclass(frozen=True)
 class FoundModel:
-    """A model on this machine."""
+    """A model resolved to a local folder."""
 
     source: str
-    """As the job says it; of an artifact with its version, whatever a stage holds later."""
+    """As written in the job; an artifact is pinned to its version."""
     revision: str | None
-    """Of a Hub model, its commit."""
+    """The commit of a Hub model."""
     folder: Path
     """Holds `config.json`, safetensors weights and the tokenizer. A Hub model's weights may be missing until
     `lmray.models.loading.hub_models.fetch_weights` is called, as `load_model` does."""
     digest: str
-    """Of the weights: equal digests mean equal base models."""
+    """Digest of the weights: equal digests mean equal base models."""
     parents: tuple[str, ...] = ()
     """`NAME@VERSION` of the artifact it is, or was merged from."""
     chat: Chat = AS_IT_IS
-    """How it is asked, where that is not as its source says."""
+    """Overrides of the source's chat settings."""
     token_ids: tuple[int, ...] = ()
-    """Of tokens whose rows in embedding and head are to be trained."""
+    """Tokens whose input and output embeddings are trained."""
     origin: Path | None = None
-    """Where it lies as its source says, if that is not `folder`."""
+    """The source's own folder, if `folder` is a derived copy."""
 
     def asked(self, chat: Chat, *, trust_remote_code: bool = False) -> FoundModel:
-        """The same weights to be asked as `chat` says. Raises what `chat_folder` raises."""
+        """The same weights with `chat` applied. Raises what `build_chat_folder` raises."""
         if not chat:
             return self
-        made = chat_folder(self.folder, chat, digest=self.digest, trust_remote_code=trust_remote_code)
+        built = chat_folder(self.folder, chat, digest=self.digest, trust_remote_code=trust_remote_code)
         return replace(
-            self, folder=made.folder, chat=made.chat, token_ids=made.token_ids, origin=self.origin or self.folder
+            self, folder=built.folder, chat=built.chat, token_ids=built.token_ids, origin=self.origin or self.folder
         )
 
 
 class HasModel(Protocol):
-    """What of a job says which model it is about."""
+    """The fields of a job that identify its model."""
 
     @property
     def model(self) -> ModelSpec: ...
@@ -90,29 +89,29 @@ class HasModel(Protocol):
 
 
 def model_of(job: HasModel, adapters: Iterable[str] = ()) -> FoundModel:
-    """The model that `job` names, to be asked as it says. Where neither it nor the model says how, as all of `adapters`
-    (`NAME`, `NAME@STAGE`, `NAME@VERSION`) learned. A Hub model's weights are downloaded when they are loaded. Raises
-    what `find_model` raises, and ConfigError for a template that the model cannot be asked with."""
+    """The job's model with its chat settings. If neither the job nor the model has a chat template, uses the settings
+    that all `adapters` (`NAME`, `NAME@STAGE`, `NAME@VERSION`) were trained with. A Hub model's weights are downloaded
+    on load. Raises what `find_model` raises, and ConfigError for an unusable template."""
     spec, trust_remote_code = job.model, job.model.trust_remote_code
-    found = find_model(
+    model = find_model(
         spec.source, spec.revision, storage=job.storage, trust_remote_code=trust_remote_code, weights=False
     )
     chat = spec.chat
     if not chat.record():
-        learned = _learned(found, adapters, job.storage, trust_remote_code=trust_remote_code)
-        chat = replace(learned, split_special_tokens=spec.split_special_tokens)
-    return found.asked(chat, trust_remote_code=trust_remote_code)
+        adapters_chat = _infer_chat(model, adapters, job.storage, trust_remote_code=trust_remote_code)
+        chat = replace(adapters_chat, split_special_tokens=spec.split_special_tokens)
+    return model.asked(chat, trust_remote_code=trust_remote_code)
 
 
-def _learned(found: FoundModel, adapters: Iterable[str], storage: str | None, *, trust_remote_code: bool) -> Chat:
-    named = [one for one in adapters if not _is_path(one)]
-    if not named or has_template(found.folder, trust_remote_code=trust_remote_code):
+def _infer_chat(model: FoundModel, adapters: Iterable[str], storage: str | None, *, trust_remote_code: bool) -> Chat:
+    named = [adapter for adapter in adapters if not _is_path(adapter)]
+    if not named or has_template(model.folder, trust_remote_code=trust_remote_code):
         return AS_IT_IS
-    kept, chats = Artifacts(open_store(storage)), set[Chat]()
-    for one in named:
-        with suppress(ArtifactError):  # what is wrong with it is told by who asks for it
-            artifact = kept.find(one)
-            chats |= {Chat.of(artifact.base)} if artifact.base.get("digest") == found.digest else set()
+    artifacts, chats = Artifacts(open_store(storage)), set[Chat]()
+    for adapter in named:
+        with suppress(ArtifactError):  # reported when the adapter itself is resolved
+            artifact = artifacts.find(adapter)
+            chats |= {Chat.of(artifact.base)} if artifact.base.get("digest") == model.digest else set()
     return chats.pop() if len(chats) == 1 else AS_IT_IS
 
 
@@ -124,67 +123,67 @@ def find_model(
     trust_remote_code: bool = False,
     weights: bool = True,
 ) -> FoundModel:
-    """The model that `source` names, downloaded and converted where needed; artifacts are looked up in the store at
-    `storage` (a job's field of that name). Without `weights`, those of a Hub model are not downloaded yet.
+    """Resolves `source`, downloading and converting it if needed; artifacts are looked up in `storage` (the job field).
+    Without `weights`, a Hub model's weights are not downloaded yet.
 
-    Raises ArtifactError: unknown and no network, corrupted, pickled, or a folder that holds no model; it names
-    alternatives.
+    Raises ArtifactError, with alternatives, if the model is unknown or unreachable, corrupt or pickled, or if the
+    folder has no model.
     """
-    kept = source.startswith(ARTIFACT)
+    is_artifact = source.startswith(ARTIFACT)
     local = source in CATALOGUE or source.startswith("pypi:") or _is_path(source)
-    if (kept or local) and revision is not None:
-        hint = "leave `model.revision` out; versions are written `pypi:PACKAGE==VERSION` and `artifact:NAME@VERSION`"
-        raise ArtifactError(f"model `{source}`", f"has no revision `{revision}`: it is no Hub id", hint=hint)
-    if kept:
-        return _from_store(Artifacts(open_store(storage)), source, trust_remote_code=trust_remote_code)
+    if (is_artifact or local) and revision is not None:
+        hint = "remove `model.revision`; versions are written `pypi:PACKAGE==VERSION` and `artifact:NAME@VERSION`"
+        raise ArtifactError(f"model `{source}`", f"has no revision `{revision}`: it is not a Hub id", hint=hint)
+    if is_artifact:
+        return _from_registry(Artifacts(open_store(storage)), source, trust_remote_code=trust_remote_code)
     if source in CATALOGUE:
-        folder = _from_catalogue(CATALOGUE[source])
+        folder = _from_builtin(CATALOGUE[source])
     elif source.startswith("pypi:"):
         folder = _from_wheel(source)
     elif _is_path(source):
-        source = str(Path(source).expanduser().absolute())  # artifacts remember it, and are used from elsewhere
+        source = str(Path(source).expanduser().absolute())  # artifacts record it, and are used from other directories
         folder = _from_path(Path(source))
     else:
         model = _from_hub(source, revision, code=trust_remote_code, weights=weights)
         absent = {name: digest for name, digest in model.skipped.items() if not (model.folder / name).is_file()}
-        digest = _weights_digest(model.folder, absent | model.digests)
+        digest = _compute_weights_digest(model.folder, absent | model.digests)
         return FoundModel(source, model.commit or revision, model.folder, digest)
-    return FoundModel(source, revision, folder, _weights_digest(folder))
+    return FoundModel(source, revision, folder, _compute_weights_digest(folder))
 
 
 def _is_path(source: str) -> bool:
     return Path(source).expanduser().exists() or source.startswith(("/", "./", "../", "~"))
 
 
-def find_base(kept: Artifacts, artifact: Artifact, *, trust_remote_code: bool = False) -> FoundModel:
-    """The model that `artifact` was trained from, to be asked as it learned; a Hub model's weights are downloaded
-    when they are loaded. Raises ArtifactError where it is another now."""
-    base, storage = artifact.base, kept.store.place
-    found = find_model(
+def find_base(artifacts: Artifacts, artifact: Artifact, *, trust_remote_code: bool = False) -> FoundModel:
+    """The base model of `artifact`, with the chat settings it was trained with. A Hub model's weights are downloaded on
+    load. Raises ArtifactError if the base model has changed."""
+    base, storage = artifact.base, artifacts.store.place
+    model = find_model(
         base["source"], base.get("revision"), storage=storage, trust_remote_code=trust_remote_code, weights=False
     )
-    if found.digest != base["digest"]:
+    if model.digest != base["digest"]:
         allowed = f"{base['digest'][:12]}, the base of artifact `{artifact.ref}`"
-        raise ArtifactError(f"model `{base['source']}`", f"has digest {found.digest[:12]}", allowed=allowed)
-    return found.asked(Chat.of(base), trust_remote_code=trust_remote_code)
+        raise ArtifactError(f"model `{base['source']}`", f"has digest {model.digest[:12]}", allowed=allowed)
+    return model.asked(Chat.of(base), trust_remote_code=trust_remote_code)
 
 
-def _from_store(kept: Artifacts, source: str, *, trust_remote_code: bool) -> FoundModel:
-    """A whole model as it is kept; an adapter merged into its base, once.
+def _from_registry(artifacts: Artifacts, source: str, *, trust_remote_code: bool) -> FoundModel:
+    """A registered full model, or an adapter merged into its base model and cached.
 
-    The digest of what is merged is made of what it is merged from: machines round differently.
+    A merged model's digest is computed from its inputs, because machines round differently.
     """
-    artifact = kept.find(source.removeprefix(ARTIFACT))
+    artifact = artifacts.find(source.removeprefix(ARTIFACT))
     pinned = f"{ARTIFACT}{artifact.ref}"
     if artifact.kind == "model":
-        folder = kept.checkout(artifact)
-        verified = {name: facts["sha256"] for name, facts in artifact.files.items() if "/" not in name}
+        folder = artifacts.checkout(artifact)
+        verified = {name: entry["sha256"] for name, entry in artifact.files.items() if "/" not in name}
         known = {name: digest for name, digest in verified.items() if name.endswith(".safetensors")}
-        return FoundModel(pinned, None, folder, _weights_digest(folder, known), (artifact.ref,))
-    base = find_base(kept, artifact, trust_remote_code=trust_remote_code)
-    adapter, scaling = kept.checkout(artifact), RopeScaling.of(artifact.base)
-    how = MERGED_APART if changes_tied_ends(base.folder, adapter) else MERGED
-    digest = sha256_json([how, base.digest, artifact.files])
+        return FoundModel(pinned, None, folder, _compute_weights_digest(folder, known), (artifact.ref,))
+    base = find_base(artifacts, artifact, trust_remote_code=trust_remote_code)
+    adapter, scaling = artifacts.checkout(artifact), RopeScaling.of(artifact.base)
+    version = MERGED_APART if changes_tied_ends(base.folder, adapter) else MERGED
+    digest = sha256_json([version, base.digest, artifact.files])
     folder = build_once(
         cache_root() / "models" / MERGED / digest,
         lambda scratch: write_merged(
@@ -199,86 +198,86 @@ def _from_path(path: Path) -> Path:
         return path
     if not path.is_file():
         raise ArtifactError(f"model `{path}`", "no such file")
-    return _converted(path, f"gguf-2-{_hash_files([path])[path.name][:16]}")
+    return _convert_cached(path, f"gguf-2-{_hash_files([path])[path.name][:16]}")
 
 
 def _from_wheel(source: str) -> Path:
-    """The model in a wheel: the file or folder that is named, else the only one there is."""
+    """The model in a wheel: the named file or folder, else the only model."""
     package, _, member = source.removeprefix("pypi:").partition("/")
     wheel = wheel_folder(package)
     if member:
         path = (wheel / member).resolve()
-        found = [path] if path.is_relative_to(wheel.resolve()) and path.exists() else []
+        candidates = [path] if path.is_relative_to(wheel.resolve()) and path.exists() else []
     else:
-        found = [*wheel.rglob("*.gguf"), *(path.parent for path in wheel.rglob("config.json"))]
-    if len(found) != 1:
-        there = sorted(path.relative_to(wheel).as_posix() for path in wheel.rglob("*") if path.suffix in WEIGHTS)
-        what = f"the wheel has no `{member}`" if member else f"the wheel holds {len(found)} models"
+        candidates = [*wheel.rglob("*.gguf"), *(path.parent for path in wheel.rglob("config.json"))]
+    if len(candidates) != 1:
+        available = sorted(path.relative_to(wheel).as_posix() for path in wheel.rglob("*") if path.suffix in WEIGHTS)
+        problem = f"the wheel has no `{member}`" if member else f"the wheel contains {len(candidates)} models"
         hint = f"write `pypi:{package}/PATH` with one of these"
-        raise ArtifactError(f"model `{source}`", what, allowed=", ".join(there[:8]) or "nothing", hint=hint)
-    return _from_path(found[0])
+        raise ArtifactError(f"model `{source}`", problem, allowed=", ".join(available[:8]) or "nothing", hint=hint)
+    return _from_path(candidates[0])
 
 
-def _converted(gguf: Path, name: str) -> Path:
-    """The GGUF file as a folder in the cache, under `name`."""
+def _convert_cached(gguf: Path, name: str) -> Path:
+    """The GGUF file converted to the cache folder `name`."""
     folder = cache_root() / "models" / CONVERTED / name
     folder.parent.mkdir(parents=True, exist_ok=True)
     with FileLock(folder.with_name(f".{name}.lock")):
         if not (folder / "config.json").is_file():
             try:
                 convert_gguf(gguf, folder)
-            except Exception as error:  # whatever a spoilt file leads the libraries to
+            except Exception as error:  # a corrupt file can raise anything
                 reason = (str(error).strip().splitlines() or [type(error).__name__])[0][:160]
                 hint = "download it again, or use the model's safetensors"
                 raise ArtifactError(str(gguf), f"cannot be converted: {reason}", hint=hint) from None
     return folder
 
 
-def _from_catalogue(model: CatalogueModel) -> Path:
+def _from_builtin(model: CatalogueModel) -> Path:
     folder = cache_root() / "models" / CONVERTED / model.name
     folder.parent.mkdir(parents=True, exist_ok=True)
     with FileLock(folder.with_name(f".{model.name}.lock")):
         if not (folder / "config.json").is_file():
             gguf = wheel_folder(f"{model.package}=={model.version}") / model.member
-            found = sha256_file(gguf) if gguf.is_file() else "nothing"
-            if found != model.sha256:
+            digest = sha256_file(gguf) if gguf.is_file() else "nothing"
+            if digest != model.sha256:
                 hint = f"remove {gguf.parent} and run again"
                 raise ArtifactError(
-                    str(gguf), f"digest {found[:16]} is not the model's", allowed=model.sha256[:16], hint=hint
+                    str(gguf), f"digest {digest[:16]} is not the model's", allowed=model.sha256[:16], hint=hint
                 )
             convert_gguf(gguf, folder)
     return folder
 
 
 def _from_hub(source: str, revision: str | None, *, code: bool, weights: bool) -> HubModel:
-    alternatives = "a Hub id within reach, a folder, a .gguf file, pypi:PACKAGE or artifact:NAME"
+    alternatives = "a reachable Hub id, a folder, a .gguf file, pypi:PACKAGE or artifact:NAME"
     hint = "check the name; a private model needs `hf auth login`; without a network, use a folder"
     try:
         return download_model(source, revision, code=code, weights=weights)
     except HFValidationError:
-        raise ArtifactError(f"model `{source}`", "is no model", allowed=alternatives, hint=hint) from None
+        raise ArtifactError(f"model `{source}`", "is not a valid model name", allowed=alternatives, hint=hint) from None
     except (LocalEntryNotFoundError, HfHubHTTPError, OSError) as error:
         reason = str(error).strip().splitlines()[0][:160]
-        found = f"is no folder in {Path.cwd()} or in {BESIDE}, and cannot be had from the Hub: {reason}"
+        found = f"is not a folder in {Path.cwd()} or in {BESIDE}, and cannot be downloaded from the Hub: {reason}"
         raise ArtifactError(f"model `{source}`", found, allowed=alternatives, hint=hint) from None
 
 
-def _weights_digest(folder: Path, known: Mapping[str, str] | None = None) -> str:
-    """`known`: by name, digests of weight files that need no hashing, and need not be downloaded."""
+def _compute_weights_digest(folder: Path, known: Mapping[str, str] | None = None) -> str:
+    """`known`: digests of weight files by name; these need neither hashing nor downloading."""
     weights, known = sorted(folder.glob("*.safetensors")), known or {}
     names = {path.name for path in weights} | (known.keys() & set(list_shards(folder)))
     pickles = sorted(path.name for pattern in PICKLES for path in folder.glob(pattern))
     if pickles and not names:
         hint = (
-            "a pickle can run code while it is read; where you trust it, convert it once: "
+            "a pickle can run code when loaded; if you trust it, convert it once: "
             "`AutoModelForCausalLM.from_pretrained(FOLDER).save_pretrained(NEW_FOLDER)`"
         )
-        found = f"holds pickled weights: {', '.join(pickles[:3])}"
+        found = f"contains pickled weights: {', '.join(pickles[:3])}"
         raise ArtifactError(f"model folder {folder}", found, allowed="*.safetensors", hint=hint)
     if not (folder / "config.json").is_file() or not names:
         found = ", ".join(sorted(path.name for path in folder.glob("*"))[:6]) if folder.is_dir() else "nothing"
         allowed = "a folder with config.json, *.safetensors and a tokenizer"
-        raise ArtifactError(f"model folder {folder}", f"holds no model, found {found or 'nothing'}", allowed=allowed)
+        raise ArtifactError(f"model folder {folder}", f"contains no model, found {found or 'nothing'}", allowed=allowed)
     _check_complete(folder, names)
     for path in weights:
         check_readable(path)
@@ -287,46 +286,45 @@ def _weights_digest(folder: Path, known: Mapping[str, str] | None = None) -> str
 
 
 def _check_complete(folder: Path, names: set[str]) -> None:
-    """Every shard that the index names is there."""
+    """Raises ArtifactError if a shard in the index is missing."""
     index = folder / "model.safetensors.index.json"
     if not index.is_file():
         return
     try:
         shards = set(json.loads(index.read_text(encoding="utf-8"))["weight_map"].values())
     except (ValueError, KeyError, TypeError, AttributeError):
-        raise ArtifactError(str(index), "is no index of weights", hint="download the model again") from None
+        raise ArtifactError(str(index), "is not a valid weight index", hint="download the model again") from None
     missing = sorted(shards - names)
     if missing:
-        found = f"lacks {len(missing)} of {len(shards)} files of weights: {', '.join(missing[:3])}"
+        found = f"lacks {len(missing)} of {len(shards)} weight files: {', '.join(missing[:3])}"
         raise ArtifactError(f"model folder {folder}", found, hint="download the model again")
 
 
 def check_readable(path: Path) -> None:
-    """Raises ArtifactError where the header of `path` does not describe the whole file: a download that broke off is
-    found without a worker."""
+    """Raises ArtifactError if the header does not match the file: finds truncated downloads without a worker."""
     try:
         with safe_open(path, framework="pt"):
             pass
     except (SafetensorError, OSError) as error:
         raise ArtifactError(
-            str(path), f"is no whole safetensors file: {error}", hint="download or convert it again"
+            str(path), f"is not a complete safetensors file: {error}", hint="download or convert it again"
         ) from None
 
 
 def _hash_files(paths: list[Path]) -> dict[str, str]:
-    """SHA-256 by file name, cached by path, size and mtime: the processes of a machine read each file once in all."""
+    """SHA-256 by file name, cached by path, size and mtime, so that each file is read once per machine."""
     if not paths:
         return {}
     keys = {path: f"{path.resolve()} {path.stat().st_size} {path.stat().st_mtime_ns}" for path in paths}
-    memory = cache_root() / "digests.json"
-    memory.parent.mkdir(parents=True, exist_ok=True)
-    with FileLock(memory.with_name(".digests.lock")):
-        known = json.loads(memory.read_text(encoding="utf-8")) if memory.is_file() else {}
+    cache_file = cache_root() / "digests.json"
+    cache_file.parent.mkdir(parents=True, exist_ok=True)
+    with FileLock(cache_file.with_name(".digests.lock")):
+        known = json.loads(cache_file.read_text(encoding="utf-8")) if cache_file.is_file() else {}
         new, pool = [path for path in paths if keys[path] not in known], ThreadPoolExecutor(NUM_HASHERS)
         try:
             for path, digest in zip(new, pool.map(sha256_file, new), strict=True):
                 known[keys[path]] = digest
-                write_atomic(memory, json.dumps(known, ensure_ascii=False))
+                write_atomic(cache_file, json.dumps(known, ensure_ascii=False))
         finally:
             pool.shutdown(wait=False, cancel_futures=True)
     return {path.name: known[key] for path, key in keys.items()}

@@ -1,1 +1,1 @@
-"""Chat templates by name: how a conversation is written for a model."""
+"""Built-in chat templates, one file each."""

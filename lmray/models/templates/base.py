@@ -1,4 +1,4 @@
-"""What a chat template is: text in Jinja, as `transformers` renders it, and the special tokens it is written with."""
+"""The chat template interface: Jinja source for `transformers`, and the special tokens that it uses."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from lmray.config import MemberConfig
 
 
 class ChatTemplate(MemberConfig):
-    """Base of `lmray/models/templates/*.py`.
+    """Base class of `lmray/models/templates/*.py`.
 
-    A template writes no token that a text begins with: it is put before it where the tokenizer begins texts with one.
+    A template does not write BOS; it is prepended if the tokenizer adds one.
     """
 
     text: ClassVar[str]
-    """Jinja, given `messages`, `tools`, `add_generation_prompt` and `eos_token`."""
+    """Jinja source, given `messages`, `tools`, `add_generation_prompt` and `eos_token`."""
     tokens: ClassVar[tuple[str, ...]] = ()
-    """Special tokens in it, each a token of its own; one that a tokenizer lacks is added to it."""
+    """Its special tokens; those that a tokenizer lacks are added."""
     stop: ClassVar[str | None] = None
-    """That of `tokens` which ends a turn. None: the tokenizer's own end of sequence."""
+    """The end-of-turn token, one of `tokens`. None: the tokenizer's EOS."""

@@ -1,4 +1,4 @@
-"""ChatML: every turn between `<|im_start|>ROLE` and `<|im_end|>`, as OpenAI first wrote it and most open models do."""
+"""ChatML: every turn between `<|im_start|>ROLE` and `<|im_end|>`, OpenAI's format that most open models use."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from lmray.models.templates.base import ChatTemplate
 
 
 class Chatml(ChatTemplate):
-    """`<|im_start|>user`, a line break, the text, `<|im_end|>`; no place for tools."""
+    """`<|im_start|>user`, a line break, the text, `<|im_end|>`; no tool calling."""
 
     text: ClassVar[str] = (
         "{% for message in messages %}"

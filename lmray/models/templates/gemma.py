@@ -8,7 +8,7 @@ from lmray.models.templates.base import ChatTemplate
 
 
 class Gemma(ChatTemplate):
-    """`<start_of_turn>user`, the text, `<end_of_turn>`; a system message opens the first turn. No place for tools."""
+    """`<start_of_turn>user`, the text, `<end_of_turn>`; a system message opens the first turn. No tool calling."""
 
     text: ClassVar[str] = (
         "{% set has_system = messages[0]['role'] == 'system' %}"

@@ -8,7 +8,7 @@ from lmray.models.templates.base import ChatTemplate
 
 
 class Llama3(ChatTemplate):
-    """`<|start_header_id|>user<|end_header_id|>`, an empty line, the text, `<|eot_id|>`; no place for tools."""
+    """`<|start_header_id|>user<|end_header_id|>`, an empty line, the text, `<|eot_id|>`; no tool calling."""
 
     text: ClassVar[str] = (
         "{% for message in messages %}"

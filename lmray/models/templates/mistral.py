@@ -1,4 +1,4 @@
-"""Mistral: what is asked between `[INST]` and `[/INST]`, what is answered ended by the end of sequence."""
+"""Mistral: user messages between `[INST]` and `[/INST]`, assistant messages ended by EOS."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from lmray.models.templates.base import ChatTemplate
 
 
 class Mistral(ChatTemplate):
-    """`[INST] question[/INST] answer`; a system message opens the first question. No place for tools."""
+    """`[INST] prompt[/INST] response`; a system message opens the first prompt. No tool calling."""
 
     text: ClassVar[str] = (
         "{% set has_system = messages[0]['role'] == 'system' %}"

@@ -1,4 +1,4 @@
-"""Plain text: what is said as it stands, one text behind the other, each answer ended by the end of sequence."""
+"""Plain text: messages concatenated without role markers, each assistant message ended by EOS."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from lmray.models.templates.base import ChatTemplate
 
 
 class Plain(ChatTemplate):
-    """The prompt, the completion and the stop token, with nothing between them; a system message stands above."""
+    """Prompt, completion and EOS without separators; a system message comes first, as its own paragraph."""
 
     text: ClassVar[str] = (
         "{% for message in messages %}"

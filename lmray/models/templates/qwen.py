@@ -1,4 +1,4 @@
-"""Qwen 2.5 and 3, without thoughts: ChatML with functions described in the system turn and calls between tags."""
+"""Qwen 2.5 and 3, without reasoning content: ChatML with tool definitions in the system turn and tagged tool calls."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _CALLS = (
 
 
 class Qwen(ChatTemplate):
-    """ChatML with a place for tools: calls stand between `<tool_call>` and `</tool_call>`."""
+    """ChatML with tool calling: calls are enclosed in `<tool_call>` and `</tool_call>`."""
 
     text: ClassVar[str] = (
         "{% set system = messages[0]['content'] if messages[0]['role'] == 'system' else '' %}"

@@ -1,4 +1,4 @@
-"""Our own engine behind the endpoint."""
+"""The native engine behind the endpoint."""
 
 from __future__ import annotations
 

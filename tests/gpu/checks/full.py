@@ -1,4 +1,4 @@
-"""Full fine-tuning: every weight is trained, and a whole model kept."""
+"""Full fine-tuning, which saves a full model."""
 
 from __future__ import annotations
 

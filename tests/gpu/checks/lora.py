@@ -1,4 +1,4 @@
-"""LoRA as a user runs it: a job file, `lmray.run`, a worker of Ray. Its speed is what TRL's is compared with."""
+"""LoRA as a user runs it: a job file, `lmray.run`, a Ray worker. Its throughput is compared with TRL's."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from place import Place, curve, gib, how, speed_rows
 import lmray
 
 ROWS, LENGTH = 8, 1000
-"""Rows of a step, and bytes of each."""
+"""Examples per step, and bytes per example."""
 
 
 def check(place: Place) -> tuple[str, dict[str, Any]]:
@@ -27,7 +27,7 @@ def check(place: Place) -> tuple[str, dict[str, Any]]:
 
 
 def trained(place: Place, result: Any) -> tuple[str, dict[str, Any]]:
-    """Figures of a run whose loss has fallen, on the device it was meant for."""
+    """Checks that the loss fell on the intended device, and returns the run's figures."""
     losses, metrics = curve(result), result.metrics
     assert result.status == "succeeded", result.status
     assert losses[-1] < 0.95 * losses[0], f"the loss did not fall: {losses[0]:.3f} to {losses[-1]:.3f}"

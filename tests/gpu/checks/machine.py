@@ -1,4 +1,4 @@
-"""What the checks run on: the GPUs, their driver, the versions of what matters."""
+"""The environment of the checks: GPUs, driver and package versions."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def gpus() -> list[str]:
 
 
 def driver() -> str | None:
-    """Its version, as the kernel tells it, else `nvidia-smi`."""
+    """The driver version, from the kernel or else `nvidia-smi`."""
     told = DRIVER.read_text(encoding="utf-8") if DRIVER.is_file() else ""
     if not told and (command := shutil.which("nvidia-smi")):
         query = [command, "--query-gpu=driver_version", "--format=csv,noheader"]

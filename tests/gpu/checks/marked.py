@@ -13,7 +13,7 @@ from place import NotHereError, Place
 
 ROOT = Path(__file__).resolve().parents[3]
 PLUGINS = ("pytest", "pytest_timeout", "xdist", "hypothesis")
-"""What the suite's own settings and `conftest.py` take."""
+"""Packages that the suite's settings and `conftest.py` need."""
 
 
 def check(place: Place) -> tuple[str, dict[str, Any]]:

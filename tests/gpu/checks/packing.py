@@ -1,5 +1,5 @@
-"""Examples that share a row see nothing of each other: one step over packed rows has the loss and the gradient of one
-over the same examples alone, for each attention that is installed."""
+"""No cross-example attention: for each installed attention, a packed step has the loss and gradient of an unpacked
+one."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from place import WORDS, Place, curve, plan_of
 from lmray.train.planning.plan import make_plan
 
 ALLOWED = {"float32": 1e-4, "bfloat16": 5e-3}
-"""Relative difference. An attention that has the examples of a row see each other is off by 2e-2."""
+"""Relative tolerance. Cross-example attention causes a difference of 2e-2."""
 
 
 def check(place: Place) -> tuple[str, dict[str, Any]]:
@@ -27,8 +27,8 @@ def check(place: Place) -> tuple[str, dict[str, Any]]:
     wrong = [
         name for name, off in found.items() if not isinstance(off, float) or not off <= ALLOWED[dtype_of(name, place)]
     ]
-    assert not wrong, f"{', '.join(wrong)}: packed rows are not what they are alone. Relative differences: {figure}"
-    return f"packed against alone, relative difference: {figure}", found
+    assert not wrong, f"{', '.join(wrong)}: packed and unpacked results differ. Relative differences: {figure}"
+    return f"packed against unpacked, relative difference: {figure}", found
 
 
 def attentions(place: Place) -> list[str]:
@@ -37,7 +37,7 @@ def attentions(place: Place) -> list[str]:
 
 
 def dtype_of(attention: str, place: Place) -> str:
-    """float32, which shows most, but for what needs less: FlashAttention, which `auto` takes on GPUs where it is."""
+    """float32, the most sensitive, except for FlashAttention, which `auto` selects on GPUs that have it."""
     return "bfloat16" if attention == "flash_attention_2" or (attention == "auto" and place.on_gpu) else "float32"
 
 
@@ -55,7 +55,7 @@ def difference(place: Place, attention: str) -> float:
             "train.max_steps=1",
         ]
         told += ["data.max_length=200", f"data.packing={str(packing).lower()}", "train.max_grad_norm=1e9"]
-        count = make_plan(place.job(name, data, *told)).data["rows"]  # all in one micro-batch, several of them
+        count = make_plan(place.job(name, data, *told)).data["rows"]  # several sequences, all in one micro-batch
         result = place.train_here(place.job(name, data, *told, f"train.per_device_train_batch_size={count}"))
         assert 1 < plan_of(result)["data"]["rows"] < len(rows) or not packing, "the rows are not packed"
         one[packing] = (*curve(result), *curve(result, "train.grad_norm"))

@@ -1,4 +1,4 @@
-"""LoRA beside weights in 4 bits."""
+"""QLoRA: LoRA on 4-bit weights."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import lmray
 
 def check(place: Place) -> tuple[str, dict[str, Any]]:
     if not find_spec("bitsandbytes"):
-        raise NotHereError("bitsandbytes is not here: install `lmray[quant]`")
+        raise NotHereError("bitsandbytes is not installed: install `lmray[quant]`")
     steps, rows, length = (10, 8, 1000) if place.on_gpu else (6, 2, 100)
     job = place.job(
         "qlora",

@@ -1,4 +1,4 @@
-"""A run that a CPU began goes on where it stopped, on the device: its curve is that of a run that nothing stopped."""
+"""A run started on a CPU resumes on the device, with the loss curve of an uninterrupted run."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from place import WORDS, Place, curve, plan_of
 import lmray
 
 ALLOWED = 1e-3
-"""Relative difference of losses in float32, after steps whose differences add up."""
+"""Relative tolerance of float32 losses, whose differences accumulate over the steps."""
 STEPS, STOP_AT = 8, 4
 
 
@@ -25,6 +25,8 @@ def check(place: Place) -> tuple[str, dict[str, Any]]:
     assert 0 < begun < STEPS == len(losses), f"{begun} steps before the stop, {len(losses)} in all"
     assert plan_of(result)["device"] == place.device, plan_of(result)["device"]
     off = max(abs(one / other - 1) for one, other in zip(losses, whole, strict=True))
-    figure = f"{begun} steps on the CPU, {STEPS - begun} on `{place.device}`: losses {off:.1e} from an unbroken run's"
+    figure = (
+        f"{begun} steps on the CPU, {STEPS - begun} on `{place.device}`: losses {off:.1e} from an uninterrupted run's"
+    )
     assert off < ALLOWED, figure
     return figure, {"difference": off, "losses": losses}

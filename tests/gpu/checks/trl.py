@@ -1,4 +1,4 @@
-"""The steps of `lora.py` by TRL with Liger's kernels, beside which ours stand: tokens a second, and peak memory."""
+"""The steps of `lora.py` in TRL with Liger's kernels, as a baseline for throughput and peak memory."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def check(place: Place) -> tuple[str, dict[str, Any]]:
     steps, rows, length = (20, ROWS, LENGTH) if place.on_gpu else (6, 2, 100)
     model, data = place.large(), place.data("speed", speed_rows(steps * rows, length))
     options = {"dtype": "bfloat16", "bf16": True, "gradient_checkpointing": False, "max_length": 2048}
-    options["use_liger_kernel"] = place.on_gpu  # its kernels are Triton's
+    options["use_liger_kernel"] = place.on_gpu  # its kernels need Triton
     settings = {"model": str(model), "data": str(data), "device": place.device, "learning_rate": 1e-3, "steps": steps}
     settings |= {"batch_size": rows, "threads": len(os.sched_getaffinity(0)), "options": options}
     found = steps_of(place, settings, packages)
@@ -42,11 +42,11 @@ def check(place: Place) -> tuple[str, dict[str, Any]]:
 
 
 def installed() -> Path:
-    os.environ.setdefault("PIP_RETRIES", "1")  # where there is no network, it is not waited for
+    os.environ.setdefault("PIP_RETRIES", "1")  # do not wait for a missing network
     try:
         return peer_packages("trl-liger")
     except subprocess.CalledProcessError:
-        raise NotHereError("TRL is not here, and `pip` cannot install it") from None
+        raise NotHereError("TRL is not installed, and `pip` cannot install it") from None
 
 
 def steps_of(place: Place, settings: dict[str, Any], packages: str) -> dict[str, Any]:
@@ -54,7 +54,7 @@ def steps_of(place: Place, settings: dict[str, Any], packages: str) -> dict[str,
     path.write_text(json.dumps(settings), encoding="utf-8")
     environment = {**os.environ, "WANDB_MODE": "disabled"}
     environment["PYTHONPATH"] = os.pathsep.join(filter(None, (packages, os.environ.get("PYTHONPATH", ""))))
-    if place.on_gpu:  # TRL refuses to run where one process sees several
+    if place.on_gpu:  # TRL refuses to run if one process sees several GPUs
         environment["CUDA_VISIBLE_DEVICES"] = os.environ.get("CUDA_VISIBLE_DEVICES", "0").partition(",")[0]
     command = [sys.executable, str(BENCH / "contenders" / "trl_steps.py"), str(path)]
     done = subprocess.run(command, env=environment, stdout=subprocess.PIPE, text=True, check=False)
@@ -63,14 +63,14 @@ def steps_of(place: Place, settings: dict[str, Any], packages: str) -> dict[str,
 
 
 def tokens_of(model: Path, data: Path) -> int:
-    """Of a row; all are of one length."""
+    """Tokens per example; all have the same length."""
     tokenizer = AutoTokenizer.from_pretrained(model)
     messages = json.loads(data.read_text(encoding="utf-8").splitlines()[0])["messages"]
     return len(tokenizer(tokenizer.apply_chat_template(messages, tokenize=False)).input_ids)
 
 
 def beside(place: Place, speed: float, memory: float) -> str:
-    """Ours in the same terms, where `lora` has passed."""
+    """lmray's figures relative to TRL's, if `lora` has passed."""
     path = place.folder / "lora" / "outcome.json"
     ours = json.loads(path.read_text(encoding="utf-8")).get("numbers") if path.is_file() else None
     if not ours:

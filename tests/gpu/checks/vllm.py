@@ -1,4 +1,4 @@
-"""vLLM behind the endpoint, in an environment of its own."""
+"""vLLM behind the endpoint, in its own environment."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from place import NotHereError, Place
 from taught import check_answers, measure_speed
 
 MEMORY = {"cuda": 0.5, "cpu": 0.1}
-"""Part of it all that vLLM takes; by default it takes nearly all, and does not start where others have some."""
+"""Fraction of memory for vLLM; by default it takes nearly all, and fails to start if others use some."""
 
 
 def check(place: Place) -> tuple[str, dict[str, Any]]:
     if shutil.which(place.vllm or "vllm") is None:
-        raise NotHereError("vLLM is not here: name the interpreter of an environment that has it with --vllm")
+        raise NotHereError("vLLM is not installed: pass the interpreter of an environment that has it with --vllm")
     engine = {"name": "vllm", "python": place.vllm, "max_batch_size": 16, "max_adapters": 2, "max_length": 512}
     engine |= {
         "max_lora_rank": 8,
@@ -22,7 +22,7 @@ def check(place: Place) -> tuple[str, dict[str, Any]]:
         "start_timeout_s": place.limit_s,
     }
     said = check_answers(place, engine)
-    if not place.on_gpu:  # a server of its own again, which takes minutes there
+    if not place.on_gpu:  # a second server would take minutes on a CPU
         return said, {}
     speed = measure_speed(place, engine, clients=16, tokens=256)
     return f"{said}; {speed:,.0f} tokens/s at 16 requests", {"tokens_per_s": speed, "clients": 16}

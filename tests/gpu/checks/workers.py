@@ -1,4 +1,4 @@
-"""Two workers, each with a device of its own, learn what one does: with all weights on each, and with shared ones."""
+"""Two workers, each on its own device, match the loss of one: with replicated and with sharded weights."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
-"""A stand-in of the Hugging Face Hub: the routes that `huggingface_hub` asks to create a repository, to upload into it
-through LFS and to download from it. Everything is kept in memory, commit by commit."""
+"""An in-memory fake of the Hugging Face Hub: the routes that `huggingface_hub` uses to create a repository, upload
+through LFS, and download."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from huggingface_hub import close_session, constants, get_session
 from lmray.testing.listening import listening
 
 TOKEN, OWNER = "hf_the_secret_of_a_test", "someone"
-"""Who may write, and where."""
+"""The token with write access, and its namespace."""
 LARGE = (".safetensors", ".gguf")
 
 
@@ -35,7 +35,7 @@ class Repo:
 
     @property
     def sha(self) -> str:
-        """Of the last commit."""
+        """The last commit's hash."""
         return hashlib.sha1(repr((len(self.commits), sorted(self.files.items()))).encode()).hexdigest()
 
 
@@ -45,13 +45,13 @@ class Hub:
     large: dict[str, bytes] = field(default_factory=dict)
     gated: set[str] = field(default_factory=set)
     has_metadata: bool = True
-    """False: a mirror that names no SHA-256 of large files."""
+    """False: a mirror that lists no SHA-256 of large files."""
     has_ranges: bool = True
     """False: a mirror that refuses range requests."""
     sizes: dict[str, int] = field(default_factory=dict)
-    """By file name, the size that is claimed for weights of which only the header is here."""
+    """By file name, the claimed size of weight files of which only the header is stored."""
     downloads: list[str] = field(default_factory=list)
-    """The large files that were sent whole."""
+    """The large files that were sent in full."""
 
     def describe_lfs(self, path: str, data: bytes, key: str) -> dict[str, Any]:
         """The `lfs` entry of a file, with its SHA-256 under `key`."""
@@ -61,7 +61,7 @@ class Hub:
         return {"lfs": {key: hashlib.sha256(data).hexdigest(), "size": size, "pointerSize": 134}}
 
     def put(self, name: str, files: dict[str, bytes], *, private: bool = False) -> None:
-        """A repository that is there already."""
+        """Creates an existing repository."""
         self.repos[name] = Repo(private, [files])
 
 
@@ -196,8 +196,8 @@ def add_storage(app: FastAPI, hub: Hub) -> None:
 
 @contextmanager
 def standing_in(monkeypatch: pytest.MonkeyPatch, cache: Path) -> Iterator[Hub]:
-    """The Hub that `huggingface_hub` speaks to in this process, with the token of one who may write; a request to any
-    other host fails before it is sent."""
+    """Points `huggingface_hub` at the fake Hub, with a write token. A request to any other host fails before it is
+    sent."""
     hub = Hub()
 
     def check(request: Any) -> None:
@@ -208,7 +208,7 @@ def standing_in(monkeypatch: pytest.MonkeyPatch, cache: Path) -> Iterator[Hub]:
         monkeypatch.setattr(
             constants, "HUGGINGFACE_CO_URL_TEMPLATE", f"{url}/{{repo_id}}/resolve/{{revision}}/{{filename}}"
         )
-        monkeypatch.setattr(constants, "HF_HUB_DISABLE_XET", True)  # Xet is a storage of its own, which is not here
+        monkeypatch.setattr(constants, "HF_HUB_DISABLE_XET", True)  # the fake has no Xet storage
         monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
         monkeypatch.setattr(constants, "HF_HUB_CACHE", str(cache))
         monkeypatch.setenv("HF_TOKEN", TOKEN)

@@ -1,4 +1,4 @@
-"""How a model is asked: what a job may say of it, and what becomes of the model's folder."""
+"""Chat settings: the job's fields, and the model folder built from them."""
 
 from __future__ import annotations
 
@@ -20,27 +20,27 @@ from lmray.testing.jobs import tiny_job
 OWN = "{% for one in messages %}<{{ one.role }}>{{ one.content }}<|done|>{% endfor %}"
 
 
-def test_a_job_that_says_nothing_of_it_is_written_as_before():
+def test_default_chat_settings_do_not_change_the_run_key():
     assert {"chat_template", "add_tokens"}.isdisjoint(identity(ModelSpec(source="x")))
     told = {"chat_template": "chatml", "add_tokens": ["<|call|>"]}
     assert told.items() <= dump(ModelSpec.model_validate({"source": "x", **told})).items()
 
 
 @pytest.mark.parametrize(
-    ("fields", "said"),
+    ("fields", "message"),
     [
         ({"chat_template": "chatlm"}, "did you mean `chatml`"),
         ({"chat_template": "nowhere.jinja"}, r"nowhere\.jinja cannot be read: No such file"),
-        ({"add_tokens": ["<a>", "<a>"]}, "names a token twice"),
-        ({"add_tokens": [" <a>"]}, "tokens without spaces around them"),
+        ({"add_tokens": ["<a>", "<a>"]}, "a token twice"),
+        ({"add_tokens": [" <a>"]}, "tokens without surrounding whitespace"),
     ],
 )
-def test_what_is_no_template_or_token_is_refused(tiny_model, tiny_data, tmp_path, fields, said):
-    with pytest.raises(ConfigError, match=said):
+def test_invalid_template_or_token_is_rejected(tiny_model, tiny_data, tmp_path, fields, message):
+    with pytest.raises(ConfigError, match=message):
         tiny_job(tiny_model, tiny_data, tmp_path, **{f"model__{name}": value for name, value in fields.items()})
 
 
-def test_a_file_is_read_once_so_that_the_job_needs_it_no_more(tmp_path):
+def test_template_file_is_inlined(tmp_path):
     path = tmp_path / "own.jinja"
     path.write_text(OWN, encoding="utf-8")
     spec = ModelSpec(source="x", chat_template=str(path))
@@ -48,9 +48,9 @@ def test_a_file_is_read_once_so_that_the_job_needs_it_no_more(tmp_path):
     assert ModelSpec.model_validate(dump(spec)).chat_template == OWN
 
 
-def test_a_stop_that_is_no_token_is_named_with_a_line_that_works(base_model):
+def test_unknown_end_of_turn_token_is_rejected_with_a_working_hint(base_model):
     found = find_model(str(base_model))
-    with pytest.raises(ConfigError, match=r"ends an answer with '<\|done\|>'") as caught:
+    with pytest.raises(ConfigError, match=r"ends a turn with '<\|done\|>'") as caught:
         found.asked(Chat(OWN))
     tokens = json.loads(str(caught.value.hint).partition("add_tokens: ")[2].partition("`")[0])
     asked = found.asked(Chat(OWN, tuple(tokens)))
@@ -58,7 +58,7 @@ def test_a_stop_that_is_no_token_is_named_with_a_line_that_works(base_model):
 
 
 @pytest.mark.parametrize("tied", [True, False])
-def test_new_tokens_begin_as_the_mean_of_the_others_and_those_stay(tmp_path, tied):
+def test_new_tokens_start_at_the_mean_embedding(tmp_path, tied):
     base = base_model_folder(tmp_path / "base", tie_word_embeddings=tied)
     found = find_model(str(base))
     asked = found.asked(Chat("chatml"))
@@ -71,28 +71,28 @@ def test_new_tokens_begin_as_the_mean_of_the_others_and_those_stay(tmp_path, tie
     assert stop_token_ids_in(asked.folder) == (asked.token_ids[1], 0)
 
 
-def test_a_model_that_has_the_tokens_keeps_its_weights_where_they_are(tiny_model):
+def test_weights_are_linked_if_no_token_is_new(tiny_model):
     asked = find_model(str(tiny_model)).asked(Chat("chatml"))
     assert not asked.token_ids
     assert (asked.folder / "model.safetensors").resolve() == (tiny_model / "model.safetensors").resolve()
 
 
-def test_a_known_token_can_be_made_special_and_learned(base_model):
+def test_existing_token_can_be_made_special_and_trained(base_model):
     asked = find_model(str(base_model)).asked(Chat("plain", ("%",)))
     tokenizer = load_tokenizer(asked.folder)
     assert asked.token_ids == tuple(tokenizer("%")["input_ids"])
     assert tokenizer.decode(tokenizer("5%")["input_ids"], skip_special_tokens=True) == "5"
 
 
-def test_a_moved_model_is_made_anew(tmp_path):
+def test_chat_folder_is_rebuilt_after_the_model_moves(tmp_path):
     base = base_model_folder(tmp_path / "base")
     find_model(str(base)).asked(Chat("plain"))
     moved = shutil.move(base, tmp_path / "moved")
     load_model(find_model(str(moved)).asked(Chat("plain")).folder, "float32")
 
 
-def test_an_adapter_that_learned_otherwise_is_told_with_both_ways_out():
-    with pytest.raises(ArtifactError, match="learned to be asked with chat_template: gemma") as caught:
+def test_adapter_with_other_chat_settings_is_rejected_with_both_fixes():
+    with pytest.raises(ArtifactError, match="trained with chat_template: gemma") as caught:
         check_same_chat("artifact `a`", Chat("gemma"), Chat())
     assert "set `model: {chat_template: gemma}`" in str(caught.value.hint) and "merged" in str(caught.value.hint)
     check_same_chat("artifact `a`", Chat("gemma"), Chat("gemma"))

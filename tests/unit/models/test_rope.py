@@ -1,4 +1,4 @@
-"""Scaled positions: what a job may ask for, that the model computes them, and that they are kept with what was made."""
+"""RoPE scaling: the job's fields, the computed frequencies, and its record in artifacts."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ every_type = pytest.mark.parametrize("scaling", TYPES.values(), ids=TYPES)
 
 @pytest.fixture(scope="module")
 def short(tmp_path_factory):
-    """A model with few positions."""
+    """A model with a short context."""
     return tiny_model_folder(tmp_path_factory.mktemp("short") / "model", max_position_embeddings=POSITIONS)
 
 
@@ -52,10 +52,10 @@ def spec(**fields) -> ModelSpec:
 
 
 def frequencies(rope_type: str) -> tuple[list[float], float]:
-    """Inverse frequencies of the tiny model's heads (8 wide, base 10000) and attention's factor, by the papers."""
+    """Inverse frequencies (head size 8, base 10000) and attention factor of the tiny model, from the papers."""
     width = 8
     plain = [10000.0 ** (-2 * index / width) for index in range(width // 2)]
-    if rope_type in ("linear", "dynamic"):  # the latter as long as sequences are short
+    if rope_type in ("linear", "dynamic"):  # `dynamic` only for short sequences
         return [one / (FACTOR if rope_type == "linear" else 1.0) for one in plain], 1.0
     if rope_type == "llama3":
         found = []
@@ -76,7 +76,7 @@ def frequencies(rope_type: str) -> tuple[list[float], float]:
 
 
 @every_type
-def test_it_reaches_the_rotary_embedding_as_the_papers_say(short, scaling):
+def test_rotary_embedding_matches_the_papers(short, scaling):
     rotary = load_model(short, "float32", rope_scaling=RopeScaling(**scaling)).model.rotary_emb
     wanted, attention = frequencies(scaling["rope_type"])
     torch.testing.assert_close(rotary.inv_freq, torch.tensor(wanted), rtol=1e-5, atol=0.0)
@@ -84,7 +84,7 @@ def test_it_reaches_the_rotary_embedding_as_the_papers_say(short, scaling):
 
 
 @every_type
-def test_logits_are_those_of_plain_transformers_with_the_same_config(short, scaling, tmp_path):
+def test_logits_match_transformers_with_the_same_config(short, scaling, tmp_path):
     folder = shutil.copytree(short, tmp_path / "plain")
     config = json.loads((folder / "config.json").read_text())
     takes_own = scaling["rope_type"] in ("linear", "dynamic")
@@ -103,7 +103,7 @@ def test_logits_are_those_of_plain_transformers_with_the_same_config(short, scal
     assert num_positions(ours.config) == 256
 
 
-def test_what_the_job_says_goes_before_the_models_own():
+def test_job_scaling_overrides_the_models():
     config = tiny_config(rope_parameters={"rope_type": "yarn", "factor": 2.0, "original_max_position_embeddings": 512})
     RopeScaling(rope_type="yarn", factor=4.0, beta_fast=16.0, attention_factor=1.5).apply(config)
     assert config.max_position_embeddings == 2048
@@ -127,8 +127,8 @@ def test_what_the_job_says_goes_before_the_models_own():
         ({"rope_type": "linear", "factor": 1.0}, "rope_scaling.factor", "found 1.0"),
         ({"rope_type": "linear"}, "rope_scaling.factor", "is missing"),
         ({"rope_type": "ntk", "factor": 2.0}, "rope_scaling.rope_type", "found 'ntk'"),
-        ({"rope_type": "dynamic", "factor": 2.0, "beta_fast": 8.0}, "rope_scaling.beta_fast", "nothing to `dynamic`"),
-        ({"rope_type": "linear", "factor": 2.0, "beta_fast": 8.0}, "rope_scaling.beta_fast", "nothing to `linear`"),
+        ({"rope_type": "dynamic", "factor": 2.0, "beta_fast": 8.0}, "rope_scaling.beta_fast", "not apply to `dynamic`"),
+        ({"rope_type": "linear", "factor": 2.0, "beta_fast": 8.0}, "rope_scaling.beta_fast", "not apply to `linear`"),
         (
             {"rope_type": "llama3", "factor": 2.0, "attention_factor": 1.0},
             "rope_scaling.attention_factor",
@@ -140,19 +140,19 @@ def test_what_the_job_says_goes_before_the_models_own():
         ({"rope_type": "yarn", "factor": 2.0, "beta_fats": 4.0}, "rope_scaling.beta_fats", "unknown key"),
     ],
 )
-def test_wrong_fields_are_refused_by_their_path(fields, where, found):
+def test_invalid_fields_are_rejected_by_path(fields, where, found):
     with pytest.raises(ConfigError, match=found) as caught:
         spec(**fields)
     assert where in caught.value.where
 
 
-def test_frequencies_that_hang_on_the_rest_of_the_batch_are_refused():
+def test_longrope_is_rejected():
     with pytest.raises(ConfigError, match="longest example of a batch") as caught:
         spec(rope_type="longrope", factor=2.0)
     assert caught.value.where.endswith("rope_scaling.rope_type") and "yarn" in str(caught.value.hint)
 
 
-def test_a_longrope_model_ends_where_its_first_training_did():
+def test_longrope_model_is_limited_to_its_original_length():
     bands = {"short_factor": [1.0] * 4, "long_factor": [2.0] * 4, "original_max_position_embeddings": 256}
     assert num_positions(tiny_config(rope_parameters={"rope_type": "longrope", "factor": 4.0, **bands})) == 256
 
@@ -160,28 +160,28 @@ def test_a_longrope_model_ends_where_its_first_training_did():
 @pytest.mark.parametrize(
     ("config", "found"),
     [
-        (GPT2Config(), "are no rotary ones"),
-        (tiny_config(rope_parameters={"rope_type": "linear", "factor": 2.0}), "are scaled already: linear"),
+        (GPT2Config(), "does not use RoPE"),
+        (tiny_config(rope_parameters={"rope_type": "linear", "factor": 2.0}), "already scaled: linear"),
         (
             SimpleNamespace(
                 model_type="mixed",
                 get_text_config=lambda: SimpleNamespace(rope_parameters={"full_attention": {"rope_type": "default"}}),
             ),
-            "differ by kind of layer",
+            "differs by layer type",
         ),
     ],
 )
-def test_positions_that_cannot_be_scaled_are_told(config, found):
+def test_unscalable_model_is_rejected(config, found):
     with pytest.raises(ConfigError, match=found) as caught:
         RopeScaling(rope_type="yarn", factor=2.0).apply(config)
     assert caught.value.where == "model.rope_scaling"
 
 
-def test_longer_than_the_model_is_refused_before_anything_is_read(short, tmp_path):
+def test_max_length_beyond_the_context_is_rejected_before_reading_data(short, tmp_path):
     def plan(**changes):
         return make_plan(tiny_job(short, tmp_path / "nothing.jsonl", tmp_path / "store", **changes))
 
-    with pytest.raises(ConfigError, match="256 tokens are more than the model has positions for") as caught:
+    with pytest.raises(ConfigError, match="256 tokens exceed") as caught:
         plan(data__max_length=256)
     assert caught.value.where == "data.max_length" and "up to 64" in str(caught.value.allowed)
     assert "`model.rope_scaling: {rope_type: yarn, factor: 4}`" in str(caught.value.hint)
@@ -190,16 +190,16 @@ def test_longer_than_the_model_is_refused_before_anything_is_read(short, tmp_pat
     assert "`model.rope_scaling.factor: 4`" in str(caught.value.hint)
 
 
-def test_models_without_an_end_take_any_length():
+def test_model_without_a_context_limit_accepts_any_length():
     check_positions(SimpleNamespace(get_text_config=lambda: SimpleNamespace()), 10**6)
     with pytest.raises(ConfigError, match="up to 1024") as caught:
         check_positions(GPT2Config(), 2000)
-    assert caught.value.hint == "shorten it"
+    assert caught.value.hint == "lower it"
 
 
 @pytest.fixture(scope="module")
-def kept(short, tmp_path_factory):
-    """A run on scaled positions: its job, and the store it kept its artifact in."""
+def scaled_run(short, tmp_path_factory):
+    """A run with RoPE scaling: its job, and the registry with its artifact."""
     store = tmp_path_factory.mktemp("scaled")
     rows = store / "rows.jsonl"
     rows.write_text("".join(json.dumps({"text": f"{n} 色は匂へど " * 12}) + "\n" for n in range(8)), encoding="utf-8")
@@ -217,47 +217,49 @@ def kept(short, tmp_path_factory):
     return SimpleNamespace(job=job, result=result, artifacts=Artifacts(open_store(str(store / "store"))))
 
 
-def test_a_run_prints_it_and_another_scaling_is_another_run(kept):
-    plan = make_plan(kept.job)
+def test_scaling_is_shown_and_is_part_of_the_run_key(scaled_run):
+    plan = make_plan(scaled_run.job)
     line = "positions  rope_type: yarn, factor: 4.0, beta_fast: 32.0, beta_slow: 1.0"
     assert line in plan.lines()
-    assert make_plan(kept.job.changed({"model.rope_scaling.factor": 8.0})).run_key != plan.run_key
-    assert not any("positions" in line for line in make_plan(kept.job.changed(PLAIN)).lines())
+    assert make_plan(scaled_run.job.changed({"model.rope_scaling.factor": 8.0})).run_key != plan.run_key
+    assert not any("positions" in line for line in make_plan(scaled_run.job.changed(PLAIN)).lines())
 
 
 PLAIN = {"model.rope_scaling": None, "data.max_length": 64}
 
 
-def test_the_artifact_remembers_it_and_is_used_with_no_other(kept):
-    base = kept.artifacts.find("long").base
+def test_artifact_records_scaling_and_rejects_another(scaled_run):
+    base = scaled_run.artifacts.find("long").base
     was = RopeScaling.of(base)
-    assert was is not None and was == RopeScaling.beside(kept.artifacts.checkout(kept.artifacts.find("long")))
-    check_same_scaling("long", was, kept.job.model.rope_scaling)
+    assert was is not None and was == RopeScaling.beside(
+        scaled_run.artifacts.checkout(scaled_run.artifacts.find("long"))
+    )
+    check_same_scaling("long", was, scaled_run.job.model.rope_scaling)
     check_same_scaling("short", RopeScaling.of({}), None)
-    with pytest.raises(ArtifactError, match=r"scaled by rope_type: yarn, factor: 4\.0") as caught:
+    with pytest.raises(ArtifactError, match=r"RoPE scaling rope_type: yarn, factor: 4\.0") as caught:
         check_same_scaling("long", was, None)
     assert "set `model.rope_scaling: {rope_type: yarn" in str(caught.value.hint)
-    with pytest.raises(ArtifactError, match="scaled by nothing") as caught:
-        check_same_scaling("short", None, kept.job.model.rope_scaling)
-    assert "leave `model.rope_scaling` out" in str(caught.value.hint)
+    with pytest.raises(ArtifactError, match="RoPE scaling off") as caught:
+        check_same_scaling("short", None, scaled_run.job.model.rope_scaling)
+    assert "remove `model.rope_scaling`" in str(caught.value.hint)
 
 
-def test_what_is_exported_carries_it_in_its_own_config(kept, tmp_path):
-    artifact = kept.artifacts.find("long")
-    export(kept.artifacts, artifact, tmp_path / "merged")
+def test_export_has_scaling_in_its_config(scaled_run, tmp_path):
+    artifact = scaled_run.artifacts.find("long")
+    export(scaled_run.artifacts, artifact, tmp_path / "merged")
     plain = AutoModelForCausalLM.from_pretrained(tmp_path / "merged")
     assert plain.config.rope_parameters["rope_type"] == "yarn" and plain.config.max_position_embeddings == 256
     ours = PeftModel.from_pretrained(
         load_model(Path(artifact.base["source"]), "float32", rope_scaling=RopeScaling.of(artifact.base)),
-        str(kept.artifacts.checkout(artifact)),
+        str(scaled_run.artifacts.checkout(artifact)),
     )
     ids = torch.randint(3, 250, (1, 200), generator=torch.Generator().manual_seed(0))
     with torch.no_grad():
         torch.testing.assert_close(plain(ids).logits, ours(ids).logits, atol=1e-4, rtol=1e-4)
 
 
-def evaluation(kept, *, model: dict, **data) -> EvaluateJob:
-    tree = dump(kept.job)
+def evaluation(scaled_run, *, model: dict, **data) -> EvaluateJob:
+    tree = dump(scaled_run.job)
     return decode(
         EvaluateJob,
         Document(
@@ -265,7 +267,7 @@ def evaluation(kept, *, model: dict, **data) -> EvaluateJob:
             {
                 "kind": "evaluate",
                 "name": "again",
-                "storage": kept.job.storage,
+                "storage": scaled_run.job.storage,
                 "model": tree["model"] | model,
                 "data": tree["data"] | data,
                 "targets": [{"label": "long", "adapter": "long"}],
@@ -275,47 +277,47 @@ def evaluation(kept, *, model: dict, **data) -> EvaluateJob:
     )
 
 
-def test_an_evaluation_loads_the_base_as_it_was_trained_on(kept, tmp_path):
+def test_evaluation_loads_the_base_with_the_trained_scaling(scaled_run, tmp_path):
     here = LocalContext(tmp_path / "run", scratch=tmp_path / "scratch")
-    again = evaluate(evaluation(kept, model={}), here).metrics["eval.loss"]
-    assert again == pytest.approx(kept.result.metrics["eval.loss"], abs=1e-5)
-    for adapter in ("long", str(kept.artifacts.checkout(kept.artifacts.find("long")))):
-        job = evaluation(kept, model={"rope_scaling": None}, max_length=64)
-        with pytest.raises(ArtifactError, match="was trained on positions scaled by"):
+    again = evaluate(evaluation(scaled_run, model={}), here).metrics["eval.loss"]
+    assert again == pytest.approx(scaled_run.result.metrics["eval.loss"], abs=1e-5)
+    for adapter in ("long", str(scaled_run.artifacts.checkout(scaled_run.artifacts.find("long")))):
+        job = evaluation(scaled_run, model={"rope_scaling": None}, max_length=64)
+        with pytest.raises(ArtifactError, match="was trained with RoPE scaling"):
             evaluate(job.changed({"targets.0.adapter": adapter}), here)
-    with pytest.raises(ConfigError, match="128 tokens are more than the model has positions for"):
-        evaluate(evaluation(kept, model={"rope_scaling": None}), here)
+    with pytest.raises(ConfigError, match="128 tokens exceed"):
+        evaluate(evaluation(scaled_run, model={"rope_scaling": None}), here)
 
 
-def test_the_command_line_takes_it_from_the_artifact(kept, monkeypatch):
-    monkeypatch.setenv("LMRAY_STORE", kept.job.storage)
-    folder = kept.artifacts.checkout(kept.artifacts.find("long"))
+def test_cli_takes_scaling_from_the_artifact(scaled_run, monkeypatch):
+    monkeypatch.setenv("LMRAY_STORE", scaled_run.job.storage)
+    folder = scaled_run.artifacts.checkout(scaled_run.artifacts.find("long"))
     for target in ("long", str(folder)):
         job = make_job(Words([target], "loss", ["rows.jsonl"]))
-        assert job.model.rope_scaling == kept.job.model.rope_scaling
+        assert job.model.rope_scaling == scaled_run.job.model.rope_scaling
 
 
-def test_a_spoilt_note_beside_an_adapter_is_told(tmp_path):
+def test_corrupt_scaling_file_is_rejected(tmp_path):
     assert RopeScaling.beside(tmp_path) is None
     (tmp_path / "rope_scaling.json").write_text('{"rope_type": "yarn"}')
-    with pytest.raises(ArtifactError, match="says no scaling of positions"):
+    with pytest.raises(ArtifactError, match="not a valid RoPE scaling"):
         RopeScaling.beside(tmp_path)
 
 
-def test_an_endpoint_takes_longer_prompts_and_only_adapters_of_its_positions(kept):
+def test_endpoint_accepts_longer_prompts_and_only_matching_adapters(scaled_run):
     tree = {
         "kind": "serve",
         "name": "endpoint",
-        "storage": kept.job.storage,
-        "model": dump(kept.job)["model"],
+        "storage": scaled_run.job.storage,
+        "model": dump(scaled_run.job)["model"],
         "adapters": [{"artifact": "long"}],
         "engine": {"name": "native", "max_length": 200},
         "http": {"port": free_port()},
     }
     plan = prepare_endpoint(decode(ServeJob, Document("test", tree)))
-    assert plan.rope_scaling == kept.job.model.rope_scaling
+    assert plan.rope_scaling == scaled_run.job.model.rope_scaling
     without = tree | {"model": tree["model"] | {"rope_scaling": None}}
-    with pytest.raises(ArtifactError, match="was trained on positions scaled by"):
+    with pytest.raises(ArtifactError, match="was trained with RoPE scaling"):
         prepare_endpoint(decode(ServeJob, Document("test", without)))
     with pytest.raises(ConfigError, match=r"engine\.max_length: 200 tokens"):
         prepare_endpoint(decode(ServeJob, Document("test", without | {"adapters": []})))
@@ -327,9 +329,9 @@ def free_port() -> int:
         return probe.getsockname()[1]
 
 
-def test_the_job_comes_back_from_what_dump_gives(kept):
-    assert decode(type(kept.job), Document("dumped", dump(kept.job))) == kept.job
+def test_job_round_trips_through_dump(scaled_run):
+    assert decode(type(scaled_run.job), Document("dumped", dump(scaled_run.job))) == scaled_run.job
 
 
-def test_configs_that_read_models_say_the_same_names():
+def test_transformers_config_has_rope_parameters():
     assert "rope_parameters" in LlamaConfig().to_dict(), "another major version of transformers spells it otherwise"

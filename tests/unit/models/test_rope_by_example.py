@@ -1,4 +1,4 @@
-"""`dynamic` positions follow each example's own length: as plain `transformers` computes it alone, however batched."""
+"""`dynamic` RoPE depends on each example's own length and matches stock `transformers` on it alone, however batched."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from lmray.train.planning.plan import make_plan
 
 ORIGINAL, SCALING = 16, RopeScaling(rope_type="dynamic", factor=4.0)
 LENGTHS = (60, 5, 23, 16, 17, 40, 9, 33)
-"""Below, at and beyond the original positions."""
+"""Lengths below, at and beyond the original context length."""
 
 
 @pytest.fixture(scope="module")
@@ -37,14 +37,14 @@ def short(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def plain_folder(tmp_path_factory):
-    """The same, with the scaling in its own config, for plain `transformers`."""
+    """The same model with the scaling in its config, for stock `transformers`."""
     rope = {"rope_type": "dynamic", "factor": 4.0, "rope_theta": 10000.0}
     folder = tmp_path_factory.mktemp("dynamic") / "model"
     return tiny_model_folder(folder, max_position_embeddings=ORIGINAL, rope_parameters=rope)
 
 
 def plain(folder) -> Any:
-    """New each time: `transformers` remembers the longest sequence it has seen."""
+    """A fresh model each time: `transformers` remembers the longest sequence it has seen."""
     return AutoModelForCausalLM.from_pretrained(folder).eval()
 
 
@@ -58,14 +58,14 @@ def ids_of(one: Tokenised) -> torch.Tensor:
     return torch.tensor([[int(token) for token in one.input_ids]])
 
 
-def test_lengths_are_read_from_positions():
+def test_lengths_are_derived_from_positions():
     positions = torch.tensor([[0, 1, 2, 0, 0, 1], [7, 8, 9, 0, 1, 2], [1, 1, 1, 0, 1, 2]])
     assert example_lengths(positions).tolist() == [[3, 3, 3, 1, 2, 2], [10, 10, 10, 3, 3, 3], [2, 2, 2, 3, 3, 3]]
     assert example_lengths(torch.tensor([[4], [9]])).tolist() == [[5], [10]], "a step of generation"
 
 
 @torch.no_grad()
-def test_alone_it_is_plain_transformers_in_whatever_order(short, plain_folder):
+def test_single_examples_match_transformers_in_any_order(short, plain_folder):
     model = load_model(short, "float32", rope_scaling=SCALING)
     assert model.config.rope_parameters == plain(plain_folder).config.rope_parameters
     for one in examples():
@@ -74,8 +74,8 @@ def test_alone_it_is_plain_transformers_in_whatever_order(short, plain_folder):
 
 
 @torch.no_grad()
-def test_plain_transformers_hangs_on_what_it_saw_before(plain_folder):
-    """Else there were nothing to mend."""
+def test_stock_transformers_depends_on_earlier_inputs(plain_folder):
+    """Otherwise there would be nothing to fix."""
     first, _, third, *_ = examples()
     model = plain(plain_folder)
     model(ids_of(first), use_cache=False)
@@ -83,7 +83,7 @@ def test_plain_transformers_hangs_on_what_it_saw_before(plain_folder):
     assert (after - plain(plain_folder)(ids_of(third), use_cache=False).logits).abs().max() > 0.1
 
 
-def test_its_frequencies_are_those_of_the_paper(short):
+def test_frequencies_match_the_paper(short):
     """Appendix B.2: the base grows by (factor L / original - (factor - 1)) ^ (d / (d - 2))."""
     rotary = load_model(short, "float32", rope_scaling=SCALING).model.rotary_emb
     width, length = 8, 40
@@ -96,7 +96,7 @@ def test_its_frequencies_are_those_of_the_paper(short):
 
 
 @pytest.mark.parametrize("attention", ["sdpa", "eager"])
-def test_packed_and_padded_losses_are_those_of_examples_alone(short, plain_folder, attention):
+def test_packed_and_padded_losses_match_single_examples(short, plain_folder, attention):
     model = load_model(short, "float32", rope_scaling=SCALING, attn_implementation=attention)
     given = examples()
     alone = {}
@@ -111,7 +111,7 @@ def test_packed_and_padded_losses_are_those_of_examples_alone(short, plain_folde
             assert loss / count == pytest.approx(alone[tuple(one.input_ids)], abs=1e-4)
 
 
-def test_gradients_are_those_of_examples_alone(short):
+def test_gradients_match_single_examples(short):
     given = examples()
 
     def gradients(rows, **how) -> list[torch.Tensor]:
@@ -134,7 +134,7 @@ def test_gradients_are_those_of_examples_alone(short):
     assert gap(joined) > 1e-2, "padding that counts on would be taken for a part of its example"
 
 
-def test_a_weight_read_later_sees_the_same_positions(short):
+def test_deferred_model_has_the_same_positions(short):
     deferred = Deferred(short, "float32", rope_scaling=SCALING)
     deferred.fill(deferred.model, "cpu")
     ids, model = ids_of(examples()[0]), load_model(short, "float32", rope_scaling=SCALING)
@@ -142,7 +142,7 @@ def test_a_weight_read_later_sees_the_same_positions(short):
 
 
 @pytest.mark.parametrize("kernels", ["plain", "fused"])
-def test_a_run_is_the_same_whatever_its_micro_batches(short, tmp_path, kernels):
+def test_run_is_independent_of_micro_batching(short, tmp_path, kernels):
     rows = tmp_path / "rows.jsonl"
     rows.write_text("".join(f'{{"text": "{n} 色は匂へど{"散りぬるを" * (n % 4)}"}}\n' for n in range(16)), "utf-8")
 
@@ -157,16 +157,16 @@ def test_a_run_is_the_same_whatever_its_micro_batches(short, tmp_path, kernels):
         run_here(run, tmp_path / "scratch")
     assert curve(one) == pytest.approx(curve(other), abs=1e-4)
     assert "positions  rope_type: dynamic, factor: 4.0" in make_plan(one).lines()
-    with pytest.raises(ConfigError, match="65 tokens are more than the model has positions for") as caught:
+    with pytest.raises(ConfigError, match="65 tokens exceed") as caught:
         make_plan(job("long", 1, 1, data__max_length=65))
     assert "`model.rope_scaling.factor: 5`" in str(caught.value.hint)
     virtual = {"adapter": {"name": "prompt_tuning"}, "model__kernels": "plain", "data__packing": False}
-    with pytest.raises(ConfigError, match="`dynamic` positions of `prompt_tuning` would follow the padded row"):
+    with pytest.raises(ConfigError, match=r"`dynamic` .*padded length.*`prompt_tuning`"):
         make_plan(job("virtual", 1, 1, **virtual))
 
 
-def test_the_engine_generates_as_transformers_does_alone(short, plain_folder):
-    """Prompts below, at and beyond the original length together; answers grow over it."""
+def test_engine_matches_transformers_on_single_prompts(short, plain_folder):
+    """Prompts below, at and beyond the original length in one batch; completions grow past it."""
     prompts = [tuple(one.input_ids) for one in examples() if len(one.input_ids) < 48]
     expected = []
     for prompt in prompts:
@@ -189,13 +189,13 @@ def test_the_engine_generates_as_transformers_does_alone(short, plain_folder):
     assert asyncio.run(ask()) == expected
 
 
-def test_the_engine_ends_where_the_factor_does(short):
+def test_engine_context_is_limited_by_the_factor(short):
     model = load_model(short, "float32", rope_scaling=SCALING)
-    with pytest.raises(ConfigError, match="65 tokens are more than"):
+    with pytest.raises(ConfigError, match="65 tokens exceed"):
         Native(max_length=65).make_stepper(model, stop_token_ids=())
 
 
-def test_a_model_that_is_dynamic_already_is_followed_too(plain_folder):
+def test_model_with_dynamic_rope_in_its_config_is_patched(plain_folder):
     model = load_model(plain_folder, "float32")
     assert num_positions(model.config) == 4 * ORIGINAL
     names = [type(module).__name__ for module in model.modules()]
@@ -206,7 +206,7 @@ def test_a_model_that_is_dynamic_already_is_followed_too(plain_folder):
     assert torch.equal(other(ids_of(one)).logits, model(ids_of(one)).logits)
 
 
-def test_code_that_scales_in_its_own_way_is_refused():
+def test_custom_dynamic_rope_code_is_rejected():
     config = tiny_config(rope_parameters={"rope_type": "dynamic", "factor": 2.0, "rope_theta": 10000.0})
 
     class Own(LlamaForCausalLM):
@@ -214,7 +214,7 @@ def test_code_that_scales_in_its_own_way_is_refused():
             super().__init__(config)
             del self.model.rotary_emb.rope_type
 
-    with pytest.raises(ConfigError, match="the code of `Own` computes `dynamic` positions in its own way") as caught:
+    with pytest.raises(ConfigError, match="`Own` has its own `dynamic` RoPE") as caught:
         follow_examples(Own(config))
     assert caught.value.where == "model.rope_scaling" and "yarn" in str(caught.value.hint)
     assert type(make_model(config, "float32").model.rotary_emb).__mro__[1].__name__ == "_ByExample"

@@ -1,4 +1,4 @@
-"""Trees of tensors and plain values come back as they were."""
+"""Nested tensors and values survive saving and loading."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from lmray.errors import CheckpointError
 from lmray.models.tensors import load_tree, save_tree
 
 
-def test_a_tree_comes_back_as_it_was(tmp_path):
+def test_tree_round_trip(tmp_path):
     table = torch.arange(4, dtype=torch.uint8)
     tree = {
         "state": {0: {"step": 3, "inner": {"table": table}}, 7: {"step": torch.tensor(2.0), "inner": {"table": table}}},
@@ -26,7 +26,7 @@ def test_a_tree_comes_back_as_it_was(tmp_path):
     assert torch.equal(tables[0], table) and tables[0].dtype == torch.uint8 and tables[0] is tables[1]
 
 
-def test_what_is_neither_a_tensor_nor_json_is_refused(tmp_path):
-    with pytest.raises(CheckpointError, match=r"holds a object at `kept\.state\.1`"):
+def test_unsupported_value_is_rejected(tmp_path):
+    with pytest.raises(CheckpointError, match=r"object at `kept\.state\.1`"):
         save_tree({"state": [1, object()]}, tmp_path / "kept")
     assert not list(tmp_path.iterdir())

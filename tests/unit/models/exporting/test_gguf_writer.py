@@ -1,4 +1,4 @@
-"""A model as a GGUF file: read back by plain transformers, with equal logits, tokens and template."""
+"""GGUF export: stock `transformers` reads the file back with equal logits, tokens and chat template."""
 
 from __future__ import annotations
 
@@ -110,7 +110,7 @@ def logits(folder: Path, **more) -> torch.Tensor:
 
 
 def written(tmp_path: Path, config, type: str = "auto", **more) -> tuple[Path, Path]:
-    """A model folder, and the GGUF file of it."""
+    """A model folder and its GGUF file."""
     folder = make_folder(tmp_path / "模型", config, **more)
     write_gguf(folder, tmp_path / "関数.gguf", type=type, name="関数")
     return folder, tmp_path / "関数.gguf"
@@ -119,13 +119,13 @@ def written(tmp_path: Path, config, type: str = "auto", **more) -> tuple[Path, P
 @pytest.mark.parametrize("name", CONFIGS)
 def test_transformers_reads_the_same_model_back(name, tmp_path: Path):
     folder, file = written(tmp_path, CONFIGS[name]())
-    more = {"config": CONFIGS[name]()} if "biases" in name else {}  # of which a GGUF's keys say nothing
+    more = {"config": CONFIGS[name]()} if "biases" in name else {}  # GGUF metadata does not record biases
     again = logits(tmp_path, gguf_file=file.name, **more)
     assert torch.allclose(again, logits(folder), atol=1e-4)
 
 
-def test_heads_that_do_not_divide_the_width_are_written_too(tmp_path: Path):
-    """As after pruning. Transformers takes the file for a Llama's, and has to be told what a Llama may not be."""
+def test_head_count_that_does_not_divide_the_hidden_size_is_written(tmp_path: Path):
+    """As after pruning. `transformers` assumes a Llama, which forbids this, and so needs an explicit config."""
     config = MistralConfig(
         **{**COMMON, "num_attention_heads": 6, "num_key_value_heads": 3}, head_dim=8, sliding_window=None
     )
@@ -135,7 +135,7 @@ def test_heads_that_do_not_divide_the_width_are_written_too(tmp_path: Path):
     assert torch.allclose(logits(tmp_path, gguf_file=file.name, config=told), logits(folder), atol=1e-4)
 
 
-def test_the_keys_say_what_the_config_says(tmp_path: Path):
+def test_metadata_matches_the_config(tmp_path: Path):
     config = LlamaConfig(**COMMON, head_dim=16)
     _, file = written(tmp_path, config)
     fields = {name: field.contents() for name, field in GGUFReader(file).fields.items()}
@@ -177,19 +177,19 @@ SPLITTINGS = {
 
 
 @pytest.mark.parametrize("name", SPLITTINGS)
-def test_text_is_read_as_the_same_tokens(name, tmp_path: Path):
+def test_tokenizer_round_trip(name, tmp_path: Path):
     tokenizer = make_tokenizer(SPLITTINGS[name]())
     config = LlamaConfig(**{**COMMON, "vocab_size": len(tokenizer)})
     folder, file = written(tmp_path, config, tokenizer=tokenizer)
     assert GGUFReader(file).fields["tokenizer.ggml.pre"].contents() == name
     plain, again = AutoTokenizer.from_pretrained(folder), AutoTokenizer.from_pretrained(tmp_path, gguf_file=file.name)
     assert again.chat_template == plain.chat_template
-    if name != "smollm":  # which transformers takes for gpt-2
+    if name != "smollm":  # which transformers reads as gpt-2
         asked = [*TEXTS, "<|im_start|>user\n<think>はい<|im_end|>"]
         assert again(asked)["input_ids"] == plain(asked)["input_ids"]
 
 
-def test_a_begin_token_that_the_tokenizer_adds_is_told(tmp_path: Path):
+def test_added_bos_token_is_recorded(tmp_path: Path):
     tokenizer = make_tokenizer()
     tokenizer.backend_tokenizer.post_processor = processors.TemplateProcessing(
         single="<|im_start|> $A", special_tokens=[("<|im_start|>", tokenizer.bos_token_id)]
@@ -207,9 +207,11 @@ TYPES = {
 
 
 @pytest.mark.parametrize("type", TYPES)
-def test_matrices_have_the_type_that_was_asked_for(type, tmp_path: Path):
+def test_matrices_have_the_requested_type(type, tmp_path: Path):
     wide, narrow, error = TYPES[type]
-    config = MistralConfig(**{**COMMON, "intermediate_size": 100}, sliding_window=None)  # 100: no multiple of a block
+    config = MistralConfig(
+        **{**COMMON, "intermediate_size": 100}, sliding_window=None
+    )  # 100 is not a multiple of the block size
     folder, file = written(tmp_path, config, type)
     state = AutoModelForCausalLM.from_pretrained(folder).state_dict()
     tensors = {one.name: one for one in GGUFReader(file).tensors}
@@ -219,7 +221,7 @@ def test_matrices_have_the_type_that_was_asked_for(type, tmp_path: Path):
     assert torch.allclose(found, state["model.layers.1.mlp.up_proj.weight"], atol=error, rtol=error)
 
 
-def test_auto_is_the_type_of_the_weights(tmp_path: Path):
+def test_auto_uses_the_weights_dtype(tmp_path: Path):
     folder, file = written(tmp_path, LlamaConfig(**COMMON), dtype=torch.bfloat16)
     up = next(one for one in GGUFReader(file).tensors if one.name == "blk.0.ffn_up.weight")
     assert up.tensor_type == GGMLQuantizationType.BF16
@@ -228,27 +230,27 @@ def test_auto_is_the_type_of_the_weights(tmp_path: Path):
     assert torch.equal(found, state["model.layers.0.mlp.up_proj.weight"].float())
 
 
-def test_rows_of_a_head_are_paired_as_neighbours():
+def test_rope_rows_are_interleaved():
     rows = torch.arange(2 * 6)  # two heads of six: 0 is rotated with 3, 1 with 4, 2 with 5
     assert neighbours_paired(rows, 2).tolist() == [0, 3, 1, 4, 2, 5, 6, 9, 7, 10, 8, 11]
 
 
-def test_an_architecture_that_is_not_known_is_refused(tmp_path: Path):
+def test_unknown_architecture_is_rejected(tmp_path: Path):
     config = GPT2Config(n_layer=1, n_head=2, n_embd=8, vocab_size=len(TOKENIZER))
-    with pytest.raises(ArtifactError, match=r"is a `gpt2`, which cannot be written as GGUF") as said:
+    with pytest.raises(ArtifactError, match=r"is a `gpt2`, which cannot be written as GGUF") as caught:
         written(tmp_path, config)
-    assert "allowed: llama, mistral, qwen2, qwen3" in str(said.value)
+    assert "allowed: llama, mistral, qwen2, qwen3" in str(caught.value)
 
 
-def test_layers_of_different_widths_are_refused(tmp_path: Path):
+def test_layers_of_different_widths_are_rejected(tmp_path: Path):
     (tmp_path / "config.json").write_text(json.dumps({"model_type": "nemotron-nas"}))
-    with pytest.raises(ArtifactError, match=r"is a `nemotron-nas`") as said:
+    with pytest.raises(ArtifactError, match=r"is a `nemotron-nas`") as caught:
         write_gguf(tmp_path, tmp_path / "x.gguf", type="auto", name="x")
-    assert "`shape: uniform` or `padded`" in str(said.value)
+    assert "`shape: uniform` or `padded`" in str(caught.value)
 
 
-def test_a_folder_without_a_model_is_named(tmp_path: Path):
-    with pytest.raises(ArtifactError, match=r"holds no config.json that can be read"):
+def test_folder_without_a_model_is_rejected(tmp_path: Path):
+    with pytest.raises(ArtifactError, match=r"no readable config\.json"):
         write_gguf(tmp_path, tmp_path / "x.gguf", type="auto", name="x")
 
 
@@ -273,24 +275,24 @@ def sentence_pieces(tokenizer):
 
 
 REFUSED = {
-    "a split": (unnamed_split, "splits text by Split and ByteLevel in a way that GGUF has no name for"),
-    "no split": (no_split, "splits text by nothing in a way that GGUF has no name for"),
-    "a space before": (space_before, "puts a space before text in a way that GGUF has no name for"),
-    "a normalizer": (unnamed_normalizer, "normalises text by Lowercase that GGUF has no name for"),
+    "a split": (unnamed_split, r"\(Split and ByteLevel\) that GGUF has no name for"),
+    "no split": (no_split, r"\(nothing\) that GGUF has no name for"),
+    "a space before": (space_before, "`add_prefix_space` that GGUF has no name for"),
+    "a normalizer": (unnamed_normalizer, r"\(Lowercase\) that GGUF has no name for"),
     "another kind": (sentence_pieces, "is BPE over characters, which cannot be written as GGUF"),
 }
 
 
-@pytest.mark.parametrize(("change", "said"), REFUSED.values(), ids=REFUSED)
-def test_a_tokenizer_that_gguf_cannot_say_is_refused(change, said, tmp_path: Path):
+@pytest.mark.parametrize(("change", "message"), REFUSED.values(), ids=REFUSED)
+def test_unsupported_tokenizer_is_rejected(change, message, tmp_path: Path):
     tokenizer = make_tokenizer()
     change(tokenizer.backend_tokenizer)
-    with pytest.raises(ArtifactError, match=said):
+    with pytest.raises(ArtifactError, match=message):
         written(tmp_path, LlamaConfig(**COMMON), tokenizer=tokenizer)
 
 
 @pytest.fixture
-def kept(tmp_path: Path) -> Artifacts:
+def artifacts(tmp_path: Path) -> Artifacts:
     """`切った`, a pruned model, and `合わせた`, an adapter of its parent."""
     parent = make_folder(tmp_path / "parent", LlamaConfig(**COMMON))
     found = find_model(str(parent))
@@ -308,10 +310,10 @@ def kept(tmp_path: Path) -> Artifacts:
     return artifacts
 
 
-def test_a_pruned_model_is_exported_with_its_record(kept, tmp_path: Path):
+def test_pruned_model_is_exported_with_its_record(artifacts, tmp_path: Path):
     for format, dtype in (("hf", "auto"), ("hf", "bfloat16"), ("gguf", "auto")):
         target = tmp_path / f"{format}-{dtype}"
-        export(kept, kept.find("切った"), target, format, dtype=dtype)
+        export(artifacts, artifacts.find("切った"), target, format, dtype=dtype)
         assert (target / "pruning.json").read_bytes() == (tmp_path / "小" / "pruning.json").read_bytes()
     again = logits(tmp_path / "gguf-auto", gguf_file="切った.gguf")
     assert torch.allclose(again, logits(tmp_path / "小"), atol=1e-4)
@@ -319,31 +321,31 @@ def test_a_pruned_model_is_exported_with_its_record(kept, tmp_path: Path):
     assert (config.num_attention_heads, config.head_dim, config.intermediate_size) == (4, 8, 64)
 
 
-def test_an_adapter_is_exported_merged(kept, tmp_path: Path):
-    export(kept, kept.find("合わせた"), tmp_path / "gguf", "gguf", gguf_type="f32")
-    export(kept, kept.find("合わせた"), tmp_path / "hf")
+def test_adapter_is_exported_merged(artifacts, tmp_path: Path):
+    export(artifacts, artifacts.find("合わせた"), tmp_path / "gguf", "gguf", gguf_type="f32")
+    export(artifacts, artifacts.find("合わせた"), tmp_path / "hf")
     again = logits(tmp_path / "gguf", gguf_file="合わせた.gguf")
     assert torch.allclose(again, logits(tmp_path / "hf"), atol=1e-4)
     assert (again - logits(tmp_path / "parent")).abs().max() > 0.1, "the adapter must show"
     assert [path.name for path in (tmp_path / "gguf").iterdir()] == ["合わせた.gguf"]
 
 
-def test_words_that_do_not_go_together_are_refused(kept, tmp_path: Path):
-    one = kept.find("切った")
+def test_incompatible_export_options_are_rejected(artifacts, tmp_path: Path):
+    one = artifacts.find("切った")
     with pytest.raises(ArtifactError, match=r"type `q4_k`: unknown"):
-        export(kept, one, tmp_path / "x", "gguf", gguf_type="q4_k")
-    with pytest.raises(ArtifactError, match=r"dtype `bfloat16`: is of `hf` alone") as said:
-        export(kept, one, tmp_path / "x", "gguf", dtype="bfloat16")
-    assert "`--gguf-type` says it" in str(said.value)
-    with pytest.raises(ArtifactError, match=r"type `f16`: is of `gguf` alone, and the format is `hf`"):
-        export(kept, one, tmp_path / "x", gguf_type="f16")
+        export(artifacts, one, tmp_path / "x", "gguf", gguf_type="q4_k")
+    with pytest.raises(ArtifactError, match=r"dtype `bfloat16`: .*only to `hf`") as caught:
+        export(artifacts, one, tmp_path / "x", "gguf", dtype="bfloat16")
+    assert "`--gguf-type`" in str(caught.value)
+    with pytest.raises(ArtifactError, match=r"type `f16`: .*only to `gguf`.* the format is `hf`"):
+        export(artifacts, one, tmp_path / "x", gguf_type="f16")
     assert not (tmp_path / "x").exists()
 
 
-def test_what_cannot_be_written_leaves_nothing(kept, tmp_path: Path):
+def test_failed_export_leaves_no_files(artifacts, tmp_path: Path):
     (tmp_path / "小" / "config.json").write_text(json.dumps({"model_type": "gpt2"}))
-    base = dict(kept.find("切った").base)
-    other = kept.keep("別", tmp_path / "小", base=base, kind="model")
+    base = dict(artifacts.find("切った").base)
+    other = artifacts.keep("別", tmp_path / "小", base=base, kind="model")
     with pytest.raises(ArtifactError, match="is a `gpt2`"):
-        export(kept, other, tmp_path / "out", "gguf")
+        export(artifacts, other, tmp_path / "out", "gguf")
     assert not (tmp_path / "out").exists() and not list(tmp_path.glob(".export-*"))

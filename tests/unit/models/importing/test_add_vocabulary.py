@@ -33,7 +33,7 @@ ENDS = ["embed_tokens", "lm_head"]
         (288, False, {"target_modules": ["q_proj", *ENDS]}),
     ],
 )
-def test_it_answers_as_in_peft_beside_its_base_and_merged(tmp_path, rows, resizes, settings):
+def test_output_matches_peft_unmerged_and_merged(tmp_path, rows, resizes, settings):
     base, folder = (
         tiny_model_folder(tmp_path / "base", vocab_size=rows, tie_word_embeddings=False),
         tmp_path / "adapter",

@@ -1,5 +1,5 @@
-"""Liger's kernels take part for the length of a step, and only there. A stand-in for the package changes models as it
-does: classes and functions of the architecture's module, forwards of the instance."""
+"""Liger's kernels are active only during a step. A fake of the package patches models as the real one does: classes and
+functions of the architecture's module, and forward methods of the instance."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ SHAPE |= {"num_attention_heads": 4, "num_key_value_heads": 2}
 
 @pytest.fixture
 def package(monkeypatch):
-    """`liger_kernel`, whose kernels count their calls; `seen` is what it was asked for and what ran."""
+    """A fake `liger_kernel`; `seen` records the requested patches and the kernel calls."""
     seen = SimpleNamespace(asked={}, calls=[])
 
     def norm(self, hidden):
@@ -59,7 +59,7 @@ def adapted(config) -> torch.nn.Module:
     return Lora(r=4).attach(AutoModelForCausalLM.from_config(config).requires_grad_(False), seed=0)
 
 
-def test_the_kernels_run_within_a_step_and_nowhere_else(package):
+def test_kernels_run_only_within_a_step(package):
     model, ids = adapted(LlamaConfig(**SHAPE)), torch.arange(3, 12)[None]
     code, shown, expected = dict(vars(modeling_llama)), str(model), model(ids).logits
     liger = Liger(model)
@@ -80,8 +80,8 @@ def test_the_kernels_run_within_a_step_and_nowhere_else(package):
     assert vars(modeling_llama) == code and str(model) == shown
 
 
-def test_a_package_that_does_not_know_the_architecture_is_named(package):
-    with pytest.raises(ConfigError, match=r"does not know a `qwen3`\n.*pip install -U liger-kernel"):
+def test_package_without_support_for_the_architecture_is_reported(package):
+    with pytest.raises(ConfigError, match=r"does not support `qwen3`\n.*pip install -U liger-kernel"):
         Liger(adapted(Qwen3Config(**SHAPE, head_dim=8)))
 
 
@@ -90,19 +90,19 @@ def test_a_package_that_does_not_know_the_architecture_is_named(package):
     [
         (LlamaConfig(**SHAPE), None),
         (Qwen3Config(**SHAPE, head_dim=8), None),
-        (LlamaConfig(**SHAPE, hidden_act="relu"), "no MLP with `relu`"),
-        (MixtralConfig(**SHAPE, num_local_experts=4), "what a `mixtral` does"),
-        (BitNetConfig(**SHAPE), "what a `bitnet` does"),
+        (LlamaConfig(**SHAPE, hidden_act="relu"), "activation `relu`"),
+        (MixtralConfig(**SHAPE, num_local_experts=4), "not verified for `mixtral`"),
+        (BitNetConfig(**SHAPE), "not verified for `bitnet`"),
     ],
 )
-def test_what_they_do_not_compute_is_told_without_the_package(config, reason):
+def test_unsupported_model_gives_a_reason_without_the_package(config, reason):
     found = unfit(adapted(config))
     assert found is None if reason is None else reason in (found or "")
 
 
 @pytest.mark.gpu
 @pytest.mark.parametrize("config", [LlamaConfig(**SHAPE), Qwen3Config(**SHAPE, head_dim=8)], ids=["llama", "qwen3"])
-def test_steps_by_the_kernels_are_the_plain_ones(config):
+def test_liger_steps_match_stock_steps(config):
     pytest.importorskip("liger_kernel", reason="needs liger-kernel: pip install 'lmray[gpu]'")
     if not torch.cuda.is_available():
         pytest.skip("needs a GPU")

@@ -17,20 +17,20 @@ SPOILT = {
 }
 
 
-@pytest.mark.parametrize(("spoil", "said"), SPOILT.values(), ids=SPOILT)
-def test_an_adapter_that_cannot_be_merged_is_named(tiny_model, tmp_path, spoil, said):
+@pytest.mark.parametrize(("corrupt", "message"), SPOILT.values(), ids=SPOILT)
+def test_unmergeable_adapter_is_named(tiny_model, tmp_path, corrupt, message):
     adapter = tiny_adapter_folder(tiny_model, tmp_path / "adapter", seed=1)
     weights = adapter / "adapter_model.safetensors"
-    save_file({name: spoil(tensor) for name, tensor in load_file(weights).items()}, weights)
-    with pytest.raises(ArtifactError, match=rf"adapter: cannot be merged: .*{said}"):
+    save_file({name: corrupt(tensor) for name, tensor in load_file(weights).items()}, weights)
+    with pytest.raises(ArtifactError, match=rf"adapter: cannot be merged: .*{message}"):
         write_merged(tiny_model, adapter, tmp_path / "merged")
     assert not (tmp_path / "merged").exists()
 
 
-def test_too_little_memory_is_no_fault_of_the_adapter(tiny_model, tmp_path, monkeypatch):
+def test_out_of_memory_is_not_blamed_on_the_adapter(tiny_model, tmp_path, monkeypatch):
     adapter = tiny_adapter_folder(tiny_model, tmp_path / "adapter", seed=1)
 
-    def full(*told, **how):
+    def full(*args, **kwargs):
         raise torch.OutOfMemoryError("out of memory")
 
     monkeypatch.setattr(module.PeftModel, "from_pretrained", full)

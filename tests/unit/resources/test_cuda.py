@@ -1,4 +1,4 @@
-"""A PyTorch that cannot use a machine's GPUs is named, with what mends it."""
+"""A PyTorch that cannot use the machine's GPUs is reported, with a fix."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def gpus(monkeypatch, tmp_path):
         (tmp_path / name).touch()
 
 
-def test_a_pytorch_without_cuda_is_told_with_the_command_that_mends_it(gpus, monkeypatch):
+def test_cpu_only_pytorch_is_reported_with_an_install_command(gpus, monkeypatch):
     monkeypatch.setattr(torch, "__version__", "2.13.0+cpu")
     monkeypatch.setattr(torch.version, "cuda", None)
     with pytest.raises(CapacityError, match=r"2 NVIDIA GPU.*2\.13\.0\+cpu was built without CUDA") as caught:
@@ -25,7 +25,7 @@ def test_a_pytorch_without_cuda_is_told_with_the_command_that_mends_it(gpus, mon
     assert "pip install torch==2.13.0" in str(caught.value)
 
 
-def test_so_is_a_driver_that_is_too_old(gpus, monkeypatch):
+def test_outdated_driver_is_reported(gpus, monkeypatch):
     def init():
         raise RuntimeError("The NVIDIA driver on your system is too old (found version 11040).\nUpdate it.")
 
@@ -36,7 +36,7 @@ def test_so_is_a_driver_that_is_too_old(gpus, monkeypatch):
 
 
 @pytest.mark.parametrize("usable", [True, False])
-def test_nothing_is_said_where_there_are_none_or_all_are_used(usable, monkeypatch, tmp_path, request):
+def test_no_error_without_gpus_or_with_usable_ones(usable, monkeypatch, tmp_path, request):
     monkeypatch.setattr(cuda, "DEVICES", tmp_path)
     if usable:
         request.getfixturevalue("gpus")

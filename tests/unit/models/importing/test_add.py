@@ -1,4 +1,4 @@
-"""What plain PEFT and `transformers` saved, taken into the store: checked, kept, and with what can be done with it."""
+"""Importing adapters and models saved by stock PEFT and `transformers`: validation, registration and usage notes."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def change(folder, **fields):
     path.write_text(json.dumps(json.loads(path.read_text(encoding="utf-8")) | fields), encoding="utf-8")
 
 
-def test_what_trainers_leave_beside_an_adapter_is_not_kept(trained, adding, tiny_model):
+def test_trainer_files_are_not_imported(trained, adding, tiny_model):
     folder = trained()
     tiny_tokenizer().save_pretrained(folder)
     for name in ("optimizer.pt", "trainer_state.json", "training_args.bin", "all_results.json"):
@@ -41,26 +41,26 @@ def test_what_trainers_leave_beside_an_adapter_is_not_kept(trained, adding, tiny
     assert added.artifact.origin == {"source": str(folder)} and added.notes == ()
 
 
-def test_the_same_again_is_the_same_version(trained, adding, kept, tmp_path):
+def test_reimport_gives_the_same_version(trained, adding, artifacts, tmp_path):
     first = adding(trained()).artifact
     copy = shutil.copytree(tmp_path / "made", tmp_path / "copy")
-    assert adding(copy).artifact == first and len(kept.versions("outside")) == 1
+    assert adding(copy).artifact == first and len(artifacts.versions("outside")) == 1
 
 
-def test_the_only_checkpoint_is_taken_and_of_several_the_last_is_named(trained, adding):
+def test_single_checkpoint_is_imported_and_of_several_the_last_is_suggested(trained, adding):
     run = trained(folder="run/checkpoint-9").parent
-    assert adding(run).notes == ("checkpoint-9 is the only checkpoint there, and was taken",)
+    assert adding(run).notes == ("checkpoint-9 is the only checkpoint, and was imported",)
     trained(folder="run/checkpoint-10")
-    with pytest.raises(ArtifactError, match="holds 2 checkpoints: checkpoint-9, checkpoint-10") as caught:
+    with pytest.raises(ArtifactError, match="2 checkpoints: checkpoint-9, checkpoint-10") as caught:
         adding(run)
     assert f"`lmray artifacts add {run}/checkpoint-10 --name outside`" in str(caught.value)
     trained(folder="run")
     assert adding(run).notes == (), "the adapter itself is the end of the run"
 
 
-def test_pickled_weights_are_refused_with_a_way_to_convert_them(trained, adding):
+def test_pickled_weights_are_rejected_with_a_conversion_command(trained, adding):
     folder = trained(safe_serialization=False)
-    with pytest.raises(ArtifactError, match=r"holds pickled weights, adapter_model\.bin") as caught:
+    with pytest.raises(ArtifactError, match=r"pickled weights, adapter_model\.bin") as caught:
         adding(folder)
     program, then = caught.value.hint.partition("python -c '")[2].split("' && ")
     exec(program)  # as it would be pasted
@@ -77,18 +77,18 @@ def _changed(folder, change):
 
 
 SPOILT = {
-    "half": (_halved, "is no whole safetensors file"),
-    "empty": (lambda folder: (folder / WEIGHTS).write_bytes(b""), "is no whole safetensors file"),
+    "half": (_halved, "not a complete safetensors file"),
+    "empty": (lambda folder: (folder / WEIGHTS).write_bytes(b""), "not a complete safetensors file"),
     "lost": (lambda folder: _changed(folder, lambda all: dict(list(all.items())[1:])), "lacks 1 of 8 tensors"),
     "more": (
         lambda folder: _changed(folder, lambda all: all | {"x": next(iter(all.values())).clone()}),
-        "holds `x`, which adapter_config.json does not ask for",
+        "`x`, which adapter_config.json does not declare",
     ),
     "no number": (
         lambda folder: _changed(folder, lambda all: {name: one / 0 for name, one in all.items()}),
-        "holds NaN or infinity",
+        "NaN or infinity",
     ),
-    "a config cut short": (lambda folder: (folder / "adapter_config.json").write_text("{"), "is spoilt"),
+    "a config cut short": (lambda folder: (folder / "adapter_config.json").write_text("{"), "is corrupt"),
     "another task": (lambda folder: change(folder, task_type="SEQ_CLS"), "is for the task SEQ_CLS"),
     "an unknown kind": (lambda folder: change(folder, peft_type="NEW"), "`peft_type` is 'NEW'"),
     "made of others": (lambda folder: change(folder, peft_type="XLORA"), "`peft_type` is 'XLORA'"),
@@ -96,16 +96,16 @@ SPOILT = {
 }
 
 
-@pytest.mark.parametrize(("spoil", "said"), SPOILT.values(), ids=SPOILT)
-def test_a_damaged_adapter_is_refused(trained, adding, kept, spoil, said):
+@pytest.mark.parametrize(("corrupt", "message"), SPOILT.values(), ids=SPOILT)
+def test_corrupt_adapter_is_rejected(trained, adding, artifacts, corrupt, message):
     folder = trained()
-    spoil(folder)
-    with pytest.raises(ArtifactError, match=said):
+    corrupt(folder)
+    with pytest.raises(ArtifactError, match=message):
         adding(folder)
-    assert kept.names() == []
+    assert artifacts.names() == []
 
 
-def test_an_adapter_of_another_model_is_refused_with_one_that_it_fits(trained, adding, tiny_model, tmp_path):
+def test_adapter_of_another_model_is_rejected_with_a_matching_base(trained, adding, tiny_model, tmp_path):
     other = tiny_model_folder(tmp_path / "other", hidden_size=64)
     folder = trained()
     adding(folder, "known")
@@ -115,13 +115,13 @@ def test_an_adapter_of_another_model_is_refused_with_one_that_it_fits(trained, a
     assert f"`lmray artifacts add {folder} --name outside --base {tiny_model}`" in caught.value.hint
 
 
-def test_without_its_base_the_command_names_one(trained, adding, tiny_model):
+def test_missing_base_is_rejected_with_a_command(trained, adding, tiny_model):
     folder = trained()
     change(folder, base_model_name_or_path="/data/mine/llama")
-    with pytest.raises(ArtifactError, match="was trained on `/data/mine/llama`, which is not to be had here") as caught:
+    with pytest.raises(ArtifactError, match="was trained on `/data/mine/llama`, which is not available") as caught:
         adding(folder)
     assert caught.value.hint == (
-        f"name the model that it was trained on: `lmray artifacts add {folder} --name outside --base MODEL`"
+        f"specify the model that it was trained on: `lmray artifacts add {folder} --name outside --base MODEL`"
     )
     change(folder, base_model_name_or_path=None)
     with pytest.raises(ArtifactError, match="names no base model"):
@@ -129,12 +129,12 @@ def test_without_its_base_the_command_names_one(trained, adding, tiny_model):
     assert adding(folder, base=str(tiny_model)).artifact.base["source"] == str(tiny_model)
 
 
-def test_a_relative_base_is_found_again_from_elsewhere(trained, adding, tiny_model, monkeypatch):
+def test_relative_base_is_found_from_another_directory(trained, adding, tiny_model, monkeypatch):
     monkeypatch.chdir(tiny_model.parent)
     assert adding(trained(), base="model").artifact.base["source"] == str(tiny_model)
 
 
-def test_a_base_that_was_given_more_tokens_is_told(trained, adding, tiny_model):
+def test_resized_base_is_reported(trained, adding, tiny_model):
     folder = trained(tokens=270)
     with pytest.raises(ArtifactError, match=r"was trained with 270 tokens, and .* has 264") as caught:
         adding(folder)
@@ -151,7 +151,7 @@ OTHERS = {
 
 
 @pytest.mark.parametrize(("config", "merges", "reason"), OTHERS.values(), ids=OTHERS)
-def test_what_cannot_be_served_beside_others_is_kept_and_says_so(
+def test_adapter_unsupported_by_multi_lora_is_imported_with_a_note(
     trained, adding, tiny_model, tmp_path, config, merges, reason
 ):
     folder = trained(config)
@@ -162,7 +162,7 @@ def test_what_cannot_be_served_beside_others_is_kept_and_says_so(
         assert find_model(str(tmp_path / "merged")).digest != find_model(str(tiny_model)).digest
 
 
-def test_kinds_that_compute_with_weights_as_they_are_built_are_given_them(trained, adding, monkeypatch):
+def test_adapter_types_that_need_weights_get_them(trained, adding, monkeypatch):
     folder, built = trained(), []
 
     def get(model, config):
@@ -175,7 +175,7 @@ def test_kinds_that_compute_with_weights_as_they_are_built_are_given_them(traine
     assert adding(folder).artifact.kind == "adapter" and built == ["meta", "cpu"]
 
 
-def test_a_whole_model_is_kept_without_what_its_trainer_left(adding, tiny_model, tmp_path):
+def test_full_model_is_imported_without_trainer_files(adding, tiny_model, tmp_path):
     folder = shutil.copytree(tiny_model, tmp_path / "whole")
     for name in ("optimizer.pt", "training_args.bin", "README.md"):
         (folder / name).write_text("x")
@@ -185,21 +185,21 @@ def test_a_whole_model_is_kept_without_what_its_trainer_left(adding, tiny_model,
     assert find_model("artifact:outside").digest == find_model(str(tiny_model)).digest
 
 
-def test_a_whole_model_that_lacks_weights_is_refused(adding, tiny_model, tmp_path):
+def test_full_model_with_missing_weights_is_rejected(adding, tiny_model, tmp_path):
     folder = shutil.copytree(tiny_model, tmp_path / "whole")
     weights = load_file(folder / "model.safetensors")
     part = {name: tensor for name, tensor in weights.items() if "layers.1" not in name}
     save_file(part, folder / "model.safetensors", metadata={"format": "pt"})
-    with pytest.raises(ArtifactError, match=r"holds .* of .* parameters"):
+    with pytest.raises(ArtifactError, match=r"has .* of .* parameters"):
         adding(folder)
     (folder / "model.safetensors").rename(folder / "pytorch_model.bin")
     with pytest.raises(ArtifactError, match=r"pytorch_model\.bin, which may run code"):
         adding(folder)
 
 
-def test_folders_that_hold_nothing_are_told(adding, tmp_path):
+def test_source_without_adapter_or_model_is_rejected(adding, tmp_path):
     (tmp_path / "notes.txt").write_text("x")
-    with pytest.raises(ArtifactError, match=r"holds no adapter and no model, found notes\.txt"):
+    with pytest.raises(ArtifactError, match=r"no adapter and no model, found notes\.txt"):
         adding(tmp_path)
     with pytest.raises(ArtifactError, match="no such folder") as caught:
         adding("someone/adapter")

@@ -20,7 +20,7 @@ from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
 from lmray.train.planning.plan import make_plan
 
 
-def test_a_folder_is_found_and_its_digest_follows_the_weights(tiny_model, tmp_path):
+def test_folder_digest_follows_the_weights(tiny_model, tmp_path):
     same = tiny_model_folder(tmp_path / "same")
     other = tiny_model_folder(tmp_path / "other", seed=1)
     digests = [find_model(str(folder)).digest for folder in (tiny_model, same, other)]
@@ -28,24 +28,24 @@ def test_a_folder_is_found_and_its_digest_follows_the_weights(tiny_model, tmp_pa
     assert find_model(str(tiny_model)).digest == digests[0], "also from the remembered digests"
 
 
-def test_what_holds_no_model_is_refused(tmp_path):
-    with pytest.raises(ArtifactError, match="holds no model, found nothing"):
+def test_folder_without_a_model_is_rejected(tmp_path):
+    with pytest.raises(ArtifactError, match="no model, found nothing"):
         find_model(str(tmp_path / "nope"))
     (tmp_path / "notes.txt").write_text("x", encoding="utf-8")
     with pytest.raises(ArtifactError, match=r"found notes\.txt"):
         find_model(str(tmp_path))
 
 
-def test_a_hub_id_without_network_names_the_alternatives(monkeypatch):
+def test_unreachable_hub_id_lists_alternatives(monkeypatch):
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
-    with pytest.raises(ArtifactError, match="cannot be had from the Hub") as caught:
+    with pytest.raises(ArtifactError, match="cannot be downloaded from the Hub") as caught:
         find_model("smollm2-135n")
-    assert "a Hub id within reach, a folder" in caught.value.allowed
-    with pytest.raises(ArtifactError, match="is no model"):
+    assert "Hub id, a folder" in caught.value.allowed
+    with pytest.raises(ArtifactError, match="not a valid model name"):
         find_model("a/b/c d")
 
 
-def test_a_corrupted_catalogue_model_is_refused_before_it_is_converted(tmp_path, monkeypatch):
+def test_corrupt_builtin_model_is_rejected_before_conversion(tmp_path, monkeypatch):
     model = replace(CATALOGUE["smollm2-135m"], member="package/weights.gguf")
     (tmp_path / "wheel" / "package").mkdir(parents=True)
     (tmp_path / "wheel" / "package" / "weights.gguf").write_bytes(b"GGUF, but not the right bytes")
@@ -56,13 +56,13 @@ def test_a_corrupted_catalogue_model_is_refused_before_it_is_converted(tmp_path,
     assert not list((tmp_path / "cache" / "models").rglob("config.json"))
 
 
-def test_corrupted_weights_and_a_missing_template_are_named(tmp_path):
+def test_corrupt_weights_and_missing_template_are_reported(tmp_path):
     folder = tiny_model_folder(tmp_path / "m")
     weights = folder / "model.safetensors"
     weights.write_bytes(weights.read_bytes()[: weights.stat().st_size // 2])
     with pytest.raises(ArtifactError, match="cannot be loaded"):
         load_model(folder, "float32")
-    with pytest.raises(ArtifactError, match="no whole safetensors file"):
+    with pytest.raises(ArtifactError, match="not a complete safetensors file"):
         find_model(str(folder))
     (folder / "chat_template.jinja").unlink()
     with pytest.raises(ArtifactError, match="no chat template"):
@@ -73,7 +73,7 @@ def test_corrupted_weights_and_a_missing_template_are_named(tmp_path):
 
 
 @pytest.mark.parametrize("content", ["{", "[]"])
-def test_a_spoilt_generation_config_is_told_for_it_says_where_answers_end(tmp_path, content):
+def test_corrupt_generation_config_is_rejected(tmp_path, content):
     folder = tiny_model_folder(tmp_path / "m")
     assert stop_token_ids_in(folder) == (2,)
     (folder / "generation_config.json").write_text(content, encoding="utf-8")
@@ -83,8 +83,8 @@ def test_a_spoilt_generation_config_is_told_for_it_says_where_answers_end(tmp_pa
     assert stop_token_ids_in(folder) == ()
 
 
-def spoil(folder, file: str, content: str | None = None, **fields) -> None:
-    """`content` in place of `file`, or `fields` laid over its object."""
+def corrupt(folder, file: str, content: str | None = None, **fields) -> None:
+    """Replaces `file` with `content`, or overrides `fields` in its JSON."""
     path = folder / file
     text = content if content is not None else json.dumps(json.loads(path.read_text(encoding="utf-8")) | fields)
     path.write_text(text, encoding="utf-8")
@@ -94,21 +94,21 @@ def spoil(folder, file: str, content: str | None = None, **fields) -> None:
     ("file", "fields", "found"),
     [
         ("tokenizer_config.json", {"content": "[]"}, "cannot be loaded"),
-        ("config.json", {"content": '{"model_type": "vit"}'}, "is no causal language model"),
+        ("config.json", {"content": '{"model_type": "vit"}'}, "is not a causal language model"),
         ("config.json", {"hidden_size": -1}, "cannot be loaded"),
-        ("config.json", {"intermediate_size": 96}, r"as \[32, 64\], and config.json asks for \[32, 96\]"),
+        ("config.json", {"intermediate_size": 96}, r"\[32, 64\].* config.json needs \[32, 96\]"),
     ],
 )
-def test_a_folder_whose_files_do_not_fit_is_told_before_a_weight_is_read(tmp_path, tiny_data, file, fields, found):
+def test_inconsistent_folder_is_rejected_before_loading_weights(tmp_path, tiny_data, file, fields, found):
     folder = tiny_model_folder(tmp_path / "m")
     job = tiny_job(folder, tiny_data, tmp_path / "store")
     make_plan(job)
-    spoil(folder, file, **fields)
+    corrupt(folder, file, **fields)
     with pytest.raises(ArtifactError, match=found):
         make_plan(job)
 
 
-def test_pickled_weights_are_refused(tmp_path):
+def test_pickled_weights_are_rejected(tmp_path):
     folder = tiny_model_folder(tmp_path / "m")
     (folder / "model.safetensors").rename(folder / "pytorch_model.bin")
     with pytest.raises(ArtifactError, match=r"pickled weights: pytorch_model\.bin") as caught:
@@ -116,14 +116,14 @@ def test_pickled_weights_are_refused(tmp_path):
     assert caught.value.allowed == "*.safetensors" and "save_pretrained" in str(caught.value.hint)
 
 
-def test_a_missing_shard_is_named(tmp_path):
+def test_missing_shard_is_named(tmp_path):
     folder = tiny_model_folder(tmp_path / "m")
     index = folder / "model.safetensors.index.json"
     index.write_text('{"weight_map": {"a": "model.safetensors", "b": "model-2.safetensors"}}')
-    with pytest.raises(ArtifactError, match=r"lacks 1 of 2 files of weights: model-2"):
+    with pytest.raises(ArtifactError, match=r"lacks 1 of 2 weight files: model-2"):
         find_model(str(folder))
     index.write_text("[]")
-    with pytest.raises(ArtifactError, match="no index of weights"):
+    with pytest.raises(ArtifactError, match="not a valid weight index"):
         find_model(str(folder))
 
 
@@ -133,12 +133,12 @@ def test_only_a_hub_id_has_a_revision(tiny_model):
             find_model(name, "main")
 
 
-def test_a_model_in_a_wheel(tmp_path, monkeypatch):
+def test_model_in_a_wheel_is_found(tmp_path, monkeypatch):
     tiny_model_folder(tmp_path / "wheel" / "package" / "one")
     monkeypatch.setattr(source, "wheel_folder", lambda package: tmp_path / "wheel")
     assert find_model("pypi:package==1.0").folder == tmp_path / "wheel" / "package" / "one"
     tiny_model_folder(tmp_path / "wheel" / "package" / "two", seed=1)
-    with pytest.raises(ArtifactError, match="holds 2 models") as caught:
+    with pytest.raises(ArtifactError, match="2 models") as caught:
         find_model("pypi:package")
     assert "package/two/model.safetensors" in str(caught.value.allowed)
     assert find_model("pypi:package/package/two").digest != find_model("pypi:package/package/one").digest
@@ -147,7 +147,7 @@ def test_a_model_in_a_wheel(tmp_path, monkeypatch):
             find_model(f"pypi:package/{outside}")
 
 
-def test_a_gguf_file_is_converted_once_under_its_digest(tmp_path, monkeypatch):
+def test_gguf_file_is_converted_once_per_digest(tmp_path, monkeypatch):
     gguf = tmp_path / "tiny.gguf"
     gguf.write_bytes(b"GGUF stands for a model")
     calls = []
@@ -164,7 +164,7 @@ def test_a_gguf_file_is_converted_once_under_its_digest(tmp_path, monkeypatch):
     assert calls == [gguf, gguf]
 
 
-def test_what_is_no_gguf_file_is_refused(tmp_path):
+def test_invalid_gguf_file_is_rejected(tmp_path):
     for content in (b"no model at all", b"GGUFxxxx"):
         (tmp_path / "bad.gguf").write_bytes(content)
         with pytest.raises(ArtifactError, match="cannot be converted"):
@@ -184,7 +184,7 @@ class OwnModel(LlamaForCausalLM):
 
 @pytest.fixture
 def own_code(tmp_path, monkeypatch):
-    """A model folder that brings its architecture as Python code."""
+    """A model folder with remote code."""
     monkeypatch.setattr("transformers.dynamic_module_utils.HF_MODULES_CACHE", str(tmp_path / "modules"))
     folder = tiny_model_folder(tmp_path / "own")
     config = json.loads((folder / "config.json").read_text())
@@ -194,11 +194,11 @@ def own_code(tmp_path, monkeypatch):
     return folder
 
 
-def test_a_models_own_code_runs_only_where_the_job_says_so(own_code, tiny_data, tmp_path):
-    with pytest.raises(ArtifactError, match="needs Python code") as caught:
+def test_remote_code_runs_only_if_trusted(own_code, tiny_data, tmp_path):
+    with pytest.raises(ArtifactError, match="remote code") as caught:
         load_model(own_code, "float32")
     assert "model.trust_remote_code: true" in str(caught.value.hint)
-    with pytest.raises(ArtifactError, match="needs Python code"):
+    with pytest.raises(ArtifactError, match="remote code"):
         make_plan(tiny_job(own_code, tiny_data, tmp_path / "store"))
     trusting = tiny_job(own_code, tiny_data, tmp_path / "store", model__trust_remote_code=True)
     plan = make_plan(trusting)
@@ -206,13 +206,13 @@ def test_a_models_own_code_runs_only_where_the_job_says_so(own_code, tiny_data, 
     assert type(load_model(own_code, "float32", trust_remote_code=True)).__name__ == "OwnModel"
 
 
-def test_stop_tokens_are_those_of_model_and_tokenizer(tiny_model):
+def test_stop_tokens_come_from_model_and_tokenizer(tiny_model):
     model, tokenizer = load_model(tiny_model, "float32"), load_tokenizer(tiny_model)
     model.generation_config.eos_token_id = [5, 2]
     assert stop_token_ids(model, tokenizer) == (2, 5)
 
 
-def test_precision_is_as_asked_or_as_the_hardware_multiplies(monkeypatch):
+def test_dtype_follows_the_job_or_the_hardware(monkeypatch):
     assert resolve_dtype("float32", "cpu")[0] == "float32"
     monkeypatch.setattr(torch.cpu, "_is_amx_tile_supported", lambda: False)
     monkeypatch.setattr(torch.cpu, "_is_avx512_bf16_supported", lambda: False)
@@ -221,7 +221,7 @@ def test_precision_is_as_asked_or_as_the_hardware_multiplies(monkeypatch):
     assert resolve_dtype("auto", "cpu")[0] == "bfloat16"
 
 
-def test_supervised_logits_are_the_picked_rows_of_all_logits(tiny_model):
+def test_supervised_logits_are_a_subset_of_all_logits(tiny_model):
     model = load_model(tiny_model, "float32")
     ids = torch.randint(3, 250, (2, 9), generator=torch.Generator().manual_seed(0))
     labels = torch.full_like(ids, IGNORED)
@@ -235,7 +235,7 @@ def test_supervised_logits_are_the_picked_rows_of_all_logits(tiny_model):
     assert model(ids).logits.shape == (2, 9, 264), "the hook is gone"
 
 
-def test_a_bfloat16_model_computes_in_its_own_type_and_trains_float32_adapters(tiny_model, tiny_data, tmp_path):
+def test_bfloat16_model_computes_in_bfloat16_with_float32_adapters(tiny_model, tiny_data, tmp_path):
     job = tiny_job(tiny_model, tiny_data, tmp_path)
     model = job.adapter.attach(load_model(tiny_model, "bfloat16").requires_grad_(False), seed=0)
     trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
@@ -249,7 +249,7 @@ def test_a_bfloat16_model_computes_in_its_own_type_and_trains_float32_adapters(t
     assert all(parameter.grad is not None and parameter.grad.dtype == torch.float32 for parameter in trained)
 
 
-def test_exports_are_refused_before_anything_is_written(tiny_model, tmp_path):
+def test_invalid_export_is_rejected_before_writing(tiny_model, tmp_path):
     kept = Artifacts(open_store())
     folder = tiny_adapter_folder(tiny_model, tmp_path / "adapter", seed=1)
     base = {"source": str(tiny_model), "revision": None, "digest": find_model(str(tiny_model)).digest}

@@ -1,4 +1,4 @@
-"""What an architecture's code says of examples that share a row, and whether numbers agree."""
+"""Probing an architecture's packing support, and checking the result against real logits."""
 
 import pytest
 import torch
@@ -54,14 +54,14 @@ FOUND = {
 
 
 @pytest.mark.parametrize(("config", "expected"), FOUND.values(), ids=FOUND)
-def test_what_keeps_examples_apart_is_told_without_weights(config, expected):
+def test_packing_support_is_probed_without_weights(config, expected):
     before = config.to_dict()
     assert read_apart(config) == expected
     assert config.to_dict() == before and config._attn_implementation != "lmray_asked"
 
 
 @pytest.mark.parametrize("name", [name for name in FOUND if name != "no positions taken"])
-def test_it_is_what_the_logits_say(name):
+def test_probe_agrees_with_logits(name):
     config, expected = FOUND[name]
     model = AutoModelForCausalLM.from_config(config).eval()
     for parameter in model.parameters():

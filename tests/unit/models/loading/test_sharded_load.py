@@ -1,4 +1,4 @@
-"""A model whose weights come later is the one that is loaded whole, once they have come."""
+"""A model with deferred weights equals a normally loaded one, once they are materialized."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def assert_same(one: torch.nn.Module, expected: torch.nn.Module) -> None:
 
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
 @pytest.mark.parametrize("kind", ARCHITECTURES)
-def test_filled_it_is_the_model_that_is_loaded_whole(kind, dtype, tmp_path):
+def test_materialized_model_equals_loaded_model(kind, dtype, tmp_path):
     folder = folder_of(kind, tmp_path)
     deferred = Deferred(folder, dtype)
     assert all(one.is_meta for one in deferred.model.parameters())
@@ -73,7 +73,7 @@ def test_filled_it_is_the_model_that_is_loaded_whole(kind, dtype, tmp_path):
     assert torch.equal(deferred.model(ids).logits, whole(ids).logits)
 
 
-def test_the_jobs_attention_positions_and_ways_of_generating_are_the_models(tmp_path):
+def test_attention_rope_scaling_and_generation_config_are_applied(tmp_path):
     folder = tiny_model_folder(tmp_path)
     settings = json.loads((folder / "generation_config.json").read_text(encoding="utf-8")) | {"temperature": 0.5}
     (folder / "generation_config.json").write_text(json.dumps(settings | {"do_sample": True}), encoding="utf-8")
@@ -87,7 +87,7 @@ def test_the_jobs_attention_positions_and_ways_of_generating_are_the_models(tmp_
     assert deferred.model.generation_config.temperature == 0.5
 
 
-def test_weights_stay_the_objects_they_are_and_learn_if_they_did(tiny_model):
+def test_parameter_identity_and_requires_grad_are_preserved(tiny_model):
     deferred = Deferred(tiny_model, "bfloat16")
     norm = deferred.model.model.norm.weight
     norm.requires_grad_(True)
@@ -99,7 +99,7 @@ def test_weights_stay_the_objects_they_are_and_learn_if_they_did(tiny_model):
     assert optimizer.param_groups[0]["params"][0].device.type == "cpu"
 
 
-def test_while_zeros_stand_in_nothing_of_the_weights_size_is_allocated(tiny_model):
+def test_placeholders_allocate_no_weight_memory(tiny_model):
     deferred = Deferred(tiny_model, "bfloat16")
     weights = list(deferred.model.parameters())
     with deferred.standing_in():
@@ -109,7 +109,7 @@ def test_while_zeros_stand_in_nothing_of_the_weights_size_is_allocated(tiny_mode
     assert [id(one) for one in deferred.model.parameters()] == [id(one) for one in weights]
 
 
-def why(folder, dtype="float32") -> str | None:
+def full_load_reason(folder, dtype="float32") -> str | None:
     with torch.device("meta"):
         return reads_whole(make_model(load_config(folder), dtype), folder)
 
@@ -121,45 +121,45 @@ def rewritten(folder, change):
 
 
 @pytest.mark.parametrize(
-    ("change", "said"),
+    ("change", "message"),
     [
         (lambda found: found, None),
         (lambda found: {**found, "model.rotary_emb.inv_freq": torch.ones(4)}, None),
-        (lambda found: {name.removeprefix("model."): one for name, one in found.items()}, "by this name"),
+        (lambda found: {name.removeprefix("model."): one for name, one in found.items()}, "under this name"),
         (lambda found: {**found, "lm_head.weight": found["model.embed_tokens.weight"].clone()}, "tied to"),
-        (lambda found: {**found, "model.norm.weight": torch.ones(31)}, "as the model has it"),
-        (lambda found: {**found, "model.norm.weight": torch.ones(32, dtype=torch.int8)}, "as the model has it"),
+        (lambda found: {**found, "model.norm.weight": torch.ones(31)}, "another shape or dtype"),
+        (lambda found: {**found, "model.norm.weight": torch.ones(32, dtype=torch.int8)}, "another shape or dtype"),
     ],
     ids=["as it is", "more", "other names", "a tied one", "another shape", "another type"],
 )
-def test_what_is_not_in_the_files_as_the_model_has_it_is_read_whole(change, said, tmp_path):
-    found = why(rewritten(tiny_model_folder(tmp_path), change))
-    assert found is None if said is None else said in found
+def test_mismatched_tensors_need_a_full_load(change, message, tmp_path):
+    found = full_load_reason(rewritten(tiny_model_folder(tmp_path), change))
+    assert found is None if message is None else message in found
 
 
-def test_models_that_are_converted_as_they_are_read_are_read_whole(tmp_path):
+def test_converted_weights_need_a_full_load(tmp_path):
     config = AutoConfig.for_model("mixtral", **SMALL, num_local_experts=2, num_experts_per_tok=1)
     AutoModelForCausalLM.from_config(config).save_pretrained(tmp_path)
-    assert "converts its weights" in why(tmp_path)
+    assert "converts its weights" in full_load_reason(tmp_path)
     with pytest.raises(ArtifactError, match="converts its weights"):
         Deferred(tmp_path, "float32")
 
 
-def test_buffers_that_are_in_the_files_are_read_whole(tiny_model):
+def test_persistent_buffers_need_a_full_load(tiny_model):
     with torch.device("meta"):
         model = make_model(load_config(tiny_model), "float32")
     model.register_buffer("counts", torch.zeros(1))
-    assert reads_whole(model, tiny_model) == "`counts` is read as well and no weight"
+    assert reads_whole(model, tiny_model) == "`counts` is a persistent buffer"
 
 
-def test_files_that_say_nothing_of_single_weights(tmp_path):
+def test_unreadable_headers_need_a_full_load(tmp_path):
     folder = tiny_model_folder(tmp_path)
     path = folder / "model.safetensors"
     whole = path.read_bytes()
     deferred = Deferred(folder, "float32")
     path.write_bytes(whole[: len(whole) // 2])
-    assert "say nothing of single weights" in why(folder)
+    assert "headers cannot be read" in full_load_reason(folder)
     with pytest.raises(ArtifactError, match="cannot be loaded"):
         deferred.fill(deferred.model, "cpu")
     path.unlink()
-    assert "say nothing of single weights" in why(folder)
+    assert "headers cannot be read" in full_load_reason(folder)

@@ -1,4 +1,4 @@
-"""Models of the Hub: one commit, only the weights that are loaded, and what a refusal tells."""
+"""Hub models: one commit, only the loaded weights, and error messages."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def hub(monkeypatch, tmp_path):
 
 @pytest.fixture
 def published(hub, tiny_model, tmp_path):
-    """As Mistral's repositories are: with other copies of the weights."""
+    """Like Mistral's repositories: with alternative copies of the weights."""
     folder = shutil.copytree(tiny_model, tmp_path / "published")
     other = tiny_model_folder(tmp_path / "other", seed=1) / "model.safetensors"
     shutil.copy(other, folder / "consolidated.safetensors")
@@ -33,7 +33,7 @@ def published(hub, tiny_model, tmp_path):
     return folder
 
 
-def test_one_copy_of_the_weights_is_downloaded_and_the_digest_is_that_of_all(hub, published, capsys):
+def test_one_copy_of_the_weights_is_downloaded_and_the_digest_covers_all(hub, published, capsys):
     found = find_model("acme/tiny")
     assert [one.name for one in found.folder.rglob("*.safetensors")] == ["model.safetensors"]
     assert found.revision == hub.repos["acme/tiny"].sha and found.digest == find_model(str(published)).digest
@@ -41,14 +41,14 @@ def test_one_copy_of_the_weights_is_downloaded_and_the_digest_is_that_of_all(hub
     assert find_model("acme/tiny") == found and capsys.readouterr().err == ""
 
 
-def test_a_gated_model_says_to_log_in(hub, published):
+def test_gated_model_asks_to_log_in(hub, published):
     hub.gated.add("acme/tiny")
     with pytest.raises(ArtifactError, match=r"is gated(.|\n)*hf auth login"):
         find_model("acme/tiny")
 
 
 @pytest.mark.parametrize("num_refusals", [2, 99])
-def test_a_rate_limit_is_waited_out_as_the_hub_says(published, monkeypatch, num_refusals):
+def test_rate_limit_is_retried_after_the_requested_delay(published, monkeypatch, num_refusals):
     waits, download = [], hub_models.snapshot_download
 
     def limited(*arguments, **named):
@@ -68,7 +68,7 @@ def test_a_rate_limit_is_waited_out_as_the_hub_says(published, monkeypatch, num_
 
 
 @pytest.mark.parametrize(("config", "kind"), [(T5Config, "an encoder-decoder model"), (BertConfig, "an encoder")])
-def test_a_model_that_is_no_decoder_gets_one_sentence(tmp_path, config, kind):
+def test_non_decoder_model_is_rejected(tmp_path, config, kind):
     folder = tmp_path / "models--acme--other" / "snapshots" / "commit"
     config().save_pretrained(folder)
     with pytest.raises(ArtifactError, match=f"model `acme/other`: is {kind} .*decoder-only causal language models"):

@@ -1,4 +1,4 @@
-"""Where nothing follows the head the loss is taken chunk by chunk; else from the architecture's own logits."""
+"""The loss is chunked if nothing follows the head; otherwise it is computed from the architecture's own logits."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def made(make):
 
 
 @pytest.mark.parametrize("make", [*PLAIN.values(), *MORE.values()], ids=[*PLAIN, *MORE])
-def test_the_loss_is_that_of_the_models_own_logits(make):
+def test_loss_matches_the_models_own_logits(make):
     model = made(make)
     logits = model(**INPUTS).logits[:, :-1][LABELS[:, 1:] != IGNORED]
     targets = LABELS[:, 1:][LABELS[:, 1:] != IGNORED]
@@ -101,7 +101,7 @@ def test_the_loss_is_that_of_the_models_own_logits(make):
 
 
 @pytest.mark.parametrize("make", PLAIN.values(), ids=PLAIN)
-def test_a_head_with_nothing_after_it_is_known_even_without_weights(make):
+def test_linear_head_is_detected_without_weights(make):
     model = made(make)
     assert plain_head(model) is model.get_output_embeddings()
     with torch.device("meta"):
@@ -109,11 +109,11 @@ def test_a_head_with_nothing_after_it_is_known_even_without_weights(make):
 
 
 @pytest.mark.parametrize("make", MORE.values(), ids=MORE)
-def test_a_head_with_something_after_it_is_left_alone(make):
+def test_head_with_post_processing_is_not_linear(make):
     assert plain_head(made(make)) is None
 
 
-def test_asking_leaves_the_model_as_it_was():
+def test_detection_leaves_the_model_unchanged():
     model = made(PLAIN["llama"])
     before, want = dict(model.named_modules()), model(**INPUTS).logits
     plain_head(model)
@@ -122,7 +122,7 @@ def test_asking_leaves_the_model_as_it_was():
     assert torch.equal(model(**INPUTS).logits, want)
 
 
-def test_an_adapter_on_the_head_keeps_the_models_own_logits():
+def test_adapted_head_uses_the_models_own_logits():
     inner, head = ("q_proj", "v_proj"), ("q_proj", "lm_head")
     model = made(PLAIN["llama"])
     assert plain_head(Lora(target_modules=inner).attach(model, seed=0)) is model.get_output_embeddings()

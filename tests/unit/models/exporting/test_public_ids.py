@@ -1,4 +1,4 @@
-"""What is published names models as everybody can find them, and no folder of this machine."""
+"""Published model cards use public names, never local paths."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ MODELS = {
 
 
 @pytest.mark.parametrize(("source", "public"), MODELS.items())
-def test_a_model_is_called_what_others_call_it(source, public):
+def test_model_gets_its_public_name(source, public):
     found = public_model(source, Artifacts(open_store()))
     assert (found.id, found.source) == public
 
 
-def test_a_folder_that_looks_like_an_id_is_none(tmp_path, monkeypatch):
+def test_folder_that_looks_like_a_hub_id_is_not_public(tmp_path, monkeypatch):
     (tmp_path / "our" / "model").mkdir(parents=True)
     monkeypatch.chdir(tmp_path)
     assert public_model("our/model", Artifacts(open_store())).id is None
@@ -46,5 +46,5 @@ def test_a_folder_that_looks_like_an_id_is_none(tmp_path, monkeypatch):
         (r"C:\Users\me\rows.csv", "rows.csv"),
     ],
 )
-def test_data_is_called_by_its_name_alone(source, name):
+def test_data_source_is_named_without_its_path(source, name):
     assert data_name(source) == name

@@ -13,14 +13,14 @@ from lmray.storage.store import open_store
 
 
 @pytest.fixture
-def kept():
-    """The artifacts of the test's store."""
+def artifacts():
+    """The test's model registry."""
     return Artifacts(open_store())
 
 
 @pytest.fixture
 def trained(tiny_model, tmp_path):
-    """Saves an adapter as a script with plain PEFT does, with weights that show; gives its folder."""
+    """Saves a nonzero adapter as a stock PEFT script does, and returns its folder."""
 
     def save(config=None, folder="made", *, tokens=None, **how):
         base = AutoModelForCausalLM.from_pretrained(tiny_model)
@@ -37,10 +37,10 @@ def trained(tiny_model, tmp_path):
 
 
 @pytest.fixture
-def adding(kept):
+def adding(artifacts):
     """Adds a folder as `lmray artifacts add` does."""
 
     def run(source, name="outside", **more):
-        return add(kept, Asked(str(source), name, **more), check_served=read_adapter_folder)
+        return add(artifacts, Asked(str(source), name, **more), check_served=read_adapter_folder)
 
     return run

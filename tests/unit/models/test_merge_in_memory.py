@@ -1,4 +1,4 @@
-"""A merged model is the attached one, also where embedding and head are one weight and change apart."""
+"""A merged model matches the unmerged one, even if an adapter changes tied embeddings differently."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def logits(model) -> torch.Tensor:
 
 
 def adapter_of(model_folder, folder, **config) -> torch.Tensor:
-    """Saves an adapter that changes much into `folder`; the logits it gives."""
+    """Saves a strongly nonzero adapter into `folder`, and returns its logits."""
     base = AutoModelForCausalLM.from_pretrained(model_folder)
     model = get_peft_model(base, LoraConfig(r=4, task_type="CAUSAL_LM", **config))
     with torch.no_grad():
@@ -46,7 +46,7 @@ def adapter_of(model_folder, folder, **config) -> torch.Tensor:
 
 
 @pytest.mark.parametrize(("config", "tied"), ADAPTERS.values(), ids=ADAPTERS)
-def test_a_merged_model_is_the_attached_one(tiny_model, tmp_path, config, tied):
+def test_merged_model_matches_attached_adapter(tiny_model, tmp_path, config, tied):
     expected = adapter_of(tiny_model, tmp_path / "adapter", **config)
     write_merged(tiny_model, tmp_path / "adapter", tmp_path / "whole")
     whole = AutoModelForCausalLM.from_pretrained(tmp_path / "whole")
@@ -55,7 +55,7 @@ def test_a_merged_model_is_the_attached_one(tiny_model, tmp_path, config, tied):
     assert (whole.lm_head.weight is whole.model.embed_tokens.weight) is tied
 
 
-def test_a_gguf_file_holds_the_head_that_came_apart(tiny_model, tmp_path):
+def test_gguf_file_contains_the_untied_head(tiny_model, tmp_path):
     expected = adapter_of(tiny_model, tmp_path / "adapter", target_modules=ENDS)
     write_merged(tiny_model, tmp_path / "adapter", tmp_path / "whole")
     write_gguf(tmp_path / "whole", tmp_path / "whole.gguf", type="f32", name="whole")
@@ -63,15 +63,15 @@ def test_a_gguf_file_holds_the_head_that_came_apart(tiny_model, tmp_path):
     torch.testing.assert_close(logits(read), expected, rtol=1e-4, atol=1e-4)
 
 
-def test_a_merge_that_gives_other_answers_is_refused(tiny_model, tmp_path, monkeypatch):
+def test_merge_that_changes_logits_is_rejected(tiny_model, tmp_path, monkeypatch):
     adapter_of(tiny_model, tmp_path / "adapter", target_modules=ENDS)
     monkeypatch.setattr(module, "_untie", lambda model: None)
-    with pytest.raises(ArtifactError, match=r"cannot be merged: its logits are .*% off"):
+    with pytest.raises(ArtifactError, match=r"cannot be merged: its logits differ by .*%"):
         write_merged(tiny_model, tmp_path / "adapter", tmp_path / "whole")
     assert not (tmp_path / "whole").exists()
 
 
-def test_what_peft_leaves_unmerged_is_noticed(tiny_model, tmp_path):
+def test_layers_that_peft_leaves_unmerged_are_detected(tiny_model, tmp_path):
     adapter_of(tiny_model, tmp_path / "adapter", target_modules=["lm_head"], trainable_token_indices=[3])
     PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(tiny_model), tmp_path / "adapter")
     with pytest.raises(ArtifactError, match="cannot be merged"):

@@ -18,7 +18,7 @@ def resources(**tree) -> Resources:
     return decode(Resources, Document("job.yaml", tree))
 
 
-def test_a_number_stays_a_number_and_a_range_a_range():
+def test_workers_serialize_as_written():
     for written, text in ((2, "2"), ({"min": 1, "max": 4, "resize_interval_s": 5.0}, "1 to 4")):
         asked = resources(workers=written)
         assert str(asked.workers) == text and dump(asked)["workers"] == written
@@ -28,7 +28,7 @@ def test_a_number_stays_a_number_and_a_range_a_range():
     assert dump(resources(workers=kept))["workers"] == kept, "nothing that was written is lost"
 
 
-def test_only_a_range_is_elastic_and_takes_what_there_is_room_for():
+def test_only_a_range_is_elastic_and_clamps_to_capacity():
     fixed, one_to_four = resources(workers=2).workers, resources(workers={"min": 1, "max": 4}).workers
     assert not fixed.elastic and one_to_four.elastic and one_to_four.resize_interval_s == 60
     assert [fixed.within(room) for room in (0, 2, 9)] == [2, 2, 2]
@@ -36,12 +36,12 @@ def test_only_a_range_is_elastic_and_takes_what_there_is_room_for():
 
 
 @pytest.mark.parametrize(
-    ("written", "where", "said"),
+    ("written", "where", "message"),
     [
-        (0, "resources.workers:", "0 is no number of workers"),
+        (0, "resources.workers:", "0 is not a number of workers"),
         (True, "resources.workers:", "{min: 1, max: 4}"),
-        ("two", "resources.workers:", "'two' is no number of workers"),
-        (1.5, "resources.workers:", "1.5 is no number of workers"),
+        ("two", "resources.workers:", "'two' is not a number of workers"),
+        (1.5, "resources.workers:", "1.5 is not a number of workers"),
         ({"min": 0, "max": 2}, "resources.workers.min:", "greater than or equal to 1"),
         ({"min": 3, "max": 2}, "resources.workers:", "`min` 3 is above `max` 2"),
         ({"min": 1}, "resources.workers.max:", "is missing"),
@@ -49,19 +49,19 @@ def test_only_a_range_is_elastic_and_takes_what_there_is_room_for():
         ({"min": 1, "most": 2}, "resources.workers.most:", "allowed: min, max, resize_interval_s"),
     ],
 )
-def test_what_is_no_number_of_workers_is_named(written, where, said):
+def test_invalid_workers_are_rejected(written, where, message):
     with pytest.raises(ConfigError) as caught:
         decode(_Job, Document("job.yaml", {"resources": {"workers": written}}))
-    assert where in str(caught.value) and said in str(caught.value)
+    assert where in str(caught.value) and message in str(caught.value)
 
 
 class _Job(Config):
-    """A config with the section, so that problems carry its whole path."""
+    """A config with the section, so that errors carry its full path."""
 
     resources: Resources
 
 
-def test_a_worker_may_share_a_gpu_with_other_runs_and_not_with_its_own():
+def test_fractional_gpu_needs_a_single_worker():
     half = resources(gpus_per_worker=0.5)
     assert (
         dump(half)["gpus_per_worker"] == half.gpu_share == 0.5
@@ -73,34 +73,34 @@ def test_a_worker_may_share_a_gpu_with_other_runs_and_not_with_its_own():
     assert worker_memory((one,), workers=1, on_gpu=True, share=0.5) == 40 * GIB
     with pytest.raises(ConfigError, match="cannot share GPUs with each other"):
         resources(workers={"min": 1, "max": 2}, gpus_per_worker=0.5)
-    with pytest.raises(ConfigError, match="a whole number, or a share below 1"):
+    with pytest.raises(ConfigError, match="a whole number, or a fraction below 1"):
         resources(gpus_per_worker=1.5)
 
 
-def test_endpoints_take_whole_gpus():
+def test_endpoints_need_whole_gpus():
     tree = {"kind": "serve", "name": "s", "model": {"source": "m"}, "engine": "native"}
-    with pytest.raises(ConfigError, match="its engine takes whole GPUs"):
+    with pytest.raises(ConfigError, match="whole GPUs"):
         decode_job(Document("x", tree | {"resources": {"gpus_per_worker": 0.5}}))
 
 
-def test_the_schema_for_editors_takes_both():
+def test_json_schema_accepts_number_and_range():
     schema = Draft202012Validator(Resources.model_json_schema())
     assert schema.is_valid({"workers": 2}) and schema.is_valid({"workers": {"min": 1, "max": 4}})
     assert not schema.is_valid({"workers": "two"}) and not schema.is_valid({"workers": {"min": 1, "most": 4}})
 
 
-def test_an_elastic_range_that_no_cluster_can_meet_is_refused_with_what_there_is():
+def test_unsatisfiable_elastic_range_is_rejected_with_the_capacity():
     asked = resources(workers={"min": 3, "max": 8}).workers
     check_room((FOUR,), workers=asked, cpus=1, gpus=0)
     with pytest.raises(CapacityError) as caught:
         check_room((FOUR,), workers=asked, cpus=2, gpus=0)
-    assert "at least 3 worker(s) with 2 core(s)" in str(caught.value) and "room for 2" in str(caught.value)
+    assert "at least 3 worker(s) with 2 core(s)" in str(caught.value) and "capacity for 2" in str(caught.value)
     assert "4 cores and 0 GPUs on 1 machine(s)" in str(caught.value)
     assert "lower `resources.workers.min` to 2" in str(caught.value)
 
 
-def test_gpus_that_nothing_computes_on_are_told():
-    """As where a newcomer asks for one worker with all eight of a machine."""
+def test_idle_gpus_are_reported():
+    """As when a newcomer requests one worker with all eight GPUs of a machine."""
     assert "one of its 8 GPUs" in str(resources(gpus_per_worker=8).idle_gpus(shared=False))
     assert resources(gpus_per_worker=8).idle_gpus(shared=True) is None
     assert resources(workers=8, gpus_per_worker=1).idle_gpus(shared=False) is None
@@ -114,12 +114,12 @@ def test_gpus_that_nothing_computes_on_are_told():
         ({"label_selector": {"zone": "a or b"}}, r"`a or b` is not a condition on label `zone`(?s:.*)in\(a,b\)"),
     ],
 )
-def test_hardware_that_ray_could_not_select_is_refused(asked, found):
+def test_invalid_node_selectors_are_rejected(asked, found):
     with pytest.raises(ConfigError, match=found):
         resources(**asked)
 
 
-def test_workers_need_their_memory_on_one_machine():
+def test_worker_memory_must_fit_on_one_machine():
     asked = resources(workers=2, memory_per_worker_gib=0.6 * FOUR.memory_bytes / 2**30)
-    with pytest.raises(CapacityError, match=r"memory_per_worker_gib: 2 worker.* room for 1"):
+    with pytest.raises(CapacityError, match=r"memory_per_worker_gib: 2 worker.* capacity for 1"):
         check_room((FOUR,), workers=asked.workers, cpus=1, gpus=0, memory_bytes=asked.memory_bytes)

@@ -13,7 +13,7 @@ from transformers import LlamaConfig, MistralConfig, Qwen2Config
 
 from lmray.errors import ArtifactError
 from lmray.models.loading.source import find_model
-from tests.unit.models.test_gguf_writer import COMMON, logits, written
+from tests.unit.models.exporting.test_gguf_writer import COMMON, logits, written
 
 LLAMA3_ROPE = {
     "rope_type": "llama3",
@@ -25,7 +25,7 @@ LLAMA3_ROPE = {
 }
 
 
-def test_scaled_positions_are_told(tmp_path: Path):
+def test_llama3_scaling_is_written_as_frequency_divisors(tmp_path: Path):
     config = LlamaConfig(**{**COMMON, "hidden_size": 128}, rope_parameters=LLAMA3_ROPE)
     folder, file = written(tmp_path, config)
     (factors,) = [one.data for one in GGUFReader(file).tensors if one.name == "rope_freqs.weight"]
@@ -36,7 +36,7 @@ def test_scaled_positions_are_told(tmp_path: Path):
     )
 
 
-def test_positions_that_are_all_slowed_alike_are_told_in_keys(tmp_path: Path):
+def test_uniform_scaling_is_written_as_metadata(tmp_path: Path):
     linear = LlamaConfig(**COMMON, rope_parameters={"rope_type": "linear", "rope_theta": 1e4, "factor": 3.0})
     _, file = written(tmp_path, linear)
     fields = GGUFReader(file).fields
@@ -44,7 +44,7 @@ def test_positions_that_are_all_slowed_alike_are_told_in_keys(tmp_path: Path):
     assert fields["llama.rope.scaling.factor"].contents() == 3.0
 
 
-def test_the_context_of_a_window_is_the_window(tmp_path: Path):
+def test_sliding_window_limits_the_context_length(tmp_path: Path):
     _, file = written(tmp_path, MistralConfig(**COMMON, sliding_window=32))
     assert GGUFReader(file).fields["llama.context_length"].contents() == 32
 
@@ -62,7 +62,7 @@ YARN = {"rope_type": "yarn", "rope_theta": 1e4, "factor": 2.0, "original_max_pos
         {"rope_type": "linear", "rope_theta": 1e4, "factor": 3.0},
     ],
 )
-def test_scaled_positions_are_read_back(tmp_path: Path, rope):
+def test_rope_scaling_round_trip(tmp_path: Path, rope):
     _, file = written(tmp_path, LlamaConfig(**{**COMMON, "hidden_size": 128}, rope_parameters=dict(rope)))
     config = json.loads((find_model(str(file)).folder / "config.json").read_text(encoding="utf-8"))
     numbers = {key: pytest.approx(one, rel=1e-3) for key, one in rope.items() if key != "rope_type"}
@@ -77,6 +77,6 @@ def test_scaled_positions_are_read_back(tmp_path: Path, rope):
         (Qwen2Config, LLAMA3_ROPE),
     ],
 )
-def test_positions_that_gguf_does_not_say_are_refused(tmp_path: Path, config, rope):
-    with pytest.raises(ArtifactError, match=rf"scaled by `{rope['rope_type']}`.*, which cannot be written as GGUF"):
+def test_unsupported_rope_scaling_is_rejected(tmp_path: Path, config, rope):
+    with pytest.raises(ArtifactError, match=rf"RoPE scaling `{rope['rope_type']}`.*, which cannot be written as GGUF"):
         written(tmp_path, config(**COMMON, rope_parameters=dict(rope)))

@@ -45,7 +45,7 @@ def sharded(tiny_model, tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def digest(sharded):
-    """As stored runs and artifacts have it."""
+    """The digest as stored runs and artifacts have it."""
     return sha256_json([sha256_file(one) for one in sorted(sharded.glob("*.safetensors"))])
 
 
@@ -68,7 +68,7 @@ def list_shards(folder):
     return sorted(one.name for one in folder.glob("*.safetensors"))
 
 
-def test_a_plan_needs_no_weights_and_its_run_hashes_none(hub, sharded, hashed, digest, tmp_path):
+def test_plan_downloads_no_weights_and_run_hashes_none(hub, sharded, hashed, digest, tmp_path):
     job = tiny_job(Path(REPO), write_jsonl(tmp_path / "rows.jsonl", tiny_rows()), tmp_path, train__max_steps=1)
     plan = make_plan(job)
     assert hub.downloads == [] and plan.model["digest"] == digest
@@ -77,12 +77,12 @@ def test_a_plan_needs_no_weights_and_its_run_hashes_none(hub, sharded, hashed, d
     assert make_plan(job).run_key == plan.run_key and hashed == []
 
 
-def test_headers_from_the_hub_tell_what_the_files_would(hub, sharded):
+def test_remote_headers_match_the_files(hub, sharded):
     folder = find_model(REPO, weights=False).folder
     assert read_shape(folder) == read_shape(sharded) and read_shape(folder).reads_whole is None
     config = json.loads((sharded / "config.json").read_text()) | {"intermediate_size": 48}
     hub.put(REPO, hub.repos[REPO].files | {"config.json": json.dumps(config).encode()})
-    with pytest.raises(ArtifactError, match=r"config\.json asks for"):
+    with pytest.raises(ArtifactError, match=r"config\.json needs"):
         read_shape(find_model(REPO, weights=False).folder)
     assert hub.downloads == []
     hub.put(REPO, {one.name: one.read_bytes() for one in sharded.iterdir()})
@@ -90,7 +90,7 @@ def test_headers_from_the_hub_tell_what_the_files_would(hub, sharded):
     assert sorted(hub.downloads) == list_shards(sharded)
 
 
-def test_head_and_gateway_of_an_endpoint_need_no_weights_and_a_replica_gets_them(hub, sharded, hashed, tmp_path):
+def test_only_replicas_of_an_endpoint_download_weights(hub, sharded, hashed, tmp_path):
     model = {"source": REPO, "chat_template": "chatml"}
     tree = {"kind": "serve", "name": "e", "model": model, "storage": str(tmp_path), "engine": {"name": "native"}}
     tree["engine"]["max_length"] = 64
@@ -110,18 +110,18 @@ def test_new_tokens_need_only_the_shard_with_the_embedding(hub, sharded):
     assert all(torch.equal(loaded[name], tensor) for name, tensor in expected.items())
 
 
-def test_behind_a_mirror_without_metadata_each_file_is_hashed_once(hub, sharded, hashed, digest):
+def test_mirror_without_metadata_hashes_each_file_once(hub, sharded, hashed, digest):
     hub.has_metadata = False
     assert [find_model(REPO, weights=False).digest for _ in range(2)] == [digest, digest]
     assert sorted(hashed) == sorted(hub.downloads) == list_shards(sharded)
 
 
-def test_behind_a_mirror_without_ranges_shapes_come_from_the_files(hub, sharded):
+def test_mirror_without_range_requests_reads_shapes_from_files(hub, sharded):
     hub.has_ranges = False
     assert read_shape(find_model(REPO, weights=False).folder) == read_shape(sharded)
 
 
-def test_offline_the_names_of_the_blobs_give_the_digest(hub, hashed, digest, tmp_path, monkeypatch):
+def test_offline_digest_comes_from_blob_names(hub, hashed, digest, tmp_path, monkeypatch):
     find_model(REPO)
     shutil.rmtree(tmp_path / "cache")  # a new pod, which shares only HF_HOME
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
@@ -131,13 +131,13 @@ def test_offline_the_names_of_the_blobs_give_the_digest(hub, hashed, digest, tmp
 def test_offline_missing_weights_are_reported_by_planning_and_by_loading(hub, monkeypatch):
     found = find_model(REPO, weights=False)
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
-    with pytest.raises(ArtifactError, match="cannot be had from the Hub"):
+    with pytest.raises(ArtifactError, match="cannot be downloaded from the Hub"):
         find_model(REPO, weights=False)
     with pytest.raises(ArtifactError, match=f"cannot be downloaded(.|\n)*hf download {REPO} --revision"):
         load_model(found.folder, "float32")
 
 
-def test_a_file_that_replaced_a_blob_is_hashed(hub, sharded, hashed, digest):
+def test_file_that_replaced_a_blob_is_hashed(hub, sharded, hashed, digest):
     path = find_model(REPO).folder / list_shards(sharded)[0]
     content = path.read_bytes()
     path.unlink()
@@ -145,7 +145,7 @@ def test_a_file_that_replaced_a_blob_is_hashed(hub, sharded, hashed, digest):
     assert find_model(REPO).digest != digest and hashed == [path.name]
 
 
-def test_a_download_that_cannot_fit_is_refused_before_it_begins(hub, monkeypatch):
+def test_download_that_exceeds_the_disk_is_rejected_early(hub, monkeypatch):
     find_model(REPO, weights=False)
     monkeypatch.setattr(disk.shutil, "disk_usage", lambda path: SimpleNamespace(total=10**9, free=1000))
     with pytest.raises(CapacityError, match=r"for the model's download(.|\n)*HF_HOME"):
@@ -153,6 +153,6 @@ def test_a_download_that_cannot_fit_is_refused_before_it_begins(hub, monkeypatch
     assert hub.downloads == []
 
 
-def test_a_model_of_the_store_is_not_hashed_again_after_its_checkout(sharded, hashed, digest, tmp_path):
+def test_registered_model_is_not_rehashed_after_checkout(sharded, hashed, digest, tmp_path):
     Artifacts(open_store(str(tmp_path))).keep("own", sharded, kind="model", base={}, run_key="")
     assert find_model("artifact:own", storage=str(tmp_path)).digest == digest and hashed == []

@@ -1,4 +1,4 @@
-"""An export tells how far it is, of whatever the libraries do for it."""
+"""An export reports the progress of each phase that the libraries run for it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from lmray.testing.tiny import tiny_adapter_folder
 
 
 @pytest.fixture
-def kept(tiny_model, tmp_path):
+def artifacts(tiny_model, tmp_path):
     artifacts = Artifacts(open_store(str(tmp_path / "store")))
     model = find_model(str(tiny_model))
     base = {"source": model.source, "digest": model.digest}
@@ -27,9 +27,9 @@ def kept(tiny_model, tmp_path):
         ("peft", ["writing MiB"]),
     ],
 )
-def test_every_part_of_an_export_is_told_to_its_end(kept, tmp_path, format, told):
+def test_each_export_phase_reports_to_completion(artifacts, tmp_path, format, told):
     seen: list[tuple[str, int, int]] = []
-    export(*kept, tmp_path / "out", format, progress=lambda *one: seen.append(one))
+    export(*artifacts, tmp_path / "out", format, progress=lambda *one: seen.append(one))
     ended = list(dict.fromkeys(what for what, done, total in seen if done == total))
     assert ended == told
     assert all(0 <= done <= total and total > 0 for _, done, total in seen)

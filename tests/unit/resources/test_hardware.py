@@ -12,7 +12,7 @@ import pytest
 from lmray.resources.hardware import keep_few_products, measure_flops, release_heap, this_machine
 
 
-def test_a_containers_limit_is_the_memory_there_is(tmp_path):
+def test_container_limit_caps_memory(tmp_path):
     (tmp_path / "limit").write_text("1048576\n")
     (tmp_path / "none").write_text("max\n")
     limits = [str(tmp_path / name) for name in ("limit", "none", "missing")]
@@ -21,15 +21,15 @@ def test_a_containers_limit_is_the_memory_there_is(tmp_path):
     assert this_machine(()).cpus >= 1
 
 
-def test_speed_is_measured_in_operations_a_second():
+def test_speed_is_measured_in_flops():
     assert measure_flops("float32", seconds=0.01, size=64) > 1e5
 
 
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc keeps freed memory so")
-def test_released_memory_is_the_systems_again():
+def test_release_heap_returns_memory_to_the_system():
     process = psutil.Process()
     blocks = [bytearray(64 * 1024) for _ in range(4096)]  # small enough for the heap: 256 MiB
-    kept = blocks[-1]  # the heap's end stays in use, so nothing below it is given back by itself
+    kept = blocks[-1]  # the top of the heap stays in use, so nothing below it is trimmed automatically
     held = process.memory_info().rss
     del blocks
     release_heap()
@@ -59,13 +59,13 @@ print(beside - before, facts().hblkhd - beside >= size)
 
 
 @pytest.mark.skipif(not hasattr(ctypes.CDLL(None), "mallinfo2"), reason="only glibc from 2.33 on says what is mapped")
-def test_large_blocks_are_mapped_on_their_own_whatever_was_freed_before():
-    # in a process of its own: a hole that other tests left on the heap would be used first
+def test_large_blocks_are_mmapped_whatever_was_freed_before():
+    # in its own process: free blocks that other tests left on the heap would be used first
     done = subprocess.run([sys.executable, "-c", MAPPED_BLOCKS], capture_output=True, text=True, timeout=120)
     assert done.stdout.split() == ["0", "True"], done.stderr
 
 
-def test_few_products_are_kept_unless_the_user_says_otherwise(monkeypatch):
+def test_onednn_cache_is_limited_unless_the_user_set_it(monkeypatch):
     monkeypatch.delenv("ONEDNN_PRIMITIVE_CACHE_CAPACITY", raising=False)
     keep_few_products()
     assert int(os.environ["ONEDNN_PRIMITIVE_CACHE_CAPACITY"]) < 1024
