@@ -1,1 +1,1 @@
-"""What is trained of a model: one file an adapter, over the `peft` library."""
+"""Adapters decide which weights are trained: LoRA and other PEFT methods, or full fine-tuning. One file each."""

@@ -1,8 +1,8 @@
-"""LoftQ: LoRA's A and B start from the best approximation of low rank to what quantising took from each weight.
+"""LoftQ initialization: LoRA's A and B start as the best low-rank approximation of each weight's quantization error.
 
 Li et al., "LoftQ: LoRA-Fine-Tuning-Aware Quantization for Large Language Models", arXiv 2310.08659, algorithm 1.
-Differs from the paper in: one iteration, T = 1, so that the quantised weights are those of every other job on this
-model; the factors are divided by the scale that LoRA multiplies their product with.
+Differs from the paper in: one iteration (T = 1), so the quantized weights match those of every other job on this model;
+the factors are divided by LoRA's scaling factor.
 
 Shapes: E outputs, I inputs, r rank.
 """
@@ -23,28 +23,28 @@ from lmray.models.loading.sharded_load import open_weights
 
 @torch.no_grad()
 def start_from_residuals(adapted: Any) -> None:
-    """Sets A and B beside every 4-bit weight W of `adapted`, so that (alpha / r) B A is the nearest matrix of rank r to
-    W - NF4(W). W is read from the folder that the model was loaded from, one weight at a time. Layers that are not
-    quantised keep the factors they have. Raises ConfigError where none is quantised."""
+    """Sets A and B of every 4-bit weight W so that (alpha / r) B A is the best rank-r approximation of W - NF4(W). W is
+    read from the model folder, one weight at a time. Unquantized layers are left unchanged. Raises ConfigError if no
+    layer is quantized."""
     base = adapted.get_base_model()
     files = open_weights(Path(base.name_or_path))
-    layers = {name: one for name, one in base.named_modules() if isinstance(one, LoraLayer)}
-    quantised = {name: one for name, one in layers.items() if hasattr(one.get_base_layer().weight, "quant_state")}
-    if not quantised:
-        found = "`loftq` starts from what NF4 takes from the weights, and none is in 4 bits"
-        raise ConfigError("adapter.init_lora_weights", found, hint="`init_lora_weights: true` starts beside any weight")
-    for name, layer in quantised.items():
+    layers = {name: module for name, module in base.named_modules() if isinstance(module, LoraLayer)}
+    quantized = {name: lora for name, lora in layers.items() if hasattr(lora.get_base_layer().weight, "quant_state")}
+    if not quantized:
+        found = "`loftq` initializes from the NF4 quantization error, but no weight is in 4 bits"
+        raise ConfigError("adapter.init_lora_weights", found, hint="`init_lora_weights: true` works with any weights")
+    for name, layer in quantized.items():
         weight: Any = layer.get_base_layer().weight
         original_EI = files[f"{name}.weight"].get_tensor(f"{name}.weight").to(weight.device, torch.float32)
-        _approximate(layer, original_EI - dequantize_bnb_weight(weight).float())
+        _set_factors_from_svd(layer, original_EI - dequantize_bnb_weight(weight).float())
 
 
-def _approximate(layer: Any, residual_EI: torch.Tensor) -> None:
-    """Sets A and B of `layer` to the largest singular values of `residual_EI`, their roots on either side; ranks beyond
-    the smaller of its sides stay as they are, their update zero."""
+def _set_factors_from_svd(layer: Any, residual_EI: torch.Tensor) -> None:
+    """Sets A and B from the truncated SVD of `residual_EI`, each taking the square root of the singular values. Ranks
+    beyond the matrix's smaller dimension are left unchanged and contribute zero."""
     a_rI, b_Er = layer.lora_A[HANDLE].weight, layer.lora_B[HANDLE].weight
     left, values, right = torch.linalg.svd(residual_EI, full_matrices=False)
-    kept = min(len(a_rI), len(values))
-    roots = (values[:kept] / layer.scaling[HANDLE]).sqrt()
-    a_rI[:kept] = roots[:, None] * right[:kept]
-    b_Er[:, :kept] = left[:, :kept] * roots
+    rank = min(len(a_rI), len(values))
+    roots = (values[:rank] / layer.scaling[HANDLE]).sqrt()
+    a_rI[:rank] = roots[:, None] * right[:rank]
+    b_Er[:, :rank] = left[:, :rank] * roots

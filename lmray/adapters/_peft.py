@@ -1,6 +1,6 @@
-"""What the adapters over the `peft` library share: attaching by a PEFT config, and PEFT's layout on disk.
+"""Base class of the adapters built on `peft`: attaching by a PEFT config, and saving in PEFT's format.
 
-The layout, `adapter_config.json` and `adapter_model.safetensors`, is read by plain `peft`.
+Stock `peft` reads the saved files, `adapter_config.json` and `adapter_model.safetensors`.
 """
 
 from __future__ import annotations
@@ -22,19 +22,19 @@ from lmray.storage.files import write_json
 
 CONFIG, WEIGHTS = "adapter_config.json", "adapter_model.safetensors"
 HANDLE = "default"
-"""PEFT's name for the one adapter of a model."""
+"""PEFT's name for a model's only adapter."""
 
 
 class PeftAdapter(Adapter):
-    """An adapter that is a config of PEFT."""
+    """An adapter defined by a PEFT config."""
 
     @abstractmethod
     def config(self) -> PeftConfig:
-        """The config that `peft` builds it from."""
+        """The PEFT config."""
         raise NotImplementedError
 
     def config_for(self, model: Any) -> PeftConfig:
-        """The config for `model`, where it hangs on that."""
+        """The PEFT config for `model`; overridden if it depends on the model."""
         return self.config()
 
     def attach(self, model: torch.nn.Module, *, seed: int) -> torch.nn.Module:
@@ -43,36 +43,36 @@ class PeftAdapter(Adapter):
             try:
                 adapted = get_peft_model(model, self.config_for(model))  # type: ignore[arg-type]
             except ValueError as error:
-                raise ConfigError("adapter.target_modules", str(error), hint="`all-linear` fits every model") from None
+                raise ConfigError("adapter.target_modules", str(error), hint="`all-linear` always works") from None
         keep_masters(self.trained(adapted).values())
         return adapted
 
     def save(self, model: torch.nn.Module, folder: Path, *, state: Mapping[str, torch.Tensor] | None = None) -> None:
         folder.mkdir(parents=True, exist_ok=True)
-        write_json(folder / CONFIG, _plain(self.kept_config(model)))
-        save_tensors(_apart(self.to_kept(model, self._state(model, state))), folder / WEIGHTS)
+        write_json(folder / CONFIG, _to_json(self.kept_config(model)))
+        save_tensors(_unshare(self.to_kept(model, self._state(model, state))), folder / WEIGHTS)
 
     def load(self, model: torch.nn.Module, folder: Path) -> None:
         path = folder / WEIGHTS
-        found = load_file(path)
-        check_same_shapes(path, found, self.to_kept(model, self._state(model)))
-        self._set_state(model, self.from_kept(model, found))
+        saved = load_file(path)
+        check_same_shapes(path, saved, self.to_kept(model, self._state(model)))
+        self._set_state(model, self.from_kept(model, saved))
 
     def plain_config(self) -> dict[str, Any]:
-        """`config` as `adapter_config.json` has it."""
-        found: Any = _plain(self.config().to_dict() | {"inference_mode": True})
-        return found
+        """`config` as written to `adapter_config.json`."""
+        config: Any = _to_json(self.config().to_dict() | {"inference_mode": True})
+        return config
 
     def kept_config(self, model: torch.nn.Module) -> dict[str, Any]:
-        """What `adapter_config.json` says."""
+        """The content of `adapter_config.json`."""
         return peft_config(model).to_dict() | {"inference_mode": True}
 
     def to_kept(self, model: Any, state: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-        """The weights, by PEFT's names, as they are kept: for the base as it was before this adapter was attached."""
+        """The weights to save, under PEFT's names, relative to the base model as it was before `attach`."""
         return state
 
     def from_kept(self, model: Any, state: Mapping[str, torch.Tensor]) -> Mapping[str, torch.Tensor]:
-        """The weights that `to_kept` made `state` of."""
+        """The inverse of `to_saved_state`."""
         return state
 
     def _state(self, model: Any, state: Mapping[str, torch.Tensor] | None = None) -> dict[str, torch.Tensor]:
@@ -83,26 +83,26 @@ class PeftAdapter(Adapter):
 
 
 def peft_config(model: Any) -> PeftConfig:
-    """The config that `model` was attached by."""
+    """The PEFT config attached to `model`."""
     return model.peft_config[HANDLE]
 
 
-def _apart(tensors: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-    """Copies of those that share memory, as tied embeddings do: PEFT's layout has each by its own name."""
+def _unshare(tensors: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+    """Clones tensors that share memory, such as tied embeddings: PEFT's format stores each under its own name."""
     seen: set[int] = set()
-    found = {}
+    unshared = {}
     for name, tensor in tensors.items():
-        found[name] = tensor.clone() if tensor.data_ptr() in seen else tensor
+        unshared[name] = tensor.clone() if tensor.data_ptr() in seen else tensor
         seen.add(tensor.data_ptr())
-    return found
+    return unshared
 
 
-def _plain(value):
-    """PEFT's config with sets, enums and paths as JSON types, so that equal configs give equal files."""
+def _to_json(value):
+    """Converts sets, enums and paths to JSON types, so that equal configs give equal files."""
     if isinstance(value, dict):
-        return {key: _plain(item) for key, item in value.items()}
+        return {key: _to_json(item) for key, item in value.items()}
     if isinstance(value, (set, frozenset)):
         return sorted(map(str, value))
     if isinstance(value, (list, tuple)):
-        return [_plain(item) for item in value]
+        return [_to_json(item) for item in value]
     return value if value is None or isinstance(value, (str, int, float, bool)) else getattr(value, "value", str(value))

@@ -1,4 +1,4 @@
-"""What adapters of virtual tokens share: they lie before every row, and are no weights of the model."""
+"""Base class of the prompt-learning adapters, which prepend trained virtual tokens to every sequence."""
 
 from __future__ import annotations
 
@@ -12,20 +12,21 @@ from pydantic import Field
 from lmray.adapters._peft import HANDLE, PeftAdapter
 
 KEPT = "prompt_embeddings"
-"""PEFT's name on disk."""
+"""PEFT's tensor name on disk."""
 
 
 class PromptAdapter(PeftAdapter):
-    """Learned virtual tokens before every row; the model itself stays as it is, so there is nothing to merge."""
+    """Trained virtual tokens before every sequence. The model's weights do not change, so it cannot be merged."""
 
     num_virtual_tokens: Annotated[int, Field(ge=1)] = 20
+    """Number of virtual tokens prepended to every sequence."""
 
     @property
     def virtual_tokens(self) -> int:
         return self.num_virtual_tokens
 
     def attach(self, model: torch.nn.Module, *, seed: int) -> torch.nn.Module:
-        # Rows are never packed, so their positions are those that the model counts by itself.
+        # Sequences are never packed, so the model's default positions are correct.
         warnings.filterwarnings("ignore", message="Position ids are not supported")
         return super().attach(model, seed=seed)
 

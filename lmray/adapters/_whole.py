@@ -1,7 +1,7 @@
-"""What adapters that train the model's own weights share: master weights, and whole models on disk.
+"""Base class of the adapters that train the model's own weights and save a full model.
 
-A folder holds `config.json`, `generation_config.json` and `model.safetensors` (in several parts where it is large), as
-`from_pretrained` reads them, in the type that the model was loaded in.
+The saved folder holds `config.json`, `generation_config.json` and `model.safetensors` (sharded if large), as
+`from_pretrained` reads them, in the dtype that the model was loaded in.
 """
 
 from __future__ import annotations
@@ -21,17 +21,16 @@ from lmray.models.tensors import check_same_shapes
 
 
 class WholeModel(Adapter):
-    """An adapter that changes weights of the model itself."""
+    """An adapter that trains the model's own weights."""
 
     kept: ClassVar[Literal["adapter", "model"]] = "model"
 
     master_weights: Literal["auto", "never"] = "auto"
-    """`auto`: weights of a bfloat16 model are trained in float32 and multiplied in bfloat16, so that small steps are
-    not rounded away (Micikevicius et al., arXiv 1710.03740). `never`: they are trained in the model's own type, in half
+    """Mixed precision. `auto`: a bfloat16 model keeps float32 master weights and computes in bfloat16, so that small
+    updates are not rounded away (Micikevicius et al., arXiv 1710.03740). `never`: train in the model's dtype, in half
     the memory."""
 
-    def _open(self, model: torch.nn.Module, parameters: list[torch.nn.Parameter]) -> torch.nn.Module:
-        """Lets `parameters` of `model` learn."""
+    def _unfreeze(self, model: torch.nn.Module, parameters: list[torch.nn.Parameter]) -> torch.nn.Module:
         if self.master_weights == "auto":
             keep_masters(parameters)
         for parameter in parameters:
@@ -39,35 +38,35 @@ class WholeModel(Adapter):
         return model
 
     def save(self, model: torch.nn.Module, folder: Path, *, state: Mapping[str, torch.Tensor] | None = None) -> None:
-        whole: Any = model
+        pretrained: Any = model
         dtype = compute_dtype(model)
         tied = getattr(model, "all_tied_weights_keys", {})
         tensors = {**model.state_dict(), **(state or {})}
-        tensors = {name: _rounded(tensor, dtype) for name, tensor in tensors.items() if name not in tied}
+        tensors = {name: _cast(tensor, dtype) for name, tensor in tensors.items() if name not in tied}
         with quiet():
-            whole.save_pretrained(folder, state_dict=tensors)
-            whole.config.dtype = dtype  # which saving set to that of the training weights
-            whole.config.save_pretrained(folder)
+            pretrained.save_pretrained(folder, state_dict=tensors)
+            pretrained.config.dtype = dtype  # saving set it to the master weights' dtype
+            pretrained.config.save_pretrained(folder)
 
     def load(self, model: torch.nn.Module, folder: Path) -> None:
         try:
-            found = load_model(folder, "float32").state_dict()
+            saved = load_model(folder, "float32").state_dict()
         except ArtifactError as error:
             raise CheckpointError(error.where, error.found) from None
         state = model.state_dict()
-        check_same_shapes(folder, found, state)
+        check_same_shapes(folder, saved, state)
         for name, tensor in state.items():
-            tensor.copy_(found[name])
+            tensor.copy_(saved[name])
 
 
 def decoder_layers(model: Any) -> torch.nn.ModuleList:
-    """The model's layers, from the input to the output. Raises ConfigError where they are not one list."""
+    """The decoder layers, from input to output. Raises ConfigError if they are not in one `ModuleList`."""
     count = model.config.get_text_config(decoder=True).num_hidden_layers
-    lists = [one for one in model.modules() if isinstance(one, torch.nn.ModuleList) and len(one) == count]
+    lists = [module for module in model.modules() if isinstance(module, torch.nn.ModuleList) and len(module) == count]
     if not lists:
-        raise ConfigError("adapter.name", f"{type(model).__name__} does not hold its {count} layers in one list")
+        raise ConfigError("adapter.name", f"{type(model).__name__} does not have its {count} layers in one list")
     return lists[0]
 
 
-def _rounded(tensor: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
+def _cast(tensor: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
     return tensor.detach().to("cpu", dtype if tensor.is_floating_point() else tensor.dtype)

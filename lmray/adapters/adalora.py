@@ -1,10 +1,9 @@
-"""AdaLoRA: the update is P diag(E) Q, and ranks whose singular values matter least are pruned while it is trained.
+"""AdaLoRA: the update is P diag(E) Q, and the least important singular values are pruned during training.
 
-Zhang et al., arXiv 2303.10512: the budget falls by a cubic schedule (equation 12) from `init_r` a layer to `target_r`
-on average; importance is the smoothed sensitivity times its smoothed uncertainty (equations 8 to 11); P and Q are kept
-orthogonal by a penalty (equation 4). Through the `peft` library.
-Differs from the paper in: the penalty is the mean over matrices of the norm, not the sum of squared norms, as in
-`peft`.
+Zhang et al., arXiv 2303.10512, via `peft`: the rank budget decays on a cubic schedule (equation 12) from `init_r` per
+layer to `target_r` on average; importance is the smoothed sensitivity times its smoothed uncertainty (equations 8 to
+11); a regularizer keeps P and Q orthogonal (equation 4).
+Differs from the paper in: the regularizer is the mean of the norms, not the sum of squared norms, as in `peft`.
 """
 
 from __future__ import annotations
@@ -26,47 +25,49 @@ from lmray.models.tensors import check_same_shapes
 
 Share = Annotated[float, Field(gt=0.0, lt=1.0)]
 HISTORY = ("ipt", "exp_avg_ipt", "exp_avg_unc")
-"""What PEFT's allocator remembers of every weight."""
+"""Per-weight state of PEFT's rank allocator."""
 
 
 class Adalora(PeftAdapter):
-    """Low-rank adaptation that moves its ranks to where they matter."""
+    """LoRA with adaptive rank allocation across layers."""
 
     init_r: Annotated[int, Field(ge=2)] = 12
-    """Rank of every update at first."""
+    """Initial rank of every layer."""
     target_r: Annotated[int, Field(ge=1)] = 8
-    """Rank of an update in the end, on average over the layers."""
+    """Final rank, averaged over the layers."""
     lora_alpha: Annotated[float, Field(gt=0.0)] = 16
+    """LoRA scaling factor."""
     lora_dropout: Annotated[float, Field(ge=0.0, lt=1.0)] = 0.0
+    """Dropout probability on the adapter's input."""
     target_modules: str | tuple[str, ...] = "all-linear"
-    """Names of the linear layers that get an update; `all-linear` means all but the output head."""
+    """Names of the linear layers to adapt; `all-linear` means all but the output head."""
     tinit: Annotated[int, Field(ge=0)] = 0
-    """Steps before the first rank is pruned."""
+    """Warmup steps before rank pruning starts."""
     tfinal: Annotated[int, Field(ge=0)] = 0
-    """Steps after the last rank is pruned."""
+    """Final steps, after rank pruning ends."""
     deltaT: Annotated[int, Field(ge=1)] = 1  # PEFT's name
-    """Steps from one pruning to the next."""
+    """Steps between two rank allocations."""
     beta1: Share = 0.85
-    """Of the smoothed sensitivity."""
+    """EMA coefficient of the sensitivity."""
     beta2: Share = 0.85
-    """Of the smoothed uncertainty."""
+    """EMA coefficient of the uncertainty."""
     orth_reg_weight: Annotated[float, Field(ge=0.0)] = 0.5
-    """Weight of the penalty, beside a loss a token."""
+    """Weight of the orthogonality regularizer, which is added to the per-token loss. 0: off."""
     _steps: int = PrivateAttr(1)
 
     @model_validator(mode="after")
-    def _shrinks(self):
+    def _check_ranks(self):
         if self.target_r >= self.init_r:
-            raise ValueError(f"prunes from {self.init_r} to {self.target_r}; hint: make `target_r` less than `init_r`")
+            raise ValueError(f"`target_r` is {self.target_r}; hint: make it less than `init_r`, which is {self.init_r}")
         return self
 
     def for_steps(self, steps: int) -> Adalora:
         if self.tinit + self.tfinal >= steps:
-            found = f"`tinit` {self.tinit} and `tfinal` {self.tfinal} leave none of {steps} steps to prune in"
+            found = f"`tinit` {self.tinit} and `tfinal` {self.tfinal} leave none of {steps} steps for pruning"
             raise ConfigError("adapter.tinit", found, allowed=f"together less than {steps}")
-        made = self.model_copy()
-        made._steps = steps
-        return made
+        adapter = self.model_copy()
+        adapter._steps = steps
+        return adapter
 
     def config(self) -> AdaLoraConfig:
         targets = self.target_modules if isinstance(self.target_modules, str) else list(self.target_modules)
@@ -93,9 +94,9 @@ class Adalora(PeftAdapter):
         if not self.orth_reg_weight:
             return None
         norms = []
-        for name, one in self.trained(model).items():
+        for name, weight in self.trained(model).items():
             if "lora_A" in name or "lora_B" in name:
-                gram = one @ one.T if "lora_A" in name else one.T @ one
+                gram = weight @ weight.T if "lora_A" in name else weight.T @ weight
                 norms.append(torch.linalg.matrix_norm(gram - torch.eye(len(gram), device=gram.device)))
         return self.orth_reg_weight * torch.stack(norms).mean()
 
@@ -104,7 +105,7 @@ class Adalora(PeftAdapter):
 
     def resume_state(self, model: Any) -> dict[str, torch.Tensor]:
         allocator = model.base_model.rankallocator
-        history = {f"{part}/{name}": one for part in HISTORY for name, one in getattr(allocator, part).items()}
+        history = {f"{part}/{name}": tensor for part in HISTORY for name, tensor in getattr(allocator, part).items()}
         pattern = peft_config(model).rank_pattern or {}  # type: ignore[attr-defined]
         return history | {f"rank_pattern/{name}": torch.tensor(mask) for name, mask in pattern.items()}
 
@@ -119,38 +120,38 @@ class Adalora(PeftAdapter):
         peft_config(model).rank_pattern = pattern or None  # type: ignore[attr-defined]
 
     def kept_config(self, model: torch.nn.Module) -> dict[str, Any]:
-        return super().kept_config(model) | {"rank_pattern": _pattern(model) or None}
+        return super().kept_config(model) | {"rank_pattern": _get_rank_pattern(model) or None}
 
     def to_kept(self, model: Any, state: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-        """The ranks that are left, as `peft` keeps them."""
-        return _pruned(state, _pattern(model))
+        """Only the unpruned ranks, as `peft` saves them."""
+        return _drop_pruned_ranks(state, _get_rank_pattern(model))
 
     def load(self, model: Any, folder: Path) -> None:
-        """The ranks that were pruned stay, as zeros."""
+        """Pruned ranks are restored as zeros."""
         pattern = json.loads((folder / CONFIG).read_text(encoding="utf-8"))["rank_pattern"] or {}
-        whole, found = self._state(model), load_file(folder / WEIGHTS)
-        check_same_shapes(folder / WEIGHTS, found, _pruned(whole, pattern))
-        for name, tensor in found.items():
-            if tensor.shape != whole[name].shape:
-                mask = torch.tensor(_mask(name, pattern))
-                wide = torch.zeros_like(whole[name], device="cpu")
-                wide[_ranks(name, mask)] = tensor
-                found[name] = wide
-        self._set_state(model, found)
+        full, saved = self._state(model), load_file(folder / WEIGHTS)
+        check_same_shapes(folder / WEIGHTS, saved, _drop_pruned_ranks(full, pattern))
+        for name, tensor in saved.items():
+            if tensor.shape != full[name].shape:
+                mask = torch.tensor(_get_mask(name, pattern))
+                padded = torch.zeros_like(full[name], device="cpu")
+                padded[_index_ranks(name, mask)] = tensor
+                saved[name] = padded
+        self._set_state(model, saved)
         peft_config(model).rank_pattern = pattern or None  # type: ignore[attr-defined]
 
     def _state(self, model: Any, state: Mapping[str, torch.Tensor] | None = None) -> dict[str, torch.Tensor]:
-        with _all_ranks(model):
+        with _keep_all_ranks(model):
             return super()._state(model, state)
 
     def _set_state(self, model: Any, state: Mapping[str, torch.Tensor]) -> None:
-        with _all_ranks(model):
+        with _keep_all_ranks(model):
             super()._set_state(model, state)
 
 
 @contextmanager
-def _all_ranks(model: Any) -> Iterator[None]:
-    """Within the block PEFT leaves the shapes as they are."""
+def _keep_all_ranks(model: Any) -> Iterator[None]:
+    """Stops PEFT from dropping pruned ranks within the block."""
     config: Any = peft_config(model)
     pattern, config.rank_pattern = config.rank_pattern, None
     try:
@@ -159,24 +160,24 @@ def _all_ranks(model: Any) -> Iterator[None]:
         config.rank_pattern = pattern
 
 
-def _pattern(model: torch.nn.Module) -> dict[str, list[bool]]:
-    """Of every layer which ranks are left, by PEFT's name of its singular values on disk."""
+def _get_rank_pattern(model: torch.nn.Module) -> dict[str, list[bool]]:
+    """Each layer's mask of unpruned ranks, keyed by the saved name of its singular values."""
     config: Any = peft_config(model)
     return {name.removesuffix(f".{HANDLE}"): mask for name, mask in (config.rank_pattern or {}).items()}
 
 
-def _mask(name: str, pattern: Mapping[str, list[bool]]) -> list[bool] | None:
+def _get_mask(name: str, pattern: Mapping[str, list[bool]]) -> list[bool] | None:
     return pattern.get(f"{name.removeprefix('base_model.model.').rpartition('.')[0]}.lora_E")
 
 
-def _ranks(name: str, mask: torch.Tensor) -> Any:
-    """The index of the ranks in `mask`: columns of B, rows of A and E."""
+def _index_ranks(name: str, mask: torch.Tensor) -> Any:
+    """Index that selects the ranks in `mask`: columns of B, rows of A and E."""
     return (slice(None), mask) if name.endswith("lora_B") else mask
 
 
-def _pruned(state: Mapping[str, torch.Tensor], pattern: Mapping[str, list[bool]]) -> dict[str, torch.Tensor]:
-    masks = {name: _mask(name, pattern) for name in state}
+def _drop_pruned_ranks(state: Mapping[str, torch.Tensor], pattern: Mapping[str, list[bool]]) -> dict[str, torch.Tensor]:
+    masks = {name: _get_mask(name, pattern) for name in state}
     return {
-        name: tensor if (mask := masks[name]) is None else tensor[_ranks(name, torch.tensor(mask))]
+        name: tensor if (mask := masks[name]) is None else tensor[_index_ranks(name, torch.tensor(mask))]
         for name, tensor in state.items()
     }

@@ -1,4 +1,4 @@
-"""What an adapter does: say which weights of a model are trained, give and take them, and follow the training."""
+"""The adapter interface: selects the trainable weights, saves and loads them, and hooks into the training loop."""
 
 from __future__ import annotations
 
@@ -15,101 +15,96 @@ if TYPE_CHECKING:
 
 
 class Adapter(MemberConfig):
-    """Base of `lmray/adapters/*.py`."""
+    """Base class of `lmray/adapters/*.py`."""
 
     kept: ClassVar[Literal["adapter", "model"]] = "adapter"
-    """What a saved folder holds: PEFT's layout, to be put on the base, or a whole model in Hugging Face's."""
+    """Format of a saved folder: a PEFT adapter for the base model, or a full Hugging Face model."""
 
     @abstractmethod
     def attach(self, model: torch.nn.Module, *, seed: int) -> torch.nn.Module:
-        """`model`, whose weights are all frozen, ready to be trained: what learns has `requires_grad`, and fresh
-        weights are a function of `seed`. Also for a model on the meta device, of which the plan counts the weights."""
+        """Prepares the frozen `model` for training: trainable weights get `requires_grad`, and new weights are
+        initialized from `seed`. Must also work on the meta device, where the planner counts parameters."""
         raise NotImplementedError
 
     @abstractmethod
     def save(self, model: torch.nn.Module, folder: Path, *, state: Mapping[str, torch.Tensor] | None = None) -> None:
-        """Writes what is kept into `folder`. `state`: the model's whole `state_dict` on the CPU, where it is
-        sharded."""
+        """Saves the result into `folder`. `state`: the full `state_dict` on the CPU, if the model is sharded."""
         raise NotImplementedError
 
     @abstractmethod
     def load(self, model: torch.nn.Module, folder: Path) -> None:
-        """Sets the trained weights to those in `folder`. Raises CheckpointError where names or shapes differ."""
+        """Loads the trainable weights from `folder`. Raises CheckpointError if names or shapes differ."""
         raise NotImplementedError
 
     def for_steps(self, steps: int) -> Adapter:
-        """This adapter for a run of `steps` optimizer steps. Raises ConfigError where it needs more."""
+        """This adapter for a run of `steps` optimizer steps. Raises ConfigError if it needs more."""
         return self
 
     def with_tokens(self, ids: Sequence[int]) -> Adapter:
-        """This adapter, which trains the rows of tokens `ids` in embedding and head too. Raises ConfigError where it
-        cannot."""
+        """This adapter, also training both embeddings of the tokens `ids`. Raises ConfigError if it cannot."""
         if ids:
-            found = f"`{self.name}` trains no rows of the embedding, which tokens that are new to a model need"
+            found = f"`{self.name}` does not train embedding rows, which new tokens need"
             raise ConfigError("adapter.name", found, allowed="lora, full, lisa")
         return self
 
     def with_head(self) -> Adapter:
-        """This adapter, which trains the output head whole, too. Raises ConfigError where it cannot."""
-        found = f"`{self.name}` does not train the output head, which is new"
+        """This adapter, also fully training the output head. Raises ConfigError if it cannot."""
+        found = f"`{self.name}` cannot train a new output head"
         raise ConfigError("adapter.name", found, allowed="lora, partial, full")
 
     @property
     def virtual_tokens(self) -> int:
-        """Tokens that it puts before every row: such rows cannot be packed, nor run by the native engine."""
+        """Number of virtual tokens prepended to each sequence. They rule out packing and the native engine."""
         return 0
 
     @property
     def adds_products(self) -> bool:
-        """Whether all that it does is to add products of low rank to weights, which are zero at first."""
+        """Whether it only adds low-rank updates, initially zero, to the base weights."""
         return False
 
     @property
     def needs_whole_weights(self) -> bool:
-        """Whether every worker must hold the whole of what is trained: it is looked at, or changes, between steps."""
+        """Whether trainable weights must not be sharded, because they are inspected or changed between steps."""
         return False
 
     @property
     def starts_from_base(self) -> bool:
-        """Whether attaching it takes the values of the model's weights, so that they must be there by then."""
+        """Whether initialization reads the base weights, so that they must be loaded before `attach`."""
         return False
 
     @property
     def starts_from_residual(self) -> bool:
-        """Whether attaching it takes what NF4 took from the model's weights, so that they must be quantised, and their
-        files read as they lie."""
+        """Whether initialization needs an NF4 model, and its original weights readable tensor by tensor."""
         return False
 
     @property
     def takes_from_base(self) -> bool:
-        """Whether it begins with parts of the base's weights, which the base is without while it is trained."""
+        """Whether initialization moves part of the base weights into the adapter (PiSSA, OLoRA)."""
         return False
 
     @property
     def changes_base(self) -> bool:
-        """Whether switching it off does not give the base back."""
+        """Whether disabling the adapter fails to restore the base model."""
         return self.kept == "model"
 
     def trained(self, model: torch.nn.Module) -> dict[str, torch.nn.Parameter]:
-        """By name, every parameter that learns at some step of the run: with `resume_state` all that a checkpoint
-        needs of the model."""
+        """Every parameter trained at some step, by name. With `resume_state`, a checkpoint's whole model state."""
         return {name: parameter for name, parameter in model.named_parameters() if parameter.requires_grad}
 
     def parameter_groups(self, model: torch.nn.Module) -> list[dict[str, Any]]:
-        """What the optimizer is made of. A group with `lr_scale` has its learning rate multiplied by it."""
+        """The optimizer's parameter groups. A group's `lr_scale` multiplies its learning rate."""
         return [{"params": list(self.trained(model).values())}]
 
     def penalty(self, model: torch.nn.Module) -> torch.Tensor | None:
-        """What is minimised once a step besides the method's loss a token; reported losses are without it."""
+        """Regularizer added once per step to the method's per-token loss. Reported losses exclude it."""
         return None
 
     def after_step(self, model: torch.nn.Module, step: int) -> None:
-        """Called after optimizer step `step` (1, 2, ...), while its gradients are still there. The optimizer's state of
-        weights that are frozen in here is freed."""
+        """Called after optimizer step `step` (from 1), with gradients. Freezing a weight frees its optimizer state."""
 
     def resume_state(self, model: torch.nn.Module) -> dict[str, torch.Tensor]:
-        """What a resumed run needs besides the trained weights."""
+        """State that a resumed run needs besides the trainable weights."""
         return {}
 
     def resume(self, model: torch.nn.Module, state: Mapping[str, torch.Tensor], *, step: int) -> None:
-        """Goes on after step `step`, whose weights are set already, with what `resume_state` gave there."""
+        """Restores `resume_state` as saved after `step`. The weights are already loaded."""

@@ -1,7 +1,4 @@
-"""Full fine-tuning: every weight of the model is trained; what is kept is a whole model.
-
-Differs from the paper in: nothing; there is no one paper.
-"""
+"""Full fine-tuning: trains every weight and saves a full model."""
 
 from __future__ import annotations
 
@@ -13,10 +10,10 @@ from lmray.adapters._whole import WholeModel
 
 
 class Full(WholeModel):
-    """All weights."""
+    """Full fine-tuning of all weights."""
 
     def attach(self, model: torch.nn.Module, *, seed: int) -> torch.nn.Module:
-        return self._open(model, list(model.parameters()))
+        return self._unfreeze(model, list(model.parameters()))
 
     def with_tokens(self, ids: Sequence[int]) -> Full:
         return self

@@ -1,8 +1,8 @@
-"""IA3: keys, values and the inner activations of the MLP are multiplied by learned vectors, one number a channel.
+"""IA3: keys, values and the MLP's inner activations are rescaled by learned per-channel vectors.
 
 Liu et al., "Few-Shot Parameter-Efficient Fine-Tuning is Better and Cheaper than In-Context Learning", arXiv 2205.05638,
-section 3.3, through the `peft` library.
-Differs from the paper in: nothing; its losses besides the likelihood are not part of the adapter.
+section 3.3, via `peft`.
+Differs from the paper in: nothing; its auxiliary losses are not part of the adapter.
 """
 
 from __future__ import annotations
@@ -14,18 +14,17 @@ from lmray.adapters._peft import PeftAdapter
 
 
 class Ia3(PeftAdapter):
-    """Learned scales of activations."""
+    """Learned per-channel scaling of activations."""
 
     target_modules: tuple[str, ...] = ()
-    """Names of the linear layers whose output, or input, is scaled. Empty: those of the paper, where `peft` knows the
-    architecture."""
+    """Linear layers whose output or input is scaled. Default: the paper's, if `peft` knows the architecture."""
     feedforward_modules: tuple[str, ...] = ()
-    """Those of `target_modules` whose input is scaled, like `down_proj`."""
+    """The subset of `target_modules` whose input is scaled, such as `down_proj`."""
 
     @model_validator(mode="after")
-    def _together(self):
-        if odd := sorted(set(self.feedforward_modules) - set(self.target_modules)):
-            raise ValueError(f"scales the input of `{odd[0]}`; hint: name it in `target_modules` as well")
+    def _check_feedforward_modules(self):
+        if missing := sorted(set(self.feedforward_modules) - set(self.target_modules)):
+            raise ValueError(f"`{missing[0]}` is only in `feedforward_modules`; hint: add it to `target_modules`")
         return self
 
     def config(self) -> IA3Config:

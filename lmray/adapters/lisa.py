@@ -1,9 +1,9 @@
-"""LISA: everything outside the decoder layers is trained all the time, and a few layers, drawn anew every so often.
+"""LISA: trains everything outside the decoder layers, plus a few decoder layers that are resampled periodically.
 
 Pan et al., "LISA: Layerwise Importance Sampling for Memory-Efficient Large Language Model Fine-Tuning", arXiv
-2403.17919, algorithm 1. Gradients and optimizer state exist of the drawn layers only.
-Differs from the paper in: layers are drawn with equal chances, as in its experiments; a layer's optimizer state starts
-anew whenever it is drawn.
+2403.17919, algorithm 1. Only the active layers have gradients and optimizer state.
+Differs from the paper in: layers are sampled uniformly, as in its experiments; a layer's optimizer state is reset each
+time it is sampled.
 """
 
 from __future__ import annotations
@@ -20,22 +20,22 @@ from lmray.errors import ConfigError
 
 
 class Lisa(WholeModel):
-    """All weights, few layers at a time."""
+    """Full fine-tuning of a few randomly sampled layers at a time."""
 
     lisa_activated_layers: Annotated[int, Field(ge=1)] = 2
-    """Decoder layers that are trained at a time."""
+    """Number of decoder layers trained at a time."""
     lisa_interval_steps: Annotated[int, Field(ge=1)] = 20
-    """Optimizer steps after which others are drawn."""
+    """Optimizer steps between two samplings of the active layers."""
 
     def attach(self, model: torch.nn.Module, *, seed: int) -> torch.nn.Module:
-        layers: Any = model
+        seeded: Any = model
         count = len(decoder_layers(model))
         if self.lisa_activated_layers > count:
             found, allowed = f"is {self.lisa_activated_layers}", f"1 to {count}, the model's layers"
             raise ConfigError("adapter.lisa_activated_layers", found, allowed=allowed)
-        self._open(model, list(model.parameters()))
-        layers.lisa_seed = seed
-        self._draw(model, 0)
+        self._unfreeze(model, list(model.parameters()))
+        seeded.lisa_seed = seed
+        self._sample_layers(model, 0)
         return model
 
     def with_tokens(self, ids: Sequence[int]) -> Lisa:
@@ -50,15 +50,15 @@ class Lisa(WholeModel):
 
     def after_step(self, model: torch.nn.Module, step: int) -> None:
         if step % self.lisa_interval_steps == 0:
-            self._draw(model, step)
+            self._sample_layers(model, step)
 
     def resume(self, model: torch.nn.Module, state: Mapping[str, torch.Tensor], *, step: int) -> None:
-        self._draw(model, step)
+        self._sample_layers(model, step)
 
-    def _draw(self, model: Any, step: int) -> None:
-        """Opens the layers that are trained after step `step`, a function of the seed and the interval alone."""
+    def _sample_layers(self, model: Any, step: int) -> None:
+        """Unfreezes the layers to train after `step`. The choice depends only on the seed and the interval."""
         layers = decoder_layers(model)
-        chance = random.Random(f"{model.lisa_seed} {step // self.lisa_interval_steps}")
-        drawn = set(chance.sample(range(len(layers)), self.lisa_activated_layers))
+        rng = random.Random(f"{model.lisa_seed} {step // self.lisa_interval_steps}")
+        active = set(rng.sample(range(len(layers)), self.lisa_activated_layers))
         for index, layer in enumerate(layers):
-            layer.requires_grad_(index in drawn)
+            layer.requires_grad_(index in active)

@@ -1,7 +1,7 @@
-"""Prefix tuning: keys and values of virtual tokens before every row are trained in all layers, the model is not.
+"""Prefix tuning: trains the keys and values of virtual tokens in every layer; the model stays frozen.
 
-Li & Liang, "Prefix-Tuning: Optimizing Continuous Prompts for Generation", arXiv 2101.00190, equation 3, through the
-`peft` library. Differs from the paper in: keys and values are trained themselves, not a network that makes them.
+Li & Liang, "Prefix-Tuning: Optimizing Continuous Prompts for Generation", arXiv 2101.00190, equation 3, via `peft`.
+Differs from the paper in: keys and values are trained directly, without the reparameterization network.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Prompt tuning: embeddings of virtual tokens before every row are trained, the model is not.
+"""Prompt tuning: trains the embeddings of virtual tokens before every sequence; the model stays frozen.
 
-Lester et al., "The Power of Scale for Parameter-Efficient Prompt Tuning", arXiv 2104.08691, section 2, through the
-`peft` library. Differs from the paper in: the embeddings start random, not from words.
+Lester et al., "The Power of Scale for Parameter-Efficient Prompt Tuning", arXiv 2104.08691, section 2, via `peft`.
+Differs from the paper in: the embeddings are initialized randomly, not from words.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What every adapter keeps to."""
+"""Contract tests for every adapter."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def attach(adapter, tiny_model):
 
 
 def train_a_little(adapter, model) -> None:
-    """Three steps, as the policy does them."""
+    """Three optimizer steps, as the trainer takes them."""
     optimizer = torch.optim.AdamW(adapter.parameter_groups(model), lr=0.02)
     for step in (1, 2, 3):
         model(IDS).logits.square().mean().backward()
@@ -47,14 +47,14 @@ def train_a_little(adapter, model) -> None:
         optimizer.zero_grad(set_to_none=True)
 
 
-def plainly_loaded(adapter, folder, base) -> torch.nn.Module:
-    """What is kept in `folder`, as one reads it who knows nothing of lmray."""
+def load_with_stock_libraries(adapter, folder, base) -> torch.nn.Module:
+    """The saved `folder`, loaded with stock `transformers` and `peft`."""
     if adapter.kept == "model":
         return AutoModelForCausalLM.from_pretrained(folder)
     return PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(base), str(folder))
 
 
-def test_fresh_it_changes_nothing_and_equal_seeds_are_equal(attach, adapter, tiny_model):
+def test_fresh_adapter_is_identity_and_deterministic(attach, adapter, tiny_model):
     if not adapter.virtual_tokens:
         plain = load_model(tiny_model, "float32")(IDS).logits
         torch.testing.assert_close(attach()(IDS).logits, plain, atol=1e-5, rtol=1e-5)
@@ -62,7 +62,7 @@ def test_fresh_it_changes_nothing_and_equal_seeds_are_equal(attach, adapter, tin
     assert one and all(torch.equal(one[name], same[name]) for name in one)
 
 
-def test_seeding_it_leaves_the_global_generator_alone(attach):
+def test_seeding_leaves_global_rng_unchanged(attach):
     torch.manual_seed(7)
     expected = torch.rand(1)
     torch.manual_seed(7)
@@ -70,9 +70,9 @@ def test_seeding_it_leaves_the_global_generator_alone(attach):
     assert torch.equal(torch.rand(1), expected)
 
 
-def test_attached_to_weights_that_come_later_it_is_the_same(attach, adapter, tiny_model):
+def test_attach_before_loading_weights_matches_normal_attach(attach, adapter, tiny_model):
     if adapter.starts_from_base:
-        return  # such a model is read whole
+        return  # such a model is loaded in full
     deferred = Deferred(tiny_model, "float32")
     with deferred.standing_in() if adapter.kept == "adapter" else nullcontext():
         model = adapter.attach(deferred.model, seed=3)
@@ -84,13 +84,13 @@ def test_attached_to_weights_that_come_later_it_is_the_same(attach, adapter, tin
     assert torch.equal(model(IDS).logits, attach(3)(IDS).logits)
 
 
-def test_the_optimizer_gets_every_trained_weight_once(attach, adapter):
+def test_parameter_groups_hold_each_trainable_weight_once(attach, adapter):
     model = attach()
     given = [id(one) for group in adapter.parameter_groups(model) for one in group["params"]]
     assert sorted(given) == sorted(map(id, adapter.trained(model).values()))
 
 
-def test_trained_saved_and_loaded_it_is_the_same(attach, adapter, tmp_path, tiny_model):
+def test_save_and_load_round_trip(attach, adapter, tmp_path, tiny_model):
     model = attach()
     before = model(IDS).logits
     train_a_little(adapter, model)
@@ -105,12 +105,12 @@ def test_trained_saved_and_loaded_it_is_the_same(attach, adapter, tmp_path, tiny
     for name in FILES[adapter.kept]:
         one, two = (tmp_path / folder / name for folder in ("kept", "twice"))
         assert one.read_bytes() == two.read_bytes(), "equal state, equal files"
-    plain = plainly_loaded(adapter, tmp_path / "kept", tiny_model)
+    plain = load_with_stock_libraries(adapter, tmp_path / "kept", tiny_model)
     torch.testing.assert_close(plain(IDS).logits, expected, atol=1e-4, rtol=1e-4)
 
 
-def test_a_gathered_state_is_saved_as_the_models_own(attach, adapter, tmp_path):
-    """As a sharded run saves: from a state dict, whatever the model's own weights are."""
+def test_saving_gathered_state_matches_saving_the_model(attach, adapter, tmp_path):
+    """A sharded run saves from a gathered state dict, not from the model's own weights."""
     model = attach()
     train_a_little(adapter, model)
     adapter.save(model, tmp_path / "own")
@@ -123,14 +123,14 @@ def test_a_gathered_state_is_saved_as_the_models_own(attach, adapter, tmp_path):
     assert one.keys() == two.keys() and all(torch.equal(one[key], two[key]) for key in one)
 
 
-def test_an_adapter_merges_or_says_why_not(attach, adapter, tmp_path, tiny_model):
+def test_adapter_merges_or_reports_why_not(attach, adapter, tmp_path, tiny_model):
     if adapter.kept == "model":
-        return  # it is merged
+        return  # already a full model
     model = attach()
     train_a_little(adapter, model)
     adapter.save(model, tmp_path / "kept")
     if adapter.virtual_tokens:
-        with pytest.raises(ArtifactError, match="cannot be merged: its virtual tokens are no weights"):
+        with pytest.raises(ArtifactError, match=r"cannot be merged: .*virtual tokens"):
             write_merged(tiny_model, tmp_path / "kept", tmp_path / "merged")
         return
     write_merged(tiny_model, tmp_path / "kept", tmp_path / "merged")
@@ -138,10 +138,10 @@ def test_an_adapter_merges_or_says_why_not(attach, adapter, tmp_path, tiny_model
     torch.testing.assert_close(merged(IDS).logits, model.eval()(IDS).logits, atol=1e-4, rtol=1e-4)
 
 
-def test_weights_of_another_shape_are_refused(attach, adapter, tmp_path):
+def test_load_rejects_other_shapes(attach, adapter, tmp_path):
     other = load_model(tiny_model_folder(tmp_path / "wide", hidden_size=64), "float32").requires_grad_(False)
     adapter.save(adapter.attach(other, seed=0), tmp_path / "kept")
-    with pytest.raises(CheckpointError, match="does not fit the job's adapter, first at"):
+    with pytest.raises(CheckpointError, match="job's adapter, first at"):
         adapter.load(attach(), tmp_path / "kept")
 
 
@@ -153,7 +153,7 @@ def job(adapter, tiny_model, tiny_data, tmp_path):
     )
 
 
-def test_a_resumed_run_is_the_uninterrupted_one(job, adapter, tmp_path, tiny_model):
+def test_resume_matches_uninterrupted_run(job, adapter, tmp_path, tiny_model):
     straight, broken = job("straight"), job("broken")
     result = run_here(straight, tmp_path / "scratch")
     assert run_here(broken, tmp_path / "scratch", stop_at=3).status == "stopped"
@@ -163,10 +163,10 @@ def test_a_resumed_run_is_the_uninterrupted_one(job, adapter, tmp_path, tiny_mod
     (name,) = (name for name in FILES[adapter.kept] if name.endswith(".safetensors"))
     one, two = (load_file(run_folder(run) / adapter.kept / name) for run in (straight, broken))
     assert one.keys() == two.keys() and all(torch.equal(one[key], two[key]) for key in one)
-    plainly_loaded(adapter, run_folder(straight) / adapter.kept, tiny_model)(IDS)
+    load_with_stock_libraries(adapter, run_folder(straight) / adapter.kept, tiny_model)(IDS)
 
 
-def test_a_bfloat16_run_trains_in_float32_and_is_measured_with_answers(job, adapter, tmp_path):
+def test_bfloat16_run_trains_in_float32_and_evaluates_generation(job, adapter, tmp_path):
     tasks = ["loss"] if adapter.virtual_tokens else ["loss", "exact_match"]
     one = job("low", model__dtype="bfloat16", evaluate={"tasks": tasks, "max_new_tokens": 4, "max_examples": 2})
     run_here(one, tmp_path / "scratch", stop_at=5)

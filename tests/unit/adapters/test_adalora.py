@@ -1,4 +1,4 @@
-"""AdaLoRA's schedule: ranks fall to the target, survive an interruption, and are what is kept."""
+"""AdaLoRA's schedule: ranks shrink to the target, survive a resume, and are saved pruned."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def ranks_left(checkpoint) -> int:
     return sum(int(tensor.count_nonzero()) for name, tensor in weights.items() if "lora_E" in name)
 
 
-def test_ranks_shrink_to_the_target_and_a_resume_amid_is_exact(job, tmp_path, tiny_model):
+def test_ranks_shrink_to_target_and_resume_is_exact(job, tmp_path, tiny_model):
     straight, broken = job("straight"), job("broken")
     run_here(straight, tmp_path / "scratch")
     run_here(broken, tmp_path / "scratch", stop_at=5)
@@ -52,7 +52,7 @@ def test_ranks_shrink_to_the_target_and_a_resume_amid_is_exact(job, tmp_path, ti
     PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(tiny_model), str(folders[0]))
 
 
-def test_the_budget_is_full_before_tinit_and_final_after_tfinal(job, tmp_path):
+def test_budget_is_full_before_tinit_and_final_after_tfinal(job, tmp_path):
     one = job("one")
     counts = {}
     for step in (2, 9, 11):
@@ -61,7 +61,7 @@ def test_the_budget_is_full_before_tinit_and_final_after_tfinal(job, tmp_path):
     assert counts == {2: 6 * LAYERS, 9: 3 * LAYERS, 11: 3 * LAYERS}
 
 
-def test_loaded_into_a_fresh_one_pruned_ranks_stay_pruned(tiny_model, job, tmp_path):
+def test_pruned_ranks_stay_pruned_after_load(tiny_model, job, tmp_path):
     run_here(job("one"), tmp_path / "scratch")
     folder = run_folder(job("one")) / "adapter"
     adapter = Adalora(init_r=6, target_r=3).for_steps(12)
@@ -74,7 +74,7 @@ def test_loaded_into_a_fresh_one_pruned_ranks_stay_pruned(tiny_model, job, tmp_p
     assert left == 3 * LAYERS
 
 
-def test_the_penalty_is_the_mean_distance_from_orthogonal(tiny_model):
+def test_regularizer_is_mean_distance_from_orthogonal(tiny_model):
     adapter = Adalora(init_r=2, target_r=1, orth_reg_weight=2.0).for_steps(4)
     model = adapter.attach(load_model(tiny_model, "float32").requires_grad_(False), seed=0)
     distances = []
@@ -88,8 +88,8 @@ def test_the_penalty_is_the_mean_distance_from_orthogonal(tiny_model):
     assert Adalora(orth_reg_weight=0.0).penalty(model) is None
 
 
-def test_a_schedule_longer_than_the_run_is_refused_by_the_plan(job):
-    with pytest.raises(ConfigError, match="leave none of 12 steps to prune in"):
+def test_plan_rejects_schedule_longer_than_the_run(job):
+    with pytest.raises(ConfigError, match="none of 12 steps"):
         make_plan(job("one", tinit=8, tfinal=4))
     with pytest.raises(ValidationError, match="less than `init_r`"):
         Adalora(init_r=4, target_r=4)

@@ -1,4 +1,4 @@
-"""Training every weight: what is trained, in what type, what it takes, and what is kept."""
+"""Full fine-tuning: trainable weights, dtypes, planned cost, and the saved model."""
 
 from __future__ import annotations
 
@@ -30,24 +30,24 @@ def job(tiny_model, tiny_data, tmp_path):
     return make
 
 
-def test_the_plan_counts_gradients_and_optimizer_of_every_weight(job, tiny_model):
+def test_plan_counts_gradients_and_optimizer_state_of_all_weights(job, tiny_model):
     plan = make_plan(job())
     count = sum(one.numel() for one in load_model(tiny_model, "float32").parameters())
     assert plan.model["parameters"] == plan.model["trainable_parameters"] == count
     memory = plan.memory_bytes
     assert (memory["weights"], memory["gradients"], memory["optimizer"]) == (4 * count, 4 * count, 8 * count)
-    assert plan.kernels == "plain" and plan.reasons["kernels"] == "weights of the model itself are trained"
-    with pytest.raises(ConfigError, match="weights of the model itself are trained"):
+    assert plan.kernels == "plain" and "own weights are trained" in plan.reasons["kernels"]
+    with pytest.raises(ConfigError, match="own weights are trained"):
         make_plan(job(model__kernels="fused"))
 
 
-def test_a_trained_weight_costs_half_as_much_time_again(job):
+def test_trainable_weight_costs_50_percent_more_time(job):
     lora = make_plan(job(adapter={"name": "lora", "r": 1}))
     assert 1.2 < make_plan(job()).flops["step"] / lora.flops["step"] < 1.5
 
 
 @pytest.mark.parametrize(("masters", "width"), [("auto", 4), ("never", 2)])
-def test_a_bfloat16_model_has_float32_masters_unless_told_otherwise(job, masters, width):
+def test_bfloat16_model_has_float32_master_weights_by_default(job, masters, width):
     one = job(adapter={"name": "full", "master_weights": masters}, model__dtype="bfloat16")
     plan = make_plan(one)
     count = plan.model["parameters"]
@@ -59,7 +59,7 @@ def test_a_bfloat16_model_has_float32_masters_unless_told_otherwise(job, masters
     )
 
 
-def test_masters_are_multiplied_in_the_models_own_type(tiny_model):
+def test_master_weights_compute_in_the_model_dtype(tiny_model):
     model = Full().attach(load_model(tiny_model, "bfloat16").requires_grad_(False), seed=0)
     assert {parameter.dtype for parameter in model.parameters()} == {torch.float32}
     seen = []
@@ -71,7 +71,7 @@ def test_masters_are_multiplied_in_the_models_own_type(tiny_model):
     assert all(one.grad is not None and one.grad.dtype == torch.float32 for one in model.parameters())
 
 
-def test_steps_too_small_for_bfloat16_add_up_in_the_masters(tiny_model):
+def test_tiny_updates_accumulate_in_master_weights(tiny_model):
     moved = {}
     for masters in ("auto", "never"):
         model = Full(master_weights=masters).attach(load_model(tiny_model, "bfloat16").requires_grad_(False), seed=0)
@@ -85,7 +85,7 @@ def test_steps_too_small_for_bfloat16_add_up_in_the_masters(tiny_model):
 
 @pytest.mark.parametrize("tied", [True, False])
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
-def test_a_whole_model_is_kept_in_the_type_it_was_loaded_in(tmp_path, tied, dtype):
+def test_full_model_is_saved_in_its_load_dtype(tmp_path, tied, dtype):
     folder = tiny_model_folder(tmp_path / "base", tie_word_embeddings=tied)
     model = Full().attach(load_model(folder, dtype).requires_grad_(False), seed=0)
     for parameter in model.parameters():
@@ -103,7 +103,7 @@ def test_a_whole_model_is_kept_in_the_type_it_was_loaded_in(tmp_path, tied, dtyp
         assert model.model.layers[0].mlp(torch.ones(1, 32)).dtype == getattr(torch, dtype), "also after saving"
 
 
-def test_a_bfloat16_run_resumes_exactly_from_its_masters(job, tmp_path):
+def test_bfloat16_run_resumes_exactly(job, tmp_path):
     straight, broken = (job(name, model__dtype="bfloat16") for name in ("straight", "broken"))
     run_here(straight, tmp_path / "scratch")
     run_here(broken, tmp_path / "scratch", stop_at=3)
@@ -111,7 +111,7 @@ def test_a_bfloat16_run_resumes_exactly_from_its_masters(job, tmp_path):
     assert curve(broken) == curve(straight)
 
 
-def test_a_run_measures_the_base_from_the_base_and_keeps_a_model(job, tmp_path):
+def test_run_evaluates_the_base_model_and_registers_a_full_model(job, tmp_path):
     tasks = {"tasks": ["json_match", "loss"], "max_new_tokens": 4}
     full = run_here(job(evaluate=tasks, output={"artifact": "whole"}), tmp_path / "scratch")
     lora = run_here(job("lora", adapter={"name": "lora"}, evaluate=tasks), tmp_path / "scratch")
@@ -122,7 +122,7 @@ def test_a_run_measures_the_base_from_the_base_and_keeps_a_model(job, tmp_path):
     assert full.details["model"] == str(run_folder(job()) / "model")
 
 
-def test_a_folder_that_holds_no_model_is_no_checkpoint(tiny_model, tmp_path):
+def test_load_rejects_folder_without_a_model(tiny_model, tmp_path):
     model = Full().attach(load_model(tiny_model, "float32"), seed=0)
     with pytest.raises(CheckpointError, match="cannot be loaded"):
         Full().load(model, tmp_path)

@@ -1,4 +1,4 @@
-"""LISA: which layers are drawn, when, and what the optimizer holds of the others."""
+"""LISA: layer sampling, and optimizer state of the inactive layers."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def drawn(model) -> list[int]:
     return [index for index, layer in enumerate(model.model.layers) if layer.mlp.up_proj.weight.requires_grad]
 
 
-def test_layers_are_drawn_by_seed_and_interval_and_the_rest_is_always_trained(deep):
+def test_active_layers_follow_seed_and_interval(deep):
     adapter = Lisa(lisa_activated_layers=2, lisa_interval_steps=3)
     histories = []
     for seed in (0, 0, 1):
@@ -75,7 +75,7 @@ def optimizer_bytes(job, adapter, steps: int) -> int:
     return sum(one.nbytes for facts in placed.optimizer.state.values() for one in facts.values() if one.dim())
 
 
-def test_the_optimizer_holds_nothing_of_frozen_layers(job, deep):
+def test_frozen_layers_have_no_optimizer_state(job, deep):
     layer, total = (
         sum(one.numel() for one in part.parameters())
         for part in (load_model(deep, "float32").model.layers[0], load_model(deep, "float32"))
@@ -88,7 +88,7 @@ def test_the_optimizer_holds_nothing_of_frozen_layers(job, deep):
 
 
 @pytest.mark.parametrize("stop_at", [2, 3])
-def test_a_run_resumes_exactly_at_and_between_draws(job, tmp_path, stop_at):
+def test_resume_is_exact_at_and_between_samplings(job, tmp_path, stop_at):
     straight, broken = job("straight"), job("broken")
     run_here(straight, tmp_path / "scratch")
     run_here(broken, tmp_path / "scratch", stop_at=stop_at)
@@ -98,16 +98,16 @@ def test_a_run_resumes_exactly_at_and_between_draws(job, tmp_path, stop_at):
     assert all(torch.equal(one[name], two[name]) for name in one)
 
 
-def test_it_is_refused_where_weights_are_divided(job):
-    with pytest.raises(ConfigError, match="`fsdp2` divides the weights, which `lisa` needs whole"):
+def test_sharding_is_rejected(job):
+    with pytest.raises(ConfigError, match=r"`fsdp2` shards .*`lisa` needs unsharded"):
         check_placed(job(), Fsdp2())
-    with pytest.raises(ConfigError, match="which `adalora` needs whole"):
+    with pytest.raises(ConfigError, match="which `adalora` needs unsharded"):
         check_placed(job(adapter="adalora"), Fsdp2())
     check_placed(job(adapter="full"), Fsdp2())
     check_placed(job(), Ddp())
 
 
-def test_more_layers_than_there_are_is_refused(deep):
+def test_too_many_active_layers_are_rejected(deep):
     with pytest.raises(ConfigError, match="is 7") as caught:
         Lisa(lisa_activated_layers=7).attach(load_model(deep, "float32"), seed=0)
     assert "1 to 6" in str(caught.value)

@@ -1,4 +1,4 @@
-"""LoftQ: where it starts, that what is kept fits the base as it was, that it resumes, and what it refuses."""
+"""LoftQ: initialization, the saved adapter on the original base model, resuming, and rejected settings."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def trained(adapter: Lora, folder) -> Any:
 
 
 def errors(model: Any, folder) -> dict[str, tuple[float, float]]:
-    """By layer, the Frobenius norms of W - (Q + update) and of W - Q, Q as the layer computes with it."""
+    """By layer, the Frobenius norms of W - (Q + update) and of W - Q, where Q is the dequantized weight."""
     files, found = open_weights(folder), {}
     for name, layer in model.get_base_model().named_modules():
         if not hasattr(layer, "lora_A"):
@@ -81,7 +81,7 @@ def errors(model: Any, folder) -> dict[str, tuple[float, float]]:
     [{"r": 8}, {"r": 8, "use_rslora": True, "lora_alpha": 5}, {"r": 2, "rank_pattern": {"q_proj": 16}}, {"r": 200}],
     ids=str,
 )
-def test_it_starts_nearer_to_the_weights_than_what_quantising_left(wide_model, fields):
+def test_init_reduces_the_quantization_error(wide_model, fields):
     model = attached(Lora(init_lora_weights="loftq", **fields), wide_model)
     found = errors(model, wide_model)
     assert len(found) == 14
@@ -97,8 +97,8 @@ def test_it_starts_nearer_to_the_weights_than_what_quantising_left(wide_model, f
 
 
 @needs_library
-def test_no_update_of_that_rank_is_nearer(wide_model):
-    """Eckart and Young: what is left are the smaller singular values."""
+def test_init_is_the_best_approximation_of_its_rank(wide_model):
+    """Eckart-Young: the residual consists of the smaller singular values."""
     model = attached(Lora(r=8, init_lora_weights="loftq"), wide_model)
     layer = model.get_base_model().model.layers[0].mlp.up_proj
     name = "model.layers.0.mlp.up_proj.weight"
@@ -108,7 +108,7 @@ def test_no_update_of_that_rank_is_nearer(wide_model):
 
 
 @needs_library
-def test_it_starts_with_logits_nearer_to_the_models_own(wide_model):
+def test_init_brings_logits_closer_to_the_unquantized_model(wide_model):
     own = load_model(wide_model, "float32")(IDS).logits
     found = {r: (attached(Lora(r=r, init_lora_weights="loftq"), wide_model)(IDS).logits - own).norm() for r in (8, 32)}
     quantised_only = (load_model(wide_model, "float32", quantization="nf4")(IDS).logits - own).norm()
@@ -116,8 +116,8 @@ def test_it_starts_with_logits_nearer_to_the_models_own(wide_model):
 
 
 @needs_library
-def test_what_is_kept_is_the_difference_to_its_start_for_the_base_as_it_was(wide_model, tmp_path):
-    """On that base it is the trained model but for what its start did not make up for."""
+def test_saved_adapter_is_the_difference_from_its_init(wide_model, tmp_path):
+    """On the original base model it equals the trained model, up to the error that the initialization left."""
     adapter = Lora(r=8, init_lora_weights="loftq", rank_pattern={"q_proj": 4})
     fresh = attached(adapter, wide_model)
     adapter.save(fresh, tmp_path / "fresh")
@@ -142,9 +142,9 @@ def test_what_is_kept_is_the_difference_to_its_start_for_the_base_as_it_was(wide
 
 @needs_library
 @pytest.mark.parametrize(("r", "bound"), [(32, 0.15), (64, 1e-4)])
-def test_on_the_base_as_it_was_its_logits_are_the_trained_ones_but_for_that(wide_model, tmp_path, r, bound):
-    """0.08 to 0.10 were measured at rank 32 (of 64), 0.22 to 0.36 of a LoRA that started at zero; at rank 64 nothing
-    is left to make up for."""
+def test_saved_adapter_logits_are_close_to_the_trained_ones(wide_model, tmp_path, r, bound):
+    """Measured: 0.08 to 0.10 at rank 32 (of 64), against 0.22 to 0.36 for zero-initialized LoRA; no error is left at
+    rank 64."""
     adapter = Lora(r=r, init_lora_weights="loftq")
     model = trained(adapter, wide_model)
     adapter.save(model, tmp_path)
@@ -155,7 +155,7 @@ def test_on_the_base_as_it_was_its_logits_are_the_trained_ones_but_for_that(wide
 
 @needs_library
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
-def test_a_run_learns_resumes_exactly_and_exports(job, tmp_path, wide_model, dtype):
+def test_run_learns_resumes_exactly_and_exports(job, tmp_path, wide_model, dtype):
     changes = {"model__dtype": dtype, "evaluate": {"tasks": ["loss"]}}
     straight, broken = job("straight", **changes, output={"artifact": "q"}), job("broken", **changes)
     result = run_here(straight, tmp_path / "scratch")
@@ -165,7 +165,7 @@ def test_a_run_learns_resumes_exactly_and_exports(job, tmp_path, wide_model, dty
     one, two = (load_file(run_folder(run) / "adapter" / WEIGHTS) for run in (straight, broken))
     assert all(torch.equal(one[name], two[name]) for name in one)
     plain = run_here(job("plain", **changes, adapter={"name": "lora", "r": 8}), tmp_path / "scratch")
-    assert result.metrics["base.loss"] == plain.metrics["base.loss"], "the quantised base, in both"
+    assert result.metrics["base.loss"] == plain.metrics["base.loss"], "the quantized base, in both"
     kept = Artifacts(open_store(straight.storage))
     export(kept, kept.find("q"), tmp_path / "merged")
     base = AutoModelForCausalLM.from_pretrained(wide_model)
@@ -175,8 +175,8 @@ def test_a_run_learns_resumes_exactly_and_exports(job, tmp_path, wide_model, dty
 
 
 @needs_library
-def test_a_resumed_run_keeps_the_difference_to_the_start_it_had(wide_model, tmp_path):
-    """Where the same base gives another start: what is kept is of the run's, not of the machine's."""
+def test_resume_restores_the_initial_factors(wide_model, tmp_path):
+    """If the same base model yields another initialization, the run's original one is still used for saving."""
     adapter = Lora(r=8, init_lora_weights="loftq")
     model, again = trained(adapter, wide_model), attached(adapter, wide_model)
     state = adapter.resume_state(model)
@@ -189,7 +189,7 @@ def test_a_resumed_run_keeps_the_difference_to_the_start_it_had(wide_model, tmp_
 
 
 @needs_library
-def test_what_was_kept_goes_on_beside_the_quantised_base(wide_model, tmp_path):
+def test_saved_adapter_loads_onto_the_quantized_base(wide_model, tmp_path):
     adapter = Lora(r=8, init_lora_weights="loftq")
     model = trained(adapter, wide_model)
     adapter.save(model, tmp_path / "kept")
@@ -202,20 +202,20 @@ def test_what_was_kept_goes_on_beside_the_quantised_base(wide_model, tmp_path):
 
 
 @needs_library
-def test_layers_that_are_not_quantised_start_as_they_do_elsewhere(wide_model):
+def test_unquantized_layers_keep_the_default_init(wide_model):
     model = attached(Lora(r=4, init_lora_weights="loftq", target_modules=("q_proj", "lm_head")), wide_model)
     head = model.get_base_model().lm_head
     assert head.lora_B["default"].weight.abs().max() == 0 < head.lora_A["default"].weight.abs().max()
 
 
-def test_beside_weights_that_are_not_quantised_it_is_refused(wide_model, job):
-    with pytest.raises(ConfigError, match="none is in 4 bits") as caught:
+def test_unquantized_model_is_rejected(wide_model, job):
+    with pytest.raises(ConfigError, match="no weight is in 4 bits") as caught:
         Lora(init_lora_weights="loftq").attach(load_model(wide_model, "float32").requires_grad_(False), seed=0)
     assert "init_lora_weights: true" in str(caught.value.hint)
-    with pytest.raises(ConfigError, match="the job keeps them as they are") as caught:
+    with pytest.raises(ConfigError, match="weights are not quantized") as caught:
         make_plan(job(model__quantization=None))
     assert caught.value.where == "adapter.init_lora_weights" and "nf4" in str(caught.value.hint)
-    with pytest.raises(ConfigError, match="the job keeps them as int8"):
+    with pytest.raises(ConfigError, match="quantized to int8"):
         make_plan(job(model__quantization="int8"))
 
 
@@ -225,30 +225,30 @@ def _as_if_installed(monkeypatch):
 
 
 @pytest.mark.usefixtures("_as_if_installed")
-def test_the_plan_counts_the_rank_that_is_trained(job):
+def test_plan_counts_the_trained_rank(job):
     sizes = [make_plan(job(adapter=SETTINGS | {"init_lora_weights": init})).model for init in (True, "loftq")]
     assert sizes[0]["trainable_parameters"] == sizes[1]["trainable_parameters"]
 
 
 @pytest.mark.usefixtures("_as_if_installed")
-def test_weights_that_cannot_be_read_one_by_one_are_told(job, monkeypatch):
+def test_weights_that_need_a_full_load_are_rejected(job, monkeypatch):
     real = steps.check_start
     monkeypatch.setattr(
         "lmray.train.planning.plan.check_start",
         lambda one, shape: real(one, shape.__class__(**shape.__dict__ | {"reads_whole": "`transformers` converts"})),
     )
-    with pytest.raises(ConfigError, match="reads every weight as it was, and cannot: `transformers` converts"):
+    with pytest.raises(ConfigError, match=r"original weight.*: `transformers` converts"):
         make_plan(job())
 
 
 @pytest.mark.usefixtures("_as_if_installed")
 @pytest.mark.parametrize("sharding", ["fsdp2", {"name": "deepspeed", "stage": 3}])
-def test_weights_that_workers_would_share_are_refused(job, sharding):
-    with pytest.raises(ConfigError, match="divides weights, which quantised ones cannot be"):
+def test_sharding_is_rejected(job, sharding):
+    with pytest.raises(ConfigError, match="quantized weights cannot be sharded"):
         make_plan(job(sharding=sharding, resources={"workers": 2}))
 
 
 @pytest.mark.parametrize("fields", [{"use_dora": True}, {"modules_to_save": ["lm_head"]}, {"bias": "all"}])
-def test_what_does_not_go_with_it_is_refused(fields):
-    with pytest.raises(ValidationError, match="goes with them"):
+def test_incompatible_settings_are_rejected(fields):
+    with pytest.raises(ValidationError, match="init_lora_weights: true"):
         Lora(init_lora_weights="loftq", **fields)

@@ -1,4 +1,4 @@
-"""LoRA's variants: each is trained, kept for the original base, merged, and read by plain `peft`."""
+"""LoRA variants: each trains, is saved for the original base model, merges, and loads in stock `peft`."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def trained(adapter: Lora, folder, *, seed: int = 0, steps: int = 3) -> torch.nn
 
 
 @pytest.mark.parametrize("adapter", VARIANTS.values(), ids=VARIANTS)
-def test_a_variant_is_kept_for_the_original_base_and_merges(adapter, folder, tmp_path):
+def test_variant_is_saved_for_the_original_base_and_merges(adapter, folder, tmp_path):
     base = AutoModelForCausalLM.from_pretrained(folder)
     untouched = base(IDS).logits
     fresh = adapter.attach(load_model(folder, "float32").requires_grad_(False), seed=0)
@@ -79,7 +79,7 @@ def test_a_variant_is_kept_for_the_original_base_and_merges(adapter, folder, tmp
     torch.testing.assert_close(merged(IDS).logits, expected, atol=1e-4, rtol=1e-4)
 
 
-def test_what_takes_from_the_base_is_kept_with_twice_the_rank(tiny_model, tmp_path):
+def test_init_that_modifies_the_base_is_saved_with_twice_the_rank(tiny_model, tmp_path):
     adapter = Lora(r=4, init_lora_weights="pissa")
     model = trained(adapter, tiny_model)
     adapter.save(model, tmp_path)
@@ -90,7 +90,7 @@ def test_what_takes_from_the_base_is_kept_with_twice_the_rank(tiny_model, tmp_pa
     assert model.get_base_model().model.layers[0].mlp.up_proj.lora_A["default"].weight.shape == (4, 32)
 
 
-def test_the_plan_counts_the_rank_that_is_trained(tiny_model, tiny_data, tmp_path):
+def test_plan_counts_the_trained_rank(tiny_model, tiny_data, tmp_path):
     plans = [
         make_plan(
             tiny_job(tiny_model, tiny_data, tmp_path, adapter={"name": "lora", "r": 4, "init_lora_weights": init})
@@ -101,9 +101,7 @@ def test_the_plan_counts_the_rank_that_is_trained(tiny_model, tiny_data, tmp_pat
 
 
 @pytest.mark.parametrize("start", ["pissa_niter_4", "olora"])
-def test_a_run_that_takes_from_the_base_resumes_exactly_and_measures_the_true_base(
-    tiny_model, tiny_data, tmp_path, start
-):
+def test_init_that_modifies_the_base_resumes_exactly_and_evaluates_the_original(tiny_model, tiny_data, tmp_path, start):
     def job(name, adapter):
         evaluate = {"tasks": ["loss"]}
         return tiny_job(tiny_model, tiny_data, tmp_path / "store", name=name, adapter=adapter, evaluate=evaluate)
@@ -120,7 +118,7 @@ def test_a_run_that_takes_from_the_base_resumes_exactly_and_measures_the_true_ba
     assert result.metrics["base.loss"] == pytest.approx(plain.metrics["base.loss"], abs=1e-5)
 
 
-def test_lora_plus_moves_b_by_its_ratio(tiny_model):
+def test_lora_plus_scales_the_learning_rate_of_b(tiny_model):
     ratio = 4.0
     groups = Lora(lora_plus_ratio=ratio).parameter_groups(trained(Lora(), tiny_model, steps=0))
     assert [group.get("lr_scale") for group in groups] == [None, ratio]
@@ -141,11 +139,11 @@ def test_lora_plus_moves_b_by_its_ratio(tiny_model):
     [
         ({"use_dora": True}, "a variant of LoRA"),
         ({"modules_to_save": ["lm_head"]}, "weights besides LoRA's are trained"),
-        ({"target_modules": ["q_proj"], "layers_to_transform": [0]}, "LoRA on some of the linear layers only"),
-        ({"init_lora_weights": "pissa", "use_rslora": True}, "the model's parts are known to the fused functions"),
+        ({"target_modules": ["q_proj"], "layers_to_transform": [0]}, "LoRA on only some of the linear layers"),
+        ({"init_lora_weights": "pissa", "use_rslora": True}, "the fused kernels support the model's modules"),
     ],
 )
-def test_fused_steps_are_taken_where_they_can_be(tiny_model, tiny_data, tmp_path, fields, reason):
+def test_fused_kernels_are_selected_if_supported(tiny_model, tiny_data, tmp_path, fields, reason):
     plan = make_plan(tiny_job(tiny_model, tiny_data, tmp_path, adapter={"name": "lora", "r": 4, **fields}))
     assert plan.reasons["kernels"] == reason
 
@@ -155,11 +153,11 @@ def test_fused_steps_are_taken_where_they_can_be(tiny_model, tiny_data, tmp_path
     [
         ({"layers_to_transform": [1]}, "name the linear layers"),
         ({"init_lora_weights": "orthogonal", "r": 3}, "make `r` even"),
-        ({"init_lora_weights": "pissa", "use_dora": True}, "goes with them"),
+        ({"init_lora_weights": "pissa", "use_dora": True}, "init_lora_weights: true"),
         ({"init_lora_weights": "pissa_niter_0"}, "pattern"),
         ({"init_lora_weights": "eva"}, "pattern"),
     ],
 )
-def test_what_does_not_go_together_is_refused(fields, message):
+def test_incompatible_settings_are_rejected(fields, message):
     with pytest.raises(ValidationError, match=message):
         Lora(**fields)

@@ -1,4 +1,4 @@
-"""Training some of the weights: which, what refuses, what stays."""
+"""Partial fine-tuning: weight selection, rejected settings, and frozen weights."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def trained(tiny_model):
     return names
 
 
-def test_the_last_layers_are_trained(trained):
+def test_last_layers_are_trained(trained):
     names = trained(last_n=1)
     assert len(names) == 9 and all(name.startswith("model.layers.1.") for name in names)
 
@@ -36,35 +36,35 @@ def test_the_last_layers_are_trained(trained):
         (("model.norm.weight", "*.1.self_attn.q_*"), {"model.norm.weight", "model.layers.1.self_attn.q_proj.weight"}),
     ],
 )
-def test_weights_are_named_by_module_parameter_or_pattern(trained, patterns, expected):
+def test_weights_are_selected_by_module_parameter_or_pattern(trained, patterns, expected):
     assert set(trained(train_layers=patterns)) == expected
 
 
-def test_only_what_is_trained_has_masters(tiny_model):
+def test_only_trainable_weights_get_float32_masters(tiny_model):
     model = Partial(last_n=1).attach(load_model(tiny_model, "bfloat16").requires_grad_(False), seed=0)
     for parameter in model.parameters():
         assert parameter.dtype == (torch.float32 if parameter.requires_grad else torch.bfloat16)
 
 
-def test_what_names_nothing_is_refused(trained, tiny_model):
-    with pytest.raises(ConfigError, match=r"`model\.layer\.1` names no weight") as caught:
+def test_invalid_selection_is_rejected(trained, tiny_model):
+    with pytest.raises(ConfigError, match=r"`model\.layer\.1` matches no weight") as caught:
         trained(train_layers=("model.layer.1",))
     assert "did you mean `model.layers.1`" in str(caught.value)
     with pytest.raises(ConfigError, match="is 3") as caught:
         trained(last_n=3)
     assert "1 to 2" in str(caught.value)
-    with pytest.raises(ValidationError, match="give one of them"):
+    with pytest.raises(ValidationError, match="`last_n` and `train_layers`"):
         Partial(last_n=1, train_layers=("lm_head",))
 
 
-def test_a_model_whose_layers_are_not_one_list_is_refused(tiny_model):
+def test_model_without_a_layer_list_is_rejected(tiny_model):
     model = load_model(tiny_model, "float32")
     model.model.layers = torch.nn.ModuleList(list(model.model.layers)[:1])
-    with pytest.raises(ConfigError, match="does not hold its 2 layers in one list"):
+    with pytest.raises(ConfigError, match="2 layers in one list"):
         decoder_layers(model)
 
 
-def test_a_run_changes_what_it_trains_and_plans_memory_for_that_alone(tiny_model, tiny_data, tmp_path):
+def test_run_changes_and_plans_for_trainable_weights_only(tiny_model, tiny_data, tmp_path):
     job = tiny_job(tiny_model, tiny_data, tmp_path / "store", adapter={"name": "partial", "last_n": 1})
     plan, result = make_plan(job), run_here(job, tmp_path / "scratch")
     before, after = (

@@ -1,4 +1,4 @@
-"""Virtual tokens: what they cannot be combined with, and that a run with them is measured as it was trained."""
+"""Virtual tokens: unsupported combinations, and evaluation consistent with training."""
 
 from __future__ import annotations
 
@@ -23,27 +23,27 @@ def job(request, tiny_model, tiny_data, tmp_path):
     return lambda **changes: tiny_job(tiny_model, tiny_data, tmp_path / "store", adapter=settings, **changes)
 
 
-def test_packing_and_answers_are_refused_by_the_plan(job):
-    with pytest.raises(ConfigError, match="before the first example of a row only") as caught:
+def test_plan_rejects_packing_and_generation(job):
+    with pytest.raises(ConfigError, match="only the first example") as caught:
         make_plan(job(data__packing=True))
     assert caught.value.where == "data.packing"
-    with pytest.raises(ConfigError, match="before the first example of a row only") as caught:
+    with pytest.raises(ConfigError, match="only the first example") as caught:
         make_plan(job(method={"name": "pretrain", "cross_document_attention": False}))
     assert caught.value.where == "method.cross_document_attention"
-    with pytest.raises(ConfigError, match="`json_match` needs answers") as caught:
+    with pytest.raises(ConfigError, match="`json_match` needs completions") as caught:
         make_plan(job(evaluate={"tasks": ["loss", "json_match"]}))
     assert caught.value.where == "evaluate.tasks"
 
 
-def test_the_plan_has_room_for_the_virtual_tokens(job):
+def test_plan_counts_the_virtual_tokens(job):
     plan = make_plan(job())
     wider = make_plan(job(adapter__num_virtual_tokens=40))
     assert wider.memory_bytes["activations"] > plan.memory_bytes["activations"]
-    assert plan.reasons["kernels"] == "an adapter of another kind than LoRA"
+    assert plan.reasons["kernels"] == "an adapter other than LoRA"
     assert plan.model["trainable_parameters"] in (4 * 32, 4 * 2 * 2 * 16)
 
 
-def test_its_loss_falls_and_is_that_of_plain_peft(job, tmp_path, tiny_model):
+def test_loss_decreases_and_matches_peft(job, tmp_path, tiny_model):
     one = job(evaluate={"tasks": ["loss"]}, train__learning_rate=0.1)
     result = run_here(one, tmp_path / "scratch")
     assert curve(one)[-1] < curve(one)[0] - 0.1
@@ -58,6 +58,6 @@ def test_its_loss_falls_and_is_that_of_plain_peft(job, tmp_path, tiny_model):
     assert result.metrics["eval.loss"] == pytest.approx(tuned / count, abs=1e-5)
 
 
-def test_ia3_scales_inputs_of_its_own_layers_only():
-    with pytest.raises(ValidationError, match="name it in `target_modules` as well"):
+def test_ia3_feedforward_modules_must_be_targets():
+    with pytest.raises(ValidationError, match="add it to `target_modules`"):
         Ia3(target_modules=("k_proj",), feedforward_modules=("down_proj",))

@@ -1,6 +1,6 @@
-"""Adapters beside quantised weights: planned, refused, loaded, trained, resumed, exported into the base as it was.
+"""Adapters on quantized weights: planning, rejection, loading, training, resuming, and export into the original base.
 
-What is planned and refused does not need the library, which most machines do not have.
+Planning and rejection do not need `bitsandbytes`, which most machines lack.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def job(wide_model, tiny_data, tmp_path):
 
 @needs_library
 @pytest.mark.parametrize("quantization", ["nf4", "int8"])
-def test_linear_layers_are_quantised_and_the_plan_knows_their_size(wide_model, quantization, caplog):
+def test_linear_layers_are_quantized_to_the_planned_size(wide_model, quantization, caplog):
     model = load_model(wide_model, "bfloat16", quantization=quantization)
     kinds = {"nf4": torch.uint8, "int8": torch.int8}
     weight = model.model.layers[0].mlp.up_proj.weight
@@ -70,7 +70,7 @@ def test_linear_layers_are_quantised_and_the_plan_knows_their_size(wide_model, q
 
 @needs_library
 @pytest.mark.parametrize(("quantization", "dtype"), [("nf4", "bfloat16"), ("nf4", "float32"), ("int8", "float32")])
-def test_a_quantised_run_learns_resumes_exactly_and_exports_into_the_base_as_it_was(
+def test_quantized_run_learns_resumes_exactly_and_exports_into_the_original_base(
     job, tmp_path, wide_model, quantization, dtype
 ):
     changes = {
@@ -96,7 +96,7 @@ def test_a_quantised_run_learns_resumes_exactly_and_exports_into_the_base_as_it_
 
 @needs_library
 @pytest.mark.parametrize("quantization", ["nf4", "int8"])
-def test_a_change_beneath_the_adapter_leaves_quantised_weights_as_they_are(wide_model, quantization):
+def test_lora_deltas_leave_quantized_weights_unchanged(wide_model, quantization):
     model = load_model(wide_model, "float32", quantization=quantization)
     layer = model.model.layers[0].mlp.up_proj
     change = LowRank(torch.randn(layer.out_features, 2), torch.randn(2, layer.in_features))
@@ -109,8 +109,8 @@ def test_a_change_beneath_the_adapter_leaves_quantised_weights_as_they_are(wide_
 
 @needs_library
 @pytest.mark.parametrize("quantization", ["nf4", "int8"])
-def test_a_step_after_a_measurement_is_what_it_would_have_been(job, tmp_path, quantization):
-    """In float32: on some CPUs `bitsandbytes` would measure in bfloat16, and pass no gradient on from then."""
+def test_evaluation_does_not_change_the_next_step(job, tmp_path, quantization):
+    """In float32: on some CPUs `bitsandbytes` would evaluate in bfloat16, and block gradients from then on."""
     changes = {"model__quantization": quantization, "model__dtype": "float32", "train__max_steps": 3}
     plain, measured = job("plain", **changes), job("measured", **changes, train__eval_steps=1)
     for one in (plain, measured):
@@ -121,17 +121,17 @@ def test_a_step_after_a_measurement_is_what_it_would_have_been(job, tmp_path, qu
 
 @needs_library
 @pytest.mark.parametrize("adapter", [{"name": "lora", "use_dora": True}, {"name": "adalora"}, {"name": "ia3"}])
-def test_other_adapters_learn_beside_quantised_weights(job, tmp_path, adapter):
+def test_other_adapters_train_on_quantized_weights(job, tmp_path, adapter):
     result = run_here(job(adapter=adapter, evaluate={"tasks": ["loss"]}), tmp_path / "scratch")
     assert result.metrics["eval.loss"] < result.metrics["base.loss"] - 0.005
 
 
 @pytest.mark.usefixtures("_as_if_installed")
-def test_the_plan_says_what_is_quantised(job):
+def test_plan_reports_quantization(job):
     plan, whole = make_plan(job()), make_plan(job(model__quantization=None))
     assert plan.memory_bytes["weights"] < 0.6 * whole.memory_bytes["weights"]
-    assert "weights    nf4 with double quantisation" in "\n".join(plan.lines())
-    assert plan.kernels == "plain" and plan.reasons["kernels"] == "the weights are quantised"
+    assert "nf4 with double quantization" in "\n".join(plan.lines())
+    assert plan.kernels == "plain" and plan.reasons["kernels"] == "the weights are quantized"
     assert "quantization" not in whole.reasons
 
 
@@ -139,13 +139,13 @@ def test_the_plan_says_what_is_quantised(job):
 @pytest.mark.parametrize(
     "adapter", [{"name": "full"}, {"name": "partial"}, {"name": "lisa"}, {"name": "lora", "init_lora_weights": "pissa"}]
 )
-def test_what_changes_the_weights_themselves_is_refused(job, adapter):
-    with pytest.raises(ConfigError, match="changes the model's own weights, which stay quantised"):
+def test_adapters_that_change_base_weights_are_rejected(job, adapter):
+    with pytest.raises(ConfigError, match="changes the base weights, which are quantized"):
         make_plan(job(adapter=adapter))
 
 
 @pytest.mark.usefixtures("_as_if_installed")
-def test_widths_that_blocks_do_not_divide_are_refused(job, tiny_model):
+def test_widths_not_divisible_by_the_block_size_are_rejected(job, tiny_model):
     with pytest.raises(ConfigError, match="has 32 inputs") as caught:
         make_plan(job(model__source=str(tiny_model)))
     assert "int8" in str(caught.value)
@@ -153,14 +153,14 @@ def test_widths_that_blocks_do_not_divide_are_refused(job, tiny_model):
 
 @pytest.mark.usefixtures("_as_if_installed")
 @pytest.mark.parametrize("sharding", ["fsdp2", {"name": "deepspeed", "stage": 3}])
-def test_weights_that_workers_would_share_are_refused(job, sharding):
-    with pytest.raises(ConfigError, match="divides weights, which quantised ones cannot be") as caught:
+def test_sharding_is_rejected(job, sharding):
+    with pytest.raises(ConfigError, match="quantized weights cannot be sharded") as caught:
         make_plan(job(sharding=sharding, resources={"workers": 2}))
     assert "ddp" in caught.value.problems[0].allowed
 
 
 @pytest.mark.usefixtures("_as_if_installed")
-def test_auto_does_not_shard_them_however_small_the_memory(job, monkeypatch):
+def test_auto_sharding_never_shards_quantized_weights(job, monkeypatch):
     small = replace(this_machine(), memory_bytes=2**20)
     monkeypatch.setattr(plan, "this_machine", lambda: small)
     assert "ddp: quantized weights cannot be sharded" in "\n".join(
@@ -168,7 +168,7 @@ def test_auto_does_not_shard_them_however_small_the_memory(job, monkeypatch):
     )
 
 
-def test_without_the_library_it_is_refused(job, monkeypatch):
+def test_missing_bitsandbytes_is_rejected(job, monkeypatch):
     monkeypatch.setattr(quantised, "is_installed", lambda name: False)
     with pytest.raises(ConfigError, match=r"needs the library `bitsandbytes`") as caught:
         make_plan(job())

@@ -1,4 +1,4 @@
-"""LoRA on embedding and head, which are one weight in small models: what is kept is what was trained."""
+"""LoRA on tied input and output embeddings, as small models have them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from lmray.train.planning.plan import make_plan
     ],
     ids=str,
 )
-def test_what_is_kept_of_tied_ends_is_what_was_measured(tiny_model, tiny_data, tmp_path, adapter):
+def test_saved_tied_embeddings_match_the_evaluated_model(tiny_model, tiny_data, tmp_path, adapter):
     told = {"adapter": {"name": "lora", "r": 4, **adapter}, "output": {"artifact": "ends"}}
     result = run_here(tiny_job(tiny_model, tiny_data, tmp_path / "store", **told), tmp_path)
     whole = tiny_job(tiny_model, tiny_data, tmp_path / "store", name="again", train__max_steps=1)
@@ -27,15 +27,15 @@ def test_what_is_kept_of_tied_ends_is_what_was_measured(tiny_model, tiny_data, t
 
 
 @pytest.mark.parametrize("start", ["pissa", "olora"])
-def test_parts_of_a_tied_head_are_not_taken_out_of_the_embedding(tiny_model, tiny_data, tmp_path, start):
+def test_init_that_modifies_tied_embeddings_is_rejected(tiny_model, tiny_data, tmp_path, start):
     adapter = {"name": "lora", "r": 4, "target_modules": ["lm_head"], "init_lora_weights": start}
-    with pytest.raises(ConfigError, match="takes parts out of the embedding, which is the model's head too"):
+    with pytest.raises(ConfigError, match="embedding, which is tied"):
         make_plan(tiny_job(tiny_model, tiny_data, tmp_path / "store", adapter=adapter))
 
 
-def test_a_low_rank_update_and_new_rows_do_not_go_together(base_model, tiny_data, tmp_path):
+def test_lora_on_the_head_with_new_tokens_is_rejected(base_model, tiny_data, tmp_path):
     adapter = {"name": "lora", "r": 4, "target_modules": ["q_proj", "lm_head"]}
     job = tiny_job(base_model, tiny_data, tmp_path / "store", adapter=adapter, model__chat_template="chatml")
-    with pytest.raises(ConfigError, match="`lm_head` gets a low-rank update"):
+    with pytest.raises(ConfigError, match=r"`lm_head` .*LoRA update.*new tokens"):
         make_plan(job)
     make_plan(job.changed({"adapter.target_modules": ["q_proj"], "adapter.modules_to_save": ["lm_head"]}))
