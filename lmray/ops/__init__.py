@@ -1,1 +1,1 @@
-"""Pure tensor functions, each with a slow twin in the tests."""
+"""Pure tensor functions, each tested against a slow reference implementation."""

@@ -1,7 +1,7 @@
-"""Products with frozen weights, y = W x + b, plain or with W in the layout that the processor multiplies fastest.
+"""Linear layers with frozen weights, y = W x + b, optionally with W prepacked for the CPU.
 
-oneDNN's blocked layout is that of its kernels; a plain matrix is brought into it in every product, which took 1.4 to
-1.8 times as long for 1 to 128 rows in bfloat16 on a processor with AMX. Shapes: N rows, I inputs, O outputs.
+oneDNN's kernels use a blocked layout. An ordinary matrix is reordered on every call, which took 1.4 to 1.8 times as
+long for 1 to 128 rows in bfloat16 with AMX. Shapes: N rows, I inputs, O outputs.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import torch.nn.functional as F
 
 
 class FrozenLinear:
-    """Plain weights [O, I], bias [O] or None."""
+    """A linear layer with a weight [O, I] and an optional bias [O]."""
 
     def __init__(self, weight_OI: torch.Tensor, bias_O: torch.Tensor | None):
         self.weight_OI, self.bias_O = weight_OI, bias_O
@@ -23,20 +23,20 @@ class FrozenLinear:
 
 
 class PackedLinear:
-    """The same of weights that `can_pack` let pass, which are copied."""
+    """A prepacked copy of a `FrozenLinear` that passes `can_pack`."""
 
-    def __init__(self, plain: FrozenLinear):
-        self._packed: Any = torch.ops.mkldnn._reorder_linear_weight(plain.weight_OI)
-        self._bias_O = plain.bias_O
+    def __init__(self, linear: FrozenLinear):
+        self._packed: Any = torch.ops.mkldnn._reorder_linear_weight(linear.weight_OI)
+        self._bias_O = linear.bias_O
 
     def __call__(self, x_NI: torch.Tensor) -> torch.Tensor:
         return torch.ops.mkldnn._linear_pointwise(x_NI, self._packed, self._bias_O, "none", [], "")
 
 
-def can_pack(plain: FrozenLinear | PackedLinear) -> bool:
-    """Whether there is a faster layout: frozen bfloat16 weights on a processor that computes with them."""
-    if isinstance(plain, PackedLinear) or not torch.backends.mkldnn.is_available():
+def can_pack(linear: FrozenLinear | PackedLinear) -> bool:
+    """Whether prepacking applies: unpacked bfloat16 weights on a CPU that supports bf16."""
+    if isinstance(linear, PackedLinear) or not torch.backends.mkldnn.is_available():
         return False
-    weight_OI = plain.weight_OI
+    weight_OI = linear.weight_OI
     is_bfloat16 = weight_OI.dtype == torch.bfloat16 and torch.ops.mkldnn._is_mkldnn_bf16_supported()
     return weight_OI.device.type == "cpu" and is_bfloat16

@@ -1,8 +1,8 @@
-"""Frozen linear layers that share an input, each with a LoRA side path, as two products forward and five backward.
+"""Fused LoRA for frozen linear layers that share an input: two matmuls forward and five backward.
 
 For layers i with frozen W_i (O_i x I), trained A_i (r x I), B_i (O_i x r) and scale s_i: y_i = W_i x + s_i B_i A_i x
-(arXiv 2106.09685, equation 3). All W_i and A_i are rows of one matrix, so x is multiplied once; the s_i B_i are blocks
-of one block-diagonal matrix. The frozen weights get no gradient, so only x and A x are kept for the backward pass.
+(arXiv 2106.09685, equation 3). All W_i and A_i are stacked in one matrix, so x is multiplied once; the s_i B_i form one
+block-diagonal matrix. The frozen weights get no gradient, so only x and A x are saved for the backward pass.
 
 Shapes: N tokens, I inputs, O outputs of all layers together, R ranks of all layers together.
 """
@@ -18,12 +18,12 @@ import torch
 
 @dataclass(frozen=True)
 class LoraGroup:
-    """The layers that share an input."""
+    """Stacked weights of the linear layers that share an input."""
 
     stacked_MI: torch.Tensor
-    """The frozen weights, then room for the A_i: M = O + R rows."""
+    """The frozen weights, followed by the A_i: M = O + R rows."""
     spread_OR: torch.Tensor
-    """Block-diagonal: s_i B_i where rows of layer i meet its ranks, 0 elsewhere."""
+    """The s_i B_i as a block-diagonal matrix."""
     bias_O: torch.Tensor | None
     sizes: tuple[int, ...]
     ranks: tuple[int, ...]
@@ -34,12 +34,12 @@ class LoraGroup:
         return sum(self.sizes)
 
     def base(self, x_NI: torch.Tensor) -> torch.Tensor:
-        """What the frozen layers alone give, side by side, [N, O]."""
+        """Concatenated outputs of the frozen layers without LoRA, [N, O]."""
         weight_OI = self.stacked_MI[: self.num_outputs]
         return torch.mm(x_NI, weight_OI.T) if self.bias_O is None else torch.addmm(self.bias_O, x_NI, weight_OI.T)
 
     def fill(self, factors: Sequence[torch.Tensor]) -> None:
-        """Copies A_1, B_1, A_2, B_2, ... into their places."""
+        """Copies A_1, B_1, A_2, B_2, ... into the stacked matrices."""
         row = rank = 0
         first_rank = self.num_outputs
         for size, width, scale, a_rI, b_Or in zip(
@@ -56,12 +56,12 @@ def make_group(
     ranks: Sequence[int],
     scales: Sequence[float],
 ) -> LoraGroup:
-    """A group from the layers' frozen weights, which are copied."""
+    """Builds a group from copies of the layers' frozen weights."""
     total, width = sum(len(weight) for weight in weights_OI), weights_OI[0].shape[1]
     stacked = weights_OI[0].new_zeros(total + sum(ranks), width)
     torch.cat([weight.detach() for weight in weights_OI], out=stacked[:total])
     bias = None
-    if any(one is not None for one in biases_O):
+    if any(layer_bias is not None for layer_bias in biases_O):
         parts = [w.new_zeros(len(w)) if b is None else b.detach() for w, b in zip(weights_OI, biases_O, strict=True)]
         bias = torch.cat(parts)
     sizes = tuple(len(weight) for weight in weights_OI)
@@ -69,8 +69,8 @@ def make_group(
 
 
 def lora_linear(x_NI: torch.Tensor, group: LoraGroup, factors: Sequence[torch.Tensor]) -> torch.Tensor:
-    """The group's outputs side by side, [N, O], in the type of its frozen weights. `factors`: A_1, B_1, A_2, ...,
-    trained, in any floating type."""
+    """The group's concatenated outputs, [N, O], in the dtype of its frozen weights. `factors`: the trainable A_1, B_1,
+    A_2, ..., in any floating-point dtype."""
     return _LoraLinear.apply(x_NI, group, *factors)  # type: ignore[return-value]
 
 
@@ -102,4 +102,4 @@ class _LoraLinear(torch.autograd.Function):
         for size, width, scale in zip(group.sizes, group.ranks, group.scales, strict=True):
             factors += [da_RI[rank : rank + width], dspread_OR[row : row + size, rank : rank + width] * scale]
             row, rank = row + size, rank + width
-        return dx_NI, None, *(one.to(dtype) for one, dtype in zip(factors, ctx.types, strict=True))
+        return dx_NI, None, *(grad.to(dtype) for grad, dtype in zip(factors, ctx.types, strict=True))

@@ -1,10 +1,10 @@
-"""Attention over keys and values that lie in blocks: one token of many sequences, or a run of tokens of one.
+"""Attention over a paged KV cache: decode (one token each of many sequences) and prefill (many tokens of one).
 
-Blocks of like long sequences are gathered side by side into one buffer, which stays in the processor's cache, and go
-through the attention kernel of PyTorch. Kwon et al., "PagedAttention", arXiv 2309.06180, section 4.1.
+Blocks of sequences of similar length are gathered into one buffer, which stays in the CPU cache, and passed to
+PyTorch's SDPA kernel. Kwon et al., "PagedAttention", arXiv 2309.06180, section 4.1.
 
-Shapes: N tokens of a step, H query heads, K key and value heads, G = H / K, D head width, B blocks, S tokens a block,
-n sequences of a group, L places of its longest, T tokens of a run, F = S 2K D numbers of a block, P = B S places.
+Shapes: N tokens of a step, H query heads, K key-value heads, G = H / K, D head size, B blocks, S tokens per block, n
+sequences of a decode group, L padded length, T tokens of a prefill chunk, F = S 2K D elements per block, P = B S slots.
 """
 
 from __future__ import annotations
@@ -16,76 +16,76 @@ import torch
 import torch.nn.functional as F
 
 MAX_VIEWS = 64
-"""Views of the buffer that are kept, one for each size of a group."""
+"""Maximum number of cached views of the buffer, one per group shape."""
 SPLIT_TOKENS = 512
-"""Padding of at least this many tokens is worth a group of its own, whose calls cost about as much."""
+"""A new group must save at least this many padding tokens, which is about what its extra calls cost."""
 
 
 @dataclass(frozen=True)
 class Group:
-    """Sequences of like length that read one token each."""
+    """Sequences of similar length that decode one token each."""
 
     rows_n: torch.Tensor
-    """Where their tokens are among the N."""
+    """Indices of their tokens among the N."""
     table_M: torch.Tensor
-    """Their blocks, one sequence behind the other, each filled up to the longest with its own first."""
+    """Their concatenated block tables, each padded to the longest with its own first block."""
     mask_n11L: torch.Tensor
-    """Added to the scores: 0 for what is seen, else -inf."""
+    """Additive attention mask: 0 for visible tokens, else -inf."""
 
 
 @dataclass(frozen=True)
 class Run:
-    """Several tokens of one sequence."""
+    """Consecutive tokens of one sequence, prefilled in one step."""
 
     rows: slice
     table_M: torch.Tensor | None
-    """Its blocks; None where it begins with these tokens."""
+    """Its block table; None if the sequence starts with this chunk."""
     mask_TL: torch.Tensor | None
-    """True where a token is seen; None: a token sees those before it in the run."""
+    """True for visible tokens; None for ordinary causal attention within the chunk."""
 
 
 def make_groups(
     lengths: Sequence[int], tables: Sequence[Sequence[int]], block_size: int, like: torch.Tensor
 ) -> list[Group]:
-    """Groups the first rows of a step, one of each sequence: sequence i has `lengths[i]` tokens with the one that is
-    read, in blocks `tables[i]`. `like` has the type and the device of the keys."""
+    """Groups a step's decode tokens, which are its first rows. Sequence i has `lengths[i]` tokens, including the new
+    one, in the blocks `tables[i]`. `like` has the dtype and device of the keys."""
     needed = [-(-length // block_size) for length in lengths]
     groups: list[list[int]] = []
     order = sorted(range(len(lengths)), key=lambda row: -needed[row])
-    for place, row in enumerate(order):
-        saved = (needed[groups[-1][0]] - needed[row]) * block_size * (len(order) - place) if groups else SPLIT_TOKENS
+    for index, row in enumerate(order):
+        saved = (needed[groups[-1][0]] - needed[row]) * block_size * (len(order) - index) if groups else SPLIT_TOKENS
         if saved >= SPLIT_TOKENS and (not groups or 2 * needed[row] <= needed[groups[-1][0]]):
             groups.append([])
         groups[-1].append(row)
-    found = []
+    result = []
     for rows in groups:
         rows.sort()
         longest = max(needed[row] for row in rows)
         table = [[*tables[row][: needed[row]], *[tables[row][0]] * (longest - needed[row])] for row in rows]
-        places_L = torch.arange(longest * block_size, device=like.device)
+        positions_L = torch.arange(longest * block_size, device=like.device)
         ends_n = torch.tensor([lengths[row] for row in rows], device=like.device)
-        mask_nL = like.new_zeros(len(rows), len(places_L)).masked_fill_(places_L >= ends_n[:, None], -torch.inf)
+        mask_nL = like.new_zeros(len(rows), len(positions_L)).masked_fill_(positions_L >= ends_n[:, None], -torch.inf)
         rows_n = torch.tensor(rows, device=like.device)
-        found.append(Group(rows_n, torch.tensor(table, device=like.device).flatten(), mask_nL[:, None, None]))
-    return found
+        result.append(Group(rows_n, torch.tensor(table, device=like.device).flatten(), mask_nL[:, None, None]))
+    return result
 
 
 def make_run(rows: slice, start: int, blocks: Sequence[int], block_size: int, device: torch.device) -> Run:
-    """The tokens in `rows` of a sequence with `start` tokens before them, whose keys are in `blocks`."""
+    """The chunk in `rows` of a sequence that already has `start` tokens, with the block table `blocks`."""
     if start == 0:
         return Run(rows, None, None)
     num_tokens = rows.stop - rows.start
     table = blocks[: -(-(start + num_tokens) // block_size)]
-    places_L = torch.arange(len(table) * block_size, device=device)
-    own_T = torch.arange(start, start + num_tokens, device=device)
-    return Run(rows, torch.tensor(table, device=device), places_L[None] <= own_T[:, None])
+    positions_L = torch.arange(len(table) * block_size, device=device)
+    query_positions_T = torch.arange(start, start + num_tokens, device=device)
+    return Run(rows, torch.tensor(table, device=device), positions_L[None] <= query_positions_T[:, None])
 
 
 class PagedAttention:
-    """Room for the blocks of all layers, `blocks_2KBE` [2K of all layers, B, S D]; a layer's share lies in it as
-    [B, S, 2K, D], a token's keys and then its values side by side, so that a block is one piece of memory.
+    """The KV cache of all layers, `blocks_2KBE` [2K of all layers, B, S D]. A layer's slice is viewed as [B, S, 2K, D],
+    each token's keys followed by its values, so that a block is contiguous.
 
-    Blocks must hold finite numbers, also where nothing was written: what is masked still takes part, as 0 x value.
+    Blocks must hold finite values even where nothing was written: masked entries still contribute 0 x value.
     """
 
     def __init__(self, blocks_2KBE: torch.Tensor, head_dim: int):
@@ -93,20 +93,20 @@ class PagedAttention:
         self.blocks_2KBE = blocks_2KBE
         self._layers: dict[tuple[int, int], tuple[torch.Tensor, torch.Tensor]] = {}
         self._buffer = blocks_2KBE.new_empty(0)
-        self._views: dict[tuple[int, int, int], tuple[torch.Tensor, torch.Tensor, torch.Tensor]] = {}
+        self._views: dict[tuple[int, int, int], tuple[torch.Tensor, ...]] = {}
 
     def clear(self, layer: slice, blocks_M: torch.Tensor) -> None:
-        """Zeroes blocks whose content may be anything."""
-        blocks_BF, _ = self._layer(layer)
+        """Zeroes blocks that may hold arbitrary values."""
+        blocks_BF, _ = self._get_layer_views(layer)
         blocks_BF.index_fill_(0, blocks_M, 0)
 
-    def write(self, layer: slice, kv_N2KD: torch.Tensor, places_N: torch.Tensor) -> None:
-        """Puts keys and values into their places, block x S + place in the block."""
-        _, places_P2KD = self._layer(layer)
-        places_P2KD.index_copy_(0, places_N, kv_N2KD)
+    def write(self, layer: slice, kv_N2KD: torch.Tensor, slots_N: torch.Tensor) -> None:
+        """Writes keys and values to their slots, block x S + offset in the block."""
+        _, slots_P2KD = self._get_layer_views(layer)
+        slots_P2KD.index_copy_(0, slots_N, kv_N2KD)
 
     def one_each(self, q_NHD: torch.Tensor, layer: slice, group: Group, scale: float) -> torch.Tensor:
-        """Attention [n, H D] of a group's tokens. Heads that share keys are the kernel's tokens."""
+        """Attention [n, H D] for a decode group. Heads that share a KV head act as the kernel's query positions."""
         num_rows = len(group.rows_n)
         q_nHD = q_NHD if num_rows == len(q_NHD) else q_NHD.index_select(0, group.rows_n)
         k_nKLD, v_nKLD = self._gather(layer, group.table_M, num_rows)
@@ -114,28 +114,27 @@ class PagedAttention:
         return F.scaled_dot_product_attention(q_nKGD, k_nKLD, v_nKLD, group.mask_n11L, scale=scale).flatten(1)
 
     def run(self, qkv_TED: torch.Tensor, layer: slice, run: Run, scale: float) -> torch.Tensor:
-        """Attention [T, H D] of a run's queries, keys and values, E = H + 2K; the latter are written already."""
+        """Attention [T, H D] for a prefill chunk, E = H + 2K. Its keys and values are already in the cache."""
         num_kv = (layer.stop - layer.start) // 2
         q, k, v = qkv_TED.transpose(0, 1)[None].split([qkv_TED.shape[1] - 2 * num_kv, num_kv, num_kv], dim=1)
         if run.table_M is not None:
             k, v = self._gather(layer, run.table_M, 1)
         causal = run.mask_TL is None
-        mixed = F.scaled_dot_product_attention(q, k, v, run.mask_TL, is_causal=causal, scale=scale, enable_gqa=True)
-        return mixed[0].transpose(0, 1).flatten(1)
+        output = F.scaled_dot_product_attention(q, k, v, run.mask_TL, is_causal=causal, scale=scale, enable_gqa=True)
+        return output[0].transpose(0, 1).flatten(1)
 
     def _gather(self, layer: slice, table_M: torch.Tensor, num_rows: int) -> tuple[torch.Tensor, torch.Tensor]:
-        """Keys and values of the blocks of `table_M`, each [n, K, L, D]; good until the next call."""
-        blocks_BF, places_P2KD = self._layer(layer)
-        key = places_P2KD.shape[1], len(table_M), num_rows
+        """Keys and values of the blocks in `table_M`, each [n, K, L, D]; valid until the next call."""
+        blocks_BF, slots_P2KD = self._get_layer_views(layer)
+        key = slots_P2KD.shape[1], len(table_M), num_rows
         if key not in self._views:
-            self._views[key] = self._view(*key)
+            self._views[key] = self._make_views(*key)
         out_MF, k_nKLD, v_nKLD = self._views[key]
         torch.index_select(blocks_BF, 0, table_M, out=out_MF)
         return k_nKLD, v_nKLD
 
-    def _view(self, num_heads: int, num_blocks: int, num_rows: int) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
-        """The buffer for that many blocks of so many heads of keys and values: as it is filled, its keys, its values.
-        Every layer of a step takes the same ones."""
+    def _make_views(self, num_heads: int, num_blocks: int, num_rows: int) -> tuple[torch.Tensor, ...]:
+        """The gather buffer's views for this shape (flat, keys, values), which all layers of a step reuse."""
         width = num_heads * self.blocks_2KBE.shape[2]
         if self._buffer.numel() < num_blocks * width or len(self._views) >= MAX_VIEWS:
             self._views.clear()
@@ -146,11 +145,11 @@ class PagedAttention:
         k_nKLD, v_nKLD = kv_n2KLD.split(num_heads // 2, dim=1)
         return out_MF, k_nKLD, v_nKLD
 
-    def _layer(self, layer: slice) -> tuple[torch.Tensor, torch.Tensor]:
-        """A layer's share by blocks, [B, S 2K D], and by the places in them, [B S, 2K, D]."""
+    def _get_layer_views(self, layer: slice) -> tuple[torch.Tensor, torch.Tensor]:
+        """A layer's cache by block, [B, S 2K D], and by slot, [B S, 2K, D]."""
         key = layer.start, layer.stop
         if key not in self._layers:
-            share = self.blocks_2KBE[layer]
-            by_blocks = share.view(share.shape[1], -1)
-            self._layers[key] = by_blocks, by_blocks.view(-1, len(share), self.head_dim)
+            layer_cache = self.blocks_2KBE[layer]
+            by_blocks = layer_cache.view(layer_cache.shape[1], -1)
+            self._layers[key] = by_blocks, by_blocks.view(-1, len(layer_cache), self.head_dim)
         return self._layers[key]

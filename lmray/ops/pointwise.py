@@ -1,6 +1,6 @@
-"""What stands between the matrix products of a decoder layer, call by call or compiled into one kernel each.
+"""Pointwise operations between the matmuls of a decoder layer, eager or compiled to one kernel each.
 
-Shapes: N tokens, I hidden width, E heads of which the first T turn, D head width, F width of the MLP.
+Shapes: N tokens, I hidden size, E heads of which the first T get RoPE, D head size, F intermediate size.
 """
 
 from __future__ import annotations
@@ -19,27 +19,27 @@ def rms_norm(x_NI: torch.Tensor, weight_I: torch.Tensor, eps: float) -> torch.Te
 
 
 def add_rms_norm(
-    x_NI: torch.Tensor, more_NI: torch.Tensor, weight_I: torch.Tensor, eps: float
+    x_NI: torch.Tensor, residual_NI: torch.Tensor, weight_I: torch.Tensor, eps: float
 ) -> tuple[torch.Tensor, torch.Tensor]:
-    """The sum, and its norm."""
-    x_NI = x_NI + more_NI
+    """Residual addition and the RMSNorm of the sum; returns both."""
+    x_NI = x_NI + residual_NI
     return x_NI, rms_norm(x_NI, weight_I, eps)
 
 
 def rotate(x_NTD: torch.Tensor, cos_N1D: torch.Tensor, sin_N1D: torch.Tensor) -> None:
-    """Rotary positions (arXiv 2104.09864, equation 34), in place; the first half of the sines is negated."""
+    """RoPE (arXiv 2104.09864, equation 34), in place; the first half of the sines is negated."""
     rolled_NTD = x_NTD.roll(x_NTD.shape[-1] // 2, -1)
     x_NTD.mul_(cos_N1D).addcmul_(rolled_NTD, sin_N1D)
 
 
 def gate(gate_NF: torch.Tensor, up_NF: torch.Tensor, activation: Callable[..., Any]) -> torch.Tensor:
-    """The gated input of an MLP's last product (arXiv 2002.05202, equation 5)."""
+    """Gated activation, the input of the MLP's down projection (arXiv 2002.05202, equation 5)."""
     return activation(gate_NF).mul_(up_NF)
 
 
 @dataclass(frozen=True)
 class Pointwise:
-    """The four, as they are called."""
+    """The four operations, replaceable by compiled versions."""
 
     rms_norm: Callable[..., torch.Tensor] = rms_norm
     add_rms_norm: Callable[..., tuple[torch.Tensor, torch.Tensor]] = add_rms_norm
@@ -47,5 +47,5 @@ class Pointwise:
     gate: Callable[..., torch.Tensor] = gate
 
     def compiled(self) -> Pointwise:
-        """The same for any number of tokens, each compiled when it is first called."""
-        return Pointwise(**{one.name: torch.compile(getattr(self, one.name), dynamic=True) for one in fields(self)})
+        """The operations under `torch.compile` with dynamic shapes; each compiles on first use."""
+        return Pointwise(**{op.name: torch.compile(getattr(self, op.name), dynamic=True) for op in fields(self)})

@@ -1,6 +1,6 @@
-"""SwiGLU, silu(gate) * up, keeping gate and up only. Shazeer, arXiv 2002.05202, equation 6.
+"""Fused SwiGLU, silu(gate) * up, which saves only gate and up for backward. Shazeer, arXiv 2002.05202, equation 6.
 
-Shapes: N tokens, F inner width.
+Shapes: N tokens, F intermediate size.
 """
 
 from __future__ import annotations
@@ -11,24 +11,24 @@ import torch
 import torch.nn.functional as F
 
 
-def swiglu(both_NE: torch.Tensor) -> torch.Tensor:
-    """silu(gate) * up, [N, F], of gate and up side by side in `both_NE`, E = 2 F."""
-    return _Swiglu.apply(both_NE)  # type: ignore[return-value]
+def swiglu(gate_up_NE: torch.Tensor) -> torch.Tensor:
+    """silu(gate) * up, [N, F], for the concatenated `gate_up_NE`, E = 2 F."""
+    return _Swiglu.apply(gate_up_NE)  # type: ignore[return-value]
 
 
 class _Swiglu(torch.autograd.Function):
     @staticmethod
-    def forward(ctx: Any, both_NE: torch.Tensor) -> torch.Tensor:
-        ctx.save_for_backward(both_NE)
-        gate_NF, up_NF = both_NE.chunk(2, dim=-1)
+    def forward(ctx: Any, gate_up_NE: torch.Tensor) -> torch.Tensor:
+        ctx.save_for_backward(gate_up_NE)
+        gate_NF, up_NF = gate_up_NE.chunk(2, dim=-1)
         return F.silu(gate_NF).mul_(up_NF)
 
     @staticmethod
     def backward(ctx: Any, *grads: torch.Tensor) -> torch.Tensor:
-        (both_NE,), (dy_NF,) = ctx.saved_tensors, grads
-        gate_NF, up_NF = both_NE.chunk(2, dim=-1)
-        dboth_NE = torch.empty(both_NE.shape, dtype=both_NE.dtype, device=both_NE.device)
-        dgate_NF, dup_NF = dboth_NE.chunk(2, dim=-1)
+        (gate_up_NE,), (dy_NF,) = ctx.saved_tensors, grads
+        gate_NF, up_NF = gate_up_NE.chunk(2, dim=-1)
+        dgate_up_NE = torch.empty(gate_up_NE.shape, dtype=gate_up_NE.dtype, device=gate_up_NE.device)
+        dgate_NF, dup_NF = dgate_up_NE.chunk(2, dim=-1)
         torch.mul(dy_NF, F.silu(gate_NF), out=dup_NF)
         dgate_NF.copy_(torch.ops.aten.silu_backward(dy_NF * up_NF, gate_NF))
-        return dboth_NE
+        return dgate_up_NE

@@ -1,1 +1,1 @@
-"""How weights move along their gradients: one file an optimizer, by the names that Hugging Face's `optim` has."""
+"""Optimizers, one file each, named as in the `optim` argument of Hugging Face's Trainer."""

@@ -1,7 +1,7 @@
-"""What the optimizers of `bitsandbytes` share, and what its eight-bit running means take.
+"""Base class of the `bitsandbytes` optimizers, and the size of their 8-bit state.
 
-Dettmers et al., "8-bit Optimizers via Block-wise Quantization", arXiv 2110.02861, section 2: eight bits a number with a
-scale for every block.
+Dettmers et al., "8-bit Optimizers via Block-wise Quantization", arXiv 2110.02861, section 2: 8 bits per element and one
+scale per block.
 """
 
 from __future__ import annotations
@@ -14,19 +14,18 @@ import torch
 from lmray.optim.base import Groups, OptimizerConfig, Shapes, decayed
 
 SMALL = 4096
-"""Parameters of fewer numbers keep float32."""
+"""Parameters with fewer elements have float32 state."""
 BLOCK = 256
-"""Numbers that share a float32 scale."""
-PAGES = "it pages its state out of a GPU's memory"
-"""Why a paged one needs a GPU."""
+"""Elements per float32 scale."""
+PAGES = "it pages its state out of GPU memory"
 
 
 class Bitsandbytes(OptimizerConfig):
-    """An optimizer of the library."""
+    """An optimizer from `bitsandbytes.optim`."""
 
     packages = ("bitsandbytes",)
     library_class: ClassVar[str]
-    """Its name in `bitsandbytes.optim`."""
+    """Its class name in `bitsandbytes.optim`."""
 
     def make_optimizer(self, groups: Groups, *, learning_rate: float, weight_decay: float) -> torch.optim.Optimizer:
         from bitsandbytes import optim  # type: ignore[import-not-found]
@@ -35,5 +34,5 @@ class Bitsandbytes(OptimizerConfig):
 
 
 def eight_bit_means_bytes(shapes: Shapes) -> int:
-    """Of two running means of parameters of `shapes`, as AdamW has them."""
+    """Size of AdamW's two moments in 8 bits, for parameters of `shapes`."""
     return 2 * sum(4 * size if size < SMALL else size + 4 * -(-size // BLOCK) for size in map(prod, shapes))

@@ -1,6 +1,6 @@
-"""Optimizers that keep their running means of matrices in fewer dimensions, and the projections into them.
+"""Base class of the optimizers that store their moments in a low-rank projection.
 
-Shapes: a matrix of A x B, A >= B, has means of A x r and a projection of r x B.
+Shapes: an A x B matrix, A >= B, has moments of A x r and a projection of r x B.
 """
 
 from __future__ import annotations
@@ -17,38 +17,38 @@ from lmray.optim.base import OptimizerConfig, Shapes, decayed
 
 
 class Projected(OptimizerConfig):
-    """What GaLore and APOLLO share."""
+    """Settings shared by GaLore and APOLLO."""
 
     packages = ("bitsandbytes",)
     options: ClassVar[dict[str, Any]] = {}
-    """Of the library's groups, besides the fields."""
+    """Further options of the library's parameter groups."""
     rank: Annotated[int, Field(ge=1)] = 128
-    """Dimensions that remain; matrices no wider than this are not projected."""
+    """Rank of the projection. Matrices whose smaller dimension does not exceed it are not projected."""
     update_proj_gap: Annotated[int, Field(ge=1)] = 200
-    """Steps between two projections."""
+    """Steps between two updates of the projection."""
     scale: Annotated[float, Field(gt=0.0)] = 1.0
-    """Of the projected steps."""
+    """Scale factor of the projected update."""
 
     def check(self, shapes: Shapes, *, device: str) -> None:
         if not any(map(self._is_projected, shapes)):
-            found = f"`{self.name}` projects matrices wider than its rank, {self.rank}, and none is trained"
-            raise ConfigError("train.optim", found, hint="train the whole model, or take `adamw_torch`")
+            found = f"`{self.name}` only projects matrices wider than its rank {self.rank}, and none is trained"
+            raise ConfigError("train.optim", found, hint="train the full model, or use `adamw_torch`")
         super().check(shapes, device=device)
 
     def groups(self, groups: Any, weight_decay: float) -> list[dict[str, Any]]:
-        """`groups`, divided into what is projected and what is not."""
+        """Splits `groups` into projected and unprojected parameters."""
         projection = {"rank": self.rank, "update_proj_gap": self.update_proj_gap, "scale": self.scale, **self.options}
         split = [
-            {**group, **extra, "params": [one for one in group["params"] if self._is_projected(one.shape) == projected]}
+            {**group, **extra, "params": [p for p in group["params"] if self._is_projected(p.shape) == projected]}
             for group in decayed(groups, weight_decay)
             for projected, extra in ((True, projection), (False, {}))
         ]
         return [group for group in split if group["params"]]
 
     def state_bytes(self, shapes: Shapes) -> int:
-        return sum(4 * self._numbers(shape) for shape in shapes)
+        return sum(4 * self._count_state_elements(shape) for shape in shapes)
 
-    def _numbers(self, shape: Sequence[int]) -> int:
+    def _count_state_elements(self, shape: Sequence[int]) -> int:
         return 2 * max(shape) * self.rank + min(shape) * self.rank if self._is_projected(shape) else 2 * prod(shape)
 
     def _is_projected(self, shape: Sequence[int]) -> bool:
@@ -60,46 +60,48 @@ def keep_projectors(
     make: Callable[..., Any],
     names: Sequence[str],
 ) -> torch.optim.Optimizer:
-    """`optimizer`, whose `state_dict` holds the attributes `names` of its projectors in place of these objects, which
-    `make` makes again.
+    """Makes the optimizer's `state_dict` hold the projectors' attributes `names` instead of the objects; `make`
+    rebuilds them on load.
 
-    A projection is cut out of a matrix that LAPACK has laid out by columns. From each step on it is a tensor of its
-    own, by rows, as files have it: products of another layout may be rounded otherwise, and a resumed run would not be
-    the uninterrupted one; and the rest of the matrix is not held.
+    A projection is a slice of a column-major LAPACK result. After each step it is copied to a contiguous tensor, the
+    layout it has in a checkpoint: matmuls on another layout may round differently, so a resumed run would diverge from
+    an uninterrupted one. The copy also frees the rest of the matrix.
     """
 
-    def as_values(_: Any, state_dict: dict[str, Any]) -> dict[str, Any]:
+    def serialize_projectors(_: Any, state_dict: dict[str, Any]) -> dict[str, Any]:
         state = {
             index: {
                 key: {name: getattr(value, name) for name in names} if key == "projector" else value
-                for key, value in facts.items()
+                for key, value in param_state.items()
             }
-            for index, facts in state_dict["state"].items()
+            for index, param_state in state_dict["state"].items()
         }
         return {**state_dict, "state": state}
 
-    def as_objects(loaded: torch.optim.Optimizer) -> None:
+    def rebuild_projectors(loaded: torch.optim.Optimizer) -> None:
         for group in loaded.param_groups:
-            for facts in (loaded.state[parameter] for parameter in group["params"] if parameter in loaded.state):
-                if "projector" in facts:
+            for param_state in (loaded.state[parameter] for parameter in group["params"] if parameter in loaded.state):
+                if "projector" in param_state:
                     settings = {name: group[name] for name in ("update_proj_gap", "scale", "proj_type")}
-                    values, facts["projector"] = facts["projector"], make(group["rank"], **settings)
-                    vars(facts["projector"]).update(values)
+                    values, param_state["projector"] = param_state["projector"], make(group["rank"], **settings)
+                    vars(param_state["projector"]).update(values)
 
-    def own_tensors(stepped: torch.optim.Optimizer, *_: Any) -> None:
-        for projector in (facts["projector"] for facts in stepped.state.values() if "projector" in facts):
+    def compact_projectors(stepped: torch.optim.Optimizer, *_: Any) -> None:
+        for projector in (
+            param_state["projector"] for param_state in stepped.state.values() if "projector" in param_state
+        ):
             for name in names:
-                setattr(projector, name, _own(getattr(projector, name)))
+                setattr(projector, name, _compact(getattr(projector, name)))
 
-    optimizer.register_step_post_hook(own_tensors)
-    optimizer.register_state_dict_post_hook(as_values)
-    optimizer.register_load_state_dict_post_hook(as_objects)
+    optimizer.register_step_post_hook(compact_projectors)
+    optimizer.register_state_dict_post_hook(serialize_projectors)
+    optimizer.register_load_state_dict_post_hook(rebuild_projectors)
     return optimizer
 
 
-def _own(value: Any) -> Any:
-    """A tensor by rows that holds no more than itself."""
+def _compact(value: Any) -> Any:
+    """A contiguous tensor that owns exactly its storage."""
     if not isinstance(value, torch.Tensor):
         return value
-    is_part = value.untyped_storage().nbytes() > value.nbytes
-    return value.clone(memory_format=torch.contiguous_format) if is_part or not value.is_contiguous() else value
+    is_view = value.untyped_storage().nbytes() > value.nbytes
+    return value.clone(memory_format=torch.contiguous_format) if is_view or not value.is_contiguous() else value

@@ -1,5 +1,4 @@
-"""An optimizer on disk, as its `state_dict` gives it: `optimizer.safetensors` holds its tensors, `optimizer.json`
-everything else."""
+"""Saves and loads an optimizer's `state_dict`: tensors in `optimizer.safetensors`, the rest in `optimizer.json`."""
 
 from __future__ import annotations
 
@@ -14,26 +13,25 @@ from lmray.models.tensors import load_tree, save_tree
 
 
 def save_optimizer(optimizer: torch.optim.Optimizer, folder: Path) -> None:
-    """Writes the optimizer's whole state into `folder`. Raises CheckpointError for state that is neither tensors nor
-    JSON."""
+    """Raises CheckpointError for state that is neither tensors nor JSON."""
     save_tree(optimizer.state_dict(), folder / "optimizer")
 
 
 def load_optimizer(
     optimizer: torch.optim.Optimizer, folder: Path, laid_out: Callable[[int, Any], Any] | None = None
 ) -> None:
-    """Sets the state to that in `folder`; `laid_out` is given each parameter's index and values, and gives them as this
-    rank holds them. Raises CheckpointError where it is another optimizer's."""
+    """Loads the state in `folder`. `reshard` maps a parameter's index and a state value to this rank's shard of it.
+    Raises CheckpointError if the state belongs to another optimizer."""
     state = load_tree(folder / "optimizer")
     if laid_out is not None:
         state["state"] = {
-            index: {key: laid_out(index, value) for key, value in facts.items()}
-            for index, facts in state["state"].items()
+            index: {key: laid_out(index, value) for key, value in param_state.items()}
+            for index, param_state in state["state"].items()
         }
-    want, found = (
+    expected, saved = (
         [(set(group), len(group["params"])) for group in groups]
         for groups in (optimizer.param_groups, state["param_groups"])
     )
-    if want != found:
+    if expected != saved:
         raise CheckpointError(str(folder), "holds the state of another optimizer, or of other parameters")
     optimizer.load_state_dict(state)

@@ -1,9 +1,8 @@
-"""Adafactor: AdamW's second moment as a product of a row and a column, and no first moment.
+"""Adafactor: a second moment factored into a row and a column vector, and no first moment.
 
-Shazeer & Stern, "Adafactor: Adaptive Learning Rates with Sublinear Memory Cost", arXiv 1804.04235, algorithm 4, through
-`transformers`, with the settings of its Trainer.
-Differs from the paper in: steps have the job's learning rate, neither relative to the step's number nor to the weights'
-size.
+Shazeer & Stern, "Adafactor: Adaptive Learning Rates with Sublinear Memory Cost", arXiv 1804.04235, algorithm 4, via
+`transformers`, with its Trainer's settings.
+Differs from the paper in: the job's learning rate is used, without relative step sizes or parameter scaling.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from lmray.optim.base import Groups, OptimizerConfig, Shapes, decayed
 
 
 class Adafactor(OptimizerConfig):
-    """Adaptive steps in next to no memory."""
+    """Adafactor: adaptive learning rates with almost no optimizer state."""
 
     def make_optimizer(self, groups: Groups, *, learning_rate: float, weight_decay: float) -> torch.optim.Optimizer:
         split = decayed(groups, weight_decay)

@@ -1,4 +1,4 @@
-"""AdamW whose running means take eight bits a number, through `bitsandbytes`.
+"""AdamW with 8-bit moments, via `bitsandbytes`.
 
 Dettmers et al., "8-bit Optimizers via Block-wise Quantization", arXiv 2110.02861.
 Differs from the paper in: nothing.
@@ -11,7 +11,7 @@ from lmray.optim.base import Shapes
 
 
 class Adamw8bit(Bitsandbytes):
-    """AdamW in a quarter of the memory."""
+    """8-bit AdamW: a quarter of the optimizer state."""
 
     library_class = "AdamW8bit"
 

@@ -1,7 +1,7 @@
-"""AdamW: steps of a running mean of gradients over a running mean of their squares, and decay of its own.
+"""AdamW: Adam with decoupled weight decay, in PyTorch's fused implementation.
 
-Loshchilov & Hutter, "Decoupled Weight Decay Regularization", arXiv 1711.05101, algorithm 2, through torch, fused.
-Differs from the paper in: nothing; decay is multiplied by the learning rate, as everywhere since.
+Loshchilov & Hutter, "Decoupled Weight Decay Regularization", arXiv 1711.05101, algorithm 2.
+Differs from the paper in: nothing; weight decay is multiplied by the learning rate, as is now standard.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from lmray.optim.base import Groups, OptimizerConfig, Shapes, decayed, num_param
 
 
 class AdamwTorch(OptimizerConfig):
-    """AdamW by PyTorch."""
+    """PyTorch's fused AdamW."""
 
     elementwise = True
 

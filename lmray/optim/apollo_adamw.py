@@ -1,6 +1,6 @@
-"""APOLLO: gradients scaled, channel by channel, by what AdamW does to a random projection of them.
+"""APOLLO: channel-wise gradient scaling, estimated by AdamW in a random low-rank projection.
 
-Zhu et al., "APOLLO: SGD-like Memory, AdamW-level Performance", arXiv 2412.05270, algorithm 1, through `apollo-torch`.
+Zhu et al., "APOLLO: SGD-like Memory, AdamW-level Performance", arXiv 2412.05270, algorithm 1, via `apollo-torch`.
 Differs from the paper in: nothing.
 """
 
@@ -15,7 +15,7 @@ from lmray.optim.base import Groups
 
 
 class ApolloAdamw(Projected):
-    """AdamW's scales from few dimensions, applied to whole gradients."""
+    """APOLLO: AdamW's scaling from a low-rank projection, applied to the full gradients."""
 
     packages = ("apollo_torch", "bitsandbytes")
     options: ClassVar[dict[str, Any]] = {"proj": "random", "proj_type": "std", "scale_type": "channel"}
@@ -25,5 +25,5 @@ class ApolloAdamw(Projected):
         from apollo_torch.random_projector import GradientProjector  # type: ignore[import-not-found]
 
         split: Any = self.groups(groups, weight_decay)
-        made = AdamW(split, lr=learning_rate)
-        return keep_projectors(made, GradientProjector, ("ortho_matrix", "seed"))
+        optimizer = AdamW(split, lr=learning_rate)
+        return keep_projectors(optimizer, GradientProjector, ("ortho_matrix", "seed"))

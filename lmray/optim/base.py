@@ -1,7 +1,7 @@
-"""What an optimizer is to the rest: made of groups of parameters, of known size. Its learning rate is set at every
-step.
+"""The optimizer interface: builds an optimizer from parameter groups and reports the size of its state.
 
-A job is decoded without torch, so nothing here imports it; `lmray.optim._state` keeps an optimizer on disk.
+The trainer sets the learning rate at every step. Jobs are parsed without torch, so this module does not import it;
+saving and loading are in `lmray.optim._state`.
 """
 
 from __future__ import annotations
@@ -19,27 +19,27 @@ if TYPE_CHECKING:
     import torch
 
 Shapes = Sequence[tuple[int, ...]]
-"""Of the trained parameters."""
+"""Shapes of the trainable parameters."""
 Groups = Sequence[Mapping[str, Any]]
-"""Each holds `params`, and what else is said of them."""
+"""Parameter groups, as in `torch.optim`: `params` and their options."""
 
 
 class OptimizerConfig(MemberConfig):
-    """Base of `lmray/optim/*.py`."""
+    """Base class of `lmray/optim/*.py`."""
 
     packages: ClassVar[tuple[str, ...]] = ()
-    """Optional packages it needs; lmray's extra `optimizers` brings them."""
+    """Optional packages that it needs; the `optimizers` extra installs them."""
     needs_gpu: ClassVar[str] = ""
-    """Why it runs on GPUs only; empty where it runs on CPUs as well."""
+    """The reason it runs only on GPUs; empty if it also runs on CPUs."""
     elementwise: ClassVar[bool] = False
-    """Its step treats every number by itself, so that a rank can take its share of it."""
+    """Whether its update is elementwise, so that each rank can update its own shard."""
     averages: ClassVar[bool] = False
-    """It needs no schedule: it measures and keeps an average of the weights it went through."""
+    """Whether it needs no schedule, and an average of the iterates is evaluated and saved."""
 
     def check(self, shapes: Shapes, *, device: str) -> None:
-        """Raises ConfigError where it cannot train parameters of `shapes` on `device` (`cpu`, `cuda`)."""
+        """Raises ConfigError if it cannot train parameters of `shapes` on `device` (`cpu`, `cuda`)."""
         if self.needs_gpu and device == "cpu":
-            hint = "ask for `resources.gpus_per_worker: 1`, or take `adamw_torch`"
+            hint = "set `resources.gpus_per_worker: 1`, or use `adamw_torch`"
             raise ConfigError("train.optim", f"`{self.name}` runs on GPUs only: {self.needs_gpu}", hint=hint)
         for package in self.packages:
             if not is_installed(package):
@@ -48,20 +48,19 @@ class OptimizerConfig(MemberConfig):
 
     @abstractmethod
     def make_optimizer(self, groups: Groups, *, learning_rate: float, weight_decay: float) -> torch.optim.Optimizer:
-        """Over the parameters of `groups`, each a mapping with `params`. Decay reaches matrices only: see
-        `decayed`."""
+        """Builds the optimizer. Weight decay applies to matrices only; see `split_weight_decay`."""
         raise NotImplementedError
 
     @abstractmethod
     def state_bytes(self, shapes: Shapes) -> int:
-        """What it keeps for float32 parameters of `shapes`, gradients not counted."""
+        """Size of the optimizer state for float32 parameters of `shapes`, excluding gradients."""
         raise NotImplementedError
 
 
 def decayed(groups: Groups, weight_decay: float) -> list[dict[str, Any]]:
-    """`groups` with `weight_decay` for their matrices; biases and norms keep their size."""
+    """Splits `groups` so that matrices get `weight_decay`, and biases and norms get none."""
     split = [
-        {**group, "params": [one for one in group["params"] if (one.dim() > 1) == decays], "weight_decay": decay}
+        {**group, "params": [p for p in group["params"] if (p.dim() > 1) == decays], "weight_decay": decay}
         for group in groups
         for decays, decay in ((True, weight_decay), (False, 0.0))
     ]
@@ -69,13 +68,11 @@ def decayed(groups: Groups, weight_decay: float) -> list[dict[str, Any]]:
 
 
 def num_parameters(shapes: Shapes) -> int:
-    """Of parameters of `shapes` together."""
     return sum(map(prod, shapes))
 
 
 def use_average(optimizer: torch.optim.Optimizer, average: bool) -> None:
-    """Sets the weights of an optimizer that averages to the average, or back to where gradients are taken; others have
-    one set of weights only."""
+    """Switches a schedule-free optimizer's weights to the average or back; a no-op for other optimizers."""
     switch = getattr(optimizer, "eval" if average else "train", None)
     if switch is not None:
         switch()

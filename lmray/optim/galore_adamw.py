@@ -1,7 +1,7 @@
-"""GaLore: AdamW in the space of the gradient's leading singular vectors, for whole matrices in little memory.
+"""GaLore: AdamW in the subspace of the gradient's leading singular vectors, for full fine-tuning in little memory.
 
-Zhao et al., "GaLore: Memory-Efficient LLM Training by Gradient Low-Rank Projection", arXiv 2403.03507, algorithm 2,
-through `galore-torch`.
+Zhao et al., "GaLore: Memory-Efficient LLM Training by Gradient Low-Rank Projection", arXiv 2403.03507, algorithm 2, via
+`galore-torch`.
 Differs from the paper in: nothing.
 """
 
@@ -17,17 +17,17 @@ from lmray.optim.base import Groups
 
 
 class GaloreAdamw(Projected):
-    """AdamW on projected gradients."""
+    """GaLore: AdamW on low-rank projections of the gradients."""
 
     packages = ("galore_torch", "bitsandbytes")
     options: ClassVar[dict[str, Any]] = {"proj_type": "std"}
     scale: Annotated[float, Field(gt=0.0)] = 0.25
-    """Of the projected steps: the paper's alpha."""
+    """Scale factor of the projected update: the paper's alpha."""
 
     def make_optimizer(self, groups: Groups, *, learning_rate: float, weight_decay: float) -> torch.optim.Optimizer:
         from galore_torch.adamw import AdamW  # type: ignore[import-not-found]
         from galore_torch.galore_projector import GaLoreProjector  # type: ignore[import-not-found]
 
         split: Any = self.groups(groups, weight_decay)
-        made = AdamW(split, lr=learning_rate, no_deprecation_warning=True)
-        return keep_projectors(made, GaLoreProjector, ("ortho_matrix",))
+        optimizer = AdamW(split, lr=learning_rate, no_deprecation_warning=True)
+        return keep_projectors(optimizer, GaLoreProjector, ("ortho_matrix",))

@@ -1,4 +1,4 @@
-"""Lion: steps of one size, along the signs of a running mean of gradients, through `bitsandbytes`.
+"""Lion: updates by the sign of the momentum, via `bitsandbytes`.
 
 Chen et al., "Symbolic Discovery of Optimization Algorithms", arXiv 2302.06675, algorithm 2. Its learning rates are
 three to ten times smaller than AdamW's.
@@ -12,7 +12,7 @@ from lmray.optim.base import Shapes, num_parameters
 
 
 class Lion(Bitsandbytes):
-    """Sign steps in half of AdamW's memory."""
+    """Lion: sign updates, with half of AdamW's optimizer state."""
 
     library_class = "Lion32bit"
 

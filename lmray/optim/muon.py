@@ -1,8 +1,8 @@
-"""Muon: momentum whose singular values are set to one, for matrices; AdamW for everything else. Both through torch.
+"""Muon: orthogonalized momentum for matrices and AdamW for everything else, both from PyTorch.
 
 Jordan et al., "Muon: An optimizer for hidden layers in neural networks", 2024; Liu et al., "Muon is Scalable for LLM
-Training", arXiv 2502.16982, equation 4, whose scale makes AdamW's learning rates and decay fit both.
-Differs from the papers in: embeddings and heads that are trained are matrices like any other.
+Training", arXiv 2502.16982, equation 4, whose scale lets both use AdamW's learning rate and weight decay.
+Differs from the papers in: trainable embeddings and output heads are treated like any other matrix.
 """
 
 from __future__ import annotations
@@ -16,9 +16,10 @@ from lmray.optim.base import Groups, OptimizerConfig, Shapes, decayed, num_param
 
 
 class Muon(OptimizerConfig):
-    """Orthogonal momentum for matrices, AdamW for the rest."""
+    """Muon for matrices, AdamW for the rest."""
 
     momentum: Annotated[float, Field(ge=0.0, lt=1.0)] = 0.95
+    """Momentum coefficient of the matrix updates."""
 
     def make_optimizer(self, groups: Groups, *, learning_rate: float, weight_decay: float) -> torch.optim.Optimizer:
         return _MuonAdamw(decayed(groups, weight_decay), learning_rate, self.momentum)
@@ -29,30 +30,30 @@ class Muon(OptimizerConfig):
 
 
 class _MuonAdamw(torch.optim.Optimizer):
-    """Two optimizers as one: they share its groups and its state."""
+    """Muon and AdamW as one optimizer; they share its parameter groups and state."""
 
     def __init__(self, groups: list[dict[str, Any]], learning_rate: float, momentum: float):
         by_kind = [
-            [{**group, "params": found} for group in groups if (found := [p for p in group["params"] if chosen(p)])]
+            [{**group, "params": subset} for group in groups if (subset := [p for p in group["params"] if chosen(p)])]
             for chosen in (_is_matrix, lambda parameter: not _is_matrix(parameter))
         ]
         makers = (
-            lambda found: torch.optim.Muon(found, lr=learning_rate, momentum=momentum, adjust_lr_fn="match_rms_adamw"),
-            lambda found: torch.optim.AdamW(found, lr=learning_rate, fused=True),
+            lambda part: torch.optim.Muon(part, lr=learning_rate, momentum=momentum, adjust_lr_fn="match_rms_adamw"),
+            lambda part: torch.optim.AdamW(part, lr=learning_rate, fused=True),
         )
-        self.parts = [make(found) for make, found in zip(makers, by_kind, strict=True) if found]
+        self.parts = [make(subset) for make, subset in zip(makers, by_kind, strict=True) if subset]
         super().__init__([group for part in self.parts for group in part.param_groups], {})
-        self._share()
+        self._share_state()
 
-    def _share(self) -> None:
+    def _share_state(self) -> None:
         start = 0
         for part in self.parts:
             stop = start + len(part.param_groups)
             part.param_groups, part.state, start = self.param_groups[start:stop], self.state, stop
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        super().load_state_dict(state_dict)  # puts new groups and a new state in place of those that are shared
-        self._share()
+        super().load_state_dict(state_dict)  # replaces the shared groups and state with new objects
+        self._share_state()
 
     def step(self, closure: Any = None) -> None:  # type: ignore[override]
         assert closure is None

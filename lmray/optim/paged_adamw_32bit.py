@@ -1,7 +1,7 @@
-"""AdamW whose float32 running means move between GPU and main memory as they are needed, through `bitsandbytes`.
+"""AdamW with float32 moments that are paged between GPU and host memory on demand, via `bitsandbytes`.
 
 Dettmers et al., "QLoRA: Efficient Finetuning of Quantized LLMs", arXiv 2305.14314, section 3.
-Differs from the paper in: state that a run was resumed with stays on the GPU.
+Differs from the paper in: state loaded from a checkpoint stays on the GPU.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from lmray.optim.base import Shapes, num_parameters
 
 
 class PagedAdamw32bit(Bitsandbytes):
-    """AdamW, paged."""
+    """Paged AdamW."""
 
     needs_gpu = PAGES
     library_class = "PagedAdamW32bit"

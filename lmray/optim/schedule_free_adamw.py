@@ -1,7 +1,7 @@
-"""AdamW that needs no schedule: gradients are taken beside an average of the weights, which is measured and kept.
+"""Schedule-free AdamW: an average of the iterates is evaluated and saved, in place of learning rate decay.
 
-Defazio et al., "The Road Less Scheduled", arXiv 2405.15682, equations 3 to 5, through `schedulefree`. The average is in
-place whenever no step is being taken. A warm-up still helps: `lr_scheduler_type: constant` with `warmup_ratio`.
+Defazio et al., "The Road Less Scheduled", arXiv 2405.15682, equations 3 to 5, via `schedulefree`. Between steps the
+model holds the averaged weights. Warmup still helps: `lr_scheduler_type: constant` with `warmup_ratio`.
 Differs from the paper in: nothing.
 """
 
@@ -13,7 +13,7 @@ from lmray.optim.base import Groups, OptimizerConfig, Shapes, decayed, num_param
 
 
 class ScheduleFreeAdamw(OptimizerConfig):
-    """AdamW with an average instead of a schedule."""
+    """Schedule-free AdamW: weight averaging instead of a learning rate schedule."""
 
     packages = ("schedulefree",)
     averages = True

@@ -1,4 +1,4 @@
-"""Stochastic gradient descent, with momentum where asked for, through torch.
+"""Stochastic gradient descent, with optional momentum, from PyTorch.
 
 Sutskever et al., "On the importance of initialization and momentum in deep learning", ICML 2013, equations 1 and 2.
 Differs from the paper in: the learning rate multiplies the whole velocity, as in PyTorch.
@@ -15,11 +15,12 @@ from lmray.optim.base import Groups, OptimizerConfig, Shapes, decayed, num_param
 
 
 class Sgd(OptimizerConfig):
-    """Plain gradient steps."""
+    """SGD with optional momentum."""
 
     elementwise = True
 
     momentum: Annotated[float, Field(ge=0.0, lt=1.0)] = 0.0
+    """Momentum coefficient. 0: no momentum, and no optimizer state."""
 
     def make_optimizer(self, groups: Groups, *, learning_rate: float, weight_decay: float) -> torch.optim.Optimizer:
         return torch.optim.SGD(decayed(groups, weight_decay), lr=learning_rate, momentum=self.momentum)

@@ -1,1 +1,1 @@
-"""Learning rates over a run: one file a schedule, by the names that Hugging Face's `lr_scheduler_type` has."""
+"""Learning rate schedules, one file each, named as in the `lr_scheduler_type` argument of Hugging Face's Trainer."""

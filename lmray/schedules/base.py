@@ -1,4 +1,4 @@
-"""A learning rate is a pure function of the step, so that a resumed run needs no schedule state."""
+"""The schedule interface. The learning rate is a pure function of the step, so resuming needs no scheduler state."""
 
 from __future__ import annotations
 
@@ -8,17 +8,16 @@ from lmray.config import MemberConfig
 
 
 class Schedule(MemberConfig):
-    """Base of `lmray/schedules/*.py`: what follows the warm-up."""
+    """Base class of `lmray/schedules/*.py`: the learning rate after the warmup."""
 
     @abstractmethod
     def rate(self, done: int, *, steps: int, warmup: int, peak: float) -> float:
-        """Of the step after `done` others, when `steps` follow `warmup` ones; `done` counts from the warm-up's end, so
-        0 is the first."""
+        """Learning rate at step `done` (from 0) of the `steps` that follow the `warmup` steps."""
         raise NotImplementedError
 
 
 def learning_rate(schedule: Schedule, step: int, *, steps: int, peak: float, warmup_ratio: float) -> float:
-    """Rate of optimizer step `step` (1 to `steps`): a linear rise to `peak` over the warm-up, then `schedule`."""
+    """Learning rate of optimizer step `step` (1 to `steps`): linear warmup to `peak`, then `schedule`."""
     warmup = round(warmup_ratio * steps)
     if step <= warmup:
         return peak * step / warmup

@@ -1,4 +1,4 @@
-"""The peak, from the warm-up to the end."""
+"""Constant learning rate after the warmup."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from lmray.schedules.base import Schedule
 
 
 class Constant(Schedule):
-    """One rate after the warm-up."""
+    """Stays at the peak learning rate."""
 
     def rate(self, done: int, *, steps: int, warmup: int, peak: float) -> float:
         return peak

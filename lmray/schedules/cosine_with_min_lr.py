@@ -1,4 +1,4 @@
-"""Half a cosine to a lowest rate above zero. Loshchilov & Hutter, "SGDR", arXiv 1608.03983, equation 5.
+"""Cosine decay to a minimum learning rate. Loshchilov & Hutter, "SGDR", arXiv 1608.03983, equation 5.
 
 Differs from the paper in: no restarts.
 """
@@ -14,11 +14,11 @@ from lmray.schedules.base import Schedule
 
 
 class CosineWithMinLr(Schedule):
-    """A cosine that ends above zero."""
+    """Cosine decay to a fraction of the peak learning rate."""
 
     min_lr_rate: Annotated[float, Field(ge=0.0, le=1.0)] = 0.1
-    """The lowest rate, as a share of the peak."""
+    """Minimum learning rate, as a fraction of the peak."""
 
     def rate(self, done: int, *, steps: int, warmup: int, peak: float) -> float:
-        share = 0.5 * (1 + math.cos(math.pi * done / steps))
-        return peak * (self.min_lr_rate + (1 - self.min_lr_rate) * share)
+        decay = 0.5 * (1 + math.cos(math.pi * done / steps))
+        return peak * (self.min_lr_rate + (1 - self.min_lr_rate) * decay)

@@ -1,4 +1,4 @@
-"""One over the square root of the step, whatever the number of steps. Vaswani et al., arXiv 1706.03762, equation 3.
+"""Inverse square root decay. Vaswani et al., arXiv 1706.03762, equation 3.
 
 Differs from the paper in: the peak is the job's learning rate.
 """
@@ -14,11 +14,11 @@ from lmray.schedules.base import Schedule
 
 
 class InverseSqrt(Schedule):
-    """Falls ever more slowly, and needs no last step."""
+    """Inverse square root decay, independent of the total number of steps."""
 
     timescale: Annotated[int, Field(ge=1)] | None = None
-    """Steps after which the rate, had it fallen from the first, would be the peak. Empty: the warm-up's, or 10000
-    without one."""
+    """Timescale of the decay, in steps: the rate is peak / sqrt(1 + steps since warmup / timescale). Default: the
+    warmup steps, or 10000 without warmup."""
 
     def rate(self, done: int, *, steps: int, warmup: int, peak: float) -> float:
         scale = self.timescale or warmup or 10_000

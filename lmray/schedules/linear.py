@@ -1,4 +1,4 @@
-"""A straight line to zero after the last step."""
+"""Linear decay to zero."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from lmray.schedules.base import Schedule
 
 
 class Linear(Schedule):
-    """Falls evenly."""
+    """Linear decay, reaching zero after the last step."""
 
     def rate(self, done: int, *, steps: int, warmup: int, peak: float) -> float:
         return peak * (1 - done / steps)

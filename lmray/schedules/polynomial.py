@@ -1,4 +1,4 @@
-"""A power of a straight line, down to `lr_end`."""
+"""Polynomial learning rate decay."""
 
 from __future__ import annotations
 
@@ -10,11 +10,12 @@ from lmray.schedules.base import Schedule
 
 
 class Polynomial(Schedule):
-    """Falls by a power."""
+    """Polynomial decay to `lr_end`."""
 
     power: Annotated[float, Field(gt=0.0)] = 1.0
+    """Exponent of the decay. 1: linear."""
     lr_end: Annotated[float, Field(ge=0.0)] = 1e-7
-    """The rate after the last step; where the peak is lower, that is kept."""
+    """Learning rate after the last step; capped at the peak."""
 
     def rate(self, done: int, *, steps: int, warmup: int, peak: float) -> float:
         end = min(self.lr_end, peak)

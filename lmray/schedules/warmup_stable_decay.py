@@ -1,6 +1,6 @@
-"""The peak for most of the run, then down. Hu et al., "MiniCPM", arXiv 2404.06395, equation 1.
+"""Warmup-stable-decay (WSD). Hu et al., "MiniCPM", arXiv 2404.06395, equation 1.
 
-Differs from the paper in: the decay is a cosine unless the job says otherwise.
+Differs from the paper in: the decay is a cosine by default.
 """
 
 from __future__ import annotations
@@ -20,15 +20,16 @@ SHAPES = {
 
 
 class WarmupStableDecay(Schedule):
-    """Stays, then falls."""
+    """Stays at the peak learning rate, then decays at the end."""
 
     decay_ratio: Annotated[float, Field(gt=0.0, le=1.0)] = 0.1
-    """Share of the steps after the warm-up over which the rate falls."""
+    """Length of the decay phase, as a fraction of the steps after the warmup."""
     decay_type: Literal["cosine", "linear", "1-sqrt"] = "cosine"
+    """Shape of the decay."""
     min_lr_ratio: Annotated[float, Field(ge=0.0, le=1.0)] = 0.0
-    """The rate after the last step, as a share of the peak."""
+    """Learning rate after the last step, as a fraction of the peak."""
 
     def rate(self, done: int, *, steps: int, warmup: int, peak: float) -> float:
-        falling = max(1, round(self.decay_ratio * steps))
-        progress = max(0, done - (steps - falling)) / falling
+        decay_steps = max(1, round(self.decay_ratio * steps))
+        progress = max(0, done - (steps - decay_steps)) / decay_steps
         return peak * (self.min_lr_ratio + (1 - self.min_lr_ratio) * SHAPES[self.decay_type](progress))

@@ -1,4 +1,4 @@
-"""What every optimizer keeps to: it learns, its state survives a checkpoint, its size is known."""
+"""Contract tests for every optimizer: it lowers the loss, its state survives a checkpoint, and its size is known."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ from lmray.testing.tiny import tiny_model_folder
 from lmray.train.policy import Policy
 
 RATES = {"sgd": 0.5, "lion": 3e-3, "schedule_free_adamw": 3e-2}
-"""Learning rates, where 1e-2 is not fit."""
+"""Learning rates of the optimizers for which 1e-2 is unsuitable."""
 ROW = (Tokenised(tuple(range(10, 40)), (-100, *range(11, 40))),)
 
 
 def member(name: str) -> OptimizerConfig:
     cls = OPTIMIZERS.load(name)
-    small = {"rank": 4, "update_proj_gap": 2}  # so that matrices of a tiny model are projected, and again
+    small = {"rank": 4, "update_proj_gap": 2}  # projects a tiny model's matrices, and updates the projection
     return cls(**{field: value for field, value in small.items() if field in cls.model_fields})
 
 
@@ -44,7 +44,7 @@ def optimizer(request) -> OptimizerConfig:
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory) -> Path:
-    """A model all of which is trained; its largest matrices are beyond what eight-bit optimizers keep in float32."""
+    """A fully trained model whose largest matrices are big enough for 8-bit optimizer state."""
     return tiny_model_folder(tmp_path_factory.mktemp("wide") / "model", hidden_size=64, intermediate_size=80)
 
 
@@ -62,12 +62,12 @@ def steps(policy: Policy, optimizer: OptimizerConfig, count: int) -> list[float]
     return [policy.step([batch], learning_rate=rate).loss for _ in range(count)]
 
 
-def test_the_loss_falls(folder, optimizer):
+def test_loss_decreases(folder, optimizer):
     losses = steps(policy(folder, optimizer), optimizer, 8)
     assert losses[-1] < losses[0] - 0.5
 
 
-def test_resumed_it_is_the_uninterrupted_one(folder, optimizer, tmp_path):
+def test_resume_matches_uninterrupted_run(folder, optimizer, tmp_path):
     straight = policy(folder, optimizer)
     expected = steps(straight, optimizer, 7)
     broken = policy(folder, optimizer)
@@ -82,7 +82,7 @@ def test_resumed_it_is_the_uninterrupted_one(folder, optimizer, tmp_path):
         assert torch.equal(one, other)
 
 
-def test_its_state_is_as_large_as_it_says(folder, optimizer, tmp_path):
+def test_state_bytes_matches_saved_size(folder, optimizer, tmp_path):
     made = policy(folder, optimizer)
     steps(made, optimizer, 1)
     save_optimizer(made.placed.optimizer, tmp_path)
@@ -92,7 +92,7 @@ def test_its_state_is_as_large_as_it_says(folder, optimizer, tmp_path):
     assert -100 <= found - optimizer.state_bytes(shapes) <= 0.1 * found + 13_000
 
 
-def test_what_is_held_is_what_is_saved(folder, optimizer):
+def test_state_in_memory_equals_saved_state(folder, optimizer):
     """No views of larger tensors."""
     made = policy(folder, optimizer)
     steps(made, optimizer, 1)
@@ -105,13 +105,13 @@ def test_what_is_held_is_what_is_saved(folder, optimizer):
         assert one.untyped_storage().nbytes() <= one.nbytes + 64
 
 
-def test_biases_and_norms_are_not_decayed(folder, optimizer):
+def test_biases_and_norms_have_no_weight_decay(folder, optimizer):
     for group in policy(folder, optimizer).placed.optimizer.param_groups:
         decays = {parameter.dim() > 1 for parameter in group["params"]}
         assert decays == {group["weight_decay"] > 0}
 
 
-def test_a_groups_learning_rate_may_be_scaled(folder, optimizer):
+def test_lr_scale_scales_a_groups_learning_rate(folder, optimizer):
     made = policy(folder, optimizer)
     made.placed.optimizer.param_groups[0]["lr_scale"] = 0.5
     steps(made, optimizer, 1)
@@ -119,14 +119,14 @@ def test_a_groups_learning_rate_may_be_scaled(folder, optimizer):
     assert others and all(first == pytest.approx(0.5 * rate) for rate in others)
 
 
-def test_another_optimizers_state_is_refused(folder, tmp_path):
+def test_load_rejects_state_of_another_optimizer(folder, tmp_path):
     save_optimizer(policy(folder, member("adamw_torch")).placed.optimizer, tmp_path)
     with pytest.raises(CheckpointError, match="of another optimizer"):
         load_optimizer(policy(folder, member("muon")).placed.optimizer, tmp_path)
 
 
 @pytest.mark.parametrize("name", [name for name in OPTIMIZERS.names() if OPTIMIZERS.load(name).needs_gpu])
-def test_what_needs_a_gpu_says_so(name, monkeypatch):
+def test_gpu_only_optimizer_is_rejected_on_cpu(name, monkeypatch):
     with pytest.raises(ConfigError, match=rf"(?s)`{name}` runs on GPUs only: .+gpus_per_worker"):
         member(name).check([(8, 8)], device="cpu")
     monkeypatch.setattr("lmray.optim.base.is_installed", lambda package: True)
@@ -134,13 +134,13 @@ def test_what_needs_a_gpu_says_so(name, monkeypatch):
 
 
 @pytest.mark.parametrize("name", [name for name in OPTIMIZERS.names() if OPTIMIZERS.load(name).packages])
-def test_a_package_that_is_missing_is_named(name, monkeypatch):
+def test_missing_package_is_named(name, monkeypatch):
     monkeypatch.setattr("lmray.optim.base.is_installed", lambda package: False)
     with pytest.raises(ConfigError, match=r"(?s)needs the package `\w+`.+lmray\[optimizers\]"):
         member(name).check([(8, 8)], device="cuda")
 
 
 @pytest.mark.parametrize("name", ["galore_adamw", "apollo_adamw"])
-def test_nothing_to_project_is_refused(name):
-    with pytest.raises(ConfigError, match="wider than its rank, 4, and none is trained"):
+def test_projection_without_wide_matrices_is_rejected(name):
+    with pytest.raises(ConfigError, match="wider than its rank 4"):
         member(name).check([(4, 500), (32,)], device="cpu")

@@ -1,4 +1,4 @@
-"""Held to a naive float64 twin: values and gradients, whatever the chunks."""
+"""Values and gradients against a naive float64 reference, for any chunk size."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def naive(hidden, weight, shift, targets):
 @pytest.mark.parametrize("dtype", list(TOLERANCE), ids=str)
 @pytest.mark.parametrize("rows", [1, 4, N, 100])
 @pytest.mark.parametrize("bias", [False, True])
-def test_value_and_gradients_are_the_naive_ones(dtype, rows, bias):
+def test_value_and_gradients_match_the_reference(dtype, rows, bias):
     hidden, weight, shift, targets = given(dtype, bias=bias)
     want, gradients = naive(hidden, weight, shift, targets)
     trained = [one.requires_grad_() for one in (hidden, weight, shift) if one is not None]
@@ -52,7 +52,7 @@ def test_value_and_gradients_are_the_naive_ones(dtype, rows, bias):
     assert hidden.grad is not None and not hidden.grad[2].any(), "an ignored row has no gradient"
 
 
-def test_each_row_by_itself_adds_up_to_the_sum():
+def test_per_row_losses_add_up_to_the_sum():
     hidden, weight, _, targets = given()
     each = linear_cross_entropy_per_token(hidden, weight, targets, num_chunk_rows=3)
     want = F.cross_entropy((hidden @ weight.T).double(), targets, reduction="none")
@@ -61,13 +61,13 @@ def test_each_row_by_itself_adds_up_to_the_sum():
     assert each.sum().item() == pytest.approx(linear_cross_entropy_sum(hidden, weight, targets).item(), rel=1e-6)
 
 
-def test_what_is_frozen_gets_no_gradient():
+def test_frozen_inputs_get_no_gradient():
     hidden, weight, _, targets = given()
     linear_cross_entropy_sum(hidden.requires_grad_(), weight, targets).backward()
     assert hidden.grad is not None and weight.grad is None
 
 
-def test_a_tied_and_trained_head_gets_the_gradient_of_both_its_uses():
+def test_tied_trainable_head_gets_both_gradients():
     _, weight, _, targets = given()
     ids = torch.arange(N)
     grads = []
@@ -83,7 +83,7 @@ def test_a_tied_and_trained_head_gets_the_gradient_of_both_its_uses():
     torch.testing.assert_close(grads[0], grads[1], atol=1e-5, rtol=1e-5)
 
 
-def test_large_logits_do_not_overflow_and_a_sure_row_has_a_small_loss():
+def test_large_logits_do_not_overflow():
     hidden = torch.tensor([[300.0], [300.0]], requires_grad=True)
     weight = torch.tensor([[1.0], [0.0]])
     loss = linear_cross_entropy_sum(hidden, weight, torch.tensor([0, 1]))
@@ -92,7 +92,7 @@ def test_large_logits_do_not_overflow_and_a_sure_row_has_a_small_loss():
     torch.testing.assert_close(hidden.grad, torch.tensor([[0.0], [1.0]]))
 
 
-def test_no_rows_are_a_loss_of_zero():
+def test_empty_input_has_zero_loss():
     hidden = torch.zeros(0, D, requires_grad=True)
     loss = linear_cross_entropy_sum(hidden, torch.zeros(V, D), torch.zeros(0, dtype=torch.long))
     loss.backward()
@@ -100,7 +100,7 @@ def test_no_rows_are_a_loss_of_zero():
     assert linear_cross_entropy_per_token(hidden, torch.zeros(V, D), torch.zeros(0, dtype=torch.long)).shape == (0,)
 
 
-def test_autocast_outside_changes_nothing():
+def test_outer_autocast_changes_nothing():
     hidden, weight, _, targets = given()
     plain = linear_cross_entropy_sum(hidden, weight, targets)
     with torch.autocast("cpu", dtype=torch.bfloat16):
@@ -108,7 +108,7 @@ def test_autocast_outside_changes_nothing():
     assert torch.equal(plain, inside)
 
 
-def test_a_second_backward_pass_is_refused():
+def test_second_backward_pass_raises():
     hidden, weight, _, targets = given()
     loss = linear_cross_entropy_sum(hidden.requires_grad_(), weight, targets)
     loss.backward(retain_graph=True)
@@ -116,7 +116,7 @@ def test_a_second_backward_pass_is_refused():
         loss.backward()
 
 
-def test_all_logits_are_never_held_at_once():
+def test_all_logits_are_never_materialized():
     hidden, weight, _, targets = given()
     kept: list[int] = []
     with torch.autograd.graph.saved_tensors_hooks(lambda one: kept.append(one.numel()) or one, lambda one: one):
@@ -124,6 +124,6 @@ def test_all_logits_are_never_held_at_once():
     assert sum(kept) == N * D
 
 
-def test_chunks_are_chosen_by_their_bytes():
+def test_chunks_are_sized_in_bytes():
     assert chunk_rows(49152, "cpu") * 49152 * 4 <= 32 * 2**20 < (chunk_rows(49152, "cpu") + 1) * 49152 * 4
     assert chunk_rows(49152, "cuda") > chunk_rows(49152, "cpu") and chunk_rows(10**9, "cpu") == 1

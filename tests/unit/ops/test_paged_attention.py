@@ -1,4 +1,4 @@
-"""Attention over blocks against one sequence at a time, in float64."""
+"""Paged attention against a per-sequence float64 reference."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class Cache:
             self.attention.write(LAYER, kv, torch.tensor(places))
 
     def slow(self, q_HD: torch.Tensor, sequence: int, length: int) -> torch.Tensor:
-        """What a query sees of the first `length` tokens of a sequence, [H D]."""
+        """Attention of a query over the first `length` tokens of a sequence, [H D]."""
         k, v = self.kv[sequence][:length].split(NUM_KV, dim=1)
         heads = []
         for head, query in enumerate(q_HD):
@@ -39,7 +39,7 @@ class Cache:
         return torch.cat(heads)
 
 
-def test_one_token_each_of_sequences_of_any_length():
+def test_decode_matches_the_reference_for_any_length():
     lengths = [3, 70, 1, 8, 65, 4]
     cache = Cache(lengths)
     q = torch.randn(len(lengths), NUM_HEADS, DIM, dtype=torch.float64)
@@ -51,7 +51,7 @@ def test_one_token_each_of_sequences_of_any_length():
             assert torch.allclose(found, cache.slow(q[row], row, lengths[row]))
 
 
-def test_short_sequences_get_a_group_of_their_own_where_much_padding_is_saved():
+def test_short_sequences_get_their_own_group_if_it_saves_padding():
     long, tables = SPLIT_TOKENS, [list(range(SPLIT_TOKENS // SIZE))]
     like = torch.zeros(1)
 
@@ -64,7 +64,7 @@ def test_short_sequences_get_a_group_of_their_own_where_much_padding_is_saved():
     assert split([]) == []
 
 
-def test_a_run_sees_what_is_before_it_and_itself_up_to_each_token():
+def test_prefill_chunk_attends_causally_to_the_cache_and_itself():
     cache = Cache([19, 7])
     for start, end, rows in ((0, 19, slice(0, 19)), (6, 15, slice(3, 12)), (16, 19, slice(0, 3))):
         qkv = torch.zeros(end - start, NUM_HEADS + 2 * NUM_KV, DIM, dtype=torch.float64)
@@ -76,13 +76,13 @@ def test_a_run_sees_what_is_before_it_and_itself_up_to_each_token():
         assert torch.allclose(mixed, torch.stack(expected))
 
 
-def test_other_layers_are_left_alone():
+def test_other_layers_are_unchanged():
     cache = Cache([9])
     assert not cache.attention.blocks_2KBE[:4].any()
     assert cache.attention.blocks_2KBE[LAYER].any()
 
 
-def test_blocks_that_are_cleared_hold_zeros_and_the_others_what_they_held():
+def test_clear_zeroes_only_the_given_blocks():
     cache = Cache([9, 5])
     cache.attention.clear(LAYER, torch.tensor(cache.tables[0]))
     q = torch.randn(2, NUM_HEADS, DIM, dtype=torch.float64)

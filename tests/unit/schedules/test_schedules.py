@@ -1,4 +1,4 @@
-"""Held to the schedules of `transformers`, whose warm-up begins at zero: ours is one step ahead until its end."""
+"""Schedules against those of `transformers`, whose warmup starts at zero: ours is one step ahead during the warmup."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def rates(schedule, *, steps=STEPS, peak=PEAK, warmup=0.2):
 
 
 def theirs(make, **settings) -> list[float]:
-    """The rates that one of their schedules gives to steps 1 to STEPS."""
+    """The learning rates of a `transformers` schedule for steps 1 to STEPS."""
     optimizer = torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], lr=PEAK)
     scheduler = make(optimizer, **settings)
     found = []
@@ -79,27 +79,27 @@ CASES = {
 
 @pytest.mark.parametrize("warmup", [0, 8])
 @pytest.mark.parametrize("case", CASES.values(), ids=CASES)
-def test_it_is_that_of_transformers(case, warmup):
+def test_schedule_matches_transformers(case, warmup):
     name, settings, make = case
     ours = rates(SCHEDULES.load(name)(**settings), warmup=warmup / STEPS)
     want = theirs(lambda optimizer: make(optimizer, warmup))
     assert ours[warmup:] == pytest.approx(want[warmup:], rel=1e-6, abs=1e-12)
-    if "min_lr_ratio" not in settings:  # theirs rises from that, ours from zero
+    if "min_lr_ratio" not in settings:  # theirs warms up from that ratio, ours from zero
         assert ours[: max(0, warmup - 1)] == pytest.approx(want[1:warmup])
 
 
-def test_every_schedule_is_among_the_cases():
+def test_every_schedule_is_covered():
     assert {name for name, _, _ in CASES.values()} == set(SCHEDULES.names())
 
 
 @pytest.mark.parametrize("name", SCHEDULES.names())
-def test_it_rises_to_the_peak_and_never_above(name):
+def test_rate_reaches_the_peak_and_never_exceeds_it(name):
     values = rates(SCHEDULES.load(name)(), steps=10, peak=1.0)
     assert values[:2] == [0.5, 1.0] and max(values) == 1.0 and min(values) > 0
 
 
 @pytest.mark.parametrize("name", SCHEDULES.names())
-def test_no_warm_up_and_a_single_step(name):
+def test_no_warmup_and_a_single_step(name):
     schedule = SCHEDULES.load(name)()
     assert rates(schedule, warmup=0.0)[0] == pytest.approx(PEAK)
     assert rates(schedule, steps=1, peak=1.0, warmup=0.0) == [pytest.approx(1.0)]
