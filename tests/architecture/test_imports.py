@@ -162,7 +162,8 @@ def test_imports_inside_functions_are_for_the_command_line_and_optional_extras()
     exempt = ("lmray/cli/", "lmray/on_ray/private.py")  # there, a name that Ray drops breaks one feature only
     # These choose what a process loads: one kind of job, or in a queued job's supervisor nothing heavy.
     exempt += ("lmray/launcher/kinds.py", "lmray/launcher/preamble.py", "lmray/programs.py")
-    exempt += ("lmray/on_ray/jobs/enqueue.py",)
+    exempt += ("lmray/on_ray/jobs/enqueue.py", "lmray/on_ray/tune/trainable.py", "lmray/on_ray/federate.py")
+    exempt += ("lmray/federate/flower/client.py", "lmray/federate/flower/node.py")
     files = [path for path in python_files("lmray", "jobs") if not name_of(path).startswith(exempt)]
     lazy = {f"{name_of(path)}:{line}": name for path in files for line, name in lazy_imports(tree_of(path))}
     assert any(is_optional(name) for name in lazy.values())

@@ -37,7 +37,7 @@ def test_worker_cannot_span_nodes():
 @pytest.mark.parametrize(
     ("asked", "found"),
     [
-        ({"gpus_per_worker": 1}, "gpus_per_worker"),
+        ({"gpus_per_worker": 1}, "no GPU is available"),
         ({"workers": 5}, "capacity for 4"),
         ({"cpus_per_worker": 5}, "capacity for 0"),
         ({"workers": 3, "cpus_per_worker": 2}, "lower `resources.workers` to 2"),

@@ -124,12 +124,12 @@ def test_the_others_are_tested_where_they_are_used():
         "read_kuberay_config": "test_autoscaler.py",
         "get_preemption_info": "train/test_context.py",
         "make_trainer": "train/test_controller.py",
-        "make_router_base": "test_routing.py",
+        "make_router_base": "serve/test_routing.py",
         "request_dashboard": "jobs/test_submission.py",
-        "delete_application": "test_serve_updates.py",
-        "get_serve_controller": "test_serve_failures.py",
+        "delete_application": "serve/test_updates.py",
+        "get_serve_controller": "serve/test_failures.py",
     }
     own = Path(__file__).read_text(encoding="utf-8")
     names = [name for name, one in vars(private).items() if getattr(one, "__module__", None) == private.__name__]
     untested = [name for name in names if f"private.{name}(" not in own and name not in {*elsewhere, "AppBuilder"}]
-    assert untested == [] and all(any(Path(__file__).parent.rglob(name)) for name in elsewhere.values())
+    assert untested == [] and all((Path(__file__).parent / name).is_file() for name in elsewhere.values())

@@ -100,7 +100,7 @@ def test_ended_wait_leaves_no_placement_group(ray_cluster, messages, monkeypatch
 
 
 @pytest.mark.parametrize(
-    ("asked", "found"),
+    ("requested", "found"),
     [({"memory_per_worker_gib": 9000}, "memory_per_worker_gib"), ({"label_selector": {"zone": "a"}}, "label_selector")],
 )
 def test_static_cluster_refuses_missing_hardware(ray_cluster, messages, tmp_path, requested, found):

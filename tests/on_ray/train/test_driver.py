@@ -249,7 +249,7 @@ def test_stop_request_saves_and_the_job_resumes(ray_cluster, job, train_and, tmp
 
 
 def test_missing_resources_are_refused_before_anything_is_written(ray_cluster, job):
-    with pytest.raises(CapacityError, match="gpus_per_worker"):
+    with pytest.raises(CapacityError, match=r"gpus_per_worker.*no GPU"):
         train(job("s").model_copy(update={"resources": job("s").resources.model_copy(update={"gpus_per_worker": 1})}))
     with pytest.raises(ConfigError, match="nope"):
         train(job("s", adapter__target_modules=["nope"]))

@@ -75,6 +75,6 @@ def test_command_survives_a_kill_saves_on_stop_and_resumes(job, tmp_path, capfd)
 
 def test_missing_gpus_are_refused_before_anything_is_written(job):
     gpu_job = job("alone", resources__gpus_per_worker=1)
-    with pytest.raises(CapacityError, match="gpus_per_worker"):
+    with pytest.raises(CapacityError, match=r"gpus_per_worker.*no GPU"):
         train(gpu_job)
     assert not run_folder(gpu_job).exists()
