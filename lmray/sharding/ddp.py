@@ -27,7 +27,7 @@ class Ddp(Sharding):
     """Distributed data parallel: every worker holds the full model."""
 
     def resolve(self, *, workers: int, need: Need | None = None) -> tuple[Sharding, str]:
-        return self, "set in the job"
+        return self, "set by the job"
 
     def place(
         self, model: torch.nn.Module, make_optimizer: MakeOptimizer, device: str, *, dtype: str = "float32"

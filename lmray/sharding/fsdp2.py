@@ -39,7 +39,7 @@ class Fsdp2(Sharding):
     starts with all weights in memory."""
 
     def resolve(self, *, workers: int, need: Need | None = None) -> tuple[Sharding, str]:
-        return self, "set in the job"
+        return self, "set by the job"
 
     def place(
         self,

@@ -72,7 +72,7 @@ def test_online_rl_with_sharded_optimizer_state(job, tmp_path):
 
 
 def test_setups_that_cannot_sample_are_rejected(job):
-    with pytest.raises(ConfigError, match="`fsdp2` divides the weights, and `grpo` asks each worker's whole model"):
+    with pytest.raises(ConfigError, match="`fsdp2` shards the weights, but `grpo`"):
         make_plan(job("one", "grpo", 2, sharding="fsdp2"))
-    with pytest.raises(ConfigError, match="which it does not give with `prompt_tuning`"):
+    with pytest.raises(ConfigError, match="not supported with `prompt_tuning`"):
         make_plan(job("two", "raft", 1, adapter="prompt_tuning"))

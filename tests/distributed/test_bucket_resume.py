@@ -175,7 +175,7 @@ def test_all_ranks_fall_back_when_one_finds_a_damaged_shard(run, sharding, nodes
     run.damage(NEWEST, SHARDS[1])
     first, second = run.train(sharding, nodes, stop_at=1)
     (warning,) = first.messages
-    assert SHARDS[1] in warning and f"{NEWEST} is set aside, going on from {OLDER}" in warning
+    assert SHARDS[1] in warning and f"rejected {NEWEST}, resuming from {OLDER}" in warning
     assert first.files(OLDER) and second.files(OLDER) and not second.messages
     assert run.store.folders("runs/tiny") == [OLDER, "checkpoint-00000003", f"rejected-{NEWEST}"]
     assert run.store.get(f"runs/tiny/rejected-{NEWEST}/shards/.metadata") is not None
@@ -189,4 +189,4 @@ def test_all_ranks_fail_alike_when_no_checkpoint_is_intact(run):
     run.damage(OLDER, SHARDS[0])
     first, second = outcomes(*run.arguments("fsdp2", "new-0 new-1"))
     assert isinstance(first, CheckpointError) and str(first) == str(second)
-    assert "no checkpoint of this run is good" in str(first) and run.store.folders("runs/tiny") == [OLDER, NEWEST]
+    assert "no valid checkpoint" in str(first) and run.store.folders("runs/tiny") == [OLDER, NEWEST]

@@ -70,7 +70,7 @@ def test_adapter_initialized_from_the_weights_needs_full_loading(job, tiny_model
     train_ranks(one)
     assert loading(one) == (
         "whole",
-        "on every worker, before they are divided: `lora` as it is set starts from the model's weights",
+        "on every worker, before they are sharded: `lora` with these settings is initialized from the model's weights",
     )
     alone = job(tiny_model, "alone", "single", resources={"workers": 1}, adapter=one.adapter.model_dump(mode="json"))
     alone = alone.changed({"train.per_device_train_batch_size": 8})

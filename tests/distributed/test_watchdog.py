@@ -65,8 +65,8 @@ def test_hung_rank_ends_all_with_stack_dumps_and_the_run_resumes(job, tmp_path, 
     assert [str(end) for end in found] == [f"exit code {hang.HUNG}"] * 2
     folder = run_folder(one)
     waiting, hanging = ((folder / f"stacks-{rank}.txt").read_text(encoding="utf-8") for rank in (0, 1))
-    assert hanging.startswith("rank 1 of 2 at step 4, micro-batch 1 of 1: ") and "in never_comes_back" in hanging
-    assert waiting.startswith("rank 0 of 2 at step 4, ") and "in never_comes_back" not in waiting
+    assert hanging.startswith("rank 1 of 2 at step 4, micro-batch 1 of 1: ") and "in hang_forever" in hanging
+    assert waiting.startswith("rank 0 of 2 at step 4, ") and "in hang_forever" not in waiting
     assert "torch/distributed" in waiting, "it waits in a collective"
     assert [path.name for path in committed(folder)] == ["checkpoint-00000002"]
     again = one.changed({"sharding": "single", "resources.workers": 1, "resources.step_timeout_s": None})
@@ -100,4 +100,4 @@ def _holding(rank: int, job, log: Path) -> None:
 def test_process_that_holds_the_gil_ends_with_a_stack_dump(job, tmp_path):
     (end,) = outcomes(1, _holding, job(6.0, 1), tmp_path / "stderr")
     assert str(end) == "exit code 1"
-    assert "in holds_the_lock" in (tmp_path / "stderr").read_text(encoding="utf-8")
+    assert "in hold_the_gil" in (tmp_path / "stderr").read_text(encoding="utf-8")

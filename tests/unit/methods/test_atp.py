@@ -161,7 +161,7 @@ def test_resume_after_a_stop_matches_uninterrupted_run(job, tmp_path, changes):
 
 
 @pytest.mark.parametrize(
-    ("commits", "goes_on_at"),
+    ("commits", "resumes_at"),
     [pytest.param(0, 1, marks=pytest.mark.slow), (1, 3), (3, 7), pytest.param(5, None, marks=pytest.mark.slow)],
 )
 def test_resume_after_a_kill_matches_uninterrupted_run(job, tmp_path, commits, resumes_at):
@@ -220,7 +220,7 @@ def test_search_uses_half_the_micro_batch_and_the_plan_counts_its_memory(job, tm
         assert plan.row_bytes == tuned.row_bytes
     loss = make_plan(one), make_plan(one.changed({"method.distill": 1.0}))
     assert loss[1].memory_bytes["logits"] > 4 * loss[0].memory_bytes["logits"], "a teacher's logits are there, too"
-    assert "teacher" in loss[1].reasons["loss"] and "chunk by chunk" in loss[0].reasons["loss"]
+    assert "teacher" in loss[1].reasons["loss"] and "chunked" in loss[0].reasons["loss"]
 
 
 def test_plan_accounts_for_longer_search_rows(tiny_model):
@@ -266,9 +266,9 @@ def test_held_out_rows_are_excluded_from_training_and_search(job, tmp_path):
     prepared = prepare_training(one)
     places = {example.where for part in (prepared.train, prepared.search) for example in part.examples}
     assert len(places) == 38 and not any(place.endswith((":4", ":18")) for place in places)
-    assert any("2 training rows are held out, too" in line for line in make_plan(one).warnings)
+    assert any("2 training rows are also in" in line for line in make_plan(one).warnings)
     all_held = one.changed({"data.eval.sources": [dump(one.data.train[0])]})
-    with pytest.raises(DataError, match="every training row is held out"):
+    with pytest.raises(DataError, match="every training row is also"):
         prepare_training(all_held)
     assert prepare_training(all_held.changed({"method": {"name": "sft"}})).num_held_out_too == 0
 
@@ -287,13 +287,13 @@ def test_report_lists_the_rows_of_each_split(job, tmp_path):
     page = (folder_of(one) / "report.html").read_text()
     assert all(html.escape(text) in page for name in told for text in facts[name]["rows_in"].values())
     lines = "\n".join(make_plan(one).lines())
-    assert "to search masks on" in lines and "masks are searched in 5 of 10 steps" in lines
+    assert "for the mask search" in lines and "masks are searched in 5 of 10 steps" in lines
 
 
 def test_single_row_cannot_be_split(job, tmp_path):
     path = write_jsonl(tmp_path / "one.jsonl", tiny_rows(1))
     one = job().changed({"data.train": [{"source": str(path)}], "data.eval": None, "train.eval_steps": None})
-    with pytest.raises(DataError, match=r"1 row\(s\) of one group, and none would be left"):
+    with pytest.raises(DataError, match=r"1 row\(s\) of one group"):
         prepare_training(one)
     write_jsonl(path, [{**row, "prompt": "the same"} for row in tiny_rows(5)])
     with pytest.raises(DataError, match=r"5 row\(s\) of one group"):

@@ -22,7 +22,7 @@ from lmray.pruning.masks import Budget
 from lmray.pruning.structure import structure_of
 from lmray.train.planning.plan import make_plan
 
-REFUSED: dict[str, tuple[dict[str, Any], str, str]] = {
+REJECTED: dict[str, tuple[dict[str, Any], str, str]] = {
     "a share above one": ({"method__remaining": 1.2}, "method.remaining", "than 0 and less than or equal to 1"),
     "none left": ({"method__remaining": 0.0}, "method.remaining", "greater than 0 and"),
     "less than a group": ({"method__remaining": 0.2}, "method.remaining", "0.2 is below the smallest model"),
@@ -32,13 +32,13 @@ REFUSED: dict[str, tuple[dict[str, Any], str, str]] = {
     "a start from the base": (
         {"adapter": {"name": "lora", "init_lora_weights": "pissa"}},
         "adapter.init_lora_weights",
-        "begins with parts of the base's weights",
+        "part of the base weights",
     ),
-    "lora on few": ({"adapter__target_modules": ["q_proj"]}, "adapter.target_modules", "`self_attn.k_proj` has no"),
-    "quantised": ({"model__quantization": "nf4"}, "model.quantization", "cannot be cut"),
+    "lora on few": ({"adapter__target_modules": ["q_proj"]}, "adapter.target_modules", "`self_attn.k_proj`"),
+    "quantized": ({"model__quantization": "nf4"}, "model.quantization", "cannot be pruned"),
     "compiled": ({"train__torch_compile": True}, "train.torch_compile", "would not see the masks"),
-    "averages": ({"train__optim": "schedule_free_adamw"}, "train.optim", "would not be"),
-    "fused": ({"model__kernels": "fused"}, "model.kernels", "masks lie between"),
+    "averages": ({"train__optim": "schedule_free_adamw"}, "train.optim", "averages weights"),
+    "fused": ({"model__kernels": "fused"}, "model.kernels", "pruning masks"),
     "an engine": (
         {"sharding": {"name": "deepspeed", "stage": 2}},
         "sharding.name",
@@ -49,7 +49,7 @@ REFUSED: dict[str, tuple[dict[str, Any], str, str]] = {
         "method.tensor_parallel",
         "3 devices do not divide 2",
     ),
-    "no step to search": ({"method__freeze_after": 0.09}, "method.freeze_after", "0.09 of 10 step(s) leaves none"),
+    "no step to search": ({"method__freeze_after": 0.09}, "method.freeze_after", "0.09 of 10 step(s)"),
     "one step": ({"train__max_steps": 1, "train__eval_steps": 1}, "method.freeze_after", "a run of at least 2 steps"),
     "more layers than there are": ({"method__layers": 3}, "method.layers", "the model has 2 layers, not 3"),
     "too few layers": ({"method__layers": 1}, "method.layers", "1 of 2 layers are less than the 0.6"),
@@ -57,9 +57,9 @@ REFUSED: dict[str, tuple[dict[str, Any], str, str]] = {
 }
 
 
-@pytest.mark.parametrize("name", REFUSED)
+@pytest.mark.parametrize("name", REJECTED)
 def test_invalid_job_is_rejected_before_training(job, name):
-    changes, where, found = REFUSED[name]
+    changes, where, found = REJECTED[name]
     with pytest.raises(ConfigError) as caught:
         make_plan(job(**changes))
     assert where in str(caught.value) and found in str(caught.value)
@@ -92,7 +92,7 @@ def test_removing_more_than_a_third_at_once_warns(job):
 
 def test_pruning_uses_stock_kernels_and_the_plan_says_why(job):
     plan = make_plan(job())
-    assert plan.kernels == "plain" and "masks lie between" in plan.reasons["kernels"]
+    assert plan.kernels == "plain" and "pruning masks" in plan.reasons["kernels"]
 
 
 def adapted_to(config: Any) -> Any:
@@ -114,7 +114,7 @@ def sized(groups: int, hidden: int) -> dict[str, Any]:
 
 def test_undescribed_per_head_tensor_is_rejected():
     model = adapted_to(Olmo2Config(**sized(4, 64)))
-    with pytest.raises(ConfigError, match=r"q_norm.weight` goes with the heads .*: \[64\] would be left") as caught:
+    with pytest.raises(ConfigError, match=r"q_norm.weight` depends on .*shape \[64\]") as caught:
         Atp(remaining=0.6, multiple_of=8).check(model, steps=10)
     assert caught.value.where == "method.name" and "LAYOUTS" in str(caught.value.hint)
 
@@ -182,5 +182,5 @@ def test_multimodal_model_is_rejected():
     sight = {"hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 2, "num_attention_heads": 4}
     with torch.device("meta"):
         model = AutoModelForCausalLM.from_config(Gemma3Config(text_config=text, vision_config=sight))
-    with pytest.raises(ConfigError, match="`gemma3` holds more than a language model"):
+    with pytest.raises(ConfigError, match="`gemma3` contains more than a language model"):
         structure_of(model, block=1)

@@ -72,7 +72,7 @@ def test_losses_match_the_papers(method):
 
 
 def test_label_smoothing_applies_to_some_losses_only():
-    with pytest.raises(ValueError, match="not with `ipo`"):
+    with pytest.raises(ValueError, match="not to `ipo`"):
         Dpo(loss="ipo", label_smoothing=0.1)
 
 
@@ -128,16 +128,16 @@ def test_resume_matches_uninterrupted_losses(tiny_model, pairs, tmp_path):
 
 def test_invalid_data_and_adapters_are_rejected_before_loading_weights(tiny_model, tiny_data, pairs, tmp_path):
     job = tiny_job(tiny_model, pairs, tmp_path, method="dpo")
-    with pytest.raises(ConfigError, match="the model as it was, which `full` does not give back"):
+    with pytest.raises(ConfigError, match=r"reference model.*`full`"):
         make_plan(job.changed({"adapter": "full"}))
     assert make_plan(job.changed({"adapter": "full", "method": "simpo"})).steps == 6
-    with pytest.raises(DataError, match="is no pair of a better and a worse answer"):
+    with pytest.raises(DataError, match="is not a pair"):
         make_plan(tiny_job(tiny_model, tiny_data, tmp_path, method="dpo"))
     same = write_jsonl(tmp_path / "same.jsonl", [{"prompt": "q", "chosen": "a", "rejected": "a"}] * 4)
-    with pytest.raises(DataError, match="has the same answer as the better and as the worse one"):
+    with pytest.raises(DataError, match="identical chosen and rejected"):
         make_plan(tiny_job(tiny_model, same, tmp_path, method="dpo", data__eval=None))
     long = write_jsonl(tmp_path / "long.jsonl", [{"prompt": "q", "chosen": "a", "rejected": "a" * 300}] * 4)
-    with pytest.raises(DataError, match="no pair has two answers that fit"):
+    with pytest.raises(DataError, match="no pair has two completions that fit"):
         make_plan(tiny_job(tiny_model, long, tmp_path, method="dpo", data__eval=None))
 
 
@@ -155,7 +155,7 @@ def test_kto_trains_on_unpaired_completions(tiny_model, tiny_data, pairs, tmp_pa
         found.append((run_here(job, tmp_path / "scratch").metrics["eval.preference_accuracy"], curve(job)))
     assert found[0][0] > 0.7 and found[1][1] == pytest.approx(found[0][1], rel=1e-4)
     assert found[0][1][0] == pytest.approx(0.5) and found[0][1][-1] < 0.4
-    with pytest.raises(DataError, match="does not say whether its answer is wanted"):
+    with pytest.raises(DataError, match="has no label"):
         make_plan(tiny_job(tiny_model, pairs, tmp_path, method="kto"))
 
 

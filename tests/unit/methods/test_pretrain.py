@@ -148,11 +148,11 @@ def test_source_can_put_the_loss_on_whole_conversations(job, tmp_path):
 def test_plan_describes_the_corpus(job):
     plan = make_plan(job())
     lines = "\n".join(plan.lines())
-    assert f"rows       {plan.data['rows']} of 64 tokens" in lines and "seeing the ones before it" in lines
+    assert f"sequences  {plan.data['rows']} of 64 tokens" in lines and "with cross-document attention" in lines
     assert plan.data["train_tokens"] <= plan.data["rows"] * 64
     assert plan.warnings == () and "100% of the examples" in lines and "0 over 64 tokens dropped" in lines
     apart = make_plan(job(method={"name": "pretrain", "cross_document_attention": False}))
-    assert "seeing only itself" in "\n".join(apart.lines()) and apart.run_key != plan.run_key
+    assert "without cross-document attention" in "\n".join(apart.lines()) and apart.run_key != plan.run_key
     assert "rows  " not in "\n".join(make_plan(job(method="sft")).lines())
 
 

@@ -95,7 +95,7 @@ def test_result_is_a_classifier_that_transformers_loads(job, tmp_path, adapter, 
     found = score([Answered(example, said, 3) for said in ("red 3", "no red")])
     assert found == pytest.approx([better, worse], rel=1e-4, abs=1e-4)
     assert all(map(math.isfinite, score([Answered(example, said, 1) for said in ("", "\x00", "<|im_end|>", "赤" * 9)])))
-    with pytest.raises(ArtifactError, match="scores texts and answers nothing"):
+    with pytest.raises(ArtifactError, match="cannot generate text"):
         make_plan(job("next", model__source="artifact:judge"))
 
 
@@ -123,11 +123,11 @@ def test_trained_layers_are_saved_with_the_new_head(job, tiny_model, tmp_path):
 
 
 def test_unsupported_jobs_are_rejected(job, tiny_model):
-    with pytest.raises(ConfigError, match="keeps a model that answers nothing"):
+    with pytest.raises(ConfigError, match="does not generate text"):
         job(evaluate={"tasks": ["exact_match"]})
-    with pytest.raises(ConfigError, match="does not train the output head"):
+    with pytest.raises(ConfigError, match="cannot train a new output head"):
         make_plan(job(adapter="ia3"))
-    with pytest.raises(ConfigError, match="`load_best_model_at_end` does not go with all weights"):
+    with pytest.raises(ConfigError, match="`load_best_model_at_end` does not support full fine-tuning"):
         make_plan(job(adapter="full", train__eval_steps=2, train__load_best_model_at_end=True))
-    with pytest.raises(ArtifactError, match="no model that gives a text one score"):
+    with pytest.raises(ArtifactError, match="does not contain a reward model"):
         Model(source=str(tiny_model)).start(storage=None, device="cpu")

@@ -60,18 +60,18 @@ def test_plan_names_the_strategy_and_uses_stock_kernels_with_sharded_weights(job
     monkeypatch.setattr(plan, "this_machine", lambda: small)
     shared = make_plan(job(sharding="auto", resources={"workers": 2}))
     assert (shared.sharding["name"], shared.kernels) == ("fsdp2", "plain")
-    assert "whole weights" in shared.reasons["kernels"]
+    assert "unsharded weights" in shared.reasons["kernels"]
     assert shared.run_key == both.run_key, "sharding is not in the run key"
-    with pytest.raises(ConfigError, match="whole weights"):
+    with pytest.raises(ConfigError, match="unsharded weights"):
         make_plan(job(sharding="fsdp2", resources={"workers": 2}, model__kernels="fused"))
 
 
 @pytest.mark.parametrize("changes", [{"adapter": "adalora"}, {"train__optim": "adafactor"}])
 def test_settings_that_need_full_weights_reject_sharding(job, changes):
     make_plan(job(sharding="ddp", resources={"workers": 2}, **changes))
-    with pytest.raises(ConfigError, match="needs whole on every worker"):
+    with pytest.raises(ConfigError, match="needs unsharded on every worker"):
         make_plan(job(sharding="fsdp2", resources={"workers": 2}, **changes))
-    with pytest.raises(ConfigError, match="needs whole on every worker"):
+    with pytest.raises(ConfigError, match="needs unsharded on every worker"):
         make_plan(job(sharding={"name": "deepspeed", "stage": 1}, resources={"workers": 2}, **changes))
 
 
@@ -104,11 +104,15 @@ def test_sharded_memory_is_divided_by_the_workers(tiny_model, sharding, divided)
 @pytest.mark.parametrize(
     ("changes", "loading", "why"),
     [
-        ({}, "by part", "no more of the weights than it keeps"),
+        ({}, "by part", "only its shard"),
         ({"sharding": {"name": "deepspeed", "stage": 3}}, "by part", "no more"),
         ({"adapter": "full"}, "by part", "no more"),
-        ({"adapter": {"name": "lora", "init_lora_weights": "olora"}}, "whole", "starts from the model's weights"),
-        ({"adapter": {"name": "lora", "modules_to_save": ["lm_head"]}}, "whole", "starts from the model's weights"),
+        ({"adapter": {"name": "lora", "init_lora_weights": "olora"}}, "whole", "initialized from the model's weights"),
+        (
+            {"adapter": {"name": "lora", "modules_to_save": ["lm_head"]}},
+            "whole",
+            "initialized from the model's weights",
+        ),
         ({"sharding": "ddp"}, "whole", None),
         ({"sharding": {"name": "deepspeed", "stage": 2}}, "whole", None),
     ],
@@ -141,5 +145,5 @@ def test_strategy_that_cannot_resume_rejects_jobs_that_need_to(job, resources, f
     disk = {"name": "deepspeed", "stage": 3, "offload_param": "nvme", "nvme_path": "/disk"}
     (warning,) = [one for one in make_plan(job(sharding=disk, resources={"workers": 2})).warnings if "nvme" in one]
     assert "a failure ends the run" in warning
-    with pytest.raises(ConfigError, match=f"{found}: .* goes on from checkpoints, which weights on a disk cannot"):
+    with pytest.raises(ConfigError, match=f"{found}: .* resumes from a checkpoint.*NVMe"):
         make_plan(job(sharding=disk, resources=resources))

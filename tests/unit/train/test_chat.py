@@ -53,7 +53,7 @@ def test_new_tokens_are_trained_with_an_adapter_and_load_in_stock_libraries(tiny
     torch.testing.assert_close(logits(whole, ids), learned, rtol=1e-4, atol=1e-4)
     assert tokenizer.eos_token_id in whole.generation_config.eos_token_id
     assert AutoTokenizer.from_pretrained(merged).chat_template == tokenizer.chat_template
-    with pytest.raises(ArtifactError, match="learned to be asked with chat_template: chatml"):
+    with pytest.raises(ArtifactError, match="was trained with chat_template: chatml"):
         find_adapter("bot", find_model(str(base)), storage=str(tmp_path / "store"))
 
 

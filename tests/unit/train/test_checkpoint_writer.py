@@ -322,7 +322,7 @@ def test_events_are_flushed_before_their_checkpoint(job, tmp_path, monkeypatch):
 def save_as(ctx, placed, patience: Patience, folder: Path) -> None:
     adapter = SimpleNamespace(resume_state=lambda model: {})
     write = partial(patience, "writing it", hint="")
-    save_checkpoint(folder, Progress("key", 1, 0, 0.0), placed, adapter, ctx, write=lambda act: write(write=act))
+    save_checkpoint(folder, Progress("key", 1, 0, 0.0), placed, adapter, ctx, write=write)
 
 
 @pytest.mark.parametrize(("alone", "ranks", "times"), [(True, 2, 2), (False, 1, 2), (False, 2, 1)])

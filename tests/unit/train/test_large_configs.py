@@ -114,7 +114,7 @@ def test_a_training_config_fits_its_hardware(load, name, nodes, gpus, parameters
         ("sft-8b", "T4", 1, 1, "the weights alone"),
         ("qlora-70b", "L4", 1, 4, "the weights alone"),
         ("full-70b", "L4", 4, 8, "weights, gradients and optimizer state"),
-        ("full-70b", "H100", 2, 8, "there is room for 16"),
+        ("full-70b", "H100", 2, 8, "capacity for 16"),
     ],
 )
 def test_a_training_config_is_rejected_on_smaller_hardware(load, name, gpu, nodes, gpus, problem):
@@ -163,6 +163,6 @@ def test_a_serving_config_fits_its_hardware_and_no_small_one(load, name, num_gpu
 def test_the_plan_of_vllm_follows_dtype_and_parallelism(load):
     found = estimate_replica(load("serve/vllm-8b", "resources.gpus_per_worker=4", "engine.arguments=[-tp=2]"), "T4")
     assert (found.dtype, found.num_gpus, found.weights_bytes) == ("float16", 2, 8_190_735_360)
-    assert "LoRA kernels have no float32" in found.reason
-    with pytest.raises(ConfigError, match="3 devices cannot share 64 query"):
+    assert "LoRA kernels do not support float32" in found.reason
+    with pytest.raises(ConfigError, match="3 devices cannot evenly split 64 query"):
         estimate_replica(load("serve/vllm-70b", "resources.gpus_per_worker=3"), "H100")

@@ -89,5 +89,5 @@ def test_report_says_where_the_run_resumed(killed):
     text = write_report(run_folder(job)).read_text(encoding="utf-8")
     starts = ("from the start", "from the start", "after step 3", "after step 3")
     assert f"4 attempts: {', '.join(f'{start} (workers: 1)' for start in starts)}." in text
-    assert "Steps that were done again: 4" in text
+    assert "Repeated steps: 4" in text
     assert len(curve(job)) == 8

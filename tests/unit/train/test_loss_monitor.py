@@ -93,7 +93,7 @@ def test_patience_counts_evaluations_without_enough_improvement():
 
 @pytest.mark.parametrize("name", ["early_stopping_patience", "load_best_model_at_end"])
 def test_options_that_need_evaluation_say_so(job, name):
-    with pytest.raises(ConfigError, match=f"`{name}` needs held-out losses") as caught:
+    with pytest.raises(ConfigError, match=f"`{name}` needs periodic evaluation") as caught:
         job(**{f"train__{name}": True if name.startswith("load") else 3})
     assert "eval_steps: 50" in str(caught.value)
 

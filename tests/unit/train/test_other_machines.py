@@ -43,7 +43,7 @@ def test_head_without_gpus_plans_for_gpu_workers(job):
 def test_slowest_and_smallest_machine_decide(job, monkeypatch):
     one = job(resources={"workers": 2, "gpus_per_worker": 1})
     plan = make_plan(one, machines=(A100, OLD))
-    assert plan.dtype == "float32" and "the GPU of v100-1 does not multiply in bfloat16" in plan.reasons["dtype"]
+    assert plan.dtype == "float32" and "the GPU of v100-1 has no native bf16" in plan.reasons["dtype"]
     small = replace(OLD, gpu_memory_bytes=2**20)
     assert make_plan(one, machines=(A100, small)).sharding["name"] == "fsdp2", "the model does not fit the smaller one"
 
@@ -66,14 +66,14 @@ def test_machine_with_too_few_cores_is_ignored(job):
             "bfloat16",
             "the CPU has AMX or AVX512-BF16",
         ),
-        ((A100,), True, "bfloat16", "the GPU multiplies in bfloat16"),
-        ((HEAD,), True, "float32", "there is no GPU to ask"),
+        ((A100,), True, "bfloat16", "the GPU has native bf16"),
+        ((HEAD,), True, "float32", "there is no GPU to query"),
     ],
 )
 def test_dtype_is_fast_on_all_machines(machines, on_gpu, dtype, reason):
     found, why = common_dtype("auto", machines, on_gpu=on_gpu)
     assert found == dtype and reason in why
-    assert common_dtype("float32", machines, on_gpu=on_gpu) == ("float32", "as the job says")
+    assert common_dtype("float32", machines, on_gpu=on_gpu) == ("float32", "set by the job")
 
 
 def test_libraries_are_looked_up_on_the_workers(job):
@@ -104,8 +104,8 @@ def test_resume_on_other_hardware_retains_the_dtype_and_says_so(job, tmp_path):
     before = begun(on_cpus, prepare_training(on_cpus), run_folder(on_cpus))
     again = make_plan(on_cpus, machines=(HEAD,), before=before)
     assert (again.device, again.dtype) == ("cpu", "bfloat16")
-    assert "as the run began" in again.reasons["dtype"] and "would take float32" in again.reasons["dtype"]
-    assert any("bfloat16 as the run began" in line for line in again.head())
+    assert "as at the start of the run" in again.reasons["dtype"] and "would use float32" in again.reasons["dtype"]
+    assert any("bfloat16 as at the start of the run" in line for line in again.head())
     assert run_here(on_cpus, tmp_path / "scratch").status == "succeeded"
     kept = json.loads((run_folder(on_cpus) / "plan.json").read_text())
     assert (kept["device"], kept["dtype"]) == ("cpu", "bfloat16")
@@ -115,7 +115,7 @@ def test_float32_run_stays_float32_on_a_gpu(job, tmp_path):
     one = job()
     before = make_plan(one, machines=(HEAD,)).to_json()
     plan = make_plan(job(resources={"gpus_per_worker": 1}), machines=(A100,), before=before)
-    assert plan.dtype == "float32" and "a new one would take bfloat16" in plan.reasons["dtype"]
+    assert plan.dtype == "float32" and "a new run would use bfloat16" in plan.reasons["dtype"]
 
 
 def test_equal_machines_are_described_together():

@@ -148,7 +148,7 @@ def test_halved_run_matches_the_losses_of_one_without_oom(job, tmp_path, limit_m
     assert "run `halved`: micro-batch size 2 instead of 8" in said
     assert "ran out of memory at step 4 with micro-batch size 4, on worker 0: " in said
     report = (run_folder(one) / "report.html").read_text(encoding="utf-8")
-    assert "Out of memory at step 4 with 8 row(s)" in report and "It ended with 2 row(s) a forward pass" in report
+    assert "Out of memory at step 4 with micro-batch size 8" in report and "Finished with micro-batch size 2" in report
     assert "Out of memory" not in (run_folder(straight) / "report.html").read_text(encoding="utf-8")
 
 
@@ -187,7 +187,7 @@ def test_update_before_an_oom_is_not_applied_twice(job, tmp_path, monkeypatch):
 def test_micro_batch_of_one_cannot_be_halved(job, tmp_path, limit_memory):
     one = job(**HALVE)
     limit_memory(0)
-    with pytest.raises(OutOfMemoryError, match=r"at step 1 with 1 row\(s\)") as caught:
+    with pytest.raises(OutOfMemoryError, match=r"at step 1 with micro-batch size 1") as caught:
         run_here(one, tmp_path / "scratch")
     assert [entry["micro_batch"] for entry in noted(one)["history"]] == [8, 4, 2, 1]
     assert noted(one)["micro_batch"] == 1 and caught.value.micro_batch is None

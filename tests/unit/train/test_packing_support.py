@@ -40,10 +40,10 @@ def job(convolving, tiny_data, tmp_path):
 @pytest.mark.parametrize(
     ("changes", "refused"),
     [
-        ({"data__packing": True}, r"data\.packing: the model has layers that carry.+\n.*allowed: false"),
+        ({"data__packing": True}, r"data\.packing: the model has recurrent.+\n.*allowed: false"),
         (
             {"method": {"name": "pretrain", "cross_document_attention": False}},
-            r"method\.cross_document_attention: the model has layers that carry.+\n.*allowed: true",
+            r"method\.cross_document_attention: the model has recurrent.+\n.*allowed: true",
         ),
     ],
     ids=["packing", "texts apart"],
@@ -77,6 +77,6 @@ def test_attention_without_example_boundaries_is_rejected(job):
     config = GPTNeoConfig(vocab_size=99, hidden_size=32, num_layers=2, num_heads=4, attention_types=[[["global"], 2]])
     found = read_apart(config)
     assert GPTNeoForCausalLM(config)._supports_flash_attn
-    with pytest.raises(ConfigError, match="does not tell it where examples begin"):
+    with pytest.raises(ConfigError, match="boundaries"):
         check_apart(job(model__attn_implementation="flash_attention_2"), found)
     check_apart(job(model__attn_implementation="sdpa", data__packing=True), found)

@@ -105,9 +105,9 @@ def test_missing_or_truncated_manifest_falls_back_to_the_previous_checkpoint(job
     manifest = run_folder(broken) / "checkpoint-00000003" / "manifest.json"
     manifest.unlink() if damage == "lost" else manifest.write_bytes(manifest.read_bytes()[:40])
     assert run_here(broken, tmp_path / "scratch").status == "succeeded"
-    found = f"{manifest.parent}: has no manifest" if damage == "lost" else f"{manifest}: no readable manifest"
+    found = f"{manifest.parent}: has no manifest" if damage == "lost" else f"{manifest}: unreadable manifest"
     said = capfd.readouterr().err
-    assert found in said and "checkpoint-00000003 is set aside, going on from checkpoint-00000002" in said
+    assert found in said and "rejected checkpoint-00000003, resuming from checkpoint-00000002" in said
     assert curve(broken) == curve(straight)
 
 
@@ -124,7 +124,7 @@ def test_corrupt_checkpoint_falls_back_to_the_previous_one(job, tmp_path, capfd,
     run_here(broken, tmp_path / "scratch", stop_at=3)
     path = corrupt(run_folder(broken) / "checkpoint-00000003")
     assert run_here(broken, tmp_path / "scratch").status == "succeeded"
-    warning = f"warning: {path}: is missing or not what its manifest says; checkpoint-00000003 is set aside, going on"
+    warning = f"warning: {path}: is missing or does not match its manifest; rejected checkpoint-00000003, resuming"
     assert f"{warning} from checkpoint-00000002" in capfd.readouterr().err
     assert curve(broken) == curve(straight)
     assert not list(run_folder(broken).glob("rejected-*")), "kept only until the run is past it"
@@ -134,9 +134,9 @@ def test_run_without_an_intact_checkpoint_fails_and_changes_none(job, tmp_path):
     run_here(job(), tmp_path / "scratch", stop_at=3)
     there = sorted(run_folder(job()).glob("checkpoint-*"))
     path = [corrupt(checkpoint) for checkpoint in there][-1]
-    with pytest.raises(CheckpointError, match="no checkpoint of this run is good") as caught:
+    with pytest.raises(CheckpointError, match="no valid checkpoint") as caught:
         run_here(job(), tmp_path / "scratch")
-    assert caught.value.where == str(path) and "start over" in str(caught.value)
+    assert caught.value.where == str(path) and "start from scratch" in str(caught.value)
     assert len(there) == 2 and sorted(run_folder(job()).glob("checkpoint-*")) == there
 
 
@@ -154,9 +154,9 @@ def test_corrupt_plan_is_named_and_the_run_resumes_once_it_is_removed(job, tmp_p
     run_here(broken, tmp_path / "scratch", stop_at=3)
     plan = run_folder(broken) / "plan.json"
     plan.write_text(content, encoding="utf-8")
-    with pytest.raises(ArtifactError, match="is spoilt") as caught:
+    with pytest.raises(ArtifactError, match="is corrupt") as caught:
         run_here(broken, tmp_path / "scratch")
-    assert caught.value.where == str(plan) and "goes on from its last checkpoint" in str(caught.value.hint)
+    assert caught.value.where == str(plan) and "resumes from its last checkpoint" in str(caught.value.hint)
     plan.unlink()
     run_here(broken, tmp_path / "scratch")
     assert curve(broken) == curve(straight)
@@ -166,7 +166,7 @@ def test_corrupt_result_is_named_and_the_run_finishes_again_once_it_is_removed(j
     first = run_here(job(evaluate={"tasks": ["loss"]}), tmp_path / "scratch")
     result = run_folder(job()) / "result.json"
     result.write_text(result.read_text(encoding="utf-8")[:20], encoding="utf-8")
-    with pytest.raises(ArtifactError, match="is spoilt") as caught:
+    with pytest.raises(ArtifactError, match="is corrupt") as caught:
         run_here(job(evaluate={"tasks": ["loss"]}), tmp_path / "scratch")
     assert caught.value.where == str(result) and caught.value.exit_code == 2
     result.unlink()
@@ -197,7 +197,9 @@ def test_checkpoint_of_another_model_or_adapter_is_rejected_and_preserved(job, t
     manifest = json.loads((mine / "manifest.json").read_text(encoding="utf-8"))
     (mine / "manifest.json").write_text(json.dumps(manifest | {"run_key": make_plan(one).run_key}), encoding="utf-8")
     before = contents(run_folder(one))
-    with pytest.raises(CheckpointError, match=r"checkpoint-00000003.*does not fit the job's adapter, first at .*lora_"):
+    with pytest.raises(
+        CheckpointError, match=r"checkpoint-00000003.*does not match the job's adapter, first at .*lora_"
+    ):
         run_here(one, tmp_path / "scratch")
     assert contents(run_folder(one)) == before
 
@@ -206,7 +208,7 @@ def test_checkpoint_with_a_mismatched_adapter_is_rejected(job, tiny_model, tmp_p
     one, other = job(), job(adapter__r=2)
     model = one.adapter.attach(load_model(tiny_model, "float32"), seed=0)
     other.adapter.save(other.adapter.attach(load_model(tiny_model, "float32"), seed=0), tmp_path / "adapter")
-    with pytest.raises(CheckpointError, match="does not fit the job's adapter"):
+    with pytest.raises(CheckpointError, match="does not match the job's adapter"):
         one.adapter.load(model, tmp_path / "adapter")
 
 

@@ -35,18 +35,18 @@ def test_report_shows_the_remaining_units_of_every_layer(folder):
     write_jsonl(folder / "events.jsonl", made_up_events(steps=40, frozen=24))
     text = text_of(folder)
     assert "<h2>Pruning</h2>" in text and text.count("data:image/png;base64") == plain.count("data:image/png") - 4 + 2
-    for shown in ("final from step 24", "64 to 128", f"{masks[-1]['remaining']:.1%}", "What every layer kept"):
+    for shown in ("frozen from step 24", "64 to 128", f"{masks[-1]['remaining']:.1%}", "Retained units per layer"):
         assert shown in text
     assert 'src="http' not in text
 
 
 def test_report_says_when_masks_are_not_frozen_yet(folder):
     write_jsonl(folder / "masks.jsonl", made_up_masks(layers=2, steps=8, every=4, frozen=24))
-    assert "still searched" in text_of(folder)
+    assert "searching" in text_of(folder)
 
 
 def test_report_shows_only_curves_before_the_first_evaluation(folder):
     write_jsonl(folder / "events.jsonl", made_up_events(steps=3, frozen=24))
     text = text_of(folder)
-    assert "<h2>Pruning</h2>" in text and "What every layer kept" not in text
+    assert "<h2>Pruning</h2>" in text and "Retained units per layer" not in text
     assert json.dumps("枝刈り", ensure_ascii=False).strip('"') in text

@@ -56,7 +56,7 @@ def test_corrupt_checkpoint_falls_back_to_the_previous_one(tiny_model, tiny_data
     last = [name for name in store.folders("runs/tiny") if name.startswith("checkpoint-")][-1]
     store.put(f"runs/tiny/{last}/{MANIFEST}", b"{")
     assert run_here(one, machine("other")).status == "succeeded"
-    assert f"{last} is set aside" in capfd.readouterr().err
+    assert f"rejected {last}" in capfd.readouterr().err
     assert [event["step"] for event in read_events(run_folder(one) / "events.jsonl")] == [1, 2, 3, 4, 5, 6]
 
 

@@ -175,7 +175,7 @@ def test_named_attention_gives_the_same_losses_and_is_in_the_plan(job, losses):
     plan = make_plan(job(model__attn_implementation="eager"))
     assert (plan.attention, plan.kernels) == ("eager", "plain") and "`eager`" in plan.reasons["kernels"]
     text = "\n".join(make_plan(job()).lines())
-    assert "attention  sdpa: what `transformers` takes" in text and "loss       chunk by chunk" in text
+    assert "attention  sdpa: the default of `transformers`" in text and "loss       chunked" in text
 
 
 @pytest.mark.parametrize("name", ["flash_attention_2", "flex_attention"])

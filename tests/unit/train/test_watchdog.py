@@ -70,25 +70,25 @@ def rank(tmp_path) -> Rank:
 
 def test_no_heartbeat_for_the_timeout_is_a_hang(rank):
     rank.pulse.beat("micro-batch 1 of 4")
-    assert rank.looks(TIMEOUT_S) is None, "the silence is shorter than the time since"
-    assert rank.looks(rank.dog.look_s) == "no progress for 20.0 s"
+    assert rank.poll_for(TIMEOUT_S) is None, "the silence is shorter than the time since"
+    assert rank.poll_for(rank.dog.look_s) == "no progress for 20.0 s"
 
 
 def test_slow_step_with_heartbeats_is_not_a_hang(rank):
     for number in range(100):
         rank.pulse.beat(f"micro-batch {number} of 100")
-        assert rank.looks(TIMEOUT_S - rank.dog.look_s) is None
+        assert rank.poll_for(TIMEOUT_S - rank.dog.look_s) is None
 
 
 def test_suspended_timeout_is_not_a_hang(rank):
     with rank.pulse.waiting("waiting for rank 0"):
-        assert rank.looks(7000) is None
-    assert rank.looks(TIMEOUT_S) is None
-    assert rank.looks(rank.dog.look_s) is not None
+        assert rank.poll_for(7000) is None
+    assert rank.poll_for(TIMEOUT_S) is None
+    assert rank.poll_for(rank.dog.look_s) is not None
 
 
 def test_time_in_a_suspended_process_does_not_count(rank):
-    rank.looks(5.0)
+    rank.poll_for(5.0)
     rank.pass_time(10_000)
     assert rank.dog.look() is None
 
@@ -114,8 +114,8 @@ def test_waiting_rank_follows_a_hung_one_and_a_working_rank_does_not(tmp_path):
     first.dog.leave("no progress for 20.0 s")
     for number in range(20):
         other.pulse.beat(str(number))
-        assert other.looks(other.dog.look_s) is None
-    why = other.looks(other.dog.look_s)
+        assert other.poll_for(other.dog.look_s) is None
+    why = other.poll_for(other.dog.look_s)
     assert why == "followed rank 1, after 5.0 s without progress"
     other.dog.leave(why)
     assert list(stacks(other.ctx.folder)) == [0, 1]
@@ -141,8 +141,8 @@ def test_stack_dump_has_all_threads_with_the_training_thread_first(rank):
     text = (rank.ctx.folder / "stacks-0.txt").read_text(encoding="utf-8")
     head, _, first, *_ = text.splitlines()
     assert head == "rank 0 of 1 at step 7, micro-batch 2 of 4: no progress for 20.0 s"
-    assert first == "Thread MainThread, which trains:"
-    assert "in test_the_stacks_of_all_threads" in text and "Thread batches:" in text and "in waits_for_ever" in text
+    assert first == "Thread MainThread (training):"
+    assert "in test_stack_dump_has_all_threads" in text and "Thread batches:" in text and "in waits_for_ever" in text
     assert "in _leave" not in text, "its own stack is of no use"
     (line,) = rank.said
     assert "rank 0 of 1 at step 7" in line and str(rank.ctx.folder / "stacks-0.txt") in line
@@ -173,11 +173,11 @@ def test_process_ends_even_if_writing_and_logging_fail(rank, capsys):
 def test_the_error_names_step_ranks_and_files(tmp_path):
     assert hang_error("tiny", tmp_path) is None
     for rank in range(NUM_SHOWN + 8):
-        (tmp_path / f"stacks-{rank}.txt").write_text(f"rank {rank} of 12 at step 7, its batches: why\n\nThread\n")
+        (tmp_path / f"stacks-{rank}.txt").write_text(f"rank {rank} of 12 at step 7, loading batches: why\n\nThread\n")
     (tmp_path / "stacks-of-mine.txt").write_text("another's")
     error = hang_error("tiny", tmp_path)
     assert error is not None and error.exit_code == 1 and error.where == "run `tiny`"
-    assert "rank 3 of 12 at step 7, its batches: why; and 8 more ranks" in error.found
+    assert "rank 3 of 12 at step 7, loading batches: why; and 8 more ranks" in error.found
     assert str(tmp_path / "stacks-3.txt") in str(error.hint) and "step_timeout_s" in str(error.hint)
     set_aside(tmp_path)
     assert hang_error("tiny", tmp_path) is None
