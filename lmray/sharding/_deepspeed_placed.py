@@ -20,17 +20,17 @@ from safetensors import safe_open
 from lmray.errors import CheckpointError
 from lmray.models.tensors import save_tensors
 from lmray.runs.shards import assign_files, list_files
-from lmray.sharding._ranks import of_first, sum_over_ranks, sum_tensor
+from lmray.sharding._ranks import DistributedCollectives
 
 WEIGHT = "weight"
 
 
-class DeepspeedPlaced:
+class DeepspeedPlaced(DistributedCollectives):
     """See `ParallelModel`. `model` is the module inside the engine: its own class, with the engine's hooks."""
 
     def __init__(self, deepspeed: ModuleType, engine: Any, *, on_disk: bool = False):
         self._deepspeed: Any = deepspeed
-        self.engine, self.model, self.optimizer = engine, engine.module, engine.optimizer
+        self.engine, self.model, self.optimizer, self.device = engine, engine.module, engine.optimizer, engine.device
         self.rank, self.world_size = torch.distributed.get_rank(), torch.distributed.get_world_size()
         self.whole: bool = engine.zero_optimization_stage() < 3
         self.saves_alone = False
@@ -40,15 +40,6 @@ class DeepspeedPlaced:
     @property
     def trained(self) -> dict[str, torch.nn.Parameter]:
         return {name: parameter for name, parameter in self.model.named_parameters() if parameter.requires_grad}
-
-    def all_sum(self, value: float) -> float:
-        return sum_over_ranks(value, self.engine.device)
-
-    def sum_tensor(self, tensor: torch.Tensor) -> torch.Tensor:
-        return sum_tensor(tensor, self.engine.device)
-
-    def of_first(self, tensor: torch.Tensor) -> torch.Tensor:
-        return of_first(tensor, self.engine.device)
 
     def backward(self, loss: torch.Tensor, *, last: bool) -> None:
         self.engine.set_gradient_accumulation_boundary(last)
@@ -138,7 +129,7 @@ class DeepspeedPlaced:
         paths = [folder / file for file in self.list_shards(folder)]
         with ExitStack() as stack:
             opened = [stack.enter_context(safe_open(path, framework="pt")) for path in paths]
-            reader = _Broadcaster(opened, self.engine.device)
+            reader = _Broadcaster(opened, self.device)
             self._check(folder, {name.rpartition("/")[0] for name in reader.index if "/" in name})
             for name, parameter in self.trained.items():
                 self._set_weight(parameter, reader.read(f"{name}/{WEIGHT}"))
@@ -163,7 +154,7 @@ class DeepspeedPlaced:
         for group in self.optimizer.param_groups:
             group["lr"] = 0.0
         with torch.random.fork_rng():
-            ids = torch.zeros(1, 2, dtype=torch.long, device=self.engine.device)
+            ids = torch.zeros(1, 2, dtype=torch.long, device=self.device)
             self.backward(self.model(input_ids=ids).logits.sum() * 0.0, last=True)
         self.apply()
         for group, rate in zip(self.optimizer.param_groups, rates, strict=True):
@@ -173,7 +164,7 @@ class DeepspeedPlaced:
         """Sets this rank's partition of optimizer state `key` from the full `value`. WEIGHT is the float32 master
         copy."""
         setters = self._deepspeed.utils
-        value = value.to(self.engine.device)
+        value = value.to(self.device)
         arguments = () if key == WEIGHT else (key,)
         if not self.whole:
             size = parameter.ds_tensor.numel()  # type: ignore[attr-defined]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import torch
 import torch.distributed as dist
 
@@ -13,31 +15,27 @@ def have_group(device: str = "cpu") -> None:
         dist.init_process_group(backend, store=dist.HashStore(), rank=0, world_size=1)  # type: ignore[attr-defined]
 
 
-def sum_over_ranks(value: float, device: torch.device) -> float:
-    """`value` summed in float64, the same on every rank."""
-    if dist.get_world_size() == 1:
-        return value
-    summed = torch.tensor(value, dtype=torch.float64, device=device)
-    dist.all_reduce(summed)
-    return summed.item()
+class DistributedCollectives:
+    """The collectives of a `ParallelModel`, over the default process group. They run on `device`; a tensor may come
+    from any device, and the result is returned on that one."""
 
+    device: torch.device
 
-def sum_tensor(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
-    """`tensor`, from any device, summed over all ranks. The all-reduce runs on `device`."""
-    if dist.get_world_size() == 1:
-        return tensor
-    summed = tensor.detach().to(device, copy=True)
-    dist.all_reduce(summed)
-    return summed.to(tensor.device)
+    def all_sum(self, value: float) -> float:
+        return self.sum_tensor(torch.tensor(value, dtype=torch.float64)).item() if dist.get_world_size() > 1 else value
 
+    def sum_tensor(self, tensor: torch.Tensor) -> torch.Tensor:
+        return self._run(dist.all_reduce, tensor)
 
-def of_first(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
-    """Rank 0's `tensor`. The broadcast runs on `device`."""
-    if dist.get_world_size() == 1:
-        return tensor
-    shared = tensor.detach().to(device, copy=True)
-    dist.broadcast(shared, src=0)
-    return shared.to(tensor.device)
+    def of_first(self, tensor: torch.Tensor) -> torch.Tensor:
+        return self._run(lambda copy: dist.broadcast(copy, src=0), tensor)
+
+    def _run(self, collective: Callable[[torch.Tensor], object], tensor: torch.Tensor) -> torch.Tensor:
+        if dist.get_world_size() == 1:
+            return tensor
+        copy = tensor.detach().to(self.device, copy=True)
+        collective(copy)
+        return copy.to(tensor.device)
 
 
 @torch.no_grad()

@@ -1,4 +1,4 @@
-"""An unsharded model: the base of the strategies that replicate the weights."""
+"""A model with a plain torch optimizer: the base of the `single`, `ddp` and `fsdp2` strategies."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from lmray.sharding._state import list_shards, load_state, save_whole, trained_w
 
 @dataclass
 class WholePlaced:
-    """A `ParallelModel` on a single rank."""
+    """A `ParallelModel` on a single rank. Subclasses add the communication between ranks."""
 
     whole: bool = field(default=True, init=False)
     saves_alone: bool = field(default=True, init=False)

@@ -10,12 +10,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from itertools import compress
 from pathlib import Path
 
 import torch
 import torch.distributed as dist
 
-from lmray.sharding._ranks import agree, have_group, of_first, sum_over_ranks, sum_tensor
+from lmray.sharding._ranks import DistributedCollectives, agree, have_group
 from lmray.sharding._whole import WholePlaced
 from lmray.sharding.base import MakeOptimizer, Need, Placed, Sharding
 
@@ -39,17 +40,8 @@ class Ddp(Sharding):
 
 
 @dataclass
-class _DdpModel(WholePlaced):
+class _DdpModel(DistributedCollectives, WholePlaced):
     device: torch.device
-
-    def all_sum(self, value: float) -> float:
-        return sum_over_ranks(value, self.device)
-
-    def sum_tensor(self, tensor: torch.Tensor) -> torch.Tensor:
-        return sum_tensor(tensor, self.device)
-
-    def of_first(self, tensor: torch.Tensor) -> torch.Tensor:
-        return of_first(tensor, self.device)
 
     def backward(self, loss: torch.Tensor, *, last: bool) -> None:
         loss.backward()
@@ -66,15 +58,9 @@ class _DdpModel(WholePlaced):
     def _sum_gradients(self) -> None:
         """All-reduces the gradient of each parameter that has one on any rank. The optimizer skips the others."""
         trained = self.trained
-        has_grad = torch.tensor(
-            [parameter.grad is not None for parameter in trained], dtype=torch.int32, device=self.device
-        )
+        has_grad = torch.tensor([weight.grad is not None for weight in trained], dtype=torch.int32, device=self.device)
         dist.all_reduce(has_grad, dist.ReduceOp.MAX)
-        with_grad = [
-            parameter
-            for parameter, any_rank_has_grad in zip(trained, has_grad.tolist(), strict=True)
-            if any_rank_has_grad
-        ]
+        with_grad = list(compress(trained, has_grad.tolist()))
         for parameter in with_grad:
             if parameter.grad is None:
                 parameter.grad = torch.zeros_like(parameter)

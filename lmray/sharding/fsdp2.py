@@ -8,7 +8,7 @@ they are reduced after every micro-batch, so that no worker ever holds the full 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, ClassVar, get_args
@@ -22,8 +22,9 @@ from torch.distributed.tensor import DTensor
 
 from lmray.errors import ConfigError
 from lmray.sharding._blocks import base_of, blocks_of
-from lmray.sharding._ranks import agree, have_group, of_first, sum_over_ranks, sum_tensor
-from lmray.sharding._state import list_shards, load_state, save_shared, trained_weights
+from lmray.sharding._ranks import DistributedCollectives, agree, have_group
+from lmray.sharding._state import save_shared, trained_weights
+from lmray.sharding._whole import WholePlaced
 from lmray.sharding.base import Fill, MakeOptimizer, Need, Part, Placed, Sharding
 
 
@@ -69,38 +70,16 @@ class Fsdp2(Sharding):
 
 
 @dataclass
-class _FsdpModel:
+class _FsdpModel(DistributedCollectives, WholePlaced):
     whole: bool = field(default=False, init=False)
     saves_alone: bool = field(default=False, init=False)
-    gives_up: bool = field(default=True, init=False)
     goes_on: bool = field(default=False, init=False)
     """FSDP2 keeps internal state from the aborted pass."""
-    model: torch.nn.Module
-    optimizer: torch.optim.Optimizer
     device: torch.device
 
-    def all_sum(self, value: float) -> float:
-        return sum_over_ranks(value, self.device)
-
-    def sum_tensor(self, tensor: torch.Tensor) -> torch.Tensor:
-        return sum_tensor(tensor, self.device)
-
-    def of_first(self, tensor: torch.Tensor) -> torch.Tensor:
-        return of_first(tensor, self.device)
-
-    def backward(self, loss: torch.Tensor, *, last: bool) -> None:
-        loss.backward()
-
     def clip_grad_norm(self, max_norm: float) -> float:
-        trained = [parameter for parameter in self.model.parameters() if parameter.requires_grad]
-        norm = torch.nn.utils.clip_grad_norm_(trained, max_norm)
+        norm = torch.nn.utils.clip_grad_norm_(self.trained, max_norm)
         return float(norm.full_tensor() if isinstance(norm, DTensor) else norm)
-
-    def apply(self, *, then: Callable[[], None] | None = None) -> None:
-        self.optimizer.step()
-        if then is not None:
-            then()
-        self.optimizer.zero_grad(set_to_none=True)
 
     def forget(self) -> None:
         self.optimizer.zero_grad(set_to_none=True)
@@ -118,12 +97,6 @@ class _FsdpModel:
 
     def save(self, folder: Path) -> None:
         save_shared(self.model, self.optimizer, folder)
-
-    def list_shards(self, folder: Path) -> set[str]:
-        return list_shards(self.model, self.optimizer, folder)
-
-    def load(self, folder: Path) -> None:
-        load_state(self.model, self.optimizer, folder)
 
 
 def _blocks(model: torch.nn.Module) -> list[torch.nn.Module]:

@@ -75,7 +75,7 @@ def test_state_of_other_parameters_is_rejected(strategy, tiny_model, tmp_path):
     model = load_model(tiny_model, "float32").requires_grad_(False)
     model.model.norm.weight.requires_grad_(True)
     other = strategy.place(model, optimizer, "cpu")
-    with pytest.raises(CheckpointError, match="does not fit"):
+    with pytest.raises(CheckpointError, match="does not match"):
         other.load(tmp_path)
 
 

@@ -105,8 +105,8 @@ def test_sharded_memory_is_divided_by_the_workers(tiny_model, sharding, divided)
     ("changes", "loading", "why"),
     [
         ({}, "by part", "only its shard"),
-        ({"sharding": {"name": "deepspeed", "stage": 3}}, "by part", "no more"),
-        ({"adapter": "full"}, "by part", "no more"),
+        ({"sharding": {"name": "deepspeed", "stage": 3}}, "by part", "only its shard"),
+        ({"adapter": "full"}, "by part", "only its shard"),
         ({"adapter": {"name": "lora", "init_lora_weights": "olora"}}, "whole", "initialized from the model's weights"),
         (
             {"adapter": {"name": "lora", "modules_to_save": ["lm_head"]}},
