@@ -18,17 +18,16 @@ import torch
 import yaml
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.config import dump, identity
+from lmray.config import dump
 from lmray.context import Result, RunContext
 from lmray.errors import CapacityError, DataError, DivergenceError
 from lmray.evaluate.completions import answers_path, save_answers
 from lmray.evaluate.confidence import deltas_json
-from lmray.evaluate.evaluator import LOSSES, HeldOut, Measured, measure
-from lmray.evaluate.result_cache import KeptMeasures, forget, kept_path
+from lmray.evaluate.evaluator import Measured
+from lmray.evaluate.result_cache import forget
 from lmray.job import TrainJob
 from lmray.metrics.events import EventLog
 from lmray.models.chat import RECORDED
-from lmray.models.layers import decoder_layers
 from lmray.models.loading.load import pad_token_id
 from lmray.resources.hardware import Machine, keep_few_products
 from lmray.storage.files import read_json, write_atomic, write_json
@@ -38,10 +37,10 @@ from lmray.train.callbacks.base import TrainerCallback
 from lmray.train.callbacks.early_stopping import EarlyStoppingCallback
 from lmray.train.callbacks.pruning import PruningCallback
 from lmray.train.callbacks.tracking import TrackingCallback
-from lmray.train.interrupts import now_and_then, passing
+from lmray.train.final_evaluation import MeasuringStoppedError, evaluate_final_model
 from lmray.train.local_round import Part
 from lmray.train.micro_batches import SamplerBatchSource, Shares
-from lmray.train.model import Learnt, base_model, free_memory, make_policy, measures_base_again
+from lmray.train.model import Learnt, make_policy
 from lmray.train.out_of_memory import MEASURING, RanOutError, choose_micro_batch_size, handle_oom, noticing_shortage
 from lmray.train.planning.disk import check_worker_disk
 from lmray.train.planning.identity import begun
@@ -57,10 +56,6 @@ from lmray.train.watchdog import set_aside, watched
 
 BASE = ("source", "revision", "digest", "rope_scaling", *RECORDED)
 """The plan's facts about the base model that an artifact records."""
-
-
-class MeasuringStoppedError(Exception):
-    """The run was asked to stop after its last step."""
 
 
 def finished(folder: Path) -> Result | None:
@@ -198,11 +193,8 @@ def _plan_run(
 def _check_workers(job: TrainJob, ctx: RunContext) -> None:
     requested = job.resources.workers
     if not requested.min <= ctx.world_size <= requested.max:
-        raise CapacityError(
-            "resources.workers",
-            f"the job asks for {requested}, {ctx.world_size} were started",
-            allowed=f"{ctx.world_size}",
-        )
+        problem = f"the job asks for {requested}, {ctx.world_size} were started"
+        raise CapacityError("resources.workers", problem, allowed=f"{ctx.world_size}")
 
 
 def _check_same_data(plan: TrainPlan, prepared: PreparedTraining, ctx: RunContext) -> None:
@@ -229,7 +221,7 @@ def _evaluate_and_save(
     eval_started = time.time()
     try:
         with noticing_shortage(None, doing=MEASURING):
-            evaluations = _evaluate(trainer, trained)
+            evaluations = evaluate_final_model(trainer, trained)
     except MeasuringStoppedError:
         return Result("stopped", str(ctx.folder), seconds=time.time() - started)
     held_out_s = sum(event.get("eval.seconds", 0.0) for event in EventLog(ctx.folder / "events.jsonl").read())
@@ -308,15 +300,9 @@ def _save_result(
     trainer.prepared.tokenizer.save_pretrained(folder / kind)
     if job.model.rope_scaling is not None and kind == "adapter":  # a full model has it in its config
         job.model.rope_scaling.save(folder / kind)
-    sizes = {
-        "model.parameters": trained.num_parameters,
-        "model.trainable_parameters": plan.model["trainable_parameters"],
-    }
-    metrics = (
-        sizes
-        | _train_metrics(trainer)
-        | {name: value for entry in evaluations.values() for name, value in entry.metrics.items()}
-    )
+    metrics: dict[str, float] = {"model.parameters": trained.num_parameters}
+    metrics |= {"model.trainable_parameters": plan.model["trainable_parameters"], **_train_metrics(trainer)}
+    metrics |= {name: value for entry in evaluations.values() for name, value in entry.metrics.items()}
     metrics["train.peak_memory_bytes"] = max(peaks)
     metrics |= {name: round(seconds, 3) for name, seconds in times.items()}
     metrics["run.seconds"] = round(time.time() - started, 3)
@@ -346,71 +332,3 @@ def _save_result(
     write_json(folder / RESULT, result.to_json())
     forget(folder)
     return result
-
-
-def _evaluate(trainer: Trainer, trained: Learnt) -> Mapping[str, Measured]:
-    """Evaluates the `tuned` model and, if the job asks, the `base` model. For the base model the adapter is disabled;
-    if that does not restore it, it is reloaded, and freed before the trained model is loaded. A comparison needs
-    per-example losses, not just their mean, for its confidence interval."""
-    job, plan, prepared, ctx = trainer.job, trainer.plan, trainer.prepared, trainer.ctx
-    has_tasks = bool(job.evaluate.tasks)
-    if (
-        has_tasks and job.evaluate.base and trainer.final_losses and trained.kept is None
-    ):  # a finalizer changes the losses
-        _result_cache(trainer, "tuned").once(LOSSES, lambda: trainer.final_losses)
-    _check_stop(ctx)
-    if not has_tasks:
-        return {}
-    held_out = HeldOut(prepared.examples.eval, prepared.answer_rows or prepared.eval_rows)
-
-    def evaluate(label: str, model: Any, adapter: str | None, **options: Any) -> Measured:
-        def progress(activity: str, done: int, total: int) -> None:
-            ctx.tell(f"{label}: {activity}", done, total)
-            _check_stop(ctx)
-
-        model.eval()
-        if plan.attention not in ("eager", "sdpa"):  # others do not support the KV cache slots used for generation
-            model.set_attn_implementation("sdpa")
-        with passing(decoder_layers(model), now_and_then(lambda: _check_stop(ctx))):
-            return measure(
-                model,
-                prepared.tokenizer,
-                held_out,
-                job.evaluate,
-                adapter=adapter,
-                device=ctx.device,
-                threads=ctx.threads,
-                progress=progress,
-                kept=_result_cache(trainer, label),
-                **options,
-            )
-
-    free_memory()
-    reloads_base, handle = measures_base_again(job), None if job.kept == "model" else "default"
-    model = base_model(job, plan, prepared, ctx.device).to(ctx.device) if reloads_base else trained.whole()
-    if not job.evaluate.base:
-        known = trainer.final_loss if trained.kept is None else None
-        return {"tuned": evaluate("tuned", model, handle, loss=known)}
-    base = evaluate("base", model, None, prefix="base")
-    if reloads_base:
-        del model
-        free_memory()
-        model = trained.whole()
-    return {"base": base, "tuned": evaluate("tuned", model, handle)}
-
-
-def _check_stop(ctx: RunContext) -> None:
-    if ctx.asked_to_stop():  # the trained weights are committed, and evaluation may outlast the grace period
-        raise MeasuringStoppedError
-
-
-def _result_cache(trainer: Trainer, label: str) -> KeptMeasures:
-    """Cached evaluation results of target `label` from earlier attempts; those of `tuned` are keyed by step."""
-    path = kept_path(trainer.ctx.folder, label)
-    weights = [trainer.state.step, trainer.monitor.best_step] if label == "tuned" else []
-    hint = f"once {path} can be written, the same command resumes"
-    return KeptMeasures(
-        path,
-        [trainer.plan.run_key, identity(trainer.job.evaluate), weights],
-        write=lambda write: trainer.ctx.patience(f"writing {path}", write, hint=hint),
-    )

@@ -72,7 +72,7 @@ def test_parts_form_one_checkpoint_and_all_ranks_get_the_same_signal(tmp_path):
 def test_failed_part_ends_all_ranks_and_preserves_the_previous_checkpoint(tmp_path):
     found = outcomes(2, _full_disk, tmp_path / "run", tmp_path)
     assert [type(one) for one in found] == [CheckpointError, CheckpointError]
-    assert all("No space left" in str(one) and "checkpoint-00000003 is good" in str(one) for one in found)
+    assert all("No space left" in str(one) and "checkpoint-00000003 is intact" in str(one) for one in found)
     assert [path.name for path in committed(tmp_path / "run")] == ["checkpoint-00000003"]
 
 
@@ -123,7 +123,7 @@ def test_failed_async_commit_ends_all_ranks_with_its_error(job):
     found = outcomes(2, _full_disk_beside, one)
     assert [type(error) for error in found] == [CheckpointError, CheckpointError]
     assert str(found[0]) == str(found[1]) and "No space left" in str(found[0])
-    assert "checkpoint-00000002 is good" in str(found[0])
+    assert "checkpoint-00000002 is intact" in str(found[0])
     assert [path.name[-1] for path in committed(run_folder(one))] == ["2"]
     assert train_ranks(one).status == "succeeded"
     assert [event["step"] for event in read_events(run_folder(one) / "events.jsonl")] == [1, 2, 3, 4, 5, 6]

@@ -163,7 +163,7 @@ def test_commit_waits_out_a_storage_outage(store):
 def test_lasting_outage_ends_the_run_and_names_the_last_checkpoint(store):
     save(store.ctx, 1)
     store.take_away()
-    with pytest.raises(CheckpointError, match="checkpoint-00000001 is good") as caught:
+    with pytest.raises(CheckpointError, match="checkpoint-00000001 is intact") as caught:
         save(store.ctx, 2)
     assert "same command resumes" in str(caught.value) and not store.folder.exists(), "nothing is made in its place"
     store.elsewhere.rename(store.folder)

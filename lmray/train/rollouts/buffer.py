@@ -108,7 +108,7 @@ class Rounds(TrainerCallback):
             times, temperature = self._config.num_answers, self._config.temperature
             rollouts = self._collector.ask(prompts, times=times, temperature=temperature, of=f"round {number + 1}")
             advantages_A = self._advantages(rollouts)
-            rows = list(self._rows(prompts, rollouts, advantages_A))
+            rows = list(self._rows(prompts, rollouts, advantages_A, None))
             old_AT = self._old_logprobs(rows, rollouts, advantages_A) if self._steps_per_round > 1 else None
             with self.ctx.together():
                 if self.ctx.rank == 0:
@@ -116,11 +116,8 @@ class Rounds(TrainerCallback):
         else:
             rollouts, old_AT = stored
             advantages_A = self._advantages(rollouts)
-        return Round(
-            number,
-            list(self._rows(prompts, rollouts, advantages_A, old_AT)),
-            self._round_metrics(rollouts, advantages_A),
-        )
+        rows = list(self._rows(prompts, rollouts, advantages_A, old_AT))
+        return Round(number, rows, self._round_metrics(rollouts, advantages_A))
 
     def _prompts(self, number: int) -> list[Example]:
         count = self._config.num_questions
@@ -135,11 +132,7 @@ class Rounds(TrainerCallback):
         return advantages_A * rollouts.finished_A if self._config.only_finished else advantages_A
 
     def _rows(
-        self,
-        prompts: Sequence[Example],
-        rollouts: Answers,
-        advantages_A: torch.Tensor,
-        old_AT: torch.Tensor | None = None,
+        self, prompts: Sequence[Example], rollouts: Answers, advantages_A: torch.Tensor, old_AT: torch.Tensor | None
     ) -> Iterator[Packed]:
         """A training row for each completion with a non-zero advantage."""
         for index in advantages_A.nonzero()[:, 0].tolist():

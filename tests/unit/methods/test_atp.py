@@ -198,13 +198,12 @@ def test_training_and_search_rows_are_disjoint(job):
 
 def test_search_uses_half_the_micro_batch_and_the_plan_counts_its_memory(job, tmp_path, monkeypatch):
     seen, gradients = [], Policy.compute_gradients
-    monkeypatch.setattr(
-        Policy,
-        "compute_gradients",
-        lambda self, share, leaves: (
-            seen.append([len(one.lengths) for one in share.batches]) or gradients(self, share, leaves)
-        ),
-    )
+
+    def record(self, micro_batches, leaves):
+        seen.append([len(batch.lengths) for batch in micro_batches.batches])
+        return gradients(self, micro_batches, leaves)
+
+    monkeypatch.setattr(Policy, "compute_gradients", record)
     path = write_jsonl(tmp_path / "alike.jsonl", [{"prompt": f"{n:02}?", "completion": "yes"} for n in range(40)])
     one = job().changed({"data.train": [{"source": str(path)}], "data.eval": None, "train.eval_steps": None})
     one = one.changed({"train.max_steps": 2, "train.per_device_train_batch_size": 4})

@@ -150,7 +150,7 @@ def test_plan_describes_the_corpus(job):
     lines = "\n".join(plan.lines())
     assert f"sequences  {plan.data['rows']} of 64 tokens" in lines and "with cross-document attention" in lines
     assert plan.data["train_tokens"] <= plan.data["rows"] * 64
-    assert plan.warnings == () and "100% of the examples" in lines and "0 over 64 tokens dropped" in lines
+    assert plan.warnings == () and "100% of examples" in lines and "0 over 64 tokens dropped" in lines
     apart = make_plan(job(method={"name": "pretrain", "cross_document_attention": False}))
     assert "without cross-document attention" in "\n".join(apart.lines()) and apart.run_key != plan.run_key
     assert "rows  " not in "\n".join(make_plan(job(method="sft")).lines())

@@ -58,13 +58,13 @@ def test_plan_uses_the_currently_available_capacity(job):
     same = preflight(two, plan, (TWO_CORES,), flops_per_s=1e9)
     assert (found.total_seconds, found.cost) == (same.total_seconds, same.cost)
     assert found.worker_memory_bytes == 8 * GIB
-    assert "1 to 4 worker(s)" in found.resources and "room for 2 now" in found.resources
+    assert "1 to 4 worker(s)" in found.resources and "capacity for 2 now" in found.resources
     assert "now" not in same.resources
 
 
 def test_minimum_of_the_range_must_fit(job):
     resources = job({"min": 3, "max": 4}).resources
-    with pytest.raises(CapacityError, match=r"at least 3 .*room for 2"):
+    with pytest.raises(CapacityError, match=r"at least 3 .*capacity for 2"):
         check_resources(resources, (TWO_CORES,))
     check_resources(job({"min": 2, "max": 9}).resources, (TWO_CORES,))
 

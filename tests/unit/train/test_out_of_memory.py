@@ -21,7 +21,7 @@ from lmray.resources.hardware import is_out_of_memory
 from lmray.storage.retry import Patience
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
-from lmray.train import model, out_of_memory, program
+from lmray.train import final_evaluation, model, out_of_memory, program
 from lmray.train import trainer as loops
 from lmray.train.out_of_memory import (
     RanOutError,
@@ -221,7 +221,7 @@ def test_oom_while_loading_the_model_does_not_halve(job, tmp_path, monkeypatch):
 def test_oom_in_the_final_evaluation_is_reported_and_loses_no_step(job, tmp_path, monkeypatch, on_oom):
     one = job(evaluate={"tasks": ["loss"]}, resources={"on_oom": on_oom})
     with monkeypatch.context() as patch, pytest.raises(OutOfMemoryError) as caught:
-        patch.setattr(program, "measure", lambda *args, **rest: allocate())
+        patch.setattr(final_evaluation, "measure", lambda *args, **rest: allocate())
         run_here(one, tmp_path / "scratch")
     text = str(caught.value)
     assert "ran out of memory while evaluating the trained model, on worker 0: 1073741824.0 GiB could not" in text

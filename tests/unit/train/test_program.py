@@ -13,7 +13,7 @@ from lmray.runs import checkpoints
 from lmray.storage.store import open_store, run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_model_folder
-from lmray.train import program
+from lmray.train import final_evaluation, program
 from lmray.train.planning.plan import make_plan
 
 
@@ -285,7 +285,7 @@ def test_a_kill_after_a_commit_leaves_no_gap_in_the_events(job, tmp_path, monkey
 
 @pytest.mark.parametrize("adapter", [{"name": "full"}, {"name": "lora", "init_lora_weights": "pissa"}])
 def test_trained_model_is_freed_before_the_base_model_is_reloaded(job, tmp_path, monkeypatch, adapter):
-    trained, ran, load = [], program.Trainer.train, program.base_model
+    trained, ran, load = [], program.Trainer.train, final_evaluation.base_model
 
     def runs(loop):
         trained.append(weakref.ref(loop.policy.model))
@@ -296,7 +296,7 @@ def test_trained_model_is_freed_before_the_base_model_is_reloaded(job, tmp_path,
         return load(*args)
 
     monkeypatch.setattr(program.Trainer, "train", runs)
-    monkeypatch.setattr(program, "base_model", loads)
+    monkeypatch.setattr(final_evaluation, "base_model", loads)
     one = job(adapter=adapter, evaluate={"tasks": ["loss"]})
     result = run_here(one, tmp_path / "scratch")
     assert trained and result.metrics["eval.loss"] == pytest.approx(curve(one, "eval.loss")[-1], abs=1e-6)
