@@ -12,7 +12,7 @@ from lmray.resources.hardware import Machine
 from lmray.runs.checkpoints import committed
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
-from lmray.train.checkpoint import _set_random_state
+from lmray.train.checkpoint import _load_rng_state
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.preflight import check_resources, preflight
 from lmray.train.program import train
@@ -108,13 +108,13 @@ def test_new_rank_does_not_repeat_the_initial_random_stream(tmp_path):
     draws = []
     for step in (0, 4, 8):
         torch.manual_seed(7)
-        _set_random_state(tmp_path / "missing.safetensors", step=step)
+        _load_rng_state(tmp_path / "missing.safetensors", step=step)
         draws.append(torch.rand(3).tolist())
     assert draws[0] != draws[1] != draws[2] != draws[0]
     torch.manual_seed(7)
-    _set_random_state(tmp_path / "missing.safetensors", step=4)
+    _load_rng_state(tmp_path / "missing.safetensors", step=4)
     assert torch.rand(3).tolist() == draws[1], "the same at every attempt"
     save_file({"cpu": torch.get_rng_state()}, tmp_path / "there.safetensors")
     expected = torch.rand(3).tolist()
-    _set_random_state(tmp_path / "there.safetensors", step=8)
+    _load_rng_state(tmp_path / "there.safetensors", step=8)
     assert torch.rand(3).tolist() == expected

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from lmray.models.tensors import save_tensors
-from lmray.train.checkpoint import _set_random_state, random_state
+from lmray.train.checkpoint import _load_rng_state, random_state
 
 
 @pytest.fixture
@@ -25,7 +25,7 @@ def gpu(monkeypatch) -> dict[str, Any]:
 def test_gpu_rng_state_is_restored(gpu, tmp_path):
     save_tensors(random_state(), tmp_path / "rng.safetensors")
     gpu["state"] = torch.tensor([9], dtype=torch.uint8)
-    _set_random_state(tmp_path / "rng.safetensors", step=3)
+    _load_rng_state(tmp_path / "rng.safetensors", step=3)
     assert gpu["state"].tolist() == [7] and "seed" not in gpu
 
 
@@ -33,7 +33,7 @@ def test_resume_on_a_gpu_after_cpus_does_not_repeat_the_initial_stream(gpu, tmp_
     with monkeypatch.context() as on_cpu:
         on_cpu.setattr(torch.cuda, "is_initialized", lambda: False)
         save_tensors(random_state(), tmp_path / "rng.safetensors")
-    _set_random_state(tmp_path / "rng.safetensors", step=3)
+    _load_rng_state(tmp_path / "rng.safetensors", step=3)
     assert gpu["seed"] not in (torch.initial_seed(), None)
 
 
@@ -41,5 +41,5 @@ def test_resume_on_cpus_after_a_gpu(gpu, tmp_path, monkeypatch):
     save_tensors(random_state(), tmp_path / "rng.safetensors")
     expected = torch.rand(2)
     monkeypatch.setattr(torch.cuda, "is_initialized", lambda: False)
-    _set_random_state(tmp_path / "rng.safetensors", step=3)
+    _load_rng_state(tmp_path / "rng.safetensors", step=3)
     assert torch.equal(torch.rand(2), expected)
