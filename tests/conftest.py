@@ -1,4 +1,4 @@
-"""What all tests share: a tiny model on disk, small data, and lmray's folders inside the test's own."""
+"""Shared fixtures: a tiny model on disk, small data, and lmray's folders inside the test's own."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ from lmray.train import interrupts, scaffold
 from tests.buckets import NO_CLOUD, bucket, bucket_server  # noqa: F401  fixtures
 
 RAY_FOLDERS = ("on_ray", "e2e")
-"""Tests of the first share a cluster, each of the second starts its own. One process of `make test` begins with the
-first, another with the second; all share what is left, so that they end together."""
+"""Tests of the first share a cluster; each of the second starts its own. Under xdist, one process begins with each, and
+all share the rest."""
 
 LONG = tuple(f"tests/{one}/" for one in (*RAY_FOLDERS, "distributed", "unit/train", "contracts", "unit/methods"))
 
 
 class WholeFiles(LoadScopeScheduling):
-    """A file's tests run in one process, which makes what they share once; those of a folder with Ray do, too."""
+    """Runs a file's tests in one process, so that its fixtures are built once; likewise each folder that uses Ray."""
 
     def _split_scope(self, nodeid: str) -> str:
         return next((one for one in RAY_FOLDERS if nodeid.startswith(f"tests/{one}/")), super()._split_scope(nodeid))
@@ -48,14 +48,13 @@ def pytest_xdist_make_scheduler(config, log):
 
 
 def pytest_collection_finish(session):
-    """Every run ends with a full collection. All that was imported stays, and would be gone through each time: a
-    million objects."""
+    """Every run ends with a full garbage collection, which would traverse a million imported objects each time."""
     gc.collect()
     gc.freeze()
 
 
 def pytest_collection_modifyitems(config, items):
-    if hasattr(config, "workerinput"):  # one of several processes: what takes long first, so that none is left with it
+    if hasattr(config, "workerinput"):  # an xdist worker: long folders first, so that no process is left with one at the end
         items.sort(key=lambda item: next((at for at, one in enumerate(LONG) if item.nodeid.startswith(one)), len(LONG)))
 
 
@@ -70,8 +69,8 @@ def _one_thread():
 
 
 @pytest.fixture(autouse=True)
-def _same_numbers():
-    """Drawn by a test, whichever ran before it."""
+def _seed():
+    """Seeds torch, so that a test does not depend on those before it."""
     torch.manual_seed(0)
 
 
@@ -79,11 +78,9 @@ DRAWN = plots._figure, Figure.savefig
 
 
 @pytest.fixture(scope="session", autouse=True)
-def _quick(tmp_path_factory):
-    """What would take longer than a tiny run itself, also where tests share one. Pictures are not drawn. Files are not
-    synced with the disk: no test has the machine lose power, and those that ask whether something is synced put a
-    function of their own in this place. How fast this machine multiplies is measured for a hundredth of a second. And
-    what a test asks a run at a step is asked there, however long the step takes on this machine."""
+def _skip_slow_side_work(tmp_path_factory):
+    """Skips what takes longer than a tiny run itself: drawing plots, fsync (tests of it patch in their own function)
+    and the FLOPS benchmark. Stop requests are polled only where a test asks for it, however slow a step is."""
     with pytest.MonkeyPatch.context() as patch:
         draw_nothing(patch.setattr)
         patch.setattr(os, "fsync", lambda descriptor: None)
@@ -99,21 +96,21 @@ def _quick(tmp_path_factory):
 
 @pytest.fixture(autouse=True)
 def _drawn(request, monkeypatch):
-    """Tests of pictures, marked `draws`, have them drawn."""
+    """Tests marked `draws` get real plots."""
     if request.node.get_closest_marker("draws") is not None:
         monkeypatch.setattr(plots, "_figure", DRAWN[0])
         monkeypatch.setattr(Figure, "savefig", DRAWN[1])
 
 
 @pytest.fixture(autouse=True)
-def _hears_sigint():
-    """A shell starts background commands deaf to SIGINT, and children inherit that; Ray Tune leaves a handler of its
-    own."""
+def _reset_sigint():
+    """A shell starts background commands with SIGINT ignored, and children inherit that; Ray Tune leaves its own
+    handler."""
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 @pytest.fixture(autouse=True)
-def _own_places(tmp_path, monkeypatch, request):
+def _isolate_store_and_cache(tmp_path, monkeypatch, request):
     """No test touches the user's store or cache. Tests with the shared cluster use the cluster's."""
     if "ray_cluster" not in request.fixturenames:
         monkeypatch.setenv("LMRAY_STORE", str(tmp_path / "store"))
@@ -134,7 +131,7 @@ def base_model(tmp_path_factory) -> Path:
 
 @pytest.fixture
 def quantised_model(tiny_model, tmp_path) -> Path:
-    """Folder of a model whose config says that its weights were quantised before they were saved."""
+    """Folder of a model whose config says that it was saved quantized."""
     folder = Path(shutil.copytree(tiny_model, tmp_path / "quantised"))
     config = json.loads((folder / "config.json").read_text(encoding="utf-8"))
     write_json(folder / "config.json", config | {"quantization_config": {"quant_method": "gptq", "bits": 4}})

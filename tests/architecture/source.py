@@ -79,7 +79,7 @@ def imported(node: ast.AST) -> list[str]:
 
 
 def assert_none(odd: Iterable[object], hint: str = "") -> None:
-    """Fails with every one of `odd`, a line each: pytest's own words for a list are cut off."""
+    """Fails with one line per offender; pytest would truncate a list."""
     found = [str(one) for one in odd]
     assert not found, "\n".join([hint, *found])
 
@@ -90,7 +90,7 @@ def project() -> dict:
 
 
 def floors() -> list[list[str]]:
-    """The floors of pyproject.toml, highest first, each with its modules' names below `lmray`."""
+    """The import layers of pyproject.toml, highest first, each with its modules' names below `lmray`."""
     (contract,) = (one for one in project()["tool"]["importlinter"]["contracts"] if one["type"] == "layers")
     return [[name.strip(" ()") for name in layer.split("|")] for layer in contract["layers"]]
 

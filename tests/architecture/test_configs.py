@@ -17,7 +17,7 @@ from tests.architecture.source import ROOT, files, name_of
 
 CONFIGS = [path for path in files() if ROOT / "configs" in path.parents and path.name != "README.md"]
 KEPT = {f"artifact:{kept}" for path in CONFIGS if (kept := read_document(path).tree.get("output", {}).get("artifact"))}
-"""What other configs keep."""
+"""Artifacts that other configs register."""
 HUB = {"8b": {"Qwen/Qwen3-8B"}, "70b": {"meta-llama/Llama-3.3-70B-Instruct"}}
 """Models for GPUs, by how the names of their files end."""
 
@@ -35,7 +35,7 @@ def test_a_config_is_a_job_of_its_folders_kind(path):
 
 
 @pytest.mark.parametrize("path", CONFIGS, ids=name_of)
-def test_what_dump_gives_decodes_to_the_same_job(path):
+def test_a_dumped_config_decodes_to_the_same_job(path):
     job = lmray.load(path)
     assert decode(type(job), Document("dumped", dump(job))) == job
 

@@ -1,5 +1,4 @@
-"""Dashboards and alert rules ask for metrics and labels that endpoints, runs and jobs tell, and code names none that is
-not listed."""
+"""Dashboards and alert rules query only metrics and labels that lmray exports, and code exports only listed ones."""
 
 from __future__ import annotations
 
@@ -38,7 +37,7 @@ def panels(board: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 def expressions() -> list[str]:
-    """Everything that is asked of Prometheus."""
+    """All PromQL expressions."""
     asked = [target["expr"] for board in BOARDS.values() for panel in panels(board) for target in panel["targets"]]
     variables = [one for board in BOARDS.values() for one in board["templating"]["list"]]
     asked += [one["query"]["query"] for one in variables if one["type"] == "query"]
@@ -53,7 +52,7 @@ def labels_of(expression: str) -> set[str]:
 
 
 @pytest.mark.parametrize("expression", expressions())
-def test_what_is_asked_for_exists(expression):
+def test_queried_metrics_and_labels_exist(expression):
     names = set(NAME.findall(expression))
     assert names or FOREIGN.search(expression)
     for name in names:
@@ -106,22 +105,22 @@ def test_every_rule_says_what_is_wrong():
         assert "by (" not in rule["expr"] or used <= grouped
 
 
-def told(tree: ast.Module) -> Iterator[str]:
-    """Names of what Prometheus reads, in code."""
+def list_exported(tree: ast.Module) -> Iterator[str]:
+    """Names of the Prometheus metrics in `tree`."""
     prose = docstrings(tree)
     for node in ast.walk(tree):
         if isinstance(node, ast.Constant) and isinstance(node.value, str) and node not in prose:
             yield from re.findall(r"\blmray_(?:serve|train|sweep|jobs)\w*", node.value)
 
 
-def test_code_tells_exactly_the_metrics_of_the_list():
+def test_code_exports_exactly_the_listed_metrics():
     files = [path for path in python_files("lmray") if name_of(path) != "lmray/metrics/names.py"]
-    found = {name for path in files for name in told(tree_of(path))}
+    found = {name for path in files for name in list_exported(tree_of(path))}
     assert found == set(SERVE) | set(CLUSTER) - {f"lmray_{name.replace('.', '_')}" for name in TOLD}
     assert set(READ) < found and not set(KNOWN) & set(METRICS)
 
 
-def test_every_metric_of_an_endpoint_says_what_it_is():
+def test_every_endpoint_metric_has_help():
     for name, metric in KNOWN.items():
         assert NAME.fullmatch(name) and metric.help.endswith(".") and metric.better in ("", "min", "max"), name
 

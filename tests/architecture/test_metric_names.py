@@ -105,7 +105,7 @@ def test_names_in_configs_are_in_the_list():
                 assert is_known(key), f"{name_of(path)}: {key}"
 
 
-def test_every_metric_says_what_it_is():
+def test_every_metric_has_help():
     for name, metric in METRICS.items():
         assert LOOKS_LIKE_ONE.fullmatch(name), name
         assert metric.help.endswith("."), name

@@ -1,4 +1,4 @@
-"""What the pages for people say exists: commands with their options, make targets, job files, paths."""
+"""Everything that the docs name exists: commands with their options, make targets, job files, paths."""
 
 from __future__ import annotations
 
@@ -134,8 +134,7 @@ def check_command(words: list[str]) -> None:
 
 
 def test_a_run_that_a_page_changes_has_a_name_of_its_own():
-    """Who types a page's commands one after the other is not told that a run of this name is there with other
-    content."""
+    """Running a page's commands in order must not hit a run of the same name with other content."""
 
     def rule(page: Path, text: str) -> Iterator[str]:
         for words in commands(text):
@@ -227,7 +226,7 @@ def test_a_page_of_docs_is_in_the_readmes_table_and_begins_with_a_command():
     assert not (found := broken(rule)), found
 
 
-def test_every_make_target_explains_itself_and_is_of_the_design():
+def test_every_make_target_has_help_and_is_known():
     text = (ROOT / "Makefile").read_text(encoding="utf-8")
     assert make_targets() <= TARGETS
     explained = set(re.findall(r"^([a-z-]+):.*## \S", text, re.MULTILINE))

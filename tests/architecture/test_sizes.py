@@ -62,7 +62,7 @@ def test_exceptions_carry_a_date_and_a_reason():
 
 
 def config_classes(cls: type[Config] = Config) -> list[type[Config]]:
-    """Every config class there is, members of families included."""
+    """Every config class, component implementations included."""
     return [one for child in cls.__subclasses__() for one in (child, *config_classes(child))]
 
 

@@ -1,4 +1,4 @@
-"""What every way to speculate must do: leave greedy text as `transformers` has it, for every adapter, and measure."""
+"""Every speculative decoding method leaves the greedy output of `transformers` unchanged, for every adapter."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def adapter(folder, tmp_path_factory):
 
 
 @pytest.mark.parametrize("name", SPECULATIONS.names())
-def test_text_is_what_transformers_says_and_proposals_are_counted(folder, adapter, name):
+def test_output_matches_transformers_and_draft_tokens_are_counted(folder, adapter, name):
     cls = SPECULATIONS.load(name)
     config = Native(max_batch_size=4, max_length=128, speculation=cls(model=str(folder)) if name == "draft" else cls())
     model, tokenizer = load_model(folder, "float32"), load_tokenizer(folder)
@@ -37,7 +37,7 @@ def test_text_is_what_transformers_says_and_proposals_are_counted(folder, adapte
     once = [tuple(source.randrange(3, 259) for _ in range(length)) for length in (7, 20, 3)]
     prompts = [prompt * 3 for prompt in once]
 
-    async def answer(engine, place: int, handle: str | None) -> list[int]:
+    async def generate(engine, place: int, handle: str | None) -> list[int]:
         request = Request(f"{place} {handle}", prompts[place], Sampling(NUM_NEW), handle)
         return [event.token_id async for event in engine.submit(request) if event.token_id is not None]
 
@@ -46,7 +46,7 @@ def test_text_is_what_transformers_says_and_proposals_are_counted(folder, adapte
         try:
             await engine.add_adapter("a", adapter)
             asked = [(place, handle) for place in range(3) for handle in (None, "a")]
-            return asked, await asyncio.gather(*(answer(engine, *one) for one in asked)), engine.stats()
+            return asked, await asyncio.gather(*(generate(engine, *one) for one in asked)), engine.stats()
         finally:
             await engine.close()
 
@@ -63,5 +63,5 @@ def test_text_is_what_transformers_says_and_proposals_are_counted(folder, adapte
 def _greedy(model, prompt: tuple[int, ...], stops: tuple[int, ...]) -> list[int]:
     ids = torch.tensor([prompt])
     told = {"attention_mask": torch.ones_like(ids), "max_new_tokens": NUM_NEW, "do_sample": False}
-    answer = model.generate(ids, **told, eos_token_id=list(stops), pad_token_id=0)[0, len(prompt) :].tolist()
-    return answer[:-1] if answer[-1] in stops else answer
+    generate = model.generate(ids, **told, eos_token_id=list(stops), pad_token_id=0)[0, len(prompt) :].tolist()
+    return generate[:-1] if generate[-1] in stops else generate

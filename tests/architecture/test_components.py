@@ -1,4 +1,4 @@
-"""One file, one member, one name; and names of modules that say something."""
+"""One file per component implementation, named after it; and specific module names."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def file_of(family: str, name: str) -> Path:
     return folder / f"{name}.py" if (folder / f"{name}.py").is_file() else folder / name / "__init__.py"
 
 
-def test_every_family_has_a_base_and_members():
+def test_every_component_type_has_a_base_and_implementations():
     assert set(BASES) == set(FAMILIES)
     for family, members in FAMILIES.items():
         assert members.names(), f"{family} is empty: an empty folder is not a design"
@@ -52,7 +52,7 @@ def test_every_family_has_a_base_and_members():
 
 
 def odd_in_a_member(name: str, tree: ast.Module) -> Iterator[str]:
-    """What is wrong with `tree`, the file of the member `name`."""
+    """Problems of `tree`, the file of the implementation `name`."""
     public = [node for node in tree.body if isinstance(node, ast.ClassDef) and not node.name.startswith("_")]
     names = [node.name for node in public]
     if names != [class_name(name)] or snake_case(names[0]) != name:
@@ -61,14 +61,14 @@ def odd_in_a_member(name: str, tree: ast.Module) -> Iterator[str]:
         yield "the module or the class says nothing about itself"
 
 
-def test_a_member_is_the_one_public_class_of_its_file():
+def test_an_implementation_is_the_one_public_class_of_its_file():
     files = {file_of(family, name): name for family, name in MEMBERS}
     assert_none(
         f"{name_of(path)}: {odd}" for path, name in files.items() for odd in odd_in_a_member(name, tree_of(path))
     )
 
 
-def test_the_rule_sees_a_member_of_another_name_and_one_without_words():
+def test_the_rule_sees_a_wrong_class_name_and_a_missing_docstring():
     told = '"""What it is for."""\nclass Lora:\n    """What it is."""\n'
     assert list(odd_in_a_member("lora", ast.parse(told))) == []
     assert len(list(odd_in_a_member("dora", ast.parse(told)))) == 1
@@ -76,7 +76,7 @@ def test_the_rule_sees_a_member_of_another_name_and_one_without_words():
 
 
 @pytest.mark.parametrize(("family", "name"), MEMBERS)
-def test_a_member_is_of_its_family_and_decodes_from_its_name(family, name):
+def test_an_implementation_derives_from_its_base_and_decodes_from_its_name(family, name):
     cls = FAMILIES[family].load(name)
     assert issubclass(cls, base_of(family))
     if any(field.is_required() for field in cls.model_fields.values()):
@@ -100,14 +100,14 @@ def says_nothing(path: Path) -> set[str]:
     return {part for name in (path.stem, path.parent.name) for part in name.split("_")} & SAY_NOTHING
 
 
-def test_names_of_modules_say_something():
+def test_module_names_are_specific():
     assert says_nothing(Path("lmray/data/json_utils.py")) == {"utils"}
     assert says_nothing(Path("lmray/common/json.py")) == {"common"}
     odd = (name_of(path) for path in python_files("lmray", "jobs") if says_nothing(path))
     assert_none(odd, "name them after what they hold")
 
 
-def test_every_module_says_what_it_is_for():
+def test_every_module_has_a_docstring():
     files = python_files("lmray", "jobs")
     assert files
     odd = (name_of(path) for path in files if len(ast.get_docstring(tree_of(path)) or "") <= 20)
