@@ -1,12 +1,15 @@
-"""lmray: fine-tune, sweep, keep and serve language models on a Ray cluster, through one job API.
+"""lmray: LLM fine-tuning, hyperparameter search and serving on Ray, through one job API.
 
-The names below are bound on first use, so that `import lmray` brings in neither torch nor Ray.
+The public names are bound on first use, so that `import lmray` loads neither torch nor Ray.
 """
 
 from __future__ import annotations
 
+import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
+
+from lmray.deprecations import Finder
 
 if TYPE_CHECKING:
     from lmray.job import load as load
@@ -17,15 +20,17 @@ if TYPE_CHECKING:
 __version__ = "0.1.0"
 __all__ = ["__version__", "load", "run", "submit", "trainable"]
 
-_HOME = {
+_MODULES = {
     "load": "lmray.job",
     "run": "lmray.launcher.run",
     "submit": "lmray.on_ray.jobs.submission",
     "trainable": "lmray.on_ray.tune.trainable",
 }
 
+sys.meta_path.insert(0, Finder())
+
 
 def __getattr__(name: str) -> Any:
-    if name in _HOME:
-        return getattr(import_module(_HOME[name]), name)
+    if name in _MODULES:
+        return getattr(import_module(_MODULES[name]), name)
     raise AttributeError(f"module 'lmray' has no attribute {name!r}")

@@ -17,11 +17,11 @@ from lmray.errors import ConfigError, did_you_mean
 
 
 @dataclass(frozen=True)
-class Family:
+class ComponentType:
     """A package of implementations: `package` is its dotted name, `label` what messages call one of them."""
 
     package: str
-    word: str
+    label: str
 
     def names(self) -> tuple[str, ...]:
         """Names of all implementations, sorted; imports none of them."""
@@ -32,7 +32,7 @@ class Family:
         if name not in self.names():
             allowed = ", ".join(self.names())
             raise ConfigError(
-                self.word, f"unknown {self.word} `{name}`", allowed=allowed, hint=did_you_mean(name, self.names())
+                self.label, f"unknown {self.label} `{name}`", allowed=allowed, hint=did_you_mean(name, self.names())
             )
         module = importlib.import_module(f"{self.package}.{name}")
         return getattr(module, class_name(name))
@@ -51,21 +51,21 @@ def class_name(member: str) -> str:
     return "".join(part.capitalize() for part in member.split("_"))
 
 
-METHODS = Family("lmray.methods", "method")
-ADAPTERS = Family("lmray.adapters", "adapter")
-SHARDINGS = Family("lmray.sharding", "sharding strategy")
-AGGREGATORS = Family("lmray.aggregators", "aggregator")
-REWARDS = Family("lmray.rewards", "reward")
-TASKS = Family("lmray.tasks", "evaluation task")
-TRACKERS = Family("lmray.trackers", "tracker")
-ENGINES = Family("lmray.engines", "engine")
-SPECULATIONS = Family("lmray.engines._native.speculation", "speculative decoding method")
-OPTIMIZERS = Family("lmray.optim", "optimizer")
-SCHEDULES = Family("lmray.schedules", "learning-rate schedule")
-MAPPINGS = Family("lmray.data.mappings", "data mapping")
-FILTERS = Family("lmray.data.filters", "content filter")
-TEMPLATES = Family("lmray.models.templates", "chat template")
-FAMILIES = {
+METHODS = ComponentType("lmray.methods", "method")
+ADAPTERS = ComponentType("lmray.adapters", "adapter")
+SHARDINGS = ComponentType("lmray.sharding", "sharding strategy")
+AGGREGATORS = ComponentType("lmray.aggregators", "aggregator")
+REWARDS = ComponentType("lmray.rewards", "reward")
+TASKS = ComponentType("lmray.tasks", "evaluation task")
+TRACKERS = ComponentType("lmray.trackers", "tracker")
+ENGINES = ComponentType("lmray.engines", "engine")
+SPECULATIONS = ComponentType("lmray.engines._native.speculation", "speculative decoding method")
+OPTIMIZERS = ComponentType("lmray.optim", "optimizer")
+SCHEDULES = ComponentType("lmray.schedules", "learning-rate schedule")
+MAPPINGS = ComponentType("lmray.data.mappings", "data mapping")
+FILTERS = ComponentType("lmray.data.filters", "content filter")
+TEMPLATES = ComponentType("lmray.models.templates", "chat template")
+COMPONENT_TYPES = {
     "methods": METHODS,
     "adapters": ADAPTERS,
     "sharding": SHARDINGS,

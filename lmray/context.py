@@ -15,21 +15,21 @@ from typing import Any, Literal, Protocol, TypeVar
 from lmray.metrics.events import EventLog
 from lmray.metrics.progress_state import ProgressFile
 from lmray.runs.checkpoints import checkpoint_name
-from lmray.runs.storage import FolderHome, Home
-from lmray.storage.files import STOP as STOP
+from lmray.runs.storage import FolderRunStorage, RunStorage
+from lmray.storage.files import STOP_FILE as STOP_FILE
 from lmray.storage.files import WRITER_LOCK as WRITER_LOCK
-from lmray.storage.files import seal
-from lmray.storage.retry import Patience, passing
+from lmray.storage.files import write_manifest
+from lmray.storage.retry import Retry, transient_reason
 
 T = TypeVar("T")
-Wish = Literal["continue", "save", "stop"]
+StopSignal = Literal["continue", "save", "stop"]
 """A request to the training loop. `save`: checkpoint the last completed step and continue, because a node is about to
 be preempted. `stop`: checkpoint it and exit."""
 
 WRITER_WAIT_S = 120.0
 
 
-Answering = Callable[[Path, Sequence[Any], Callable[[int], None]], list[Any]]
+RemoteSampler = Callable[[Path, Sequence[Any], Callable[[int], None]], list[Any]]
 """Samples on separate rollout workers. Takes an adapter folder, the requests of `lmray.engines.native.sample`, and a
 progress callback for the number finished; returns what `sample` returns."""
 
@@ -47,20 +47,20 @@ class RunContext(Protocol):
     """The run folder. Only rank 0 has all of it: another machine may have its own partial copy."""
     scratch: Path
     """A private folder of this process, deleted after the run."""
-    patience: Patience
+    retry: Retry
     """Retries the program's own reads and writes."""
-    uploads: bool
+    uploads_checkpoints: bool
     """Whether checkpoints are uploaded to a bucket, in which case steps must not wait for them."""
     has_report: bool
     """Whether the run gets its own report; a sweep's trial does not."""
-    answering: Answering | None
+    remote_sampler: RemoteSampler | None
     """Samples rollouts in place of the policy, if the job has rollout workers."""
 
     def report(self, step: int, metrics: Mapping[str, float]) -> None:
         """Records `metrics` of optimizer step `step`."""
         ...
 
-    def tell(self, what: str, done: int, total: int) -> None:
+    def report_progress(self, what: str, done: int, total: int) -> None:
         """Records the progress of a long activity for status displays, on rank 0. Cheap enough to call often."""
         ...
 
@@ -73,16 +73,16 @@ class RunContext(Protocol):
         background thread alongside all other calls. Raises CheckpointError on all ranks."""
         ...
 
-    def wish(self) -> Wish:
+    def sync_stop_signal(self) -> StopSignal:
         """Rank 0's stop signal, on all ranks. A short step may still be completed before it takes effect.
         Collective."""
         ...
 
-    def heard(self) -> Wish:
+    def local_stop_signal(self) -> StopSignal:
         """The stop signal as this rank knows it. Not collective. Each `save` is returned only once."""
         ...
 
-    def asked_to_stop(self) -> bool:
+    def is_stop_requested(self) -> bool:
         """Whether this rank knows of a stop request. Not collective."""
         ...
 
@@ -91,12 +91,12 @@ class RunContext(Protocol):
         own files; `localize` fetches others."""
         ...
 
-    def here(self, folder: Path) -> Path:
+    def localize(self, folder: Path) -> Path:
         """A path from which this rank can read `folder`, which rank 0 wrote into the run folder before its last
         commit."""
         ...
 
-    def preserve(self) -> None:
+    def flush(self) -> None:
         """Persists what this rank wrote into the run folder, in case the process is about to exit abruptly."""
         ...
 
@@ -105,16 +105,16 @@ class RunContext(Protocol):
         Collective; call it once."""
         ...
 
-    def agreed(self, fn: Callable[[], T]) -> T:
+    def broadcast_from_rank0(self, fn: Callable[[], T]) -> T:
         """Calls `fn` on rank 0 only, and returns its result or raises its LmrayError on every rank. Collective."""
         ...
 
-    def foretold(self, fn: Callable[[], int]) -> Callable[[], int]:
+    def broadcast_async(self, fn: Callable[[], int]) -> Callable[[], int]:
         """Calls `fn` on rank 0 now, and starts to broadcast its integer without blocking. The returned function waits
         for the value. Collective; all ranks must wait, in the order of these calls."""
         ...
 
-    def together(self) -> AbstractContextManager[None]:
+    def sync_errors(self) -> AbstractContextManager[None]:
         """Re-raises an LmrayError from the block on one rank on every rank, at the block's end; otherwise the others
         would wait for that rank forever. Collective."""
         ...
@@ -155,7 +155,7 @@ class LocalContext:
 
     rank: int = 0
     world_size: int = 1
-    answering: Answering | None = None
+    remote_sampler: RemoteSampler | None = None
 
     def __init__(
         self,
@@ -165,17 +165,17 @@ class LocalContext:
         device: str = "cpu",
         threads: int = 1,
         stop: Callable[[], bool] = lambda: False,
-        warned: Callable[[], bool] = lambda: False,
-        patience: Patience | None = None,
-        home: Home | None = None,
+        preemption_notice: Callable[[], bool] = lambda: False,
+        retry: Retry | None = None,
+        run_storage: RunStorage | None = None,
         has_report: bool = True,
     ):
         """`run_storage`: the run's durable storage; by default `folder` itself."""
         self.has_report = has_report
-        self.home = home or FolderHome(folder)
+        self.run_storage = run_storage or FolderRunStorage(folder)
         self.folder, self.scratch, self.device, self.threads = folder, scratch, device, threads
-        self._stop, self._warned = stop, warned
-        self.patience, self.uploads = patience or Patience(), not self.home.is_shared
+        self._stop, self._warned = stop, preemption_notice
+        self.retry, self.uploads_checkpoints = retry or Retry(), not self.run_storage.is_shared
         folder.mkdir(parents=True, exist_ok=True)
         scratch.mkdir(parents=True, exist_ok=True)
         self._events, self._progress = EventLog(folder / "events.jsonl"), ProgressFile(folder)
@@ -189,22 +189,22 @@ class LocalContext:
         try:
             self._events.flush()
         except OSError as error:
-            reason = passing(error)
+            reason = transient_reason(error)
             if reason is None:
                 raise
             if not self._is_storage_down:
-                self.patience.say(
+                self.retry.log(
                     f"writing {self._events.path} failed: {reason}; training continues, and its metrics are buffered"
                 )
             self._is_storage_down = True
         else:
             if self._is_storage_down:
-                self.patience.say(f"writing {self._events.path}: done, no line is missing")
+                self.retry.log(f"writing {self._events.path}: done, no line is missing")
             self._is_storage_down = False
 
-    def tell(self, what: str, done: int, total: int) -> None:
+    def report_progress(self, what: str, done: int, total: int) -> None:
         if self.rank == 0:
-            self._progress.tell(what, done, total)
+            self._progress.report(what, done, total)
 
     def commit(
         self, step: int, checkpoint: Path, *, before: Callable[[], object] = lambda: None, **facts: str | int
@@ -213,8 +213,8 @@ class LocalContext:
         self._commit(step, checkpoint, before)
 
     def _seal(self, step: int, checkpoint: Path, facts: Mapping[str, str | int]) -> None:
-        hint = f"{self.scratch} needs space for a checkpoint; {self.standing()}"
-        self.patience(f"writing {checkpoint}", lambda: seal(checkpoint, step=step, **facts), hint=hint)
+        hint = f"{self.scratch} needs space for a checkpoint; {self.resume_hint()}"
+        self.retry(f"writing {checkpoint}", lambda: write_manifest(checkpoint, step=step, **facts), hint=hint)
 
     def _commit(self, step: int, checkpoint: Path, before: Callable[[], object]) -> None:
         name = self.folder / checkpoint_name(step)
@@ -227,30 +227,30 @@ class LocalContext:
             self._make_checkpoint(checkpoint, step)
             self._is_storage_down = False  # `Retry` has logged the recovery
 
-        self.patience(f"writing {name}", write, hint=self.standing())
+        self.retry(f"writing {name}", write, hint=self.resume_hint())
         self._last = name
         try:
-            self.home.remove_old()
+            self.run_storage.remove_old_checkpoints()
         except OSError:  # harmless: the next checkpoint or the next start removes them
             return
 
     def _make_checkpoint(self, checkpoint: Path, step: int) -> None:
-        self.home.commit(checkpoint, step)
+        self.run_storage.commit(checkpoint, step)
 
-    def standing(self) -> str:
+    def resume_hint(self) -> str:
         """The hint for a storage error that ends the run: the checkpoint from which it can resume."""
         status = f"{self._last} is intact" if self._last else "there is no checkpoint yet"
         return f"{status}; once {self.folder} can be written again, the same command resumes from there"
 
-    def wish(self) -> Wish:
-        return self.agreed(self.heard)
+    def sync_stop_signal(self) -> StopSignal:
+        return self.broadcast_from_rank0(self.local_stop_signal)
 
-    def heard(self) -> Wish:
-        if self.asked_to_stop():
+    def local_stop_signal(self) -> StopSignal:
+        if self.is_stop_requested():
             return "stop"
         return "save" if self._warned() else "continue"
 
-    def asked_to_stop(self) -> bool:
+    def is_stop_requested(self) -> bool:
         try:
             return self._stop()
         except OSError:  # the storage is unavailable, so no request can have arrived
@@ -258,17 +258,17 @@ class LocalContext:
 
     def resume_from(self) -> Path | None:
         def find_newest() -> Path | None:
-            return self.home.newest_good(self.patience.say)
+            return self.run_storage.find_latest_valid(self.retry.log)
 
-        self._last = self.patience(f"reading {self.folder}", find_newest, hint=self.standing())
+        self._last = self.retry(f"reading {self.folder}", find_newest, hint=self.resume_hint())
         self._events = EventLog(self._events.path)  # drops lines that an earlier attempt could not write
         return self._last
 
-    def here(self, folder: Path) -> Path:
-        return self.patience(f"reading {folder}", lambda: self.home.here(folder), hint=self.standing())
+    def localize(self, folder: Path) -> Path:
+        return self.retry(f"reading {folder}", lambda: self.run_storage.localize(folder), hint=self.resume_hint())
 
-    def preserve(self) -> None:
-        self.home.send()
+    def flush(self) -> None:
+        self.run_storage.push()
 
     def begin_attempt(self, step: int) -> None:
         events = self._events
@@ -276,14 +276,14 @@ class LocalContext:
         def begin() -> None:
             events.begin_attempt(step, world_size=self.world_size)
 
-        self.agreed(lambda: self.patience(f"writing {events.path}", begin, hint=self.standing()))
+        self.broadcast_from_rank0(lambda: self.retry(f"writing {events.path}", begin, hint=self.resume_hint()))
 
-    def agreed(self, fn: Callable[[], T]) -> T:
+    def broadcast_from_rank0(self, fn: Callable[[], T]) -> T:
         return fn()
 
-    def foretold(self, fn: Callable[[], int]) -> Callable[[], int]:
+    def broadcast_async(self, fn: Callable[[], int]) -> Callable[[], int]:
         number = fn()
         return lambda: number
 
-    def together(self) -> AbstractContextManager[None]:
+    def sync_errors(self) -> AbstractContextManager[None]:
         return nullcontext()

@@ -100,7 +100,7 @@ class CapacityError(LmrayError):
     exit_code = 2
 
 
-class NoRoomError(CapacityError):
+class AdapterCacheFullError(CapacityError):
     """An adapter cannot be loaded because pinned and active adapters fill the cache."""
 
 

@@ -10,30 +10,30 @@ from contextlib import contextmanager
 from threading import Lock
 
 
-class Pulse:
+class Heartbeat:
     """Progress signals of a process. Any thread may send them."""
 
     def __init__(self):
-        self.beats = 0
+        self.num_beats = 0
         """Number of beats so far."""
         self.step = 0
         """The current optimizer step."""
-        self.doing = "starting"
+        self.activity = "starting"
         self._num_suspended, self._lock = 0, Lock()
 
     def beat(self, activity: str, *, step: int | None = None) -> None:
         """Records that `activity` begins, in the same optimizer step unless `step` is given."""
         self.step = self.step if step is None else step
-        self.doing = activity
-        self.beats += 1
+        self.activity = activity
+        self.num_beats += 1
 
     @property
-    def waits(self) -> bool:
+    def is_suspended(self) -> bool:
         """Whether the watchdog's timeout is suspended."""
         return self._num_suspended > 0
 
     @contextmanager
-    def waiting(self, activity: str) -> Iterator[None]:
+    def suspend(self, activity: str) -> Iterator[None]:
         """Suspends the watchdog's timeout within the block: `activity` is unbounded, or has its own timeout."""
         self.beat(activity)
         with self._lock:
@@ -46,4 +46,4 @@ class Pulse:
             self.beat(f"after {activity}")
 
 
-PULSE = Pulse()
+HEARTBEAT = Heartbeat()

@@ -20,7 +20,7 @@ OPTIONAL = (
 _REMOTE: ContextVar[Collection[str] | None] = ContextVar("libraries", default=None)
 
 
-def installed_here() -> tuple[str, ...]:
+def list_installed() -> tuple[str, ...]:
     """The packages of OPTIONAL that this process can import."""
     return tuple(name for name in OPTIONAL if find_spec(name) is not None)
 
@@ -32,7 +32,7 @@ def is_installed(name: str) -> bool:
 
 
 @contextmanager
-def installed(names: Collection[str]) -> Iterator[None]:
+def assume_installed(names: Collection[str]) -> Iterator[None]:
     """Within the block, `is_installed` answers for nodes that have the packages `names`."""
     token = _REMOTE.set(names)
     try:

@@ -10,71 +10,71 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from lmray.context import WRITER_LOCK, WRITER_WAIT_S, LocalContext, Result, RunContext
 from lmray.errors import ConfigError
-from lmray.runs.archive import set_aside
-from lmray.runs.storage import run_home
-from lmray.storage.retry import Patience
+from lmray.runs.archive import archive_runs
+from lmray.runs.storage import open_run_storage
+from lmray.storage.retry import Retry
 
 if TYPE_CHECKING:
     from lmray.job import Job
 
 
-class Runner(Protocol):
+class JobRunner(Protocol):
     """Runs a job to completion; a pipeline runs its steps through one. `restart`: archive an earlier run first."""
 
-    def __call__(self, job: Job, /, *, anew: bool = False) -> Result: ...
+    def __call__(self, job: Job, /, *, restart: bool = False) -> Result: ...
 
 
-def run(job: Any, ctx: RunContext, **options: Any) -> Result:
+def run_program(job: Any, ctx: RunContext, **options: Any) -> Result:
     """Runs the program of `job` in `ctx`, with `options`. The imports are local because they load torch."""
     if job.kind == "train":
         from lmray.train.program import train as program
     elif job.kind == "evaluate":
         from lmray.evaluate.program import evaluate as program
     elif job.kind == "generate":
-        from lmray.generate.program import answer as program
+        from lmray.generate.program import run_batch_inference as program
     else:
         found, hint = f"a `{job.kind}` job cannot run in a single process", "`lmray run` starts it on Ray"
         raise ConfigError(f"job `{job.name}`", found, allowed="train, evaluate, generate", hint=hint)
     return program(job, ctx, **options)
 
 
-def in_this_process(job: Any, /, *, anew: bool = False) -> Result:
-    """The simplest `Runner`: one rank, with the cores and the GPU that `job` asks for."""
-    with set_aside([run_home(job)] if anew else ()), placed_here(job) as context:
-        return run(job, context)
+def run_in_process(job: Any, /, *, restart: bool = False) -> Result:
+    """The simplest `JobRunner`: one rank, with the cores and the GPU that `job` asks for."""
+    with archive_runs([open_run_storage(job)] if restart else ()), open_local_context(job) as context:
+        return run_program(job, context)
 
 
 @contextmanager
-def placed_here(
+def open_local_context(
     job: Any,
     place: str | None = None,
     *,
     cpus: int = 1,
     has_report: bool = True,
-    waits: bool = False,
+    as_worker: bool = False,
     scratch_root: Path | None = None,
     stop: Callable[[], bool] = lambda: False,
-    retry: Patience | None = None,
+    retry: Retry | None = None,
     cls: type[LocalContext] = LocalContext,
 ) -> Iterator[LocalContext]:
     """Builds the `LocalContext` of `job`, and syncs its run folder to the store during the block.
 
     `place`: the run's key in its store. `cpus`: default for `cpus_per_worker`. `as_worker`: obey the run's stop file
     and take the worker's lock, waiting for it: a worker of a killed driver may outlive it by seconds."""
-    from lmray.resources.cuda import device_for
+    from lmray.resources.cuda import select_device
 
-    storage, resources = run_home(job, place), getattr(job, "resources", None)  # a pipeline has none
+    storage, resources = open_run_storage(job, place), getattr(job, "resources", None)  # a pipeline has none
     with tempfile.TemporaryDirectory(prefix="lmray-", dir=scratch_root, ignore_cleanup_errors=True) as scratch:
         context = cls(
             storage.folder,
-            home=storage,
+            run_storage=storage,
             scratch=Path(scratch),
-            device=device_for(resources.gpus_per_worker) if resources else "cpu",
+            device=select_device(resources.gpus_per_worker) if resources else "cpu",
             threads=(resources.cpus_per_worker if resources else None) or cpus,
-            stop=lambda: stop() or (waits and storage.is_asked_to_stop()),
-            patience=retry,
+            stop=lambda: stop() or (as_worker and storage.is_stop_requested()),
+            retry=retry,
             has_report=has_report,
         )
-        lock = storage.only_writer(lock_name=WRITER_LOCK, wait_s=WRITER_WAIT_S) if waits else nullcontext()
-        with lock, storage.kept(context.patience):
+        lock = storage.write_lock(lock_name=WRITER_LOCK, wait_s=WRITER_WAIT_S) if as_worker else nullcontext()
+        with lock, storage.syncing_up(context.retry):
             yield context

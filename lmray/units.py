@@ -32,7 +32,7 @@ def human_seconds(seconds: float) -> str:
     return f"{hours} h {minutes:02d} min"
 
 
-def read_seconds(text: str) -> float:
+def parse_seconds(text: str) -> float:
     """The inverse of `human_seconds`, up to its rounding: `1 min 05 s` -> `65`."""
     words = text.split()
     return sum(

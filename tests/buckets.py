@@ -30,7 +30,7 @@ NO_CLOUD = {
     "GCE_METADATA_IP": "127.0.0.1:1",
     "IDENTITY_ENDPOINT": NOWHERE,
 }
-Trouble = int | tuple[int, str] | str | None
+InjectedFault = int | tuple[int, str] | str | None
 """A fault: a status, a status with S3's error code, `drop` (the connection closes without a response), `silent` (no
 response until `healthy`) or `lost` (the request succeeds, but the response is a 500). None: no fault."""
 
@@ -50,8 +50,8 @@ class BucketServer:
             Lock(),
             0,
         )
-        self._faults: deque[Trouble] = deque()
-        self.down: Trouble = None
+        self._faults: deque[InjectedFault] = deque()
+        self.down: InjectedFault = None
         """While set, every request fails with this fault."""
         self.ignored_headers: list[str] = []
         """Request headers that the server ignores."""
@@ -69,7 +69,7 @@ class BucketServer:
         urllib.request.urlopen(urllib.request.Request(f"{self.url}/{name}", method="PUT")).close()
         return f"s3://{name}"
 
-    def trouble(self, *next_requests: Trouble) -> None:
+    def inject_faults(self, *next_requests: InjectedFault) -> None:
         """Queues one fault for each of the next requests."""
         self._faults.extend(next_requests)
 

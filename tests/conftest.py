@@ -23,7 +23,7 @@ from lmray.resources.hardware import measure_flops
 from lmray.storage.files import write_json
 from lmray.testing.base_model import base_model_folder
 from lmray.testing.jobs import tiny_rows, write_jsonl
-from lmray.testing.pictures import draw_nothing
+from lmray.testing.pictures import disable_plots
 from lmray.testing.tiny import tiny_model_folder
 from lmray.train import interrupts, scaffold
 from tests.buckets import NO_CLOUD, bucket, bucket_server  # noqa: F401  fixtures
@@ -54,7 +54,9 @@ def pytest_collection_finish(session):
 
 
 def pytest_collection_modifyitems(config, items):
-    if hasattr(config, "workerinput"):  # an xdist worker: long folders first, so that no process is left with one at the end
+    if hasattr(
+        config, "workerinput"
+    ):  # an xdist worker: long folders first, so that no process is left with one at the end
         items.sort(key=lambda item: next((at for at, one in enumerate(LONG) if item.nodeid.startswith(one)), len(LONG)))
 
 
@@ -74,7 +76,7 @@ def _seed():
     torch.manual_seed(0)
 
 
-DRAWN = plots._figure, Figure.savefig
+DRAWN = plots._make_figure, Figure.savefig
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -82,11 +84,11 @@ def _skip_slow_side_work(tmp_path_factory):
     """Skips what takes longer than a tiny run itself: drawing plots, fsync (tests of it patch in their own function)
     and the FLOPS benchmark. Stop requests are polled only where a test asks for it, however slow a step is."""
     with pytest.MonkeyPatch.context() as patch:
-        draw_nothing(patch.setattr)
+        disable_plots(patch.setattr)
         patch.setattr(os, "fsync", lambda descriptor: None)
         for module in (precision, scaffold):
             patch.setattr(module, "measure_flops", partial(measure_flops, seconds=0.01, size=256))
-        patch.setattr(interrupts, "FIRST_LOOK_S", interrupts.NEVER_S)
+        patch.setattr(interrupts, "FIRST_POLL_S", interrupts.NEVER_S)
         for name, value in NO_CLOUD.items():  # no test asks a cloud, nor one's machines for credentials
             patch.setenv(name, value)
         for name in ("LMRAY_STORE", "LMRAY_CACHE"):
@@ -98,7 +100,7 @@ def _skip_slow_side_work(tmp_path_factory):
 def _drawn(request, monkeypatch):
     """Tests marked `draws` get real plots."""
     if request.node.get_closest_marker("draws") is not None:
-        monkeypatch.setattr(plots, "_figure", DRAWN[0])
+        monkeypatch.setattr(plots, "_make_figure", DRAWN[0])
         monkeypatch.setattr(Figure, "savefig", DRAWN[1])
 
 

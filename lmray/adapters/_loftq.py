@@ -16,13 +16,13 @@ import torch
 from peft.tuners.lora import LoraLayer
 from peft.utils.integrations import dequantize_bnb_weight
 
-from lmray.adapters._peft import HANDLE
+from lmray.adapters._peft import ADAPTER_NAME
 from lmray.errors import ConfigError
 from lmray.models.loading.sharded_load import open_weights
 
 
 @torch.no_grad()
-def start_from_residuals(adapted: Any) -> None:
+def init_loftq(adapted: Any) -> None:
     """Sets A and B of every 4-bit weight W so that (alpha / r) B A is the best rank-r approximation of W - NF4(W). W is
     read from the model folder, one weight at a time. Unquantized layers are left unchanged. Raises ConfigError if no
     layer is quantized."""
@@ -42,9 +42,9 @@ def start_from_residuals(adapted: Any) -> None:
 def _set_factors_from_svd(layer: Any, residual_EI: torch.Tensor) -> None:
     """Sets A and B from the truncated SVD of `residual_EI`, each taking the square root of the singular values. Ranks
     beyond the matrix's smaller dimension are left unchanged and contribute zero."""
-    a_rI, b_Er = layer.lora_A[HANDLE].weight, layer.lora_B[HANDLE].weight
+    a_rI, b_Er = layer.lora_A[ADAPTER_NAME].weight, layer.lora_B[ADAPTER_NAME].weight
     left, values, right = torch.linalg.svd(residual_EI, full_matrices=False)
     rank = min(len(a_rI), len(values))
-    roots = (values[:rank] / layer.scaling[HANDLE]).sqrt()
+    roots = (values[:rank] / layer.scaling[ADAPTER_NAME]).sqrt()
     a_rI[:rank] = roots[:, None] * right[:rank]
     b_Er[:, :rank] = left[:, :rank] * roots

@@ -16,12 +16,12 @@ from safetensors.torch import load_file
 
 from lmray.adapters.base import Adapter
 from lmray.errors import ConfigError
-from lmray.models.precision import keep_masters
+from lmray.models.precision import upcast_to_float32
 from lmray.models.tensors import check_same_shapes, save_tensors
 from lmray.storage.files import write_json
 
 CONFIG, WEIGHTS = "adapter_config.json", "adapter_model.safetensors"
-HANDLE = "default"
+ADAPTER_NAME = "default"
 """PEFT's name for a model's only adapter."""
 
 
@@ -44,34 +44,34 @@ class PeftAdapter(Adapter):
                 adapted = get_peft_model(model, self.config_for(model))  # type: ignore[arg-type]
             except ValueError as error:
                 raise ConfigError("adapter.target_modules", str(error), hint="`all-linear` always works") from None
-        keep_masters(self.trained(adapted).values())
+        upcast_to_float32(self.trainable_parameters(adapted).values())
         return adapted
 
     def save(self, model: torch.nn.Module, folder: Path, *, state: Mapping[str, torch.Tensor] | None = None) -> None:
         folder.mkdir(parents=True, exist_ok=True)
-        write_json(folder / CONFIG, _to_json(self.kept_config(model)))
-        save_tensors(_unshare(self.to_kept(model, self._state(model, state))), folder / WEIGHTS)
+        write_json(folder / CONFIG, _to_json(self.saved_config(model)))
+        save_tensors(_unshare(self.to_saved_state(model, self._state(model, state))), folder / WEIGHTS)
 
     def load(self, model: torch.nn.Module, folder: Path) -> None:
         path = folder / WEIGHTS
         saved = load_file(path)
-        check_same_shapes(path, saved, self.to_kept(model, self._state(model)))
-        self._set_state(model, self.from_kept(model, saved))
+        check_same_shapes(path, saved, self.to_saved_state(model, self._state(model)))
+        self._set_state(model, self.from_saved_state(model, saved))
 
-    def plain_config(self) -> dict[str, Any]:
+    def config_json(self) -> dict[str, Any]:
         """`config` as written to `adapter_config.json`."""
         config: Any = _to_json(self.config().to_dict() | {"inference_mode": True})
         return config
 
-    def kept_config(self, model: torch.nn.Module) -> dict[str, Any]:
+    def saved_config(self, model: torch.nn.Module) -> dict[str, Any]:
         """The content of `adapter_config.json`."""
-        return peft_config(model).to_dict() | {"inference_mode": True}
+        return get_attached_config(model).to_dict() | {"inference_mode": True}
 
-    def to_kept(self, model: Any, state: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+    def to_saved_state(self, model: Any, state: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
         """The weights to save, under PEFT's names, relative to the base model as it was before `attach`."""
         return state
 
-    def from_kept(self, model: Any, state: Mapping[str, torch.Tensor]) -> Mapping[str, torch.Tensor]:
+    def from_saved_state(self, model: Any, state: Mapping[str, torch.Tensor]) -> Mapping[str, torch.Tensor]:
         """The inverse of `to_saved_state`."""
         return state
 
@@ -82,9 +82,9 @@ class PeftAdapter(Adapter):
         set_peft_model_state_dict(model, dict(state))
 
 
-def peft_config(model: Any) -> PeftConfig:
+def get_attached_config(model: Any) -> PeftConfig:
     """The PEFT config attached to `model`."""
-    return model.peft_config[HANDLE]
+    return model.peft_config[ADAPTER_NAME]
 
 
 def _unshare(tensors: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:

@@ -9,9 +9,9 @@ from typing import Annotated, Any
 import torch
 from pydantic import Field
 
-from lmray.adapters._peft import HANDLE, PeftAdapter
+from lmray.adapters._peft import ADAPTER_NAME, PeftAdapter
 
-KEPT = "prompt_embeddings"
+SAVED_TENSOR_NAME = "prompt_embeddings"
 """PEFT's tensor name on disk."""
 
 
@@ -32,4 +32,4 @@ class PromptAdapter(PeftAdapter):
 
     def _state(self, model: Any, state: Mapping[str, torch.Tensor] | None = None) -> dict[str, torch.Tensor]:
         given = model.state_dict() if state is None else state
-        return {KEPT: given[f"prompt_encoder.{HANDLE}.embedding.weight"]}
+        return {SAVED_TENSOR_NAME: given[f"prompt_encoder.{ADAPTER_NAME}.embedding.weight"]}

@@ -15,15 +15,15 @@ import torch
 from lmray.adapters.base import Adapter
 from lmray.errors import ArtifactError, CheckpointError, ConfigError
 from lmray.models.loading.load import load_model
-from lmray.models.precision import compute_dtype, keep_masters
+from lmray.models.precision import get_compute_dtype, upcast_to_float32
 from lmray.models.quiet import quiet
 from lmray.models.tensors import check_same_shapes
 
 
-class WholeModel(Adapter):
+class FullModelAdapter(Adapter):
     """An adapter that trains the model's own weights."""
 
-    kept: ClassVar[Literal["adapter", "model"]] = "model"
+    artifact_kind: ClassVar[Literal["adapter", "model"]] = "model"
 
     master_weights: Literal["auto", "never"] = "auto"
     """Mixed precision. `auto`: a bfloat16 model keeps float32 master weights and computes in bfloat16, so that small
@@ -32,14 +32,14 @@ class WholeModel(Adapter):
 
     def _unfreeze(self, model: torch.nn.Module, parameters: list[torch.nn.Parameter]) -> torch.nn.Module:
         if self.master_weights == "auto":
-            keep_masters(parameters)
+            upcast_to_float32(parameters)
         for parameter in parameters:
             parameter.requires_grad_(True)
         return model
 
     def save(self, model: torch.nn.Module, folder: Path, *, state: Mapping[str, torch.Tensor] | None = None) -> None:
         pretrained: Any = model
-        dtype = compute_dtype(model)
+        dtype = get_compute_dtype(model)
         tied = getattr(model, "all_tied_weights_keys", {})
         tensors = {**model.state_dict(), **(state or {})}
         tensors = {name: _cast(tensor, dtype) for name, tensor in tensors.items() if name not in tied}
@@ -59,7 +59,7 @@ class WholeModel(Adapter):
             tensor.copy_(saved[name])
 
 
-def decoder_layers(model: Any) -> torch.nn.ModuleList:
+def find_decoder_layer_list(model: Any) -> torch.nn.ModuleList:
     """The decoder layers, from input to output. Raises ConfigError if they are not in one `ModuleList`."""
     count = model.config.get_text_config(decoder=True).num_hidden_layers
     lists = [module for module in model.modules() if isinstance(module, torch.nn.ModuleList) and len(module) == count]

@@ -19,12 +19,12 @@ from peft import AdaLoraConfig
 from pydantic import Field, PrivateAttr, model_validator
 from safetensors.torch import load_file
 
-from lmray.adapters._peft import CONFIG, HANDLE, WEIGHTS, PeftAdapter, peft_config
+from lmray.adapters._peft import ADAPTER_NAME, CONFIG, WEIGHTS, PeftAdapter, get_attached_config
 from lmray.errors import ConfigError
 from lmray.models.tensors import check_same_shapes
 
-Share = Annotated[float, Field(gt=0.0, lt=1.0)]
-HISTORY = ("ipt", "exp_avg_ipt", "exp_avg_unc")
+EmaCoefficient = Annotated[float, Field(gt=0.0, lt=1.0)]
+ALLOCATOR_STATE = ("ipt", "exp_avg_ipt", "exp_avg_unc")
 """Per-weight state of PEFT's rank allocator."""
 
 
@@ -47,9 +47,9 @@ class Adalora(PeftAdapter):
     """Final steps, after rank pruning ends."""
     deltaT: Annotated[int, Field(ge=1)] = 1  # PEFT's name
     """Steps between two rank allocations."""
-    beta1: Share = 0.85
+    beta1: EmaCoefficient = 0.85
     """EMA coefficient of the sensitivity."""
-    beta2: Share = 0.85
+    beta2: EmaCoefficient = 0.85
     """EMA coefficient of the uncertainty."""
     orth_reg_weight: Annotated[float, Field(ge=0.0)] = 0.5
     """Weight of the orthogonality regularizer, which is added to the per-token loss. 0: off."""
@@ -87,14 +87,14 @@ class Adalora(PeftAdapter):
         )
 
     @property
-    def needs_whole_weights(self) -> bool:
+    def needs_unsharded_weights(self) -> bool:
         return True
 
-    def penalty(self, model: torch.nn.Module) -> torch.Tensor | None:
+    def regularization_loss(self, model: torch.nn.Module) -> torch.Tensor | None:
         if not self.orth_reg_weight:
             return None
         norms = []
-        for name, weight in self.trained(model).items():
+        for name, weight in self.trainable_parameters(model).items():
             if "lora_A" in name or "lora_B" in name:
                 gram = weight @ weight.T if "lora_A" in name else weight.T @ weight
                 norms.append(torch.linalg.matrix_norm(gram - torch.eye(len(gram), device=gram.device)))
@@ -105,8 +105,10 @@ class Adalora(PeftAdapter):
 
     def resume_state(self, model: Any) -> dict[str, torch.Tensor]:
         allocator = model.base_model.rankallocator
-        history = {f"{part}/{name}": tensor for part in HISTORY for name, tensor in getattr(allocator, part).items()}
-        pattern = peft_config(model).rank_pattern or {}  # type: ignore[attr-defined]
+        history = {
+            f"{part}/{name}": tensor for part in ALLOCATOR_STATE for name, tensor in getattr(allocator, part).items()
+        }
+        pattern = get_attached_config(model).rank_pattern or {}  # type: ignore[attr-defined]
         return history | {f"rank_pattern/{name}": torch.tensor(mask) for name, mask in pattern.items()}
 
     def resume(self, model: Any, state: Mapping[str, torch.Tensor], *, step: int) -> None:
@@ -117,12 +119,12 @@ class Adalora(PeftAdapter):
                 pattern[name] = tensor.tolist()
             else:
                 getattr(model.base_model.rankallocator, part)[name] = tensor.to(model.device)
-        peft_config(model).rank_pattern = pattern or None  # type: ignore[attr-defined]
+        get_attached_config(model).rank_pattern = pattern or None  # type: ignore[attr-defined]
 
-    def kept_config(self, model: torch.nn.Module) -> dict[str, Any]:
-        return super().kept_config(model) | {"rank_pattern": _get_rank_pattern(model) or None}
+    def saved_config(self, model: torch.nn.Module) -> dict[str, Any]:
+        return super().saved_config(model) | {"rank_pattern": _get_rank_pattern(model) or None}
 
-    def to_kept(self, model: Any, state: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+    def to_saved_state(self, model: Any, state: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
         """Only the unpruned ranks, as `peft` saves them."""
         return _drop_pruned_ranks(state, _get_rank_pattern(model))
 
@@ -138,7 +140,7 @@ class Adalora(PeftAdapter):
                 padded[_index_ranks(name, mask)] = tensor
                 saved[name] = padded
         self._set_state(model, saved)
-        peft_config(model).rank_pattern = pattern or None  # type: ignore[attr-defined]
+        get_attached_config(model).rank_pattern = pattern or None  # type: ignore[attr-defined]
 
     def _state(self, model: Any, state: Mapping[str, torch.Tensor] | None = None) -> dict[str, torch.Tensor]:
         with _keep_all_ranks(model):
@@ -152,7 +154,7 @@ class Adalora(PeftAdapter):
 @contextmanager
 def _keep_all_ranks(model: Any) -> Iterator[None]:
     """Stops PEFT from dropping pruned ranks within the block."""
-    config: Any = peft_config(model)
+    config: Any = get_attached_config(model)
     pattern, config.rank_pattern = config.rank_pattern, None
     try:
         yield
@@ -162,8 +164,8 @@ def _keep_all_ranks(model: Any) -> Iterator[None]:
 
 def _get_rank_pattern(model: torch.nn.Module) -> dict[str, list[bool]]:
     """Each layer's mask of unpruned ranks, keyed by the saved name of its singular values."""
-    config: Any = peft_config(model)
-    return {name.removesuffix(f".{HANDLE}"): mask for name, mask in (config.rank_pattern or {}).items()}
+    config: Any = get_attached_config(model)
+    return {name.removesuffix(f".{ADAPTER_NAME}"): mask for name, mask in (config.rank_pattern or {}).items()}
 
 
 def _get_mask(name: str, pattern: Mapping[str, list[bool]]) -> list[bool] | None:

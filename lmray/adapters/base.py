@@ -7,17 +7,17 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
-from lmray.config import MemberConfig
+from lmray.config import ComponentConfig
 from lmray.errors import ConfigError
 
 if TYPE_CHECKING:
     import torch
 
 
-class Adapter(MemberConfig):
+class Adapter(ComponentConfig):
     """Base class of `lmray/adapters/*.py`."""
 
-    kept: ClassVar[Literal["adapter", "model"]] = "adapter"
+    artifact_kind: ClassVar[Literal["adapter", "model"]] = "adapter"
     """Format of a saved folder: a PEFT adapter for the base model, or a full Hugging Face model."""
 
     @abstractmethod
@@ -58,44 +58,44 @@ class Adapter(MemberConfig):
         return 0
 
     @property
-    def adds_products(self) -> bool:
+    def is_pure_lora(self) -> bool:
         """Whether it only adds low-rank updates, initially zero, to the base weights."""
         return False
 
     @property
-    def needs_whole_weights(self) -> bool:
+    def needs_unsharded_weights(self) -> bool:
         """Whether trainable weights must not be sharded, because they are inspected or changed between steps."""
         return False
 
     @property
-    def starts_from_base(self) -> bool:
+    def init_reads_base(self) -> bool:
         """Whether initialization reads the base weights, so that they must be loaded before `attach`."""
         return False
 
     @property
-    def starts_from_residual(self) -> bool:
+    def init_reads_quantization_error(self) -> bool:
         """Whether initialization needs an NF4 model, and its original weights readable tensor by tensor."""
         return False
 
     @property
-    def takes_from_base(self) -> bool:
+    def init_modifies_base(self) -> bool:
         """Whether initialization moves part of the base weights into the adapter (PiSSA, OLoRA)."""
         return False
 
     @property
     def changes_base(self) -> bool:
         """Whether disabling the adapter fails to restore the base model."""
-        return self.kept == "model"
+        return self.artifact_kind == "model"
 
-    def trained(self, model: torch.nn.Module) -> dict[str, torch.nn.Parameter]:
+    def trainable_parameters(self, model: torch.nn.Module) -> dict[str, torch.nn.Parameter]:
         """Every parameter trained at some step, by name. With `resume_state`, a checkpoint's whole model state."""
         return {name: parameter for name, parameter in model.named_parameters() if parameter.requires_grad}
 
     def parameter_groups(self, model: torch.nn.Module) -> list[dict[str, Any]]:
         """The optimizer's parameter groups. A group's `lr_scale` multiplies its learning rate."""
-        return [{"params": list(self.trained(model).values())}]
+        return [{"params": list(self.trainable_parameters(model).values())}]
 
-    def penalty(self, model: torch.nn.Module) -> torch.Tensor | None:
+    def regularization_loss(self, model: torch.nn.Module) -> torch.Tensor | None:
         """Regularizer added once per step to the method's per-token loss. Reported losses exclude it."""
         return None
 

@@ -6,10 +6,10 @@ from collections.abc import Sequence
 
 import torch
 
-from lmray.adapters._whole import WholeModel
+from lmray.adapters._whole import FullModelAdapter
 
 
-class Full(WholeModel):
+class Full(FullModelAdapter):
     """Full fine-tuning of all weights."""
 
     def attach(self, model: torch.nn.Module, *, seed: int) -> torch.nn.Module:

@@ -15,11 +15,11 @@ from typing import Annotated, Any
 import torch
 from pydantic import Field
 
-from lmray.adapters._whole import WholeModel, decoder_layers
+from lmray.adapters._whole import FullModelAdapter, find_decoder_layer_list
 from lmray.errors import ConfigError
 
 
-class Lisa(WholeModel):
+class Lisa(FullModelAdapter):
     """Full fine-tuning of a few randomly sampled layers at a time."""
 
     lisa_activated_layers: Annotated[int, Field(ge=1)] = 2
@@ -29,7 +29,7 @@ class Lisa(WholeModel):
 
     def attach(self, model: torch.nn.Module, *, seed: int) -> torch.nn.Module:
         seeded: Any = model
-        count = len(decoder_layers(model))
+        count = len(find_decoder_layer_list(model))
         if self.lisa_activated_layers > count:
             found, allowed = f"is {self.lisa_activated_layers}", f"1 to {count}, the model's layers"
             raise ConfigError("adapter.lisa_activated_layers", found, allowed=allowed)
@@ -42,10 +42,10 @@ class Lisa(WholeModel):
         return self
 
     @property
-    def needs_whole_weights(self) -> bool:
+    def needs_unsharded_weights(self) -> bool:
         return True
 
-    def trained(self, model: torch.nn.Module) -> dict[str, torch.nn.Parameter]:
+    def trainable_parameters(self, model: torch.nn.Module) -> dict[str, torch.nn.Parameter]:
         return dict(model.named_parameters())
 
     def after_step(self, model: torch.nn.Module, step: int) -> None:
@@ -57,7 +57,7 @@ class Lisa(WholeModel):
 
     def _sample_layers(self, model: Any, step: int) -> None:
         """Unfreezes the layers to train after `step`. The choice depends only on the seed and the interval."""
-        layers = decoder_layers(model)
+        layers = find_decoder_layer_list(model)
         rng = random.Random(f"{model.lisa_seed} {step // self.lisa_interval_steps}")
         active = set(rng.sample(range(len(layers)), self.lisa_activated_layers))
         for index, layer in enumerate(layers):

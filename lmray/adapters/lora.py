@@ -22,9 +22,9 @@ from peft.tuners.lora import LoraLayer
 from peft.tuners.tuners_utils import check_target_module_exists
 from pydantic import Field, PrivateAttr, model_validator
 
-from lmray.adapters._loftq import start_from_residuals
-from lmray.adapters._peft import HANDLE, PeftAdapter
-from lmray.config import Later
+from lmray.adapters._loftq import init_loftq
+from lmray.adapters._peft import ADAPTER_NAME, PeftAdapter
+from lmray.config import OmitDefaultFromRunKey
 from lmray.errors import ConfigError
 
 Positive = Annotated[float, Field(gt=0.0)]
@@ -65,7 +65,7 @@ class Lora(PeftAdapter):
     """Per-layer overrides of `lora_alpha`, keyed by a layer name's suffix or a regular expression."""
     bias: Literal["none", "all", "lora_only"] = "none"
     """Biases of the base model to train as well."""
-    freeze_a: Annotated[bool, Later()] = False
+    freeze_a: Annotated[bool, OmitDefaultFromRunKey()] = False
     """Freeze A and train only B, about half the parameters. Federated sites that share A can then average B exactly."""
 
     _token_ids: tuple[int, ...] = PrivateAttr(default=())
@@ -101,35 +101,35 @@ class Lora(PeftAdapter):
         return self.model_copy(update={"modules_to_save": (*self.modules_to_save, "lm_head")})
 
     @property
-    def needs_whole_weights(self) -> bool:
+    def needs_unsharded_weights(self) -> bool:
         return bool(self._token_ids)
 
     @property
-    def adds_products(self) -> bool:
+    def is_pure_lora(self) -> bool:
         has_extras = self.use_dora or self.modules_to_save or self.bias != "none" or self._token_ids
         return not (has_extras or self._has_nonzero_init)
 
     @property
-    def takes_from_base(self) -> bool:
+    def init_modifies_base(self) -> bool:
         return isinstance(self.init_lora_weights, str) and self.init_lora_weights.startswith(("pissa", "olora"))
 
     @property
-    def starts_from_residual(self) -> bool:
+    def init_reads_quantization_error(self) -> bool:
         return self.init_lora_weights == "loftq"
 
     @property
     def _has_nonzero_init(self) -> bool:
         """Whether the initial update is nonzero, so that the saved adapter is the difference from it."""
-        return self.takes_from_base or self.starts_from_residual
+        return self.init_modifies_base or self.init_reads_quantization_error
 
     @property
-    def starts_from_base(self) -> bool:
+    def init_reads_base(self) -> bool:
         copies_weights = self.use_dora or bool(self.modules_to_save) or bool(self._token_ids)
         return self._has_nonzero_init or copies_weights or self.bias != "none"
 
     @property
     def changes_base(self) -> bool:
-        return self.takes_from_base or self.bias != "none"
+        return self.init_modifies_base or self.bias != "none"
 
     def config(self) -> LoraConfig:
         targets = self.target_modules if isinstance(self.target_modules, str) else list(self.target_modules)
@@ -140,7 +140,7 @@ class Lora(PeftAdapter):
             target_modules=targets,
             use_rslora=self.use_rslora,
             use_dora=self.use_dora,
-            init_lora_weights=self.starts_from_residual or self.init_lora_weights,  # type: ignore[arg-type]
+            init_lora_weights=self.init_reads_quantization_error or self.init_lora_weights,  # type: ignore[arg-type]
             modules_to_save=list(self.modules_to_save) or None,
             ensure_weight_tying=bool(self.modules_to_save),
             layers_to_transform=None if self.layers_to_transform is None else list(self.layers_to_transform),
@@ -161,21 +161,21 @@ class Lora(PeftAdapter):
             return self._apply_freeze_a(super().attach(model, seed=seed))
         if next(model.parameters()).device.type == "meta":  # nothing to decompose; the shapes are the same
             adapted: Any = self.model_copy(update={"init_lora_weights": True}).attach(model, seed=seed)
-            if self.takes_from_base:
+            if self.init_modifies_base:
                 _check_tied_embeddings(adapted, self.init_lora_weights)
             return adapted
         adapted = super().attach(model, seed=seed)
-        if self.starts_from_residual:
-            start_from_residuals(adapted)
+        if self.init_reads_quantization_error:
+            init_loftq(adapted)
         adapted.initial_factors = {name: tensor.detach().cpu().clone() for name, tensor in self._state(adapted).items()}
         return adapted
 
     def _state(self, model: Any, state: Mapping[str, torch.Tensor] | None = None) -> dict[str, torch.Tensor]:
         """Fast path for pure LoRA: `peft` scans all of the model's weights and their names repeatedly."""
         others = (name for name, param in model.named_parameters() if param.requires_grad and ".lora_" not in name)
-        if state is not None or not self.adds_products or any(others):
+        if state is not None or not self.is_pure_lora or any(others):
             return super()._state(model, state)
-        infix = f".{HANDLE}"
+        infix = f".{ADAPTER_NAME}"
         return {name.replace(infix, ""): parameter for name, parameter in model.named_parameters() if ".lora_" in name}
 
     def _apply_freeze_a(self, adapted: torch.nn.Module) -> torch.nn.Module:
@@ -187,21 +187,21 @@ class Lora(PeftAdapter):
     def parameter_groups(self, model: torch.nn.Module) -> list[dict[str, Any]]:
         if self.lora_plus_ratio is None:
             return super().parameter_groups(model)
-        trained = self.trained(model)
+        trained = self.trainable_parameters(model)
         fast = [parameter for name, parameter in trained.items() if "lora_B" in name or "lora_embedding_B" in name]
         slow = [param for name, param in trained.items() if not ("lora_B" in name or "lora_embedding_B" in name)]
         return [{"params": slow}, {"params": fast, "lr_scale": self.lora_plus_ratio}]
 
     def resume_state(self, model: Any) -> dict[str, torch.Tensor]:
         """LoftQ's initial factors: quantization may round differently on another machine and yield other factors."""
-        return dict(model.initial_factors) if self.starts_from_residual else {}
+        return dict(model.initial_factors) if self.init_reads_quantization_error else {}
 
     def resume(self, model: Any, state: Mapping[str, torch.Tensor], *, step: int) -> None:
-        if self.starts_from_residual:
+        if self.init_reads_quantization_error:
             model.initial_factors = dict(state)
 
-    def kept_config(self, model: torch.nn.Module) -> dict[str, Any]:
-        config = super().kept_config(model)
+    def saved_config(self, model: torch.nn.Module) -> dict[str, Any]:
+        config = super().saved_config(model)
         if self._has_nonzero_init:
             factor = math.sqrt(2) if self.use_rslora else 2
             config |= {"r": 2 * config["r"], "lora_alpha": factor * config["lora_alpha"], "init_lora_weights": True}
@@ -209,7 +209,7 @@ class Lora(PeftAdapter):
             config["alpha_pattern"] = {name: factor * alpha for name, alpha in config["alpha_pattern"].items()}
         return config
 
-    def to_kept(self, model: Any, state: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+    def to_saved_state(self, model: Any, state: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
         if not self._has_nonzero_init:
             return state
         initial = model.initial_factors
@@ -218,7 +218,7 @@ class Lora(PeftAdapter):
             for name, tensor in state.items()
         }
 
-    def from_kept(self, model: Any, state: Mapping[str, torch.Tensor]) -> Mapping[str, torch.Tensor]:
+    def from_saved_state(self, model: Any, state: Mapping[str, torch.Tensor]) -> Mapping[str, torch.Tensor]:
         """The trained factors. If the saved initial factors differ from the model's, they replace them; for PiSSA and
         OLoRA the base weights are adjusted to match."""
         if not self._has_nonzero_init:
@@ -226,7 +226,7 @@ class Lora(PeftAdapter):
         halves = {name: tensor.chunk(2, dim=_get_rank_dim(name)) for name, tensor in state.items()}
         initial = {name: _pair_with_initial(name, *pair)[1] for name, pair in halves.items()}
         if any(not torch.equal(initial[name], tensor) for name, tensor in model.initial_factors.items()):
-            for sign, factors in ((1, model.initial_factors), (-1, initial)) if self.takes_from_base else ():
+            for sign, factors in ((1, model.initial_factors), (-1, initial)) if self.init_modifies_base else ():
                 self._set_state(model, factors)
                 _add_updates(model, sign)
             model.initial_factors = {name: tensor.clone() for name, tensor in initial.items()}
@@ -247,10 +247,10 @@ def _pair_with_initial(name: str, trained: torch.Tensor, initial: torch.Tensor) 
 def _add_updates(model: torch.nn.Module, sign: int) -> None:
     """Adds `sign` times each layer's LoRA update to its base weight."""
     for layer in model.modules():
-        if hasattr(layer, "lora_A") and HANDLE in layer.lora_A:  # type: ignore[operator]
+        if hasattr(layer, "lora_A") and ADAPTER_NAME in layer.lora_A:  # type: ignore[operator]
             lora_layer: Any = layer
             weight = lora_layer.get_base_layer().weight
-            weight.add_(sign * lora_layer.get_delta_weight(HANDLE).to(weight.dtype))
+            weight.add_(sign * lora_layer.get_delta_weight(ADAPTER_NAME).to(weight.dtype))
 
 
 def _int_if_integral(alpha: float) -> int | float:

@@ -8,11 +8,11 @@ from typing import Annotated, Any
 import torch
 from pydantic import Field, PrivateAttr, model_validator
 
-from lmray.adapters._whole import WholeModel, decoder_layers
+from lmray.adapters._whole import FullModelAdapter, find_decoder_layer_list
 from lmray.errors import ConfigError, did_you_mean
 
 
-class Partial(WholeModel):
+class Partial(FullModelAdapter):
     """Fine-tuning of the last layers, or of weights selected by name."""
 
     last_n: Annotated[int, Field(ge=1)] = 2
@@ -42,7 +42,7 @@ class Partial(WholeModel):
         return self._unfreeze(model, list(chosen.values()))
 
     def _select_last_layers(self, model: torch.nn.Module) -> list[torch.nn.Parameter]:
-        layers = decoder_layers(model)
+        layers = find_decoder_layer_list(model)
         if self.last_n > len(layers):
             raise ConfigError("adapter.last_n", f"is {self.last_n}", allowed=f"1 to {len(layers)}, the model's layers")
         return [parameter for layer in layers[-self.last_n :] for parameter in layer.parameters()]

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar, Literal
 
-from lmray.config import MemberConfig
+from lmray.config import ComponentConfig
 from lmray.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -19,17 +19,17 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True)
-class Update:
+class SiteUpdate:
     """One site's update in a round."""
 
     site: str
-    counts: float
+    weight: float
     """Weight in the average, usually the number of examples it was trained on."""
     layers: Mapping[str, LowRank]
     """By layer name."""
 
 
-class Aggregator(MemberConfig):
+class Aggregator(ComponentConfig):
     """Base of `lmray/aggregators/*.py`."""
 
     averages: ClassVar[Literal["products", "factors"]] = "factors"
@@ -37,10 +37,10 @@ class Aggregator(MemberConfig):
     `factors`: A and B are averaged, and all sites continue from the same adapter."""
     shares_a: ClassVar[bool] = False
     """Whether all sites must share a frozen A and train only B."""
-    adds_up: ClassVar[bool] = False
+    supports_secure_aggregation: ClassVar[bool] = False
     """Whether it needs only the sum of the sites' factors, never those of a single site."""
 
-    def combined(self, updates: Sequence[Update], onto: Mapping[str, LowRank] | None = None) -> dict[str, LowRank]:
+    def aggregate(self, updates: Sequence[SiteUpdate], onto: Mapping[str, LowRank] | None = None) -> dict[str, LowRank]:
         """Aggregates one or more `updates`. With a rule that averages products, they are deltas that are added to
         `onto`. Raises ConfigError if the rule does not apply to these updates."""
         onto = onto or {}
@@ -49,23 +49,23 @@ class Aggregator(MemberConfig):
         layers = {name: self._aggregate_named_layer(name, trained, onto) for name, trained in by_layer.items()}
         return {**onto, **layers}
 
-    def _aggregate_named_layer(self, name: str, updates: Sequence[Update], onto: Mapping[str, LowRank]) -> LowRank:
-        total = sum(update.counts for update in updates)
+    def _aggregate_named_layer(self, name: str, updates: Sequence[SiteUpdate], onto: Mapping[str, LowRank]) -> LowRank:
+        total = sum(update.weight for update in updates)
         parts = [update.layers[name] for update in updates]
         self.check(name, updates)
         previous = [onto[name]] if name in onto else []
-        weights = [update.counts / total for update in updates] + [1.0] * len(previous)
-        return self.layer([*parts, *previous], weights)
+        weights = [update.weight / total for update in updates] + [1.0] * len(previous)
+        return self.aggregate_layer([*parts, *previous], weights)
 
-    def check(self, name: str, updates: Sequence[Update]) -> None:
+    def check(self, name: str, updates: Sequence[SiteUpdate]) -> None:
         """Raises ConfigError if this rule cannot aggregate layer `name`."""
 
     @abstractmethod
-    def layer(self, parts: Sequence[LowRank], weights: Sequence[float]) -> LowRank:
+    def aggregate_layer(self, parts: Sequence[LowRank], weights: Sequence[float]) -> LowRank:
         """Aggregates one layer: the weighted sum of `parts`. For a rule that averages factors, the weights sum to 1."""
 
 
-def check_same_ranks(rule: str, name: str, updates: Sequence[Update]) -> None:
+def check_same_ranks(rule: str, name: str, updates: Sequence[SiteUpdate]) -> None:
     """Raises ConfigError if the sites trained layer `name` with different ranks."""
     first = updates[0]
     other = next((update for update in updates if update.layers[name].rank != first.layers[name].rank), None)
@@ -75,7 +75,7 @@ def check_same_ranks(rule: str, name: str, updates: Sequence[Update]) -> None:
         raise ConfigError("aggregator.name", problem, hint="`stack` is exact for any ranks")
 
 
-def check_same_a(rule: str, name: str, updates: Sequence[Update]) -> None:
+def check_same_a(rule: str, name: str, updates: Sequence[SiteUpdate]) -> None:
     """Raises ConfigError if the sites do not share the factor A of layer `name`."""
     check_same_ranks(rule, name, updates)
     first = updates[0]

@@ -10,18 +10,18 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import ClassVar
 
-from lmray.aggregators.base import Aggregator, Update, check_same_ranks
+from lmray.aggregators.base import Aggregator, SiteUpdate, check_same_ranks
 from lmray.ops.low_rank_mean import LowRank
 
 
 class Fedavg(Aggregator):
     """FedAvg on the LoRA factors. Needs equal ranks; not exact."""
 
-    adds_up: ClassVar[bool] = True
+    supports_secure_aggregation: ClassVar[bool] = True
 
-    def check(self, name: str, updates: Sequence[Update]) -> None:
+    def check(self, name: str, updates: Sequence[SiteUpdate]) -> None:
         check_same_ranks(self.name, name, updates)
 
-    def layer(self, parts: Sequence[LowRank], weights: Sequence[float]) -> LowRank:
+    def aggregate_layer(self, parts: Sequence[LowRank], weights: Sequence[float]) -> LowRank:
         pairs = list(zip(parts, weights, strict=True))
         return LowRank(*(sum(weight * part[side] for part, weight in pairs) for side in (0, 1)))  # type: ignore[arg-type]

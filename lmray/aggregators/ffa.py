@@ -11,7 +11,7 @@ from typing import ClassVar
 
 import torch
 
-from lmray.aggregators.base import Aggregator, Update, check_same_a
+from lmray.aggregators.base import Aggregator, SiteUpdate, check_same_a
 from lmray.ops.low_rank_mean import LowRank
 
 
@@ -19,11 +19,11 @@ class Ffa(Aggregator):
     """FFA-LoRA: the exact mean, for adapters with a frozen A."""
 
     shares_a: ClassVar[bool] = True
-    adds_up: ClassVar[bool] = True
+    supports_secure_aggregation: ClassVar[bool] = True
 
-    def check(self, name: str, updates: Sequence[Update]) -> None:
+    def check(self, name: str, updates: Sequence[SiteUpdate]) -> None:
         check_same_a(self.name, name, updates)
 
-    def layer(self, parts: Sequence[LowRank], weights: Sequence[float]) -> LowRank:
+    def aggregate_layer(self, parts: Sequence[LowRank], weights: Sequence[float]) -> LowRank:
         b_KOr = torch.stack([weight * part.b_Or for part, weight in zip(parts, weights, strict=True)])
         return LowRank(b_KOr.sum(0), parts[0].a_rI)

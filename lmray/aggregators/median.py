@@ -11,7 +11,7 @@ from typing import ClassVar
 
 import torch
 
-from lmray.aggregators.base import Aggregator, Update, check_same_a
+from lmray.aggregators.base import Aggregator, SiteUpdate, check_same_a
 from lmray.ops.low_rank_mean import LowRank
 
 
@@ -20,9 +20,9 @@ class Median(Aggregator):
 
     shares_a: ClassVar[bool] = True
 
-    def check(self, name: str, updates: Sequence[Update]) -> None:
+    def check(self, name: str, updates: Sequence[SiteUpdate]) -> None:
         check_same_a(self.name, name, updates)
 
-    def layer(self, parts: Sequence[LowRank], weights: Sequence[float]) -> LowRank:
+    def aggregate_layer(self, parts: Sequence[LowRank], weights: Sequence[float]) -> LowRank:
         b_KOr = torch.stack([part.b_Or for part in parts])
         return LowRank(torch.quantile(b_KOr.float(), 0.5, dim=0).to(b_KOr.dtype), parts[0].a_rI)

@@ -12,7 +12,7 @@ from typing import Annotated, ClassVar, Literal
 from pydantic import Field
 
 from lmray.aggregators.base import Aggregator
-from lmray.ops.low_rank_mean import LowRank, compressed, stacked
+from lmray.ops.low_rank_mean import LowRank, stack_low_rank, truncate_rank
 
 
 class Stack(Aggregator):
@@ -24,5 +24,5 @@ class Stack(Aggregator):
     energy: Annotated[float, Field(gt=0.0, le=1.0)] = 0.999999
     """Fraction of the mean's squared singular values that the result retains, unless `max_rank` cuts it first."""
 
-    def layer(self, parts: Sequence[LowRank], weights: Sequence[float]) -> LowRank:
-        return compressed(stacked(parts, weights), max_rank=self.max_rank, energy=self.energy)
+    def aggregate_layer(self, parts: Sequence[LowRank], weights: Sequence[float]) -> LowRank:
+        return truncate_rank(stack_low_rank(parts, weights), max_rank=self.max_rank, energy=self.energy)

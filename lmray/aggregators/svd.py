@@ -12,7 +12,7 @@ from typing import Annotated, ClassVar, Literal
 from pydantic import Field
 
 from lmray.aggregators.base import Aggregator
-from lmray.ops.low_rank_mean import LowRank, compressed, stacked
+from lmray.ops.low_rank_mean import LowRank, stack_low_rank, truncate_rank
 
 
 class Svd(Aggregator):
@@ -22,5 +22,5 @@ class Svd(Aggregator):
     r: Annotated[int, Field(ge=1)] = 8
     """Rank of the aggregated adapter, per layer."""
 
-    def layer(self, parts: Sequence[LowRank], weights: Sequence[float]) -> LowRank:
-        return compressed(stacked(parts, weights), max_rank=self.r)
+    def aggregate_layer(self, parts: Sequence[LowRank], weights: Sequence[float]) -> LowRank:
+        return truncate_rank(stack_low_rank(parts, weights), max_rank=self.r)

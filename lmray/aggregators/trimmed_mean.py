@@ -12,7 +12,7 @@ from typing import Annotated, ClassVar
 import torch
 from pydantic import Field
 
-from lmray.aggregators.base import Aggregator, Update, check_same_a
+from lmray.aggregators.base import Aggregator, SiteUpdate, check_same_a
 from lmray.errors import ConfigError
 from lmray.ops.low_rank_mean import LowRank
 
@@ -24,13 +24,13 @@ class TrimmedMean(Aggregator):
     share: Annotated[float, Field(gt=0.0, lt=0.5)] = 0.2
     """Fraction of the sites whose values are trimmed from each end, rounded up. Between 0 and 0.5."""
 
-    def check(self, name: str, updates: Sequence[Update]) -> None:
+    def check(self, name: str, updates: Sequence[SiteUpdate]) -> None:
         check_same_a(self.name, name, updates)
         if 2 * self._count_trimmed(len(updates)) >= len(updates) > 1:
             problem = f"{len(updates)} sites trained `{name}`, and {2 * self._count_trimmed(len(updates))} are trimmed"
             raise ConfigError("aggregator.share", problem, hint="add sites, or use `median`")
 
-    def layer(self, parts: Sequence[LowRank], weights: Sequence[float]) -> LowRank:
+    def aggregate_layer(self, parts: Sequence[LowRank], weights: Sequence[float]) -> LowRank:
         b_KOr, trimmed = torch.stack([part.b_Or for part in parts]).sort(dim=0).values, self._count_trimmed(len(parts))
         return LowRank(b_KOr[trimmed : len(parts) - trimmed].mean(0), parts[0].a_rI)
 

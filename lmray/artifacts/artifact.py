@@ -17,8 +17,8 @@ from typing import Any
 
 from pydantic import TypeAdapter, ValidationError
 
-from lmray.artifacts.gc_guard import undisturbed
-from lmray.artifacts.stages import STAGES, StageLog, as_document, check_stage, spoilt
+from lmray.artifacts.gc_guard import write_guarded
+from lmray.artifacts.stages import STAGES, StageLog, check_stage, encode_document, make_corrupt_error
 from lmray.config import Name
 from lmray.config.places import cache_root
 from lmray.errors import ArtifactError, did_you_mean
@@ -88,7 +88,7 @@ class Artifact:
     def num_bytes(self) -> int:
         return sum(entry["bytes"] for entry in self.files.values())
 
-    def facts(self) -> dict[str, Any]:
+    def to_record(self) -> dict[str, Any]:
         """The version's record, as JSON types."""
         record = asdict(self)
         if not self.origin:  # a trained artifact is traced by its parents and its run
@@ -102,7 +102,7 @@ class Artifacts:
     def __init__(self, store: Store):
         self.store = store
 
-    def keep(
+    def register(
         self,
         name: str,
         folder: Path,
@@ -147,9 +147,11 @@ class Artifacts:
             for path, entry in files.items():
                 if not self._is_intact(entry["sha256"]):
                     self.store.put(_object_key(entry["sha256"]), folder / path)
-            self.store.compare_and_swap(record_key(artifact.name, artifact.id), None, as_document(artifact.facts()))
+            self.store.compare_and_swap(
+                record_key(artifact.name, artifact.id), None, encode_document(artifact.to_record())
+            )
 
-        undisturbed(self.store, write)
+        write_guarded(self.store, write)
         return self.find(ArtifactRef(name, artifact.id))
 
     def names(self) -> list[str]:
@@ -163,7 +165,7 @@ class Artifacts:
 
     def stages(self, name: str) -> dict[str, str]:
         """`{stage: version id}`."""
-        return StageLog(self.store, name).held()
+        return StageLog(self.store, name).current()
 
     def find(self, ref: ArtifactRef | str) -> Artifact:
         """The version that `ref` names; for a bare name, the latest. Raises ArtifactError, listing the choices."""
@@ -173,7 +175,9 @@ class Artifacts:
             names = self.names()
             allowed = ", ".join(names) or "nothing is registered yet"
             hint = did_you_mean(ref.name, names) or "`lmray run` of a job with `output.artifact` registers one"
-            raise ArtifactError(f"artifact `{ref}`", f"unknown name in {self.store.place}", allowed=allowed, hint=hint)
+            raise ArtifactError(
+                f"artifact `{ref}`", f"unknown name in {self.store.location}", allowed=allowed, hint=hint
+            )
         if ref.at is None:
             return versions[-1]
         wanted = self.stages(ref.name).get(ref.at, ref.at)
@@ -222,7 +226,7 @@ class Artifacts:
         stages = StageLog(self.store, name)
 
         def previous(log: list[dict[str, Any]]) -> str:
-            version = stages.before(log, stage)
+            version = stages.previous_version(log, stage)
             if self.store.stamp(record_key(name, version)) is None:
                 hint = f"lmray artifacts promote {name}@VERSION {stage}"
                 problem = f"the previous version {version[:12]} was removed"
@@ -239,7 +243,7 @@ class Artifacts:
             StageLog(self.store, name).change("withdraw", stage, lambda log: None)
         return version
 
-    def log(self, name: str) -> list[dict[str, Any]]:
+    def stage_history(self, name: str) -> list[dict[str, Any]]:
         """The stage history of `name`, oldest first."""
         return StageLog(self.store, name).entries()
 
@@ -247,7 +251,7 @@ class Artifacts:
         return self.store.digest(_object_key(digest)) == digest
 
     def _corrupt_error(self, artifact: Artifact, path: str) -> ArtifactError:
-        problem = f"is missing or corrupt in {self.store.place}/{_object_key(artifact.files[path]['sha256'])}"
+        problem = f"is missing or corrupt in {self.store.location}/{_object_key(artifact.files[path]['sha256'])}"
         return ArtifactError(f"{artifact.ref}: {path}", problem, hint="register it again")
 
     def _read(self, key: str) -> Artifact:
@@ -257,10 +261,10 @@ class Artifacts:
                 **{"kind": "adapter", **fields, "parents": tuple(fields["parents"])}
             )  # old records: no kind
         except (ValueError, TypeError, KeyError):
-            raise spoilt(self.store, key, "not a version record") from None
+            raise make_corrupt_error(self.store, key, "not a version record") from None
         # Both name and id become parts of paths.
         if key != record_key(artifact.name, artifact.id) or not _ID.fullmatch(str(artifact.id)):
-            raise spoilt(self.store, key, "not the record of the version it is named after")
+            raise make_corrupt_error(self.store, key, "not the record of the version it is named after")
         return artifact
 
 

@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, field
 
-from lmray.artifacts.stages import as_document
+from lmray.artifacts.stages import encode_document
 from lmray.errors import ArtifactError
 from lmray.storage.store import Store
 
@@ -39,9 +39,9 @@ class Evaluations:
         name = evaluation.version.partition("@")[0]
         content = {**asdict(evaluation), "time": round(time.time(), 3)}
         key = f"artifacts/{name}/evaluations/{time.time_ns()}.json"
-        self._store.put(key, as_document(content))
+        self._store.put(key, encode_document(content))
 
-    def of(self, name: str) -> list[Evaluation]:
+    def history(self, name: str) -> list[Evaluation]:
         """Evaluations of all versions of `name`, oldest first. Raises ArtifactError for a corrupt record."""
         return [self._read(key) for key in self._store.list(f"artifacts/{name}/evaluations")]
 
@@ -54,5 +54,5 @@ class Evaluations:
         try:
             return Evaluation(**json.loads(self._store.get(key) or b""))
         except (ValueError, TypeError):
-            where = f"{self._store.place}/{key}"
+            where = f"{self._store.location}/{key}"
             raise ArtifactError(where, "is not an evaluation record", hint="remove the file") from None

@@ -13,18 +13,18 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 
 from lmray.artifacts.artifact import OBJECTS, Artifact, ArtifactRef, Artifacts, record_key
-from lmray.artifacts.gc_guard import removing
-from lmray.artifacts.stages import as_document
+from lmray.artifacts.gc_guard import removal_lock
+from lmray.artifacts.stages import encode_document
 from lmray.errors import ArtifactError
-from lmray.storage.files import ABANDONED_S
-from lmray.storage.store import READERS, Store, read_all
+from lmray.storage.files import ABANDONED_AFTER_S
+from lmray.storage.store import MAX_CONCURRENT_READS, Store, read_all
 
-TELLING = ("result.json", "plan.json", "job.yaml")
+REFERENCING_FILES = ("result.json", "plan.json", "job.yaml")
 """Files of a run that may reference artifacts."""
 STEPS = "/steps/"
 """Subfolder of a pipeline run with its step records, which may reference artifacts too."""
 
-Reason = tuple[str, str]
+RetentionReason = tuple[str, str]
 """The reason that a version is retained, and a hint on how to release it."""
 
 
@@ -35,7 +35,7 @@ class Removal:
     versions: tuple[Artifact, ...]
     files: Mapping[str, int]
     """Size in bytes, by key, of the files that only `versions` use or that no version uses."""
-    staying: Mapping[str, str] = field(default_factory=dict)
+    retained: Mapping[str, str] = field(default_factory=dict)
     """Requested versions that are retained, each with the reason."""
 
     @property
@@ -43,7 +43,7 @@ class Removal:
         return sum(self.files.values())
 
 
-def find_removal(registry: Artifacts, refs: Sequence[str]) -> Removal:
+def plan_removal(registry: Artifacts, refs: Sequence[str]) -> Removal:
     """Plans the removal of `refs`; a bare `NAME` selects all its unreferenced versions. Raises ArtifactError if an
     explicitly named version is referenced, or if all selected versions are."""
     all_versions = _load_all_versions(registry)
@@ -66,9 +66,9 @@ def remove(registry: Artifacts, removal: Removal) -> Removal:
     """Carries out `removal` and returns what was removed, which omits files that have been referenced since it was
     planned. Raises ArtifactError if one of its versions is now referenced."""
     store = registry.store
-    with removing(store) as renew:
+    with removal_lock(store) as renew:
         refs = [artifact.ref for artifact in removal.versions]
-        current = find_removal(registry, refs)
+        current = plan_removal(registry, refs)
         renew()
         store.remove(*(record_key(artifact.name, artifact.id) for artifact in current.versions))
         _restore_promoted(registry, current.versions)
@@ -84,7 +84,7 @@ def remove(registry: Artifacts, removal: Removal) -> Removal:
 
 def _load_all_versions(registry: Artifacts) -> dict[str, list[Artifact]]:
     names = registry.names()
-    with ThreadPoolExecutor(READERS) as pool:
+    with ThreadPoolExecutor(MAX_CONCURRENT_READS) as pool:
         return dict(zip(names, pool.map(registry.versions, names), strict=True))
 
 
@@ -93,10 +93,10 @@ def _find_referenced(
     requested: Mapping[str, Artifact],
     all_versions: Mapping[str, list[Artifact]],
     explicit: set[str],
-) -> dict[str, Reason]:
+) -> dict[str, RetentionReason]:
     """The `requested` versions that are referenced by something that is not being removed."""
     retained = _find_staged(registry, requested, explicit)
-    keys = [key for key in registry.store.list("runs") if key.rpartition("/")[2] in TELLING or STEPS in key]
+    keys = [key for key in registry.store.list("runs") if key.rpartition("/")[2] in REFERENCING_FILES or STEPS in key]
     texts = {key: content.decode(errors="replace") for key, content in read_all(registry.store, keys).items()}
     for ref, artifact in requested.items():
         if ref not in retained and (
@@ -119,11 +119,13 @@ def _find_referenced(
         retained |= ancestors
 
 
-def _find_staged(registry: Artifacts, requested: Mapping[str, Artifact], explicit: set[str]) -> dict[str, Reason]:
+def _find_staged(
+    registry: Artifacts, requested: Mapping[str, Artifact], explicit: set[str]
+) -> dict[str, RetentionReason]:
     """Versions that a stage holds, and rollback targets that are not named in `explicit`."""
-    retained: dict[str, Reason] = {}
+    retained: dict[str, RetentionReason] = {}
     for name in {artifact.name for artifact in requested.values()}:
-        log = registry.log(name)
+        log = registry.stage_history(name)
         previous = {entry["stage"]: entry["previous"] for entry in log}
         for stage, version in registry.stages(name).items():
             for ref in [ref for ref, artifact in requested.items() if artifact.name == name]:
@@ -160,7 +162,7 @@ def _find_unused_files(store: Store, all_versions: Mapping[str, list[Artifact]],
 
 def _is_old(store: Store, key: str) -> bool:
     stamp = store.stamp(key)
-    return stamp is not None and time.time() - int(stamp[0]) / 1e9 > ABANDONED_S
+    return stamp is not None and time.time() - int(stamp[0]) / 1e9 > ABANDONED_AFTER_S
 
 
 def _restore_promoted(registry: Artifacts, removed: Sequence[Artifact]) -> None:
@@ -172,5 +174,7 @@ def _restore_promoted(registry: Artifacts, removed: Sequence[Artifact]) -> None:
     }
     if promoted := [artifact for artifact in removed if (artifact.name, artifact.id) in staged]:
         for artifact in promoted:
-            registry.store.compare_and_swap(record_key(artifact.name, artifact.id), None, as_document(artifact.facts()))
+            registry.store.compare_and_swap(
+                record_key(artifact.name, artifact.id), None, encode_document(artifact.to_record())
+            )
         raise ArtifactError(f"artifact `{promoted[0].ref}`", "was promoted during the removal and is retained")

@@ -18,53 +18,53 @@ from lmray.errors import CapacityError
 from lmray.storage.store import Store
 
 KEY = "objects/.removal.json"
-LOOK_S = 1.0
+POLL_INTERVAL_S = 1.0
 """Interval at which a running collection is polled."""
-LOST_S = 120.0
+TTL_S = 120.0
 """A collection without a renewal for this long was killed. Longer than one of its bucket requests may wait."""
 
 
-def undisturbed(store: Store, write: Callable[[], None], **timing: Any) -> None:
+def write_guarded(store: Store, write: Callable[[], None], **timing: Any) -> None:
     """Runs `write`, which stores files and then their record, repeating it if a collection overlapped."""
-    before = at_rest(store, **timing)
+    before = wait_until_idle(store, **timing)
     while True:
         write()
-        after = at_rest(store, **timing)
+        after = wait_until_idle(store, **timing)
         if after == before:
             return
         before = after
 
 
-def at_rest(
+def wait_until_idle(
     store: Store, *, clock: Callable[[], float] = time.monotonic, sleep: Callable[[float], None] = time.sleep
 ) -> bytes | None:
     """Waits until no collection is running and returns the content of KEY."""
     seen, since, polled = None, 0.0, 0.0
     while _is_running(document := store.get(KEY)):
         now = clock()
-        if document != seen or now - polled > LOST_S / 4:  # an outage that stalled us may stall the owner too
+        if document != seen or now - polled > TTL_S / 4:  # an outage that stalled us may stall the owner too
             seen, since = document, now
-        elif now - since >= LOST_S:
+        elif now - since >= TTL_S:
             store.compare_and_swap(KEY, document, _new_state(running=False))
             continue
         polled = now
-        sleep(LOOK_S)
+        sleep(POLL_INTERVAL_S)
     return document
 
 
 @contextmanager
-def removing(store: Store, **timing: Any) -> Iterator[Callable[[], None]]:
+def removal_lock(store: Store, **timing: Any) -> Iterator[Callable[[], None]]:
     """Holds the exclusive right to remove files. Yields a function to call before each removal, which renews the lock
     and raises CapacityError if another process has taken it over."""
     state = _new_state(running=True)
-    while not store.compare_and_swap(KEY, at_rest(store, **timing), state):
+    while not store.compare_and_swap(KEY, wait_until_idle(store, **timing), state):
         continue
 
     def renew() -> None:
         nonlocal state
         renewed = _new_state(running=True)
         if not store.compare_and_swap(KEY, state, renewed):
-            raise CapacityError(store.place, "the removal lock expired and was taken over", hint="try again")
+            raise CapacityError(store.location, "the removal lock expired and was taken over", hint="try again")
         state = renewed
 
     try:

@@ -6,9 +6,9 @@ from typing import Annotated, Literal
 
 from pydantic import Field, field_validator, model_validator
 
-from lmray.config import Config, checked_name
+from lmray.config import Config, validate_name
 
-Share = Annotated[float, Field(ge=0.0, le=1.0)]
+Fraction = Annotated[float, Field(ge=0.0, le=1.0)]
 
 
 class Canary(Config):
@@ -18,13 +18,13 @@ class Canary(Config):
 
     stage: Literal["candidate", "staging"] = "staging"
     """Stage that holds the canary version."""
-    share: Share = 0.05
+    share: Fraction = 0.05
     """Fraction of the traffic routed to the canary, from 0 (none) to 1 (all)."""
     sticky: Literal["key", "request"] = "key"
     """Traffic split: `key` pins each API key to one version; `request`, like having no key, samples per request."""
     min_requests: Annotated[int, Field(ge=10)] = 50
     """Minimum number of requests to each version before the canary's metrics can trigger a rollback."""
-    max_error_increase: Share = 0.02
+    max_error_increase: Fraction = 0.02
     """Rollback threshold for the error rate: the canary's fraction of failed requests minus the current version's."""
     max_latency_increase: Annotated[float, Field(ge=0.0)] = 0.5
     """Rollback threshold for the time to first token: the relative increase of its geometric mean (0.5 is 50%)."""
@@ -61,7 +61,7 @@ class ServedAdapter(Config):
     @field_validator("artifact")
     @classmethod
     def _check_name(cls, value: str):
-        return value if "*" in value else checked_name(value)
+        return value if "*" in value else validate_name(value)
 
 
 class AdapterCache(Config):

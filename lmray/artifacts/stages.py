@@ -13,7 +13,7 @@ from lmray.storage.store import Store
 
 STAGES = ("candidate", "staging", "production")
 
-Log = list[dict[str, Any]]
+StageEntries = list[dict[str, Any]]
 Version = TypeVar("Version", str, str | None)
 """A version id, or None for a cleared stage."""
 
@@ -30,15 +30,15 @@ class StageLog:
     def __init__(self, store: Store, name: str):
         self._store, self._name, self._key = store, name, f"artifacts/{name}/stages.json"
 
-    def entries(self) -> Log:
+    def entries(self) -> StageEntries:
         """Oldest first."""
         return self._read()[0]
 
-    def held(self) -> dict[str, str]:
+    def current(self) -> dict[str, str]:
         """`{stage: version id}`."""
         return _current_versions(self.entries())
 
-    def change(self, action: str, stage: str, choose: Callable[[Log], Version]) -> Version:
+    def change(self, action: str, stage: str, choose: Callable[[StageEntries], Version]) -> Version:
         """Points `stage` at the version that `choose` derives from the log, and returns it. Appends by compare-and-swap
         and retries on a conflict; writes nothing if the stage already holds that version."""
         while True:
@@ -46,19 +46,19 @@ class StageLog:
             current, version = _current_versions(log).get(stage), choose(log)
             entry = {"action": action, "stage": stage, "version": version, "previous": current}
             entry |= {"time": round(time.time(), 3), "by": getpass.getuser()}
-            if version == current or self._store.compare_and_swap(self._key, document, as_document([*log, entry])):
+            if version == current or self._store.compare_and_swap(self._key, document, encode_document([*log, entry])):
                 return version
 
     def withdraw(self, stage: str, version: str) -> None:
         """Reverts `stage` to its previous version, if any, provided that it still holds the removed `version`."""
 
-        def previous(log: Log) -> str | None:
+        def previous(log: StageEntries) -> str | None:
             current = _current_versions(log).get(stage)
             return _changes(log, stage)[-1]["previous"] if current == version else current
 
         self.change("withdraw", stage, previous)
 
-    def before(self, log: Log, stage: str) -> str:
+    def previous_version(self, log: StageEntries, stage: str) -> str:
         """The version that `stage` held before its last change. Raises ArtifactError if there was none."""
         changes = _changes(log, stage)
         if changes and changes[-1]["previous"] is not None:
@@ -66,13 +66,13 @@ class StageLog:
         hint = f"lmray artifacts show {self._name} lists versions and stages"
         raise ArtifactError(f"artifact `{self._name}@{stage}`", "no previous version to roll back to", hint=hint)
 
-    def _read(self) -> tuple[Log, bytes | None]:
+    def _read(self) -> tuple[StageEntries, bytes | None]:
         """The log and its raw document."""
         document = self._store.get(self._key)
-        parsed = decoded(self._store, self._key, document, "not a list of stage changes") if document else []
+        parsed = decode_document(self._store, self._key, document, "not a list of stage changes") if document else []
         return (self._read_legacy_layout(parsed) if isinstance(parsed, dict) else parsed), document
 
-    def _read_legacy_layout(self, stages: Mapping[str, str]) -> Log:
+    def _read_legacy_layout(self, stages: Mapping[str, str]) -> StageEntries:
         """Reads the legacy layout, which stored stages and log separately; reconstructs entries lost to a kill."""
         keys = self._store.list(f"artifacts/{self._name}/log")
         log = [json.loads(self._store.get(key) or b"{}") for key in keys]
@@ -85,36 +85,36 @@ class StageLog:
         return [*log, *lost]
 
 
-def spoilt(store: Store, key: str, problem: str) -> ArtifactError:
+def make_corrupt_error(store: Store, key: str, problem: str) -> ArtifactError:
     """The error for a corrupt file in the store."""
     hint = "restore it from a backup of the store, or remove it and lose its content"
-    return ArtifactError(f"{store.place}/{key}", f"is corrupt: {problem}", hint=hint)
+    return ArtifactError(f"{store.location}/{key}", f"is corrupt: {problem}", hint=hint)
 
 
-def read_document(store: Store, key: str) -> Any:
+def read_store_json(store: Store, key: str) -> Any:
     """Parses the JSON at `key`; None if it is missing. Raises ArtifactError if it is corrupt."""
     document = store.get(key)
-    return None if document is None else decoded(store, key, document, "not valid JSON")
+    return None if document is None else decode_document(store, key, document, "not valid JSON")
 
 
-def decoded(store: Store, key: str, document: bytes, problem: str) -> Any:
+def decode_document(store: Store, key: str, document: bytes, problem: str) -> Any:
     """Parses `document`, the content of `key`. Raises ArtifactError with `problem` if it is corrupt."""
     try:
         return json.loads(document)
     except ValueError:
-        raise spoilt(store, key, problem) from None
+        raise make_corrupt_error(store, key, problem) from None
 
 
-def as_document(value: Any) -> bytes:
+def encode_document(value: Any) -> bytes:
     """`value` as indented JSON bytes."""
     return (json.dumps(value, indent=2, ensure_ascii=False) + "\n").encode()
 
 
-def _current_versions(log: Log) -> dict[str, str]:
+def _current_versions(log: StageEntries) -> dict[str, str]:
     """`{stage: version id}` after all changes of `log`."""
     current = {entry["stage"]: entry["version"] for entry in log}
     return {stage: version for stage, version in current.items() if version is not None}
 
 
-def _changes(log: Log, stage: str) -> Log:
+def _changes(log: StageEntries, stage: str) -> StageEntries:
     return [entry for entry in log if entry["stage"] == stage]

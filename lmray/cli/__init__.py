@@ -13,11 +13,11 @@ from collections.abc import Sequence
 
 def main(argv: Sequence[str] | None = None) -> None:
     """Runs `lmray ARGV...` and exits with 0 (success), 1 (failure), 2 (invalid input) or 130 (interrupted)."""
-    from lmray.cli.output import leaving_with_exit_code, tune_streams
+    from lmray.cli.output import configure_streams, exit_on_error
 
-    tune_streams()
+    configure_streams()
     atexit.register(_skip_final_gc)
-    with leaving_with_exit_code(argv):
+    with exit_on_error(argv):
         from lmray.cli.app import app
 
         app(args=None if argv is None else list(argv), prog_name="lmray")

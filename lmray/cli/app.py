@@ -61,12 +61,12 @@ def site(
     ],
 ) -> None:
     """Join federated learning runs as a site, until Ctrl-C. The data stays on this machine."""
-    from lmray.federate.flower.library import flower
+    from lmray.federate.flower.library import import_flower
 
-    flower("app")
-    from lmray.federate.flower.node import take_part
+    import_flower("app")
+    from lmray.federate.flower.node import run_supernode
 
-    take_part(Path(policy))
+    run_supernode(Path(policy))
 
 
 @app.command(context_settings={"allow_extra_args": True, "ignore_unknown_options": True})

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from lmray.cli.output import AsJson, Yes, ask, clean_stdout, emit, say, table, yaml_text
+from lmray.cli.output import AsJson, Yes, clean_stdout, confirm_removal, emit, format_table, format_yaml, print_stderr
 from lmray.errors import ConfigError
 from lmray.units import human_bytes
 
@@ -17,10 +17,10 @@ if TYPE_CHECKING:
     from lmray.artifacts.artifact import Artifact, Artifacts
 
 app = typer.Typer(help="Model registry: list, promote, export and import models and adapters.", no_args_is_help=True)
-Ref = Annotated[str, typer.Argument(metavar="ARTIFACT", help="NAME, NAME@STAGE or NAME@VERSION.")]
-Name = Annotated[str, typer.Argument(metavar="NAME", help="Name of an artifact.")]
-Stage = Annotated[str, typer.Argument(metavar="STAGE", help="candidate, staging or production.")]
-StoreFolder = Annotated[
+ArtifactArgument = Annotated[str, typer.Argument(metavar="ARTIFACT", help="NAME, NAME@STAGE or NAME@VERSION.")]
+NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="Name of an artifact.")]
+StageArgument = Annotated[str, typer.Argument(metavar="STAGE", help="candidate, staging or production.")]
+StoreOption = Annotated[
     str | None, typer.Option("--store", help="Folder or URL of the store. Default: $LMRAY_STORE, else ~/.lmray/store.")
 ]
 
@@ -33,31 +33,31 @@ def _open_registry(store: str | None) -> Artifacts:
 
 
 @app.command("list")
-def list_(store: StoreFolder = None, as_json: AsJson = False) -> None:
+def list_(store: StoreOption = None, as_json: AsJson = False) -> None:
     """List every version of every artifact, oldest first."""
     registry = _open_registry(store)
     versions = [(artifact, name) for name in registry.names() for artifact in registry.versions(name)]
     rows = [_summarize(artifact, registry.stages(name)) for artifact, name in versions]
     head = ("artifact", "kind", "stages", "base", "size", "created")
-    text = table(head, [[row[key] for key in head] for row in rows]) if rows else "no artifacts yet"
+    text = format_table(head, [[row[key] for key in head] for row in rows]) if rows else "no artifacts yet"
     emit({"artifacts": rows}, text, as_json=as_json)
 
 
 @app.command()
-def show(artifact: Ref, store: StoreFolder = None, as_json: AsJson = False) -> None:
+def show(artifact: ArtifactArgument, store: StoreOption = None, as_json: AsJson = False) -> None:
     """Show a version with its metrics and stage history."""
     from lmray.artifacts.evaluations import Evaluations
 
     registry = _open_registry(store)
     version = registry.find(artifact)
-    value = version.facts() | {"stages": registry.stages(version.name), "log": registry.log(version.name)}
+    value = version.to_record() | {"stages": registry.stages(version.name), "log": registry.stage_history(version.name)}
     if evaluations := [
         asdict(evaluation)
-        for evaluation in Evaluations(registry.store).of(version.name)
+        for evaluation in Evaluations(registry.store).history(version.name)
         if evaluation.version == version.ref
     ]:
         value["evaluations"] = evaluations
-    emit(value, yaml_text({**value, "parents": list(version.parents)}), as_json=as_json)
+    emit(value, format_yaml({**value, "parents": list(version.parents)}), as_json=as_json)
 
 
 @app.command()
@@ -72,13 +72,13 @@ def add(
         typer.Option(help="Base model of an adapter: a folder, Hub id or name. Default: from its config."),
     ] = None,
     stage: Annotated[str | None, typer.Option(help="Promote it to candidate, staging or production.")] = None,
-    store: StoreFolder = None,
+    store: StoreOption = None,
     as_json: AsJson = False,
 ) -> None:
     """Import an external model or adapter. An adapter is first checked against its base model."""
     from lmray.artifacts.artifact import check_stage
-    from lmray.models.importing.add import add as import_artifact
-    from lmray.models.importing.folder import Asked
+    from lmray.models.importing.add import import_artifact as import_artifact
+    from lmray.models.importing.folder import ImportRequest
     from lmray.models.loading.adapter_folder import read_adapter_folder
 
     if stage is not None:
@@ -86,11 +86,13 @@ def add(
     options = [word for flag, value in (("--stage", stage), ("--store", store)) if value for word in (flag, value)]
     registry = _open_registry(store)
     with clean_stdout(as_json):
-        added = import_artifact(registry, Asked(source, name, base, tuple(options)), check_served=read_adapter_folder)
+        added = import_artifact(
+            registry, ImportRequest(source, name, base, tuple(options)), check_served=read_adapter_folder
+        )
     if stage is not None:
         registry.promote(added.artifact.ref, stage)
     for note in added.notes:
-        say(f"note: {note}")
+        print_stderr(f"note: {note}")
     summary = _summarize(added.artifact, registry.stages(name)) | {"notes": list(added.notes)}
     kind_text = f", an adapter of {summary['base']}" if added.artifact.kind == "adapter" else ", a full model"
     stage_text = f", now {name}@{stage}" if stage else ""
@@ -98,7 +100,7 @@ def add(
 
 
 @app.command()
-def verify(artifact: Ref, store: StoreFolder = None, as_json: AsJson = False) -> None:
+def verify(artifact: ArtifactArgument, store: StoreOption = None, as_json: AsJson = False) -> None:
     """Verify the checksums of a version's files."""
     registry = _open_registry(store)
     version = registry.find(artifact)
@@ -108,21 +110,23 @@ def verify(artifact: Ref, store: StoreFolder = None, as_json: AsJson = False) ->
 
 
 @app.command()
-def promote(artifact: Ref, stage: Stage, store: StoreFolder = None, as_json: AsJson = False) -> None:
+def promote(
+    artifact: ArtifactArgument, stage: StageArgument, store: StoreOption = None, as_json: AsJson = False
+) -> None:
     """Assign a stage to a version. Endpoints that serve the stage switch to it."""
     version = _open_registry(store).promote(artifact, stage)
     emit({"artifact": version.ref, "stage": stage}, f"{version.name}@{stage} is now {version.ref}", as_json=as_json)
 
 
 @app.command()
-def rollback(name: Name, stage: Stage, store: StoreFolder = None, as_json: AsJson = False) -> None:
+def rollback(name: NameArgument, stage: StageArgument, store: StoreOption = None, as_json: AsJson = False) -> None:
     """Roll a stage back to its previous version."""
     version = _open_registry(store).rollback(name, stage)
     emit({"artifact": version.ref, "stage": stage}, f"{name}@{stage} is {version.ref} again", as_json=as_json)
 
 
 @app.command()
-def withdraw(name: Name, stage: Stage, store: StoreFolder = None, as_json: AsJson = False) -> None:
+def withdraw(name: NameArgument, stage: StageArgument, store: StoreOption = None, as_json: AsJson = False) -> None:
     """Unassign a stage. Endpoints that serve the stage stop serving this name."""
     previous = _open_registry(store).withdraw(name, stage)
     ref = f"{name}@{previous[:12]}" if previous else None
@@ -140,32 +144,37 @@ def remove(
         ),
     ] = None,
     yes: Yes = False,
-    store: StoreFolder = None,
+    store: StoreOption = None,
     as_json: AsJson = False,
 ) -> None:
     """Remove versions that no stage, run or other artifact references. Shows the space it frees and asks first."""
-    from lmray.artifacts.gc import find_removal
+    from lmray.artifacts.gc import plan_removal
     from lmray.artifacts.gc import remove as apply_removal
 
     registry = _open_registry(store)
-    removal = find_removal(registry, artifacts or ())
-    for ref, reason in removal.staying.items():
-        say(f"{ref} is not removed: {reason}")
+    removal = plan_removal(registry, artifacts or ())
+    for ref, reason in removal.retained.items():
+        print_stderr(f"{ref} is not removed: {reason}")
     for version in removal.versions:
-        say(f"{version.ref}  {version.kind}, {human_bytes(version.num_bytes)}")
+        print_stderr(f"{version.ref}  {version.kind}, {human_bytes(version.num_bytes)}")
     if removal.versions or removal.files:
         listed = ", ".join(version.ref for version in removal.versions) or "files that no version lists"
-        ask(f"Remove {listed}? It frees {human_bytes(removal.num_bytes)}.", yes=yes)
+        confirm_removal(f"Remove {listed}? It frees {human_bytes(removal.num_bytes)}.", yes=yes)
         removal = apply_removal(registry, removal)
     refs = [version.ref for version in removal.versions]
-    value = {"removed": refs, "staying": dict(removal.staying), "files": len(removal.files), "bytes": removal.num_bytes}
+    value = {
+        "removed": refs,
+        "staying": dict(removal.retained),
+        "files": len(removal.files),
+        "bytes": removal.num_bytes,
+    }
     listed = ", ".join(refs) or f"{len(removal.files)} files that no version listed"
     emit(value, f"removed {listed}, freed {human_bytes(removal.num_bytes)}", as_json=as_json)
 
 
 @app.command()
 def export(
-    artifact: Ref,
+    artifact: ArtifactArgument,
     target: Annotated[
         Path | None, typer.Argument(metavar="FOLDER", help="Folder to write to. It must be new or empty.")
     ] = None,
@@ -184,7 +193,7 @@ def export(
         typer.Option(metavar="hf:OWNER/NAME", help="Push to the Hugging Face Hub instead, with a model card."),
     ] = None,
     private: Annotated[bool, typer.Option("--private", help="With --push: create the repository as private.")] = False,
-    store: StoreFolder = None,
+    store: StoreOption = None,
     as_json: AsJson = False,
 ) -> None:
     """Export an artifact to a folder or to the Hugging Face Hub."""
@@ -197,20 +206,20 @@ def export(
     version = registry.find(artifact)
     options: dict[str, Any] = {"dtype": dtype, "gguf_type": gguf_type}
     if push is not None:
-        from lmray.metrics.display import shown
+        from lmray.metrics.display import display_progress
         from lmray.models.exporting.publish import publish
 
-        say(f"publishing {version.ref} as {push}")
-        with clean_stdout(True), shown() as progress:
+        print_stderr(f"publishing {version.ref} as {push}")
+        with clean_stdout(True), display_progress() as progress:
             url = publish(registry, version, push, format, private=private, **options, progress=progress)
         emit({"artifact": version.ref, "repository": push, "url": url}, url, as_json=as_json)
         return
-    from lmray.metrics.display import shown
+    from lmray.metrics.display import display_progress
     from lmray.models.exporting.export import export as write
 
     assert target is not None
-    say(f"writing {version.ref} as {format or 'hf'} to {target}")
-    with shown() as progress:
+    print_stderr(f"writing {version.ref} as {format or 'hf'} to {target}")
+    with display_progress() as progress:
         write(registry, version, target, format or "hf", **options, progress=progress)
     emit({"artifact": version.ref, "folder": str(target), "format": format or "hf"}, str(target), as_json=as_json)
 

@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from lmray.cli.chat_backends import Speaker, endpoint, in_process
-from lmray.cli.output import AsJson, clean_stdout, emit, say
+from lmray.cli.chat_backends import ChatBackend, connect_endpoint, open_local_backend
+from lmray.cli.output import AsJson, clean_stdout, emit, print_stderr
 from lmray.errors import ConfigError, LmrayError, did_you_mean
 
 if TYPE_CHECKING:
-    from lmray.serve.client import Said
+    from lmray.serve.client import ChatDelta
 
 HELP = """\
 /model [NAME]   switch to another model or adapter; without NAME, list them
@@ -25,14 +25,14 @@ HELP = """\
 /help           show this list
 /quit           exit (or Ctrl-D)"""
 COMMANDS = tuple(line.split()[0] for line in HELP.splitlines())
-Target = Annotated[
+TargetArgument = Annotated[
     str,
     typer.Argument(
         metavar="URL|MODEL[:ADAPTER]",
         help="An endpoint's URL, or a model and adapter to load locally. MODEL may be `artifact:NAME`.",
     ),
 ]
-Question = Annotated[
+MessageArgument = Annotated[
     str | None,
     typer.Argument(
         metavar="MESSAGE", help="A single prompt. Without it, chat interactively or pipe a prompt to stdin."
@@ -43,8 +43,8 @@ KeyFile = Annotated[Path | None, typer.Option(help="File with the endpoint's API
 
 
 def chat(
-    target: Target,
-    message: Question = None,
+    target: TargetArgument,
+    message: MessageArgument = None,
     model: ServedName = None,
     api_key_file: KeyFile = None,
     system: Annotated[str, typer.Option(help="System message.")] = "",
@@ -62,26 +62,26 @@ def chat(
     with clean_stdout(as_json):
         opened = _open_backend(target, model, api_key_file, sampling)
         with opened as backend:
-            conversation = Talk(backend, backend.name, system)
+            conversation = Conversation(backend, backend.default_model, system)
             if prompt is None:
-                conversation.hold()
+                conversation.run_interactive()
                 return
-            response = conversation.ask(prompt, _discard if as_json else _print)
+            response = conversation.send(prompt, _discard if as_json else _print)
     _print_result(conversation, response, as_json=as_json)
 
 
 def _open_backend(
     target: str, model: str | None, key_file: Path | None, sampling: dict[str, Any]
-) -> AbstractContextManager[Speaker]:
+) -> AbstractContextManager[ChatBackend]:
     if target.startswith(("http://", "https://")):
-        return nullcontext(endpoint(target, model, key_file, **sampling))
+        return nullcontext(connect_endpoint(target, model, key_file, **sampling))
     if model or key_file:
         raise ConfigError(f"chat {target}", "--model and --api-key-file apply only to endpoints", hint="pass a URL")
-    return in_process(target, **sampling)
+    return open_local_backend(target, **sampling)
 
 
 @dataclass
-class Ended:
+class ChatResponse:
     """A response, accumulated from its chunks."""
 
     text: str = ""
@@ -90,41 +90,41 @@ class Ended:
     stopped: bool = False
     """Whether Ctrl-C interrupted it."""
 
-    def take(self, chunk: Said) -> None:
+    def append(self, chunk: ChatDelta) -> None:
         self.text += chunk.text
         self.finish_reason = chunk.finish_reason or self.finish_reason
         self.usage = dict(chunk.usage) if chunk.usage else self.usage
 
 
 @dataclass
-class Talk:
+class Conversation:
     """A chat session and its message history."""
 
-    speaker: Speaker
+    backend: ChatBackend
     model: str
     system: str = ""
-    said: list[dict[str, str]] = field(default_factory=list)
+    history: list[dict[str, str]] = field(default_factory=list)
 
-    def ask(self, prompt: str, on_text: Callable[[str], None]) -> Ended:
+    def send(self, prompt: str, on_text: Callable[[str], None]) -> ChatResponse:
         """Streams the response into `on_text`, until Ctrl-C. An empty response adds nothing to the history."""
-        messages = [*self.said, {"role": "user", "content": prompt}]
-        system, response = [{"role": "system", "content": self.system}] if self.system else [], Ended()
+        messages = [*self.history, {"role": "user", "content": prompt}]
+        system, response = [{"role": "system", "content": self.system}] if self.system else [], ChatResponse()
         try:
-            with closing(self.speaker.answer(self.model, [*system, *messages])) as chunks:
+            with closing(self.backend.stream(self.model, [*system, *messages])) as chunks:
                 for chunk in chunks:
-                    response.take(chunk)
+                    response.append(chunk)
                     on_text(chunk.text)
         except KeyboardInterrupt:
             response.stopped = True
         if response.text:
-            self.said = [*messages, {"role": "assistant", "content": response.text}]
+            self.history = [*messages, {"role": "assistant", "content": response.text}]
         return response
 
-    def hold(self) -> None:
+    def run_interactive(self) -> None:
         """Runs the interactive loop until end of input. A failed request does not end it."""
         with suppress(ImportError):  # line editing and history, where available
             import readline  # noqa: F401
-        say("Type /help to see the commands. Ctrl-C interrupts a response, Ctrl-D ends the conversation.")
+        print_stderr("Type /help to see the commands. Ctrl-C interrupts a response, Ctrl-D ends the conversation.")
         for line in _read_lines():
             try:
                 if line == "/quit":
@@ -132,12 +132,12 @@ class Talk:
                 if line.startswith("/") and not line.startswith("//"):
                     self._run_command(*line.split(maxsplit=1))
                     continue
-                response = self.ask(line.removeprefix("/") if line.startswith("//") else line, _print)
+                response = self.send(line.removeprefix("/") if line.startswith("//") else line, _print)
                 print(flush=True)
                 if response.stopped:
-                    say("(stopped)")
+                    print_stderr("(stopped)")
             except LmrayError as error:
-                say(f"error: {error}")
+                print_stderr(f"error: {error}")
 
     def _run_command(self, command: str, text: str = "") -> None:
         match command:
@@ -146,17 +146,17 @@ class Talk:
             case "/system":
                 self.system = text
             case "/reset":
-                self.said = []
+                self.history = []
             case "/help":
-                say(HELP)
+                print_stderr(HELP)
             case _:
                 hint = did_you_mean(command, COMMANDS) or "start with // to send a message that begins with /"
                 raise ConfigError(command, "is not a command", allowed=", ".join(COMMANDS), hint=hint)
 
     def _switch_model(self, name: str) -> None:
-        names = self.speaker.names()
+        names = self.backend.list_models()
         if not name:
-            say("\n".join(f"{'*' if listed == self.model else ' '} {listed}" for listed in names))
+            print_stderr("\n".join(f"{'*' if listed == self.model else ' '} {listed}" for listed in names))
         elif name.partition("@")[0] not in names:  # versions and stages are served, but not listed
             hint = did_you_mean(name, names)
             raise ConfigError("/model", f"unknown model `{name}`", allowed=", ".join(names), hint=hint)
@@ -173,10 +173,10 @@ def _read_lines() -> Iterator[str]:
         try:
             line = input(prompt).strip()
         except EOFError:
-            say("")
+            print_stderr("")
             return
         except KeyboardInterrupt:
-            say("")
+            print_stderr("")
             continue
         if line:
             yield line
@@ -190,7 +190,7 @@ def _discard(text: str) -> None:
     pass
 
 
-def _print_result(conversation: Talk, response: Ended, *, as_json: bool) -> None:
+def _print_result(conversation: Conversation, response: ChatResponse, *, as_json: bool) -> None:
     """Prints the result of a single prompt. Exits with 130 if it was interrupted."""
     result = {
         "status": "stopped" if response.stopped else "succeeded",

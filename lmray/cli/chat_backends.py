@@ -10,40 +10,40 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from lmray.cli.output import say
+from lmray.cli.output import print_stderr
 from lmray.errors import ArtifactError, CapacityError, ConfigError
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
     from lmray.engines.base import Engine
-    from lmray.models.loading.source import FoundModel
-    from lmray.serve.client import Said
+    from lmray.models.loading.source import ResolvedModel
+    from lmray.serve.client import ChatDelta
 
 Messages = Sequence[Mapping[str, str]]
-Answering = Callable[[str, Messages], "Generator[Said, None, None]"]
+StreamChat = Callable[[str, Messages], "Generator[ChatDelta, None, None]"]
 KEY_VARIABLE = "LMRAY_API_KEY"
 MAX_LENGTH = 4096
 """Maximum length of a local conversation in tokens, if the model's context is that long."""
 
 
 @dataclass(frozen=True)
-class Speaker:
+class ChatBackend:
     """A source of chat responses that serves one or more model names."""
 
-    name: str
+    default_model: str
     """The initially selected model."""
-    names: Callable[[], list[str]]
+    list_models: Callable[[], list[str]]
     """Lists the available models."""
-    answer: Answering
+    stream: StreamChat
     """Streams a model's response to a conversation. Closing the generator cancels the request."""
 
 
-def endpoint(url: str, model: str | None, key_file: Path | None, **sampling: Any) -> Speaker:
+def connect_endpoint(url: str, model: str | None, key_file: Path | None, **sampling: Any) -> ChatBackend:
     """Backend for an OpenAI-compatible endpoint. `sampling`: `max_tokens`, `temperature`. Raises ConfigError for an
     unreadable API key, RemoteError if no model is given and the endpoint lists none."""
     from lmray.errors import RemoteError
-    from lmray.serve.client import chat_events, list_models
+    from lmray.serve.client import list_models, stream_chat_events
 
     key = _read_key(key_file)
 
@@ -53,8 +53,10 @@ def endpoint(url: str, model: str | None, key_file: Path | None, **sampling: Any
     first = model or next(iter(names()), None)
     if first is None:
         raise RemoteError(url, "serves no model")
-    say(f"{url}: {first}")
-    return Speaker(first, names, lambda name, messages: chat_events(url, name, messages, api_key=key, **sampling))
+    print_stderr(f"{url}: {first}")
+    return ChatBackend(
+        first, names, lambda name, messages: stream_chat_events(url, name, messages, api_key=key, **sampling)
+    )
 
 
 def _read_key(path: Path | None) -> str | None:
@@ -73,13 +75,13 @@ def _read_key(path: Path | None) -> str | None:
 
 
 @contextmanager
-def in_process(target: str, **sampling: Any) -> Iterator[Speaker]:
+def open_local_backend(target: str, **sampling: Any) -> Iterator[ChatBackend]:
     """Backend that runs `MODEL[:ADAPTER]` on the native engine, on a GPU if there is one."""
     import torch
 
     from lmray.engines.native import Native
-    from lmray.models.chat import Chat
-    from lmray.models.loading.load import load_model, load_tokenizer, stop_token_ids
+    from lmray.models.chat import ChatSettings
+    from lmray.models.loading.load import get_stop_token_ids, load_model, load_tokenizer
     from lmray.models.loading.source import find_model
     from lmray.models.precision import resolve_dtype
     from lmray.models.rope import RopeScaling
@@ -88,27 +90,27 @@ def in_process(target: str, **sampling: Any) -> Iterator[Speaker]:
     source, ref = _split_target(target)
     model = find_model(source)
     adapter, base = _checkout_adapter(ref, model) if ref else (None, {})
-    model = model.asked(Chat.of(base))
+    model = model.with_chat(ChatSettings.from_record(base))
     device = "cuda" if torch.cuda.is_available() else "cpu"
     try:
         check_cuda()
     except CapacityError as error:
-        say(f"running on the CPU: {error}")
+        print_stderr(f"running on the CPU: {error}")
     dtype, _ = resolve_dtype("auto", device)
-    loaded: Any = load_model(model.folder, dtype, device=device, rope_scaling=RopeScaling.of(base))
+    loaded: Any = load_model(model.folder, dtype, device=device, rope_scaling=RopeScaling.from_record(base))
     tokenizer = load_tokenizer(model.folder)
     window = getattr(loaded.config, "sliding_window", None) or MAX_LENGTH  # the engine has no sliding window
     max_length = min(MAX_LENGTH, loaded.config.max_position_embeddings, window)
     config = Native(max_batch_size=1, max_adapters=1, max_length=max_length)
-    stops = stop_token_ids(loaded, tokenizer)
+    stops = get_stop_token_ids(loaded, tokenizer)
     engine = config.start(loaded, stop_token_ids=stops, threads=len(os.sched_getaffinity(0)))
     with asyncio.Runner() as runner:
         try:
             if adapter is not None:
                 runner.run(engine.add_adapter(ref, adapter))
-            say(f"{target}: {model.folder}, {device}")
+            print_stderr(f"{target}: {model.folder}, {device}")
             local = _LocalBackend(engine, tokenizer, source, sampling)
-            yield Speaker(ref or source, lambda: [source, *([ref] if ref else [])], local.bind(runner))
+            yield ChatBackend(ref or source, lambda: [source, *([ref] if ref else [])], local.bind(runner))
         finally:
             runner.run(engine.close())
 
@@ -123,13 +125,13 @@ class _LocalBackend:
     """Name of the base model; any other name is an adapter."""
     sampling: Mapping[str, Any]
 
-    def bind(self, runner: asyncio.Runner) -> Answering:
+    def bind(self, runner: asyncio.Runner) -> StreamChat:
         """Wraps the async stream in a generator that `runner` drives. Ctrl-C cancels the current response."""
 
-        async def next_chunk(chunks: AsyncGenerator[Said, None]) -> Said | None:
+        async def next_chunk(chunks: AsyncGenerator[ChatDelta, None]) -> ChatDelta | None:
             return await anext(chunks, None)
 
-        def stream(name: str, messages: Messages) -> Generator[Said, None, None]:
+        def stream(name: str, messages: Messages) -> Generator[ChatDelta, None, None]:
             chunks = self._stream(name, messages)
             try:
                 while (chunk := runner.run(next_chunk(chunks))) is not None:
@@ -139,25 +141,25 @@ class _LocalBackend:
 
         return stream
 
-    async def _stream(self, name: str, messages: Messages) -> AsyncGenerator[Said, None]:
-        from lmray.serve.client import Said
-        from lmray.serve.protocol.completion import Answer
-        from lmray.serve.protocol.formats import Chat, engine_requests
-        from lmray.serve.protocol.openai import ChatRequest, read_request
+    async def _stream(self, name: str, messages: Messages) -> AsyncGenerator[ChatDelta, None]:
+        from lmray.serve.client import ChatDelta
+        from lmray.serve.protocol.completion import CompletionBuilder
+        from lmray.serve.protocol.formats import ChatFormat, make_engine_requests
+        from lmray.serve.protocol.openai import ChatRequest, parse_request
 
         body = {"model": name, "messages": [dict(message) for message in messages], **self.sampling}
-        chat = Chat(read_request(ChatRequest, body), self.tokenizer)
+        chat = ChatFormat(parse_request(ChatRequest, body), self.tokenizer)
         adapter = None if name == self.source else name
-        [(request, _)] = engine_requests(chat, adapter, self.engine.capabilities.max_length)
-        completion, num_tokens = Answer(self.tokenizer), 0
+        [(request, _)] = make_engine_requests(chat, adapter, self.engine.capabilities.max_length)
+        completion, num_tokens = CompletionBuilder(self.tokenizer), 0
         async with aclosing(self.engine.submit(request)) as events:
             async for event in events:
                 num_tokens += event.token_id is not None
                 delta = completion.push(event)
-                yield Said(delta.text, delta.finish_reason)
+                yield ChatDelta(delta.text, delta.finish_reason)
         num_prompt = len(request.prompt_ids)
         usage = {"prompt_tokens": num_prompt, "completion_tokens": num_tokens, "total_tokens": num_prompt + num_tokens}
-        yield Said(usage=usage)
+        yield ChatDelta(usage=usage)
 
 
 def _split_target(target: str) -> tuple[str, str]:
@@ -169,7 +171,7 @@ def _split_target(target: str) -> tuple[str, str]:
     return prefix + source, ref
 
 
-def _checkout_adapter(ref: str, base: FoundModel) -> tuple[Path, Mapping[str, Any]]:
+def _checkout_adapter(ref: str, base: ResolvedModel) -> tuple[Path, Mapping[str, Any]]:
     """The folder and base-model record of adapter `ref`. Raises ArtifactError if its base model is not `base`."""
     from lmray.artifacts.artifact import Artifacts
     from lmray.storage.store import open_store

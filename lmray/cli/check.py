@@ -9,21 +9,21 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, Union, get_args, get_
 
 import typer
 
-from lmray.cli.output import AsJson, Overrides, clean_stdout, emit, table, yaml_text
-from lmray.cli.run import Config
-from lmray.components import FAMILIES
+from lmray.cli.output import AsJson, Overrides, clean_stdout, emit, format_table, format_yaml
+from lmray.cli.run import ConfigArgument
+from lmray.components import COMPONENT_TYPES
 
 if TYPE_CHECKING:
-    from lmray.train.planning.data_facts import Piece
+    from lmray.train.planning.data_facts import PreviewSpan
 
 SHOW_HELP = f"""Show a job with all its defaults, or list the available components.
 
 `lmray show models` shows the default model. A component type lists its implementations and their fields:
-{", ".join(FAMILIES)}."""
+{", ".join(COMPONENT_TYPES)}."""
 
 
 def check(
-    config: Config,
+    config: ConfigArgument,
     overrides: Overrides = None,
     examples: Annotated[
         int, typer.Option("--examples", min=0, help="Number of training examples to show, with their loss mask.")
@@ -45,7 +45,7 @@ def check(
         _print_examples(report.examples)
 
 
-def _print_examples(examples: list[list[Piece]]) -> None:
+def _print_examples(examples: list[list[PreviewSpan]]) -> None:
     """Highlights the tokens that contribute to the loss: in color on a terminal, otherwise between « and »."""
     from rich.console import Console
     from rich.text import Text
@@ -75,35 +75,36 @@ def show(
         _show_models(as_json)
         return
     from lmray.config import dump
+    from lmray.config.tree import to_yaml_names
     from lmray.job import load
 
-    if what in FAMILIES:
-        classes = {name: FAMILIES[what].load(name) for name in FAMILIES[what].names()}
+    if what in COMPONENT_TYPES:
+        classes = {name: COMPONENT_TYPES[what].load(name) for name in COMPONENT_TYPES[what].names()}
         described = {name: _describe(cls, with_old_names=as_json) for name, cls in classes.items()}
         emit({"family": what, "members": described}, _format_components(described), as_json=as_json)
         return
     job = load(what, *(overrides or ()))
     tree = dump(job)
-    emit(tree, _format_graph(job) + yaml_text(tree), as_json=as_json)
+    emit(tree, _format_graph(job) + format_yaml(to_yaml_names(tree)), as_json=as_json)
 
 
 def _format_graph(job: Any) -> str:
     """A pipeline's step graph, as YAML comments; empty for other jobs."""
     if job.kind != "pipeline":
         return ""
-    from lmray.pipeline.graph import graph_lines
+    from lmray.pipeline.graph import format_graph
 
     head = f"steps in order; steps with the same number run concurrently, at most {job.max_concurrent_steps} at a time"
-    return "".join(f"# {line}\n" for line in (head, *graph_lines(job)))
+    return "".join(f"# {line}\n" for line in (head, *format_graph(job)))
 
 
 def _show_models(as_json: bool) -> None:
     """Prints the default model. The JSON also lists the short names of earlier releases, which stored runs use."""
     from lmray.cli.new import DEFAULT_MODEL
-    from lmray.models.builtin import CATALOGUE
+    from lmray.models.builtin import BUILTIN_MODELS
 
     fields = ("licence", "sha256", "origin", "source")
-    models = {name: {field: getattr(model, field) for field in fields} for name, model in CATALOGUE.items()}
+    models = {name: {field: getattr(model, field) for field in fields} for name, model in BUILTIN_MODELS.items()}
     text = f"{DEFAULT_MODEL} (Apache-2.0) is the default. `model.source` accepts any causal language model on the Hub."
     emit({"default": DEFAULT_MODEL, "models": models}, text, as_json=as_json)
 
@@ -147,14 +148,14 @@ def _allow_file(step: dict[str, Any]) -> None:
 
 def _describe(cls: Any, *, with_old_names: bool) -> dict[str, Any]:
     """Summary and fields of a component. `with_old_names` also lists renamed fields under their former key."""
-    from lmray.config.annotations import get_yaml_name
-    from lmray.config.field_docs import field_strings
+    from lmray.config.field_docs import read_field_docs
+    from lmray.config.tree import YAML_NAMES
 
-    fields, strings = {}, field_strings(cls)
+    fields, strings = {}, read_field_docs(cls)
     for name, field in cls.model_fields.items():
         default = None if field.is_required() else field.get_default(call_default_factory=True)
         entry = {"type": _format_type(field.annotation), "default": default, "help": strings.get(name, "")}
-        fields[get_yaml_name(name, field)] = entry
+        fields[YAML_NAMES.get(name, name)] = entry
         if with_old_names:
             fields[name] = entry
     return {"help": (cls.__doc__ or "").strip().split("\n")[0], "fields": fields}
@@ -183,6 +184,6 @@ def _format_components(components: dict[str, dict[str, Any]]) -> str:
             (f"  {key}", field["type"], field["default"], field["help"].replace("\n", " "))
             for key, field in component["fields"].items()
         ]
-        fields = "\n" + table(("  field", "type", "default", ""), rows) if rows else ""
+        fields = "\n" + format_table(("  field", "type", "default", ""), rows) if rows else ""
         blocks.append(f"{name}: {component['help']}{fields}")
     return "\n\n".join(blocks)

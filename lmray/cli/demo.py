@@ -10,24 +10,24 @@ import time
 from pathlib import Path
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.cli.output import say, table
+from lmray.cli.output import format_table, print_stderr
 from lmray.config.shipped import shipped_jobs
 from lmray.context import Result
 from lmray.data.mappings.bfcl import SYSTEM
 from lmray.errors import ConfigError
-from lmray.evaluate.completions import read_answers
+from lmray.evaluate.completions import read_completions
 from lmray.job import EvaluateJob, TrainJob, load
 from lmray.launcher.run import run
-from lmray.metrics.display import shown
+from lmray.metrics.display import display_progress
 from lmray.models.exporting.export import export
-from lmray.on_ray.cluster import connected
+from lmray.on_ray.cluster import connect_ray
 from lmray.on_ray.serve.endpoint import serve
-from lmray.serve.client import chat_stream
+from lmray.serve.client import stream_chat
 from lmray.storage.store import open_store, run_folder
 from lmray.units import human_seconds
 
 COLUMNS = (("json_match", "JSON match"), ("json_name_match", "name match"), ("loss", "held-out loss"))
-FRESH = (
+UNSEEN_EXAMPLE = (
     '{"name": "book_table", "description": "Books a table in a restaurant.", "parameters": {"restaurant": "string: '
     'Name of the restaurant.", "people": "integer: Number of guests.", "time": "string: Time as HH:MM."}}',
     "Please get us a table for 4 at Sakura (桜) at 19:30.",
@@ -43,15 +43,15 @@ def main() -> None:
     trained = _run_job(jobs["train"])
     _print_heading(2, "compare: the base model with three-shot prompting")
     three_shot = _run_job(jobs["evaluate"])
-    say(scores(trained, three_shot))
-    say(three_answers(Path(trained.run)))
+    print_stderr(format_scores(trained, three_shot))
+    print_stderr(format_sample_completions(Path(trained.run)))
     _print_heading(3, "register: promote the adapter and export the merged model")
     merged = _promote_and_export(trained)
     _print_heading(4, "serve and query: base model and adapter behind one OpenAI-compatible endpoint")
-    with connected(), serve(jobs["serve"]) as service:
+    with connect_ray(), serve(jobs["serve"]) as service:
         for model in (jobs["serve"].model.source, jobs["train"].output.artifact):
-            say(f"  {model}: {_query(service.url, model)}")
-    say(_format_summary(trained, merged, time.monotonic() - started))
+            print_stderr(f"  {model}: {_query(service.url, model)}")
+    print_stderr(_format_summary(trained, merged, time.monotonic() - started))
 
 
 def _run_job(job: TrainJob | EvaluateJob) -> Result:
@@ -61,17 +61,17 @@ def _run_job(job: TrainJob | EvaluateJob) -> Result:
     except ConfigError:
         if not run_folder(job).is_dir():
             raise
-        result = run(job, anew=True)
+        result = run(job, restart=True)
     if result.status == "stopped":
         raise KeyboardInterrupt
     return result
 
 
 def _print_heading(number: int, text: str) -> None:
-    say(f"\n[{number}/4] {text}")
+    print_stderr(f"\n[{number}/4] {text}")
 
 
-def scores(trained: Result, three_shot: Result) -> str:
+def format_scores(trained: Result, three_shot: Result) -> str:
     """Table of the scores of the zero-shot base, three-shot base and fine-tuned models."""
     base = {name: trained.metrics[f"base.{name}"] for name, _ in COLUMNS}
     shots = {name: three_shot.metrics.get(f"eval.{name}") for name, _ in COLUMNS}
@@ -79,7 +79,7 @@ def scores(trained: Result, three_shot: Result) -> str:
     rows = [("base, zero-shot", base), ("base, three-shot", shots), ("tuned, zero-shot", tuned)]
     cells = [[label, *(_format_cell(name, metrics[name]) for name, _ in COLUMNS)] for label, metrics in rows]
     gain = 100 * (tuned["json_match"] - max(base["json_match"], shots["json_match"] or 0.0))
-    compared = table(["", *(title for _, title in COLUMNS)], cells)
+    compared = format_table(["", *(title for _, title in COLUMNS)], cells)
     return f"\n{compared}\n{gain:+.1f} points of JSON match over the better baseline\n"
 
 
@@ -89,9 +89,9 @@ def _format_cell(name: str, value: float | None) -> str:
     return f"{value:.3f}" if name == "loss" else f"{value:.1%}"
 
 
-def three_answers(folder: Path) -> str:
+def format_sample_completions(folder: Path) -> str:
     """Completions before and after training for three held-out prompts, preferring those the tuned model gets right."""
-    completions = read_answers(folder)
+    completions = read_completions(folder)
     before, after = completions["base"], completions["tuned"]
     order = sorted(range(len(after)), key=lambda index: (-after[index].scores["json_match"], index))[:3]
     blocks = []
@@ -110,18 +110,21 @@ def _promote_and_export(trained: Result) -> Path:
     artifacts = Artifacts(open_store())
     assert trained.artifact is not None
     artifact = artifacts.promote(trained.artifact, "production")
-    say(f"  {artifact.ref} is now {artifact.name}@production")
+    print_stderr(f"  {artifact.ref} is now {artifact.name}@production")
     merged = Path(trained.run) / "merged"
     if not merged.is_dir():
-        with shown() as progress:
+        with display_progress() as progress:
             export(artifacts, artifact, merged, progress=progress)
-    say(f"  merged for plain transformers: {merged}")
+    print_stderr(f"  merged for plain transformers: {merged}")
     return merged
 
 
 def _query(url: str, model: str) -> str:
-    messages = [{"role": "system", "content": SYSTEM + FRESH[0]}, {"role": "user", "content": FRESH[1]}]
-    return _shorten("".join(chat_stream(url, model, messages, max_tokens=96)))
+    messages = [
+        {"role": "system", "content": SYSTEM + UNSEEN_EXAMPLE[0]},
+        {"role": "user", "content": UNSEEN_EXAMPLE[1]},
+    ]
+    return _shorten("".join(stream_chat(url, model, messages, max_tokens=96)))
 
 
 def _format_summary(trained: Result, merged: Path, seconds: float) -> str:

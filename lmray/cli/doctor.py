@@ -14,7 +14,7 @@ import typer
 from lmray.cli.output import AsJson, clean_stdout, emit
 from lmray.errors import LmrayError
 
-Check = tuple[str, bool, str]
+CheckOutcome = tuple[str, bool, str]
 """Name of the check, whether it passed, and details."""
 PACKAGES = ("torch", "ray", "transformers", "peft", "optuna")
 
@@ -22,7 +22,7 @@ PACKAGES = ("torch", "ray", "transformers", "peft", "optuna")
 def doctor(as_json: AsJson = False) -> None:
     """Check the installation, hardware, cluster and store. Exits with 1 if a check fails."""
     with clean_stdout(as_json):
-        checks = list(examine())
+        checks = list(run_checks())
     rows = [{"name": name, "ok": ok, "found": details} for name, ok, details in checks]
     width = max(len(name) for name, _, _ in checks)
     text = "\n".join(f"{'ok ' if ok else 'BAD'}  {name:<{width}}  {details}" for name, ok, details in checks)
@@ -30,7 +30,7 @@ def doctor(as_json: AsJson = False) -> None:
     raise typer.Exit(0 if all(ok for _, ok, _ in checks) else 1)
 
 
-def examine() -> Iterator[Check]:
+def run_checks() -> Iterator[CheckOutcome]:
     """Runs all checks, in display order."""
     from lmray.config.places import cache_root, store_place, store_root
 
@@ -93,18 +93,18 @@ def _probe_cluster() -> str:
     address = os.environ.get("RAY_ADDRESS")
     if address in (None, "", "local"):
         return "RAY_ADDRESS names no cluster: runs stay on this machine"
-    from lmray.on_ray.cluster import connected
+    from lmray.on_ray.cluster import connect_ray
 
-    with connected() as resources:
+    with connect_ray() as resources:
         return f"{address}: {len(resources.nodes)} node(s), {resources.cpus:g} CPUs, {resources.gpus:g} GPUs"
 
 
 def _probe_bucket() -> str:
     from lmray.storage.store import open_store
 
-    store = open_store(patience=None)
+    store = open_store(retry=None)
     store.check_writable()
-    return store.place
+    return store.location
 
 
 def _check_writable(folder: Path) -> tuple[bool, str]:

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from lmray.cli.output import AsJson, clean_stdout, emit, say, yaml_text
+from lmray.cli.output import AsJson, clean_stdout, emit, format_yaml, print_stderr
 
 if TYPE_CHECKING:
-    from lmray.runs.storage import Home
+    from lmray.runs.storage import RunStorage
 
 Targets = Annotated[
     list[str] | None,
@@ -23,7 +23,7 @@ Data = Annotated[list[str] | None, typer.Option(help="Evaluation data: a file, g
 Tasks = Annotated[
     str, typer.Option(help="Comma-separated tasks, with settings after a colon: `bleu:tokenize=char,loss`.")
 ]
-Mapping = Annotated[
+MappingOption = Annotated[
     str | None, typer.Option(help="Data format: a mapping's name, or columns like `prompt=question,completion=answer`.")
 ]
 MaxExamples = Annotated[
@@ -36,7 +36,7 @@ def evaluate(
     tasks: Tasks = "",
     data: Data = None,
     model: Annotated[str | None, typer.Option(help="Base model. Default: that of the first artifact.")] = None,
-    mapping: Mapping = None,
+    mapping: MappingOption = None,
     split: Annotated[
         float | None, typer.Option(help="Fraction of the data to evaluate on. Default: all of it.")
     ] = None,
@@ -65,22 +65,22 @@ def evaluate(
     elif votes is not None:
         _add_votes(votes, targets or [], as_json=as_json)
     else:
-        from lmray.cli.run import in_own_process
+        from lmray.cli.run import run_supervised
 
         arguments = (targets or (), tasks, data or (), model, mapping, split, by)
         arguments += (max_examples, max_new_tokens, name, by_prompt)
-        in_own_process(lambda _: _run_evaluation(arguments, as_json=as_json), {"kind": "evaluate"}, as_json=as_json)
+        run_supervised(lambda _: _run_evaluation(arguments, as_json=as_json), {"kind": "evaluate"}, as_json=as_json)
 
 
 def _run_evaluation(arguments: tuple[Any, ...], *, as_json: bool) -> None:
-    from lmray.cli.run import ended, report
-    from lmray.evaluate.command import Words, make_job
+    from lmray.cli.run import print_result_and_exit, run_to_completion
+    from lmray.evaluate.command import EvaluateCommand, make_job
 
     with clean_stdout(as_json):
-        result = ended(make_job(Words(*arguments)))
+        result = run_to_completion(make_job(EvaluateCommand(*arguments)))
     if result.status == "succeeded":
-        say(f"comparison: {result.run}/comparison.html")
-    report(result, as_json=as_json)
+        print_stderr(f"comparison: {result.run}/comparison.html")
+    print_result_and_exit(result, as_json=as_json)
 
 
 def _write_review(run: str, out: Path | None, *, seed: int, max_examples: int | None, as_json: bool) -> None:
@@ -89,8 +89,8 @@ def _write_review(run: str, out: Path | None, *, seed: int, max_examples: int | 
     storage = _find_run(run)
     sheet = out or storage.folder / "sheet.html"
     count = write_sheet(storage.folder, sheet, seed=seed, max_examples=max_examples)
-    storage.send()
-    say(f"{count} prompts; next: lmray evaluate --votes FILE {run}")
+    storage.push()
+    print_stderr(f"{count} prompts; next: lmray evaluate --votes FILE {run}")
     emit({"sheet": str(sheet), "questions": count, "run": str(storage.folder)}, str(sheet), as_json=as_json)
 
 
@@ -104,20 +104,20 @@ def _add_votes(votes: Path, runs: list[str], *, as_json: bool) -> None:
         raise ConfigError("--votes", f"{len(runs)} runs given", allowed="one: lmray evaluate --votes FILE RUN")
     storage = _find_run(runs[0])
     review = asdict(count_votes(storage.folder, votes))
-    storage.send()
-    emit({"run": runs[0], "human_review": review}, yaml_text(review), as_json=as_json)
+    storage.push()
+    emit({"run": runs[0], "human_review": review}, format_yaml(review), as_json=as_json)
 
 
-def _find_run(run: str) -> Home:
+def _find_run(run: str) -> RunStorage:
     """Storage of a run, given as a folder or by name."""
     from lmray.errors import ArtifactError, did_you_mean
-    from lmray.runs.storage import FolderHome, named_run
+    from lmray.runs.storage import FolderRunStorage, pull_named_run
     from lmray.storage.store import open_store
 
     folder = Path(run).expanduser()
-    if (storage := FolderHome(folder) if folder.is_dir() else named_run(run)) is not None:
+    if (storage := FolderRunStorage(folder) if folder.is_dir() else pull_named_run(run)) is not None:
         return storage
     store = open_store()
     names = store.folders("runs")
-    problem = f"neither a folder nor a run in {store.place}/runs"
+    problem = f"neither a folder nor a run in {store.location}/runs"
     raise ArtifactError(f"run `{run}`", problem, allowed=", ".join(names) or None, hint=did_you_mean(run, names))

@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from lmray.cli.output import clean_stdout, say
+from lmray.cli.output import clean_stdout, print_stderr
 
 if TYPE_CHECKING:
-    from lmray.config.writer import Draft
+    from lmray.config.writer import Scaffold
 
 DEFAULT_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 app = typer.Typer(no_args_is_help=True, help="Generate a job file for your own data or artifacts.")
-Named = Annotated[
+NameOption = Annotated[
     str | None, typer.Option("--name", help="Name of the run and its artifact. Default: derived from the data.")
 ]
 
@@ -25,16 +25,16 @@ Named = Annotated[
 def train(
     data: Annotated[list[str], typer.Argument(metavar="DATA...", help="Files, folders, URLs or hf:OWNER/NAME.")],
     model: Annotated[str, typer.Option(help="Base model: a Hugging Face Hub id, or a folder.")] = DEFAULT_MODEL,
-    name: Named = None,
+    name: NameOption = None,
 ) -> None:
     """Generate a training job for your data.
 
     Example: lmray new train faq.csv > job.yaml
     """
     with clean_stdout(True):
-        from lmray.train.scaffold import draft_train, name_of
+        from lmray.train.scaffold import derive_name, scaffold_train_job
 
-        scaffold = draft_train(data, model=model, name=name or name_of(data[0]))
+        scaffold = scaffold_train_job(data, model=model, name=name or derive_name(data[0]))
     _print_scaffold(scaffold, "job.yaml")
 
 
@@ -53,22 +53,22 @@ def serve(
     Example: lmray new serve faq > serve.yaml
     """
     with clean_stdout(True):
-        from lmray.serve.scaffold import draft_serve
+        from lmray.serve.scaffold import scaffold_serve_job
 
-        scaffold = draft_serve(artifacts or (), name=name)
+        scaffold = scaffold_serve_job(artifacts or (), name=name)
     _print_scaffold(scaffold, "serve.yaml")
 
 
-def _print_scaffold(scaffold: Draft, default_file: str) -> None:
-    for line in scaffold.found:
-        say(line)
-    file = written_to()
+def _print_scaffold(scaffold: Scaffold, default_file: str) -> None:
+    for line in scaffold.findings:
+        print_stderr(line)
+    file = find_stdout_file()
     first = "" if file else f"write this to a file with `> {default_file}`, then "
-    say(f"next       {first}lmray check {file or default_file}, then lmray run {file or default_file}")
+    print_stderr(f"next       {first}lmray check {file or default_file}, then lmray run {file or default_file}")
     print(scaffold.text, end="", flush=True)
 
 
-def written_to() -> str | None:
+def find_stdout_file() -> str | None:
     """Shell-quoted path of the file that stdout is redirected to. None for a terminal or pipe, or without `/proc`."""
     path = Path("/proc/self/fd/1").resolve()
     return shlex.quote(os.path.relpath(path)) if path.is_file() else None

@@ -32,7 +32,7 @@ Overrides = Annotated[
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
 
 
-def tune_streams() -> None:
+def configure_streams() -> None:
     """Switches the standard streams to UTF-8 regardless of the locale, and hides libraries' FutureWarnings."""
     if not _is_debugging():
         warnings.simplefilter("ignore", FutureWarning)
@@ -41,19 +41,19 @@ def tune_streams() -> None:
             stream.reconfigure(encoding="utf-8", errors="replace")
 
 
-def say(text: str) -> None:
+def print_stderr(text: str) -> None:
     """Prints a message to stderr."""
     print(text, file=sys.stderr, flush=True)
 
 
-def ask(question: str, *, yes: bool) -> None:
+def confirm_removal(question: str, *, yes: bool) -> None:
     """Asks for confirmation unless `yes`, and exits if it is declined. Raises ConfigError without a terminal."""
     if yes:
         return
     if not sys.stdin.isatty():
         raise ConfigError("--yes", "is required without a terminal to confirm on", hint="add `--yes` to remove it")
     if not typer.confirm(question, err=True):
-        say("nothing was removed")
+        print_stderr("nothing was removed")
         raise typer.Exit(1)
 
 
@@ -72,7 +72,7 @@ def clean_stdout(enabled: bool) -> Iterator[None]:
         yield
 
 
-def table(head: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
+def format_table(head: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
     """Aligned columns, never truncated, so that programs can parse them too."""
     from rich.cells import cell_len
 
@@ -82,7 +82,7 @@ def table(head: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
     return "\n".join("  ".join(line).rstrip() for line in padded)
 
 
-def yaml_text(value: Any) -> str:
+def format_yaml(value: Any) -> str:
     """`value`, made of JSON types, as YAML in the style of a job file."""
     import yaml
 
@@ -90,7 +90,7 @@ def yaml_text(value: Any) -> str:
 
 
 @contextmanager
-def leaving_with_exit_code(argv: Sequence[str] | None) -> Iterator[None]:
+def exit_on_error(argv: Sequence[str] | None) -> Iterator[None]:
     """Prints an error from the block as `error: ...`, without a traceback, and exits with its exit code."""
     try:
         yield
@@ -107,7 +107,7 @@ def leaving_with_exit_code(argv: Sequence[str] | None) -> Iterator[None]:
 def _exit_with_error(message: str, exit_code: int, argv: Sequence[str] | None) -> None:
     if _is_debugging():
         traceback.print_exc()
-    say(f"error: {message}")
+    print_stderr(f"error: {message}")
     if "--json" in (sys.argv[1:] if argv is None else argv):
         emit({"status": "failed", "run": "", "error": message}, "", as_json=True)
     raise SystemExit(exit_code)

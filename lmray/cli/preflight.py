@@ -10,19 +10,19 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from lmray.job import EvaluateJob, FederateJob, GenerateJob, PipelineJob, Resources, ServeJob, SweepJob, TrainJob
     from lmray.resources.hardware import Machine
-    from lmray.train.planning.data_facts import Piece
+    from lmray.train.planning.data_facts import PreviewSpan
 
 BENCHMARK_TOKENS = 1024
 """Assumed prompt length when the job has no data, because benchmarks bring their own."""
 
 
 @dataclass
-class Found:
+class CheckReport:
     """Result of a successful check: the `--json` value, the text lines and examples to display."""
 
     value: dict[str, Any]
     lines: list[str]
-    examples: list[list[Piece]] = field(default_factory=list)
+    examples: list[list[PreviewSpan]] = field(default_factory=list)
 
 
 def wants_cluster(requested: bool) -> bool:
@@ -30,69 +30,71 @@ def wants_cluster(requested: bool) -> bool:
     return requested or os.environ.get("RAY_ADDRESS", "") not in ("", "local")
 
 
-def look(
+def find_machines(
     *, on_gpu: bool, cluster: bool, speed_in: str | None = None, resources: Resources | None = None
 ) -> tuple[Machine, ...]:
     """This machine or the cluster's nodes, with their measured speed if a dtype is given."""
     if cluster:
-        from lmray.on_ray.cluster import connected
-        from lmray.on_ray.resources import cluster_machines, survey_machines
+        from lmray.on_ray.cluster import connect_ray
+        from lmray.on_ray.resources import probe_machines, survey_machines
 
-        with connected():
+        with connect_ray():
             if resources is not None:
                 return survey_machines(resources, speed_in=speed_in)
-            return cluster_machines(on_gpu=on_gpu, speed_in=speed_in)
-    from lmray.models.precision import measured
+            return probe_machines(on_gpu=on_gpu, speed_in=speed_in)
+    from lmray.models.precision import with_measured_flops
     from lmray.resources.cuda import check_cuda
-    from lmray.resources.hardware import this_machine
+    from lmray.resources.hardware import get_local_machine
 
     if on_gpu:
         check_cuda()
     if resources is not None and resources.selects_nodes:
-        from lmray.cli.output import say
+        from lmray.cli.output import print_stderr
 
-        say("note: planned for this machine; `--cluster` plans for the nodes that `resources` selects")
-    return (measured(this_machine(), speed_in, on_gpu=on_gpu) if speed_in else this_machine(),)
+        print_stderr("note: planned for this machine; `--cluster` plans for the nodes that `resources` selects")
+    return (with_measured_flops(get_local_machine(), speed_in, on_gpu=on_gpu) if speed_in else get_local_machine(),)
 
 
-def check_train(job: TrainJob, *, cluster: bool, examples: int, trial: bool = False) -> Found:
+def check_train(job: TrainJob, *, cluster: bool, examples: int, trial: bool = False) -> CheckReport:
     """The plan, the preflight report and examples with their loss mask. A sweep's `trial` has no run folder yet."""
     from lmray.errors import LmrayError
-    from lmray.resources.capacity import workers_on
+    from lmray.resources.capacity import find_eligible_nodes
     from lmray.resources.cuda import check_cuda
-    from lmray.resources.hardware import this_machine
-    from lmray.runs.storage import brought
-    from lmray.storage.store import check_place
+    from lmray.resources.hardware import get_local_machine
+    from lmray.runs.storage import pull_run_folder
+    from lmray.storage.store import check_run_writable
     from lmray.train.planning.data_facts import preview
-    from lmray.train.planning.identity import begun
+    from lmray.train.planning.identity import load_stored_plan
     from lmray.train.planning.plan import make_plan
-    from lmray.train.planning.preflight import check_parts, check_resources, preflight
+    from lmray.train.planning.preflight import check_resources, check_sections, preflight
     from lmray.train.planning.prepare import prepare_training
 
     if job.resources.gpus_per_worker and not cluster:
         check_cuda()
-    local = None if cluster else (this_machine(),)
+    local = None if cluster else (get_local_machine(),)
     on_gpu = job.resources.gpus_per_worker > 0
     try:
         if local is not None:
             check_resources(job.resources, local)
         prepared = prepare_training(job)
-        for reward in job.method.asking.rewards if job.method.asking else ():
-            reward.try_out(prepared.examples.train[0])
-        stored = None if trial else begun(job, prepared, brought(job))
+        for reward in job.method.rollout_config.rewards if job.method.rollout_config else ():
+            reward.dry_run(prepared.examples.train[0])
+        stored = None if trial else load_stored_plan(job, prepared, pull_run_folder(job))
         dtype = stored["dtype"] if stored else job.model.dtype
-        machines = look(on_gpu=on_gpu, cluster=cluster, speed_in=dtype, resources=job.resources)
-        plan = make_plan(job, prepared, machines=machines, before=stored)
+        machines = find_machines(on_gpu=on_gpu, cluster=cluster, speed_in=dtype, resources=job.resources)
+        plan = make_plan(job, prepared, machines=machines, previous=stored)
     except LmrayError:
-        check_parts(job, local)
+        check_sections(job, local)
         raise
     if not trial:
-        check_place(job)
-    report = preflight(job, plan, machines, flops_per_s=_get_min_flops(plan.dtype, workers_on(machines, job.resources)))
+        check_run_writable(job)
+    report = preflight(
+        job, plan, machines, flops_per_s=_get_min_flops(plan.dtype, find_eligible_nodes(machines, job.resources))
+    )
     previews = preview(prepared, examples)
     value = report.to_json()
     value["examples"] = [[asdict(span) for span in spans] for spans in previews]
-    return Found(value, plan.lines() + report.lines(), previews)
+    return CheckReport(value, plan.lines() + report.lines(), previews)
 
 
 def _get_min_flops(dtype: str, machines: Sequence[Machine]) -> float:
@@ -100,39 +102,41 @@ def _get_min_flops(dtype: str, machines: Sequence[Machine]) -> float:
     return min(machine.flops_per_s[dtype] for machine in machines if dtype in machine.flops_per_s)
 
 
-def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> Found:
+def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> CheckReport:
     """The number of trials, their estimated cost, and the plan of the largest one."""
     from lmray.config.search import BUILT_IN
     from lmray.job.space import with_values
-    from lmray.runs.storage import brought
-    from lmray.storage.store import check_place
-    from lmray.sweep.estimate import largest_trial, steps_of_all
-    from lmray.sweep.formatting import shown
+    from lmray.runs.storage import pull_run_folder
+    from lmray.storage.store import check_run_writable
+    from lmray.sweep.estimate import estimate_total_steps, find_largest_trial
+    from lmray.sweep.formatting import format_value
     from lmray.sweep.jobs import check_sweep as check_folder
-    from lmray.sweep.jobs import job_of
+    from lmray.sweep.jobs import get_train_job
     from lmray.units import human_bytes, human_seconds
 
-    check_folder(job, brought(job))
+    check_folder(job, pull_run_folder(job))
     if job.search.name not in BUILT_IN:
         from lmray.on_ray.tune.searchers import check_searcher
 
         check_searcher(job)
-    check_place(job)
-    values = largest_trial(job)
-    largest = check_train(with_values(job_of(job), values), cluster=cluster, examples=examples, trial=True)
+    check_run_writable(job)
+    values = find_largest_trial(job)
+    largest = check_train(with_values(get_train_job(job), values), cluster=cluster, examples=examples, trial=True)
     trials, concurrent = job.num_trials, min(job.max_concurrent_trials, job.num_trials)
     preflight, steps = largest.value["preflight"], largest.value["steps"]
     on_gpu = job.job.resources.gpus_per_worker > 0  # trials on CPUs share the cores of a machine
     sharing = 1.0 if on_gpu else max(1.0, concurrent / len(preflight["machines"]))
     longest = -(-trials // concurrent) * sharing * preflight["total_seconds"][1]
-    expected = longest * steps_of_all(trials, steps, job.scheduler if job.stops_early else None) / (trials * steps)
+    expected = (
+        longest * estimate_total_steps(trials, steps, job.scheduler if job.stops_early else None) / (trials * steps)
+    )
     hours = expected * concurrent * job.job.resources.workers.max / 3600
     early = f", {human_seconds(longest)} without early stopping" if job.stops_early else ""
     lines = [
         f"sweep      {trials} trials, {concurrent} at a time, over {', '.join(job.space)}",
         f"           {_describe_objectives(job)}; search {job.search.name}, early stopping {_describe_stopping(job)}",
         f"           about {human_seconds(expected)}{early}: {hours:.2g} worker-hours",
-        f"largest    {', '.join(f'{key}={shown(value)}' for key, value in values.items())}; its plan follows",
+        f"largest    {', '.join(f'{key}={format_value(value)}' for key, value in values.items())}; its plan follows",
     ]
     if job.time_budget_s is not None:
         lines.insert(3, f"           at most {human_seconds(job.time_budget_s)} by `time_budget_s`")
@@ -143,38 +147,38 @@ def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> Found:
         lines.append(f"warning    {largest.value['warnings'][-1]}")
     head = {"trials": trials, "max_concurrent_trials": concurrent, "space": list(job.space), "seconds": longest}
     head |= {"expected_seconds": expected, "worker_hours": hours, "largest": values}
-    return Found({"sweep": head, **largest.value}, lines + largest.lines, largest.examples)
+    return CheckReport({"sweep": head, **largest.value}, lines + largest.lines, largest.examples)
 
 
-def check_federate(job: FederateJob, *, cluster: bool, examples: int) -> Found:
+def check_federate(job: FederateJob, *, cluster: bool, examples: int) -> CheckReport:
     """Each site's work per round, and the resource that limits it."""
     from lmray.federate.jobs import check_federation
-    from lmray.federate.plan import plan_lines, plan_sites
-    from lmray.federate.prepare import check_rule, prepare_federation
-    from lmray.runs.storage import brought
-    from lmray.storage.store import check_place
+    from lmray.federate.plan import format_plans, plan_sites
+    from lmray.federate.prepare import check_aggregator, prepare_federation
+    from lmray.runs.storage import pull_run_folder
+    from lmray.storage.store import check_run_writable
     from lmray.units import human_bytes, human_seconds
 
-    check_federation(job, brought(job))
-    check_place(job)
+    check_federation(job, pull_run_folder(job))
+    check_run_writable(job)
     on_gpu, names = any(site.gpus for site in job.sites), ", ".join(site.name for site in job.sites)
     head = f"federate   {len(job.sites)} sites, {job.rounds} rounds of {job.local_steps} steps, {job.aggregator.name}"
     if job.superlink is not None:
-        check_rule(job)
+        check_aggregator(job)
         lines = [head, f"sites      {names}: planned once they connect to {job.superlink.address}"]
-        return Found({"sites": [site.name for site in job.sites], "rounds": job.rounds}, lines)
-    setup = prepare_federation(job, look(on_gpu=on_gpu, cluster=cluster, speed_in=job.job.model.dtype))
-    plans = plan_sites(job, setup.means)
+        return CheckReport({"sites": [site.name for site in job.sites], "rounds": job.rounds}, lines)
+    setup = prepare_federation(job, find_machines(on_gpu=on_gpu, cluster=cluster, speed_in=job.job.model.dtype))
+    plans = plan_sites(job, setup.capacities)
     slowest, sent = max(plan.seconds for plan in plans.values()), sum(plan.num_bytes for plan in plans.values())
     per_round, total = human_seconds(slowest), human_seconds(job.rounds * slowest)
     lines = [
         head,
         f"           with one machine per site: about {per_round} per round, {total} in total;",
         f"           {human_bytes(sent)} transferred per round",
-        *plan_lines(plans, setup.means),
+        *format_plans(plans, setup.capacities),
     ]
     value = {"sites": [asdict(plan) for plan in plans.values()], "rounds": job.rounds, "round_seconds": slowest}
-    return Found(value | {"aggregator": job.aggregator.name}, lines)
+    return CheckReport(value | {"aggregator": job.aggregator.name}, lines)
 
 
 def _describe_objectives(job: SweepJob) -> str:
@@ -188,16 +192,16 @@ def _describe_stopping(job: SweepJob) -> str:
     return "none: it needs eval.loss as the only objective"
 
 
-def check_evaluate(job: EvaluateJob, *, cluster: bool, examples: int) -> Found:
+def check_evaluate(job: EvaluateJob, *, cluster: bool, examples: int) -> CheckReport:
     """The targets, the held-out data and the memory for generation."""
     from lmray.data.examples import read_examples
     from lmray.evaluate.program import prepare_evaluation
-    from lmray.storage.store import check_place
+    from lmray.storage.store import check_run_writable
 
     prepared = prepare_evaluation(job)
     dataset = read_examples(job.data) if job.data else None  # from the cache
-    left_out, empty = dataset and dataset.left_out, dataset and dataset.findings["empty_rows"]
-    check_place(job)
+    left_out, empty = dataset and dataset.skipped_rows, dataset and dataset.findings["empty_rows"]
+    check_run_writable(job)
     args = job.evaluate
     held_out = len(prepared.held_out.examples)
     num_generated = min(held_out, args.max_examples or held_out)
@@ -220,10 +224,10 @@ def check_evaluate(job: EvaluateJob, *, cluster: bool, examples: int) -> Found:
         "answered": num_generated,
         "model": {"source": job.model.source, "digest": prepared.model.digest},
     }
-    return Found(value | memory, head + lines)
+    return CheckReport(value | memory, head + lines)
 
 
-def check_serve(job: ServeJob, *, cluster: bool, examples: int) -> Found:
+def check_serve(job: ServeJob, *, cluster: bool, examples: int) -> CheckReport:
     """Adapters, API keys, port, and the memory for weights and KV cache."""
     from lmray.models.loading.source import find_model
     from lmray.serve.prepare import prepare_endpoint
@@ -250,44 +254,44 @@ def check_serve(job: ServeJob, *, cluster: bool, examples: int) -> Found:
         head.append(f"evaluates  {', '.join(schedules)}")
     value: dict[str, Any] = {"evaluations": [entry.job.name for entry in job.evaluations]}
     value |= {"model": plan.model_name, "digest": plan.digest, "adapters": plan.adapters, "keys": len(plan.keys)}
-    return Found(value | memory, head + lines)
+    return CheckReport(value | memory, head + lines)
 
 
-def check_generate(job: GenerateJob, *, cluster: bool, examples: int) -> Found:
+def check_generate(job: GenerateJob, *, cluster: bool, examples: int) -> CheckReport:
     """The plan, and a worker's memory for weights and KV cache."""
-    from lmray.generate.plan import answers_folder, check_begin, continued, make_plan, prepare_answers
+    from lmray.generate.plan import adopt_stored_identity, check_can_start, make_plan, output_folder, prepare_generation
 
-    prepared = prepare_answers(job)
-    plan = continued(job, make_plan(job, prepared))
-    check_begin(job, plan)
+    prepared = prepare_generation(job)
+    plan = adopt_stored_identity(job, make_plan(job, prepared))
+    check_can_start(job, plan)
     shape = {"rows": job.engine.max_batch_size, "tokens": job.engine.max_length}
     memory, lines = _estimate_generation(job, prepared.model.folder, cluster=cluster, **shape)
-    head = [*plan.lines(), f"output     {answers_folder(job)} ({job.output.format})"]
-    return Found(plan.to_json() | {"answers": str(answers_folder(job))} | memory, head + lines)
+    head = [*plan.lines(), f"output     {output_folder(job)} ({job.output.format})"]
+    return CheckReport(plan.to_json() | {"answers": str(output_folder(job))} | memory, head + lines)
 
 
-def check_pipeline(job: PipelineJob, *, cluster: bool, examples: int) -> Found:
+def check_pipeline(job: PipelineJob, *, cluster: bool, examples: int) -> CheckReport:
     """The steps in order, with the check of each job that references no other step."""
     from lmray.config import dump
-    from lmray.job.graph import references
+    from lmray.job.graph import find_references
     from lmray.pipeline.gates import check_gates
-    from lmray.pipeline.graph import graph_lines
+    from lmray.pipeline.graph import format_graph
     from lmray.pipeline.resolve import step_job
 
     steps = dump(job)["steps"]
     check_gates(job, steps, list(steps))
-    values, lines = {}, graph_lines(job)
+    values, lines = {}, format_graph(job)
     for name, step in steps.items():
         if job.steps[name].job is None:
             continue
-        if any(references(step["job"])):
+        if any(find_references(step["job"])):
             lines += ["", f"{name}: checked once the steps it depends on have finished"]
             continue
         resolved = step_job(job, name)
         report = CHECKS[resolved.kind](resolved, cluster=cluster, examples=0)
         values[name] = report.value
         lines += ["", f"{name}:", *(f"  {line}" for line in report.lines)]
-    return Found({"steps": values}, lines)
+    return CheckReport({"steps": values}, lines)
 
 
 def _estimate_generation(
@@ -295,22 +299,22 @@ def _estimate_generation(
 ) -> tuple[dict[str, Any], list[str]]:
     """Memory of a worker or replica that generates `rows` sequences of `tokens` tokens. Raises CapacityError."""
     from lmray.engines._footprint import estimate_footprint
-    from lmray.train.planning.memory import CUDA_PROCESS_BYTES, process_bytes
-    from lmray.train.planning.preflight import check_resources, check_weights, worker_memory
+    from lmray.train.planning.memory import CUDA_PROCESS_BYTES, get_process_bytes
+    from lmray.train.planning.preflight import check_resources, check_weights, get_worker_memory
     from lmray.units import human_bytes
 
     on_gpu = job.resources.gpus_per_worker > 0
-    machines = look(on_gpu=on_gpu, cluster=cluster, resources=job.resources)
-    footprint = estimate_footprint(job, folder, machines, rows=rows, tokens=tokens)
+    machines = find_machines(on_gpu=on_gpu, cluster=cluster, resources=job.resources)
+    footprint = estimate_footprint(job, folder, machines, num_seqs=rows, num_tokens=tokens)
     dtype, reason = footprint.dtype, footprint.reason
     check_resources(job.resources, machines)
     parts = {
         "weights": footprint.weights_bytes,
         "cache": footprint.cache_bytes,
-        "process": CUDA_PROCESS_BYTES if on_gpu else process_bytes(),
+        "process": CUDA_PROCESS_BYTES if on_gpu else get_process_bytes(),
     }
     workers = replicas or job.resources.workers.max
-    total, available = sum(parts.values()), worker_memory(machines, workers=workers, on_gpu=on_gpu)
+    total, available = sum(parts.values()), get_worker_memory(machines, workers=workers, on_gpu=on_gpu)
     overall = f", {human_bytes(workers * total)} for {workers} of them" if workers > 1 else ""
     each = "per worker"
     if footprint.num_gpus > 1:

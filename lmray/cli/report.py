@@ -7,17 +7,17 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from lmray.cli.artifacts import StoreFolder
-from lmray.cli.output import AsJson, clean_stdout, emit, say, table
+from lmray.cli.artifacts import StoreOption
+from lmray.cli.output import AsJson, clean_stdout, emit, format_table, print_stderr
 
 if TYPE_CHECKING:
-    from lmray.train.reporting.compare import Comparison
+    from lmray.train.reporting.compare import RunComparison
 
 Runs = Annotated[list[str], typer.Argument(metavar="RUN ...", help="Training runs, by name or folder.")]
 Out = Annotated[Path | None, typer.Option(help="HTML file for the comparison of several runs.")]
 
 
-def report(runs: Runs, out: Out = None, store: StoreFolder = None, as_json: AsJson = False) -> None:
+def report(runs: Runs, out: Out = None, store: StoreOption = None, as_json: AsJson = False) -> None:
     """Write the report of a run, or compare several runs. Runs may be in progress or stopped."""
     from lmray.errors import ConfigError
 
@@ -25,38 +25,40 @@ def report(runs: Runs, out: Out = None, store: StoreFolder = None, as_json: AsJs
         raise ConfigError("--out", "needs two or more runs", hint="a single run's report is written to its folder")
     with clean_stdout(as_json):
         from lmray.train.record import read_record
-        from lmray.train.reporting.compare import Comparison, write_comparison
+        from lmray.train.reporting.compare import RunComparison, write_comparison
         from lmray.train.reporting.report import write_report
 
         folders = [_find_folder(run, store) for run in runs]
-        comparison = Comparison([read_record(folder) for folder in folders])
+        comparison = RunComparison([read_record(folder) for folder in folders])
         written = out
         if len(runs) == 1:
             written = write_report(folders[0])
         elif out is not None:
             write_comparison(comparison, out)
     if written is not None:
-        say(f"report    {written}")
+        print_stderr(f"report    {written}")
     value = comparison.to_json() | {"report": str(written) if written else None}
     emit(value, _format_comparison(comparison), as_json=as_json)
 
 
 def _find_folder(run: str, store: str | None) -> Path:
     """`run` if it is an existing folder, otherwise the folder of the run with that name."""
-    from lmray.runs.storage import named_run
+    from lmray.runs.storage import pull_named_run
     from lmray.storage.store import open_store
 
     if Path(run).is_dir():
         return Path(run)
-    storage = named_run(run, store)
+    storage = pull_named_run(run, store)
     return storage.folder if storage else open_store(store).root / "runs" / run
 
 
-def _format_comparison(comparison: Comparison) -> str:
+def _format_comparison(comparison: RunComparison) -> str:
     head = ("", *comparison.labels)
     rows = [("status", *(run.status for run in comparison.runs)), *comparison.rows()]
-    text = table(head, rows)
+    text = format_table(head, rows)
     if len(comparison.runs) > 1:
         different = comparison.difference_rows()
-        text += "\n\n* best\n\n" + (table(("differences", *comparison.labels), different) if different else "same job")
+        text += "\n\n* best\n\n" + (
+            format_table(("differences", *comparison.labels), different) if different else "same job"
+        )
     return text

@@ -10,22 +10,26 @@ from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 
 import typer
 
-from lmray.cli.output import AsJson, Overrides, clean_stdout, emit, table
+from lmray.cli.output import AsJson, Overrides, clean_stdout, emit, format_table
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
 
     from lmray.context import Result
-    from lmray.launcher.supervisor import Ending
+    from lmray.launcher.supervisor import ExitInfo
 
-Config = Annotated[str, typer.Argument(metavar="CONFIG", help="A job file.")]
-Anew = Annotated[bool, typer.Option("--restart", "--anew", help="Start from scratch and archive the earlier run.")]
+ConfigArgument = Annotated[str, typer.Argument(metavar="CONFIG", help="A job file.")]
+RestartOption = Annotated[
+    bool, typer.Option("--restart", "--anew", help="Start from scratch and archive the earlier run.")
+]
 JOB_VARIABLE = "RAY_JOB_CONFIG_JSON_ENV_VAR"
 """Set by Ray in the entrypoint of a submission."""
 EXIT_CODES = {"succeeded": 0, "already-done": 0, "failed": 1, "stopped": 130}
 
 
-def run(config: Config, overrides: Overrides = None, restart: Anew = False, as_json: AsJson = False) -> None:
+def run(
+    config: ConfigArgument, overrides: Overrides = None, restart: RestartOption = False, as_json: AsJson = False
+) -> None:
     """Run a job to completion: on the cluster at RAY_ADDRESS, else on this machine.
 
     An endpoint reloads its job file on SIGUSR1, without dropping a request."""
@@ -38,22 +42,22 @@ def run(config: Config, overrides: Overrides = None, restart: Anew = False, as_j
 
     with _supervise_job(config, overrides, as_json=as_json) as attempt:
         with clean_stdout(as_json):
-            result = ended(read_job(), again=read_job, anew=restart and not attempt)
-        report(result, as_json=as_json)
+            result = run_to_completion(read_job(), again=read_job, restart=restart and not attempt)
+        print_result_and_exit(result, as_json=as_json)
 
 
 def _supervise_job(config: str, overrides: Sequence[str], *, as_json: bool) -> AbstractContextManager[int]:
     """Supervises a submitted job as a queued driver, any other as a local job. The block gets the attempt number."""
     if JOB_VARIABLE in os.environ:
-        from lmray.on_ray.jobs.supervisor import died, submission, supervise_driver
+        from lmray.on_ray.jobs.supervisor import get_current_submission, make_driver_error, supervise_driver
 
-        if (current := submission()) is not None:
-            on_exit = partial(left, error=partial(died, current), as_json=as_json)
+        if (current := get_current_submission()) is not None:
+            on_exit = partial(exit_like_child, error=partial(make_driver_error, current), as_json=as_json)
             return supervise_driver(current, config, overrides, on_exit=on_exit)
-    return _supervise_local(_content(config, overrides), as_json=as_json)
+    return _supervise_local(_read_job_tree(config, overrides), as_json=as_json)
 
 
-def _content(config: str, overrides: Sequence[str]) -> Mapping[str, Any]:
+def _read_job_tree(config: str, overrides: Sequence[str]) -> Mapping[str, Any]:
     """The job file's undecoded tree. Empty if it is invalid (decoding reports that) or a pipe (readable once)."""
     from lmray.config import read_document, with_overrides
     from lmray.errors import ConfigError
@@ -68,23 +72,25 @@ def _content(config: str, overrides: Sequence[str]) -> Mapping[str, Any]:
 
 @contextmanager
 def _supervise_local(content: Mapping[str, Any], *, as_json: bool) -> Iterator[int]:
-    from lmray.launcher.fork import fork_supervised, may_fork
-    from lmray.launcher.select import runs_in_fork
+    from lmray.launcher.fork import can_fork, fork_supervised
+    from lmray.launcher.select import can_run_in_fork
 
-    if may_fork() and runs_in_fork(content):
-        with fork_supervised(partial(left, error=lambda exit_info: exit_info.error(), as_json=as_json)) as child:
+    if can_fork() and can_run_in_fork(content):
+        with fork_supervised(
+            partial(exit_like_child, error=lambda exit_info: exit_info.make_error(), as_json=as_json)
+        ) as child:
             yield child.attempt
     else:
         yield 0
 
 
-def in_own_process(work: Callable[[int], None], content: Mapping[str, Any], *, as_json: bool) -> None:
+def run_supervised(work: Callable[[int], None], content: Mapping[str, Any], *, as_json: bool) -> None:
     """Calls `work(attempt)`, which runs the job file `content` and exits; in a supervised fork if the job is local."""
     with _supervise_local(content, as_json=as_json) as attempt:
         work(attempt)
 
 
-def left(exit_info: Ending, error: Callable[[Ending], Exception], *, as_json: bool) -> NoReturn:
+def exit_like_child(exit_info: ExitInfo, error: Callable[[ExitInfo], Exception], *, as_json: bool) -> NoReturn:
     """Exits with the child's exit code, or raises `error` if the child died."""
     from lmray.context import Result
 
@@ -92,25 +98,25 @@ def left(exit_info: Ending, error: Callable[[Ending], Exception], *, as_json: bo
         raise typer.Exit(abs(exit_info.code))
     if not exit_info.num_signals:
         raise error(exit_info)
-    report(Result("stopped", run=exit_info.began.folder if exit_info.began else ""), as_json=as_json)
+    print_result_and_exit(Result("stopped", run=exit_info.started.folder if exit_info.started else ""), as_json=as_json)
 
 
-def ended(job: Any, *, again: Callable[[], Any] | None = None, anew: bool = False) -> Result:
+def run_to_completion(job: Any, *, again: Callable[[], Any] | None = None, restart: bool = False) -> Result:
     """Runs `job` through `lmray.run`; Ctrl-C gives a `stopped` result."""
     from lmray.launcher.run import run as launch
 
-    options: dict[str, Any] = {"restart": True} if anew else {}
+    options: dict[str, Any] = {"restart": True} if restart else {}
     try:
         return launch(job, again=again, **options)
     except KeyboardInterrupt:
-        return interrupted(job)
+        return make_stopped_result(job)
     except RuntimeError as error:
         if isinstance(error.__context__, KeyboardInterrupt):  # Ray's startup failed while handling Ctrl-C
-            return interrupted(job)
+            return make_stopped_result(job)
         raise
 
 
-def interrupted(job: Any) -> Result:
+def make_stopped_result(job: Any) -> Result:
     from lmray.context import Result
     from lmray.storage.store import run_folder
 
@@ -118,13 +124,13 @@ def interrupted(job: Any) -> Result:
     return Result("stopped", run=str(folder) if folder.is_dir() else "")
 
 
-def report(result: Result, *, as_json: bool) -> NoReturn:
+def print_result_and_exit(result: Result, *, as_json: bool) -> NoReturn:
     """Prints a run's result and exits with its exit code."""
-    emit(result.to_json(), "\n".join(_lines(result)), as_json=as_json)
+    emit(result.to_json(), "\n".join(_format_result(result)), as_json=as_json)
     raise typer.Exit(EXIT_CODES[result.status])
 
 
-def _lines(result: Result) -> list[str]:
+def _format_result(result: Result) -> list[str]:
     from lmray.units import human_seconds
 
     lines = [f"{result.status} in {human_seconds(result.seconds)}"]
@@ -139,7 +145,7 @@ def _lines(result: Result) -> list[str]:
     if deltas and "targets" in result.details:
         from lmray.evaluate.comparison import comparison_rows
 
-        return [*lines, table(*comparison_rows(result.details))]
+        return [*lines, format_table(*comparison_rows(result.details))]
     width = max((len(name) for name in result.metrics), default=0)
     changes = {name: _format_delta(delta) for name, delta in deltas.get("tuned", {}).items()}
     return lines + [
@@ -156,13 +162,13 @@ def _format_steps(steps: Mapping[str, Any]) -> str:
         metrics = {metric: value for metric, value in step["metrics"].items() if metric.startswith("eval.")}
         figures = "  ".join(f"{metric} {_format_number(value)}" for metric, value in metrics.items())
         rows.append((name, step["state"], human_seconds(step["seconds"]) if step["seconds"] else "-", figures))
-    return table(("step", "state", "time", ""), rows)
+    return format_table(("step", "state", "time", ""), rows)
 
 
 def _format_delta(delta: Mapping[str, float]) -> str:
-    from lmray.evaluate.page import delta_text
+    from lmray.evaluate.page import format_delta
 
-    return f"  ({delta_text(delta)} vs. base, 95% CI)"
+    return f"  ({format_delta(delta)} vs. base, 95% CI)"
 
 
 def _format_number(value: Any) -> str:

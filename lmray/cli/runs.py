@@ -8,33 +8,35 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from lmray.cli.artifacts import StoreFolder
-from lmray.cli.output import AsJson, Yes, ask, emit, say, table, yaml_text
+from lmray.cli.artifacts import StoreOption
+from lmray.cli.output import AsJson, Yes, confirm_removal, emit, format_table, format_yaml, print_stderr
 from lmray.errors import CapacityError
 from lmray.units import human_bytes
 
 if TYPE_CHECKING:
-    from lmray.runs.listing import RunFacts
+    from lmray.runs.listing import RunSummary
 
 app = typer.Typer(help="List, show and remove the runs of a store.", no_args_is_help=True)
-HEAD = ("name", "kind", "state", "step", "loss", "size", "when")
+COLUMNS = ("name", "kind", "state", "step", "loss", "size", "when")
 
 
 @app.command("list")
-def list_(store: StoreFolder = None, as_json: AsJson = False) -> None:
+def list_(store: StoreOption = None, as_json: AsJson = False) -> None:
     """List all runs, most recently updated last."""
     from lmray.runs.listing import list_runs
     from lmray.storage.store import open_store
 
     runs = list_runs(open_store(store))
-    text = table(HEAD, [[_format_cells(run)[key] for key in HEAD] for run in runs]) if runs else "no runs yet"
+    text = (
+        format_table(COLUMNS, [[_format_cells(run)[key] for key in COLUMNS] for run in runs]) if runs else "no runs yet"
+    )
     emit({"runs": [_to_json(run) for run in runs]}, text, as_json=as_json)
 
 
 @app.command()
 def show(
     run: Annotated[str, typer.Argument(metavar="RUN", help="Name of a run.")],
-    store: StoreFolder = None,
+    store: StoreOption = None,
     as_json: AsJson = False,
 ) -> None:
     """Show a run's progress, metrics and registered artifact."""
@@ -43,18 +45,18 @@ def show(
 
     opened = open_store(store)
     info = find_run(opened, run)
-    value = _to_json(info) | {"place": f"{opened.place}/runs/{info.name}"}
+    value = _to_json(info) | {"place": f"{opened.location}/runs/{info.name}"}
     display = {**value, "size": human_bytes(info.num_bytes), "when": _format_cells(info)["when"]}
     for key in ("bytes", "time"):
         del display[key]
-    emit(value, yaml_text(display), as_json=as_json)
+    emit(value, format_yaml(display), as_json=as_json)
 
 
 @app.command()
 def remove(
     runs: Annotated[list[str], typer.Argument(metavar="RUN ...", help="Names of runs.")],
     yes: Yes = False,
-    store: StoreFolder = None,
+    store: StoreOption = None,
     as_json: AsJson = False,
 ) -> None:
     """Remove runs and their checkpoints, but not their artifacts. Shows the space it frees and asks first."""
@@ -70,19 +72,19 @@ def remove(
         cells = _format_cells(run)
         artifact_note = f"; artifact {run.artifact} is not removed" if run.artifact else ""
         resume_note = "; it cannot be resumed afterwards" if run.state in ("unfinished", "stopped") else ""
-        say(f"{run.name}  {cells['kind']}, {run.state}, {cells['size']}{artifact_note}{resume_note}")
+        print_stderr(f"{run.name}  {cells['kind']}, {run.state}, {cells['size']}{artifact_note}{resume_note}")
     names, total = [run.name for run in selected], sum(run.num_bytes for run in selected)
-    ask(f"Remove {', '.join(names)}? It frees {human_bytes(total)}.", yes=yes)
+    confirm_removal(f"Remove {', '.join(names)}? It frees {human_bytes(total)}.", yes=yes)
     for name in names:
         remove_run(opened, name)
     emit({"removed": names, "bytes": total}, f"removed {', '.join(names)}, freed {human_bytes(total)}", as_json=as_json)
 
 
-def _to_json(run: RunFacts) -> dict[str, Any]:
+def _to_json(run: RunSummary) -> dict[str, Any]:
     return {"bytes" if key == "num_bytes" else key: value for key, value in asdict(run).items()}
 
 
-def _format_cells(run: RunFacts) -> dict[str, str]:
+def _format_cells(run: RunSummary) -> dict[str, str]:
     return {
         "name": run.name,
         "kind": run.kind or "-",

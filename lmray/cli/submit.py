@@ -7,20 +7,20 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from lmray.cli.output import Address, AsJson, Overrides, emit, say
-from lmray.cli.run import Anew, Config, report
+from lmray.cli.output import Address, AsJson, Overrides, emit, print_stderr
+from lmray.cli.run import ConfigArgument, RestartOption, print_result_and_exit
 
 if TYPE_CHECKING:
     from lmray.on_ray.jobs.submission import Run
 
 
 def submit(
-    config: Config,
+    config: ConfigArgument,
     overrides: Overrides = None,
     address: Address = None,
     wait: Annotated[bool, typer.Option("--wait", help="Wait until it ends and print the result.")] = False,
     follow: Annotated[bool, typer.Option("--follow", help="Stream its logs, then print the result.")] = False,
-    restart: Anew = False,
+    restart: RestartOption = False,
     retries: Annotated[
         int | None,
         typer.Option(min=0, help="Maximum restarts after the job's driver dies unexpectedly. Default: 3."),
@@ -33,16 +33,20 @@ def submit(
     job = load(config, *(overrides or ()))
     from lmray.on_ray.jobs.submission import submit as submit_job
 
-    options: dict[str, Any] = {"anew": True} if restart else {}
+    options: dict[str, Any] = {"restart": True} if restart else {}
     options |= {} if retries is None else {"retries": retries}
     if "://" in (job.storage or ""):
-        say(f"note: the cluster needs credentials for {job.storage} in its own environment; none are sent from here")
+        print_stderr(
+            f"note: the cluster needs credentials for {job.storage} in its own environment; none are sent from here"
+        )
     started = submit_job(job, address=address, **options)
-    say(f"run {started.id}: `lmray jobs logs {started.id} --follow` shows it, `lmray jobs stop {started.id}` stops it")
+    print_stderr(
+        f"run {started.id}: `lmray jobs logs {started.id} --follow` shows it, `lmray jobs stop {started.id}` stops it"
+    )
     if follow:
         print_logs(started)
     if wait or follow:
-        report(started.result(), as_json=as_json)
+        print_result_and_exit(started.result(), as_json=as_json)
     else:
         emit({"id": started.id, "status": started.status()}, started.id, as_json=as_json)
 

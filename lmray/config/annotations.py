@@ -8,21 +8,11 @@ from typing import Any, TypeVar
 
 from lmray.config.base import Config
 from lmray.config.decode import dump
-from lmray.config.tree import YAML_NAMES
 
 
 @dataclass(frozen=True)
-class Later:
+class OmitDefaultFromRunKey:
     """The field was added after runs were stored without it, so its default is left out of the run key."""
-
-
-@dataclass(frozen=True)
-class Renamed:
-    name: str
-
-
-def get_yaml_name(name: str, field: Any = None) -> str:
-    return YAML_NAMES.get(name, name)
 
 
 @dataclass(frozen=True)
@@ -33,33 +23,33 @@ class HoldsPath:
     """The value may also be the name of a model or an artifact."""
     names: Collection[str] | None = None
     """Values that are names, whatever lies beside the job file. None: every value without a `/`."""
-    is_made: bool = False
+    is_output: bool = False
     """The path is an output and need not exist yet."""
 
 
-Mark = TypeVar("Mark", Later, HoldsPath)
+Mark = TypeVar("Mark", OmitDefaultFromRunKey, HoldsPath)
 Place = tuple[str | int, ...]
 
 
-def marked(value: Any, kind: type[Mark], place: Place = ()) -> Iterator[tuple[Place, Any, Mark]]:
+def find_annotated(value: Any, kind: type[Mark], place: Place = ()) -> Iterator[tuple[Place, Any, Mark]]:
     """Key path, value and annotation of every field annotated with `kind`, recursively."""
     if isinstance(value, Config):
         for name, field in type(value).model_fields.items():
             inner = getattr(value, name)
             yield from (((*place, name), inner, mark) for mark in field.metadata if isinstance(mark, kind))
-            yield from marked(inner, kind, (*place, name))
+            yield from find_annotated(inner, kind, (*place, name))
     elif isinstance(value, (list, tuple)):
         for index, inner in enumerate(value):
-            yield from marked(inner, kind, (*place, index))
+            yield from find_annotated(inner, kind, (*place, index))
     elif isinstance(value, Mapping):
         for key, inner in value.items():
-            yield from marked(inner, kind, (*place, key))
+            yield from find_annotated(inner, kind, (*place, key))
 
 
-def identity(config: Config) -> dict[str, Any]:
+def dump_for_run_key(config: Config) -> dict[str, Any]:
     """`dump(config)` without the `OmitDefaultFromRunKey` fields that are at their default."""
     tree = dump(config)
-    for place, value, _ in marked(config, Later):
+    for place, value, _ in find_annotated(config, OmitDefaultFromRunKey):
         holder, plain = config, tree
         for key in place[:-1]:
             holder = getattr(holder, str(key)) if isinstance(holder, Config) else holder[key]

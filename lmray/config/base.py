@@ -20,8 +20,8 @@ from pydantic import (
 )
 from pydantic_core import PydanticCustomError, PydanticKnownError, core_schema
 
-from lmray.components import Family
-from lmray.config.field_docs import field_strings
+from lmray.components import ComponentType
+from lmray.config.field_docs import read_field_docs
 from lmray.config.tree import YAML_NAMES
 from lmray.errors import ConfigError
 
@@ -34,7 +34,7 @@ class Config(BaseModel):
     @classmethod
     def __get_pydantic_json_schema__(cls, schema: Any, handler: Any) -> dict[str, Any]:
         result = handler(schema)
-        describe(handler.resolve_ref_schema(result), cls)
+        annotate_schema(handler.resolve_ref_schema(result), cls)
         return result
 
     @model_validator(mode="before")
@@ -59,10 +59,10 @@ class Config(BaseModel):
         return value
 
 
-def describe(schema: dict[str, Any], cls: type) -> None:
+def annotate_schema(schema: dict[str, Any], cls: type) -> None:
     """Adds the field docstrings of `cls` to its JSON schema as descriptions, and its aliases as properties."""
     properties = schema.get("properties", {})
-    for name, text in field_strings(cls).items():
+    for name, text in read_field_docs(cls).items():
         if name in properties:
             properties[name].setdefault("description", text)
     for field, alias in YAML_NAMES.items():
@@ -87,7 +87,7 @@ def _has_bool(value: Any) -> bool:
     return any(map(_has_bool, value)) if isinstance(value, (list, tuple)) else isinstance(value, bool)
 
 
-class MemberConfig(Config):
+class ComponentConfig(Config):
     """Base of component implementations: the config is the object. Its `name` is its file name."""
 
     @property
@@ -99,22 +99,22 @@ class MemberConfig(Config):
         return {"name": self.name, **handler(self)}
 
 
-class Chooses:
+class ClassSelector:
     """Base of the annotations of fields whose value selects its own class."""
 
-    def member_class(self, value: Any) -> type[BaseModel] | None:
+    def select_class(self, value: Any) -> type[BaseModel] | None:
         """The class that `value` names, or None when it names none."""
         raise NotImplementedError
 
 
-class Member(Chooses):
+class Component(ClassSelector):
     """Annotation: the field holds an implementation of `component_type`, written `{name: NAME, ...}` or just `NAME`.
 
     A mapping without `name` means `default`, if there is one.
     """
 
-    def __init__(self, family: Family, *, default: str | None = None):
-        self.family, self.default = family, default
+    def __init__(self, component_type: ComponentType, *, default: str | None = None):
+        self.component_type, self.default = component_type, default
 
     def __get_pydantic_core_schema__(self, source: type, handler):
         return core_schema.no_info_plain_validator_function(
@@ -126,28 +126,28 @@ class Member(Chooses):
 
     def __get_pydantic_json_schema__(self, schema, handler) -> dict[str, Any]:
         options = []
-        for name in self.family.names():
-            cls = self.family.load(name)
+        for name in self.component_type.names():
+            cls = self.component_type.load(name)
             body = handler.resolve_ref_schema(handler(cls.__pydantic_core_schema__))
-            describe(body, cls)
+            annotate_schema(body, cls)
             properties = {"name": {"const": name}, **body.get("properties", {})}
             required = [*body.get("required", []), *([] if name == self.default else ["name"])]
             options.append({**body, "properties": properties, "required": required})
-        return {"oneOf": [*options, {"enum": list(self.family.names())}]}
+        return {"oneOf": [*options, {"enum": list(self.component_type.names())}]}
 
-    def member_class(self, value: Any) -> type[MemberConfig] | None:
+    def select_class(self, value: Any) -> type[ComponentConfig] | None:
         name = (
             value if isinstance(value, str) else value.get("name", self.default) if isinstance(value, Mapping) else None
         )
-        return self.family.load(name) if name in self.family.names() else None
+        return self.component_type.load(name) if name in self.component_type.names() else None
 
-    def decode(self, value: Any, base: type = MemberConfig) -> MemberConfig:
+    def decode(self, value: Any, base: type = ComponentConfig) -> ComponentConfig:
         """The implementation that `value` describes. One built in Python is accepted if it is a `base`."""
-        if isinstance(value, MemberConfig) and isinstance(value, base):
+        if isinstance(value, ComponentConfig) and isinstance(value, base):
             return value
         if isinstance(value, str):
             value = {"name": value}
-        context = {"word": self.family.word, "allowed": ", ".join(self.family.names())}
+        context = {"word": self.component_type.label, "allowed": ", ".join(self.component_type.names())}
         if not isinstance(value, Mapping):
             raise PydanticCustomError("member", "expected a {word}: a name, or a mapping with `name`", context)
         fields = dict(value)
@@ -155,7 +155,7 @@ class Member(Chooses):
         if name is None:
             raise PydanticCustomError("member", "the {word}'s `name` is missing", context)
         try:
-            cls = self.family.load(str(name))
+            cls = self.component_type.load(str(name))
         except ConfigError as error:
             raise PydanticCustomError(
                 "member", "{found}", {**context, "found": error.found, "hint": error.hint}
@@ -166,7 +166,7 @@ class Member(Chooses):
 _NAME = re.compile(r"\w[\w.\-]{0,63}")
 
 
-def checked_name(value: str) -> str:
+def validate_name(value: str) -> str:
     """`value` in Unicode normal form (NFC). Raises PydanticCustomError if it is not a valid name."""
     value = unicodedata.normalize("NFC", value)
     if not _NAME.fullmatch(value):
@@ -193,5 +193,5 @@ def _number_to_name(value: Any) -> Any:
     return str(value) if type(value) is int else value
 
 
-Name = Annotated[str, BeforeValidator(_number_to_name), AfterValidator(checked_name)]
+Name = Annotated[str, BeforeValidator(_number_to_name), AfterValidator(validate_name)]
 """The name of a job, artifact or adapter. It becomes part of a path, so it has no separator and no leading dot."""

@@ -9,9 +9,9 @@ from typing import Any, TypeVar
 
 from pydantic import BaseModel, ValidationError
 
-from lmray.config.base import Chooses, Config, MemberConfig
+from lmray.config.base import ClassSelector, ComponentConfig, Config
 from lmray.config.reader import parse_value
-from lmray.config.tree import YAML_NAMES, Document, Path_, at, set_value
+from lmray.config.tree import YAML_NAMES, Document, Path_, get_value, set_value
 from lmray.errors import ConfigError, Problem, did_you_mean
 
 T = TypeVar("T", bound=Config)
@@ -89,7 +89,7 @@ def _to_problem(cls: type[BaseModel], document: Document, error: Any) -> Problem
 
 def _is_alias(document: Document, path: Path_) -> bool:
     """Whether the document spells the field at `path` by its alias."""
-    section = at(document.tree, [str(key) for key in path[:-1]])
+    section = get_value(document.tree, [str(key) for key in path[:-1]])
     return isinstance(section, dict) and YAML_NAMES.get(str(path[-1])) in section
 
 
@@ -113,7 +113,7 @@ def _format_value(value: Any) -> str:
 
 def _list_keys(cls: type[BaseModel]) -> tuple[str, ...]:
     fields = tuple(YAML_NAMES.get(name, name) for name in cls.model_fields)
-    return ("name", *fields) if issubclass(cls, MemberConfig) else fields
+    return ("name", *fields) if issubclass(cls, ComponentConfig) else fields
 
 
 def _find_class_at(cls: type[BaseModel] | None, tree: Any, path: Path_) -> type[BaseModel] | None:
@@ -126,18 +126,18 @@ def _find_class_at(cls: type[BaseModel] | None, tree: Any, path: Path_) -> type[
         field = cls.model_fields.get(key) if cls is not None else None
         if field is None:
             return None
-        value = at(tree, [str(part) for part in path[: depth + 1]])
+        value = get_value(tree, [str(part) for part in path[: depth + 1]])
         is_key = isinstance(value, dict) and typing.get_origin(field.annotation) is dict
         if is_key or isinstance(value, list):
-            value = at(value, [str(part) for part in path[depth + 1 : depth + 2]])
+            value = get_value(value, [str(part) for part in path[depth + 1 : depth + 2]])
         cls = _find_field_class([field.annotation, *field.metadata], value)
     return cls
 
 
 def _find_field_class(parts: Sequence[Any], value: Any) -> type[BaseModel] | None:
     for part in parts:
-        if isinstance(part, Chooses):
-            return part.member_class(value)
+        if isinstance(part, ClassSelector):
+            return part.select_class(value)
     for part in parts:
         if isinstance(part, type) and not isinstance(part, types.GenericAlias) and issubclass(part, BaseModel):
             return part

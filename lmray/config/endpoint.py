@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field, model_validator
 
-from lmray.config.annotations import HoldsPath, Later
+from lmray.config.annotations import HoldsPath, OmitDefaultFromRunKey
 from lmray.config.base import Config
 
 Seconds = Annotated[float, Field(gt=0)]
@@ -37,7 +37,7 @@ class Http(Config):
     """File with the keys for `/admin`, in the same format. Empty: `/admin` is disabled."""
     page: bool = True
     """Serve a web page at `/` to chat with the models and see the load."""
-    separate_reasoning: Annotated[bool, Later()] = False
+    separate_reasoning: Annotated[bool, OmitDefaultFromRunKey()] = False
     """Return a model's reasoning as `reasoning_content`, apart from `content`. False: both are in `content`."""
     limits: HttpLimits = HttpLimits()
     stream_interval_s: Annotated[float, Field(ge=0.0, le=10.0)] = 0.1

@@ -9,7 +9,7 @@ from functools import cache
 
 
 @cache
-def field_strings(cls: type) -> dict[str, str]:
+def read_field_docs(cls: type) -> dict[str, str]:
     """Field name -> docstring, from `cls` or its nearest base that declares the field."""
     docs: dict[str, str] = {}
     for base in reversed(cls.__mro__):

@@ -9,7 +9,7 @@ from pydantic import Field, model_validator
 from lmray.config.annotations import HoldsPath
 from lmray.config.base import Config
 
-MAX_ANSWERS = 128
+MAX_COMPLETIONS = 128
 """Maximum number of completions per prompt."""
 
 
@@ -36,7 +36,7 @@ class SamplingArgs(Config):
     not depend on the worker or the order."""
     stop: tuple[Annotated[str, Field(min_length=1)], ...] = ()
     """Stop strings; they are not part of the completion."""
-    n: Annotated[int, Field(ge=1, le=MAX_ANSWERS)] = 1
+    n: Annotated[int, Field(ge=1, le=MAX_COMPLETIONS)] = 1
     """Completions per prompt."""
     json_schema: dict[str, Any] | None = None
     """Structured output: constrains completions to JSON of this schema. Empty: free text."""
@@ -48,8 +48,8 @@ class SamplingArgs(Config):
         return self
 
 
-class AnswerFiles(Config):
-    folder: Annotated[str | None, HoldsPath(is_made=True)] = None
+class OutputFiles(Config):
+    folder: Annotated[str | None, HoldsPath(is_output=True)] = None
     """Output folder, visible to every worker. Empty: `answers` in the run folder."""
     format: Literal["jsonl", "parquet", "both"] = "jsonl"
     shard_size: Annotated[int, Field(ge=1)] = 256

@@ -9,15 +9,15 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from pathlib import Path
 
-from lmray.config.annotations import HoldsPath, marked
+from lmray.config.annotations import HoldsPath, find_annotated
 from lmray.config.base import Config
 from lmray.config.reader import Document
 
-FETCHED = ("pypi:", "hf:", "python:", "artifact:", "${")
+SOURCE_PREFIXES = ("pypi:", "hf:", "python:", "artifact:", "${")
 """Prefixes of sources that are not paths; the last refers to the output of a pipeline step."""
 ENTRY = re.compile(r"(?P<path>.*dataset_info\.json)(:(?P<name>.+))?")
 """A dataset in a LLaMA-Factory data folder."""
-BESIDE = "the folder of the job file"
+JOB_FOLDER = "the folder of the job file"
 """The fallback location, for messages."""
 
 
@@ -34,7 +34,7 @@ def decoding_file_in(folder: Path) -> Iterator[None]:
         _JOB_FOLDER.reset(before)
 
 
-def found(text: str) -> Path:
+def resolve_path(text: str) -> Path:
     """Resolves `text`, for fields whose file is read while they are decoded."""
     path = Path(text).expanduser()
     return path if path.exists() or not (beside := _JOB_FOLDER.get() / path).exists() else beside
@@ -48,16 +48,16 @@ def entry_file(source: str) -> str | None:
 
 def is_relative(text: str) -> bool:
     """Whether `text` can be a relative path. It may still be the name of a model or an artifact."""
-    return not (text.startswith((*FETCHED, "~")) or "://" in text or Path(text).is_absolute())
+    return not (text.startswith((*SOURCE_PREFIXES, "~")) or "://" in text or Path(text).is_absolute())
 
 
-def leads_from(folder: Path, text: str) -> bool:
+def exists_in(folder: Path, text: str) -> bool:
     """Whether the relative path or pattern `text` matches something in `folder`."""
     path = folder / (entry_file(text) or text)
-    return path.exists() or bool(files_matching(path))
+    return path.exists() or bool(glob_files(path))
 
 
-def files_matching(pattern: Path) -> list[Path]:
+def glob_files(pattern: Path) -> list[Path]:
     """The sorted files that match `pattern`; if none do, brackets in the names of existing folders are taken
     literally."""
     if not glob.has_magic(str(pattern)):
@@ -71,23 +71,23 @@ def files_matching(pattern: Path) -> list[Path]:
     return []
 
 
-def paths(config: Config) -> Iterator[tuple[str, str, HoldsPath]]:
+def list_paths(config: Config) -> Iterator[tuple[str, str, HoldsPath]]:
     """Dotted key, value and annotation of every path in `config`."""
-    for place, text, mark in marked(config, HoldsPath):
+    for place, text, mark in find_annotated(config, HoldsPath):
         if text:
             yield ".".join(map(str, place)), text, mark
 
 
-def found_beside(config: Config, document: Document) -> dict[str, str]:
+def resolve_beside_job(config: Config, document: Document) -> dict[str, str]:
     """Relative paths of `config` that exist only beside the file of `document` that names them: dotted key -> path from
     the working directory."""
     resolved = {}
-    for place, text, mark in marked(config, HoldsPath):
+    for place, text, mark in find_annotated(config, HoldsPath):
         folder = document.folder(place)
-        if not text or mark.is_made or folder is None or not is_relative(text) or leads_from(Path(), text):
+        if not text or mark.is_output or folder is None or not is_relative(text) or exists_in(Path(), text):
             continue
         if mark.or_name and ("/" not in text if mark.names is None else text in mark.names):
             continue
-        if leads_from(folder, text):
+        if exists_in(folder, text):
             resolved[".".join(map(str, place))] = str(folder / text)
     return resolved

@@ -13,7 +13,7 @@ import yaml
 from yaml.reader import ReaderError
 
 from lmray.config.shipped import find_job
-from lmray.config.tree import Document, Path_, at, merge, set_value
+from lmray.config.tree import Document, Path_, get_value, merge, set_value
 from lmray.errors import ConfigError
 
 CHECK = "check indentation, brackets and quotes"
@@ -171,7 +171,7 @@ def _resolve_extends(document: Document, path: Path, children: tuple[Path, ...])
 
 
 def _merge_parent(document: Document, prefix: tuple[str, ...], path: Path, children: tuple[Path, ...]) -> None:
-    holder = at(document.tree, prefix)
+    holder = get_value(document.tree, prefix)
     if not isinstance(holder, dict) or "extends" not in holder:
         return
     name = str(holder.pop("extends"))
@@ -184,7 +184,7 @@ def _merge_parent(document: Document, prefix: tuple[str, ...], path: Path, child
     merged = merge(base.tree, holder)
     document.lines = {prefix + where: line for where, line in base.lines.items()} | document.lines
     if prefix:
-        at(document.tree, prefix[:-1])[prefix[-1]] = merged
+        get_value(document.tree, prefix[:-1])[prefix[-1]] = merged
     else:
         document.tree = merged
 

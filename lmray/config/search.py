@@ -8,14 +8,14 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field, field_validator, model_validator
 
-from lmray.config.annotations import Later
+from lmray.config.annotations import OmitDefaultFromRunKey
 from lmray.config.base import Config
 from lmray.errors import did_you_mean
 
 Seed = Annotated[int, Field(ge=0, lt=2**32)]
 """The range that torch, numpy and optuna all accept."""
 RANGES = ("uniform", "loguniform", "integer", "loginteger")
-MANY = 10_000
+MAX_ENUMERATED = 10_000
 """Maximum number of values that are enumerated."""
 BUILT_IN = ("optuna", "random")
 SEARCHERS = {
@@ -37,15 +37,15 @@ class Space(Config):
     """A float, uniform between the two."""
     loguniform: tuple[float, float] | None = None
     """A float, log-uniform between the two; for learning rates."""
-    integer: Annotated[tuple[int, int] | None, Later()] = None
+    integer: Annotated[tuple[int, int] | None, OmitDefaultFromRunKey()] = None
     """An integer, uniform between the two."""
-    loginteger: Annotated[tuple[int, int] | None, Later()] = None
+    loginteger: Annotated[tuple[int, int] | None, OmitDefaultFromRunKey()] = None
     """An integer, log-uniform between the two."""
-    step: Annotated[float | None, Field(gt=0.0), Later()] = None
+    step: Annotated[float | None, Field(gt=0.0), OmitDefaultFromRunKey()] = None
     """Step size of `uniform` and `integer`, counted from the lower bound."""
-    grid: Annotated[bool, Later()] = False
+    grid: Annotated[bool, OmitDefaultFromRunKey()] = False
     """Grid search: try every combination with the other `grid` keys, even if that exceeds `search.num_trials`."""
-    when: Annotated[dict[str, Any], Later()] = Field(default_factory=dict)
+    when: Annotated[dict[str, Any], OmitDefaultFromRunKey()] = Field(default_factory=dict)
     """Conditional: vary the key only if other keys have these values, as in `{adapter.name: lora}`. A list means any of
     its values."""
 
@@ -65,7 +65,7 @@ class Space(Config):
         if self.step is not None:
             self._check_step(given[0])
         if self.grid and self.values is None:
-            found = f"cannot enumerate `{given[0]}` in at most {MANY:,} values"
+            found = f"cannot enumerate `{given[0]}` in at most {MAX_ENUMERATED:,} values"
             raise ValueError(f"`grid`: {found}; hint: give a `choice`, or a range with a `step`")
         return self
 
@@ -88,12 +88,12 @@ class Space(Config):
         if self.integer is not None or self.loginteger is not None:
             low, high = self.integer or self.loginteger or (0, 0)
             found = range(low, high + 1, int(self.step or 1))
-            return None if found[MANY:] else found
+            return None if found[MAX_ENUMERATED:] else found
         if self.uniform is None or self.step is None:
             return None
         low, high = self.uniform
-        count = math.floor(min(MANY, (high - low) / self.step * (1 + 1e-9))) + 1
-        return [round(low + index * self.step, 12) for index in range(count)] if count <= MANY else None
+        count = math.floor(min(MAX_ENUMERATED, (high - low) / self.step * (1 + 1e-9))) + 1
+        return [round(low + index * self.step, 12) for index in range(count)] if count <= MAX_ENUMERATED else None
 
     def contains(self, value: Any) -> bool:
         if self.choice is not None:
@@ -144,16 +144,16 @@ class _Named(Config):
         return {"name": value} if isinstance(value, str) else value
 
 
-class Search(_Named):
+class SearchConfig(_Named):
     name: Annotated[str, Field(examples=[*BUILT_IN, *SEARCHERS])] = "optuna"
     """`optuna` (a tree-structured Parzen estimator), `random`, or a Searcher of Ray Tune: by its short name, such as
     `hyperopt`, or by its import path, such as `ray.tune.search.hyperopt.HyperOptSearch`."""
-    args: Annotated[dict[str, Any], Later()] = Field(default_factory=dict)
+    args: Annotated[dict[str, Any], OmitDefaultFromRunKey()] = Field(default_factory=dict)
     """Keyword arguments of that Searcher, other than `space`, `metric` and `mode`."""
     num_trials: Annotated[int, Field(ge=1)] = 8
     """Number of trials. Raising it under the same name extends a sweep."""
     seed: Seed = 0
-    plateau: Annotated[Plateau | None, Later()] = None
+    plateau: Annotated[Plateau | None, OmitDefaultFromRunKey()] = None
     """Stops the search once its best trials plateau. Empty: all `num_trials` run."""
 
     @field_validator("name")
@@ -173,7 +173,7 @@ class Search(_Named):
         return self
 
 
-class Scheduler(_Named):
+class SchedulerConfig(_Named):
     name: Literal["asha", "median", "none"] = "asha"
     """Ray Tune's scheduler for early stopping of trials by `eval.loss`. `asha`: the best one in `reduction_factor`
     continues at each rung. `median`: a trial stops if it is worse than the median of the others."""

@@ -77,7 +77,7 @@ def set_value(document: Document, path: Sequence[str], value: Any, origin: str) 
     leaf: Any = value
     for depth in range(len(path) - 1, -1, -1):
         key = path[depth]
-        parent = at(document.tree, path[:depth])
+        parent = get_value(document.tree, path[:depth])
         if isinstance(parent, list):
             leaf = _replace_item(parent, key, leaf, origin)
         else:
@@ -92,7 +92,7 @@ def _merge_at(parent: Any, key: str, value: Any) -> Any:
     return merge(parent[key], value) if isinstance(parent, dict) and key in parent else value
 
 
-def at(tree: Any, path: Sequence[str]) -> Any:
+def get_value(tree: Any, path: Sequence[str]) -> Any:
     """The value of `tree` at `path`, or None."""
     for key in path:
         if isinstance(tree, list):

@@ -13,11 +13,11 @@ from lmray.errors import ConfigError
 
 
 @dataclass(frozen=True)
-class Draft:
+class Scaffold:
     """A generated job file, with the findings to show to the user."""
 
     text: str
-    found: tuple[str, ...]
+    findings: tuple[str, ...]
 
 
 class _Dumper(yaml.SafeDumper):
@@ -38,12 +38,12 @@ def _is_plain(value: str) -> bool:
 _Dumper.add_representer(str, _represent_str)
 
 
-def inline(value: Any) -> str:
+def to_inline_yaml(value: Any) -> str:
     """`value` (JSON types) as one line of YAML that is valid anywhere in a file."""
     listed = yaml.dump([value], Dumper=_Dumper, default_flow_style=True, allow_unicode=True, sort_keys=False, width=1e9)
     return listed.rstrip()[1:-1]
 
 
-def fill(template: str, **values: Any) -> str:
+def fill_template(template: str, **values: Any) -> str:
     """`template` with each `$name` replaced by its value as inline YAML."""
-    return Template(template).substitute({name: inline(value) for name, value in values.items()})
+    return Template(template).substitute({name: to_inline_yaml(value) for name, value in values.items()})

@@ -10,14 +10,14 @@ from typing import Any, Literal
 from lmray.errors import DataError, Problem
 
 BadRows = Literal["error", "skip"]
-MAX_NAMED = 20
+MAX_LISTED = 20
 """Maximum number of bad rows listed individually; the rest are only counted."""
 _LOCATION = re.compile(r"(.+?):(\d+)(?::|$)")
-SKIP = "`data.bad_rows=skip`"
+SKIP_OPTION = "`data.bad_rows=skip`"
 
 
 @dataclass(frozen=True)
-class LeftOut:
+class SkippedRows:
     """The bad rows skipped in a job's data. The fields are stored in the plan."""
 
     count: int
@@ -25,7 +25,7 @@ class LeftOut:
     """`file:row: problem` for the first few."""
 
     @classmethod
-    def of(cls, record: Mapping[str, Any]) -> LeftOut:
+    def from_dict(cls, record: Mapping[str, Any]) -> SkippedRows:
         return cls(record["count"], tuple(record["named"]))
 
     def __str__(self) -> str:
@@ -39,37 +39,37 @@ class BadRowsError(DataError):
     def __init__(self, errors: Sequence[DataError], found: str):
         first = errors[0]
         super().__init__(first.where, first.found, allowed=first.allowed, hint=first.hint)
-        self.problems = (Problem("data", found, hint=f"fix them, or skip them with: {SKIP}"),)
+        self.problems = (Problem("data", found, hint=f"fix them, or skip them with: {SKIP_OPTION}"),)
 
     def __str__(self) -> str:
         return str(self.problems[0])
 
 
-class BadRowsFound:
+class BadRowCollector:
     """Collects bad rows while a source is read."""
 
-    def __init__(self, how: BadRows):
-        self.how, self.count, self.errors = how, 0, list[DataError]()
+    def __init__(self, policy: BadRows):
+        self.policy, self.count, self.errors = policy, 0, list[DataError]()
 
     def add(self, error: DataError) -> None:
         self.count += 1
-        if len(self.errors) < MAX_NAMED:
+        if len(self.errors) < MAX_LISTED:
             self.errors.append(error)
 
-    def check_start(self) -> None:
+    def check_head(self) -> None:
         """Fails early under the `error` policy. Called when no good row has been seen after the first few."""
-        if self.how == "error":
-            self.check(good=0)
+        if self.policy == "error":
+            self.check(num_good=0)
 
-    def check(self, *, good: int) -> None:
+    def check(self, *, num_good: int) -> None:
         """Raises DataError if there are bad rows, unless the policy is `skip` and good rows remain."""
-        if not self.count or (self.how == "skip" and good):
+        if not self.count or (self.policy == "skip" and num_good):
             return
         if self.count > 1:
-            raise BadRowsError(self._sort_errors(), self._describe(good))
+            raise BadRowsError(self._sort_errors(), self._describe(num_good))
         (error,) = self.errors
-        if good:
-            error.hint = "; ".join(filter(None, (error.hint, f"{SKIP} skips it")))
+        if num_good:
+            error.hint = "; ".join(filter(None, (error.hint, f"{SKIP_OPTION} skips it")))
         raise error
 
     def _describe(self, good: int) -> str:
@@ -84,7 +84,7 @@ class BadRowsFound:
         more = self.count - len(self.errors)
         return "\n".join([*lines, f"  and {more} more"] if more else lines)
 
-    def facts(self) -> dict[str, Any]:
+    def to_dict(self) -> dict[str, Any]:
         """The input of `SkippedRows.from_dict`."""
         return {"count": self.count, "named": [str(error).splitlines()[0] for error in self._sort_errors()]}
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from lmray.config import MemberConfig
+from lmray.config import ComponentConfig
 from lmray.data.reasoning import split_reasoning
 from lmray.errors import DataError
 
@@ -48,7 +48,7 @@ class Example:
         return self.rejected is not None or self.label is not None
 
     @property
-    def is_unanswered(self) -> bool:
+    def has_empty_completion(self) -> bool:
         """True for a conversation whose last turn is empty, unless it is labeled undesirable."""
         if not self.messages or self.label is False or self.messages[-1]["content"].strip():
             return False
@@ -68,7 +68,7 @@ class Example:
         return self.messages[:-1]
 
     @property
-    def answer(self) -> str:
+    def completion(self) -> str:
         """The last turn without its reasoning. If it only calls tools: the call as JSON, or an array of calls."""
         self._check_conversation()
         last = self.messages[-1]
@@ -84,7 +84,7 @@ class Example:
             raise DataError(self.where, "is plain text: it has no prompt and no completion", hint=hint)
 
 
-def check_sides_differ(example: Example) -> None:
+def check_pair_differs(example: Example) -> None:
     """Raises DataError for a pair whose chosen and rejected conversations are the same."""
     if example.rejected == example.messages:
         raise DataError(example.where, "has identical chosen and rejected completions", hint="remove the row")
@@ -102,56 +102,56 @@ class Prompt:
 
 
 @dataclass(frozen=True)
-class Row:
+class DataRow:
     """One record of a file, with its location."""
 
     where: str
     value: dict[str, Any]
 
 
-class Mapping(MemberConfig):
+class Mapping(ComponentConfig):
     """Base class of `lmray/data/mappings/*.py`: converts rows to examples."""
 
-    def rows(self, files: tuple[Path, ...], read: Callable[[Path], Iterator[Row]]) -> Iterator[Row]:
+    def read_rows(self, files: tuple[Path, ...], read: Callable[[Path], Iterator[DataRow]]) -> Iterator[DataRow]:
         """Yields the rows of `files`; `read` reads one. To join files, override this and `list_input_files`."""
         for file in files:
             yield from read(file)
 
-    def reads(self, files: tuple[Path, ...]) -> tuple[Path, ...]:
+    def list_input_files(self, files: tuple[Path, ...]) -> tuple[Path, ...]:
         """All files that `read_rows` opens for `files`. A change to any of them invalidates the cache."""
         return files
 
-    def members(self) -> tuple[str, ...] | None:
+    def list_archive_members(self) -> tuple[str, ...] | None:
         """Default paths to read from an archive. None: the source must name a path."""
         return None
 
-    def takes(self, row: Row) -> bool:
+    def accepts(self, row: DataRow) -> bool:
         """False for rows to skip because they hold nothing to train on."""
         return True
 
-    def unread(self, row: Row) -> str | None:
+    def describe_unused(self, row: DataRow) -> str | None:
         """A note on content of `row` that is ignored although it may be meant for training."""
         return None
 
     @abstractmethod
-    def example(self, row: Row) -> Example:
+    def to_example(self, row: DataRow) -> Example:
         """Converts `row`. Raises DataError with the file, row and column."""
         raise NotImplementedError
 
-    def question(self, row: Row) -> Prompt:
+    def to_prompt(self, row: DataRow) -> Prompt:
         """The prompt of `row` without its completion; plain text is continued. Override this to accept rows that have
         no completion. Raises DataError with the file, row and column."""
-        example = self.example(row)
+        example = self.to_example(row)
         if example.text is not None:
             return Prompt((), row.where, text=example.text)
         return Prompt(example.prompt, row.where, tools=example.tools)
 
-    def asked(self, row: Row) -> Example:
+    def to_prompt_example(self, row: DataRow) -> Example:
         """Like `to_example`, but a missing completion becomes an empty one. Raises DataError for plain text."""
         try:
-            example = self.example(row)
+            example = self.to_example(row)
         except DataError:
-            prompt = self.question(row)
+            prompt = self.to_prompt(row)
             messages = (*prompt.messages, {"role": "assistant", "content": ""})
             example = Example(messages, row.where, row.value, tools=prompt.tools, text=prompt.text)
         if example.text is not None:

@@ -7,83 +7,85 @@ from dataclasses import dataclass
 from difflib import get_close_matches
 from typing import Any
 
-from lmray.data.base import Mapping, Row
-from lmray.data.chat.turns import SHAREGPT, dialect_of, parse_list
+from lmray.data.base import DataRow, Mapping
+from lmray.data.chat.turns import SHAREGPT, detect_dialect, parse_list
 from lmray.data.mappings.alpaca import Alpaca
 from lmray.data.mappings.columns import Columns
 from lmray.data.mappings.gemini import Gemini
-from lmray.data.mappings.lmflow import KNOWN, Lmflow
+from lmray.data.mappings.lmflow import LMFLOW_TYPES, Lmflow
 from lmray.data.mappings.messages import Messages
 from lmray.data.mappings.preference import Preference
 from lmray.data.mappings.sharegpt import Sharegpt
 from lmray.data.mappings.text import Text
-from lmray.data.readers.data_file import COLUMNS
-from lmray.data.values import truth
+from lmray.data.readers.data_file import KNOWN_COLUMNS
+from lmray.data.values import parse_bool
 from lmray.errors import DataError
 
-NUM_ROWS = 20
+HEAD_ROWS = 20
 """Number of leading rows used for detection."""
-TOKENS = "input_ids"
-ASKED = "`messages`, `conversations`, `instruction`, `prompt`, or `text`"
+TOKEN_IDS_COLUMN = "input_ids"
+ALLOWED_FOR_PROMPTS = "`messages`, `conversations`, `instruction`, `prompt`, or `text`"
 ALLOWED = "`messages`, `conversations`, `instruction`+`output`, `prompt`+`completion`, `chosen`+`rejected`, or `text`"
 
 
 @dataclass(frozen=True)
-class Reading:
+class DetectedFormat:
     """The mapping that best fits the first rows, and the names of other mappings that fit all of them."""
 
     mapping: Mapping
-    also: tuple[str, ...] = ()
+    alternatives: tuple[str, ...] = ()
 
 
-def detect(head: Sequence[Row], *, answered: bool = True) -> Reading:
+def detect(head: Sequence[DataRow], *, require_completion: bool = True) -> DetectedFormat:
     """Detects the format of the non-empty `head`; without `require_completion`, rows may be prompts only. Raises
     DataError if no mapping fits, or for the first row in a different format."""
-    detected = reading_of(head, answered=answered)
+    detected = find_format(head, require_completion=require_completion)
     for row in head:
-        check_alike(row, detected.mapping, answered=answered)
+        check_format(row, detected.mapping, require_completion=require_completion)
     return detected
 
 
-def reading_of(head: Sequence[Row], *, answered: bool = True) -> Reading:
+def find_format(head: Sequence[DataRow], *, require_completion: bool = True) -> DetectedFormat:
     """The format of the first readable row in `head`; other rows may differ. Raises DataError if no mapping fits."""
-    fitting = [(row, mappings) for row in head if (mappings := _find_mappings(row, answered))]
+    fitting = [(row, mappings) for row in head if (mappings := _find_mappings(row, require_completion))]
     if not fitting:
-        raise _make_unknown_format_error(head[0], answered)
-    first = next((mappings for row, mappings in fitting if _can_read(mappings[0], row, answered)), fitting[0][1])
+        raise _make_unknown_format_error(head[0], require_completion)
+    first = next(
+        (mappings for row, mappings in fitting if _can_read(mappings[0], row, require_completion)), fitting[0][1]
+    )
     alternatives = dict.fromkeys(other.name for other in first[1:] if all(other in mappings for _, mappings in fitting))
-    return Reading(first[0], tuple(alternatives) if len(fitting) == len(head) else ())
+    return DetectedFormat(first[0], tuple(alternatives) if len(fitting) == len(head) else ())
 
 
-def _can_read(mapping: Mapping, row: Row, require_completion: bool) -> bool:
+def _can_read(mapping: Mapping, row: DataRow, require_completion: bool) -> bool:
     try:
-        mapping.example(row) if require_completion else mapping.question(row)
+        mapping.to_example(row) if require_completion else mapping.to_prompt(row)
     except DataError:
         return False
     return True
 
 
-def _make_unknown_format_error(row: Row, require_completion: bool) -> DataError:
-    allowed = ALLOWED if require_completion else ASKED
-    if TOKENS in row.value:
-        found = f"holds token ids (`{TOKENS}`), which are specific to one tokenizer; lmray tokenizes the text itself"
-        hint = f'provide the original text: `tokenizer.decode(row["{TOKENS}"])`'
+def _make_unknown_format_error(row: DataRow, require_completion: bool) -> DataError:
+    allowed = ALLOWED if require_completion else ALLOWED_FOR_PROMPTS
+    if TOKEN_IDS_COLUMN in row.value:
+        found = f"holds token ids (`{TOKEN_IDS_COLUMN}`), which are specific to one tokenizer; lmray tokenizes the text itself"
+        hint = f'provide the original text: `tokenizer.decode(row["{TOKEN_IDS_COLUMN}"])`'
         return DataError(row.where, found, allowed=allowed, hint=hint)
     found = f"columns {', '.join(row.value) or 'none'}"
     return DataError(row.where, found, allowed=allowed, hint=_make_hint(row, require_completion))
 
 
-def check_alike(row: Row, mapping: Mapping, *, answered: bool = True) -> None:
+def check_format(row: DataRow, mapping: Mapping, *, require_completion: bool = True) -> None:
     """Raises DataError if `row` is in a different format than `mapping`. A row that fits no format is left to
     `mapping`, which can say what is missing."""
-    mappings = _find_mappings(row, answered)
+    mappings = _find_mappings(row, require_completion)
     if mappings and mapping not in mappings:
         problem = f"is in the format `{mappings[0].name}`, the rows before it in `{mapping.name}`"
         hint = "use a separate file and source for each format, or set `mapping:`"
         raise DataError(row.where, problem, hint=hint)
 
 
-def _find_mappings(row: Row, require_completion: bool) -> tuple[Mapping, ...]:
+def _find_mappings(row: DataRow, require_completion: bool) -> tuple[Mapping, ...]:
     """All mappings that fit the columns of `row`, most specific first. Column names are case-insensitive."""
     value = {column: value for column, value in row.value.items() if value is not None}
     names = {column.casefold(): column for column in value if column.casefold() not in value}
@@ -98,7 +100,7 @@ def _rename_columns(mapping: Mapping, names: dict[str, str]) -> Mapping:
 
 
 def _match_columns(value: dict[str, Any], require_completion: bool) -> Iterator[Mapping]:
-    if value.get("type") in KNOWN and value.keys() & {"text", "input", "messages", "chosen", "prompt"}:
+    if value.get("type") in LMFLOW_TYPES and value.keys() & {"text", "input", "messages", "chosen", "prompt"}:
         yield Lmflow()
     prompt_column = None
     if {"chosen", "rejected"} <= value.keys():
@@ -107,7 +109,7 @@ def _match_columns(value: dict[str, Any], require_completion: bool) -> Iterator[
         yield preference
     elif {"input", "preferred_output", "non_preferred_output"} <= value.keys():
         yield Preference(prompt="input", chosen="preferred_output", rejected="non_preferred_output")
-    elif {"prompt", "completion", "label"} <= value.keys() and truth(value["label"]) is not None:
+    elif {"prompt", "completion", "label"} <= value.keys() and parse_bool(value["label"]) is not None:
         yield Preference(system="system")
     for column in ("messages", "conversations"):
         if column in value and column != prompt_column:
@@ -136,14 +138,14 @@ def _match_conversations(column: str, value: Any) -> Iterator[Mapping]:
     except DataError:  # the mapping reports it, with the location
         turns = None
     has_turns = isinstance(turns, list) and bool(turns)
-    is_sharegpt = dialect_of(turns) is SHAREGPT
+    is_sharegpt = detect_dialect(turns) is SHAREGPT
     yield from (mappings[is_sharegpt],) if has_turns else mappings
 
 
-def _make_hint(row: Row, require_completion: bool) -> str:
+def _make_hint(row: DataRow, require_completion: bool) -> str:
     """Suggests the nearest known column names, and how to name the columns explicitly."""
     columns = "prompt: COLUMN, completion: COLUMN" if require_completion else "prompt: COLUMN"
     advice = f"name the columns: `mapping: {{{columns}}}`"
-    near = [(column, get_close_matches(column, COLUMNS, n=1, cutoff=0.75)) for column in row.value]
+    near = [(column, get_close_matches(column, KNOWN_COLUMNS, n=1, cutoff=0.75)) for column in row.value]
     suggestions = [f"column `{name}`: did you mean `{known[0]}`?" for name, known in near if known and known[0] != name]
     return "; ".join([*suggestions[:2], advice])

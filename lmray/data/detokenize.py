@@ -12,7 +12,7 @@ _MAX_WINDOW, _CONTEXT_TOKENS = 64, 16
 """Maximum tokens decoded at once, and tokens retained as context when the window slides."""
 
 
-class Detokeniser:
+class Detokenizer:
     """Streams the text of one completion. The deltas add up to `decode` of all tokens."""
 
     def __init__(self, decode: Callable[[list[int]], str]):
@@ -71,7 +71,7 @@ class StopStrings:
             self.stopped, self._held = True, ""
             _, start = min(matches)
             return text[:start]
-        num_held = num_unfinished(text, self._stops)
+        num_held = count_partial_match(text, self._stops)
         self._held = text[len(text) - num_held :]
         return text[: len(text) - num_held]
 
@@ -81,11 +81,11 @@ class StopStrings:
         return held
 
 
-class AnswerText:
+class CompletionText:
     """The streamed text of one completion, and its finish reason."""
 
     def __init__(self, decode: Callable[[list[int]], str], stops: Sequence[str] = ()):
-        self._text, self._stops = Detokeniser(decode), StopStrings(stops)
+        self._text, self._stops = Detokenizer(decode), StopStrings(stops)
         self.num_chars = 0
         """Characters decoded so far, including those held back."""
 
@@ -104,7 +104,7 @@ class AnswerText:
         return (text, None) if finish_reason is None else (text + self._stops.finish(), finish_reason)
 
 
-def num_unfinished(text: str, targets: Sequence[str]) -> int:
+def count_partial_match(text: str, targets: Sequence[str]) -> int:
     """Length of the longest suffix of `text` that is a proper prefix of one of `targets`."""
     longest = max((len(target) - 1 for target in targets), default=0)
     for length in range(min(longest, len(text)), 0, -1):

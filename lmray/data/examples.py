@@ -16,41 +16,41 @@ from typing import Any
 import numpy as np
 
 from lmray.config import dump
-from lmray.data.bad_rows import BadRows, BadRowsFound, LeftOut
-from lmray.data.base import Example, Row, check_sides_differ
+from lmray.data.bad_rows import BadRowCollector, BadRows, SkippedRows
+from lmray.data.base import DataRow, Example, check_pair_differs
 from lmray.data.base import Mapping as RowMapping
-from lmray.data.caching.digests import whole
-from lmray.data.caching.entries import entry, map_arrays, save_arrays
-from lmray.data.caching.examples import Pool, PoolMaker, StoredExamples, learned
-from lmray.data.chat.contents import check_text_alone
-from lmray.data.chat.template import CALLED, OFFERED, RESULT, beyond_text
-from lmray.data.chat.turn_weights import find_label_columns, is_unwanted
-from lmray.data.detect import NUM_ROWS, Reading, check_alike, reading_of
+from lmray.data.caching.digests import hash_splits
+from lmray.data.caching.entries import load_or_build, map_arrays, save_arrays
+from lmray.data.caching.examples import ExampleStore, ExampleStoreWriter, StoredExamples, set_loss_mask
+from lmray.data.chat.contents import check_text_only
+from lmray.data.chat.template import TOOL_CALLS, TOOL_RESULT, TOOLS, find_features
+from lmray.data.chat.turn_weights import find_label_columns, has_false_label
+from lmray.data.detect import HEAD_ROWS, DetectedFormat, check_format, find_format
 from lmray.data.readers.folder_splits import Split
-from lmray.data.readers.sources import OpenSource, open_source
+from lmray.data.readers.sources import OpenedSource, open_source
 from lmray.data.spec import DataSource, DataSpec, EvalData
-from lmray.data.split import group_number, held_out, weighted
+from lmray.data.split import apply_weight, get_group_id, select_validation
 from lmray.data.unused_columns import UnusedColumns
 from lmray.errors import DataError
-from lmray.metrics.counter import Counter
+from lmray.metrics.counter import ProgressCounter
 from lmray.storage.files import sha256_file, sha256_json
 
-PARTS = "parts.safetensors"
-MAX_NAMED = 3
+SPLITS_FILE = "parts.safetensors"
+MAX_LISTED = 3
 
 
 @dataclass(frozen=True)
-class Summary:
+class DatasetSummary:
     """Dataset properties that are available without loading the examples."""
 
     digest: str
     has_chats: bool
-    held: frozenset[str] = frozenset()
+    features: frozenset[str] = frozenset()
     """Conversation features that a chat template may not support; see `lmray.data.chat.template`."""
 
 
 @dataclass(frozen=True)
-class Examples:
+class DatasetSplits:
     """The disjoint training and validation examples of a job."""
 
     train: Sequence[Example]
@@ -59,8 +59,8 @@ class Examples:
     """One line per source for the plan: its format, its row count and how the rows are used."""
     mixture: tuple[tuple[str, int], ...] = ()
     """Each source with its number of distinct examples in `train`, in the order of `train`."""
-    summary: Summary | None = None
-    left_out: LeftOut | None = None
+    summary: DatasetSummary | None = None
+    skipped_rows: SkippedRows | None = None
     """Unreadable rows that were skipped."""
     num_read: int = 0
     """Total rows in all sources."""
@@ -73,7 +73,7 @@ class Examples:
     @property
     def digest(self) -> str:
         """Digest of the JSON content of both splits, in order. Part of the run key."""
-        return self.summary.digest if self.summary else whole((self.train, self.eval))
+        return self.summary.digest if self.summary else hash_splits((self.train, self.eval))
 
     @property
     def has_chats(self) -> bool:
@@ -83,15 +83,15 @@ class Examples:
         return any(example.text is None for example in chain(self.train, self.eval))
 
     @property
-    def held(self) -> frozenset[str]:
+    def features(self) -> frozenset[str]:
         """The input of `lmray.data.chat.template.add_template_shims`."""
         if self.summary:
-            return self.summary.held
-        features = (beyond_text(example.messages, example.tools) for example in chain(self.train, self.eval))
+            return self.summary.features
+        features = (find_features(example.messages, example.tools) for example in chain(self.train, self.eval))
         return frozenset(chain.from_iterable(features))
 
 
-def read_examples(spec: DataSpec, *, preferences: bool = False, answered: bool = True) -> Examples:
+def read_examples(spec: DataSpec, *, preferences: bool = False, require_completion: bool = True) -> DatasetSplits:
     """Reads all examples of `spec`. `preferences` allows preference rows; without `require_completion`, rows may be
     prompts only.
 
@@ -101,26 +101,31 @@ def read_examples(spec: DataSpec, *, preferences: bool = False, answered: bool =
     split = spec.eval if spec.eval is not None and spec.eval.split is not None else None
     eval_sources = spec.eval.sources if spec.eval is not None else ()
     reader = _DatasetReader(
-        spec.train, eval_sources, split, preferences=preferences, require_completion=answered, bad_rows=spec.bad_rows
+        spec.train,
+        eval_sources,
+        split,
+        preferences=preferences,
+        require_completion=require_completion,
+        bad_rows=spec.bad_rows,
     )
-    return entry("examples", reader.key(), make=reader.make, read=_load_splits)
+    return load_or_build("examples", reader.key(), make=reader.make, read=_load_splits)
 
 
-def _load_splits(folder: Path, metadata: Mapping[str, Any]) -> Examples:
-    store, splits = Pool(folder, metadata), map_arrays(folder / PARTS)
+def _load_splits(folder: Path, metadata: Mapping[str, Any]) -> DatasetSplits:
+    store, splits = ExampleStore(folder, metadata), map_arrays(folder / SPLITS_FILE)
     train, validation = (StoredExamples(store, splits[name]) for name in ("train", "eval"))
     mixture = tuple((name, count) for name, count in metadata["mixture"])
-    summary = Summary(metadata["digest"], metadata["has_chats"], frozenset(metadata["held"]))
-    left_out = LeftOut.of(metadata["bad_rows"]) if metadata["bad_rows"]["count"] else None
+    summary = DatasetSummary(metadata["digest"], metadata["has_chats"], frozenset(metadata["held"]))
+    left_out = SkippedRows.from_dict(metadata["bad_rows"]) if metadata["bad_rows"]["count"] else None
     accounting = metadata["read"], metadata["dropped"], metadata["findings"]
-    return Examples(train, validation, tuple(metadata["formats"]), mixture, summary, left_out, *accounting)
+    return DatasetSplits(train, validation, tuple(metadata["formats"]), mixture, summary, left_out, *accounting)
 
 
 @dataclass
 class _SourceStats:
     """Row counts and findings of one source."""
 
-    detected: Reading
+    detected: DetectedFormat
     accepted: int = 0
     skipped: int = 0
     """Rows that the mapping does not accept."""
@@ -138,7 +143,7 @@ class _SourceStats:
     def format(self) -> str:
         """For example `messages with tools, could also be read as text`."""
         tools = " with tools" if self.has_tools else ""
-        also = f", could also be read as {', '.join(self.detected.also)}" if self.detected.also else ""
+        also = f", could also be read as {', '.join(self.detected.alternatives)}" if self.detected.alternatives else ""
         return f"{self.detected.mapping.name}{tools}{also}"
 
 
@@ -157,7 +162,7 @@ class _DatasetReader:
     ):
         self.train, self.eval_sources, self.split = train, eval_sources, split
         self.preferences, self.require_completion = preferences, require_completion
-        self.bad_rows = BadRowsFound(bad_rows)
+        self.bad_rows = BadRowCollector(bad_rows)
         parts: tuple[tuple[Sequence[DataSource], Split], ...] = ((train, "train"), (eval_sources, "validation"))
         open_rows = partial(open_source, bad_row=self.bad_rows.add)
         self.opened = [
@@ -173,53 +178,59 @@ class _DatasetReader:
         sources = [[dump(source) for source in part] for part in (self.train, self.eval_sources)]
         split = dump(self.split) if self.split else None
         inputs = [opened.inputs for opened in self.opened]
-        options = self.preferences, self.require_completion, self.bad_rows.how
+        options = self.preferences, self.require_completion, self.bad_rows.policy
         return sha256_json([code_digest(), sources, inputs, split, *options])
 
     def make(self, folder: Path) -> dict[str, Any]:
         """Fills `folder` and returns the metadata that `_load_splits` needs."""
-        with Counter("read", None, unit="rows") as self.counter, PoolMaker(folder) as writer:
+        with ProgressCounter("read", None, unit="rows") as self.counter, ExampleStoreWriter(folder) as writer:
             counts = [
                 self._read_source(opened, source, writer)
                 for opened, source in zip(self.opened, (*self.train, *self.eval_sources), strict=True)
             ]
-            self.counter.at(len(writer))
-            self.bad_rows.check(good=len(writer))
+            self.counter.update(len(writer))
+            self.bad_rows.check(num_good=len(writer))
             parts, summary = self._split(counts)
             summary |= self._account_for_rows(counts, parts)
-            metadata, digest = writer.facts(), writer.digest(parts.values())
-        save_arrays(parts, folder / PARTS)
+            metadata, digest = writer.finish(), writer.digest(parts.values())
+        save_arrays(parts, folder / SPLITS_FILE)
         content = {"digest": digest, "has_chats": self.has_chats, "held": sorted(self.held)}
-        return metadata | summary | content | {"bad_rows": self.bad_rows.facts()}
+        return metadata | summary | content | {"bad_rows": self.bad_rows.to_dict()}
 
-    def _read_source(self, opened: OpenSource, source: DataSource, writer: PoolMaker) -> _SourceStats:
+    def _read_source(self, opened: OpenedSource, source: DataSource, writer: ExampleStoreWriter) -> _SourceStats:
         num_bad_before = self.bad_rows.count
-        head = list(islice(opened.rows, NUM_ROWS))
+        head = list(islice(opened.rows, HEAD_ROWS))
         if not head:
-            self.bad_rows.check(good=0)
+            self.bad_rows.check(num_good=0)
             raise DataError(f"data source `{source.source}`", "is empty: it has no rows")
-        detected = Reading(opened.mapping) if opened.mapping else reading_of(head, answered=self.require_completion)
+        detected = (
+            DetectedFormat(opened.mapping)
+            if opened.mapping
+            else find_format(head, require_completion=self.require_completion)
+        )
         stats = _SourceStats(detected)
         mapping = stats.detected.mapping
-        stats.unread = next(filter(None, map(mapping.unread, head)), None)
-        writer.begin(mapping, assistant_only_loss=source.assistant_only_loss, answered=self.require_completion)
-        read = mapping.example if self.require_completion else mapping.asked
+        stats.unread = next(filter(None, map(mapping.describe_unused, head)), None)
+        writer.begin_source(
+            mapping, assistant_only_loss=source.assistant_only_loss, require_completion=self.require_completion
+        )
+        read = mapping.to_example if self.require_completion else mapping.to_prompt_example
         used = [*find_label_columns(head[0].value), *filter(None, [self.split and self.split.by])]
         columns = UnusedColumns(read, used=used)
         for row, example in self._map_rows(chain(head, opened.rows), stats, is_detected=opened.mapping is None):
-            example = learned(example, assistant_only_loss=source.assistant_only_loss)
+            example = set_loss_mask(example, assistant_only_loss=source.assistant_only_loss)
             stats.accepted += 1
             columns.add(row)
             self._track_example(example, len(writer), stats)
-            features = beyond_text(example.messages, example.tools)
-            stats.has_tools = stats.has_tools or not features.isdisjoint((OFFERED, CALLED, RESULT))
+            features = find_features(example.messages, example.tools)
+            stats.has_tools = stats.has_tools or not features.isdisjoint((TOOLS, TOOL_CALLS, TOOL_RESULT))
             self.has_chats = self.has_chats or example.text is None
             self.held |= features
             writer.add(row, example)
-            self.counter.at(len(writer))
+            self.counter.update(len(writer))
         stats.unreadable, stats.unused_columns = self.bad_rows.count - num_bad_before, columns.names
         if stats.accepted == stats.empty:
-            self.bad_rows.check(good=0)
+            self.bad_rows.check(num_good=0)
             raise _make_no_examples_error(source, stats)
         return stats
 
@@ -227,10 +238,10 @@ class _DatasetReader:
         if self.split or self.eval_sources:
             prompt = (example.text, *((turn["content"] or "").strip() for turn in example.messages[:-1]))
             self.prompts.append(hash(prompt))
-        if self.require_completion and example.is_unanswered:
+        if self.require_completion and example.has_empty_completion:
             stats.empty += 1
             self.empty.append(index)
-            self.empty_rows += [example.where][: MAX_NAMED - len(self.empty_rows)]
+            self.empty_rows += [example.where][: MAX_LISTED - len(self.empty_rows)]
 
     def _account_for_rows(self, counts: Sequence[_SourceStats], parts: Mapping[str, np.ndarray]) -> dict[str, Any]:
         """Accounts for every row read. The reasons are keys in `plan.json`."""
@@ -254,30 +265,30 @@ class _DatasetReader:
         return {"read": read, "dropped": dropped, "findings": findings}
 
     def _map_rows(
-        self, rows: Iterable[Row], stats: _SourceStats, *, is_detected: bool
-    ) -> Iterator[tuple[Row, Example]]:
+        self, rows: Iterable[DataRow], stats: _SourceStats, *, is_detected: bool
+    ) -> Iterator[tuple[DataRow, Example]]:
         """Yields the rows that become examples, and counts the others."""
         mapping = stats.detected.mapping
         for number, row in enumerate(rows, start=1):
-            if not mapping.takes(row):
+            if not mapping.accepts(row):
                 stats.skipped += 1
                 continue
             try:
-                if is_detected and number <= NUM_ROWS:
-                    check_alike(row, mapping, answered=self.require_completion)
+                if is_detected and number <= HEAD_ROWS:
+                    check_format(row, mapping, require_completion=self.require_completion)
                 example = _map_row(row, mapping, is_detected=is_detected, require_completion=self.require_completion)
-                if not self.preferences and is_unwanted(example, mapping):
+                if not self.preferences and has_false_label(example, mapping):
                     stats.undesirable += 1
                     continue
                 if self.preferences:
-                    check_sides_differ(example)
+                    check_pair_differs(example)
                 else:
                     _check_supervised(example)
-                self.groups.append(group_number(example, self.split) if self.split else 0)
+                self.groups.append(get_group_id(example, self.split) if self.split else 0)
             except DataError as error:
                 self.bad_rows.add(error)
-                if number >= NUM_ROWS and not stats.accepted:
-                    self.bad_rows.check_start()
+                if number >= HEAD_ROWS and not stats.accepted:
+                    self.bad_rows.check_head()
             else:
                 yield row, example
 
@@ -287,11 +298,11 @@ class _DatasetReader:
         num_eval = sum(stats.accepted for stats in counts[len(self.train) :])
         is_eval = np.zeros(ends[-1] - num_eval, dtype=bool)
         if self.split:
-            is_eval = held_out(np.array(self.groups, dtype=np.uint64)[: len(is_eval)], self.split)
+            is_eval = select_validation(np.array(self.groups, dtype=np.uint64)[: len(is_eval)], self.split)
         train, formats, mixture, empty = [], [], [], np.array(self.empty, dtype=np.int64)
         for stats, source, end in zip(counts, self.train, ends, strict=False):
             remaining = np.setdiff1d(np.flatnonzero(~is_eval[end - stats.accepted : end]) + end - stats.accepted, empty)
-            train.append(weighted(remaining, source))
+            train.append(apply_weight(remaining, source))
             mixture.append((source.source, len(np.unique(train[-1]))))
             num_held_out = stats.accepted - stats.empty - len(remaining)
             formats.append(_describe_source(stats, source, num_held_out=num_held_out, num_seen=len(train[-1])))
@@ -313,14 +324,14 @@ def code_digest() -> str:
     return sha256_json([sha256_file(file) for file in files])
 
 
-def _map_row(row: Row, mapping: RowMapping, *, is_detected: bool, require_completion: bool) -> Example:
+def _map_row(row: DataRow, mapping: RowMapping, *, is_detected: bool, require_completion: bool) -> Example:
     try:
-        example = mapping.example(row) if require_completion else mapping.asked(row)
+        example = mapping.to_example(row) if require_completion else mapping.to_prompt_example(row)
     except DataError:
         if is_detected:
-            check_alike(row, mapping, answered=require_completion)
+            check_format(row, mapping, require_completion=require_completion)
         raise
-    check_text_alone(row.value, example.messages, row.where)
+    check_text_only(row.value, example.messages, row.where)
     return example
 
 

@@ -7,9 +7,9 @@ from collections.abc import Iterable, Sequence
 from itertools import islice
 from typing import Any
 
-from lmray.data.base import Mapping, Row
-from lmray.data.chat.turns import SHAREGPT, dialect_of, parse_list
-from lmray.data.detect import NUM_ROWS, detect
+from lmray.data.base import DataRow, Mapping
+from lmray.data.chat.turns import SHAREGPT, detect_dialect, parse_list
+from lmray.data.detect import HEAD_ROWS, detect
 from lmray.data.mappings.alpaca import Alpaca
 from lmray.data.mappings.columns import Columns
 from lmray.data.mappings.messages import Messages
@@ -20,13 +20,13 @@ from lmray.data.readers.sources import open_source
 from lmray.data.spec import DataSource
 from lmray.errors import DataError
 
-ASKED = """
+PROMPT_WORDS = """
     prompt question query instruction request ask asked q input
     text sentence utterance message review comment title subject body article document user human customer source
     frage pregunta domanda pergunta вопрос 質問 問い 问题 問題 질문
 """
-ADDED = "input context passage background"
-ANSWERED = """
+CONTEXT_WORDS = "input context passage background"
+COMPLETION_WORDS = """
     completion answer response reply output assistant bot agent solution a
     label category class intent sentiment target summary translation result
     antwort respuesta réponse risposta resposta ответ 回答 答え 答案 答复 답변
@@ -38,11 +38,11 @@ def guess_source(source: str) -> tuple[DataSource, str]:
     """A source for supervised training, with a `mapping` if the format is not detected, and a description of the
     columns used. Raises DataError if there is nothing to train on."""
     opened = open_source(source, None, split="train")
-    head = list(islice(opened.rows, NUM_ROWS))
+    head = list(islice(opened.rows, HEAD_ROWS))
     if not head:
         raise DataError(f"data source `{source}`", "is empty: it has no rows")
     detected = opened.mapping or _try_detect(head)
-    mapping = detected or guess(head) or detect(head).mapping  # raises the error
+    mapping = detected or guess_mapping(head) or detect(head).mapping  # raises the error
     if isinstance(mapping, Preference):
         mapping = mapping.model_copy(update={"use": "chosen"})
     data_source = DataSource(source=source, mapping=None if mapping is detected else mapping)
@@ -50,7 +50,7 @@ def guess_source(source: str) -> tuple[DataSource, str]:
     return data_source, f"{mapping.name}{': ' if columns else ''}{', '.join(columns)}"
 
 
-def _try_detect(head: Sequence[Row]) -> Mapping | None:
+def _try_detect(head: Sequence[DataRow]) -> Mapping | None:
     """The detected mapping. None if there is none, or if a `text` column sits beside a likely completion column."""
     try:
         detect(head[:1])
@@ -58,10 +58,10 @@ def _try_detect(head: Sequence[Row]) -> Mapping | None:
         return None
     mapping = detect(head).mapping
     others = head[0].value.keys() - {"text"}
-    return None if isinstance(mapping, Text) and _find_by_name(others, ANSWERED) else mapping
+    return None if isinstance(mapping, Text) and _find_by_name(others, COMPLETION_WORDS) else mapping
 
 
-def guess(head: Sequence[Row]) -> Mapping | None:
+def guess_mapping(head: Sequence[DataRow]) -> Mapping | None:
     """Guesses a mapping for the non-empty `head`: a column of turns; else prompt and completion columns with an
     optional context column; else the only text column; else None. Where names do not decide, the longest texts do."""
     columns = dict.fromkeys(column for row in head for column in row.value)
@@ -69,8 +69,8 @@ def guess(head: Sequence[Row]) -> Mapping | None:
     if turns is not None:
         return turns
     texts = {column: size for column in columns if (size := _mean_length(head, column))}
-    completion = _find_by_name(texts, ANSWERED)
-    prompt = _find_by_name(texts.keys() - {completion}, ASKED)
+    completion = _find_by_name(texts, COMPLETION_WORDS)
+    prompt = _find_by_name(texts.keys() - {completion}, PROMPT_WORDS)
     rest = sorted(texts.keys() - {completion, prompt}, key=lambda column: (-texts[column], column))
     if prompt is None and completion is None:
         rest = sorted(rest[:2], key=list(texts).index)  # the prompt comes first
@@ -79,7 +79,7 @@ def guess(head: Sequence[Row]) -> Mapping | None:
     if prompt is None or completion is None:
         only = prompt or completion
         return Text(column=only) if only else None
-    context = _find_by_name(texts.keys() - {completion, prompt}, ADDED)
+    context = _find_by_name(texts.keys() - {completion, prompt}, CONTEXT_WORDS)
     return (
         Alpaca(instruction=prompt, input=context, output=completion)
         if context
@@ -99,10 +99,10 @@ def _guess_conversation(value: Any, column: str) -> Mapping | None:
         or not turns[0].keys() & {"role", "from"}
     ):
         return None
-    return Sharegpt(conversations=column) if dialect_of(turns) is SHAREGPT else Messages(column=column)
+    return Sharegpt(conversations=column) if detect_dialect(turns) is SHAREGPT else Messages(column=column)
 
 
-def _mean_length(head: Sequence[Row], column: str) -> float:
+def _mean_length(head: Sequence[DataRow], column: str) -> float:
     """Mean text length in `column`; 0 if any value is not a string."""
     values = [value for row in head if (value := row.value.get(column)) is not None]
     return sum(map(len, values)) / len(head) if all(isinstance(value, str) for value in values) else 0.0

@@ -7,23 +7,25 @@ from dataclasses import replace
 from itertools import chain
 
 from lmray.data.base import Example
-from lmray.data.caching.examples import once
-from lmray.data.examples import Examples
+from lmray.data.caching.examples import deduplicate
+from lmray.data.examples import DatasetSplits
 from lmray.models.loading.load import has_template
-from lmray.models.loading.source import FoundModel
+from lmray.models.loading.source import ResolvedModel
 
 PLAIN = "plain"
 """The template that renders prompt, completion, EOS."""
 
 
-def asked_plainly(model: FoundModel, examples: Examples, *, trust_remote_code: bool = False) -> FoundModel:
+def apply_plain_template(
+    model: ResolvedModel, examples: DatasetSplits, *, trust_remote_code: bool = False
+) -> ResolvedModel:
     """Gives `model` the plain template if it has no chat template and all `examples` are prompt-completion pairs.
     Raises ArtifactError if the tokenizer cannot be read."""
     if not examples.has_chats or has_template(model.folder, trust_remote_code=trust_remote_code):
         return model
-    if not _are_prompt_completion(once(examples.train)[0], examples.eval):
+    if not _are_prompt_completion(deduplicate(examples.train)[0], examples.eval):
         return model
-    return model.asked(replace(model.chat, template=PLAIN), trust_remote_code=trust_remote_code)
+    return model.with_chat(replace(model.chat, template=PLAIN), trust_remote_code=trust_remote_code)
 
 
 def _are_prompt_completion(*parts: Sequence[Example]) -> bool:

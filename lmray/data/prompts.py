@@ -18,26 +18,26 @@ from typing import Any
 import numpy as np
 
 from lmray.config import dump
+from lmray.data.base import DataRow, Prompt
 from lmray.data.base import Mapping as RowMapping
-from lmray.data.base import Prompt, Row
-from lmray.data.caching.entries import entry, map_arrays, save_arrays
+from lmray.data.caching.entries import load_or_build, map_arrays, save_arrays
 from lmray.data.caching.lazy import LazySequence
-from lmray.data.chat.contents import check_text_alone
-from lmray.data.chat.template import beyond_text
-from lmray.data.chat.turns import kind, read_column
-from lmray.data.detect import NUM_ROWS, check_alike, detect
+from lmray.data.chat.contents import check_text_only
+from lmray.data.chat.template import find_features
+from lmray.data.chat.turns import describe_type, read_column
+from lmray.data.detect import HEAD_ROWS, check_format, detect
 from lmray.data.examples import code_digest
-from lmray.data.readers.sources import OpenSource, open_source
+from lmray.data.readers.sources import OpenedSource, open_source
 from lmray.data.spec import PromptSource, PromptSpec
 from lmray.errors import DataError
-from lmray.metrics.counter import Counter
+from lmray.metrics.counter import ProgressCounter
 from lmray.storage.files import sha256_json
 
-ROWS, STARTS = "prompts.jsonl", "starts.safetensors"
+ROWS_FILE, OFFSETS_FILE = "prompts.jsonl", "starts.safetensors"
 
 
 @dataclass(frozen=True)
-class Question:
+class PromptRow:
     """One row to generate a completion for."""
 
     prompt: Prompt
@@ -46,17 +46,17 @@ class Question:
     """The adapter that the row names. None: the job's adapter."""
 
 
-class Questions(LazySequence[Question]):
+class PromptDataset(LazySequence[PromptRow]):
     """All prompts of a job, in order."""
 
     def __init__(self, folder: Path, metadata: Mapping[str, Any]):
-        self._file = open(folder / ROWS, "rb", buffering=0)  # noqa: SIM115
-        self._starts = map_arrays(folder / STARTS)["starts"]
+        self._file = open(folder / ROWS_FILE, "rb", buffering=0)  # noqa: SIM115
+        self._starts = map_arrays(folder / OFFSETS_FILE)["starts"]
         self.digest: str = metadata["digest"]
         """Digest of the prompts in order, independent of their location."""
         self.has_chats: bool = metadata["has_chats"]
         """True if any prompt is a conversation and so needs a chat template."""
-        self.held = frozenset[str](metadata["held"])
+        self.features = frozenset[str](metadata["held"])
         """The input of `lmray.data.chat.template.add_template_shims`."""
         self.formats: tuple[str, ...] = tuple(metadata["formats"])
         """One line per source, for the plan."""
@@ -66,16 +66,16 @@ class Questions(LazySequence[Question]):
     def __len__(self) -> int:
         return len(self._starts) - 1
 
-    def item(self, index: int) -> Question:
+    def item(self, index: int) -> PromptRow:
         start, stop = map(int, self._starts[index : index + 2])
         record = json.loads(os.pread(self._file.fileno(), stop - start, start))
         fields = record["asked"]
         tools = tuple(fields["tools"]) if fields["tools"] else None
         prompt = Prompt(tuple(fields["messages"]), record["where"], tools, fields["text"])
-        return Question(prompt, fields["id"], fields["adapter"])
+        return PromptRow(prompt, fields["id"], fields["adapter"])
 
 
-def read_questions(spec: PromptSpec) -> Questions:
+def read_prompts(spec: PromptSpec) -> PromptDataset:
     """Reads the prompts of `spec`. Raises DataError for missing, malformed or empty data, with the file, row and
     column; CapacityError if the cache cannot be written."""
     opened = [
@@ -83,7 +83,9 @@ def read_questions(spec: PromptSpec) -> Questions:
         for source in spec.sources
     ]
     key = sha256_json([code_digest(), dump(spec), [open_rows.inputs for open_rows in opened]])
-    return entry("prompts", key, make=lambda folder: _PromptReader(spec, folder).make(opened), read=Questions)
+    return load_or_build(
+        "prompts", key, make=lambda folder: _PromptReader(spec, folder).make(opened), read=PromptDataset
+    )
 
 
 class _PromptReader:
@@ -94,24 +96,27 @@ class _PromptReader:
         self.starts, self.digest = array("q", [0]), hashlib.sha256()
         self.has_chats, self.held, self.adapters = False, set[str](), dict[str, str]()
 
-    def make(self, opened: list[OpenSource]) -> dict[str, Any]:
+    def make(self, opened: list[OpenedSource]) -> dict[str, Any]:
         """Fills the folder and returns the metadata that `PromptDataset` needs."""
         formats = []
-        with Counter("read", None, unit="rows") as self.counter, open(self.folder / ROWS, "wb") as self.file:
+        with (
+            ProgressCounter("read", None, unit="rows") as self.counter,
+            open(self.folder / ROWS_FILE, "wb") as self.file,
+        ):
             for source, open_rows in zip(self.spec.sources, opened, strict=True):
                 formats.append(self._read_source(source, open_rows))
-        save_arrays({"starts": np.array(self.starts, dtype=np.int64)}, self.folder / STARTS)
+        save_arrays({"starts": np.array(self.starts, dtype=np.int64)}, self.folder / OFFSETS_FILE)
         metadata = {"digest": self.digest.hexdigest(), "has_chats": self.has_chats, "held": sorted(self.held)}
         return metadata | {"formats": formats, "adapters": self.adapters}
 
-    def _read_source(self, source: PromptSource, opened: OpenSource) -> str:
+    def _read_source(self, source: PromptSource, opened: OpenedSource) -> str:
         before, where = len(self.starts), f"data source `{source.source}`"
-        head = list(islice(opened.rows, NUM_ROWS))
+        head = list(islice(opened.rows, HEAD_ROWS))
         if not head:
             raise DataError(where, "is empty: it has no rows")
-        mapping = opened.mapping or detect(head, answered=False).mapping
+        mapping = opened.mapping or detect(head, require_completion=False).mapping
         for row in self._limit_rows(chain(head, opened.rows)):
-            if mapping.takes(row):
+            if mapping.accepts(row):
                 self._write(row, _map_row(row, mapping, is_detected=opened.mapping is None))
         count, full = len(self.starts) - before, self.spec.max_rows and len(self.starts) > self.spec.max_rows
         if not count and not full:
@@ -119,41 +124,43 @@ class _PromptReader:
             raise DataError(where, found, hint="check whether the rows are blank")
         return f"{source.source}: {mapping.name}; {count} rows"
 
-    def _limit_rows(self, rows: Iterator[Row]) -> Iterator[Row]:
+    def _limit_rows(self, rows: Iterator[DataRow]) -> Iterator[DataRow]:
         for row in rows:
             if self.spec.max_rows is not None and len(self.starts) > self.spec.max_rows:
                 return
             yield row
 
-    def _write(self, row: Row, prompt: Prompt) -> None:
+    def _write(self, row: DataRow, prompt: Prompt) -> None:
         adapter = _read_name(row, self.spec.adapter)
         if adapter is not None:
             self.adapters.setdefault(adapter, row.where)
         self.has_chats = self.has_chats or prompt.text is None
-        self.held |= beyond_text(prompt.messages, prompt.tools)
+        self.held |= find_features(prompt.messages, prompt.tools)
         fields = {"messages": prompt.messages, "tools": prompt.tools, "text": prompt.text}
         fields |= {"id": _read_name(row, self.spec.id), "adapter": adapter}
         self.digest.update(_encode_line(fields))
         self.starts.append(self.starts[-1] + self.file.write(_encode_line({"where": row.where, "asked": fields})))
-        self.counter.at(len(self.starts) - 1)
+        self.counter.update(len(self.starts) - 1)
 
 
-def _map_row(row: Row, mapping: RowMapping, *, is_detected: bool) -> Prompt:
+def _map_row(row: DataRow, mapping: RowMapping, *, is_detected: bool) -> Prompt:
     try:
-        prompt = mapping.question(row)
+        prompt = mapping.to_prompt(row)
     except DataError:
         if is_detected:
-            check_alike(row, mapping, answered=False)
+            check_format(row, mapping, require_completion=False)
         raise
-    check_text_alone(row.value, prompt.messages, row.where)
+    check_text_only(row.value, prompt.messages, row.where)
     return prompt
 
 
-def _read_name(row: Row, column: str | None) -> str | None:
+def _read_name(row: DataRow, column: str | None) -> str | None:
     """The value of `column` as a string; None if it is empty or `column` is None."""
     value = None if column is None else read_column(row, column)
     if isinstance(value, (dict, list, bool)):
-        raise DataError(f"{row.where}: column `{column}`", f"holds {kind(value)}", allowed="a string or a number")
+        raise DataError(
+            f"{row.where}: column `{column}`", f"holds {describe_type(value)}", allowed="a string or a number"
+        )
     return None if value in (None, "") else str(value).encode("utf-8", "replace").decode()  # no lone surrogates
 
 

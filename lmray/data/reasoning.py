@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from lmray.data.detokenize import num_unfinished
+from lmray.data.detokenize import count_partial_match
 
 
 @dataclass(frozen=True)
-class Markers:
+class ReasoningMarkers:
     """The tokens around reasoning content in one model family."""
 
     open: str
@@ -24,15 +24,15 @@ class Markers:
 
 
 MARKERS = (
-    Markers("<think>", "</think>", "\n", "\n\n"),
-    Markers("<|channel>", "<channel|>", "thought\n"),
-    Markers("[THINK]", "[/THINK]"),
-    Markers("<seed:think>", "</seed:think>"),
+    ReasoningMarkers("<think>", "</think>", "\n", "\n\n"),
+    ReasoningMarkers("<|channel>", "<channel|>", "thought\n"),
+    ReasoningMarkers("[THINK]", "[/THINK]"),
+    ReasoningMarkers("<seed:think>", "</seed:think>"),
 )
 MARKER_TOKENS = frozenset(token for markers in MARKERS for token in (markers.open, markers.close))
 
 
-def split_reasoning(text: str, *, opened: Markers | None = None) -> tuple[str, str]:
+def split_reasoning(text: str, *, opened: ReasoningMarkers | None = None) -> tuple[str, str]:
     """Splits `text` into reasoning and final answer; the answer is empty if the reasoning never ends. `opened` is the
     block that the prompt left open."""
     for markers in MARKERS:
@@ -43,18 +43,18 @@ def split_reasoning(text: str, *, opened: Markers | None = None) -> tuple[str, s
     return ("", text) if markers is None else (_strip_opening(text, markers).strip(), "")
 
 
-def _is_quoted(before: str, markers: Markers) -> bool:
+def _is_quoted(before: str, markers: ReasoningMarkers) -> bool:
     """A block that opens in the middle of a line is quoted text, not reasoning."""
     start, is_open, _ = before.partition(markers.open)
     return bool(is_open and start.rpartition("\n")[2].strip())
 
 
-def _strip_opening(text: str, markers: Markers) -> str:
+def _strip_opening(text: str, markers: ReasoningMarkers) -> str:
     rest = text.lstrip()
     return rest.removeprefix(markers.open).removeprefix(markers.lead) if rest.startswith(markers.open) else text
 
 
-def find_open_block(prompt: str) -> Markers | None:
+def find_open_block(prompt: str) -> ReasoningMarkers | None:
     """The markers of the block that is open at the end of a rendered prompt."""
     end = prompt.rstrip()
     return next((pair for pair in MARKERS if end.endswith((pair.open, (pair.open + pair.lead).rstrip()))), None)
@@ -63,7 +63,7 @@ def find_open_block(prompt: str) -> Markers | None:
 class ReasoningStream:
     """Streaming `split_reasoning`. Emitted text cannot be retracted, so the first close marker counts."""
 
-    def __init__(self, opened: Markers | None = None):
+    def __init__(self, opened: ReasoningMarkers | None = None):
         self._markers, self._held = opened, ""
         self._state = "start" if opened is None else "reasoning"
         self._strips = opened is not None
@@ -93,7 +93,7 @@ class ReasoningStream:
         if close:
             self._state, self._held, self._strips = "answer", rest, True
             return text.rstrip()
-        sent = text[: len(text) - (0 if last else num_unfinished(text, [self._markers.close]))].rstrip()
+        sent = text[: len(text) - (0 if last else count_partial_match(text, [self._markers.close]))].rstrip()
         self._held = text[len(sent) :]
         return sent
 

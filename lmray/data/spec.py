@@ -8,11 +8,11 @@ from typing import Annotated, Literal
 from pydantic import AfterValidator, Field, model_validator
 
 from lmray.components import MAPPINGS
-from lmray.config import Config, HoldsPath, Later, Member
+from lmray.config import Component, Config, HoldsPath, OmitDefaultFromRunKey
 from lmray.data.bad_rows import BadRows
 from lmray.data.base import Mapping
 
-Joined = Literal["through", "apart"]
+ConcatMode = Literal["through", "apart"]
 """Attention among concatenated examples: `through` crosses their boundaries, `apart` does not."""
 
 
@@ -35,7 +35,7 @@ class DataSource(Config):
     `pypi:PACKAGE[==VERSION][/PATH IN THE WHEEL]`, a LLaMA-Factory dataset as `PATH/dataset_info.json:NAME`, or the
     texts of a standard library module as `python:MODULE`. Data is streamed and may exceed memory; only JSON that is not
     JSON lines is loaded at once."""
-    mapping: Annotated[Mapping, Member(MAPPINGS, default="columns")] | None = None
+    mapping: Annotated[Mapping, Component(MAPPINGS, default="columns")] | None = None
     """Data format: a mapping's name, or columns like `{prompt: question, completion: answer}`. Default: detected from
     the first rows and shown in the plan."""
     weight: Annotated[float, Field(gt=0.0)] = 1.0
@@ -44,10 +44,10 @@ class DataSource(Config):
     assistant_only_loss: bool = True
     """Computes the loss on assistant turns only. False: on every token of a conversation, regardless of `mask_history`.
     Plain text is always fully supervised."""
-    encoding: Annotated[Encoding | None, Later()] = None
+    encoding: Annotated[Encoding | None, OmitDefaultFromRunKey()] = None
     """Encoding of files that are not UTF-8 and do not declare one, like `cp1252` or `gb18030`. If unset, such a file is
     rejected with a list of likely encodings."""
-    sheet: Annotated[str | None, Later()] = None
+    sheet: Annotated[str | None, OmitDefaultFromRunKey()] = None
     """Sheet of an `.xlsx` file. Default: the first visible one."""
 
 
@@ -56,7 +56,7 @@ class EvalData(Config):
     """Fraction of the training rows held out as the validation set. Mutually exclusive with `sources`."""
     by: str | None = None
     """Column to group the split by: rows with the same value stay in the same set. Default: split by row."""
-    by_prompt: Annotated[bool, Later()] = False
+    by_prompt: Annotated[bool, OmitDefaultFromRunKey()] = False
     """Groups the split by prompt: rows with the same prompt stay in the same set. No effect if all prompts differ."""
     sources: tuple[DataSource, ...] = ()
     """Separate validation data, instead of a `split`."""
@@ -86,7 +86,7 @@ class DataSpec(Config):
     """Computes the loss on the last assistant turn only. False: on every assistant turn."""
     packing: bool = False
     """Sequence packing: several examples share a sequence, without cross-example attention."""
-    bad_rows: Annotated[BadRows, Later()] = "error"
+    bad_rows: Annotated[BadRows, OmitDefaultFromRunKey()] = "error"
     """Handling of unreadable rows. `error` lists them and does not start the run. `skip` drops them, and lists them in
     the plan and the report."""
 
@@ -94,12 +94,12 @@ class DataSpec(Config):
 class PromptSource(Config):
     source: Annotated[str, HoldsPath()]
     """Location of the prompts: a file, a glob, a folder, a URL, `hf:`, `pypi:` or any other training data source."""
-    mapping: Annotated[Mapping, Member(MAPPINGS, default="columns")] | None = None
+    mapping: Annotated[Mapping, Component(MAPPINGS, default="columns")] | None = None
     """Data format: a mapping's name, or columns like `{prompt: question}`. Completions are optional and ignored. With
     `text`, the column is continued without a chat template. Default: detected from the first rows."""
-    encoding: Annotated[Encoding | None, Later()] = None
+    encoding: Annotated[Encoding | None, OmitDefaultFromRunKey()] = None
     """Encoding of files that are not UTF-8 and do not declare one, like `cp1252`. If unset, they are rejected."""
-    sheet: Annotated[str | None, Later()] = None
+    sheet: Annotated[str | None, OmitDefaultFromRunKey()] = None
     """Sheet of an `.xlsx` file. Default: the first visible one."""
 
 

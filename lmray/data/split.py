@@ -12,15 +12,15 @@ from decimal import ROUND_HALF_UP, Decimal
 import numpy as np
 
 from lmray.data.base import Example
-from lmray.data.chat.turn_weights import unmarked
+from lmray.data.chat.turn_weights import strip_weights
 from lmray.data.spec import DataSource, EvalData
 from lmray.errors import ConfigError, DataError
 
 
-def group_number(example: Example, spec: EvalData) -> int:
+def get_group_id(example: Example, spec: EvalData) -> int:
     """The 64-bit group id of `example`; a split keeps groups together. Raises ConfigError for a missing column."""
     if spec.by is None:
-        return question_group(example, None) if spec.by_prompt else _hash64(example.where)
+        return hash_prompt(example, None) if spec.by_prompt else _hash64(example.where)
     if spec.by not in example.columns:
         raise ConfigError(
             "data.eval.by", f"no column `{spec.by}` in {example.where}", allowed=", ".join(example.columns)
@@ -32,7 +32,7 @@ def _hash64(text: str) -> int:
     return int.from_bytes(hashlib.sha256(text.encode("utf-8", "surrogatepass")).digest()[:8])
 
 
-def held_out(groups_M: np.ndarray, spec: EvalData) -> np.ndarray:
+def select_validation(groups_M: np.ndarray, spec: EvalData) -> np.ndarray:
     """Boolean mask of the validation examples: whole groups (uint64 ids), in an order fixed by their names and the
     seed, until the fraction `split` is reached."""
     assert spec.split is not None
@@ -48,15 +48,15 @@ def held_out(groups_M: np.ndarray, spec: EvalData) -> np.ndarray:
     return chosen[group_M]
 
 
-def question_group(example: Example, by: str | None) -> int:
+def hash_prompt(example: Example, by: str | None) -> int:
     """A 64-bit group id from the column `by`; without it, from the prompt or the plain text."""
     if by is not None:
         return _hash64(str(example.columns[by]))
-    prompt = [example.text] if example.text is not None else [*unmarked(example.prompt), example.tools]
+    prompt = [example.text] if example.text is not None else [*strip_weights(example.prompt), example.tools]
     return _hash64(json.dumps(prompt, ensure_ascii=False, sort_keys=True))
 
 
-def set_aside(sources_M: np.ndarray, groups_R: np.ndarray, fraction: float, seed: int) -> np.ndarray:
+def select_search_examples(sources_M: np.ndarray, groups_R: np.ndarray, fraction: float, seed: int) -> np.ndarray:
     """Boolean mask of the examples reserved for the mask search: at least one whole group, in seeded order, as close as
     possible to `fraction` of the rows. `sources_M` is each example's row and `groups_R` (uint64) each row's group.
     Raises DataError if no group would be left for training."""
@@ -72,7 +72,7 @@ def set_aside(sources_M: np.ndarray, groups_R: np.ndarray, fraction: float, seed
     return np.isin(sources_M, rows[chosen[group_of_row]])
 
 
-def weighted(indices: np.ndarray, source: DataSource) -> np.ndarray:
+def apply_weight(indices: np.ndarray, source: DataSource) -> np.ndarray:
     """One epoch of the examples at `indices`: `weight` times their number, rounded half up.
 
     Each is repeated by the integer part of the weight, and the fraction adds evenly spaced ones, deterministically.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from lmray.data.base import Row
+from lmray.data.base import DataRow
 
 MAX_COLUMNS = 100
 LIKELY_INPUT = frozenset(
@@ -18,7 +18,7 @@ LIKELY_INPUT = frozenset(
 class UnusedColumns:
     """Tracks the columns that `read`, a mapping's conversion, accesses in the rows of one source."""
 
-    def __init__(self, read: Callable[[Row], object], *, used: Iterable[str] = ()):
+    def __init__(self, read: Callable[[DataRow], object], *, used: Iterable[str] = ()):
         self._read, self._used, self._unused = read, set(used), dict[str, None]()
         self._known = set(self._used)
 
@@ -26,13 +26,13 @@ class UnusedColumns:
     def names(self) -> list[str]:
         return list(self._unused)
 
-    def add(self, row: Row) -> None:
+    def add(self, row: DataRow) -> None:
         """`row` must be valid for `read`."""
         if row.value.keys() <= self._known or len(self._unused) >= MAX_COLUMNS:
             return
         new = [name for name, value in row.value.items() if name not in self._known and value not in (None, "", [], {})]
         if new:
-            self._read(Row(row.where, _AccessRecorder(row.value, self._used)))
+            self._read(DataRow(row.where, _AccessRecorder(row.value, self._used)))
             self._unused |= dict.fromkeys(name for name in new if name not in self._used)
             self._known.update(new)
 

@@ -21,7 +21,7 @@ def parse_list(value: Any, where: str) -> Any:
     return parsed
 
 
-def kind(value: Any) -> str:
+def describe_type(value: Any) -> str:
     """The type of `value` for messages: `nothing`, `an empty list`, `a str`."""
     if value is None:
         return "nothing"
@@ -29,7 +29,7 @@ def kind(value: Any) -> str:
     return f"an empty {type(value).__name__}" if empty else f"a {type(value).__name__}"
 
 
-def truth(value: Any) -> bool | None:
+def parse_bool(value: Any) -> bool | None:
     """Parses a boolean or its CSV spelling; None for anything else."""
     return value if isinstance(value, bool) else {"true": True, "false": False}.get(str(value).lower())
 

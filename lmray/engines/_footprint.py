@@ -9,7 +9,7 @@ from typing import Any
 
 from lmray.engines.base import EngineConfig
 from lmray.models.loading.load import load_config
-from lmray.models.precision import common_dtype
+from lmray.models.precision import choose_common_dtype
 from lmray.models.shape import read_shape
 from lmray.resources.hardware import Machine
 
@@ -26,12 +26,14 @@ class Footprint:
     """Size of a full KV cache."""
 
 
-def estimate_footprint(job: Any, folder: Path, machines: Sequence[Machine], *, rows: int, tokens: int) -> Footprint:
+def estimate_footprint(
+    job: Any, folder: Path, machines: Sequence[Machine], *, num_seqs: int, num_tokens: int
+) -> Footprint:
     """Estimate the footprint of the model in `folder` for `num_seqs` sequences of `num_tokens`. `job` has `model`,
     `resources` and optionally `engine`. Raises ConfigError if the engine cannot run it on the GPUs of `machines`."""
     engine: EngineConfig | None = getattr(job, "engine", None)
     gpus, trust_remote_code = job.resources.gpus_per_worker, job.model.trust_remote_code
-    planned, reason = common_dtype(job.model.dtype, machines, on_gpu=gpus > 0)
+    planned, reason = choose_common_dtype(job.model.dtype, machines, on_gpu=gpus > 0)
     dtype, num_gpus = planned, 1
     if engine is not None and gpus:
         config = load_config(folder, trust_remote_code=trust_remote_code).get_text_config()
@@ -39,5 +41,5 @@ def estimate_footprint(job: Any, folder: Path, machines: Sequence[Machine], *, r
         reason = f"instead of {planned} ({reason}): {why}" if why else reason
     sized_as = "bfloat16" if dtype == "float16" else dtype
     shape = read_shape(folder, dtype=sized_as, quantization=job.model.quantization, trust_remote_code=trust_remote_code)
-    cache = shape.cache_bytes(sized_as, rows=rows, tokens=tokens)
+    cache = shape.kv_cache_bytes(sized_as, rows=num_seqs, tokens=num_tokens)
     return Footprint(dtype, reason, num_gpus, -(-shape.weights_bytes // num_gpus), -(-cache // num_gpus))

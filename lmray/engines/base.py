@@ -13,9 +13,9 @@ from typing import Annotated, Any, ClassVar, Literal, Protocol
 
 from pydantic import Field
 
-from lmray.config import MemberConfig
+from lmray.config import ComponentConfig
 from lmray.errors import ArtifactError, CapacityError, ConfigError, DataError, did_you_mean
-from lmray.models.rope import num_positions
+from lmray.models.rope import get_max_positions
 from lmray.models.spec import ModelSpec
 
 FinishReason = Literal["stop", "length"]
@@ -26,7 +26,7 @@ REPETITION_PENALTIES = (0.01, 100.0)
 
 
 @dataclass(frozen=True)
-class Sampling:
+class SamplingParams:
     """Sampling parameters. Effectively greedy settings become greedy. Raises DataError for a value out of range."""
 
     max_tokens: int
@@ -87,7 +87,7 @@ class Request:
 
     id: str
     prompt_ids: tuple[int, ...]
-    sampling: Sampling
+    sampling: SamplingParams
     adapter: str | None = None
     """Handle of a loaded adapter; None for the base model."""
     cache_salt: str = ""
@@ -117,18 +117,18 @@ class TokenEvent:
     """On the first event, if requested: one per prompt token, None for the first."""
     prefill_s: float | None = field(default=None, compare=False)
     """On the first event: time since prefill began."""
-    after_s: float | None = field(default=None, compare=False)
+    inter_token_s: float | None = field(default=None, compare=False)
     """On later events, if set by a replica: inter-token latency, unaffected by coalescing."""
     version: str | None = field(default=None, compare=False)
     """On the first event, if set by a replica: its model, as an artifact's `NAME@VERSION`."""
 
 
-Asked = tuple[tuple[int, ...], Sampling]
+SamplingInput = tuple[tuple[int, ...], SamplingParams]
 """A prompt and its sampling parameters."""
 
 
 @dataclass(frozen=True)
-class Sampled:
+class SampledCompletion:
     """One completion."""
 
     token_ids: tuple[int, ...]
@@ -146,7 +146,7 @@ class Capabilities:
     max_length: int
     """Maximum tokens per sequence, prompt and completion together."""
     vocab_size: int
-    has_grammars: bool = False
+    supports_structured_output: bool = False
     """Whether structured output (guided decoding) is supported."""
     exact_tokens: bool = True
     """Whether the tokens are those that the model sampled. Otherwise the text is exact, but token counts may differ and
@@ -182,7 +182,7 @@ class Engine(Protocol):
         ...
 
 
-class EngineConfig(MemberConfig):
+class EngineConfig(ComponentConfig):
     """Base class of the engine configs."""
 
     max_batch_size: Annotated[int, Field(ge=1)] = 32
@@ -191,18 +191,18 @@ class EngineConfig(MemberConfig):
     """Maximum number of adapters loaded at once (multi-LoRA serving). 0: base model only."""
     max_length: Annotated[int, Field(ge=16)] = 2048
     """Maximum tokens per sequence, prompt and completion together (vLLM's `max_model_len`); at least 16."""
-    shares_gpus: ClassVar[bool] = False
+    spans_gpus: ClassVar[bool] = False
     """Whether one replica splits the model across all its GPUs."""
     needs_weights: ClassVar[bool] = True
     """Whether `start` needs loaded weights. Otherwise the model runs elsewhere, from `model.name_or_path`."""
-    chooses_weights: ClassVar[bool] = True
+    loads_job_model: ClassVar[bool] = True
     """Whether the engine loads the job's model, rather than calling a server that already has one."""
 
-    decides_nothing: ClassVar[frozenset[str]] = frozenset({"max_batch_size", "max_adapters"})
+    excluded_from_run_key: ClassVar[frozenset[str]] = frozenset({"max_batch_size", "max_adapters"})
     """Fields that do not affect completions, such as those for speed, location and timeouts."""
 
     @property
-    def has_grammars(self) -> bool:
+    def supports_structured_output(self) -> bool:
         """Whether the engine supports structured output at all; the tokenizer may still prevent it."""
         return True
 
@@ -215,7 +215,7 @@ class EngineConfig(MemberConfig):
         """A copy whose draft model is the local `folder`, as `check` and `start` require."""
         return self
 
-    def stamp(self) -> str:
+    def fingerprint(self) -> str:
         """Fingerprint of what a running engine reads from outside its fields, such as a key file."""
         return ""
 
@@ -252,13 +252,13 @@ class EngineConfig(MemberConfig):
 
 def check_length(model: Any, max_length: int) -> None:
     """Raise ConfigError if `max_length` exceeds the model's context length."""
-    limit = num_positions(model.config)
+    limit = get_max_positions(model.config)
     if limit is not None and limit < max_length:
         problem = f"{max_length} tokens exceed the context length of {type(model).__name__}"
         raise ConfigError("engine.max_length", problem, allowed=f"up to {limit}", hint=f"set it to {limit} or less")
 
 
-def check_new(handle: str, taken: Collection[str], max_adapters: int) -> None:
+def check_can_add_adapter(handle: str, taken: Collection[str], max_adapters: int) -> None:
     """Raise ArtifactError if the handle is in use, and CapacityError if no further adapter fits."""
     where = f"adapter `{handle}`"
     if handle in taken:
@@ -268,7 +268,7 @@ def check_new(handle: str, taken: Collection[str], max_adapters: int) -> None:
         raise CapacityError(where, problem, hint="raise `engine.max_adapters`")
 
 
-def check_loaded(handle: str, loaded: Collection[str]) -> None:
+def check_adapter_loaded(handle: str, loaded: Collection[str]) -> None:
     """Raise ArtifactError unless `handle` is in `loaded`."""
     if handle not in loaded:
         allowed = ", ".join(sorted(loaded)) or "none is loaded"
@@ -297,6 +297,6 @@ def check_request(
     if invalid is not None:
         allowed = f"0 to {capabilities.vocab_size - 1}"
         raise DataError(where, f"token id {invalid} is outside the vocabulary", allowed=allowed)
-    if request.sampling.grammar is not None and not capabilities.has_grammars:
+    if request.sampling.grammar is not None and not capabilities.supports_structured_output:
         hint = "engine `native` does, given `lmray[guided]` on its node and a model with a fast tokenizer"
         raise DataError(where, "this engine does not support structured output", hint=hint)

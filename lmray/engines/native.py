@@ -20,22 +20,22 @@ from peft import PeftModel
 from pydantic import Field, model_validator
 
 from lmray.components import SPECULATIONS
-from lmray.config import Member
-from lmray.engines._native.core import Core, Sampler
-from lmray.engines._native.decoder import unfit
-from lmray.engines._native.grammar import Grammars
-from lmray.engines._native.paged_core import BLOCK_SIZE, PagedStepper
-from lmray.engines._native.scheduler import Limits
-from lmray.engines._native.slot_core import Stepper, check_model
-from lmray.engines._native.speculation.base import Speculation
+from lmray.config import Component
+from lmray.engines._native.core import BatchSampler, EngineCore
+from lmray.engines._native.decoder import find_unsupported_reason
+from lmray.engines._native.grammar import GrammarBackend
+from lmray.engines._native.paged_core import BLOCK_SIZE, PagedCore
+from lmray.engines._native.scheduler import SchedulerConfig
+from lmray.engines._native.slot_core import SlotCore, check_model
+from lmray.engines._native.speculation.base import SpeculationConfig
 from lmray.engines._native.worker import NativeEngine
 from lmray.engines.base import (
-    Asked,
     Capabilities,
     EngineConfig,
     Request,
-    Sampled,
-    Sampling,
+    SampledCompletion,
+    SamplingInput,
+    SamplingParams,
     TokenLogprob,
     check_request,
 )
@@ -47,7 +47,7 @@ from lmray.models.spec import ModelSpec
 class Native(EngineConfig):
     """Runs the model in this process, with continuous batching and multi-LoRA."""
 
-    decides_nothing: ClassVar[frozenset[str]] = EngineConfig.decides_nothing | {
+    excluded_from_run_key: ClassVar[frozenset[str]] = EngineConfig.excluded_from_run_key | {
         "max_prefill_tokens",
         "cache_tokens",
         "speculation",
@@ -60,7 +60,7 @@ class Native(EngineConfig):
     """KV cache size in tokens, including the prefix cache; at least `max_length`. Default: `max_length` times
     `max_batch_size`, which models without paged attention always use. When it is full, requests wait or are preempted.
     """
-    speculation: Annotated[Speculation, Member(SPECULATIONS)] | None = None
+    speculation: Annotated[SpeculationConfig, Component(SPECULATIONS)] | None = None
     """Speculative decoding method. Default: off."""
     torch_compile: bool = False
     """Compile the pointwise operations with `torch.compile` during the first requests. Needs a C++ compiler on CPUs
@@ -81,33 +81,33 @@ class Native(EngineConfig):
         assert self.speculation is not None
         return self.model_copy(update={"speculation": self.speculation.with_source(folder)})
 
-    def make_stepper(self, model: Any, *, stop_token_ids: tuple[int, ...], tokenizer: Any = None) -> Core:
+    def make_core(self, model: Any, *, stop_token_ids: tuple[int, ...], tokenizer: Any = None) -> EngineCore:
         """Create the engine's synchronous core. Raises ConfigError for a model that it cannot run."""
         base: Any = model.get_base_model() if isinstance(model, PeftModel) else model
         check_model(base, self.max_length)
         vocab_size = int(base.get_input_embeddings().weight.shape[0])
-        grammars = Grammars.of(tokenizer, vocab_size, stop_token_ids)
+        grammars = GrammarBackend.create(tokenizer, vocab_size, stop_token_ids)
         sizes = self.max_batch_size, self.max_adapters, self.max_length, vocab_size
-        capabilities = Capabilities(*sizes, has_grammars=grammars is not None)
-        sampler = Sampler(frozenset(stop_token_ids), grammars)
-        reason = unfit(model)
+        capabilities = Capabilities(*sizes, supports_structured_output=grammars is not None)
+        sampler = BatchSampler(frozenset(stop_token_ids), grammars)
+        reason = find_unsupported_reason(model)
         if reason is not None:
             self._check_paged_features(reason)
             budget = self.max_prefill_tokens
-            return Stepper(model, sampler=sampler, capabilities=capabilities, max_prefill_tokens=budget, reason=reason)
+            return SlotCore(model, sampler=sampler, capabilities=capabilities, max_prefill_tokens=budget, reason=reason)
         self._check_compiler(base.device.type)
         options: dict[str, Any] = {"limits": self._scheduler_config(), "compiled": self.torch_compile}
-        core = PagedStepper(model, sampler=sampler, capabilities=capabilities, **options)
+        core = PagedCore(model, sampler=sampler, capabilities=capabilities, **options)
         if self.speculation is not None:
-            core.speculate(self.speculation.start(base, self._scheduler_config()), self.speculation.num_tokens)
+            core.enable_speculation(self.speculation.start(base, self._scheduler_config()), self.speculation.num_tokens)
         return core
 
-    def _scheduler_config(self) -> Limits:
+    def _scheduler_config(self) -> SchedulerConfig:
         per_request = -(-self.max_length // BLOCK_SIZE)
         num_blocks = self.max_batch_size * per_request
         if self.cache_tokens is not None:
             num_blocks = max(self.cache_tokens // BLOCK_SIZE, per_request)
-        return Limits(self.max_batch_size, self.max_length, num_blocks, BLOCK_SIZE, self.max_prefill_tokens)
+        return SchedulerConfig(self.max_batch_size, self.max_length, num_blocks, BLOCK_SIZE, self.max_prefill_tokens)
 
     def check_spec(self, model: ModelSpec) -> None:
         super().check_spec(model)
@@ -116,7 +116,7 @@ class Native(EngineConfig):
 
     def check(self, model: Any, adapters: Mapping[str, Path]) -> None:
         check_model(model, self.max_length)
-        self._check_paged_features(unfit(model))
+        self._check_paged_features(find_unsupported_reason(model))
         self._check_compiler(model.device.type)
         if self.speculation is not None:
             self.speculation.check(model)
@@ -143,8 +143,8 @@ class Native(EngineConfig):
         self, model: Any, *, stop_token_ids: tuple[int, ...], threads: int, tokenizer: Any = None
     ) -> NativeEngine:
         model.requires_grad_(False)  # lets layers that share an input be fused
-        core = self.make_stepper(model, stop_token_ids=stop_token_ids, tokenizer=tokenizer)
-        if isinstance(core, PagedStepper):
+        core = self.make_core(model, stop_token_ids=stop_token_ids, tokenizer=tokenizer)
+        if isinstance(core, PagedCore):
             core.pack()  # only the engine runs the model from here on
         return NativeEngine(core, threads=threads)
 
@@ -161,21 +161,21 @@ def generate(
     progress: Callable[[int], None] = lambda num_done: None,
 ) -> list[list[int]]:
     """Greedy completions of `prompts`, in order and without the stop token. See `sample` for the other arguments."""
-    inputs = [(prompt, Sampling(max_tokens=max_new_tokens)) for prompt in prompts]
+    inputs = [(prompt, SamplingParams(max_tokens=max_new_tokens)) for prompt in prompts]
     options: dict[str, Any] = {"batch_size": batch_size, "threads": threads, "adapter": adapter, "progress": progress}
     return [list(output.token_ids) for output in sample(model, inputs, stop_token_ids=stop_token_ids, **options)]
 
 
 def sample(
     model: Any,
-    inputs: Sequence[Asked],
+    inputs: Sequence[SamplingInput],
     *,
     stop_token_ids: tuple[int, ...],
     batch_size: int,
     threads: int,
     adapter: str | None = None,
     progress: Callable[[int], None] = lambda num_done: None,
-) -> list[Sampled]:
+) -> list[SampledCompletion]:
     """Sample one completion per prompt, in order, on the calling thread. A repeated prompt is prefilled once.
 
     `adapter` names one attached to `model` (`default`); None is the base model. `progress` receives the number of
@@ -195,11 +195,11 @@ def sample(
         max_prefill_tokens=longest * batch_size,
         cache_tokens=num_seqs * (longest + BLOCK_SIZE) + sum(len(prompt) + BLOCK_SIZE for prompt in repeated),
     )
-    core = config.make_stepper(model, stop_token_ids=stop_token_ids)
+    core = config.make_core(model, stop_token_ids=stop_token_ids)
     num_threads = torch.get_num_threads()
     torch.set_num_threads(threads)
     try:
-        if isinstance(core, PagedStepper):
+        if isinstance(core, PagedCore):
             _warm_prefix_cache(core, [common], adapter)
             _warm_prefix_cache(core, repeated, adapter)
         return _run_to_completion(core, inputs, adapter, progress)
@@ -209,11 +209,11 @@ def sample(
 
 
 def _run_to_completion(
-    core: Core,
-    inputs: Sequence[Asked],
+    core: EngineCore,
+    inputs: Sequence[SamplingInput],
     adapter: str | None,
     progress: Callable[[int], None],
-) -> list[Sampled]:
+) -> list[SampledCompletion]:
     for index in sorted(range(len(inputs)), key=lambda index: -len(inputs[index][0])):  # batch similar lengths
         request = Request(str(index), *inputs[index], adapter)
         check_request(request, core.capabilities, core.adapters.handles)
@@ -221,7 +221,7 @@ def _run_to_completion(
     ids: list[list[int]] = [[] for _ in inputs]
     logprobs: list[list[TokenLogprob]] = [[] for _ in inputs]
     num_done = 0
-    while core.busy:
+    while core.has_unfinished_requests:
         for request_id, output in core.step():
             if isinstance(output, LmrayError):
                 raise output
@@ -231,17 +231,17 @@ def _run_to_completion(
                 logprobs[int(request_id)].append(output.logprob)
             num_done += output.finish_reason is not None
         progress(num_done)
-    return [Sampled(tuple(tokens), tuple(values)) for tokens, values in zip(ids, logprobs, strict=True)]
+    return [SampledCompletion(tuple(tokens), tuple(values)) for tokens, values in zip(ids, logprobs, strict=True)]
 
 
-def _warm_prefix_cache(core: PagedStepper, prompts: Sequence[tuple[int, ...]], adapter: str | None) -> None:
+def _warm_prefix_cache(core: PagedCore, prompts: Sequence[tuple[int, ...]], adapter: str | None) -> None:
     """Prefill `prompts` ahead of time: requests that are prefilled in the same step cannot share blocks."""
     for index, prompt in enumerate(prompts):
         if len(prompt) >= BLOCK_SIZE:
-            request = Request(f"prefill {index}", prompt, Sampling(max_tokens=0), adapter)
+            request = Request(f"prefill {index}", prompt, SamplingParams(max_tokens=0), adapter)
             check_request(request, core.capabilities, core.adapters.handles)
             core.add(request)
-    while core.busy:
+    while core.has_unfinished_requests:
         core.step()
 
 

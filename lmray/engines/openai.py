@@ -16,9 +16,9 @@ from typing import Annotated, Any, ClassVar, Literal
 from pydantic import Field, field_validator
 
 from lmray.config import HoldsPath
-from lmray.engines._remote.completions import Dialect, ExactTokens, TextTokens, writes_pieces
-from lmray.engines._remote.engine import Remote, RemoteEngine
-from lmray.engines._remote.server import Address, Server, models_at, read_key
+from lmray.engines._remote.completions import CompletionCodec, TextCodec, TokenIdCodec, supports_piecewise_tokenization
+from lmray.engines._remote.engine import RemoteEngine, RemoteSettings
+from lmray.engines._remote.server import ServerAddress, ServerClient, fetch_models, read_api_key
 from lmray.engines.base import Capabilities, EngineConfig, Request, check_length
 from lmray.errors import ConfigError, did_you_mean
 from lmray.models.loading.adapter_folder import read_adapter_folder
@@ -28,8 +28,8 @@ class Openai(EngineConfig):
     """Sends requests to an OpenAI-compatible server that runs elsewhere."""
 
     needs_weights: ClassVar[bool] = False
-    chooses_weights: ClassVar[bool] = False
-    decides_nothing: ClassVar[frozenset[str]] = EngineConfig.decides_nothing | {
+    loads_job_model: ClassVar[bool] = False
+    excluded_from_run_key: ClassVar[frozenset[str]] = EngineConfig.excluded_from_run_key | {
         "api_key_file",
         "connect_timeout_s",
         "read_timeout_s",
@@ -67,7 +67,7 @@ class Openai(EngineConfig):
         return template
 
     @property
-    def has_grammars(self) -> bool:
+    def supports_structured_output(self) -> bool:
         return self.tokens == "ids"
 
     def check(self, model: Any, adapters: Mapping[str, Path]) -> None:
@@ -80,37 +80,39 @@ class Openai(EngineConfig):
     ) -> RemoteEngine:
         """Raises ConfigError if the server lacks the model or the tokenizer does not suit `tokens: text`, and
         RemoteError if the server does not respond."""
-        address = Address(
+        address = ServerAddress(
             url=self.url.rstrip("/").removesuffix("/v1"),
-            api_key=read_key(self.api_key_file),
+            api_key=read_api_key(self.api_key_file),
             connect_timeout_s=self.connect_timeout_s,
             read_timeout_s=self.read_timeout_s,
         )
-        if self.model not in (served := models_at(address)):
+        if self.model not in (served := fetch_models(address)):
             hint = did_you_mean(self.model, served)
             raise ConfigError(
                 "engine.model", f"{address.url} has no `{self.model}`", allowed=", ".join(served), hint=hint
             )
-        if self.tokens == "text" and (tokenizer is None or not writes_pieces(tokenizer)):
+        if self.tokens == "text" and (tokenizer is None or not supports_piecewise_tokenization(tokenizer)):
             problem = "the model's tokenizer changes text that is tokenized piece by piece"
             raise ConfigError("engine.tokens", problem, allowed="ids")
         codec = self._make_codec_factory(stop_token_ids, tokenizer)
-        remote = Remote(self.name, model, self.model, codec, adapter_name=self.adapters)
-        return RemoteEngine(Server(address), remote, self.capabilities(model))
+        remote = RemoteSettings(self.name, model, self.model, codec, adapter_name=self.adapters)
+        return RemoteEngine(ServerClient(address), remote, self.capabilities(model))
 
     def capabilities(self, model: Any) -> Capabilities:
         vocab_size = int(model.get_input_embeddings().weight.shape[0])
         sizes = self.max_batch_size, self.max_adapters, self.max_length, vocab_size
-        return Capabilities(*sizes, has_grammars=self.has_grammars, exact_tokens=self.tokens == "ids")
+        return Capabilities(
+            *sizes, supports_structured_output=self.supports_structured_output, exact_tokens=self.tokens == "ids"
+        )
 
-    def stamp(self) -> str:
+    def fingerprint(self) -> str:
         """Digest of the API key, if its file is also on this machine."""
         with suppress(ConfigError):
-            return hashlib.sha256((read_key(self.api_key_file) or "").encode()).hexdigest()
+            return hashlib.sha256((read_api_key(self.api_key_file) or "").encode()).hexdigest()
         return ""
 
     def _make_codec_factory(self, stop_token_ids: tuple[int, ...], tokenizer: Any) -> Any:
-        def exact(request: Request) -> Dialect:
-            return ExactTokens(request, stop_token_ids)
+        def exact(request: Request) -> CompletionCodec:
+            return TokenIdCodec(request, stop_token_ids)
 
-        return exact if self.tokens == "ids" else partial(TextTokens, tokenizer=tokenizer)
+        return exact if self.tokens == "ids" else partial(TextCodec, tokenizer=tokenizer)

@@ -21,10 +21,10 @@ import torch
 from pydantic import Field, field_validator
 
 from lmray.config import HoldsPath
-from lmray.engines._remote.completions import ExactTokens
-from lmray.engines._remote.engine import Remote, RemoteEngine, check_rank
+from lmray.engines._remote.completions import TokenIdCodec
+from lmray.engines._remote.engine import RemoteEngine, RemoteSettings, check_rank
 from lmray.engines._remote.process import ServerProcess
-from lmray.engines._remote.server import Address, Server
+from lmray.engines._remote.server import ServerAddress, ServerClient
 from lmray.engines.base import Capabilities, EngineConfig, check_length
 from lmray.errors import CapacityError, ConfigError, LmrayError, RemoteError
 from lmray.models.architectures import get_architecture
@@ -57,8 +57,8 @@ class Vllm(EngineConfig):
     """Starts a vLLM server from a separate environment and calls it over HTTP."""
 
     needs_weights: ClassVar[bool] = False
-    shares_gpus: ClassVar[bool] = True
-    decides_nothing: ClassVar[frozenset[str]] = EngineConfig.decides_nothing | {
+    spans_gpus: ClassVar[bool] = True
+    excluded_from_run_key: ClassVar[frozenset[str]] = EngineConfig.excluded_from_run_key | {
         "python",
         "max_lora_rank",
         "max_loras",
@@ -123,16 +123,18 @@ class Vllm(EngineConfig):
         process = ServerProcess(command, _make_environment(key, threads), name="engine `vllm`")
         process.wait_until_healthy(f"{url}/health", self.start_timeout_s)
         sizes = self.max_batch_size, self.max_adapters, self.max_length
-        capabilities = Capabilities(*sizes, int(model.get_input_embeddings().weight.shape[0]), has_grammars=True)
-        remote = Remote(
+        capabilities = Capabilities(
+            *sizes, int(model.get_input_embeddings().weight.shape[0]), supports_structured_output=True
+        )
+        remote = RemoteSettings(
             self.name,
             model,
             _BASE,
-            lambda request: ExactTokens(request, stop_token_ids),
+            lambda request: TokenIdCodec(request, stop_token_ids),
             max_rank=self.max_lora_rank,
         )
-        address = Address(url, key, read_timeout_s=self.read_timeout_s, is_own=True)
-        return _VllmEngine(Server(address), remote, capabilities, process)
+        address = ServerAddress(url, key, read_timeout_s=self.read_timeout_s, is_subprocess=True)
+        return _VllmEngine(ServerClient(address), remote, capabilities, process)
 
     def _make_command(self, model: Any, port: int) -> list[str]:
         program, folder = self.python or "vllm", str(model.name_or_path)
@@ -158,7 +160,9 @@ class Vllm(EngineConfig):
 class _VllmEngine(RemoteEngine):
     """A remote engine that owns its server."""
 
-    def __init__(self, server: Server, remote: Remote, capabilities: Capabilities, process: ServerProcess):
+    def __init__(
+        self, server: ServerClient, remote: RemoteSettings, capabilities: Capabilities, process: ServerProcess
+    ):
         super().__init__(server, remote, capabilities)
         self._process = process
 
@@ -168,7 +172,7 @@ class _VllmEngine(RemoteEngine):
 
     def _add_context(self, error: LmrayError) -> LmrayError:
         """Put the log's root cause into the hint, which an endpoint does not show to clients."""
-        cause = self._process.cause() if isinstance(error, RemoteError) else ""
+        cause = self._process.find_root_cause() if isinstance(error, RemoteError) else ""
         return RemoteError(error.where, error.found, hint=f"vLLM's log has: {cause}") if cause else error
 
     async def close(self) -> None:

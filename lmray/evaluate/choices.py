@@ -9,9 +9,9 @@ import numpy as np
 
 from lmray.data.base import Example
 from lmray.data.chat.control_tokens import find_prompt_block
-from lmray.data.tokenization.tokenize import IGNORED, Tokenised, encode, prompt_ids
+from lmray.data.tokenization.tokenize import IGNORED, TokenizedExample, encode, encode_prompt
 from lmray.evaluate.loss import example_losses
-from lmray.models.loading.load import pad_token_id
+from lmray.models.loading.load import get_pad_token_id
 
 if TYPE_CHECKING:
     import torch
@@ -33,19 +33,19 @@ def choice_log_likelihoods(
     few_shot = [message for shot in shots for message in shot.messages]
     rows = []
     for example, choices in items:
-        prompt = prompt_ids(tokenizer, [*few_shot, *example.prompt], example.tools)
+        prompt = encode_prompt(tokenizer, [*few_shot, *example.prompt], example.tools)
         if (block := find_prompt_block(tokenizer, prompt)) is not None:  # close the reasoning block first
             prompt = (*prompt, *encode(tokenizer, block.finish("")))
         for choice in choices:
             ids = encode(tokenizer, choice)
             labels = [IGNORED] * len(prompt) + ids
-            rows.append(Tokenised(np.asarray([*prompt, *ids]), np.asarray(labels)))
+            rows.append(TokenizedExample(np.asarray([*prompt, *ids]), np.asarray(labels)))
     order = sorted(range(len(rows)), key=lambda index: -len(rows[index]))  # batch similar lengths
     losses = example_losses(
         model,
         [(rows[index],) for index in order],
         batch_size=batch_size,
-        pad_token_id=pad_token_id(tokenizer),
+        pad_token_id=get_pad_token_id(tokenizer),
         device=device,
         progress=progress,
     )

@@ -13,8 +13,8 @@ from lmray.config import Document, decode, dump
 from lmray.config.reader import parse_value
 from lmray.errors import ArtifactError, ConfigError
 from lmray.job import EvaluateJob
-from lmray.models.chat import Chat
-from lmray.models.loading.source import ARTIFACT
+from lmray.models.chat import ChatSettings
+from lmray.models.loading.source import ARTIFACT_PREFIX
 from lmray.models.rope import RopeScaling
 from lmray.storage.files import read_json
 from lmray.storage.store import open_store
@@ -24,7 +24,7 @@ BASE = "base"
 
 
 @dataclass(frozen=True)
-class Words:
+class EvaluateCommand:
     """The arguments of `lmray evaluate`."""
 
     targets: Sequence[str]
@@ -47,13 +47,13 @@ class Words:
     by_prompt: bool = False
 
 
-def make_job(args: Words) -> EvaluateJob:
+def make_job(args: EvaluateCommand) -> EvaluateJob:
     """Build the job. Raises ConfigError for invalid arguments and ArtifactError for an unknown target."""
     if not args.targets:
         raise ConfigError("TARGET", "none given", allowed="base, NAME, NAME@STAGE, NAME@VERSION, a folder")
     if args.by and args.split is None:
         raise ConfigError("--by", f"`{args.by}` groups a split, but no split is given", hint="add `--split 0.2`")
-    targets = [target.removeprefix(ARTIFACT) for target in args.targets]
+    targets = [target.removeprefix(ARTIFACT_PREFIX) for target in args.targets]
     labels = _make_labels(targets)
     model = {"source": args.model} if args.model else _infer_base_model(targets)
     mapping = {"mapping": _parse_mapping(args.mapping)} if args.mapping else {}
@@ -102,7 +102,7 @@ def _target_fields(target: str) -> dict[str, str]:
     if _is_model(folder):
         return {"model": str(folder.resolve())}
     artifact = Artifacts(open_store()).find(target)
-    return {"model": ARTIFACT + target} if artifact.kind == "model" else {"adapter": target}
+    return {"model": ARTIFACT_PREFIX + target} if artifact.kind == "model" else {"adapter": target}
 
 
 def _is_adapter(folder: Path) -> bool:
@@ -126,14 +126,14 @@ def _infer_base_model(targets: Sequence[str]) -> dict[str, Any]:
             if artifact.kind == "model" and BASE in targets and not artifact.base.get("source"):
                 continue  # imported, with an unknown base model
             if artifact.kind == "model" and BASE not in targets:
-                return {"source": ARTIFACT + target}
-            chat = Chat.of(artifact.base).record()
+                return {"source": ARTIFACT_PREFIX + target}
+            chat = ChatSettings.from_record(artifact.base).to_record()
             return chat | {name: artifact.base.get(name) for name in ("source", "revision", "rope_scaling")}
         config = read_json(folder / "adapter_config.json", hint="copy the adapter again")
         source = config.get("base_model_name_or_path") if isinstance(config, dict) else None
         if not source:
             raise ArtifactError(str(folder), "does not name its base model", hint="add `--model MODEL`")
-        scaling = RopeScaling.beside(folder)
+        scaling = RopeScaling.from_folder(folder)
         return {"source": source, "rope_scaling": scaling and dump(scaling)}
     raise ConfigError("--model", "none given, and no target names one", hint="add `--model MODEL`")
 

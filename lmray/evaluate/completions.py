@@ -10,22 +10,22 @@ from typing import TYPE_CHECKING, TypeVar
 
 from lmray.data.base import Example
 from lmray.data.chat.control_tokens import decode_output, find_prompt_block
-from lmray.data.tokenization.tokenize import prompt_ids
+from lmray.data.tokenization.tokenize import encode_prompt
 from lmray.engines.native import generate
 from lmray.job import EvaluateArgs
-from lmray.models.loading.load import stop_token_ids
-from lmray.models.precision import computing
+from lmray.models.loading.load import get_stop_token_ids
+from lmray.models.precision import mixed_precision
 from lmray.storage.files import write_atomic
 
 if TYPE_CHECKING:
     import torch
     from transformers import PreTrainedTokenizerBase
 
-Anything = TypeVar("Anything")
+T = TypeVar("T")
 
 
 @dataclass(frozen=True)
-class Answer:
+class CompletionRecord:
     """A prompt with its reference, completion and scores: one line of `answers-LABEL.jsonl`."""
 
     prompt: str
@@ -37,22 +37,22 @@ class Answer:
     """Per choice, in nats."""
 
 
-def answers_path(folder: Path, label: str) -> Path:
+def completions_path(folder: Path, label: str) -> Path:
     """The file with the completions of target `label` in a run folder."""
     return folder / f"answers-{label}.jsonl"
 
 
-def save_answers(completions: Sequence[Answer], path: Path) -> None:
+def save_completions(completions: Sequence[CompletionRecord], path: Path) -> None:
     """Write one JSON line per completion."""
     lines = (asdict(completion) for completion in completions)
     compact = ({key: value for key, value in line.items() if key != "log_likelihoods" or value} for line in lines)
     write_atomic(path, "".join(json.dumps(line, ensure_ascii=False) + "\n" for line in compact))
 
 
-def read_answers(folder: Path) -> dict[str, list[Answer]]:
+def read_completions(folder: Path) -> dict[str, list[CompletionRecord]]:
     """The completions of every target in a run folder, by label."""
     return {
-        path.stem.removeprefix("answers-"): [Answer(**json.loads(line)) for line in _read_lines(path)]
+        path.stem.removeprefix("answers-"): [CompletionRecord(**json.loads(line)) for line in _read_lines(path)]
         for path in sorted(folder.glob("answers-*.jsonl"))
     }
 
@@ -62,14 +62,14 @@ def _read_lines(path: Path) -> list[str]:
     return [line for line in path.read_text(encoding="utf-8").split("\n") if line]
 
 
-def sample_evenly(examples: Sequence[Anything], count: int | None) -> list[Anything]:
+def sample_evenly(examples: Sequence[T], count: int | None) -> list[T]:
     """At most `count` evenly spaced items of `examples`."""
     if count is None or count >= len(examples):
         return list(examples)
     return [examples[index * len(examples) // count] for index in range(count)]
 
 
-def generate_answers(
+def generate_completions(
     model: torch.nn.Module,
     tokenizer: PreTrainedTokenizerBase,
     examples: Sequence[Example],
@@ -83,12 +83,12 @@ def generate_answers(
     """Greedy completions for `examples`. `shots` are few-shot examples; `adapter` is an attached adapter's handle, or
     None for the base model; `progress` receives the number of finished completions."""
     few_shot = [message for shot in shots for message in shot.messages]
-    prompts = [prompt_ids(tokenizer, [*few_shot, *example.prompt], example.tools) for example in examples]
-    with computing(model):
+    prompts = [encode_prompt(tokenizer, [*few_shot, *example.prompt], example.tools) for example in examples]
+    with mixed_precision(model):
         generated = generate(
             model,
             prompts,
-            stop_token_ids=stop_token_ids(model, tokenizer),  # type: ignore[arg-type]
+            stop_token_ids=get_stop_token_ids(model, tokenizer),  # type: ignore[arg-type]
             max_new_tokens=args.max_new_tokens,
             batch_size=args.batch_size,
             threads=threads,

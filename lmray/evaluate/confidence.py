@@ -13,16 +13,16 @@ from typing import Any
 
 import numpy as np
 
-from lmray.tasks.base import Scored, Task
+from lmray.tasks.base import ScoredExample, Task
 
 NUM_RESAMPLES = 1000
-LEVEL = 0.95
-Evidence = Sequence[tuple[Task, Sequence[Scored]]]
+CONFIDENCE_LEVEL = 0.95
+TaskScores = Sequence[tuple[Task, Sequence[ScoredExample]]]
 """A target's tasks with their per-example scores; see `lmray.evaluate.evaluator.TargetResult`."""
 
 
 @dataclass(frozen=True)
-class Delta:
+class MetricDelta:
     """A metric's difference from the reference, significant if its 95 % confidence interval excludes zero."""
 
     delta: float
@@ -36,16 +36,16 @@ def reference_label(labels: Sequence[str]) -> str:
     return "base" if "base" in labels else labels[0]
 
 
-def deltas(
-    targets: Mapping[str, Evidence], *, num_resamples: int = NUM_RESAMPLES, seed: int = 0
-) -> dict[str, dict[str, Delta]]:
+def compute_deltas(
+    targets: Mapping[str, TaskScores], *, num_resamples: int = NUM_RESAMPLES, seed: int = 0
+) -> dict[str, dict[str, MetricDelta]]:
     """`{label: {eval.NAME: MetricDelta}}` for every target but the reference. All targets must have the same tasks and
     examples. Deterministic for a given seed."""
     if len(targets) < 2:
         return {}
     reference = reference_label([*targets])
     others = [label for label in targets if label != reference]
-    by_label: dict[str, dict[str, Delta]] = {label: {} for label in others}
+    by_label: dict[str, dict[str, MetricDelta]] = {label: {} for label in others}
     for index, (task, scored) in enumerate(targets[reference]):
         evidence = {label: (target[index][1]) for label, target in targets.items()}
         resampled = _resample(task, evidence, np.random.default_rng(seed), num_resamples)
@@ -53,21 +53,23 @@ def deltas(
         for label in others:
             for name in observed[label].keys() & observed[reference].keys():
                 differences = resampled[label][name] - resampled[reference][name]
-                low, high = np.quantile(differences, [(1 - LEVEL) / 2, (1 + LEVEL) / 2])
+                low, high = np.quantile(differences, [(1 - CONFIDENCE_LEVEL) / 2, (1 + CONFIDENCE_LEVEL) / 2])
                 delta = observed[label][name] - observed[reference][name]
-                by_label[label][f"eval.{name}"] = Delta(float(delta), float(low), float(high), len(scored))
+                by_label[label][f"eval.{name}"] = MetricDelta(float(delta), float(low), float(high), len(scored))
     return {label: dict(sorted(values.items())) for label, values in by_label.items()}
 
 
-def deltas_json(targets: Mapping[str, Evidence]) -> dict[str, dict[str, dict[str, Any]]]:
+def deltas_json(targets: Mapping[str, TaskScores]) -> dict[str, dict[str, dict[str, Any]]]:
     """`compute_deltas` in the format of a result's `details`."""
     if not targets:
         return {}
-    return {label: {name: asdict(delta) for name, delta in row.items()} for label, row in deltas(targets).items()}
+    return {
+        label: {name: asdict(delta) for name, delta in row.items()} for label, row in compute_deltas(targets).items()
+    }
 
 
 def _resample(
-    task: Task, evidence: Mapping[str, Sequence[Scored]], generator: np.random.Generator, num_resamples: int
+    task: Task, evidence: Mapping[str, Sequence[ScoredExample]], generator: np.random.Generator, num_resamples: int
 ) -> dict[str, dict[str, np.ndarray]]:
     """Each target's metrics on every resample, in float64."""
     values: dict[str, dict[str, list[float]]] = {label: {} for label in evidence}

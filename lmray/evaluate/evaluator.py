@@ -8,18 +8,18 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from lmray.data.base import Example
-from lmray.data.batching.batch import Packed
+from lmray.data.batching.batch import PackedSequence
 from lmray.data.reasoning import split_reasoning
 from lmray.errors import DataError
 from lmray.evaluate.choices import choice_log_likelihoods
-from lmray.evaluate.completions import Answer, generate_answers, sample_evenly
+from lmray.evaluate.completions import CompletionRecord, generate_completions, sample_evenly
 from lmray.evaluate.loss import example_losses
-from lmray.evaluate.result_cache import KeptMeasures
+from lmray.evaluate.result_cache import ResultCache
 from lmray.job import EvaluateArgs
-from lmray.metrics.progress_state import Progress, untold
-from lmray.models.loading.load import pad_token_id
+from lmray.metrics.progress_state import ProgressCallback, ignore_progress
+from lmray.models.loading.load import get_pad_token_id
 from lmray.storage.files import sha256_json
-from lmray.tasks.base import Scored, Task
+from lmray.tasks.base import ScoredExample, Task
 
 if TYPE_CHECKING:
     import torch
@@ -30,26 +30,26 @@ LOSSES = "losses"
 
 
 @dataclass(frozen=True)
-class HeldOut:
+class EvalData:
     """The held-out evaluation data."""
 
     examples: Sequence[Example]
-    rows: Sequence[Packed]
+    rows: Sequence[PackedSequence]
     """The same examples, tokenized, for the loss."""
 
 
 @dataclass(frozen=True)
-class Measured:
+class TargetResult:
     """One target's metrics (`eval.*` or `base.*`) and completions."""
 
     metrics: dict[str, float]
-    answers: tuple[Answer, ...]
-    evidence: tuple[tuple[Task, tuple[Scored, ...]], ...] = ()
+    completions: tuple[CompletionRecord, ...]
+    task_scores: tuple[tuple[Task, tuple[ScoredExample, ...]], ...] = ()
     """Each task with the per-example scores behind its metrics, in the same order for all targets."""
 
 
 @dataclass(frozen=True)
-class Asked:
+class ModelEvaluator:
     """Runs a loaded model for the tasks, caching its outputs."""
 
     model: torch.nn.Module
@@ -60,30 +60,30 @@ class Asked:
     """Few-shot examples."""
     device: str
     threads: int
-    progress: Progress
-    kept: KeptMeasures
+    progress: ProgressCallback
+    cache: ResultCache
 
-    def losses(self, rows: Sequence[Packed]) -> list[tuple[float, int]]:
+    def compute_losses(self, rows: Sequence[PackedSequence]) -> list[tuple[float, int]]:
         """`example_losses` of `rows`."""
         with _with_adapter(self.model, self.adapter):
-            losses = self.kept.once(
+            losses = self.cache.get_or_compute(
                 LOSSES,
                 lambda: example_losses(
                     self.model,
                     rows,
                     batch_size=8,
-                    pad_token_id=pad_token_id(self.tokenizer),
+                    pad_token_id=get_pad_token_id(self.tokenizer),
                     device=self.device,
                     progress=self._start_progress("loss", len(rows)),
                 ),
             )
         return [(loss, count) for loss, count in losses]
 
-    def answers(self, examples: Sequence[Example], args: EvaluateArgs) -> list[str]:
+    def generate(self, examples: Sequence[Example], args: EvaluateArgs) -> list[str]:
         """Greedy completions for `examples`."""
-        return self.kept.once(
+        return self.cache.get_or_compute(
             "answers",
-            lambda: generate_answers(
+            lambda: generate_completions(
                 self.model,
                 self.tokenizer,
                 examples,
@@ -95,13 +95,13 @@ class Asked:
             ),
         )
 
-    def log_likelihoods(self, task: Task, examples: Sequence[Example], *, batch_size: int) -> list[dict[str, float]]:
+    def score_choices(self, task: Task, examples: Sequence[Example], *, batch_size: int) -> list[dict[str, float]]:
         """Log-likelihood of each choice of each example."""
         items = [(example, task.choices(example)) for example in examples]
         options = [choices for _, choices in items]
         total, choices_digest = sum(map(len, options)), sha256_json(options)[:16]
         with _with_adapter(self.model, self.adapter):
-            likelihoods = self.kept.once(
+            likelihoods = self.cache.get_or_compute(
                 f"choices {task.name} {choices_digest}",
                 lambda: choice_log_likelihoods(
                     self.model,
@@ -115,7 +115,7 @@ class Asked:
             )
         return [dict(zip(choices, values, strict=True)) for choices, values in zip(options, likelihoods, strict=True)]
 
-    def benchmarks(self, task: Task, *, batch_size: int) -> dict[str, float]:
+    def run_benchmarks(self, task: Task, *, batch_size: int) -> dict[str, float]:
         """The metrics of a task that runs the model itself."""
         self.progress("benchmarks", 0, 1)
         with _with_adapter(self.model, self.adapter):
@@ -142,10 +142,10 @@ def check_tasks(tasks: Sequence[Task], examples: Sequence[Example]) -> None:
             task.choices(example)
 
 
-def measure(
+def evaluate_model(
     model: torch.nn.Module,
     tokenizer: PreTrainedTokenizerBase,
-    held_out: HeldOut,
+    held_out: EvalData,
     args: EvaluateArgs,
     *,
     adapter: str | None,
@@ -154,21 +154,21 @@ def measure(
     shots: Sequence[Example] = (),
     device: str = "cpu",
     threads: int = 1,
-    progress: Progress = untold,
-    kept: KeptMeasures | None = None,
-) -> Measured:
+    progress: ProgressCallback = ignore_progress,
+    cache: ResultCache | None = None,
+) -> TargetResult:
     """Run every task of `args`. With `adapter=None`, evaluates the base model even if an adapter is attached.
 
     `loss` is the held-out loss if already known. The loss never uses few-shot examples, from which the model could
     copy. Outputs in `cache` are not recomputed.
     """
-    evaluator = Asked(model, tokenizer, adapter, shots, device, threads, progress, kept or KeptMeasures())
+    evaluator = ModelEvaluator(model, tokenizer, adapter, shots, device, threads, progress, cache or ResultCache())
     tasks = [task.for_examples(held_out.examples) for task in args.tasks]
-    evidence: list[tuple[Task, tuple[Scored, ...]]] = []
+    evidence: list[tuple[Task, tuple[ScoredExample, ...]]] = []
     for task in tasks:
         if task.needs == "loss" and held_out.rows:
-            sums = evaluator.losses(held_out.rows) if loss is None else [(loss, 1)]
-            evidence.append((task, tuple(Scored("", "", {}, statistics=statistics) for statistics in sums)))
+            sums = evaluator.compute_losses(held_out.rows) if loss is None else [(loss, 1)]
+            evidence.append((task, tuple(ScoredExample("", "", {}, statistics=statistics) for statistics in sums)))
     answers, scored = _score_examples(evaluator, tasks, sample_evenly(held_out.examples, args.max_examples), args)
     metrics = {
         f"{prefix}.{name}": value
@@ -177,34 +177,34 @@ def measure(
     }
     for task in tasks:
         if task.needs == "model":
-            results = evaluator.benchmarks(task, batch_size=args.batch_size)
+            results = evaluator.run_benchmarks(task, batch_size=args.batch_size)
             metrics |= {f"{prefix}.{name}": value for name, value in results.items()}
-    return Measured(metrics, answers, tuple(evidence + scored))
+    return TargetResult(metrics, answers, tuple(evidence + scored))
 
 
 def _score_examples(
-    evaluator: Asked, tasks: Sequence[Task], examples: Sequence[Example], args: EvaluateArgs
-) -> tuple[tuple[Answer, ...], list[tuple[Task, tuple[Scored, ...]]]]:
+    evaluator: ModelEvaluator, tasks: Sequence[Task], examples: Sequence[Example], args: EvaluateArgs
+) -> tuple[tuple[CompletionRecord, ...], list[tuple[Task, tuple[ScoredExample, ...]]]]:
     """Generate completions and score choices; return the completions and each task's per-example scores."""
     tasks = [task for task in tasks if task.needs in ("answers", "choices")]
     if not tasks or not examples:
         return (), []
     texts: list[str] = []
     if any(task.needs == "answers" for task in tasks):
-        texts = evaluator.answers(examples, args)
+        texts = evaluator.generate(examples, args)
     final_answers = [split_reasoning(text)[1] for text in texts]
-    evidence: list[tuple[Task, tuple[Scored, ...]]] = []
+    evidence: list[tuple[Task, tuple[ScoredExample, ...]]] = []
     likelihoods: list[dict[str, float]] = [{} for _ in examples]
     for task in tasks:
         if task.needs == "choices":
-            likelihoods = evaluator.log_likelihoods(task, examples, batch_size=args.batch_size)
+            likelihoods = evaluator.score_choices(task, examples, batch_size=args.batch_size)
             evidence.append((task, tuple(map(_choice_scorer(task), examples, likelihoods))))
         else:
             evidence.append((task, tuple(map(_completion_scorer(task), examples, final_answers))))
     texts = texts or [max(item, key=lambda choice: item[choice]) for item in likelihoods]
     per_example = zip(examples, texts, likelihoods, *(results for _, results in evidence), strict=True)
     answers = tuple(
-        Answer(
+        CompletionRecord(
             example.prompt[-1]["content"] if example.prompt else "",
             example.answer,
             text,
@@ -216,13 +216,17 @@ def _score_examples(
     return answers, evidence
 
 
-def _completion_scorer(task: Task) -> Callable[[Example, str], Scored]:
-    return lambda example, text: Scored(example.answer, text, task.score(example, text), task.statistics(example, text))
+def _completion_scorer(task: Task) -> Callable[[Example, str], ScoredExample]:
+    return lambda example, text: ScoredExample(
+        example.completion, text, task.score(example, text), task.statistics(example, text)
+    )
 
 
-def _choice_scorer(task: Task) -> Callable[[Example, dict[str, float]], Scored]:
-    return lambda example, values: Scored(
-        example.answer, max(values, key=lambda choice: values[choice]), task.score_choices(example, [*values.values()])
+def _choice_scorer(task: Task) -> Callable[[Example, dict[str, float]], ScoredExample]:
+    return lambda example, values: ScoredExample(
+        example.completion,
+        max(values, key=lambda choice: values[choice]),
+        task.score_choices(example, [*values.values()]),
     )
 
 

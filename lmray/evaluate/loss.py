@@ -6,19 +6,19 @@ from collections.abc import Callable, Iterator, Sequence
 
 import torch
 
-from lmray.data.batching.batch import Batch, Packed, collate, in_one
-from lmray.heartbeat import PULSE
-from lmray.models.kernels.length_buckets import row_sizes
+from lmray.data.batching.batch import Batch, PackedSequence, collate, flatten_sequences
+from lmray.heartbeat import HEARTBEAT
+from lmray.models.kernels.length_buckets import make_length_bucketer
 from lmray.models.kernels.lm_loss import supervised_losses
-from lmray.models.kernels.packing_support import takes_one_row
-from lmray.models.precision import computing
-from lmray.models.rope import follows_length
+from lmray.models.kernels.packing_support import is_padding_free
+from lmray.models.precision import mixed_precision
+from lmray.models.rope import uses_dynamic_rope
 
 
 @torch.no_grad()
 def example_losses(
     model: torch.nn.Module,
-    rows: Sequence[Packed],
+    rows: Sequence[PackedSequence],
     *,
     batch_size: int,
     pad_token_id: int,
@@ -31,47 +31,49 @@ def example_losses(
     model.eval()
     losses: list[tuple[float, int]] = []
     for num_done, batch in held_out_batches(model, rows, batch_size, pad_token_id=pad_token_id, device=device):
-        with computing(model):
+        with mixed_precision(model):
             losses_N = supervised_losses(model, batch.inputs, batch.labels_BT)
-        sums = [float(part.sum(dtype=torch.float64)) for part in losses_N.cpu().split(batch.answered)]
-        losses += zip(sums, batch.answered, strict=True)
+        sums = [float(part.sum(dtype=torch.float64)) for part in losses_N.cpu().split(batch.completion_lengths)]
+        losses += zip(sums, batch.completion_lengths, strict=True)
         progress(num_done)
     model.train(was_training)
     return losses
 
 
 def held_out_batches(
-    model: torch.nn.Module, rows: Sequence[Packed], batch_size: int, *, pad_token_id: int, device: str
+    model: torch.nn.Module, rows: Sequence[PackedSequence], batch_size: int, *, pad_token_id: int, device: str
 ) -> Iterator[tuple[int, Batch]]:
     """Batches of `rows` in order, each with the number of rows finished after it."""
-    one_row = takes_one_row(model)
-    padded, by_length = row_sizes(model, device), follows_length(model.config)
+    one_row = is_padding_free(model)
+    padded, by_length = make_length_bucketer(model, device), uses_dynamic_rope(model.config)
     for first in range(0, len(rows), batch_size):
         batch_rows = rows[first : first + batch_size]
-        PULSE.beat(f"held-out row {first + 1} of {len(rows)}")
-        inputs = in_one(batch_rows) if one_row else batch_rows
-        batch = collate(inputs, pad_token_id=pad_token_id, padded=padded, padding_apart=by_length, tells_starts=one_row)
+        HEARTBEAT.beat(f"held-out row {first + 1} of {len(rows)}")
+        inputs = flatten_sequences(batch_rows) if one_row else batch_rows
+        batch = collate(
+            inputs, pad_token_id=pad_token_id, pad_length=padded, isolate_padding=by_length, return_cu_seqlens=one_row
+        )
         yield first + len(batch_rows), batch.to(device)
 
 
 def held_out_loss(
     model: torch.nn.Module,
-    rows: Sequence[Packed],
+    rows: Sequence[PackedSequence],
     *,
     batch_size: int,
     pad_token_id: int,
     device: str,
-    share: tuple[int, int] = (0, 1),
-    all_sum: Callable[[float], float] = lambda value: value,
+    shard: tuple[int, int] = (0, 1),
+    all_reduce_sum: Callable[[float], float] = lambda value: value,
     progress: Callable[[int, int], None] = lambda done, total: None,
-    each: Callable[[list[tuple[float, int]]], None] = lambda losses: None,
+    on_losses: Callable[[list[tuple[float, int]]], None] = lambda losses: None,
 ) -> float:
     """Mean loss in nats over the supervised tokens of `rows`, of which there must be at least one.
 
     `shard` is `(rank, world_size)`: ranks split the rows, pad to the same number of forward passes, and combine with
     `all_reduce_sum`. `progress` receives this rank's finished and total rows, `on_losses` its `example_losses`.
     """
-    rank, world_size = share
+    rank, world_size = shard
     local_rows = rows[rank::world_size]
     padding = rows[: -(-len(rows) // world_size) - len(local_rows)]
     num_rows = len(local_rows) + len(padding)
@@ -84,5 +86,5 @@ def held_out_loss(
         device=device,
         progress=lambda done: progress(done, num_rows),
     )[: sum(map(len, local_rows))]
-    each(losses)
-    return all_sum(sum(loss for loss, _ in losses)) / all_sum(sum(count for _, count in losses))
+    on_losses(losses)
+    return all_reduce_sum(sum(loss for loss, _ in losses)) / all_reduce_sum(sum(count for _, count in losses))

@@ -5,38 +5,38 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from html import escape
 
-from lmray.evaluate.completions import Answer
-from lmray.metrics.names import metric
-from lmray.metrics.page import verbatim
+from lmray.evaluate.completions import CompletionRecord
+from lmray.metrics.names import get_metric
+from lmray.metrics.page import render_preformatted
 
 INTERVALS = "95 % confidence interval from a paired bootstrap over the examples"
 
 
-def delta_text(delta: Mapping[str, float]) -> str:
+def format_delta(delta: Mapping[str, float]) -> str:
     """Format as `+0.25 [+0.1, +0.4]`; `delta` holds the fields of `lmray.evaluate.confidence.MetricDelta`."""
     return f"{delta['delta']:+.3g} [{delta['low']:+.3g}, {delta['high']:+.3g}]"
 
 
-def shown_names(metrics: Mapping[str, float]) -> list[str]:
+def select_table_metrics(metrics: Mapping[str, float]) -> list[str]:
     """The metrics that get a table row; standard errors appear next to their metric."""
     return [name for name in metrics if not name.endswith("_stderr")]
 
 
-def value_text(name: str, metrics: Mapping[str, float]) -> str:
+def format_metric(name: str, metrics: Mapping[str, float]) -> str:
     """Format as `0.75`, or `0.75 ± 0.02` if the standard error is known."""
     error = metrics.get(f"{name}_stderr")
     return f"{metrics[name]:.4g}" + (f" ± {error:.2g}" if error is not None else "")
 
 
-def shade(name: str, *, low: float, high: float) -> str:
+def get_change_style(name: str, *, low: float, high: float) -> str:
     """CSS class for a change of metric `name`: `good` or `bad` if the whole interval is, otherwise `quiet`."""
-    better = metric(name).better
+    better = get_metric(name).better
     if not better or low <= 0.0 <= high:
         return "quiet"
     return "good" if (low > 0.0) == (better == "max") else "bad"
 
 
-def answer_block(example: Answer, completions: Iterable[tuple[str, Answer]]) -> str:
+def render_completions(example: CompletionRecord, completions: Iterable[tuple[str, CompletionRecord]]) -> str:
     """A prompt, its reference and each target's completion; green if all scores are 1, red if all are 0."""
     lines = [("prompt", "", example.prompt), ("expected", "", example.expected)]
     for label, completion in completions:
@@ -44,5 +44,7 @@ def answer_block(example: Answer, completions: Iterable[tuple[str, Answer]]) -> 
         distinct = {*completion.scores.values()}
         style = "good" if distinct == {1.0} else "bad" if distinct == {0.0} else ""
         lines.append((f"{label}: {scores}" if scores else label, style, completion.answer))
-    body = "".join(f'<dt class="{style}">{escape(term)}</dt><dd>{verbatim(text)}</dd>' for term, style, text in lines)
+    body = "".join(
+        f'<dt class="{style}">{escape(term)}</dt><dd>{render_preformatted(text)}</dd>' for term, style, text in lines
+    )
     return f'<dl class="answer">{body}</dl>'

@@ -13,32 +13,32 @@ import torch
 import yaml
 from peft import PeftModel
 
-from lmray.config import dump, identity
+from lmray.config import dump, dump_for_run_key
 from lmray.context import Result, RunContext
 from lmray.data.base import Example
-from lmray.data.batching.batch import pack, unpacked
-from lmray.data.chat.template import make_room, without_room
-from lmray.data.examples import Examples, read_examples
-from lmray.data.prompt_completion import asked_plainly
-from lmray.data.tokenization.cache import examples_digest, tokenise_cached, tokenizer_digest
-from lmray.data.tokenization.options import Rules
+from lmray.data.batching.batch import make_unpacked, pack
+from lmray.data.chat.template import add_template_shims, remove_template_shims
+from lmray.data.examples import DatasetSplits, read_examples
+from lmray.data.prompt_completion import apply_plain_template
+from lmray.data.tokenization.cache import hash_examples, hash_tokenizer, tokenize_cached
+from lmray.data.tokenization.options import TokenizeOptions
 from lmray.errors import ArtifactError, DataError
 from lmray.evaluate.comparison import write_comparison
-from lmray.evaluate.completions import answers_path, save_answers
+from lmray.evaluate.completions import completions_path, save_completions
 from lmray.evaluate.confidence import deltas_json, reference_label
-from lmray.evaluate.evaluator import HeldOut, Measured, check_tasks, measure
-from lmray.evaluate.recheck import pinned, recheck, versions
-from lmray.evaluate.result_cache import KeptMeasures, forget, kept_path
+from lmray.evaluate.evaluator import EvalData, TargetResult, check_tasks, evaluate_model
+from lmray.evaluate.recheck import check_regressions, pin_versions, resolve_versions
+from lmray.evaluate.result_cache import ResultCache, clear_result_cache, result_cache_path
 from lmray.job import EvaluateJob, Target
-from lmray.metrics.progress_state import labelled
-from lmray.models.kernels.packing_support import read_apart
+from lmray.metrics.progress_state import with_label
+from lmray.models.kernels.packing_support import probe_packing_support
 from lmray.models.loading.adapters import find_adapter
 from lmray.models.loading.load import load_config, load_model, load_tokenizer
-from lmray.models.loading.quantization import check_unquantised
-from lmray.models.loading.source import FoundModel, find_model, model_of
+from lmray.models.loading.quantization import check_not_prequantized
+from lmray.models.loading.source import ResolvedModel, find_job_model, find_model
 from lmray.models.precision import resolve_dtype
 from lmray.models.rope import RopeScaling, check_positions
-from lmray.resources.hardware import keep_few_products
+from lmray.resources.hardware import limit_onednn_cache
 from lmray.storage.files import folder_digests, write_atomic, write_json
 
 RESULT = "result.json"
@@ -48,12 +48,12 @@ RESULT = "result.json"
 class PreparedEvaluation:
     """Everything an evaluation needs before weights are loaded."""
 
-    model: FoundModel
-    models: Mapping[str, FoundModel]
+    model: ResolvedModel
+    models: Mapping[str, ResolvedModel]
     """Each target's model by label: `model`, or the target's own."""
     tokenizer: Any
-    held_out: HeldOut
-    solved: Sequence[Example]
+    held_out: EvalData
+    few_shot_pool: Sequence[Example]
     """Training examples, for few-shot prompts."""
 
 
@@ -62,18 +62,20 @@ def prepare_evaluation(job: EvaluateJob) -> PreparedEvaluation:
     mismatched adapter or a model with another tokenizer, and ConfigError if `data.max_length` exceeds a context length.
     """
     adapters = [target.adapter for target in job.targets if target.adapter and target.model is None]
-    base, examples = model_of(job, adapters), read_examples(job.data) if job.data else Examples((), (), ())
-    base = asked_plainly(base, examples, trust_remote_code=job.model.trust_remote_code)
+    base, examples = find_job_model(job, adapters), read_examples(job.data) if job.data else DatasetSplits((), (), ())
+    base = apply_plain_template(base, examples, trust_remote_code=job.model.trust_remote_code)
     models = {target.label: _resolve_model(job, target, base) for target in job.targets}
     packs = True
     for resolved in {model.folder: model for model in (base, *models.values())}.values():
         scaling = _rope_scaling(job, resolved, base)
         config = load_config(resolved.folder, trust_remote_code=job.model.trust_remote_code, rope_scaling=scaling)
-        check_unquantised(config, resolved.folder)
+        check_not_prequantized(config, resolved.folder)
         if job.data:
             check_positions(config, job.data.max_length, scaling)
-            packs = packs and read_apart(config, trust_remote_code=job.model.trust_remote_code).with_attention("auto")
-    versions(job)
+            packs = packs and probe_packing_support(
+                config, trust_remote_code=job.model.trust_remote_code
+            ).is_isolated_with("auto")
+    resolve_versions(job)
     for target in job.targets:
         _adapter_folder(job, target.adapter, models[target.label])
     if job.data and not examples.eval:
@@ -81,25 +83,25 @@ def prepare_evaluation(job: EvaluateJob) -> PreparedEvaluation:
     check_tasks(job.evaluate.tasks, examples.eval)
     chats = any(example.text is None for example in examples.eval)
     tokenizer = load_tokenizer(base.folder, chat=chats, trust_remote_code=job.model.trust_remote_code)
-    tokenizer.chat_template = without_room(tokenizer.chat_template)
+    tokenizer.chat_template = remove_template_shims(tokenizer.chat_template)
     for resolved in models.values():
         _check_tokenizer(resolved, tokenizer, base, trust_remote_code=job.model.trust_remote_code)
-    make_room(tokenizer, examples.held)
+    add_template_shims(tokenizer, examples.features)
     return PreparedEvaluation(
         base, models, tokenizer, _tokenize_held_out(job, examples.eval, tokenizer, base, packs=packs), examples.train
     )
 
 
 def _tokenize_held_out(
-    job: EvaluateJob, examples: Sequence[Example], tokenizer: Any, model: FoundModel, *, packs: bool
-) -> HeldOut:
+    job: EvaluateJob, examples: Sequence[Example], tokenizer: Any, model: ResolvedModel, *, packs: bool
+) -> EvalData:
     """`packs` says whether every model supports packing without cross-example attention."""
     if job.data is None:
-        return HeldOut((), ())
-    rules = Rules.of(job.data, model.folder, trust_remote_code=job.model.trust_remote_code)
-    tokens = tokenise_cached(tokenizer, examples, rules)
-    rows = pack(tokens.examples, max_length=job.data.max_length) if packs else unpacked(tokens.examples)
-    return HeldOut(examples, rows)
+        return EvalData((), ())
+    rules = TokenizeOptions.from_spec(job.data, model.folder, trust_remote_code=job.model.trust_remote_code)
+    tokens = tokenize_cached(tokenizer, examples, rules)
+    rows = pack(tokens.examples, max_length=job.data.max_length) if packs else make_unpacked(tokens.examples)
+    return EvalData(examples, rows)
 
 
 def evaluate(job: EvaluateJob, ctx: RunContext, *, prepared: PreparedEvaluation | None = None) -> Result:
@@ -112,45 +114,45 @@ def evaluate(job: EvaluateJob, ctx: RunContext, *, prepared: PreparedEvaluation 
     """
     started = time.time()
     torch.set_num_threads(ctx.threads)
-    keep_few_products()
-    artifact_versions = versions(job)
+    limit_onednn_cache()
+    artifact_versions = resolve_versions(job)
     if prepared is None or artifact_versions:  # a stage may have moved since preparation
-        prepared = prepare_evaluation(pinned(job, artifact_versions))
+        prepared = prepare_evaluation(pin_versions(job, artifact_versions))
     if (ctx.folder / RESULT).is_file():
-        forget(ctx.folder)  # without a result, the cache belongs to an interrupted run and is reused
+        clear_result_cache(ctx.folder)  # without a result, the cache belongs to an interrupted run and is reused
     for old in (ctx.folder / RESULT, *ctx.folder.glob("answers-*.jsonl")):
         old.unlink(missing_ok=True)
     write_atomic(ctx.folder / "job.yaml", yaml.safe_dump(dump(job), sort_keys=False, allow_unicode=True))
-    results = _evaluate_targets(pinned(job, artifact_versions), prepared, ctx)
+    results = _evaluate_targets(pin_versions(job, artifact_versions), prepared, ctx)
     for label, target in results.items():
-        save_answers(target.answers, answers_path(ctx.folder, label))
+        save_completions(target.completions, completions_path(ctx.folder, label))
     details = {
         "targets": {label: target.metrics for label, target in results.items()},
         "reference": reference_label([*results]),
-        "deltas": deltas_json({label: target.evidence for label, target in results.items()}),
+        "deltas": deltas_json({label: target.task_scores for label, target in results.items()}),
     }
     if artifact_versions:
         details["versions"] = dict(artifact_versions)
-        details["worse"] = recheck(job, details["targets"], artifact_versions, run=str(ctx.folder))
+        details["worse"] = check_regressions(job, details["targets"], artifact_versions, run=str(ctx.folder))
     seconds = time.time() - started
     metrics = results[job.targets[-1].label].metrics | {"run.seconds": round(seconds, 3)}
     status = "failed" if details.get("worse") else "succeeded"
     result = Result(status, str(ctx.folder), metrics=metrics, seconds=seconds, details=details)
-    answers = {label: target.answers for label, target in results.items()}
-    write_comparison(ctx.folder / "comparison.html", name=job.name, result=result, answers=answers)
+    answers = {label: target.completions for label, target in results.items()}
+    write_comparison(ctx.folder / "comparison.html", name=job.name, result=result, completions=answers)
     write_json(ctx.folder / RESULT, result.to_json() | {"job": dump(job)})
-    forget(ctx.folder)
+    clear_result_cache(ctx.folder)
     return result
 
 
-def _rope_scaling(job: EvaluateJob, model: FoundModel, base: FoundModel) -> RopeScaling | None:
+def _rope_scaling(job: EvaluateJob, model: ResolvedModel, base: ResolvedModel) -> RopeScaling | None:
     """The job's RoPE scaling applies to its base model only; a full model has its own in its config."""
     return job.model.rope_scaling if model.folder == base.folder else None
 
 
-def _evaluate_targets(job: EvaluateJob, prepared: PreparedEvaluation, ctx: RunContext) -> dict[str, Measured]:
+def _evaluate_targets(job: EvaluateJob, prepared: PreparedEvaluation, ctx: RunContext) -> dict[str, TargetResult]:
     """Evaluate every target, loading each distinct model once and one at a time."""
-    results: dict[str, Measured] = {}
+    results: dict[str, TargetResult] = {}
     for model in {model.folder: model for model in prepared.models.values()}.values():
         targets = [target for target in job.targets if prepared.models[target.label].folder == model.folder]
         results |= _evaluate_on_model(model, targets, job, prepared, ctx)
@@ -158,8 +160,8 @@ def _evaluate_targets(job: EvaluateJob, prepared: PreparedEvaluation, ctx: RunCo
 
 
 def _evaluate_on_model(
-    resolved: FoundModel, targets: Sequence[Target], job: EvaluateJob, prepared: PreparedEvaluation, ctx: RunContext
-) -> dict[str, Measured]:
+    resolved: ResolvedModel, targets: Sequence[Target], job: EvaluateJob, prepared: PreparedEvaluation, ctx: RunContext
+) -> dict[str, TargetResult]:
     folders = [_adapter_folder(job, target.adapter, resolved) for target in targets]
     handles = [None if folder is None else f"target_{index}" for index, folder in enumerate(folders)]
     dtype, _ = resolve_dtype(job.model.dtype, ctx.device)
@@ -174,30 +176,30 @@ def _evaluate_on_model(
     for folder, handle in zip(folders, handles, strict=True):
         if folder is not None and handle is not None:
             model = _attach_adapter(model, folder, handle)
-    shared = [{name: identity(job)[name] for name in ("evaluate", "data", "model")}, resolved.digest, dtype]
-    shared += [examples_digest(prepared.held_out.examples), examples_digest(prepared.solved)]
+    shared = [{name: dump_for_run_key(job)[name] for name in ("evaluate", "data", "model")}, resolved.digest, dtype]
+    shared += [hash_examples(prepared.held_out.examples), hash_examples(prepared.few_shot_pool)]
     results = {}
     for target, handle, folder in zip(targets, handles, folders, strict=True):
         if handle is not None:
             model.set_adapter(handle)
-        results[target.label] = measure(
+        results[target.label] = evaluate_model(
             model,
             prepared.tokenizer,
             prepared.held_out,
             job.evaluate,
             adapter=handle,
-            shots=shortest(prepared.solved, target.num_fewshot),
+            shots=select_shortest(prepared.few_shot_pool, target.num_fewshot),
             device=ctx.device,
             threads=ctx.threads,
-            progress=labelled(target.label, ctx.tell),
-            kept=KeptMeasures(
-                kept_path(ctx.folder, target.label), [shared, dump(target), folder and folder_digests(folder)]
+            progress=with_label(target.label, ctx.report_progress),
+            cache=ResultCache(
+                result_cache_path(ctx.folder, target.label), [shared, dump(target), folder and folder_digests(folder)]
             ),
         )
     return results
 
 
-def shortest(examples: Any, count: int) -> list[Any]:
+def select_shortest(examples: Any, count: int) -> list[Any]:
     """The `count` shortest examples, which are the most likely to fit as few-shot examples."""
     return nsmallest(
         count,
@@ -206,26 +208,26 @@ def shortest(examples: Any, count: int) -> list[Any]:
     )
 
 
-def _resolve_model(job: EvaluateJob, target: Target, model: FoundModel) -> FoundModel:
+def _resolve_model(job: EvaluateJob, target: Target, model: ResolvedModel) -> ResolvedModel:
     if target.model is None:
         return model
     return find_model(target.model, storage=job.storage, trust_remote_code=job.model.trust_remote_code, weights=False)
 
 
-def _check_tokenizer(other: FoundModel, tokenizer: Any, model: FoundModel, *, trust_remote_code: bool) -> None:
+def _check_tokenizer(other: ResolvedModel, tokenizer: Any, model: ResolvedModel, *, trust_remote_code: bool) -> None:
     """Per-token losses are only comparable with the same tokenizer."""
     if other.folder == model.folder:
         return
     other_tokenizer = load_tokenizer(other.folder, chat=False, trust_remote_code=trust_remote_code)
-    other_tokenizer.chat_template = without_room(other_tokenizer.chat_template)
-    if tokenizer_digest(other_tokenizer) != tokenizer_digest(tokenizer):
+    other_tokenizer.chat_template = remove_template_shims(other_tokenizer.chat_template)
+    if hash_tokenizer(other_tokenizer) != hash_tokenizer(tokenizer):
         problem, hint = f"has a different tokenizer than `{model.source}`", "evaluate it separately, as `model.source`"
         raise ArtifactError(
             f"model `{other.source}`", problem, allowed="models that share tokenizer and template", hint=hint
         )
 
 
-def _adapter_folder(job: EvaluateJob, adapter: str | None, base: FoundModel) -> Path | None:
+def _adapter_folder(job: EvaluateJob, adapter: str | None, base: ResolvedModel) -> Path | None:
     if adapter is None:
         return None
     return find_adapter(adapter, base, storage=job.storage, rope_scaling=job.model.rope_scaling).folder

@@ -12,19 +12,19 @@ from pathlib import Path
 
 from lmray.artifacts.artifact import Artifacts
 from lmray.artifacts.evaluations import Evaluation, Evaluations
-from lmray.config import identity
+from lmray.config import dump_for_run_key
 from lmray.errors import ConfigError, did_you_mean
 from lmray.job import EvaluateJob, Target
-from lmray.metrics.names import metric
-from lmray.models.loading.source import ARTIFACT
+from lmray.metrics.names import get_metric
+from lmray.models.loading.source import ARTIFACT_PREFIX
 from lmray.storage.files import sha256_json
 from lmray.storage.store import open_store
 
-AHEAD_S = 3600.0
+MAX_CLOCK_SKEW_S = 3600.0
 """Tolerated clock skew within a cluster."""
 
 
-def versions(job: EvaluateJob) -> dict[str, str]:
+def resolve_versions(job: EvaluateJob) -> dict[str, str]:
     """`NAME@VERSION` of each artifact target, by label; empty without `tolerances`. Raises ConfigError if no target is
     an artifact, and ArtifactError for an unknown one."""
     if not job.tolerances:
@@ -37,14 +37,14 @@ def versions(job: EvaluateJob) -> dict[str, str]:
     return {label: artifacts.find(reference).ref for label, reference in references.items()}
 
 
-def pinned(job: EvaluateJob, versions: Mapping[str, str]) -> EvaluateJob:
+def pin_versions(job: EvaluateJob, versions: Mapping[str, str]) -> EvaluateJob:
     """A copy of `job` with targets pinned to `versions` (label -> `NAME@VERSION`), as a stage may move mid-run."""
     targets = tuple(_pin_target(target, versions.get(target.label)) for target in job.targets)
     return job.model_copy(update={"targets": targets})
 
 
 @dataclass(frozen=True)
-class Standing:
+class EvaluationStatus:
     """A target's current version and its last evaluation."""
 
     label: str
@@ -53,26 +53,26 @@ class Standing:
     last: Evaluation | None
     """The latest evaluation with the same settings."""
 
-    def is_due(self, *, every_s: float, now: float) -> bool:
+    def is_due(self, *, interval_s: float, now: float) -> bool:
         """Whether the last evaluation is missing or at least `interval_s` seconds old."""
-        return self.last is None or now - self.last.time >= every_s
+        return self.last is None or now - self.last.time >= interval_s
 
 
-def standings(job: EvaluateJob, *, now: float) -> list[Standing]:
+def get_evaluation_statuses(job: EvaluateJob, *, now: float) -> list[EvaluationStatus]:
     """The status of each artifact target's current version. `now` is a Unix time; records far in the future come from a
     wrong clock and are ignored. Raises the errors of `resolve_versions`."""
-    evaluations, labels = Evaluations(open_store(job.storage)), versions(job)
+    evaluations, labels = Evaluations(open_store(job.storage)), resolve_versions(job)
     statuses = []
     for target in [item for item in job.targets if item.label in labels]:
         version, settings = labels[target.label], _settings_digest(job, target)
         records = evaluations.newest_first(version.partition("@")[0])
         matching = (item for item in records if (item.version, item.asked) == (version, settings))
-        last = next((item for item in matching if item.time < now + AHEAD_S), None)
-        statuses.append(Standing(target.label, version, last))
+        last = next((item for item in matching if item.time < now + MAX_CLOCK_SKEW_S), None)
+        statuses.append(EvaluationStatus(target.label, version, last))
     return statuses
 
 
-def recheck(
+def check_regressions(
     job: EvaluateJob,
     metrics_by_label: Mapping[str, Mapping[str, float]],
     pinned_versions: Mapping[str, str],
@@ -84,7 +84,7 @@ def recheck(
     evaluations, messages = Evaluations(open_store(job.storage)), []
     targets = [target for target in job.targets if target.label in pinned_versions]
     names = {version.partition("@")[0] for version in pinned_versions.values()}
-    history = {name: evaluations.of(name) for name in names}  # before this run adds to them
+    history = {name: evaluations.history(name) for name in names}  # before this run adds to them
     for target in targets:
         version, metrics = pinned_versions[target.label], metrics_by_label[target.label]
         settings = _settings_digest(job, target)
@@ -101,8 +101,8 @@ def recheck(
 def _reference(target: Target) -> str | None:
     if target.adapter is not None:
         return None if Path(target.adapter).expanduser().is_dir() else target.adapter
-    if target.model is not None and target.model.startswith(ARTIFACT):
-        return target.model.removeprefix(ARTIFACT)
+    if target.model is not None and target.model.startswith(ARTIFACT_PREFIX):
+        return target.model.removeprefix(ARTIFACT_PREFIX)
     return None
 
 
@@ -111,12 +111,12 @@ def _pin_target(target: Target, version: str | None) -> Target:
         return target
     if target.adapter is not None:
         return target.model_copy(update={"adapter": version})
-    return target.model_copy(update={"model": f"{ARTIFACT}{version}"})
+    return target.model_copy(update={"model": f"{ARTIFACT_PREFIX}{version}"})
 
 
 def _settings_digest(job: EvaluateJob, target: Target) -> str:
     """Digest of the evaluation settings; independent of other targets and of tolerances."""
-    fields = identity(job)
+    fields = dump_for_run_key(job)
     extra = [target.num_fewshot] * bool(target.num_fewshot) + ["model"] * (target.model is not None)
     return sha256_json([*(fields[name] for name in ("model", "data", "evaluate")), *extra])
 
@@ -124,7 +124,7 @@ def _settings_digest(job: EvaluateJob, target: Target) -> str:
 def _check_tolerances(tolerances: Mapping[str, float], metrics: Mapping[str, float]) -> None:
     for name in tolerances:
         if name not in metrics:
-            allowed = ", ".join(other for other in metrics if metric(other).better)
+            allowed = ", ".join(other for other in metrics if get_metric(other).better)
             raise ConfigError(
                 f"tolerances.{name}",
                 "is not a metric of this evaluation",
@@ -147,7 +147,7 @@ def _find_regressions(
     regressed = {}
     for name, allowed in tolerances.items():
         if name in before:
-            decline = now[name] - before[name] if metric(name).better == "min" else before[name] - now[name]
+            decline = now[name] - before[name] if get_metric(name).better == "min" else before[name] - now[name]
             if not decline <= allowed:  # also catches NaN
                 regressed[name] = before[name]
     return regressed

@@ -12,18 +12,18 @@ from lmray.storage.files import sha256_json, write_json
 FILES = "measured-*.json"
 
 
-def kept_path(folder: Path, label: str) -> Path:
+def result_cache_path(folder: Path, label: str) -> Path:
     """The cache file of target `label` in a run folder."""
     return folder / FILES.replace("*", label)
 
 
-def forget(folder: Path) -> None:
+def clear_result_cache(folder: Path) -> None:
     """Delete the cache files in `folder`."""
     for path in folder.glob(FILES):
         path.unlink()
 
 
-class KeptMeasures:
+class ResultCache:
     """Losses, completions and log-likelihoods of one target, each computed once. In memory only if there is no path."""
 
     def __init__(
@@ -35,7 +35,7 @@ class KeptMeasures:
         stored = _read(path) if path else {}
         self._values: dict[str, Any] = stored["made"] if stored.get("key") == self._key else {}
 
-    def once(self, name: str, compute: Callable[[], Any]) -> Any:
+    def get_or_compute(self, name: str, compute: Callable[[], Any]) -> Any:
         """The cached value of `name`, or else `compute()`. It is stored as JSON, so tuples may become lists."""
         if name not in self._values:
             self._values[name] = compute()

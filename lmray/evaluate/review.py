@@ -18,9 +18,9 @@ from pathlib import Path
 from typing import Any
 
 from lmray.errors import ArtifactError, DataError
-from lmray.evaluate.completions import Answer, read_answers, sample_evenly
+from lmray.evaluate.completions import CompletionRecord, read_completions, sample_evenly
 from lmray.evaluate.confidence import reference_label
-from lmray.metrics.page import page
+from lmray.metrics.page import render_page
 from lmray.storage.files import sha256_json, write_atomic, write_json
 
 KEY = "review-key.json"
@@ -36,7 +36,7 @@ button { font: inherit; padding: .3rem 1rem }
 
 
 @dataclass(frozen=True)
-class Key:
+class ReviewKey:
     """The unblinding key of a sheet."""
 
     sheet: str
@@ -50,7 +50,7 @@ class Key:
 
 
 @dataclass(frozen=True)
-class Review:
+class ReviewResult:
     """The tally of `target` versus `against`."""
 
     target: str
@@ -77,7 +77,7 @@ def write_sheet(run: Path, out: Path, *, seed: int = 0, max_examples: int | None
     left = tuple(rng.choice((reference, other)) for _ in pairs)
     digests = {label: _digest(answers) for label, answers in by_label.items()}
     sheet = sha256_json([digests, left, seed])[:16]
-    write_json(run / KEY, asdict(Key(sheet, (reference, other), digests, left)))
+    write_json(run / KEY, asdict(ReviewKey(sheet, (reference, other), digests, left)))
     blocks = [
         _render_pair(index, pair, swapped=label == other)
         for index, (pair, label) in enumerate(zip(pairs, left, strict=True))
@@ -86,7 +86,7 @@ def write_sheet(run: Path, out: Path, *, seed: int = 0, max_examples: int | None
     return len(pairs)
 
 
-def count_votes(run: Path, votes: Path) -> Review:
+def count_votes(run: Path, votes: Path) -> ReviewResult:
     """Tally `votes` and add `eval.human_win_rate` to the run's `result.json`, with counts and interval under
     `details.human_review`. Raises ArtifactError without a key or result, and DataError for votes of another sheet."""
     key = _read_key(run)
@@ -105,7 +105,7 @@ def count_votes(run: Path, votes: Path) -> Review:
     return review
 
 
-def wilson(rate: float, count: int) -> tuple[float, float]:
+def wilson_interval(rate: float, count: int) -> tuple[float, float]:
     """95 % Wilson score interval of a proportion `rate` over `count` trials."""
     z = 1.959963984540054
     middle = (rate + z * z / (2 * count)) / (1 + z * z / count)
@@ -113,18 +113,18 @@ def wilson(rate: float, count: int) -> tuple[float, float]:
     return max(middle - half, 0.0), min(middle + half, 1.0)
 
 
-def _tally(key: Key, votes: Mapping[int, str]) -> Review:
+def _tally(key: ReviewKey, votes: Mapping[int, str]) -> ReviewResult:
     against, target = key.targets
     counts = Counter(
         choice if choice in ("tie", "bad") else ("win" if (choice == "left") == (key.left[index] == target) else "loss")
         for index, choice in votes.items()
     )
     rate = (counts["win"] + (counts["tie"] + counts["bad"]) / 2) / len(votes)
-    low, high = wilson(rate, len(votes))
-    return Review(target, against, counts["win"], counts["loss"], counts["tie"], counts["bad"], rate, low, high)
+    low, high = wilson_interval(rate, len(votes))
+    return ReviewResult(target, against, counts["win"], counts["loss"], counts["tie"], counts["bad"], rate, low, high)
 
 
-def _read_votes(path: Path, key: Key) -> dict[int, str]:
+def _read_votes(path: Path, key: ReviewKey) -> dict[int, str]:
     """`{question: choice}`, with questions numbered from 0."""
     shape = '{"sheet": ..., "votes": [{"question": 1, "choice": "left"}, ...]}'
     try:
@@ -153,21 +153,21 @@ def _read_votes(path: Path, key: Key) -> dict[int, str]:
     return choices
 
 
-def _read_key(run: Path) -> Key:
+def _read_key(run: Path) -> ReviewKey:
     try:
         fields: dict[str, Any] = json.loads((run / KEY).read_text(encoding="utf-8"))
     except FileNotFoundError:
         hint = f"`lmray evaluate --review {run}` creates a sheet"
         raise ArtifactError(str(run / KEY), "does not exist: the run has no review sheet", hint=hint) from None
-    return Key(fields["sheet"], tuple(fields["targets"]), fields["answers"], tuple(fields["left"]))
+    return ReviewKey(fields["sheet"], tuple(fields["targets"]), fields["answers"], tuple(fields["left"]))
 
 
-def _read_completions(run: Path) -> dict[str, list[Answer]]:
+def _read_completions(run: Path) -> dict[str, list[CompletionRecord]]:
     """Each target's completions by label, omitting targets without any."""
-    return {label: answers for label, answers in read_answers(run).items() if answers}
+    return {label: answers for label, answers in read_completions(run).items() if answers}
 
 
-def _select_pair(run: Path, by_label: Mapping[str, Sequence[Answer]]) -> tuple[str, str]:
+def _select_pair(run: Path, by_label: Mapping[str, Sequence[CompletionRecord]]) -> tuple[str, str]:
     """The reference and the other target."""
     if len(by_label) != 2:
         problem = f"completions of {len(by_label)} target(s): {', '.join(by_label)}" if by_label else "no completions"
@@ -181,11 +181,11 @@ def _select_pair(run: Path, by_label: Mapping[str, Sequence[Answer]]) -> tuple[s
     return reference, other
 
 
-def _digest(answers: Sequence[Answer]) -> str:
+def _digest(answers: Sequence[CompletionRecord]) -> str:
     return hashlib.sha256(json.dumps([[item.prompt, item.answer] for item in answers]).encode()).hexdigest()
 
 
-def _render_pair(index: int, pair: tuple[Answer, Answer], *, swapped: bool) -> str:
+def _render_pair(index: int, pair: tuple[CompletionRecord, CompletionRecord], *, swapped: bool) -> str:
     left, right = reversed(pair) if swapped else pair
     captions = {"left": "left is better", "right": "right is better", "tie": "tie", "bad": "both bad"}
     radios = "".join(
@@ -211,4 +211,4 @@ def _render_page(sheet: str, blocks: Sequence[str]) -> str:
         '<div class="bar"><button type="submit">Save votes</button> <span id="count" class="quiet"></span></div>',
         f"</form><script>\n{script}</script>",
     ]
-    return page("Which completion is better?", body, style=_STYLE)
+    return render_page("Which completion is better?", body, style=_STYLE)

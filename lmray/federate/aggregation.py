@@ -22,66 +22,66 @@ from typing import Any
 import torch
 from safetensors.torch import load, load_file, save
 
-from lmray.aggregators.base import Aggregator, Update
-from lmray.federate.jobs import rule_of
-from lmray.federate.messages import Ask
-from lmray.federate.privacy import noisy_mean
+from lmray.aggregators.base import Aggregator, SiteUpdate
+from lmray.federate.jobs import get_aggregator
+from lmray.federate.messages import TrainRequest
+from lmray.federate.privacy import compute_noisy_mean
 from lmray.job import FederateJob, Privacy
 from lmray.models.lora_delta import (
     CONFIG,
     PREFIX,
     WEIGHTS,
-    Changes,
-    factors_of,
-    packed,
-    scaled,
-    unpacked,
-    write_changes,
+    LoraDeltas,
+    deserialize_deltas,
+    parse_factors,
+    scale_factors,
+    serialize_deltas,
+    write_deltas,
 )
-from lmray.ops.low_rank_mean import LowRank, stacked
+from lmray.ops.low_rank_mean import LowRank, stack_low_rank
 from lmray.storage.files import write_atomic, write_json
 
 
 @dataclass(frozen=True)
-class Sent:
+class SiteUpload:
     """The adapter that a site sent in a round."""
 
     site: str
     adapter: bytes
     config: Mapping[str, Any]
     """PEFT config, according to the site's plan."""
-    before: bytes = b""
+    previous_adapter: bytes = b""
     """The adapter it started the round with, if that was its own."""
 
 
-class Way(ABC):
+class AggregationMode(ABC):
     """Defines what sites exchange and how their updates are applied."""
 
     def __init__(self, aggregator: Aggregator):
         self.aggregator = aggregator
 
     @abstractmethod
-    def sent(self, folder: Path) -> bytes:
+    def serialize(self, folder: Path) -> bytes:
         """At a site: serializes the adapter in `folder`, with PEFT's tensor names."""
 
     @abstractmethod
-    def given(self, request: Ask, own_adapter: Path | None, scratch: Path) -> dict[str, Any]:
+    def make_round_inputs(self, request: TrainRequest, own_adapter: Path | None, scratch: Path) -> dict[str, Any]:
         """At a site: the local round's arguments other than its steps. `own_adapter`: the adapter that it continues."""
 
     @abstractmethod
-    def learned(self, upload: Sent) -> dict[str, LowRank]:
+    def extract_update(self, upload: SiteUpload) -> dict[str, LowRank]:
         """A site's update in this round. Raises ArtifactError for an invalid adapter."""
 
-    def longer(self, layers: Changes, factor: float) -> Changes:
+    def extrapolate(self, layers: LoraDeltas, factor: float) -> LoraDeltas:
         """Scales an update as if the site had trained `factor` times as long. No effect when aggregating by factors."""
         return layers
 
-    def strangers(self, global_adapter: bytes, updates: Mapping[str, Changes]) -> list[str]:
+    def find_incompatible(self, global_adapter: bytes, updates: Mapping[str, LoraDeltas]) -> list[str]:
         """The sites whose updates are incompatible with the other sites' and with `global_adapter`."""
         return []
 
     @abstractmethod
-    def merged(self, global_adapter: bytes, updates: Sequence[Update], *, share: float = 1.0) -> bytes:
+    def aggregate(self, global_adapter: bytes, updates: Sequence[SiteUpdate], *, fraction: float = 1.0) -> bytes:
         """The global adapter after a round, with `fraction` of the round's update applied."""
 
     @abstractmethod
@@ -89,7 +89,7 @@ class Way(ABC):
         """Writes the global adapter in PEFT format, with the job's PEFT `config`."""
 
 
-class Products(Way):
+class ProductAggregation(AggregationMode):
     """Aggregation by products. Adapters are sent in `dtype`; the rounding error stays at the site, which subtracts what
     it sent and keeps training its full-precision adapter."""
 
@@ -97,70 +97,72 @@ class Products(Way):
         super().__init__(aggregator)
         self.dtype = dtype
 
-    def sent(self, folder: Path) -> bytes:
+    def serialize(self, folder: Path) -> bytes:
         return save({name: tensor.to(self.dtype) for name, tensor in load_file(folder / WEIGHTS).items()})
 
-    def given(self, request: Ask, own_adapter: Path | None, scratch: Path) -> dict[str, Any]:
-        global_layers, own_layers = unpacked(request.together), {}
+    def make_round_inputs(self, request: TrainRequest, own_adapter: Path | None, scratch: Path) -> dict[str, Any]:
+        global_layers, own_layers = deserialize_deltas(request.together), {}
         if own_adapter is not None:
             config = json.loads((own_adapter / CONFIG).read_text(encoding="utf-8"))
-            own_layers = scaled(factors_of(load(self.sent(own_adapter)), str(own_adapter)), config)
+            own_layers = scale_factors(parse_factors(load(self.serialize(own_adapter)), str(own_adapter)), config)
         names = {**global_layers, **own_layers}
         offsets = {layer: _subtract(global_layers.get(layer), own_layers.get(layer)) for layer in names}
-        return {"beneath": offsets, "adapter": own_adapter if request.begins == 0 else None}
+        return {"base_deltas": offsets, "adapter": own_adapter if request.begins == 0 else None}
 
-    def learned(self, upload: Sent) -> dict[str, LowRank]:
-        after, before = (_load_scaled(value, upload) for value in (upload.adapter, upload.before))
+    def extract_update(self, upload: SiteUpload) -> dict[str, LowRank]:
+        after, before = (_load_scaled(value, upload) for value in (upload.adapter, upload.previous_adapter))
         return {layer: _subtract(value, before.get(layer)) for layer, value in after.items()}
 
-    def longer(self, layers: Changes, factor: float) -> Changes:
+    def extrapolate(self, layers: LoraDeltas, factor: float) -> LoraDeltas:
         return _scale(layers, factor)
 
-    def merged(self, global_adapter: bytes, updates: Sequence[Update], *, share: float = 1.0) -> bytes:
-        scaled_updates = [Update(update.site, update.counts, _scale(update.layers, share)) for update in updates]
-        return packed(self.aggregator.combined(scaled_updates, onto=unpacked(global_adapter)), self.dtype)
+    def aggregate(self, global_adapter: bytes, updates: Sequence[SiteUpdate], *, fraction: float = 1.0) -> bytes:
+        scaled_updates = [SiteUpdate(update.site, update.weight, _scale(update.layers, fraction)) for update in updates]
+        return serialize_deltas(
+            self.aggregator.aggregate(scaled_updates, onto=deserialize_deltas(global_adapter)), self.dtype
+        )
 
     def write(self, folder: Path, global_adapter: bytes, config: Mapping[str, Any]) -> None:
-        write_changes(folder, unpacked(global_adapter), config)
+        write_deltas(folder, deserialize_deltas(global_adapter), config)
 
 
-class Factors(Way):
+class FactorAggregation(AggregationMode):
     """Aggregation by factors. Adapters are sent unchanged."""
 
     def __init__(self, aggregator: Aggregator, privacy: Privacy | None = None, num_sites: int = 1):
         super().__init__(aggregator)
         self.privacy, self.num_sites = privacy, num_sites
 
-    def sent(self, folder: Path) -> bytes:
+    def serialize(self, folder: Path) -> bytes:
         return (folder / WEIGHTS).read_bytes()
 
-    def given(self, request: Ask, own_adapter: Path | None, scratch: Path) -> dict[str, Any]:
+    def make_round_inputs(self, request: TrainRequest, own_adapter: Path | None, scratch: Path) -> dict[str, Any]:
         if not request.together:
             return {}
         write_atomic(scratch / WEIGHTS, request.together)
         return {"adapter": scratch}
 
-    def learned(self, upload: Sent) -> dict[str, LowRank]:
-        return factors_of(load(upload.adapter), f"site `{upload.site}`")
+    def extract_update(self, upload: SiteUpload) -> dict[str, LowRank]:
+        return parse_factors(load(upload.adapter), f"site `{upload.site}`")
 
-    def strangers(self, global_adapter: bytes, updates: Mapping[str, Changes]) -> list[str]:
+    def find_incompatible(self, global_adapter: bytes, updates: Mapping[str, LoraDeltas]) -> list[str]:
         signatures = {site: self._get_signature(layers) for site, layers in updates.items()}
         expected = list(signatures.values())
         if global_adapter:
-            expected = [self._get_signature(factors_of(load(global_adapter), "the last round"))]
+            expected = [self._get_signature(parse_factors(load(global_adapter), "the last round"))]
         return [site for site, signature in signatures.items() if signature != mode(expected)]
 
-    def _get_signature(self, layers: Changes) -> tuple[tuple[str, int | bytes], ...]:
+    def _get_signature(self, layers: LoraDeltas) -> tuple[tuple[str, int | bytes], ...]:
         """The properties that must be equal at all sites: the ranks, or the factors A if they are shared."""
         shares = self.aggregator.shares_a
         return tuple((name, _hash_tensor(pair.a_rI) if shares else pair.rank) for name, pair in sorted(layers.items()))
 
-    def merged(self, global_adapter: bytes, updates: Sequence[Update], *, share: float = 1.0) -> bytes:
+    def aggregate(self, global_adapter: bytes, updates: Sequence[SiteUpdate], *, fraction: float = 1.0) -> bytes:
         if self.privacy is None:
-            layers = self.aggregator.combined(updates)
+            layers = self.aggregator.aggregate(updates)
         else:
-            before = factors_of(load(global_adapter), "the last round") if global_adapter else {}
-            layers = noisy_mean(updates, before, self.privacy, num_sites=self.num_sites)
+            before = parse_factors(load(global_adapter), "the last round") if global_adapter else {}
+            layers = compute_noisy_mean(updates, before, self.privacy, num_sites=self.num_sites)
         sides = {"A": 1, "B": 0}
         tensors = {
             f"{PREFIX}{layer}.lora_{side}.weight": factors[index]
@@ -174,23 +176,23 @@ class Factors(Way):
         write_atomic(folder / WEIGHTS, global_adapter)
 
 
-def way_of(job: FederateJob) -> Way:
+def make_aggregation_mode(job: FederateJob) -> AggregationMode:
     """The aggregation mode of `job`."""
-    rule = rule_of(job)
+    rule = get_aggregator(job)
     if rule.averages == "factors":
-        return Factors(rule, job.protect.privacy, len(job.sites))
-    return Products(rule, getattr(torch, job.send_dtype))
+        return FactorAggregation(rule, job.protect.privacy, len(job.sites))
+    return ProductAggregation(rule, getattr(torch, job.send_dtype))
 
 
-def named(tensors: Sequence[Any], layers: Iterable[str]) -> dict[str, LowRank]:
+def factors_from_arrays(tensors: Sequence[Any], layers: Iterable[str]) -> dict[str, LowRank]:
     """The factors of `layers`, from arrays sorted by PEFT's tensor names."""
     names = sorted(f"{PREFIX}{layer}.lora_{side}.weight" for layer in layers for side in "AB")
     by_name = {name: torch.as_tensor(array).float() for name, array in zip(names, tensors, strict=True)}
-    return factors_of(by_name, "the secure sum of the updates")
+    return parse_factors(by_name, "the secure sum of the updates")
 
 
-def _load_scaled(content: bytes, upload: Sent) -> dict[str, LowRank]:
-    return scaled(factors_of(load(content), f"site `{upload.site}`"), upload.config) if content else {}
+def _load_scaled(content: bytes, upload: SiteUpload) -> dict[str, LowRank]:
+    return scale_factors(parse_factors(load(content), f"site `{upload.site}`"), upload.config) if content else {}
 
 
 def _subtract(minuend: LowRank | None, subtrahend: LowRank | None) -> LowRank:
@@ -198,12 +200,14 @@ def _subtract(minuend: LowRank | None, subtrahend: LowRank | None) -> LowRank:
     if subtrahend is None:
         assert minuend is not None
         return minuend
-    return stacked([subtrahend], [-1.0]) if minuend is None else stacked([minuend, subtrahend], [1.0, -1.0])
+    return (
+        stack_low_rank([subtrahend], [-1.0]) if minuend is None else stack_low_rank([minuend, subtrahend], [1.0, -1.0])
+    )
 
 
 def _hash_tensor(tensor: torch.Tensor) -> bytes:
     return sha256(tensor.contiguous().view(torch.uint8).numpy().tobytes()).digest()
 
 
-def _scale(layers: Changes, factor: float) -> Changes:
-    return layers if factor == 1.0 else {name: stacked([product], [factor]) for name, product in layers.items()}
+def _scale(layers: LoraDeltas, factor: float) -> LoraDeltas:
+    return layers if factor == 1.0 else {name: stack_low_rank([product], [factor]) for name, product in layers.items()}

@@ -12,49 +12,49 @@ from lmray.components import AGGREGATORS, TASKS
 from lmray.config import dump
 from lmray.errors import LmrayError
 from lmray.job import EvaluateJob, FederateJob, Site, Target, TrainJob
-from lmray.job.stored import begun_job, check_same
-from lmray.resources.spec import ONE
-from lmray.runs.storage import run_home
+from lmray.job.stored import check_same, load_stored_job
+from lmray.resources.spec import ONE_WORKER
+from lmray.runs.storage import open_run_storage
 
-FILE = "job.yaml"
-PLACEMENT = ("name", "storage", "rounds", "protect", "job.name", "job.storage", "job.output", "job.evaluate")
+JOB_FILE = "job.yaml"
+MUTABLE_FIELDS = ("name", "storage", "rounds", "protect", "job.name", "job.storage", "job.output", "job.evaluate")
 """Fields that may change when a federation resumes."""
 
 
 def check_federation(job: FederateJob, folder: Path) -> FederateJob | None:
     """The federation job stored in `folder`, if any. Raises ConfigError if it differs from `job`."""
-    stored = begun_job(FederateJob, folder / FILE)
-    check_same(f"federation `{job.name}`", stored, job, but=PLACEMENT)
+    stored = load_stored_job(FederateJob, folder / JOB_FILE)
+    check_same(f"federation `{job.name}`", stored, job, ignore=MUTABLE_FIELDS)
     return stored
 
 
-def rule_of(job: FederateJob) -> Aggregator:
+def get_aggregator(job: FederateJob) -> Aggregator:
     """The job's aggregator. With a single site it is FedAvg, which makes the rounds bitwise equal to plain training."""
     return job.aggregator if len(job.sites) > 1 else AGGREGATORS.load("fedavg")()
 
 
-def storage_of(job: FederateJob) -> str | None:
+def get_storage(job: FederateJob) -> str | None:
     return job.storage or job.job.storage
 
 
-def site_place(job: FederateJob, site: str) -> str:
+def get_site_place(job: FederateJob, site: str) -> str:
     """Location of the runs of `site` in the federation's store."""
     return f"runs/{job.name}/sites/{site}"
 
 
-def dealt_file(job: FederateJob, site: str) -> Path:
+def get_partition_file(job: FederateJob, site: str) -> Path:
     """The file with the partition of the shared dataset that belongs to `site`."""
-    return run_home(job).folder / "data" / f"{site}.jsonl"
+    return open_run_storage(job).folder / "data" / f"{site}.jsonl"
 
 
-def site_job(job: FederateJob, site: Site) -> TrainJob:
+def make_site_job(job: FederateJob, site: Site) -> TrainJob:
     """The training job of `site` before planning: its data, the steps of all rounds, and no evaluation tasks."""
-    sources = [dump(source) for source in site.data] or [{"source": str(dealt_file(job, site.name))}]
+    sources = [dump(source) for source in site.data] or [{"source": str(get_partition_file(job, site.name))}]
     eval_data = job.job.data.eval
     splits = bool(site.data) and eval_data is not None and eval_data.split is not None
     changes: dict[str, Any] = {
         "name": site.name,
-        "storage": storage_of(job),
+        "storage": get_storage(job),
         "data.train": sources,
         "data.eval": dump(eval_data) if eval_data and splits else None,
         "output": None,
@@ -70,19 +70,19 @@ def site_job(job: FederateJob, site: Site) -> TrainJob:
     return job.job.changed({**changes, "train.load_best_model_at_end": False})
 
 
-def judges_apart(job: FederateJob) -> bool:
+def has_per_site_eval(job: FederateJob) -> bool:
     """Whether each site evaluates on a held-out split of its own data."""
     eval_data = job.job.data.eval
     return not job.dealt and eval_data is not None and eval_data.split is not None
 
 
-def measured_by(
+def evaluate_at_sites(
     job: FederateJob, busy: Collection[str], evaluate: Callable[[Site], Mapping[str, float]]
 ) -> dict[str, Mapping[str, float]]:
     """Evaluates concurrently at all sites that are not `busy`, and returns the metrics by site name. If the held-out
     data is shared, only the largest site evaluates, under the name "". Raises if no site succeeds."""
     sites = sorted(job.sites, key=lambda site: (site.name in busy, -site.gpus, -site.cpus))
-    if not judges_apart(job):
+    if not has_per_site_eval(job):
         return {"": _evaluate_at_first(sites, evaluate)}
     idle = [site for site in sites if site.name not in busy]
     with ThreadPoolExecutor(len(idle)) as pool:
@@ -101,16 +101,16 @@ def _evaluate_at_first(sites: Sequence[Site], evaluate: Callable[[Site], Mapping
     return evaluate(sites[-1])
 
 
-def judging_job(job: FederateJob, site: Site) -> EvaluateJob:
+def make_eval_job(job: FederateJob, site: Site) -> EvaluateJob:
     """The job with which `site` computes the held-out loss."""
-    trained = site_job(job, site)
-    data = trained.data if judges_apart(job) else job.job.data
+    trained = make_site_job(job, site)
+    data = trained.data if has_per_site_eval(job) else job.job.data
     return EvaluateJob(
         name=site.name,
-        storage=storage_of(job),
+        storage=get_storage(job),
         model=job.job.model,
         data=data,
         targets=(Target(label="base"),),
         evaluate=job.job.evaluate.model_copy(update={"tasks": (TASKS.load("loss")(),)}),
-        resources=trained.resources.model_copy(update={"workers": ONE}),
+        resources=trained.resources.model_copy(update={"workers": ONE_WORKER}),
     )

@@ -9,7 +9,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-PLANNED = frozenset(
+PLANNED_KEYS = frozenset(
     {"model.dtype", "model.quantization", "adapter.r", "adapter.rank_pattern", "adapter.target_modules"}
     | {"train.per_device_train_batch_size", "train.gradient_accumulation_steps", "train.gradient_checkpointing"}
     | {"train.max_steps", "train.learning_rate", "train.warmup_ratio", "train.seed"}
@@ -18,7 +18,7 @@ PLANNED = frozenset(
 
 
 @dataclass(frozen=True)
-class Ask:
+class TrainRequest:
     """The coordinator's request that a site train one round."""
 
     round: int
@@ -36,7 +36,7 @@ class Ask:
 
 
 @dataclass(frozen=True)
-class Answer:
+class TrainResult:
     """A site's reply to a `TrainRequest`."""
 
     adapter: bytes = b""
@@ -49,7 +49,7 @@ class Answer:
 
 
 @dataclass(frozen=True)
-class Added:
+class SecureMean:
     """Result of secure aggregation: the example-weighted mean of the sites' updates."""
 
     sites: Collection[str]
@@ -59,7 +59,7 @@ class Added:
 
 
 @dataclass(frozen=True)
-class Look:
+class EvalRequest:
     """The coordinator's request that a site evaluate an adapter on held-out data."""
 
     adapter: bytes

@@ -8,24 +8,24 @@ from typing import Any
 
 from lmray.data.base import Example
 from lmray.data.examples import read_examples
-from lmray.data.split import question_group
+from lmray.data.split import hash_prompt
 from lmray.errors import DataError
-from lmray.federate.jobs import dealt_file
+from lmray.federate.jobs import get_partition_file
 from lmray.job import FederateJob
 from lmray.storage.files import write_atomic
 
 
-def deal(job: FederateJob) -> None:
+def partition_dataset(job: FederateJob) -> None:
     """Writes each site's partition of the training split. Rows with the same prompt go to the same site. Raises
     DataError if there are fewer prompts than sites."""
-    files = {site.name: dealt_file(job, site.name) for site in job.sites}
+    files = {site.name: get_partition_file(job, site.name) for site in job.sites}
     if all(path.is_file() for path in files.values()):
         return
     lines: dict[str, list[str]] = {name: [] for name in files}
     rows: Sequence[Example] = read_examples(job.job.data).train
     site_of_group: dict[int, str] = {}
     for row in rows:
-        name = site_of_group.setdefault(question_group(row, None), [*files][len(site_of_group) % len(files)])
+        name = site_of_group.setdefault(hash_prompt(row, None), [*files][len(site_of_group) % len(files)])
         lines[name].append(json.dumps(_to_record(row), ensure_ascii=False))
     if empty := [name for name, partition in lines.items() if not partition]:
         problem = f"has {len(site_of_group)} distinct prompt(s), which leaves none for site `{empty[0]}`"

@@ -15,24 +15,24 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from lmray.errors import CapacityError
-from lmray.federate.record import Standing
+from lmray.federate.record import SiteState
 from lmray.job import FederateJob, Site
-from lmray.models.lora_delta import Changes
+from lmray.models.lora_delta import LoraDeltas
 from lmray.train.planning.duration import EFFICIENCY
-from lmray.train.planning.memory import largest_micro_batch
+from lmray.train.planning.memory import find_max_micro_batch
 from lmray.train.planning.plan import TrainPlan
 from lmray.units import human_bytes, human_seconds
 
-SENDING = 0.5
+MAX_TRANSFER_FRACTION = 0.5
 """Maximum transfer time as a fraction of the training time, above which a site gets a lower rank."""
 BITS = {"float32": 32, "bfloat16": 16, "int8": 8, "nf4": 4}
 """Bits per weight."""
-TEMPER = 4.0
+RANK_UTILITY_SCALE = 4.0
 """A layer's utility at rank r is log(1 + r / RANK_UTILITY_SCALE): diminishing returns."""
 
 
 @dataclass(frozen=True)
-class Means:
+class SiteCapacity:
     """A site's data size, speed and memory for the job as given. Field names are part of the wire format."""
 
     site: Site
@@ -53,12 +53,14 @@ class Means:
     """Job overrides that save memory (gradient checkpointing, dtype, quantization), if it does not fit as given."""
 
     @property
-    def fits(self) -> bool:
+    def fits_in_memory(self) -> bool:
         """Whether a step with micro-batch size 1 fits in memory."""
         return _fit_micro_batch(self, 1) == 1
 
     @classmethod
-    def of(cls, site: Site, plan: TrainPlan, *, flops_per_s: float, memory_bytes: int | None, rows: int) -> Means:
+    def from_plan(
+        cls, site: Site, plan: TrainPlan, *, flops_per_s: float, memory_bytes: int | None, rows: int
+    ) -> SiteCapacity:
         """From the `plan` of the full job on the site's data, and the site's compute speed."""
         total = plan.memory_bytes["total"]
         micro = plan.fields["train.per_device_train_batch_size"]
@@ -102,7 +104,7 @@ class SitePlan:
     rate: float = 1.0
     """Multiplier of the job's learning rate."""
 
-    def changes(self) -> dict[str, Any]:
+    def to_overrides(self) -> dict[str, Any]:
         """The plan as job overrides, by dotted key."""
         accumulation = -(-self.rows // self.micro_batch)
         overrides: dict[str, Any] = {"train.per_device_train_batch_size": self.micro_batch}
@@ -116,18 +118,18 @@ class SitePlan:
         return overrides | {"adapter.target_modules": targets, "adapter.rank_pattern": pattern}
 
 
-def plans_in(states: Mapping[str, Standing]) -> dict[str, SitePlan]:
+def get_plans(states: Mapping[str, SiteState]) -> dict[str, SitePlan]:
     """The plans in the sites' states, by site."""
     return {name: SitePlan(**state.plan) for name, state in states.items() if state.plan}
 
 
-def plan_sites(job: FederateJob, capacities: Sequence[Means]) -> dict[str, SitePlan]:
+def plan_sites(job: FederateJob, capacities: Sequence[SiteCapacity]) -> dict[str, SitePlan]:
     """The plan of each site. Raises CapacityError for a site that cannot train the job at all."""
     args = job.job.train
     micro = args.per_device_train_batch_size
     batch_size = micro * args.gradient_accumulation_steps
     for capacity in capacities:
-        if not capacity.fits:
+        if not capacity.fits_in_memory:
             needs, has = human_bytes(capacity.fixed_bytes + capacity.row_bytes), human_bytes(capacity.memory_bytes or 0)
             quantize = "install `lmray[quant]` there for 4-bit weights; " if job.plan and capacity.bits > 8 else ""
             hint = f"{quantize}give it more memory, lower `job.data.max_length`, or use a smaller model"
@@ -149,20 +151,20 @@ def _compute_lr_scale(rows: Sequence[int]) -> float:
 
 
 @dataclass(frozen=True)
-class Took:
+class RoundTiming:
     """A site's measured time for a round, in seconds."""
 
-    steps: float
-    rest: float = 0.0
+    step_s: float
+    overhead_s: float = 0.0
     """Overhead that does not depend on the number of steps: transfers, setup and teardown."""
 
     @property
     def seconds(self) -> float:
-        return self.steps + self.rest
+        return self.step_s + self.overhead_s
 
 
-def rebalanced(
-    plans: Mapping[str, SitePlan], timings: Mapping[str, Took], *, off_by: float, local_steps: int
+def rebalance_plans(
+    plans: Mapping[str, SitePlan], timings: Mapping[str, RoundTiming], *, threshold: float, local_steps: int
 ) -> dict[str, SitePlan]:
     """New plans for the sites whose round time differs by more than the fraction `off_by` from that of the fastest site
     that does the full job."""
@@ -172,34 +174,34 @@ def rebalanced(
     ]
     changed = {}
     for name, plan in plans.items():
-        if not full_s or name not in timings or abs(timings[name].seconds / min(full_s) - 1) <= off_by:
+        if not full_s or name not in timings or abs(timings[name].seconds / min(full_s) - 1) <= threshold:
             continue
-        share = max(0.0, (1 + off_by / 2) * min(full_s) - timings[name].rest) / max(1e-9, timings[name].steps)
+        share = max(0.0, (1 + threshold / 2) * min(full_s) - timings[name].overhead_s) / max(1e-9, timings[name].step_s)
         steps, rows = _split_into_steps(plan.rows * plan.steps * share, most // local_steps, local_steps)
         if (rows, steps) != (plan.rows, plan.steps):
             micro = next(count for count in range(min(plan.micro_batch, rows), 0, -1) if rows % count == 0)
             limit = "speed" if rows * steps < most else ""
-            seconds = timings[name].rest + timings[name].steps * rows * steps / (plan.rows * plan.steps)
+            seconds = timings[name].overhead_s + timings[name].step_s * rows * steps / (plan.rows * plan.steps)
             changed[name] = replace(plan, rows=rows, steps=steps, micro_batch=micro, seconds=seconds, limit=limit)
     return changed
 
 
-def _fit_micro_batch(capacity: Means, rows: int) -> int:
+def _fit_micro_batch(capacity: SiteCapacity, rows: int) -> int:
     """The largest micro-batch size, up to `rows`, that fits in the site's memory."""
     if capacity.memory_bytes is None:
         return rows
     total = capacity.fixed_bytes + rows * capacity.row_bytes
-    largest = largest_micro_batch(total, rows=rows, row_bytes=capacity.row_bytes, memory_bytes=capacity.memory_bytes)
+    largest = find_max_micro_batch(total, rows=rows, row_bytes=capacity.row_bytes, memory_bytes=capacity.memory_bytes)
     return min(rows, largest)
 
 
-def _fit_plan(job: FederateJob, capacity: Means, batch_size: int, time_s: float) -> SitePlan:
+def _fit_plan(job: FederateJob, capacity: SiteCapacity, batch_size: int, time_s: float) -> SitePlan:
     adapter: Any = job.job.adapter
     rank, unequal = adapter.r, job.aggregator.averages == "products"
-    sending = capacity.site.sending_s(_count_round_bytes(job, capacity))
+    sending = capacity.site.estimate_transfer_s(_count_round_bytes(job, capacity))
     limits = []
-    if unequal and sending > SENDING * time_s:
-        rank = max(1, math.floor(rank * SENDING * time_s / sending))
+    if unequal and sending > MAX_TRANSFER_FRACTION * time_s:
+        rank = max(1, math.floor(rank * MAX_TRANSFER_FRACTION * time_s / sending))
         limits.append("bandwidth")
     slack = 1 + job.plan.off_by if job.plan else 1.0
     steps, rows = _split_into_steps(slack * time_s / capacity.row_s, batch_size, job.local_steps)
@@ -220,7 +222,7 @@ def _split_into_steps(samples: float, batch_size: int, local_steps: int) -> tupl
     return max(fitting, key=lambda pair: (pair[0] * pair[1], -pair[0]), default=(1, 1))
 
 
-def _count_round_bytes(job: FederateJob, capacity: Means) -> int:
+def _count_round_bytes(job: FederateJob, capacity: SiteCapacity) -> int:
     """Traffic per round at full rank: the site's adapter up and the global adapter down. When products are averaged,
     the global adapter's rank is the sum of all sites' ranks."""
     if job.aggregator.averages == "factors":
@@ -228,19 +230,21 @@ def _count_round_bytes(job: FederateJob, capacity: Means) -> int:
     return (1 + len(job.sites)) * BITS[job.send_dtype] // 8 * capacity.parameters
 
 
-def _make_site_plan(job: FederateJob, capacity: Means, rows: int, micro: int, rank: int, *, steps: int = 0) -> SitePlan:
+def _make_site_plan(
+    job: FederateJob, capacity: SiteCapacity, rows: int, micro: int, rank: int, *, steps: int = 0
+) -> SitePlan:
     """`steps`: per round; 0 for the job's `local_steps`."""
     adapter: Any = job.job.adapter
     num_bytes = _count_round_bytes(job, capacity) * rank // adapter.r
     micro = next(count for count in range(max(1, _fit_micro_batch(capacity, micro)), 0, -1) if rows % count == 0)
     steps = steps or job.local_steps
-    seconds = steps * rows * capacity.row_s + capacity.site.sending_s(num_bytes)
+    seconds = steps * rows * capacity.row_s + capacity.site.estimate_transfer_s(num_bytes)
     memory = capacity.fixed_bytes + micro * capacity.row_bytes
     precision = {"bits": capacity.bits, "weights": capacity.weights}
     return SitePlan(capacity.site.name, steps, rows, micro, rank, memory, seconds, num_bytes, **precision)
 
 
-def ranks_by_use(updates: Sequence[Changes], levels: Sequence[int], rank: int) -> dict[str, int]:
+def allocate_ranks(updates: Sequence[LoraDeltas], levels: Sequence[int], rank: int) -> dict[str, int]:
     """Allocates each layer a rank from `levels`, by its importance in the sites' `updates`, within the parameter budget
     of a uniform `rank`."""
     sizes = {name: len(pair.b_Or) + pair.a_rI.shape[1] for changes in updates for name, pair in changes.items()}
@@ -260,7 +264,7 @@ def ranks_by_use(updates: Sequence[Changes], levels: Sequence[int], rank: int) -
     return {name: ranks[level] for name, level in level_of.items()}
 
 
-def _compute_update_norm(changes: Changes, name: str) -> float:
+def _compute_update_norm(changes: LoraDeltas, name: str) -> float:
     if name not in changes:
         return 0.0
     product = changes[name]
@@ -271,10 +275,14 @@ def _compute_gain(importance: float, size: int, levels: Sequence[int], level: in
     """Yields the utility per parameter of the next rank level, if there is one."""
     if level + 1 < len(levels):
         low, high = levels[level], levels[level + 1]
-        yield importance * (math.log1p(high / TEMPER) - math.log1p(low / TEMPER)) / ((high - low) * size)
+        yield (
+            importance
+            * (math.log1p(high / RANK_UTILITY_SCALE) - math.log1p(low / RANK_UTILITY_SCALE))
+            / ((high - low) * size)
+        )
 
 
-def plan_lines(plans: Mapping[str, SitePlan], capacities: Sequence[Means]) -> list[str]:
+def format_plans(plans: Mapping[str, SitePlan], capacities: Sequence[SiteCapacity]) -> list[str]:
     """The plans as a text table."""
     head = ["site", "examples", "steps", "batch", "rank", "bits", "memory", "of", "per round", "traffic", "limited by"]
     body = [head]

@@ -9,50 +9,50 @@ from typing import Any
 
 from lmray.config import dump
 from lmray.errors import ConfigError, LmrayError
-from lmray.federate.jobs import judges_apart, rule_of, site_job
-from lmray.federate.plan import Means
-from lmray.federate.privacy import epsilon
-from lmray.federate.setup import Setting
-from lmray.federate.site_worker import base_digest
+from lmray.federate.jobs import get_aggregator, has_per_site_eval, make_site_job
+from lmray.federate.plan import SiteCapacity
+from lmray.federate.privacy import compute_epsilon
+from lmray.federate.setup import FederationSetup
+from lmray.federate.site_worker import compute_base_digest
 from lmray.job import FederateJob, Privacy, Site, TrainJob
-from lmray.models.loading.source import FoundModel, model_of
+from lmray.models.loading.source import ResolvedModel, find_job_model
 from lmray.models.lora_delta import PREFIX
-from lmray.models.precision import common_dtype
+from lmray.models.precision import choose_common_dtype
 from lmray.models.shape import read_shape
 from lmray.resources.hardware import Machine
 from lmray.train.planning.plan import TrainPlan, make_plan
 from lmray.train.planning.prepare import prepare_training
-from lmray.train.program import BASE
+from lmray.train.program import BASE_MODEL_FIELDS
 
 
 @dataclass(frozen=True)
-class Known:
+class SiteInfo:
     """A site's capacity, model and training plan."""
 
-    means: Means
+    capacity: SiteCapacity
     base: Mapping[str, Any]
     """The base-model record of the artifact."""
     digest: str
-    """See `base_digest`."""
+    """See `compute_base_digest`."""
     tokenizer: Any
     plan: TrainPlan
 
 
-def look_at_site(job: FederateJob, site: Site, machines: Sequence[Machine]) -> Known:
+def inspect_site(job: FederateJob, site: Site, machines: Sequence[Machine]) -> SiteInfo:
     """Reads the data of `site` and plans its training on `machines`, whose speed must have been measured."""
-    trained = _make_unpartitioned_job(job, site) if job.dealt else site_job(job, site)
+    trained = _make_unpartitioned_job(job, site) if job.dealt else make_site_job(job, site)
     prepared = prepare_training(trained)
-    rows = len(prepared.rows) // (len(job.sites) if job.dealt else 1)
+    rows = len(prepared.sequences) // (len(job.sites) if job.dealt else 1)
 
-    def plan_with(weights: dict[str, Any]) -> tuple[TrainPlan, Means]:
+    def plan_with(weights: dict[str, Any]) -> tuple[TrainPlan, SiteCapacity]:
         plan = make_plan(trained.changed(weights) if weights else trained, prepared, machines=machines)
         return plan, replace(_estimate_capacity(site, plan, machines, rows=rows), weights=weights)
 
     plan, capacity = plan_with({})
-    if job.plan is not None and not capacity.fits:
+    if job.plan is not None and not capacity.fits_in_memory:
         plan, capacity = _find_first_fitting(plan_with, _list_memory_savings(site, machines)) or (plan, capacity)
-    base = {name: plan.model[name] for name in BASE if name in plan.model}
-    return Known(capacity, base, base_digest(trained, prepared.model), prepared.tokenizer, plan)
+    base = {name: plan.model[name] for name in BASE_MODEL_FIELDS if name in plan.model}
+    return SiteInfo(capacity, base, compute_base_digest(trained, prepared.model), prepared.tokenizer, plan)
 
 
 def _list_memory_savings(site: Site, machines: Sequence[Machine]) -> Iterator[dict[str, Any]]:
@@ -60,46 +60,46 @@ def _list_memory_savings(site: Site, machines: Sequence[Machine]) -> Iterator[di
     support: its matmuls took 47 times as long on a CPU with AVX2."""
     overrides: dict[str, Any] = {"train.gradient_checkpointing": True}
     yield overrides
-    if common_dtype("auto", machines, on_gpu=site.gpus > 0)[0] == "bfloat16":
+    if choose_common_dtype("auto", machines, on_gpu=site.gpus > 0)[0] == "bfloat16":
         overrides = overrides | {"model.dtype": "bfloat16"}
         yield overrides
     yield from (overrides | {"model.quantization": quantization} for quantization in ("int8", "nf4"))
 
 
 def _find_first_fitting(
-    plan_with: Callable[[dict[str, Any]], tuple[TrainPlan, Means]], savings: Iterable[dict[str, Any]]
-) -> tuple[TrainPlan, Means] | None:
+    plan_with: Callable[[dict[str, Any]], tuple[TrainPlan, SiteCapacity]], savings: Iterable[dict[str, Any]]
+) -> tuple[TrainPlan, SiteCapacity] | None:
     """The plan and capacity with the first of `savings` that fits in memory, if any."""
     for weights in savings:
         with suppress(ConfigError):  # a missing library, or layer widths that cannot be quantized
             plan, capacity = plan_with(weights)
-            if capacity.fits:
+            if capacity.fits_in_memory:
                 return plan, capacity
     return None
 
 
-def prepare_federation(job: FederateJob, machines: Sequence[Machine]) -> Setting:
+def prepare_federation(job: FederateJob, machines: Sequence[Machine]) -> FederationSetup:
     """Inspects all sites from this machine. Errors name the site."""
-    check_rule(job)
-    infos: list[Known] = []
+    check_aggregator(job)
+    infos: list[SiteInfo] = []
     for site in job.sites:
-        same = next((info for info in infos if job.dealt and not info.means.weights), None)  # shared data
-        if same and (capacity := _estimate_capacity(site, same.plan, machines, rows=same.means.rows)).fits:
-            infos.append(replace(same, means=capacity))
+        same = next((info for info in infos if job.dealt and not info.capacity.weights), None)  # shared data
+        if same and (capacity := _estimate_capacity(site, same.plan, machines, rows=same.capacity.rows)).fits_in_memory:
+            infos.append(replace(same, capacity=capacity))
             continue
         try:
-            infos.append(look_at_site(job, site, machines))
+            infos.append(inspect_site(job, site, machines))
         except LmrayError as error:
             if not job.dealt:
                 error.where = f"site `{site.name}`: {error.where}"
             raise
     adapter: Any = job.job.adapter
-    capacities, first = tuple(info.means for info in infos), infos[0]
-    layers = layers_of(job.job, model_of(job.job), steps=job.steps)
-    return Setting(capacities, first.base, adapter.plain_config(), first.tokenizer, layers, first.digest)
+    capacities, first = tuple(info.capacity for info in infos), infos[0]
+    layers = read_adapted_shapes(job.job, find_job_model(job.job), steps=job.steps)
+    return FederationSetup(capacities, first.base, adapter.config_json(), first.tokenizer, layers, first.digest)
 
 
-def layers_of(job: TrainJob, base: FoundModel, *, steps: int) -> dict[str, tuple[int, int]]:
+def read_adapted_shapes(job: TrainJob, base: ResolvedModel, *, steps: int) -> dict[str, tuple[int, int]]:
     """Output and input features of the adapted layers, by PEFT's names. Reads no weights."""
 
     def attach(model: Any) -> Any:
@@ -112,16 +112,16 @@ def layers_of(job: TrainJob, base: FoundModel, *, steps: int) -> dict[str, tuple
 def _make_unpartitioned_job(job: FederateJob, site: Site) -> TrainJob:
     """The site's job on the whole dataset, so that planning needs no partition files."""
     data = dump(job.job.data)
-    return site_job(job, site).changed({"data.train": data["train"], "data.eval": data["eval"]})
+    return make_site_job(job, site).changed({"data.train": data["train"], "data.eval": data["eval"]})
 
 
-def _estimate_capacity(site: Site, plan: TrainPlan, machines: Sequence[Machine], *, rows: int) -> Means:
+def _estimate_capacity(site: Site, plan: TrainPlan, machines: Sequence[Machine], *, rows: int) -> SiteCapacity:
     slowest = min(machines, key=lambda machine: _get_flops(machine, plan.dtype) / max(1.0, machine.cpus))
     share = site.gpus if site.gpus else site.cpus / max(1.0, slowest.cpus)
     speed, memory = share * _get_flops(slowest, plan.dtype), min(machine.memory_bytes for machine in machines)
     if site.gpus:
         memory = min((machine.gpu_memory_bytes for machine in machines if machine.gpu_memory_bytes), default=memory)
-    return Means.of(site, plan, flops_per_s=speed, memory_bytes=memory, rows=rows)
+    return SiteCapacity.from_plan(site, plan, flops_per_s=speed, memory_bytes=memory, rows=rows)
 
 
 def _get_flops(machine: Machine, dtype: str) -> float:
@@ -129,10 +129,10 @@ def _get_flops(machine: Machine, dtype: str) -> float:
     return machine.flops_per_s.get(dtype, min(machine.flops_per_s.values(), default=float("inf")))
 
 
-def check_rule(job: FederateJob) -> None:
+def check_aggregator(job: FederateJob) -> None:
     """Raises ConfigError if the aggregator does not suit the adapter or the privacy settings."""
     adapter: Any = job.job.adapter
-    rule = rule_of(job)
+    rule = get_aggregator(job)
     if rule.shares_a and not adapter.freeze_a:
         problem = f"`{rule.name}` needs a frozen factor A, but the sites train it"
         hint = "set `job.adapter.freeze_a=true`, or use `stack`"
@@ -145,9 +145,9 @@ def check_rule(job: FederateJob) -> None:
 
 def _check_secure(job: FederateJob) -> None:
     """Raises ConfigError for settings that need to see individual updates."""
-    rule, protect = rule_of(job), job.protect
+    rule, protect = get_aggregator(job), job.protect
     conflicts = {
-        "aggregator": (not rule.adds_up, "fedavg, ffa", f"`{rule.name}` needs each site's update"),
+        "aggregator": (not rule.supports_secure_aggregation, "fedavg, ffa", f"`{rule.name}` needs each site's update"),
         "sites": (len(job.sites) < 2, "at least two sites", "the sum of one site is its update"),
         "superlink": (job.superlink is None, "a Flower server", "the protocol is Flower's"),
         "protect.max_norm_ratio": (protect.max_norm_ratio is not None, "null", "the norm of an update is hidden"),
@@ -159,20 +159,20 @@ def _check_secure(job: FederateJob) -> None:
 def _check_privacy(job: FederateJob, privacy: Privacy) -> None:
     """Raises ConfigError for settings that break the privacy accounting or exceed the privacy budget."""
     conflicts = {
-        "aggregator": (rule_of(job).name != "ffa", "ffa", "clipped updates add up only with a frozen, shared A"),
+        "aggregator": (get_aggregator(job).name != "ffa", "ffa", "clipped updates add up only with a frozen, shared A"),
         "protect.max_norm_ratio": (
             job.protect.max_norm_ratio is not None,
             "null",
             "a rejection leaks an update's norm",
         ),
         "protect.tolerance": (
-            judges_apart(job) and job.protect.tolerance is not None,
+            has_per_site_eval(job) and job.protect.tolerance is not None,
             "null, or `data.eval.sources`",
             "accepting rounds by the sites' own held-out data leaks that data",
         ),
     }
     _reject_conflicts("protect.privacy", conflicts)
-    spent = epsilon(privacy, job.rounds)
+    spent = compute_epsilon(privacy, job.rounds)
     if privacy.max_epsilon is not None and spent > privacy.max_epsilon:
         problem = f"{job.rounds} rounds spend an epsilon of {spent:.3g}"
         hint = "use fewer rounds or more `noise`"

@@ -19,15 +19,15 @@ import torch
 from scipy.optimize import brentq
 from scipy.stats import norm
 
-from lmray.aggregators.base import Update
+from lmray.aggregators.base import SiteUpdate
 from lmray.job.federate import Privacy
 from lmray.ops.low_rank_mean import LowRank
 
-MOST = 1e4
+MAX_EPSILON = 1e4
 """Upper end of the search; a larger epsilon is reported as infinite."""
 
 
-def epsilon(privacy: Privacy, rounds: int) -> float:
+def compute_epsilon(privacy: Privacy, rounds: int) -> float:
     """The epsilon spent by `rounds` rounds, at `privacy.delta`."""
     mu = math.sqrt(rounds) / privacy.noise
 
@@ -38,11 +38,11 @@ def epsilon(privacy: Privacy, rounds: int) -> float:
 
     if excess_delta(0.0) <= 0:
         return 0.0
-    return math.inf if excess_delta(MOST) > 0 else float(brentq(excess_delta, 0.0, MOST))  # type: ignore[arg-type]
+    return math.inf if excess_delta(MAX_EPSILON) > 0 else float(brentq(excess_delta, 0.0, MAX_EPSILON))  # type: ignore[arg-type]
 
 
-def noisy_mean(
-    updates: Sequence[Update], previous: Mapping[str, LowRank], privacy: Privacy, *, num_sites: int
+def compute_noisy_mean(
+    updates: Sequence[SiteUpdate], previous: Mapping[str, LowRank], privacy: Privacy, *, num_sites: int
 ) -> dict[str, LowRank]:
     """The next global factors: `previous`, plus the noised mean of the clipped updates of B."""
     first = updates[0].layers

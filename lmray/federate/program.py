@@ -20,52 +20,60 @@ from typing import Any, Protocol
 
 import yaml
 
-from lmray.aggregators.base import Update
+from lmray.aggregators.base import SiteUpdate
 from lmray.config import dump
 from lmray.context import Result
 from lmray.errors import LmrayError
-from lmray.federate.aggregation import Sent, named, way_of
-from lmray.federate.jobs import FILE, check_federation
-from lmray.federate.messages import Added, Answer, Ask, Look
-from lmray.federate.outcome import RESULT, conclude, look_at
-from lmray.federate.plan import SitePlan, Took, plan_lines, plan_sites, plans_in, ranks_by_use, rebalanced
+from lmray.federate.aggregation import SiteUpload, factors_from_arrays, make_aggregation_mode
+from lmray.federate.jobs import JOB_FILE, check_federation
+from lmray.federate.messages import EvalRequest, SecureMean, TrainRequest, TrainResult
+from lmray.federate.outcome import RESULT_FILE, finalize_federation, make_eval_request
+from lmray.federate.plan import (
+    RoundTiming,
+    SitePlan,
+    allocate_ranks,
+    format_plans,
+    get_plans,
+    plan_sites,
+    rebalance_plans,
+)
 from lmray.federate.record import (
-    ADAPTER,
-    TOGETHER,
-    Part,
-    Round,
-    Standing,
+    ADAPTER_FOLDER,
+    GLOBAL_ADAPTER_FILE,
+    RoundRecord,
+    SiteOutcome,
+    SiteState,
+    get_round_folder,
+    get_upload_file,
     mean_loss,
     read_rounds,
-    round_folder,
-    sent_file,
     write_round,
 )
-from lmray.federate.setup import Setting
-from lmray.federate.site_state import Heard, asked, next_standing
-from lmray.federate.validate import Judged, judged, outsized, strange
+from lmray.federate.setup import FederationSetup
+from lmray.federate.site_state import RequestAndReply, get_next_state, make_train_request
+from lmray.federate.validate import CheckedUpdate, check_update, reject_incompatible, reject_outsized
 from lmray.job import FederateJob, Site
-from lmray.runs.storage import run_home
+from lmray.runs.storage import open_run_storage
 from lmray.storage.files import read_json, write_atomic, write_json
 from lmray.units import human_seconds
 
-PLAN = "plan.json"
-LOOK_S = 0.2
+PLAN_FILE = "plan.json"
+POLL_S = 0.2
 """Polling interval, which bounds the delay of a signal that was delivered to another thread."""
-LEAST_WAIT_S = 60.0
+MIN_STRAGGLER_WAIT_S = 60.0
 """Minimum wait for stragglers, whose process may have to start first."""
-GIVE_UP = 3
+MAX_EMPTY_ROUNDS = 3
 """A federation fails after this many consecutive rounds without an accepted update."""
 
 
 class Sites(Protocol):
     """Transport to the sites. Called from several threads; each site handles one request at a time."""
 
-    def train(self, site: Site, request: Ask) -> Answer:
+    def train(self, site: Site, request: TrainRequest) -> TrainResult:
         """Trains one round at `site`. Raises the site's error, or an error if it is unreachable."""
         ...
 
-    def measure(self, request: Look, busy: Collection[str]) -> Mapping[str, Mapping[str, float]]:
+    def evaluate(self, request: EvalRequest, busy: Collection[str]) -> Mapping[str, Mapping[str, float]]:
         """Held-out metrics of an adapter, including `rows`, by evaluating site: each site that is not `busy` on its own
         split, or any one site on the job's shared data."""
         ...
@@ -75,207 +83,226 @@ class Sites(Protocol):
         ...
 
 
-def finished(job: FederateJob, folder: Path) -> Result | None:
+def read_finished_result(job: FederateJob, folder: Path) -> Result | None:
     """The result of the federation in `folder`, if it has finished with the number of rounds that `job` asks for."""
-    path = folder / RESULT
+    path = folder / RESULT_FILE
     if not path.is_file() or (stored := check_federation(job, folder)) is None or stored.rounds != job.rounds:
         return None
     fields = read_json(path, hint="remove it; the same command writes it again")
     return Result(**{"details": {}, **fields, "status": "already-done"}).seen_in(folder)
 
 
-def federate(job: FederateJob, sites: Sites, setup: Setting) -> Result:
+def run_federation(job: FederateJob, sites: Sites, setup: FederationSetup) -> Result:
     """Runs or resumes `job` until it ends or is interrupted. The caller must hold the run folder's write lock.
 
     Raises LmrayError if no site responds for several rounds, or if no round improves on the base model.
     """
-    started, folder = time.monotonic(), run_home(job).folder
+    started, folder = time.monotonic(), open_run_storage(job).folder
     stored = check_federation(job, folder)
-    (folder / RESULT).unlink(missing_ok=True)
-    write_atomic(folder / FILE, yaml.safe_dump(dump(job), sort_keys=False, allow_unicode=True))
-    rounds = Rounds(job, sites, setup, folder)
-    write_json(folder / PLAN, {"sites": [asdict(plan) for plan in rounds.plans.values()]})
-    setup.say("\n".join(plan_lines(rounds.plans, setup.means)))
+    (folder / RESULT_FILE).unlink(missing_ok=True)
+    write_atomic(folder / JOB_FILE, yaml.safe_dump(dump(job), sort_keys=False, allow_unicode=True))
+    rounds = Coordinator(job, sites, setup, folder)
+    write_json(folder / PLAN_FILE, {"sites": [asdict(plan) for plan in rounds.plans.values()]})
+    setup.log("\n".join(format_plans(rounds.plans, setup.capacities)))
     for name in sorted({site.name for site in job.sites} - rounds.plans.keys()):
-        setup.say(f"site `{name}` has not connected; it joins if it is connected when the same command is run again")
+        setup.log(f"site `{name}` has not connected; it joins if it is connected when the same command is run again")
     if stored is not None and stored.rounds != job.rounds:
-        rounds.lengthen()
-    is_whole = rounds.finish()
-    return conclude(job, folder, sites, setup, is_whole=is_whole, seconds=time.monotonic() - started)
+        rounds.restart_site_runs()
+    is_whole = rounds.run()
+    return finalize_federation(job, folder, sites, setup, is_complete=is_whole, seconds=time.monotonic() - started)
 
 
-def _load_or_make_plans(job: FederateJob, setup: Setting, folder: Path) -> dict[str, SitePlan]:
+def _load_or_make_plans(job: FederateJob, setup: FederationSetup, folder: Path) -> dict[str, SitePlan]:
     """Plans of all sites that ever connected. Stored ones are reused: sites started with them, and speeds vary."""
-    path = folder / PLAN
+    path = folder / PLAN_FILE
     content = read_json(path, hint="remove it to replan the sites") if path.is_file() else {"sites": ()}
     stored = {entry["site"]: SitePlan(**entry) for entry in content["sites"]}
-    return stored if all(entry.site.name in stored for entry in setup.means) else plan_sites(job, setup.means) | stored
+    return (
+        stored
+        if all(entry.site.name in stored for entry in setup.capacities)
+        else plan_sites(job, setup.capacities) | stored
+    )
 
 
-class Rounds:
+class Coordinator:
     """Runs the rounds and records their results."""
 
-    def __init__(self, job: FederateJob, sites: Sites, setup: Setting, folder: Path):
-        self.job, self.sites, self.setting, self.folder = job, sites, setup, folder
-        self.way, done = way_of(job), read_rounds(folder)
-        self.last = done[-1] if done else Round(0, False, None, 0)
+    def __init__(self, job: FederateJob, sites: Sites, setup: FederationSetup, folder: Path):
+        self.job, self.sites, self.setup, self.folder = job, sites, setup, folder
+        self.mode, done = make_aggregation_mode(job), read_rounds(folder)
+        self.last = done[-1] if done else RoundRecord(0, False, None, 0)
         plans = _load_or_make_plans(job, setup, folder)
         states = self.last.standing
-        self.standing = {name: states.get(name) or Standing(plan=asdict(plan)) for name, plan in plans.items()}
+        self.states = {name: states.get(name) or SiteState(plan=asdict(plan)) for name, plan in plans.items()}
         self.norms = [outcome.numbers["norm"] for outcome in self.last.sites.values() if outcome.state == "counted"]
-        self.at_work: dict[str, tuple[Ask, Future[Answer]]] = {}
-        self.empty = 0
-        reported = {capacity.site.name: capacity.site for capacity in setup.means}  # the job only names remote sites
-        self.by_name = {site.name: reported.get(site.name, site) for site in job.sites if site.name in plans}
+        self.in_flight: dict[str, tuple[TrainRequest, Future[TrainResult]]] = {}
+        self.num_empty_rounds = 0
+        reported = {
+            capacity.site.name: capacity.site for capacity in setup.capacities
+        }  # the job only names remote sites
+        self.sites_by_name = {site.name: reported.get(site.name, site) for site in job.sites if site.name in plans}
 
     @property
     def plans(self) -> dict[str, SitePlan]:
-        return plans_in(self.standing)
+        return get_plans(self.states)
 
     @property
-    def together(self) -> bytes:
+    def global_adapter(self) -> bytes:
         """The serialized global adapter."""
-        number = self.last.onward
-        return (round_folder(self.folder, number) / TOGETHER).read_bytes() if number else b""
+        number = self.last.next_start
+        return (get_round_folder(self.folder, number) / GLOBAL_ADAPTER_FILE).read_bytes() if number else b""
 
-    def lengthen(self) -> None:
+    def restart_site_runs(self) -> None:
         """Makes every site start a new training run, because the number of rounds has changed."""
-        self.standing = {name: replace(state, since=0) for name, state in self.standing.items()}
+        self.states = {name: replace(state, since=0) for name, state in self.states.items()}
 
-    def finish(self) -> bool:
+    def run(self) -> bool:
         """Runs the remaining rounds. Returns False if interrupted, after the sites have saved checkpoints."""
         pool = ThreadPoolExecutor(len(self.job.sites) + 1, thread_name_prefix="lmray-site")
         try:
             if not self.last.losses:
                 self.last = replace(self.last, losses=self._evaluate(pool, None))
-                self.setting.say(f"before the first round: held-out loss {self.last.best:.4f}")
+                self.setup.log(f"before the first round: held-out loss {self.last.best_loss:.4f}")
             for number in range(self.last.number + 1, self.job.rounds + 1):
                 self._run_round(pool, number)
         except KeyboardInterrupt:
-            self.setting.say("stopping: running sites are saved; interrupt again to end at once")
+            self.setup.log("stopping: running sites are saved; interrupt again to end at once")
             self.sites.stop()
-            wait([future for _, future in self.at_work.values()])
+            wait([future for _, future in self.in_flight.values()])
             return False
         finally:
             pool.shutdown(wait=False, cancel_futures=True)
         return True
 
     def _run_round(self, pool: ThreadPoolExecutor, number: int) -> None:
-        started, global_adapter, plans = time.monotonic(), self.together, self.plans
+        started, global_adapter, plans = time.monotonic(), self.global_adapter, self.plans
 
         def send_request(name: str) -> None:
-            request = asked(self.job, self.standing[name], plans[name], number, global_adapter)
-            self.at_work[name] = request, pool.submit(self.sites.train, self.by_name[name], request)
+            request = make_train_request(self.job, self.states[name], plans[name], number, global_adapter)
+            self.in_flight[name] = request, pool.submit(self.sites.train, self.sites_by_name[name], request)
 
-        for name in self.by_name:
-            if name not in self.at_work:
+        for name in self.sites_by_name:
+            if name not in self.in_flight:
                 send_request(name)
         replies = self._collect_replies(started, send_request)
         outcomes, checked = self._validate_replies(number, replies)
-        accepted = [entry for entry in checked if not entry.refused]
+        accepted = [entry for entry in checked if not entry.rejection]
         updates = self._weight_updates(outcomes, accepted)
-        if self.setting.added_up is not None and updates:
+        if self.setup.aggregate_securely is not None and updates:
             updates = self._aggregate_securely(replies, outcomes)
         num_sites = sum(outcome.state == "counted" for outcome in outcomes.values())
         record = self._apply_updates(pool, number, updates, num_sites)
         states = {
-            name: next_standing(entry, number, replies.get(name), outcomes[name])
-            for name, entry in self.standing.items()
+            name: get_next_state(entry, number, replies.get(name), outcomes[name])
+            for name, entry in self.states.items()
         }
-        if updates and record.onward != number:
+        if updates and record.next_start != number:
             # The sites' own adapters have diverged: new ones start from the global adapter.
-            states = {name: Standing(plan=entry.plan) for name, entry in states.items()}
+            states = {name: SiteState(plan=entry.plan) for name, entry in states.items()}
         record = replace(record, sites=outcomes, standing=states, seconds=round(time.monotonic() - started, 3))
         record = replace(record, standing=states | self._replan(record, accepted))
         write_round(self.folder, record)
-        self.last, self.standing = record, dict(record.standing)
+        self.last, self.states = record, dict(record.standing)
         self.norms = [entry.norm for entry in accepted] or self.norms
         self._log_round(record)
 
-    def _replan(self, record: Round, accepted: Sequence[Judged]) -> dict[str, Standing]:
+    def _replan(self, record: RoundRecord, accepted: Sequence[CheckedUpdate]) -> dict[str, SiteState]:
         """New states of the sites that are replanned: those whose round time was off, and, once layer importance is
         known, those whose ranks can be reallocated."""
-        planning, plans = self.job.plan, plans_in(record.standing)
+        planning, plans = self.job.plan, get_plans(record.standing)
         if planning is None:
             return {}
         counted = {name: entry.numbers for name, entry in record.sites.items() if entry.state == "counted"}
         timings = {
-            name: Took(entry["round_seconds"] - entry["rest_seconds"], entry["rest_seconds"])
+            name: RoundTiming(entry["round_seconds"] - entry["rest_seconds"], entry["rest_seconds"])
             for name, entry in counted.items()
         }
-        changed = rebalanced(plans, timings, off_by=planning.off_by, local_steps=self.job.local_steps)
-        if planning.ranks and accepted and self.way.aggregator.averages == "products":
+        changed = rebalance_plans(plans, timings, threshold=planning.off_by, local_steps=self.job.local_steps)
+        if planning.ranks and accepted and self.mode.aggregator.averages == "products":
             layers = [entry.layers for entry in accepted]
             for name, plan in ({**plans, **changed}).items():
                 if not plan.ranks:
-                    changed[name] = replace(plan, ranks=ranks_by_use(layers, planning.ranks, plan.rank))
+                    changed[name] = replace(plan, ranks=allocate_ranks(layers, planning.ranks, plan.rank))
         for name, plan in changed.items():
-            self.setting.say(f"site `{name}` is replanned: {plan.steps} steps per round at batch size {plan.rows}")
+            self.setup.log(f"site `{name}` is replanned: {plan.steps} steps per round at batch size {plan.rows}")
         return {name: replace(record.standing[name], since=0, plan=asdict(plan)) for name, plan in changed.items()}
 
-    def _collect_replies(self, started: float, send_request: Callable[[str], None]) -> dict[str, Heard]:
+    def _collect_replies(self, started: float, send_request: Callable[[str], None]) -> dict[str, RequestAndReply]:
         """The replies that arrive in time; stragglers stay in flight. A site that has lost its state is restarted."""
-        patience, total, replies, deadline = self.job.protect.patience, len(self.at_work), {}, math.inf
-        while self.at_work and (time.monotonic() < deadline or not replies):
-            futures = {future: name for name, (_, future) in self.at_work.items()}
-            for future in wait(futures, timeout=LOOK_S, return_when=FIRST_COMPLETED).done:
+        patience, total, replies, deadline = self.job.protect.patience, len(self.in_flight), {}, math.inf
+        while self.in_flight and (time.monotonic() < deadline or not replies):
+            futures = {future: name for name, (_, future) in self.in_flight.items()}
+            for future in wait(futures, timeout=POLL_S, return_when=FIRST_COMPLETED).done:
                 name = futures[future]
-                request, _ = self.at_work.pop(name)
+                request, _ = self.in_flight.pop(name)
                 error = future.exception()
                 if error is not None and not isinstance(error, Exception):
                     raise error
                 if error is None and not future.result().base:
-                    self.setting.say(f"site `{name}` has lost its adapter and restarts with a new one")
-                    self.standing[name] = Standing(plan=self.standing[name].plan)
+                    self.setup.log(f"site `{name}` has lost its adapter and restarts with a new one")
+                    self.states[name] = SiteState(plan=self.states[name].plan)
                     send_request(name)
                 else:
                     replies[name] = request, error or future.result()
             if patience is not None and deadline == math.inf and 2 * len(replies) >= total:
-                deadline = time.monotonic() + max(LEAST_WAIT_S, patience * (time.monotonic() - started))
+                deadline = time.monotonic() + max(MIN_STRAGGLER_WAIT_S, patience * (time.monotonic() - started))
         return replies
 
-    def _validate_replies(self, number: int, replies: Mapping[str, Heard]) -> tuple[dict[str, Part], list[Judged]]:
+    def _validate_replies(
+        self, number: int, replies: Mapping[str, RequestAndReply]
+    ) -> tuple[dict[str, SiteOutcome], list[CheckedUpdate]]:
         """Each site's outcome of the round, and the checked updates."""
-        outcomes: dict[str, Part] = {name: Part("late", "straggler: has not responded yet") for name in self.at_work}
-        checked: list[Judged] = []
-        for name in [site for site in self.by_name if site in replies]:  # a fixed order, whichever site replied first
+        outcomes: dict[str, SiteOutcome] = {
+            name: SiteOutcome("late", "straggler: has not responded yet") for name in self.in_flight
+        }
+        checked: list[CheckedUpdate] = []
+        for name in [
+            site for site in self.sites_by_name if site in replies
+        ]:  # a fixed order, whichever site replied first
             request, result = replies[name]
             if isinstance(result, Exception):
-                outcomes[name] = Part("failed", str(result))
-                self.setting.say(f"round {number}: site `{name}` failed: {result}")
+                outcomes[name] = SiteOutcome("failed", str(result))
+                self.setup.log(f"round {number}: site `{name}` failed: {result}")
                 continue
-            shapes = self.setting.layers if self.setting.added_up is None else None
+            shapes = self.setup.layers if self.setup.aggregate_securely is None else None
             if shapes is not None:
-                write_atomic(sent_file(self.folder, number, name), result.adapter)
-            expected = {"base": self.setting.digest, "shapes": shapes}
-            update = judged(self.way, self._make_upload(name, request, result), result, **expected)
+                write_atomic(get_upload_file(self.folder, number, name), result.adapter)
+            expected = {"base": self.setup.digest, "shapes": shapes}
+            update = check_update(self.mode, self._make_upload(name, request, result), result, **expected)
             checked.append(update)
-            metrics = {} if update.refused else self._compute_site_metrics(name, request, result, update)
-            outcomes[name] = Part("counted", numbers=metrics)
+            metrics = {} if update.rejection else self._compute_site_metrics(name, request, result, update)
+            outcomes[name] = SiteOutcome("counted", numbers=metrics)
         for rejections in (
-            strange(self.way, self.together, checked),
-            outsized(checked, self.norms, self.job.protect.max_norm_ratio),
+            reject_incompatible(self.mode, self.global_adapter, checked),
+            reject_outsized(checked, self.norms, self.job.protect.max_norm_ratio),
         ):
-            checked = [replace(update, refused=update.refused or rejections.get(update.site, "")) for update in checked]
+            checked = [
+                replace(update, rejection=update.rejection or rejections.get(update.site, "")) for update in checked
+            ]
         for update in checked:
-            if update.refused:
-                outcomes[update.site] = replace(outcomes[update.site], state="refused", words=update.refused)
-                self.setting.say(f"round {number}: the update of site `{update.site}` is rejected: it {update.refused}")
+            if update.rejection:
+                outcomes[update.site] = replace(outcomes[update.site], state="refused", words=update.rejection)
+                self.setup.log(f"round {number}: the update of site `{update.site}` is rejected: it {update.rejection}")
         return outcomes, checked
 
-    def _make_upload(self, name: str, request: Ask, result: Answer) -> Sent:
-        state = self.standing[name]
-        path = sent_file(self.folder, state.sent, name)
+    def _make_upload(self, name: str, request: TrainRequest, result: TrainResult) -> SiteUpload:
+        state = self.states[name]
+        path = get_upload_file(self.folder, state.sent, name)
         previous = path.read_bytes() if request.own and state.sent and path.is_file() else b""
         adapter: Any = self.job.job.changed(dict(request.changes)).adapter
-        return Sent(name, result.adapter, adapter.plain_config(), previous)
+        return SiteUpload(name, result.adapter, adapter.config_json(), previous)
 
-    def _compute_site_metrics(self, name: str, request: Ask, result: Answer, update: Judged) -> dict[str, float]:
-        site = self.by_name[name]
+    def _compute_site_metrics(
+        self, name: str, request: TrainRequest, result: TrainResult, update: CheckedUpdate
+    ) -> dict[str, float]:
+        site = self.sites_by_name[name]
         metrics = dict(result.numbers)
         up, down = len(result.adapter), len(request.together)
         work_s = metrics["seconds"] if site.gpus else metrics["cpu_seconds"] / site.cpus
-        step_s, overhead_s = work_s * metrics["step_seconds"] / max(1e-9, metrics["seconds"]), site.sending_s(up + down)
+        step_s, overhead_s = (
+            work_s * metrics["step_seconds"] / max(1e-9, metrics["seconds"]),
+            site.estimate_transfer_s(up + down),
+        )
         metrics |= {"norm": update.norm, "bytes_up": up, "bytes_down": down, "virtual_seconds": work_s + overhead_s}
         if request.begins:
             overhead_s += work_s - step_s
@@ -283,67 +310,77 @@ class Rounds:
             overhead_s = max(overhead_s, previous.numbers.get("rest_seconds", 0.0))
         return metrics | {"round_seconds": step_s + overhead_s, "rest_seconds": overhead_s}
 
-    def _weight_updates(self, outcomes: Mapping[str, Part], accepted: Sequence[Judged]) -> list[Update]:
+    def _weight_updates(
+        self, outcomes: Mapping[str, SiteOutcome], accepted: Sequence[CheckedUpdate]
+    ) -> list[SiteUpdate]:
         """Weights each update by its number of examples, and scales it to the largest number of steps, so that slow
         sites do not hold the others back (Wang et al., "FedNova", arXiv 2007.07481)."""
         steps = {update.site: outcomes[update.site].numbers["steps"] for update in accepted}
         max_steps = max(steps.values(), default=0)
-        scaled = {update.site: self.way.longer(update.layers, max_steps / steps[update.site]) for update in accepted}
-        return [Update(site, outcomes[site].numbers["samples"], layers) for site, layers in scaled.items()]
+        scaled = {
+            update.site: self.mode.extrapolate(update.layers, max_steps / steps[update.site]) for update in accepted
+        }
+        return [SiteUpdate(site, outcomes[site].numbers["samples"], layers) for site, layers in scaled.items()]
 
-    def _aggregate_securely(self, replies: Mapping[str, Heard], outcomes: dict[str, Part]) -> list[Update]:
+    def _aggregate_securely(
+        self, replies: Mapping[str, RequestAndReply], outcomes: dict[str, SiteOutcome]
+    ) -> list[SiteUpdate]:
         """The secure mean of the accepted updates, as one update. Marks dropouts as failed in `outcomes`."""
-        assert self.setting.added_up is not None
+        assert self.setup.aggregate_securely is not None
         requests = {name: replies[name][0] for name, outcome in outcomes.items() if outcome.state == "counted"}
         try:
-            mean = self.setting.added_up(requests, max(outcomes[name].numbers["samples"] for name in requests))
+            mean = self.setup.aggregate_securely(requests, max(outcomes[name].numbers["samples"] for name in requests))
         except LmrayError as error:
-            self.setting.say(f"no update is accepted: {error}")
-            mean = Added((), ())
+            self.setup.log(f"no update is accepted: {error}")
+            mean = SecureMean((), ())
         for name in requests.keys() - set(mean.sites):
             outcomes[name] = replace(outcomes[name], state="failed", words="dropped out during secure aggregation")
-        return [Update("all", 1.0, named(mean.tensors, self.setting.layers))] if mean.sites else []
+        return [SiteUpdate("all", 1.0, factors_from_arrays(mean.tensors, self.setup.layers))] if mean.sites else []
 
-    def _apply_updates(self, pool: ThreadPoolExecutor, number: int, updates: list[Update], num_sites: int) -> Round:
+    def _apply_updates(
+        self, pool: ThreadPoolExecutor, number: int, updates: list[SiteUpdate], num_sites: int
+    ) -> RoundRecord:
         """Aggregates `updates` from `num_sites` sites and evaluates the result. The round is accepted if the held-out
         loss is no worse than the best; if it is only slightly worse, the next round still starts from it."""
-        previous, protect, global_adapter = self.last, self.job.protect, self.together
-        rejected = Round(number, False, None, previous.good, previous.ahead, previous.losses)
-        self.empty = 0 if updates else self.empty + 1
-        if self.empty == GIVE_UP:
-            problem = f"no update was accepted in {GIVE_UP} consecutive rounds"
+        previous, protect, global_adapter = self.last, self.job.protect, self.global_adapter
+        rejected = RoundRecord(number, False, None, previous.good, previous.ahead, previous.losses)
+        self.num_empty_rounds = 0 if updates else self.num_empty_rounds + 1
+        if self.num_empty_rounds == MAX_EMPTY_ROUNDS:
+            problem = f"no update was accepted in {MAX_EMPTY_ROUNDS} consecutive rounds"
             raise LmrayError(f"federation `{self.job.name}`", problem, hint=f"see {self.folder}/rounds")
         if num_sites < protect.min_sites:
             return replace(rejected, words=f"{num_sites} site(s) contributed, {protect.min_sites} are required")
-        may_halve = self.way.aggregator.averages == "products" and protect.tolerance is not None
-        loss, folder = math.nan, round_folder(self.folder, number)
+        may_halve = self.mode.aggregator.averages == "products" and protect.tolerance is not None
+        loss, folder = math.nan, get_round_folder(self.folder, number)
         for share in (1.0, 0.5) if may_halve else (1.0,):
-            merged = self.way.merged(global_adapter, updates, share=share)
-            self.way.write(folder / ADAPTER, merged, self.setting.config)
-            losses = self._evaluate(pool, folder / ADAPTER)
+            merged = self.mode.aggregate(global_adapter, updates, fraction=share)
+            self.mode.write(folder / ADAPTER_FOLDER, merged, self.setup.config)
+            losses = self._evaluate(pool, folder / ADAPTER_FOLDER)
             common = losses.keys() & previous.losses.keys()
             loss, bound = (mean_loss(by_site, common or by_site) or 0.0 for by_site in (losses, previous.losses))
             if not common or protect.tolerance is None or loss <= bound + protect.tolerance:
-                write_atomic(folder / TOGETHER, merged)
+                write_atomic(folder / GLOBAL_ADAPTER_FILE, merged)
                 note = "" if share == 1.0 else "applied half of the update: the full update was worse"
-                return Round(number, True, mean_loss(losses, losses), number, 0, {**previous.losses, **losses}, note)
+                return RoundRecord(
+                    number, True, mean_loss(losses, losses), number, 0, {**previous.losses, **losses}, note
+                )
             if loss <= bound * (1 + protect.detour):
-                write_atomic(folder / TOGETHER, merged)
+                write_atomic(folder / GLOBAL_ADAPTER_FILE, merged)
                 return replace(rejected, loss=loss, ahead=number, words="slightly worse: the next round starts from it")
         return replace(rejected, loss=loss, ahead=0, words="the held-out loss is worse than before")
 
     def _evaluate(self, pool: ThreadPoolExecutor, adapter: Path | None) -> dict[str, tuple[float, float]]:
         """Held-out loss and number of examples by evaluating site, of `adapter` or else of the base model."""
-        future = pool.submit(self.sites.measure, look_at(adapter, self.plans), tuple(self.at_work))
-        while wait([future], timeout=LOOK_S).not_done:
+        future = pool.submit(self.sites.evaluate, make_eval_request(adapter, self.plans), tuple(self.in_flight))
+        while wait([future], timeout=POLL_S).not_done:
             pass
         return {name: (metrics["eval.loss"], metrics["rows"]) for name, metrics in future.result().items()}
 
-    def _log_round(self, record: Round) -> None:
+    def _log_round(self, record: RoundRecord) -> None:
         counted = sum(outcome.state == "counted" for outcome in record.sites.values())
         loss = "" if record.loss is None else f"held-out loss {record.loss:.4f}, "
         notes = f"; {record.words}" if record.words else ""
         if not record.counts:
             notes += f"; round {record.good} stays the best" if record.good else "; the model is unchanged"
         summary = f"{loss}{counted} of {len(record.sites)} sites, {human_seconds(record.seconds)}"
-        self.setting.say(f"round {record.number} of {self.job.rounds}: {summary}{notes}")
+        self.setup.log(f"round {record.number} of {self.job.rounds}: {summary}{notes}")

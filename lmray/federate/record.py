@@ -15,12 +15,12 @@ from typing import Any, Literal
 
 from lmray.storage.files import write_json
 
-ROUNDS, ROUND, TOGETHER, ADAPTER = "rounds", "round.json", "together", "adapter"
-State = Literal["counted", "refused", "failed", "late"]
+ROUNDS_FOLDER, ROUND_FILE, GLOBAL_ADAPTER_FILE, ADAPTER_FOLDER = "rounds", "round.json", "together", "adapter"
+SiteStatus = Literal["counted", "refused", "failed", "late"]
 
 
 @dataclass(frozen=True)
-class Standing:
+class SiteState:
     """A site's state between two rounds."""
 
     since: int = 0
@@ -38,10 +38,10 @@ class Standing:
 
 
 @dataclass(frozen=True)
-class Part:
+class SiteOutcome:
     """A site's outcome in one round."""
 
-    state: State
+    state: SiteStatus
     words: str = ""
     """The reason why its update was not accepted."""
     numbers: Mapping[str, float] = field(default_factory=dict)
@@ -50,7 +50,7 @@ class Part:
 
 
 @dataclass(frozen=True)
-class Round:
+class RoundRecord:
     """A finished round."""
 
     number: int
@@ -66,16 +66,16 @@ class Round:
     """Held-out loss and number of examples by evaluating site, of round `good` or else of the base model."""
     words: str = ""
     seconds: float = 0.0
-    sites: Mapping[str, Part] = field(default_factory=dict)
-    standing: Mapping[str, Standing] = field(default_factory=dict)
+    sites: Mapping[str, SiteOutcome] = field(default_factory=dict)
+    standing: Mapping[str, SiteState] = field(default_factory=dict)
 
     @property
-    def best(self) -> float | None:
+    def best_loss(self) -> float | None:
         """Held-out loss of the last accepted round."""
         return mean_loss(self.losses, self.losses)
 
     @property
-    def onward(self) -> int:
+    def next_start(self) -> int:
         """The round that the next one starts from; 0 for the base model."""
         return self.ahead or self.good
 
@@ -96,37 +96,37 @@ def mean_loss(losses: Mapping[str, Sequence[float]], sites: Collection[str]) -> 
     return sum(losses[name][0] * losses[name][1] for name in sites) / rows if rows else None
 
 
-def round_folder(folder: Path, number: int) -> Path:
-    return folder / ROUNDS / f"{number:04d}"
+def get_round_folder(folder: Path, number: int) -> Path:
+    return folder / ROUNDS_FOLDER / f"{number:04d}"
 
 
-def sent_file(folder: Path, number: int, site: str) -> Path:
+def get_upload_file(folder: Path, number: int, site: str) -> Path:
     """The file with the upload of `site` in round `number`."""
-    return round_folder(folder, number) / f"{site}.safetensors"
+    return get_round_folder(folder, number) / f"{site}.safetensors"
 
 
-def write_round(folder: Path, record: Round) -> None:
+def write_round(folder: Path, record: RoundRecord) -> None:
     """Records a finished round, and removes the files that no later round needs."""
-    write_json(round_folder(folder, record.number) / ROUND, asdict(record))
-    needed = {record.number, record.good, record.onward, *(state.sent for state in record.standing.values())}
-    for path in (folder / ROUNDS).iterdir():
+    write_json(get_round_folder(folder, record.number) / ROUND_FILE, asdict(record))
+    needed = {record.number, record.good, record.next_start, *(state.sent for state in record.standing.values())}
+    for path in (folder / ROUNDS_FOLDER).iterdir():
         if int(path.name) in needed:
             continue
         for old in path.iterdir():
             if old.is_dir():
                 shutil.rmtree(old)
-            elif old.name != ROUND:
+            elif old.name != ROUND_FILE:
                 old.unlink()
 
 
-def read_rounds(folder: Path) -> tuple[Round, ...]:
+def read_rounds(folder: Path) -> tuple[RoundRecord, ...]:
     """All finished rounds, in order."""
-    return tuple(map(_read_round, sorted((folder / ROUNDS).glob(f"*/{ROUND}"))))
+    return tuple(map(_read_round, sorted((folder / ROUNDS_FOLDER).glob(f"*/{ROUND_FILE}"))))
 
 
-def _read_round(path: Path) -> Round:
+def _read_round(path: Path) -> RoundRecord:
     fields = json.loads(path.read_text(encoding="utf-8"))
-    record = Round(**fields)
-    sites = {name: Part(**entry) for name, entry in fields["sites"].items()}
-    states = {name: Standing(**entry) for name, entry in fields["standing"].items()}
+    record = RoundRecord(**fields)
+    sites = {name: SiteOutcome(**entry) for name, entry in fields["sites"].items()}
+    states = {name: SiteState(**entry) for name, entry in fields["standing"].items()}
     return replace(record, sites=sites, standing=states)

@@ -9,26 +9,35 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator
 
 from lmray.context import Result
-from lmray.federate.plan import plans_in
-from lmray.federate.privacy import epsilon
-from lmray.federate.record import Part, Round
+from lmray.federate.plan import get_plans
+from lmray.federate.privacy import compute_epsilon
+from lmray.federate.record import RoundRecord, SiteOutcome
 from lmray.job import FederateJob
-from lmray.metrics.page import Cell, cards, heading, number, page, paragraph, picture, table
-from lmray.metrics.plots import png_of, set_fonts
+from lmray.metrics.page import (
+    Cell,
+    number_cell,
+    render_cards,
+    render_heading,
+    render_image,
+    render_page,
+    render_paragraph,
+    render_table,
+)
+from lmray.metrics.plots import render_png, set_fonts
 from lmray.storage.files import write_atomic
 from lmray.units import human_bytes, human_seconds
 
-STATES = {"counted": "", "refused": "rejected", "failed": "failed", "late": "late"}
+STATUS_LABELS = {"counted": "", "refused": "rejected", "failed": "failed", "late": "late"}
 
 
-def write_report(folder: Path, job: FederateJob, rounds: Sequence[Round], result: Result | None = None) -> None:
+def write_report(folder: Path, job: FederateJob, rounds: Sequence[RoundRecord], result: Result | None = None) -> None:
     """Writes both files into the run folder."""
     png = plot_rounds(job, rounds)
     write_atomic(folder / "federate.png", png)
-    write_atomic(folder / "report.html", page(job.name, _render_body(job, rounds, result, png)))
+    write_atomic(folder / "report.html", render_page(job.name, _render_body(job, rounds, result, png)))
 
 
-def plot_rounds(job: FederateJob, rounds: Sequence[Round]) -> bytes:
+def plot_rounds(job: FederateJob, rounds: Sequence[RoundRecord]) -> bytes:
     """A PNG of the losses by round, and of each site's work per round."""
     set_fonts()
     figure = Figure(figsize=(10.4, 4.2), layout="constrained")
@@ -41,7 +50,7 @@ def plot_rounds(job: FederateJob, rounds: Sequence[Round]) -> bytes:
         if points := [(record.number, record.sites[site.name].numbers["train.loss"]) for record in trained]:
             label = f"{site.name}, train"
             left.plot(*zip(*points, strict=True), color=f"C{index}", linewidth=1.2, alpha=0.7, label=label)
-    if best := [(record.number, record.best) for record in rounds if record.best is not None]:
+    if best := [(record.number, record.best_loss) for record in rounds if record.best_loss is not None]:
         left.plot(*zip(*best, strict=True), "o-", color="#1c2530", linewidth=2.2, label="held-out, best")
     if rejected := [(record.number, record.loss) for record in rounds if record.loss is not None and not record.counts]:
         left.plot(*zip(*rejected, strict=True), "x", color="#b03a2e", label="held-out, rejected")
@@ -49,58 +58,58 @@ def plot_rounds(job: FederateJob, rounds: Sequence[Round]) -> bytes:
     left.xaxis.set_major_locator(MaxNLocator(integer=True))
     if left.get_legend_handles_labels()[0]:
         left.legend(frameon=False, fontsize=8)
-    plans = [*plans_in(rounds[-1].standing).values()] if rounds else []
+    plans = [*get_plans(rounds[-1].standing).values()] if rounds else []
     right.barh([plan.site for plan in plans], [plan.steps * plan.rows for plan in plans], color="#9bb8d9")
     for position, plan in enumerate(plans):
         right.text(0, position, f"  {plan.steps} steps x batch {plan.rows}, rank {plan.rank}", va="center", fontsize=8)
     right.invert_yaxis()
     right.xaxis.set_major_locator(MaxNLocator(integer=True))
     right.set(xlabel="examples per round", title="work per site")
-    return png_of(figure)
+    return render_png(figure)
 
 
-def _has_loss(record: Round, site: str) -> bool:
+def _has_loss(record: RoundRecord, site: str) -> bool:
     return site in record.sites and "train.loss" in record.sites[site].numbers
 
 
-def _render_body(job: FederateJob, rounds: Sequence[Round], result: Result | None, png: bytes) -> Iterator[str]:
-    yield heading(job.name, 1)
+def _render_body(job: FederateJob, rounds: Sequence[RoundRecord], result: Result | None, png: bytes) -> Iterator[str]:
+    yield render_heading(job.name, 1)
     counted, last = sum(record.counts for record in rounds), rounds[-1] if rounds else None
     summary = f"{len(job.sites)} sites, {counted} of {len(rounds)} rounds accepted, {job.aggregator.name}"
-    yield paragraph(summary, "quiet")
-    if last is not None and last.best is not None:
-        facts = [(f"{last.best:.4f}", "held-out loss, nats/token")]
+    yield render_paragraph(summary, "quiet")
+    if last is not None and last.best_loss is not None:
+        facts = [(f"{last.best_loss:.4f}", "held-out loss, nats/token")]
         facts += [(human_seconds(sum(record.virtual_seconds for record in rounds)), "with one machine per site")]
         facts += [(human_bytes(sum(record.num_bytes for record in rounds)), "transferred")]
-        yield cards(facts)
-    yield picture(png, "loss by round, and each site's work per round")
+        yield render_cards(facts)
+    yield render_image(png, "loss by round, and each site's work per round")
     if result is not None and (metrics := {name: value for name, value in result.metrics.items() if "." in name}):
-        yield heading("Metrics")
-        yield table([[name, number(f"{value:,.4g}")] for name, value in sorted(metrics.items())])
-    yield heading("Rounds")
+        yield render_heading("Metrics")
+        yield render_table([[name, number_cell(f"{value:,.4g}")] for name, value in sorted(metrics.items())])
+    yield render_heading("Rounds")
     names = [site.name for site in job.sites]
-    head = ["round", number("held-out loss"), number("time"), number("transferred"), *names, ""]
-    yield table([_make_row(record, names) for record in rounds], head)
-    yield heading("Security and privacy")
-    yield from (paragraph(line) for line in protection(job, len(rounds)))
+    head = ["round", number_cell("held-out loss"), number_cell("time"), number_cell("transferred"), *names, ""]
+    yield render_table([_make_row(record, names) for record in rounds], head)
+    yield render_heading("Security and privacy")
+    yield from (render_paragraph(line) for line in describe_protection(job, len(rounds)))
 
 
-def _make_row(record: Round, names: Sequence[str]) -> list[str | Cell]:
+def _make_row(record: RoundRecord, names: Sequence[str]) -> list[str | Cell]:
     loss = "-" if record.loss is None else f"{record.loss:.4f}"
     cells = [_make_cell(record.sites.get(name)) for name in names]
-    facts = [number(loss, "" if record.counts else "bad"), number(human_seconds(record.virtual_seconds))]
-    return [str(record.number), *facts, number(human_bytes(record.num_bytes)), *cells, record.words]
+    facts = [number_cell(loss, "" if record.counts else "bad"), number_cell(human_seconds(record.virtual_seconds))]
+    return [str(record.number), *facts, number_cell(human_bytes(record.num_bytes)), *cells, record.words]
 
 
-def _make_cell(outcome: Part | None) -> Cell:
+def _make_cell(outcome: SiteOutcome | None) -> Cell:
     if outcome is None:
         return Cell("-")
     loss = outcome.numbers.get("train.loss")
     text = "-" if loss is None else f"{loss:.3f}"
-    return Cell(text, "" if outcome.state == "counted" else "bad", outcome.words, STATES[outcome.state])
+    return Cell(text, "" if outcome.state == "counted" else "bad", outcome.words, STATUS_LABELS[outcome.state])
 
 
-def protection(job: FederateJob, rounds: int) -> list[str]:
+def describe_protection(job: FederateJob, rounds: int) -> list[str]:
     """Sentences on what the job's settings protect against, and what they do not."""
     protect = job.protect
     large = "" if protect.max_norm_ratio is None else f", or of over {protect.max_norm_ratio:g} times the median norm"
@@ -116,5 +125,5 @@ def protection(job: FederateJob, rounds: int) -> list[str]:
     lines.append(f"Data stays at the sites. The coordinator sees {seen}.")
     if (privacy := job.protect.privacy) is None:
         return [*lines, "The result itself may reveal what a site trained on."]
-    spent = f"epsilon {epsilon(privacy, max(1, rounds)):.3g} at delta {privacy.delta:g}"
+    spent = f"epsilon {compute_epsilon(privacy, max(1, rounds)):.3g} at delta {privacy.delta:g}"
     return [*lines, f"The result has site-level differential privacy: {spent} after {rounds} round(s)."]

@@ -6,18 +6,18 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from lmray.federate.messages import Added, Ask
-from lmray.federate.plan import Means
+from lmray.federate.messages import SecureMean, TrainRequest
+from lmray.federate.plan import SiteCapacity
 from lmray.logs import get_logger
 
 logger = get_logger(__name__)
 
 
 @dataclass
-class Setting:
+class FederationSetup:
     """The sites' capacities and the description of the model."""
 
-    means: tuple[Means, ...]
+    capacities: tuple[SiteCapacity, ...]
     base: Mapping[str, Any]
     """The base-model record of the artifact."""
     config: Mapping[str, Any]
@@ -28,7 +28,7 @@ class Setting:
     """Output and input features of the adapted layers."""
     digest: str
     """Digest of the model and tokenizer that every site must have."""
-    say: Callable[[str], None] = logger.info
-    added_up: Callable[[Mapping[str, Ask], float], Added] | None = None
+    log: Callable[[str], None] = logger.info
+    aggregate_securely: Callable[[Mapping[str, TrainRequest], float], SecureMean] | None = None
     """Securely aggregates the updates that the given requests produced, given the largest number of examples of a site.
     None: each site sends its update in the clear."""

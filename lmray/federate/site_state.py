@@ -7,23 +7,25 @@ from dataclasses import replace
 from typing import Any
 
 from lmray.errors import LmrayError
-from lmray.federate.messages import Answer, Ask
+from lmray.federate.messages import TrainRequest, TrainResult
 from lmray.federate.plan import SitePlan
-from lmray.federate.record import Part, Standing
+from lmray.federate.record import SiteOutcome, SiteState
 from lmray.job import FederateJob
-from lmray.schedules.base import learning_rate
+from lmray.schedules.base import compute_learning_rate
 
-Heard = tuple[Ask, Answer | Exception]
+RequestAndReply = tuple[TrainRequest, TrainResult | Exception]
 
 
-def asked(job: FederateJob, state: Standing, plan: SitePlan, number: int, global_adapter: bytes) -> Ask:
+def make_train_request(
+    job: FederateJob, state: SiteState, plan: SitePlan, number: int, global_adapter: bytes
+) -> TrainRequest:
     """The site's request for round `number`: the next steps of its run, or the first steps of a new run."""
     if state.since:
         ends = state.step + plan.steps
-        return Ask(number, state.since, state.step, ends, state.changes, global_adapter, state.own)
-    changes = {**plan.changes(), **_get_schedule_overrides(job, plan, number)}
+        return TrainRequest(number, state.since, state.step, ends, state.changes, global_adapter, state.own)
+    changes = {**plan.to_overrides(), **_get_schedule_overrides(job, plan, number)}
     same = _get_adapter_overrides(changes) == _get_adapter_overrides(state.changes)
-    return Ask(number, number, 0, plan.steps, changes, global_adapter, state.own if same else "")
+    return TrainRequest(number, number, 0, plan.steps, changes, global_adapter, state.own if same else "")
 
 
 def _get_schedule_overrides(job: FederateJob, plan: SitePlan, number: int) -> dict[str, Any]:
@@ -34,7 +36,7 @@ def _get_schedule_overrides(job: FederateJob, plan: SitePlan, number: int) -> di
     if number == 1:
         return {"train.max_steps": job.rounds * plan.steps, "train.learning_rate": peak}
     schedule = {"steps": job.steps, "peak": peak, "warmup_ratio": args.warmup_ratio}
-    rate = learning_rate(args.lr_scheduler_type, done + 1, **schedule)
+    rate = compute_learning_rate(args.lr_scheduler_type, done + 1, **schedule)
     overrides = {"train.max_steps": (job.rounds - number + 1) * plan.steps, "train.learning_rate": rate}
     return overrides | {"train.warmup_ratio": 0.0, "train.seed": args.seed + number - 1}
 
@@ -43,7 +45,7 @@ def _get_adapter_overrides(changes: Mapping[str, Any]) -> dict[str, Any]:
     return {key: value for key, value in changes.items() if key.startswith("adapter.")}
 
 
-def next_standing(state: Standing, number: int, reply: Heard | None, outcome: Part) -> Standing:
+def get_next_state(state: SiteState, number: int, reply: RequestAndReply | None, outcome: SiteOutcome) -> SiteState:
     """The site's state after round `number`."""
     if reply is None:  # a straggler
         return state
@@ -52,6 +54,6 @@ def next_standing(state: Standing, number: int, reply: Heard | None, outcome: Pa
         changes = dict(request.changes)  # the request is repeated; part of it may be done
         return replace(state, since=request.since, step=request.begins, own=request.own, changes=changes)
     if outcome.state != "counted":
-        return Standing(plan=state.plan)
+        return SiteState(plan=state.plan)
     own = f"from-{request.since:04d}/left/{request.ends:08d}"
     return replace(state, since=request.since, step=request.ends, own=own, sent=number, changes=dict(request.changes))

@@ -12,27 +12,27 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from lmray.data.tokenization.cache import tokenizer_digest
+from lmray.data.tokenization.cache import hash_tokenizer
 from lmray.errors import RemoteError
 from lmray.evaluate.program import prepare_evaluation
-from lmray.federate.aggregation import Way
-from lmray.federate.messages import Answer, Ask, Look
+from lmray.federate.aggregation import AggregationMode
+from lmray.federate.messages import EvalRequest, TrainRequest, TrainResult
 from lmray.job import EvaluateJob, Target, TrainJob
 from lmray.metrics.events import read_events
 from lmray.models.loading.load import load_tokenizer
-from lmray.models.loading.source import FoundModel
+from lmray.models.loading.source import ResolvedModel
 from lmray.models.lora_delta import CONFIG, WEIGHTS
-from lmray.programs import placed_here, run
-from lmray.resources.hardware import Machine, settle
-from lmray.runs.storage import run_home
+from lmray.programs import open_local_context, run_program
+from lmray.resources.hardware import Machine, freeze_gc
+from lmray.runs.storage import open_run_storage
 from lmray.storage.files import read_json, sha256_json, write_atomic, write_json
-from lmray.train.local_round import Part
+from lmray.train.local_round import LocalRound
 from lmray.train.model import free_memory
-from lmray.train.planning.identity import begun
+from lmray.train.planning.identity import load_stored_plan
 from lmray.train.planning.plan import TrainPlan, make_plan
 from lmray.train.planning.prepare import PreparedTraining, prepare_training
 
-KEPT = 2
+NUM_RETAINED_ADAPTERS = 2
 """Number of its most recent adapters that a site retains."""
 
 
@@ -47,47 +47,51 @@ class _PreparedJob:
     """See `TrainResult`."""
 
 
-class Seat:
+class SiteWorker:
     """Trains and evaluates for one site. `place`: its folder in the store. `memory_bytes`: limit for its steps."""
 
-    def __init__(self, place: str, mode: Way, machine: Machine | None = None, *, memory_bytes: int | None = None):
+    def __init__(
+        self, place: str, mode: AggregationMode, machine: Machine | None = None, *, memory_bytes: int | None = None
+    ):
         self._place, self._mode, self._memory_bytes = place, mode, memory_bytes
         self._machines = (machine,) if machine else ()
         self._cached: _PreparedJob | None = None
 
-    def train(self, job: TrainJob, request: Ask) -> Answer:
+    def train(self, job: TrainJob, request: TrainRequest) -> TrainResult:
         """Trains one round of `job` with the request's overrides. A repeated request gets the same result."""
-        output, metrics_file = self.left(job, request)
+        output, metrics_file = self.get_output_paths(job, request)
         job = job.changed(dict(request.changes))
         place = f"{self._place}/from-{request.since:04d}"
-        folder, store = run_home(job, place).folder, run_home(job, self._place).folder
+        folder, store = open_run_storage(job, place).folder, open_run_storage(job, self._place).folder
         own_adapter = store / request.own if request.own else None
         if own_adapter is not None and not own_adapter.is_dir():
-            return Answer()
+            return TrainResult()
         if not (output.is_dir() and metrics_file.is_file()):
             self._train(job, request, place, own_adapter, output)
             cached = self._cached
             assert cached is not None
             metrics = _read_round_metrics(folder, request) | self._durations
-            write_json(metrics_file, metrics | {"rows": len(cached.prepared.rows)})
+            write_json(metrics_file, metrics | {"rows": len(cached.prepared.sequences)})
             _remove_old_adapters(folder, keep=own_adapter)
         base = self._prepare(job, place).base
-        return Answer(self._mode.sent(output), base, read_json(metrics_file, hint=f"remove {output}"))
+        return TrainResult(self._mode.serialize(output), base, read_json(metrics_file, hint=f"remove {output}"))
 
-    def left(self, job: TrainJob, request: Ask) -> tuple[Path, Path]:
+    def get_output_paths(self, job: TrainJob, request: TrainRequest) -> tuple[Path, Path]:
         """Paths of the round's trained adapter and of its metrics."""
-        folder = run_home(job, f"{self._place}/from-{request.since:04d}").folder / "left"
+        folder = open_run_storage(job, f"{self._place}/from-{request.since:04d}").folder / "left"
         return folder / f"{request.ends:08d}", folder / f"{request.ends:08d}.json"
 
-    def _train(self, job: TrainJob, request: Ask, place: str, own_adapter: Path | None, output: Path) -> None:
+    def _train(self, job: TrainJob, request: TrainRequest, place: str, own_adapter: Path | None, output: Path) -> None:
         started, cpu = time.monotonic(), time.process_time()
         cached = self._prepare(job, place)
-        with placed_here(job, place, has_report=False, waits=True) as context:
-            inputs = self._mode.given(request, own_adapter, context.scratch / "given")
+        with open_local_context(job, place, has_report=False, as_worker=True) as context:
+            inputs = self._mode.make_round_inputs(request, own_adapter, context.scratch / "given")
             initial = own_adapter if request.begins == 0 else None
             limit = self._memory_bytes
-            local_round = Part(request.begins, request.ends, output, before=initial, max_memory_bytes=limit, **inputs)
-            result = run(job, context, plan=cached.plan, prepared=cached.prepared, part=local_round)
+            local_round = LocalRound(
+                request.begins, request.ends, output, previous_output=initial, max_memory_bytes=limit, **inputs
+            )
+            result = run_program(job, context, plan=cached.plan, prepared=cached.prepared, part=local_round)
         free_memory()  # a paused run has reference cycles
         if not output.is_dir():
             raise RemoteError(f"site `{job.name}`", f"training ended as `{result.status}` in round {request.round}")
@@ -96,14 +100,14 @@ class Seat:
     def _prepare(self, job: TrainJob, place: str) -> _PreparedJob:
         if self._cached is None or self._cached.job != job:
             prepared = prepare_training(job)
-            stored = begun(job, prepared, run_home(job, place).folder)
-            plan = make_plan(job, prepared, machines=self._machines, before=stored)
-            base = base_digest(job, prepared.model)
+            stored = load_stored_plan(job, prepared, open_run_storage(job, place).folder)
+            plan = make_plan(job, prepared, machines=self._machines, previous=stored)
+            base = compute_base_digest(job, prepared.model)
             self._cached = _PreparedJob(job, prepared, plan, base)
-            settle()
+            freeze_gc()
         return self._cached
 
-    def measure(self, job: EvaluateJob, request: Look, tasks: Any = ()) -> dict[str, float]:
+    def evaluate(self, job: EvaluateJob, request: EvalRequest, tasks: Any = ()) -> dict[str, float]:
         """Held-out metrics of the request's adapter, and the number of examples as `rows`. `tasks` run only in the
         final evaluation, on the base model too."""
         folder = Path(tempfile.mkdtemp(prefix="lmray-look-"))
@@ -117,8 +121,8 @@ class Seat:
             else:
                 job = job.model_copy(update={"targets": (tuned,)})
             prepared = prepare_evaluation(job)
-            with placed_here(job, f"{self._place}/held-out", has_report=False, waits=True) as context:
-                result = run(job, context, prepared=prepared)
+            with open_local_context(job, f"{self._place}/held-out", has_report=False, as_worker=True) as context:
+                result = run_program(job, context, prepared=prepared)
         finally:
             shutil.rmtree(folder, ignore_errors=True)
         free_memory()  # or the next round would hold two models
@@ -127,23 +131,23 @@ class Seat:
         return {"rows": len(prepared.held_out.examples), **metrics}
 
 
-def plain_tokenizer(job: TrainJob, model: FoundModel) -> Any:
+def load_plain_tokenizer(job: TrainJob, model: ResolvedModel) -> Any:
     """The tokenizer as saved with the weights, without the job's changes to the chat template."""
     return load_tokenizer(model.folder, chat=False, trust_remote_code=job.model.trust_remote_code)
 
 
-def base_digest(job: TrainJob, model: FoundModel) -> str:
+def compute_base_digest(job: TrainJob, model: ResolvedModel) -> str:
     """Digest of the weights and the tokenizer."""
-    return sha256_json([model.digest, tokenizer_digest(plain_tokenizer(job, model))])
+    return sha256_json([model.digest, hash_tokenizer(load_plain_tokenizer(job, model))])
 
 
-def _write_adapter(folder: Path, request: Look) -> str:
+def _write_adapter(folder: Path, request: EvalRequest) -> str:
     write_json(folder / CONFIG, dict(request.config))
     write_atomic(folder / WEIGHTS, request.adapter)
     return str(folder)
 
 
-def _read_round_metrics(folder: Path, request: Ask) -> dict[str, float]:
+def _read_round_metrics(folder: Path, request: TrainRequest) -> dict[str, float]:
     """The round's metrics, from the run's event log."""
     events = [event for event in read_events(folder / "events.jsonl") if request.begins < event["step"] <= request.ends]
     losses = [event["train.loss"] for event in events]
@@ -159,7 +163,7 @@ def _read_round_metrics(folder: Path, request: Ask) -> dict[str, float]:
 def _remove_old_adapters(folder: Path, keep: Path | None) -> None:
     """Removes the adapters that no later round needs, except `keep`."""
     saved = sorted(path for path in (folder / "left").iterdir() if path.is_dir())
-    for path in saved[:-KEPT]:
+    for path in saved[:-NUM_RETAINED_ADAPTERS]:
         if path != keep:
             shutil.rmtree(path, ignore_errors=True)
             path.with_suffix(".json").unlink(missing_ok=True)

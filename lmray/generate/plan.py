@@ -8,18 +8,18 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, TypeGuard
 
-from lmray.config import identity
-from lmray.data.chat.template import make_room
-from lmray.data.prompts import Questions, read_questions
-from lmray.engines._native.grammar import grammar_fault, json_grammar
-from lmray.engines.base import Sampling
+from lmray.config import dump_for_run_key
+from lmray.data.chat.template import add_template_shims
+from lmray.data.prompts import PromptDataset, read_prompts
+from lmray.engines._native.grammar import find_grammar_error, json_grammar
+from lmray.engines.base import SamplingParams
 from lmray.errors import ArtifactError, ConfigError
 from lmray.job import GenerateJob
-from lmray.models.loading.adapters import FoundAdapter, find_adapter
+from lmray.models.loading.adapters import ResolvedAdapter, find_adapter
 from lmray.models.loading.load import load_empty_model, load_tokenizer
-from lmray.models.loading.quantization import check_quantised, check_unquantised
-from lmray.models.loading.source import FoundModel, model_of
-from lmray.runs.archive import HINT
+from lmray.models.loading.quantization import check_not_prequantized, check_quantizable
+from lmray.models.loading.source import ResolvedModel, find_job_model
+from lmray.runs.archive import RESTART_HINT
 from lmray.runs.resume_check import check_same_plan, is_same_plan
 from lmray.storage.files import check_writable, read_json, sha256_json
 from lmray.storage.store import run_folder
@@ -30,13 +30,13 @@ OWNER = "run.json"
 
 
 @dataclass(frozen=True)
-class Ready:
+class PreparedGeneration:
     """A job's model, tokenizer, prompts and adapters, resolved on this machine."""
 
-    model: FoundModel
+    model: ResolvedModel
     tokenizer: Any
-    questions: Questions
-    adapters: Mapping[str, FoundAdapter]
+    prompts: PromptDataset
+    adapters: Mapping[str, ResolvedAdapter]
     """Keyed by the reference used in the job or its rows."""
 
 
@@ -77,46 +77,46 @@ class GeneratePlan:
         ]
 
 
-def answers_folder(job: GenerateJob) -> Path:
+def output_folder(job: GenerateJob) -> Path:
     """The folder that holds the job's completions."""
     return Path(job.output.folder).expanduser() if job.output.folder else run_folder(job) / "answers"
 
 
-def owner_of(output: Path) -> str | None:
+def read_output_owner(output: Path) -> str | None:
     """The name of the run that owns the output folder, if any."""
     path = output / OWNER
-    return read_json(path, hint=HINT).get("run") if path.is_file() else None
+    return read_json(path, hint=RESTART_HINT).get("run") if path.is_file() else None
 
 
-def prepare_answers(job: GenerateJob, plan: GeneratePlan | None = None) -> Ready:
+def prepare_generation(job: GenerateJob, plan: GeneratePlan | None = None) -> PreparedGeneration:
     """Resolve the model and adapters (with `plan`, in its pinned versions) and read the prompts. Raises ArtifactError,
     ConfigError, DataError or CapacityError if the job cannot run."""
     if plan is not None:
         job = job.model_copy(update={"model": job.model.model_copy(update={"source": plan.model["source"]})})
-    model = model_of(job, [job.adapter] if job.adapter else ())
-    prompts = read_questions(job.data)
+    model = find_job_model(job, [job.adapter] if job.adapter else ())
+    prompts = read_prompts(job.data)
     tokenizer = load_tokenizer(model.folder, chat=prompts.has_chats, trust_remote_code=job.model.trust_remote_code)
-    make_room(tokenizer, prompts.held)
+    add_template_shims(tokenizer, prompts.features)
     pinned = {text: adapter["name"] for text, adapter in plan.adapters.items()} if plan else {}
     adapters = _resolve_adapters(job, model, prompts, pinned)
     meta_model = load_empty_model(
         model.folder, trust_remote_code=job.model.trust_remote_code, rope_scaling=job.model.rope_scaling
     )
     if job.engine.needs_weights:
-        check_unquantised(meta_model.config, model.folder)
+        check_not_prequantized(meta_model.config, model.folder)
     if job.model.quantization:
-        check_quantised(meta_model, job.model.quantization)
+        check_quantizable(meta_model, job.model.quantization)
     job.engine.check(meta_model, {adapter.name: adapter.folder for adapter in adapters.values()})
-    make_sampling(job, 0, 0)
+    make_sampling_params(job, 0, 0)
     _check_schema(job, tokenizer)
-    return Ready(model, tokenizer, prompts, adapters)
+    return PreparedGeneration(model, tokenizer, prompts, adapters)
 
 
-def make_plan(job: GenerateJob, prepared: Ready) -> GeneratePlan:
+def make_plan(job: GenerateJob, prepared: PreparedGeneration) -> GeneratePlan:
     fields = _identity_fields(job)
     model = {"source": prepared.model.source, "digest": prepared.model.digest}
     adapters = {text: {"name": item.name, "digest": item.digest} for text, item in sorted(prepared.adapters.items())}
-    digests, prompts = {text: adapter["digest"] for text, adapter in adapters.items()}, prepared.questions
+    digests, prompts = {text: adapter["digest"] for text, adapter in adapters.items()}, prepared.prompts
     data = {"digest": prompts.digest, "rows": len(prompts), "formats": list(prompts.formats)}
     return GeneratePlan(
         name=job.name,
@@ -125,48 +125,48 @@ def make_plan(job: GenerateJob, prepared: Ready) -> GeneratePlan:
         model=model,
         adapters=adapters,
         data=data,
-        num_shards=-(-len(prepared.questions) // job.output.shard_size),
+        num_shards=-(-len(prepared.prompts) // job.output.shard_size),
     )
 
 
 def _identity_fields(job: GenerateJob) -> dict[str, Any]:
     """The fields that affect completions, which excludes batch sizes, placement and locations."""
-    tree = identity(job)
+    tree = dump_for_run_key(job)
     fields = {"adapter": tree["adapter"]}
     fields |= {f"{part}.{name}": value for part in ("model", "data", "sampling") for name, value in tree[part].items()}
-    engine = {name: value for name, value in tree["engine"].items() if name not in job.engine.decides_nothing}
+    engine = {name: value for name, value in tree["engine"].items() if name not in job.engine.excluded_from_run_key}
     fields |= {f"engine.{name}": value for name, value in engine.items()}
     return fields | {f"output.{name}": tree["output"][name] for name in ("format", "shard_size")}
 
 
-def check_same(plan: GeneratePlan, local: GeneratePlan) -> None:
+def check_worker_plan(plan: GeneratePlan, local: GeneratePlan) -> None:
     """Raise ArtifactError if the plan derived on a worker's node differs from the driver's."""
-    if is_same_plan(plan.to_json(), local.to_json(), others=["adapters"]):
+    if is_same_plan(plan.to_json(), local.to_json(), extra_keys=["adapters"]):
         return
     parts = [name for name in ("model", "adapters", "data") if getattr(local, name) != getattr(plan, name)]
     hint = "put model, adapters and data on storage that all nodes share"
     raise ArtifactError(f"run `{plan.name}`", f"this node differs in: {', '.join(parts) or 'job'}", hint=hint)
 
 
-def continued(job: GenerateJob, plan: GeneratePlan) -> GeneratePlan:
+def adopt_stored_identity(job: GenerateJob, plan: GeneratePlan) -> GeneratePlan:
     """`plan` with the identity of the run that it resumes, whose data may have moved since."""
     path = run_folder(job) / PLAN
-    stored = read_json(path, hint=HINT) if path.is_file() else None
-    if not _is_plan(stored) or not is_same_plan(stored, plan.to_json(), others=["adapters"]):
+    stored = read_json(path, hint=RESTART_HINT) if path.is_file() else None
+    if not _is_plan(stored) or not is_same_plan(stored, plan.to_json(), extra_keys=["adapters"]):
         return plan
     return replace(plan, run_key=stored["run_key"], fields=stored["fields"])
 
 
-def check_begin(job: GenerateJob, plan: GeneratePlan) -> None:
+def check_can_start(job: GenerateJob, plan: GeneratePlan) -> None:
     """Raise ConfigError if the run folder holds a different run or the output folder holds other files, and
     CapacityError if either is not writable."""
     if "://" in (job.output.folder or ""):
         hint = "remove it: with `storage` in a bucket, the completions are written to the run folder there"
         raise ConfigError("output.folder", f"`{job.output.folder}` is a URL", allowed="a folder", hint=hint)
     check_writable(run_folder(job))
-    check_writable(answers_folder(job))
+    check_writable(output_folder(job))
     _check_run(run_folder(job), plan)
-    output = answers_folder(job)
+    output = output_folder(job)
     existing = sorted(path.name for path in output.glob("[!.]*"))[:3]  # leftovers of killed writers are hidden files
     hint = "set `output.folder` to an empty or new folder"
     owned = (output / OWNER).is_file() and read_json(output / OWNER, hint=hint) == plan.owner
@@ -179,20 +179,20 @@ def _check_run(folder: Path, plan: GeneratePlan) -> None:
     path = folder / PLAN
     if not path.is_file():
         return
-    stored = read_json(path, hint=HINT)
+    stored = read_json(path, hint=RESTART_HINT)
     if not _is_plan(stored):
-        raise ArtifactError(str(path), "is not a batch inference plan", hint=HINT)
-    check_same_plan(stored, plan.to_json(), folder, others=["adapters"])
+        raise ArtifactError(str(path), "is not a batch inference plan", hint=RESTART_HINT)
+    check_same_plan(stored, plan.to_json(), folder, extra_keys=["adapters"])
 
 
 def _is_plan(value: Any) -> TypeGuard[dict[str, Any]]:
     return isinstance(value, dict) and {"run_key", "fields", "model", "adapters", "data"} <= value.keys()
 
 
-def make_sampling(job: GenerateJob, row: int, index: int) -> Sampling:
+def make_sampling_params(job: GenerateJob, row: int, index: int) -> SamplingParams:
     """Sampling parameters, with a distinct seed, for completion `index` of `row`. Raises DataError if invalid."""
     args = job.sampling
-    return Sampling(
+    return SamplingParams(
         max_tokens=args.max_tokens,
         temperature=args.temperature,
         top_p=args.top_p,
@@ -207,11 +207,11 @@ def make_sampling(job: GenerateJob, row: int, index: int) -> Sampling:
 
 
 def _resolve_adapters(
-    job: GenerateJob, base: FoundModel, prompts: Questions, pinned: Mapping[str, str]
-) -> dict[str, FoundAdapter]:
+    job: GenerateJob, base: ResolvedModel, prompts: PromptDataset, pinned: Mapping[str, str]
+) -> dict[str, ResolvedAdapter]:
     named = {text: f"{where}: column `{job.data.adapter}`" for text, where in prompts.adapters.items()}
     named |= {job.adapter: "adapter"} if job.adapter else {}
-    adapters: dict[str, FoundAdapter] = {}
+    adapters: dict[str, ResolvedAdapter] = {}
     for text, where in named.items():
         options = {"storage": job.storage, "rope_scaling": job.model.rope_scaling}
         try:
@@ -231,13 +231,13 @@ def _check_schema(job: GenerateJob, tokenizer: Any) -> None:
     where = "sampling.json_schema"
     if job.sampling.json_schema is None:
         return
-    if not job.engine.has_grammars:
+    if not job.engine.supports_structured_output:
         problem = f"engine `{job.engine.name}` does not support structured output as configured"
         raise ConfigError(where, problem, hint="set `engine.tokens: ids`, or `engine: {name: native}`")
     if find_spec("llguidance") is None:
         raise ConfigError(where, "structured output is not installed", hint="install `lmray[guided]`")
     if not getattr(tokenizer, "is_fast", False):
         raise ConfigError(where, "needs a fast tokenizer, which this model lacks", hint="use another model")
-    error = grammar_fault(json_grammar(job.sampling.json_schema))
+    error = find_grammar_error(json_grammar(job.sampling.json_schema))
     if error is not None:
         raise ConfigError(where, error, hint="use a simpler schema")

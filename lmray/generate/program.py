@@ -18,35 +18,35 @@ from lmray.generate.plan import (
     OWNER,
     PLAN,
     GeneratePlan,
-    answers_folder,
-    check_begin,
-    continued,
+    adopt_stored_identity,
+    check_can_start,
     make_plan,
-    prepare_answers,
+    output_folder,
+    prepare_generation,
 )
 from lmray.generate.shards import ShardRecord, busy_seconds
-from lmray.generate.worker import Worker, shards_of
+from lmray.generate.worker import GenerateWorker, open_shard_store
 from lmray.job import GenerateJob
-from lmray.metrics.display import Display, Standing
+from lmray.metrics.display import ProgressDisplay, ProgressState
 from lmray.metrics.events import EventLog
-from lmray.resources.cuda import device_for
+from lmray.resources.cuda import select_device
 from lmray.storage.files import MANIFEST, read_json, sha256_json, write_atomic, write_json
 from lmray.storage.store import run_folder
 
 RESULT = "result.json"
-Workers = Callable[[GenerateJob, GeneratePlan, Sequence[int]], Iterator[ShardRecord]]
+ShardRunner = Callable[[GenerateJob, GeneratePlan, Sequence[int]], Iterator[ShardRecord]]
 """Generates the given shards and yields each one's record when it is finished, in any order."""
 
 
-def answer(job: GenerateJob, ctx: RunContext) -> Result:
+def run_batch_inference(job: GenerateJob, ctx: RunContext) -> Result:
     """Run batch inference in this process. Planning errors are raised before anything is written."""
-    plan = continued(job, make_plan(job, prepare_answers(job)))
-    check_begin(job, plan)
-    workers = partial(in_this_process, device=ctx.device, threads=ctx.threads)
-    return finished(job, plan) or generate(job, plan, workers)
+    plan = adopt_stored_identity(job, make_plan(job, prepare_generation(job)))
+    check_can_start(job, plan)
+    workers = partial(generate_in_process, device=ctx.device, threads=ctx.threads)
+    return load_finished_result(job, plan) or generate(job, plan, workers)
 
 
-def in_this_process(
+def generate_in_process(
     job: GenerateJob,
     plan: GeneratePlan,
     shards: Sequence[int],
@@ -56,17 +56,21 @@ def in_this_process(
 ) -> Iterator[ShardRecord]:
     """Generate shards one by one with an in-process worker; `device` and `threads` default to the job's resources."""
     resources = job.resources
-    options: dict[str, Any] = {"device": device or device_for(resources.gpus_per_worker)}
+    options: dict[str, Any] = {"device": device or select_device(resources.gpus_per_worker)}
     options["threads"] = threads or resources.cpus_per_worker or 1
-    with closing(Worker(job, plan, **options)) as worker:
+    with closing(GenerateWorker(job, plan, **options)) as worker:
         for index in shards:
-            yield worker.answer(index)
+            yield worker.generate_shard(index)
 
 
-def finished(job: GenerateJob, plan: GeneratePlan) -> Result | None:
+def load_finished_result(job: GenerateJob, plan: GeneratePlan) -> Result | None:
     """The stored result, as `already-done`, if the run has finished and all its files are intact."""
-    path, manifest = run_folder(job) / RESULT, answers_folder(job) / MANIFEST
-    if not path.is_file() or not manifest.is_file() or len(shards_of(job, plan).done()) < plan.num_shards:
+    path, manifest = run_folder(job) / RESULT, output_folder(job) / MANIFEST
+    if (
+        not path.is_file()
+        or not manifest.is_file()
+        or len(open_shard_store(job, plan).find_finished()) < plan.num_shards
+    ):
         return None
     hint = "remove it, and the same command rebuilds it from the shards"
     if read_json(manifest, hint=hint).get("run_key") != plan.run_key:
@@ -74,17 +78,19 @@ def finished(job: GenerateJob, plan: GeneratePlan) -> Result | None:
     return Result(**{"details": {}, **read_json(path, hint=hint), "status": "already-done"}).seen_in(run_folder(job))
 
 
-def generate(job: GenerateJob, plan: GeneratePlan, workers: Workers, *, display: Display | None = None) -> Result:
+def generate(
+    job: GenerateJob, plan: GeneratePlan, workers: ShardRunner, *, display: ProgressDisplay | None = None
+) -> Result:
     """Generate every unfinished shard. Writes `job.yaml`, `plan.json` and `events.jsonl` to the run folder, and
     `run.json` (first) and `manifest.json` (last) to the output folder. Raises the workers' errors; finished shards
     remain, and the same job resumes from them."""
     started, folder = time.time(), run_folder(job)
-    shards = shards_of(job, plan)
+    shards = open_shard_store(job, plan)
     write_atomic(folder / "job.yaml", yaml.safe_dump(dump(job), sort_keys=False, allow_unicode=True))
     write_json(folder / PLAN, plan.to_json())
-    shards.tidy()
-    write_json(answers_folder(job) / OWNER, plan.owner)
-    done = shards.done()
+    shards.clean_up()
+    write_json(output_folder(job) / OWNER, plan.owner)
+    done = shards.find_finished()
     reporter = _ProgressReporter(folder, plan, done, display)
     remaining = [index for index in range(plan.num_shards) if index not in done]
     for record in workers(job, plan, remaining) if remaining else ():
@@ -99,17 +105,17 @@ class _ProgressReporter:
     """Reports progress to the event log and the display."""
 
     def __init__(
-        self, folder: Path, plan: GeneratePlan, done: Mapping[int, ShardRecord], display: Display | None
+        self, folder: Path, plan: GeneratePlan, done: Mapping[int, ShardRecord], display: ProgressDisplay | None
     ) -> None:
         self._total, self._display = plan.data["rows"], display
         self._log = EventLog(folder / "events.jsonl")
         self._log.begin_attempt(len(done), world_size=1)
-        self._started, self._initial = time.time(), metrics_of([*done.values()])
+        self._started, self._initial = time.time(), aggregate_shard_metrics([*done.values()])
         if display is not None and done:
-            display.show(Standing("rows", int(self._initial["generate.rows"]), self._total, "resumed"))
+            display.show(ProgressState("rows", int(self._initial["generate.rows"]), self._total, "resumed"))
 
     def report(self, done: Mapping[int, ShardRecord]) -> None:
-        metrics = metrics_of([*done.values()])
+        metrics = aggregate_shard_metrics([*done.values()])
         elapsed_s = max(time.time() - self._started, 1e-9)
         rows, tokens = (metrics[name] - self._initial[name] for name in ("generate.rows", "generate.completion_tokens"))
         metrics["generate.tokens_per_s"] = tokens / elapsed_s
@@ -119,10 +125,10 @@ class _ProgressReporter:
             status += f"  {metrics['generate.errors']:,} errors" if metrics["generate.errors"] else ""
             num_done = int(metrics["generate.rows"])
             left_s = (self._total - num_done) * elapsed_s / rows if rows else None
-            self._display.show(Standing("rows", num_done, self._total, status, left_s))
+            self._display.show(ProgressState("rows", num_done, self._total, status, left_s))
 
 
-def metrics_of(records: Sequence[ShardRecord]) -> dict[str, float]:
+def aggregate_shard_metrics(records: Sequence[ShardRecord]) -> dict[str, float]:
     """Totals over `records`, and the throughput while at least one shard was running."""
     tokens = sum(record.completion_tokens for record in records)
     return {
@@ -135,7 +141,7 @@ def metrics_of(records: Sequence[ShardRecord]) -> dict[str, float]:
 
 
 def _write_result(job: GenerateJob, plan: GeneratePlan, records: Sequence[ShardRecord], seconds: float) -> Result:
-    metrics, output, folder = metrics_of(records), answers_folder(job), run_folder(job)
+    metrics, output, folder = aggregate_shard_metrics(records), output_folder(job), run_folder(job)
     files = {name: entry for record in records for name, entry in record.files.items()}
     totals: dict[str, Any] = {name.removeprefix("generate."): value for name, value in metrics.items()}
     totals["seconds"] = round(busy_seconds(records), 3)

@@ -34,7 +34,7 @@ SCHEMA = pa.schema(
     ]
 )
 """The schema of an output row."""
-Answered = dict[str, Any]
+OutputRow = dict[str, Any]
 
 
 @dataclass(frozen=True)
@@ -53,11 +53,11 @@ class ShardRecord:
     """`{name: {sha256, bytes}}`."""
 
 
-class Shards:
+class ShardStore:
     """The shards of a run on disk."""
 
     def __init__(self, run: Path, answers: Path, *, num_rows: int, size: int, suffixes: Sequence[str] = ("jsonl",)):
-        self.folder, self.answers = run / "shards", answers
+        self.folder, self.output_folder = run / "shards", answers
         self.num_rows, self.size, self.suffixes = num_rows, size, tuple(suffixes)
 
     def __len__(self) -> int:
@@ -67,19 +67,19 @@ class Shards:
         """The row indices of shard `index`."""
         return range(index * self.size, min((index + 1) * self.size, self.num_rows))
 
-    def done(self) -> dict[int, ShardRecord]:
+    def find_finished(self) -> dict[int, ShardRecord]:
         """The records of all shards whose files match them, by index."""
         return {index: record for index in range(len(self)) if (record := self._read_record(index)) is not None}
 
-    def tidy(self) -> None:
+    def clean_up(self) -> None:
         """Reset attempt counts and remove leftovers of killed writers. The caller must be the only active run."""
-        for folder in (self.folder, self.answers):
+        for folder in (self.folder, self.output_folder):
             folder.mkdir(parents=True, exist_ok=True)
             remove_abandoned(folder)
         for path in self.folder.glob("*.attempts"):
             path.unlink(missing_ok=True)
 
-    def begin(self, index: int, *, max_failures: int) -> None:
+    def record_attempt(self, index: int, *, max_failures: int) -> None:
         """Record an attempt at shard `index`. Raises LmrayError once more than `max_failures` workers died on it."""
         path = self._path(index, "attempts")
         attempts = path.read_text(encoding="utf-8") if path.is_file() else ""
@@ -91,11 +91,11 @@ class Shards:
             raise LmrayError(where, f"{failed} workers died while generating it", hint=hint)
         write_atomic(path, f"{attempts}{platform.node()} {os.getpid()}\n")
 
-    def write(self, index: int, outputs: Sequence[Answered], *, began: float, ended: float) -> ShardRecord:
+    def write(self, index: int, outputs: Sequence[OutputRow], *, began: float, ended: float) -> ShardRecord:
         """Write the output rows of shard `index`, then its record, which marks it as finished."""
         files = {}
         for suffix in self.suffixes:
-            path = self.answers / f"part-{index:06d}.{suffix}"
+            path = self.output_folder / f"part-{index:06d}.{suffix}"
             write_atomic(path, _WRITERS[suffix](outputs))
             files[path.name] = _describe_file(path)
         record = ShardRecord(
@@ -120,7 +120,7 @@ class Shards:
         names = {f"part-{index:06d}.{suffix}" for suffix in self.suffixes}
         try:
             record = ShardRecord(**json.loads(self._path(index, "json").read_text(encoding="utf-8")))
-            actual = {name: _describe_file(self.answers / name) for name in names}
+            actual = {name: _describe_file(self.output_folder / name) for name in names}
         except (OSError, ValueError, TypeError):
             return None
         return record if record.index == index and record.files == actual else None
@@ -139,12 +139,12 @@ def _describe_file(path: Path) -> dict[str, Any]:
     return {"sha256": sha256_file(path), "bytes": path.stat().st_size}
 
 
-def _to_jsonl(outputs: Sequence[Answered]) -> bytes:
+def _to_jsonl(outputs: Sequence[OutputRow]) -> bytes:
     lines = (json.dumps(row, ensure_ascii=False, separators=(",", ":")) + "\n" for row in outputs)
     return "".join(lines).encode("utf-8", "replace")
 
 
-def _to_parquet(outputs: Sequence[Answered]) -> bytes:
+def _to_parquet(outputs: Sequence[OutputRow]) -> bytes:
     table, file = pa.Table.from_pylist(list(outputs), schema=SCHEMA), io.BytesIO()
     pq.write_table(table, file)
     return file.getvalue()

@@ -12,34 +12,34 @@ from transformers import PreTrainedTokenizerBase
 
 from lmray.data.base import Prompt
 from lmray.data.chat.control_tokens import decode_output
-from lmray.data.detokenize import AnswerText
-from lmray.data.prompts import Question
-from lmray.data.tokenization.tokenize import prompt_ids
-from lmray.engines._gather import all_of
-from lmray.engines._native.loading import load_for
+from lmray.data.detokenize import CompletionText
+from lmray.data.prompts import PromptRow
+from lmray.data.tokenization.tokenize import encode_prompt
+from lmray.engines._gather import gather_or_cancel
+from lmray.engines._native.loading import load_model_for_engine
 from lmray.engines.base import Engine, Request
 from lmray.errors import CapacityError, DataError, LmrayError
 from lmray.generate.plan import (
     GeneratePlan,
-    Ready,
-    answers_folder,
-    check_same,
+    PreparedGeneration,
+    check_worker_plan,
     make_plan,
-    make_sampling,
-    prepare_answers,
+    make_sampling_params,
+    output_folder,
+    prepare_generation,
 )
-from lmray.generate.shards import Answered, ShardRecord, Shards
+from lmray.generate.shards import OutputRow, ShardRecord, ShardStore
 from lmray.job import GenerateJob
-from lmray.models.loading.load import stop_token_ids
+from lmray.models.loading.load import get_stop_token_ids
 from lmray.models.precision import resolve_dtype
-from lmray.resources.hardware import keep_few_products
+from lmray.resources.hardware import limit_onednn_cache
 from lmray.storage.store import run_folder
 
-PAUSES_S = (1.0, 5.0, 15.0, 45.0)
+BACKOFF_S = (1.0, 5.0, 15.0, 45.0)
 """Backoff before each retry against an overloaded server."""
 
 
-class Worker:
+class GenerateWorker:
     """Generates shards of `job`. Raises the errors of `prepare_generation`, and ArtifactError if this machine's model,
     adapters or data differ from `plan`."""
 
@@ -50,25 +50,25 @@ class Worker:
         *,
         device: str = "cpu",
         threads: int = 1,
-        send: Callable[[], None] = lambda: None,
+        flush: Callable[[], None] = lambda: None,
     ):
         """`flush` returns once writes to the run folder are visible to other workers."""
-        keep_few_products()
-        self._flush = send
-        self._job, self._prepared = job, prepare_answers(job, plan)
-        check_same(plan, make_plan(job, self._prepared))
-        self._shards = shards_of(job, plan)
+        limit_onednn_cache()
+        self._flush = flush
+        self._job, self._prepared = job, prepare_generation(job, plan)
+        check_worker_plan(plan, make_plan(job, self._prepared))
+        self._shards = open_shard_store(job, plan)
         self._loop = asyncio.Runner()
         self._engine = _start_engine(job, self._prepared, device=device, threads=threads)
         self._loop.run(self._add_adapters())
 
-    def answer(self, index: int) -> ShardRecord:
+    def generate_shard(self, index: int) -> ShardRecord:
         """Generate and write shard `index`. A row that fails gets an error instead of choices. Raises LmrayError if the
         engine fails or too many workers died on it, and RemoteError, ArtifactError or CapacityError for a server."""
-        self._shards.begin(index, max_failures=self._job.resources.max_failures)
+        self._shards.record_attempt(index, max_failures=self._job.resources.max_failures)
         self._flush()
         began = time.time()
-        rows = {row: self._prepared.questions[row] for row in self._shards.rows(index)}
+        rows = {row: self._prepared.prompts[row] for row in self._shards.rows(index)}
         outputs = self._loop.run(self._run_rows(rows, str(index)))
         record = self._shards.write(index, outputs, began=began, ended=time.time())
         self._flush()
@@ -82,25 +82,27 @@ class Worker:
         for name, folder in {adapter.name: adapter.folder for adapter in self._prepared.adapters.values()}.items():
             await self._engine.add_adapter(name, folder)
 
-    async def _run_rows(self, rows: Mapping[int, Question], salt: str) -> list[Answered]:
+    async def _run_rows(self, rows: Mapping[int, PromptRow], salt: str) -> list[OutputRow]:
         """Tokenizes all prompts first, so that the engine receives them together. The prefix cache is salted per shard,
         so that completions do not depend on earlier shards."""
         encoded = {row: _tokenize_prompt(self._prepared.tokenizer, question.prompt) for row, question in rows.items()}
-        return await all_of(self._run_row(row, question, encoded[row], salt) for row, question in rows.items())
+        return await gather_or_cancel(
+            self._run_row(row, question, encoded[row], salt) for row, question in rows.items()
+        )
 
-    async def _run_row(self, row: int, question: Question, ids: tuple[int, ...] | DataError, salt: str) -> Answered:
+    async def _run_row(self, row: int, question: PromptRow, ids: tuple[int, ...] | DataError, salt: str) -> OutputRow:
         named = question.adapter or self._job.adapter
         adapter = self._prepared.adapters[named].name if named else None
-        output: Answered = {"index": row, "id": question.id, "adapter": adapter, "choices": []}
+        output: OutputRow = {"index": row, "id": question.id, "adapter": adapter, "choices": []}
         usage = {"prompt_tokens": 0, "completion_tokens": 0}
         try:
             if isinstance(ids, DataError):
                 raise ids
             requests = [
-                Request(f"{row}-{index}", ids, make_sampling(self._job, row, index), adapter, cache_salt=salt)
+                Request(f"{row}-{index}", ids, make_sampling_params(self._job, row, index), adapter, cache_salt=salt)
                 for index in range(self._job.sampling.n)
             ]
-            results = await all_of(self._complete_with_retry(request) for request in requests)
+            results = await gather_or_cancel(self._complete_with_retry(request) for request in requests)
         except LmrayError as error:
             is_row_error = isinstance(error, DataError) or type(error) is LmrayError
             if not is_row_error or self._engine.stats()["failure"] is not None:
@@ -112,7 +114,7 @@ class Worker:
 
     async def _complete_with_retry(self, request: Request) -> tuple[str, str, int]:
         """Like `_complete`, with backoff while the server is overloaded."""
-        for pause_s in PAUSES_S:
+        for pause_s in BACKOFF_S:
             with suppress(CapacityError):
                 return await self._complete(request)
             await asyncio.sleep(pause_s)
@@ -121,7 +123,7 @@ class Worker:
     async def _complete(self, request: Request) -> tuple[str, str, int]:
         """Text, finish reason and token count of one completion."""
         tokenizer, pieces, count = self._prepared.tokenizer, list[str](), 0
-        text = AnswerText(lambda ids: decode_output(tokenizer, ids), self._job.sampling.stop)
+        text = CompletionText(lambda ids: decode_output(tokenizer, ids), self._job.sampling.stop)
         async with aclosing(self._engine.submit(request)) as events:
             async for event in events:
                 count += event.token_id is not None
@@ -132,17 +134,17 @@ class Worker:
         raise LmrayError(f"request {request.id}", "the completion ended prematurely")
 
 
-def shards_of(job: GenerateJob, plan: GeneratePlan) -> Shards:
+def open_shard_store(job: GenerateJob, plan: GeneratePlan) -> ShardStore:
     """The shards of `job` on disk."""
     sizes = {"num_rows": plan.data["rows"], "size": job.output.shard_size}
-    return Shards(run_folder(job), answers_folder(job), **sizes, suffixes=job.output.suffixes)
+    return ShardStore(run_folder(job), output_folder(job), **sizes, suffixes=job.output.suffixes)
 
 
-def _start_engine(job: GenerateJob, prepared: Ready, *, device: str, threads: int) -> Engine:
+def _start_engine(job: GenerateJob, prepared: PreparedGeneration, *, device: str, threads: int) -> Engine:
     dtype, _ = resolve_dtype(job.model.dtype, device)
     options: Any = {name: getattr(job.model, name) for name in ("quantization", "rope_scaling", "trust_remote_code")}
-    model = load_for(job.engine, prepared.model.folder, dtype=dtype, device=device, **options)
-    stops = stop_token_ids(model, prepared.tokenizer)
+    model = load_model_for_engine(job.engine, prepared.model.folder, dtype=dtype, device=device, **options)
+    stops = get_stop_token_ids(model, prepared.tokenizer)
     needs_tokenizer = not job.engine.needs_weights or job.sampling.json_schema is not None  # locally: for grammars
     tokenizer = prepared.tokenizer if needs_tokenizer else None
     return job.engine.start(model, stop_token_ids=stops, threads=threads, tokenizer=tokenizer)
@@ -153,7 +155,7 @@ def _tokenize_prompt(tokenizer: PreTrainedTokenizerBase, prompt: Prompt) -> tupl
     try:
         if prompt.text is not None:
             return tuple(tokenizer(prompt.text)["input_ids"])  # type: ignore[arg-type]
-        return prompt_ids(tokenizer, prompt.messages, prompt.tools)
+        return encode_prompt(tokenizer, prompt.messages, prompt.tools)
     except Exception as error:  # templates are arbitrary code, and lone surrogates break tokenizers
         first = (str(error).strip().splitlines() or [type(error).__name__])[0]
         return DataError(prompt.where, f"cannot be tokenized: {first[:200]}")

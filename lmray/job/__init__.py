@@ -13,10 +13,10 @@ from lmray.adapters.base import Adapter
 from lmray.artifacts.served import AdapterCache, ServedAdapter
 from lmray.config import Document, decode, read_document, with_overrides
 from lmray.config.endpoint import Autoscaling, Http
-from lmray.config.generation import AnswerFiles, SamplingArgs
+from lmray.config.generation import OutputFiles, SamplingArgs
 from lmray.config.monitor import Monitor
-from lmray.config.paths import decoding_file_in, found_beside
-from lmray.config.search import Scheduler, Search, Seed, Space
+from lmray.config.paths import decoding_file_in, resolve_beside_job
+from lmray.config.search import SchedulerConfig, SearchConfig, Seed, Space
 from lmray.data.filters.base import TextFilter
 from lmray.data.spec import DataSpec, PromptSpec
 from lmray.engines.base import EngineConfig
@@ -42,7 +42,6 @@ __all__ = [
     "KINDS",
     "Adapter",
     "AdapterCache",
-    "AnswerFiles",
     "Autoscaling",
     "DataSpec",
     "EndpointMonitor",
@@ -60,6 +59,7 @@ __all__ = [
     "Monitor",
     "OptimizerConfig",
     "Output",
+    "OutputFiles",
     "PipelineJob",
     "Planning",
     "Privacy",
@@ -70,8 +70,8 @@ __all__ = [
     "SamplingArgs",
     "Schedule",
     "ScheduledEvaluation",
-    "Scheduler",
-    "Search",
+    "SchedulerConfig",
+    "SearchConfig",
     "Seed",
     "ServeJob",
     "ServedAdapter",
@@ -108,7 +108,7 @@ def load(path: str | Path, *overrides: str) -> Any:
     document = with_overrides(read_document(path), overrides)
     with decoding_file_in(Path(path).parent):
         job = decode_job(document)
-    resolved = found_beside(job, document)
+    resolved = resolve_beside_job(job, document)
     return job.changed(resolved) if resolved else job
 
 

@@ -7,12 +7,12 @@ from typing import Annotated, Any
 from pydantic import Field, field_validator
 
 from lmray.components import TASKS
-from lmray.config import Config, Document, HoldsPath, Member, Name, decode, dump, set_value
+from lmray.config import Component, Config, Document, HoldsPath, Name, decode, dump, set_value
 from lmray.tasks.base import Task
 
 
 class EvaluateArgs(Config):
-    tasks: tuple[Annotated[Task, Member(TASKS)], ...] = ()
+    tasks: tuple[Annotated[Task, Component(TASKS)], ...] = ()
     """Evaluation tasks; see `lmray show tasks`."""
     base: bool = True
     """Also evaluate the base model, as `base.*`."""
@@ -47,7 +47,7 @@ class Job(Config):
     kind: str
     name: Name
     """The run's name: the same job under the same name resumes."""
-    storage: Annotated[str | None, HoldsPath(is_made=True)] = None
+    storage: Annotated[str | None, HoldsPath(is_output=True)] = None
     """Folder or bucket URL for runs and artifacts. Empty: `$LMRAY_STORE`, else `~/.lmray/store`."""
 
     def changed(self, values: dict[str, Any]) -> Any:

@@ -9,7 +9,7 @@ from pydantic import Field, field_validator, model_validator
 from lmray.config import Config, HoldsPath, Name
 from lmray.data.spec import DataSpec
 from lmray.job.base import EvaluateArgs, Job
-from lmray.metrics.names import metric
+from lmray.metrics.names import get_metric
 from lmray.models.spec import MODEL_PATH, ModelSpec
 from lmray.resources.spec import Resources
 
@@ -43,7 +43,7 @@ class EvaluateJob(Job):
     def _check_directions(cls, value: dict[str, float]):
         for name in value:
             try:
-                better = metric(name).better
+                better = get_metric(name).better
             except KeyError:
                 better = ""
             if not better:

@@ -9,7 +9,7 @@ from pydantic import Field, field_validator, model_validator
 
 from lmray.aggregators.base import Aggregator
 from lmray.components import AGGREGATORS
-from lmray.config import Config, HoldsPath, Member, Name
+from lmray.config import Component, Config, HoldsPath, Name
 from lmray.data.spec import DataSource
 from lmray.job.base import Job
 from lmray.job.train import TrainJob
@@ -37,7 +37,7 @@ class Site(Config):
     def memory_bytes(self) -> int | None:
         return None if self.memory_gb is None else int(self.memory_gb * 1e9)
 
-    def sending_s(self, num_bytes: float) -> float:
+    def estimate_transfer_s(self, num_bytes: float) -> float:
         """Transfer time of `num_bytes`."""
         return 0.0 if self.bandwidth_mbps is None else num_bytes / (self.bandwidth_mbps * MBIT)
 
@@ -52,7 +52,7 @@ class Superlink(Config):
     without TLS."""
 
     @property
-    def is_here(self) -> bool:
+    def is_local(self) -> bool:
         """Whether the connection stays on this machine and may do without TLS."""
         return self.root_certificates is None and self.address.rpartition(":")[0] in ("127.0.0.1", "localhost", "[::1]")
 
@@ -114,7 +114,7 @@ class FederateJob(Job):
     rounds: Annotated[int, Field(ge=1)] = 10
     local_steps: Annotated[int, Field(ge=1)] = 10
     """Optimizer steps of each site in a round."""
-    aggregator: Annotated[Aggregator, Member(AGGREGATORS)] = Field(default=cast(Any, "stack"), validate_default=True)
+    aggregator: Annotated[Aggregator, Component(AGGREGATORS)] = Field(default=cast(Any, "stack"), validate_default=True)
     """How the sites' updates are aggregated; see `lmray show aggregators`."""
     send_dtype: Literal["bfloat16", "float32"] = "bfloat16"
     """The dtype in which adapters are sent; each site carries its own rounding error over. For `stack` and `svd`; other
@@ -170,10 +170,10 @@ class FederateJob(Job):
             raise ValueError("sites behind `superlink` bring their own data; hint: `sites: [{name: ...}]`")
         if job.data.eval is None:
             raise ValueError("`job` has no validation set to check rounds on; hint: add `eval: {split: 0.1}`")
-        if not job.adapter.adds_products or job.model.add_tokens:
+        if not job.adapter.is_pure_lora or job.model.add_tokens:
             found = f"sites aggregate LoRA updates, but this `{job.adapter.name}` trains something else"
             raise ValueError(f"{found}; hint: `job.adapter: {{name: lora, r: 8}}`")
-        if job.method.takes != "answers" or job.method.prunes or not job.method.answers:
+        if job.method.data_kind != "answers" or job.method.prunes or not job.method.is_generative:
             raise ValueError(
                 f"sites train by supervised fine-tuning, not by `{job.method.name}`; hint: `job.method: sft`"
             )

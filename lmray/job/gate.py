@@ -44,6 +44,6 @@ class Gate:
         number = float(match["number"] or (match["sign"] or "") + (match["offset"] or "0"))
         return cls(" ".join(text.split()), match["metric"], match["operator"], number, match["production"])
 
-    def holds(self, value: float, held: float = 0.0) -> bool:
+    def passes(self, value: float, production_value: float = 0.0) -> bool:
         """Whether `value` passes, given the production version's value. NaN never does."""
-        return OPERATORS[self.operator](value, held + self.number)
+        return OPERATORS[self.operator](value, production_value + self.number)

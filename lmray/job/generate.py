@@ -7,8 +7,8 @@ from typing import Annotated, Literal
 from pydantic import model_validator
 
 from lmray.components import ENGINES
-from lmray.config import HoldsPath, Member
-from lmray.config.generation import AnswerFiles, SamplingArgs
+from lmray.config import Component, HoldsPath
+from lmray.config.generation import OutputFiles, SamplingArgs
 from lmray.data.spec import PromptSpec
 from lmray.engines.base import EngineConfig
 from lmray.job.base import Job
@@ -22,9 +22,9 @@ class GenerateJob(Job):
     adapter: Annotated[str | None, HoldsPath(or_name=True)] = None
     """An artifact (`NAME`, `NAME@STAGE`, `NAME@VERSION`) or an adapter folder. Empty: no adapter."""
     data: PromptSpec
-    engine: Annotated[EngineConfig, Member(ENGINES)]
+    engine: Annotated[EngineConfig, Component(ENGINES)]
     sampling: SamplingArgs = SamplingArgs()
-    output: AnswerFiles = AnswerFiles()
+    output: OutputFiles = OutputFiles()
     resources: Annotated[Resources, WHOLE_GPUS] = Resources()
 
     @model_validator(mode="after")

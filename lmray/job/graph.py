@@ -19,7 +19,7 @@ from lmray.metrics.names import is_metric
 
 REFERENCE = re.compile(r"\$\{([^{}]*)\}")
 ACTIONS = ("promote", "export")
-GIVES = {
+OUTPUTS = {
     "train": ("artifact", "run"),
     "sweep": ("artifact", "run"),
     "federate": ("artifact", "run"),
@@ -29,9 +29,9 @@ GIVES = {
     "export": ("folder",),
 }
 """Kind of step -> its outputs: the registered `NAME@VERSION`, the run folder, the completions' folder, the export."""
-TRAINS = ("train", "sweep", "federate")
+TRAINING_KINDS = ("train", "sweep", "federate")
 """Kinds of job that register an artifact."""
-ALWAYS = {
+DEFAULT_METRICS = {
     "train": ("train.loss", "train.steps", "train.tokens_per_s", "train.peak_memory_bytes", "model.*", "run.*"),
     "sweep": (),
     "federate": ("eval.loss", "federate.*", "run.seconds"),
@@ -45,7 +45,7 @@ Place = tuple[str | int, ...]
 
 
 @dataclass(frozen=True)
-class Fault:
+class GraphProblem:
     """A problem, with its key path below `steps`."""
 
     place: Place
@@ -61,16 +61,16 @@ def kind_of(step: Tree) -> str:
     return next((one for one in ACTIONS if step.get(one) is not None), "")
 
 
-def references(tree: Any, place: Place = ()) -> Iterator[tuple[Place, str]]:
+def find_references(tree: Any, place: Place = ()) -> Iterator[tuple[Place, str]]:
     """Key path and content of every `${...}` in the strings of `tree`."""
     if isinstance(tree, str):
         yield from ((place, found) for found in REFERENCE.findall(tree))
     elif isinstance(tree, Mapping):
         for key, value in tree.items():
-            yield from references(value, (*place, key))
+            yield from find_references(value, (*place, key))
     elif isinstance(tree, Sequence):
         for index, value in enumerate(tree):
-            yield from references(value, (*place, index))
+            yield from find_references(value, (*place, index))
 
 
 def _parse_reference(reference: str) -> tuple[str, str] | None:
@@ -79,12 +79,12 @@ def _parse_reference(reference: str) -> tuple[str, str] | None:
     return (words[1], words[2]) if len(words) == 3 and words[0] == "steps" else None
 
 
-def needs(steps: Mapping[str, Tree]) -> dict[str, tuple[str, ...]]:
+def find_dependencies(steps: Mapping[str, Tree]) -> dict[str, tuple[str, ...]]:
     """Step -> its dependencies: the steps it refers to or names in `after`. A promotion also depends on every gated
     step that does not depend on it."""
     found: dict[str, list[str]] = {}
     for name, step in steps.items():
-        named = [parts[0] for _, text in references(step) if (parts := _parse_reference(text))]
+        named = [parts[0] for _, text in find_references(step) if (parts := _parse_reference(text))]
         after = step.get("after") or ()
         named += [str(one) for one in after] if isinstance(after, Sequence) else []
         found[name] = [one for one in dict.fromkeys(named) if one in steps]
@@ -105,10 +105,10 @@ def _find_ancestors(name: str, needed: Mapping[str, Sequence[str]]) -> set[str]:
     return found
 
 
-def levels(steps: Mapping[str, Tree]) -> list[list[str]]:
+def sort_into_levels(steps: Mapping[str, Tree]) -> list[list[str]]:
     """The steps in topological order, grouped into levels of independent steps. Steps in or behind a cycle are left
     out."""
-    needed, done, found = needs(steps), set[str](), []
+    needed, done, found = find_dependencies(steps), set[str](), []
     while level := [name for name in steps if name not in done and done.issuperset(needed[name])]:
         found.append(level)
         done.update(level)
@@ -120,14 +120,14 @@ def artifact_of(steps: Mapping[str, Tree], name: str) -> str | None:
     job = steps[name].get("job")
     if not isinstance(job, Mapping):
         return None
-    if kind_of(steps[name]) in TRAINS:
+    if kind_of(steps[name]) in TRAINING_KINDS:
         return _get_output(job)
     targets = job.get("targets") or ()
     last = targets[-1] if isinstance(targets, Sequence) and targets else None
     text = (last.get("adapter") or last.get("model")) if isinstance(last, Mapping) else None
     if not isinstance(text, str):
         return None
-    for _, reference in references(text):
+    for _, reference in find_references(text):
         parts = _parse_reference(reference)
         return artifact_of(steps, parts[0]) if parts and parts[0] in steps and parts[0] != name else None
     return text.removeprefix("artifact:").partition("@")[0] if "/" not in text else None
@@ -138,10 +138,10 @@ def _get_output(job: Tree) -> str | None:
     return output.get("artifact") if isinstance(output, Mapping) else None
 
 
-def measured(job: Tree) -> tuple[str, ...]:
+def list_metrics(job: Tree) -> tuple[str, ...]:
     """Patterns of the metrics that a job reports."""
     kind, args = str(job.get("kind", "")), job.get("evaluate")
-    found = ALWAYS.get(kind, ())
+    found = DEFAULT_METRICS.get(kind, ())
     if kind == "sweep":
         return tuple(job.get("objectives") or ())
     if kind == "federate":
@@ -155,16 +155,18 @@ def measured(job: Tree) -> tuple[str, ...]:
     return found + tuple(f"base.{name}" for name in names if kind in ("train", "federate") and args.get("base", True))
 
 
-def faults(steps: Mapping[str, Tree]) -> list[Fault]:
+def check_graph(steps: Mapping[str, Tree]) -> list[GraphProblem]:
     """All problems in the graph of `steps`."""
     found = [
         fault for name, step in steps.items() for fault in (*_check_references(steps, name), *_check_after(steps, name))
     ]
     found += [fault for name, step in steps.items() for fault in _check_gates(steps, name)]
-    ordered = {name for level in levels(steps) for name in level}
-    if cycle := _find_cycle([name for name in steps if name not in ordered], needs(steps)):
+    ordered = {name for level in sort_into_levels(steps) for name in level}
+    if cycle := _find_cycle([name for name in steps if name not in ordered], find_dependencies(steps)):
         words = " -> ".join(cycle)
-        found.append(Fault((cycle[0],), f"has a dependency cycle: {words}", hint="remove one reference or `after`"))
+        found.append(
+            GraphProblem((cycle[0],), f"has a dependency cycle: {words}", hint="remove one reference or `after`")
+        )
     return found
 
 
@@ -176,31 +178,31 @@ def _find_cycle(remaining: Sequence[str], needed: Mapping[str, Sequence[str]]) -
     return path[path.index(path[-1]) :] if path else []
 
 
-def _check_references(steps: Mapping[str, Tree], name: str) -> Iterator[Fault]:
-    for place, text in references(steps[name]):
+def _check_references(steps: Mapping[str, Tree], name: str) -> Iterator[GraphProblem]:
+    for place, text in find_references(steps[name]):
         where, parts = (name, *place), _parse_reference(text)
         if parts is None:
-            yield Fault(where, f"`${{{text}}}` is not a valid reference", "${steps.NAME.artifact} and the like")
+            yield GraphProblem(where, f"`${{{text}}}` is not a valid reference", "${steps.NAME.artifact} and the like")
         elif parts[0] not in steps:
             hint = did_you_mean(parts[0], steps)
-            yield Fault(where, f"`${{{text}}}`: there is no step `{parts[0]}`", ", ".join(steps), hint)
-        elif (kind := kind_of(steps[parts[0]])) in GIVES and parts[1] not in GIVES[kind]:
-            allowed = ", ".join(f"${{steps.{parts[0]}.{one}}}" for one in GIVES[kind])
-            yield Fault(where, f"`{parts[0]}`, a step of kind {kind}, has no output `{parts[1]}`", allowed)
-        elif parts[1] == "artifact" and kind in TRAINS and not _get_output(steps[parts[0]]["job"]):
+            yield GraphProblem(where, f"`${{{text}}}`: there is no step `{parts[0]}`", ", ".join(steps), hint)
+        elif (kind := kind_of(steps[parts[0]])) in OUTPUTS and parts[1] not in OUTPUTS[kind]:
+            allowed = ", ".join(f"${{steps.{parts[0]}.{one}}}" for one in OUTPUTS[kind])
+            yield GraphProblem(where, f"`{parts[0]}`, a step of kind {kind}, has no output `{parts[1]}`", allowed)
+        elif parts[1] == "artifact" and kind in TRAINING_KINDS and not _get_output(steps[parts[0]]["job"]):
             hint = f"add `output: {{artifact: NAME}}` to the job of `{parts[0]}`"
-            yield Fault(where, f"`{parts[0]}` registers no artifact", hint=hint)
+            yield GraphProblem(where, f"`{parts[0]}` registers no artifact", hint=hint)
 
 
-def _check_after(steps: Mapping[str, Tree], name: str) -> Iterator[Fault]:
+def _check_after(steps: Mapping[str, Tree], name: str) -> Iterator[GraphProblem]:
     after = steps[name].get("after") or ()
     for index, one in enumerate(after if isinstance(after, list | tuple) else ()):
         if one not in steps:
             hint = did_you_mean(str(one), steps)
-            yield Fault((name, "after", index), f"there is no step `{one}`", ", ".join(steps), hint)
+            yield GraphProblem((name, "after", index), f"there is no step `{one}`", ", ".join(steps), hint)
 
 
-def _check_gates(steps: Mapping[str, Tree], name: str) -> Iterator[Fault]:
+def _check_gates(steps: Mapping[str, Tree], name: str) -> Iterator[GraphProblem]:
     job, gates = steps[name].get("job"), steps[name].get("gate")
     if not isinstance(job, Mapping) or not isinstance(gates, list | tuple):
         return
@@ -209,14 +211,14 @@ def _check_gates(steps: Mapping[str, Tree], name: str) -> Iterator[Fault]:
             gate = Gate.parse(str(text))
         except ValueError:  # decoding reports it
             continue
-        reported = measured(job)
+        reported = list_metrics(job)
         for one in filter(None, (gate.metric, gate.production)):
             if not any(fnmatchcase(one, pattern) for pattern in reported) or not is_metric(one):
                 found = f"`{name}` does not report `{one}`"
                 hint = did_you_mean(one, reported) or "add a task to its job's `evaluate.tasks`"
-                yield Fault((name, "gate", index), found, ", ".join(reported), hint)
+                yield GraphProblem((name, "gate", index), found, ", ".join(reported), hint)
                 break
         else:
             if gate.production and artifact_of(steps, name) is None:
                 hint = "the last target of an evaluation, or the `output` of a training job, must be an artifact"
-                yield Fault((name, "gate", index), "compares with production, but names no artifact", hint=hint)
+                yield GraphProblem((name, "gate", index), "compares with production, but names no artifact", hint=hint)

@@ -9,14 +9,14 @@ from pydantic import Field, StringConstraints, ValidationError, field_validator,
 from pydantic_core import InitErrorDetails, PydanticCustomError, core_schema
 
 from lmray.config import Config, HoldsPath, dump
-from lmray.config.base import Chooses, describe
+from lmray.config.base import ClassSelector, annotate_schema
 from lmray.errors import did_you_mean
 from lmray.job.base import Job
 from lmray.job.evaluate import EvaluateJob
 from lmray.job.federate import FederateJob
 from lmray.job.gate import GRAMMAR, Gate
 from lmray.job.generate import GenerateJob
-from lmray.job.graph import Fault, faults
+from lmray.job.graph import GraphProblem, check_graph
 from lmray.job.sweep import SweepJob
 from lmray.job.train import TrainJob
 
@@ -31,7 +31,7 @@ STEP_KINDS: dict[str, type[Job]] = {
 StepName = Annotated[str, StringConstraints(pattern=r"^\w[\w\-]{0,31}$")]
 
 
-class OfItsKind(Chooses):
+class JobByKind(ClassSelector):
     """Annotation: the field holds a job, whose `kind` selects its type."""
 
     def __get_pydantic_core_schema__(self, source: type, handler: Any):
@@ -43,19 +43,19 @@ class OfItsKind(Chooses):
         options = []
         for cls in STEP_KINDS.values():
             body = dict(handler.resolve_ref_schema(handler(cls.__pydantic_core_schema__)))
-            describe(body, cls)
+            annotate_schema(body, cls)
             body["required"] = ["kind", *(name for name in body["required"] if name != "name")]
             options.append(body)
         return {"anyOf": options}
 
-    def member_class(self, value: Any) -> type[Job] | None:
+    def select_class(self, value: Any) -> type[Job] | None:
         return STEP_KINDS.get(str(value.get("kind"))) if isinstance(value, Mapping) else None
 
     def decode(self, value: Any) -> Job:
         """The job that `value` describes; one built in Python is accepted."""
         if isinstance(value, tuple(STEP_KINDS.values())):
             return value
-        if (cls := self.member_class(value)) is not None:
+        if (cls := self.select_class(value)) is not None:
             return cls.model_validate(value)
         kind = getattr(value, "kind", None) or (value.get("kind") if isinstance(value, Mapping) else None)
         found = f"is a job of kind `{kind}`, which cannot be a step" if kind else "is not a job: it has no `kind`"
@@ -64,7 +64,7 @@ class OfItsKind(Chooses):
             found = f"`{value}` is a file, and only the pipeline's own file can name one"
             other = "write it there; a command changes single values, like `steps.train.job.train.max_steps=20`"
         hint = other or "name a job file, like `job: ../train/demo.yaml`"
-        raise _to_error(Fault((), found, ", ".join(STEP_KINDS), hint))
+        raise _to_error(GraphProblem((), found, ", ".join(STEP_KINDS), hint))
 
 
 class Promotion(Config):
@@ -79,7 +79,7 @@ class Export(Config):
     """Exports an artifact, as `lmray artifacts export` does."""
 
     artifact: str
-    folder: Annotated[str | None, HoldsPath(is_made=True)] = None
+    folder: Annotated[str | None, HoldsPath(is_output=True)] = None
     """Must be new or empty. Default: a folder with the step's name in the pipeline's run folder."""
     format: Literal["hf", "peft", "gguf"] = "hf"
     """`hf`, `gguf`: the merged model; `peft`: the adapter alone."""
@@ -88,7 +88,7 @@ class Export(Config):
 class Step(Config):
     """One step: a job, a promotion or an export."""
 
-    job: Annotated[Job, OfItsKind()] | None = None
+    job: Annotated[Job, JobByKind()] | None = None
     """A job of any kind but `serve` and `pipeline`. Its strings may refer to outputs of earlier steps:
     `${steps.train.artifact}`, `${steps.train.run}`, `${steps.generate.answers}`."""
     promote: Promotion | None = None
@@ -109,7 +109,7 @@ class Step(Config):
                 Gate.parse(text)
             except ValueError as error:
                 found, _, hint = str(error).partition("; hint: ")
-                problems.append(Fault((index,), found, GRAMMAR, hint))
+                problems.append(GraphProblem((index,), found, GRAMMAR, hint))
         if problems:
             raise _to_validation_error(cls, problems)
         return value
@@ -146,7 +146,8 @@ class PipelineJob(Job):
             {name: step for name, step in steps.items() if isinstance(step, dict)} if isinstance(steps, dict) else {}
         )
         problems = [
-            _to_details(Fault(("steps", *one.place), one.found, one.allowed, one.hint)) for one in faults(steps)
+            _to_details(GraphProblem(("steps", *one.place), one.found, one.allowed, one.hint))
+            for one in check_graph(steps)
         ]
         try:
             pipeline = handler(value)
@@ -194,16 +195,16 @@ def _to_tree(value: Any) -> Any:
     return [_to_tree(inner) for inner in value] if isinstance(value, list | tuple) else value
 
 
-def _to_error(fault: Fault) -> PydanticCustomError:
+def _to_error(fault: GraphProblem) -> PydanticCustomError:
     context = {"found": fault.found, "allowed": fault.allowed, "hint": fault.hint}
     return PydanticCustomError("member", "{found}", context)
 
 
-def _to_details(fault: Fault) -> InitErrorDetails:
+def _to_details(fault: GraphProblem) -> InitErrorDetails:
     return {"type": _to_error(fault), "loc": fault.place, "input": None}
 
 
-def _to_validation_error(cls: type, problems: list[Fault]) -> ValidationError:
+def _to_validation_error(cls: type, problems: list[GraphProblem]) -> ValidationError:
     return ValidationError.from_exception_data(cls.__name__, [_to_details(one) for one in problems])
 
 

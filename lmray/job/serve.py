@@ -8,7 +8,7 @@ from pydantic import Field, field_validator, model_validator
 
 from lmray.artifacts.served import AdapterCache, ServedAdapter
 from lmray.components import ENGINES, FILTERS
-from lmray.config import Config, Member
+from lmray.config import Component, Config
 from lmray.config.endpoint import Autoscaling, Http
 from lmray.config.monitor import Monitor
 from lmray.data.filters.base import TextFilter
@@ -60,9 +60,9 @@ class ServeJob(Job):
     model: ModelSpec
     adapters: tuple[ServedAdapter, ...] = ()
     adapter_cache: AdapterCache = AdapterCache()
-    engine: Annotated[EngineConfig, Member(ENGINES)]
+    engine: Annotated[EngineConfig, Component(ENGINES)]
     http: Http = Http()
-    filters: tuple[Annotated[TextFilter, Member(FILTERS)], ...] = ()
+    filters: tuple[Annotated[TextFilter, Component(FILTERS)], ...] = ()
     """Content filters for prompts and completions, applied in order; see `lmray show filters`."""
     autoscaling: Autoscaling = Autoscaling()
     resources: Annotated[Resources, WHOLE_GPUS] = Resources()
@@ -77,6 +77,6 @@ class ServeJob(Job):
     @model_validator(mode="after")
     def _check_engine(self):
         self.engine.check_spec(self.model)
-        if any(one.merged for one in self.adapters) and not self.engine.chooses_weights:
+        if any(one.merged for one in self.adapters) and not self.engine.loads_job_model:
             raise ValueError(f"engine `{self.engine.name}` uses a remote server's model; hint: remove `merged`")
         return self

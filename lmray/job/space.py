@@ -7,14 +7,14 @@ from itertools import combinations, islice, product
 from typing import Any
 
 from lmray.config import Config, dump
-from lmray.config.search import MANY, Space
+from lmray.config.search import MAX_ENUMERATED, Space
 from lmray.config.tree import FIELD_NAMES
 from lmray.errors import ConfigError
 from lmray.job.train import TrainJob
 
 RATIO = "adapter.alpha_over_r"
 """A virtual key: `lora_alpha` as a multiple of `r`, so that the two are searched independently."""
-MOST = 256
+MAX_VALIDATED = 256
 """Maximum number of combinations that are validated."""
 
 Values = Mapping[str, Any]
@@ -66,7 +66,9 @@ def is_varied(job: TrainJob, space: Space, values: Values) -> bool:
     return True
 
 
-def every(job: TrainJob, space: Mapping[str, Space], of: Mapping[str, Sequence[Any]]) -> Iterator[dict[str, Any]]:
+def enumerate_combinations(
+    job: TrainJob, space: Mapping[str, Space], of: Mapping[str, Sequence[Any]]
+) -> Iterator[dict[str, Any]]:
     """Every distinct combination of the values in `of`, without the keys whose conditions do not hold."""
     seen = set[str]()
     for combination in product(*of.values()):
@@ -79,31 +81,31 @@ def every(job: TrainJob, space: Mapping[str, Space], of: Mapping[str, Sequence[A
             yield values
 
 
-def combinations_of(job: TrainJob, space: Mapping[str, Space]) -> list[dict[str, Any]] | None:
+def list_combinations(job: TrainJob, space: Mapping[str, Space]) -> list[dict[str, Any]] | None:
     """All combinations; None if they are continuous or too many."""
     size, listed = 1, dict[str, Sequence[Any]]()
     for key, one in space.items():
-        if (values := one.values) is None or (size := size * len(values)) > MANY:
+        if (values := one.values) is None or (size := size * len(values)) > MAX_ENUMERATED:
             return None
         listed[key] = values
-    return list(every(job, space, listed))
+    return list(enumerate_combinations(job, space, listed))
 
 
-def corners(job: TrainJob, space: Mapping[str, Space]) -> Iterator[dict[str, Any]]:
+def list_corners(job: TrainJob, space: Mapping[str, Space]) -> Iterator[dict[str, Any]]:
     """Combinations of range bounds and list values; in a large space, pairwise with the other keys' first values."""
     ends = {key: one.corners for key, one in space.items()}
-    found = list(islice(every(job, space, ends), MOST + 1))
-    if len(found) <= MOST:
+    found = list(islice(enumerate_combinations(job, space, ends), MAX_VALIDATED + 1))
+    if len(found) <= MAX_VALIDATED:
         yield from found
         return
     firsts = {key: one[:1] for key, one in ends.items()}
     for one, other in combinations(ends, 2):
-        yield from every(job, space, firsts | {one: ends[one], other: ends[other]})
+        yield from enumerate_combinations(job, space, firsts | {one: ends[one], other: ends[other]})
 
 
 def check_space(job: TrainJob, space: Mapping[str, Space]) -> None:
     """Raises ConfigError for the first combination that the job's schema rejects."""
-    for values in corners(job, space):
+    for values in list_corners(job, space):
         try:
             with_values(job, values)
         except ConfigError as error:

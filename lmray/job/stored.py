@@ -8,29 +8,31 @@ from typing import Any, TypeVar
 
 import yaml
 
-from lmray.config import Document, decode, identity
+from lmray.config import Document, decode, dump_for_run_key
 from lmray.errors import ConfigError
 from lmray.job.base import Job
-from lmray.runs.archive import HINT
+from lmray.runs.archive import RESTART_HINT
 
 AnyJob = TypeVar("AnyJob", bound=Job)
 
 
-def begun_job(kind: type[AnyJob], path: Path) -> AnyJob | None:
+def load_stored_job(kind: type[AnyJob], path: Path) -> AnyJob | None:
     """The job in the file `path`, if it exists. Raises ConfigError if it is corrupt."""
     if not path.is_file():
         return None
     try:
         return decode(kind, Document(str(path), yaml.safe_load(path.read_text(encoding="utf-8"))))
     except (yaml.YAMLError, ConfigError):
-        raise ConfigError(str(path), "is corrupt: not a valid job", hint=HINT) from None
+        raise ConfigError(str(path), "is corrupt: not a valid job", hint=RESTART_HINT) from None
 
 
-def check_same(what: str, before: Job | None, now: Job, *, but: Collection[str]) -> None:
+def check_same(what: str, stored: Job | None, job: Job, *, ignore: Collection[str]) -> None:
     """Raises ConfigError at `what` if `job` would compute something else than `stored`; the dotted keys in `ignore` may
     differ."""
-    if before is not None and (changed := sorted(_find_differences(identity(before), identity(now), "", but))):
-        raise ConfigError(what, f"already exists with a different {', '.join(changed)}", hint=HINT)
+    if stored is not None and (
+        changed := sorted(_find_differences(dump_for_run_key(stored), dump_for_run_key(job), "", ignore))
+    ):
+        raise ConfigError(what, f"already exists with a different {', '.join(changed)}", hint=RESTART_HINT)
 
 
 def _find_differences(before: Any, now: Any, key: str, but: Collection[str]) -> Iterator[str]:

@@ -10,17 +10,17 @@ from typing import Annotated, Any, Literal
 from pydantic import Field, model_validator
 
 from lmray.components import TASKS
-from lmray.config import Later, dump
-from lmray.config.search import MANY, Pick, Scheduler, Search, Space
+from lmray.config import OmitDefaultFromRunKey, dump
+from lmray.config.search import MAX_ENUMERATED, Pick, SchedulerConfig, SearchConfig, Space
 from lmray.errors import ConfigError, did_you_mean
 from lmray.job.base import Job
 from lmray.job.gate import Gate
-from lmray.job.graph import measured
-from lmray.job.space import combinations_of, with_values
+from lmray.job.graph import list_metrics
+from lmray.job.space import list_combinations, with_values
 from lmray.job.train import TrainJob
 from lmray.metrics.names import METRICS, is_metric
 
-HALVED = "eval.loss"
+EARLY_STOPPING_METRIC = "eval.loss"
 """The metric by which schedulers stop trials early: the only one known before a trial ends."""
 
 
@@ -33,13 +33,13 @@ class SweepJob(Job):
     objectives: Annotated[dict[str, Literal["min", "max"]], Field(min_length=1)]
     """The metrics to optimize, with their directions. Several give a Pareto front, from which `pick` selects one
     trial."""
-    constraints: Annotated[dict[str, str], Later()] = Field(default_factory=dict)
+    constraints: Annotated[dict[str, str], OmitDefaultFromRunKey()] = Field(default_factory=dict)
     """By metric, a bound that the selected trial must meet: `model.bytes: "<= 60e6"`."""
-    pick: Annotated[Pick, Later()] = Pick()
-    search: Search = Search()
-    scheduler: Scheduler = Scheduler()
+    pick: Annotated[Pick, OmitDefaultFromRunKey()] = Pick()
+    search: SearchConfig = SearchConfig()
+    scheduler: SchedulerConfig = SchedulerConfig()
     max_concurrent_trials: Annotated[int, Field(ge=1)] = 2
-    time_budget_s: Annotated[Annotated[float, Field(gt=0.0)] | None, Later()] = None
+    time_budget_s: Annotated[Annotated[float, Field(gt=0.0)] | None, OmitDefaultFromRunKey()] = None
     """Wall-clock seconds for each start of the sweep. Then running trials are checkpointed, and the best finished one
     is registered. Empty: no limit."""
 
@@ -51,7 +51,7 @@ class SweepJob(Job):
     @property
     def stops_early(self) -> bool:
         """Whether trials may be stopped early: only if the single objective is known before they end."""
-        return self.scheduler.name != "none" and [*self.objectives] == [HALVED]
+        return self.scheduler.name != "none" and [*self.objectives] == [EARLY_STOPPING_METRIC]
 
     halves = stops_early  # its name in earlier releases
 
@@ -59,8 +59,8 @@ class SweepJob(Job):
     def num_trials(self) -> int:
         """The number of trials; no combination is tried twice."""
         grid = {key: one for key, one in self.space.items() if one.grid}
-        fewest = len(combinations_of(self.job, grid) or ()) if grid else 0
-        combinations = combinations_of(self.job, self.space)
+        fewest = len(list_combinations(self.job, grid) or ()) if grid else 0
+        combinations = list_combinations(self.job, self.space)
         wanted = fewest if len(grid) == len(self.space) else max(fewest, self.search.num_trials)
         return wanted if combinations is None else min(wanted, len(combinations))
 
@@ -71,7 +71,7 @@ class SweepJob(Job):
         return self
 
     def _check_metrics(self) -> Iterator[str]:
-        reported = [one for one in dict.fromkeys(measured(dump(self.job))) if not one.startswith("base.")]
+        reported = [one for one in dict.fromkeys(list_metrics(dump(self.job))) if not one.startswith("base.")]
         for name in (*self.objectives, *self.constraints):
             if not is_metric(name) or not any(fnmatchcase(name, pattern) for pattern in reported):
                 yield f"no trial reports `{name}`, only {', '.join(reported)}; hint: {_suggest_task(name, reported)}"
@@ -88,8 +88,8 @@ class SweepJob(Job):
             yield f"`pick` weighs `{name}`, which is not an objective; hint: one of {', '.join(self.objectives)}"
 
     def _check_space(self) -> Iterator[str]:
-        if (size := math.prod(len(one.values or ()) for one in self.space.values() if one.grid)) > MANY:
-            yield f"`space` has a grid of {size:,} combinations; allowed: {MANY:,}; hint: remove `grid` from a key"
+        if (size := math.prod(len(one.values or ()) for one in self.space.values() if one.grid)) > MAX_ENUMERATED:
+            yield f"`space` has a grid of {size:,} combinations; allowed: {MAX_ENUMERATED:,}; hint: remove `grid` from a key"
         keys = [*self.space]
         for place, (key, space) in enumerate(self.space.items()):
             if later := [one for one in space.when if one in keys[place:]]:

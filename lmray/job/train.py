@@ -8,7 +8,7 @@ from pydantic import Field, field_validator, model_validator
 
 from lmray.adapters.base import Adapter
 from lmray.components import ADAPTERS, METHODS, OPTIMIZERS, SCHEDULES, SHARDINGS, TRACKERS
-from lmray.config import Config, Member
+from lmray.config import Component, Config
 from lmray.config.search import Seed
 from lmray.data.spec import DataSpec
 from lmray.job.base import EvaluateArgs, Job, Output
@@ -28,12 +28,12 @@ class TrainArgs(Config):
     """Micro-batch size: sequences per forward pass on one worker."""
     gradient_accumulation_steps: Annotated[int, Field(ge=1)] = 1
     """Micro-batches per optimizer step. The loss curve depends only on the product with the micro-batch size."""
-    optim: Annotated[OptimizerConfig, Member(OPTIMIZERS)] = Field(
+    optim: Annotated[OptimizerConfig, Component(OPTIMIZERS)] = Field(
         default=cast(Any, "adamw_torch"), validate_default=True
     )
     """The optimizer, by its Hugging Face name; see `lmray show optim`."""
     learning_rate: Annotated[float, Field(gt=0.0)] = 2e-4
-    lr_scheduler_type: Annotated[Schedule, Member(SCHEDULES)] = Field(
+    lr_scheduler_type: Annotated[Schedule, Component(SCHEDULES)] = Field(
         default=cast(Any, "cosine"), validate_default=True
     )
     """The learning rate schedule after the warmup; see `lmray show schedules`."""
@@ -78,20 +78,20 @@ class TrainJob(Job):
     kind: Literal["train"] = "train"
     model: ModelSpec
     data: DataSpec
-    method: Annotated[Method, Member(METHODS)]
-    adapter: Annotated[Adapter, Member(ADAPTERS)]
-    sharding: Annotated[Sharding, Member(SHARDINGS)]
+    method: Annotated[Method, Component(METHODS)]
+    adapter: Annotated[Adapter, Component(ADAPTERS)]
+    sharding: Annotated[Sharding, Component(SHARDINGS)]
     train: TrainArgs = Field(default_factory=lambda: TrainArgs())
     evaluate: EvaluateArgs = EvaluateArgs()
     resources: Resources = Resources()
     output: Output | None = None
-    report_to: tuple[Annotated[Tracker, Member(TRACKERS)], ...] = ()
+    report_to: tuple[Annotated[Tracker, Component(TRACKERS)], ...] = ()
     """Experiment trackers, in addition to the run's own report; see `lmray show trackers`."""
 
     @property
     def kept(self) -> Literal["adapter", "model"]:
         """The kind of artifact that the job produces: an adapter or a full model."""
-        return "model" if self.method.prunes or not self.method.answers else self.adapter.kept
+        return "model" if self.method.prunes or not self.method.is_generative else self.adapter.artifact_kind
 
     @field_validator("report_to")
     @classmethod
@@ -103,11 +103,11 @@ class TrainJob(Job):
 
     @model_validator(mode="after")
     def _check_rollouts(self):
-        rollout, num_workers = self.method.asking, self.resources.answer_workers
+        rollout, num_workers = self.method.rollout_config, self.resources.answer_workers
         if num_workers and rollout is None:
             found = f"`resources.rollout_workers` needs an online method (`grpo`, `raft`), not `{self.method.name}`"
             raise ValueError(f"{found}; hint: remove it")
-        if num_workers and self.adapter.kept == "model":
+        if num_workers and self.adapter.artifact_kind == "model":
             raise ValueError("`resources.rollout_workers` are sent adapters, not full models; hint: remove it")
         if rollout is not None and rollout.engine.name != "native" and not num_workers:
             raise ValueError(f"`{rollout.engine.name}` needs its own workers; hint: `resources.rollout_workers: 1`")
@@ -115,7 +115,7 @@ class TrainJob(Job):
 
     @model_validator(mode="after")
     def _check_evaluation(self):
-        if self.evaluate.tasks and not self.method.answers:
+        if self.evaluate.tasks and not self.method.is_generative:
             raise ValueError(
                 f"`{self.method.name}` trains a model that does not generate text; hint: `evaluate: {{tasks: []}}`"
             )

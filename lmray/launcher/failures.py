@@ -27,18 +27,18 @@ def is_retryable(error: BaseException) -> bool:
 
 
 @contextmanager
-def unwrapped() -> Iterator[None]:
+def unwrap_errors() -> Iterator[None]:
     """Re-raises the LmrayError wrapped in the block's exception, if there is one."""
     try:
         yield
     except Exception as error:
-        inner = error_inside(error)
+        inner = find_lmray_error(error)
         if inner is None or inner is error:
             raise
         raise inner from None
 
 
-def error_inside(error: BaseException) -> LmrayError | None:
+def find_lmray_error(error: BaseException) -> LmrayError | None:
     """The LmrayError that `error` is, or wraps as a cause or a worker's failure."""
     pending, seen = [error], set()
     while pending:
@@ -47,7 +47,7 @@ def error_inside(error: BaseException) -> LmrayError | None:
             continue
         seen.add(id(current))
         # Skip Ray's dynamic subclass of the cause's class: its message is a traceback.
-        is_wrapper = hasattr(current, "traceback_str") or getattr(current, "cause", None) is not None
+        is_wrapper = hasattr(current, "traceback_str") or getattr(current, "find_root_cause", None) is not None
         if isinstance(current, LmrayError) and not is_wrapper:
             return current
         pending += [inner for inner in _list_causes(current) if isinstance(inner, BaseException)]
@@ -60,10 +60,10 @@ def _list_causes(error: BaseException) -> list:
     return [*workers.values(), *causes]
 
 
-def reason(error: BaseException | None) -> str:
+def describe_failure(error: BaseException | None) -> str:
     """A short reason: the wrapped LmrayError, else the last line of Ray's traceback."""
     if error is None:
         return "unknown"
-    inner = error_inside(error)
+    inner = find_lmray_error(error)
     lines = [line for line in str(error).splitlines() if line.strip()]
     return str(inner) if inner is not None else (lines[-1] if lines else type(error).__name__)

@@ -73,16 +73,16 @@ def _load_pipeline() -> Launcher:
 
 
 def _list_run_outputs(job: Any) -> list[Any]:
-    from lmray.runs.storage import run_home
+    from lmray.runs.storage import open_run_storage
 
-    return [run_home(job)]
+    return [open_run_storage(job)]
 
 
 def _list_generate_outputs(job: Any) -> list[Any]:
-    from lmray.generate.plan import answers_folder, owner_of
+    from lmray.generate.plan import output_folder, read_output_owner
 
-    (storage,), folder = _list_run_outputs(job), answers_folder(job)
-    return [storage, folder] if folder.parent != storage.folder and owner_of(folder) == job.name else [storage]
+    (storage,), folder = _list_run_outputs(job), output_folder(job)
+    return [storage, folder] if folder.parent != storage.folder and read_output_owner(folder) == job.name else [storage]
 
 
 def _list_pipeline_outputs(job: Any) -> list[Any]:

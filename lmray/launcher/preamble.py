@@ -11,8 +11,8 @@ from typing import Any
 
 from lmray.job import EvaluateJob, GenerateJob, TrainJob
 from lmray.logs import get_logger
-from lmray.metrics.progress import follow
-from lmray.runs.storage import Home, run_home
+from lmray.metrics.progress import display_run_progress
+from lmray.runs.storage import RunStorage, open_run_storage
 from lmray.storage.files import check_writable
 
 logger = get_logger(__name__)
@@ -22,15 +22,15 @@ class TrainPreamble:
     """Preamble of training. `result` is set if the run is already done. `place`: the run's key in its store."""
 
     def __init__(self, job: TrainJob, place: str | None = None):
-        from lmray.train.planning.identity import begun
+        from lmray.train.planning.identity import load_stored_plan
         from lmray.train.planning.prepare import prepare_training
-        from lmray.train.program import finished
+        from lmray.train.program import read_finished_result
 
-        self.storage = run_home(job, place)
-        self.storage.bring()
+        self.storage = open_run_storage(job, place)
+        self.storage.pull()
         self.prepared = prepare_training(job)
-        self._earlier_plan = begun(job, self.prepared, self.storage.folder)
-        self.result = finished(self.storage.folder)
+        self._earlier_plan = load_stored_plan(job, self.prepared, self.storage.folder)
+        self.result = read_finished_result(self.storage.folder)
         if self.result is None:
             check_writable(self.storage.folder)
 
@@ -38,7 +38,7 @@ class TrainPreamble:
         """Plans for `machines`, by default this one. A step of its own: on a cluster, the nodes may come later."""
         from lmray.train.planning.plan import make_plan
 
-        return make_plan(job, self.prepared, machines=machines, before=self._earlier_plan)
+        return make_plan(job, self.prepared, machines=machines, previous=self._earlier_plan)
 
 
 class EvaluatePreamble:
@@ -47,7 +47,7 @@ class EvaluatePreamble:
     def __init__(self, job: EvaluateJob):
         from lmray.evaluate.program import prepare_evaluation
 
-        self.prepared, self.storage = prepare_evaluation(job), run_home(job)
+        self.prepared, self.storage = prepare_evaluation(job), open_run_storage(job)
         check_writable(self.storage.folder)
 
 
@@ -55,24 +55,24 @@ class GeneratePreamble:
     """Preamble of batch inference. `result` is set if the run is already done."""
 
     def __init__(self, job: GenerateJob, *, logs_plan: bool):
-        from lmray.generate.plan import check_begin, continued, make_plan, prepare_answers
-        from lmray.generate.program import finished
+        from lmray.generate.plan import adopt_stored_identity, check_can_start, make_plan, prepare_generation
+        from lmray.generate.program import load_finished_result
 
-        self.storage = run_home(job)
-        self.storage.bring()
-        self.plan = continued(job, make_plan(job, prepare_answers(job)))
-        check_begin(job, self.plan)
+        self.storage = open_run_storage(job)
+        self.storage.pull()
+        self.plan = adopt_stored_identity(job, make_plan(job, prepare_generation(job)))
+        check_can_start(job, self.plan)
         if logs_plan:
             logger.info("\n".join(self.plan.lines()))
-        self.result = finished(job, self.plan)
+        self.result = load_finished_result(job, self.plan)
 
 
 @contextmanager
-def lock_run(storage: Home, *, progress: bool = False, remote: bool = False) -> Iterator[None]:
+def lock_run(storage: RunStorage, *, progress: bool = False, remote: bool = False) -> Iterator[None]:
     """Holds the run's write lock and displays its progress. `remote`: also syncs down what other nodes write."""
     with (
-        storage.only_writer(),
-        storage.followed() if remote else nullcontext(),
-        follow(storage.folder) if progress else nullcontext(),
+        storage.write_lock(),
+        storage.syncing_down() if remote else nullcontext(),
+        display_run_progress(storage.folder) if progress else nullcontext(),
     ):
         yield

@@ -10,36 +10,38 @@ from pathlib import Path
 from typing import Any
 
 from lmray.job import Resources
-from lmray.resources.capacity import Place, check_room, cores_for
-from lmray.resources.hardware import this_machine
+from lmray.resources.capacity import NodeCapacity, check_worker_capacity, choose_cpus_per_worker
+from lmray.resources.hardware import get_local_machine
 from lmray.storage.store import open_store
 
-QUOTA = Path("/sys/fs/cgroup/cpu.max")
+CPU_QUOTA_FILE = Path("/sys/fs/cgroup/cpu.max")
 """The container's CPU limit: `QUOTA PERIOD`, or `max PERIOD`."""
 
 
-def placed(job: Any, machines: Sequence[Place] = ()) -> Any:
+def resolve_resources(job: Any, machines: Sequence[NodeCapacity] = ()) -> Any:
     """`job` with an explicit `storage` and `cpus_per_worker`, since workers may not see this process's environment.
     Raises CapacityError if the workers do not fit on `machines`, by default this one."""
     resources: Resources = job.resources
     machines = machines or [_describe_this_machine()]
     if resources.cpus_per_worker is None:
         workers = resources.workers.max + resources.answer_workers
-        cores = cores_for(machines, workers=workers, gpus=resources.gpus_per_worker)
+        cores = choose_cpus_per_worker(machines, workers=workers, gpus=resources.gpus_per_worker)
         resources = resources.model_copy(update={"cpus_per_worker": cores})
     cpus, gpus = resources.cpus_per_worker, resources.gpus_per_worker
-    check_room(machines, workers=resources.workers, cpus=cpus, gpus=gpus, memory_bytes=resources.memory_bytes)
-    return job.model_copy(update={"storage": open_store(job.storage).place, "resources": resources})
+    check_worker_capacity(
+        machines, workers=resources.workers, cpus=cpus, gpus=gpus, memory_bytes=resources.memory_bytes
+    )
+    return job.model_copy(update={"storage": open_store(job.storage).location, "resources": resources})
 
 
-def cores_here() -> float:
+def count_local_cores() -> float:
     """Cores that this process may use."""
-    return min(len(os.sched_getaffinity(0)), _read_cpu_quota(QUOTA))
+    return min(len(os.sched_getaffinity(0)), _read_cpu_quota(CPU_QUOTA_FILE))
 
 
-def _describe_this_machine() -> Place:
-    machine = this_machine()
-    return replace(machine, cpus=min(machine.cpus, _read_cpu_quota(QUOTA)))
+def _describe_this_machine() -> NodeCapacity:
+    machine = get_local_machine()
+    return replace(machine, cpus=min(machine.cpus, _read_cpu_quota(CPU_QUOTA_FILE)))
 
 
 def _read_cpu_quota(path: Path) -> float:
@@ -51,6 +53,6 @@ def _read_cpu_quota(path: Path) -> float:
         return math.inf
 
 
-def without_gpus(resources: Resources) -> dict[str, str]:
+def make_gpu_variables(resources: Resources) -> dict[str, str]:
     """Variables that hide the GPUs from a CPU worker: libraries would allocate on the first, which is another job's."""
     return {} if resources.gpus_per_worker else {"CUDA_VISIBLE_DEVICES": ""}

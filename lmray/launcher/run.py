@@ -11,12 +11,12 @@ from typing import Any
 
 from lmray.context import Result
 from lmray.job import Job
-from lmray.launcher.failures import unwrapped
+from lmray.launcher.failures import unwrap_errors
 from lmray.launcher.kinds import JOB_KINDS
 from lmray.launcher.select import load_launcher
-from lmray.launcher.supervised import Child
+from lmray.launcher.supervised import SupervisedProcess
 from lmray.logs import get_logger
-from lmray.runs.archive import set_aside
+from lmray.runs.archive import archive_runs
 
 logger = get_logger(__name__)
 
@@ -35,25 +35,25 @@ def run(
     `progress`: display it on stderr; messages go to the `lmray` logger. `again`: reloads an endpoint's job on SIGUSR1.
     `restart` (formerly `anew`): archive an earlier run of this name and start from scratch."""
     resources = getattr(getattr(job, "job", job), "resources", None)  # a sweep has its job's
-    shares_gpus = getattr(getattr(job, "engine", None), "shares_gpus", False)
-    if resources is not None and (note := resources.idle_gpus(shared=shares_gpus)) is not None:
+    shares_gpus = getattr(getattr(job, "engine", None), "spans_gpus", False)
+    if resources is not None and (note := resources.describe_idle_gpus(shared=shares_gpus)) is not None:
         logger.warning(note)
-    with unwrapped(), sigterm_as_interrupt():
+    with unwrap_errors(), treat_sigterm_as_interrupt():
         if job.kind == "serve":
             return load_launcher(job)(job, again=again or (lambda: job))
-        with set_aside(JOB_KINDS[job.kind].list_outputs(job) if restart or anew else ()) as archived:
+        with archive_runs(JOB_KINDS[job.kind].list_outputs(job) if restart or anew else ()) as archived:
             for folder, archive in archived.items():
                 logger.info(f"archived {folder} as {archive.name}")
             launch = load_launcher(job)
-            if Child.own is not None:
-                Child.own.imported()
+            if SupervisedProcess.current is not None:
+                SupervisedProcess.current.finish_imports()
             return launch(job, progress=progress)
 
 
 @contextmanager
-def sigterm_as_interrupt() -> Iterator[None]:
+def treat_sigterm_as_interrupt() -> Iterator[None]:
     """Passes SIGTERM to the current SIGINT handler within the block."""
-    with handling({signal.SIGTERM: _interrupt}):
+    with handle_signals({signal.SIGTERM: _interrupt}):
         yield
 
 
@@ -66,7 +66,7 @@ def _interrupt(number: int, frame: Any) -> None:
 
 
 @contextmanager
-def handling(handlers: dict[int, Callable[..., Any]]) -> Iterator[None]:
+def handle_signals(handlers: dict[int, Callable[..., Any]]) -> Iterator[None]:
     """Installs signal handlers within the block."""
     if threading.current_thread() is not threading.main_thread():  # only the main thread may set handlers
         yield

@@ -18,12 +18,12 @@ DEVICES = Path("/dev")
 def load_launcher(job: Any) -> Launcher:
     """Chooses and imports the launcher of `job`. A process that is already connected to Ray uses it."""
     kind, is_connected = JOB_KINDS[job.kind], "ray" in sys.modules and sys.modules["ray"].is_initialized()
-    if kind.load_local_launcher is not None and not is_connected and runs_alone(job):
+    if kind.load_local_launcher is not None and not is_connected and can_run_locally(job):
         return kind.load_local_launcher()
     return kind.load_ray_launcher()
 
 
-def runs_alone(job: Any) -> bool:
+def can_run_locally(job: Any) -> bool:
     """Whether `job` can run without Ray. Classes defined in a script cannot: only Ray pickles them by value."""
     resources = job.resources
     if not _is_local(job.kind, resources.workers.max, resources.answer_workers or resources.selects_nodes):
@@ -34,7 +34,7 @@ def runs_alone(job: Any) -> bool:
         return False
 
 
-def runs_in_fork(tree: Mapping[str, Any]) -> bool:
+def can_run_in_fork(tree: Mapping[str, Any]) -> bool:
     """Whether an undecoded job file is local and one process may both plan and run it. It may not if it asks for no
     GPU on a machine that has one: planning inspects the GPUs, and the worker must not see them."""
     resources = tree.get("resources") or {}

@@ -16,76 +16,76 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
-from lmray.launcher.supervised import Child
-from lmray.launcher.supervisor import Ending, Outcome, Said, outlasted
+from lmray.launcher.supervised import SupervisedProcess
+from lmray.launcher.supervisor import ChildOutcome, ExitInfo, LogLine, supervise
 
-BEGIN = (
+BOOTSTRAP_CODE = (
     "import sys; from multiprocessing.connection import Connection; link = Connection(int(sys.argv[1])); "
     "sys.path[:] = link.recv(); from lmray.launcher.spawn import main; main(link, *sys.argv[2:])"
 )
-LAST_WORDS_S = 2.0
+DRAIN_TIMEOUT_S = 2.0
 """Time to drain a child's output after it exits: a Ray that it started may hold the pipe open forever."""
-Start = Callable[[int, Connection, Path], subprocess.Popen[bytes]]
+ProcessStarter = Callable[[int, Connection, Path], subprocess.Popen[bytes]]
 
 
-def in_new_process(function: Callable[..., Any], *arguments: Any, **environment: str) -> Any:
+def call_in_subprocess(function: Callable[..., Any], *arguments: Any, **environment: str) -> Any:
     """Returns or raises as `function` does in a child with the extra variables `environment`. Raises KeyboardInterrupt
     if the child was stopped without a result, RemoteError if it died."""
-    return _unpack_outcome(outlasted(_make_starter(environment), sys.path, (function, arguments)))
+    return _unpack_outcome(supervise(_make_starter(environment), sys.path, (function, arguments)))
 
 
-def in_named_process(name: str, function: Callable[..., Any], *arguments: Any, **environment: str) -> Any:
+def call_in_named_subprocess(name: str, function: Callable[..., Any], *arguments: Any, **environment: str) -> Any:
     """Like `call_in_subprocess`, from any thread; logs its messages and its output with `name` before each line."""
 
-    def log(line: Said) -> None:
+    def log(line: LogLine) -> None:
         replace(line, text="\n".join(f"{name}: {text}" for text in line.text.splitlines() or [""])).log()
 
     return _call_capturing_output(log, function, arguments, environment)
 
 
-def in_logged_process(
-    say: Callable[[str], None], function: Callable[..., Any], *arguments: Any, **environment: str
+def call_in_logged_subprocess(
+    log_text: Callable[[str], None], function: Callable[..., Any], *arguments: Any, **environment: str
 ) -> Any:
     """Like `call_in_subprocess`, from any thread; passes its messages and its output to the callback as plain text."""
 
-    def log(line: Said) -> None:
-        say("warning: " * (line.level == logging.WARNING) + line.text)
+    def log(line: LogLine) -> None:
+        log_text("warning: " * (line.level == logging.WARNING) + line.text)
 
     return _call_capturing_output(log, function, arguments, environment)
 
 
 def _call_capturing_output(
-    log: Callable[[Said], None], function: Callable[..., Any], arguments: tuple, environment: Mapping[str, str]
+    log: Callable[[LogLine], None], function: Callable[..., Any], arguments: tuple, environment: Mapping[str, str]
 ) -> Any:
     read, write = os.pipe()
 
     def listen() -> None:
         with open(read, encoding="utf-8", errors="replace") as lines:
             for line in lines:
-                log(Said(line))
+                log(LogLine(line))
 
     listener = threading.Thread(target=listen, name="lmray-output", daemon=True)
     listener.start()
     try:
-        return _unpack_outcome(outlasted(_make_starter(environment, write), sys.path, (function, arguments), log=log))
+        return _unpack_outcome(supervise(_make_starter(environment, write), sys.path, (function, arguments), log=log))
     finally:
         os.close(write)
-        listener.join(LAST_WORDS_S)
+        listener.join(DRAIN_TIMEOUT_S)
 
 
-def _make_starter(environment: Mapping[str, str], output: int | None = None) -> Start:
+def _make_starter(environment: Mapping[str, str], output: int | None = None) -> ProcessStarter:
     def start(attempt: int, link: Connection, scratch: Path) -> subprocess.Popen[bytes]:
         argv = [link.fileno(), os.getpid(), attempt, scratch]
-        command, variables = [sys.executable, "-c", BEGIN, *map(str, argv)], {**os.environ, **environment}
+        command, variables = [sys.executable, "-c", BOOTSTRAP_CODE, *map(str, argv)], {**os.environ, **environment}
         return subprocess.Popen(command, env=variables, pass_fds=[link.fileno()], stdout=output, stderr=output)
 
     return start
 
 
-def _unpack_outcome(exit_info: Ending | None) -> Any:
+def _unpack_outcome(exit_info: ExitInfo | None) -> Any:
     assert exit_info is not None
     if exit_info.outcome is None:
-        raise KeyboardInterrupt if exit_info.num_signals else exit_info.error()
+        raise KeyboardInterrupt if exit_info.num_signals else exit_info.make_error()
     if exit_info.outcome.error is not None:
         raise exit_info.outcome.error
     return exit_info.outcome.value
@@ -93,16 +93,16 @@ def _unpack_outcome(exit_info: Ending | None) -> Any:
 
 def main(link: Connection, parent: str, attempt: str, scratch: str) -> None:
     """Entry point of the child."""
-    child = Child(link, parent=int(parent), attempt=int(attempt), scratch=Path(scratch), forwards_logs=True)
+    child = SupervisedProcess(link, parent=int(parent), attempt=int(attempt), scratch=Path(scratch), forwards_logs=True)
     try:
         function, arguments = link.recv()
-        child.imported()
-        outcome = Outcome(function(*arguments))
+        child.finish_imports()
+        outcome = ChildOutcome(function(*arguments))
     except KeyboardInterrupt:
-        outcome = Outcome(error=KeyboardInterrupt())
+        outcome = ChildOutcome(error=KeyboardInterrupt())
     except Exception as error:
-        outcome = Outcome(error=_make_picklable(error))
-    child.ends(outcome)
+        outcome = ChildOutcome(error=_make_picklable(error))
+    child.finish(outcome)
 
 
 def _make_picklable(error: Exception) -> Exception:

@@ -17,7 +17,7 @@ from typing import ClassVar
 
 from lmray.errors import LmrayError
 from lmray.launcher.failures import is_retryable
-from lmray.launcher.supervisor import AGAIN, Began, Outcome, Said
+from lmray.launcher.supervisor import EXIT_RETRY, ChildOutcome, LogLine, Started
 from lmray.logs import ROOT, get_logger
 
 logger = get_logger(__name__)
@@ -25,40 +25,40 @@ _PR_SET_PDEATHSIG = 1
 """From Linux's prctl.h."""
 
 
-class Child:
+class SupervisedProcess:
     """State of a supervised process, which dies with its parent. Create it in the main thread, right after startup."""
 
-    own: ClassVar[Child | None] = None
+    current: ClassVar[SupervisedProcess | None] = None
     """None in an unsupervised process."""
 
     def __init__(self, connection: Connection, *, parent: int, attempt: int, scratch: Path, forwards_logs: bool):
         self.attempt, self.scratch, self._connection = attempt, scratch, connection
         self._lock = threading.Lock()
-        self.asked = False
-        self.saves = False
+        self.stop_requested = False
+        self.saves_on_stop = False
         """True once there is progress to save: a signal then sets `stop_requested` instead of interrupting."""
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
         if os.getppid() != parent:  # the parent has already exited
-            os._exit(AGAIN)
+            os._exit(EXIT_RETRY)
         self._install_signal_handlers()
         gc.disable()  # collection takes a quarter of the import time and finds nothing
-        Child.own = self
+        SupervisedProcess.current = self
         if forwards_logs:
             root = logging.getLogger(ROOT)
             root.handlers, root.propagate = [_ForwardingHandler()], False
 
     @classmethod
-    def get(cls) -> Child:
+    def get(cls) -> SupervisedProcess:
         """The instance of this process, which must be supervised."""
-        assert cls.own is not None
-        return cls.own
+        assert cls.current is not None
+        return cls.current
 
     @classmethod
     def is_restarted(cls) -> bool:
         """Whether this process replaces one that failed."""
-        return cls.own is not None and cls.own.attempt > 0
+        return cls.current is not None and cls.current.attempt > 0
 
-    def imported(self) -> None:
+    def finish_imports(self) -> None:
         """Re-enables garbage collection after the heavy imports, whose objects it excludes."""
         gc.freeze()
         gc.enable()
@@ -70,41 +70,41 @@ class Child:
 
     def _request_stop(self, number: int, frame: FrameType | None) -> None:
         """Only the first signal counts: a terminal sends it to both processes, and the parent forwards it too."""
-        if self.asked:
+        if self.stop_requested:
             return
-        self.asked = True
-        if not self.saves:
+        self.stop_requested = True
+        if not self.saves_on_stop:
             raise KeyboardInterrupt
 
-    def ends(self, outcome: Outcome) -> None:
+    def finish(self, outcome: ChildOutcome) -> None:
         """Sends the outcome and ignores later signals."""
         for number in (signal.SIGINT, signal.SIGTERM):
             signal.signal(number, signal.SIG_IGN)
-        self.tell(outcome)
+        self.send(outcome)
 
-    def tell(self, message: Began | Said | Outcome) -> None:
+    def send(self, message: Started | LogLine | ChildOutcome) -> None:
         """Sends `message` to the parent; thread-safe."""
         with self._lock:
             self._connection.send(message)
 
     @contextmanager
-    def restart_on_error(self, started: Began) -> Iterator[None]:
+    def restart_on_error(self, started: Started) -> Iterator[None]:
         """Has the supervisor restart this process if it dies in the block, or the block raises a retryable error."""
         self._install_signal_handlers()  # a library may have replaced them
-        self.tell(started)
+        self.send(started)
         try:
             yield
         except Exception as error:
-            if not is_retryable(error) or self.asked or self.attempt >= started.max_failures:
+            if not is_retryable(error) or self.stop_requested or self.attempt >= started.max_failures:
                 raise
             text = str(error) if isinstance(error, LmrayError) else f"{type(error).__name__}: {error}"
             logger.warning(f"{text}\nrestarting from the last checkpoint")
-            raise SystemExit(AGAIN) from None
+            raise SystemExit(EXIT_RETRY) from None
 
 
 class _ForwardingHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         try:
-            Child.get().tell(Said(self.format(record), record.levelno, record.name))
+            SupervisedProcess.get().send(LogLine(self.format(record), record.levelno, record.name))
         except Exception:
             self.handleError(record)

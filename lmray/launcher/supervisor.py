@@ -19,16 +19,16 @@ from typing import Any, Protocol
 
 from lmray.errors import LmrayError, RemoteError
 from lmray.logs import get_logger
-from lmray.train.watchdog import hang_error
+from lmray.train.watchdog import make_hang_error
 
-AGAIN = 75
+EXIT_RETRY = 75
 """Exit status that asks for a restart: `EX_TEMPFAIL`, which the hang watchdog uses too."""
-LOOK_S = 0.2
-STOPPING = "stopping: saving the last finished step; interrupt again to exit immediately"
-RAN_OUT = "the kernel kills a process that runs out of memory; `lmray check` estimates the job's memory"
+POLL_S = 0.2
+STOPPING_MESSAGE = "stopping: saving the last finished step; interrupt again to exit immediately"
+OOM_KILL_HINT = "the kernel kills a process that runs out of memory; `lmray check` estimates the job's memory"
 
 
-class Process(Protocol):
+class ChildProcess(Protocol):
     """The part of `subprocess.Popen` that the supervisor uses."""
 
     pid: int
@@ -37,20 +37,20 @@ class Process(Protocol):
 
 
 @dataclass(frozen=True)
-class Began:
+class Started:
     """Message from a child that has begun resumable work. Sending it again resets the failure count."""
 
     name: str
     folder: str
     max_failures: int
-    saves: bool = True
+    saves_on_stop: bool = True
     """Stopping takes a while, because a checkpoint is saved first."""
-    is_told: bool = False
+    is_signaled_directly: bool = False
     """The sender of a signal also signals the child, as Ray does, so the first signal is not forwarded."""
 
 
 @dataclass(frozen=True)
-class Said:
+class LogLine:
     """A child's log record, for the parent's logger."""
 
     text: str
@@ -62,7 +62,7 @@ class Said:
 
 
 @dataclass(frozen=True)
-class Outcome:
+class ChildOutcome:
     """A child's return value or exception."""
 
     value: Any = None
@@ -70,46 +70,50 @@ class Outcome:
 
 
 @dataclass
-class Ending:
+class ExitInfo:
     """A child's exit status and messages."""
 
     code: int = 0
-    began: Began | None = None
-    gets_on: bool = False
+    started: Started | None = None
+    made_progress: bool = False
     """It sent `Started` more than once."""
-    outcome: Outcome | None = None
+    outcome: ChildOutcome | None = None
     num_signals: int = 0
     """Signals that the supervisor received: the first asks the child to stop, the second kills it."""
 
     @property
     def died(self) -> bool:
         """It exited without an outcome, or asked for a restart."""
-        return self.outcome is None or self.code == AGAIN
+        return self.outcome is None or self.code == EXIT_RETRY
 
     @property
-    def by(self) -> str:
+    def cause(self) -> str:
         return signal.Signals(-self.code).name if self.code < 0 else f"status {self.code}"
 
-    def error(self) -> LmrayError:
+    def make_error(self) -> LmrayError:
         """The error to raise for a child that died."""
-        started, hint = self.began, f"{RAN_OUT}; " if self.code == -signal.SIGKILL else ""
+        started, hint = self.started, f"{OOM_KILL_HINT}; " if self.code == -signal.SIGKILL else ""
         if started is None:
-            return RemoteError("the job's process", f"ended by {self.by} before the work began", hint=hint[:-2] or None)
-        if self.code > 0 and (hang := hang_error(started.name, Path(started.folder))) is not None:
+            return RemoteError(
+                "the job's process", f"ended by {self.cause} before the work began", hint=hint[:-2] or None
+            )
+        if self.code > 0 and (hang := make_hang_error(started.name, Path(started.folder))) is not None:
             return hang
         hint += "the same command resumes from the last checkpoint; `resources.max_failures` allows more restarts"
-        found = f"its process ended by {self.by}, {started.max_failures + 1} time(s)"
+        found = f"its process ended by {self.cause}, {started.max_failures + 1} time(s)"
         return RemoteError(f"run {started.name}", found, hint=hint)
 
 
-def outlasted(
-    start: Callable[[int, Connection, Path], Process | None], *inputs: Any, log: Callable[[Said], None] = Said.log
-) -> Ending | None:
+def supervise(
+    start: Callable[[int, Connection, Path], ChildProcess | None],
+    *inputs: Any,
+    log: Callable[[LogLine], None] = LogLine.log,
+) -> ExitInfo | None:
     """Starts a child with `start(attempt, connection, scratch)`, sends it `inputs`, and restarts it while it dies after
     `Started`. The first SIGINT or SIGTERM asks it to stop, the second kills it. `start` may fork: in the forked child
     it returns None, and so does this function."""
     failures, pid = 0, os.getpid()
-    with signals_given() as signals:
+    with collect_signals() as signals:
         for attempt in count():
             scratch = Path(tempfile.mkdtemp(prefix="lmray-"))
             parent_end, child_end = Pipe()
@@ -125,37 +129,39 @@ def outlasted(
                 parent_end.close()
                 if os.getpid() == pid:
                     shutil.rmtree(scratch, ignore_errors=True)
-            failures = 1 if exit_info.gets_on else failures + 1
-            if not exit_info.died or signals or exit_info.began is None or failures > exit_info.began.max_failures:
+            failures = 1 if exit_info.made_progress else failures + 1
+            if not exit_info.died or signals or exit_info.started is None or failures > exit_info.started.max_failures:
                 return exit_info
-            if exit_info.code != AGAIN:  # else it has logged the reason
-                text = f"the run's process ended by {exit_info.by}; restarting from the last checkpoint"
-                log(Said(text, logging.WARNING))
+            if exit_info.code != EXIT_RETRY:  # else it has logged the reason
+                text = f"the run's process ended by {exit_info.cause}; restarting from the last checkpoint"
+                log(LogLine(text, logging.WARNING))
     raise AssertionError("unreachable")
 
 
-def _monitor(child: Process, connection: Connection, signals: list[int], log: Callable[[Said], None]) -> Ending:
+def _monitor(
+    child: ChildProcess, connection: Connection, signals: list[int], log: Callable[[LogLine], None]
+) -> ExitInfo:
     """Receives the child's messages and forwards signals until it exits."""
-    exit_info, num_forwarded, idle = Ending(), 0, threading.Event()
+    exit_info, num_forwarded, idle = ExitInfo(), 0, threading.Event()
     while (code := child.poll()) is None:
         if len(signals) > num_forwarded:
             num_forwarded = len(signals)
             while _receive(connection, exit_info, 0, log):  # drain earlier messages
                 pass
-            if num_forwarded == 1 and exit_info.began is not None and exit_info.began.saves:
-                log(Said(STOPPING))
-            if num_forwarded > 1 or exit_info.began is None or not exit_info.began.is_told:
+            if num_forwarded == 1 and exit_info.started is not None and exit_info.started.saves_on_stop:
+                log(LogLine(STOPPING_MESSAGE))
+            if num_forwarded > 1 or exit_info.started is None or not exit_info.started.is_signaled_directly:
                 with suppress(ProcessLookupError):
                     os.kill(child.pid, signal.SIGTERM if num_forwarded == 1 else signal.SIGKILL)
-        if not _receive(connection, exit_info, LOOK_S, log):
-            idle.wait(LOOK_S / 10)  # it is about to exit
+        if not _receive(connection, exit_info, POLL_S, log):
+            idle.wait(POLL_S / 10)  # it is about to exit
     while _receive(connection, exit_info, 0, log):
         pass
     exit_info.code, exit_info.num_signals = code, len(signals)
     return exit_info
 
 
-def _receive(connection: Connection, exit_info: Ending, wait_s: float, log: Callable[[Said], None]) -> bool:
+def _receive(connection: Connection, exit_info: ExitInfo, wait_s: float, log: Callable[[LogLine], None]) -> bool:
     """Handles the child's next message; False if there are no more."""
     try:
         if not connection.poll(wait_s):
@@ -163,9 +169,9 @@ def _receive(connection: Connection, exit_info: Ending, wait_s: float, log: Call
         message = connection.recv()
     except (EOFError, OSError):
         return False
-    if isinstance(message, Began):
-        exit_info.gets_on, exit_info.began = exit_info.began is not None, message
-    elif isinstance(message, Said):
+    if isinstance(message, Started):
+        exit_info.made_progress, exit_info.started = exit_info.started is not None, message
+    elif isinstance(message, LogLine):
         log(message)
     else:
         exit_info.outcome = message
@@ -177,7 +183,7 @@ _signals: list[int] = []
 
 
 @contextmanager
-def signals_given() -> Iterator[list[int]]:
+def collect_signals() -> Iterator[list[int]]:
     """Collects SIGINT and SIGTERM in a list within the block. Other threads, which cannot set handlers, share the main
     thread's list so that all children stop. An ignored SIGINT (as in a shell's background job) stays ignored."""
     global _signals

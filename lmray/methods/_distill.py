@@ -15,17 +15,17 @@ from lmray.data.batching.batch import Batch
 from lmray.methods.base import Policy
 from lmray.models.kernels.lm_loss import supervised_logits
 from lmray.ops.cross_entropy import cross_entropy_sum
-from lmray.pruning.gates import Gates
+from lmray.pruning.gates import MaskGates
 
 
-def distilled(gates: Gates, weight: float) -> Callable[[Policy, Batch], torch.Tensor]:
+def make_distillation_loss(gates: MaskGates, weight: float) -> Callable[[Policy, Batch], torch.Tensor]:
     """A loss function: cross-entropy plus `weight` times KL(teacher || student), both summed over the supervised
     tokens, in nats."""
 
     def loss(policy: Policy, batch: Batch) -> torch.Tensor:
         model = policy.model
         training = model.training
-        with torch.no_grad(), gates.off():
+        with torch.no_grad(), gates.disabled():
             if training:  # the mask search sets the mode of each module itself
                 model.eval()
             teacher_NV, _ = supervised_logits(model, batch.inputs, batch.labels_BT)

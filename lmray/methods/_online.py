@@ -7,29 +7,28 @@ from typing import Annotated, Any, ClassVar, cast
 from pydantic import Field
 
 from lmray.components import ENGINES, REWARDS
-from lmray.config import Member
-from lmray.config.annotations import Renamed
+from lmray.config import Component
 from lmray.engines.base import EngineConfig
-from lmray.methods.base import Asking, Method, Takes
+from lmray.methods.base import DataKind, Method, RolloutConfig
 from lmray.rewards.base import Reward
 
 
-class OwnAnswers(Method):
+class OnlineMethod(Method):
     """Base of the methods that train on the policy's own completions (rollouts). Fields have TRL's names."""
 
-    takes: ClassVar[Takes] = "questions"
-    num_learned: ClassVar[int | None] = None
+    data_kind: ClassVar[DataKind] = "questions"
+    num_trained: ClassVar[int | None] = None
     """Completions per prompt that are trained on. None: all."""
 
-    rewards: Annotated[tuple[Annotated[Reward, Member(REWARDS)], ...], Field(min_length=1)]
+    rewards: Annotated[tuple[Annotated[Reward, Component(REWARDS)], ...], Field(min_length=1)]
     """Reward functions that score each completion. The reward is their sum, each times its `weight`."""
-    num_questions: Annotated[int, Field(ge=1), Renamed("num_prompts")] = 16
+    num_questions: Annotated[int, Field(ge=1)] = 16
     """Prompts per rollout round. Their completions are sampled first, and then trained on."""
     num_generations: Annotated[int, Field(ge=2, le=1024)] = 8
     """Completions sampled per prompt: the group size."""
     max_completion_length: Annotated[int, Field(ge=1)] = 256
     """Maximum tokens per completion. Prompt and completion together are also limited by `data.max_length`."""
-    engine: Annotated[EngineConfig, Member(ENGINES)] = Field(default=cast(Any, "native"), validate_default=True)
+    engine: Annotated[EngineConfig, Component(ENGINES)] = Field(default=cast(Any, "native"), validate_default=True)
     """Inference engine that samples the rollouts. A larger `max_batch_size` is faster and needs more memory. Engines
     other than `native` need workers of their own: `resources.rollout_workers`."""
     num_iterations: Annotated[int, Field(ge=1)] = 1
@@ -39,20 +38,20 @@ class OwnAnswers(Method):
     """Excludes completions that hit the token limit from the loss."""
 
     @property
-    def draws_at(self) -> float:
+    def sampling_temperature(self) -> float:
         """Sampling temperature of the rollouts."""
         return 1.0
 
     @property
-    def asking(self) -> Asking:
-        return Asking(
-            num_questions=self.num_questions,
-            num_answers=self.num_generations,
+    def rollout_config(self) -> RolloutConfig:
+        return RolloutConfig(
+            num_prompts=self.num_questions,
+            num_generations=self.num_generations,
             max_tokens=self.max_completion_length,
-            temperature=self.draws_at,
+            temperature=self.sampling_temperature,
             engine=self.engine,
             rewards=self.rewards,
-            num_learned=self.num_learned or self.num_generations,
-            num_passes=self.num_iterations,
-            only_finished=self.mask_truncated_completions,
+            num_trained=self.num_trained or self.num_generations,
+            num_iterations=self.num_iterations,
+            mask_truncated=self.mask_truncated_completions,
         )

@@ -13,48 +13,48 @@ from typing import ClassVar
 import torch
 
 from lmray.data.batching.batch import Batch
-from lmray.methods.base import Method, Objective, Policy, Takes
+from lmray.methods.base import DataKind, Method, Objective, Policy
 
 
 def count_pairs(batch: Batch) -> int:
     """The number of pairs: consecutive examples form one."""
-    return len(batch.answered) // 2
+    return len(batch.completion_lengths) // 2
 
 
 @dataclass(frozen=True)
-class Sides:
+class PairLogprobs:
     """Log-probabilities of the chosen and rejected completions of P pairs, summed over their tokens."""
 
-    learned_P2: torch.Tensor
+    policy_P2: torch.Tensor
     """Under the policy, the model being trained."""
-    before_P2: torch.Tensor | None
+    reference_P2: torch.Tensor | None
     """Under the reference model; None for a reference-free method."""
-    tokens_P2: torch.Tensor
+    lengths_P2: torch.Tensor
     """Completion lengths in tokens."""
 
     @property
-    def rewards(self) -> torch.Tensor:
+    def log_ratios(self) -> torch.Tensor:
         """(P, 2) log policy - log reference; without a reference model, log policy."""
-        return self.learned_P2 if self.before_P2 is None else self.learned_P2 - self.before_P2
+        return self.policy_P2 if self.reference_P2 is None else self.policy_P2 - self.reference_P2
 
 
-class Pairs(Method):
+class PreferenceMethod(Method):
     """Base of the methods that train on preference pairs."""
 
-    takes: ClassVar[Takes] = "pairs"
+    data_kind: ClassVar[DataKind] = "pairs"
 
     @abstractmethod
-    def losses(self, pair_logprobs: Sides) -> torch.Tensor:
+    def losses(self, pair_logprobs: PairLogprobs) -> torch.Tensor:
         """(P,) the loss of each pair."""
         raise NotImplementedError
 
-    def scores(self, pair_logprobs: Sides) -> torch.Tensor:
+    def implicit_rewards(self, pair_logprobs: PairLogprobs) -> torch.Tensor:
         """(P, 2) implicit rewards, without `beta`: the model prefers the completion with the higher one."""
-        return pair_logprobs.rewards
+        return pair_logprobs.log_ratios
 
     def objective(self) -> Objective:
         return Objective(
-            self.name, self._loss, count_pairs, measures=self._eval_metrics, judged_by="eval.preference_loss"
+            self.name, self._loss, count_pairs, eval_metrics=self._eval_metrics, metric_for_best="eval.preference_loss"
         )
 
     def _loss(self, policy: Policy, batch: Batch) -> torch.Tensor:
@@ -62,17 +62,19 @@ class Pairs(Method):
 
     def _eval_metrics(self, policy: Policy, batch: Batch) -> Mapping[str, torch.Tensor]:
         pair_logprobs = self._pair_logprobs(policy, batch)
-        rewards_P2 = self.scores(pair_logprobs)
+        rewards_P2 = self.implicit_rewards(pair_logprobs)
         margin_P = rewards_P2[:, 0] - rewards_P2[:, 1]
         return {
             "eval.preference_loss": self.losses(pair_logprobs),
             "eval.preference_accuracy": (margin_P > 0).float() + 0.5 * (margin_P == 0).float(),
             "eval.preference_margin": margin_P,
-            "eval.chosen_logprob": pair_logprobs.learned_P2[:, 0] / pair_logprobs.tokens_P2[:, 0],
-            "eval.rejected_logprob": pair_logprobs.learned_P2[:, 1] / pair_logprobs.tokens_P2[:, 1],
+            "eval.chosen_logprob": pair_logprobs.policy_P2[:, 0] / pair_logprobs.lengths_P2[:, 0],
+            "eval.rejected_logprob": pair_logprobs.policy_P2[:, 1] / pair_logprobs.lengths_P2[:, 1],
         }
 
-    def _pair_logprobs(self, policy: Policy, batch: Batch) -> Sides:
-        reference_P2 = policy.logprobs(batch, reference=True).view(-1, 2) if self.asks_reference else None
+    def _pair_logprobs(self, policy: Policy, batch: Batch) -> PairLogprobs:
+        reference_P2 = policy.logprobs(batch, reference=True).view(-1, 2) if self.needs_reference else None
         policy_P2 = policy.logprobs(batch).view(-1, 2)
-        return Sides(policy_P2, reference_P2, torch.tensor(batch.answered, device=policy_P2.device).view(-1, 2))
+        return PairLogprobs(
+            policy_P2, reference_P2, torch.tensor(batch.completion_lengths, device=policy_P2.device).view(-1, 2)
+        )

@@ -12,23 +12,23 @@ from pydantic import Field, model_validator
 
 from lmray.errors import ConfigError
 from lmray.methods._masking import Masking
-from lmray.methods.base import Companion, Method, Objective, Ranks
+from lmray.methods.base import Collectives, Method, MethodCallback, Objective
 from lmray.methods.sft import sft_loss
 from lmray.pruning.gates import check_adapted
-from lmray.pruning.masks import Budget, Shape
-from lmray.pruning.search import Decider
-from lmray.pruning.shrink import check_writable, group_counts
-from lmray.pruning.structure import LAYOUTS, Structure, adds_alone, structure_of
+from lmray.pruning.masks import PruningBudget, Shape
+from lmray.pruning.search import MaskScheduler
+from lmray.pruning.shrink import check_exportable, group_counts
+from lmray.pruning.structure import LAYOUTS, PrunableStructure, find_output_bias, find_structure
 
-MOST_AT_ONCE = 1 / 3
+MAX_REMOVED_AT_ONCE = 1 / 3
 """Fraction of the prunable weights above which pruning at once loses more quality than pruning progressively."""
 
-SLACK = 0.001
+REMAINING_TOLERANCE = 0.001
 """Tolerance by which `remaining` may exceed the fraction of remaining layers, so that three digits can express it."""
-ALL_STAY = "omit `layers`, so that all layers remain"
+OMIT_LAYERS_HINT = "omit `layers`, so that all layers remain"
 
 
-class Pruning(Method):
+class PruningMethod(Method):
     """Structured pruning: fine-tunes LoRA weights under masks, then removes the masked units and saves the smaller
     model."""
 
@@ -63,30 +63,30 @@ class Pruning(Method):
         return self
 
     @abstractmethod
-    def decider(self, budget: Budget, ranks: Ranks, *, steps: int, seed: int) -> Decider:
+    def make_decider(self, budget: PruningBudget, ranks: Collectives, *, steps: int, seed: int) -> MaskScheduler:
         """The mask search for a run of `steps` steps."""
         raise NotImplementedError
 
     @property
-    def distils(self) -> bool:
+    def distills(self) -> bool:
         return self.distill > 0
 
     @property
-    def in_steps(self) -> bool:
+    def is_progressive(self) -> bool:
         """Whether the budget is tightened in stages."""
         return False
 
     def objective(self) -> Objective:
         return Objective(self.name, sft_loss, lambda batch: batch.num_supervised)
 
-    def budget(self, model: Any, structure: Structure) -> Budget:
+    def make_budget(self, model: Any, structure: PrunableStructure) -> PruningBudget:
         """The pruning budget for `model`, which `structure` describes."""
         counts = group_counts(model, structure, self.shape)
         counts = tuple(count for count in counts if count % self.tensor_parallel == 0)
-        return Budget(structure.sizes, self.remaining, self.shape, counts, self.multiple_of, self.layers)
+        return PruningBudget(structure.sizes, self.remaining, self.shape, counts, self.multiple_of, self.layers)
 
     def check(self, model: Any, *, steps: int) -> None:
-        structure = structure_of(model, block=1)
+        structure = find_structure(model, block=1)
         if not any(isinstance(module, LoraLayer) for module in model.modules()):
             problem = "adds no LoRA to a linear layer, which pruning needs"
             raise ConfigError("adapter.name", problem, allowed="lora", hint="`adapter: {name: lora}`")
@@ -100,7 +100,7 @@ class Pruning(Method):
             raise ConfigError("method.tensor_parallel", problem, hint="a divisor of them")
         if self.layers is not None:
             self._check_layers(model, structure, self.layers)
-        budget = self.budget(model, structure)
+        budget = self.make_budget(model, structure)
         if not budget.group_counts:
             problem = "no valid model config exists for any number of remaining heads"
             raise ConfigError("method.name", problem, hint="fine-tune this architecture with `method: sft`")
@@ -108,30 +108,30 @@ class Pruning(Method):
             counts = ", ".join(map(str, budget.group_counts))
             problem = f"may leave any number of key-value heads, but configs exist only for {counts}"
             raise ConfigError("method.shape", problem, allowed="uniform", hint="set `method.shape: uniform`")
-        check_writable(model, structure, budget.fewest_groups)
-        if self.remaining < (fewest := budget.least):
+        check_exportable(model, structure, budget.min_groups)
+        if self.remaining < (fewest := budget.min_remaining):
             problem = f"{self.remaining:g} is below the smallest model that can be saved"
             width, hint = 1, None
             if self.shape != "padded":
                 smaller = ["`method.multiple_of`", *(["`method.tensor_parallel`"] if self.tensor_parallel > 1 else [])]
                 width, hint = self.multiple_of, f"a smaller {' or '.join(smaller)} allows less"
-            allowed = f"{fewest:.3f} to 1: {budget.fewest_groups} key-value head(s) and {width} MLP channel(s)"
+            allowed = f"{fewest:.3f} to 1: {budget.min_groups} key-value head(s) and {width} MLP channel(s)"
             raise ConfigError("method.remaining", problem, allowed=allowed, hint=hint)
 
-    def _check_layers(self, model: Any, structure: Structure, layers: int) -> None:
+    def _check_layers(self, model: Any, structure: PrunableStructure, layers: int) -> None:
         total = structure.sizes.layers
         if layers > total:
             raise ConfigError("method.layers", f"the model has {total} layers, not {layers}", allowed=f"1 to {total}")
         if layers < total and structure.model_type not in LAYOUTS:
             problem = f"a fully masked layer of `{structure.model_type}` may still change the hidden state"
-            raise ConfigError("method.layers", problem, allowed=f"of {', '.join(LAYOUTS)}", hint=ALL_STAY)
-        if layers < total and (biased := adds_alone(model, structure)):
+            raise ConfigError("method.layers", problem, allowed=f"of {', '.join(LAYOUTS)}", hint=OMIT_LAYERS_HINT)
+        if layers < total and (biased := find_output_bias(model, structure)):
             problem = f"`{biased}` has a bias, which a fully masked layer would still add"
-            raise ConfigError("method.layers", problem, hint=ALL_STAY)
-        if self.remaining > layers / total + SLACK:
+            raise ConfigError("method.layers", problem, hint=OMIT_LAYERS_HINT)
+        if self.remaining > layers / total + REMAINING_TOLERANCE:
             problem = f"{layers} of {total} layers are less than the {self.remaining:g} of the weights that remain"
-            hint = f"`remaining: {math.ceil(layers / total / SLACK) * SLACK:g}` or less, or more `layers`"
-            allowed = f"{math.ceil((self.remaining - SLACK) * total)} to {total}"
+            hint = f"`remaining: {math.ceil(layers / total / REMAINING_TOLERANCE) * REMAINING_TOLERANCE:g}` or less, or more `layers`"
+            allowed = f"{math.ceil((self.remaining - REMAINING_TOLERANCE) * total)} to {total}"
             raise ConfigError("method.layers", problem, allowed=allowed, hint=hint)
 
     def warnings(self) -> tuple[str, ...]:
@@ -141,7 +141,7 @@ class Pruning(Method):
         if self.shape == "hetero":
             problem = "method.shape: plain `transformers` and vLLM cannot load a `hetero` model"
             warnings += [f"{problem}; `uniform` loads everywhere"]
-        if not self.in_steps and self.remaining < 1 - MOST_AT_ONCE - 1e-9:
+        if not self.is_progressive and self.remaining < 1 - MAX_REMOVED_AT_ONCE - 1e-9:
             problem = (
                 f"method: {1 - self.remaining:.0%} of the prunable weights are removed at once; "
                 "above a third, quality drops"
@@ -149,21 +149,21 @@ class Pruning(Method):
             warnings += [f"{problem}: set `schedule: progressive`"]
         return tuple(warnings)
 
-    def pruning(self, steps: int) -> str:
+    def describe_pruning(self, steps: int) -> str:
         layers = f"in {self.layers} layers, " if self.layers is not None else ""
         summary = f"at most {self.remaining:.1%} of the attention and MLP weights remain, {layers}`{self.shape}`"
-        return f"{summary}; masks are searched in {self.searched(steps)} of {steps} steps, then frozen"
+        return f"{summary}; masks are searched in {self.num_search_steps(steps)} of {steps} steps, then frozen"
 
-    def passes(self, steps: int) -> float:
+    def estimate_step_cost(self, steps: int) -> float:
         """A search step costs one more gradient; the teacher's forward pass costs half an adapter step."""
-        return (steps + self.searched(steps)) * (1.5 if self.distill else 1.0)
+        return (steps + self.num_search_steps(steps)) * (1.5 if self.distill else 1.0)
 
-    def searched(self, steps: int) -> int:
+    def num_search_steps(self, steps: int) -> int:
         """The number of the `steps` that may compute gradients on the search rows."""
         return 0
 
-    def companion(self, ranks: Ranks, *, steps: int, seed: int) -> Companion:
-        structure = structure_of(ranks.model, block=1)
-        budget = self.budget(ranks.model, structure)
-        decider = self.decider(budget, ranks, steps=steps, seed=seed)
+    def make_callback(self, ranks: Collectives, *, steps: int, seed: int) -> MethodCallback:
+        structure = find_structure(ranks.model, block=1)
+        budget = self.make_budget(ranks.model, structure)
+        decider = self.make_decider(budget, ranks, steps=steps, seed=seed)
         return Masking(ranks, structure, budget, decider, distill=self.distill)

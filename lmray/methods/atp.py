@@ -19,13 +19,13 @@ from typing import Annotated, Any, Literal
 from pydantic import Field
 
 from lmray.errors import ConfigError
-from lmray.methods._pruning import Pruning
-from lmray.methods.base import Ranks
-from lmray.pruning.masks import Budget
-from lmray.pruning.search import Decider, Search, SearchArgs, stages_to
+from lmray.methods._pruning import PruningMethod
+from lmray.methods.base import Collectives
+from lmray.pruning.masks import PruningBudget
+from lmray.pruning.search import MaskScheduler, MaskSearch, SearchArgs, count_stages
 
 
-class Atp(Pruning):
+class Atp(PruningMethod):
     """Joint fine-tuning and structured pruning. The result is a smaller full model."""
 
     search_fraction: Annotated[float, Field(gt=0.0, lt=1.0)] = 0.1
@@ -45,31 +45,31 @@ class Atp(Pruning):
     learning rate, divided among the layers; exponentially less before."""
 
     @property
-    def set_aside(self) -> float:
+    def reserved_fraction(self) -> float:
         return self.search_fraction
 
     @property
-    def in_steps(self) -> bool:
+    def is_progressive(self) -> bool:
         return self.schedule == "progressive"
 
-    def searched(self, steps: int) -> int:
+    def num_search_steps(self, steps: int) -> int:
         return math.floor(self.freeze_after * steps)
 
     def check(self, model: Any, *, steps: int) -> None:
         super().check(model, steps=steps)
-        if not self.searched(steps):
+        if not self.num_search_steps(steps):
             problem = f"{self.freeze_after:g} of {steps} step(s) leaves no step for the mask search"
             allowed = f"1 / {steps} or more" if steps > 1 else "a run of at least 2 steps"
             hint = "raise `method.freeze_after`, or train for more steps"
             raise ConfigError("method.freeze_after", problem, allowed=allowed, hint=hint)
 
-    def decider(self, budget: Budget, ranks: Ranks, *, steps: int, seed: int) -> Decider:
+    def make_decider(self, budget: PruningBudget, ranks: Collectives, *, steps: int, seed: int) -> MaskScheduler:
         args = SearchArgs(
-            steps=self.searched(steps),
+            steps=self.num_search_steps(steps),
             learning_rate=self.generator_learning_rate,
             noisy=self.gate == "gumbel",
             proximal=self.proximal,
-            stages=stages_to(self.remaining) if self.in_steps else 1,
+            stages=count_stages(self.remaining) if self.is_progressive else 1,
             seed=seed,
         )
-        return Search(budget, args, ranks)
+        return MaskSearch(budget, args, ranks)

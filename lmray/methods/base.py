@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, Protocol
 
-from lmray.config import MemberConfig
-from lmray.data.spec import Joined
+from lmray.config import ComponentConfig
+from lmray.data.spec import ConcatMode
 from lmray.engines.base import EngineConfig
 from lmray.rewards.base import Reward
 
@@ -23,8 +23,8 @@ if TYPE_CHECKING:
 
     from lmray.data.batching.batch import Batch
 
-Takes = Literal["answers", "pairs", "marked", "questions"]
-Gradients = Callable[[Sequence["torch.Tensor"]], tuple[float, "list[torch.Tensor]"]]
+DataKind = Literal["answers", "pairs", "marked", "questions"]
+GradientFn = Callable[[Sequence["torch.Tensor"]], tuple[float, "list[torch.Tensor]"]]
 """Given tensors that the model's layers read, returns the mean loss (nats/token) on this step's search rows in
 evaluation mode, and its gradient with respect to each. Both are reduced over all ranks. No weight gets a gradient."""
 
@@ -59,86 +59,86 @@ class Objective:
     """Summed loss of a micro-batch: scalar, with gradient."""
     count: Callable[[Batch], int]
     """A micro-batch's part of the loss's denominator; known before the forward pass."""
-    measures: Callable[[Policy, Batch], Mapping[str, torch.Tensor]] | None = None
+    eval_metrics: Callable[[Policy, Batch], Mapping[str, torch.Tensor]] | None = None
     """Evaluation metrics of a held-out batch by name, with one value per counted item. None: the per-token loss."""
     baseline: Callable[[Policy, Batch], torch.Tensor] | None = None
     """A sum over a micro-batch, computed without gradient before the step. The loss reads its mean over the whole step
     from `Policy.baseline`."""
-    judged_by: str = "eval.loss"
+    metric_for_best: str = "eval.loss"
     """The evaluation metric that selects the best step."""
 
 
 @dataclass(frozen=True)
-class Asking:
+class RolloutConfig:
     """Rollout settings of an online method. Each round samples several completions for each of its prompts, scores
     them, and then trains on them."""
 
-    num_questions: int
-    num_answers: int
+    num_prompts: int
+    num_generations: int
     """Completions per prompt."""
     max_tokens: int
     """Maximum tokens per completion."""
     temperature: float
     engine: EngineConfig
     rewards: tuple[Reward, ...]
-    num_learned: int
+    num_trained: int
     """Maximum completions per prompt that are trained on."""
-    num_passes: int
+    num_iterations: int
     """Training passes over the rollouts of a round."""
-    only_finished: bool
+    mask_truncated: bool
     """Whether completions that hit the token limit are excluded from the loss."""
 
-    def steps(self, rows_per_step: int) -> int:
+    def steps_per_round(self, rows_per_step: int) -> int:
         """Optimizer steps per round."""
-        return -(-self.num_questions * self.num_learned * self.num_passes // rows_per_step)
+        return -(-self.num_prompts * self.num_trained * self.num_iterations // rows_per_step)
 
 
-class Ranks(Protocol):
+class Collectives(Protocol):
     """The part of a `ParallelModel` that a `MethodCallback` uses. All calls are collective."""
 
     @property
     def model(self) -> torch.nn.Module: ...
 
-    def of_first(self, tensor: torch.Tensor) -> torch.Tensor:
+    def broadcast(self, tensor: torch.Tensor) -> torch.Tensor:
         """Rank 0's `tensor`, on every rank."""
         ...
 
-    def sum_tensor(self, tensor: torch.Tensor) -> torch.Tensor:
+    def all_reduce_tensor(self, tensor: torch.Tensor) -> torch.Tensor:
         """`tensor` summed over all ranks."""
         ...
 
 
-class KeptModel(Protocol):
+class ModelFinalizer(Protocol):
     """Converts the trained model into the one that is saved."""
 
-    def model(self, adapted: Any, dtype: torch.dtype) -> Any:
+    def finalize(self, adapted: Any, dtype: torch.dtype) -> Any:
         """The model to save, with its weights rounded to `dtype` but held in the dtype of `adapted`. `adapted` is the
         unsharded model with its adapter, and is consumed."""
         ...
 
-    def record(self, folder: Path, model: Any, parent: Mapping[str, Any]) -> None:
+    def write_metadata(self, folder: Path, model: Any, parent: Mapping[str, Any]) -> None:
         """Writes metadata into `folder` on how the saved `model` was derived from `parent`."""
         ...
 
 
-class Companion(ABC):
+class MethodCallback(ABC):
     """A method's state beside the model, such as pruning masks. Identical on all ranks, and part of every
     checkpoint."""
 
-    LOG: ClassVar[str]
+    LOG_FILE: ClassVar[str]
     """The JSONL file in the run folder that `log_entry` is appended to."""
     search_steps: int
     """Number of initial steps that may request gradients."""
-    settled: bool
+    masks_frozen: bool
     """Whether the model has its final structure, so that its losses are comparable between steps."""
 
     @abstractmethod
-    def objective(self, objective: Objective) -> Objective:
+    def wrap_objective(self, objective: Objective) -> Objective:
         """The objective to minimize instead of `objective`."""
         raise NotImplementedError
 
     @abstractmethod
-    def before_step(self, step: int, gradients: Gradients) -> None:
+    def before_step(self, step: int, gradients: GradientFn) -> None:
         """Called before optimizer step `step` (1, 2, ...)."""
         raise NotImplementedError
 
@@ -153,63 +153,63 @@ class Companion(ABC):
         raise NotImplementedError
 
     @abstractmethod
-    def record(self) -> dict[str, Any]:
+    def log_entry(self) -> dict[str, Any]:
         """A log entry, of JSON types, that describes the state in which the last step was taken."""
         raise NotImplementedError
 
     @abstractmethod
-    def state(self) -> dict[str, torch.Tensor]:
+    def state_dict(self) -> dict[str, torch.Tensor]:
         """The state that a resumed run needs."""
         raise NotImplementedError
 
     @abstractmethod
-    def load(self, state: Mapping[str, torch.Tensor]) -> None:
+    def load_state_dict(self, state: Mapping[str, torch.Tensor]) -> None:
         """Restores the result of `state_dict`."""
         raise NotImplementedError
 
     @abstractmethod
-    def kept(self) -> KeptModel:
+    def finalizer(self) -> ModelFinalizer:
         """The finalizer for the trained model. Holds no reference to the model."""
         raise NotImplementedError
 
 
-class Method(MemberConfig):
+class Method(ComponentConfig):
     """Base of `lmray/methods/*.py`."""
 
     prunes: ClassVar[bool] = False
     """Whether the model is trained under masks and saved as a smaller model."""
 
-    takes: ClassVar[Takes] = "answers"
+    data_kind: ClassVar[DataKind] = "answers"
     """The training data: `answers` (conversations and texts), `pairs` (chosen and rejected completions), `marked`
     (completions labeled desirable or not), or `questions` (prompts for rollouts, see `rollout_config`)."""
-    answers: ClassVar[bool] = True
+    is_generative: ClassVar[bool] = True
     """Whether the result generates text, so that evaluation tasks apply. Otherwise it is a full model of another kind:
     see `finalizer`."""
-    asks_reference: ClassVar[bool] = False
+    needs_reference: ClassVar[bool] = False
     """Whether the loss needs the reference model."""
 
     @property
-    def joins(self) -> Joined | None:
+    def concat_mode(self) -> ConcatMode | None:
         """The mode in which examples are concatenated and chunked into full rows. None: examples stay separate, and
         `data.packing` decides whether several share a row."""
         return None
 
     @property
-    def distils(self) -> bool:
+    def distills(self) -> bool:
         """Whether the loss also holds a teacher's logits, for all supervised tokens at once."""
         return False
 
     @property
-    def set_aside(self) -> float:
+    def reserved_fraction(self) -> float:
         """Fraction of the training examples that is reserved as search rows, and not used to train weights."""
         return 0.0
 
     @property
-    def asking(self) -> Asking | None:
+    def rollout_config(self) -> RolloutConfig | None:
         """The rollout settings of an online method; None for an offline one."""
         return None
 
-    def lessons(self, rewards_PK: torch.Tensor) -> torch.Tensor:
+    def advantages(self, rewards_PK: torch.Tensor) -> torch.Tensor:
         """(P, K) advantages of the K completions for each of P prompts. Completions with advantage 0 are left out of
         training. The objective reads them from `batch.extras["advantage"]`."""
         raise NotImplementedError(f"{self.name} is not an online method")
@@ -219,10 +219,6 @@ class Method(MemberConfig):
         """The loss that each optimizer step minimizes."""
         raise NotImplementedError
 
-    def objectives(self) -> tuple[Objective]:
-        """Deprecated: use `objective`."""
-        return (self.objective(),)
-
     def check(self, model: Any, *, steps: int) -> None:
         """Raises ConfigError if `model`, which has its adapter and is on the meta device, cannot be trained with this
         method for `steps` steps."""
@@ -231,23 +227,23 @@ class Method(MemberConfig):
         """Warnings about settings that are valid but probably unintended."""
         return ()
 
-    def pruning(self, steps: int) -> str | None:
+    def describe_pruning(self, steps: int) -> str | None:
         """A description of the pruning in a run of `steps` steps, for the plan; None if the method does not prune."""
         return None
 
-    def passes(self, steps: int) -> float:
+    def estimate_step_cost(self, steps: int) -> float:
         """The compute of a run of `steps` steps, in units of one plain forward and backward step."""
         return steps
 
-    def headed(self, model: Any) -> Any:
+    def with_head(self, model: Any) -> Any:
         """`model`, possibly on the meta device, with the head to train: by default its own. A new head is trained with
         any adapter. Raises ConfigError if the model cannot take it."""
         return model
 
-    def kept(self) -> KeptModel | None:
+    def finalizer(self) -> ModelFinalizer | None:
         """The finalizer, unless a `MethodCallback` provides one. None: the adapter saves the model."""
         return None
 
-    def companion(self, ranks: Ranks, *, steps: int, seed: int) -> Companion | None:
+    def make_callback(self, ranks: Collectives, *, steps: int, seed: int) -> MethodCallback | None:
         """The method's state for a run of `steps` optimizer steps, if it has any."""
         return None

@@ -26,13 +26,13 @@ import torch
 from pydantic import Field, model_validator
 from torch.nn.functional import logsigmoid
 
-from lmray.methods._preference import Pairs, Sides
+from lmray.methods._preference import PairLogprobs, PreferenceMethod
 
 
-class Dpo(Pairs):
+class Dpo(PreferenceMethod):
     """Direct Preference Optimization and its variants: trains on preference pairs without a reward model."""
 
-    asks_reference: ClassVar[bool] = True
+    needs_reference: ClassVar[bool] = True
 
     beta: Annotated[float, Field(gt=0.0)] = 0.1
     """Strength of the implicit KL penalty. Higher values hold the policy closer to the reference model."""
@@ -51,8 +51,8 @@ class Dpo(Pairs):
             raise ValueError(f"`label_smoothing` applies to `sigmoid` and `robust`, not to `{self.loss}`")
         return self
 
-    def losses(self, pair_logprobs: Sides) -> torch.Tensor:
-        chosen_log_ratio_P, rejected_log_ratio_P = self.scores(pair_logprobs).unbind(dim=1)
+    def losses(self, pair_logprobs: PairLogprobs) -> torch.Tensor:
+        chosen_log_ratio_P, rejected_log_ratio_P = self.implicit_rewards(pair_logprobs).unbind(dim=1)
         margin_P = chosen_log_ratio_P - rejected_log_ratio_P
         if self.loss == "ipo":
             return (margin_P - 1 / (2 * self.beta)) ** 2
@@ -64,9 +64,9 @@ class Dpo(Pairs):
             return ((1 - smoothing) * loss_P - smoothing * flipped_loss_P) / (1 - 2 * smoothing)
         return (1 - smoothing) * loss_P + smoothing * flipped_loss_P
 
-    def scores(self, pair_logprobs: Sides) -> torch.Tensor:
+    def implicit_rewards(self, pair_logprobs: PairLogprobs) -> torch.Tensor:
         """(P, 2) log-ratios of policy to reference model: the paper's implicit rewards divided by `beta`."""
-        assert pair_logprobs.before_P2 is not None
-        log_ratios_P2 = pair_logprobs.learned_P2 - pair_logprobs.before_P2
+        assert pair_logprobs.reference_P2 is not None
+        log_ratios_P2 = pair_logprobs.policy_P2 - pair_logprobs.reference_P2
         is_normalized = self.length_normalised or self.loss == "ipo"
-        return log_ratios_P2 / pair_logprobs.tokens_P2 if is_normalized else log_ratios_P2
+        return log_ratios_P2 / pair_logprobs.lengths_P2 if is_normalized else log_ratios_P2

@@ -25,7 +25,7 @@ import torch
 from pydantic import Field
 
 from lmray.data.batching.batch import Batch
-from lmray.methods._online import OwnAnswers
+from lmray.methods._online import OnlineMethod
 from lmray.methods.base import Objective, Policy
 
 STD_EPSILON = 1e-4
@@ -36,7 +36,7 @@ TINY_ADVANTAGE = 1e-6
 """Replaces an advantage of zero if there is a KL penalty, so that the completion stays in the batch."""
 
 
-class Grpo(OwnAnswers):
+class Grpo(OnlineMethod):
     """Group Relative Policy Optimization: online RL on groups of sampled completions, without a value model."""
 
     loss: Literal["grpo", "dapo", "dr_grpo"] = "dapo"
@@ -56,10 +56,10 @@ class Grpo(OwnAnswers):
     (`batch`), or not at all (`none`, as in Dr. GRPO)."""
 
     @property
-    def asks_reference(self) -> bool:  # type: ignore[override]
+    def needs_reference(self) -> bool:  # type: ignore[override]
         return self.beta > 0.0
 
-    def lessons(self, rewards_PK: torch.Tensor) -> torch.Tensor:
+    def advantages(self, rewards_PK: torch.Tensor) -> torch.Tensor:
         advantages_PK = rewards_PK - rewards_PK.mean(dim=1, keepdim=True)
         if self.scale_rewards != "none":
             std = rewards_PK.std(dim=1, keepdim=True) if self.scale_rewards == "group" else rewards_PK.std()
@@ -69,11 +69,11 @@ class Grpo(OwnAnswers):
         return torch.where(advantages_PK == 0, TINY_ADVANTAGE, advantages_PK) if self.beta else advantages_PK
 
     def objective(self) -> Objective:
-        return Objective(self.name, self._loss, self._count, judged_by="eval.reward")
+        return Objective(self.name, self._loss, self._count, metric_for_best="eval.reward")
 
     def _count(self, batch: Batch) -> int:
         """The denominator of the step's summed loss: tokens for `dapo`, else completions."""
-        return batch.num_supervised if self.loss == "dapo" else len(batch.answered)
+        return batch.num_supervised if self.loss == "dapo" else len(batch.completion_lengths)
 
     def _loss(self, policy: Policy, batch: Batch) -> torch.Tensor:
         logprobs_N = policy.token_logprobs(batch)
@@ -81,20 +81,20 @@ class Grpo(OwnAnswers):
         losses_N = self.losses(logprobs_N, batch, ref_logprobs_N=ref_logprobs_N)
         if self.loss == "dapo":
             return losses_N.sum()
-        lengths_E = torch.tensor(batch.answered, device=losses_N.device)
+        lengths_E = torch.tensor(batch.completion_lengths, device=losses_N.device)
         normalizer = lengths_E.clamp(min=1) if self.loss == "grpo" else self.max_completion_length
-        return (batch.by_example(losses_N) / normalizer).sum()
+        return (batch.sum_by_example(losses_N) / normalizer).sum()
 
     def losses(
         self, logprobs_N: torch.Tensor, batch: Batch, *, ref_logprobs_N: torch.Tensor | None = None
     ) -> torch.Tensor:
         """(N,) the loss of each token. A round of a single step has no `old_logprobs`: pi_old is the current policy."""
-        old_logprobs_N = batch.more.get("old_logprobs", logprobs_N.detach())
-        advantages_N = batch.by_token(batch.more["advantage"])
+        old_logprobs_N = batch.extras.get("old_logprobs", logprobs_N.detach())
+        advantages_N = batch.expand_to_tokens(batch.extras["advantage"])
         ratio_N = torch.exp(logprobs_N - old_logprobs_N)
         epsilon_high = self.epsilon if self.epsilon_high is None else self.epsilon_high
         clipped_ratio_N = ratio_N.clamp(1 - self.epsilon, 1 + epsilon_high)
-        is_weight_N = torch.exp(old_logprobs_N - batch.more["sampler_logprobs"]).clamp(max=MAX_IS_WEIGHT)
+        is_weight_N = torch.exp(old_logprobs_N - batch.extras["sampler_logprobs"]).clamp(max=MAX_IS_WEIGHT)
         losses_N = -torch.minimum(ratio_N * advantages_N, clipped_ratio_N * advantages_N) * is_weight_N
         if ref_logprobs_N is None:
             return losses_N

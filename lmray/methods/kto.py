@@ -16,14 +16,14 @@ from pydantic import Field
 
 from lmray.data.batching.batch import Batch
 from lmray.methods._preference import count_pairs
-from lmray.methods.base import Method, Objective, Policy, Takes
+from lmray.methods.base import DataKind, Method, Objective, Policy
 
 
 class Kto(Method):
     """Kahneman-Tversky Optimization: preference training on completions with a binary label."""
 
-    takes: ClassVar[Takes] = "marked"
-    asks_reference: ClassVar[bool] = True
+    data_kind: ClassVar[DataKind] = "marked"
+    needs_reference: ClassVar[bool] = True
 
     beta: Annotated[float, Field(gt=0.0)] = 0.1
     """Strength of the implicit KL penalty. Higher values hold the policy closer to the reference model."""
@@ -38,9 +38,9 @@ class Kto(Method):
             self.name,
             self._loss,
             count_pairs,
-            measures=self._eval_metrics,
+            eval_metrics=self._eval_metrics,
             baseline=self._kl_estimate,
-            judged_by="eval.preference_loss",
+            metric_for_best="eval.preference_loss",
         )
 
     def losses(self, log_ratios_E: torch.Tensor, is_desirable_E: torch.Tensor, baseline: float) -> torch.Tensor:
@@ -72,4 +72,4 @@ class Kto(Method):
 
 
 def _is_desirable(batch: Batch, policy: Policy) -> torch.Tensor:
-    return torch.tensor(batch.wanted[::2], device=next(policy.model.parameters()).device)
+    return torch.tensor(batch.is_desirable[::2], device=next(policy.model.parameters()).device)

@@ -14,22 +14,22 @@ import torch
 from pydantic import Field
 from torch.nn.functional import logsigmoid
 
-from lmray.methods._preference import Pairs, Sides
+from lmray.methods._preference import PairLogprobs, PreferenceMethod
 
 
-class Orpo(Pairs):
+class Orpo(PreferenceMethod):
     """Odds Ratio Preference Optimization: supervised and preference training in one, without a reference model."""
 
     beta: Annotated[float, Field(ge=0.0)] = 0.1
     """Weight of the odds-ratio loss relative to the SFT loss; lambda in the paper."""
 
-    def losses(self, pair_logprobs: Sides) -> torch.Tensor:
-        mean_logprobs_P2 = self.scores(pair_logprobs)
+    def losses(self, pair_logprobs: PairLogprobs) -> torch.Tensor:
+        mean_logprobs_P2 = self.implicit_rewards(pair_logprobs)
         log_odds_P2 = mean_logprobs_P2 - _log1mexp(mean_logprobs_P2)
         return -mean_logprobs_P2[:, 0] - self.beta * logsigmoid(log_odds_P2[:, 0] - log_odds_P2[:, 1])
 
-    def scores(self, pair_logprobs: Sides) -> torch.Tensor:
-        return pair_logprobs.learned_P2 / pair_logprobs.tokens_P2
+    def implicit_rewards(self, pair_logprobs: PairLogprobs) -> torch.Tensor:
+        return pair_logprobs.policy_P2 / pair_logprobs.lengths_P2
 
 
 def _log1mexp(value: torch.Tensor) -> torch.Tensor:

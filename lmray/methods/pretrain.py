@@ -8,7 +8,7 @@ Differs from the paper in: nothing; there is no single paper.
 
 from __future__ import annotations
 
-from lmray.data.spec import Joined
+from lmray.data.spec import ConcatMode
 from lmray.methods.base import Method, Objective
 from lmray.methods.sft import sft_loss
 
@@ -21,7 +21,7 @@ class Pretrain(Method):
     positions start at 0."""
 
     @property
-    def joins(self) -> Joined:
+    def concat_mode(self) -> ConcatMode:
         return "through" if self.cross_document_attention else "apart"
 
     def objective(self) -> Objective:

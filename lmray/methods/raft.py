@@ -12,15 +12,15 @@ from typing import Annotated, ClassVar
 import torch
 from pydantic import Field
 
-from lmray.methods._online import OwnAnswers
+from lmray.methods._online import OnlineMethod
 from lmray.methods.base import Objective
 from lmray.methods.sft import sft_loss
 
 
-class Raft(OwnAnswers):
+class Raft(OnlineMethod):
     """Reward-ranked fine-tuning (rejection sampling): trains on the best of the policy's own completions."""
 
-    num_learned: ClassVar[int | None] = 1
+    num_trained: ClassVar[int | None] = 1
 
     temperature: Annotated[float, Field(gt=0.0, le=2.0)] = 1.0
     """Sampling temperature of the rollouts. Higher values give more diverse completions."""
@@ -28,13 +28,13 @@ class Raft(OwnAnswers):
     """Minimum reward for a completion to be trained on. Default: each prompt's best is used, whatever its reward."""
 
     @property
-    def draws_at(self) -> float:
+    def sampling_temperature(self) -> float:
         return self.temperature
 
-    def lessons(self, rewards_PK: torch.Tensor) -> torch.Tensor:
+    def advantages(self, rewards_PK: torch.Tensor) -> torch.Tensor:
         best_P1 = rewards_PK.argmax(dim=1, keepdim=True)
         selected_PK = torch.zeros_like(rewards_PK).scatter_(1, best_P1, 1.0)
         return selected_PK if self.min_reward is None else selected_PK * (rewards_PK >= self.min_reward)
 
     def objective(self) -> Objective:
-        return Objective(self.name, sft_loss, lambda batch: batch.num_supervised, judged_by="eval.reward")
+        return Objective(self.name, sft_loss, lambda batch: batch.num_supervised, metric_for_best="eval.reward")

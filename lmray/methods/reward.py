@@ -18,44 +18,44 @@ from torch.nn.functional import logsigmoid
 
 from lmray.data.batching.batch import Batch
 from lmray.methods._preference import count_pairs
-from lmray.methods.base import KeptModel, Method, Objective, Policy, Takes
-from lmray.models.loading.classifier import as_classifier, end_scores, with_score
-from lmray.models.merge_in_memory import fold
-from lmray.models.precision import round_weights
+from lmray.methods.base import DataKind, Method, ModelFinalizer, Objective, Policy
+from lmray.models.loading.classifier import add_score_head, score_sequences, to_classifier
+from lmray.models.merge_in_memory import merge_adapter
+from lmray.models.precision import cast_weights
 
 
 class _ClassifierFinalizer:
     """Converts the trained model into a sequence classifier."""
 
-    def model(self, adapted: Any, dtype: torch.dtype) -> Any:
+    def finalize(self, adapted: Any, dtype: torch.dtype) -> Any:
         """Merges in float32, then rounds once."""
         model = adapted.float()
-        return round_weights(as_classifier(fold(model) if hasattr(model, "get_base_model") else model), dtype)
+        return cast_weights(to_classifier(merge_adapter(model) if hasattr(model, "get_base_model") else model), dtype)
 
-    def record(self, folder: Path, model: Any, parent: Mapping[str, Any]) -> None:
+    def write_metadata(self, folder: Path, model: Any, parent: Mapping[str, Any]) -> None:
         """Writes nothing: the model's config is sufficient."""
 
 
 class Reward(Method):
     """Reward modeling: trains a model that scores completions, from preference pairs."""
 
-    takes: ClassVar[Takes] = "pairs"
-    answers: ClassVar[bool] = False
+    data_kind: ClassVar[DataKind] = "pairs"
+    is_generative: ClassVar[bool] = False
 
     margin: Annotated[float, Field(ge=0.0)] = 0.0
     """Margin that is subtracted from the score difference of chosen and rejected completion in the loss."""
     center_rewards_coefficient: Annotated[float, Field(ge=0.0)] = 0.0
     """Weight of the penalty that centers scores around zero, which makes reward models comparable; 0.01 is typical."""
 
-    def headed(self, model: Any) -> Any:
-        return with_score(model)
+    def with_head(self, model: Any) -> Any:
+        return add_score_head(model)
 
-    def kept(self) -> KeptModel:
+    def finalizer(self) -> ModelFinalizer:
         return _ClassifierFinalizer()
 
     def objective(self) -> Objective:
         return Objective(
-            self.name, self._loss, count_pairs, measures=self._eval_metrics, judged_by="eval.preference_loss"
+            self.name, self._loss, count_pairs, eval_metrics=self._eval_metrics, metric_for_best="eval.preference_loss"
         )
 
     def losses(self, scores_P2: torch.Tensor) -> torch.Tensor:
@@ -78,4 +78,4 @@ class Reward(Method):
 
 
 def _scores(policy: Policy, batch: Batch) -> torch.Tensor:
-    return end_scores(policy.model, batch.inputs, batch.lengths).view(-1, 2)
+    return score_sequences(policy.model, batch.inputs, batch.lengths).view(-1, 2)

@@ -14,10 +14,10 @@ import torch
 from pydantic import Field
 from torch.nn.functional import logsigmoid
 
-from lmray.methods._preference import Pairs, Sides
+from lmray.methods._preference import PairLogprobs, PreferenceMethod
 
 
-class Simpo(Pairs):
+class Simpo(PreferenceMethod):
     """Simple Preference Optimization: length-normalized log-probabilities as rewards, without a reference model."""
 
     beta: Annotated[float, Field(gt=0.0)] = 2.0
@@ -25,9 +25,9 @@ class Simpo(Pairs):
     gamma: Annotated[float, Field(ge=0.0)] = 1.0
     """Target reward margin between the chosen and the rejected completion, after scaling by `beta`."""
 
-    def losses(self, pair_logprobs: Sides) -> torch.Tensor:
-        mean_logprobs_P2 = self.scores(pair_logprobs)
+    def losses(self, pair_logprobs: PairLogprobs) -> torch.Tensor:
+        mean_logprobs_P2 = self.implicit_rewards(pair_logprobs)
         return -logsigmoid(self.beta * (mean_logprobs_P2[:, 0] - mean_logprobs_P2[:, 1]) - self.gamma)
 
-    def scores(self, pair_logprobs: Sides) -> torch.Tensor:
-        return pair_logprobs.learned_P2 / pair_logprobs.tokens_P2
+    def implicit_rewards(self, pair_logprobs: PairLogprobs) -> torch.Tensor:
+        return pair_logprobs.policy_P2 / pair_logprobs.lengths_P2

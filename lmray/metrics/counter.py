@@ -7,34 +7,34 @@ from collections.abc import Callable
 from typing import TextIO
 
 from lmray.metrics.display import DELAY_S, make_display
-from lmray.metrics.progress_state import Standing
+from lmray.metrics.progress_state import ProgressState
 
 
-class Counter:
+class ProgressCounter:
     """A progress display as a context manager. `total` is None if it is unknown."""
 
     def __init__(
         self,
-        what: str,
+        label: str,
         total: int | None,
         *,
         unit: str,
         stream: TextIO | None = None,
         clock: Callable[[], float] = time.monotonic,
     ):
-        self.what, self.total, self.unit, self.clock = what, total, unit, clock
+        self.label, self.total, self.unit, self.clock = label, total, unit, clock
         self._started, self._display = clock(), make_display(stream, clock=clock)
 
-    def __enter__(self) -> Counter:
+    def __enter__(self) -> ProgressCounter:
         return self
 
     def __exit__(self, *error: object) -> None:
         self._display.close()
 
-    def at(self, done: int) -> None:
+    def update(self, done: int) -> None:
         """Reports that `done` items are finished. Cheap enough to call on every iteration."""
         elapsed = self.clock() - self._started
         if elapsed >= DELAY_S:
             left_s = (self.total - done) * elapsed / done if done and self.total is not None else None
             throughput = f"{done / elapsed:,.0f} {self.unit}/s"
-            self._display.show(Standing(self.what, done, self.total, throughput, left_s))
+            self._display.show(ProgressState(self.label, done, self.total, throughput, left_s))

@@ -11,25 +11,25 @@ from typing import Protocol, TextIO
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TaskID, TextColumn, TimeElapsedColumn
 
-from lmray.metrics.polling import looking
-from lmray.metrics.progress_state import Pace, Standing
-from lmray.metrics.progress_state import Progress as Reporter
+from lmray.metrics.polling import polling
+from lmray.metrics.progress_state import EtaEstimator, ProgressState
+from lmray.metrics.progress_state import ProgressCallback as Reporter
 
 POLL_S = 0.5
 DELAY_S = 3.0
 """Work in this process that finishes sooner shows no progress."""
 MIN_LINE_INTERVAL_S = 2.0
 """Minimum interval between two plain lines about one task."""
-LINE_SHARE = 0.05
+LINE_INTERVAL_FRACTION = 0.05
 """The interval grows to this fraction of the elapsed time, so that long tasks print few lines."""
-QUIET_S = 60.0
+REPEAT_AFTER_S = 60.0
 """After this long without progress, the last line is repeated with the elapsed time as a sign of life."""
 
 
-class Display(Protocol):
+class ProgressDisplay(Protocol):
     """A progress display."""
 
-    def show(self, state: Standing) -> None:
+    def show(self, state: ProgressState) -> None:
         """Shows `state`; the display does its own rate limiting."""
         ...
 
@@ -38,7 +38,7 @@ class Display(Protocol):
         ...
 
 
-class Lines:
+class LineDisplay:
     """Rate-limited plain lines; the first and the last line of each task are always printed."""
 
     def __init__(self, stream: TextIO, *, clock: Callable[[], float] = time.monotonic):
@@ -46,9 +46,9 @@ class Lines:
         self._started, self._due, self._quiet_until = clock(), 0.0, 0.0
         self._printed: dict[str, int] = {}
         """The last printed count of each task."""
-        self._latest: Standing | None = None
+        self._latest: ProgressState | None = None
 
-    def show(self, state: Standing) -> None:
+    def show(self, state: ProgressState) -> None:
         self._latest, now = state, self._clock()
         is_first, is_last = state.what not in self._printed, state.done == state.total
         is_overdue = now >= self._quiet_until and not is_last
@@ -59,18 +59,18 @@ class Lines:
         if self._latest is not None and self._has_changed(self._latest):
             self._print(self._latest)
 
-    def _has_changed(self, state: Standing) -> bool:
+    def _has_changed(self, state: ProgressState) -> bool:
         return self._printed.get(state.what) != state.done
 
-    def _print(self, state: Standing) -> None:
+    def _print(self, state: ProgressState) -> None:
         now = self._clock()
-        print(state.line(now - self._started), file=self._stream, flush=True)
+        print(state.format_line(now - self._started), file=self._stream, flush=True)
         self._printed[state.what] = state.done
-        interval_s = (now - self._started) * LINE_SHARE
-        self._due, self._quiet_until = now + max(MIN_LINE_INTERVAL_S, interval_s), now + max(QUIET_S, interval_s)
+        interval_s = (now - self._started) * LINE_INTERVAL_FRACTION
+        self._due, self._quiet_until = now + max(MIN_LINE_INTERVAL_S, interval_s), now + max(REPEAT_AFTER_S, interval_s)
 
 
-class Bar:
+class BarDisplay:
     """One progress bar per task; the bars remain after the end."""
 
     def __init__(self, stream: TextIO):
@@ -79,7 +79,7 @@ class Bar:
         self._progress = Progress(*columns, left, details, console=Console(file=stream))
         self._tasks: dict[str, TaskID] = {}
 
-    def show(self, state: Standing) -> None:
+    def show(self, state: ProgressState) -> None:
         self._progress.start()
         if state.what not in self._tasks:
             self._tasks[state.what] = self._progress.add_task(
@@ -92,32 +92,34 @@ class Bar:
         self._progress.stop()
 
 
-def make_display(stream: TextIO | None = None, *, clock: Callable[[], float] = time.monotonic) -> Display:
+def make_display(stream: TextIO | None = None, *, clock: Callable[[], float] = time.monotonic) -> ProgressDisplay:
     """The display that suits `stream` (default: stderr)."""
     target: TextIO = stream or sys.stderr
-    return Bar(target) if target.isatty() else Lines(target, clock=clock)
+    return BarDisplay(target) if target.isatty() else LineDisplay(target, clock=clock)
 
 
 @contextmanager
-def followed(
-    poll: Callable[[], Standing | Iterable[Standing] | None], *, stream: TextIO | None = None
+def display_polled(
+    poll: Callable[[], ProgressState | Iterable[ProgressState] | None], *, stream: TextIO | None = None
 ) -> Iterator[None]:
     """Polls `poll` in a background thread, and once more on exit, and displays the states that it returns."""
     with closing(make_display(stream)) as display:
 
         def draw() -> None:
             states = poll()
-            for state in (states,) if isinstance(states, Standing) else states or ():
+            for state in (states,) if isinstance(states, ProgressState) else states or ():
                 display.show(state)
 
-        with looking(draw, every_s=POLL_S, name="lmray-progress"):
+        with polling(draw, interval_s=POLL_S, name="lmray-progress"):
             yield
 
 
 @contextmanager
-def shown(*, stream: TextIO | None = None, clock: Callable[[], float] = time.monotonic) -> Iterator[Reporter]:
+def display_progress(
+    *, stream: TextIO | None = None, clock: Callable[[], float] = time.monotonic
+) -> Iterator[Reporter]:
     """Yields a `ProgressCallback` for work in this process, which is displayed once it has taken DELAY_S."""
-    started, pace = clock(), Pace(clock)
+    started, pace = clock(), EtaEstimator(clock)
     with closing(make_display(stream, clock=clock)) as display:
 
         def report(task: str, done: int, total: int) -> None:

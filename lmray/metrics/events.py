@@ -17,7 +17,7 @@ from typing import Any
 from lmray.storage.files import write_atomic, write_json
 
 ATTEMPTS = "attempts.json"
-FACTS = ("step", "time", "attempt", "world_size", "replayed")
+HEADER_KEYS = ("step", "time", "attempt", "world_size", "replayed")
 """Keys of an event that are not metrics. `replayed`: an earlier attempt had already reported this step."""
 
 
@@ -122,5 +122,5 @@ def read_events(path: Path) -> list[dict[str, Any]]:
     return events
 
 
-def metrics_of(event: Mapping[str, Any]) -> dict[str, float]:
-    return {name: value for name, value in event.items() if name not in FACTS}
+def extract_metrics(event: Mapping[str, Any]) -> dict[str, float]:
+    return {name: value for name, value in event.items() if name not in HEADER_KEYS}

@@ -90,7 +90,7 @@ METRICS = {
     "run.evaluate_seconds": Metric("s", "Time in evaluation: validation losses and generation.", "min"),
 }
 
-SERVE = {
+SERVE_METRICS = {
     "lmray_serve_requests_total": Metric(
         "requests", "Requests by response status; 499: the client disconnected; 5xx includes responses that broke off."
     ),
@@ -143,7 +143,7 @@ SERVE = {
 }
 """Metrics of an endpoint's `/metrics`. A histogram adds `_bucket`, `_sum` and `_count` to its name."""
 
-TOLD = (
+EXPORTED_TRAIN_METRICS = (
     "train.loss",
     "eval.loss",
     "train.learning_rate",
@@ -154,7 +154,7 @@ TOLD = (
 )
 """Training metrics exported to Ray's metrics as `lmray_train_loss` and so on; Ray adds the prefix `ray_`."""
 
-CLUSTER = {
+CLUSTER_METRICS = {
     "lmray_train_step": Metric("steps", "Optimizer steps completed by an active run."),
     "lmray_train_steps": Metric("steps", "Total optimizer steps of an active run."),
     "lmray_train_left_seconds": Metric("s", "Estimated remaining time of an active run.", "min"),
@@ -162,10 +162,10 @@ CLUSTER = {
     "lmray_sweep_best": Metric("", "Best objective among a running sweep's finished trials."),
     "lmray_jobs": Metric("jobs", "1 for each active job, by name, kind and state: `waiting` or `running`."),
     "lmray_jobs_ended_total": Metric("jobs", "Jobs that have ended, by kind and state: `done` or `failed`."),
-} | {f"lmray_{name.replace('.', '_')}": METRICS[name] for name in TOLD}
+} | {f"lmray_{name.replace('.', '_')}": METRICS[name] for name in EXPORTED_TRAIN_METRICS}
 """Metrics that runs, sweeps and jobs on a cluster export to Ray's metrics."""
 
-FAMILIES = {
+METRIC_PATTERNS = {
     "eval.lm_eval.*_stderr": Metric("", "Standard error of a benchmark metric."),
     "eval.lm_eval.*[._]perplexity*": Metric("", "Perplexity on a benchmark of the lm-evaluation-harness.", "min"),
     "eval.lm_eval.*.bits_per_byte*": Metric("bits/byte", "Bits per byte on an lm-evaluation-harness benchmark.", "min"),
@@ -176,12 +176,12 @@ FAMILIES = {
 """Patterns for open-ended names, `eval.lm_eval.BENCHMARK.METRIC`; the first match applies."""
 
 
-def metric(name: str) -> Metric:
+def get_metric(name: str) -> Metric:
     """The entry of `name`; `base.X` resolves to `eval.X`. Raises KeyError for an unknown name."""
     key = "eval." + name.removeprefix("base.") if name.startswith("base.") else name
     if key in METRICS:
         return METRICS[key]
-    matches = (entry for pattern, entry in FAMILIES.items() if fnmatchcase(key, pattern))
+    matches = (entry for pattern, entry in METRIC_PATTERNS.items() if fnmatchcase(key, pattern))
     if (entry := next(matches, None)) is None:
         raise KeyError(name)
     return entry
@@ -190,6 +190,6 @@ def metric(name: str) -> Metric:
 def is_metric(name: str) -> bool:
     """True if `name` is a known metric."""
     try:
-        return bool(metric(name))
+        return bool(get_metric(name))
     except KeyError:
         return False

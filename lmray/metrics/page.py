@@ -50,19 +50,21 @@ class Cell:
     note_style: str = ""
 
 
-def number(text: str, style: str = "", **fields: str) -> Cell:
+def number_cell(text: str, style: str = "", **fields: str) -> Cell:
     """A right-aligned cell; `fields` are further fields of `Cell`."""
     return Cell(text, f"number {style}".strip(), **fields)
 
 
-def page(title: str, body: Iterable[str], *, style: str = "") -> str:
+def render_page(title: str, body: Iterable[str], *, style: str = "") -> str:
     """A complete document. `body` holds HTML fragments; `style` is added to the shared CSS."""
     viewport = '<meta name="viewport" content="width=device-width, initial-scale=1">'
     head = f'<!doctype html><html lang="en"><head><meta charset="utf-8">{viewport}<title>{escape(title)}</title>'
     return f"{head}<style>{_STYLE}{style}</style></head><body>\n" + "\n".join(body) + "\n</body></html>\n"
 
 
-def table(rows: Iterable[Sequence[str | Cell]], head: Sequence[str | Cell] = (), names: Sequence[str] = ()) -> str:
+def render_table(
+    rows: Iterable[Sequence[str | Cell]], head: Sequence[str | Cell] = (), names: Sequence[str] = ()
+) -> str:
     """A table of text or cells that scrolls if it is wide. `names` become the rows' `data-name`, for scripts."""
     lines = ["<tr>" + "".join(_cell(cell, "th") for cell in head) + "</tr>"] if head else []
     for index, row in enumerate(rows):
@@ -79,31 +81,31 @@ def _cell(content: str | Cell, tag: str) -> str:
     return f"<{tag}{style}{title}>{escape(cell.text)}{note}</{tag}>"
 
 
-def picture(png: bytes, alt: str) -> str:
+def render_image(png: bytes, alt: str) -> str:
     """An inline PNG."""
     return f'<img alt="{escape(alt)}" src="data:image/png;base64,{base64.b64encode(png).decode()}">'
 
 
-def heading(text: str, level: int = 2) -> str:
+def render_heading(text: str, level: int = 2) -> str:
     return f"<h{level}>{escape(text)}</h{level}>"
 
 
-def verbatim(text: str) -> str:
+def render_preformatted(text: str) -> str:
     """Preformatted text with line wrapping."""
     return f"<pre>{escape(text)}</pre>"
 
 
-def paragraph(text: str, style: str = "") -> str:
+def render_paragraph(text: str, style: str = "") -> str:
     return f'<p class="{style}">{escape(text)}</p>' if style else f"<p>{escape(text)}</p>"
 
 
-def cards(figures: Iterable[tuple[str, str]]) -> str:
+def render_cards(figures: Iterable[tuple[str, str]]) -> str:
     """Headline figures, from pairs of label and value."""
     items = (f'<div class="card"><b>{escape(value)}</b><small>{escape(name)}</small></div>' for name, value in figures)
     return f'<div class="cards">{"".join(items)}</div>'
 
 
-def split(parts: Sequence[tuple[str, float, str]]) -> str:
+def render_stacked_bar(parts: Sequence[tuple[str, float, str]]) -> str:
     """A stacked bar with its legend, from triples of name, size and formatted size."""
     colors = ("#9bb8d9", "#1f4e8c", "#c8502d", "#c9d0d8")
     total = sum(size for _, size, _ in parts) or 1.0

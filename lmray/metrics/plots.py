@@ -36,7 +36,7 @@ class Curve:
     events: Sequence[Mapping[str, Any]]
 
 
-SMALL = {
+SECONDARY_METRICS = {
     "train.reward": "training reward",
     "eval.reward": "validation reward",
     "train.learning_rate": "learning rate",
@@ -50,11 +50,11 @@ SMALL = {
 
 def plot_losses(events: Sequence[Mapping[str, Any]], path: Path, *, title: str, base_loss: float | None = None) -> None:
     """Saves the loss curves: raw and smoothed training loss, and validation loss, by step."""
-    figure, axis = _figure((6.6, 3.8))
-    steps, losses = series(events, "train.loss")
+    figure, axis = _make_figure((6.6, 3.8))
+    steps, losses = extract_series(events, "train.loss")
     axis.plot(steps, losses, color="#9bb8d9", linewidth=1, label="train, each step")
-    axis.plot(steps, smoothed(losses), color="#1f4e8c", linewidth=2, label="train, smoothed")
-    validation = series(events, "eval.loss")
+    axis.plot(steps, smooth(losses), color="#1f4e8c", linewidth=2, label="train, smoothed")
+    validation = extract_series(events, "eval.loss")
     if validation[0]:
         axis.plot(*validation, "o-", color="#c8502d", label="validation")
     if base_loss is not None:
@@ -67,49 +67,49 @@ def plot_losses(events: Sequence[Mapping[str, Any]], path: Path, *, title: str, 
 
 def plot_metric(events: Sequence[Mapping[str, Any]], name: str) -> bytes | None:
     """A small PNG of one of SECONDARY_METRICS by step; None if no event has it."""
-    steps, values = series(events, name)
+    steps, values = extract_series(events, name)
     if not steps:
         return None
-    figure, axis = _figure((4.6, 2.3))
+    figure, axis = _make_figure((4.6, 2.3))
     scale = 2**20 if name.endswith("_bytes") else 1
     axis.plot(steps, [value / scale for value in values], color="#1f4e8c", linewidth=1.5)
     if name in ("train.tokens_per_s", "train.peak_memory_bytes", "train.peak_gpu_memory_bytes"):
         axis.set_ylim(0, 1.1 * max(values) / scale or 1)
-    axis.set_title(SMALL[name], fontsize=10, loc="left")
-    return png_of(figure)
+    axis.set_title(SECONDARY_METRICS[name], fontsize=10, loc="left")
+    return render_png(figure)
 
 
 def plot_lengths(edges: Sequence[int], counts: Sequence[int]) -> bytes:
     """A histogram PNG: `counts[i]` examples have a length from `edges[i]` up to `edges[i + 1]` tokens."""
-    figure, axis = _figure((4.6, 2.3))
+    figure, axis = _make_figure((4.6, 2.3))
     widths = [right - left for left, right in pairwise(edges)]
     axis.bar(edges[:-1], counts, width=widths, align="edge", color="#1f4e8c", edgecolor="white", linewidth=0.5)
     axis.set_title("examples by length in tokens", fontsize=10, loc="left")
-    return png_of(figure)
+    return render_png(figure)
 
 
 def plot_comparison(curves: Sequence[Curve], name: str, *, by: str, title: str) -> bytes:
     """A PNG that overlays metric `name` of several runs, by `step` or by `tokens` trained on."""
-    figure, axis = _figure((6.6, 3.4))
+    figure, axis = _make_figure((6.6, 3.4))
     for index, curve in enumerate(curves):
-        steps, values = series(curve.events, name)
+        steps, values = extract_series(curve.events, name)
         if name == "train.loss":
-            values = smoothed(values)
-        xs = tokens_at(curve.events, steps) if by == "tokens" else steps
+            values = smooth(values)
+        xs = cumulative_tokens(curve.events, steps) if by == "tokens" else steps
         style = "o-" if name == "eval.loss" else "-"
         axis.plot(xs, values, style, color=f"C{index}", linewidth=1.8, markersize=4, label=curve.label)
     axis.set(title=title, xlabel="tokens trained on" if by == "tokens" else "optimizer step", ylabel="loss, nats/token")
     axis.legend(frameon=False)
-    return png_of(figure)
+    return render_png(figure)
 
 
-def series(events: Sequence[Mapping[str, Any]], name: str) -> tuple[list[int], list[float]]:
+def extract_series(events: Sequence[Mapping[str, Any]], name: str) -> tuple[list[int], list[float]]:
     """Steps and values of the events that hold metric `name`."""
     matching = [event for event in events if name in event]
     return [event["step"] for event in matching], [event[name] for event in matching]
 
 
-def tokens_at(events: Sequence[Mapping[str, Any]], steps: Sequence[int]) -> list[float]:
+def cumulative_tokens(events: Sequence[Mapping[str, Any]], steps: Sequence[int]) -> list[float]:
     """Tokens trained on up to each of `steps`."""
     totals, total = {}, 0.0
     for event in events:
@@ -118,13 +118,13 @@ def tokens_at(events: Sequence[Mapping[str, Any]], steps: Sequence[int]) -> list
     return [totals[step] for step in steps]
 
 
-def png_of(figure: Figure) -> bytes:
+def render_png(figure: Figure) -> bytes:
     content = BytesIO()
     figure.savefig(content, format="png", dpi=140)
     return content.getvalue()
 
 
-def _figure(size: tuple[float, float]) -> tuple[Figure, Any]:
+def _make_figure(size: tuple[float, float]) -> tuple[Figure, Any]:
     set_fonts()
     figure = Figure(figsize=size, layout="constrained")
     axis = figure.subplots()
@@ -134,7 +134,7 @@ def _figure(size: tuple[float, float]) -> tuple[Figure, Any]:
     return figure, axis
 
 
-def smoothed(values: Sequence[float], decay: float = 0.85) -> list[float]:
+def smooth(values: Sequence[float], decay: float = 0.85) -> list[float]:
     """Exponential moving average with bias correction, so that the first value is unchanged."""
     mean, weight, result = 0.0, 0.0, []
     for value in values:

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 
 @contextmanager
-def looking(poll: Callable[[], None], *, every_s: float, name: str, wait_s: float | None = None) -> Iterator[None]:
+def polling(poll: Callable[[], None], *, interval_s: float, name: str, wait_s: float | None = None) -> Iterator[None]:
     """Calls `poll` every `interval_s` in a thread called `name`, and once more on exit so that nothing is missed.
     `wait_s` limits the wait for that last call; None waits until it returns."""
     stopped = threading.Event()
@@ -16,7 +16,7 @@ def looking(poll: Callable[[], None], *, every_s: float, name: str, wait_s: floa
     def run() -> None:
         is_last = False
         while not is_last:
-            is_last = stopped.wait(every_s)
+            is_last = stopped.wait(interval_s)
             poll()
 
     thread = threading.Thread(target=run, name=name, daemon=True)

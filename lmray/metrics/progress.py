@@ -11,9 +11,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TextIO
 
-from lmray.metrics.display import followed
-from lmray.metrics.events import metrics_of
-from lmray.metrics.progress_state import Standing, ToldTail
+from lmray.metrics.display import display_polled
+from lmray.metrics.events import extract_metrics
+from lmray.metrics.progress_state import ProgressState, ProgressTail
 
 
 class EventTail:
@@ -22,7 +22,7 @@ class EventTail:
     def __init__(self, path: Path):
         self.path, self._inode, self._offset = path, 0, 0
 
-    def new(self) -> list[dict[str, Any]]:
+    def read_new(self) -> list[dict[str, Any]]:
         """Complete events added since the last call."""
         try:
             with open(self.path, "rb") as file:
@@ -47,7 +47,7 @@ def _parse_event(line: bytes) -> dict[str, Any] | None:
 
 
 @dataclass
-class Steps:
+class StepProgress:
     """A run's step count, latest metrics and speed, accumulated from its events."""
 
     total: int | None = None
@@ -63,13 +63,15 @@ class Steps:
         """Applies new events in order."""
         for event in events:
             self.step = event["step"]
-            self.latest |= metrics_of(event)
+            self.latest |= extract_metrics(event)
             first = self.pace[:1] if event.get("attempt") == self.attempt else []
             self.attempt, self.pace = event.get("attempt"), [*first, (event["step"], event["time"])]
 
-    def standing(self) -> Standing | None:
+    def state(self) -> ProgressState | None:
         """None before the first step."""
-        return Standing("step", self.step, self.total, self._format_metrics(), self._left_s()) if self.step else None
+        return (
+            ProgressState("step", self.step, self.total, self._format_metrics(), self._left_s()) if self.step else None
+        )
 
     def _left_s(self) -> float | None:
         """Estimated remaining seconds, or None without enough data."""
@@ -91,33 +93,37 @@ class Steps:
         return "  ".join(parts)
 
 
-class Followed:
+class RunProgress:
     """Reads a run's progress from its folder: its steps and other long tasks."""
 
     def __init__(self, folder: Path):
         self._folder = folder
-        self._events, self._progress, self._steps = EventTail(folder / "events.jsonl"), ToldTail(folder), Steps()
-        self._latest: list[Standing] = []
+        self._events, self._progress, self._steps = (
+            EventTail(folder / "events.jsonl"),
+            ProgressTail(folder),
+            StepProgress(),
+        )
+        self._latest: list[ProgressState] = []
 
-    def look(self) -> list[Standing]:
+    def poll(self) -> list[ProgressState]:
         """New states, latest last; if there are none, the latest one again."""
-        states, events = self._progress.new(), self._events.new()
+        states, events = self._progress.read_new(), self._events.read_new()
         self._steps.add(events)
         if self._steps.total is None and self._steps.step:
-            self._steps.total = steps_of(self._folder)
-        if events and (state := self._steps.standing()) is not None:
+            self._steps.total = read_total_steps(self._folder)
+        if events and (state := self._steps.state()) is not None:
             states.append(state)
         self._latest = states[-1:] or self._latest
         return states or self._latest
 
 
-def follow(folder: Path, *, stream: TextIO | None = None) -> AbstractContextManager[None]:
+def display_run_progress(folder: Path, *, stream: TextIO | None = None) -> AbstractContextManager[None]:
     """A context manager that shows the progress of the run in `folder` on `stream` (default: stderr). Call it before
     the run starts: it removes an earlier run's progress file."""
-    return followed(Followed(folder).look, stream=stream)
+    return display_polled(RunProgress(folder).poll, stream=stream)
 
 
-def steps_of(folder: Path) -> int | None:
+def read_total_steps(folder: Path) -> int | None:
     """Total optimizer steps of the run in `folder`; None until its plan is written."""
     try:
         return json.loads((folder / "plan.json").read_text(encoding="utf-8"))["steps"]

@@ -13,28 +13,28 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from lmray.storage.files import temporary_beside
-from lmray.units import human_seconds, read_seconds
+from lmray.storage.files import make_temporary_path
+from lmray.units import human_seconds, parse_seconds
 
-FILE = "progress.json"
+PROGRESS_FILE = "progress.json"
 MIN_INTERVAL_S = 0.5
 """Minimum interval between two writes."""
 
-Progress = Callable[[str, int, int], None]
+ProgressCallback = Callable[[str, int, int], None]
 """Receives a task's label, the number of finished items and their total; may be called at any rate."""
 
 
-def untold(task: str, done: int, total: int) -> None:
+def ignore_progress(task: str, done: int, total: int) -> None:
     """A `ProgressCallback` that does nothing."""
 
 
-def labelled(label: str, progress: Progress) -> Progress:
+def with_label(label: str, progress: ProgressCallback) -> ProgressCallback:
     """Wraps `progress` so that task labels are prefixed with `LABEL: `."""
     return lambda task, done, total: progress(f"{label}: {task}", done, total)
 
 
 @dataclass(frozen=True)
-class Standing:
+class ProgressState:
     """Progress of one task. The field names are keys in `progress.json`."""
 
     what: str
@@ -52,7 +52,7 @@ class Standing:
         """`left_s` as text."""
         return "" if self.left_s is None else f"{human_seconds(self.left_s)} left"
 
-    def line(self, elapsed_s: float) -> str:
+    def format_line(self, elapsed_s: float) -> str:
         """The state as one line, which `parse_progress_line` can read back."""
         times = ", ".join(filter(None, (f"{human_seconds(elapsed_s)} elapsed", self.left)))
         return "  ".join(filter(None, (f"{self.what} {self.done:,}/{_format_total(self.total)}", self.facts, times)))
@@ -62,15 +62,15 @@ class Standing:
 _LINE = re.compile(r"(\S.*?) ([\d,]+)/([\d,]+|\?)(?:  (.+?))??  (\d[^,]*) (?:elapsed|gone)(?:, (.+) left)?")
 
 
-def read_line(text: str) -> Standing | None:
+def parse_progress_line(text: str) -> ProgressState | None:
     """The inverse of `ProgressState.format_line`; None for any other line."""
     match = _LINE.fullmatch(text.strip())
     if match is None:
         return None
     task, done, total, details, _, left = match.groups()
     count = None if total == "?" else int(total.replace(",", ""))
-    return Standing(
-        task, int(done.replace(",", "")), count, details or "", None if left is None else read_seconds(left)
+    return ProgressState(
+        task, int(done.replace(",", "")), count, details or "", None if left is None else parse_seconds(left)
     )
 
 
@@ -78,31 +78,31 @@ def _format_total(total: int | None) -> str:
     return "?" if total is None else f"{total:,}"
 
 
-class Pace:
+class EtaEstimator:
     """Turns counts into progress states, estimating the remaining time from the average rate."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic):
         self._clock, self._task, self._last = clock, "", 0
         self._first = (0, 0.0)
 
-    def __call__(self, task: str, done: int, total: int) -> Standing:
+    def __call__(self, task: str, done: int, total: int) -> ProgressState:
         now = self._clock()
         if task != self._task or done < self._last:
             self._task, self._first = task, (done, now)
         self._last = done
         first_done, started = self._first
         left_s = (total - done) * (now - started) / (done - first_done) if done > first_done else None
-        return Standing(task, done, total, left_s=left_s)
+        return ProgressState(task, done, total, left_s=left_s)
 
 
 class ProgressFile:
     """Writes `progress.json` on a best-effort basis: write errors never interrupt the work."""
 
     def __init__(self, folder: Path, *, clock: Callable[[], float] = time.monotonic):
-        self.path, self._clock, self._due = folder / FILE, clock, float("-inf")
-        self._pace, self._states = Pace(clock), dict[str, Standing]()
+        self.path, self._clock, self._due = folder / PROGRESS_FILE, clock, float("-inf")
+        self._pace, self._states = EtaEstimator(clock), dict[str, ProgressState]()
 
-    def tell(self, task: str, done: int, total: int) -> None:
+    def report(self, task: str, done: int, total: int) -> None:
         """A rate-limited `ProgressCallback`; a task's completion is always written."""
         self._states.pop(task, None)
         self._states[task] = self._pace(task, done, total)
@@ -110,7 +110,7 @@ class ProgressFile:
         if now < self._due and done != total:
             return
         self._due = now + MIN_INTERVAL_S
-        temporary = temporary_beside(self.path)
+        temporary = make_temporary_path(self.path)
         try:
             temporary.write_text(json.dumps([asdict(state) for state in self._states.values()]), encoding="utf-8")
             os.replace(temporary, self.path)
@@ -118,18 +118,18 @@ class ProgressFile:
             return
 
 
-class ToldTail:
+class ProgressTail:
     """Tails a run's `progress.json`, after removing the file of an earlier run."""
 
     def __init__(self, folder: Path):
-        self.path = folder / FILE
+        self.path = folder / PROGRESS_FILE
         self.path.unlink(missing_ok=True)
-        self._known: list[Standing] = []
+        self._known: list[ProgressState] = []
 
-    def new(self) -> list[Standing]:
+    def read_new(self) -> list[ProgressState]:
         """States that changed since the last call, in the order they were reported."""
         try:
-            states = [Standing(**state) for state in json.loads(self.path.read_text(encoding="utf-8"))]
+            states = [ProgressState(**state) for state in json.loads(self.path.read_text(encoding="utf-8"))]
         except (OSError, ValueError):  # not created yet, or the store is unavailable
             return []
         known, self._known = self._known, states

@@ -18,7 +18,7 @@ class Architecture:
 
     model_type: str
     class_prefix: str | None = None
-    """Prefix of its `transformers` class names (`Llama` in `LlamaAttention`), where a feature matches on them."""
+    """Prefix of its `transformers` class names (`LlamaToolFormat` in `LlamaAttention`), where a feature matches on them."""
     fused_kernels: bool = False
     """LoRA training can use lmray's fused CPU kernels."""
     liger_kernels: bool = False

@@ -11,14 +11,14 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from lmray.components import TEMPLATES
-from lmray.config.paths import found
+from lmray.config.paths import resolve_path
 from lmray.errors import ArtifactError, did_you_mean
 from lmray.models.templates.base import ChatTemplate
 from lmray.models.vocabulary import Vocabulary
 
-RECORDED = ("chat_template", "add_tokens", "chat_template_kwargs", "vocabulary")
+RECORDED_FIELDS = ("chat_template", "add_tokens", "chat_template_kwargs", "vocabulary")
 """Keys of the chat settings in the base model record of plans and artifacts."""
-FACTS = "lmray_chat.json"
+CHAT_METADATA_FILE = "lmray_chat.json"
 """Metadata file in a model folder that was built for `ChatSettings`."""
 TEXT_TOKENS = "lmray_text_tokens"
 """Key in a tokenizer's config: the special tokens that count as text in messages and outputs."""
@@ -27,7 +27,7 @@ PARSES_SPECIAL_TOKENS = "lmray_parses_special_tokens"
 
 
 @dataclass(frozen=True)
-class Chat:
+class ChatSettings:
     """Overrides of a model's chat format. Empty fields fall back to the model folder."""
 
     template: str | None = None
@@ -41,50 +41,52 @@ class Chat:
     """Applies to the current job only; artifacts do not record it."""
 
     def __bool__(self) -> bool:
-        return bool(self.record() or not self.split_special_tokens)
+        return bool(self.to_record() or not self.split_special_tokens)
 
     def __str__(self) -> str:
         """The settings in job file syntax."""
-        shown = None if self.template is None else self.template if is_named(self.template) else "FILE.jinja"
+        shown = None if self.template is None else self.template if is_template_name(self.template) else "FILE.jinja"
         fields = {"chat_template": shown, "add_tokens": f"[{', '.join(map(repr, self.tokens))}]" if self.tokens else ""}
         fields |= {
-            name: json.dumps(value, ensure_ascii=False) for name, value in self.record().items() if name not in fields
+            name: json.dumps(value, ensure_ascii=False)
+            for name, value in self.to_record().items()
+            if name not in fields
         }
         return ", ".join(f"{name}: {value}" for name, value in fields.items() if value)
 
     @property
-    def member(self) -> ChatTemplate | None:
+    def named_template(self) -> ChatTemplate | None:
         """The built-in template, if `template` is a name."""
-        return TEMPLATES.load(self.template)() if self.template and is_named(self.template) else None
+        return TEMPLATES.load(self.template)() if self.template and is_template_name(self.template) else None
 
-    def record(self) -> dict[str, Any]:
+    def to_record(self) -> dict[str, Any]:
         """The non-default settings, as `from_record` reads them."""
         vocabulary = self.vocabulary and self.vocabulary.model_dump(mode="json", exclude_defaults=True)
         values = (self.template, list(self.tokens), dict(self.kwargs), vocabulary)
-        return {name: value for name, value in zip(RECORDED, values, strict=True) if value}
+        return {name: value for name, value in zip(RECORDED_FIELDS, values, strict=True) if value}
 
     @classmethod
-    def of(cls, base: Mapping[str, Any]) -> Chat:
+    def from_record(cls, base: Mapping[str, Any]) -> ChatSettings:
         """The settings in `base`, an artifact's base model record."""
-        template, tokens, kwargs, vocabulary = (base.get(name) for name in RECORDED)
+        template, tokens, kwargs, vocabulary = (base.get(name) for name in RECORDED_FIELDS)
         return cls(template, tuple(tokens or ()), kwargs or {}, Vocabulary(**vocabulary) if vocabulary else None)
 
 
-AS_IT_IS = Chat()
+DEFAULT_CHAT = ChatSettings()
 """No overrides: the model folder's own settings."""
 
 
-def is_named(template: str) -> bool:
+def is_template_name(template: str) -> bool:
     return template in TEMPLATES.names()
 
 
 def read_template(value: str) -> str:
     """Returns a template name as it is, and a file's text, so that workers need no file. Raises ValueError
     otherwise."""
-    if is_named(value) or "{{" in value or "{%" in value:
+    if is_template_name(value) or "{{" in value or "{%" in value:
         return value
     names = ", ".join(TEMPLATES.names())
-    path = found(value)
+    path = resolve_path(value)
     if path.suffix not in (".jinja", ".jinja2", ".j2"):
         hint = did_you_mean(value, TEMPLATES.names()) or "`lmray show templates` lists them"
         raise ValueError(f"`{value}` is not a chat template; allowed: {names}, or a `.jinja` file; hint: {hint}")
@@ -98,11 +100,11 @@ def read_template(value: str) -> str:
     return text
 
 
-def check_same_chat(adapter: str, trained: Chat, current: Chat) -> None:
+def check_same_chat(adapter: str, trained: ChatSettings, current: ChatSettings) -> None:
     """Raises ArtifactError if the adapter, called `adapter` in the message, was trained with other chat settings."""
     if trained == current:
         return
-    fields = " and ".join(f"`model.{name}`" for name in current.record())
+    fields = " and ".join(f"`model.{name}`" for name in current.to_record())
     fix = f"set `model: {{{trained}}}`" if str(trained) else f"remove {fields}"
     raise ArtifactError(
         adapter,

@@ -20,7 +20,7 @@ from huggingface_hub.dataclasses import strict
 from transformers import AutoModelForCausalLM, MistralConfig, MistralForCausalLM
 
 MODEL_TYPE = "nemotron-nas"
-ONLY = "MLPs of different widths"
+SUPPORTED_VARIANT = "MLPs of different widths"
 
 
 @strict
@@ -70,7 +70,7 @@ def is_hetero(folder: Path) -> bool:
         return False
 
 
-def blocks_of(widths: Sequence[int], heads_per_group: int) -> list[dict[str, Any]]:
+def make_block_configs(widths: Sequence[int], heads_per_group: int) -> list[dict[str, Any]]:
     """`block_configs` for layers with these MLP widths and `heads_per_group` query heads per key-value head."""
     attention = {"n_heads_in_group": heads_per_group, "no_op": False, "replace_with_linear": False}
     return [
@@ -89,6 +89,8 @@ def _check_block_configs(config: Any) -> None:
         attention, ffn = (block.get(name) or {} for name in ("attention", "ffn"))
         width = ffn.get("intermediate_size")
         if attention.get("n_heads_in_group") != heads or not isinstance(width, int) or width < 1:
-            raise ValueError(f"`block_configs` of layer {number} is not supported; allowed: {ONLY}")
+            raise ValueError(f"`block_configs` of layer {number} is not supported; allowed: {SUPPORTED_VARIANT}")
         if any(part.get(name) for part in (attention, ffn) for name in ("no_op", "replace_with_linear")):
-            raise ValueError(f"`block_configs` of layer {number} has no attention or no MLP; allowed: {ONLY}")
+            raise ValueError(
+                f"`block_configs` of layer {number} has no attention or no MLP; allowed: {SUPPORTED_VARIANT}"
+            )

@@ -17,30 +17,32 @@ from transformers.modeling_layers import GradientCheckpointingLayer
 BACKEND = "inductor"
 
 
-def decoder_layers(model: torch.nn.Module) -> list[Any]:
+def find_decoder_layers(model: torch.nn.Module) -> list[Any]:
     """The layers that support gradient checkpointing; empty if the model's code does not."""
     return [module for module in model.modules() if isinstance(module, GradientCheckpointingLayer)]
 
 
-def checkpoint_layers(model: Any, again: Callable[[], AbstractContextManager[object]] | None) -> None:
+def enable_gradient_checkpointing(
+    model: Any, recompute_context: Callable[[], AbstractContextManager[object]] | None
+) -> None:
     """Enables gradient checkpointing. `recompute_context` is entered during recomputation, besides the RNG state and
     autocast that PyTorch restores. None for compiled layers, whose recomputation is part of the compiled graph."""
     base: Any = model.get_base_model() if isinstance(model, PeftModel) else model
     settings: dict[str, Any] = {"use_reentrant": False}
-    if again is not None:
-        settings["context_fn"] = lambda: (nullcontext(), again())
+    if recompute_context is not None:
+        settings["context_fn"] = lambda: (nullcontext(), recompute_context())
     base.gradient_checkpointing_enable(gradient_checkpointing_kwargs=settings)
 
 
-class Compiled:
+class CompiledLayers:
     """A model's decoder layers, compiled on first use with dynamic shapes."""
 
     def __init__(self, model: torch.nn.Module):
-        self.layers = decoder_layers(model)
+        self.layers = find_decoder_layers(model)
         self.calls = [torch.compile(layer._call_impl, dynamic=True, backend=BACKEND) for layer in self.layers]
 
     @contextmanager
-    def running(self) -> Iterator[None]:
+    def activate(self) -> Iterator[None]:
         """Runs the layers compiled within the block. Outside it, for generation and saving, the model is unchanged."""
         before = [layer._compiled_call_impl for layer in self.layers]
         for layer, call in zip(self.layers, self.calls, strict=True):

@@ -23,10 +23,10 @@ CONFIG, WEIGHTS = "adapter_config.json", "adapter_model.safetensors"
 PREFIX = "base_model.model."
 """PEFT's prefix of adapted layer names."""
 FACTOR = re.compile(re.escape(PREFIX) + r"(?P<layer>.+)\.lora_(?P<side>[AB])\.weight")
-Changes = Mapping[str, LowRank]
+LoraDeltas = Mapping[str, LowRank]
 
 
-def factors_of(tensors: Mapping[str, torch.Tensor], where: str) -> dict[str, LowRank]:
+def parse_factors(tensors: Mapping[str, torch.Tensor], where: str) -> dict[str, LowRank]:
     """Unscaled B and A by layer, from tensors under PEFT's names. Raises ArtifactError for any other tensor."""
     sides: dict[str, dict[str, torch.Tensor]] = {}
     for name, tensor in tensors.items():
@@ -40,7 +40,7 @@ def factors_of(tensors: Mapping[str, torch.Tensor], where: str) -> dict[str, Low
     return {layer: LowRank(pair["B"], pair["A"]) for layer, pair in sides.items()}
 
 
-def scaled(factors: Changes, config: Mapping[str, Any]) -> dict[str, LowRank]:
+def scale_factors(factors: LoraDeltas, config: Mapping[str, Any]) -> dict[str, LowRank]:
     """The deltas of `factors` in float32, with the scales from PEFT's `config`."""
     return {
         layer: LowRank(delta.b_Or.float() * _get_scale(layer, delta.rank, config), delta.a_rI.float())
@@ -54,13 +54,13 @@ def _get_scale(layer: str, rank: int, config: Mapping[str, Any]) -> float:
     return alpha / (math.sqrt(rank) if config.get("use_rslora") else rank)
 
 
-def read_changes(folder: Path) -> dict[str, LowRank]:
+def read_deltas(folder: Path) -> dict[str, LowRank]:
     """The deltas of the adapter in `folder`."""
     config = json.loads((folder / CONFIG).read_text(encoding="utf-8"))
-    return scaled(factors_of(load_file(folder / WEIGHTS), str(folder / WEIGHTS)), config)
+    return scale_factors(parse_factors(load_file(folder / WEIGHTS), str(folder / WEIGHTS)), config)
 
 
-def write_changes(folder: Path, deltas: Changes, config: Mapping[str, Any]) -> None:
+def write_deltas(folder: Path, deltas: LoraDeltas, config: Mapping[str, Any]) -> None:
     """Writes `deltas` as a PEFT adapter, zero-padded to a uniform rank, which every LoRA server supports. `config`: the
     PEFT config, as JSON, of an adapter on the same layers."""
     rank = max(delta.rank for delta in deltas.values())
@@ -75,7 +75,7 @@ def write_changes(folder: Path, deltas: Changes, config: Mapping[str, Any]) -> N
     save_tensors(tensors, folder / WEIGHTS)
 
 
-def packed(deltas: Changes, dtype: torch.dtype = torch.float32) -> bytes:
+def serialize_deltas(deltas: LoraDeltas, dtype: torch.dtype = torch.float32) -> bytes:
     """The deltas as safetensors bytes in `dtype`, for sending."""
     sides = {
         f"{layer}.{side}": tensor for layer, delta in deltas.items() for side, tensor in zip("BA", delta, strict=True)
@@ -83,7 +83,7 @@ def packed(deltas: Changes, dtype: torch.dtype = torch.float32) -> bytes:
     return save({name: tensor.detach().to("cpu", dtype).contiguous() for name, tensor in sides.items()})
 
 
-def unpacked(content: bytes) -> dict[str, LowRank]:
+def deserialize_deltas(content: bytes) -> dict[str, LowRank]:
     """The inverse of `serialize_deltas`; empty for empty `content`."""
     tensors = {name: tensor.float() for name, tensor in load(content).items()} if content else {}
     return {
@@ -91,7 +91,7 @@ def unpacked(content: bytes) -> dict[str, LowRank]:
     }
 
 
-def norm(deltas: Changes) -> float:
+def compute_delta_norm(deltas: LoraDeltas) -> float:
     """The Frobenius norm over all layers, without materializing the matrices."""
     total = 0.0
     for delta in deltas.values():
@@ -101,7 +101,7 @@ def norm(deltas: Changes) -> float:
 
 
 @torch.no_grad()
-def add_changes(model: torch.nn.Module, deltas: Changes) -> None:
+def apply_deltas(model: torch.nn.Module, deltas: LoraDeltas) -> None:
     """Adds `deltas` to the weights of `model`, which has no adapter yet, rounding once. Quantized layers get a forward
     hook instead. Raises ArtifactError for an unknown layer."""
     for layer, delta in deltas.items():
@@ -114,7 +114,7 @@ def add_changes(model: torch.nn.Module, deltas: Changes) -> None:
         if not module.weight.is_floating_point():
             module.register_forward_hook(_make_delta_hook(delta, module.weight.device))
             continue
-        delta_OI = delta.whole()
+        delta_OI = delta.to_dense()
         transposed = type(module).__name__ == "Conv1D"  # GPT-2's linear layer, stored transposed
         module.weight.copy_(module.weight.float() + (delta_OI.T if transposed else delta_OI).to(module.weight.device))
 

@@ -13,31 +13,31 @@ from peft.tuners.tuners_utils import BaseTunerLayer
 from peft.utils.other import AuxiliaryTrainingWrapper
 from torch import nn
 
-ADAPTED = (BaseTunerLayer, AuxiliaryTrainingWrapper)
+PEFT_WRAPPERS = (BaseTunerLayer, AuxiliaryTrainingWrapper)
 """PEFT's wrapper classes."""
-NUM_PROBED = 24
+NUM_PROBE_TOKENS = 24
 """Number of tokens on which the two models are compared."""
 TOLERANCE = 1e-3
 """Maximum logit difference, relative to the largest logit: both models are float32, but sum in a different order."""
 
 
-class OtherAnswersError(ValueError):
+class MergeMismatchError(ValueError):
     """The merged model's logits differ from the unmerged model's."""
 
 
-def merged(attached: Any) -> Any:
+def merge_and_verify(attached: Any) -> Any:
     """`merge_adapter`, verified. Raises MergeMismatchError if the logits change."""
     attached.eval()
     probe_1T = _make_probe(attached)
     before = _compute_logits(attached, probe_1T)
-    model = fold(attached)
+    model = merge_adapter(attached)
     error = float((_compute_logits(model, probe_1T) - before).abs().max() / before.abs().max().clamp(min=1e-6))
     if not error <= TOLERANCE:
-        raise OtherAnswersError(f"its logits differ by {error:.1%} from the unmerged model's")
+        raise MergeMismatchError(f"its logits differ by {error:.1%} from the unmerged model's")
     return model
 
 
-def fold(attached: Any) -> Any:
+def merge_adapter(attached: Any) -> Any:
     """Merges the adapter of a float32 PEFT model and returns the base model. Raises what `peft` raises."""
     base = attached.get_base_model()
     was_tied = bool(getattr(base, "all_tied_weights_keys", None))
@@ -52,7 +52,7 @@ def fold(attached: Any) -> Any:
 def _make_probe(attached: Any) -> torch.Tensor:
     """Tokens spread over the vocabulary, including the last one, where added tokens are."""
     weight = attached.get_input_embeddings().weight
-    return torch.linspace(0, len(weight) - 1, NUM_PROBED, device=weight.device).long()[None]
+    return torch.linspace(0, len(weight) - 1, NUM_PROBE_TOKENS, device=weight.device).long()[None]
 
 
 @torch.no_grad()
@@ -63,7 +63,7 @@ def _compute_logits(model: Any, probe_1T: torch.Tensor) -> torch.Tensor:
 def _untie(model: Any) -> None:
     """Gives a tied output head its own copy of the weight, if either embedding is adapted."""
     embedding, head = model.get_input_embeddings(), model.get_output_embeddings()
-    if not any(isinstance(module, ADAPTED) for module in (embedding, head)):
+    if not any(isinstance(module, PEFT_WRAPPERS) for module in (embedding, head)):
         return
     base_embedding, base_head = _unwrap(embedding), _unwrap(head)
     if base_head.weight is base_embedding.weight:
@@ -73,7 +73,7 @@ def _untie(model: Any) -> None:
 
 def _unwrap(module: Any) -> Any:
     """The module inside PEFT's wrappers."""
-    while isinstance(module, ADAPTED):
+    while isinstance(module, PEFT_WRAPPERS):
         module = module.get_base_layer() if isinstance(module, BaseTunerLayer) else module.original_module
     return module
 
@@ -81,7 +81,7 @@ def _unwrap(module: Any) -> Any:
 def _retie_if_equal(model: Any) -> None:
     """Ties the embeddings again if they are equal; otherwise marks them as untied."""
     embedding, head = model.get_input_embeddings(), model.get_output_embeddings()
-    if isinstance(head, ADAPTED):  # `peft` could not merge it
+    if isinstance(head, PEFT_WRAPPERS):  # `peft` could not merge it
         return
     tied = torch.equal(head.weight, embedding.weight)
     if tied:

@@ -12,15 +12,15 @@ from peft import PeftModel
 from peft.helpers import disable_input_dtype_casting
 from peft.tuners.tuners_utils import BaseTunerLayer
 
-from lmray.resources.hardware import Machine, measure_flops, this_machine
+from lmray.resources.hardware import Machine, get_local_machine, measure_flops
 
 
 def resolve_dtype(dtype: str, device: str) -> tuple[str, str]:
     """`choose_common_dtype` for this machine's CPU or GPU."""
-    return common_dtype(dtype, (this_machine(),), on_gpu=device.startswith("cuda"))
+    return choose_common_dtype(dtype, (get_local_machine(),), on_gpu=device.startswith("cuda"))
 
 
-def common_dtype(dtype: str, machines: Sequence[Machine], *, on_gpu: bool) -> tuple[str, str]:
+def choose_common_dtype(dtype: str, machines: Sequence[Machine], *, on_gpu: bool) -> tuple[str, str]:
     """Returns (dtype, reason). `auto` becomes `bfloat16` if all `machines` have native bf16, else `float32`."""
     if dtype != "auto":
         return dtype, "set by the job"
@@ -35,15 +35,15 @@ def common_dtype(dtype: str, machines: Sequence[Machine], *, on_gpu: bool) -> tu
     return "bfloat16", f"the CPU has {' or '.join(sorted({str(machine.cpu_bfloat16) for machine in machines}))}"
 
 
-def measured(machine: Machine, dtype: str, *, on_gpu: bool) -> Machine:
+def with_measured_flops(machine: Machine, dtype: str, *, on_gpu: bool) -> Machine:
     """The local `machine` with its measured throughput in `dtype`; `auto` is resolved for it."""
-    dtype, _ = common_dtype(dtype, (machine,), on_gpu=on_gpu)
+    dtype, _ = choose_common_dtype(dtype, (machine,), on_gpu=on_gpu)
     speed = measure_flops(dtype, "cuda" if on_gpu and machine.gpus else "cpu")
     return replace(machine, flops_per_s={dtype: speed})
 
 
 @contextmanager
-def computing(model: torch.nn.Module) -> Iterator[None]:
+def mixed_precision(model: torch.nn.Module) -> Iterator[None]:
     """Runs forward passes in the dtype that the model was loaded in, whatever the dtype of its trainable weights.
 
     A bfloat16 model's trainable weights are float32, so that small updates are not rounded away. Without this, `peft`
@@ -51,7 +51,7 @@ def computing(model: torch.nn.Module) -> Iterator[None]:
     """
     weight = model.get_input_embeddings().weight  # type: ignore[operator]
     casting = disable_input_dtype_casting(model) if _casts_inputs(model) else nullcontext()
-    is_low_precision = compute_dtype(model) != torch.float32
+    is_low_precision = get_compute_dtype(model) != torch.float32
     with (
         casting if is_low_precision else nullcontext(),
         torch.autocast(weight.device.type, dtype=torch.bfloat16, enabled=is_low_precision),
@@ -65,19 +65,19 @@ def _casts_inputs(model: torch.nn.Module) -> bool:
     return isinstance(model, PeftModel) and hasattr(layer, "cast_input_dtype_enabled")
 
 
-def compute_dtype(model: Any) -> torch.dtype:
+def get_compute_dtype(model: Any) -> torch.dtype:
     """The dtype that `model` was loaded in and computes in."""
     weight = model.get_input_embeddings().weight
     stated = model.config.dtype if weight.dtype == torch.float32 else weight.dtype
     return stated if isinstance(stated, torch.dtype) else torch.float32
 
 
-def stored_dtype(config: Any) -> torch.dtype:
+def get_stored_dtype(config: Any) -> torch.dtype:
     """The dtype of the saved weights, according to `config`."""
     return config.get_text_config().dtype or torch.float32
 
 
-def round_weights(model: Any, dtype: torch.dtype) -> Any:
+def cast_weights(model: Any, dtype: torch.dtype) -> Any:
     """Casts the parameters to `dtype`, in place. Buffers are unchanged, as in `from_pretrained`: RoPE frequencies in
     bfloat16 would give wrong angles at far positions."""
     for parameter in model.parameters():
@@ -86,7 +86,7 @@ def round_weights(model: Any, dtype: torch.dtype) -> Any:
     return model
 
 
-def keep_masters(parameters: Iterable[torch.nn.Parameter]) -> None:
+def upcast_to_float32(parameters: Iterable[torch.nn.Parameter]) -> None:
     """Makes `parameters` float32 master weights; `mixed_precision` still computes in the model's dtype."""
     for parameter in parameters:
         parameter.data = parameter.data.float()

@@ -9,7 +9,7 @@ import torch
 
 
 @contextmanager
-def without_adapter(model: torch.nn.Module) -> Iterator[None]:
+def disable_adapter(model: torch.nn.Module) -> Iterator[None]:
     """Disables the PEFT layers within the block. Unlike PEFT's own `disable_adapter`, it leaves `requires_grad` alone,
     since changing that would reshard the weights."""
     layers = [module for module in model.modules() if getattr(module, "_disable_adapters", None) is False]

@@ -25,9 +25,9 @@ from lmray.storage.files import write_json
 
 DYNAMIC, LONGROPE = "dynamic", "longrope"
 """Types whose frequencies depend on the length of a sequence."""
-FILE = "rope_scaling.json"
+ROPE_SCALING_FILE = "rope_scaling.json"
 """File in an adapter's folder; absent without RoPE scaling."""
-TAKES: dict[str, dict[str, Any]] = {
+FIELDS_BY_TYPE: dict[str, dict[str, Any]] = {
     "linear": {},
     DYNAMIC: {},
     "yarn": {"original_max_position_embeddings": None, "attention_factor": None, "beta_fast": 32.0, "beta_slow": 1.0},
@@ -69,12 +69,12 @@ class RopeScaling(Config):
             )
         return value
 
-    @field_validator(*{name: 0 for fields in TAKES.values() for name in fields})
+    @field_validator(*{name: 0 for fields in FIELDS_BY_TYPE.values() for name in fields})
     @classmethod
     def _check_field_applies(cls, value: Any, info: ValidationInfo):
         rope_type = info.data.get("rope_type")
-        if value is not None and rope_type is not None and info.field_name not in TAKES[rope_type]:
-            takes = ", ".join(["factor", *TAKES[rope_type]])
+        if value is not None and rope_type is not None and info.field_name not in FIELDS_BY_TYPE[rope_type]:
+            takes = ", ".join(["factor", *FIELDS_BY_TYPE[rope_type]])
             raise ValueError(f"does not apply to `{rope_type}`; hint: it takes {takes}")
         return value
 
@@ -88,8 +88,10 @@ class RopeScaling(Config):
 
     def parameters(self) -> dict[str, Any]:
         """The fields of this type, with defaults filled in; None if the value comes from the model's config."""
-        values = {name: getattr(self, name) for name in TAKES[self.rope_type]}
-        filled = {name: TAKES[self.rope_type][name] if value is None else value for name, value in values.items()}
+        values = {name: getattr(self, name) for name in FIELDS_BY_TYPE[self.rope_type]}
+        filled = {
+            name: FIELDS_BY_TYPE[self.rope_type][name] if value is None else value for name, value in values.items()
+        }
         return {"rope_type": self.rope_type, "factor": self.factor, **filled}
 
     def apply(self, config: Any) -> None:
@@ -104,7 +106,7 @@ class RopeScaling(Config):
         given = {name: value for name, value in self.parameters().items() if value is not None}
         known = before.get("original_max_position_embeddings") or text.max_position_embeddings
         length = self.original_max_position_embeddings or known
-        if "original_max_position_embeddings" in TAKES[self.rope_type]:
+        if "original_max_position_embeddings" in FIELDS_BY_TYPE[self.rope_type]:
             given["original_max_position_embeddings"] = length
         unchanged = {name: before[name] for name in ("rope_theta", "partial_rotary_factor") if name in before}
         text.rope_parameters = unchanged | given
@@ -114,12 +116,12 @@ class RopeScaling(Config):
 
     def save(self, folder: Path) -> None:
         """Saves it in an adapter's folder, since the weights alone do not record it."""
-        write_json(folder / FILE, self.model_dump(mode="json", exclude_none=True))
+        write_json(folder / ROPE_SCALING_FILE, self.model_dump(mode="json", exclude_none=True))
 
     @classmethod
-    def beside(cls, folder: Path) -> RopeScaling | None:
+    def from_folder(cls, folder: Path) -> RopeScaling | None:
         """The scaling saved in `folder`, if any. Raises ArtifactError if it is unreadable."""
-        path = folder / FILE
+        path = folder / ROPE_SCALING_FILE
         try:
             return cls.model_validate_json(path.read_bytes()) if path.is_file() else None
         except (OSError, ValueError):
@@ -130,7 +132,7 @@ class RopeScaling(Config):
         return ", ".join(f"{name}: {value}" for name, value in self.parameters().items() if value is not None)
 
     @classmethod
-    def of(cls, base: Mapping[str, Any]) -> RopeScaling | None:
+    def from_record(cls, base: Mapping[str, Any]) -> RopeScaling | None:
         """The scaling in `base`, an artifact's base model record."""
         record = base.get("rope_scaling")
         return None if record is None else cls.model_validate(record)
@@ -149,7 +151,7 @@ def _get_rope_parameters(text: Any) -> Mapping[str, Any]:
     return getattr(text, "rope_parameters", None) or {}
 
 
-def num_positions(config: Any) -> int | None:
+def get_max_positions(config: Any) -> int | None:
     """The longest sequence, in tokens, whose positions do not depend on batching; None if there is no limit."""
     text = config.get_text_config()
     limit, rope = getattr(text, "max_position_embeddings", None), _get_rope_parameters(text)
@@ -160,14 +162,14 @@ def num_positions(config: Any) -> int | None:
     return limit
 
 
-def follows_length(config: Any) -> bool:
+def uses_dynamic_rope(config: Any) -> bool:
     """Whether the model's RoPE frequencies depend on the length of each example."""
     return _get_rope_parameters(config.get_text_config()).get("rope_type") == DYNAMIC
 
 
 def check_positions(config: Any, max_length: int, scaling: RopeScaling | None = None) -> None:
     """Raises ConfigError if `max_length` exceeds the context length of `config`, which already has `scaling`."""
-    limit, rope = num_positions(config), _get_rope_parameters(config.get_text_config())
+    limit, rope = get_max_positions(config), _get_rope_parameters(config.get_text_config())
     if limit is None or max_length <= limit:
         return
     hint = "lower it"

@@ -17,10 +17,10 @@ from typing import Any
 import torch
 
 from lmray.errors import ConfigError
-from lmray.models.rope import DYNAMIC, follows_length
+from lmray.models.rope import DYNAMIC, uses_dynamic_rope
 
 
-def example_lengths(position_ids_BT: torch.Tensor) -> torch.Tensor:
+def compute_example_lengths(position_ids_BT: torch.Tensor) -> torch.Tensor:
     """(B, T): for each token, its example's last position plus one. An example ends where positions jump."""
     continues_BT = torch.zeros_like(position_ids_BT, dtype=torch.bool)
     continues_BT[:, 1:] = position_ids_BT[:, 1:] == position_ids_BT[:, :-1] + 1
@@ -37,7 +37,7 @@ class _PerExampleRope(torch.nn.Module):
 
     def forward(self, x: torch.Tensor, position_ids: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         """Cosine and sine, (B, T, D) each, in the dtype of `x`."""
-        lengths_BT = example_lengths(position_ids).clamp(min=self.original_max_seq_len)
+        lengths_BT = compute_example_lengths(position_ids).clamp(min=self.original_max_seq_len)
         lengths = lengths_BT.unique().tolist()
         if len(lengths) == 1:
             return self._forward_one_length(x, position_ids)
@@ -55,9 +55,9 @@ class _PerExampleRope(torch.nn.Module):
         return super().forward(x, position_ids)  # type: ignore[misc]
 
 
-def follow_examples(model: Any) -> None:
+def enable_per_example_rope(model: Any) -> None:
     """Makes `dynamic` RoPE per-example, if the model has it. Raises ConfigError for a nonstandard rotary embedding."""
-    if not follows_length(model.config):
+    if not uses_dynamic_rope(model.config):
         return
     embeddings = [module for module in model.modules() if getattr(module, "rope_type", None) == DYNAMIC]
     if not embeddings:

@@ -11,17 +11,17 @@ import torch
 
 from lmray.errors import ArtifactError
 from lmray.models.kernels import liger
-from lmray.models.kernels.fused import unfit
-from lmray.models.kernels.head import plain_head
-from lmray.models.layers import decoder_layers
+from lmray.models.kernels.fused import find_unsupported_reason
+from lmray.models.kernels.head import find_linear_head
+from lmray.models.layers import find_decoder_layers
 from lmray.models.loading.hub_models import list_weight_files, read_headers
 from lmray.models.loading.load import load_config, make_model
-from lmray.models.loading.quantization import saved_bytes
-from lmray.models.loading.sharded_load import reads_whole
+from lmray.models.loading.quantization import count_saved_bytes
+from lmray.models.loading.sharded_load import find_full_load_reason
 from lmray.models.quiet import quiet
 from lmray.models.rope import RopeScaling
 
-WIDTH = {"float32": 4, "bfloat16": 2}
+DTYPE_BYTES = {"float32": 4, "bfloat16": 2}
 """Bytes per element."""
 
 
@@ -65,9 +65,9 @@ class ModelShape:
     vocabulary: int
     attention: str
     """The attention implementation, as `transformers` names it."""
-    layers_again: int
+    num_checkpointable_layers: int
     """Decoder layers that can be checkpointed or compiled individually."""
-    plain_head: bool
+    has_linear_head: bool
     """Whether the logits come straight from a linear head, which allows the chunked loss."""
     trained_shapes: tuple[tuple[int, ...], ...] = ()
     """Shapes of the trainable parameters."""
@@ -76,11 +76,11 @@ class ModelShape:
     adapted: tuple[AdaptedLinear, ...] = ()
     trained_norms: int = 0
     """Total width of the norms with trainable weights."""
-    unfit: str | None = None
+    fused_unsupported_reason: str | None = None
     """The reason it cannot use the fused kernels; see `lmray.models.kernels.fused`."""
-    unfit_liger: str | None = None
+    liger_unsupported_reason: str | None = None
     """The reason it cannot use Liger's kernels; see `lmray.models.kernels.liger`."""
-    reads_whole: str | None = None
+    full_load_reason: str | None = None
     """The reason a worker cannot load only its own shard; see `lmray.models.loading.sharded_load`."""
 
     @property
@@ -93,16 +93,16 @@ class ModelShape:
         """Trainable fraction of the base model's parameters."""
         return (self.trained - self.added) / self.base
 
-    def cache_bytes(self, dtype: str, *, rows: int, tokens: int) -> int:
+    def kv_cache_bytes(self, dtype: str, *, rows: int, tokens: int) -> int:
         """KV cache size for `rows` sequences of `tokens` tokens."""
-        return 2 * self.layers * self.key_value_width * WIDTH[dtype] * rows * tokens
+        return 2 * self.layers * self.key_value_width * DTYPE_BYTES[dtype] * rows * tokens
 
 
 def read_shape(
     folder: Path,
     attach: Callable[[torch.nn.Module], torch.nn.Module] | None = None,
     *,
-    headed: Callable[[torch.nn.Module], torch.nn.Module] = lambda model: model,
+    with_head: Callable[[torch.nn.Module], torch.nn.Module] = lambda model: model,
     dtype: str = "float32",
     quantization: str | None = None,
     attn_implementation: str | None = None,
@@ -119,14 +119,14 @@ def read_shape(
                 config, dtype, attn_implementation=attn_implementation, trust_remote_code=trust_remote_code
             ).requires_grad_(False)
             _check_weights(folder, model)
-            full_load_reason = reads_whole(model, folder)
-            model = headed(model)
+            full_load_reason = find_full_load_reason(model, folder)
+            model = with_head(model)
             base = sum(parameter.numel() for parameter in model.parameters())
             embeddings = {id(embedding.weight): embedding.weight.numel() for embedding in _list_embeddings(model)}
-            saved = saved_bytes(model, quantization, embeddings) if quantization else 0
+            saved = count_saved_bytes(model, quantization, embeddings) if quantization else 0
             if attach is not None:
                 model = attach(model)
-            head = plain_head(model)
+            head = find_linear_head(model)
     text_config = config.get_text_config()
     heads = text_config.num_attention_heads
     head_dim = getattr(text_config, "head_dim", None) or text_config.hidden_size // heads
@@ -146,15 +146,15 @@ def read_shape(
         key_value_width=(getattr(text_config, "num_key_value_heads", None) or heads) * head_dim,
         vocabulary=text_config.vocab_size,
         attention=model.config._attn_implementation or "eager",
-        layers_again=len(decoder_layers(model)),
-        plain_head=head is not None,
+        num_checkpointable_layers=len(find_decoder_layers(model)),
+        has_linear_head=head is not None,
         trained_shapes=tuple(tuple(parameter.shape) for parameter in model.parameters() if parameter.requires_grad),
         trained_head=0 if head is None else sum(p.numel() for p in head.parameters() if p.requires_grad),
         adapted=_list_adapted_layers(model, embeddings),
         trained_norms=sum(p.numel() for name, p in model.named_parameters() if _is_trained_norm(name, p)),
-        unfit="the weights are quantized" if quantization else unfit(model),
-        unfit_liger=liger.unfit(model),
-        reads_whole=full_load_reason,
+        fused_unsupported_reason="the weights are quantized" if quantization else find_unsupported_reason(model),
+        liger_unsupported_reason=liger.find_unsupported_reason(model),
+        full_load_reason=full_load_reason,
     )
 
 

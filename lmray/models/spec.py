@@ -6,13 +6,13 @@ from typing import Annotated, Literal
 
 from pydantic import AfterValidator, Field, JsonValue, field_validator
 
-from lmray.config import Config, HoldsPath, Later
-from lmray.models.builtin import CATALOGUE
-from lmray.models.chat import Chat, read_template
+from lmray.config import Config, HoldsPath, OmitDefaultFromRunKey
+from lmray.models.builtin import BUILTIN_MODELS
+from lmray.models.chat import ChatSettings, read_template
 from lmray.models.rope import RopeScaling
 from lmray.models.vocabulary import Vocabulary
 
-MODEL_PATH = HoldsPath(or_name=True, names=frozenset(CATALOGUE))
+MODEL_PATH = HoldsPath(or_name=True, names=frozenset(BUILTIN_MODELS))
 """Annotation for fields that name a model."""
 
 
@@ -39,19 +39,19 @@ class ModelSpec(Config):
     """RoPE scaling, to extend the context beyond the length that the model was trained with. Default: none."""
     trust_remote_code: bool = False
     """Allow the model's own Python code (remote code) to run, on every worker, as the user who runs the job."""
-    chat_template: Annotated[Annotated[str, AfterValidator(read_template)] | None, Later()] = None
+    chat_template: Annotated[Annotated[str, AfterValidator(read_template)] | None, OmitDefaultFromRunKey()] = None
     """Chat template: a name that `lmray show templates` lists, or a `.jinja` file. Special tokens of a named template
     are added to the tokenizer if missing. Default: the model's own."""
-    add_tokens: Annotated[tuple[str, ...], Later()] = ()
+    add_tokens: Annotated[tuple[str, ...], OmitDefaultFromRunKey()] = ()
     """Special tokens to add to the tokenizer, or existing ones to learn. Their input and output embeddings are trained
     and saved, also with an adapter."""
-    chat_template_kwargs: Annotated[dict[str, JsonValue], Later()] = Field(default_factory=dict)
+    chat_template_kwargs: Annotated[dict[str, JsonValue], OmitDefaultFromRunKey()] = Field(default_factory=dict)
     """Variables of the chat template, such as `enable_thinking: false`, for training, evaluation and serving. They are
     saved as the template's defaults, so exports carry them; a request may override them."""
-    vocabulary: Annotated[Vocabulary | None, Later()] = None
+    vocabulary: Annotated[Vocabulary | None, OmitDefaultFromRunKey()] = None
     """Added tokens, EOS and embedding size of an imported adapter, so that it runs unmerged. `lmray new serve`, `lmray
     evaluate` and `lmray chat` take it from the artifact."""
-    split_special_tokens: Annotated[bool, Later()] = True
+    split_special_tokens: Annotated[bool, OmitDefaultFromRunKey()] = True
     """Encode special tokens such as `<|im_end|>` in messages as ordinary text, except those in `add_tokens`. False:
     encode them as special tokens, which lets any message end its turn and start another."""
 
@@ -74,7 +74,7 @@ class ModelSpec(Config):
         return value
 
     @property
-    def chat(self) -> Chat:
-        return Chat(
+    def chat(self) -> ChatSettings:
+        return ChatSettings(
             self.chat_template, self.add_tokens, self.chat_template_kwargs, self.vocabulary, self.split_special_tokens
         )

@@ -12,13 +12,13 @@ import torch
 from safetensors.torch import load_file, save_file
 
 from lmray.errors import CheckpointError
-from lmray.storage.files import fsync, temporary_beside, write_json
+from lmray.storage.files import fsync, make_temporary_path, write_json
 
 
 def save_tensors(tensors: Mapping[str, torch.Tensor], path: Path) -> None:
     """Writes `tensors` to `path` (CPU copies, contiguous) by temporary name, fsync and rename."""
     on_cpu = {name: tensor.detach().to("cpu").contiguous() for name, tensor in tensors.items()}
-    temporary = temporary_beside(path)
+    temporary = make_temporary_path(path)
     try:
         save_file(on_cpu, temporary, metadata={"format": "pt"})
         fsync(temporary)

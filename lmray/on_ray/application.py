@@ -19,19 +19,19 @@ from ray.serve import Application
 from lmray.errors import ConfigError
 from lmray.job import ServeJob, load
 from lmray.on_ray.cluster import read_cluster
-from lmray.on_ray.serve.deployments import endpoint_application
-from lmray.scheduling.queue import count_cores, needs
+from lmray.on_ray.serve.deployments import build_endpoint_application
+from lmray.scheduling.queue import count_cores, make_request
 from lmray.serve.prepare import prepare_endpoint
 
-ANYWHERE = "0.0.0.0"
+ALL_INTERFACES = "0.0.0.0"
 
 
 def endpoint(args: dict[str, Any]) -> Application:
     """Builds the application. Raises ConfigError for features that need `lmray run`, and as `prepare_endpoint`."""
     job = _load_job(args)
-    plan = prepare_endpoint(job, listens=True)
+    plan = prepare_endpoint(job, is_running=True)
     # The nodes may not exist yet; the autoscaler's node types then give their core counts.
-    return endpoint_application(job, plan, count_cores(needs(job), read_cluster().all()))
+    return build_endpoint_application(job, plan, count_cores(make_request(job), read_cluster().list_possible_nodes()))
 
 
 def _load_job(args: dict[str, Any]) -> ServeJob:
@@ -48,4 +48,6 @@ def _load_job(args: dict[str, Any]) -> ServeJob:
         if used:
             problem = "needs the driver process of `lmray run`"
             raise ConfigError(field, problem, hint="remove it, or serve with `lmray submit`")
-    return job if "http.host" in overrides else job.changed({"http.host": ANYWHERE})  # so that API keys are required
+    return (
+        job if "http.host" in overrides else job.changed({"http.host": ALL_INTERFACES})
+    )  # so that API keys are required

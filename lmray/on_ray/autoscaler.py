@@ -11,35 +11,35 @@ from typing import Any
 import yaml
 
 from lmray.on_ray import private
-from lmray.on_ray.cluster_state import is_autoscaled, to_machine
-from lmray.scheduling.queue import Cluster, Machine
+from lmray.on_ray.cluster_state import is_autoscaled, to_node_spec
+from lmray.scheduling.queue import Cluster, NodeSpec
 
-OF_RAY_UP = Path("~/ray_bootstrap_config.yaml")
+BOOTSTRAP_CONFIG = Path("~/ray_bootstrap_config.yaml")
 """On the head of a cluster made by `ray up`."""
-NAMESPACE = Path("/var/run/secrets/kubernetes.io/serviceaccount/namespace")
+NAMESPACE_FILE = Path("/var/run/secrets/kubernetes.io/serviceaccount/namespace")
 
 
 def read_autoscaler(gcs: Any) -> Cluster:
     """A `Cluster` with the autoscaler's facts only, without the current nodes."""
     grows = is_autoscaled(private.read_autoscaler_report(gcs))
-    return Cluster((), read_kinds() if grows else (), grows)
+    return Cluster((), read_node_types() if grows else (), grows)
 
 
-def read_kinds() -> tuple[tuple[Machine, int], ...]:
+def read_node_types() -> tuple[tuple[NodeSpec, int], ...]:
     """The node types of this head's autoscaler with their maximum counts; empty if unknown."""
     with suppress(Exception):  # from Ray, Kubernetes or YAML; the job then waits for any node
-        if (path := OF_RAY_UP.expanduser()).is_file():
-            return kinds(yaml.safe_load(path.read_text(encoding="utf-8")))
-        if "RAY_CLUSTER_NAME" in os.environ and NAMESPACE.is_file():  # KubeRay
-            namespace = NAMESPACE.read_text(encoding="ascii").strip()
-            return kinds(private.read_kuberay_config(os.environ["RAY_CLUSTER_NAME"], namespace))
+        if (path := BOOTSTRAP_CONFIG.expanduser()).is_file():
+            return parse_node_types(yaml.safe_load(path.read_text(encoding="utf-8")))
+        if "RAY_CLUSTER_NAME" in os.environ and NAMESPACE_FILE.is_file():  # KubeRay
+            namespace = NAMESPACE_FILE.read_text(encoding="ascii").strip()
+            return parse_node_types(private.read_kuberay_config(os.environ["RAY_CLUSTER_NAME"], namespace))
     return ()
 
 
-def kinds(config: Mapping[str, Any]) -> tuple[tuple[Machine, int], ...]:
+def parse_node_types(config: Mapping[str, Any]) -> tuple[tuple[NodeSpec, int], ...]:
     """Empty if a type declares no CPUs, as with Ray's provider for SSH hosts."""
     types = []
     for node_type in config["available_node_types"].values():
         if max_workers := node_type.get("max_workers", config.get("max_workers", 0)):
-            types.append((to_machine(node_type.get("resources", {}), node_type.get("labels")), max_workers))
+            types.append((to_node_spec(node_type.get("resources", {}), node_type.get("labels")), max_workers))
     return tuple(types) if all(machine.cpus for machine, _ in types) else ()

@@ -27,19 +27,19 @@ from lmray.errors import CapacityError, ConfigError, RemoteError
 from lmray.job import Resources
 from lmray.on_ray import private
 from lmray.on_ray.autoscaler import read_autoscaler
-from lmray.on_ray.environment import package_environment, user_token
-from lmray.on_ray.gpus import HIDES
-from lmray.on_ray.metrics import told
+from lmray.on_ray.environment import make_package_environment, read_user_token
+from lmray.on_ray.gpus import HIDE_GPUS_VARIABLE
+from lmray.on_ray.metrics import export_job_metrics
 from lmray.on_ray.placement import list_live_nodes
-from lmray.resources.capacity import check_room, room_for
-from lmray.scheduling.queue import Cluster, to_needs
+from lmray.resources.capacity import check_worker_capacity, count_fitting_workers
+from lmray.scheduling.queue import Cluster, to_request
 
 PROBE_TIMEOUT_S = 5.0
 OBJECT_STORE_BYTES = 256 * 2**20
 """For a local Ray. Small, because data and checkpoints go through storage."""
 START_ATTEMPTS = 2
-LISTEN_S = 0.2
-RAY_WAITS_S = 30
+SIGNAL_POLL_S = 0.2
+RAY_STARTUP_TIMEOUT_S = 30
 """Ray's own, fixed timeout for starting its processes."""
 TOKEN_HINT = "if it requires a token, set RAY_AUTH_MODE=token and RAY_AUTH_TOKEN_PATH to the token's file"
 _TOKEN = secrets.token_hex(32)
@@ -48,7 +48,7 @@ _IS_LOCAL = threading.Event()
 
 
 @dataclass(frozen=True)
-class Node:
+class RayNode:
     """A node's total resources, used or not."""
 
     address: str
@@ -63,7 +63,7 @@ class Node:
 class ClusterResources:
     """The live nodes."""
 
-    nodes: tuple[Node, ...]
+    nodes: tuple[RayNode, ...]
 
     @property
     def cpus(self) -> float:
@@ -73,13 +73,13 @@ class ClusterResources:
     def gpus(self) -> float:
         return sum(node.gpus for node in self.nodes)
 
-    def room_for(self, *, cpus: float, gpus: float, memory_bytes: float = 0) -> int:
+    def count_workers(self, *, cpus: float, gpus: float, memory_bytes: float = 0) -> int:
         """Number of workers of that size that fit; a worker cannot span nodes."""
-        return room_for(self.nodes, cpus=cpus, gpus=gpus, memory_bytes=memory_bytes)
+        return count_fitting_workers(self.nodes, cpus=cpus, gpus=gpus, memory_bytes=memory_bytes)
 
     def select(self, resources: Resources) -> ClusterResources:
         """The nodes with the accelerator type and labels of `resources`. Raises CapacityError if there is none."""
-        request = to_needs(resources)
+        request = to_request(resources)
         if (selected := tuple(filter(request.selects, self.nodes))) or not resources.selects_nodes:
             return ClusterResources(selected)
         types = sorted({node.accelerator_type for node in self.nodes if node.accelerator_type})
@@ -95,13 +95,13 @@ class ClusterResources:
         raise CapacityError("resources.label_selector", found, allowed=allowed, hint=hint)
 
 
-def joins() -> bool:
+def joins_existing_cluster() -> bool:
     """Whether `connect_ray` joins an existing cluster, whose machines may differ from this one."""
     return ray.is_initialized() or os.environ.get("RAY_ADDRESS", "") not in ("", "local")
 
 
 @contextmanager
-def connected(
+def connect_ray(
     job: Any = None, *, num_cpus: int | None = None, num_gpus: int | None = None, runtime_env: dict | None = None
 ) -> Iterator[ClusterResources]:
     """Connects to Ray within the block, or reuses an existing connection. On a cluster, exports metrics for `job`.
@@ -110,17 +110,17 @@ def connected(
     this package. Raises RemoteError for an unreachable cluster, ConfigError for an unsupported address.
     """
     if ray.is_initialized():
-        yield cluster_resources()
+        yield read_cluster_resources()
         return
-    local, others = not joins(), set(psutil.Process().children())
+    local, others = not joins_existing_cluster(), set(psutil.Process().children())
     with _preserve_sigterm_handler():
         if local:
             _start_local(num_cpus, num_gpus)
         else:
             _join(os.environ["RAY_ADDRESS"], runtime_env)
     try:
-        with _mark_local() if local else told(job) if job is not None else nullcontext():
-            yield cluster_resources()
+        with _mark_local() if local else export_job_metrics(job) if job is not None else nullcontext():
+            yield read_cluster_resources()
     finally:
         if local:  # Ray's monitors hold no state, and with SIGTERM blocked each would be awaited for a second
             _end_ray_processes(others, suffix=".py")
@@ -142,9 +142,9 @@ def _mark_local() -> Iterator[None]:
             os.environ.pop(name, None)
 
 
-def cluster_resources() -> ClusterResources:
+def read_cluster_resources() -> ClusterResources:
     """The connected cluster's nodes, in a stable order."""
-    nodes = [Node(node["NodeManagerAddress"], **asdict(machine)) for node, machine in list_live_nodes()]
+    nodes = [RayNode(node["NodeManagerAddress"], **asdict(machine)) for node, machine in list_live_nodes()]
     return ClusterResources(tuple(sorted(nodes, key=lambda node: node.address)))
 
 
@@ -154,13 +154,13 @@ def read_cluster() -> Cluster:
     if _IS_LOCAL.is_set():
         return Cluster(machines)
     autoscaler = read_autoscaler(private.connect_gcs(ray.get_runtime_context().gcs_address))
-    return Cluster(machines, autoscaler.added, autoscaler.grows)
+    return Cluster(machines, autoscaler.node_types, autoscaler.is_autoscaled)
 
 
 def check_resources(resources: Resources) -> None:
     """Raises CapacityError if the connected cluster can never place the minimum number of workers."""
-    check_room(
-        cluster_resources().select(resources).nodes,
+    check_worker_capacity(
+        read_cluster_resources().select(resources).nodes,
         workers=resources.workers,
         cpus=resources.cpus_per_worker,
         gpus=resources.gpus_per_worker,
@@ -180,7 +180,7 @@ def _preserve_sigterm_handler() -> Iterator[None]:
 def _start_local(num_cpus: int | None, num_gpus: int | None) -> None:
     """Raises RemoteError if Ray's startup times out twice."""
     os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
-    os.environ.setdefault(HIDES, "1")
+    os.environ.setdefault(HIDE_GPUS_VARIABLE, "1")
     others = set(psutil.Process().children())
     for _ in range(START_ATTEMPTS):
         try:
@@ -201,7 +201,7 @@ def _start_local(num_cpus: int | None, num_gpus: int | None) -> None:
             ray.shutdown()
             _end_ray_processes(others)
     hint = "is the machine busy? set RAY_ADDRESS to use a running Ray"
-    raise RemoteError("local Ray", f"did not start within {RAY_WAITS_S} s, twice", hint=hint)
+    raise RemoteError("local Ray", f"did not start within {RAY_STARTUP_TIMEOUT_S} s, twice", hint=hint)
 
 
 @contextmanager
@@ -214,7 +214,7 @@ def _block_sigterm() -> Iterator[None]:
 
     def receive() -> None:
         while not done.is_set():
-            if signal.sigtimedwait({signal.SIGTERM}, LISTEN_S) is not None:
+            if signal.sigtimedwait({signal.SIGTERM}, SIGNAL_POLL_S) is not None:
                 received.append(signal.SIGTERM)
                 interrupt_main(signal.SIGTERM)
 
@@ -246,7 +246,7 @@ def _temporary_token() -> Iterator[None]:
     """Sets a token so that Ray does not write `~/.ray/auth_token`. Its processes inherit it: needed at start only."""
     names = ("RAY_AUTH_MODE", "RAY_AUTH_TOKEN")
     previous = {name: os.environ[name] for name in names if name in os.environ}
-    if os.environ.get("RAY_AUTH_MODE", "token") == "token" and not user_token():
+    if os.environ.get("RAY_AUTH_MODE", "token") == "token" and not read_user_token():
         os.environ["RAY_AUTH_TOKEN"] = _TOKEN
     try:
         yield
@@ -256,12 +256,12 @@ def _temporary_token() -> Iterator[None]:
         os.environ.update(previous)
 
 
-def way_here() -> dict[str, str]:
+def make_join_variables() -> dict[str, str]:
     """Variables with which another local process joins the Ray that this one is connected to."""
     variables = {"RAY_ADDRESS": ray.get_runtime_context().gcs_address}
     if os.environ.get("RAY_ADDRESS", "") not in ("", "local") or os.environ.get("RAY_AUTH_MODE", "token") != "token":
         return variables
-    return variables | {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": user_token() or _TOKEN}
+    return variables | {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": read_user_token() or _TOKEN}
 
 
 def _join(address: str, runtime_env: dict[str, Any] | None = None) -> None:
@@ -273,7 +273,7 @@ def _join(address: str, runtime_env: dict[str, Any] | None = None) -> None:
         _probe(address, where)
     # Workers must run the driver's code; a submitted job has already uploaded it.
     is_submitted = private.JOB_CONFIG_VARIABLE in os.environ
-    environment = runtime_env if runtime_env is not None or is_submitted else package_environment()
+    environment = runtime_env if runtime_env is not None or is_submitted else make_package_environment()
     logging.getLogger(private.PACKAGING_LOGGER).setLevel(logging.ERROR)
     private.enable_token_auth()
     try:

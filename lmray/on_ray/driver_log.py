@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-from lmray.metrics.polling import looking
+from lmray.metrics.polling import polling
 from lmray.on_ray.private import pop_messages, put_message
 from lmray.storage.retry import log_line
 
@@ -19,7 +19,7 @@ def _prefix(run: str) -> str:
     return f"notice:{run}:"
 
 
-def say_to_driver(run: str, text: str) -> None:
+def log_to_driver(run: str, text: str) -> None:
     """Logs `text` in this worker and in the driver of `run`."""
     log_line(text)
     key = f"{_prefix(run)}{time.time():017.6f}-{secrets.token_hex(4)}"
@@ -27,7 +27,7 @@ def say_to_driver(run: str, text: str) -> None:
 
 
 @contextmanager
-def heard(run: str) -> Iterator[None]:
+def relay_worker_logs(run: str) -> Iterator[None]:
     """Logs the messages of `run`'s workers within the block."""
 
     def listen() -> None:
@@ -36,5 +36,5 @@ def heard(run: str) -> Iterator[None]:
                 log_line(text)
 
     # The last poll may block if the cluster is gone.
-    with looking(listen, every_s=POLL_S, name="lmray-notices", wait_s=10 * POLL_S):
+    with polling(listen, interval_s=POLL_S, name="lmray-notices", wait_s=10 * POLL_S):
         yield

@@ -9,7 +9,7 @@ from typing import Any
 from lmray.errors import ConfigError
 
 
-def user_token() -> str | None:
+def read_user_token() -> str | None:
     """`$RAY_AUTH_TOKEN`, else the file `$RAY_AUTH_TOKEN_PATH` (ConfigError if unreadable), else `~/.ray/auth_token`."""
     if token := os.environ.get("RAY_AUTH_TOKEN"):
         return token
@@ -23,6 +23,6 @@ def user_token() -> str | None:
         raise ConfigError(f"RAY_AUTH_TOKEN_PATH `{configured}`", f"cannot be read: {error.strerror}") from None
 
 
-def package_environment() -> dict[str, Any]:
+def make_package_environment() -> dict[str, Any]:
     """The runtime environment that uploads this package, from the folder it was imported from."""
     return {"py_modules": [str(Path(__file__).parents[1])], "excludes": ["__pycache__"]}

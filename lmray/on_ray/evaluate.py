@@ -13,13 +13,13 @@ from lmray.context import Result
 from lmray.errors import RemoteError
 from lmray.job import EvaluateJob
 from lmray.launcher.preamble import EvaluatePreamble, lock_run
-from lmray.on_ray.cluster import connected, read_cluster
+from lmray.on_ray.cluster import connect_ray, read_cluster
 from lmray.on_ray.placement import list_live_nodes, to_options
-from lmray.on_ray.reservation import has_nodes, placed, reserve_workers
-from lmray.on_ray.workdir import in_folder
-from lmray.programs import in_this_process
-from lmray.runs.storage import run_home
-from lmray.scheduling.queue import Needs, to_needs
+from lmray.on_ray.reservation import has_nodes, reserve_workers, resolve_on_cluster
+from lmray.on_ray.workdir import call_in_workdir
+from lmray.programs import run_in_process
+from lmray.runs.storage import open_run_storage
+from lmray.scheduling.queue import ResourceRequest, to_request
 
 POLL_S = 1.0
 STOP_TIMEOUT_S = 10.0
@@ -27,38 +27,38 @@ STOP_TIMEOUT_S = 10.0
 
 
 def evaluate(
-    job: EvaluateJob, *, progress: bool = True, reserves: bool = True, ended: Callable[[], bool] = lambda: False
+    job: EvaluateJob, *, progress: bool = True, reserves: bool = True, should_stop: Callable[[], bool] = lambda: False
 ) -> Result:
     """Evaluates `job` on the cluster. An interrupted job resumes with the examples that are left. `reserves`: False
     runs it without a reserved core. `should_stop`: for threads, which get no signals; gives a `stopped` result."""
     storage = EvaluatePreamble(job).storage
     folder = storage.folder
-    if ended():
+    if should_stop():
         return Result("stopped", run=str(folder))
-    with connected(job):
+    with connect_ray(job):
         try:
-            job = _await_nodes(job, reserves=reserves, should_stop=ended)
+            job = _await_nodes(job, reserves=reserves, should_stop=should_stop)
         except RemoteError:
-            if not ended():
+            if not should_stop():
                 raise
             return Result("stopped", run=str(folder))
-        request = to_needs(job.resources)
+        request = to_request(job.resources)
         options = to_options(request) if reserves else _place_unreserved(request)
-        task: Any = ray.remote(**options, max_retries=job.resources.max_failures)(in_folder)
+        task: Any = ray.remote(**options, max_retries=job.resources.max_failures)(call_in_workdir)
         with lock_run(storage, progress=progress, remote=True):
-            result = _await_result(task.remote(os.getcwd(), in_this_process, job), ended)
+            result = _await_result(task.remote(os.getcwd(), run_in_process, job), should_stop)
         return result.seen_in(folder) if result else Result("stopped", run=str(folder))
 
 
 def _await_nodes(job: EvaluateJob, *, reserves: bool, should_stop: Callable[[], bool]) -> EvaluateJob:
     """The job with resolved resources. Without `reserves` it waits for missing nodes only, not for busy ones."""
-    if not reserves and has_nodes(to_needs(job.resources), read_cluster()):
-        return placed(job)
-    with reserve_workers(job, run_home(job), ended=should_stop) as job:
+    if not reserves and has_nodes(to_request(job.resources), read_cluster()):
+        return resolve_on_cluster(job)
+    with reserve_workers(job, open_run_storage(job), should_stop=should_stop) as job:
         return job
 
 
-def _place_unreserved(request: Needs) -> dict[str, Any]:
+def _place_unreserved(request: ResourceRequest) -> dict[str, Any]:
     """Options of a task without a reserved core, which Ray would put on any node, even a head without cores."""
     nodes = [(machine, node["NodeID"]) for node, machine in list_live_nodes()]
     _, largest = max(nodes, key=lambda node: (request.count_workers(node[0]) > 0, node[0].cpus))

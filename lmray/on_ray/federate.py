@@ -14,25 +14,25 @@ from ray.exceptions import RayActorError, RayError
 
 from lmray.context import Result
 from lmray.errors import CapacityError, RemoteError
-from lmray.federate.aggregation import way_of
-from lmray.federate.jobs import check_federation, judging_job, measured_by, site_job, site_place
-from lmray.federate.messages import Answer, Ask, Look
-from lmray.federate.partition import deal
+from lmray.federate.aggregation import make_aggregation_mode
+from lmray.federate.jobs import check_federation, evaluate_at_sites, get_site_place, make_eval_job, make_site_job
+from lmray.federate.messages import EvalRequest, TrainRequest, TrainResult
+from lmray.federate.partition import partition_dataset
 from lmray.federate.prepare import prepare_federation
-from lmray.federate.program import federate as federation
-from lmray.federate.program import finished
+from lmray.federate.program import read_finished_result
+from lmray.federate.program import run_federation as federation
 from lmray.job import FederateJob, Site
-from lmray.launcher.failures import error_inside, reason
-from lmray.models.precision import measured
-from lmray.on_ray.cluster import cluster_resources, connected, joins
+from lmray.launcher.failures import describe_failure, find_lmray_error
+from lmray.models.precision import with_measured_flops
+from lmray.on_ray.cluster import connect_ray, joins_existing_cluster, read_cluster_resources
 from lmray.on_ray.reservation import reserve
-from lmray.on_ray.resources import cluster_machines
-from lmray.on_ray.site_actor import RaySeat
-from lmray.resources.hardware import this_machine
-from lmray.runs.storage import Home, home_of, run_home
-from lmray.scheduling.queue import needs
+from lmray.on_ray.resources import probe_machines
+from lmray.on_ray.site_actor import SiteActor
+from lmray.resources.hardware import get_local_machine
+from lmray.runs.storage import RunStorage, make_run_storage, open_run_storage
+from lmray.scheduling.queue import make_request
 from lmray.storage.files import check_writable
-from lmray.storage.retry import Patience
+from lmray.storage.retry import Retry
 from lmray.storage.store import open_store
 
 
@@ -46,29 +46,31 @@ def federate(job: FederateJob, *, progress: bool = True) -> Result:
         from lmray.federate.flower.submit import submit  # noqa: PLC0415
 
         return submit(job, progress=progress)
-    storage = run_home(job)
-    storage.bring()
+    storage = open_run_storage(job)
+    storage.pull()
     check_federation(job, storage.folder)
-    if (done := finished(job, storage.folder)) is not None:
+    if (done := read_finished_result(job, storage.folder)) is not None:
         return done
     on_gpu, setup = any(site.gpus for site in job.sites), None
-    if not joins():
-        machines = (measured(this_machine(), job.job.model.dtype, on_gpu=on_gpu),)
+    if not joins_existing_cluster():
+        machines = (with_measured_flops(get_local_machine(), job.job.model.dtype, on_gpu=on_gpu),)
         setup = prepare_federation(job, machines)
     check_writable(storage.folder)
-    with connected(job):
+    with connect_ray(job):
         bundles = [{"CPU": site.cpus, "GPU": site.gpus, "memory": _get_reserved_bytes(site)} for site in job.sites]
-        largest = replace(needs(job), workers=1, most=1)
-        with reserve(largest, check=lambda: _check_capacity(job), bundles=bundles, home=storage):
+        largest = replace(make_request(job), workers=1, most=1)
+        with reserve(largest, check=lambda: _check_capacity(job), bundles=bundles, storage=storage):
             if setup is None:
-                setup = prepare_federation(job, cluster_machines(on_gpu=on_gpu, speed_in=job.job.model.dtype))
+                setup = prepare_federation(job, probe_machines(on_gpu=on_gpu, speed_in=job.job.model.dtype))
         if not progress:
-            setup.say = lambda text: None
-        placed = job.model_copy(update={"storage": open_store(job.storage).place})  # a site's default store may differ
-        with storage.only_writer(), storage.kept(Patience()):
+            setup.log = lambda text: None
+        placed = job.model_copy(
+            update={"storage": open_store(job.storage).location}
+        )  # a site's default store may differ
+        with storage.write_lock(), storage.syncing_up(Retry()):
             if job.dealt:
-                deal(placed)
-            sites = Actors(placed)
+                partition_dataset(placed)
+            sites = SiteActors(placed)
             try:
                 return federation(placed, sites, setup)
             finally:
@@ -77,7 +79,7 @@ def federate(job: FederateJob, *, progress: bool = True) -> Result:
 
 def _check_capacity(job: FederateJob) -> None:
     """Raises CapacityError if the cluster can never hold all sites at once."""
-    nodes = [[node.cpus, node.gpus, node.memory_bytes] for node in cluster_resources().nodes]
+    nodes = [[node.cpus, node.gpus, node.memory_bytes] for node in read_cluster_resources().nodes]
     for site in sorted(job.sites, key=lambda site: (site.gpus, site.cpus, _get_reserved_bytes(site)), reverse=True):
         candidates = [node for node in nodes if node[0] >= site.cpus and node[1] >= site.gpus]
         memory = _get_reserved_bytes(site)
@@ -86,7 +88,7 @@ def _check_capacity(job: FederateJob) -> None:
                 f"{sum(peer.cpus for peer in job.sites):g} cores and {sum(peer.gpus for peer in job.sites):g} GPU(s)"
             )
             problem = f"its {site.cpus:g} core(s) and {site.gpus:g} GPU(s) do not fit; all sites need {total}"
-            cluster = cluster_resources()
+            cluster = read_cluster_resources()
             allowed = f"{cluster.cpus:g} cores and {cluster.gpus:g} GPU(s)"
             raise CapacityError(f"site `{site.name}`", problem, allowed=allowed, hint="lower `cpus` of the sites")
         free = next((node for node in candidates if node[2] >= memory), None)
@@ -102,7 +104,7 @@ def _get_reserved_bytes(site: Site) -> int:
     return 0 if site.gpus else site.memory_bytes or 0
 
 
-class Actors:
+class SiteActors:
     """Implements `lmray.federate.program.Sites` with Ray actors. A dead actor is restarted at its next request."""
 
     def __init__(self, job: FederateJob):
@@ -110,28 +112,28 @@ class Actors:
         self._actors: dict[str, Any] = {}
         self._closed = False
         for storage in self._list_run_storages():  # clear the stop requests of an earlier attempt
-            storage.forget_stop()
+            storage.clear_stop()
 
-    def train(self, site: Site, request: Ask) -> Answer:
-        return self._call(site, "train", site_job(self._job, site), request)
+    def train(self, site: Site, request: TrainRequest) -> TrainResult:
+        return self._call(site, "train", make_site_job(self._job, site), request)
 
-    def measure(self, request: Look, busy: Collection[str]) -> Mapping[str, Mapping[str, float]]:
+    def evaluate(self, request: EvalRequest, busy: Collection[str]) -> Mapping[str, Mapping[str, float]]:
         def evaluate_at(site: Site) -> Mapping[str, float]:
-            return self._call(site, "measure", judging_job(self._job, site), request, self._job.job.evaluate.tasks)
+            return self._call(site, "evaluate", make_eval_job(self._job, site), request, self._job.job.evaluate.tasks)
 
-        return measured_by(self._job, busy, evaluate_at)
+        return evaluate_at_sites(self._job, busy, evaluate_at)
 
     def stop(self) -> None:
         for storage in self._list_run_storages():
-            storage.ask_to_stop()
+            storage.request_stop()
 
-    def _list_run_storages(self) -> Iterator[Home]:
+    def _list_run_storages(self) -> Iterator[RunStorage]:
         """The storage of every training run of every site."""
-        store = open_store(self._job.storage, patience=None)
+        store = open_store(self._job.storage, retry=None)
         for site in self._job.sites:
-            place = site_place(self._job, site.name)
+            place = get_site_place(self._job, site.name)
             for run in open_store(self._job.storage).folders(place):
-                yield home_of(store, f"{place}/{run}")
+                yield make_run_storage(store, f"{place}/{run}")
 
     def pid(self, site: Site) -> int:
         """Process id of the site's actor, on its node."""
@@ -149,11 +151,11 @@ class Actors:
         try:
             return ray.get(getattr(self._get_actor(site), method).remote(*arguments))
         except Exception as error:
-            if (inner := error_inside(error)) is not None:
+            if (inner := find_lmray_error(error)) is not None:
                 raise inner from None
             with self._lock:
                 self._actors.pop(site.name, None)
-            problem = "its process died" if isinstance(error, RayActorError) else f"failed: {reason(error)}"
+            problem = "its process died" if isinstance(error, RayActorError) else f"failed: {describe_failure(error)}"
             raise RemoteError(f"site `{site.name}`", problem, hint="it is retried in the next round") from None
 
     def _get_actor(self, site: Site) -> Any:
@@ -164,6 +166,6 @@ class Actors:
                 options: dict[str, Any] = {"num_cpus": site.cpus, "num_gpus": site.gpus}
                 if memory := _get_reserved_bytes(site):
                     options["memory"] = memory
-                arguments = os.getcwd(), site_place(self._job, site.name), way_of(self._job), site
-                self._actors[site.name] = RaySeat.options(**options).remote(*arguments)
+                arguments = os.getcwd(), get_site_place(self._job, site.name), make_aggregation_mode(self._job), site
+                self._actors[site.name] = SiteActor.options(**options).remote(*arguments)
             return self._actors[site.name]

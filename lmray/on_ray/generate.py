@@ -25,18 +25,18 @@ from lmray.errors import LmrayError
 from lmray.generate.plan import GeneratePlan
 from lmray.generate.program import generate as generate_program
 from lmray.generate.shards import ShardRecord
-from lmray.generate.worker import Worker
+from lmray.generate.worker import GenerateWorker
 from lmray.job import GenerateJob
 from lmray.launcher.preamble import GeneratePreamble, lock_run
 from lmray.metrics.display import make_display
-from lmray.on_ray.cluster import connected
+from lmray.on_ray.cluster import connect_ray
 from lmray.on_ray.placement import to_options
 from lmray.on_ray.reservation import reserve_workers
-from lmray.on_ray.workdir import in_folder
-from lmray.resources.cuda import device_for
-from lmray.runs.storage import run_home
-from lmray.scheduling.queue import to_needs
-from lmray.storage.retry import Patience
+from lmray.on_ray.workdir import call_in_workdir
+from lmray.resources.cuda import select_device
+from lmray.runs.storage import open_run_storage
+from lmray.scheduling.queue import to_request
+from lmray.storage.retry import Retry
 
 
 def generate(job: GenerateJob, *, progress: bool = True) -> Result:
@@ -45,14 +45,14 @@ def generate(job: GenerateJob, *, progress: bool = True) -> Result:
     if preamble.result is not None:
         return preamble.result
     storage, attempt = preamble.storage, secrets.token_hex(8)
-    with connected(job):
+    with connect_ray(job):
         with reserve_workers(job, storage) as job:
             pass  # the pool holds the nodes from here on
         with (
             closing(make_display()) if progress else nullcontext() as display,
             lock_run(storage),
-            storage.kept(Patience(), attempt=attempt),
-            storage.followed(),
+            storage.syncing_up(Retry(), attempt=attempt),
+            storage.syncing_down(),
         ):
             return generate_program(job, preamble.plan, partial(_run_shards, attempt=attempt), display=display)
 
@@ -70,7 +70,7 @@ def _run_shards(job: GenerateJob, plan: GeneratePlan, shards: Sequence[int], *, 
                 max_size=min(resources.workers.max, len(shards)),
                 max_tasks_in_flight_per_actor=1,  # else a queued shard could wait while another actor idles
             ),
-            **to_options(to_needs(resources)),
+            **to_options(to_request(resources)),
             fn_constructor_kwargs={"job": job, "plan": plan, "folder": os.getcwd(), "attempt": attempt},
         )
         for batch in records.iter_batches(batch_size=None, prefetch_batches=0):
@@ -96,24 +96,24 @@ class _GenerateActor:
 
     def __init__(self, job: GenerateJob, plan: GeneratePlan, folder: str, attempt: str):
         self._job, self._plan, self._folder = job, plan, folder
-        self._storage, self._attempt = run_home(job), attempt
-        self._worker: Worker | None = None
+        self._storage, self._attempt = open_run_storage(job), attempt
+        self._worker: GenerateWorker | None = None
 
     def __call__(self, batch: dict[str, Any]) -> dict[str, list[str]]:
         try:
-            self._storage.take_up(self._attempt)
+            self._storage.join_attempt(self._attempt)
             worker = self._worker = self._worker or self._start_worker()
-            replies = [{"record": asdict(worker.answer(int(index)))} for index in batch["shard"]]
+            replies = [{"record": asdict(worker.generate_shard(int(index)))} for index in batch["shard"]]
         except LmrayError as error:
             fields = {"where": error.where, "found": error.found, "allowed": error.allowed, "hint": error.hint}
             replies = [{"error": type(error).__name__, "fields": fields}]
         return {"reply": [json.dumps(reply) for reply in replies]}
 
-    def _start_worker(self) -> Worker:
+    def _start_worker(self) -> GenerateWorker:
         resources = self._job.resources
-        device = device_for(resources.gpus_per_worker)
-        options = {"device": device, "threads": resources.cpus_per_worker or 1, "send": self._storage.send}
-        return in_folder(self._folder, Worker, self._job, self._plan, **options)
+        device = select_device(resources.gpus_per_worker)
+        options = {"device": device, "threads": resources.cpus_per_worker or 1, "flush": self._storage.push}
+        return call_in_workdir(self._folder, GenerateWorker, self._job, self._plan, **options)
 
 
 def _parse_reply(reply: dict[str, Any]) -> ShardRecord:

@@ -6,11 +6,11 @@ import os
 
 import ray
 
-HIDES = "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO"
+HIDE_GPUS_VARIABLE = "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO"
 """`1` makes Ray hide them from the start; on a cluster started without it, the worker must do so."""
 
 
-def keep_to_own_gpus() -> None:
+def hide_unassigned_gpus() -> None:
     """Hides the GPUs if Ray assigned this process none. Call it before CUDA is initialized."""
     if not ray.get_gpu_ids():
         os.environ["CUDA_VISIBLE_DEVICES"] = ""

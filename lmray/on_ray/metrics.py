@@ -14,27 +14,27 @@ from weakref import WeakSet
 from ray.job_submission import JobDetails
 from ray.util import metrics as ray_metrics
 
-from lmray.metrics.names import CLUSTER, TOLD
-from lmray.metrics.progress import Steps, steps_of
+from lmray.metrics.names import CLUSTER_METRICS, EXPORTED_TRAIN_METRICS
+from lmray.metrics.progress import StepProgress, read_total_steps
 from lmray.on_ray.jobs.submission import list_jobs
 
-LOOK_S, AGAIN_S = 10.0, 5.0
+POLL_S, REFRESH_S = 10.0, 5.0
 """Intervals for polling the waiting jobs and for refreshing the gauges."""
 
 
-def label(name: str) -> str:
+def to_ascii_label(name: str) -> str:
     """`name` in ASCII, as Ray requires."""
     return name.encode("ascii", "backslashreplace").decode("ascii")
 
 
 def _make_metric(kind: Any, name: str, labels: tuple[str, ...]) -> Any:
-    return kind(name.removesuffix("_total"), CLUSTER[name].help, labels)
+    return kind(name.removesuffix("_total"), CLUSTER_METRICS[name].help, labels)
 
 
-class Gauges:
+class RefreshedGauges:
     """Gauges that a thread refreshes while their owner lives: Ray drops a value after 20 s without an update."""
 
-    living: ClassVar[WeakSet[Gauges]] = WeakSet()
+    instances: ClassVar[WeakSet[RefreshedGauges]] = WeakSet()
     _is_refreshing: ClassVar[bool] = False
 
     def __init__(self, names: Iterable[str], labels: tuple[str, ...]):
@@ -44,38 +44,38 @@ class Gauges:
     def set(self, name: str, value: float, labels: Mapping[str, str]) -> None:
         self._last[name, tuple(labels.items())] = value
         self._gauges[name].set(value, dict(labels))
-        self.living.add(self)
-        if not Gauges._is_refreshing:
-            Gauges._is_refreshing = True
+        self.instances.add(self)
+        if not RefreshedGauges._is_refreshing:
+            RefreshedGauges._is_refreshing = True
             threading.Thread(target=_refresh_forever, name="lmray-metrics", daemon=True).start()
 
     @classmethod
-    def say_all_again(cls) -> None:
-        for gauges in list(cls.living):
+    def refresh_all(cls) -> None:
+        for gauges in list(cls.instances):
             for (name, labels), value in list(gauges._last.items()):
                 gauges._gauges[name].set(value, dict(labels))
 
 
 def _refresh_forever() -> None:
     while True:
-        time.sleep(AGAIN_S)
+        time.sleep(REFRESH_S)
         with suppress(RuntimeError):  # another thread is adding one
-            Gauges.say_all_again()
+            RefreshedGauges.refresh_all()
 
 
 class RunGauges:
     """Gauges of one training run, on rank 0."""
 
     def __init__(self, folder: Path):
-        self._folder, self._labels, self._steps = folder, {"run": label(folder.name)}, Steps()
-        self._names = {name: f"lmray_{name.replace('.', '_')}" for name in TOLD}
+        self._folder, self._labels, self._steps = folder, {"run": to_ascii_label(folder.name)}, StepProgress()
+        self._names = {name: f"lmray_{name.replace('.', '_')}" for name in EXPORTED_TRAIN_METRICS}
         names = ("lmray_train_step", "lmray_train_steps", "lmray_train_left_seconds")
-        self._gauges = Gauges((*names, *self._names.values()), ("run",))
+        self._gauges = RefreshedGauges((*names, *self._names.values()), ("run",))
 
     def report(self, step: int, metrics: Mapping[str, float]) -> None:
-        self._steps.total = self._steps.total or steps_of(self._folder)
+        self._steps.total = self._steps.total or read_total_steps(self._folder)
         self._steps.add([{"step": step, "time": time.time(), **metrics}])
-        standing = self._steps.standing()
+        standing = self._steps.state()
         self._gauges.set("lmray_train_step", step, self._labels)
         if self._steps.total is not None:
             self._gauges.set("lmray_train_steps", self._steps.total, self._labels)
@@ -89,9 +89,9 @@ class SweepGauges:
     """Gauges of one sweep, in its driver."""
 
     def __init__(self, run: str):
-        self._run, self._states = label(run), set[str]()
-        self._trials = Gauges(("lmray_sweep_trials",), ("run", "state"))
-        self._best = Gauges(("lmray_sweep_best",), ("run",))
+        self._run, self._states = to_ascii_label(run), set[str]()
+        self._trials = RefreshedGauges(("lmray_sweep_trials",), ("run", "state"))
+        self._best = RefreshedGauges(("lmray_sweep_best",), ("run",))
 
     def report(self, states: Iterable[str], best: float | None) -> None:
         """The state of each trial, and the best objective so far."""
@@ -103,7 +103,7 @@ class SweepGauges:
             self._best.set("lmray_sweep_best", best, {"run": self._run})
 
 
-def waiting(jobs: Iterable[JobDetails]) -> set[tuple[str, str]]:
+def find_waiting_jobs(jobs: Iterable[JobDetails]) -> set[tuple[str, str]]:
     """Name and kind of the lmray submissions that have no driver yet."""
     pending = (job.metadata or {} for job in jobs if not job.status.is_terminal() and job.driver_info is None)
     return {(tags["lmray.name"], tags["lmray.kind"]) for tags in pending if {"lmray.name", "lmray.kind"} <= tags.keys()}
@@ -113,23 +113,23 @@ class JobGauges:
     """Gauges of jobs by name, kind and state. A running job's driver also reports the waiting jobs, which have none."""
 
     def __init__(self, poll: Callable[[], Iterable[JobDetails]]):
-        self._jobs = Gauges(("lmray_jobs",), ("run", "kind", "state"))
+        self._jobs = RefreshedGauges(("lmray_jobs",), ("run", "kind", "state"))
         self._ended = _make_metric(ray_metrics.Counter, "lmray_jobs_ended_total", ("kind", "state"))
         self._poll, self._waiting = poll, set[tuple[str, str]]()
 
-    def tell_waiting(self) -> None:
+    def report_waiting(self) -> None:
         """Errors are ignored; the next poll retries."""
         with suppress(Exception):
-            jobs = waiting(self._poll())
+            jobs = find_waiting_jobs(self._poll())
             for name, kind in self._waiting | jobs:
                 self._set(name, kind, "waiting", is_present=(name, kind) in jobs)
             self._waiting = jobs
 
     def _set(self, name: str, kind: str, state: str, *, is_present: bool = True) -> None:
-        self._jobs.set("lmray_jobs", int(is_present), {"run": label(name), "kind": kind, "state": state})
+        self._jobs.set("lmray_jobs", int(is_present), {"run": to_ascii_label(name), "kind": kind, "state": state})
 
     @contextmanager
-    def driven(self, job: Any) -> Iterator[None]:
+    def track(self, job: Any) -> Iterator[None]:
         """Reports `job` as running within the block, then counts its outcome."""
         self._set(job.name, job.kind, "running")
         state = "failed"
@@ -144,17 +144,17 @@ class JobGauges:
 
 
 @contextmanager
-def told(job: Any) -> Iterator[None]:
+def export_job_metrics(job: Any) -> Iterator[None]:
     """Exports metrics for this driver's job and for the waiting jobs within the block."""
     gauges, done = JobGauges(list_jobs), threading.Event()
 
     def poll() -> None:
-        while not done.wait(LOOK_S):
-            gauges.tell_waiting()
+        while not done.wait(POLL_S):
+            gauges.report_waiting()
 
     threading.Thread(target=poll, name="lmray-jobs", daemon=True).start()
     try:
-        with gauges.driven(job):
+        with gauges.track(job):
             yield
     finally:
         done.set()

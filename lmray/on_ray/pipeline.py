@@ -13,42 +13,42 @@ import torch
 
 from lmray.context import Result
 from lmray.job import Job, PipelineJob
-from lmray.launcher.resources import cores_here
+from lmray.launcher.resources import count_local_cores
 from lmray.launcher.run import run
-from lmray.launcher.spawn import in_named_process
-from lmray.launcher.supervisor import signals_given
-from lmray.pipeline.capacity import Share, fits, share_of
-from lmray.pipeline.graph import graph_lines
-from lmray.pipeline.program import Surroundings
+from lmray.launcher.spawn import call_in_named_subprocess
+from lmray.launcher.supervisor import collect_signals
+from lmray.pipeline.capacity import ComputeResources, has_capacity, required_resources
+from lmray.pipeline.graph import format_graph
+from lmray.pipeline.program import StepExecutor
 from lmray.pipeline.program import pipeline as pipeline_program
-from lmray.programs import placed_here
-from lmray.runs.storage import run_home
+from lmray.programs import open_local_context
+from lmray.runs.storage import open_run_storage
 from lmray.storage.files import check_writable
-from lmray.storage.retry import Patience, log_line
+from lmray.storage.retry import Retry, log_line
 
 
 def pipeline(job: PipelineJob, *, progress: bool = True) -> Result:
     """Runs or resumes `job`. The first SIGINT or SIGTERM asks running steps to save and exit; the second kills them."""
-    storage, log = run_home(job), log_line if progress else lambda text: None
-    storage.bring()
+    storage, log = open_run_storage(job), log_line if progress else lambda text: None
+    storage.pull()
     check_writable(storage.folder)
-    log("\n".join(graph_lines(job)))
+    log("\n".join(format_graph(job)))
     with (
-        storage.only_writer(),
-        signals_given() as signals,
-        placed_here(job, stop=lambda: bool(signals), retry=Patience(say=log)) as context,
+        storage.write_lock(),
+        collect_signals() as signals,
+        open_local_context(job, stop=lambda: bool(signals), retry=Retry(log=log)) as context,
     ):
         on_cluster = os.environ.get("RAY_ADDRESS", "") not in ("", "local")  # which queues the steps itself
         machine = None if on_cluster else _LocalCapacity()
         run_step = partial(_run_step, machine=machine, progress=progress)
         can_start = machine.fits if machine else lambda job, running: True
-        return pipeline_program(job, context, Surroundings(run_step, in_named_process, can_start, log))
+        return pipeline_program(job, context, StepExecutor(run_step, call_in_named_subprocess, can_start, log))
 
 
-def _run_step(job: Job, /, *, machine: _LocalCapacity | None, progress: bool, anew: bool = False) -> Result:
-    with machine.gpus_for(job) if machine else nullcontext({}) as variables:
-        launch = partial(run, progress=progress, restart=anew)
-        return in_named_process(job.name.rpartition(".")[2], launch, job, **variables)
+def _run_step(job: Job, /, *, machine: _LocalCapacity | None, progress: bool, restart: bool = False) -> Result:
+    with machine.assign_gpus(job) if machine else nullcontext({}) as variables:
+        launch = partial(run, progress=progress, restart=restart)
+        return call_in_named_subprocess(job.name.rpartition(".")[2], launch, job, **variables)
 
 
 class _LocalCapacity:
@@ -58,19 +58,19 @@ class _LocalCapacity:
         visible = os.environ.get("CUDA_VISIBLE_DEVICES")
         count = torch.cuda.device_count()  # allocates no GPU memory
         self._free = visible.split(",")[:count] if visible else [str(index) for index in range(count)]
-        self._capacity, self._lock = Share(cores_here(), count), threading.Lock()
+        self._capacity, self._lock = ComputeResources(count_local_cores(), count), threading.Lock()
 
     def fits(self, job: Job | None, running: Sequence[Job | None]) -> bool:
-        return fits(job, running, self._capacity)
+        return has_capacity(job, running, self._capacity)
 
     @contextmanager
-    def gpus_for(self, job: Any) -> Iterator[dict[str, str]]:
+    def assign_gpus(self, job: Any) -> Iterator[dict[str, str]]:
         """Assigns GPUs to a step within the block, as CUDA_VISIBLE_DEVICES."""
         if not self._capacity.gpus:
             yield {}
             return
         with self._lock:
-            count = int(share_of(job, self._capacity).gpus)
+            count = int(required_resources(job, self._capacity).gpus)
             assigned, self._free = self._free[:count], self._free[count:]
         try:
             yield {"CUDA_VISIBLE_DEVICES": ",".join(assigned)}

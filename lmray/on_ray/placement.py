@@ -9,20 +9,20 @@ from typing import Any
 import ray
 from ray.util.placement_group import PlacementGroup, placement_group_table, remove_placement_group
 
-from lmray.on_ray.cluster_state import ACCELERATOR_PREFIX, to_machine
+from lmray.on_ray.cluster_state import ACCELERATOR_PREFIX, to_node_spec
 from lmray.on_ray.private import get_available_resources
-from lmray.scheduling.queue import Machine, Needs
+from lmray.scheduling.queue import NodeSpec, ResourceRequest
 
 MARKER_SHARE = 0.001
 """The amount that Ray takes of a resource that only marks a node."""
 
 
-def list_live_nodes() -> list[tuple[dict[str, Any], Machine]]:
+def list_live_nodes() -> list[tuple[dict[str, Any], NodeSpec]]:
     """Ray's record of each live node, with its total resources."""
-    return [(node, to_machine(node["Resources"], node.get("Labels"))) for node in ray.nodes() if node["Alive"]]
+    return [(node, to_node_spec(node["Resources"], node.get("Labels"))) for node in ray.nodes() if node["Alive"]]
 
 
-def to_bundle(request: Needs) -> dict[str, float]:
+def to_bundle(request: ResourceRequest) -> dict[str, float]:
     """One worker as a placement group bundle; one core by default."""
     bundle = {"CPU": request.cpus or 1, "GPU": request.gpus, "memory": request.memory_bytes}
     if request.accelerator_type:
@@ -30,7 +30,7 @@ def to_bundle(request: Needs) -> dict[str, float]:
     return {name: amount for name, amount in bundle.items() if amount}
 
 
-def to_options(request: Needs) -> dict[str, Any]:
+def to_options(request: ResourceRequest) -> dict[str, Any]:
     """One worker as the options of a task or an actor."""
     options = {"num_cpus": request.cpus or 1, "num_gpus": request.gpus, "memory": request.memory_bytes}
     options |= {"accelerator_type": request.accelerator_type, "label_selector": dict(request.label_selector)}
@@ -43,13 +43,13 @@ def get_own_groups() -> dict[str, dict[str, Any]]:
     return {id: group for id, group in groups if id.endswith(job_id) and group["state"] != "REMOVED"}
 
 
-def free_bundles(taken: set[str]) -> None:
+def remove_leaked_groups(existing: set[str]) -> None:
     """Removes this Ray job's placement groups except `taken`: those of a killed controller would leak."""
-    for id in get_own_groups().keys() - taken:
+    for id in get_own_groups().keys() - existing:
         remove_placement_group(PlacementGroup(ray.PlacementGroupID(bytes.fromhex(id))))
 
 
-def count_workers(request: Needs) -> int:
+def count_workers(request: ResourceRequest) -> int:
     """Number of workers that fit into the free resources plus those of this Ray job's placement groups."""
     free = {node_id: Counter(resources) for node_id, resources in get_available_resources().items()}
     for group in get_own_groups().values():
@@ -59,7 +59,7 @@ def count_workers(request: Needs) -> int:
     count = 0
     for node, total in list_live_nodes():
         if node["NodeID"] in free:
-            left = to_machine(free[node["NodeID"]])
+            left = to_node_spec(free[node["NodeID"]])
             available = replace(total, cpus=left.cpus, gpus=left.gpus, memory_bytes=left.memory_bytes)
             count += request.count_workers(available)
     return count

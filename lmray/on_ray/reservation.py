@@ -14,15 +14,15 @@ from typing import Any
 from ray.util.placement_group import placement_group, remove_placement_group
 
 from lmray.errors import CapacityError, RemoteError
-from lmray.launcher.resources import placed as resolve_on
-from lmray.launcher.supervised import Child
+from lmray.launcher.resources import resolve_resources as resolve_on
+from lmray.launcher.supervised import SupervisedProcess
 from lmray.logs import get_logger
-from lmray.metrics.polling import looking
-from lmray.on_ray.cluster import cluster_resources, read_cluster
+from lmray.metrics.polling import polling
+from lmray.on_ray.cluster import read_cluster, read_cluster_resources
 from lmray.on_ray.jobs.supervisor import check_fits, check_node_timeout
 from lmray.on_ray.placement import count_workers, to_bundle
-from lmray.runs.storage import Home
-from lmray.scheduling.queue import PLACED, WAITS, Cluster, Needs, to_needs
+from lmray.runs.storage import RunStorage
+from lmray.scheduling.queue import PLACED_MESSAGE, WAIT_PREFIX, Cluster, ResourceRequest, to_request
 
 logger = get_logger(__name__)
 POLL_S = 1
@@ -30,12 +30,12 @@ QUIET_S = 3.0
 """A shorter wait is not reported."""
 
 
-def placed(job: Any) -> Any:
+def resolve_on_cluster(job: Any) -> Any:
     """`job` with its resources resolved for the current nodes. Raises CapacityError if its workers do not fit."""
-    selected = cluster_resources().select(job.resources)
+    selected = read_cluster_resources().select(job.resources)
     job = resolve_on(job, selected.nodes)
-    request, resources = to_needs(job.resources), job.resources
-    fit = selected.room_for(cpus=request.cpus or 1, gpus=request.gpus, memory_bytes=request.memory_bytes)
+    request, resources = to_request(job.resources), job.resources
+    fit = selected.count_workers(cpus=request.cpus or 1, gpus=request.gpus, memory_bytes=request.memory_bytes)
     if fit < request.workers:
         found = f"{resources.answer_workers} in addition to {resources.workers} training worker(s), but only {fit} fit"
         raise CapacityError("resources.rollout_workers", found, hint="ask for fewer or smaller workers")
@@ -43,23 +43,27 @@ def placed(job: Any) -> Any:
 
 
 @contextmanager
-def reserve_workers(job: Any, home: Home, *, ended: Callable[[], bool] = lambda: False) -> Iterator[Any]:
+def reserve_workers(job: Any, storage: RunStorage, *, should_stop: Callable[[], bool] = lambda: False) -> Iterator[Any]:
     """Reserves the job's minimum number of workers, and yields the job with its resources resolved."""
     if job.resources.cpus_per_worker is None:  # the default depends on nodes that may have to be added first
-        with reserve(to_needs(job.resources), check=lambda: placed(job), home=home, ended=ended):
-            job = placed(job)
-    with reserve(to_needs(job.resources), check=lambda: placed(job), home=home, ended=ended):
-        yield placed(job)
+        with reserve(
+            to_request(job.resources), check=lambda: resolve_on_cluster(job), storage=storage, should_stop=should_stop
+        ):
+            job = resolve_on_cluster(job)
+    with reserve(
+        to_request(job.resources), check=lambda: resolve_on_cluster(job), storage=storage, should_stop=should_stop
+    ):
+        yield resolve_on_cluster(job)
 
 
 @contextmanager
 def reserve(
-    request: Needs,
+    request: ResourceRequest,
     *,
     check: Callable[[], object],
     bundles: Sequence[Mapping[str, float]] = (),
-    home: Home | None = None,
-    ended: Callable[[], bool] = lambda: False,
+    storage: RunStorage | None = None,
+    should_stop: Callable[[], bool] = lambda: False,
 ) -> Iterator[None]:
     """Waits until the minimum workers, or a federation's `bundles`, are placed, and holds them within the block.
 
@@ -76,28 +80,28 @@ def reserve(
         started = had_nodes = time.monotonic()
         reported = ""
         while not group.wait(POLL_S):
-            if ended():
+            if should_stop():
                 raise RemoteError("resources", "the job was stopped while it waited for them")
             cluster, now = read_cluster(), time.monotonic()
             if now - started < QUIET_S:
                 continue
             if not reported:
                 _check_capacity(request, cluster, check)  # a new cluster reports late that it is static
-                _check_not_running(home)
+                _check_not_running(storage)
             had_nodes = now if has_nodes(request, cluster) else had_nodes
             check_node_timeout(request, cluster, waited_s=now - had_nodes)
-            reason = f"{WAITS}capacity for {len(bundles)} sites" if bundles else describe_wait(request, cluster)
+            reason = f"{WAIT_PREFIX}capacity for {len(bundles)} sites" if bundles else describe_wait(request, cluster)
             if reason != reported:
                 logger.info(reported := reason)
         if reported:
-            logger.info(PLACED)
+            logger.info(PLACED_MESSAGE)
         yield
     finally:
         remove_placement_group(group)
 
 
 @contextmanager
-def report_waiting(request: Needs, *, every_s: float = 5.0) -> Iterator[None]:
+def report_waiting(request: ResourceRequest, *, every_s: float = 5.0) -> Iterator[None]:
     """Logs when the job loses its capacity after the reservation, as when a node fails: Ray waits silently."""
     num_short = 0
 
@@ -109,31 +113,31 @@ def report_waiting(request: Needs, *, every_s: float = 5.0) -> Iterator[None]:
             if num_short == 2:  # once may be lag in Ray's view of resources
                 logger.info(describe_wait(request, read_cluster()))
             elif was_reported and not num_short:
-                logger.info(PLACED)
+                logger.info(PLACED_MESSAGE)
 
-    with looking(poll, every_s=every_s, name="lmray-waiting", wait_s=every_s):
+    with polling(poll, interval_s=every_s, name="lmray-waiting", wait_s=every_s):
         yield
 
 
-def has_nodes(request: Needs, cluster: Cluster) -> bool:
+def has_nodes(request: ResourceRequest, cluster: Cluster) -> bool:
     """Whether the current nodes, busy or not, fit the minimum workers."""
-    return sum(map(request.count_workers, cluster.machines)) >= request.workers
+    return sum(map(request.count_workers, cluster.nodes)) >= request.workers
 
 
-def describe_wait(request: Needs, cluster: Cluster) -> str:
-    missing = "the autoscaler is asked for nodes" if cluster.grows else "nodes are missing"
+def describe_wait(request: ResourceRequest, cluster: Cluster) -> str:
+    missing = "the autoscaler is asked for nodes" if cluster.is_autoscaled else "nodes are missing"
     cause = "other jobs use the nodes that fit" if has_nodes(request, cluster) else missing
-    return f"{WAITS}{request.describe()}: {cause}"
+    return f"{WAIT_PREFIX}{request.describe()}: {cause}"
 
 
-def _check_capacity(request: Needs, cluster: Cluster, check: Callable[[], object]) -> None:
-    if Child.is_restarted():  # the previous driver may have died with nodes that will return
+def _check_capacity(request: ResourceRequest, cluster: Cluster, check: Callable[[], object]) -> None:
+    if SupervisedProcess.is_restarted():  # the previous driver may have died with nodes that will return
         return
-    check_fits(request, cluster) if cluster.grows else check()
+    check_fits(request, cluster) if cluster.is_autoscaled else check()
 
 
-def _check_not_running(storage: Home | None) -> None:
+def _check_not_running(storage: RunStorage | None) -> None:
     """The same job started twice would wait for itself."""
     if storage is not None:
-        with storage.only_writer():
+        with storage.write_lock():
             pass

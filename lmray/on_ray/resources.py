@@ -16,16 +16,16 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from lmray.errors import CapacityError, RemoteError
 from lmray.job import Resources
 from lmray.logs import get_logger
-from lmray.models.precision import measured
+from lmray.models.precision import with_measured_flops
 from lmray.on_ray.cluster import check_resources, read_cluster
 from lmray.on_ray.jobs.supervisor import check_fits
 from lmray.on_ray.placement import list_live_nodes
 from lmray.on_ray.private import KEEP_GPUS_VISIBLE_VARIABLE
 from lmray.on_ray.reservation import has_nodes, reserve
-from lmray.resources.capacity import room_for
-from lmray.resources.cuda import with_cuda
-from lmray.resources.hardware import Machine, this_machine
-from lmray.scheduling.queue import Needs, to_needs
+from lmray.resources.capacity import count_fitting_workers
+from lmray.resources.cuda import format_cuda_install_command
+from lmray.resources.hardware import Machine, get_local_machine
+from lmray.scheduling.queue import ResourceRequest, to_request
 
 logger = get_logger(__name__)
 PROBE_TIMEOUT_S = 60.0
@@ -33,21 +33,24 @@ PROBE_TIMEOUT_S = 60.0
 
 def survey_machines(resources: Resources, *, speed_in: str | None = None) -> tuple[Machine, ...]:
     """The nodes that a job would run on, for a check. If an autoscaler has yet to add them, one stands in for all."""
-    request, cluster = to_needs(resources), read_cluster()
+    request, cluster = to_request(resources), read_cluster()
     options: dict[str, Any] = {"on_gpu": request.gpus > 0, "speed_in": speed_in, "resources": resources}
     if has_nodes(request, cluster):
-        return cluster_machines(**options)
-    check_fits(request, cluster) if cluster.grows else check_resources(resources)
+        return probe_machines(**options)
+    check_fits(request, cluster) if cluster.is_autoscaled else check_resources(resources)
     single = replace(request, workers=1, most=1)
     with nullcontext() if has_nodes(single, cluster) else reserve(single, check=lambda: check_resources(resources)):
-        machines = list(cluster_machines(**options))
+        machines = list(probe_machines(**options))
     size: dict[str, Any] = {"cpus": request.cpus or 1, "gpus": request.gpus, "memory_bytes": request.memory_bytes}
-    largest = max(machines, key=lambda machine: room_for([machine], **size))
-    each, missing = max(1, room_for([largest], **size)), request.workers - room_for(machines, **size)
+    largest = max(machines, key=lambda machine: count_fitting_workers([machine], **size))
+    each, missing = (
+        max(1, count_fitting_workers([largest], **size)),
+        request.workers - count_fitting_workers(machines, **size),
+    )
     return (*machines, *[replace(largest, name="to be added")] * -(-missing // each))
 
 
-def cluster_machines(
+def probe_machines(
     *, on_gpu: bool, speed_in: str | None = None, resources: Resources | None = None
 ) -> tuple[Machine, ...]:
     """The nodes that can run a worker of `resources`, in a stable order, without those that are gone or unresponsive.
@@ -55,7 +58,7 @@ def cluster_machines(
     responds, CapacityError if a node's GPUs are unusable."""
     live = [(node, total) for node, total in list_live_nodes() if total.cpus]
     live = [(node, total) for node, total in live if on_gpu and total.gpus] or live
-    request = Needs() if resources is None else to_needs(resources)
+    request = ResourceRequest() if resources is None else to_request(resources)
     nodes = [node for node, total in live if request.count_workers(total)] or [node for node, _ in live]
     cwd, replies = os.getcwd(), zip(nodes, _probe_nodes(nodes, speed_in, on_gpu), strict=True)
     os.chdir(cwd)  # a second node on this machine unpacks a submitted job's working directory again, in the same place
@@ -110,7 +113,7 @@ def _apply_logical_resources(node: dict, machine: Machine) -> Machine:
 def _check_gpus(machine: Machine, *, on_gpu: bool) -> None:
     if on_gpu and machine.gpus and not machine.torch_gpus:
         found = f"offers {machine.gpus:g} GPU(s), and its PyTorch was built without CUDA"
-        raise CapacityError(f"node {machine.name}", found, hint=f"there: {with_cuda()}")
+        raise CapacityError(f"node {machine.name}", found, hint=f"there: {format_cuda_install_command()}")
 
 
 @ray.remote(max_retries=1)
@@ -119,4 +122,4 @@ def _probe(speed_in: str | None, on_gpu: bool) -> Machine:
 
 
 def _inspect_machine(speed_in: str | None, on_gpu: bool) -> Machine:
-    return measured(this_machine(), speed_in, on_gpu=on_gpu) if speed_in else this_machine()
+    return with_measured_flops(get_local_machine(), speed_in, on_gpu=on_gpu) if speed_in else get_local_machine()

@@ -9,29 +9,29 @@ from typing import Any
 
 import ray
 
-from lmray.federate.aggregation import Way
-from lmray.federate.messages import Answer, Ask, Look
-from lmray.federate.site_worker import Seat
+from lmray.federate.aggregation import AggregationMode
+from lmray.federate.messages import EvalRequest, TrainRequest, TrainResult
+from lmray.federate.site_worker import SiteWorker
 from lmray.job import EvaluateJob, Site, TrainJob
-from lmray.on_ray.workdir import in_folder
-from lmray.resources.hardware import this_machine
+from lmray.on_ray.workdir import call_in_workdir
+from lmray.resources.hardware import get_local_machine
 
 
 @ray.remote(max_restarts=0)
-class RaySeat:
+class SiteActor:
     """Runs a `SiteWorker` within the site's resources."""
 
-    def __init__(self, folder: str, place: str, mode: Way, site: Site):
-        machine = this_machine()
+    def __init__(self, folder: str, place: str, mode: AggregationMode, site: Site):
+        machine = get_local_machine()
         limits = {"name": site.name, "cpus": max(1, int(site.cpus)), "gpus": site.gpus}
         machine = replace(machine, **limits, memory_bytes=site.memory_bytes or machine.memory_bytes)
-        self._folder, self._worker = folder, Seat(place, mode, machine, memory_bytes=site.memory_bytes)
+        self._folder, self._worker = folder, SiteWorker(place, mode, machine, memory_bytes=site.memory_bytes)
 
     def pid(self) -> int:
         return os.getpid()
 
-    def train(self, job: TrainJob, request: Ask) -> Answer:
-        return in_folder(self._folder, self._worker.train, job, request)
+    def train(self, job: TrainJob, request: TrainRequest) -> TrainResult:
+        return call_in_workdir(self._folder, self._worker.train, job, request)
 
-    def measure(self, job: EvaluateJob, request: Look, tasks: Any) -> Mapping[str, float]:
-        return in_folder(self._folder, self._worker.measure, job, request, tasks)
+    def evaluate(self, job: EvaluateJob, request: EvalRequest, tasks: Any) -> Mapping[str, float]:
+        return call_in_workdir(self._folder, self._worker.evaluate, job, request, tasks)

@@ -7,12 +7,12 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from lmray.on_ray.gpus import keep_to_own_gpus
+from lmray.on_ray.gpus import hide_unassigned_gpus
 
 
-def in_folder(folder: str, function: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+def call_in_workdir(folder: str, function: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
     """Calls `function` in `folder` if this node has it (else Ray's uploaded working directory), with its own GPUs."""
-    keep_to_own_gpus()
+    hide_unassigned_gpus()
     with suppress(OSError):
         os.chdir(folder)
     return function(*arguments, **options)

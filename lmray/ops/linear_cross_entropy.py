@@ -17,13 +17,13 @@ from typing import Any
 import torch
 from torch.autograd.function import once_differentiable
 
-IGNORED = -100
+IGNORE_INDEX = -100
 """Target of a row that is excluded from the loss."""
 CHUNK_BYTES = {"cpu": 32 * 2**20, "cuda": 512 * 2**20}
 """Bytes of float32 logits per chunk: small enough for a CPU's caches, large enough to saturate a GPU."""
 
 
-def chunk_rows(num_vocabulary: int, device: str) -> int:
+def get_chunk_rows(num_vocabulary: int, device: str) -> int:
     """Rows per chunk on `device` (`cpu`, `cuda`)."""
     return max(1, CHUNK_BYTES.get(device, CHUNK_BYTES["cuda"]) // (4 * num_vocabulary))
 
@@ -38,11 +38,11 @@ def linear_cross_entropy_sum(
 ) -> torch.Tensor:
     """Summed negative log-likelihood in nats of `targets_N` under the logits `hidden @ weight.T + bias`, a float32
     scalar. Rows with target IGNORE_INDEX are skipped. Matmuls run in the weight's dtype, sums in float32."""
-    rows = num_chunk_rows or chunk_rows(len(weight_VD), weight_VD.device.type)
+    rows = num_chunk_rows or get_chunk_rows(len(weight_VD), weight_VD.device.type)
     return _LinearCrossEntropy.apply(hidden_ND.to(weight_VD.dtype), weight_VD, bias_V, targets_N.split(rows))  # type: ignore[return-value]
 
 
-def linear_cross_entropy_each(
+def linear_cross_entropy_unreduced(
     hidden_ND: torch.Tensor,
     weight_VD: torch.Tensor,
     targets_N: torch.Tensor,
@@ -52,7 +52,7 @@ def linear_cross_entropy_each(
 ) -> torch.Tensor:
     """Per-row losses, (N,), differentiable in `hidden_ND` only. The backward pass recomputes the logits, because each
     row's upstream gradient is not known earlier."""
-    rows = num_chunk_rows or chunk_rows(len(weight_VD), weight_VD.device.type)
+    rows = num_chunk_rows or get_chunk_rows(len(weight_VD), weight_VD.device.type)
     return _UnreducedCrossEntropy.apply(hidden_ND.to(weight_VD.dtype), weight_VD, bias_V, targets_N.split(rows))  # type: ignore[return-value]
 
 
@@ -66,7 +66,7 @@ def linear_cross_entropy_per_token(
     num_chunk_rows: int | None = None,
 ) -> torch.Tensor:
     """Per-row losses, (N,), without gradient."""
-    return linear_cross_entropy_each(hidden_ND, weight_VD, targets_N, bias_V, num_chunk_rows=num_chunk_rows)
+    return linear_cross_entropy_unreduced(hidden_ND, weight_VD, targets_N, bias_V, num_chunk_rows=num_chunk_rows)
 
 
 def _iterate_chunks(
@@ -78,7 +78,7 @@ def _iterate_chunks(
         for targets_M in targets:
             stop, raw_targets_M1 = stop + len(targets_M), targets_M[:, None]
             rows = slice(stop - len(targets_M), stop)
-            targets_M1, valid_M1 = raw_targets_M1.clamp(min=0), raw_targets_M1 != IGNORED
+            targets_M1, valid_M1 = raw_targets_M1.clamp(min=0), raw_targets_M1 != IGNORE_INDEX
             exp_MV = _shift_logits(hidden_ND[rows], weight_VD, bias_V)
             target_M1 = exp_MV.gather(1, targets_M1)
             sum_M1 = exp_MV.exp_().sum(-1, keepdim=True)

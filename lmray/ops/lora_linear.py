@@ -22,7 +22,7 @@ class LoraGroup:
 
     stacked_MI: torch.Tensor
     """The frozen weights, followed by the A_i: M = O + R rows."""
-    spread_OR: torch.Tensor
+    block_diag_OR: torch.Tensor
     """The s_i B_i as a block-diagonal matrix."""
     bias_O: torch.Tensor | None
     sizes: tuple[int, ...]
@@ -33,12 +33,12 @@ class LoraGroup:
     def num_outputs(self) -> int:
         return sum(self.sizes)
 
-    def base(self, x_NI: torch.Tensor) -> torch.Tensor:
+    def forward_base(self, x_NI: torch.Tensor) -> torch.Tensor:
         """Concatenated outputs of the frozen layers without LoRA, [N, O]."""
         weight_OI = self.stacked_MI[: self.num_outputs]
         return torch.mm(x_NI, weight_OI.T) if self.bias_O is None else torch.addmm(self.bias_O, x_NI, weight_OI.T)
 
-    def fill(self, factors: Sequence[torch.Tensor]) -> None:
+    def load_factors(self, factors: Sequence[torch.Tensor]) -> None:
         """Copies A_1, B_1, A_2, B_2, ... into the stacked matrices."""
         row = rank = 0
         first_rank = self.num_outputs
@@ -46,7 +46,7 @@ class LoraGroup:
             self.sizes, self.ranks, self.scales, factors[::2], factors[1::2], strict=True
         ):
             self.stacked_MI[first_rank + rank : first_rank + rank + width].copy_(a_rI)
-            self.spread_OR[row : row + size, rank : rank + width] = b_Or * scale
+            self.block_diag_OR[row : row + size, rank : rank + width] = b_Or * scale
             row, rank = row + size, rank + width
 
 
@@ -77,10 +77,10 @@ def lora_linear(x_NI: torch.Tensor, group: LoraGroup, factors: Sequence[torch.Te
 class _LoraLinear(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, x_NI: torch.Tensor, group: LoraGroup, *factors: torch.Tensor) -> torch.Tensor:
-        group.fill(factors)
+        group.load_factors(factors)
         both_NM = torch.mm(x_NI, group.stacked_MI.T)
         y_NO, u_NR = both_NM[:, : group.num_outputs], both_NM[:, group.num_outputs :]
-        y_NO.addmm_(u_NR, group.spread_OR.T)
+        y_NO.addmm_(u_NR, group.block_diag_OR.T)
         if group.bias_O is not None:
             y_NO += group.bias_O
         ctx.save_for_backward(x_NI, u_NR.contiguous())
@@ -91,7 +91,7 @@ class _LoraLinear(torch.autograd.Function):
     def backward(ctx: Any, *grads: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
         (dy_NO,) = grads
         (x_NI, u_NR), group = ctx.saved_tensors, ctx.group
-        du_NR = torch.mm(dy_NO, group.spread_OR)
+        du_NR = torch.mm(dy_NO, group.block_diag_OR)
         dx_NI = None
         if ctx.needs_input_grad[0]:
             dx_NI = torch.mm(dy_NO, group.stacked_MI[: group.num_outputs])

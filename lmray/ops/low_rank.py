@@ -20,20 +20,20 @@ from typing import NamedTuple
 
 import torch
 
-WIDTH = 16
+SLOT_RANK = 16
 """Ranks per slot; an adapter's rank is zero-padded to a multiple of it."""
-MAX_LOOKED_UP = 8
+MAX_LOOKUP_ROWS = 8
 """An adapter with more consecutive rows uses a matmul, which reads its weights once instead of once per row."""
 _SUM = 0
 """The sum mode of `torch.embedding_bag`."""
 
 
-def num_slots(rank: int) -> int:
+def count_slots(rank: int) -> int:
     """Number of slots that an adapter of this rank occupies."""
-    return -(-rank // WIDTH)
+    return -(-rank // SLOT_RANK)
 
 
-class Layout(NamedTuple):
+class StackLayout(NamedTuple):
     """The shape of a stack, on which lookup indices depend besides rows and slots."""
 
     num_inputs: int
@@ -57,7 +57,7 @@ class _LookupIndices(NamedTuple):
     rank_starts_nC: torch.Tensor
 
 
-class Product:
+class MatmulSegment:
     """Consecutive rows of one adapter, computed by matmuls."""
 
     def __init__(self, rows: slice, slots: range):
@@ -65,21 +65,21 @@ class Product:
         self.num_slots = slots.stop
 
 
-class Mixed:
+class LookupSegment:
     """Consecutive rows of any adapters, computed by lookups. All layers of a step share the cached indices."""
 
     def __init__(self, start: int, slots: Sequence[range], device: torch.device):
         self.rows = slice(start, start + len(slots))
         self.num_slots = max(run.stop for run in slots)
         self._slots, self._device = slots, device
-        self._lookups: dict[Layout, _LookupIndices] = {}
+        self._lookups: dict[StackLayout, _LookupIndices] = {}
 
-    def lookup(self, layout: Layout) -> _LookupIndices:
+    def lookup(self, layout: StackLayout) -> _LookupIndices:
         if layout not in self._lookups:
             self._lookups[layout] = self._make_indices(layout)
         return self._lookups[layout]
 
-    def _make_indices(self, layout: Layout) -> _LookupIndices:
+    def _make_indices(self, layout: StackLayout) -> _LookupIndices:
         firsts = [0, *accumulate(map(len, self._slots))]
         chunks = [  # slot, chunk, which sum A x
             (slot, chunk, place * layout.num_parts + part)
@@ -88,9 +88,9 @@ class Mixed:
             for place, slot in enumerate(run, first)
         ]
         num_chunks = len(layout.parts_C)
-        starts = accumulate((len(run) * WIDTH for run in self._slots for _ in layout.parts_C), initial=0)
+        starts = accumulate((len(run) * SLOT_RANK for run in self._slots for _ in layout.parts_C), initial=0)
         slot, chunk, order = self._tensor(list(zip(*chunks, strict=True)))
-        ranks = (slot[:, None] * WIDTH + self._tensor(range(WIDTH))) * num_chunks + chunk[:, None]
+        ranks = (slot[:, None] * SLOT_RANK + self._tensor(range(SLOT_RANK))) * num_chunks + chunk[:, None]
         slots_m = self._tensor([slot for run in self._slots for slot in run])
         inputs_I = self._tensor(range(layout.num_inputs))
         rows = [row for row, run in enumerate(self._slots) for _ in run]
@@ -110,29 +110,29 @@ class Mixed:
         return torch.tensor(numbers, dtype=torch.int32, device=self._device)
 
 
-Piece = Product | Mixed
+LoraSegment = MatmulSegment | LookupSegment
 
 
 @lru_cache(maxsize=8)  # consecutive steps mostly have the same rows
-def make_pieces(rows: tuple[tuple[range | None, int], ...], device: torch.device) -> tuple[Piece, ...]:
+def make_segments(rows: tuple[tuple[range | None, int], ...], device: torch.device) -> tuple[LoraSegment, ...]:
     """Splits a step's rows into segments. `rows`: (adapter's slots, or None for the base model; number of rows)."""
-    segments: list[Piece] = []
+    segments: list[LoraSegment] = []
     pending: list[range] = []
     start = 0
 
     def flush() -> None:
         if pending:
-            segments.append(Mixed(start - len(pending), tuple(pending), device))
+            segments.append(LookupSegment(start - len(pending), tuple(pending), device))
             pending.clear()
 
     for slots, run in groupby(rows, key=lambda row: row[0]):
         count = sum(number for _, number in run)
-        if slots is not None and count <= MAX_LOOKED_UP:
+        if slots is not None and count <= MAX_LOOKUP_ROWS:
             pending += [slots] * count
         else:
             flush()
             if slots is not None:
-                segments.append(Product(slice(start, start + count), slots))
+                segments.append(MatmulSegment(slice(start, start + count), slots))
         start += count
     flush()
     return tuple(segments)
@@ -144,11 +144,11 @@ class LowRankStack:
     def __init__(self, sizes: Sequence[int], num_inputs: int, like: torch.Tensor):
         self.sizes, chunk = tuple(sizes), math.gcd(*sizes)
         parts_C = tuple(part for part, size in enumerate(sizes) for _ in range(size // chunk))
-        self._layout = Layout(num_inputs, chunk, parts_C, len(sizes))
+        self._layout = StackLayout(num_inputs, chunk, parts_C, len(sizes))
         ends = accumulate(sizes)
         self._columns = [slice(end - size, end) for end, size in zip(ends, sizes, strict=True)]
-        self.a_SIW = like.new_zeros(0, num_inputs, len(sizes) * WIDTH)
-        self.b_SRO = like.new_zeros(0, WIDTH, sum(sizes))
+        self.a_SIW = like.new_zeros(0, num_inputs, len(sizes) * SLOT_RANK)
+        self.b_SRO = like.new_zeros(0, SLOT_RANK, sum(sizes))
         self._is_adapted = [False] * len(sizes)
         """Per part, whether any adapter targets it."""
         self.gathers_a = like.device.type != "cpu"
@@ -158,9 +158,9 @@ class LowRankStack:
         """Writes one layer's adapter into its slots, from the first rank on."""
         self._reserve(slots.stop)
         self._is_adapted[part] = True
-        for first, slot in zip(range(0, len(a_RI), WIDTH), slots, strict=False):
-            some_RI, some_OR = a_RI[first : first + WIDTH], b_OR[:, first : first + WIDTH]
-            self.a_SIW[slot, :, part * WIDTH : part * WIDTH + len(some_RI)] = some_RI.T
+        for first, slot in zip(range(0, len(a_RI), SLOT_RANK), slots, strict=False):
+            some_RI, some_OR = a_RI[first : first + SLOT_RANK], b_OR[:, first : first + SLOT_RANK]
+            self.a_SIW[slot, :, part * SLOT_RANK : part * SLOT_RANK + len(some_RI)] = some_RI.T
             self.b_SRO[slot, : len(some_RI), self._columns[part]] = some_OR.T
 
     def clear(self, slots: range) -> None:
@@ -177,12 +177,12 @@ class LowRankStack:
                 b_SRO = _append_slots(self.b_SRO, more)
                 self.a_SIW, self.b_SRO = _append_slots(self.a_SIW, more), b_SRO  # on OOM, neither is replaced
 
-    def add(self, y_NO: torch.Tensor, x_NI: torch.Tensor, segments: Sequence[Piece]) -> None:
+    def add(self, y_NO: torch.Tensor, x_NI: torch.Tensor, segments: Sequence[LoraSegment]) -> None:
         """Adds the adapters' outputs for `x_NI` to `y_NO`, in place."""
         for segment in segments:
             self._reserve(segment.num_slots)  # the last slot may belong to an adapter of other layers
             y_nO, x_nI = y_NO[segment.rows], x_NI[segment.rows]
-            if isinstance(segment, Product):
+            if isinstance(segment, MatmulSegment):
                 self._multiply(y_nO, x_nI, segment.slots)
             else:
                 self._look_up(y_nO, x_nI, segment.lookup(self._layout))
@@ -193,7 +193,7 @@ class LowRankStack:
         u_knW = torch.mm(x_nI, a_kIW[0])[None] if len(a_kIW) == 1 else torch.matmul(x_nI, a_kIW)
         for part, columns in enumerate(self._columns):
             if self._is_adapted[part]:
-                u_nR = u_knW[..., part * WIDTH : (part + 1) * WIDTH].transpose(0, 1).flatten(1)
+                u_nR = u_knW[..., part * SLOT_RANK : (part + 1) * SLOT_RANK].transpose(0, 1).flatten(1)
                 y_nO[:, columns].addmm_(u_nR, b_RO[:, columns])
 
     def _look_up(self, y_nO: torch.Tensor, x_nI: torch.Tensor, lookup: _LookupIndices) -> None:
@@ -202,7 +202,7 @@ class LowRankStack:
             u_mW = torch.bmm(x_mI[:, None], self.a_SIW.index_select(0, lookup.slots_m))
         else:
             u_mW = _sum_bags(self.a_SIW.flatten(0, 1), lookup.inputs_mI, lookup.input_starts_m, x_mI)
-        u_R = u_mW.view(-1, WIDTH)
+        u_R = u_mW.view(-1, SLOT_RANK)
         if lookup.order is not None:
             u_R = u_R.index_select(0, lookup.order)
         chunk = self._layout.chunk

@@ -25,18 +25,18 @@ class LowRank(NamedTuple):
     def rank(self) -> int:
         return len(self.a_rI)
 
-    def whole(self) -> torch.Tensor:
+    def to_dense(self) -> torch.Tensor:
         """The dense (O, I) matrix; for small sizes."""
         return self.b_Or @ self.a_rI
 
 
-def stacked(parts: Sequence[LowRank], weights: Sequence[float]) -> LowRank:
+def stack_low_rank(parts: Sequence[LowRank], weights: Sequence[float]) -> LowRank:
     """The exact weighted sum of `parts`; its rank is the sum of theirs."""
     rows = [weight * part.a_rI for part, weight in zip(parts, weights, strict=True)]
     return LowRank(torch.cat([part.b_Or for part in parts], dim=1), torch.cat(rows))
 
 
-def compressed(matrix: LowRank, *, max_rank: int, energy: float = 1.0) -> LowRank:
+def truncate_rank(matrix: LowRank, *, max_rank: int, energy: float = 1.0) -> LowRank:
     """Truncated SVD: as many singular values as hold the fraction `energy` of the sum of their squares, between 1 and
     `max_rank`. Both factors take their square roots."""
     left_OR, upper = torch.linalg.qr(matrix.b_Or.double())

@@ -15,12 +15,12 @@ from typing import Any
 
 import torch
 
-WASTE = 0.7
+MIN_LENGTH_RATIO = 0.7
 """An example shorter than this fraction of its group's longest starts a new group."""
 
-ROUNDED = 16
+LENGTH_MULTIPLE = 16
 """Group lengths are rounded up to a multiple of this, so that the kernel sees few shapes."""
-SHORT = 384
+MAX_FLOAT32_BACKWARD_TOKENS = 384
 """Up to this length the backward kernel is faster in float32: six times at 74 tokens, break-even at about 400."""
 
 _attend = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu
@@ -28,7 +28,7 @@ _attend_backward = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu_ba
 
 
 @dataclass(frozen=True)
-class Block:
+class LengthGroup:
     """Examples of similar length, batched together."""
 
     tokens_M: torch.Tensor
@@ -39,27 +39,27 @@ class Block:
     length: int
 
 
-def make_blocks(lengths: Sequence[int], device: torch.device | str = "cpu") -> tuple[Block, ...]:
+def make_length_groups(lengths: Sequence[int], device: torch.device | str = "cpu") -> tuple[LengthGroup, ...]:
     """Groups packed examples by length; `lengths` is in packing order."""
     starts = [0]
     for length in lengths:
         starts.append(starts[-1] + length)
     groups: list[list[int]] = []
     for index in sorted(range(len(lengths)), key=lambda index: -lengths[index]):
-        if not groups or lengths[index] < WASTE * lengths[groups[-1][0]]:
+        if not groups or lengths[index] < MIN_LENGTH_RATIO * lengths[groups[-1][0]]:
             groups.append([])
         groups[-1].append(index)
     blocks = []
     for group in groups:
-        longest = -(-lengths[group[0]] // ROUNDED) * ROUNDED
+        longest = -(-lengths[group[0]] // LENGTH_MULTIPLE) * LENGTH_MULTIPLE
         tokens = [torch.arange(starts[index], starts[index + 1]) for index in group]
         places = [torch.arange(row * longest, row * longest + lengths[index]) for row, index in enumerate(group)]
-        blocks.append(Block(torch.cat(tokens).to(device), torch.cat(places).to(device), len(group), longest))
+        blocks.append(LengthGroup(torch.cat(tokens).to(device), torch.cat(places).to(device), len(group), longest))
     return tuple(blocks)
 
 
 @dataclass(frozen=True)
-class Heads:
+class HeadLayout:
     """The division of a fused QKV row into heads."""
 
     num_heads: int
@@ -69,7 +69,10 @@ class Heads:
 
 
 def packed_attention(
-    qkv_NE: torch.Tensor, angles_ND: tuple[torch.Tensor, torch.Tensor], blocks: tuple[Block, ...], heads: Heads
+    qkv_NE: torch.Tensor,
+    angles_ND: tuple[torch.Tensor, torch.Tensor],
+    blocks: tuple[LengthGroup, ...],
+    heads: HeadLayout,
 ) -> torch.Tensor:
     """Attention output [N, H D] for the concatenated queries, keys and values `qkv_NE`, E = (H + 2 K) D, before RoPE.
     `angles_ND`: RoPE cosine and sine of every token."""
@@ -86,7 +89,7 @@ def _apply_rope(x_NHD: torch.Tensor, cos_N1C: torch.Tensor, sin_N1C: torch.Tenso
     return out
 
 
-def _pad(x_NHD: torch.Tensor, block: Block) -> torch.Tensor:
+def _pad(x_NHD: torch.Tensor, block: LengthGroup) -> torch.Tensor:
     """The group's tokens as [examples, H, T, D], right-padded with zeros."""
     if len(block.places_M) == block.num_examples * block.length == len(x_NHD):
         padded = x_NHD.contiguous()  # copies the slice, so that backward does not retain the full tensor
@@ -96,7 +99,7 @@ def _pad(x_NHD: torch.Tensor, block: Block) -> torch.Tensor:
     return padded.unflatten(0, (block.num_examples, block.length)).transpose(1, 2)
 
 
-def _unpad(out_NHD: torch.Tensor, x_BHTD: torch.Tensor, block: Block) -> None:
+def _unpad(out_NHD: torch.Tensor, x_BHTD: torch.Tensor, block: LengthGroup) -> None:
     """Scatters the group's tokens of `x_BHTD` back to their packed positions."""
     flat = x_BHTD.transpose(1, 2).flatten(0, 1)
     out_NHD.index_copy_(0, block.tokens_M, flat.index_select(0, block.places_M))
@@ -104,7 +107,7 @@ def _unpad(out_NHD: torch.Tensor, x_BHTD: torch.Tensor, block: Block) -> None:
 
 class _PackedAttention(torch.autograd.Function):
     @staticmethod
-    def forward(ctx: Any, qkv_NE: torch.Tensor, angles_ND: Any, blocks: tuple[Block, ...], heads: Heads):
+    def forward(ctx: Any, qkv_NE: torch.Tensor, angles_ND: Any, blocks: tuple[LengthGroup, ...], heads: HeadLayout):
         cos, sin = (tensor[:, None, : tensor.shape[-1] // 2] for tensor in angles_ND)
         num_rotated = heads.num_heads + heads.num_kv_heads
         heads_NHD = qkv_NE.unflatten(-1, (num_rotated + heads.num_kv_heads, -1))
@@ -124,14 +127,14 @@ class _PackedAttention(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, *grads: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
         cos, sin, *saved = ctx.saved_tensors
-        heads: Heads = ctx.heads
+        heads: HeadLayout = ctx.heads
         dout_NHD = grads[0].unflatten(-1, (heads.num_heads, -1))
         num_rotated = heads.num_heads + heads.num_kv_heads
         dqkv = dout_NHD.new_empty(len(dout_NHD), num_rotated + heads.num_kv_heads, dout_NHD.shape[-1])
         for index, block in enumerate(ctx.blocks):
             *inputs, lse = saved[5 * index : 5 * index + 5]
             inputs.insert(0, _pad(dout_NHD, block))
-            if block.length <= SHORT:
+            if block.length <= MAX_FLOAT32_BACKWARD_TOKENS:
                 inputs = [tensor.float() for tensor in inputs]
             group_grads = _attend_backward(*inputs, lse, 0.0, True, scale=heads.scale)
             _unpad(dqkv, torch.cat(group_grads, dim=1).to(dqkv.dtype), block)

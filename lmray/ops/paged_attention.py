@@ -22,7 +22,7 @@ SPLIT_TOKENS = 512
 
 
 @dataclass(frozen=True)
-class Group:
+class DecodeGroup:
     """Sequences of similar length that decode one token each."""
 
     rows_n: torch.Tensor
@@ -34,7 +34,7 @@ class Group:
 
 
 @dataclass(frozen=True)
-class Run:
+class PrefillChunk:
     """Consecutive tokens of one sequence, prefilled in one step."""
 
     rows: slice
@@ -44,9 +44,9 @@ class Run:
     """True for visible tokens; None for ordinary causal attention within the chunk."""
 
 
-def make_groups(
+def make_decode_groups(
     lengths: Sequence[int], tables: Sequence[Sequence[int]], block_size: int, like: torch.Tensor
-) -> list[Group]:
+) -> list[DecodeGroup]:
     """Groups a step's decode tokens, which are its first rows. Sequence i has `lengths[i]` tokens, including the new
     one, in the blocks `tables[i]`. `like` has the dtype and device of the keys."""
     needed = [-(-length // block_size) for length in lengths]
@@ -66,19 +66,21 @@ def make_groups(
         ends_n = torch.tensor([lengths[row] for row in rows], device=like.device)
         mask_nL = like.new_zeros(len(rows), len(positions_L)).masked_fill_(positions_L >= ends_n[:, None], -torch.inf)
         rows_n = torch.tensor(rows, device=like.device)
-        result.append(Group(rows_n, torch.tensor(table, device=like.device).flatten(), mask_nL[:, None, None]))
+        result.append(DecodeGroup(rows_n, torch.tensor(table, device=like.device).flatten(), mask_nL[:, None, None]))
     return result
 
 
-def make_run(rows: slice, start: int, blocks: Sequence[int], block_size: int, device: torch.device) -> Run:
+def make_prefill_chunk(
+    rows: slice, start: int, blocks: Sequence[int], block_size: int, device: torch.device
+) -> PrefillChunk:
     """The chunk in `rows` of a sequence that already has `start` tokens, with the block table `blocks`."""
     if start == 0:
-        return Run(rows, None, None)
+        return PrefillChunk(rows, None, None)
     num_tokens = rows.stop - rows.start
     table = blocks[: -(-(start + num_tokens) // block_size)]
     positions_L = torch.arange(len(table) * block_size, device=device)
     query_positions_T = torch.arange(start, start + num_tokens, device=device)
-    return Run(rows, torch.tensor(table, device=device), positions_L[None] <= query_positions_T[:, None])
+    return PrefillChunk(rows, torch.tensor(table, device=device), positions_L[None] <= query_positions_T[:, None])
 
 
 class PagedAttention:
@@ -105,7 +107,7 @@ class PagedAttention:
         _, slots_P2KD = self._get_layer_views(layer)
         slots_P2KD.index_copy_(0, slots_N, kv_N2KD)
 
-    def one_each(self, q_NHD: torch.Tensor, layer: slice, group: Group, scale: float) -> torch.Tensor:
+    def decode(self, q_NHD: torch.Tensor, layer: slice, group: DecodeGroup, scale: float) -> torch.Tensor:
         """Attention [n, H D] for a decode group. Heads that share a KV head act as the kernel's query positions."""
         num_rows = len(group.rows_n)
         q_nHD = q_NHD if num_rows == len(q_NHD) else q_NHD.index_select(0, group.rows_n)
@@ -113,14 +115,14 @@ class PagedAttention:
         q_nKGD = q_nHD.unflatten(1, (k_nKLD.shape[1], -1))
         return F.scaled_dot_product_attention(q_nKGD, k_nKLD, v_nKLD, group.mask_n11L, scale=scale).flatten(1)
 
-    def run(self, qkv_TED: torch.Tensor, layer: slice, run: Run, scale: float) -> torch.Tensor:
+    def prefill(self, qkv_TED: torch.Tensor, layer: slice, chunk: PrefillChunk, scale: float) -> torch.Tensor:
         """Attention [T, H D] for a prefill chunk, E = H + 2K. Its keys and values are already in the cache."""
         num_kv = (layer.stop - layer.start) // 2
         q, k, v = qkv_TED.transpose(0, 1)[None].split([qkv_TED.shape[1] - 2 * num_kv, num_kv, num_kv], dim=1)
-        if run.table_M is not None:
-            k, v = self._gather(layer, run.table_M, 1)
-        causal = run.mask_TL is None
-        output = F.scaled_dot_product_attention(q, k, v, run.mask_TL, is_causal=causal, scale=scale, enable_gqa=True)
+        if chunk.table_M is not None:
+            k, v = self._gather(layer, chunk.table_M, 1)
+        causal = chunk.mask_TL is None
+        output = F.scaled_dot_product_attention(q, k, v, chunk.mask_TL, is_causal=causal, scale=scale, enable_gqa=True)
         return output[0].transpose(0, 1).flatten(1)
 
     def _gather(self, layer: slice, table_M: torch.Tensor, num_rows: int) -> tuple[torch.Tensor, torch.Tensor]:

@@ -38,7 +38,7 @@ def gate(gate_NF: torch.Tensor, up_NF: torch.Tensor, activation: Callable[..., A
 
 
 @dataclass(frozen=True)
-class Pointwise:
+class PointwiseOps:
     """The four operations, replaceable by compiled versions."""
 
     rms_norm: Callable[..., torch.Tensor] = rms_norm
@@ -46,6 +46,6 @@ class Pointwise:
     rotate: Callable[..., None] = rotate
     gate: Callable[..., torch.Tensor] = gate
 
-    def compiled(self) -> Pointwise:
+    def compile(self) -> PointwiseOps:
         """The operations under `torch.compile` with dynamic shapes; each compiles on first use."""
-        return Pointwise(**{op.name: torch.compile(getattr(self, op.name), dynamic=True) for op in fields(self)})
+        return PointwiseOps(**{op.name: torch.compile(getattr(self, op.name), dynamic=True) for op in fields(self)})

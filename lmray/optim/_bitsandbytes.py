@@ -11,28 +11,30 @@ from typing import ClassVar
 
 import torch
 
-from lmray.optim.base import Groups, OptimizerConfig, Shapes, decayed
+from lmray.optim.base import OptimizerConfig, ParamGroups, Shapes, split_weight_decay
 
-SMALL = 4096
+MIN_8BIT_SIZE = 4096
 """Parameters with fewer elements have float32 state."""
 BLOCK = 256
 """Elements per float32 scale."""
-PAGES = "it pages its state out of GPU memory"
+PAGED_GPU_REASON = "it pages its state out of GPU memory"
 
 
-class Bitsandbytes(OptimizerConfig):
+class BitsandbytesOptimizer(OptimizerConfig):
     """An optimizer from `bitsandbytes.optim`."""
 
     packages = ("bitsandbytes",)
     library_class: ClassVar[str]
     """Its class name in `bitsandbytes.optim`."""
 
-    def make_optimizer(self, groups: Groups, *, learning_rate: float, weight_decay: float) -> torch.optim.Optimizer:
+    def make_optimizer(
+        self, groups: ParamGroups, *, learning_rate: float, weight_decay: float
+    ) -> torch.optim.Optimizer:
         from bitsandbytes import optim  # type: ignore[import-not-found]
 
-        return getattr(optim, self.library_class)(decayed(groups, weight_decay), lr=learning_rate)
+        return getattr(optim, self.library_class)(split_weight_decay(groups, weight_decay), lr=learning_rate)
 
 
-def eight_bit_means_bytes(shapes: Shapes) -> int:
+def count_8bit_state_bytes(shapes: Shapes) -> int:
     """Size of AdamW's two moments in 8 bits, for parameters of `shapes`."""
-    return 2 * sum(4 * size if size < SMALL else size + 4 * -(-size // BLOCK) for size in map(prod, shapes))
+    return 2 * sum(4 * size if size < MIN_8BIT_SIZE else size + 4 * -(-size // BLOCK) for size in map(prod, shapes))

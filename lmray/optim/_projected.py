@@ -13,10 +13,10 @@ import torch
 from pydantic import Field
 
 from lmray.errors import ConfigError
-from lmray.optim.base import OptimizerConfig, Shapes, decayed
+from lmray.optim.base import OptimizerConfig, Shapes, split_weight_decay
 
 
-class Projected(OptimizerConfig):
+class ProjectedOptimizer(OptimizerConfig):
     """Settings shared by GaLore and APOLLO."""
 
     packages = ("bitsandbytes",)
@@ -35,12 +35,12 @@ class Projected(OptimizerConfig):
             raise ConfigError("train.optim", found, hint="train the full model, or use `adamw_torch`")
         super().check(shapes, device=device)
 
-    def groups(self, groups: Any, weight_decay: float) -> list[dict[str, Any]]:
+    def split_groups(self, groups: Any, weight_decay: float) -> list[dict[str, Any]]:
         """Splits `groups` into projected and unprojected parameters."""
         projection = {"rank": self.rank, "update_proj_gap": self.update_proj_gap, "scale": self.scale, **self.options}
         split = [
             {**group, **extra, "params": [p for p in group["params"] if self._is_projected(p.shape) == projected]}
-            for group in decayed(groups, weight_decay)
+            for group in split_weight_decay(groups, weight_decay)
             for projected, extra in ((True, projection), (False, {}))
         ]
         return [group for group in split if group["params"]]
@@ -55,7 +55,7 @@ class Projected(OptimizerConfig):
         return len(shape) == 2 and min(shape) > self.rank
 
 
-def keep_projectors(
+def register_projector_hooks(
     optimizer: torch.optim.Optimizer,
     make: Callable[..., Any],
     names: Sequence[str],

@@ -18,14 +18,14 @@ def save_optimizer(optimizer: torch.optim.Optimizer, folder: Path) -> None:
 
 
 def load_optimizer(
-    optimizer: torch.optim.Optimizer, folder: Path, laid_out: Callable[[int, Any], Any] | None = None
+    optimizer: torch.optim.Optimizer, folder: Path, reshard: Callable[[int, Any], Any] | None = None
 ) -> None:
     """Loads the state in `folder`. `reshard` maps a parameter's index and a state value to this rank's shard of it.
     Raises CheckpointError if the state belongs to another optimizer."""
     state = load_tree(folder / "optimizer")
-    if laid_out is not None:
+    if reshard is not None:
         state["state"] = {
-            index: {key: laid_out(index, value) for key, value in param_state.items()}
+            index: {key: reshard(index, value) for key, value in param_state.items()}
             for index, param_state in state["state"].items()
         }
     expected, saved = (

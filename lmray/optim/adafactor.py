@@ -12,14 +12,16 @@ from math import prod
 import torch
 from transformers.optimization import Adafactor as _Adafactor
 
-from lmray.optim.base import Groups, OptimizerConfig, Shapes, decayed
+from lmray.optim.base import OptimizerConfig, ParamGroups, Shapes, split_weight_decay
 
 
 class Adafactor(OptimizerConfig):
     """Adafactor: adaptive learning rates with almost no optimizer state."""
 
-    def make_optimizer(self, groups: Groups, *, learning_rate: float, weight_decay: float) -> torch.optim.Optimizer:
-        split = decayed(groups, weight_decay)
+    def make_optimizer(
+        self, groups: ParamGroups, *, learning_rate: float, weight_decay: float
+    ) -> torch.optim.Optimizer:
+        split = split_weight_decay(groups, weight_decay)
         return _Adafactor(split, lr=learning_rate, scale_parameter=False, relative_step=False)
 
     def state_bytes(self, shapes: Shapes) -> int:

@@ -6,14 +6,14 @@ Differs from the paper in: nothing.
 
 from __future__ import annotations
 
-from lmray.optim._bitsandbytes import Bitsandbytes, eight_bit_means_bytes
+from lmray.optim._bitsandbytes import BitsandbytesOptimizer, count_8bit_state_bytes
 from lmray.optim.base import Shapes
 
 
-class Adamw8bit(Bitsandbytes):
+class Adamw8bit(BitsandbytesOptimizer):
     """8-bit AdamW: a quarter of the optimizer state."""
 
     library_class = "AdamW8bit"
 
     def state_bytes(self, shapes: Shapes) -> int:
-        return eight_bit_means_bytes(shapes)
+        return count_8bit_state_bytes(shapes)

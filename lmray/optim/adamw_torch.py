@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import torch
 
-from lmray.optim.base import Groups, OptimizerConfig, Shapes, decayed, num_parameters
+from lmray.optim.base import OptimizerConfig, ParamGroups, Shapes, count_elements, split_weight_decay
 
 
 class AdamwTorch(OptimizerConfig):
@@ -16,8 +16,10 @@ class AdamwTorch(OptimizerConfig):
 
     elementwise = True
 
-    def make_optimizer(self, groups: Groups, *, learning_rate: float, weight_decay: float) -> torch.optim.Optimizer:
-        return torch.optim.AdamW(decayed(groups, weight_decay), lr=learning_rate, fused=True)
+    def make_optimizer(
+        self, groups: ParamGroups, *, learning_rate: float, weight_decay: float
+    ) -> torch.optim.Optimizer:
+        return torch.optim.AdamW(split_weight_decay(groups, weight_decay), lr=learning_rate, fused=True)
 
     def state_bytes(self, shapes: Shapes) -> int:
-        return 8 * num_parameters(shapes)
+        return 8 * count_elements(shapes)

@@ -10,20 +10,22 @@ from typing import Any, ClassVar
 
 import torch
 
-from lmray.optim._projected import Projected, keep_projectors
-from lmray.optim.base import Groups
+from lmray.optim._projected import ProjectedOptimizer, register_projector_hooks
+from lmray.optim.base import ParamGroups
 
 
-class ApolloAdamw(Projected):
+class ApolloAdamw(ProjectedOptimizer):
     """APOLLO: AdamW's scaling from a low-rank projection, applied to the full gradients."""
 
     packages = ("apollo_torch", "bitsandbytes")
     options: ClassVar[dict[str, Any]] = {"proj": "random", "proj_type": "std", "scale_type": "channel"}
 
-    def make_optimizer(self, groups: Groups, *, learning_rate: float, weight_decay: float) -> torch.optim.Optimizer:
+    def make_optimizer(
+        self, groups: ParamGroups, *, learning_rate: float, weight_decay: float
+    ) -> torch.optim.Optimizer:
         from apollo_torch.apollo import AdamW  # type: ignore[import-not-found]
         from apollo_torch.random_projector import GradientProjector  # type: ignore[import-not-found]
 
-        split: Any = self.groups(groups, weight_decay)
+        split: Any = self.split_groups(groups, weight_decay)
         optimizer = AdamW(split, lr=learning_rate)
-        return keep_projectors(optimizer, GradientProjector, ("ortho_matrix", "seed"))
+        return register_projector_hooks(optimizer, GradientProjector, ("ortho_matrix", "seed"))

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from math import prod
 from typing import TYPE_CHECKING, Any, ClassVar
 
-from lmray.config import MemberConfig
+from lmray.config import ComponentConfig
 from lmray.errors import ConfigError
 from lmray.libraries import is_installed
 
@@ -20,11 +20,11 @@ if TYPE_CHECKING:
 
 Shapes = Sequence[tuple[int, ...]]
 """Shapes of the trainable parameters."""
-Groups = Sequence[Mapping[str, Any]]
+ParamGroups = Sequence[Mapping[str, Any]]
 """Parameter groups, as in `torch.optim`: `params` and their options."""
 
 
-class OptimizerConfig(MemberConfig):
+class OptimizerConfig(ComponentConfig):
     """Base class of `lmray/optim/*.py`."""
 
     packages: ClassVar[tuple[str, ...]] = ()
@@ -33,7 +33,7 @@ class OptimizerConfig(MemberConfig):
     """The reason it runs only on GPUs; empty if it also runs on CPUs."""
     elementwise: ClassVar[bool] = False
     """Whether its update is elementwise, so that each rank can update its own shard."""
-    averages: ClassVar[bool] = False
+    is_schedule_free: ClassVar[bool] = False
     """Whether it needs no schedule, and an average of the iterates is evaluated and saved."""
 
     def check(self, shapes: Shapes, *, device: str) -> None:
@@ -47,7 +47,9 @@ class OptimizerConfig(MemberConfig):
                 raise ConfigError("train.optim", f"`{self.name}` needs the package `{package}`", hint=hint)
 
     @abstractmethod
-    def make_optimizer(self, groups: Groups, *, learning_rate: float, weight_decay: float) -> torch.optim.Optimizer:
+    def make_optimizer(
+        self, groups: ParamGroups, *, learning_rate: float, weight_decay: float
+    ) -> torch.optim.Optimizer:
         """Builds the optimizer. Weight decay applies to matrices only; see `split_weight_decay`."""
         raise NotImplementedError
 
@@ -57,7 +59,7 @@ class OptimizerConfig(MemberConfig):
         raise NotImplementedError
 
 
-def decayed(groups: Groups, weight_decay: float) -> list[dict[str, Any]]:
+def split_weight_decay(groups: ParamGroups, weight_decay: float) -> list[dict[str, Any]]:
     """Splits `groups` so that matrices get `weight_decay`, and biases and norms get none."""
     split = [
         {**group, "params": [p for p in group["params"] if (p.dim() > 1) == decays], "weight_decay": decay}
@@ -67,11 +69,11 @@ def decayed(groups: Groups, weight_decay: float) -> list[dict[str, Any]]:
     return [group for group in split if group["params"]]
 
 
-def num_parameters(shapes: Shapes) -> int:
+def count_elements(shapes: Shapes) -> int:
     return sum(map(prod, shapes))
 
 
-def use_average(optimizer: torch.optim.Optimizer, average: bool) -> None:
+def use_averaged_weights(optimizer: torch.optim.Optimizer, average: bool) -> None:
     """Switches a schedule-free optimizer's weights to the average or back; a no-op for other optimizers."""
     switch = getattr(optimizer, "eval" if average else "train", None)
     if switch is not None:

@@ -12,11 +12,11 @@ from typing import Annotated, Any, ClassVar
 import torch
 from pydantic import Field
 
-from lmray.optim._projected import Projected, keep_projectors
-from lmray.optim.base import Groups
+from lmray.optim._projected import ProjectedOptimizer, register_projector_hooks
+from lmray.optim.base import ParamGroups
 
 
-class GaloreAdamw(Projected):
+class GaloreAdamw(ProjectedOptimizer):
     """GaLore: AdamW on low-rank projections of the gradients."""
 
     packages = ("galore_torch", "bitsandbytes")
@@ -24,10 +24,12 @@ class GaloreAdamw(Projected):
     scale: Annotated[float, Field(gt=0.0)] = 0.25
     """Scale factor of the projected update: the paper's alpha."""
 
-    def make_optimizer(self, groups: Groups, *, learning_rate: float, weight_decay: float) -> torch.optim.Optimizer:
+    def make_optimizer(
+        self, groups: ParamGroups, *, learning_rate: float, weight_decay: float
+    ) -> torch.optim.Optimizer:
         from galore_torch.adamw import AdamW  # type: ignore[import-not-found]
         from galore_torch.galore_projector import GaLoreProjector  # type: ignore[import-not-found]
 
-        split: Any = self.groups(groups, weight_decay)
+        split: Any = self.split_groups(groups, weight_decay)
         optimizer = AdamW(split, lr=learning_rate, no_deprecation_warning=True)
-        return keep_projectors(optimizer, GaLoreProjector, ("ortho_matrix",))
+        return register_projector_hooks(optimizer, GaLoreProjector, ("ortho_matrix",))

@@ -7,14 +7,14 @@ Differs from the paper in: nothing.
 
 from __future__ import annotations
 
-from lmray.optim._bitsandbytes import Bitsandbytes
-from lmray.optim.base import Shapes, num_parameters
+from lmray.optim._bitsandbytes import BitsandbytesOptimizer
+from lmray.optim.base import Shapes, count_elements
 
 
-class Lion(Bitsandbytes):
+class Lion(BitsandbytesOptimizer):
     """Lion: sign updates, with half of AdamW's optimizer state."""
 
     library_class = "Lion32bit"
 
     def state_bytes(self, shapes: Shapes) -> int:
-        return 4 * num_parameters(shapes)
+        return 4 * count_elements(shapes)

@@ -12,7 +12,7 @@ from typing import Annotated, Any
 import torch
 from pydantic import Field
 
-from lmray.optim.base import Groups, OptimizerConfig, Shapes, decayed, num_parameters
+from lmray.optim.base import OptimizerConfig, ParamGroups, Shapes, count_elements, split_weight_decay
 
 
 class Muon(OptimizerConfig):
@@ -21,12 +21,14 @@ class Muon(OptimizerConfig):
     momentum: Annotated[float, Field(ge=0.0, lt=1.0)] = 0.95
     """Momentum coefficient of the matrix updates."""
 
-    def make_optimizer(self, groups: Groups, *, learning_rate: float, weight_decay: float) -> torch.optim.Optimizer:
-        return _MuonAdamw(decayed(groups, weight_decay), learning_rate, self.momentum)
+    def make_optimizer(
+        self, groups: ParamGroups, *, learning_rate: float, weight_decay: float
+    ) -> torch.optim.Optimizer:
+        return _MuonAdamw(split_weight_decay(groups, weight_decay), learning_rate, self.momentum)
 
     def state_bytes(self, shapes: Shapes) -> int:
-        matrices = num_parameters([shape for shape in shapes if len(shape) == 2])
-        return 8 * num_parameters(shapes) - 4 * matrices
+        matrices = count_elements([shape for shape in shapes if len(shape) == 2])
+        return 8 * count_elements(shapes) - 4 * matrices
 
 
 class _MuonAdamw(torch.optim.Optimizer):

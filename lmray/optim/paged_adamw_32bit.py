@@ -6,15 +6,15 @@ Differs from the paper in: state loaded from a checkpoint stays on the GPU.
 
 from __future__ import annotations
 
-from lmray.optim._bitsandbytes import PAGES, Bitsandbytes
-from lmray.optim.base import Shapes, num_parameters
+from lmray.optim._bitsandbytes import PAGED_GPU_REASON, BitsandbytesOptimizer
+from lmray.optim.base import Shapes, count_elements
 
 
-class PagedAdamw32bit(Bitsandbytes):
+class PagedAdamw32bit(BitsandbytesOptimizer):
     """Paged AdamW."""
 
-    needs_gpu = PAGES
+    needs_gpu = PAGED_GPU_REASON
     library_class = "PagedAdamW32bit"
 
     def state_bytes(self, shapes: Shapes) -> int:
-        return 8 * num_parameters(shapes)
+        return 8 * count_elements(shapes)

@@ -6,15 +6,15 @@ Differs from the paper in: state loaded from a checkpoint stays on the GPU.
 
 from __future__ import annotations
 
-from lmray.optim._bitsandbytes import PAGES, Bitsandbytes, eight_bit_means_bytes
+from lmray.optim._bitsandbytes import PAGED_GPU_REASON, BitsandbytesOptimizer, count_8bit_state_bytes
 from lmray.optim.base import Shapes
 
 
-class PagedAdamw8bit(Bitsandbytes):
+class PagedAdamw8bit(BitsandbytesOptimizer):
     """Paged 8-bit AdamW: a quarter of the optimizer state."""
 
-    needs_gpu = PAGES
+    needs_gpu = PAGED_GPU_REASON
     library_class = "PagedAdamW8bit"
 
     def state_bytes(self, shapes: Shapes) -> int:
-        return eight_bit_means_bytes(shapes)
+        return count_8bit_state_bytes(shapes)

@@ -9,19 +9,21 @@ from __future__ import annotations
 
 import torch
 
-from lmray.optim.base import Groups, OptimizerConfig, Shapes, decayed, num_parameters
+from lmray.optim.base import OptimizerConfig, ParamGroups, Shapes, count_elements, split_weight_decay
 
 
 class ScheduleFreeAdamw(OptimizerConfig):
     """Schedule-free AdamW: weight averaging instead of a learning rate schedule."""
 
     packages = ("schedulefree",)
-    averages = True
+    is_schedule_free = True
 
-    def make_optimizer(self, groups: Groups, *, learning_rate: float, weight_decay: float) -> torch.optim.Optimizer:
+    def make_optimizer(
+        self, groups: ParamGroups, *, learning_rate: float, weight_decay: float
+    ) -> torch.optim.Optimizer:
         from schedulefree import AdamWScheduleFree
 
-        return AdamWScheduleFree(decayed(groups, weight_decay), lr=learning_rate)
+        return AdamWScheduleFree(split_weight_decay(groups, weight_decay), lr=learning_rate)
 
     def state_bytes(self, shapes: Shapes) -> int:
-        return 8 * num_parameters(shapes)
+        return 8 * count_elements(shapes)

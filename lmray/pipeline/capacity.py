@@ -11,27 +11,27 @@ from lmray.job import FederateJob, Job, Resources, SweepJob
 
 
 @dataclass(frozen=True)
-class Share:
+class ComputeResources:
     """The CPUs and GPUs that a step needs or a machine has."""
 
     cpus: float
     gpus: float
 
 
-def share_of(job: Job | None, machine: Share) -> Share:
+def required_resources(job: Job | None, machine: ComputeResources) -> ComputeResources:
     """The resources that `job` needs, capped at `machine`; all CPUs if it does not specify a number."""
     if job is None:
-        return Share(1, 0)
+        return ComputeResources(1, 0)
     if isinstance(job, FederateJob):
         cpus, gpus = (sum(getattr(site, name) for site in job.sites) for name in ("cpus", "gpus"))
-        return Share(min(cpus, machine.cpus), min(math.ceil(gpus), machine.gpus))
+        return ComputeResources(min(cpus, machine.cpus), min(math.ceil(gpus), machine.gpus))
     resources: Resources = getattr(job.job if isinstance(job, SweepJob) else job, "resources", None) or Resources()
     workers = resources.workers.max * (job.max_concurrent_trials if isinstance(job, SweepJob) else 1)
     cpus = machine.cpus if resources.cpus_per_worker is None else workers * resources.cpus_per_worker
-    return Share(min(cpus, machine.cpus), min(math.ceil(workers * resources.gpus_per_worker), machine.gpus))
+    return ComputeResources(min(cpus, machine.cpus), min(math.ceil(workers * resources.gpus_per_worker), machine.gpus))
 
 
-def fits(job: Job | None, running: Sequence[Any], machine: Share) -> bool:
+def has_capacity(job: Job | None, running: Sequence[Any], machine: ComputeResources) -> bool:
     """True if `machine` has capacity for `job` in addition to the `running` jobs."""
-    demands = [share_of(other, machine) for other in (job, *running)]
+    demands = [required_resources(other, machine) for other in (job, *running)]
     return sum(need.cpus for need in demands) <= machine.cpus and sum(need.gpus for need in demands) <= machine.gpus

@@ -9,12 +9,12 @@ from typing import Any
 
 from lmray.config import dump
 from lmray.job import PipelineJob
-from lmray.job.graph import kind_of, levels, needs
+from lmray.job.graph import find_dependencies, kind_of, sort_into_levels
 from lmray.pipeline.record import FAILED, RUNNING, STOPPED, SUCCEEDED, WAITING, StepRecord
 from lmray.units import human_seconds
 
 WIDTH = 78
-COLOURS = {
+COLORS = {
     WAITING: ("#f5f7fa", "#c9d0d8"),
     RUNNING: ("#e3edf8", "#1f4e8c"),
     SUCCEEDED: ("#e9f4ea", "#23702a"),
@@ -22,12 +22,12 @@ COLOURS = {
     STOPPED: ("#fdf6e3", "#a67c1e"),
 }
 """Fill and border color of a box, by the state of its step."""
-BOX_HEIGHT, GAP_X, GAP_Y, MARGIN, LETTER = 66, 46, 18, 2, 8.4
+BOX_HEIGHT, GAP_X, GAP_Y, MARGIN, CHAR_WIDTH = 66, 46, 18, 2, 8.4
 
 
-def direct(tree: Mapping[str, Any]) -> dict[str, tuple[str, ...]]:
+def direct_dependencies(tree: Mapping[str, Any]) -> dict[str, tuple[str, ...]]:
     """Each step's direct dependencies: the transitive reduction of the graph."""
-    needed = needs(tree)
+    needed = find_dependencies(tree)
 
     def ancestors(name: str) -> set[str]:
         return {step for parent in needed[name] for step in (parent, *ancestors(parent))}
@@ -36,12 +36,12 @@ def direct(tree: Mapping[str, Any]) -> dict[str, tuple[str, ...]]:
     return {name: tuple(step for step in parents if step not in indirect[name]) for name, parents in needed.items()}
 
 
-def graph_lines(job: PipelineJob) -> list[str]:
+def format_graph(job: PipelineJob) -> list[str]:
     """The steps in execution order, at most `WIDTH` columns wide; steps with the same number can run concurrently."""
     tree = dump(job)["steps"]
-    parents, width = direct(tree), max(map(len, tree))
+    parents, width = direct_dependencies(tree), max(map(len, tree))
     lines = []
-    for number, level in enumerate(levels(tree), start=1):
+    for number, level in enumerate(sort_into_levels(tree), start=1):
         for name in level:
             head = f"{number:>2}  {name:<{width}}  "
             text = _describe_step(job, name, tree) + (f", after {', '.join(parents[name])}" if parents[name] else "")
@@ -58,10 +58,10 @@ def _describe_step(job: PipelineJob, name: str, tree: Mapping[str, Any]) -> str:
     return f"exports {step.export.artifact} as {step.export.format}" if step.export else kind_of(tree[name])
 
 
-def picture(tree: Mapping[str, Any], records: Mapping[str, StepRecord], links: Mapping[str, str]) -> str:
+def render_graph(tree: Mapping[str, Any], records: Mapping[str, StepRecord], links: Mapping[str, str]) -> str:
     """An SVG with a box per step (kind, state, duration, link from `links`); concurrent steps share a column."""
-    columns, parents = levels(tree), direct(tree)
-    widths = [max(150, *(int(LETTER * len(name)) + 26 for name in level)) for level in columns]
+    columns, parents = sort_into_levels(tree), direct_dependencies(tree)
+    widths = [max(150, *(int(CHAR_WIDTH * len(name)) + 26 for name in level)) for level in columns]
     lefts = [MARGIN + sum(widths[:column]) + column * GAP_X for column in range(len(columns))]
     height = 2 * MARGIN + max(len(level) for level in columns) * (BOX_HEIGHT + GAP_Y) - GAP_Y
     width = lefts[-1] + widths[-1] + MARGIN
@@ -87,9 +87,9 @@ def _edge(source: tuple[int, int, int], target: tuple[int, int, int]) -> str:
 
 def _box(name: str, kind: str, box: tuple[int, int, int], record: StepRecord, link: str | None) -> str:
     x, y, width = box
-    fill, border = COLOURS[record.shown_state]
+    fill, border = COLORS[record.effective_state]
     time = f" {human_seconds(record.seconds)}" if record.seconds else ""
-    texts = ((20, "600", name), (38, "400", kind), (55, "400", record.shown_state + time))
+    texts = ((20, "600", name), (38, "400", kind), (55, "400", record.effective_state + time))
     shape = f'<rect x="{x}" y="{y}" width="{width}" height="{BOX_HEIGHT}" rx="6" fill="{fill}" stroke="{border}"/>'
     labels = "".join(
         f'<text x="{x + 12}" y="{y + offset}" font-size="{14 if weight == "600" else 12}" font-weight="{weight}" '

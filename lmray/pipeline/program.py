@@ -1,5 +1,5 @@
 """The pipeline program: runs each step after its dependencies, concurrently where capacity allows, and resumes after
-the completed steps. It starts jobs only through a `Runner`."""
+the completed steps. It starts jobs only through a `JobRunner`."""
 
 from __future__ import annotations
 
@@ -14,42 +14,42 @@ import yaml
 from lmray.config import Config, dump
 from lmray.context import Result, RunContext
 from lmray.job import Job, PipelineJob
-from lmray.job.graph import levels, needs
+from lmray.job.graph import find_dependencies, sort_into_levels
 from lmray.logs import get_logger
 from lmray.pipeline.gates import check_gates
 from lmray.pipeline.record import FAILED, RUNNING, STOPPED, SUCCEEDED, StepRecord, read_steps, write_step
 from lmray.pipeline.report import write_report
-from lmray.pipeline.resolve import filled, key_of, step_job
-from lmray.pipeline.step import Doing, described, do, passed_before
-from lmray.programs import Runner
+from lmray.pipeline.resolve import compute_step_key, resolve_references, step_job
+from lmray.pipeline.step import ReadyStep, describe_outcome, find_cached_record, run_step
+from lmray.programs import JobRunner
 from lmray.storage.files import write_atomic, write_json
 from lmray.units import human_seconds
 
 logger = get_logger(__name__)
 
-LOOK_S = 0.2
+POLL_INTERVAL_S = 0.2
 JOB, RESULT = "job.yaml", "result.json"
 
 
-def call_here(name: str, function: Callable[..., Any], *arguments: Any) -> Any:
+def call_in_process(name: str, function: Callable[..., Any], *arguments: Any) -> Any:
     """Runs the non-job work of step `name` in this process."""
     return function(*arguments)
 
 
 @dataclass(frozen=True)
-class Surroundings:
+class StepExecutor:
     """The functions through which a pipeline runs its steps."""
 
-    run: Runner
+    run: JobRunner
     """Runs a job; called from several threads at once."""
-    call: Callable[..., Any] = call_here
+    call: Callable[..., Any] = call_in_process
     """Runs long work that is not a job; receives the step's name, a function and its arguments."""
-    fits: Callable[[Job | None, Sequence[Job | None]], bool] = lambda job, running: True
+    has_capacity: Callable[[Job | None, Sequence[Job | None]], bool] = lambda job, running: True
     """True if a step's job fits in addition to the running ones; None stands for a step without a job."""
-    say: Callable[[str], None] = logger.info
+    log: Callable[[str], None] = logger.info
 
 
-def pipeline(job: PipelineJob, ctx: RunContext, executor: Surroundings) -> Result:
+def pipeline(job: PipelineJob, ctx: RunContext, executor: StepExecutor) -> Result:
     """Runs the steps of `job`. On resume, only incomplete or changed steps and their dependents run. After a step fails
     or misses its gate no new one starts, and the running ones finish.
 
@@ -61,11 +61,11 @@ def pipeline(job: PipelineJob, ctx: RunContext, executor: Surroundings) -> Resul
 
 
 class _Pipeline:
-    def __init__(self, job: PipelineJob, ctx: RunContext, executor: Surroundings):
+    def __init__(self, job: PipelineJob, ctx: RunContext, executor: StepExecutor):
         self._job, self._ctx, self._executor = job, ctx, executor
         self._tree = dump(job)["steps"]
-        self._needs = needs(self._tree)
-        self._order = [name for level in levels(self._tree) for name in level]
+        self._needs = find_dependencies(self._tree)
+        self._order = [name for level in sort_into_levels(self._tree) for name in level]
         self._earlier = read_steps(ctx.folder)
         self._records: dict[str, StepRecord] = {}
         """Steps that this attempt has started or found complete."""
@@ -82,7 +82,7 @@ class _Pipeline:
         with ThreadPoolExecutor(self._job.max_concurrent_steps, thread_name_prefix="lmray-step") as threads:
             while self._start_ready_steps(threads):
                 write_report(self._ctx.folder, self._job, self._all_records())
-                while not (done := wait(self._running, timeout=LOOK_S, return_when=FIRST_COMPLETED).done):
+                while not (done := wait(self._running, timeout=POLL_INTERVAL_S, return_when=FIRST_COMPLETED).done):
                     pass  # a signal delivered to another thread does not end the wait
                 for future in done:
                     self._finish(self._running.pop(future), future.result())
@@ -101,47 +101,47 @@ class _Pipeline:
                 if name in self._records or not self._is_ready(name):
                     continue
                 step = self._resolve(name)
-                if (cached := passed_before(step)) is not None:
+                if (cached := find_cached_record(step)) is not None:
                     self._finish(name, cached)
                     progressed = True
                 elif self._has_capacity(step):
-                    started = StepRecord(RUNNING, step.key, time.time(), job=dump(step.what))
+                    started = StepRecord(RUNNING, step.key, time.time(), job=dump(step.config))
                     self._records[name] = started
                     self._save(name, started)
-                    self._executor.say(f"{name}: starting")
+                    self._executor.log(f"{name}: starting")
                     self._running[threads.submit(self._run_step, step, started)] = name
         return bool(self._running)
 
     def _is_ready(self, name: str) -> bool:
         records = self._records.values()
-        if self._ctx.asked_to_stop() or any(record.shown_state in (FAILED, STOPPED) for record in records):
+        if self._ctx.is_stop_requested() or any(record.effective_state in (FAILED, STOPPED) for record in records):
             return False
         return all(self._records.get(parent, StepRecord()).state == SUCCEEDED for parent in self._needs[name])
 
-    def _has_capacity(self, step: Doing) -> bool:
+    def _has_capacity(self, step: ReadyStep) -> bool:
         if len(self._running) >= self._job.max_concurrent_steps:
             return False
         running = [step_job(self._job, name) if self._job.steps[name].job else None for name in self._running.values()]
-        job = step.what if isinstance(step.what, Job) else None
-        return not running or self._executor.fits(job, running)
+        job = step.config if isinstance(step.config, Job) else None
+        return not running or self._executor.has_capacity(job, running)
 
-    def _resolve(self, name: str) -> Doing:
+    def _resolve(self, name: str) -> ReadyStep:
         step = self._job.steps[name]
         config: Config | None = step_job(self._job, name) if step.job else step.promote or step.export
         assert config is not None
-        config = filled(config, {other: record.gives for other, record in self._records.items()})
-        key = key_of(config, {parent: self._records[parent].key for parent in self._needs[name]})
-        return Doing(name, self._job, self._tree, config, key, self._earlier.get(name))
+        config = resolve_references(config, {other: record.gives for other, record in self._records.items()})
+        key = compute_step_key(config, {parent: self._records[parent].key for parent in self._needs[name]})
+        return ReadyStep(name, self._job, self._tree, config, key, self._earlier.get(name))
 
-    def _run_step(self, step: Doing, started: StepRecord) -> StepRecord:
+    def _run_step(self, step: ReadyStep, started: StepRecord) -> StepRecord:
         """Runs a step in a worker thread and turns any error into its record."""
         self._has_run_step = True
         try:
-            return do(step, started, self._executor.run, self._executor.call)
+            return run_step(step, started, self._executor.run, self._executor.call)
         except KeyboardInterrupt:
-            return started.ended(STOPPED)
+            return started.finish(STOPPED)
         except Exception as error:
-            return started.ended(FAILED, error=f"{error}" or type(error).__name__)
+            return started.finish(FAILED, error=f"{error}" or type(error).__name__)
 
     def _finish(self, name: str, record: StepRecord) -> None:
         """Saves and logs the outcome of a step."""
@@ -149,18 +149,18 @@ class _Pipeline:
         self._records[name] = record
         if record != earlier:
             self._save(name, record)
-        self._executor.say(f"{name}: {described(record, again=record == earlier)}")
+        self._executor.log(f"{name}: {describe_outcome(record, is_cached=record == earlier)}")
 
     def _save(self, name: str, record: StepRecord) -> None:
         """Blocks until the record is durable, so that no later step's output can outlive it."""
         folder = self._ctx.folder
         hint = f"rerun the command once {folder} is writable"
-        self._ctx.patience(f"writing {folder}", lambda: write_step(folder, name, record), hint=hint)
-        self._ctx.preserve()
+        self._ctx.retry(f"writing {folder}", lambda: write_step(folder, name, record), hint=hint)
+        self._ctx.flush()
 
     def _write_result(self) -> Result:
         steps = self._all_records()
-        states = {record.shown_state for record in steps.values()}
+        states = {record.effective_state for record in steps.values()}
         status = next((state for state in (FAILED, STOPPED) if state in states), SUCCEEDED)
         if status == SUCCEEDED and states != {SUCCEEDED}:
             status = STOPPED
@@ -171,12 +171,12 @@ class _Pipeline:
         metrics: Mapping[str, float] = next((record.metrics for record in reversed(succeeded) if record.metrics), {})
         seconds = time.time() - self._started
         details: dict[str, Any] = {"steps": {name: record.to_json() for name, record in steps.items()}}
-        if failures := [f"{name}: {text}" for name, record in steps.items() for text in record.faults]:
+        if failures := [f"{name}: {text}" for name, record in steps.items() for text in record.failures]:
             details["failed"] = failures
         if status == SUCCEEDED and not self._has_run_step:
             status = "already-done"
         result = Result(status, str(self._ctx.folder), artifact, metrics, seconds, details)
         write_report(self._ctx.folder, self._job, steps)
         write_json(self._ctx.folder / RESULT, result.to_json())
-        self._executor.say(f"{status} in {human_seconds(seconds)}; report: {self._ctx.folder}/report.html")
+        self._executor.log(f"{status} in {human_seconds(seconds)}; report: {self._ctx.folder}/report.html")
         return result

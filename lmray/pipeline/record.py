@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from lmray.errors import ArtifactError
-from lmray.runs.archive import HINT
+from lmray.runs.archive import RESTART_HINT
 from lmray.storage.files import read_json, write_json
 
 STEPS = "steps"
@@ -17,7 +17,7 @@ WAITING, RUNNING, SUCCEEDED, FAILED, STOPPED = "waiting", "running", "succeeded"
 
 
 @dataclass(frozen=True)
-class Verdict:
+class GateResult:
     """The outcome of one gate."""
 
     gate: str
@@ -29,7 +29,7 @@ class Verdict:
     version: str | None = None
     """`NAME@VERSION` of the production version."""
 
-    def text(self) -> str:
+    def describe(self) -> str:
         """The outcome as a sentence, with the numbers."""
         source = f" by {self.version}" if self.version else ""
         numbers = f"{_format_number(self.value)} against {_format_number(self.bound)}{source}"
@@ -56,33 +56,33 @@ class StepRecord:
     gives: Mapping[str, str] = field(default_factory=dict)
     """Outputs that other steps can reference: `artifact`, `run`, `answers`, `folder`."""
     metrics: Mapping[str, float] = field(default_factory=dict)
-    verdicts: tuple[Verdict, ...] = ()
+    verdicts: tuple[GateResult, ...] = ()
     error: str = ""
     job: Mapping[str, Any] | None = None
     """The step's config as it ran, with references resolved."""
 
     @property
-    def refused(self) -> bool:
+    def failed_gate(self) -> bool:
         """True if the step succeeded but did not pass a gate."""
         return self.state == SUCCEEDED and not all(verdict.passed for verdict in self.verdicts)
 
     @property
-    def shown_state(self) -> str:
-        return FAILED if self.refused else self.state
+    def effective_state(self) -> str:
+        return FAILED if self.failed_gate else self.state
 
     @property
-    def faults(self) -> list[str]:
+    def failures(self) -> list[str]:
         """The reasons that this step blocks the pipeline."""
         failed = [self.error] if self.state == FAILED else []
-        return failed + [verdict.text() for verdict in self.verdicts if not verdict.passed]
+        return failed + [verdict.describe() for verdict in self.verdicts if not verdict.passed]
 
-    def ended(self, state: str, **changes: Any) -> StepRecord:
+    def finish(self, state: str, **changes: Any) -> StepRecord:
         """A copy in the final `state`, with its duration."""
         return replace(self, state=state, seconds=round(time.time() - self.began, 3), **changes)
 
     def to_json(self) -> dict[str, Any]:
         """The step's entry in the output of `lmray run --json`."""
-        entry = {"state": self.shown_state, "seconds": self.seconds, **self.gives, "metrics": dict(self.metrics)}
+        entry = {"state": self.effective_state, "seconds": self.seconds, **self.gives, "metrics": dict(self.metrics)}
         entry |= {"gate": [asdict(verdict) for verdict in self.verdicts]} if self.verdicts else {}
         return entry | ({"error": self.error} if self.error else {})
 
@@ -93,10 +93,10 @@ def read_steps(folder: Path) -> dict[str, StepRecord]:
 
 
 def _read(path: Path) -> StepRecord:
-    hint = f"remove it and rerun the command to repeat the step; {HINT}"
+    hint = f"remove it and rerun the command to repeat the step; {RESTART_HINT}"
     fields = read_json(path, hint=hint)
     try:
-        return StepRecord(**{**fields, "verdicts": tuple(Verdict(**verdict) for verdict in fields["verdicts"])})
+        return StepRecord(**{**fields, "verdicts": tuple(GateResult(**verdict) for verdict in fields["verdicts"])})
     except (TypeError, KeyError):
         raise ArtifactError(str(path), "is not a step record", hint=hint) from None
 

@@ -6,11 +6,11 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, TypeVar
 
-from lmray.config import Config, Document, decode, dump, identity
-from lmray.config.paths import entry_file, files_matching, paths
+from lmray.config import Config, Document, decode, dump, dump_for_run_key
+from lmray.config.paths import entry_file, glob_files, list_paths
 from lmray.context import Result
 from lmray.job import Job, PipelineJob
-from lmray.job.graph import REFERENCE, references
+from lmray.job.graph import REFERENCE, find_references
 from lmray.storage.files import sha256_json
 from lmray.storage.store import run_folder
 
@@ -26,10 +26,10 @@ def step_job(job: PipelineJob, name: str) -> Job:
     return inner.model_copy(update={"storage": job.storage})
 
 
-def filled(config: C, outputs: Mapping[str, Mapping[str, str]]) -> C:
+def resolve_references(config: C, outputs: Mapping[str, Mapping[str, str]]) -> C:
     """`config` with its references replaced by the steps' `outputs`."""
     tree = dump(config)
-    if not any(references(tree)):
+    if not any(find_references(tree)):
         return config
     return decode(type(config), Document(f"step `{getattr(config, 'name', '')}`", _substitute(tree, outputs)))
 
@@ -47,15 +47,15 @@ def _look_up(reference: str, outputs: Mapping[str, Mapping[str, str]]) -> str:
     return outputs[step][output]
 
 
-def given_by(result: Result) -> dict[str, str]:
+def extract_outputs(result: Result) -> dict[str, str]:
     """The outputs of `result` that later steps can reference."""
     outputs = {"run": result.run, "artifact": result.artifact, "answers": result.details.get("answers")}
     return {name: str(value) for name, value in outputs.items() if value}
 
 
-def key_of(config: Config, dependency_keys: Mapping[str, str]) -> str:
+def compute_step_key(config: Config, dependency_keys: Mapping[str, str]) -> str:
     """A step's cache key: a digest of its config, the stamps of the files it reads, and its dependencies' keys."""
-    tree = identity(config)
+    tree = dump_for_run_key(config)
     for part in (tree, tree.get("job")):
         if isinstance(part, dict):
             for name in PLACEMENT:
@@ -67,10 +67,10 @@ def _file_stamps(config: Config) -> list[tuple[str, int, int]]:
     """Name, size and modification time of every file that `config` names. Cheap; if a stamp changes spuriously, the
     step's own run still compares the data by digest."""
     stamps = []
-    for _, text, annotation in paths(config):
+    for _, text, annotation in list_paths(config):
         path = Path(entry_file(text) or text).expanduser()
-        if not annotation.is_made and not text.startswith("${"):
-            files = path.rglob("*") if path.is_dir() else [path, *files_matching(path)]
+        if not annotation.is_output and not text.startswith("${"):
+            files = path.rglob("*") if path.is_dir() else [path, *glob_files(path)]
             stamps += [(file.name, (stat := file.stat()).st_size, stat.st_mtime_ns) for file in files if file.is_file()]
     return sorted(stamps)
 

@@ -14,31 +14,31 @@ from lmray.errors import ConfigError
 from lmray.job import EvaluateJob, Export, Job, PipelineJob, Promotion, SweepJob
 from lmray.job.graph import artifact_of
 from lmray.models.exporting.export import export
-from lmray.pipeline.gates import judged, remember
+from lmray.pipeline.gates import evaluate_gates, record_evaluation
 from lmray.pipeline.record import FAILED, RUNNING, STOPPED, SUCCEEDED, StepRecord
-from lmray.pipeline.resolve import export_folder, given_by
-from lmray.programs import Runner
-from lmray.runs.archive import HINT, set_aside
+from lmray.pipeline.resolve import export_folder, extract_outputs
+from lmray.programs import JobRunner
+from lmray.runs.archive import RESTART_HINT, archive_runs
 from lmray.storage.store import open_store
 from lmray.units import human_seconds
 
 
 @dataclass(frozen=True)
-class Doing:
+class ReadyStep:
     """A step whose dependencies are complete."""
 
     name: str
     pipeline: PipelineJob
-    plain: Mapping[str, Any]
+    tree: Mapping[str, Any]
     """All steps as plain data."""
-    what: Config
+    config: Config
     """Its job, promotion or export, with references resolved."""
     key: str
     earlier: StepRecord | None
     """Its record from an earlier attempt."""
 
 
-def passed_before(step: Doing) -> StepRecord | None:
+def find_cached_record(step: ReadyStep) -> StepRecord | None:
     """The earlier record if the step succeeded with the same key; gates that it has not passed are checked again."""
     earlier, gates = step.earlier, step.pipeline.steps[step.name].gate
     if earlier is None or earlier.state != SUCCEEDED or earlier.key != step.key:
@@ -47,59 +47,59 @@ def passed_before(step: Doing) -> StepRecord | None:
     return earlier if passed.issuperset(" ".join(gate.split()) for gate in gates) else _with_verdicts(step, earlier)
 
 
-def do(step: Doing, started: StepRecord, run: Runner, call: Callable[..., Any]) -> StepRecord:
+def run_step(step: ReadyStep, started: StepRecord, run: JobRunner, call: Callable[..., Any]) -> StepRecord:
     """Runs the step and returns its final record. Errors of its job propagate."""
-    config = step.what
+    config = step.config
     if isinstance(config, Promotion):
         artifacts = Artifacts(open_store(step.pipeline.storage))
-        return started.ended(SUCCEEDED, gives={"artifact": artifacts.promote(config.artifact, config.stage).ref})
+        return started.finish(SUCCEEDED, gives={"artifact": artifacts.promote(config.artifact, config.stage).ref})
     if isinstance(config, Export):
         return _run_export(step, config, started, call)
     assert isinstance(config, Job)
     result = _run_job(config, run)
     if result.status == "stopped":
-        return started.ended(STOPPED, gives=given_by(result))
-    changes: dict[str, Any] = {"gives": given_by(result), "metrics": dict(result.metrics)}
+        return started.finish(STOPPED, gives=extract_outputs(result))
+    changes: dict[str, Any] = {"gives": extract_outputs(result), "metrics": dict(result.metrics)}
     if result.status == "failed":
-        return started.ended(FAILED, error="; ".join(result.details.get("worse", ())) or "failed", **changes)
-    ended = started.ended(SUCCEEDED, **changes)
-    if isinstance(config, EvaluateJob) and not config.tolerances and artifact_of(step.plain, step.name) is not None:
-        remember(config, result.metrics, run=result.run)
+        return started.finish(FAILED, error="; ".join(result.details.get("worse", ())) or "failed", **changes)
+    ended = started.finish(SUCCEEDED, **changes)
+    if isinstance(config, EvaluateJob) and not config.tolerances and artifact_of(step.tree, step.name) is not None:
+        record_evaluation(config, result.metrics, run=result.run)
     return _with_verdicts(step, ended)
 
 
-def _with_verdicts(step: Doing, record: StepRecord) -> StepRecord:
-    gates, artifact = step.pipeline.steps[step.name].gate, artifact_of(step.plain, step.name)
-    assert isinstance(step.what, Job) or not gates
-    return replace(record, verdicts=judged(gates, record.metrics, step.what, artifact)) if gates else record  # type: ignore[arg-type]
+def _with_verdicts(step: ReadyStep, record: StepRecord) -> StepRecord:
+    gates, artifact = step.pipeline.steps[step.name].gate, artifact_of(step.tree, step.name)
+    assert isinstance(step.config, Job) or not gates
+    return replace(record, verdicts=evaluate_gates(gates, record.metrics, step.config, artifact)) if gates else record  # type: ignore[arg-type]
 
 
-def _run_job(job: Job, run: Runner) -> Result:
+def _run_job(job: Job, run: JobRunner) -> Result:
     """Runs or resumes `job`; restarts it if the stored run has other settings or finished without the artifact."""
     try:
         result = run(job)
     except ConfigError as error:
-        if HINT not in (error.hint or ""):
+        if RESTART_HINT not in (error.hint or ""):
             raise
-        return run(job, anew=True)
+        return run(job, restart=True)
     output = getattr(job.job if isinstance(job, SweepJob) else job, "output", None)
     wanted = getattr(output, "artifact", None)
     if result.status == "already-done" and wanted and wanted != (result.artifact or "").partition("@")[0]:
-        return run(job, anew=True)
+        return run(job, restart=True)
     return result
 
 
-def _run_export(step: Doing, config: Export, started: StepRecord, call: Callable[..., Any]) -> StepRecord:
+def _run_export(step: ReadyStep, config: Export, started: StepRecord, call: Callable[..., Any]) -> StepRecord:
     """Exports are atomic: an interrupted attempt's output is complete. A different export's output is archived."""
     folder, earlier = export_folder(step.pipeline, step.name), step.earlier
     changes = {"gives": {"folder": str(folder)}}
     is_ours = earlier is not None and earlier.gives.get("folder") == str(folder)
     has_output = is_ours and folder.is_dir() and any(folder.iterdir())
     if has_output and earlier is not None and earlier.state == RUNNING and earlier.key == step.key:
-        return started.ended(SUCCEEDED, **changes)
-    with set_aside([folder] if has_output else ()):
+        return started.finish(SUCCEEDED, **changes)
+    with archive_runs([folder] if has_output else ()):
         call(step.name, write_artifact, step.pipeline.storage, config.artifact, folder, config.format)
-    return started.ended(SUCCEEDED, **changes)
+    return started.finish(SUCCEEDED, **changes)
 
 
 def write_artifact(storage: str | None, artifact: str, folder: Path, format: str) -> None:
@@ -108,7 +108,7 @@ def write_artifact(storage: str | None, artifact: str, folder: Path, format: str
     export(registry, registry.find(artifact), folder, format)
 
 
-def described(record: StepRecord, *, again: bool) -> str:
+def describe_outcome(record: StepRecord, *, is_cached: bool) -> str:
     """The outcome of a step as text."""
     if record.state == FAILED:
         return f"failed: {record.error}"
@@ -116,5 +116,5 @@ def described(record: StepRecord, *, again: bool) -> str:
         return "stopped; rerun the command to resume"
     details = [record.gives[name] for name in ("artifact", "folder") if name in record.gives]
     details += [f"{name} {value:.4g}" for name, value in record.metrics.items() if name.startswith("eval.")]
-    head = "already done" if again else f"done in {human_seconds(record.seconds)}"
-    return "\n  ".join([", ".join([head, *details]), *(verdict.text() for verdict in record.verdicts)])
+    head = "already done" if is_cached else f"done in {human_seconds(record.seconds)}"
+    return "\n  ".join([", ".join([head, *details]), *(verdict.describe() for verdict in record.verdicts)])

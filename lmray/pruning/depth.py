@@ -15,30 +15,30 @@ import torch
 from transformers import AutoModelForCausalLM
 
 from lmray.errors import ConfigError
-from lmray.models.layers import decoder_layers
-from lmray.pruning.importance.base import CalibrationRows, hooked, read_rows
+from lmray.models.layers import find_decoder_layers
+from lmray.pruning.importance.base import CalibrationRows, run_calibration, temporary_hooks
 
-PER_LAYER = ("layer_types", "no_rope_layers", "mlp_layer_types", "block_configs")
+PER_LAYER_FIELDS = ("layer_types", "no_rope_layers", "mlp_layer_types", "block_configs")
 """Config fields that have one entry per layer."""
 
 
 @torch.no_grad()
 def block_influence(model: Any, rows: CalibrationRows) -> list[float]:
     """Block influence of each layer on calibration `rows`: 0 if it only scales its input, 2 if it negates it."""
-    sums_L = no_influence(model)
-    with adding_influence(model, sums_L):
-        read_rows(model, rows)
+    sums_L = zero_influence(model)
+    with accumulate_influence(model, sums_L):
+        run_calibration(model, rows)
     tokens = sum(ids_BT.numel() for ids_BT, _ in rows)
     return (sums_L / tokens).tolist()
 
 
-def no_influence(model: Any) -> torch.Tensor:
+def zero_influence(model: Any) -> torch.Tensor:
     """An empty accumulator for `accumulate_influence`: [L] float64."""
-    return torch.zeros(len(decoder_layers(model)), dtype=torch.float64)
+    return torch.zeros(len(find_decoder_layers(model)), dtype=torch.float64)
 
 
 @contextmanager
-def adding_influence(
+def accumulate_influence(
     model: Any, sums_L: torch.Tensor, token_mask: Callable[[], torch.Tensor | None] | None = None
 ) -> Iterator[None]:
     """Adds each layer's influence to `sums_L` in forward passes. `token_mask`: see `wanda_sp.accumulate_inputs`."""
@@ -55,9 +55,9 @@ def adding_influence(
 
         return hook
 
-    layers = decoder_layers(model)
+    layers = find_decoder_layers(model)
     handles = [layer.register_forward_hook(make_hook(index), with_kwargs=True) for index, layer in enumerate(layers)]
-    with hooked(handles):
+    with temporary_hooks(handles):
         yield
 
 
@@ -76,9 +76,9 @@ def most_influential(influence: Sequence[float], count: int) -> list[int]:
     return sorted(sorted(range(len(influence)), key=lambda layer: -influence[layer])[:count])
 
 
-def shallower(model: Any, kept: Sequence[int]) -> Any:
+def drop_layers(model: Any, kept: Sequence[int]) -> Any:
     """A new model with only the layers `kept` of `model`, which is not modified."""
-    layers = decoder_layers(model)
+    layers = find_decoder_layers(model)
     names = {id(module): name for name, module in model.named_modules()}
     prefixes = {names[id(layer)] + ".": index for index, layer in enumerate(layers)}
     with torch.device("meta"):
@@ -107,7 +107,7 @@ def shallower(model: Any, kept: Sequence[int]) -> Any:
 
 def _pruned_config(config: Any, kept: Sequence[int]) -> Any:
     fields = config.to_dict() | {"num_hidden_layers": len(kept)}
-    for name in PER_LAYER:
+    for name in PER_LAYER_FIELDS:
         if fields.get(name):
             fields[name] = [fields[name][layer] for layer in kept]
     return type(config)(**fields)

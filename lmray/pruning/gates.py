@@ -18,53 +18,53 @@ from peft.tuners.lora.layer import Linear as LoraLayer
 from torch.distributed.tensor import DTensor, Replicate
 
 from lmray.errors import ConfigError
-from lmray.pruning.masks import Masks, all_kept
-from lmray.pruning.structure import KINDS, Kind, Part, Structure, linear_in
+from lmray.pruning.masks import Masks, make_full_masks
+from lmray.pruning.structure import UNIT_KINDS, LinearSlice, PrunableStructure, UnitKind, get_linear
 
-HANDLE = "default"
+ADAPTER_NAME = "default"
 
 
-class Gates:
+class MaskGates:
     """Forward hooks that apply masks to the gated layers of `model`."""
 
-    def __init__(self, model: Any, structure: Structure):
+    def __init__(self, model: Any, structure: PrunableStructure):
         """Raises ConfigError unless every linear layer of a prunable unit has LoRA."""
         self.model, self.structure = model, structure
         self.layers = structure.layers(model)
-        self.masks: Masks = all_kept(structure.sizes)
-        self.final = False
+        self.masks: Masks = make_full_masks(structure.sizes)
+        self.is_frozen = False
         """True once the masks are frozen: training then uses the evaluation form, and no pruned unit is restored."""
-        self.real_BT: torch.Tensor | None = None
+        self.token_mask_BT: torch.Tensor | None = None
         """Mask of the non-padding tokens of the current batch, if known."""
         self._enabled = True
-        self._unit_of: dict[Kind, torch.Tensor] = {}
-        for kind in KINDS:
+        self._unit_of: dict[UnitKind, torch.Tensor] = {}
+        for kind in UNIT_KINDS:
             widths = torch.tensor(structure.sizes.widths(kind))
             self._unit_of[kind] = torch.repeat_interleave(torch.arange(len(widths)), widths)
         check_adapted(self.layers, structure)
         for index, layer in enumerate(self.layers):
-            for kind in KINDS:
+            for kind in UNIT_KINDS:
                 for name in structure.layout[kind].gated:
-                    self._register_hooks(linear_in(layer, name), kind, index)
+                    self._register_hooks(get_linear(layer, name), kind, index)
 
-    def _register_hooks(self, adapted: Any, kind: Kind, index: int) -> None:
+    def _register_hooks(self, adapted: Any, kind: UnitKind, index: int) -> None:
         def mask_base_output(module: Any, inputs: Any, output: torch.Tensor) -> torch.Tensor | None:
-            is_tuning = adapted.training and not self.final
+            is_tuning = adapted.training and not self.is_frozen
             return self._apply_mask(output, kind, index) if self._enabled and is_tuning else None
 
         def mask_full_output(module: Any, inputs: Any, output: torch.Tensor) -> torch.Tensor | None:
-            masks_all = self.final or not module.training
+            masks_all = self.is_frozen or not module.training
             return self._apply_mask(output, kind, index) if self._enabled and masks_all else None
 
         adapted.base_layer.register_forward_hook(mask_base_output)
         adapted.register_forward_hook(mask_full_output)
 
-    def _apply_mask(self, output: torch.Tensor, kind: Kind, index: int) -> torch.Tensor:
+    def _apply_mask(self, output: torch.Tensor, kind: UnitKind, index: int) -> torch.Tensor:
         mask_U = self.masks[kind][index].to(output.device)
         return output * mask_U[self._unit_of[kind].to(output.device)].to(output.dtype)
 
     @contextmanager
-    def off(self) -> Iterator[None]:
+    def disabled(self) -> Iterator[None]:
         """Temporarily disables the masks."""
         self._enabled = False
         try:
@@ -73,16 +73,16 @@ class Gates:
             self._enabled = True
 
     @contextmanager
-    def reading(self, real_BT: torch.Tensor) -> Iterator[None]:
+    def with_token_mask(self, real_BT: torch.Tensor) -> Iterator[None]:
         """Sets the mask of non-padding tokens for the forward passes within the block."""
-        self.real_BT = real_BT
+        self.token_mask_BT = real_BT
         try:
             yield
         finally:
-            self.real_BT = None
+            self.token_mask_BT = None
 
     @contextmanager
-    def using(self, masks: Masks) -> Iterator[None]:
+    def with_masks(self, masks: Masks) -> Iterator[None]:
         """Temporarily applies other masks, such as soft ones that require gradients."""
         previous, self.masks = self.masks, masks
         try:
@@ -91,12 +91,12 @@ class Gates:
             self.masks = previous
 
 
-def check_adapted(layers: list[Any], structure: Structure) -> None:
+def check_adapted(layers: list[Any], structure: PrunableStructure) -> None:
     """Raises ConfigError if a linear layer of a prunable unit has no LoRA, or a variant such as DoRA."""
     for index, layer in enumerate(layers):
-        for kind in KINDS:
+        for kind in UNIT_KINDS:
             for part in structure.layout[kind].parts:
-                linear = linear_in(layer, part.linear)
+                linear = get_linear(layer, part.linear)
                 if not isinstance(linear, LoraLayer) or linear.lora_variant:
                     problem = f"layer {index}: `{part.linear}` is pruned, but has no plain LoRA"
                     hint = "`target_modules: all-linear` without `use_dora`"
@@ -104,21 +104,21 @@ def check_adapted(layers: list[Any], structure: Structure) -> None:
 
 
 @torch.no_grad()
-def shrink_removed(gates: Gates, strength: float) -> float:
+def apply_group_lasso(gates: MaskGates, strength: float) -> float:
     """Shrinks the LoRA slices of pruned units toward zero; returns the sum of their norms before the update.
 
     The proximal step of the group lasso: w <- w * max(0, 1 - t / ||w||) over all slices of one unit, where t is
     `strength` times this layer's and kind's fraction of all pruned weights. An infinite `strength` zeroes them.
     """
-    removed = {kind: gates.masks[kind] < 0.5 for kind in KINDS}
-    costs = {kind: torch.tensor(gates.structure.sizes.costs(kind)) for kind in KINDS}
+    removed = {kind: gates.masks[kind] < 0.5 for kind in UNIT_KINDS}
+    costs = {kind: torch.tensor(gates.structure.sizes.costs(kind)) for kind in UNIT_KINDS}
     weights = {kind: (mask * costs[kind].to(mask.device)).sum(1) for kind, mask in removed.items()}
     total = sum(int(counts.sum()) for counts in weights.values())
     norms = 0.0
     if total == 0:
         return norms
     for index, layer in enumerate(gates.layers):
-        for kind in KINDS:
+        for kind in UNIT_KINDS:
             mask_U = removed[kind][index]
             if not bool(mask_U.any()):
                 continue
@@ -136,10 +136,10 @@ def shrink_removed(gates: Gates, strength: float) -> float:
 class _LoraSlices:
     """The LoRA weights of one linear layer that belong to prunable units: rows of B, or columns of A."""
 
-    def __init__(self, layer: Any, part: Part, structure: Structure):
-        linear = linear_in(layer, part.linear)
+    def __init__(self, layer: Any, part: LinearSlice, structure: PrunableStructure):
+        linear = get_linear(layer, part.linear)
         self.by_row = part.side == "rows"
-        self.weight: torch.Tensor = (linear.lora_B if self.by_row else linear.lora_A)[HANDLE].weight
+        self.weight: torch.Tensor = (linear.lora_B if self.by_row else linear.lora_A)[ADAPTER_NAME].weight
         self.units = structure.sizes.units("channels" if part.per == "channel" else "groups")
         self.unit_of = structure.sizes.unit_of(part)
 
@@ -158,6 +158,6 @@ class _LoraSlices:
         self.weight.mul_(factors)
 
 
-def kept_units(masks: Masks) -> Mapping[Kind, list[list[int]]]:
+def kept_units(masks: Masks) -> Mapping[UnitKind, list[list[int]]]:
     """Sorted indices of the retained units, by kind and layer."""
-    return {kind: [row.nonzero().flatten().tolist() for row in masks[kind] > 0.5] for kind in KINDS}
+    return {kind: [row.nonzero().flatten().tolist() for row in masks[kind] > 0.5] for kind in UNIT_KINDS}

@@ -17,52 +17,54 @@ from collections.abc import Mapping
 import torch
 from torch import nn
 
-from lmray.pruning.structure import KINDS, Kind, Sizes
+from lmray.pruning.structure import UNIT_KINDS, LayerSizes, UnitKind
 
-WIDTH, HEADS, INNER, DEPTH = 64, 4, 256, 2
+WIDTH, HEADS, FEEDFORWARD_WIDTH, DEPTH = 64, 4, 256, 2
 TEMPERATURE = 0.4
-MEDIAN = -math.log(math.log(2))
+GUMBEL_MEDIAN = -math.log(math.log(2))
 """Median of the Gumbel distribution."""
-FAINT = 0.1
+HEAD_INIT_SCALE = 0.1
 """Factor by which `init_scores` scales down the randomly initialized heads."""
 
 
-class Generator(nn.Module):
+class MaskGenerator(nn.Module):
     """Produces scores of all units, [L, U] per kind; a higher score means a more important unit."""
 
-    def __init__(self, sizes: Sizes, *, seed: int):
+    def __init__(self, sizes: LayerSizes, *, seed: int):
         super().__init__()
         with torch.random.fork_rng(devices=[]):
             torch.manual_seed(seed)
             embeddings_LE = torch.empty(sizes.layers, WIDTH)
             nn.init.orthogonal_(embeddings_LE)
-            layer = nn.TransformerEncoderLayer(WIDTH, HEADS, INNER, dropout=0.0, batch_first=True)
+            layer = nn.TransformerEncoderLayer(WIDTH, HEADS, FEEDFORWARD_WIDTH, dropout=0.0, batch_first=True)
             self.encoder = nn.TransformerEncoder(layer, DEPTH, enable_nested_tensor=False)
             self.norm = nn.LayerNorm(WIDTH)
             self.heads = nn.ParameterDict(
-                {kind: _make_head(sizes.layers, sizes.units(kind)) for kind in KINDS}  # per layer and kind, no bias
+                {
+                    kind: _make_head(sizes.layers, sizes.units(kind)) for kind in UNIT_KINDS
+                }  # per layer and kind, no bias
             )
         self.register_buffer("embeddings_LE", embeddings_LE)
 
-    def mixed(self) -> torch.Tensor:
+    def encode(self) -> torch.Tensor:
         """[L, E]: the layer embeddings after self-attention."""
         return self.norm(self.encoder(self.get_buffer("embeddings_LE")[None])[0])
 
-    def forward(self) -> dict[Kind, torch.Tensor]:
-        encoded_LE = self.mixed()
-        return {kind: torch.einsum("le,lue->lu", encoded_LE, self.heads[kind]) for kind in KINDS}
+    def forward(self) -> dict[UnitKind, torch.Tensor]:
+        encoded_LE = self.encode()
+        return {kind: torch.einsum("le,lue->lu", encoded_LE, self.heads[kind]) for kind in UNIT_KINDS}
 
     @torch.no_grad()
-    def say(self, scores: Mapping[Kind, torch.Tensor]) -> None:
+    def init_scores(self, scores: Mapping[UnitKind, torch.Tensor]) -> None:
         """Sets the heads so that the generator outputs `scores`.
 
         A small random component orthogonal to each layer's embedding remains. Without it the final norm would cancel
         the encoder's gradient, leaving rounding errors that Adam would amplify into full steps.
         """
-        encoded_LE = self.mixed()
+        encoded_LE = self.encode()
         inverse_LE = encoded_LE / encoded_LE.square().sum(1, keepdim=True)
-        for kind in KINDS:
-            self.heads[kind] *= FAINT
+        for kind in UNIT_KINDS:
+            self.heads[kind] *= HEAD_INIT_SCALE
             residual_LU = scores[kind] - torch.einsum("le,lue->lu", encoded_LE, self.heads[kind])
             self.heads[kind] += residual_LU[:, :, None] * inverse_LE[:, None]
 
@@ -73,23 +75,25 @@ def _make_head(layers: int, units: int) -> nn.Parameter:
     return nn.Parameter(weight)
 
 
-def draw(scores: dict[Kind, torch.Tensor], noise: torch.Generator | None) -> dict[Kind, torch.Tensor]:
+def add_gumbel_noise(
+    scores: dict[UnitKind, torch.Tensor], noise: torch.Generator | None
+) -> dict[UnitKind, torch.Tensor]:
     """z + g, with Gumbel noise g centered on its median so that it prunes as often as it restores; z without
     `noise`."""
     if noise is None:
         return scores
     noisy = {}
-    for kind in KINDS:
+    for kind in UNIT_KINDS:
         uniform = torch.rand(scores[kind].shape, generator=noise)
-        noisy[kind] = scores[kind] - torch.log(-torch.log(uniform + 1e-10) + 1e-10) - MEDIAN
+        noisy[kind] = scores[kind] - torch.log(-torch.log(uniform + 1e-10) + 1e-10) - GUMBEL_MEDIAN
     return noisy
 
 
-def soften(logits: dict[Kind, torch.Tensor]) -> dict[Kind, torch.Tensor]:
+def soften(logits: dict[UnitKind, torch.Tensor]) -> dict[UnitKind, torch.Tensor]:
     """Differentiable soft masks between 0 and 1: sigmoid(logits / T)."""
     return {kind: torch.sigmoid(logits_LU / TEMPERATURE) for kind, logits_LU in logits.items()}
 
 
-def harden(soft: dict[Kind, torch.Tensor]) -> dict[Kind, torch.Tensor]:
+def harden(soft: dict[UnitKind, torch.Tensor]) -> dict[UnitKind, torch.Tensor]:
     """Binary masks: 1 where the soft mask is at least 0.5."""
     return {kind: (soft_LU >= 0.5).float() for kind, soft_LU in soft.items()}

@@ -10,22 +10,22 @@ from pydantic import Field, ValidationError, model_validator
 
 from lmray.config import Config
 from lmray.errors import ArtifactError, ConfigError
-from lmray.models.loading.merge_to_disk import PRUNING
-from lmray.pruning.structure import KINDS, Kind, Sizes
+from lmray.models.loading.merge_to_disk import PRUNING_FILE
+from lmray.pruning.structure import UNIT_KINDS, LayerSizes, UnitKind
 from lmray.storage.files import write_json
 
-KeptUnits = Mapping[Kind, Sequence[Sequence[int]]]
+KeptUnits = Mapping[UnitKind, Sequence[Sequence[int]]]
 """Sorted indices of the retained units, by kind and layer."""
 
 
-class Counts(Config):
+class WeightCounts(Config):
     """A number of weights before and after pruning."""
 
     before: int = Field(ge=1)
     after: int = Field(ge=1)
 
 
-class Parent(Config):
+class ParentModel(Config):
     """The model that was pruned, in the format of an artifact's `base`."""
 
     source: str
@@ -33,7 +33,7 @@ class Parent(Config):
     digest: str
 
 
-class Pruning(Config):
+class PruningRecord(Config):
     """The record of a pruned model: the `kept` units, indexed by the parent's `sizes`."""
 
     shape: Literal["uniform", "padded", "hetero"]
@@ -42,37 +42,37 @@ class Pruning(Config):
     """The requested fraction of prunable weights."""
     remaining: float = Field(gt=0, le=1)
     """The fraction of prunable weights actually retained."""
-    parent: Parent
-    prunable: Counts
+    parent: ParentModel
+    prunable: WeightCounts
     """Weights in prunable units, not counting the zeros of a `padded` layer."""
-    parameters: Counts
+    parameters: WeightCounts
     """Parameters of the full model as saved."""
-    sizes: Sizes
-    kept: dict[Kind, list[list[int]]]
+    sizes: LayerSizes
+    kept: dict[UnitKind, list[list[int]]]
     """Indices of the retained units, by kind and layer. A layer without any was dropped."""
 
     @model_validator(mode="after")
-    def _check_consistency(self) -> Pruning:
+    def _check_consistency(self) -> PruningRecord:
         sizes = self.sizes
-        if sorted(self.kept) != sorted(KINDS):
-            raise ValueError(f"`kept` holds {', '.join(self.kept) or 'nothing'}, but needs {', '.join(KINDS)}")
+        if sorted(self.kept) != sorted(UNIT_KINDS):
+            raise ValueError(f"`kept` holds {', '.join(self.kept) or 'nothing'}, but needs {', '.join(UNIT_KINDS)}")
         for kind, layers in self.kept.items():
             _check_layers(kind, layers, sizes)
         if self.shape == "uniform":
             _check_uniform(self.kept)
-        retained = num_kept(self.kept, sizes)
+        retained = count_kept_weights(self.kept, sizes)
         if (self.prunable.before, self.prunable.after) != (sizes.prunable, retained):
             raise ValueError(f"`prunable` must be {sizes.prunable} before and {retained} after, by `sizes` and `kept`")
         return self
 
     def save(self, folder: Path) -> None:
         """Writes the record into the model folder."""
-        write_json(folder / PRUNING, self.model_dump(mode="json"))
+        write_json(folder / PRUNING_FILE, self.model_dump(mode="json"))
 
     @classmethod
-    def beside(cls, folder: Path) -> Pruning | None:
+    def load(cls, folder: Path) -> PruningRecord | None:
         """The record in `folder`; None if unpruned. Raises ArtifactError if it is corrupt or inconsistent."""
-        path = folder / PRUNING
+        path = folder / PRUNING_FILE
         if not path.is_file():
             return None
         try:
@@ -84,34 +84,34 @@ class Pruning(Config):
             ) from None
 
 
-def record_of(
-    sizes: Sizes, kept: KeptUnits, *, shape: str, asked: float, parent: Mapping[str, Any], parameters: Counts
-) -> Pruning:
+def make_pruning_record(
+    sizes: LayerSizes, kept: KeptUnits, *, shape: str, asked: float, parent: Mapping[str, Any], parameters: WeightCounts
+) -> PruningRecord:
     """The record for the units `kept` and the requested fraction `asked`. Raises ConfigError if it is inconsistent,
     such as layers of different sizes under `uniform`."""
-    prunable = Counts(before=sizes.prunable, after=num_kept(kept, sizes))
+    prunable = WeightCounts(before=sizes.prunable, after=count_kept_weights(kept, sizes))
     try:
-        return Pruning(
+        return PruningRecord(
             shape=shape,  # type: ignore[arg-type]  # checked by the class
             asked=asked,
             remaining=prunable.after / prunable.before,
-            parent=Parent(**{name: parent.get(name) for name in Parent.model_fields}),  # type: ignore[arg-type]
+            parent=ParentModel(**{name: parent.get(name) for name in ParentModel.model_fields}),  # type: ignore[arg-type]
             prunable=prunable,
             parameters=parameters,
             sizes=sizes,
-            kept={kind: [list(units) for units in kept[kind]] for kind in KINDS},
+            kept={kind: [list(units) for units in kept[kind]] for kind in UNIT_KINDS},
         )
     except ValidationError as error:
         raise ConfigError("method", f"leaves no valid model: {_first_problem(error)}") from None
 
 
-def num_kept(kept: KeptUnits, sizes: Sizes) -> int:
+def count_kept_weights(kept: KeptUnits, sizes: LayerSizes) -> int:
     """The number of prunable weights in the units `kept`."""
-    costs = {kind: sizes.costs(kind) for kind in KINDS}
+    costs = {kind: sizes.costs(kind) for kind in UNIT_KINDS}
     return sum(costs[kind][unit] for kind in kept for units in kept[kind] for unit in units)
 
 
-def _check_layers(kind: Kind, layers: list[list[int]], sizes: Sizes) -> None:
+def _check_layers(kind: UnitKind, layers: list[list[int]], sizes: LayerSizes) -> None:
     if len(layers) != sizes.layers:
         raise ValueError(f"`kept.{kind}` has {len(layers)} layers of {sizes.layers}")
     for index, units in enumerate(layers):
@@ -125,11 +125,11 @@ def _check_layers(kind: Kind, layers: list[list[int]], sizes: Sizes) -> None:
 
 def kept_layers(kept: KeptUnits) -> list[int]:
     """Indices of the layers that retain any unit."""
-    return [index for index, units in enumerate(zip(*(kept[kind] for kind in KINDS), strict=True)) if any(units)]
+    return [index for index, units in enumerate(zip(*(kept[kind] for kind in UNIT_KINDS), strict=True)) if any(units)]
 
 
 def _check_uniform(kept: KeptUnits) -> None:
-    for kind in KINDS:
+    for kind in UNIT_KINDS:
         counts = sorted({len(kept[kind][index]) for index in kept_layers(kept)})
         if len(counts) > 1:
             raise ValueError(f"`kept.{kind}` has {counts[0]} to {counts[-1]} units per layer, which is not uniform")

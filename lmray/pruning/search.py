@@ -25,42 +25,42 @@ from typing import Any, Protocol
 import torch
 
 from lmray.errors import DivergenceError
-from lmray.pruning.depth import adding_influence, most_influential
-from lmray.pruning.gates import Gates
-from lmray.pruning.generator import WIDTH, Generator, draw, harden, soften
-from lmray.pruning.importance.wanda_sp import Squares, adding_inputs, no_inputs, scores_of
-from lmray.pruning.masks import Budget, Masks, all_kept
-from lmray.pruning.structure import KINDS, Kind
+from lmray.pruning.depth import accumulate_influence, most_influential
+from lmray.pruning.gates import MaskGates
+from lmray.pruning.generator import WIDTH, MaskGenerator, add_gumbel_noise, harden, soften
+from lmray.pruning.importance.wanda_sp import SquaredInputs, accumulate_inputs, compute_scores, zero_inputs
+from lmray.pruning.masks import Masks, PruningBudget, make_full_masks
+from lmray.pruning.structure import UNIT_KINDS, UnitKind
 
 
-class Ranks(Protocol):
+class SearchCollectives(Protocol):
     """The collectives that the search needs; see `lmray.methods.base`."""
 
-    def of_first(self, tensor: torch.Tensor) -> torch.Tensor: ...
+    def broadcast(self, tensor: torch.Tensor) -> torch.Tensor: ...
 
-    def sum_tensor(self, tensor: torch.Tensor) -> torch.Tensor: ...
+    def all_reduce_tensor(self, tensor: torch.Tensor) -> torch.Tensor: ...
 
 
-Measure = Callable[[Sequence[torch.Tensor]], tuple[float, list[torch.Tensor]]]
+GradientFn = Callable[[Sequence[torch.Tensor]], tuple[float, list[torch.Tensor]]]
 """Computes the search loss and its gradients with respect to the given tensors; see `lmray.methods.base`."""
 
-ARRIVAL = 1 / 3
+RAMP_FRACTION = 1 / 3
 """Fraction of the search over which the budget falls to the target, unless it is tightened in stages."""
 MAX_GRAD_NORM = 1.0
-OF_ALL = 0.1
+ENCODER_LR_SCALE = 0.1
 """Learning rate multiplier of the generator's encoder, which moves the scores of all units of a layer at once."""
-REACH = 3.0
+MAX_SCORE_SHIFT = 3.0
 """Maximum change of a score during a search, in standard deviations of the initial scores."""
 MARGIN = 3.0
 """Minimum distance of the scores above the threshold when nothing is pruned."""
-MEASURED = 0.1
+CALIBRATION_FRACTION = 0.1
 """Initial fraction of the search that prunes nothing and collects Wanda-sp scores to initialize the generator."""
-STAGE = 2 / 3
+MIN_STAGE_RATIO = 2 / 3
 """Minimum ratio between the budgets of consecutive stages."""
 
 
 @dataclass(frozen=True)
-class Decision:
+class MaskDecision:
     """The masks for one optimizer step."""
 
     scores: Masks
@@ -70,26 +70,26 @@ class Decision:
     metrics: Mapping[str, float] | None = None
 
 
-class Decider(ABC):
+class MaskScheduler(ABC):
     """Base class of mask schedules."""
 
     search_steps: int = 0
     """Number of initial steps that may compute search gradients."""
 
     @abstractmethod
-    def decide(self, step: int, gates: Gates, gradients_of: Measure) -> Decision:
+    def decide(self, step: int, gates: MaskGates, gradients_of: GradientFn) -> MaskDecision:
         """Called before optimizer step `step` (1, 2, ...) until a decision freezes the masks."""
         raise NotImplementedError
 
-    def proximal(self, step: int) -> float:
+    def proximal_strength(self, step: int) -> float:
         """Group lasso strength after `step`, as a multiple of the learning rate."""
         return 0.0
 
-    def state(self) -> dict[str, torch.Tensor]:
+    def state_dict(self) -> dict[str, torch.Tensor]:
         """The state needed to resume before the masks are frozen."""
         return {}
 
-    def load(self, state: Mapping[str, torch.Tensor]) -> None:
+    def load_state_dict(self, state: Mapping[str, torch.Tensor]) -> None:
         assert not state
 
 
@@ -106,85 +106,90 @@ class SearchArgs:
     seed: int
 
 
-class Search(Decider):
+class MaskSearch(MaskScheduler):
     """Learns the masks with a generator network."""
 
-    def __init__(self, budget: Budget, args: SearchArgs, ranks: Ranks):
+    def __init__(self, budget: PruningBudget, args: SearchArgs, ranks: SearchCollectives):
         self.budget, self.args, self.ranks = budget, args, ranks
         self.search_steps = args.steps
-        self.generator = Generator(budget.sizes, seed=args.seed)
-        self.weighing = math.ceil(MEASURED * args.steps)
-        self.moves = args.steps - self.weighing
+        self.generator = MaskGenerator(budget.sizes, seed=args.seed)
+        self.calibration_steps = math.ceil(CALIBRATION_FRACTION * args.steps)
+        self.update_steps = args.steps - self.calibration_steps
         """Steps that update the generator; 0 for a one-step search."""
-        self.learning_rate = args.learning_rate or default_rate(max(1, self.moves))
+        self.learning_rate = args.learning_rate or default_learning_rate(max(1, self.update_steps))
         rest = [tensor for name, tensor in self.generator.named_parameters() if not name.startswith("heads.")]
-        groups = [{"params": self.generator.heads.parameters(), "share": 1.0}, {"params": rest, "share": OF_ALL}]
+        groups = [
+            {"params": self.generator.heads.parameters(), "share": 1.0},
+            {"params": rest, "share": ENCODER_LR_SCALE},
+        ]
         self.optimizer = torch.optim.AdamW(groups, lr=self.learning_rate)
-        self.inputs: Squares = {}
+        self.inputs: SquaredInputs = {}
         """Wanda-sp activation statistics of the search data so far; emptied once the generator is initialized."""
         self.influence = torch.zeros(budget.sizes.layers, dtype=torch.float64)
         """[L]: accumulated block influence, if layers are to be dropped."""
         self.dropped = torch.zeros(budget.sizes.layers, dtype=torch.bool)
         """[L]: layers that are dropped entirely."""
 
-    def decide(self, step: int, gates: Gates, gradients_of: Measure) -> Decision:
-        if step <= self.weighing:
+    def decide(self, step: int, gates: MaskGates, gradients_of: GradientFn) -> MaskDecision:
+        if step <= self.calibration_steps:
             return self._calibrate(step, gates, gradients_of)
-        if step == self.weighing + 1:
-            self.generator.say(standardised(scores_of(gates.model, gates.structure, self.inputs)))
+        if step == self.calibration_steps + 1:
+            self.generator.init_scores(standardize(compute_scores(gates.model, gates.structure, self.inputs)))
             self.inputs = {}
         if (num_layers := self._num_layers(step)) != int((~self.dropped).sum()):
-            self.dropped = self.ranks.of_first(self._least_influential(num_layers))
+            self.dropped = self.ranks.broadcast(self._least_influential(num_layers))
         if step > self.args.steps:
-            return Decision(self._final_scores())
+            return MaskDecision(self._final_scores())
         target = self._target(step)
-        soft = soften(draw(self._thresholded_scores(target), self._noise(step)))
+        soft = soften(add_gumbel_noise(self._thresholded_scores(target), self._noise(step)))
         loss, grads = self._mask_gradients(step, soft, gates, gradients_of)
-        self._update_generator(step, torch.stack([(soft[kind] * grads[kind]).sum() for kind in KINDS]).sum())
+        self._update_generator(step, torch.stack([(soft[kind] * grads[kind]).sum() for kind in UNIT_KINDS]).sum())
         with torch.no_grad():
             scores = self._thresholded_scores(target)
-        return Decision(scores, harden(soften(scores)), {"prune.search_loss": loss})
+        return MaskDecision(scores, harden(soften(scores)), {"prune.search_loss": loss})
 
-    def _calibrate(self, step: int, gates: Gates, gradients_of: Measure) -> Decision:
+    def _calibrate(self, step: int, gates: MaskGates, gradients_of: GradientFn) -> MaskDecision:
         """A calibration step: collects statistics with all units retained."""
-        masks = all_kept(self.budget.sizes)
-        inputs, influence = no_inputs(gates.structure), torch.zeros_like(self.influence)
-        model, token_mask = gates.model, lambda: gates.real_BT
+        masks = make_full_masks(self.budget.sizes)
+        inputs, influence = zero_inputs(gates.structure), torch.zeros_like(self.influence)
+        model, token_mask = gates.model, lambda: gates.token_mask_BT
         with ExitStack() as hooks:
-            hooks.enter_context(adding_inputs(model, gates.structure, inputs, token_mask))
-            if self.budget.share_of_layers < 1:
-                hooks.enter_context(adding_influence(model, influence, token_mask))
+            hooks.enter_context(accumulate_inputs(model, gates.structure, inputs, token_mask))
+            if self.budget.layer_fraction < 1:
+                hooks.enter_context(accumulate_influence(model, influence, token_mask))
             loss, _ = self._mask_gradients(step, masks, gates, gradients_of)
-        self.influence = self.influence + self.ranks.sum_tensor(influence)
-        previous = self.inputs or no_inputs(gates.structure)
-        self.inputs = {kind: previous[kind] + self.ranks.sum_tensor(inputs[kind]) for kind in KINDS}
-        return Decision(masks, masks, {"prune.search_loss": loss})
+        self.influence = self.influence + self.ranks.all_reduce_tensor(influence)
+        previous = self.inputs or zero_inputs(gates.structure)
+        self.inputs = {kind: previous[kind] + self.ranks.all_reduce_tensor(inputs[kind]) for kind in UNIT_KINDS}
+        return MaskDecision(masks, masks, {"prune.search_loss": loss})
 
     def _mask_gradients(
-        self, step: int, masks: Masks, gates: Gates, gradients_of: Measure
-    ) -> tuple[float, dict[Kind, torch.Tensor]]:
+        self, step: int, masks: Masks, gates: MaskGates, gradients_of: GradientFn
+    ) -> tuple[float, dict[UnitKind, torch.Tensor]]:
         """The search loss under `masks`, and its gradients with respect to them."""
-        leaves: dict[Kind, torch.Tensor] = {kind: masks[kind].detach().clone().requires_grad_() for kind in KINDS}
-        with gates.using(leaves):
-            loss, grads = gradients_of([leaves[kind] for kind in KINDS])
+        leaves: dict[UnitKind, torch.Tensor] = {
+            kind: masks[kind].detach().clone().requires_grad_() for kind in UNIT_KINDS
+        }
+        with gates.with_masks(leaves):
+            loss, grads = gradients_of([leaves[kind] for kind in UNIT_KINDS])
         if not math.isfinite(loss) or not all(bool(grad.isfinite().all()) for grad in grads):  # on all ranks
             problem = f"loss is {loss}" if not math.isfinite(loss) else "gradient is not finite"
             raise DivergenceError(f"search step {step}", f"the search {problem}; the generator was not updated")
-        return loss, {kind: grad.cpu() for kind, grad in zip(KINDS, grads, strict=True)}
+        return loss, {kind: grad.cpu() for kind, grad in zip(UNIT_KINDS, grads, strict=True)}
 
-    def proximal(self, step: int) -> float:
+    def proximal_strength(self, step: int) -> float:
         ramp = math.expm1(min(1.0, step / self.args.steps)) / math.expm1(1.0)
         return self.args.proximal * ramp
 
-    def state(self) -> dict[str, torch.Tensor]:
+    def state_dict(self) -> dict[str, torch.Tensor]:
         tensors = {f"generator.{name}": tensor for name, tensor in self.generator.state_dict().items()}
         for index, state in self.optimizer.state_dict()["state"].items():
             tensors |= {f"optimizer.{index}.{name}": tensor for name, tensor in state.items()}
         tensors |= {f"inputs.{kind}": tensor for kind, tensor in self.inputs.items()}
         return tensors | {"influence": self.influence, "dropped": self.dropped}
 
-    def load(self, state: Mapping[str, torch.Tensor]) -> None:
-        self.inputs = {kind: state[f"inputs.{kind}"].clone() for kind in KINDS if f"inputs.{kind}" in state}
+    def load_state_dict(self, state: Mapping[str, torch.Tensor]) -> None:
+        self.inputs = {kind: state[f"inputs.{kind}"].clone() for kind in UNIT_KINDS if f"inputs.{kind}" in state}
         self.influence, self.dropped = state["influence"].clone(), state["dropped"].clone()
         weights = {key.removeprefix("generator."): state[key] for key in state if key.startswith("generator.")}
         self.generator.load_state_dict(weights)
@@ -203,24 +208,24 @@ class Search(Decider):
         torch.nn.utils.clip_grad_norm_(self.generator.parameters(), MAX_GRAD_NORM)
         self.optimizer.step()
 
-    def _thresholded_scores(self, target: float) -> dict[Kind, torch.Tensor]:
+    def _thresholded_scores(self, target: float) -> dict[UnitKind, torch.Tensor]:
         """Scores minus the threshold that retains the fraction `target`. The values are rank 0's; the gradient is that
         of this rank's generator, which is equal up to rounding."""
         scores = self.generator()
         shared = self._broadcast_scores(scores)
-        thresholds = levels_of(shared, self.budget, target)
+        thresholds = layer_thresholds(shared, self.budget, target)
         return {kind: tensor + (shared[kind] - tensor.detach()) - thresholds[kind] for kind, tensor in scores.items()}
 
     @torch.no_grad()
-    def _final_scores(self) -> dict[Kind, torch.Tensor]:
+    def _final_scores(self) -> dict[UnitKind, torch.Tensor]:
         """Scores minus one global threshold, so that they compare across layers and kinds, as in `layer_thresholds`."""
         shared = self._broadcast_scores(self.generator())
-        threshold = level_of(shared, self.budget, self.budget.remaining)
+        threshold = global_threshold(shared, self.budget, self.budget.remaining)
         return {kind: tensor - threshold for kind, tensor in shared.items()}
 
-    def _broadcast_scores(self, scores: Masks) -> dict[Kind, torch.Tensor]:
+    def _broadcast_scores(self, scores: Masks) -> dict[UnitKind, torch.Tensor]:
         """Rank 0's `scores`, with -inf for dropped layers."""
-        shared: Masks = {kind: self.ranks.of_first(tensor.detach()) for kind, tensor in scores.items()}
+        shared: Masks = {kind: self.ranks.broadcast(tensor.detach()) for kind, tensor in scores.items()}
         return {kind: tensor.masked_fill(self.dropped[:, None], -math.inf) for kind, tensor in shared.items()}
 
     def _least_influential(self, num_layers: int) -> torch.Tensor:
@@ -238,7 +243,7 @@ class Search(Decider):
         if target <= self.budget.remaining:
             return goal
         num_layers = max(goal, math.ceil(layers * target - 1e-9))
-        while num_layers > goal and replace(self.budget, layers=num_layers).least > target:
+        while num_layers > goal and replace(self.budget, layers=num_layers).min_remaining > target:
             num_layers -= 1  # fewer layers, so that each can have its minimum size
         return num_layers
 
@@ -250,44 +255,44 @@ class Search(Decider):
 
     def _target(self, step: int) -> float:
         """The fraction to retain after `step`. With a single stage, layers are dropped at the first update."""
-        goal, stages, update = self.budget.remaining, self.args.stages, step - self.weighing
+        goal, stages, update = self.budget.remaining, self.args.stages, step - self.calibration_steps
         if stages == 1:
-            start = self.budget.share_of_layers
-            progress = min(1.0, update / (ARRIVAL * self.moves))
+            start = self.budget.layer_fraction
+            progress = min(1.0, update / (RAMP_FRACTION * self.update_steps))
             return goal if progress == 1.0 else start - progress * (start - goal)
-        stage = math.ceil(update * stages / self.moves)
+        stage = math.ceil(update * stages / self.update_steps)
         return goal if stage >= stages else goal ** (stage / stages)
 
 
-def standardised(scores: Masks) -> dict[Kind, torch.Tensor]:
+def standardize(scores: Masks) -> dict[UnitKind, torch.Tensor]:
     """Rank-normalizes the scores of all units to a standard normal distribution."""
-    flat = torch.cat([scores[kind].flatten() for kind in KINDS])
+    flat = torch.cat([scores[kind].flatten() for kind in UNIT_KINDS])
     ranks = flat.argsort(stable=True).argsort(stable=True)
     normal = torch.special.ndtri((ranks.double() + 0.5) / len(ranks)).float()
-    parts = normal.split([scores[kind].numel() for kind in KINDS])
-    return {kind: part.view_as(scores[kind]) for kind, part in zip(KINDS, parts, strict=True)}
+    parts = normal.split([scores[kind].numel() for kind in UNIT_KINDS])
+    return {kind: part.view_as(scores[kind]) for kind, part in zip(UNIT_KINDS, parts, strict=True)}
 
 
-def level_of(scores: Masks, budget: Budget, target: float) -> torch.Tensor:
+def global_threshold(scores: Masks, budget: PruningBudget, target: float) -> torch.Tensor:
     """The global score threshold that retains the fraction `target` of the prunable weights."""
-    flat = torch.cat([scores[kind].flatten() for kind in KINDS])
-    costs = [torch.tensor(budget.sizes.costs(kind), dtype=torch.float64).expand_as(scores[kind]) for kind in KINDS]
+    flat = torch.cat([scores[kind].flatten() for kind in UNIT_KINDS])
+    costs = [torch.tensor(budget.sizes.costs(kind), dtype=torch.float64).expand_as(scores[kind]) for kind in UNIT_KINDS]
     present = ~flat.isneginf()  # excludes dropped layers
     descending, order = flat[present].sort(descending=True, stable=True)
     spent = torch.cat([tensor.flatten() for tensor in costs])[present][order].cumsum(0)
     return _midpoint(descending, int((spent <= target * budget.sizes.prunable).sum()))
 
 
-def levels_of(scores: Masks, budget: Budget, target: float) -> dict[Kind, torch.Tensor]:
+def layer_thresholds(scores: Masks, budget: PruningBudget, target: float) -> dict[UnitKind, torch.Tensor]:
     """[L, 1] per kind: score thresholds that retain the fraction `target` of the prunable weights. They are all equal,
     except for `uniform`, where each layer and kind has its own."""
-    threshold = level_of(scores, budget, target)
+    threshold = global_threshold(scores, budget, target)
     if budget.shape != "uniform":
-        return {kind: threshold.expand(budget.sizes.layers, 1) for kind in KINDS}
-    masks = budget.cut({kind: scores[kind] - threshold for kind in KINDS}, target)
-    counts = {kind: int(masks[kind].sum(1).max()) for kind in KINDS}
-    rows = {kind: scores[kind].sort(dim=1, descending=True).values for kind in KINDS}
-    return {kind: torch.stack([_midpoint(row, counts[kind]) for row in rows[kind]])[:, None] for kind in KINDS}
+        return {kind: threshold.expand(budget.sizes.layers, 1) for kind in UNIT_KINDS}
+    masks = budget.project({kind: scores[kind] - threshold for kind in UNIT_KINDS}, target)
+    counts = {kind: int(masks[kind].sum(1).max()) for kind in UNIT_KINDS}
+    rows = {kind: scores[kind].sort(dim=1, descending=True).values for kind in UNIT_KINDS}
+    return {kind: torch.stack([_midpoint(row, counts[kind]) for row in rows[kind]])[:, None] for kind in UNIT_KINDS}
 
 
 def _midpoint(descending: torch.Tensor, kept: int) -> torch.Tensor:
@@ -299,12 +304,12 @@ def _midpoint(descending: torch.Tensor, kept: int) -> torch.Tensor:
     return descending[max(kept - 1, 0) : kept + 1].mean()
 
 
-def default_rate(steps: int) -> float:
+def default_learning_rate(steps: int) -> float:
     """The learning rate at which a score can change by MAX_SCORE_SHIFT in `steps` steps: Adam moves each head weight by
     at most the rate, which decays to zero, and the heads' inputs are normalized."""
-    return REACH / (0.8 * WIDTH * steps / 2)  # 0.8: the mean magnitude of a standard normal
+    return MAX_SCORE_SHIFT / (0.8 * WIDTH * steps / 2)  # 0.8: the mean magnitude of a standard normal
 
 
-def stages_to(remaining: float) -> int:
+def count_stages(remaining: float) -> int:
     """The smallest number of stages in which each prunes at most a third of what the previous one left."""
-    return max(1, math.ceil(math.log(remaining) / math.log(STAGE) - 1e-9))
+    return max(1, math.ceil(math.log(remaining) / math.log(MIN_STAGE_RATIO) - 1e-9))

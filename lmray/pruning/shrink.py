@@ -20,19 +20,19 @@ from transformers import AutoModelForCausalLM, MistralConfig
 
 from lmray.errors import ConfigError
 from lmray.models.architectures import get_architecture
-from lmray.models.hetero import MODEL_TYPE, HeteroConfig, blocks_of
+from lmray.models.hetero import MODEL_TYPE, HeteroConfig, make_block_configs
 from lmray.models.tensors import copy_buffers
-from lmray.pruning.depth import shallower
+from lmray.pruning.depth import drop_layers
 from lmray.pruning.masks import Shape
 from lmray.pruning.record import KeptUnits, kept_layers
-from lmray.pruning.structure import KINDS, Part, Structure, linear_in
+from lmray.pruning.structure import UNIT_KINDS, LinearSlice, PrunableStructure, get_linear
 
-LLAMA_ALONE = ("model_type", "architectures", "attention_bias", "mlp_bias", "pretraining_tp")
+LLAMA_ONLY_FIELDS = ("model_type", "architectures", "attention_bias", "mlp_bias", "pretraining_tp")
 """Fields of Llama's config that Mistral's lacks."""
 
 
 @dataclass(frozen=True)
-class Outline:
+class PrunedSizes:
     """Sizes of the pruned model as saved, including zero padding."""
 
     groups: int
@@ -42,14 +42,16 @@ class Outline:
     shape: Shape
 
 
-def outline(structure: Structure, kept: KeptUnits, shape: Shape, *, multiple_of: int = 1) -> Outline:
+def compute_pruned_sizes(
+    structure: PrunableStructure, kept: KeptUnits, shape: Shape, *, multiple_of: int = 1
+) -> PrunedSizes:
     """The saved sizes for the units `kept`; MLP widths are rounded up to `multiple_of`, capped at the original."""
     unit_widths, widest = structure.sizes.widths("channels"), structure.sizes.channels
     retained = [max(1, sum(unit_widths[unit] for unit in units)) for units in kept["channels"]]
     widths = [min(widest, -(-width // multiple_of) * multiple_of) for width in retained]
     if shape != "hetero":
         widths = [max(widths)] * len(widths)
-    return Outline(max(map(len, kept["groups"])), tuple(widths), shape)
+    return PrunedSizes(max(map(len, kept["groups"])), tuple(widths), shape)
 
 
 def num_parameters(model: Any) -> int:
@@ -57,7 +59,9 @@ def num_parameters(model: Any) -> int:
     return sum(parameter.numel() for parameter in model.parameters())
 
 
-def shrunk(model: Any, structure: Structure, kept: KeptUnits, shape: Shape, *, multiple_of: int = 1) -> Any:
+def build_pruned_model(
+    model: Any, structure: PrunableStructure, kept: KeptUnits, shape: Shape, *, multiple_of: int = 1
+) -> Any:
     """The pruned copy of `model`, on the CPU. Adapters must be merged; unpruned tensors are shared with `model`, and
     layers without retained units are dropped.
 
@@ -68,10 +72,10 @@ def shrunk(model: Any, structure: Structure, kept: KeptUnits, shape: Shape, *, m
         hint = "merge the adapter into the unquantized weights it was trained from, and prune those"
         raise ConfigError("model.quantization", "quantized weights cannot be pruned", hint=hint)
     if len(layers := kept_layers(kept)) < structure.sizes.layers:
-        model = shallower(model, layers)
-        kept = {kind: [kept[kind][index] for index in layers] for kind in KINDS}
-    sizes = outline(structure, kept, shape, multiple_of=multiple_of)
-    config = smaller_config(model.config, structure, sizes)
+        model = drop_layers(model, layers)
+        kept = {kind: [kept[kind][index] for index in layers] for kind in UNIT_KINDS}
+    sizes = compute_pruned_sizes(structure, kept, shape, multiple_of=multiple_of)
+    config = make_pruned_config(model.config, structure, sizes)
     with torch.device("meta"):
         pruned = AutoModelForCausalLM.from_config(config, dtype=model.dtype)
     pruned.load_state_dict(_prune_state_dict(model, structure, kept, sizes), assign=True)
@@ -81,34 +85,36 @@ def shrunk(model: Any, structure: Structure, kept: KeptUnits, shape: Shape, *, m
     return pruned.eval()
 
 
-def _prune_state_dict(model: Any, structure: Structure, kept: KeptUnits, sizes: Outline) -> dict[str, torch.Tensor]:
+def _prune_state_dict(
+    model: Any, structure: PrunableStructure, kept: KeptUnits, sizes: PrunedSizes
+) -> dict[str, torch.Tensor]:
     """The state dict of `model` on the CPU, without the pruned units and padded with zeros to `sizes`."""
     state = {name: tensor.detach().cpu() for name, tensor in model.state_dict().items()}
     names = {id(module): name for name, module in model.named_modules()}
     for index, layer in enumerate(structure.layers(model)):
-        for kind in KINDS:
+        for kind in UNIT_KINDS:
             for part in structure.layout[kind].parts:
                 slicer = _Slicer(part, structure, kept[kind][index], _padded_size(part, structure, sizes, index))
                 for tensor in ("weight", "bias"):
-                    name = f"{names[id(linear_in(layer, part.linear))]}.{tensor}"
+                    name = f"{names[id(get_linear(layer, part.linear))]}.{tensor}"
                     if name in state:
                         state[name] = slicer(state[name])
     return state
 
 
-def _padded_size(part: Part, structure: Structure, sizes: Outline, index: int) -> int:
+def _padded_size(part: LinearSlice, structure: PrunableStructure, sizes: PrunedSizes, index: int) -> int:
     """The saved length of the dimension of `part` in layer `index`."""
     if part.per == "channel":
         return sizes.channels[index]
-    return len(structure.sizes.places(part, range(sizes.groups)))
+    return len(structure.sizes.indices(part, range(sizes.groups)))
 
 
 class _Slicer:
     """Selects the retained indices along one dimension of a tensor, and pads it with zeros to `total`."""
 
-    def __init__(self, part: Part, structure: Structure, kept: Sequence[int], total: int):
+    def __init__(self, part: LinearSlice, structure: PrunableStructure, kept: Sequence[int], total: int):
         self.axis = 0 if part.side == "rows" else 1
-        self.indices = structure.sizes.places(part, kept)
+        self.indices = structure.sizes.indices(part, kept)
         self.total = total
 
     def __call__(self, tensor: torch.Tensor) -> torch.Tensor:
@@ -123,7 +129,7 @@ class _Slicer:
         return sliced.contiguous()
 
 
-def smaller_config(config: Any, structure: Structure, sizes: Outline) -> Any:
+def make_pruned_config(config: Any, structure: PrunableStructure, sizes: PrunedSizes) -> Any:
     """The config of the pruned model."""
     heads = sizes.groups * structure.sizes.heads_per_group
     changes = {
@@ -133,10 +139,10 @@ def smaller_config(config: Any, structure: Structure, sizes: Outline) -> Any:
         "intermediate_size": max(sizes.channels),
     }
     fields = {**config.to_dict(), **changes}
-    common = {name: value for name, value in fields.items() if name not in (*LLAMA_ALONE, "sliding_window")}
+    common = {name: value for name, value in fields.items() if name not in (*LLAMA_ONLY_FIELDS, "sliding_window")}
     if sizes.shape == "hetero" or config.model_type == MODEL_TYPE:
         _check_hetero(config)
-        blocks = blocks_of(sizes.channels, structure.sizes.heads_per_group)
+        blocks = make_block_configs(sizes.channels, structure.sizes.heads_per_group)
         return HeteroConfig(**{**common, "block_configs": blocks})
     if config.model_type != "llama" or structure.sizes.hidden % heads == 0:
         return type(config)(**fields)
@@ -158,7 +164,7 @@ def _check_hetero(config: Any) -> None:
         raise ConfigError("method.shape", problem, allowed=allowed, hint="`shape: padded` or `uniform`")
 
 
-def group_counts(model: Any, structure: Structure, shape: Shape) -> tuple[int, ...]:
+def group_counts(model: Any, structure: PrunableStructure, shape: Shape) -> tuple[int, ...]:
     """The numbers of key-value heads per layer for which a valid config exists, ascending. `model` may have an adapter.
     Raises ConfigError if the architecture does not support `shape`."""
     config = _base_model(model).config
@@ -167,19 +173,21 @@ def group_counts(model: Any, structure: Structure, shape: Shape) -> tuple[int, .
     return tuple(count for count in range(1, structure.sizes.groups + 1) if _has_config(config, structure, count))
 
 
-def check_writable(model: Any, structure: Structure, groups: int) -> None:
+def check_exportable(model: Any, structure: PrunableStructure, groups: int) -> None:
     """Raises ConfigError if pruning `model` to `groups` key-value heads and the narrowest MLP gives tensor shapes that
     do not match the pruned config. `model` may have an adapter and needs no weights."""
     base = _base_model(model)
     sizes = _uniform_sizes(structure, groups, structure.sizes.widths("channels")[0])
     with torch.device("meta"):
-        pruned = AutoModelForCausalLM.from_config(smaller_config(base.config, structure, sizes), dtype=torch.float32)
+        pruned = AutoModelForCausalLM.from_config(
+            make_pruned_config(base.config, structure, sizes), dtype=torch.float32
+        )
     shapes = {name.replace(".base_layer.", "."): list(parameter.shape) for name, parameter in base.named_parameters()}
     names = {id(module): name for name, module in base.named_modules()}
     for index, layer in enumerate(structure.layers(base)):
-        for part in (part for kind in KINDS for part in structure.layout[kind].parts):
+        for part in (part for kind in UNIT_KINDS for part in structure.layout[kind].parts):
             total = _padded_size(part, structure, sizes, index)
-            name = names[id(linear_in(layer, part.linear))]
+            name = names[id(get_linear(layer, part.linear))]
             shapes[f"{name}.weight"][0 if part.side == "rows" else 1] = total
             if part.side == "rows" and f"{name}.bias" in shapes:
                 shapes[f"{name}.bias"][0] = total
@@ -197,13 +205,13 @@ def _base_model(model: Any) -> Any:
     return model.get_base_model() if isinstance(model, PeftModel) else model
 
 
-def _uniform_sizes(structure: Structure, groups: int, channels: int) -> Outline:
-    return Outline(groups, (channels,) * structure.sizes.layers, "uniform")
+def _uniform_sizes(structure: PrunableStructure, groups: int, channels: int) -> PrunedSizes:
+    return PrunedSizes(groups, (channels,) * structure.sizes.layers, "uniform")
 
 
-def _has_config(config: Any, structure: Structure, groups: int) -> bool:
+def _has_config(config: Any, structure: PrunableStructure, groups: int) -> bool:
     try:
-        smaller_config(config, structure, _uniform_sizes(structure, groups, structure.sizes.channels))
+        make_pruned_config(config, structure, _uniform_sizes(structure, groups, structure.sizes.channels))
     except (ConfigError, StrictDataclassError, ValueError):  # the last two: transformers' own checks
         return False
     return True

@@ -21,14 +21,14 @@ from peft import PeftModel
 
 from lmray.errors import ConfigError
 from lmray.models.architectures import list_model_types
-from lmray.models.layers import decoder_layers
+from lmray.models.layers import find_decoder_layers
 
-Kind = Literal["groups", "channels"]
-KINDS: tuple[Kind, ...] = ("groups", "channels")
+UnitKind = Literal["groups", "channels"]
+UNIT_KINDS: tuple[UnitKind, ...] = ("groups", "channels")
 
 
 @dataclass(frozen=True)
-class Part:
+class LinearSlice:
     """One dimension of a linear layer's weight that units are sliced from."""
 
     linear: str
@@ -40,40 +40,40 @@ class Part:
 
 
 @dataclass(frozen=True)
-class Layout:
+class UnitLayout:
     """The linear layers that make up the units of one kind."""
 
-    parts: tuple[Part, ...]
+    parts: tuple[LinearSlice, ...]
     gated: tuple[str, ...]
     """Linear layers whose outputs are masked; zeroing them removes the unit's effect on the residual stream."""
 
 
-PATTERN: Mapping[Kind, Layout] = {
-    "groups": Layout(
+LLAMA_LAYOUT: Mapping[UnitKind, UnitLayout] = {
+    "groups": UnitLayout(
         (
-            Part("self_attn.q_proj", "rows", "head"),
-            Part("self_attn.k_proj", "rows", "group"),
-            Part("self_attn.v_proj", "rows", "group"),
-            Part("self_attn.o_proj", "columns", "head"),
+            LinearSlice("self_attn.q_proj", "rows", "head"),
+            LinearSlice("self_attn.k_proj", "rows", "group"),
+            LinearSlice("self_attn.v_proj", "rows", "group"),
+            LinearSlice("self_attn.o_proj", "columns", "head"),
         ),
         gated=("self_attn.v_proj",),
     ),
-    "channels": Layout(
+    "channels": UnitLayout(
         (
-            Part("mlp.gate_proj", "rows", "channel"),
-            Part("mlp.up_proj", "rows", "channel"),
-            Part("mlp.down_proj", "columns", "channel"),
+            LinearSlice("mlp.gate_proj", "rows", "channel"),
+            LinearSlice("mlp.up_proj", "rows", "channel"),
+            LinearSlice("mlp.down_proj", "columns", "channel"),
         ),
         gated=("mlp.gate_proj", "mlp.up_proj"),
     ),
 }
 """Llama's layout, which most decoders share."""
-LAYOUTS: Mapping[str, Mapping[Kind, Layout]] = dict.fromkeys(list_model_types("pruning"), PATTERN)
+LAYOUTS: Mapping[str, Mapping[UnitKind, UnitLayout]] = dict.fromkeys(list_model_types("pruning"), LLAMA_LAYOUT)
 """Layouts by `model_type`. Other architectures work without an entry if their linear layers have Llama's names."""
 
 
 @dataclass(frozen=True)
-class Sizes:
+class LayerSizes:
     """Dimensions of the decoder layers, which are all equal. The field names are keys in `pruning.json`."""
 
     layers: int
@@ -90,17 +90,17 @@ class Sizes:
     def blocks(self) -> int:
         return -(-self.channels // self.block)
 
-    def units(self, kind: Kind) -> int:
+    def units(self, kind: UnitKind) -> int:
         """Units of `kind` in a layer."""
         return self.groups if kind == "groups" else self.blocks
 
-    def widths(self, kind: Kind) -> list[int]:
+    def widths(self, kind: UnitKind) -> list[int]:
         """Each unit's number of outputs in the gated layers."""
         if kind == "groups":
             return [self.head_dim] * self.groups
         return [min(self.block, self.channels - start) for start in range(0, self.channels, self.block)]
 
-    def costs(self, kind: Kind) -> list[int]:
+    def costs(self, kind: UnitKind) -> list[int]:
         """Each unit's number of weights."""
         if kind == "groups":
             return [2 * (1 + self.heads_per_group) * self.head_dim * self.hidden] * self.groups
@@ -109,9 +109,9 @@ class Sizes:
     @property
     def prunable(self) -> int:
         """The number of weights in all units."""
-        return self.layers * sum(sum(self.costs(kind)) for kind in KINDS)
+        return self.layers * sum(sum(self.costs(kind)) for kind in UNIT_KINDS)
 
-    def places(self, part: Part, kept: Sequence[int]) -> torch.Tensor:
+    def indices(self, part: LinearSlice, kept: Sequence[int]) -> torch.Tensor:
         """The indices of the units `kept` along the dimension of `part`."""
         if part.per == "channel":
             spans = [range(unit * self.block, min((unit + 1) * self.block, self.channels)) for unit in kept]
@@ -120,7 +120,7 @@ class Sizes:
             spans = [range(unit * width, (unit + 1) * width) for unit in kept]
         return torch.tensor([index for span in spans for index in span], dtype=torch.long)
 
-    def unit_of(self, part: Part) -> torch.Tensor:
+    def unit_of(self, part: LinearSlice) -> torch.Tensor:
         """The unit of every index along the dimension of `part`."""
         if part.per == "channel":
             return torch.arange(self.channels) // self.block
@@ -129,19 +129,19 @@ class Sizes:
 
 
 @dataclass(frozen=True)
-class Structure:
+class PrunableStructure:
     """The prunable structure of a model."""
 
-    sizes: Sizes
-    layout: Mapping[Kind, Layout]
+    sizes: LayerSizes
+    layout: Mapping[UnitKind, UnitLayout]
     model_type: str
 
     def layers(self, model: Any) -> list[Any]:
         """The decoder layers of `model`, plain or with a PEFT adapter."""
-        return decoder_layers(model)
+        return find_decoder_layers(model)
 
 
-def structure_of(model: Any, *, block: int) -> Structure:
+def find_structure(model: Any, *, block: int) -> PrunableStructure:
     """The prunable structure of `model`, with `block` MLP channels per unit; needs no weights. Raises ConfigError for
     an unsupported architecture, and for layers of different sizes."""
     base: Any = model.get_base_model() if isinstance(model, PeftModel) else model
@@ -149,8 +149,8 @@ def structure_of(model: Any, *, block: int) -> Structure:
     if config is not base.config:
         problem = f"`{base.config.model_type}` contains more than a language model, and cannot be pruned"
         raise ConfigError("method.name", problem, allowed=", ".join(LAYOUTS), hint="save its language model by itself")
-    layers = decoder_layers(model)
-    layout = LAYOUTS.get(config.model_type, PATTERN)
+    layers = find_decoder_layers(model)
+    layout = LAYOUTS.get(config.model_type, LLAMA_LAYOUT)
     widths = [_widths(layer, layout) for layer in layers]
     if not widths or None in widths:
         missing = next(
@@ -167,23 +167,23 @@ def structure_of(model: Any, *, block: int) -> Structure:
     heads = config.num_attention_heads
     head_dim = getattr(config, "head_dim", None) or config.hidden_size // heads
     (query, key, channels) = widths[0]  # type: ignore[misc]
-    sizes = Sizes(len(layers), config.hidden_size, key // head_dim, query // key, head_dim, channels, block)
+    sizes = LayerSizes(len(layers), config.hidden_size, key // head_dim, query // key, head_dim, channels, block)
     if not 1 <= block <= channels:
         raise ValueError(f"blocks of {block} channels in an MLP of {channels}")
-    return Structure(sizes, layout, config.model_type)
+    return PrunableStructure(sizes, layout, config.model_type)
 
 
-def adds_alone(model: Any, structure: Structure) -> str | None:
+def find_output_bias(model: Any, structure: PrunableStructure) -> str | None:
     """The first output projection with a bias, which affects the residual stream even if fully pruned; or None."""
     parts = [part for layout in structure.layout.values() for part in layout.parts if part.side == "columns"]
     for layer in structure.layers(model):
         for part in parts:
-            if getattr(linear_in(layer, part.linear), "bias", None) is not None:
+            if getattr(get_linear(layer, part.linear), "bias", None) is not None:
                 return part.linear
     return None
 
 
-def linear_in(layer: Any, path: str) -> Any:
+def get_linear(layer: Any, path: str) -> Any:
     """The module at `path` of a decoder layer, or None."""
     module: Any = layer
     for name in path.split("."):
@@ -191,14 +191,14 @@ def linear_in(layer: Any, path: str) -> Any:
     return module
 
 
-def _missing_linears(layer: Any, layout: Mapping[Kind, Layout]) -> str:
+def _missing_linears(layer: Any, layout: Mapping[UnitKind, UnitLayout]) -> str:
     names = [part.linear for kind in layout.values() for part in kind.parts]
-    return ", ".join(name for name in names if getattr(linear_in(layer, name), "in_features", None) is None)
+    return ", ".join(name for name in names if getattr(get_linear(layer, name), "in_features", None) is None)
 
 
-def _widths(layer: Any, layout: Mapping[Kind, Layout]) -> tuple[int, int, int] | None:
+def _widths(layer: Any, layout: Mapping[UnitKind, UnitLayout]) -> tuple[int, int, int] | None:
     """Widths of queries, keys and MLP; None if a linear layer is missing."""
     if _missing_linears(layer, layout):
         return None
-    query, key = (linear_in(layer, layout["groups"].parts[index].linear).out_features for index in (0, 1))
-    return query, key, linear_in(layer, layout["channels"].parts[0].linear).out_features
+    query, key = (get_linear(layer, layout["groups"].parts[index].linear).out_features for index in (0, 1))
+    return query, key, get_linear(layer, layout["channels"].parts[0].linear).out_features

@@ -8,38 +8,38 @@ from typing import Any
 
 from lmray.errors import ConfigError, did_you_mean
 from lmray.models.loading.load import load_config, load_model, load_tokenizer
-from lmray.models.precision import round_weights, stored_dtype
-from lmray.pruning.depth import block_influence, layers_to_keep, shallower
+from lmray.models.precision import cast_weights, get_stored_dtype
+from lmray.pruning.depth import block_influence, drop_layers, layers_to_keep
 from lmray.pruning.gates import kept_units
 from lmray.pruning.importance.base import CalibrationRows, Scores
 from lmray.pruning.importance.magnitude import magnitude
 from lmray.pruning.importance.taylor import taylor
 from lmray.pruning.importance.wanda_sp import wanda_sp
 from lmray.pruning.masks import project
-from lmray.pruning.shrink import group_counts, shrunk
-from lmray.pruning.structure import Structure, structure_of
+from lmray.pruning.shrink import build_pruned_model, group_counts
+from lmray.pruning.structure import PrunableStructure, find_structure
 
-IMPORTANCE: Mapping[str, Callable[[Any, Structure, CalibrationRows], Scores]] = {
+IMPORTANCE: Mapping[str, Callable[[Any, PrunableStructure, CalibrationRows], Scores]] = {
     "magnitude": magnitude,
     "wanda_sp": wanda_sp,
     "taylor": taylor,
 }
 DEPTH = "depth"
-WAYS = (*IMPORTANCE, DEPTH)
+CRITERIA = (*IMPORTANCE, DEPTH)
 
 
-def smaller_model(model: Any, criterion: str, rows: CalibrationRows, *, remaining: float, multiple_of: int = 64) -> Any:
+def prune_model(model: Any, criterion: str, rows: CalibrationRows, *, remaining: float, multiple_of: int = 64) -> Any:
     """Prunes `model` by `criterion` (one of CRITERIA) to at most `remaining` of its prunable weights, using calibration
     `rows`. All layers get the same width, with MLPs a multiple of `multiple_of`; `depth` drops layers instead.
 
     Raises ConfigError for an unknown criterion, an unsupported architecture, or too small a budget.
     """
     if criterion == DEPTH:
-        return shallower(model, layers_to_keep(block_influence(model, rows), remaining))
+        return drop_layers(model, layers_to_keep(block_influence(model, rows), remaining))
     if criterion not in IMPORTANCE:
-        hint = did_you_mean(criterion, WAYS)
-        raise ConfigError("importance", f"`{criterion}` is unknown", allowed=", ".join(WAYS), hint=hint)
-    structure = structure_of(model, block=1)
+        hint = did_you_mean(criterion, CRITERIA)
+        raise ConfigError("importance", f"`{criterion}` is unknown", allowed=", ".join(CRITERIA), hint=hint)
+    structure = find_structure(model, block=1)
     scores = IMPORTANCE[criterion](model, structure, rows)
     masks = project(
         scores,
@@ -48,9 +48,9 @@ def smaller_model(model: Any, criterion: str, rows: CalibrationRows, *, remainin
         shape="uniform",
         multiple_of=multiple_of,
         group_counts=group_counts(model, structure, "uniform"),
-        worth=lambda score: score,
+        importance=lambda score: score,
     )
-    return shrunk(model, structure, kept_units(masks), "uniform")
+    return build_pruned_model(model, structure, kept_units(masks), "uniform")
 
 
 def write_pruned(
@@ -60,6 +60,6 @@ def write_pruned(
     float32 and saves in the original dtype. Raises the errors of `prune_model`, and ArtifactError for an unreadable
     model."""
     model: Any = load_model(folder, "float32")
-    pruned = smaller_model(model, criterion, rows, remaining=remaining, multiple_of=multiple_of)
-    round_weights(pruned, stored_dtype(load_config(folder))).save_pretrained(target)
+    pruned = prune_model(model, criterion, rows, remaining=remaining, multiple_of=multiple_of)
+    cast_weights(pruned, get_stored_dtype(load_config(folder))).save_pretrained(target)
     load_tokenizer(folder, chat=False).save_pretrained(target)

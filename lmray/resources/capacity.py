@@ -9,7 +9,7 @@ from lmray.errors import CapacityError
 from lmray.resources.spec import Resources, Workers
 
 
-class Place(Protocol):
+class NodeCapacity(Protocol):
     """Total resources of a machine or cluster node, whether in use or not."""
 
     @property
@@ -22,10 +22,10 @@ class Place(Protocol):
     def memory_bytes(self) -> float: ...
 
 
-P = TypeVar("P", bound=Place)
+P = TypeVar("P", bound=NodeCapacity)
 
 
-def shares(nodes: Sequence[P], *, workers: int, gpus: float) -> list[tuple[P, int]]:
+def distribute_workers(nodes: Sequence[P], *, workers: int, gpus: float) -> list[tuple[P, int]]:
     """The nodes that can run a worker with `gpus` GPUs, each with its number of workers: as many as its GPUs allow,
     else an even split of `workers`. All nodes if none can."""
     eligible = [node for node in nodes if node.cpus and node.gpus >= gpus]  # a head node may offer no CPUs
@@ -34,25 +34,27 @@ def shares(nodes: Sequence[P], *, workers: int, gpus: float) -> list[tuple[P, in
     return counts or [(node, workers) for node in nodes]
 
 
-def workers_on(nodes: Sequence[P], resources: Resources) -> list[P]:
+def find_eligible_nodes(nodes: Sequence[P], resources: Resources) -> list[P]:
     """The nodes that can run a worker of `resources`; all nodes if none can."""
     large = [node for node in nodes if node.cpus >= (resources.cpus_per_worker or 1)] or nodes
-    return [node for node, _ in shares(large, workers=resources.workers.max, gpus=resources.gpus_per_worker)]
+    return [
+        node for node, _ in distribute_workers(large, workers=resources.workers.max, gpus=resources.gpus_per_worker)
+    ]
 
 
-def cores_for(nodes: Sequence[Place], *, workers: int, gpus: float) -> int:
+def choose_cpus_per_worker(nodes: Sequence[NodeCapacity], *, workers: int, gpus: float) -> int:
     """CPU cores per worker, the same on all nodes: what the most crowded node can give."""
-    placements = shares(nodes, workers=workers, gpus=gpus)
+    placements = distribute_workers(nodes, workers=workers, gpus=gpus)
     return max(1, min((int(node.cpus // count) for node, count in placements), default=1))
 
 
-def room_for(nodes: Sequence[Place], *, cpus: float, gpus: float, memory_bytes: float = 0) -> int:
+def count_fitting_workers(nodes: Sequence[NodeCapacity], *, cpus: float, gpus: float, memory_bytes: float = 0) -> int:
     """Number of workers of this size that fit; a worker cannot span nodes."""
     return sum(_count_fitting(node, cpus, gpus, memory_bytes) for node in nodes)
 
 
-def check_room(
-    nodes: Sequence[Place], *, workers: Workers, cpus: int | None, gpus: float, memory_bytes: int = 0
+def check_worker_capacity(
+    nodes: Sequence[NodeCapacity], *, workers: Workers, cpus: int | None, gpus: float, memory_bytes: int = 0
 ) -> None:
     """Raises CapacityError if even the minimum number of `workers` can never run at the same time."""
     cores, all_gpus = sum(node.cpus for node in nodes), sum(node.gpus for node in nodes)
@@ -61,7 +63,7 @@ def check_room(
         hint = "set `resources.gpus_per_worker=0` to use CPUs, or RAY_ADDRESS to the cluster with the GPUs"
         found = f"{gpus} GPU(s) per worker, but no GPU is available"
         raise CapacityError("resources.gpus_per_worker", found, allowed=available, hint=hint)
-    capacity = room_for(nodes, cpus=cpus or 1, gpus=gpus)
+    capacity = count_fitting_workers(nodes, cpus=cpus or 1, gpus=gpus)
     if capacity < workers.min:
         least, field = ("at least ", "resources.workers.min") if workers.elastic else ("", "resources.workers")
         wanted = f"{least}{workers.min} worker(s) with {cpus or 1} core(s) and {gpus} GPU(s) each"
@@ -69,7 +71,9 @@ def check_room(
         hint = f"lower `{field}` to {capacity}" if capacity else smaller
         found = f"{wanted} do not fit; there is capacity for {capacity}"
         raise CapacityError("resources", found, allowed=available, hint=hint)
-    capacity = room_for(nodes, cpus=cpus or 1, gpus=gpus, memory_bytes=memory_bytes) if memory_bytes else capacity
+    capacity = (
+        count_fitting_workers(nodes, cpus=cpus or 1, gpus=gpus, memory_bytes=memory_bytes) if memory_bytes else capacity
+    )
     if capacity < workers.min:
         wanted = f"{workers.min} worker(s) with {memory_bytes / 2**30:g} GiB each"
         found = f"{wanted} do not fit; there is capacity for {capacity}"
@@ -77,6 +81,6 @@ def check_room(
         raise CapacityError("resources.memory_per_worker_gib", found, allowed=allowed, hint="lower it, or add machines")
 
 
-def _count_fitting(node: Place, cpus: float, gpus: float, memory_bytes: float) -> int:
+def _count_fitting(node: NodeCapacity, cpus: float, gpus: float, memory_bytes: float) -> int:
     sizes = ((node.cpus, cpus), (node.gpus, gpus), (node.memory_bytes, memory_bytes))
     return int(min((offered // wanted for offered, wanted in sizes if wanted > 0), default=0))

@@ -12,7 +12,7 @@ DEVICES = Path("/dev")
 """Linux has a device file for each GPU here; in a container, for each assigned GPU."""
 
 
-def device_for(num_gpus: float) -> str:
+def select_device(num_gpus: float) -> str:
     """The first visible GPU if `num_gpus`, else the CPU. Raises CapacityError if PyTorch cannot use the GPU."""
     if not num_gpus:
         return "cpu"
@@ -27,12 +27,14 @@ def check_cuda() -> None:
         return
     where, version = f"{num_gpus} NVIDIA GPU(s)", torch.__version__
     if torch.version.cuda is None and torch.version.hip is None:
-        raise CapacityError(where, f"PyTorch {version} was built without CUDA and cannot use them", hint=with_cuda())
+        raise CapacityError(
+            where, f"PyTorch {version} was built without CUDA and cannot use them", hint=format_cuda_install_command()
+        )
     hint = "check the driver with `nvidia-smi`, and check CUDA_VISIBLE_DEVICES"
     raise CapacityError(where, f"PyTorch {version} cannot use them: {_read_init_error()}", hint=hint)
 
 
-def with_cuda() -> str:
+def format_cuda_install_command() -> str:
     """The command that installs a CUDA build of this PyTorch version."""
     return f"pip uninstall --yes torch && pip install torch=={torch.__version__.partition('+')[0]}"
 

@@ -17,7 +17,7 @@ from lmray.units import human_bytes
 class DiskNeed:
     """Bytes that are still to be written below a folder, which need not exist yet."""
 
-    what: str
+    purpose: str
     folder: Path
     num_bytes: int
     hint: str
@@ -36,7 +36,7 @@ def check_disk(list_needs: Callable[[], Sequence[DiskNeed]]) -> None:
         free = max(size for other, size in spaces if other == device)
         sharing = sorted((need for need, space in needs if space and space[0] == device), key=lambda n: -n.num_bytes)
         if (total := sum(need.num_bytes for need in sharing)) > free:
-            parts = ", ".join(f"{human_bytes(need.num_bytes)} for {need.what} in {need.folder}" for need in sharing)
+            parts = ", ".join(f"{human_bytes(need.num_bytes)} for {need.purpose} in {need.folder}" for need in sharing)
             found = f"needs {human_bytes(total)} on one file system: {parts}" if len(sharing) > 1 else f"needs {parts}"
             hint = "; or ".join(("free some space", *dict.fromkeys(need.hint for need in sharing)))
             raise CapacityError(f"disk of {platform.node()}", found, allowed=f"{human_bytes(free)} free", hint=hint)
@@ -52,7 +52,7 @@ def count_bytes(paths: Iterable[Path]) -> int:
     return total
 
 
-def share_disk(first: Path, second: Path) -> bool:
+def is_same_file_system(first: Path, second: Path) -> bool:
     """Whether two folders are known to be on one file system."""
     first_space, second_space = _read_space(first), _read_space(second)
     return first_space is not None and second_space is not None and first_space[0] == second_space[0]

@@ -15,14 +15,14 @@ from pathlib import Path
 import psutil
 import torch
 
-from lmray.libraries import installed_here
-from lmray.resources.capacity import shares
+from lmray.libraries import list_installed
+from lmray.resources.capacity import distribute_workers
 from lmray.units import human_bytes
 
-LIMITS = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
+CGROUP_MEMORY_LIMITS = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
 """Files with the container's memory limit, for cgroups v2 and v1."""
 
-ALLOCATORS = re.compile(
+OOM_MESSAGES = re.compile(
     r"DefaultCPUAllocator: can't allocate memory|^std::bad_alloc$|CUDA (driver )?error: out of memory"
     r"|unable to mmap .*Cannot allocate memory|CU(BLAS|DNN)_STATUS_ALLOC_FAILED|Cuda failure (\d+ )?'out of memory'"
 )
@@ -63,7 +63,7 @@ class Machine:
         return f"{self.name} ({self.size})"
 
 
-def described(machines: Sequence[Machine]) -> tuple[str, ...]:
+def describe_machines(machines: Sequence[Machine]) -> tuple[str, ...]:
     """Human-readable descriptions of `machines`; those of equal size are grouped."""
     by_size: dict[str, list[Machine]] = {}
     for machine in machines:
@@ -71,7 +71,7 @@ def described(machines: Sequence[Machine]) -> tuple[str, ...]:
     return tuple(str(group[0]) if len(group) == 1 else f"{len(group)} with {size}" for size, group in by_size.items())
 
 
-def this_machine(limits: Sequence[str] = LIMITS) -> Machine:
+def get_local_machine(limits: Sequence[str] = CGROUP_MEMORY_LIMITS) -> Machine:
     """This machine, limited to the process's CPU affinity and the container's memory."""
     count = torch.cuda.device_count()
     sizes = [torch.cuda.get_device_properties(index).total_memory for index in range(count)]
@@ -84,7 +84,7 @@ def this_machine(limits: Sequence[str] = LIMITS) -> Machine:
         min(sizes, default=None),
         cpu_bfloat16=_detect_cpu_bfloat16(),
         gpu_bfloat16=count > 0 and torch.cuda.is_bf16_supported(including_emulation=False),
-        libraries=installed_here(),
+        libraries=list_installed(),
         torch_gpus=torch.backends.cuda.is_built(),
     )
 
@@ -95,10 +95,10 @@ def _detect_cpu_bfloat16() -> str | None:
     return "AVX512-BF16" if torch.cpu._is_avx512_bf16_supported() else None
 
 
-def worker_memory(machines: Sequence[Machine], *, workers: int, on_gpu: bool, share: float = 1.0) -> int | None:
+def get_worker_memory(machines: Sequence[Machine], *, workers: int, on_gpu: bool, share: float = 1.0) -> int | None:
     """Memory per worker on the tightest node; CPU workers on one node split its memory. `share`: a worker's fraction of
     its GPU. None if a GPU's memory is unknown."""
-    placements = shares(machines, workers=workers, gpus=1 if on_gpu else 0)
+    placements = distribute_workers(machines, workers=workers, gpus=1 if on_gpu else 0)
     if not on_gpu:
         return min(machine.memory_bytes // count for machine, count in placements)
     sizes = [machine.gpu_memory_bytes for machine, _ in placements]
@@ -117,16 +117,16 @@ def is_out_of_memory(error: BaseException) -> bool:
     """Whether `error` is a host or GPU out-of-memory error."""
     if isinstance(error, (MemoryError, torch.OutOfMemoryError)):
         return True
-    return isinstance(error, RuntimeError) and ALLOCATORS.search(str(error)) is not None
+    return isinstance(error, RuntimeError) and OOM_MESSAGES.search(str(error)) is not None
 
 
-def keep_few_products() -> None:
+def limit_onednn_cache() -> None:
     """Limits oneDNN's cache of CPU kernels, unless the user has set a limit. There is one kernel per matmul shape, and
     the default of 1,024 takes a gigabyte. Call before the first matmul."""
     os.environ.setdefault("ONEDNN_PRIMITIVE_CACHE_CAPACITY", "64")
 
 
-def map_large_tensors() -> None:
+def set_mmap_threshold() -> None:
     """Makes glibc `mmap` every allocation of 4 MiB or more that no free heap block can hold, and unmap it when freed.
     Call before the heap is fragmented. A no-op without glibc.
 
@@ -138,7 +138,7 @@ def map_large_tensors() -> None:
         ctypes.CDLL(None).mallopt(_M_MMAP_THRESHOLD, 4 * 2**20)
 
 
-def settle() -> None:
+def freeze_gc() -> None:
     """Exempts the million objects of a long-lived process's imports from garbage collection. Call after them."""
     gc.collect()
     gc.freeze()

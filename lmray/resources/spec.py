@@ -8,8 +8,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, Field, field_serializer, model_serializer, model_validator
 
-from lmray.config import Config, Later
-from lmray.config.annotations import Renamed
+from lmray.config import Config, OmitDefaultFromRunKey
 
 
 class Workers(Config):
@@ -56,7 +55,7 @@ class Workers(Config):
         """Whether the number of workers may change during the run."""
         return self.min < self.max
 
-    def within(self, capacity: int) -> int:
+    def clamp(self, capacity: int) -> int:
         """The number of workers to run if the cluster has capacity for `capacity`."""
         return max(self.min, min(self.max, capacity))
 
@@ -68,7 +67,7 @@ def _make_fixed(count: int) -> Workers:
     return Workers(min=count, max=count)
 
 
-ONE = _make_fixed(1)
+ONE_WORKER = _make_fixed(1)
 
 
 def _check_gpu_count(value: float) -> float:
@@ -95,21 +94,23 @@ def _check_selector(selector: dict[str, str]) -> dict[str, str]:
 class Resources(Config):
     """The number of workers, and the hardware that each of them reserves."""
 
-    workers: Workers = ONE
+    workers: Workers = ONE_WORKER
     """Number of workers, or a `{min, max}` range for elastic training."""
     gpus_per_worker: Annotated[float, Field(ge=0), AfterValidator(_check_gpu_count)] = 0
     """GPUs per worker. A worker computes on one GPU; a `vllm` replica splits its model across all of its GPUs. A
     fraction such as 0.5 lets single-worker runs, such as sweep trials, share a GPU."""
     cpus_per_worker: Annotated[int, Field(ge=1)] | None = None
     """CPU cores that each worker reserves and uses. Default: the smallest node's cores, split evenly."""
-    memory_per_worker_gib: Annotated[Annotated[float, Field(gt=0)] | None, Later()] = None
+    memory_per_worker_gib: Annotated[Annotated[float, Field(gt=0)] | None, OmitDefaultFromRunKey()] = None
     """Host memory that Ray reserves per worker, in GiB. It affects placement and is not a limit."""
-    accelerator_type: Annotated[Annotated[str, Field(pattern=r"^[\w.-]+$")] | None, Later()] = None
+    accelerator_type: Annotated[Annotated[str, Field(pattern=r"^[\w.-]+$")] | None, OmitDefaultFromRunKey()] = None
     """GPU type, as Ray names it: `H100`, `A100-80G`, `L4`. Default: any."""
-    label_selector: Annotated[dict[str, str], AfterValidator(_check_selector), Later()] = Field(default_factory=dict)
+    label_selector: Annotated[dict[str, str], AfterValidator(_check_selector), OmitDefaultFromRunKey()] = Field(
+        default_factory=dict
+    )
     """Labels that a worker's node must have, in Ray's syntax: `{ray.io/market-type: spot, zone: "in(a,b)", pool:
     "!serving"}`."""
-    answer_workers: Annotated[Annotated[int, Field(ge=0)], Later(), Renamed("rollout_workers")] = 0
+    answer_workers: Annotated[Annotated[int, Field(ge=0)], OmitDefaultFromRunKey()] = 0
     """Online RL: number of extra workers, each the size of a training worker, that only generate rollouts. 0: the
     training workers alternate between rollouts and steps."""
     max_failures: Annotated[int, Field(ge=0)] = 3
@@ -156,11 +157,11 @@ class Resources(Config):
         return bool(self.accelerator_type or self.label_selector)
 
     @property
-    def gpu_share(self) -> float:
+    def gpu_fraction(self) -> float:
         """Fraction of a GPU's memory that a worker may use."""
         return min(1.0, self.gpus_per_worker)
 
-    def idle_gpus(self, *, shared: bool) -> str | None:
+    def describe_idle_gpus(self, *, shared: bool) -> str | None:
         """A warning if reserved GPUs would be idle. `shared`: a worker uses all of its GPUs."""
         if shared or self.gpus_per_worker < 2:
             return None
@@ -169,7 +170,7 @@ class Resources(Config):
 
 
 def _check_whole_gpus(resources: Resources) -> Resources:
-    if resources.gpu_share not in (0, 1):
+    if resources.gpu_fraction not in (0, 1):
         found = f"`gpus_per_worker` is {resources.gpus_per_worker}: the engine needs whole GPUs"
         raise ValueError(f"{found}; hint: `gpus_per_worker: 1`")
     return resources

@@ -8,14 +8,14 @@ from typing import Annotated
 
 from pydantic import Field
 
-from lmray.config import MemberConfig
+from lmray.config import ComponentConfig
 from lmray.data.base import Example
-from lmray.data.reasoning import Markers, split_reasoning
+from lmray.data.reasoning import ReasoningMarkers, split_reasoning
 from lmray.errors import DataError
 
 
 @dataclass(frozen=True)
-class Answered:
+class RewardInput:
     """A completion to score, with its example."""
 
     example: Example
@@ -24,19 +24,19 @@ class Answered:
     """The full completion, including reasoning content."""
     num_tokens: int
     token_ids: tuple[int, ...] = ()
-    opened: Markers | None = None
+    open_markers: ReasoningMarkers | None = None
     """The reasoning block that the prompt left open."""
 
     @property
     def final_answer(self) -> str:
-        return split_reasoning(self.text, opened=self.opened)[1]
+        return split_reasoning(self.text, opened=self.open_markers)[1]
 
 
-Score = Callable[[Sequence[Answered]], Sequence[float]]
+RewardFn = Callable[[Sequence[RewardInput]], Sequence[float]]
 """Maps completions to their rewards, in order. Raises LmrayError if they cannot be scored."""
 
 
-class Reward(MemberConfig):
+class Reward(ComponentConfig):
     """Base of `lmray/rewards/*.py`. Stateless rewards implement `score`; others override `make_scorer`."""
 
     weight: Annotated[float, Field(allow_inf_nan=False)] = 1.0
@@ -52,18 +52,18 @@ class Reward(MemberConfig):
     def check_examples(self, examples: Iterable[Example]) -> None:
         """Raises DataError for a row without the expected answer that this reward compares with."""
         for example in examples if self.needs_expected() else ():
-            if example.accepted is None and not example.answer.strip():
+            if example.accepted is None and not example.completion.strip():
                 hint = "map its column, like `mapping: {prompt: prompt, completion: answer}`, or remove the row"
                 columns = ", ".join(example.columns)
                 problem = f"has no expected answer for the reward `{self.name}`; its columns: {columns}"
                 raise DataError(example.where, problem, hint=hint)
 
-    def try_out(self, example: Example) -> None:
+    def dry_run(self, example: Example) -> None:
         """For `lmray check`: scores one completion, if that is cheap and can fail. Scoring errors propagate."""
 
-    def start(self, *, storage: str | None, device: str) -> Score:
+    def make_scorer(self, *, storage: str | None, device: str) -> RewardFn:
         """Creates the scoring function; called once per worker."""
         return lambda completions: [self.score(completion) for completion in completions]
 
-    def score(self, completion: Answered) -> float:
+    def score(self, completion: RewardInput) -> float:
         raise NotImplementedError(f"{self.name} implements neither `score` nor `make_scorer`")

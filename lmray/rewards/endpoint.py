@@ -15,14 +15,14 @@ import httpx
 from pydantic import Field, field_validator
 
 from lmray.config import HoldsPath
-from lmray.engines._remote.server import read_key
+from lmray.engines._remote.server import read_api_key
 from lmray.errors import RemoteError
-from lmray.rewards.base import Answered, Reward, Score
+from lmray.rewards.base import Reward, RewardFn, RewardInput
 
-TRIES = 5
-FIRST_WAIT_S = 0.5
+MAX_ATTEMPTS = 5
+INITIAL_BACKOFF_S = 0.5
 """Delay before the first retry; it doubles each time."""
-BUSY = (429, 500, 502, 503, 504)
+RETRYABLE_STATUSES = (429, 500, 502, 503, 504)
 
 
 class Endpoint(Reward):
@@ -49,14 +49,14 @@ class Endpoint(Reward):
         return value
 
     def check(self, *, storage: str | None) -> None:
-        read_key(self.api_key_file, "api_key_file")
+        read_api_key(self.api_key_file, "api_key_file")
 
-    def start(self, *, storage: str | None, device: str) -> Score:
-        key = read_key(self.api_key_file, "api_key_file")
+    def make_scorer(self, *, storage: str | None, device: str) -> RewardFn:
+        key = read_api_key(self.api_key_file, "api_key_file")
         headers = {"Authorization": f"Bearer {key}"} if key else {}
         client = httpx.Client(headers=headers, timeout=self.timeout_s)
 
-        def score(completions: Sequence[Answered]) -> list[float]:
+        def score(completions: Sequence[RewardInput]) -> list[float]:
             batches = (
                 completions[start : start + self.batch_size] for start in range(0, len(completions), self.batch_size)
             )
@@ -64,9 +64,13 @@ class Endpoint(Reward):
 
         return score
 
-    def _score_batch(self, client: httpx.Client, completions: Sequence[Answered]) -> list[float]:
+    def _score_batch(self, client: httpx.Client, completions: Sequence[RewardInput]) -> list[float]:
         payload = [
-            {"prompt": item.example.prompt[-1]["content"], "answer": item.final_answer, "expected": item.example.answer}
+            {
+                "prompt": item.example.prompt[-1]["content"],
+                "answer": item.final_answer,
+                "expected": item.example.completion,
+            }
             for item in completions
         ]
         response = _send_with_retry(lambda: client.post(self.url, json={"answers": payload}), self.url)
@@ -84,15 +88,15 @@ class Endpoint(Reward):
 
 def _send_with_retry(send: Callable[[], httpx.Response], url: str) -> Any:
     """Sends a request, retrying while the server is busy or unreachable. Raises RemoteError if it stays unreachable."""
-    for attempt in range(TRIES):
+    for attempt in range(MAX_ATTEMPTS):
         try:
             response = send()
         except httpx.HTTPError as error:
-            if attempt == TRIES - 1:
+            if attempt == MAX_ATTEMPTS - 1:
                 problem = f"is not responding: {type(error).__name__}: {error}".rstrip(": ")
                 raise RemoteError(url, problem, hint="rerun the command once it is reachable") from None
         else:
-            if response.status_code not in BUSY or attempt == TRIES - 1:
+            if response.status_code not in RETRYABLE_STATUSES or attempt == MAX_ATTEMPTS - 1:
                 return response
-        time.sleep(FIRST_WAIT_S * 2**attempt)
+        time.sleep(INITIAL_BACKOFF_S * 2**attempt)
     raise AssertionError

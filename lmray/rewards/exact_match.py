@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from lmray.rewards.base import Answered, Reward
+from lmray.rewards.base import Reward, RewardInput
 from lmray.tasks.exact_match import ExactMatch as Task
 
 
@@ -15,6 +15,6 @@ class ExactMatch(Reward):
     def needs_expected(self) -> bool:
         return True
 
-    def score(self, completion: Answered) -> float:
+    def score(self, completion: RewardInput) -> float:
         scores = Task().score(completion.example, completion.final_answer)
         return scores["exact_match_strict" if self.strict else "exact_match"]

@@ -6,7 +6,7 @@ from typing import Annotated
 
 from pydantic import Field
 
-from lmray.rewards.base import Answered, Reward
+from lmray.rewards.base import Reward, RewardInput
 from lmray.tasks.json_match import JsonMatch as Task
 
 
@@ -19,6 +19,6 @@ class JsonMatch(Reward):
     def needs_expected(self) -> bool:
         return True
 
-    def score(self, completion: Answered) -> float:
+    def score(self, completion: RewardInput) -> float:
         scores = Task().score(completion.example, completion.final_answer)
         return max(scores["json_match"], self.name_share * scores.get("json_name_match", 0.0))

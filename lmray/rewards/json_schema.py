@@ -9,7 +9,7 @@ from jsonschema import SchemaError
 from jsonschema.validators import validator_for
 from pydantic import field_validator
 
-from lmray.rewards.base import Answered, Reward
+from lmray.rewards.base import Reward, RewardInput
 
 REFERENCES = ("$ref", "$dynamicRef", "$recursiveRef")
 
@@ -32,7 +32,7 @@ class JsonSchema(Reward):
             raise ValueError("refers to an external schema; hint: put it under `$defs`, and refer to `#/$defs/NAME`")
         return value
 
-    def score(self, completion: Answered) -> float:
+    def score(self, completion: RewardInput) -> float:
         try:
             parsed = json.loads(completion.final_answer)
         except (ValueError, RecursionError):

@@ -9,7 +9,7 @@ from typing import Annotated
 
 from pydantic import Field, model_validator
 
-from lmray.rewards.base import Answered, Reward
+from lmray.rewards.base import Reward, RewardInput
 
 
 class Length(Reward):
@@ -26,5 +26,5 @@ class Length(Reward):
             raise ValueError(f"`long` {self.long} must be greater than `short` {self.short}")
         return self
 
-    def score(self, completion: Answered) -> float:
+    def score(self, completion: RewardInput) -> float:
         return min(1.0, max(0.0, (self.long - completion.num_tokens) / (self.long - self.short)))

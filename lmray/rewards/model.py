@@ -10,11 +10,11 @@ import torch
 from pydantic import Field
 
 from lmray.config import HoldsPath
-from lmray.data.tokenization.tokenize import tokenise
-from lmray.models.loading.classifier import load_classifier, padding_of
+from lmray.data.tokenization.tokenize import tokenize_example
+from lmray.models.loading.classifier import get_classifier_pad_id, load_classifier
 from lmray.models.loading.load import load_tokenizer
 from lmray.models.loading.source import find_model
-from lmray.rewards.base import Answered, Reward, Score
+from lmray.rewards.base import Reward, RewardFn, RewardInput
 
 
 class Model(Reward):
@@ -28,21 +28,21 @@ class Model(Reward):
     def check(self, *, storage: str | None) -> None:
         find_model(self.source, storage=storage)
 
-    def start(self, *, storage: str | None, device: str) -> Score:
+    def make_scorer(self, *, storage: str | None, device: str) -> RewardFn:
         folder = find_model(self.source, storage=storage).folder
         tokenizer, model = load_tokenizer(folder), load_classifier(folder, device=device)
-        padding = padding_of(model.config)
+        padding = get_classifier_pad_id(model.config)
 
-        def score_batch(completions: Sequence[Answered]) -> list[float]:
+        def score_batch(completions: Sequence[RewardInput]) -> list[float]:
             texts = [_as_conversation(completion) for completion in completions]
-            rows = [tokenise(tokenizer, text).input_ids.tolist() for text in texts]
+            rows = [tokenize_example(tokenizer, text).input_ids.tolist() for text in texts]
             longest = max(map(len, rows))
             ids_BT = torch.tensor([row + [padding] * (longest - len(row)) for row in rows], device=device)
             mask_BT = torch.tensor([[1] * len(row) + [0] * (longest - len(row)) for row in rows], device=device)
             with torch.no_grad():
                 return model(input_ids=ids_BT, attention_mask=mask_BT, use_cache=False).logits[:, 0].float().tolist()
 
-        def score(completions: Sequence[Answered]) -> list[float]:
+        def score(completions: Sequence[RewardInput]) -> list[float]:
             batches = (
                 completions[start : start + self.batch_size] for start in range(0, len(completions), self.batch_size)
             )
@@ -51,6 +51,6 @@ class Model(Reward):
         return score
 
 
-def _as_conversation(completion: Answered):
+def _as_conversation(completion: RewardInput):
     turn = {"role": "assistant", "content": completion.final_answer}
     return replace(completion.example, messages=(*completion.example.prompt, turn), assistant_only_loss=True)

@@ -11,11 +11,11 @@ from typing import Annotated, Any
 
 from pydantic import field_validator
 
-from lmray.config import Later
+from lmray.config import OmitDefaultFromRunKey
 from lmray.data.base import Example
-from lmray.data.chat.turn_weights import unmarked
+from lmray.data.chat.turn_weights import strip_weights
 from lmray.errors import ConfigError
-from lmray.rewards.base import Answered, Reward, Score
+from lmray.rewards.base import Reward, RewardFn, RewardInput
 
 
 class Python(Reward):
@@ -26,7 +26,7 @@ class Python(Reward):
     parameters: `prompts`, `completions`, `completion_ids`, `final_answers` (completions without reasoning content),
     `expected` (the dataset's answers) and any dataset column. It returns a number for each completion, or None if it
     does not apply."""
-    conversational: Annotated[bool | None, Later()] = None
+    conversational: Annotated[bool | None, OmitDefaultFromRunKey()] = None
     """Conversational format: pass prompts and completions as lists of messages instead of strings. Default: as in TRL,
     if the column `prompt` holds messages, unless the function treats them as strings."""
 
@@ -44,10 +44,12 @@ class Python(Reward):
     def needs_expected(self) -> bool:
         return "expected" in inspect.signature(self._import_function()).parameters
 
-    def try_out(self, example: Example) -> None:
-        self.start(storage=None, device="cpu")([Answered(example, example.answer or "An answer.", 1, (0,))])
+    def dry_run(self, example: Example) -> None:
+        self.make_scorer(storage=None, device="cpu")(
+            [RewardInput(example, example.completion or "An answer.", 1, (0,))]
+        )
 
-    def start(self, *, storage: str | None, device: str) -> Score:
+    def make_scorer(self, *, storage: str | None, device: str) -> RewardFn:
         return _FunctionScorer(self.function, self._import_function(), self.conversational)
 
     def _import_function(self) -> Callable[..., Any]:
@@ -69,7 +71,7 @@ class _FunctionScorer:
         self._where, self._function, self._conversational = f"reward `{name}`", function, conversational
         self._runner = asyncio.Runner()  # one event loop for all calls: async clients are bound to theirs
 
-    def __call__(self, completions: Sequence[Answered]) -> list[float]:
+    def __call__(self, completions: Sequence[RewardInput]) -> list[float]:
         if self._conversational is None and not isinstance(completions[0].example.columns.get("prompt"), list):
             self._conversational = False
         if self._conversational is not None:
@@ -89,7 +91,7 @@ class _FunctionScorer:
             raise failure or error from None
         return rewards
 
-    def _call(self, completions: Sequence[Answered], messages: type[list] | None) -> list[float]:
+    def _call(self, completions: Sequence[RewardInput], messages: type[list] | None) -> list[float]:
         arguments = _make_arguments(completions, messages)
         parameters = inspect.signature(self._function).parameters.values()
         if not any(parameter.kind is inspect.Parameter.VAR_KEYWORD for parameter in parameters):
@@ -110,7 +112,7 @@ class _FunctionScorer:
         return rewards
 
 
-def _make_arguments(completions: Sequence[Answered], messages: type[list] | None) -> dict[str, list[Any]]:
+def _make_arguments(completions: Sequence[RewardInput], messages: type[list] | None) -> dict[str, list[Any]]:
     """All arguments of a reward function. `messages`: the list type of a conversation; None for strings."""
     columns = {name for item in completions for name in item.example.columns}
     arguments: dict[str, list[Any]] = {
@@ -120,11 +122,11 @@ def _make_arguments(completions: Sequence[Answered], messages: type[list] | None
         arguments["prompts"] = [item.example.prompt[-1]["content"] for item in completions]
         arguments["completions"] = [item.text for item in completions]
     else:
-        arguments["prompts"] = [messages(map(dict, unmarked(item.example.prompt))) for item in completions]
+        arguments["prompts"] = [messages(map(dict, strip_weights(item.example.prompt))) for item in completions]
         arguments["completions"] = [messages([{"role": "assistant", "content": item.text}]) for item in completions]
     arguments["completion_ids"] = [list(item.token_ids) for item in completions]
     arguments["final_answers"] = [item.final_answer for item in completions]
-    return arguments | {"expected": [item.example.answer for item in completions]}
+    return arguments | {"expected": [item.example.completion for item in completions]}
 
 
 def _make_watched_list(uses: set[str]) -> type[list]:

@@ -7,7 +7,7 @@ import re
 from pydantic import field_validator
 
 from lmray.data.reasoning import MARKER_TOKENS
-from lmray.rewards.base import Answered, Reward
+from lmray.rewards.base import Reward, RewardInput
 
 
 class Regex(Reward):
@@ -27,7 +27,7 @@ class Regex(Reward):
             raise ValueError(f"is not a valid regular expression: {error}") from None
         return value
 
-    def score(self, completion: Answered) -> float:
+    def score(self, completion: RewardInput) -> float:
         has_marker = any(token in self.pattern.replace("\\", "") for token in MARKER_TOKENS)
         text = completion.text if has_marker else completion.final_answer
         return float(re.search(self.pattern, text, re.DOTALL) is not None)

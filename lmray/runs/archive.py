@@ -7,32 +7,32 @@ from contextlib import contextmanager
 from itertools import count
 from pathlib import Path
 
-from lmray.runs.storage import FolderHome, Home
+from lmray.runs.storage import FolderRunStorage, RunStorage
 
-HINT = "`--restart` archives the earlier run and starts from scratch; or give the job another `name`"
+RESTART_HINT = "`--restart` archives the earlier run and starts from scratch; or give the job another `name`"
 
 
 @contextmanager
-def set_aside(runs: Sequence[Path | Home]) -> Iterator[dict[Path, Path]]:
+def archive_runs(runs: Sequence[Path | RunStorage]) -> Iterator[dict[Path, Path]]:
     """Renames each existing run to `NAME.1`, or the first free number, and yields `{old folder: new folder}`. Moves it
     back if the block fails before recreating it. Raises CapacityError if a run is in use."""
-    moved: list[tuple[Home, Home]] = []
-    storages = [FolderHome(run) if isinstance(run, Path) else run for run in runs]
+    moved: list[tuple[RunStorage, RunStorage]] = []
+    storages = [FolderRunStorage(run) if isinstance(run, Path) else run for run in runs]
     try:
         for storage in storages:
             if storage.exists():
-                with storage.only_writer():
+                with storage.write_lock():
                     moved.append((storage, _archive(storage)))
         yield {storage.folder: archived.folder for storage, archived in moved}
     except BaseException:
         for storage, archived in moved:
             if not storage.exists():
-                archived.move(storage.folder.name)
+                archived.rename(storage.folder.name)
         raise
 
 
-def _archive(storage: Home) -> Home:
+def _archive(storage: RunStorage) -> RunStorage:
     name = storage.folder.name
-    archived = next(candidate for number in count(1) if not (candidate := storage.beside(f"{name}.{number}")).exists())
-    storage.move(archived.folder.name)
+    archived = next(candidate for number in count(1) if not (candidate := storage.sibling(f"{name}.{number}")).exists())
+    storage.rename(archived.folder.name)
     return archived

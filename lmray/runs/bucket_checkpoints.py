@@ -16,15 +16,15 @@ from pathlib import Path
 from filelock import FileLock
 
 from lmray.errors import ArtifactError
-from lmray.heartbeat import PULSE
+from lmray.heartbeat import HEARTBEAT
 from lmray.runs.checkpoints import (
-    CHECKPOINTS_KEPT,
-    REJECTED,
+    MAX_CHECKPOINTS,
+    REJECTED_PREFIX,
     checkpoint_name,
-    first_good,
     is_part_manifest,
-    part_manifest,
-    whole_manifest,
+    merge_manifests,
+    part_manifest_name,
+    select_latest_valid,
 )
 from lmray.runs.mirror import Bucket
 from lmray.storage.files import MANIFEST, sha256_file, sha256_json, write_atomic
@@ -58,44 +58,44 @@ class BucketCheckpoints:
         self._uploaded = {entry for entry in self._uploaded if entry[0].startswith(self._key(name, ""))}
         for path in sorted(entry for entry in part.rglob("*") if entry.is_file()):
             file, stat = path.relative_to(part).as_posix(), path.stat()
-            key = self._key(name, part_manifest(rank) if file == MANIFEST else file)
+            key = self._key(name, part_manifest_name(rank) if file == MANIFEST else file)
             identity = (key, stat.st_size, stat.st_mtime_ns, stat.st_ino)
             if identity not in self._uploaded:
-                PULSE.beat(f"uploading {file}")
+                HEARTBEAT.beat(f"uploading {file}")
                 self._store.put(key, path)
                 self._uploaded.add(identity)
 
     def commit(self, name: str, *, num_parts: int, check: Callable[[], None]) -> None:
         """Commits all ranks' parts as checkpoint `name`; safe to retry. `check` raises if the write lock is lost."""
-        keys = [self._key(name, part_manifest(rank)) for rank in range(num_parts)]
+        keys = [self._key(name, part_manifest_name(rank)) for rank in range(num_parts)]
         if self._store.get(self._key(name, MANIFEST)) is None:
             parts = [self._store.get(key) for key in keys]
             if missing := [key for key, part in zip(keys, parts, strict=True) if part is None]:
-                raise FileNotFoundError(f"{self._store.place}/{missing[0]}")
-            content = whole_manifest([part for part in parts if part is not None])
+                raise FileNotFoundError(f"{self._store.location}/{missing[0]}")
+            content = merge_manifests([part for part in parts if part is not None])
             check()
             self._store.put(self._key(name, MANIFEST), content)
         for key in keys:
             self._store.remove(key)
 
-    def adopt(self, part: Path, name: str, *, whole: bool = False) -> None:
+    def cache_part(self, part: Path, name: str, *, is_complete: bool = False) -> None:
         """Moves the files of `part` into the local mirror, which saves a later download. Files on another file system
         are left, and fetched if needed. `is_complete`: there are no other parts."""
         files = sorted(
             (entry for entry in part.rglob("*") if entry.is_file()), key=lambda entry: entry.name == MANIFEST
         )
         with suppress(OSError):
-            for path in files if whole else files[:-1]:
+            for path in files if is_complete else files[:-1]:
                 target = self._folder / name / path.relative_to(part)
                 target.parent.mkdir(parents=True, exist_ok=True)
                 os.replace(path, target)
-        for older in sorted(self._folder.glob("checkpoint-*"))[:-CHECKPOINTS_KEPT]:
+        for older in sorted(self._folder.glob("checkpoint-*"))[:-MAX_CHECKPOINTS]:
             shutil.rmtree(older, ignore_errors=True)
 
-    def here(self, name: str, *, again: bool = False) -> Path:
+    def fetch_all(self, name: str, *, reverify: bool = False) -> Path:
         """Fetches all of checkpoint `name` and returns its local folder. `reverify` hashes files that were verified
         before. Raises ArtifactError if it does not match its manifest."""
-        if again:
+        if reverify:
             self._verified.clear()
         return self.fetch(name, lambda files: files)
 
@@ -121,7 +121,7 @@ class BucketCheckpoints:
 
     def _fetch_manifest(self, name: str) -> dict[str, str]:
         """Returns each file's digest, and removes unlisted local files, which another attempt wrote."""
-        folder, where = self._folder / name, f"{self._store.place}/{self._prefix}/{name}"
+        folder, where = self._folder / name, f"{self._store.location}/{self._prefix}/{name}"
         content = self._store.get(self._key(name, MANIFEST))
         if content is None:
             raise ArtifactError(where, "has no manifest", hint="the checkpoint is incomplete")
@@ -141,13 +141,13 @@ class BucketCheckpoints:
     def _download(self, name: str, file: str, digest: str) -> None:
         """Fetches `file` unless an intact local copy exists."""
         path, key = self._folder / name / file, self._key(name, file)
-        with PULSE.waiting(f"fetching {file}"), FileLock(self._folder / FILE_LOCKS / sha256_json(file)):
+        with HEARTBEAT.suspend(f"fetching {file}"), FileLock(self._folder / FILE_LOCKS / sha256_json(file)):
             if self._is_intact(path, digest):
                 return
             path.unlink(missing_ok=True)
             if not self._store.fetch(key, path) or not self._is_intact(path, digest):
                 problem, hint = "is missing or does not match its manifest", "restore it, or remove the checkpoint"
-                raise ArtifactError(f"{self._store.place}/{key}", problem, hint=hint)
+                raise ArtifactError(f"{self._store.location}/{key}", problem, hint=hint)
 
     def _is_intact(self, path: Path, digest: str) -> bool:
         if not path.is_file():
@@ -158,14 +158,16 @@ class BucketCheckpoints:
             self._verified.add(identity)
         return identity in self._verified
 
-    def newest_good(self, say: Callable[[str], None]) -> str | None:
+    def find_latest_valid(self, log: Callable[[str], None]) -> str | None:
         """Cleans up and fetches the latest valid checkpoint; see `checkpoints`. Requires the write lock."""
-        where = f"{self._store.place}/{self._prefix}"
-        latest = first_good(self.tidy(), lambda name: self.here(name, again=True), self.set_aside, say, run=where)
+        where = f"{self._store.location}/{self._prefix}"
+        latest = select_latest_valid(
+            self.clean_up(), lambda name: self.fetch_all(name, reverify=True), self.reject, log, run=where
+        )
         self.remove_old()
         return latest
 
-    def tidy(self) -> list[str]:
+    def clean_up(self) -> list[str]:
         """Removes leftovers of killed commits; returns the committed ones, oldest first. Requires the write lock."""
         committed = self._list_committed()
         for name in self._list_names() - {*committed}:
@@ -180,13 +182,13 @@ class BucketCheckpoints:
         committed = self._list_committed()
         if not committed:
             return
-        retained = committed[-CHECKPOINTS_KEPT:]
+        retained = committed[-MAX_CHECKPOINTS:]
         names = {*self._list_names(), *(path.name for path in self._folder.glob("checkpoint-*"))}
         for name in names:
             if name < committed[-1] and name not in retained:
                 self._remove(name)
-        for name in self._list_names(REJECTED):
-            if name.removeprefix(REJECTED) <= committed[-1]:
+        for name in self._list_names(REJECTED_PREFIX):
+            if name.removeprefix(REJECTED_PREFIX) <= committed[-1]:
                 self._remove(name)
 
     def _list_names(self, prefix: str = "") -> set[str]:
@@ -196,10 +198,10 @@ class BucketCheckpoints:
         """Checkpoints that have a manifest, oldest first."""
         return [name for name in sorted(self._list_names()) if self._store.get(self._key(name, MANIFEST)) is not None]
 
-    def set_aside(self, name: str) -> None:
+    def reject(self, name: str) -> None:
         """Renames a corrupt checkpoint to `rejected-NAME`."""
         for key in self._store.list_all(self._key(name, "")):
-            self._store.copy(key, key.replace(f"/{name}/", f"/{REJECTED}{name}/", 1))
+            self._store.copy(key, key.replace(f"/{name}/", f"/{REJECTED_PREFIX}{name}/", 1))
         self._remove(name)
 
     def _remove(self, name: str) -> None:

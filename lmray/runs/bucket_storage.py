@@ -13,47 +13,47 @@ from pathlib import Path
 
 from lmray.errors import CapacityError
 from lmray.runs.bucket_checkpoints import BucketCheckpoints
-from lmray.runs.lease import Lease, Renewing
-from lmray.runs.mirror import Bucket, RunCopy
-from lmray.storage.files import STOP, WRITER_LOCK, only_writer
-from lmray.storage.retry import Patience, passing
+from lmray.runs.lease import Lease, LeaseRenewer
+from lmray.runs.mirror import Bucket, RunMirror
+from lmray.storage.files import STOP_FILE, WRITER_LOCK, write_lock
+from lmray.storage.retry import Retry, transient_reason
 
-EVERY_S = 3.0
+SYNC_INTERVAL_S = 3.0
 """Minimum interval between two syncs with the bucket."""
-SHARE = 0.05
+MAX_SYNC_FRACTION = 0.05
 """Maximum fraction of the time spent syncing; slow syncs lengthen the interval."""
-MAX_PAUSE_S = 60.0
+MAX_SYNC_INTERVAL_S = 60.0
 
 
-class BucketHome:
+class BucketRunStorage:
     """Storage of the run at `prefix` of a bucket."""
 
     is_shared = False
 
-    def __init__(self, store: Bucket, prefix: str, *, patience: Patience | None = None):
+    def __init__(self, store: Bucket, prefix: str, *, retry: Retry | None = None):
         """`store` must not retry by itself. `retry` covers the operations outside `syncing_up`."""
-        self._store, self._prefix, self._retry = store, prefix, patience or Patience()
-        self._mirror = RunCopy(store, prefix)
-        self.folder, self.place = self._mirror.folder, f"{store.place}/{prefix}"
+        self._store, self._prefix, self._retry = store, prefix, retry or Retry()
+        self._mirror = RunMirror(store, prefix)
+        self.folder, self.location = self._mirror.folder, f"{store.location}/{prefix}"
         self.checkpoints = BucketCheckpoints(store, prefix, self.folder)
         self._lease: Lease | None = None
 
-    def bring(self) -> None:
+    def pull(self) -> None:
         """Discards files that an earlier process did not upload, unless it is still running."""
         attempt = None if _is_locked(self.folder) else secrets.token_hex(8)
-        self._with_retry("reading", lambda: self._mirror.bring(attempt=attempt))
+        self._with_retry("reading", lambda: self._mirror.pull(attempt=attempt))
 
     def exists(self) -> bool:
         etags: dict[str, str] = {}
-        self._with_retry("reading", lambda: etags.update(self._store.tags(f"{self._prefix}/")))
+        self._with_retry("reading", lambda: etags.update(self._store.etags(f"{self._prefix}/")))
         return bool(etags)
 
-    def beside(self, name: str) -> BucketHome:
-        return BucketHome(self._store, f"{self._prefix.rpartition('/')[0]}/{name}", patience=self._retry)
+    def sibling(self, name: str) -> BucketRunStorage:
+        return BucketRunStorage(self._store, f"{self._prefix.rpartition('/')[0]}/{name}", retry=self._retry)
 
-    def move(self, name: str) -> None:
+    def rename(self, name: str) -> None:
         """Buckets have no rename: copies everything to the new name before removing anything."""
-        other = self.beside(name)
+        other = self.sibling(name)
 
         def copy() -> None:
             for key in self._store.list_all(f"{self._prefix}/"):  # a sharded checkpoint has a `.metadata`
@@ -67,82 +67,86 @@ class BucketHome:
             os.replace(self.folder, other.folder)
 
     @contextmanager
-    def only_writer(self, *, lock_name: str = ".lock", wait_s: float = 0) -> Iterator[None]:
+    def write_lock(self, *, lock_name: str = ".lock", wait_s: float = 0) -> Iterator[None]:
         """Takes the file lock first, which detects a process on this machine at once."""
-        with only_writer(self.folder, lock_name=lock_name, wait_s=wait_s):
-            lease = Lease(self._store, f"{self._prefix}/{lock_name}", place=self.place)
-            self._with_retry("writing to", lambda: lease.take(wait_s=wait_s))
+        with write_lock(self.folder, lock_name=lock_name, wait_s=wait_s):
+            lease = Lease(self._store, f"{self._prefix}/{lock_name}", location=self.location)
+            self._with_retry("writing to", lambda: lease.acquire(wait_s=wait_s))
             previous = self._lease
             try:
-                with Renewing(lease) as self._lease:
+                with LeaseRenewer(lease) as self._lease:
                     yield
             finally:
                 self._lease = previous
 
     @contextmanager
-    def kept(self, patience: Patience, *, attempt: str | None = None) -> Iterator[None]:
+    def syncing_up(self, retry: Retry, *, attempt: str | None = None) -> Iterator[None]:
         attempt = attempt or secrets.token_hex(8)
-        self._with_retry("reading", lambda: self._mirror.bring(attempt=attempt), patience)
+        self._with_retry("reading", lambda: self._mirror.pull(attempt=attempt), retry)
         with (  # two threads: a slow or failing upload must not delay a stop request
-            _PeriodicSync(lambda: self._mirror.send(passing=True), log=patience.say, action=f"writing {self.place}"),
-            _PeriodicSync(self._poll_stop, log=patience.say, action=f"reading {self.place}/{STOP}", log_outages=False),
+            _PeriodicSync(lambda: self._mirror.push(background=True), log=retry.log, action=f"writing {self.location}"),
+            _PeriodicSync(
+                self._poll_stop, log=retry.log, action=f"reading {self.location}/{STOP_FILE}", log_outages=False
+            ),
         ):
             try:
                 yield
             except BaseException:
-                self._push_after_failure(patience)
+                self._push_after_failure(retry)
                 raise
-        self._with_retry("writing", self._mirror.send, patience)
+        self._with_retry("writing", self._mirror.push, retry)
 
-    def _with_retry(self, verb: str, operation: Callable[[], None], retry: Patience | None = None) -> None:
-        hint = f"rerun the command once {self.place} is reachable"
-        (retry or self._retry)(f"{verb} {self.place}", operation, hint=hint)
+    def _with_retry(self, verb: str, operation: Callable[[], None], retry: Retry | None = None) -> None:
+        hint = f"rerun the command once {self.location} is reachable"
+        (retry or self._retry)(f"{verb} {self.location}", operation, hint=hint)
 
-    def _push_after_failure(self, retry: Patience) -> None:
+    def _push_after_failure(self, retry: Retry) -> None:
         """Tries once to upload the records of a failure; the bucket itself may be its cause."""
         try:
-            self._mirror.send()
+            self._mirror.push()
         except Exception as error:
-            retry.say(f"warning: could not upload the failed run's files from {self.folder} to {self.place}: {error}")
+            retry.log(
+                f"warning: could not upload the failed run's files from {self.folder} to {self.location}: {error}"
+            )
 
     def _poll_stop(self) -> None:
-        if self._store.get(f"{self._prefix}/{STOP}") is not None:
-            (self.folder / STOP).touch()
+        if self._store.get(f"{self._prefix}/{STOP_FILE}") is not None:
+            (self.folder / STOP_FILE).touch()
 
     @contextmanager
-    def followed(self) -> Iterator[None]:
-        log, action = self._retry.say, f"reading {self.place}"
+    def syncing_down(self) -> Iterator[None]:
+        log, action = self._retry.log, f"reading {self.location}"
         try:
-            with _PeriodicSync(lambda: self._mirror.bring(passing=True), log=log, action=action, log_outages=False):
+            with _PeriodicSync(lambda: self._mirror.pull(background=True), log=log, action=action, log_outages=False):
                 yield
         finally:
-            self.look()
+            self.refresh()
 
-    def look(self) -> None:
+    def refresh(self) -> None:
         try:
-            self._mirror.bring()
+            self._mirror.pull()
         except Exception as error:
-            if passing(error) is None:
+            if transient_reason(error) is None:
                 raise
 
-    def take_up(self, attempt: str) -> None:
-        self._with_retry("reading", lambda: self._mirror.bring(attempt=attempt))
+    def join_attempt(self, attempt: str) -> None:
+        self._with_retry("reading", lambda: self._mirror.pull(attempt=attempt))
 
-    def send(self) -> None:
-        self._with_retry("writing", self._mirror.send)
+    def push(self) -> None:
+        self._with_retry("writing", self._mirror.push)
 
-    def ask_to_stop(self) -> None:
-        (self.folder / STOP).touch()  # seen at once by workers on this machine
-        self._with_retry("writing to", lambda: self._store.put(f"{self._prefix}/{STOP}", b""))
+    def request_stop(self) -> None:
+        (self.folder / STOP_FILE).touch()  # seen at once by workers on this machine
+        self._with_retry("writing to", lambda: self._store.put(f"{self._prefix}/{STOP_FILE}", b""))
 
-    def is_asked_to_stop(self) -> bool:
-        return (self.folder / STOP).exists()
+    def is_stop_requested(self) -> bool:
+        return (self.folder / STOP_FILE).exists()
 
-    def forget_stop(self) -> None:
-        (self.folder / STOP).unlink(missing_ok=True)
-        self._with_retry("writing to", lambda: self._store.remove(f"{self._prefix}/{STOP}"))
+    def clear_stop(self) -> None:
+        (self.folder / STOP_FILE).unlink(missing_ok=True)
+        self._with_retry("writing to", lambda: self._store.remove(f"{self._prefix}/{STOP_FILE}"))
 
-    def begin(self, step: int) -> str:
+    def begin_checkpoint(self, step: int) -> str:
         return self.checkpoints.begin(step)
 
     def add_part(self, part: Path, name: str, rank: int) -> None:
@@ -150,38 +154,38 @@ class BucketHome:
 
     def commit_parts(self, name: str, step: int, *, num_parts: int) -> None:
         """First uploads the metrics up to `step` and the best weights, so that they precede the checkpoint."""
-        self._mirror.send()
+        self._mirror.push()
         self.checkpoints.commit(name, num_parts=num_parts, check=self._renew_lease)
 
-    def adopt(self, part: Path, name: str) -> None:
-        self.checkpoints.adopt(part, name)
+    def cache_part(self, part: Path, name: str) -> None:
+        self.checkpoints.cache_part(part, name)
 
     def commit(self, source: Path, step: int) -> None:
-        name = self.begin(step)
+        name = self.begin_checkpoint(step)
         self.add_part(source, name, 0)
         self.commit_parts(name, step, num_parts=1)
-        self.checkpoints.adopt(source, name, whole=True)
+        self.checkpoints.cache_part(source, name, is_complete=True)
 
     def _renew_lease(self) -> None:
         if self._lease is not None:
             self._lease.renew()
 
-    def newest_good(self, say: Callable[[str], None]) -> Path | None:
-        name = self.checkpoints.newest_good(say)
+    def find_latest_valid(self, log: Callable[[str], None]) -> Path | None:
+        name = self.checkpoints.find_latest_valid(log)
         return None if name is None else self.folder / name
 
-    def here(self, folder: Path) -> Path:
+    def localize(self, folder: Path) -> Path:
         name = folder.name
         if folder.is_relative_to(self.folder) and folder.parent != self.folder:
             checkpoint, _, file = folder.relative_to(self.folder).as_posix().partition("/")
             if checkpoint.startswith("checkpoint-"):
                 return self.checkpoints.fetch_file(checkpoint, file)
         if name.startswith("checkpoint-"):
-            return self.checkpoints.here(name)
-        self._mirror.bring(below=f"{name}/")
+            return self.checkpoints.fetch_all(name)
+        self._mirror.pull(subfolder=f"{name}/")
         return self.folder / name
 
-    def remove_old(self) -> None:
+    def remove_old_checkpoints(self) -> None:
         self.checkpoints.remove_old()
 
 
@@ -202,22 +206,24 @@ class _PeriodicSync:
         self._thread.join()
 
     def _run(self) -> None:
-        pause_s, reported = EVERY_S, set[str]()
+        pause_s, reported = SYNC_INTERVAL_S, set[str]()
         while not self._stopped.wait(pause_s):
             started = time.monotonic()
             try:
                 self._sync()
             except Exception as error:
                 self._report(error, reported)
-                pause_s = EVERY_S
+                pause_s = SYNC_INTERVAL_S
             else:
                 if reported:
                     self._log(f"{self._action}: recovered, all files are in sync")
                 reported.clear()
-                pause_s = min(max(EVERY_S, (time.monotonic() - started) / SHARE), MAX_PAUSE_S)
+                pause_s = min(
+                    max(SYNC_INTERVAL_S, (time.monotonic() - started) / MAX_SYNC_FRACTION), MAX_SYNC_INTERVAL_S
+                )
 
     def _report(self, error: Exception, reported: set[str]) -> None:
-        reason = passing(error)
+        reason = transient_reason(error)
         kind = "outage" if reason else type(error).__name__
         if kind in reported or (reason and not self._log_outages):
             return
@@ -232,7 +238,7 @@ def _is_locked(folder: Path) -> bool:
     """True if a process on this machine holds a write lock on `folder`."""
     for name in (".lock", WRITER_LOCK):
         try:
-            with only_writer(folder, lock_name=name):
+            with write_lock(folder, lock_name=name):
                 pass
         except CapacityError:
             return True

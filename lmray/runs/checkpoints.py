@@ -15,12 +15,20 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from lmray.errors import ArtifactError, CheckpointError
-from lmray.heartbeat import PULSE
-from lmray.storage.files import MANIFEST, fsync, read_sealed, replace_folder, temporary_beside, to_json, write_atomic
+from lmray.heartbeat import HEARTBEAT
+from lmray.storage.files import (
+    MANIFEST,
+    fsync,
+    make_temporary_path,
+    replace_folder,
+    to_json,
+    verify_manifest,
+    write_atomic,
+)
 
-CHECKPOINTS_KEPT = 2
+MAX_CHECKPOINTS = 2
 """Older committed checkpoints of a run are removed."""
-REJECTED = "rejected-"
+REJECTED_PREFIX = "rejected-"
 
 
 def checkpoint_name(step: int) -> str:
@@ -28,7 +36,7 @@ def checkpoint_name(step: int) -> str:
     return f"checkpoint-{step:08d}"
 
 
-def committed(folder: Path) -> list[Path]:
+def list_committed(folder: Path) -> list[Path]:
     """Checkpoint folders that have a manifest, oldest first."""
     return [path for path in _list_folders(folder) if (path / MANIFEST).is_file()]
 
@@ -46,9 +54,9 @@ def commit(source: Path, folder: Path, step: int) -> None:
     replace_folder(source, folder / checkpoint_name(step))
 
 
-def staging_for(folder: Path, step: int) -> Path:
+def make_staging_path(folder: Path, step: int) -> Path:
     """Staging folder for the ranks' parts of the checkpoint of `step`; `clean_up` removes leftovers."""
-    return temporary_beside(folder / checkpoint_name(step))
+    return make_temporary_path(folder / checkpoint_name(step))
 
 
 def add_part(part: Path, staging: Path, rank: int) -> None:
@@ -57,9 +65,9 @@ def add_part(part: Path, staging: Path, rank: int) -> None:
     staging.mkdir(exist_ok=True)
     for source in sorted(path for path in part.rglob("*") if path.is_file()):
         name = source.relative_to(part)
-        target = staging / (part_manifest(rank) if name == Path(MANIFEST) else name)
+        target = staging / (part_manifest_name(rank) if name == Path(MANIFEST) else name)
         target.parent.mkdir(parents=True, exist_ok=True)
-        PULSE.beat(f"copying {name}")
+        HEARTBEAT.beat(f"copying {name}")
         shutil.copyfile(source, target)
         fsync(target)
 
@@ -71,9 +79,9 @@ def commit_parts(staging: Path, folder: Path, step: int, *, num_parts: int) -> N
     if not staging.exists() and (target / MANIFEST).is_file():  # only the final fsync failed
         fsync(folder)
         return
-    parts = [staging / part_manifest(rank) for rank in range(num_parts)]
+    parts = [staging / part_manifest_name(rank) for rank in range(num_parts)]
     if not (staging / MANIFEST).is_file():
-        write_atomic(staging / MANIFEST, whole_manifest([path.read_bytes() for path in parts]))
+        write_atomic(staging / MANIFEST, merge_manifests([path.read_bytes() for path in parts]))
     for path in parts:
         path.unlink(missing_ok=True)
     for path in (staging, *(path for path in staging.rglob("*") if path.is_dir())):
@@ -84,7 +92,7 @@ def commit_parts(staging: Path, folder: Path, step: int, *, num_parts: int) -> N
     fsync(folder)
 
 
-def part_manifest(rank: int) -> str:
+def part_manifest_name(rank: int) -> str:
     """File name of the manifest of a rank's part."""
     return f"part-{rank:05d}.json"
 
@@ -93,7 +101,7 @@ def is_part_manifest(file: str) -> bool:
     return re.fullmatch(r"part-\d+\.json", file) is not None
 
 
-def whole_manifest(parts: Sequence[bytes]) -> bytes:
+def merge_manifests(parts: Sequence[bytes]) -> bytes:
     """Merges the manifests of all parts into the checkpoint's manifest."""
     if len(parts) == 1:
         return parts[0]
@@ -103,24 +111,24 @@ def whole_manifest(parts: Sequence[bytes]) -> bytes:
     return to_json({**manifests[0], "files": dict(sorted(files))}).encode()
 
 
-def newest_good(folder: Path, say: Callable[[str], None]) -> Path | None:
+def find_latest_valid(folder: Path, log: Callable[[str], None]) -> Path | None:
     """The latest checkpoint that matches its manifest, or None if none was ever committed. Newer invalid ones are
     rejected and logged. If all are invalid, raises CheckpointError and moves nothing."""
 
     def reject(name: str) -> None:
-        _remove(folder / (REJECTED + name))
-        os.replace(folder / name, folder / (REJECTED + name))
+        _remove(folder / (REJECTED_PREFIX + name))
+        os.replace(folder / name, folder / (REJECTED_PREFIX + name))
 
     names = [path.name for path in _list_folders(folder)]
-    latest = first_good(names, lambda name: read_sealed(folder / name), reject, say, run=str(folder))
+    latest = select_latest_valid(names, lambda name: verify_manifest(folder / name), reject, log, run=str(folder))
     return None if latest is None else folder / latest
 
 
-def first_good(
+def select_latest_valid(
     names: Sequence[str],
     check: Callable[[str], object],
     reject: Callable[[str], None],
-    say: Callable[[str], None],
+    log: Callable[[str], None],
     *,
     run: str,
 ) -> str | None:
@@ -133,7 +141,7 @@ def first_good(
             invalid.append((name, error))
             continue
         for corrupt, error in invalid:
-            say(f"warning: {error.where}: {error.found}; rejected {corrupt}, resuming from {name}")
+            log(f"warning: {error.where}: {error.found}; rejected {corrupt}, resuming from {name}")
             reject(corrupt)
         return name
     if not invalid:
@@ -143,7 +151,7 @@ def first_good(
     raise CheckpointError(error.where, f"{error.found}; the run has no valid checkpoint", hint=hint)
 
 
-def tidy(folder: Path) -> None:
+def clean_up(folder: Path) -> None:
     """Removes what a killed writer left in `folder`: temporary files and old checkpoints. Requires the write lock."""
     for path in list(folder.rglob(".*.tmp")):
         _remove(path)
@@ -152,21 +160,21 @@ def tidy(folder: Path) -> None:
 
 def remove_old(folder: Path) -> None:
     """Removes all but the last MAX_CHECKPOINTS committed checkpoints, and invalid ones that the run has passed."""
-    existing = committed(folder)
+    existing = list_committed(folder)
     if not existing:
         return
     for path in _list_folders(folder):
-        if path < existing[-1] and path not in existing[-CHECKPOINTS_KEPT:]:
+        if path < existing[-1] and path not in existing[-MAX_CHECKPOINTS:]:
             _remove(path)
-    for path in folder.glob(f"{REJECTED}checkpoint-*"):
-        if path.name.removeprefix(REJECTED) <= existing[-1].name:
+    for path in folder.glob(f"{REJECTED_PREFIX}checkpoint-*"):
+        if path.name.removeprefix(REJECTED_PREFIX) <= existing[-1].name:
             _remove(path)
 
 
 def _remove(path: Path) -> None:
     """Renames a folder first, so that an interrupted removal does not leave a checkpoint."""
     if path.is_dir():
-        trash = path if path.suffix == ".tmp" else temporary_beside(path)
+        trash = path if path.suffix == ".tmp" else make_temporary_path(path)
         if trash != path:
             os.replace(path, trash)
         shutil.rmtree(trash)

@@ -19,20 +19,20 @@ from typing import Any, Protocol
 
 from lmray.errors import CapacityError
 from lmray.logs import get_logger
-from lmray.storage.files import is_running
-from lmray.storage.retry import passing
+from lmray.storage.files import is_process_running
+from lmray.storage.retry import transient_reason
 from lmray.units import human_seconds
 
 logger = get_logger(__name__)
 
-RENEW_S = 10.0
+RENEW_INTERVAL_S = 10.0
 """Interval between the owner's renewals."""
-LOST_S = 60.0
+TTL_S = 60.0
 """A lease that was not renewed for this long has expired."""
-LOOK_S = 1.0
+POLL_INTERVAL_S = 1.0
 """Interval at which a contender polls the lease."""
-FREE = b"{}\n"
-KERNEL, PROCESSES = Path("/proc/sys/kernel/random/boot_id"), Path("/proc/self/ns/pid")
+RELEASED = b"{}\n"
+BOOT_ID, PID_NAMESPACE = Path("/proc/sys/kernel/random/boot_id"), Path("/proc/self/ns/pid")
 """Linux's identifiers of the current boot and of the PID namespace."""
 
 
@@ -40,7 +40,7 @@ class LeaseHeldError(CapacityError):
     """The lease belongs to another process."""
 
 
-class Objects(Protocol):
+class LeaseStore(Protocol):
     """The store operations that a lease needs."""
 
     def get(self, key: str) -> bytes | None: ...
@@ -52,14 +52,14 @@ class Lease:
 
     def __init__(
         self,
-        store: Objects,
+        store: LeaseStore,
         key: str,
         *,
-        place: str,
+        location: str,
         clock: Callable[[], float] = time.monotonic,
         sleep: Callable[[float], None] = time.sleep,
     ):
-        self._store, self._key, self._location = store, key, place
+        self._store, self._key, self._location = store, key, location
         self._clock, self._sleep = clock, sleep
         self._owner = {
             "host": platform.node(),
@@ -69,7 +69,7 @@ class Lease:
         }
         self._beats, self._written, self._lock = 0, b"", threading.Lock()
 
-    def take(self, *, wait_s: float = 0) -> None:
+    def acquire(self, *, wait_s: float = 0) -> None:
         """Blocks until this process holds the lease. Raises CapacityError if a live owner has not released it within
         `wait_s`; finding out whether the owner is alive takes up to TTL_S."""
         started, seen, since = self._clock(), None, 0.0
@@ -81,7 +81,7 @@ class Lease:
             ):  # our write succeeded, but its response was lost
                 self._written = stored or b""
                 return
-            if owner is None or _has_exited(owner) or (stored == seen and now - since >= LOST_S):
+            if owner is None or _has_exited(owner) or (stored == seen and now - since >= TTL_S):
                 if self._write(stored):
                     return
                 continue
@@ -89,10 +89,10 @@ class Lease:
                 if seen is not None and now - started >= wait_s:
                     raise self._held_error(owner)
                 if seen is None:
-                    ttl = human_seconds(LOST_S)
+                    ttl = human_seconds(TTL_S)
                     logger.info(f"{self._location} is locked by {_describe(owner)}; waiting up to {ttl} for its lease")
                 seen, since = stored, now
-            self._sleep(LOOK_S)
+            self._sleep(POLL_INTERVAL_S)
 
     def renew(self) -> None:
         """Renews the lease. Raises CapacityError if another process has taken it over."""
@@ -104,10 +104,10 @@ class Lease:
                     raise self._held_error(owner or {})
                 self._written = stored  # our write succeeded, but its response was lost
 
-    def give_back(self) -> None:
+    def release(self) -> None:
         """Releases the lease, so that a contender need not wait for it to expire."""
         with self._lock:
-            self._store.compare_and_swap(self._key, self._written, FREE)
+            self._store.compare_and_swap(self._key, self._written, RELEASED)
 
     def _write(self, expected: bytes | None) -> bool:
         self._beats += 1
@@ -123,7 +123,7 @@ class Lease:
         return LeaseHeldError(self._location, f"the run is in use by another process{holder}", hint=hint)
 
 
-class Renewing:
+class LeaseRenewer:
     """Renews `lease` in a background thread and releases it on exit. Only losing the lease ends the renewals; that is
     logged as a warning, as is each other error that is not transient."""
 
@@ -139,21 +139,21 @@ class Renewing:
         self._stopped.set()
         self._thread.join()
         try:
-            self._lease.give_back()
+            self._lease.release()
         except Exception as error:
-            if passing(error) is None:  # after a transient error the lease expires by itself
+            if transient_reason(error) is None:  # after a transient error the lease expires by itself
                 raise
 
     def _run(self) -> None:
         reported = None
-        while not self._stopped.wait(RENEW_S):
+        while not self._stopped.wait(RENEW_INTERVAL_S):
             try:
                 self._lease.renew()
             except LeaseHeldError as error:
                 logger.warning(f"lost the lease on {error.where}: {error.found}")
                 return
             except Exception as error:
-                if passing(error) is None and str(error) != reported:
+                if transient_reason(error) is None and str(error) != reported:
                     reported = str(error)
                     logger.warning(f"renewing the lease failed and will be retried: {error}")
             else:
@@ -163,7 +163,7 @@ class Renewing:
 def _owner(stored: bytes | None) -> dict[str, Any] | None:
     """The owner recorded in a lease object; None if it is released, missing or corrupt."""
     try:
-        owner = json.loads(stored or FREE)
+        owner = json.loads(stored or RELEASED)
     except ValueError:
         return None
     return owner if isinstance(owner, dict) and {"host", "pid", "machine", "token"} <= owner.keys() else None
@@ -174,13 +174,13 @@ def _describe(owner: dict[str, Any]) -> str:
 
 
 def _has_exited(owner: dict[str, Any]) -> bool:
-    return owner["machine"] is not None and owner["machine"] == _machine_id() and not is_running(owner["pid"])
+    return owner["machine"] is not None and owner["machine"] == _machine_id() and not is_process_running(owner["pid"])
 
 
 @cache
 def _machine_id() -> str | None:
     """Identifier of the scope in which process ids are unique, or None if it cannot be determined."""
     try:
-        return f"{KERNEL.read_text(encoding='ascii').strip()} {os.readlink(PROCESSES)}"
+        return f"{BOOT_ID.read_text(encoding='ascii').strip()} {os.readlink(PID_NAMESPACE)}"
     except OSError:
         return None

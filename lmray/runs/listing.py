@@ -14,20 +14,20 @@ from typing import Any
 import yaml
 
 from lmray.errors import ArtifactError, CapacityError, did_you_mean
-from lmray.runs.lease import FREE, LOST_S
-from lmray.runs.storage import home_of
+from lmray.runs.lease import RELEASED, TTL_S
+from lmray.runs.storage import make_run_storage
 from lmray.storage.file_store import FileStore
-from lmray.storage.files import WRITER_LOCK, only_writer
+from lmray.storage.files import WRITER_LOCK, write_lock
 from lmray.storage.store import Store, read_all
 
-FOLDER = "runs"
+RUNS_FOLDER = "runs"
 LOCKS = (".lock", WRITER_LOCK)
 """Locks held by a run's driver and by its writing worker."""
-TOLD = ("job.yaml", "result.json", "diverged.json")
+SUMMARY_FILES = ("job.yaml", "result.json", "diverged.json")
 
 
 @dataclass(frozen=True)
-class RunFacts:
+class RunSummary:
     """Summary of one run."""
 
     name: str
@@ -45,60 +45,60 @@ class RunFacts:
     metrics: Mapping[str, float] = field(default_factory=dict)
 
 
-def list_runs(store: Store, names: Sequence[str] | None = None) -> list[RunFacts]:
+def list_runs(store: Store, names: Sequence[str] | None = None) -> list[RunSummary]:
     """Summaries of all runs, or of `names`, ordered by their last write."""
-    names = run_names(store) if names is None else names
-    sizes = store.sizes(FOLDER if len(names) != 1 else f"{FOLDER}/{names[0]}")
-    documents = read_all(store, [key for name in names for key in _keys(name, *TOLD) if key in sizes])
-    unfinished = [name for name in names if f"{FOLDER}/{name}/result.json" not in documents]
+    names = list_run_names(store) if names is None else names
+    sizes = store.sizes(RUNS_FOLDER if len(names) != 1 else f"{RUNS_FOLDER}/{names[0]}")
+    documents = read_all(store, [key for name in names for key in _keys(name, *SUMMARY_FILES) if key in sizes])
+    unfinished = [name for name in names if f"{RUNS_FOLDER}/{name}/result.json" not in documents]
     documents |= read_all(store, [key for name in unfinished for key in _keys(name, "events.jsonl") if key in sizes])
     return sorted((_summarize(store, name, sizes, documents) for name in names), key=lambda run: run.time)
 
 
-def find_run(store: Store, name: str) -> RunFacts:
+def find_run(store: Store, name: str) -> RunSummary:
     """The summary of run `name`. Raises ArtifactError, listing the existing runs, if there is none."""
-    names = run_names(store)
+    names = list_run_names(store)
     if name not in names:
         allowed = ", ".join(names) or "the store has no runs yet"
-        problem = f"no such run in {store.place}"
+        problem = f"no such run in {store.location}"
         raise ArtifactError(f"run `{name}`", problem, allowed=allowed, hint=did_you_mean(name, names))
     return list_runs(store, [name])[0]
 
 
-def run_names(store: Store) -> list[str]:
+def list_run_names(store: Store) -> list[str]:
     """Sorted names of all runs."""
-    return [name for name in store.folders(FOLDER) if not name.startswith(".")]
+    return [name for name in store.folders(RUNS_FOLDER) if not name.startswith(".")]
 
 
 def remove_run(store: Store, name: str) -> None:
     """Removes the run from the store and from the local mirror. Raises CapacityError if it is in use."""
-    storage = home_of(store, f"{FOLDER}/{name}")
+    storage = make_run_storage(store, f"{RUNS_FOLDER}/{name}")
     with ExitStack() as locks:
         for lock in LOCKS:
-            locks.enter_context(storage.only_writer(lock_name=lock))
-        store.remove(f"{FOLDER}/{name}/")
+            locks.enter_context(storage.write_lock(lock_name=lock))
+        store.remove(f"{RUNS_FOLDER}/{name}/")
         if not storage.is_shared:
             shutil.rmtree(storage.folder, ignore_errors=True)
 
 
 def _keys(name: str, *files: str) -> list[str]:
-    return [f"{FOLDER}/{name}/{file}" for file in files]
+    return [f"{RUNS_FOLDER}/{name}/{file}" for file in files]
 
 
-def _summarize(store: Store, name: str, sizes: Mapping[str, int], documents: Mapping[str, bytes]) -> RunFacts:
-    job, result, diverged = (_parse(key, documents.get(key, b"")) for key in _keys(name, *TOLD))
-    event = _last_event(documents.get(f"{FOLDER}/{name}/events.jsonl", b""))
+def _summarize(store: Store, name: str, sizes: Mapping[str, int], documents: Mapping[str, bytes]) -> RunSummary:
+    job, result, diverged = (_parse(key, documents.get(key, b"")) for key in _keys(name, *SUMMARY_FILES))
+    event = _last_event(documents.get(f"{RUNS_FOLDER}/{name}/events.jsonl", b""))
     metrics = result.get("metrics") or {key: value for key, value in event.items() if "." in key}
     state = result.get("status") or ("running" if _is_running(store, name) else "failed" if diverged else "unfinished")
     step = metrics.get("train.steps", event.get("step"))
     stamps = [store.stamp(key) for key in _keys(name, "result.json", "events.jsonl", "job.yaml") if key in sizes]
-    return RunFacts(
+    return RunSummary(
         name=name,
         kind=job.get("kind", ""),
         state=state,
         step=None if step is None else int(step),
         loss=metrics.get("train.loss"),
-        num_bytes=sum(size for key, size in sizes.items() if key.startswith(f"{FOLDER}/{name}/")),
+        num_bytes=sum(size for key, size in sizes.items() if key.startswith(f"{RUNS_FOLDER}/{name}/")),
         time=max((int(stamp[0]) / 1e9 for stamp in stamps if stamp is not None), default=0.0),
         artifact=result.get("artifact"),
         metrics=metrics,
@@ -127,16 +127,16 @@ def _last_event(log: bytes) -> dict[str, Any]:
 def _is_running(store: Store, name: str) -> bool:
     """True if a process holds one of the run's locks: a file lock in a folder, a live lease in a bucket."""
     if isinstance(store, FileStore):
-        folder = store.root / FOLDER / name
+        folder = store.root / RUNS_FOLDER / name
         return any((folder / lock).is_file() and _is_held(folder, lock) for lock in LOCKS)
     leases = read_all(store, _keys(name, *LOCKS))
-    stamps = [store.stamp(key) for key, content in leases.items() if content != FREE]
-    return any(stamp is not None and time.time() - int(stamp[0]) / 1e9 < LOST_S for stamp in stamps)
+    stamps = [store.stamp(key) for key, content in leases.items() if content != RELEASED]
+    return any(stamp is not None and time.time() - int(stamp[0]) / 1e9 < TTL_S for stamp in stamps)
 
 
 def _is_held(folder: Path, lock: str) -> bool:
     try:
-        with only_writer(folder, lock_name=lock):
+        with write_lock(folder, lock_name=lock):
             return False
     except CapacityError:
         return True

@@ -16,17 +16,17 @@ from typing import Any, Protocol
 
 from filelock import FileLock, Timeout
 
-from lmray.storage.files import MANIFEST, temporary_beside
+from lmray.storage.files import MANIFEST, make_temporary_path
 
 INDEX, LOCK = ".copy.json", ".copy.lock"
 """Hidden, like all machine-local files."""
-APART = ("checkpoint-", "rejected-", "ray-train", "trials")
+EXCLUDED_PREFIXES = ("checkpoint-", "rejected-", "ray-train", "trials")
 """Name prefixes that are not synced: checkpoints, Ray Train's own files, and sweep trials, which are separate runs."""
-LAST = (MANIFEST, "result.json")
+COMPLETION_MARKERS = (MANIFEST, "result.json")
 """Uploaded last, because they mark the files beside them as complete."""
 PROGRESS = "progress.json"
 """Progress of one attempt; a later attempt ignores it."""
-SMALL_BYTES = 16 * 2**20
+MAX_BACKGROUND_BYTES = 16 * 2**20
 """Background syncs skip larger files, which may still be being written."""
 
 
@@ -34,7 +34,7 @@ class Bucket(Protocol):
     """The operations of `lmray.storage.bucket_store.BucketStore` that a run needs."""
 
     root: Path
-    place: str
+    location: str
 
     def get(self, key: str) -> bytes | None: ...
     def put(self, key: str, content: bytes | Path) -> None: ...
@@ -42,14 +42,14 @@ class Bucket(Protocol):
     def list(self, prefix: str) -> list[str]: ...
     def list_all(self, prefix: str) -> Sequence[str]: ...
     def folders(self, prefix: str) -> list[str]: ...
-    def tags(self, prefix: str) -> dict[str, str]: ...
+    def etags(self, prefix: str) -> dict[str, str]: ...
     def copy(self, key: str, target: str) -> None: ...
     def remove(self, key: str) -> None: ...
     def compare_and_swap(self, key: str, expected: bytes | None, content: bytes) -> bool: ...
 
 
 @dataclass
-class Index:
+class MirrorIndex:
     """State of the mirror and the bucket at the last sync."""
 
     attempt: str = ""
@@ -58,22 +58,22 @@ class Index:
     """By file name: the ETag in the bucket and the stamp of the local file."""
 
 
-class RunCopy:
+class RunMirror:
     """Mirror of the folder at `prefix` of `store`. Processes on one machine share it and sync one at a time."""
 
     def __init__(self, store: Bucket, prefix: str):
         self.store, self.prefix, self.folder = store, prefix, store.root / prefix
 
-    def bring(self, *, attempt: str | None = None, below: str = "", passing: bool = False) -> None:
+    def pull(self, *, attempt: str | None = None, subfolder: str = "", background: bool = False) -> None:
         """Downloads remote changes and applies remote deletions.
 
         The first call with a new `attempt` on a machine resets the mirror to the bucket's content, discarding local
         leftovers. `subfolder` limits the sync to that folder. With `background`, does nothing if another process on
         this machine is syncing.
         """
-        with suppress(_BusyError), self._locked_index(wait=not passing) as index:
+        with suppress(_BusyError), self._locked_index(wait=not background) as index:
             reset = attempt is not None and index.attempt != attempt
-            remote = {name: tag for name, tag in self._remote_files().items() if name.startswith(below)}
+            remote = {name: tag for name, tag in self._remote_files().items() if name.startswith(subfolder)}
             for name, tag in remote.items():
                 if reset and name == PROGRESS:
                     continue
@@ -82,19 +82,21 @@ class RunCopy:
                     self._download(name, path)
                     index.files[name] = [tag, _stamp(path)]
             local_names = {*index.files, *(self._local_files() if reset else ())}
-            for name in [file for file in local_names if file.startswith(below) and file not in remote]:
+            for name in [file for file in local_names if file.startswith(subfolder) and file not in remote]:
                 (self.folder / name).unlink(missing_ok=True)
                 index.files.pop(name, None)
             index.attempt = attempt or index.attempt
 
-    def send(self, *, passing: bool = False) -> None:
+    def push(self, *, background: bool = False) -> None:
         """Uploads local changes, completion markers last, then applies local deletions. With `background`, skips large
         files and completion markers, and does nothing if another process on this machine is syncing."""
-        with suppress(_BusyError), self._locked_index(wait=not passing) as index:
+        with suppress(_BusyError), self._locked_index(wait=not background) as index:
             local = self._local_files()
             changed = [name for name, stamp in local.items() if index.files.get(name, [None, None])[1] != stamp]
-            if passing:
-                changed = [name for name in changed if local[name][0] <= SMALL_BYTES and _upload_order(name) == 0]
+            if background:
+                changed = [
+                    name for name in changed if local[name][0] <= MAX_BACKGROUND_BYTES and _upload_order(name) == 0
+                ]
             changed.sort(key=lambda name: (_upload_order(name), name))
             uploaded = {name: local[name] for name in changed if self._upload(name)}
             tags = self._remote_files() if uploaded else {}
@@ -107,7 +109,9 @@ class RunCopy:
         """Returns False if the file has been removed."""
         path = self.folder / name
         try:
-            self.store.put(f"{self.prefix}/{name}", path if path.stat().st_size > SMALL_BYTES else path.read_bytes())
+            self.store.put(
+                f"{self.prefix}/{name}", path if path.stat().st_size > MAX_BACKGROUND_BYTES else path.read_bytes()
+            )
         except FileNotFoundError:
             return False
         return True
@@ -115,7 +119,7 @@ class RunCopy:
     def _download(self, name: str, path: Path) -> None:
         """Leaves the local file if the object has been removed; the next pull deletes it."""
         path.parent.mkdir(parents=True, exist_ok=True)
-        temporary = temporary_beside(path)
+        temporary = make_temporary_path(path)
         try:
             if self.store.fetch(f"{self.prefix}/{name}", temporary):
                 os.replace(temporary, path)
@@ -124,22 +128,22 @@ class RunCopy:
 
     def _remote_files(self) -> dict[str, str]:
         """The ETag of every synced file in the bucket."""
-        etags = {key.removeprefix(f"{self.prefix}/"): tag for key, tag in self.store.tags(f"{self.prefix}/").items()}
-        return {name: tag for name, tag in etags.items() if is_sent(name.split("/"))}
+        etags = {key.removeprefix(f"{self.prefix}/"): tag for key, tag in self.store.etags(f"{self.prefix}/").items()}
+        return {name: tag for name, tag in etags.items() if is_synced(name.split("/"))}
 
     def _local_files(self) -> dict[str, list[int]]:
         """The stamp of every synced local file."""
         stamps = {}
         for folder, folders, files in os.walk(self.folder):
             parts = Path(folder).relative_to(self.folder).parts
-            folders[:] = [entry for entry in folders if is_sent([entry])]
-            for name in filter(lambda entry: is_sent([entry]), files):
+            folders[:] = [entry for entry in folders if is_synced([entry])]
+            for name in filter(lambda entry: is_synced([entry]), files):
                 if (stamp := _stamp(Path(folder, name))) is not None:
                     stamps["/".join([*parts, name])] = stamp
         return stamps
 
     @contextmanager
-    def _locked_index(self, *, wait: bool = True) -> Iterator[Index]:
+    def _locked_index(self, *, wait: bool = True) -> Iterator[MirrorIndex]:
         """Locks the mirror and yields its index, which is saved on exit even after an error. Without `wait`, raises
         _BusyError if another process holds the lock."""
         self.folder.mkdir(parents=True, exist_ok=True)
@@ -155,7 +159,7 @@ class RunCopy:
                 yield index
             finally:
                 if (after := _serialize(index)) != before:
-                    temporary = temporary_beside(self.folder / INDEX)
+                    temporary = make_temporary_path(self.folder / INDEX)
                     temporary.write_text(after, encoding="utf-8")
                     os.replace(temporary, self.folder / INDEX)
         finally:
@@ -166,14 +170,14 @@ class _BusyError(Exception):
     """Another process on this machine is syncing."""
 
 
-def is_sent(parts: Iterable[str]) -> bool:
+def is_synced(parts: Iterable[str]) -> bool:
     """True if a file with these path components is synced by the mirror."""
-    return not any(part.startswith((".", *APART)) for part in parts)
+    return not any(part.startswith((".", *EXCLUDED_PREFIXES)) for part in parts)
 
 
 def _upload_order(name: str) -> int:
     """Upload order: 0 for ordinary files, higher for completion markers."""
-    return LAST.index(file) + 1 if (file := name.rpartition("/")[2]) in LAST else 0
+    return COMPLETION_MARKERS.index(file) + 1 if (file := name.rpartition("/")[2]) in COMPLETION_MARKERS else 0
 
 
 def _stamp(path: Path) -> list[int] | None:
@@ -185,12 +189,12 @@ def _stamp(path: Path) -> list[int] | None:
     return [stat.st_size, stat.st_mtime_ns, stat.st_ino]
 
 
-def _read_index(path: Path) -> Index:
+def _read_index(path: Path) -> MirrorIndex:
     try:
-        return Index(**json.loads(path.read_text(encoding="utf-8")))
+        return MirrorIndex(**json.loads(path.read_text(encoding="utf-8")))
     except (OSError, ValueError, TypeError):  # there is none yet, or the machine went off in the midst
-        return Index()
+        return MirrorIndex()
 
 
-def _serialize(index: Index) -> str:
+def _serialize(index: MirrorIndex) -> str:
     return json.dumps({"attempt": index.attempt, "files": index.files})

@@ -10,27 +10,27 @@ from pathlib import Path
 from typing import Any
 
 from lmray.errors import ConfigError
-from lmray.runs.archive import HINT
+from lmray.runs.archive import RESTART_HINT
 from lmray.storage.files import read_json
 
-DIGESTED = ("model", "data")
-LONGER = ("train.max_steps:", "train.num_train_epochs:")
+DIGESTED_PARTS = ("model", "data")
+DURATION_FIELDS = ("train.max_steps:", "train.num_train_epochs:")
 """Fields that users change to train for longer."""
-PLACE = "source"
+SOURCE_FIELD = "source"
 """Fields of this name hold the location of content that is compared by digest instead."""
 
 
-def is_same_plan(plan: Mapping[str, Any], other: Mapping[str, Any], *, others: Sequence[str] = ()) -> bool:
+def is_same_plan(plan: Mapping[str, Any], other: Mapping[str, Any], *, extra_keys: Sequence[str] = ()) -> bool:
     """True if both plans describe the same run; see `check_same_plan` for their keys."""
-    return plan["run_key"] == other["run_key"] or _content(plan, others) == _content(other, others)
+    return plan["run_key"] == other["run_key"] or _content(plan, extra_keys) == _content(other, extra_keys)
 
 
 def check_same_plan(
-    stored: Mapping[str, Any], current: Mapping[str, Any], folder: Path, *, others: Sequence[str] = ()
+    stored: Mapping[str, Any], current: Mapping[str, Any], folder: Path, *, extra_keys: Sequence[str] = ()
 ) -> None:
     """Raises ConfigError, naming the differences, if plan `current` cannot resume the run of plan `stored`. Both have
     `run_key`, `fields` (those that affect the result), `model` and `data` with a `digest`, and `extra_keys`."""
-    if is_same_plan(stored, current, others=others):
+    if is_same_plan(stored, current, extra_keys=extra_keys):
         return
     stored_fields, fields = stored["fields"], current["fields"]
     keys = sorted({*stored_fields, *fields})
@@ -39,10 +39,10 @@ def check_same_plan(
         for key in keys
         if stored_fields.get(key) != fields.get(key)
     ]
-    changed += [f"{part} digest" for part in DIGESTED if stored[part]["digest"] != current[part]["digest"]]
-    changed += [other for other in others if stored[other] != current[other]]
-    only_longer = all(change.startswith(LONGER) for change in changed)
-    hint = (only_longer and _further_training_hint(current["name"], folder)) or HINT
+    changed += [f"{part} digest" for part in DIGESTED_PARTS if stored[part]["digest"] != current[part]["digest"]]
+    changed += [other for other in extra_keys if stored[other] != current[other]]
+    only_longer = all(change.startswith(DURATION_FIELDS) for change in changed)
+    hint = (only_longer and _further_training_hint(current["name"], folder)) or RESTART_HINT
     raise ConfigError(
         f"run `{current['name']}`", "already exists with different settings: " + "; ".join(changed), hint=hint
     )
@@ -51,17 +51,20 @@ def check_same_plan(
 def _further_training_hint(name: str, folder: Path) -> str | None:
     """A hint on training further from the run's artifact, or None if it registered none."""
     path = folder / "result.json"
-    artifact = read_json(path, hint=HINT).get("artifact") if path.is_file() else None
-    return artifact and f"`name={name}-2 model.source=artifact:{artifact}` continues training from its result; {HINT}"
+    artifact = read_json(path, hint=RESTART_HINT).get("artifact") if path.is_file() else None
+    return (
+        artifact
+        and f"`name={name}-2 model.source=artifact:{artifact}` continues training from its result; {RESTART_HINT}"
+    )
 
 
 def _content(plan: Mapping[str, Any], others: Sequence[str]) -> list[Any]:
-    digests = [plan[part]["digest"] for part in DIGESTED]
+    digests = [plan[part]["digest"] for part in DIGESTED_PARTS]
     return [_without_sources(plan["fields"]), digests, [plan[other] for other in others]]
 
 
 def _without_sources(value: Any) -> Any:
     if isinstance(value, Mapping):
-        remaining = {key: inner for key, inner in value.items() if key.rpartition(".")[2] != PLACE}
+        remaining = {key: inner for key, inner in value.items() if key.rpartition(".")[2] != SOURCE_FIELD}
         return {key: _without_sources(inner) for key, inner in remaining.items()}
     return [_without_sources(inner) for inner in value] if isinstance(value, (list, tuple)) else value

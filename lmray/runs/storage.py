@@ -12,25 +12,25 @@ from pathlib import Path
 from typing import Protocol, cast
 
 from lmray.runs import checkpoints
-from lmray.runs.bucket_storage import BucketHome
+from lmray.runs.bucket_storage import BucketRunStorage
 from lmray.runs.mirror import Bucket
 from lmray.storage.file_store import FileStore
-from lmray.storage.files import STOP, fsync, only_writer
-from lmray.storage.retry import Patience
-from lmray.storage.store import HasRuns, Store, open_store
+from lmray.storage.files import STOP_FILE, fsync, write_lock
+from lmray.storage.retry import Retry
+from lmray.storage.store import NamedJob, Store, open_store
 
 
-class Home(Protocol):
+class RunStorage(Protocol):
     """Storage of one run: its files, write lock, stop request and checkpoints."""
 
     folder: Path
     """The run folder on this machine."""
-    place: str
+    location: str
     """Path or URL for messages, the same on all machines."""
     is_shared: bool
     """True if all machines see `folder` itself."""
 
-    def bring(self) -> None:
+    def pull(self) -> None:
         """Syncs `folder` from the store, except for checkpoints. Call it before reading the folder."""
         ...
 
@@ -38,50 +38,50 @@ class Home(Protocol):
         """True if the run has any files."""
         ...
 
-    def beside(self, name: str) -> Home:
+    def sibling(self, name: str) -> RunStorage:
         """Storage of the run `name` in the same parent folder."""
         ...
 
-    def move(self, name: str) -> None:
+    def rename(self, name: str) -> None:
         """Renames the run to the unused `name`. Requires the write lock."""
         ...
 
-    def only_writer(self, *, lock_name: str = ".lock", wait_s: float = 0) -> AbstractContextManager[None]:
+    def write_lock(self, *, lock_name: str = ".lock", wait_s: float = 0) -> AbstractContextManager[None]:
         """Like `lmray.storage.files.write_lock`, across all machines."""
         ...
 
-    def kept(self, patience: Patience, *, attempt: str | None = None) -> AbstractContextManager[None]:
+    def syncing_up(self, retry: Retry, *, attempt: str | None = None) -> AbstractContextManager[None]:
         """Uploads files written to `folder` in the background, and all remaining ones on exit. `attempt` is shared by
         all processes that work on the run together."""
         ...
 
-    def followed(self) -> AbstractContextManager[None]:
+    def syncing_down(self) -> AbstractContextManager[None]:
         """Keeps `folder` up to date with other machines' writes, with a delay of a few seconds."""
         ...
 
-    def look(self) -> None:
+    def refresh(self) -> None:
         """Pulls remote changes once and keeps local ones. Does nothing if the store is unavailable."""
         ...
 
-    def take_up(self, attempt: str) -> None:
+    def join_attempt(self, attempt: str) -> None:
         """Like `pull`, for one of several processes that share `attempt`."""
         ...
 
-    def send(self) -> None:
+    def push(self) -> None:
         """Blocks until everything written to `folder` so far is in the store."""
         ...
 
-    def ask_to_stop(self) -> None:
+    def request_stop(self) -> None:
         """Asks the run's workers, on any machine, to save and exit."""
         ...
 
-    def is_asked_to_stop(self) -> bool: ...
+    def is_stop_requested(self) -> bool: ...
 
-    def forget_stop(self) -> None:
+    def clear_stop(self) -> None:
         """Clears the stop request before the next attempt."""
         ...
 
-    def begin(self, step: int) -> str:
+    def begin_checkpoint(self, step: int) -> str:
         """Starts the checkpoint of `step`; returns the staging name for `add_part` and `commit_parts`."""
         ...
 
@@ -89,7 +89,7 @@ class Home(Protocol):
 
     def commit_parts(self, name: str, step: int, *, num_parts: int) -> None: ...
 
-    def adopt(self, part: Path, name: str) -> None:
+    def cache_part(self, part: Path, name: str) -> None:
         """Hands over this rank's committed `part`, which may serve as a local cache for reading it back."""
         ...
 
@@ -97,68 +97,68 @@ class Home(Protocol):
         """Atomically commits the finished folder `source` as the checkpoint of `step`."""
         ...
 
-    def newest_good(self, say: Callable[[str], None]) -> Path | None:
+    def find_latest_valid(self, log: Callable[[str], None]) -> Path | None:
         """Cleans up, then returns `lmray.runs.checkpoints.find_latest_valid`. Requires the write lock."""
         ...
 
-    def here(self, folder: Path) -> Path:
+    def localize(self, folder: Path) -> Path:
         """Makes a subfolder of the run, or one file of the checkpoint being resumed, available on this machine and
         returns its path. Raises ArtifactError if a checkpoint file is corrupt."""
         ...
 
-    def remove_old(self) -> None: ...
+    def remove_old_checkpoints(self) -> None: ...
 
 
-class FolderHome:
+class FolderRunStorage:
     """Storage of a run in a folder shared by all machines."""
 
     is_shared = True
 
     def __init__(self, folder: Path):
-        self.folder, self.place = folder, str(folder)
+        self.folder, self.location = folder, str(folder)
 
-    def bring(self) -> None:
+    def pull(self) -> None:
         return
 
     def exists(self) -> bool:
         return self.folder.is_dir()
 
-    def beside(self, name: str) -> Home:
-        return FolderHome(self.folder.with_name(name))
+    def sibling(self, name: str) -> RunStorage:
+        return FolderRunStorage(self.folder.with_name(name))
 
-    def move(self, name: str) -> None:
+    def rename(self, name: str) -> None:
         os.replace(self.folder, self.folder.with_name(name))
         fsync(self.folder.parent)
 
-    def only_writer(self, *, lock_name: str = ".lock", wait_s: float = 0) -> AbstractContextManager[None]:
-        return only_writer(self.folder, lock_name=lock_name, wait_s=wait_s)
+    def write_lock(self, *, lock_name: str = ".lock", wait_s: float = 0) -> AbstractContextManager[None]:
+        return write_lock(self.folder, lock_name=lock_name, wait_s=wait_s)
 
-    def kept(self, patience: Patience, *, attempt: str | None = None) -> AbstractContextManager[None]:
+    def syncing_up(self, retry: Retry, *, attempt: str | None = None) -> AbstractContextManager[None]:
         return nullcontext()
 
-    def followed(self) -> AbstractContextManager[None]:
+    def syncing_down(self) -> AbstractContextManager[None]:
         return nullcontext()
 
-    def look(self) -> None:
+    def refresh(self) -> None:
         return
 
-    def take_up(self, attempt: str) -> None:
+    def join_attempt(self, attempt: str) -> None:
         return
 
-    def send(self) -> None:
+    def push(self) -> None:
         return
 
-    def ask_to_stop(self) -> None:
-        (self.folder / STOP).touch()
+    def request_stop(self) -> None:
+        (self.folder / STOP_FILE).touch()
 
-    def is_asked_to_stop(self) -> bool:
-        return (self.folder / STOP).exists()
+    def is_stop_requested(self) -> bool:
+        return (self.folder / STOP_FILE).exists()
 
-    def forget_stop(self) -> None:
-        (self.folder / STOP).unlink(missing_ok=True)
+    def clear_stop(self) -> None:
+        (self.folder / STOP_FILE).unlink(missing_ok=True)
 
-    def begin(self, step: int) -> str:
-        return checkpoints.staging_for(self.folder, step).name
+    def begin_checkpoint(self, step: int) -> str:
+        return checkpoints.make_staging_path(self.folder, step).name
 
     def add_part(self, part: Path, name: str, rank: int) -> None:
         checkpoints.add_part(part, self.folder / name, rank)
@@ -166,46 +166,46 @@ class FolderHome:
     def commit_parts(self, name: str, step: int, *, num_parts: int) -> None:
         checkpoints.commit_parts(self.folder / name, self.folder, step, num_parts=num_parts)
 
-    def adopt(self, part: Path, name: str) -> None:
+    def cache_part(self, part: Path, name: str) -> None:
         return
 
     def commit(self, source: Path, step: int) -> None:
         checkpoints.commit(source, self.folder, step)
 
-    def newest_good(self, say: Callable[[str], None]) -> Path | None:
-        checkpoints.tidy(self.folder)
-        return checkpoints.newest_good(self.folder, say)
+    def find_latest_valid(self, log: Callable[[str], None]) -> Path | None:
+        checkpoints.clean_up(self.folder)
+        return checkpoints.find_latest_valid(self.folder, log)
 
-    def here(self, folder: Path) -> Path:
+    def localize(self, folder: Path) -> Path:
         return folder
 
-    def remove_old(self) -> None:
+    def remove_old_checkpoints(self) -> None:
         checkpoints.remove_old(self.folder)
 
 
-def home_of(store: Store, prefix: str) -> Home:
+def make_run_storage(store: Store, prefix: str) -> RunStorage:
     """Storage of the run at `prefix` of `store`, which must not retry by itself."""
     if isinstance(store, FileStore):
-        return FolderHome(store.root / prefix)
-    return BucketHome(cast("Bucket", store), prefix)
+        return FolderRunStorage(store.root / prefix)
+    return BucketRunStorage(cast("Bucket", store), prefix)
 
 
-def run_home(job: HasRuns, place: str | None = None) -> Home:
+def open_run_storage(job: NamedJob, prefix: str | None = None) -> RunStorage:
     """Storage of the run of `job`; see `run_folder`. `prefix` overrides its place in the store, as for sweep trials."""
-    return home_of(open_store(job.storage, patience=None), place or f"runs/{job.name}")
+    return make_run_storage(open_store(job.storage, retry=None), prefix or f"runs/{job.name}")
 
 
-def brought(job: HasRuns) -> Path:
+def pull_run_folder(job: NamedJob) -> Path:
     """Pulls the run of `job` from the store and returns its local folder."""
-    storage = run_home(job)
-    storage.bring()
+    storage = open_run_storage(job)
+    storage.pull()
     return storage.folder
 
 
-def named_run(name: str, place: str | None = None) -> Home | None:
+def pull_named_run(name: str, location: str | None = None) -> RunStorage | None:
     """Pulls the run `name` from the store at `location` and returns its storage, or None if it does not exist."""
-    storage = home_of(open_store(place, patience=None), f"runs/{name}")
+    storage = make_run_storage(open_store(location, retry=None), f"runs/{name}")
     if not storage.exists():
         return None
-    storage.bring()
+    storage.pull()
     return storage

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from abc import abstractmethod
 
-from lmray.config import MemberConfig
+from lmray.config import ComponentConfig
 
 
-class Schedule(MemberConfig):
+class Schedule(ComponentConfig):
     """Base class of `lmray/schedules/*.py`: the learning rate after the warmup."""
 
     @abstractmethod
@@ -16,7 +16,7 @@ class Schedule(MemberConfig):
         raise NotImplementedError
 
 
-def learning_rate(schedule: Schedule, step: int, *, steps: int, peak: float, warmup_ratio: float) -> float:
+def compute_learning_rate(schedule: Schedule, step: int, *, steps: int, peak: float, warmup_ratio: float) -> float:
     """Learning rate of optimizer step `step` (1 to `steps`): linear warmup to `peak`, then `schedule`."""
     warmup = round(warmup_ratio * steps)
     if step <= warmup:

@@ -13,14 +13,14 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-REPORT_S = 1.0
+METRICS_INTERVAL_S = 1.0
 """Interval at which replicas and gateways report their load to Ray Serve (its default: 10 s)."""
-SPARE_S = 10.0
+SHUTDOWN_MARGIN_S = 10.0
 """Shutdown time beyond the longest response: for the replica to learn of its shutdown and flush its output."""
 
 
 @dataclass(frozen=True)
-class Preset:
+class AutoscalingPreset:
     """The settings of an autoscaling preset."""
 
     load_fraction: float
@@ -33,14 +33,20 @@ class Preset:
 
 
 PRESETS = {
-    "cheap": Preset(1.0, first_token_s=10.0, upscale_delay_s=30.0, downscale_delay_s=120.0, look_back_period_s=30.0),
-    "balanced": Preset(0.75, first_token_s=2.0, upscale_delay_s=5.0, downscale_delay_s=300.0, look_back_period_s=5.0),
-    "fast": Preset(0.5, first_token_s=0.5, upscale_delay_s=0.0, downscale_delay_s=600.0, look_back_period_s=2.0),
+    "cheap": AutoscalingPreset(
+        1.0, first_token_s=10.0, upscale_delay_s=30.0, downscale_delay_s=120.0, look_back_period_s=30.0
+    ),
+    "balanced": AutoscalingPreset(
+        0.75, first_token_s=2.0, upscale_delay_s=5.0, downscale_delay_s=300.0, look_back_period_s=5.0
+    ),
+    "fast": AutoscalingPreset(
+        0.5, first_token_s=0.5, upscale_delay_s=0.0, downscale_delay_s=600.0, look_back_period_s=2.0
+    ),
 }
 
 
 @dataclass(frozen=True)
-class Demand:
+class AggregateLoad:
     """The load of all replicas together."""
 
     replicas: int
@@ -54,7 +60,7 @@ class Demand:
     """Recent TTFT on the slowest replica."""
 
 
-def replicas_for(demand: Demand, preset: Preset, *, max_batch_size: int) -> int:
+def compute_num_replicas(demand: AggregateLoad, preset: AutoscalingPreset, *, max_batch_size: int) -> int:
     """The replica count that meets `demand`: zero if idle, and at most one per request, since a prompt is not split."""
     if demand.requests <= 0:
         return 0
@@ -75,18 +81,18 @@ class TokenPolicy:
         self._preset, self._max_batch_size = PRESETS[preset], max_batch_size
 
     def __call__(self, context: Any) -> tuple[int, dict[str, Any]]:
-        demand = demand_of(
+        demand = aggregate_load(
             context.aggregated_metrics or {},
             replicas=context.current_num_replicas,
             requests=context.total_num_requests,
             unassigned=context.total_queued_requests or 0.0,
         )
-        return replicas_for(demand, self._preset, max_batch_size=self._max_batch_size), {}
+        return compute_num_replicas(demand, self._preset, max_batch_size=self._max_batch_size), {}
 
 
-def demand_of(
+def aggregate_load(
     reported: Mapping[str, Mapping[Any, float]], *, replicas: int, requests: float, unassigned: float
-) -> Demand:
+) -> AggregateLoad:
     """`reported`: metric -> replica -> value. Each `unassigned` request counts with the recent mean prompt length.
     `requests` includes stats calls, so it is used only until a replica reports."""
 
@@ -95,7 +101,7 @@ def demand_of(
 
     speeds, sizes = values("tokens_per_s"), values("tokens_per_request")
     size = sum(sizes) / len(sizes) if sizes else 0.0
-    return Demand(
+    return AggregateLoad(
         replicas=replicas,
         requests=unassigned + sum(values("requests")) if "requests" in reported else requests,
         waiting_tokens=sum(values("waiting_tokens")) + unassigned * size,
@@ -104,7 +110,7 @@ def demand_of(
     )
 
 
-def autoscaling_arguments(preset: str, *, min_replicas: int, max_replicas: int) -> dict[str, Any]:
+def build_autoscaling_arguments(preset: str, *, min_replicas: int, max_replicas: int) -> dict[str, Any]:
     """Keyword arguments of Ray Serve's `AutoscalingConfig`, except the policy. An endpoint that scales to zero still
     starts with one replica, so that startup errors show at once.
 
@@ -118,10 +124,10 @@ def autoscaling_arguments(preset: str, *, min_replicas: int, max_replicas: int) 
         "upscale_delay_s": chosen.upscale_delay_s,
         "downscale_delay_s": chosen.downscale_delay_s,
         "look_back_period_s": chosen.look_back_period_s,
-        "metrics_interval_s": REPORT_S,
+        "metrics_interval_s": METRICS_INTERVAL_S,
     }
 
 
-def shutdown_s(answer_timeout_s: float) -> float:
+def compute_shutdown_timeout_s(answer_timeout_s: float) -> float:
     """Time for a replica to drain its in-flight requests, each of which takes at most `answer_timeout_s`."""
-    return answer_timeout_s + SPARE_S
+    return answer_timeout_s + SHUTDOWN_MARGIN_S

@@ -20,7 +20,7 @@ MIN_LOST = 3
 
 
 @dataclass(frozen=True)
-class Rule:
+class RollbackRule:
     """Thresholds of a rollback."""
 
     min_requests: int = 50
@@ -55,7 +55,7 @@ class Moments:
 
 
 @dataclass(frozen=True)
-class Tally:
+class VersionStats:
     """Request statistics of one version."""
 
     requests: int = 0
@@ -65,18 +65,18 @@ class Tally:
     log_first_token_s: Moments = field(default_factory=Moments)
     scores: Moments = field(default_factory=Moments)
 
-    def answered(self, first_token_s: float) -> Tally:
+    def with_success(self, first_token_s: float) -> VersionStats:
         moments = self.log_first_token_s.add(math.log(max(first_token_s, 1e-6)))
         return replace(self, requests=self.requests + 1, log_first_token_s=moments)
 
-    def failed(self, *, answered: bool = False) -> Tally:
+    def with_failure(self, *, has_started: bool = False) -> VersionStats:
         """`has_started`: the request was already counted at its first token."""
-        return replace(self, requests=self.requests + (not answered), errors=self.errors + 1)
+        return replace(self, requests=self.requests + (not has_started), errors=self.errors + 1)
 
-    def lost_one(self) -> Tally:
+    def with_lost(self) -> VersionStats:
         return replace(self, lost=self.lost + 1)
 
-    def scored(self, score: float) -> Tally:
+    def with_score(self, score: float) -> VersionStats:
         return replace(self, scores=self.scores.add(score))
 
     def summary(self) -> dict[str, float | int | None]:
@@ -92,14 +92,14 @@ class Tally:
         }
 
 
-def takes_canary(key: str, share: float) -> bool:
+def routes_to_canary(key: str, share: float) -> bool:
     """Whether requests with `key` go to the canary. Deterministic; a key within one share is within every larger
     one."""
     hashed = int.from_bytes(hashlib.sha256(key.encode()).digest()[:8], "big")
     return hashed < share * 2**64
 
 
-def objection(rule: Rule, current: Tally, canary: Tally) -> str | None:
+def find_rollback_reason(rule: RollbackRule, current: VersionStats, canary: VersionStats) -> str | None:
     """The reason to roll the canary back, if any."""
     tried = canary.requests + canary.lost
     if canary.lost >= MIN_LOST and _exceeds(*_smoothed_rate(canary.lost, tried), rule.max_error_increase):

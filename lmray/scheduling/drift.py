@@ -19,14 +19,14 @@ from bisect import bisect_right
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-Values = Mapping[str, Sequence[float]]
+MetricValues = Mapping[str, Sequence[float]]
 """Values by metric; 0 and 1 for a binary metric."""
-FEWEST = 10
+MIN_VALUES = 10
 """Values needed on both sides to compare a metric."""
 
 
 @dataclass(frozen=True)
-class Difference:
+class MetricDifference:
     """One metric in the baseline and in the window."""
 
     distance: float
@@ -40,19 +40,19 @@ class Difference:
         return self.distance >= 1.0
 
 
-def compare(baseline: Values, window: Values, *, false_alarms: float) -> dict[str, Difference]:
+def compare(baseline: MetricValues, window: MetricValues, *, false_alarms: float) -> dict[str, MetricDifference]:
     """Compares the metrics with at least `MIN_VALUES` values on both sides. `false_alarms` is in (0, 1)."""
-    shared = {name for name in baseline if min(len(baseline[name]), len(window.get(name, ()))) >= FEWEST}
+    shared = {name for name in baseline if min(len(baseline[name]), len(window.get(name, ()))) >= MIN_VALUES}
     level = false_alarms / max(len(shared), 1)
     return {name: _difference(baseline[name], window[name], level) for name in baseline if name in shared}
 
 
-def _difference(before: Sequence[float], now: Sequence[float], level: float) -> Difference:
+def _difference(before: Sequence[float], now: Sequence[float], level: float) -> MetricDifference:
     if set(before) | set(now) <= {0.0, 1.0}:
         distance = log_fisher(round(sum(before)), len(before), round(sum(now)), len(now)) / math.log(level)
     else:
-        distance = kolmogorov_smirnov(before, now) / limit(len(before), len(now), level)
-    return Difference(distance, sum(before) / len(before), sum(now) / len(now))
+        distance = kolmogorov_smirnov(before, now) / compute_ks_threshold(len(before), len(now), level)
+    return MetricDifference(distance, sum(before) / len(before), sum(now) / len(now))
 
 
 def kolmogorov_smirnov(a: Sequence[float], b: Sequence[float]) -> float:
@@ -62,7 +62,7 @@ def kolmogorov_smirnov(a: Sequence[float], b: Sequence[float]) -> float:
     return max(abs(bisect_right(first, x) / len(first) - bisect_right(second, x) / len(second)) for x in points)
 
 
-def limit(n: int, m: int, level: float) -> float:
+def compute_ks_threshold(n: int, m: int, level: float) -> float:
     """The value that `kolmogorov_smirnov` of samples of sizes `n` and `m` reaches with probability at most `level`."""
     return math.sqrt((1.0 + math.log(1.0 / level)) / 2.0 * (n + m) / (n * m))
 

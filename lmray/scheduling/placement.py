@@ -13,19 +13,19 @@ from collections.abc import Mapping, Sequence
 
 SLACK = 1.25
 """Load of a replica, relative to the mean, above which requests spill over to the next."""
-PREFIX = 64
+PREFIX_TOKENS = 64
 """Length of the prompt prefix that routes requests to the base model."""
 
 
-def key_of(adapter: str | None, prompt_ids: Sequence[int], salt: str) -> str:
+def compute_routing_key(adapter: str | None, prompt_ids: Sequence[int], salt: str) -> str:
     """The routing key: the adapter, which also scopes the prefix cache, or else the cache salt and the prompt
     prefix."""
     if adapter is not None:
         return adapter
-    return f"\n{salt}\n{' '.join(map(str, prompt_ids[:PREFIX]))}"  # adapter names have no line breaks
+    return f"\n{salt}\n{' '.join(map(str, prompt_ids[:PREFIX_TOKENS]))}"  # adapter names have no line breaks
 
 
-def ranked(key: str, loads: Mapping[str, int], *, slack: float = SLACK, light: int = 1) -> list[str]:
+def rank_replicas(key: str, loads: Mapping[str, int], *, slack: float = SLACK, light: int = 1) -> list[str]:
     """Replicas to try for `key`, in order. `loads`: replica -> its current requests.
 
     First come those that stay within `slack` times the mean load with this request, in the hash order of `key`; then

@@ -13,15 +13,15 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 PREFIX, SHARED = "lmray.", "shared"
-WAITS, TURN, PLACED = "waits for ", "its turn has come", "its resources are available"
+WAIT_PREFIX, DEQUEUED_MESSAGE, PLACED_MESSAGE = "waits for ", "its turn has come", "its resources are available"
 """Log lines of a waiting job, of one that leaves the queue, and of one that has its nodes. Clients parse them."""
 _COUNTS = ("workers", "most", "cpus", "gpus", "parts")
-MOST_ADDED = 256
+MAX_ADDED_NODES = 256
 """Cap on an autoscaler's nodes of one type; KubeRay's own limit may be two billion."""
 
 
 @dataclass(frozen=True)
-class Needs:
+class ResourceRequest:
     """A job's resource request. `cpus`, `gpus` and `memory_bytes` are per worker."""
 
     workers: int = 0
@@ -37,7 +37,7 @@ class Needs:
     accelerator_type: str | None = None
     label_selector: Mapping[str, str] = field(default_factory=dict, hash=False)
 
-    def told(self) -> dict[str, str]:
+    def to_metadata(self) -> dict[str, str]:
         """The request as a submission's metadata."""
         counts = {name: getattr(self, name) for name in _COUNTS}
         metadata = {PREFIX + name: SHARED if value is None else str(value) for name, value in counts.items()}
@@ -50,7 +50,7 @@ class Needs:
             return False
         return all(_matches_selector(node.labels.get(key), condition) for key, condition in self.label_selector.items())
 
-    def count_workers(self, node: Machine) -> int:
+    def count_workers(self, node: NodeSpec) -> int:
         """Number of workers that fit on a node; one core each if `cpus` is None."""
         sizes = ((node.cpus, self.cpus or 1), (node.gpus, self.gpus), (node.memory_bytes, self.memory_bytes))
         return min(int(available / needed + 1e-6) for available, needed in sizes if needed) if self.selects(node) else 0
@@ -72,7 +72,7 @@ def _matches_selector(value: str | None, condition: str) -> bool:
     return (value in values) == (body == condition)
 
 
-def read_needs(metadata: Mapping[str, str] | None) -> Needs | None:
+def parse_request(metadata: Mapping[str, str] | None) -> ResourceRequest | None:
     """Inverse of `to_metadata`; None if the metadata is missing or malformed."""
     texts = {name: (metadata or {}).get(PREFIX + name, "") for name in _COUNTS}
     share = texts["gpus"].removeprefix("0.")  # a fractional GPU
@@ -85,27 +85,27 @@ def read_needs(metadata: Mapping[str, str] | None) -> Needs | None:
     try:
         memory, accelerator, selector = json.loads((metadata or {}).get(PREFIX + "hardware", "[0, null, {}]"))
         labels = {key: str(condition) for key, condition in dict(selector).items()}
-        return Needs(**counts, memory_bytes=int(memory), accelerator_type=accelerator, label_selector=labels)
+        return ResourceRequest(**counts, memory_bytes=int(memory), accelerator_type=accelerator, label_selector=labels)
     except (TypeError, ValueError):
         return None
 
 
-def needs(job: Any) -> Needs:
+def make_request(job: Any) -> ResourceRequest:
     """A job's request: a sweep's concurrent trials, an endpoint's minimum replicas, a pipeline's largest step."""
     if job.kind == "pipeline":
-        steps = [needs(step.job) for step in job.steps.values() if step.job is not None]
-        return max(steps, key=_size_of, default=Needs())
+        steps = [make_request(step.job) for step in job.steps.values() if step.job is not None]
+        return max(steps, key=_size_of, default=ResourceRequest())
     if job.kind == "sweep":
-        request = needs(job.job)
+        request = make_request(job.job)
         return replace(request, most=request.most * job.max_concurrent_trials)
     if job.kind == "federate":  # all sites, in units of the largest
         largest = max(job.sites, key=lambda site: (site.gpus, site.cpus))
         count = max(1, math.ceil(sum(site.cpus for site in job.sites) / largest.cpus))
-        return Needs(count, count, max(1, int(largest.cpus)), largest.gpus)
+        return ResourceRequest(count, count, max(1, int(largest.cpus)), largest.gpus)
     resources = getattr(job, "resources", None)
     if resources is None:
-        return Needs()
-    request = to_needs(resources)
+        return ResourceRequest()
+    request = to_request(resources)
     if job.kind != "serve":
         return request
     models = 1 + sum(adapter.merged for adapter in job.adapters)
@@ -113,10 +113,10 @@ def needs(job: Any) -> Needs:
     return replace(request, workers=fewest, most=fewest, parts=job.autoscaling.max_replicas * models)
 
 
-def to_needs(resources: Any) -> Needs:
+def to_request(resources: Any) -> ResourceRequest:
     """The request of a `resources` section."""
     workers, num_rollout = resources.workers, resources.answer_workers
-    return Needs(
+    return ResourceRequest(
         workers.min + num_rollout,
         workers.max + num_rollout,
         resources.cpus_per_worker,
@@ -127,13 +127,13 @@ def to_needs(resources: Any) -> Needs:
     )
 
 
-def _size_of(request: Needs) -> tuple[float, float]:
+def _size_of(request: ResourceRequest) -> tuple[float, float]:
     """Total GPUs and cores, as a sort key."""
     return request.workers * request.gpus, request.workers * (math.inf if request.cpus is None else request.cpus)
 
 
 @dataclass(frozen=True)
-class Machine:
+class NodeSpec:
     """A node's total resources, used or not."""
 
     cpus: float
@@ -142,7 +142,7 @@ class Machine:
     accelerator_type: str | None = None
     labels: Mapping[str, str] = field(default_factory=dict, hash=False)
 
-    def is_of(self, node_type: Machine) -> bool:
+    def is_of_type(self, node_type: NodeSpec) -> bool:
         """Whether this node may be of the autoscaler's `node_type`, which declares less than a running node reports."""
         same_size = (self.cpus, self.gpus) == (node_type.cpus, node_type.gpus)
         same_accelerator = node_type.accelerator_type in (None, self.accelerator_type)
@@ -153,86 +153,89 @@ class Machine:
 class Cluster:
     """The current nodes, and those that an autoscaler may add."""
 
-    machines: tuple[Machine, ...]
-    added: tuple[tuple[Machine, int], ...] = ()
+    nodes: tuple[NodeSpec, ...]
+    node_types: tuple[tuple[NodeSpec, int], ...] = ()
     """The autoscaler's node types with their maximum counts."""
-    grows: bool = False
+    is_autoscaled: bool = False
     """Whether an autoscaler may add nodes, of known types or not."""
 
-    def all(self) -> tuple[Machine, ...]:
+    def list_possible_nodes(self) -> tuple[NodeSpec, ...]:
         """The current nodes and those that may still be added."""
         missing = [
-            (kind, min(most, MOST_ADDED) - sum(one.is_of(kind) for one in self.machines)) for kind, most in self.added
+            (kind, min(most, MAX_ADDED_NODES) - sum(one.is_of_type(kind) for one in self.nodes))
+            for kind, most in self.node_types
         ]
-        return (*self.machines, *(kind for kind, count in missing for _ in range(count)))
+        return (*self.nodes, *(kind for kind, count in missing for _ in range(count)))
 
     @property
-    def is_open(self) -> bool:
+    def has_unknown_node_types(self) -> bool:
         """Whether nodes of unknown types may be added."""
-        return self.grows and not self.added
+        return self.is_autoscaled and not self.node_types
 
 
 @dataclass(frozen=True)
-class Waits:
+class WaitReason:
     """A job's reason to wait: the resource that it lacks, and the number of waiting jobs ahead of it."""
 
-    needed: str
-    before: int
+    lacking: str
+    num_ahead: int
 
     def __str__(self) -> str:
-        return f"{WAITS}{self.needed}; {f'{self.before} ahead in the queue' if self.before else 'next in line'}"
+        return f"{WAIT_PREFIX}{self.lacking}; {f'{self.num_ahead} ahead in the queue' if self.num_ahead else 'next in line'}"
 
 
-def is_waiting(line: str) -> bool:
-    return line.startswith(WAITS)
+def is_wait_message(line: str) -> bool:
+    return line.startswith(WAIT_PREFIX)
 
 
-def turn(request: Needs, ahead: Sequence[Needs | None], cluster: Cluster) -> Waits | None:
+def find_wait_reason(
+    request: ResourceRequest, ahead: Sequence[ResourceRequest | None], cluster: Cluster
+) -> WaitReason | None:
     """None if the job may start. `ahead`: the requests of earlier unfinished jobs, oldest first, or None if
     unpublished. With unknown node types the first job that does not fit starts anyway: only its request makes the
     autoscaler act."""
-    free, waiting = _FreeResources(cluster.all()), 0
+    free, waiting = _FreeResources(cluster.list_possible_nodes()), 0
     for other in ahead:
         if other is None or not free.take(other):
             waiting += 1
-    if not waiting and (free.take(request) or cluster.is_open):
+    if not waiting and (free.take(request) or cluster.has_unknown_node_types):
         return None
-    return Waits(_describe_shortage(request, free), waiting)
+    return WaitReason(_describe_shortage(request, free), waiting)
 
 
-def refusal(request: Needs, cluster: Cluster) -> str | None:
+def explain_misfit(request: ResourceRequest, cluster: Cluster) -> str | None:
     """The reason why `request` can never fit; None if it can."""
-    nodes = cluster.all()
-    if cluster.is_open or _FreeResources(nodes).take(request):
+    nodes = cluster.list_possible_nodes()
+    if cluster.has_unknown_node_types or _FreeResources(nodes).take(request):
         return None
     return f"{request.describe(count_cores(request, nodes))} can never run on this cluster"
 
 
-def offered(cluster: Cluster) -> str:
+def describe_capacity(cluster: Cluster) -> str:
     """The largest nodes, in words."""
-    nodes = cluster.all()
+    nodes = cluster.list_possible_nodes()
     if not any(node.cpus for node in nodes):
         return "no node with a core"
     sizes = [(node.gpus, node.cpus, node.accelerator_type or "") for node in nodes if node.cpus]
     largest = sorted(set(sizes), reverse=True)[:3]
     shown = [f"{sizes.count(node)} with {_describe_size(node[1], node[0], node[2])}" for node in largest]
     text = f"{len(nodes)} node(s), the largest: {', '.join(shown)}"
-    return f"{text}, including those that the autoscaler may add" if cluster.added else text
+    return f"{text}, including those that the autoscaler may add" if cluster.node_types else text
 
 
 class _FreeResources:
     """The nodes' remaining resources as jobs are placed."""
 
-    def __init__(self, machines: Sequence[Machine]):
+    def __init__(self, machines: Sequence[NodeSpec]):
         self.machines = machines
         self._left = list(machines)
 
-    def take(self, request: Needs) -> bool:
+    def take(self, request: ResourceRequest) -> bool:
         """Places as many workers as fit, up to the maximum, provided that the minimum fits."""
         cpus, left, placed = count_cores(request, self.machines), list(self._left), 0
         selected = [index for index, machine in enumerate(left) if request.selects(machine)]
 
-        def fits(machine: Machine) -> bool:
+        def fits(machine: NodeSpec) -> bool:
             return (
                 machine.gpus >= request.gpus and machine.cpus >= cpus and machine.memory_bytes >= request.memory_bytes
             )
@@ -251,7 +254,7 @@ class _FreeResources:
         return placed >= request.workers
 
 
-def count_cores(request: Needs, machines: Sequence[Machine]) -> int:
+def count_cores(request: ResourceRequest, machines: Sequence[NodeSpec]) -> int:
     """Cores per worker; by default shared out as `lmray.resources.capacity` does."""
     if request.cpus is not None:
         return request.cpus
@@ -264,7 +267,7 @@ def count_cores(request: Needs, machines: Sequence[Machine]) -> int:
     return max(1, int(min(shares, default=1)))
 
 
-def _describe_shortage(request: Needs, free: _FreeResources) -> str:
+def _describe_shortage(request: ResourceRequest, free: _FreeResources) -> str:
     """The resource that is lacking: GPUs, memory or cores."""
     cpus, fewest = count_cores(request, free.machines), replace(request, cpus=0, most=request.workers)
     if request.gpus and not copy(free).take(replace(fewest, memory_bytes=0)):

@@ -13,18 +13,18 @@ import httpx
 from lmray.errors import RemoteError
 
 CONNECT_TIMEOUT_S, READ_TIMEOUT_S = 10.0, 300.0
-PASSING = (408, 409, 425, 429)
+RETRYABLE_STATUSES = (408, 409, 425, 429)
 """4xx statuses that may succeed on a retry."""
 
 
-class RefusedError(RemoteError):
+class RequestRejectedError(RemoteError):
     """The endpoint rejected the request as invalid; a retry would fail again."""
 
     exit_code = 2
 
 
 @dataclass(frozen=True)
-class Said:
+class ChatDelta:
     """The content of one streamed event."""
 
     text: str = ""
@@ -32,12 +32,12 @@ class Said:
     usage: Mapping[str, int] | None = None
 
 
-def chat_stream(url: str, model: str, messages: Sequence[Mapping[str, str]], **options: Any) -> Iterator[str]:
+def stream_chat(url: str, model: str, messages: Sequence[Mapping[str, str]], **options: Any) -> Iterator[str]:
     """Streams only the text of `stream_chat_events`."""
-    return (delta.text for delta in chat_events(url, model, messages, **options))
+    return (delta.text for delta in stream_chat_events(url, model, messages, **options))
 
 
-def chat_events(
+def stream_chat_events(
     url: str,
     model: str,
     messages: Sequence[Mapping[str, str]],
@@ -45,7 +45,7 @@ def chat_events(
     api_key: str | None = None,
     max_tokens: int | None = None,
     temperature: float = 0.0,
-) -> Generator[Said, None, None]:
+) -> Generator[ChatDelta, None, None]:
     """Streams the response of `model` at `url` (with or without `/v1`); the last event may carry the usage. Closing the
     generator closes the connection, which cancels the request.
 
@@ -107,19 +107,21 @@ def _check_status(response: httpx.Response, url: str) -> None:
         message = text[:200] or "empty response"
     hint = "put an API key into LMRAY_API_KEY or a file" if response.status_code == 401 else None
     error_class = (
-        RefusedError if 400 <= response.status_code < 500 and response.status_code not in PASSING else RemoteError
+        RequestRejectedError
+        if 400 <= response.status_code < 500 and response.status_code not in RETRYABLE_STATUSES
+        else RemoteError
     )
     raise error_class(url, f"HTTP {response.status_code}: {message}", hint=hint)
 
 
-def _parse_event(event: dict[str, Any], url: str) -> Said:
+def _parse_event(event: dict[str, Any], url: str) -> ChatDelta:
     """Raises RemoteError for an error event."""
     if "error" in event:
         raise RemoteError(url, f"the response was interrupted: {event['error']['message']}")
     if not event["choices"]:
-        return Said(usage=event.get("usage"))
+        return ChatDelta(usage=event.get("usage"))
     choice = event["choices"][0]
-    return Said(choice["delta"].get("content") or "", choice.get("finish_reason"), event.get("usage"))
+    return ChatDelta(choice["delta"].get("content") or "", choice.get("finish_reason"), event.get("usage"))
 
 
 def _base_url(url: str) -> str:

@@ -39,7 +39,7 @@ class ApiKey(Config):
     metrics: bool = False
     """Whether the key may read `/metrics`, which covers all keys."""
 
-    def may_ask(self, name: str) -> bool:
+    def can_access(self, name: str) -> bool:
         """Whether the key may use the model or adapter `name`, in any version (`NAME@VERSION`)."""
         return not self.models or name.partition("@")[0] in self.models
 

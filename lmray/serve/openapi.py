@@ -7,8 +7,8 @@ from typing import Any
 from pydantic import BaseModel
 from pydantic.json_schema import models_json_schema
 
-from lmray.serve.protocol.fields import IGNORED, MEANT, NO_EFFECT
-from lmray.serve.protocol.messages import Wire
+from lmray.serve.protocol.fields import IGNORED_HEADER, NO_EFFECT, UNSUPPORTED_FIELDS
+from lmray.serve.protocol.messages import RequestModel
 from lmray.serve.protocol.openai import ChatRequest, CompletionRequest
 from lmray.serve.protocol.replies import Alive, ChatReply, CompletionReply, ErrorReply, ModelCard, ModelList, Ready
 
@@ -27,7 +27,7 @@ _ERRORS = {
     504: "The completion timed out.",
 }
 _RETRY_HEADER = {"Retry-After": {"description": "Seconds.", "schema": {"type": "integer", "minimum": 1}}}
-_IGNORED_HEADER = {IGNORED: {"description": "Request fields that were ignored.", "schema": {"type": "string"}}}
+_IGNORED_HEADER = {IGNORED_HEADER: {"description": "Request fields that were ignored.", "schema": {"type": "string"}}}
 _POST_ERRORS, _GET_ERRORS = (400, 401, 403, 404, 408, 413, 429, 500, 503, 504), (401, 429, 500, 503)
 
 
@@ -86,11 +86,11 @@ def _schemas() -> dict[str, Any]:
     models: Any = [(model, "validation") for model in (*_REQUESTS, *_REPLIES)]
     _, spec = models_json_schema(models, ref_template="#/components/schemas/{model}")
     schemas = spec["$defs"]
-    for model in _subclasses(Wire):
+    for model in _subclasses(RequestModel):
         if model.__name__ in schemas:
             _relax_schema(schemas[model.__name__])
     for request in _REQUESTS:
-        extra: dict[str, Any] = {field: {"enum": [*spec.neutral, None]} for field, spec in MEANT.items()}
+        extra: dict[str, Any] = {field: {"enum": [*spec.neutral, None]} for field, spec in UNSUPPORTED_FIELDS.items()}
         extra |= {field: {} for field in sorted(NO_EFFECT)}
         known = schemas[request.__name__]["properties"]
         schemas[request.__name__]["properties"] = extra | known

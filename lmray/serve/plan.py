@@ -16,11 +16,11 @@ from lmray.data.filters.base import TextFilter
 from lmray.engines.base import EngineConfig
 from lmray.errors import ArtifactError
 from lmray.job import EndpointMonitor
-from lmray.models.chat import AS_IT_IS, Chat
-from lmray.models.loading.source import FoundModel, find_model
+from lmray.models.chat import DEFAULT_CHAT, ChatSettings
+from lmray.models.loading.source import ResolvedModel, find_model
 from lmray.models.rope import RopeScaling
 from lmray.serve.keys import ApiKey
-from lmray.serve.models.compatibility import Fit
+from lmray.serve.models.compatibility import AdapterRequirements
 
 
 @dataclass(frozen=True)
@@ -55,7 +55,7 @@ class ServePlan:
     admin_keys: tuple[ApiKey, ...] = ()
     """Empty: the endpoint has no admin calls."""
     rope_scaling: RopeScaling | None = None
-    chat: Chat = AS_IT_IS
+    chat: ChatSettings = DEFAULT_CHAT
     """Chat settings of the base model that override those of its source."""
     stream_interval_s: float = 0.0
     """Interval at which a replica sends a request's tokens to the gateway."""
@@ -72,10 +72,10 @@ class ServePlan:
     monitor: EndpointMonitor = field(default_factory=EndpointMonitor)
 
     @property
-    def fit(self) -> Fit:
+    def adapter_requirements(self) -> AdapterRequirements:
         """The requirements on an adapter."""
         max_bytes = min(self.cache.max_adapter_bytes, self.cache.max_bytes)  # a larger one would wait forever
-        return Fit(self.source, self.digest, self.rope_scaling, max_bytes, self.chat)
+        return AdapterRequirements(self.source, self.digest, self.rope_scaling, max_bytes, self.chat)
 
     @property
     def for_engines(self) -> ServePlan:
@@ -85,16 +85,16 @@ class ServePlan:
         return replace(self, **reset, limits=HttpLimits(), monitor=EndpointMonitor(), min_replicas=1)
 
     @property
-    def merged_fit(self) -> Fit:
+    def merged_requirements(self) -> AdapterRequirements:
         """The requirements on a merged adapter, which is not held in the adapter cache."""
-        return replace(self.fit, max_adapter_bytes=self.cache.max_adapter_bytes, chat=None)
+        return replace(self.adapter_requirements, max_adapter_bytes=self.cache.max_adapter_bytes, chat=None)
 
 
 def check_out(plan: ServePlan) -> Path:
     """The model of `plan` as a local folder. Hub weights are downloaded only on load, so never by the gateway. Raises
     ArtifactError if the digest differs on this node."""
     model = find_model(plan.source, plan.revision, storage=plan.store, weights=False)
-    return _verify_digest(model.asked(plan.chat), plan.digest)
+    return _verify_digest(model.with_chat(plan.chat), plan.digest)
 
 
 def check_out_engine(plan: ServePlan, config: EngineConfig) -> EngineConfig:
@@ -104,7 +104,7 @@ def check_out_engine(plan: ServePlan, config: EngineConfig) -> EngineConfig:
     return config.with_draft(_verify_digest(find_model(plan.draft.source, storage=plan.store), plan.draft.digest))
 
 
-def _verify_digest(model: FoundModel, digest: str) -> Path:
+def _verify_digest(model: ResolvedModel, digest: str) -> Path:
     if model.digest != digest:
         problem = f"has other weights on this node ({model.digest[:12]})"
         hint = "put the model on storage that all nodes share"

@@ -14,21 +14,21 @@ from lmray.errors import CapacityError, ConfigError, LmrayError
 from lmray.evaluate.program import prepare_evaluation
 from lmray.job import ScheduledEvaluation, ServeJob
 from lmray.models.loading.load import load_empty_model, load_tokenizer
-from lmray.models.loading.quantization import check_quantised, check_unquantised
-from lmray.models.loading.source import ARTIFACT, FoundModel, find_model, model_of
+from lmray.models.loading.quantization import check_not_prequantized, check_quantizable
+from lmray.models.loading.source import ARTIFACT_PREFIX, ResolvedModel, find_job_model, find_model
 from lmray.serve.keys import ADMIN_FIELD, ApiKey, check_exposure, read_keys
 from lmray.serve.models.compatibility import StoredAdapters
 from lmray.serve.plan import PlannedDraft, ServePlan
 from lmray.storage.store import Store, open_store
 
 
-def prepare_endpoint(job: ServeJob, *, listens: bool = False) -> ServePlan:
-    """Resolves and checks everything that `job` names. `is_running`: the endpoint already holds its port. Raises
+def prepare_endpoint(job: ServeJob, *, is_running: bool = False) -> ServePlan:
+    """Resolves and checks everything that `job` names. `is_process_running`: the endpoint already holds its port. Raises
     ArtifactError, ConfigError, CapacityError."""
     keys = read_keys(job.http.api_keys_file)
     admin_keys = _read_admin_keys(job, keys)
     check_exposure(job.http.host, keys)
-    if not listens:
+    if not is_running:
         check_port(job.http.host, job.http.port)
     if job.resources.workers.max != 1:
         hint = "set `autoscaling.min_replicas` and `max_replicas`"
@@ -38,7 +38,7 @@ def prepare_endpoint(job: ServeJob, *, listens: bool = False) -> ServePlan:
         raise ConfigError("model.trust_remote_code", "an endpoint does not run remote code", hint=hint)
     for text_filter in job.filters:
         text_filter.check()
-    base = model_of(job, _get_chat_adapters(job))
+    base = find_job_model(job, _get_chat_adapters(job))
     load_tokenizer(base.folder)
     draft = None if job.engine.draft is None else find_model(job.engine.draft, storage=job.storage, weights=False)
     store = open_store(job.storage)
@@ -47,7 +47,7 @@ def prepare_endpoint(job: ServeJob, *, listens: bool = False) -> ServePlan:
         source=_pin_source(base),
         revision=base.revision,
         digest=base.digest,
-        store=store.place,
+        store=store.location,
         endpoint=job.name,
         served=job.adapters,
         cache=job.adapter_cache,
@@ -72,26 +72,26 @@ def prepare_endpoint(job: ServeJob, *, listens: bool = False) -> ServePlan:
         for adapter in job.adapters
         if not adapter.is_pattern and not adapter.merged
     }
-    adapters = StoredAdapters(store, plan.fit)
+    adapters = StoredAdapters(store, plan.adapter_requirements)
     folders = {name: adapters.find(artifact.ref).folder for name, artifact in named.items()}
     model = load_empty_model(base.folder, rope_scaling=job.model.rope_scaling)
     if job.engine.needs_weights:
-        check_unquantised(model.config, base.folder)
+        check_not_prequantized(model.config, base.folder)
     if job.model.quantization:
-        check_quantised(model, job.model.quantization)
+        check_quantizable(model, job.model.quantization)
     engine = job.engine if draft is None else job.engine.with_draft(draft.folder)
     engine.check(model, folders)
-    if not listens:
+    if not is_running:
         check_evaluations(job)
-    merged = {adapter.artifact: merged_plan(adapter, plan) for adapter in job.adapters if adapter.merged}
+    merged = {adapter.artifact: plan_merged_model(adapter, plan) for adapter in job.adapters if adapter.merged}
     return replace(plan, adapters={name: artifact.id for name, artifact in named.items()}, merged=merged)
 
 
-def _get_model_name(job: ServeJob, model: FoundModel) -> str:
+def _get_model_name(job: ServeJob, model: ResolvedModel) -> str:
     """The base model's name in requests."""
     if Path(job.model.source).expanduser().exists():
         return (model.origin or model.folder).name
-    return job.model.source.removeprefix(ARTIFACT).partition("@")[0]
+    return job.model.source.removeprefix(ARTIFACT_PREFIX).partition("@")[0]
 
 
 def _get_chat_adapters(job: ServeJob) -> list[str]:
@@ -104,23 +104,23 @@ def _get_chat_adapters(job: ServeJob) -> list[str]:
     ]
 
 
-def merged_source(served: ServedAdapter, plan: ServePlan) -> str:
+def find_merged_source(served: ServedAdapter, plan: ServePlan) -> str:
     """The version that the stage of `served` holds now, as a model source. Raises ArtifactError if incompatible."""
     artifact = Artifacts(open_store(plan.store)).find(ArtifactRef(served.artifact, served.stage))
-    plan.merged_fit.check(artifact)
-    return f"{ARTIFACT}{artifact.ref}"
+    plan.merged_requirements.check(artifact)
+    return f"{ARTIFACT_PREFIX}{artifact.ref}"
 
 
-def merged_plan(served: ServedAdapter, plan: ServePlan) -> ServePlan:
+def plan_merged_model(served: ServedAdapter, plan: ServePlan) -> ServePlan:
     """The plan for the replicas of `served`. Merges its current version into the base model unless that was done
     before. Raises ArtifactError."""
-    model = find_model(merged_source(served, plan), storage=plan.store)
+    model = find_model(find_merged_source(served, plan), storage=plan.store)
     overrides: dict[str, Any] = {"served": (), "adapters": {}, "merged": {}, "chat": model.chat}
     overrides["rope_scaling"] = None  # in the weights' config
     return replace(plan, source=model.source, revision=None, digest=model.digest, **overrides)
 
 
-def _pin_source(model: FoundModel) -> str:
+def _pin_source(model: ResolvedModel) -> str:
     """A source that names the same model on every node, regardless of later promotions."""
     return str(model.origin or model.folder) if Path(model.source).expanduser().exists() else model.source
 
@@ -168,7 +168,7 @@ def _find_named_adapters(job: ServeJob, store: Store, plan: ServePlan) -> dict[s
         raise ConfigError("adapters", f"{len(unmerged)} exceed the engine's capacity", hint=hint)
     for adapter in [adapter for adapter in job.adapters if not adapter.is_pattern]:
         artifact = Artifacts(store).find(ArtifactRef(adapter.artifact, adapter.stage))
-        (plan.merged_fit if adapter.merged else plan.fit).check(artifact)
+        (plan.merged_requirements if adapter.merged else plan.adapter_requirements).check(artifact)
         if artifact.name in artifacts or artifact.name == plan.model_name:
             hint = "serve one version of an artifact"
             raise ConfigError("adapters", f"the name `{artifact.name}` is already in use", hint=hint)

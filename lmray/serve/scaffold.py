@@ -8,13 +8,13 @@ from typing import Any
 from lmray.artifacts.artifact import Artifact, ArtifactRef, Artifacts
 from lmray.config import Document
 from lmray.config.reader import parse_value
-from lmray.config.writer import Draft, fill
+from lmray.config.writer import Scaffold, fill_template
 from lmray.errors import ArtifactError, CapacityError
 from lmray.job import ServeJob, decode_job
-from lmray.models.chat import Chat
+from lmray.models.chat import ChatSettings
 from lmray.models.loading.load import load_empty_model
-from lmray.models.loading.source import ARTIFACT, model_of
-from lmray.models.rope import num_positions
+from lmray.models.loading.source import ARTIFACT_PREFIX, find_job_model
+from lmray.models.rope import get_max_positions
 from lmray.serve.prepare import check_port
 from lmray.storage.store import open_store
 
@@ -39,7 +39,7 @@ PORTS = range(8000, 8100)
 STAGE = "production"
 
 
-def draft_serve(names: Sequence[str], *, name: str) -> Draft:
+def scaffold_serve_job(names: Sequence[str], *, name: str) -> Scaffold:
     """A job that serves the artifacts `names` (`NAME`, `NAME@STAGE`), or else all that share the newest one's model.
     Raises ArtifactError if there are none, or if the named ones belong to different models."""
     registry = Artifacts(open_store())
@@ -53,13 +53,13 @@ def draft_serve(names: Sequence[str], *, name: str) -> Draft:
         hint = f"write a job for each model: lmray new serve {skipped[0]}"
         raise ArtifactError(f"artifact `{skipped[0]}`", f"belongs to another model than `{main}`", hint=hint)
     section = (
-        {"model": model | Chat.of(artifacts[main].base).record()}
+        {"model": model | ChatSettings.from_record(artifacts[main].base).to_record()}
         if artifacts[main].kind == "adapter"
         else {"model": model}
     )
     values = {"name": name, **section, "port": _find_free_port(), "max_length": MAX_LENGTH}
     loaded = _load_empty_model(values)
-    values["max_length"] = min(MAX_LENGTH, num_positions(loaded.config) or MAX_LENGTH)
+    values["max_length"] = min(MAX_LENGTH, get_max_positions(loaded.config) or MAX_LENGTH)
     unmerged = {
         ref: artifact for ref, artifact in artifacts.items() if artifact.kind == "adapter" and str(ref) not in skipped
     }
@@ -67,7 +67,7 @@ def draft_serve(names: Sequence[str], *, name: str) -> Draft:
         _adapter_entry(registry, ref, artifact, _decode(values, []), loaded) for ref, artifact in unmerged.items()
     ]
     summary = [f"model      {model['source']}", *(f"adapter    {ref}: {unmerged[ref].ref}" for ref in unmerged)]
-    return Draft(
+    return Scaffold(
         _render(values, adapters), (*summary, *(f"skipped    {ref}: belongs to another model" for ref in skipped))
     )
 
@@ -77,7 +77,7 @@ def _find_artifacts(registry: Artifacts, names: Sequence[str]) -> dict[ArtifactR
     refs = [ArtifactRef.parse(name) for name in names or registry.names()]
     if not refs:
         hint = "train one first: lmray new train DATA > job.yaml; lmray run job.yaml"
-        raise ArtifactError(f"store {registry.store.place}", "has no artifacts yet", hint=hint)
+        raise ArtifactError(f"store {registry.store.location}", "has no artifacts yet", hint=hint)
     known = [ref if ref.at or STAGE not in registry.stages(ref.name) else ArtifactRef(ref.name, STAGE) for ref in refs]
     return {ref: registry.find(ref) for ref in known}
 
@@ -85,7 +85,7 @@ def _find_artifacts(registry: Artifacts, names: Sequence[str]) -> dict[ArtifactR
 def _model_section(ref: ArtifactRef, artifact: Artifact) -> dict[str, Any]:
     """The `model` section that serves `artifact`."""
     if artifact.kind == "model":
-        return {"source": f"{ARTIFACT}{ref}"}
+        return {"source": f"{ARTIFACT_PREFIX}{ref}"}
     return {name: artifact.base[name] for name in ("source", "revision", "rope_scaling") if artifact.base.get(name)}
 
 
@@ -100,7 +100,7 @@ def _adapter_entry(
     """The `adapters` entry of `artifact`: merged if the engine cannot serve it as an adapter, or if it was trained with
     other chat settings."""
     served = {"artifact": ref.name} | ({"stage": ref.at} if ref.at else {})
-    if Chat.of(artifact.base) != job.model.chat:
+    if ChatSettings.from_record(artifact.base) != job.model.chat:
         return served | {"merged": True}
     try:
         job.engine.check(model, {ref.name: registry.checkout(artifact)})
@@ -111,7 +111,7 @@ def _adapter_entry(
 
 def _load_empty_model(values: Mapping[str, Any]) -> Any:
     job = _decode(values, [])
-    return load_empty_model(model_of(job).folder, rope_scaling=job.model.rope_scaling)
+    return load_empty_model(find_job_model(job).folder, rope_scaling=job.model.rope_scaling)
 
 
 def _find_free_port() -> int:
@@ -127,7 +127,7 @@ def _find_free_port() -> int:
 def _render(values: Mapping[str, Any], adapters: Sequence[dict[str, Any]]) -> str:
     named = {f"adapter{number}": entry for number, entry in enumerate(adapters)}
     listed = [ADAPTERS, *(f"  - ${entry}\n" for entry in named)] if named else []
-    return fill("".join([HEAD, *listed, TAIL]), **named, **values)
+    return fill_template("".join([HEAD, *listed, TAIL]), **named, **values)
 
 
 def _decode(values: Mapping[str, Any], adapters: Sequence[dict[str, Any]]) -> ServeJob:

@@ -7,12 +7,12 @@ from typing import Any
 import torch
 
 
-def base_of(model: Any) -> torch.nn.Module:
+def unwrap_peft(model: Any) -> torch.nn.Module:
     """The `transformers` model inside a PEFT wrapper."""
     return model.get_base_model() if hasattr(model, "get_base_model") else model
 
 
-def blocks_of(model: torch.nn.Module) -> list[torch.nn.Module]:
+def find_blocks(model: torch.nn.Module) -> list[torch.nn.Module]:
     """The blocks of `model`; empty if the architecture does not declare them."""
-    names = set(getattr(base_of(model), "_no_split_modules", None) or ())
+    names = set(getattr(unwrap_peft(model), "_no_split_modules", None) or ())
     return [module for module in model.modules() if type(module).__name__ in names]

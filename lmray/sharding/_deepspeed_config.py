@@ -14,9 +14,9 @@ from typing import Any
 from lmray.errors import ConfigError, Problem
 
 AUTO = "auto"
-ROWS = "train.per_device_train_batch_size x train.gradient_accumulation_steps x resources.workers"
-DECIDED = {
-    "train_batch_size": ROWS,
+GLOBAL_BATCH_FIELDS = "train.per_device_train_batch_size x train.gradient_accumulation_steps x resources.workers"
+JOB_CONTROLLED = {
+    "train_batch_size": GLOBAL_BATCH_FIELDS,
     "train_micro_batch_size_per_gpu": "train.per_device_train_batch_size",
     "gradient_accumulation_steps": "train.gradient_accumulation_steps",
     "gradient_clipping": "train.max_grad_norm",
@@ -58,17 +58,17 @@ def read_config(path: str) -> dict[str, Any]:
     return config
 
 
-def job_says(train: Mapping[str, Any], *, workers: int, dtype: str) -> dict[str, tuple[Any, str]]:
+def get_job_values(train: Mapping[str, Any], *, workers: int, dtype: str) -> dict[str, tuple[Any, str]]:
     """The keys that a file may repeat, each with the job's value and field. `train`: the job's `train` section."""
     size, steps = train["per_device_train_batch_size"], train["gradient_accumulation_steps"]
     return {
         "bf16.enabled": (dtype == "bfloat16", "model.dtype"),
         "bfloat16.enabled": (dtype == "bfloat16", "model.dtype"),
         "fp16.enabled": (dtype == "float16", "model.dtype"),
-        "train_batch_size": (size * steps * workers, ROWS),
-        "train_micro_batch_size_per_gpu": (size, DECIDED["train_micro_batch_size_per_gpu"]),
-        "gradient_accumulation_steps": (steps, DECIDED["gradient_accumulation_steps"]),
-        "gradient_clipping": (train["max_grad_norm"], DECIDED["gradient_clipping"]),
+        "train_batch_size": (size * steps * workers, GLOBAL_BATCH_FIELDS),
+        "train_micro_batch_size_per_gpu": (size, JOB_CONTROLLED["train_micro_batch_size_per_gpu"]),
+        "gradient_accumulation_steps": (steps, JOB_CONTROLLED["gradient_accumulation_steps"]),
+        "gradient_clipping": (train["max_grad_norm"], JOB_CONTROLLED["gradient_clipping"]),
         "optimizer.params.lr": (train["learning_rate"], "train.learning_rate"),
         "optimizer.params.weight_decay": (train["weight_decay"], "train.weight_decay"),
     } | {f"optimizer.{key}": (value, "train.optim") for key, value in _optimizer(train["optim"]).items()}
@@ -94,19 +94,19 @@ def check_config(config: Mapping[str, Any], job_values: Mapping[str, tuple[Any, 
             allowed = f'{json.dumps(expected)}, "auto", or no such key'
         elif section == "fp16" and key != "fp16.enabled":  # loss scaling, which stock files list beside `"auto"`
             continue
-        elif section in DECIDED:
+        elif section in JOB_CONTROLLED:
             expected, allowed = AUTO, '"auto", or no such key'
         else:
             continue
         if actual in (AUTO, expected):
             continue
-        hint = f"change the job: `{DECIDED[section]}`" if section in DECIDED else None
+        hint = f"change the job: `{JOB_CONTROLLED[section]}`" if section in JOB_CONTROLLED else None
         problems.append(Problem(f"{where}: {key}", f"{json.dumps(actual)} contradicts the job", allowed, hint))
     if problems:
         raise ConfigError.of(problems)
 
 
-def engine_config(
+def build_engine_config(
     config: Mapping[str, Any],
     zero: Mapping[str, Any],
     *,
@@ -118,7 +118,7 @@ def engine_config(
     `zero_optimization`; offload sections without a device are dropped. Sizes are in elements. `num_trained`: trainable
     weights; `num_live`: weights that may be gathered at a time; `num_largest`: the largest weight, if anything is
     offloaded to NVMe."""
-    allowed = {key: value for key, value in _without_auto(config).items() if key not in DECIDED}
+    allowed = {key: value for key, value in _without_auto(config).items() if key not in JOB_CONTROLLED}
     sizes, on_disk = _sizes(zero["stage"], num_trained, num_live), {}
     if num_largest is not None:
         on_disk = _disk_sizes(num_largest, num_trained)
@@ -161,7 +161,7 @@ def _disk_sizes(num_largest: int, num_trained: int) -> dict[str, Any]:
     return {"sub_group_size": group, "offload_param": {"buffer_size": group + num_largest, "max_in_cpu": 0}}
 
 
-def flat(zero: Mapping[str, Any]) -> dict[str, Any]:
+def flatten_zero_config(zero: Mapping[str, Any]) -> dict[str, Any]:
     """The strategy's settings by dotted key of the DeepSpeed config."""
     return {f"zero_optimization.{key}": value for key, value in _leaves(zero)}
 

@@ -17,13 +17,13 @@ import torch.distributed as dist
 
 from lmray.errors import ConfigError
 
-OWN = ".lmray-offload"
+OFFLOAD_FOLDER = ".lmray-offload"
 """Subfolder of `nvme_path` that belongs to lmray. Cleanup never touches anything outside it."""
 PREFIX = "rank-"
 FIELD = "sharding.nvme_path"
-TRIED = "#include <libaio.h>\nint main() { return io_submit(0, 0, 0); }\n"
+PROBE_SOURCE = "#include <libaio.h>\nint main() { return io_submit(0, 0, 0); }\n"
 HINT = "install `libaio-dev`, `g++` and `ninja` on every worker, or offload to the `cpu`"
-LONGEST_BUILD_TRY_S = 60.0
+PROBE_TIMEOUT_S = 60.0
 
 
 def check_absolute(path: str) -> None:
@@ -56,10 +56,10 @@ def check_async_io() -> None:
         command = [*compiler, "-x", "c++", "-", "-o", f"{folder}/tried", "-laio"]
         try:
             compiled = subprocess.run(
-                command, input=TRIED, capture_output=True, text=True, timeout=LONGEST_BUILD_TRY_S, check=False
+                command, input=PROBE_SOURCE, capture_output=True, text=True, timeout=PROBE_TIMEOUT_S, check=False
             )
         except subprocess.TimeoutExpired:
-            reason = f"`{shlex.join(command)}` took more than {LONGEST_BUILD_TRY_S:.0f} s"
+            reason = f"`{shlex.join(command)}` took more than {PROBE_TIMEOUT_S:.0f} s"
             raise ConfigError("sharding", f"`nvme` needs `async_io` compiled: {reason}", hint=HINT) from None
     if compiled.returncode:
         reason = compiled.stderr.strip().partition("\n")[0]
@@ -78,10 +78,10 @@ def load_async_io() -> None:
         raise ConfigError("sharding", f"`nvme` needs `async_io` compiled, which failed: {reason}", hint=HINT) from error
 
 
-def own_folder(path: str) -> Path:
+def make_rank_folder(path: str) -> Path:
     """Creates a folder below `path` that is locked for the life of this process, and removes those of dead processes.
     Raises ConfigError if it cannot be created."""
-    root = Path(path, OWN)
+    root = Path(path, OFFLOAD_FOLDER)
     try:
         root.mkdir(parents=True, exist_ok=True)
         with _locked(root):
@@ -93,7 +93,7 @@ def own_folder(path: str) -> Path:
     return Path(folder)
 
 
-def made_ready(path: str) -> Path:
+def prepare_offload(path: str) -> Path:
     """Creates this rank's offload folder and loads `async_io`. Collective: a ConfigError on one rank is raised on all,
     so that none waits for it."""
     folder: Path | None = None
@@ -101,7 +101,7 @@ def made_ready(path: str) -> Path:
     try:
         check_path(path)
         check_async_io()
-        folder = own_folder(path)
+        folder = make_rank_folder(path)
         load_async_io()
     except ConfigError as error:
         local_error = error

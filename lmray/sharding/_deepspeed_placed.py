@@ -25,20 +25,22 @@ from lmray.sharding._ranks import DistributedCollectives
 WEIGHT = "weight"
 
 
-class DeepspeedPlaced(DistributedCollectives):
+class DeepspeedModel(DistributedCollectives):
     """See `ParallelModel`. `model` is the module inside the engine: its own class, with the engine's hooks."""
 
     def __init__(self, deepspeed: ModuleType, engine: Any, *, on_disk: bool = False):
         self._deepspeed: Any = deepspeed
         self.engine, self.model, self.optimizer, self.device = engine, engine.module, engine.optimizer, engine.device
         self.rank, self.world_size = torch.distributed.get_rank(), torch.distributed.get_world_size()
-        self.whole: bool = engine.zero_optimization_stage() < 3
-        self.saves_alone = False
-        self.gives_up = self.goes_on = False  # the engine would be left in the middle of its buckets and fetches
+        self.is_replicated: bool = engine.zero_optimization_stage() < 3
+        self.saves_independently = False
+        self.can_abort_step = self.can_retry_step = (
+            False  # the engine would be left in the middle of its buckets and fetches
+        )
         self._limit, self._on_disk = math.inf, on_disk
 
     @property
-    def trained(self) -> dict[str, torch.nn.Parameter]:
+    def trainable_parameters(self) -> dict[str, torch.nn.Parameter]:
         return {name: parameter for name, parameter in self.model.named_parameters() if parameter.requires_grad}
 
     def backward(self, loss: torch.Tensor, *, last: bool) -> None:
@@ -57,23 +59,23 @@ class DeepspeedPlaced(DistributedCollectives):
 
     def _norm(self) -> float:
         utils = self._deepspeed.runtime.utils
-        if self.whole:
+        if self.is_replicated:
             norm = self.optimizer.scaled_global_norm()
         else:
             norm = utils.combine_grad_norm_groups(self.optimizer._get_norm_groups())
         return math.nan if utils.is_invalid_grad_norm(norm) else float(norm)
 
-    def apply(self, *, then: Callable[[], None] | None = None) -> None:
+    def optimizer_step(self, *, on_update: Callable[[], None] | None = None) -> None:
         self.engine.step()  # also frees the sharded gradients
         self._limit = math.inf
-        if then is not None:
-            then()
+        if on_update is not None:
+            on_update()
 
-    def forget(self) -> None:
+    def zero_grad(self) -> None:
         raise AssertionError("DeepSpeed steps are never aborted")
 
-    def gathered_state(self, *, trained_only: bool = True) -> dict[str, torch.Tensor] | None:
-        trained = self.trained
+    def full_state_dict(self, *, trained_only: bool = True) -> dict[str, torch.Tensor] | None:
+        trained = self.trainable_parameters
         gathered: dict[str, torch.Tensor] = {}
         copies: dict[int, torch.Tensor] = {}  # tied weights are gathered once
         self.engine.empty_partition_cache()  # an evaluation prefetched weights for a backward pass that never came
@@ -96,7 +98,7 @@ class DeepspeedPlaced(DistributedCollectives):
         full = self._deepspeed.utils
         keys, scalars = self._describe_state()
         local = {key: torch.as_tensor(value) for key, value in scalars.items()} if self.rank == 0 else {}
-        for index, (name, parameter) in enumerate(self.trained.items()):
+        for index, (name, parameter) in enumerate(self.trainable_parameters.items()):
             state = {key: full.safe_get_full_optimizer_state(parameter, key) for key in keys}
             state[WEIGHT] = full.safe_get_full_fp32_param(parameter)
             if index % self.world_size == self.rank:
@@ -105,7 +107,7 @@ class DeepspeedPlaced(DistributedCollectives):
 
     def _describe_state(self) -> tuple[list[str], dict[str, Any]]:
         """The tensor keys and the scalars of the optimizer state, which are the same for all partitions."""
-        if self.whole:  # the engine itself links only the partitions of the first parameter group
+        if self.is_replicated:  # the engine itself links only the partitions of the first parameter group
             partitions = self.optimizer.single_partition_of_fp32_groups
             for group, partition in zip(self.optimizer.bit16_groups, partitions, strict=True):
                 self._deepspeed.utils.lazy_init_hp_params_optimizer_state(group, partition, self.optimizer.state)
@@ -131,12 +133,12 @@ class DeepspeedPlaced(DistributedCollectives):
             opened = [stack.enter_context(safe_open(path, framework="pt")) for path in paths]
             reader = _Broadcaster(opened, self.device)
             self._check(folder, {name.rpartition("/")[0] for name in reader.index if "/" in name})
-            for name, parameter in self.trained.items():
+            for name, parameter in self.trainable_parameters.items():
                 self._set_weight(parameter, reader.read(f"{name}/{WEIGHT}"))
-            if len(reader.index) > len(self.trained):  # it was saved after a step
+            if len(reader.index) > len(self.trainable_parameters):  # it was saved after a step
                 self._init_state()
             keys, scalars = self._describe_state()
-            for name, parameter in self.trained.items():
+            for name, parameter in self.trainable_parameters.items():
                 for key in keys:
                     self._set(parameter, key, reader.read(f"{name}/{key}"))
             for key in scalars:
@@ -145,7 +147,7 @@ class DeepspeedPlaced(DistributedCollectives):
                     entry[key] = scalar.to(entry[key].device, copy=True)
 
     def _check(self, folder: Path, names: set[str]) -> None:
-        if other := sorted(names ^ set(self.trained)):
+        if other := sorted(names ^ set(self.trainable_parameters)):
             raise CheckpointError(str(folder), f"does not match the weights that the job trains, first at {other[0]}")
 
     def _init_state(self) -> None:
@@ -156,7 +158,7 @@ class DeepspeedPlaced(DistributedCollectives):
         with torch.random.fork_rng():
             ids = torch.zeros(1, 2, dtype=torch.long, device=self.device)
             self.backward(self.model(input_ids=ids).logits.sum() * 0.0, last=True)
-        self.apply()
+        self.optimizer_step()
         for group, rate in zip(self.optimizer.param_groups, rates, strict=True):
             group["lr"] = rate
 
@@ -166,7 +168,7 @@ class DeepspeedPlaced(DistributedCollectives):
         setters = self._deepspeed.utils
         value = value.to(self.device)
         arguments = () if key == WEIGHT else (key,)
-        if not self.whole:
+        if not self.is_replicated:
             size = parameter.ds_tensor.numel()  # type: ignore[attr-defined]
             padded = torch.nn.functional.pad(value.flatten(), (0, size * self.world_size - value.numel()))
             partition = padded.narrow(0, size * self.rank, size)

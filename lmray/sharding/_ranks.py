@@ -8,7 +8,7 @@ import torch
 import torch.distributed as dist
 
 
-def have_group(device: str = "cpu") -> None:
+def ensure_process_group(device: str = "cpu") -> None:
     """Initializes a single-process group if there is no process group yet."""
     if not dist.is_initialized():
         backend = "gloo" if torch.device(device).type == "cpu" else "cpu:gloo,cuda:nccl"
@@ -21,13 +21,17 @@ class DistributedCollectives:
 
     device: torch.device
 
-    def all_sum(self, value: float) -> float:
-        return self.sum_tensor(torch.tensor(value, dtype=torch.float64)).item() if dist.get_world_size() > 1 else value
+    def all_reduce_sum(self, value: float) -> float:
+        return (
+            self.all_reduce_tensor(torch.tensor(value, dtype=torch.float64)).item()
+            if dist.get_world_size() > 1
+            else value
+        )
 
-    def sum_tensor(self, tensor: torch.Tensor) -> torch.Tensor:
+    def all_reduce_tensor(self, tensor: torch.Tensor) -> torch.Tensor:
         return self._run(dist.all_reduce, tensor)
 
-    def of_first(self, tensor: torch.Tensor) -> torch.Tensor:
+    def broadcast(self, tensor: torch.Tensor) -> torch.Tensor:
         return self._run(lambda copy: dist.broadcast(copy, src=0), tensor)
 
     def _run(self, collective: Callable[[torch.Tensor], object], tensor: torch.Tensor) -> torch.Tensor:
@@ -39,7 +43,7 @@ class DistributedCollectives:
 
 
 @torch.no_grad()
-def agree(model: torch.nn.Module) -> None:
+def broadcast_weights(model: torch.nn.Module) -> None:
     """Broadcasts rank 0's weights. Adapter factors that are initialized by a decomposition, and the residual weights,
     differ between machines, which would make the summed gradients wrong. Quantized weights are never decomposed, and
     are skipped."""

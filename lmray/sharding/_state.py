@@ -38,13 +38,13 @@ def trained_weights(model: torch.nn.Module, optimizer: torch.optim.Optimizer) ->
     return {name: parameter for name, parameter in model.named_parameters() if id(parameter) in held}
 
 
-def save_whole(model: torch.nn.Module, optimizer: torch.optim.Optimizer, folder: Path) -> None:
+def save_unsharded(model: torch.nn.Module, optimizer: torch.optim.Optimizer, folder: Path) -> None:
     """Saves the state of an unsharded model from one rank."""
     save_tensors(trained_weights(model, optimizer), folder / WEIGHTS)
     save_optimizer(optimizer, folder)
 
 
-def save_shared(model: torch.nn.Module, optimizer: torch.optim.Optimizer, folder: Path) -> None:
+def save_sharded(model: torch.nn.Module, optimizer: torch.optim.Optimizer, folder: Path) -> None:
     """Saves this rank's shard into its own `folder`. Collective."""
     weights = {f"weights.{name}": item.detach() for name, item in trained_weights(model, optimizer).items()}
     state = {f"optimizer.{name}": tensor for name, tensor in optimizer_tensors(optimizer).items()}

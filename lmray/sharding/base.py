@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, Protocol
 
-from lmray.config import MemberConfig
+from lmray.config import ComponentConfig
 
 if TYPE_CHECKING:
     import torch
@@ -17,11 +17,11 @@ if TYPE_CHECKING:
 MakeOptimizer = Callable[["torch.nn.Module"], "torch.optim.Optimizer"]
 Fill = Callable[["torch.nn.Module", str], None]
 """Materializes, on a device, the weights of a module that are still on the meta device."""
-Part = Literal["weights", "gradients", "optimizer"]
+ShardedState = Literal["weights", "gradients", "optimizer"]
 
 
 @dataclass(frozen=True)
-class Need:
+class ModelNeeds:
     """The facts about a model that decide its sharding strategy."""
 
     adapter_only: bool
@@ -30,30 +30,30 @@ class Need:
     """Whether the whole model fits into one worker's memory."""
 
 
-class Placed(Protocol):
+class ParallelModel(Protocol):
     """This worker's part of a model, with its optimizer. All methods but `list_shards` are collective: every rank calls
     them in the same order, whether or not it has rows."""
 
     model: torch.nn.Module
     optimizer: torch.optim.Optimizer
-    whole: bool
+    is_replicated: bool
     """Whether every rank holds all weights."""
-    saves_alone: bool
+    saves_independently: bool
     """Whether `save` needs no other rank, so that one rank can retry it."""
-    gives_up: bool
+    can_abort_step: bool
     """Whether a step can be aborted before `clip_grad_norm`, and the previous state saved after `zero_grad`."""
-    goes_on: bool
+    can_retry_step: bool
     """Whether training can continue after an aborted step."""
 
-    def all_sum(self, value: float) -> float:
+    def all_reduce_sum(self, value: float) -> float:
         """`value` summed over all ranks."""
         ...
 
-    def sum_tensor(self, tensor: torch.Tensor) -> torch.Tensor:
+    def all_reduce_tensor(self, tensor: torch.Tensor) -> torch.Tensor:
         """`tensor` summed over all ranks."""
         ...
 
-    def of_first(self, tensor: torch.Tensor) -> torch.Tensor:
+    def broadcast(self, tensor: torch.Tensor) -> torch.Tensor:
         """Rank 0's `tensor`, on every rank."""
         ...
 
@@ -66,15 +66,15 @@ class Placed(Protocol):
         """Clips the gradients to `max_norm`, and returns their global norm before clipping."""
         ...
 
-    def apply(self, *, then: Callable[[], None] | None = None) -> None:
+    def optimizer_step(self, *, on_update: Callable[[], None] | None = None) -> None:
         """Updates the weights, calls `on_update`, and clears the gradients."""
         ...
 
-    def forget(self) -> None:
+    def zero_grad(self) -> None:
         """Clears the gradients and any other state of an aborted step."""
         ...
 
-    def gathered_state(self, *, trained_only: bool = True) -> dict[str, torch.Tensor] | None:
+    def full_state_dict(self, *, trained_only: bool = True) -> dict[str, torch.Tensor] | None:
         """The unsharded `state_dict`, on rank 0's CPU and None on other ranks: the optimizer's parameters, or all."""
         ...
 
@@ -94,22 +94,22 @@ class Placed(Protocol):
         ...
 
 
-class Sharding(MemberConfig):
+class Sharding(ComponentConfig):
     """Base of `lmray/sharding/*.py`."""
 
-    divides: ClassVar[frozenset[Part]] = frozenset()
+    sharded_state: ClassVar[frozenset[ShardedState]] = frozenset()
     """The state that is sharded over the workers; the rest is replicated. With `weights`, no worker holds the full
     model; with `optimizer`, each updates only its part of the weights."""
-    keeps_masters: ClassVar[bool] = False
+    has_master_weights: ClassVar[bool] = False
     """Whether the optimizer updates float32 master copies of its shard, in addition to the compute weights."""
-    gathers_masters: ClassVar[bool] = False
+    gathers_master_weights: ClassVar[bool] = False
     """Whether sharded weights are all-gathered in their storage dtype, and cast one by one when they are used."""
 
     owns_backward: ClassVar[bool] = False
     """Whether an engine runs the backward pass, and computes gradients only for the trained weights."""
 
     @property
-    def goes_on(self) -> bool:
+    def can_resume(self) -> bool:
         """Whether the strategy can resume from its own checkpoints."""
         return True
 
@@ -121,15 +121,15 @@ class Sharding(MemberConfig):
         return 0
 
     @abstractmethod
-    def resolve(self, *, workers: int, need: Need | None = None) -> tuple[Sharding, str]:
+    def resolve(self, *, workers: int, need: ModelNeeds | None = None) -> tuple[Sharding, str]:
         """The strategy that will run on `workers` workers, and the reason. `need` describes the model, if it is known.
         Raises CapacityError if no strategy can."""
         raise NotImplementedError
 
     @abstractmethod
-    def place(
+    def parallelize(
         self, model: torch.nn.Module, make_optimizer: MakeOptimizer, device: str, *, dtype: str = "float32"
-    ) -> Placed:
+    ) -> ParallelModel:
         """Moves `model` to `device`, to compute in `dtype`, and creates its optimizer, in the order that the strategy
         needs. A strategy that shards weights also takes `fill` for a model on the meta device, and calls it so that a
         worker never holds much more than its shard."""

@@ -16,9 +16,9 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 
-from lmray.sharding._ranks import DistributedCollectives, agree, have_group
-from lmray.sharding._whole import WholePlaced
-from lmray.sharding.base import MakeOptimizer, Need, Placed, Sharding
+from lmray.sharding._ranks import DistributedCollectives, broadcast_weights, ensure_process_group
+from lmray.sharding._whole import BaseParallelModel
+from lmray.sharding.base import MakeOptimizer, ModelNeeds, ParallelModel, Sharding
 
 BUCKET_BYTES = 64 * 2**20
 """Approximate size of a gradient bucket. Larger buckets mean less latency, but each needs a temporary copy."""
@@ -27,20 +27,20 @@ BUCKET_BYTES = 64 * 2**20
 class Ddp(Sharding):
     """Distributed data parallel: every worker holds the full model."""
 
-    def resolve(self, *, workers: int, need: Need | None = None) -> tuple[Sharding, str]:
+    def resolve(self, *, workers: int, need: ModelNeeds | None = None) -> tuple[Sharding, str]:
         return self, "set by the job"
 
-    def place(
+    def parallelize(
         self, model: torch.nn.Module, make_optimizer: MakeOptimizer, device: str, *, dtype: str = "float32"
-    ) -> Placed:
-        have_group()
+    ) -> ParallelModel:
+        ensure_process_group()
         model.to(device)
-        agree(model)
+        broadcast_weights(model)
         return _DdpModel(model, make_optimizer(model), torch.device(device))
 
 
 @dataclass
-class _DdpModel(DistributedCollectives, WholePlaced):
+class _DdpModel(DistributedCollectives, BaseParallelModel):
     device: torch.device
 
     def backward(self, loss: torch.Tensor, *, last: bool) -> None:
@@ -48,8 +48,8 @@ class _DdpModel(DistributedCollectives, WholePlaced):
         if last and dist.get_world_size() > 1:
             self._sum_gradients()
 
-    def gathered_state(self, *, trained_only: bool = True) -> dict[str, torch.Tensor] | None:
-        return super().gathered_state(trained_only=trained_only) if dist.get_rank() == 0 else None
+    def full_state_dict(self, *, trained_only: bool = True) -> dict[str, torch.Tensor] | None:
+        return super().full_state_dict(trained_only=trained_only) if dist.get_rank() == 0 else None
 
     def save(self, folder: Path) -> None:
         if dist.get_rank() == 0:
@@ -57,7 +57,7 @@ class _DdpModel(DistributedCollectives, WholePlaced):
 
     def _sum_gradients(self) -> None:
         """All-reduces the gradient of each parameter that has one on any rank. The optimizer skips the others."""
-        trained = self.trained
+        trained = self.trainable_parameters
         has_grad = torch.tensor([weight.grad is not None for weight in trained], dtype=torch.int32, device=self.device)
         dist.all_reduce(has_grad, dist.ReduceOp.MAX)
         with_grad = list(compress(trained, has_grad.tolist()))

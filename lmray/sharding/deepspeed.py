@@ -24,27 +24,27 @@ from pydantic import model_validator
 from lmray.config import HoldsPath
 from lmray.errors import CapacityError, ConfigError
 from lmray.libraries import is_installed
-from lmray.sharding._blocks import blocks_of
+from lmray.sharding._blocks import find_blocks
 from lmray.sharding._deepspeed_config import (
     bucket_size,
+    build_engine_config,
     check_config,
-    engine_config,
-    flat,
-    job_says,
+    flatten_zero_config,
+    get_job_values,
     read_config,
 )
-from lmray.sharding._deepspeed_nvme import check_absolute, made_ready, remove_with
-from lmray.sharding._deepspeed_placed import DeepspeedPlaced
-from lmray.sharding._ranks import have_group
-from lmray.sharding.base import Fill, MakeOptimizer, Need, Part, Placed, Sharding
+from lmray.sharding._deepspeed_nvme import check_absolute, prepare_offload, remove_with
+from lmray.sharding._deepspeed_placed import DeepspeedModel
+from lmray.sharding._ranks import ensure_process_group
+from lmray.sharding.base import Fill, MakeOptimizer, ModelNeeds, ParallelModel, ShardedState, Sharding
 
-Place = Literal["none", "cpu", "nvme"]
-SPLIT = {
+OffloadDevice = Literal["none", "cpu", "nvme"]
+STAGE_DESCRIPTIONS = {
     1: "optimizer state is",
     2: "gradients and optimizer state are",
     3: "weights, gradients and optimizer state are",
 }
-DIVIDED: dict[int, frozenset[Part]] = {
+SHARDED_BY_STAGE: dict[int, frozenset[ShardedState]] = {
     1: frozenset({"optimizer"}),
     2: frozenset({"optimizer", "gradients"}),
     3: frozenset({"optimizer", "gradients", "weights"}),
@@ -58,15 +58,15 @@ ELEMENTWISE = (torch.optim.Adam, torch.optim.AdamW, torch.optim.SGD)
 class Deepspeed(Sharding):
     """DeepSpeed ZeRO, stage 1, 2 or 3, with CPU or NVMe offloading."""
 
-    keeps_masters: ClassVar[bool] = True
-    gathers_masters: ClassVar[bool] = True
+    has_master_weights: ClassVar[bool] = True
+    gathers_master_weights: ClassVar[bool] = True
     owns_backward: ClassVar[bool] = True
     stage: Literal[1, 2, 3] = 2
     """ZeRO stage. 1 shards the optimizer state over the workers, 2 also the gradients, 3 also the weights."""
-    offload_optimizer: Place = "none"
+    offload_optimizer: OffloadDevice = "none"
     """Optimizer offloading. `cpu`: optimizer state and step are in host memory. `nvme` (stage 3 only): the state is on
     disk, and the step runs in host memory."""
-    offload_param: Place = "none"
+    offload_param: OffloadDevice = "none"
     """Parameter offloading, stage 3 only. Weights that are not in use are in host memory (`cpu`) or on disk
     (`nvme`)."""
     nvme_path: str | None = None
@@ -91,31 +91,34 @@ class Deepspeed(Sharding):
         return "nvme" in (self.offload_optimizer, self.offload_param)
 
     @property
-    def goes_on(self) -> bool:
+    def can_resume(self) -> bool:
         return not self._on_disk
 
     @property
-    def divides(self) -> frozenset[Part]:  # type: ignore[override]
-        return DIVIDED[self.stage]
+    def sharded_state(self) -> frozenset[ShardedState]:  # type: ignore[override]
+        return SHARDED_BY_STAGE[self.stage]
 
     def buffer_bytes(self, trained: int) -> int:
         return NUM_BUFFERS * 4 * bucket_size(trained)
 
-    def resolve(self, *, workers: int, need: Need | None = None) -> tuple[Sharding, str]:
+    def resolve(self, *, workers: int, need: ModelNeeds | None = None) -> tuple[Sharding, str]:
         if not is_installed("deepspeed"):
             hint = 'pip install "lmray[deepspeed]", here and on the workers, or `sharding: fsdp2`'
             raise CapacityError("sharding", "`deepspeed` needs the package `deepspeed`", hint=hint)
-        return self, f"ZeRO stage {self.stage}: {SPLIT[self.stage]} sharded over {workers} workers"
+        return self, f"ZeRO stage {self.stage}: {STAGE_DESCRIPTIONS[self.stage]} sharded over {workers} workers"
 
     def check(self, train: Mapping[str, Any], *, workers: int, dtype: str) -> None:
         if self.nvme_path is not None:
             check_absolute(self.nvme_path)  # the folder itself is checked on the workers
         if self.config is not None:
-            job_values = job_says(train, workers=workers, dtype=dtype)
-            job_values |= {key: (value, f"sharding.{key.split('.')[1]}") for key, value in flat(self._zero()).items()}
+            job_values = get_job_values(train, workers=workers, dtype=dtype)
+            job_values |= {
+                key: (value, f"sharding.{key.split('.')[1]}")
+                for key, value in flatten_zero_config(self._zero()).items()
+            }
             check_config(read_config(self.config), job_values, self.config)
 
-    def place(
+    def parallelize(
         self,
         model: torch.nn.Module,
         make_optimizer: MakeOptimizer,
@@ -123,7 +126,7 @@ class Deepspeed(Sharding):
         *,
         dtype: str = "float32",
         fill: Fill | None = None,
-    ) -> Placed:
+    ) -> ParallelModel:
         optimizer = make_optimizer(model)  # first: it recognizes matrices by shapes, which stage 3 removes
         if type(optimizer) not in ELEMENTWISE:
             allowed = ", ".join(kind.__name__ for kind in ELEMENTWISE)
@@ -133,19 +136,19 @@ class Deepspeed(Sharding):
         deepspeed = _import_deepspeed(device)
         trained = sum(parameter.numel() for parameter in model.parameters() if parameter.requires_grad)
         sizes: dict[str, Any] = {"num_trained": trained, "num_live": _num_live(model)}
-        folder = made_ready(self.nvme_path) if self.nvme_path else None
+        folder = prepare_offload(self.nvme_path) if self.nvme_path else None
         if folder is not None:
             sizes["num_largest"] = max(parameter.numel() for parameter in model.parameters())
-        config = engine_config(read_config(self.config) if self.config else {}, self._zero(folder), **sizes)
+        config = build_engine_config(read_config(self.config) if self.config else {}, self._zero(folder), **sizes)
         if self.stage == 3:  # shards each weight as it is moved, so that no device ever holds all of them
             swapper = None  # shared, because a new swapper deletes the previous one's files
-            for module in (*blocks_of(model), model) if fill else (model,):
+            for module in (*find_blocks(model), model) if fill else (model,):
                 if fill:
                     fill(module, "cpu")
                 init = deepspeed.zero.Init(module=module, config_dict_or_path=config, param_swapper=swapper)
                 swapper = init.param_swapper
         engine, *_ = deepspeed.initialize(model=model, optimizer=optimizer, config=config, dist_init_required=False)
-        placed = DeepspeedPlaced(deepspeed, engine, on_disk=folder is not None)
+        placed = DeepspeedModel(deepspeed, engine, on_disk=folder is not None)
         if folder is not None:
             remove_with(placed, folder)
         return placed
@@ -162,7 +165,7 @@ class Deepspeed(Sharding):
 
 def _num_live(model: torch.nn.Module) -> int | None:
     """Elements that may be gathered at a time: the current block, the next one, and the weights outside of blocks."""
-    blocks = [sum(parameter.numel() for parameter in block.parameters()) for block in blocks_of(model)]
+    blocks = [sum(parameter.numel() for parameter in block.parameters()) for block in find_blocks(model)]
     total = sum(parameter.numel() for parameter in model.parameters())
     return total - sum(blocks) + 2 * max(blocks) if blocks else None
 
@@ -173,7 +176,7 @@ def _import_deepspeed(device: str) -> ModuleType:
     kind, index = torch.device(device).type, torch.device(device).index
     os.environ["DS_ACCELERATOR"] = kind
     os.environ["LOCAL_RANK"] = str(index or 0)  # the index among the visible devices
-    have_group(device)
+    ensure_process_group(device)
     import deepspeed
 
     accelerators = deepspeed.accelerator.real_accelerator

@@ -21,17 +21,17 @@ from torch.distributed.fsdp import CPUOffloadPolicy, FSDPModule, MixedPrecisionP
 from torch.distributed.tensor import DTensor
 
 from lmray.errors import ConfigError
-from lmray.sharding._blocks import base_of, blocks_of
-from lmray.sharding._ranks import DistributedCollectives, agree, have_group
-from lmray.sharding._state import save_shared, trained_weights
-from lmray.sharding._whole import WholePlaced
-from lmray.sharding.base import Fill, MakeOptimizer, Need, Part, Placed, Sharding
+from lmray.sharding._blocks import find_blocks, unwrap_peft
+from lmray.sharding._ranks import DistributedCollectives, broadcast_weights, ensure_process_group
+from lmray.sharding._state import save_sharded, trained_weights
+from lmray.sharding._whole import BaseParallelModel
+from lmray.sharding.base import Fill, MakeOptimizer, ModelNeeds, ParallelModel, ShardedState, Sharding
 
 
 class Fsdp2(Sharding):
     """Fully sharded data parallel: each worker holds a shard of the model."""
 
-    divides: ClassVar[frozenset[Part]] = frozenset(get_args(Part))
+    sharded_state: ClassVar[frozenset[ShardedState]] = frozenset(get_args(ShardedState))
     cpu_offload: bool = False
     """CPU offloading: keeps the shards of weights, gradients and optimizer state in host memory, and runs the optimizer
     step there."""
@@ -39,10 +39,10 @@ class Fsdp2(Sharding):
     """Frees all-gathered weights between the forward and the backward pass. False is faster, but the backward pass
     starts with all weights in memory."""
 
-    def resolve(self, *, workers: int, need: Need | None = None) -> tuple[Sharding, str]:
+    def resolve(self, *, workers: int, need: ModelNeeds | None = None) -> tuple[Sharding, str]:
         return self, "set by the job"
 
-    def place(
+    def parallelize(
         self,
         model: torch.nn.Module,
         make_optimizer: MakeOptimizer,
@@ -50,8 +50,8 @@ class Fsdp2(Sharding):
         *,
         dtype: str = "float32",
         fill: Fill | None = None,
-    ) -> Placed:
-        have_group()
+    ) -> ParallelModel:
+        ensure_process_group()
         kind = torch.device(device).type
         settings = {
             "mesh": init_device_mesh(kind, (dist.get_world_size(),)),
@@ -60,7 +60,7 @@ class Fsdp2(Sharding):
             "offload_policy": CPUOffloadPolicy(pin_memory=kind == "cuda") if self.cpu_offload else OffloadPolicy(),
         }
         if fill is None:  # each rank shards its own copy, so the copies must be identical
-            agree(model)
+            broadcast_weights(model)
         for module in (*_blocks(model), model):
             fully_shard(module, **settings)
         if fill is not None:
@@ -70,24 +70,24 @@ class Fsdp2(Sharding):
 
 
 @dataclass
-class _FsdpModel(DistributedCollectives, WholePlaced):
-    whole: bool = field(default=False, init=False)
-    saves_alone: bool = field(default=False, init=False)
-    goes_on: bool = field(default=False, init=False)
+class _FsdpModel(DistributedCollectives, BaseParallelModel):
+    is_replicated: bool = field(default=False, init=False)
+    saves_independently: bool = field(default=False, init=False)
+    can_retry_step: bool = field(default=False, init=False)
     """FSDP2 keeps internal state from the aborted pass."""
     device: torch.device
 
     def clip_grad_norm(self, max_norm: float) -> float:
-        norm = torch.nn.utils.clip_grad_norm_(self.trained, max_norm)
+        norm = torch.nn.utils.clip_grad_norm_(self.trainable_parameters, max_norm)
         return float(norm.full_tensor() if isinstance(norm, DTensor) else norm)
 
-    def forget(self) -> None:
+    def zero_grad(self) -> None:
         self.optimizer.zero_grad(set_to_none=True)
         for module in self.model.modules():
             if isinstance(module, FSDPModule):  # an all-gathered block has no shards to save
                 module.reshard()
 
-    def gathered_state(self, *, trained_only: bool = True) -> dict[str, torch.Tensor] | None:
+    def full_state_dict(self, *, trained_only: bool = True) -> dict[str, torch.Tensor] | None:
         options = StateDictOptions(full_state_dict=True, cpu_offload=True, ignore_frozen_params=trained_only)
         state: dict[str, Any] = get_model_state_dict(self.model, options=options)
         if dist.get_rank() != 0:
@@ -96,12 +96,12 @@ class _FsdpModel(DistributedCollectives, WholePlaced):
         return {name: tensor for name, tensor in state.items() if name in trained or not trained_only}
 
     def save(self, folder: Path) -> None:
-        save_shared(self.model, self.optimizer, folder)
+        save_sharded(self.model, self.optimizer, folder)
 
 
 def _blocks(model: torch.nn.Module) -> list[torch.nn.Module]:
-    if not (blocks := blocks_of(model)):
-        found = f"{type(base_of(model)).__name__} does not declare its transformer blocks (`_no_split_modules`)"
+    if not (blocks := find_blocks(model)):
+        found = f"{type(unwrap_peft(model)).__name__} does not declare its transformer blocks (`_no_split_modules`)"
         raise ConfigError("sharding", found, allowed="ddp, single")
     return blocks
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 import torch
 
 from lmray.errors import CapacityError
-from lmray.sharding._whole import WholePlaced
-from lmray.sharding.base import MakeOptimizer, Need, Placed, Sharding
+from lmray.sharding._whole import BaseParallelModel
+from lmray.sharding.base import MakeOptimizer, ModelNeeds, ParallelModel, Sharding
 
 
 class Single(Sharding):
     """The full model on a single worker."""
 
-    def resolve(self, *, workers: int, need: Need | None = None) -> tuple[Sharding, str]:
+    def resolve(self, *, workers: int, need: ModelNeeds | None = None) -> tuple[Sharding, str]:
         if workers != 1:
             raise CapacityError(
                 "sharding",
@@ -22,8 +22,8 @@ class Single(Sharding):
             )
         return self, "one worker"
 
-    def place(
+    def parallelize(
         self, model: torch.nn.Module, make_optimizer: MakeOptimizer, device: str, *, dtype: str = "float32"
-    ) -> Placed:
+    ) -> ParallelModel:
         model.to(device)
-        return WholePlaced(model, make_optimizer(model))
+        return BaseParallelModel(model, make_optimizer(model))

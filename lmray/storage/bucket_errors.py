@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 
 from lmray.errors import CapacityError, LmrayError, RemoteError
-from lmray.storage.retry import StoreAwayError
+from lmray.storage.retry import StoreUnavailableError
 
 CREDENTIALS = {
     "s3": "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY (`aws configure export-credentials` prints a profile's)",
@@ -26,7 +26,9 @@ _CREDENTIAL_SERVICE = re.compile(
 """URL patterns of the clouds' credential services, which are queried when the environment has no credentials."""
 
 
-def explained(error: Exception, location: str, *, had_credentials: bool = False) -> LmrayError | StoreAwayError:
+def translate_error(
+    error: Exception, location: str, *, had_credentials: bool = False
+) -> LmrayError | StoreUnavailableError:
     """Translates an obstore error of the bucket at `location`. `had_credentials`: an earlier request succeeded, so an
     unreachable credential service is down, rather than absent as on a machine outside a cloud."""
     text, _, debug_info = str(error).partition("Debug source")
@@ -37,18 +39,20 @@ def explained(error: Exception, location: str, *, had_credentials: bool = False)
     is_transient = status_code in _TRANSIENT_STATUSES or bool(code and _TRANSIENT_CODES.match(code.group(1)))
     if _CREDENTIAL_SERVICE.search(text):
         if is_transient:
-            return StoreAwayError(f"the credential service for {location} returned {response}")
-        if is_unanswered(error) and (had_credentials or not re.search(r"\bConnect\b", debug_info)):
-            return StoreAwayError(f"the credential service for {location} is not responding{_os_reason(debug_info)}")
+            return StoreUnavailableError(f"the credential service for {location} returned {response}")
+        if has_no_response(error) and (had_credentials or not re.search(r"\bConnect\b", debug_info)):
+            return StoreUnavailableError(
+                f"the credential service for {location} is not responding{_os_reason(debug_info)}"
+            )
         return CapacityError(location, "no credentials were found", hint=f"set {CREDENTIALS[scheme]}")
     if is_transient:
-        return StoreAwayError(f"{location} returned {response or (code and code.group(1))}")
+        return StoreUnavailableError(f"{location} returned {response or (code and code.group(1))}")
     if status is None and "HTTP error" not in text and "LOCATION" not in text:  # no request was sent
         problem = re.sub(r"^Generic \w+ error: | \(os error \d+\)", "", text.strip())
         return CapacityError(
             location, f"invalid configuration in the environment: {problem}", hint=f"set {CREDENTIALS[scheme]}"
         )
-    if is_no_bucket(error):
+    if is_missing_bucket(error):
         return CapacityError(location, "no such bucket", hint="create it first, or correct the name")
     if status_code in (401, 403) or (code and re.search(r"Token|Credential|AccessKey", code.group(1))):
         allowed = "credentials with read, write, list and delete permissions"
@@ -62,16 +66,16 @@ def explained(error: Exception, location: str, *, had_credentials: bool = False)
         if certificate := re.search(r"InvalidCertificate\(\W*(?:Other\W+OtherError\W+)?(\w+)", debug_info):
             problem = f"the server's certificate is not trusted: {certificate.group(1)}"
             return CapacityError(location, problem, hint="set AWS_CA_BUNDLE to the file of the CA that signed it")
-        return StoreAwayError(f"{location} is not responding{_os_reason(debug_info)}")
+        return StoreUnavailableError(f"{location} is not responding{_os_reason(debug_info)}")
     return RemoteError(location, f"a request failed: {response}")
 
 
-def is_no_bucket(error: Exception) -> bool:
+def is_missing_bucket(error: Exception) -> bool:
     """True if the bucket itself is missing, rather than a key."""
     return bool(_NO_BUCKET.search(str(error).partition("Debug source")[0]))
 
 
-def is_unanswered(error: Exception) -> bool:
+def has_no_response(error: Exception) -> bool:
     """True if the request got no HTTP response at all."""
     text = str(error).partition("Debug source")[0]
     return "HTTP error" in text and "status code" not in text

@@ -23,10 +23,10 @@ from obstore.store import from_url
 
 from lmray.config.places import cache_root
 from lmray.errors import CapacityError, ConfigError, did_you_mean
-from lmray.heartbeat import PULSE
-from lmray.storage.bucket_errors import explained, is_no_bucket, is_unanswered
+from lmray.heartbeat import HEARTBEAT
+from lmray.storage.bucket_errors import has_no_response, is_missing_bucket, translate_error
 from lmray.storage.bucket_upload import request_timeout_s, run_while_alive
-from lmray.storage.retry import Patience
+from lmray.storage.retry import Retry
 
 if TYPE_CHECKING:
     from obstore import GetResult, ObjectMeta
@@ -41,13 +41,13 @@ CONNECTIONS = 8
 SMALL_UPLOAD_BYTES = 256 * 2**10
 """Up to this size an upload is an ordinary request, which READ_TIMEOUT limits; see `bucket_upload` for larger ones."""
 READ_TIMEOUT = "30s"
-COPIED_BYTES = 5 * 10**9
+MAX_COPY_BYTES = 5 * 10**9
 """The largest object that S3 copies in one request."""
-MOST_PARTS = 9000
+MAX_PARTS = 9000
 """Clouds accept at most 10,000 parts."""
 ENDPOINTS = ("AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT", "AZURE_STORAGE_ENDPOINT", "AZURE_ENDPOINT")
-WAITING = Patience()
-MARK = ".lmray"
+DEFAULT_RETRY = Retry()
+PROBE_KEY = ".lmray"
 """The object on which conditional writes are tested."""
 _REACHED: set[str] = set()
 """Locations to which a request from this process has succeeded."""
@@ -56,26 +56,26 @@ _REACHED: set[str] = set()
 class BucketStore:
     """A store whose keys are objects below a URL like `s3://bucket/path`."""
 
-    def __init__(self, url: str, *, patience: Patience | None = WAITING, retries: int = 2):
+    def __init__(self, url: str, *, retry: Retry | None = DEFAULT_RETRY, retries: int = 2):
         """Each request is repeated up to `retries` times in quick succession. After that `retry` backs off through an
         outage; with None, StoreUnavailableError is raised at once. Raises ConfigError for an invalid URL."""
-        self.place = checked_url(url)
-        self.root = cache_root() / "buckets" / hashlib.sha256(self.place.encode()).hexdigest()[:16]
-        self._retry, self._retries = patience, retries
+        self.location = validate_bucket_url(url)
+        self.root = cache_root() / "buckets" / hashlib.sha256(self.location.encode()).hexdigest()[:16]
+        self._retry, self._retries = retry, retries
         self._upload_clients: dict[int, ObjectStore] = {}
         self._is_checked = False
 
     def get(self, key: str) -> bytes | None:
-        stored = self._ask(f"reading {self.place}/{key}", lambda: self._read(key))
+        stored = self._request(f"reading {self.location}/{key}", lambda: self._read(key))
         return None if stored is None else stored[0]
 
     def put(self, key: str, content: bytes | Path) -> None:
         size = len(content) if isinstance(content, bytes) else content.stat().st_size
-        part = max(PART_BYTES, -(-size // MOST_PARTS))
-        action = f"writing {self.place}/{key}"
-        PULSE.beat(action)
+        part = max(PART_BYTES, -(-size // MAX_PARTS))
+        action = f"writing {self.location}/{key}"
+        HEARTBEAT.beat(action)
         if size <= SMALL_UPLOAD_BYTES:
-            self._ask(action, lambda: obstore.put(self._client, key, content))
+            self._request(action, lambda: obstore.put(self._client, key, content))
             return
         client = self._upload_client(min(size, part * CONNECTIONS))
         self._upload(
@@ -86,22 +86,22 @@ class BucketStore:
         """Runs a slow request for as long as the server responds to health probes."""
 
         async def is_alive() -> bool:
-            PULSE.beat(action)
+            HEARTBEAT.beat(action)
             try:
-                await obstore.head_async(self._client_without_retries, MARK)
+                await obstore.head_async(self._client_without_retries, PROBE_KEY)
             except (BaseError, OSError) as error:
-                return not is_unanswered(error)
+                return not has_no_response(error)
             return True
 
-        self._ask(action, lambda: run_while_alive(request, is_alive, place=self.place))
+        self._request(action, lambda: run_while_alive(request, is_alive, location=self.location))
 
     def fetch(self, key: str, path: Path) -> bool:
         path.parent.mkdir(parents=True, exist_ok=True)
-        PULSE.beat(f"reading {self.place}/{key}")
+        HEARTBEAT.beat(f"reading {self.location}/{key}")
         try:
             with open(path, "wb") as file:
                 done: set[tuple[str | None, int]] = set()
-                if self._ask(f"reading {self.place}/{key}", lambda: self._download(key, file.fileno(), done)):
+                if self._request(f"reading {self.location}/{key}", lambda: self._download(key, file.fileno(), done)):
                     return True
         except BaseException:
             path.unlink(missing_ok=True)
@@ -111,14 +111,14 @@ class BucketStore:
 
     def digest(self, key: str) -> str | None:
         def read() -> str | None:
-            PULSE.beat(f"reading {self.place}/{key}")
+            HEARTBEAT.beat(f"reading {self.location}/{key}")
             response, digest = self._open(key), hashlib.sha256()
             for part in response.stream(PART_BYTES) if response else ():
                 digest.update(part)
-                PULSE.beat(f"reading {self.place}/{key}")
+                HEARTBEAT.beat(f"reading {self.location}/{key}")
             return digest.hexdigest() if response else None
 
-        return self._ask(f"reading {self.place}/{key}", read)
+        return self._request(f"reading {self.location}/{key}", read)
 
     def list(self, prefix: str) -> list[str]:
         return sorted(self.sizes(prefix))
@@ -126,7 +126,7 @@ class BucketStore:
     def sizes(self, prefix: str) -> dict[str, int]:
         return {meta["path"]: meta["size"] for meta in self._list_objects(prefix) if not _is_hidden(meta["path"])}
 
-    def tags(self, prefix: str) -> dict[str, str]:
+    def etags(self, prefix: str) -> dict[str, str]:
         """The ETag of each key of `list`."""
         return {
             meta["path"]: meta["e_tag"] or "" for meta in self._list_objects(prefix) if not _is_hidden(meta["path"])
@@ -136,8 +136,8 @@ class BucketStore:
         """Like `list`, including hidden keys."""
         return sorted(meta["path"] for meta in self._list_objects(prefix))
 
-    def listed(self, prefix: str) -> Listing:
-        return Listing({meta["path"]: _stamp(meta) for meta in self._list_objects(prefix)})
+    def snapshot(self, prefix: str) -> BucketListing:
+        return BucketListing({meta["path"]: _stamp(meta) for meta in self._list_objects(prefix)})
 
     def _list_objects(self, prefix: str) -> Sequence[ObjectMeta]:
         """Metadata of all objects below folder `prefix`, including hidden ones."""
@@ -147,11 +147,11 @@ class BucketStore:
                 meta for page in obstore.list(self._client, prefix.strip("/") or None, chunk_size=1000) for meta in page
             ]
 
-        return self._ask(f"listing {self.place}/{prefix}", request)
+        return self._request(f"listing {self.location}/{prefix}", request)
 
     def folders(self, prefix: str) -> list[str]:
         """Derived from the keys: with real folders (SeaweedFS), a listing by delimiter includes empty ones."""
-        return [*self.listed(prefix).folders(prefix)]
+        return [*self.snapshot(prefix).folders(prefix)]
 
     def stamp(self, key: str) -> tuple[int | str, ...] | None:
         def request() -> tuple[int | str, ...] | None:
@@ -161,7 +161,7 @@ class BucketStore:
                 return None
             return _stamp(meta)
 
-        return self._ask(f"checking {self.place}/{key}", request)
+        return self._request(f"checking {self.location}/{key}", request)
 
     def compare_and_swap(self, key: str, expected: bytes | None, content: bytes) -> bool:
         """If a response is lost the write is retried, and stored content equal to `content` counts as success. Content
@@ -190,13 +190,13 @@ class BucketStore:
                 return False
             return True
 
-        return self._ask(f"writing {self.place}/{key}", swap)
+        return self._request(f"writing {self.location}/{key}", swap)
 
     def copy(self, key: str, target: str) -> None:
         """Copies `key` to `target`: on the server, or through this machine if it exceeds MAX_COPY_BYTES."""
-        if (size := int((self.stamp(key) or [0])[-1])) <= COPIED_BYTES:
+        if (size := int((self.stamp(key) or [0])[-1])) <= MAX_COPY_BYTES:
             client = self._upload_client(min(size, PART_BYTES * CONNECTIONS))  # a server may respond only at the end
-            self._upload(f"copying {self.place}/{key}", lambda: obstore.copy_async(client, key, target))
+            self._upload(f"copying {self.location}/{key}", lambda: obstore.copy_async(client, key, target))
             return
         with tempfile.TemporaryDirectory(prefix="lmray-") as scratch:
             if self.fetch(key, Path(scratch) / "object"):
@@ -211,17 +211,17 @@ class BucketStore:
             try:
                 obstore.delete(self._client, targets)
             except FileNotFoundError as error:  # some clouds report a missing key and may skip the keys after it
-                if is_no_bucket(error):
+                if is_missing_bucket(error):
                     raise
                 for key in targets:
                     with suppress(FileNotFoundError):
                         obstore.delete(self._client, key)
 
         if targets:
-            self._ask(f"removing {self.place}/{targets[0]}", request)
+            self._request(f"removing {self.location}/{targets[0]}", request)
 
     def check_writable(self) -> None:
-        self._ask(f"writing to {self.place}", self._check_conditional_writes)
+        self._request(f"writing to {self.location}", self._check_conditional_writes)
         self._is_checked = True
 
     def _check_conditional_writes(self) -> None:
@@ -233,7 +233,7 @@ class BucketStore:
         else:
             return
         raise CapacityError(
-            self.place,
+            self.location,
             f"the server ignores `{ignored}` on writes, so two writers of one run or stage would overwrite each other",
             allowed="a server with conditional writes (If-None-Match and If-Match)",
             hint="upgrade the server, or set `storage` in the job, or LMRAY_STORE, to a folder that all nodes share",
@@ -242,7 +242,7 @@ class BucketStore:
     def _write_probe(self, condition: Any) -> bool:
         """Writes the probe object; returns whether the server accepted the write."""
         try:
-            obstore.put(self._client_without_retries, MARK, b"a store of lmray\n", mode=condition)
+            obstore.put(self._client_without_retries, PROBE_KEY, b"a store of lmray\n", mode=condition)
         except (AlreadyExistsError, PreconditionError):
             return False
         return True
@@ -255,7 +255,7 @@ class BucketStore:
         try:
             return obstore.get(self._client, key)
         except FileNotFoundError as error:
-            if is_no_bucket(error):
+            if is_missing_bucket(error):
                 raise
             return None
 
@@ -275,7 +275,7 @@ class BucketStore:
                 options: Any = {"range": (start, min(start + PART_BYTES, size)), "if_match": version}
                 os.pwrite(file, obstore.get(self._client, key, options=options).bytes(), start)
                 done.add((version, start))
-                PULSE.beat(f"reading {self.place}/{key}")
+                HEARTBEAT.beat(f"reading {self.location}/{key}")
 
         with ThreadPoolExecutor(CONNECTIONS) as pool:
             try:
@@ -284,20 +284,20 @@ class BucketStore:
                 return self._download(key, file, done)
         return True
 
-    def _ask(self, action: str, request: Callable[[], T]) -> T:
+    def _request(self, action: str, request: Callable[[], T]) -> T:
         """Runs `request` with retries and translates its errors, which also strips the request URL."""
 
         def attempt() -> T:
             try:
                 result = request()
             except (BaseError, FileNotFoundError) as error:
-                raise explained(error, self.place, had_credentials=self.place in _REACHED) from None
-            _REACHED.add(self.place)
+                raise translate_error(error, self.location, had_credentials=self.location in _REACHED) from None
+            _REACHED.add(self.location)
             return result
 
         if self._retry is None:
             return attempt()
-        return self._retry(action, attempt, hint=f"rerun the command once {self.place} is reachable")
+        return self._retry(action, attempt, hint=f"rerun the command once {self.location} is reachable")
 
     @cached_property
     def _client(self) -> ObjectStore:
@@ -324,12 +324,12 @@ class BucketStore:
             # Retry a slow part that fails, not the whole file. With a longer timeout its signature could expire.
             config["retry_timeout"] = timedelta(minutes=4)
         try:
-            return from_url(self.place, client_options=options, retry_config=config)
+            return from_url(self.location, client_options=options, retry_config=config)
         except BaseError as error:
-            raise explained(error, self.place) from None
+            raise translate_error(error, self.location) from None
 
 
-class Listing:
+class BucketListing:
     """Snapshot of a folder listing; implements `KeyListing`."""
 
     def __init__(self, stamps: Mapping[str, tuple[int | str, ...]]):
@@ -362,7 +362,7 @@ def client_options(environment: Mapping[str, str]) -> ClientConfig:
     return options
 
 
-def checked_url(url: str) -> str:
+def validate_bucket_url(url: str) -> str:
     """Returns `url` without a trailing slash. Raises ConfigError if it names no bucket or may contain a secret."""
     scheme, _, rest = url.partition("://")
     if scheme not in SCHEMES:

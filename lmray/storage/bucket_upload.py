@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 
-from lmray.storage.retry import StoreAwayError
+from lmray.storage.retry import StoreUnavailableError
 from lmray.units import human_seconds
 
 PROBE_INTERVAL_S = 10.0
@@ -28,7 +28,7 @@ def request_timeout_s(bytes_in_flight: int) -> int:
 
 
 def run_while_alive(
-    request: Callable[[], Awaitable[object]], is_alive: Callable[[], Awaitable[bool]], *, place: str
+    request: Callable[[], Awaitable[object]], is_alive: Callable[[], Awaitable[bool]], *, location: str
 ) -> None:
     """Runs `request` to completion. Cancels it and raises StoreUnavailableError if `is_alive` stays false or hangs."""
 
@@ -40,7 +40,7 @@ def run_while_alive(
             return
         running.cancel()
         silence.result()
-        raise StoreAwayError(f"{place} is not responding (silent for {human_seconds(MAX_SILENCE_S)})")
+        raise StoreUnavailableError(f"{location} is not responding (silent for {human_seconds(MAX_SILENCE_S)})")
 
     with ThreadPoolExecutor(1, thread_name_prefix="lmray-upload") as thread:  # the caller may be in an event loop
         thread.submit(lambda: asyncio.run(run())).result()

@@ -13,9 +13,9 @@ from filelock import FileLock
 from lmray.storage.files import (
     check_writable,
     fsync,
+    make_temporary_path,
     remove_abandoned,
     sha256_file,
-    temporary_beside,
     write_atomic,
 )
 
@@ -24,7 +24,7 @@ class FileStore:
     """A store whose keys are files below `root`. On a shared file system it serves a whole cluster."""
 
     def __init__(self, root: Path):
-        self.root, self.place = root, str(root)
+        self.root, self.location = root, str(root)
 
     def get(self, key: str) -> bytes | None:
         try:
@@ -39,7 +39,7 @@ class FileStore:
         if isinstance(content, bytes):
             write_atomic(path, content)
             return
-        temporary = temporary_beside(path)
+        temporary = make_temporary_path(path)
         try:
             shutil.copyfile(content, temporary)
             fsync(temporary)
@@ -79,7 +79,7 @@ class FileStore:
         except FileNotFoundError:
             return []
 
-    def listed(self, prefix: str) -> FileStore:
+    def snapshot(self, prefix: str) -> FileStore:
         return self
 
     def stamp(self, key: str) -> tuple[int, ...] | None:
@@ -102,7 +102,7 @@ class FileStore:
             if not key.endswith("/"):
                 path.unlink(missing_ok=True)
                 continue
-            trash = temporary_beside(path)  # readers see the whole folder or none of it
+            trash = make_temporary_path(path)  # readers see the whole folder or none of it
             with suppress(FileNotFoundError):
                 os.replace(path, trash)
                 shutil.rmtree(trash)

@@ -17,21 +17,21 @@ from typing import Any
 from filelock import FileLock, Timeout
 
 from lmray.errors import ArtifactError, CapacityError
-from lmray.heartbeat import PULSE
+from lmray.heartbeat import HEARTBEAT
 
 MANIFEST = "manifest.json"
-STOP = "stop"
+STOP_FILE = "stop"
 """A file of this name in the run folder asks all workers to save and exit."""
 WRITER_LOCK = ".writer.lock"
 """Lock held by the writing worker, which may outlive a killed driver by seconds."""
-ABANDONED_S = 24 * 3600.0
+ABANDONED_AFTER_S = 24 * 3600.0
 """Age after which an untouched temporary file counts as abandoned."""
 
 
 def write_atomic(path: Path, content: bytes | str) -> None:
     """Writes `content` to `path` by temporary name, fsync and rename."""
     path.parent.mkdir(parents=True, exist_ok=True)
-    temporary = temporary_beside(path)
+    temporary = make_temporary_path(path)
     try:
         with open(temporary, "wb") as file:
             file.write(content.encode() if isinstance(content, str) else content)
@@ -43,7 +43,7 @@ def write_atomic(path: Path, content: bytes | str) -> None:
     fsync(path.parent)
 
 
-def temporary_beside(path: Path) -> Path:
+def make_temporary_path(path: Path) -> Path:
     """A unique hidden path in the folder of `path`, tagged with this host and process id."""
     return path.with_name(f".{path.name}.{_writer_id()}-{secrets.token_hex(4)}.tmp")
 
@@ -60,16 +60,16 @@ def remove_abandoned(folder: Path) -> None:
         node, _, pid = writer.rpartition("-")
         try:
             if node.endswith("." + platform.node()) and pid.isdigit():
-                abandoned = not is_running(int(pid))
+                abandoned = not is_process_running(int(pid))
             else:
-                abandoned = time.time() - path.stat().st_mtime > ABANDONED_S
+                abandoned = time.time() - path.stat().st_mtime > ABANDONED_AFTER_S
             if abandoned:
                 path.unlink()
         except FileNotFoundError:  # its writer finished, or another process removed it
             continue
 
 
-def is_running(pid: int) -> bool:
+def is_process_running(pid: int) -> bool:
     """True if a process with this id exists on this machine."""
     try:
         os.kill(pid, 0)
@@ -117,7 +117,7 @@ def check_writable(folder: Path) -> None:
 
 
 @contextmanager
-def only_writer(folder: Path, *, lock_name: str = ".lock", wait_s: float = 0) -> Iterator[None]:
+def write_lock(folder: Path, *, lock_name: str = ".lock", wait_s: float = 0) -> Iterator[None]:
     """Locks `folder` until the block or process ends. Raises CapacityError if it is still held after `wait_s`."""
     folder.mkdir(parents=True, exist_ok=True)
     lock = FileLock(folder / lock_name, timeout=wait_s)
@@ -134,8 +134,8 @@ def only_writer(folder: Path, *, lock_name: str = ".lock", wait_s: float = 0) ->
 
 def replace_folder(source: Path, target: Path) -> None:
     """Copies folder `source` next to `target`, then renames it into place; an older `target` is replaced."""
-    temporary = temporary_beside(target)
-    PULSE.beat(f"copying {source} to {target}")
+    temporary = make_temporary_path(target)
+    HEARTBEAT.beat(f"copying {source} to {target}")
     try:
         shutil.copytree(source, temporary)
         move_folder(temporary, target)
@@ -145,7 +145,7 @@ def replace_folder(source: Path, target: Path) -> None:
 
 def move_folder(source: Path, target: Path) -> None:
     """Flushes folder `source` and renames it to `target` on the same file system, replacing an existing `target`."""
-    replaced = temporary_beside(target)
+    replaced = make_temporary_path(target)
     for path in (source, *source.rglob("*")):
         fsync(path)
     try:
@@ -178,7 +178,7 @@ def build_once(folder: Path, build: Callable[[Path], None]) -> Path:
 
 def sha256_file(path: Path) -> str:
     """Hex digest of a file's content."""
-    PULSE.beat(f"reading {path}")
+    HEARTBEAT.beat(f"reading {path}")
     with open(path, "rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
@@ -199,12 +199,12 @@ def folder_digests(folder: Path, *, skip: Iterable[str] = (MANIFEST,)) -> dict[s
     }
 
 
-def seal(folder: Path, **metadata: Any) -> None:
+def write_manifest(folder: Path, **metadata: Any) -> None:
     """Writes the manifest of a finished folder: the digests of all its files, and `metadata`. Call it last."""
     write_json(folder / MANIFEST, {**metadata, "files": folder_digests(folder)})
 
 
-def read_sealed(folder: Path) -> dict[str, Any]:
+def verify_manifest(folder: Path) -> dict[str, Any]:
     """Verifies every file of `folder` and returns its manifest. Raises ArtifactError for the first mismatch."""
     path = folder / MANIFEST
     try:

@@ -5,23 +5,22 @@ from __future__ import annotations
 import errno
 import os
 import re
-import sys
 import time
 from collections.abc import Callable
 from typing import TypeVar
 
 from lmray.errors import CheckpointError
-from lmray.heartbeat import PULSE
+from lmray.heartbeat import HEARTBEAT
 from lmray.logs import get_logger
 from lmray.units import human_seconds
 
 T = TypeVar("T")
 logger = get_logger(__name__)
 
-TOTAL_S = 600.0
+RETRY_TIMEOUT_S = 600.0
 """Total time for which one operation is retried."""
-FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.5, 30.0
-PASSING = frozenset(
+INITIAL_BACKOFF_S, MAX_BACKOFF_S = 0.5, 30.0
+TRANSIENT_ERRNOS = frozenset(
     getattr(errno, name)
     for name in (
         *("ENOSPC", "EDQUOT", "EIO", "ENOENT", "ESTALE", "EACCES", "EPERM", "EROFS", "EBUSY", "EAGAIN", "ENOLCK"),
@@ -32,13 +31,8 @@ PASSING = frozenset(
 """Transient error numbers: a full disk, a lost mount or a restarting file server."""
 
 
-class StoreAwayError(OSError):
+class StoreUnavailableError(OSError):
     """An object store is failing, overloaded or not responding."""
-
-
-def say_on_stderr(text: str) -> None:
-    """Prints one line to stderr."""
-    print(text, file=sys.stderr, flush=True)
 
 
 def log_line(text: str) -> None:
@@ -49,54 +43,54 @@ def log_line(text: str) -> None:
         logger.info(text)
 
 
-class Patience:
+class Retry:
     """Retries storage operations with exponential backoff. `log` is called when retries begin and when they succeed;
     workers use it to forward the lines to their driver. `clock` and `sleep` are for tests."""
 
     def __init__(
         self,
         *,
-        say: Callable[[str], None] = log_line,
-        total_s: float = TOTAL_S,
+        log: Callable[[str], None] = log_line,
+        total_s: float = RETRY_TIMEOUT_S,
         clock: Callable[[], float] = time.monotonic,
         sleep: Callable[[float], None] = time.sleep,
     ):
-        self.say, self.total_s, self._clock, self._sleep = say, total_s, clock, sleep
+        self.log, self.total_s, self._clock, self._sleep = log, total_s, clock, sleep
 
     def __call__(self, action: str, operation: Callable[[], T], *, hint: str) -> T:
         """Runs `operation`, which must be safe to repeat after a partial failure; `action` describes it ("writing
         FILE"). Raises CheckpointError with `hint` after `total_s`. Non-transient errors propagate unchanged."""
-        started, backoff_s = None, FIRST_PAUSE_S
+        started, backoff_s = None, INITIAL_BACKOFF_S
         while True:
             try:
                 result = operation()
             except Exception as error:
-                reason = passing(error)
+                reason = transient_reason(error)
                 if reason is None:
                     raise
             else:
                 if started is not None:
-                    self.say(f"{action}: succeeded after retrying")
+                    self.log(f"{action}: succeeded after retrying")
                 return result
             if started is None:
                 started = self._clock()
-                self.say(f"{action} failed: {reason}; retrying for up to {human_seconds(self.total_s)}")
+                self.log(f"{action} failed: {reason}; retrying for up to {human_seconds(self.total_s)}")
             remaining_s = started + self.total_s - self._clock()
             if remaining_s <= 0:
                 raise CheckpointError(action, f"failed for {human_seconds(self.total_s)}: {reason}", hint=hint)
-            with PULSE.waiting(f"{action} (retrying)"):
+            with HEARTBEAT.suspend(f"{action} (retrying)"):
                 self._sleep(min(backoff_s, remaining_s))
-            backoff_s = min(backoff_s * 2, LONGEST_PAUSE_S)
+            backoff_s = min(backoff_s * 2, MAX_BACKOFF_S)
 
 
-def passing(error: Exception) -> str | None:
+def transient_reason(error: Exception) -> str | None:
     """A description of `error` if it is transient, else None."""
-    if isinstance(error, StoreAwayError):
+    if isinstance(error, StoreUnavailableError):
         return str(error)
     if isinstance(error, OSError) and error.errno is None and error.args and isinstance(error.args[0], list):
         return str(error.args[0][-1][-1])  # shutil.Error: (source, target, reason) of each file of a tree
     number = error.errno if isinstance(error, OSError) else _parse_errno(str(error))
-    if number not in PASSING or number is None:
+    if number not in TRANSIENT_ERRNOS or number is None:
         return None
     filename = getattr(error, "filename", None)
     return os.strerror(number) + (f" ({filename})" if filename else "")

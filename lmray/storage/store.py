@@ -8,16 +8,16 @@ from pathlib import Path
 from typing import Protocol
 
 from lmray.config.places import store_place
-from lmray.storage.bucket_store import WAITING, BucketStore
+from lmray.storage.bucket_store import DEFAULT_RETRY, BucketStore
 from lmray.storage.file_store import FileStore
 from lmray.storage.files import check_writable
-from lmray.storage.retry import Patience
+from lmray.storage.retry import Retry
 
-READERS = 16
+MAX_CONCURRENT_READS = 16
 """Concurrent reads from a store; they hide the per-request latency of a bucket."""
 
 
-class HasRuns(Protocol):
+class NamedJob(Protocol):
     """The fields of a job that locate its run folder."""
 
     @property
@@ -27,7 +27,7 @@ class HasRuns(Protocol):
     def storage(self) -> str | None: ...
 
 
-class Listed(Protocol):
+class KeyListing(Protocol):
     """Queries about keys that do not read their content."""
 
     def list(self, prefix: str) -> Sequence[str]:
@@ -44,12 +44,12 @@ class Listed(Protocol):
         ...
 
 
-class Store(Listed, Protocol):
+class Store(KeyListing, Protocol):
     """A key-value store. Keys are relative paths with `/`; every write is atomic."""
 
     root: Path
     """Local folder that holds run folders: the store itself on a file system, a mirror for a bucket."""
-    place: str
+    location: str
     """The absolute path or URL of the store, as in a job's `storage`."""
 
     def get(self, key: str) -> bytes | None:
@@ -72,7 +72,7 @@ class Store(Listed, Protocol):
         """The size in bytes of each key of `list`."""
         ...
 
-    def listed(self, prefix: str) -> Listed:
+    def snapshot(self, prefix: str) -> KeyListing:
         """A listing of folder `prefix` that answers many queries without one bucket request each."""
         ...
 
@@ -89,30 +89,30 @@ class Store(Listed, Protocol):
         ...
 
 
-def open_store(place: str | None = None, *, patience: Patience | None = WAITING) -> Store:
+def open_store(location: str | None = None, *, retry: Retry | None = DEFAULT_RETRY) -> Store:
     """Opens the store at `location`, a folder or URL (default: `$LMRAY_STORE`, else `~/.lmray/store`). Without `retry`,
     a bucket outage is an immediate OSError, as for a folder. Raises ConfigError for an invalid URL."""
-    place = place or store_place()
-    if "://" in place:
-        return BucketStore(place, patience=patience)
-    return FileStore(Path(place).expanduser().absolute())
+    location = location or store_place()
+    if "://" in location:
+        return BucketStore(location, retry=retry)
+    return FileStore(Path(location).expanduser().absolute())
 
 
-def check_place(job: HasRuns) -> None:
+def check_run_writable(job: NamedJob) -> None:
     """Raises CapacityError if `job` cannot write its run, and OSError if its bucket does not respond."""
-    open_store(job.storage, patience=None).check_writable()
+    open_store(job.storage, retry=None).check_writable()
     check_writable(run_folder(job))
 
 
 def read_all(store: Store, keys: Iterable[str]) -> dict[str, bytes]:
     """Reads `keys` concurrently, omitting missing ones."""
     keys = list(keys)
-    with ThreadPoolExecutor(READERS) as pool:
+    with ThreadPoolExecutor(MAX_CONCURRENT_READS) as pool:
         return {
             key: content for key, content in zip(keys, pool.map(store.get, keys), strict=True) if content is not None
         }
 
 
-def run_folder(job: HasRuns) -> Path:
+def run_folder(job: NamedJob) -> Path:
     """The local run folder of `job`."""
     return open_store(job.storage).root / "runs" / job.name

@@ -19,7 +19,7 @@ from lmray.storage.files import replace_folder
 _PACKAGE = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*(==[A-Za-z0-9.!+_-]+)?")
 
 
-def wheel_folder(package: str) -> Path:
+def fetch_wheel(package: str) -> Path:
     """A cached folder with the unpacked wheel of `package` (`NAME` or `NAME==VERSION`), downloaded on first use. Raises
     ArtifactError if the name is invalid or the download fails."""
     if not _PACKAGE.fullmatch(package):

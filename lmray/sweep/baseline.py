@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 from lmray.job import SweepJob
 from lmray.job.space import is_varied, value_of
-from lmray.sweep.formatting import shown
-from lmray.sweep.pareto import picked
+from lmray.sweep.formatting import format_value
+from lmray.sweep.pareto import pick_best
 from lmray.sweep.record import Trial
 
 
@@ -23,13 +23,15 @@ def find_baseline(job: SweepJob, trials: Sequence[Trial]) -> Trial | None:
 
 def describe_gain(job: SweepJob, trials: Sequence[Trial]) -> str | None:
     """A sentence that compares the best trial with the baseline, or says why there is none."""
-    best, baseline = picked(job, trials), find_baseline(job, trials)
+    best, baseline = pick_best(job, trials), find_baseline(job, trials)
     if best is None:
         return None
     if baseline is None:
         varied = [key for key, space in job.space.items() if is_varied(job.job, space, {})]
         defaults = {key: value_of(job.job, key, {}) for key in varied}
-        outside = [f"{key}={shown(value)}" for key, value in defaults.items() if not job.space[key].contains(value)]
+        outside = [
+            f"{key}={format_value(value)}" for key, value in defaults.items() if not job.space[key].contains(value)
+        ]
         return f"No baseline: the job's own {', '.join(outside)} is outside the search space." if outside else None
     if baseline.id == best.id:
         return f"No trial beat the job's own values (trial {baseline.id})."
@@ -39,4 +41,4 @@ def describe_gain(job: SweepJob, trials: Sequence[Trial]) -> str | None:
 
 def _describe_change(name: str, before: float | None, after: float) -> str:
     change = f" ({(after - before) / abs(before):+.1%})" if before else ""
-    return f"{name} {shown(before)} to {shown(after)}{change}"
+    return f"{name} {format_value(before)} to {format_value(after)}{change}"

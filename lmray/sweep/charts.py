@@ -11,30 +11,30 @@ from typing import Any
 from matplotlib.ticker import LogLocator, MaxNLocator
 
 from lmray.config.search import Space
-from lmray.sweep.formatting import shown
+from lmray.sweep.formatting import format_value
 
-COLOURS = {"finished": "#1f4e8c", "stopped": "#9aa5b1", "failed": "#b03a2e", "oom": "#c98a1b", "unfinished": "#c9d0d8"}
+COLORS = {"finished": "#1f4e8c", "stopped": "#9aa5b1", "failed": "#b03a2e", "oom": "#c98a1b", "unfinished": "#c9d0d8"}
 """By trial state."""
-BEST = "#c8502d"
+BEST_COLOR = "#c8502d"
 WIDTH, LEFT, RIGHT, TOP, BOTTOM = 900, 74, 24, 30, 44
-LETTER = 7.2
+CHAR_WIDTH = 7.2
 
 
 @dataclass(frozen=True)
-class Mark:
+class TrialMark:
     """The appearance of a trial in a chart."""
 
     trial: str
     state: str
-    words: str
+    tooltip: str
     """Text shown on hover."""
-    is_good: bool = False
+    is_on_front: bool = False
     """Whether the trial is on the Pareto front."""
     is_best: bool = False
 
     @property
-    def colour(self) -> str:
-        return BEST if self.is_good else COLOURS[self.state]
+    def color(self) -> str:
+        return BEST_COLOR if self.is_on_front else COLORS[self.state]
 
 
 @dataclass(frozen=True)
@@ -45,12 +45,12 @@ class Axis:
     low: float = 0.0
     high: float = 1.0
     log: bool = False
-    whole: bool = False
+    is_integer: bool = False
     """Whether ticks are integers."""
     choices: Sequence[str] = field(default=())
 
     @classmethod
-    def over(cls, name: str, values: Iterable[float], *, log: bool = False) -> Axis:
+    def from_values(cls, name: str, values: Iterable[float], *, log: bool = False) -> Axis:
         """An axis that covers `values`, with a margin."""
         finite = [value for value in values if math.isfinite(value)] or [0.0, 1.0]
         whole = all(isinstance(value, int) for value in finite)
@@ -59,20 +59,20 @@ class Axis:
             margin = (high / low) ** 0.04 if high > low else 1.5
             return cls(name, low / margin, high * margin, log=True)
         margin = 0.04 * (high - low) or 0.05 * abs(high) or 1.0
-        return cls(name, low - margin, high + margin, whole=whole)
+        return cls(name, low - margin, high + margin, is_integer=whole)
 
     @classmethod
-    def of(cls, name: str, space: Space, tried: Sequence[Any] = ()) -> Axis:
+    def from_space(cls, name: str, space: Space, tried: Sequence[Any] = ()) -> Axis:
         """The axis of a hyperparameter. `tried`: the trials' values, which may be outside a narrowed search space."""
         if space.choice is not None:
-            return cls(name, choices=[*dict.fromkeys(shown(value) for value in (*space.choice, *tried))])
+            return cls(name, choices=[*dict.fromkeys(format_value(value) for value in (*space.choice, *tried))])
         numbers = [value for value in tried if isinstance(value, int | float)]
-        return cls.over(name, [*(space.bounds or ()), *numbers], log=bool(space.loguniform or space.loginteger))
+        return cls.from_values(name, [*(space.bounds or ()), *numbers], log=bool(space.loguniform or space.loginteger))
 
-    def at(self, value: Any) -> float | None:
+    def locate(self, value: Any) -> float | None:
         """The position of `value`; None if it has none, like a hyperparameter that the trial did not set."""
         if self.choices:
-            text = shown(value)
+            text = format_value(value)
             return (self.choices.index(text) + 0.5) / len(self.choices) if text in self.choices else None
         if not isinstance(value, int | float) or not math.isfinite(value) or (self.log and value <= 0):
             return None
@@ -83,49 +83,51 @@ class Axis:
         """Positions and labels of the ticks."""
         if self.choices:
             return [((place + 0.5) / len(self.choices), text) for place, text in enumerate(self.choices)]
-        locator = LogLocator(subs=(1.0, 2.0, 5.0)) if self.log else MaxNLocator(5, integer=self.whole)
+        locator = LogLocator(subs=(1.0, 2.0, 5.0)) if self.log else MaxNLocator(5, integer=self.is_integer)
         values = [float(value) for value in locator.tick_values(self.low, self.high)]
-        places = [(self.at(value), value) for value in values]
+        places = [(self.locate(value), value) for value in values]
         return [(place, _format_tick(value)) for place, value in places if place is not None and 0 <= place <= 1]
 
 
-def scatter(x: Axis, y: Axis, points: Sequence[tuple[Mark, Any, Any]], *, front: bool = False) -> str:
+def draw_scatter(x: Axis, y: Axis, points: Sequence[tuple[TrialMark, Any, Any]], *, front: bool = False) -> str:
     """A scatter plot with one point per trial. `front`: connect the Pareto front with a step line."""
     height, parts = 380, []
     on_front = sorted(
-        place for mark, across, up in points if mark.is_good and (place := _to_pixels(x, y, across, up, height))
+        place for mark, across, up in points if mark.is_on_front and (place := _to_pixels(x, y, across, up, height))
     )
     if front and len(on_front) > 1:
         steps = " ".join(f"H{right:.1f} V{down:.1f}" for right, down in on_front[1:])
         line = f"M{on_front[0][0]:.1f} {on_front[0][1]:.1f} {steps}"
-        parts.append(f'<path d="{line}" fill="none" stroke="{BEST}" stroke-opacity=".45" stroke-dasharray="5 4"/>')
+        parts.append(
+            f'<path d="{line}" fill="none" stroke="{BEST_COLOR}" stroke-opacity=".45" stroke-dasharray="5 4"/>'
+        )
     for mark, across, up in points:
         if place := _to_pixels(x, y, across, up, height):
             center = f'cx="{place[0]:.1f}" cy="{place[1]:.1f}"'
-            ring = f'<circle {center} r="11" fill="none" stroke="{BEST}" stroke-width="2"/>'
-            dot = f'<circle {center} r="6" fill="{mark.colour}"/>'
+            ring = f'<circle {center} r="11" fill="none" stroke="{BEST_COLOR}" stroke-width="2"/>'
+            dot = f'<circle {center} r="6" fill="{mark.color}"/>'
             parts.append(_draw_trial(mark, (ring if mark.is_best else "") + dot))
     return _wrap_svg(height, f"{y.name} against {x.name}", [_draw_axes(x, y, height), *parts])
 
 
-def curves(lines: Sequence[tuple[Mark, Mapping[int, float]]], *, what: str) -> str:
+def draw_curves(lines: Sequence[tuple[TrialMark, Mapping[int, float]]], *, label: str) -> str:
     """One loss curve per trial, over optimizer steps."""
     height = 380
-    x = Axis.over("optimizer step", (step for _, line in lines for step in line))
-    y = Axis.over(what, (value for _, line in lines for value in line.values()))
+    x = Axis.from_values("optimizer step", (step for _, line in lines for step in line))
+    y = Axis.from_values(label, (value for _, line in lines for value in line.values()))
     parts = []
     for mark, line in lines:
         places = [place for step, value in sorted(line.items()) if (place := _to_pixels(x, y, step, value, height))]
         if not places:
             continue
         path = "M" + " L".join(f"{right:.1f} {down:.1f}" for right, down in places)
-        shapes = f'<path d="{path}" fill="none" stroke="{mark.colour}" stroke-width="{3 if mark.is_best else 1.8}"/>'
-        dot = f'<circle cx="{places[-1][0]:.1f}" cy="{places[-1][1]:.1f}" r="4" fill="{mark.colour}"/>'
+        shapes = f'<path d="{path}" fill="none" stroke="{mark.color}" stroke-width="{3 if mark.is_best else 1.8}"/>'
+        dot = f'<circle cx="{places[-1][0]:.1f}" cy="{places[-1][1]:.1f}" r="4" fill="{mark.color}"/>'
         parts.append(_draw_trial(mark, shapes + dot))
-    return _wrap_svg(height, f"{what} of each trial", [_draw_axes(x, y, height), *parts])
+    return _wrap_svg(height, f"{label} of each trial", [_draw_axes(x, y, height), *parts])
 
 
-def parallel(axes: Sequence[Axis], lines: Sequence[tuple[Mark, Sequence[Any]]]) -> str:
+def draw_parallel_coordinates(axes: Sequence[Axis], lines: Sequence[tuple[TrialMark, Sequence[Any]]]) -> str:
     """A parallel-coordinates plot with one line per trial, broken where the trial has no value."""
     height, gap = 360, (WIDTH - 2 * LEFT) / max(1, len(axes) - 1)
     top, bottom = TOP + 18, height - 16
@@ -139,33 +141,33 @@ def parallel(axes: Sequence[Axis], lines: Sequence[tuple[Mark, Sequence[Any]]]) 
     for mark, values in lines:
         path, is_on = "", False
         for place, (axis, value) in enumerate(zip(axes, values, strict=True)):
-            if (at := axis.at(value)) is None:
+            if (at := axis.locate(value)) is None:
                 is_on = False
                 continue
             path += f"{'L' if is_on else 'M'}{LEFT + place * gap:.1f} {bottom - at * (bottom - top):.1f} "
             is_on = True
         width = 3 if mark.is_best else 1.8
-        stroke = f'stroke="{mark.colour}" stroke-width="{width}" stroke-opacity=".7"'
+        stroke = f'stroke="{mark.color}" stroke-width="{width}" stroke-opacity=".7"'
         shapes = f'<path d="{path.strip()}" fill="none" {stroke}/>'
         parts.append(_draw_trial(mark, shapes) if path else "")
     return _wrap_svg(height, "values and objectives of each trial", parts)
 
 
-def bars(shares: Mapping[str, float]) -> str:
+def draw_bars(shares: Mapping[str, float]) -> str:
     """A bar chart of `shares`, largest first."""
-    widest = LETTER * max(map(len, shares)) + 16
+    widest = CHAR_WIDTH * max(map(len, shares)) + 16
     max_width, parts = WIDTH - widest - 60, []
     for place, (name, share) in enumerate(sorted(shares.items(), key=lambda one: -one[1])):
         top = 6 + place * 26
         size = f'x="{widest:.0f}" y="{top}" width="{max(1.0, max_width * share):.1f}" height="18"'
-        parts.append(f'<rect {size} rx="3" fill="{COLOURS["finished"]}"/>')
+        parts.append(f'<rect {size} rx="3" fill="{COLORS["finished"]}"/>')
         parts.append(_draw_text(widest - 8, top + 14, name, "end"))
         parts.append(_draw_text(widest + max(1.0, max_width * share) + 6, top + 14, f"{share:.0%}", "start"))
     return _wrap_svg(12 + 26 * len(shares), "importance of each hyperparameter", parts)
 
 
 def _to_pixels(x: Axis, y: Axis, across: Any, up: Any, height: int) -> tuple[float, float] | None:
-    right, high = x.at(across), y.at(up)
+    right, high = x.locate(across), y.locate(up)
     if right is None or high is None:
         return None
     return LEFT + right * (WIDTH - LEFT - RIGHT), height - BOTTOM - high * (height - TOP - BOTTOM)
@@ -185,8 +187,8 @@ def _draw_axes(x: Axis, y: Axis, height: int) -> str:
     return "".join(parts) + _draw_text(4, 16, y.name, "start", weight=600)
 
 
-def _draw_trial(mark: Mark, shapes: str) -> str:
-    title = f"<title>{escape(mark.words)}</title>"
+def _draw_trial(mark: TrialMark, shapes: str) -> str:
+    title = f"<title>{escape(mark.tooltip)}</title>"
     return f'<g class="trial" data-name="{escape(mark.trial, quote=True)}">{title}{shapes}</g>'
 
 

@@ -6,25 +6,25 @@ import math
 from itertools import islice
 from typing import Any
 
-from lmray.config.search import Scheduler, Space
+from lmray.config.search import SchedulerConfig, Space
 from lmray.job import SweepJob
-from lmray.job.space import every, with_values
+from lmray.job.space import enumerate_combinations, with_values
 from lmray.resources.hardware import Machine
-from lmray.sweep.jobs import job_of
-from lmray.sweep.rungs import rung_after
+from lmray.sweep.jobs import get_train_job
+from lmray.sweep.rungs import get_next_rung
 from lmray.train.planning.plan import make_plan
 
-MOST_PLANS = 8
+MAX_PLANS = 8
 
 
-def largest_trial(job: SweepJob, machines: tuple[Machine, ...] = ()) -> dict[str, Any]:
+def find_largest_trial(job: SweepJob, machines: tuple[Machine, ...] = ()) -> dict[str, Any]:
     """The values of the trial that needs the most memory. Numeric hyperparameters are taken at their maximum; of the
     others, the first few combinations are planned and compared."""
     ends = {key: _list_largest_values(space) for key, space in job.space.items()}
-    candidates = list(islice(every(job.job, job.space, ends), MOST_PLANS))
+    candidates = list(islice(enumerate_combinations(job.job, job.space, ends), MAX_PLANS))
     if len(candidates) == 1:
         return candidates[0]
-    plans = [make_plan(with_values(job_of(job), values), machines=machines) for values in candidates]
+    plans = [make_plan(with_values(get_train_job(job), values), machines=machines) for values in candidates]
     return candidates[max(range(len(candidates)), key=lambda index: plans[index].memory_bytes["total"])]
 
 
@@ -34,13 +34,13 @@ def _list_largest_values(space: Space) -> list[Any]:
     return [max(corners)] if is_number else list(corners)
 
 
-def steps_of_all(trials: int, steps: int, scheduler: Scheduler | None) -> float:
+def estimate_total_steps(trials: int, steps: int, scheduler: SchedulerConfig | None) -> float:
     """The expected total optimizer steps of `trials` trials of `steps` steps, with early stopping by `scheduler`."""
     if scheduler is None:
         return float(trials * steps)
     done, total, surviving = 0, 0.0, float(trials)
     while done < steps:
-        rung = min(steps, rung_after(scheduler, done))
+        rung = min(steps, get_next_rung(scheduler, done))
         total += surviving * (rung - done)
         factor = scheduler.reduction_factor if scheduler.name == "asha" else 2
         # Early trials have few competitors, so more than one in `factor` are promoted.

@@ -6,30 +6,30 @@ from collections.abc import Sequence
 from typing import Any
 
 from lmray.job import SweepJob
-from lmray.sweep.pareto import front
+from lmray.sweep.pareto import find_pareto_front
 from lmray.sweep.record import Trial
 
 
-def rows(job: SweepJob, trials: Sequence[Trial]) -> tuple[list[str], list[list[str]]]:
+def tabulate_trials(job: SweepJob, trials: Sequence[Trial]) -> tuple[list[str], list[list[str]]]:
     """Header and rows of the table of `trials`. An asterisk marks the Pareto front."""
     keys = list(dict.fromkeys(key for trial in trials for key in trial.values))
     head = ["#", "trial", "state", "step", *job.objectives, *job.constraints, *keys]
-    on_front = {trial.id for trial in front(job, trials)} if len(job.objectives) > 1 else set()
+    on_front = {trial.id for trial in find_pareto_front(job, trials)} if len(job.objectives) > 1 else set()
     body = [
         [
             str(rank),
             trial.id + "*" * (trial.id in on_front),
             trial.state,
             str(trial.step),
-            *(shown(trial.metrics.get(name)) for name in (*job.objectives, *job.constraints)),
-            *(shown(trial.values.get(key)) for key in keys),
+            *(format_value(trial.metrics.get(name)) for name in (*job.objectives, *job.constraints)),
+            *(format_value(trial.values.get(key)) for key in keys),
         ]
         for rank, trial in enumerate(trials, 1)
     ]
     return head, body
 
 
-def shown(value: Any) -> str:
+def format_value(value: Any) -> str:
     """A value for display: short numbers, and `-` for None."""
     if isinstance(value, float):
         return f"{value:,.0f}" if value.is_integer() and abs(value) >= 1000 else f"{value:.4g}"

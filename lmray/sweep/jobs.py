@@ -11,16 +11,16 @@ from lmray.config import dump
 from lmray.errors import ConfigError
 from lmray.job import EvaluateJob, SweepJob, Target, TrainJob
 from lmray.job.space import check_space, with_values
-from lmray.job.stored import begun_job, check_same
-from lmray.resources.spec import ONE
+from lmray.job.stored import check_same, load_stored_job
+from lmray.resources.spec import ONE_WORKER
 from lmray.sweep.record import Trial
 
-PLACEMENT = (
+PLACEMENT_FIELDS = (
     *("name", "storage", "max_concurrent_trials"),
     *("job.name", "job.storage", "job.resources", "job.output", "job.report_to"),
 )
 """Fields of a sweep that do not change what its trials compute."""
-WIDENING = ("space", "search", "scheduler", "constraints", "pick", "time_budget_s")
+MUTABLE_FIELDS = ("space", "search", "scheduler", "constraints", "pick", "time_budget_s")
 """Fields that may change when a sweep resumes, because its stored trials remain valid."""
 
 
@@ -30,31 +30,33 @@ def check_sweep(sweep: SweepJob, folder: Path) -> None:
     if sweep.job.data.eval is None:
         raise ConfigError("job.data.eval", "is missing, so trials cannot be compared", hint="add `eval: {split: 0.1}`")
     check_space(sweep.job, sweep.space)
-    check_same(f"sweep `{sweep.name}`", read_sweep(folder), sweep, but=(*PLACEMENT, *WIDENING))
+    check_same(f"sweep `{sweep.name}`", read_sweep(folder), sweep, ignore=(*PLACEMENT_FIELDS, *MUTABLE_FIELDS))
 
 
 def read_sweep(folder: Path) -> SweepJob | None:
     """The sweep stored in `folder`, if any. Raises ConfigError if its file is corrupt."""
-    return begun_job(SweepJob, folder / "job.yaml")
+    return load_stored_job(SweepJob, folder / "job.yaml")
 
 
-def job_of(sweep: SweepJob) -> TrainJob:
+def get_train_job(sweep: SweepJob) -> TrainJob:
     """The sweep's training job. Its store defaults to the sweep's, which holds the models it may start from."""
     return sweep.job.model_copy(update={"storage": sweep.job.storage or sweep.storage})
 
 
-def trial_job(sweep: SweepJob, values: Mapping[str, Any], trial_id: str) -> TrainJob:
+def make_trial_job(sweep: SweepJob, values: Mapping[str, Any], trial_id: str) -> TrainJob:
     """The job of one trial: it evaluates only the sweep's metrics and registers no artifact."""
     wanted = {*sweep.objectives, *sweep.constraints}
-    tasks = [dump(task) for task in sweep.job.evaluate.tasks if not task.alone and _produces_any(task, wanted)]
+    tasks = [
+        dump(task) for task in sweep.job.evaluate.tasks if not task.needs_idle_machine and _produces_any(task, wanted)
+    ]
     changes = {"name": f"trial-{trial_id}", "output": None, "evaluate.tasks": tasks, "evaluate.base": False}
-    job = with_values(job_of(sweep), values).changed(changes)
+    job = with_values(get_train_job(sweep), values).changed(changes)
     return job.model_copy(update={"report_to": tuple(tracker.with_group(sweep.name) for tracker in job.report_to)})
 
 
-def timed_metrics(sweep: SweepJob) -> set[str]:
+def get_timed_metrics(sweep: SweepJob) -> set[str]:
     """The objectives and constraints that are evaluated after all trials, because they depend on machine load."""
-    tasks = [task for task in sweep.job.evaluate.tasks if task.alone]
+    tasks = [task for task in sweep.job.evaluate.tasks if task.needs_idle_machine]
     wanted = (*sweep.objectives, *sweep.constraints)
     return {name for name in wanted if any(_produces_any(task, {name}) for task in tasks)}
 
@@ -65,18 +67,18 @@ def _produces_any(task: Any, wanted: set[str]) -> bool:
     return any(fnmatchcase(metric, name) for metric in wanted - {"eval.loss"} for name in names)
 
 
-def best_job(sweep: SweepJob, trial: Trial) -> TrainJob:
+def make_best_job(sweep: SweepJob, trial: Trial) -> TrainJob:
     """The original job with the best trial's values, which `lmray run` can repeat."""
-    return with_values(job_of(sweep), trial.values).changed({"name": f"{sweep.name[:59]}-best"})
+    return with_values(get_train_job(sweep), trial.values).changed({"name": f"{sweep.name[:59]}-best"})
 
 
-def measuring_job(sweep: SweepJob, trial: Trial) -> EvaluateJob | None:
+def make_timing_job(sweep: SweepJob, trial: Trial) -> EvaluateJob | None:
     """The job that evaluates a finished trial's load-dependent metrics; None if the sweep needs none."""
     wanted = {*sweep.objectives, *sweep.constraints}
-    tasks = tuple(task for task in sweep.job.evaluate.tasks if task.alone and _produces_any(task, wanted))
+    tasks = tuple(task for task in sweep.job.evaluate.tasks if task.needs_idle_machine and _produces_any(task, wanted))
     if not tasks or trial.details is None:
         return None
-    kind, job = trial.details["kind"], job_of(sweep)
+    kind, job = trial.details["kind"], get_train_job(sweep)
     model = job.model
     if kind == "model":
         overrides = {"source": trial.details["model"], "chat_template": None, "add_tokens": (), "rope_scaling": None}
@@ -88,5 +90,5 @@ def measuring_job(sweep: SweepJob, trial: Trial) -> EvaluateJob | None:
         model=model,
         targets=(target,),
         evaluate=job.evaluate.model_copy(update={"tasks": tasks}),
-        resources=job.resources.model_copy(update={"workers": ONE}),
+        resources=job.resources.model_copy(update={"workers": ONE_WORKER}),
     )

@@ -13,48 +13,56 @@ from rich.table import Table
 from rich.text import Text
 
 from lmray.job import SweepJob
-from lmray.metrics.display import followed
-from lmray.metrics.progress_state import Pace, Standing
-from lmray.sweep.formatting import rows, shown
-from lmray.sweep.pareto import picked, ranked
+from lmray.metrics.display import display_polled
+from lmray.metrics.progress_state import EtaEstimator, ProgressState
+from lmray.sweep.formatting import format_value, tabulate_trials
+from lmray.sweep.pareto import pick_best, rank_trials
 from lmray.sweep.record import Trial, read_trials
 
-MOST = 12
+MAX_ROWS = 12
 """Maximum rows of the table: running trials first, then the best."""
 
 
-def shown_live(folder: Path, job: SweepJob) -> AbstractContextManager[object]:
+def show_live_progress(folder: Path, job: SweepJob) -> AbstractContextManager[object]:
     """Shows the progress of the sweep in `folder` during a block."""
-    pace = Pace()
+    pace = EtaEstimator()
 
-    def poll() -> Standing:
-        return standing(job, read_trials(folder), pace)
+    def poll() -> ProgressState:
+        return summarize_progress(job, read_trials(folder), pace)
 
     if not sys.stderr.isatty():
-        return followed(poll)
+        return display_polled(poll)
     console = Console(file=sys.stderr)
-    return Live(console=console, refresh_per_second=1, get_renderable=lambda: board(job, read_trials(folder), pace))
+    return Live(
+        console=console,
+        refresh_per_second=1,
+        get_renderable=lambda: render_progress_table(job, read_trials(folder), pace),
+    )
 
 
-def standing(job: SweepJob, trials: Sequence[Trial], pace: Callable[[str, int, int], Standing]) -> Standing:
+def summarize_progress(
+    job: SweepJob, trials: Sequence[Trial], pace: Callable[[str, int, int], ProgressState]
+) -> ProgressState:
     """The number of ended trials, and the metrics of the best one."""
-    ended, best = sum(trial.state != "unfinished" for trial in trials), picked(job, trials)
-    facts = ", ".join(f"{name} {shown(best.metrics[name])}" for name in job.objectives) if best else ""
+    ended, best = sum(trial.state != "unfinished" for trial in trials), pick_best(job, trials)
+    facts = ", ".join(f"{name} {format_value(best.metrics[name])}" for name in job.objectives) if best else ""
     state = pace("trials", ended, max(job.num_trials, len(trials)))
-    return Standing(state.what, state.done, state.total, f"best {facts}" if facts else "", state.left_s)
+    return ProgressState(state.what, state.done, state.total, f"best {facts}" if facts else "", state.left_s)
 
 
-def board(job: SweepJob, trials: Sequence[Trial], pace: Callable[[str, int, int], Standing]) -> RenderableType:
+def render_progress_table(
+    job: SweepJob, trials: Sequence[Trial], pace: Callable[[str, int, int], ProgressState]
+) -> RenderableType:
     """A progress line above a table of the running trials and the best ended ones."""
     running = [trial for trial in trials if trial.state == "unfinished"]
-    others = [trial for trial in ranked(job, trials) if trial.state != "unfinished"]
-    head, body = rows(job, [*running, *others][:MOST])
+    others = [trial for trial in rank_trials(job, trials) if trial.state != "unfinished"]
+    head, body = tabulate_trials(job, [*running, *others][:MAX_ROWS])
     table = Table(box=None, pad_edge=False)
     for name in head[1:]:
         table.add_column(Text(name))
     for line in body:
         state = "running" if line[2] == "unfinished" else line[2]
         table.add_row(*(Text(cell) for cell in (line[1], state, *line[3:])))
-    now = standing(job, trials, pace)
+    now = summarize_progress(job, trials, pace)
     title = "  ".join(filter(None, (f"{now.what} {now.done}/{now.total}", now.facts, now.left)))
     return Group(Text(title, style="bold"), table)

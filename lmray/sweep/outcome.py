@@ -19,9 +19,9 @@ from lmray.job import SweepJob
 from lmray.logs import get_logger
 from lmray.storage.files import write_atomic, write_json
 from lmray.sweep.baseline import find_baseline
-from lmray.sweep.formatting import rows, shown
-from lmray.sweep.jobs import best_job
-from lmray.sweep.pareto import excess, front, nearest, picked
+from lmray.sweep.formatting import format_value, tabulate_trials
+from lmray.sweep.jobs import make_best_job
+from lmray.sweep.pareto import compute_violation, find_least_violating, find_pareto_front, pick_best
 from lmray.sweep.plot import plot_sweep
 from lmray.sweep.record import Trial
 from lmray.sweep.report import write_report
@@ -31,9 +31,9 @@ logger = get_logger(__name__)
 
 def write_outcome(folder: Path, job: SweepJob, trials: Sequence[Trial], *, status: str, artifact: str | None) -> None:
     """Writes all outputs to the run folder; `best.yaml` only if there is a best trial. `trials` must be ranked."""
-    best, (metric, mode) = picked(job, trials), next(iter(job.objectives.items()))
+    best, (metric, mode) = pick_best(job, trials), next(iter(job.objectives.items()))
     if best is not None:
-        text = yaml.safe_dump(dump(best_job(job, best)), sort_keys=False, allow_unicode=True)
+        text = yaml.safe_dump(dump(make_best_job(job, best)), sort_keys=False, allow_unicode=True)
         write_atomic(folder / "best.yaml", text)
     content = {
         "status": status,
@@ -42,25 +42,25 @@ def write_outcome(folder: Path, job: SweepJob, trials: Sequence[Trial], *, statu
         "objectives": dict(job.objectives),
         "best": best.id if best else None,
         "baseline": baseline.id if (baseline := find_baseline(job, trials)) else None,
-        "front": [trial.id for trial in front(job, trials)],
+        "front": [trial.id for trial in find_pareto_front(job, trials)],
         "artifact": artifact,
         "worker_seconds": round(sum(trial.seconds for trial in trials) * job.job.resources.workers.max, 3),
         "trials": [asdict(trial) | {"objective": trial.metrics.get(metric)} for trial in trials],
     }
     write_json(folder / "sweep.json", content)
-    write_atomic(folder / "trials.csv", as_csv(job, trials))
+    write_atomic(folder / "trials.csv", format_csv(job, trials))
     plot_sweep(folder / "sweep.png", job, trials)
     write_report(folder / "report.html", job, trials)
 
 
-def as_csv(job: SweepJob, trials: Sequence[Trial]) -> str:
+def format_csv(job: SweepJob, trials: Sequence[Trial]) -> str:
     """One CSV row per trial, with all its metrics. Text that a spreadsheet would take for a formula is escaped."""
     logged = sorted({name for trial in trials for name in trial.metrics})
     metrics = [*dict.fromkeys([*job.objectives, *job.constraints, *logged])]
     sheet = io.StringIO()
     writer = csv.writer(sheet, lineterminator="\n")
     writer.writerow(["trial", "state", "step", "seconds", "front", *job.space, *metrics, "error"])
-    on_front = {trial.id for trial in front(job, trials)}
+    on_front = {trial.id for trial in find_pareto_front(job, trials)}
     for trial in trials:
         values = [_to_cell(trial.values.get(key)) for key in job.space]
         scores = [trial.metrics.get(name, "") for name in metrics]
@@ -76,25 +76,25 @@ def _to_cell(value: Any) -> Any:
     return f"'{text}" if text[:1] in "=+-@\t\r" and text else text
 
 
-def print_table(job: SweepJob, trials: Sequence[Trial]) -> None:
+def log_table(job: SweepJob, trials: Sequence[Trial]) -> None:
     """Logs the table of `trials`."""
-    head, body = rows(job, trials)
+    head, body = tabulate_trials(job, trials)
     widths = [max(len(line[column]) for line in (head, *body)) for column in range(len(head))]
     for line in (head, *body):
         logger.info("  ".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)).rstrip())
 
 
-def unmet(job: SweepJob, trials: Sequence[Trial], folder: Path) -> LmrayError:
+def make_no_eligible_trial_error(job: SweepJob, trials: Sequence[Trial], folder: Path) -> LmrayError:
     """The error that explains why none of `trials`, which must not be empty, is eligible."""
-    where, closest = f"sweep `{job.name}`", nearest(job, trials)
+    where, closest = f"sweep `{job.name}`", find_least_violating(job, trials)
     if closest is None:
         reason = next((trial.error for trial in trials if trial.error), "none finished")
         return LmrayError(where, f"all {len(trials)} trials failed: {reason}", hint=f"see {folder}/trials")
-    if not excess(job, closest):
+    if not compute_violation(job, closest):
         return LmrayError(where, "no trial has a finite value for every objective", hint=f"see {folder}/trials")
-    bounds = [bound for bound in job.bounds if not bound.holds(closest.metrics.get(bound.metric, math.nan))]
-    missed = ", ".join(f"{bound.metric} {shown(closest.metrics.get(bound.metric))}" for bound in bounds)
-    values = ", ".join(f"{key}={shown(value)}" for key, value in closest.values.items())
+    bounds = [bound for bound in job.bounds if not bound.passes(closest.metrics.get(bound.metric, math.nan))]
+    missed = ", ".join(f"{bound.metric} {format_value(closest.metrics.get(bound.metric))}" for bound in bounds)
+    values = ", ".join(f"{key}={format_value(value)}" for key, value in closest.values.items())
     constraints = " and ".join(bound.text for bound in bounds)
     problem = f"no trial satisfies {constraints}; the nearest, {closest.id} ({values}), has {missed}"
     hint = "loosen `constraints`, or widen `space` and raise `search.num_trials`; the sweep resumes from these trials"

@@ -9,7 +9,7 @@ from lmray.job import SweepJob
 from lmray.sweep.record import Trial
 
 
-def costs(job: SweepJob, trial: Trial) -> tuple[float, ...] | None:
+def get_costs(job: SweepJob, trial: Trial) -> tuple[float, ...] | None:
     """The trial's objectives in order, signed so that lower is better; None if one is missing or not finite."""
     values = [trial.metrics.get(name) for name in job.objectives]
     if any(value is None or not math.isfinite(value) for value in values):
@@ -18,33 +18,33 @@ def costs(job: SweepJob, trial: Trial) -> tuple[float, ...] | None:
     return tuple(sign * float(value or 0.0) for sign, value in zip(signs, values, strict=True))
 
 
-def excess(job: SweepJob, trial: Trial) -> float:
+def compute_violation(job: SweepJob, trial: Trial) -> float:
     """The sum of the trial's constraint violations, each relative to its bound; 0 if it satisfies all."""
     total = 0.0
     for bound in job.bounds:
         value = trial.metrics.get(bound.metric)
         if value is None:
             return math.inf
-        if not bound.holds(value):
+        if not bound.passes(value):
             total += abs(value - bound.number) / (abs(bound.number) or 1.0) or math.ulp(1.0)
     return total
 
 
-def eligible(job: SweepJob, trials: Sequence[Trial]) -> list[Trial]:
+def filter_eligible(job: SweepJob, trials: Sequence[Trial]) -> list[Trial]:
     """The finished trials that have all objectives and satisfy the constraints."""
     finished = [trial for trial in trials if trial.state == "finished"]
-    return [trial for trial in finished if costs(job, trial) is not None and not excess(job, trial)]
+    return [trial for trial in finished if get_costs(job, trial) is not None and not compute_violation(job, trial)]
 
 
-def nearest(job: SweepJob, trials: Sequence[Trial]) -> Trial | None:
+def find_least_violating(job: SweepJob, trials: Sequence[Trial]) -> Trial | None:
     """The finished trial with the smallest constraint violation."""
     finished = [trial for trial in trials if trial.state == "finished"]
-    return min(finished, key=lambda trial: excess(job, trial), default=None)
+    return min(finished, key=lambda trial: compute_violation(job, trial), default=None)
 
 
-def front(job: SweepJob, trials: Sequence[Trial]) -> list[Trial]:
+def find_pareto_front(job: SweepJob, trials: Sequence[Trial]) -> list[Trial]:
     """The eligible trials that no other dominates, sorted by the first objective; of ties, only the first."""
-    by_id = {trial.id: costs(job, trial) or () for trial in eligible(job, trials)}
+    by_id = {trial.id: get_costs(job, trial) or () for trial in filter_eligible(job, trials)}
 
     def is_dominated(point: tuple[float, ...], index: int) -> bool:
         for other_index, other in enumerate(by_id.values()):
@@ -57,12 +57,12 @@ def front(job: SweepJob, trials: Sequence[Trial]) -> list[Trial]:
     return sorted((trial for trial in trials if trial.id in optimal), key=lambda trial: by_id[trial.id])
 
 
-def picked(job: SweepJob, trials: Sequence[Trial]) -> Trial | None:
+def pick_best(job: SweepJob, trials: Sequence[Trial]) -> Trial | None:
     """The trial of the Pareto front that `job.pick` selects; None if no trial is eligible."""
-    optimal = front(job, trials)
+    optimal = find_pareto_front(job, trials)
     if len(optimal) < 2:
         return optimal[0] if optimal else None
-    by_id: dict[str, tuple[float, ...]] = {trial.id: costs(job, trial) or () for trial in optimal}
+    by_id: dict[str, tuple[float, ...]] = {trial.id: get_costs(job, trial) or () for trial in optimal}
     if job.pick.within is not None:
         best = by_id[optimal[0].id][0]
         close = [trial for trial in optimal if by_id[trial.id][0] <= best + job.pick.within * abs(best)]
@@ -81,17 +81,17 @@ def picked(job: SweepJob, trials: Sequence[Trial]) -> Trial | None:
     return min(optimal, key=distance)
 
 
-def ranked(job: SweepJob, trials: Sequence[Trial]) -> tuple[Trial, ...]:
+def rank_trials(job: SweepJob, trials: Sequence[Trial]) -> tuple[Trial, ...]:
     """The trials, best first: the selected one, the Pareto front, other finished trials by the first objective, stopped
     trials by how far they got, then the rest."""
-    best, optimal = picked(job, trials), [trial.id for trial in front(job, trials)]
+    best, optimal = pick_best(job, trials), [trial.id for trial in find_pareto_front(job, trials)]
     states = ("finished", "stopped", "unfinished", "oom", "failed")
 
     def sort_key(trial: Trial) -> tuple:
-        values = costs(job, trial) or (math.inf,)
+        values = get_costs(job, trial) or (math.inf,)
         position = optimal.index(trial.id) if trial.id in optimal else len(optimal)
         progress = 0 if trial.state == "finished" else -trial.step
-        is_violating = excess(job, trial) > 0
+        is_violating = compute_violation(job, trial) > 0
         return trial is not best, states.index(trial.state), position, is_violating, progress, values, trial.id
 
     return tuple(sorted(trials, key=sort_key))

@@ -12,7 +12,7 @@ from matplotlib.figure import Figure
 from lmray.config.search import Space
 from lmray.job import SweepJob
 from lmray.metrics.plots import set_fonts
-from lmray.sweep.formatting import shown
+from lmray.sweep.formatting import format_value
 from lmray.sweep.record import Trial
 
 BLUE, RED = "#1f4e8c", "#b03a2e"
@@ -44,7 +44,7 @@ def plot_sweep(path: Path, sweep: SweepJob, trials: Sequence[Trial]) -> None:
 def _plot_key(axis: Axes, key: str, space: Space, trials: Sequence[Trial], metric: str) -> None:
     tried = [trial.values[key] for trial in trials]  # the search space may have changed since
     is_range = space.choice is None and all(isinstance(value, int | float) for value in tried)
-    choices = [] if is_range else [*dict.fromkeys(shown(value) for value in (*(space.choice or ()), *tried))]
+    choices = [] if is_range else [*dict.fromkeys(format_value(value) for value in (*(space.choice or ()), *tried))]
     axis.set_xlabel(key)
     axis.grid(alpha=0.25)
     for side in ("top", "right"):
@@ -66,4 +66,4 @@ def _plot_key(axis: Axes, key: str, space: Space, trials: Sequence[Trial], metri
 
 def _get_x(trial: Trial, key: str, choices: Sequence[str]) -> float:
     value = trial.values[key]
-    return choices.index(shown(value)) if choices else float(value)
+    return choices.index(format_value(value)) if choices else float(value)

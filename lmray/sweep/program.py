@@ -23,30 +23,30 @@ from lmray.context import Result
 from lmray.errors import LmrayError
 from lmray.job import EvaluateJob, SweepJob
 from lmray.logs import get_logger
-from lmray.runs.storage import run_home
+from lmray.runs.storage import open_run_storage
 from lmray.storage.files import read_json, write_atomic, write_json
-from lmray.storage.retry import Patience
+from lmray.storage.retry import Retry
 from lmray.storage.store import open_store
 from lmray.sweep.baseline import describe_gain, find_baseline
-from lmray.sweep.jobs import measuring_job, read_sweep
-from lmray.sweep.live import shown_live
-from lmray.sweep.outcome import print_table, unmet, write_outcome
-from lmray.sweep.pareto import picked, ranked
-from lmray.sweep.record import MEASURED, RESULT, Trial, read_trials
-from lmray.sweep.search import Propose, Search, StopReason
-from lmray.sweep.trials import Trials
+from lmray.sweep.jobs import make_timing_job, read_sweep
+from lmray.sweep.live import show_live_progress
+from lmray.sweep.outcome import log_table, make_no_eligible_trial_error, write_outcome
+from lmray.sweep.pareto import pick_best, rank_trials
+from lmray.sweep.record import RESULT_FILE, TIMED_METRICS_FILE, Trial, read_trials
+from lmray.sweep.search import Propose, SearchState, StopReason
+from lmray.sweep.trials import TrialStore
 
 logger = get_logger(__name__)
-SEARCHING, PICKING = ("space", "search", "time_budget_s"), ("constraints", "pick")
+SEARCH_FIELDS, PICK_FIELDS = ("space", "search", "time_budget_s"), ("constraints", "pick")
 """Fields that reopen a finished sweep: for more trials, or only to pick the best one again."""
 
 
-class Engine(Protocol):
+class SweepEngine(Protocol):
     """Backend that runs the trials."""
 
     def make_proposer(self, log: Callable[[str], None]) -> Propose: ...
 
-    def fit(self, search: Search) -> None:
+    def fit(self, search: SearchState) -> None:
         """Runs the trials of `search` until it has none left or is stopped."""
         ...
 
@@ -55,22 +55,22 @@ class Engine(Protocol):
         ...
 
 
-def finished(job: SweepJob, folder: Path) -> Result | None:
+def read_finished_result(job: SweepJob, folder: Path) -> Result | None:
     """The result of the sweep in `folder`, if it has finished and `job` changes nothing that would reopen it."""
-    if not _is_done(job, folder, (*SEARCHING, *PICKING)):
+    if not _is_done(job, folder, (*SEARCH_FIELDS, *PICK_FIELDS)):
         return None
-    fields = read_json(folder / RESULT, hint="remove it; the same command writes it again")
+    fields = read_json(folder / RESULT_FILE, hint="remove it; the same command writes it again")
     return Result(**{"details": {}, **fields, "status": "already-done"}).seen_in(folder)
 
 
 def _is_done(job: SweepJob, folder: Path, same: Sequence[str]) -> bool:
-    stored = read_sweep(folder) if (folder / RESULT).is_file() else None
+    stored = read_sweep(folder) if (folder / RESULT_FILE).is_file() else None
     return stored is not None and all(getattr(stored, name) == getattr(job, name) for name in same)
 
 
-def sweep(
+def run_sweep(
     job: SweepJob,
-    engine: Engine,
+    engine: SweepEngine,
     *,
     progress: bool = True,
     on_change: Callable[[Sequence[Trial]], None] = lambda trials: None,
@@ -80,13 +80,13 @@ def sweep(
 
     Raises LmrayError if no trial finishes or none satisfies the constraints.
     """
-    started, folder = time.monotonic(), run_home(job).folder
-    Trials(job).bring()
-    only_picks, log = _is_done(job, folder, SEARCHING), logger.info if progress else lambda text: None
-    (folder / RESULT).unlink(missing_ok=True)
+    started, folder = time.monotonic(), open_run_storage(job).folder
+    TrialStore(job).pull()
+    only_picks, log = _is_done(job, folder, SEARCH_FIELDS), logger.info if progress else lambda text: None
+    (folder / RESULT_FILE).unlink(missing_ok=True)
     write_atomic(folder / "job.yaml", yaml.safe_dump(dump(job), sort_keys=False, allow_unicode=True))
-    search = Search(job, engine.make_proposer(log), log=log, on_change=on_change)
-    with shown_live(folder, job) if progress else nullcontext():
+    search = SearchState(job, engine.make_proposer(log), log=log, on_change=on_change)
+    with show_live_progress(folder, job) if progress else nullcontext():
         if not only_picks:
             engine.fit(search)
         stop_reason = search.stop_reason
@@ -98,35 +98,35 @@ def sweep(
     return _finalize(job, folder, stop_reason, started, progress=progress)
 
 
-def _measure_speed(job: SweepJob, engine: Engine, folder: Path) -> None:
+def _measure_speed(job: SweepJob, engine: SweepEngine, folder: Path) -> None:
     """Runs the tasks whose result depends on a machine's load: after all trials, one at a time."""
-    trials = Trials(job)
+    trials = TrialStore(job)
     for trial in read_trials(folder):
-        evaluation, storage = measuring_job(job, trial), trials.home(trial.id)
-        if evaluation is None or (storage.folder / MEASURED).is_file():
+        evaluation, storage = make_timing_job(job, trial), trials.get_storage(trial.id)
+        if evaluation is None or (storage.folder / TIMED_METRICS_FILE).is_file():
             continue
-        metrics = dict(engine.evaluate(evaluation, f"{trials.place(trial.id)}/measured").metrics)
+        metrics = dict(engine.evaluate(evaluation, f"{trials.get_place(trial.id)}/measured").metrics)
         metrics.pop("run.seconds", None)
-        with storage.kept(Patience()):
-            write_json(storage.folder / MEASURED, metrics)
+        with storage.syncing_up(Retry()):
+            write_json(storage.folder / TIMED_METRICS_FILE, metrics)
 
 
 def _finalize(job: SweepJob, folder: Path, stop_reason: StopReason | None, started: float, *, progress: bool) -> Result:
     """Ranks the trials and writes the outcome; registers the best one unless the sweep was interrupted."""
-    trials, is_complete = ranked(job, read_trials(folder)), stop_reason != "interrupt"
-    best = picked(job, trials)
+    trials, is_complete = rank_trials(job, read_trials(folder)), stop_reason != "interrupt"
+    best = pick_best(job, trials)
     status = "stopped" if not is_complete else "succeeded" if best else "failed"
     artifact = _register(job, best) if is_complete and best else None
     write_outcome(folder, job, trials, status=status, artifact=artifact)
     if progress:
-        print_table(job, trials)
+        log_table(job, trials)
         if (gain := describe_gain(job, trials)) is not None:
             logger.info(gain)
     if stop_reason == "time budget" and not any(trial.state == "finished" for trial in trials):
         problem = f"no trial finished within `time_budget_s` of {job.time_budget_s:g} s"
         raise LmrayError(f"sweep `{job.name}`", problem, hint="the same command resumes the trials, with a new budget")
     if status == "failed":
-        raise unmet(job, trials, folder)
+        raise make_no_eligible_trial_error(job, trials, folder)
     wanted = (*job.objectives, *job.constraints)
     metrics = {name: best.metrics[name] for name in wanted} if best else {}
     details: dict[str, Any] = {"trials": len(trials)}
@@ -137,14 +137,14 @@ def _finalize(job: SweepJob, folder: Path, stop_reason: StopReason | None, start
         details["baseline"] = {"trial": baseline.id, "metrics": baseline_metrics}
     result = Result(status, str(folder), artifact, metrics, time.monotonic() - started, details)
     if is_complete:
-        write_json(folder / RESULT, result.to_json())
+        write_json(folder / RESULT_FILE, result.to_json())
     return result
 
 
 def _register(job: SweepJob, best: Trial) -> str | None:
     if job.job.output is None or best.details is None:
         return None
-    artifact = Artifacts(open_store(job.storage)).keep(
+    artifact = Artifacts(open_store(job.storage)).register(
         job.job.output.artifact,
         Path(best.details[best.details["kind"]]),
         metrics={name: value for name, value in best.metrics.items() if not name.startswith("run.")},

@@ -17,9 +17,9 @@ from lmray.context import Result
 from lmray.metrics.events import read_events
 from lmray.storage.files import write_json
 
-State = Literal["finished", "stopped", "failed", "oom", "unfinished"]
-TRIAL, STOPPED, ERROR, RESULT = "trial.json", "stopped.json", "error.json", "result.json"
-MEASURED = "measured.json"
+TrialStatus = Literal["finished", "stopped", "failed", "oom", "unfinished"]
+TRIAL_FILE, STOPPED_FILE, ERROR_FILE, RESULT_FILE = "trial.json", "stopped.json", "error.json", "result.json"
+TIMED_METRICS_FILE = "measured.json"
 """Metrics of a finished trial that were evaluated after all trials had ended."""
 
 
@@ -29,7 +29,7 @@ class Trial:
 
     id: str
     values: Mapping[str, Any]
-    state: State
+    state: TrialStatus
     """`finished`, `stopped` (early, by the scheduler), `failed`, `oom` (out of memory) or `unfinished`."""
     metrics: Mapping[str, float] = field(default_factory=dict)
     """All metrics of a finished trial; otherwise the latest logged ones."""
@@ -56,40 +56,40 @@ class Trial:
 
 def open_trial(folder: Path, values: Mapping[str, Any], *, until: int | None = None) -> None:
     """Marks the trial in `folder` as started or resumed."""
-    stored = _read_optional_json(folder / TRIAL) or {}
-    write_json(folder / TRIAL, {**stored, "values": dict(values), "until": until})
-    for name in (STOPPED, ERROR):
+    stored = _read_optional_json(folder / TRIAL_FILE) or {}
+    write_json(folder / TRIAL_FILE, {**stored, "values": dict(values), "until": until})
+    for name in (STOPPED_FILE, ERROR_FILE):
         (folder / name).unlink(missing_ok=True)
 
 
 def add_seconds(folder: Path, seconds: float) -> None:
     """Adds to the time during which the trial occupied a worker."""
-    stored = _read_optional_json(folder / TRIAL) or {}
-    write_json(folder / TRIAL, {**stored, "seconds": round(stored.get("seconds", 0.0) + seconds, 3)})
+    stored = _read_optional_json(folder / TRIAL_FILE) or {}
+    write_json(folder / TRIAL_FILE, {**stored, "seconds": round(stored.get("seconds", 0.0) + seconds, 3)})
 
 
 def mark_stopped(folder: Path, step: int) -> None:
     """Records that the trial in `folder` was stopped early, after `step`."""
-    write_json(folder / STOPPED, {"step": step, "final": True})
+    write_json(folder / STOPPED_FILE, {"step": step, "final": True})
 
 
-def mark_failed(folder: Path, error: str, *, state: State = "failed", is_final: bool = True) -> None:
+def mark_failed(folder: Path, error: str, *, state: TrialStatus = "failed", is_final: bool = True) -> None:
     """Records the error that ended the trial in `folder`. `is_final`: a retry would fail again."""
-    write_json(folder / ERROR, {"error": error, "state": state, "final": is_final})
+    write_json(folder / ERROR_FILE, {"error": error, "state": state, "final": is_final})
 
 
 def read_trials(folder: Path) -> tuple[Trial, ...]:
     """All trials in a sweep's run folder, in the order they started."""
-    return tuple(read_trial(path.parent) for path in sorted((folder / "trials").glob(f"*/{TRIAL}")))
+    return tuple(read_trial(path.parent) for path in sorted((folder / "trials").glob(f"*/{TRIAL_FILE}")))
 
 
 def read_trial(folder: Path) -> Trial:
     """The current state of the trial in `folder`."""
-    events, stored = read_events(folder / "events.jsonl"), _read_optional_json(folder / TRIAL) or {}
-    result, error = _read_optional_json(folder / RESULT), _read_optional_json(folder / ERROR) or {}
+    events, stored = read_events(folder / "events.jsonl"), _read_optional_json(folder / TRIAL_FILE) or {}
+    result, error = _read_optional_json(folder / RESULT_FILE), _read_optional_json(folder / ERROR_FILE) or {}
     last = {name: value for event in events for name, value in event.items() if "." in name}
-    stopped = None if result or error else _read_optional_json(folder / STOPPED)
-    late_metrics = _read_optional_json(folder / MEASURED) or {}
+    stopped = None if result or error else _read_optional_json(folder / STOPPED_FILE)
+    late_metrics = _read_optional_json(folder / TIMED_METRICS_FILE) or {}
     spent = events[-1]["time"] - events[0]["time"] if events else 0.0
     state = "finished" if result else error.get("state", "failed") if error else "stopped" if stopped else "unfinished"
     return Trial(

@@ -7,16 +7,24 @@ from pathlib import Path
 
 from lmray.job import SweepJob
 from lmray.metrics.events import read_events
-from lmray.metrics.names import metric
-from lmray.metrics.page import Cell, cards, heading, number, page, paragraph, table
-from lmray.metrics.plots import series, smoothed
+from lmray.metrics.names import get_metric
+from lmray.metrics.page import (
+    Cell,
+    number_cell,
+    render_cards,
+    render_heading,
+    render_page,
+    render_paragraph,
+    render_table,
+)
+from lmray.metrics.plots import extract_series, smooth
 from lmray.storage.files import write_atomic
 from lmray.sweep.baseline import describe_gain
-from lmray.sweep.charts import COLOURS, Axis, Mark, bars, curves, parallel, scatter
-from lmray.sweep.formatting import rows, shown
-from lmray.sweep.pareto import front, picked
+from lmray.sweep.charts import COLORS, Axis, TrialMark, draw_bars, draw_curves, draw_parallel_coordinates, draw_scatter
+from lmray.sweep.formatting import format_value, tabulate_trials
+from lmray.sweep.pareto import find_pareto_front, pick_best
 from lmray.sweep.record import Trial
-from lmray.sweep.sampler import importances
+from lmray.sweep.sampler import compute_importances
 from lmray.units import human_seconds
 
 STYLE = """
@@ -36,45 +44,45 @@ marks.forEach(mark => {
 });
 </script>
 """
-ENDINGS = {"finished": "finished", "stopped": "stopped early", "failed": "failed", "oom": "out of memory"}
+STATE_LABELS = {"finished": "finished", "stopped": "stopped early", "failed": "failed", "oom": "out of memory"}
 
 
 def write_report(path: Path, job: SweepJob, trials: Sequence[Trial]) -> None:
     """Writes the report of `trials`, which must be ranked."""
-    write_atomic(path, page(job.name, _render_body(path.parent, job, trials), style=STYLE))
+    write_atomic(path, render_page(job.name, _render_body(path.parent, job, trials), style=STYLE))
 
 
 def _render_body(folder: Path, job: SweepJob, trials: Sequence[Trial]) -> Iterator[str]:
-    best, marks = picked(job, trials), _make_marks(job, trials)
-    yield heading(job.name, 1)
+    best, marks = pick_best(job, trials), _make_marks(job, trials)
+    yield render_heading(job.name, 1)
     seconds = sum(trial.seconds for trial in trials) * job.job.resources.workers.max
-    yield paragraph(f"{len(trials)} trials, {human_seconds(seconds)} of worker time", "quiet")
+    yield render_paragraph(f"{len(trials)} trials, {human_seconds(seconds)} of worker time", "quiet")
     if best is not None:
-        yield cards((shown(best.metrics.get(name)), name) for name in (*job.objectives, *job.constraints))
-        settings = ", ".join(f"{key} {shown(value)}" for key, value in best.values.items())
-        yield paragraph(f"Best: trial {best.id} with {settings}. To repeat it, run best.yaml from this folder.")
+        yield render_cards((format_value(best.metrics.get(name)), name) for name in (*job.objectives, *job.constraints))
+        settings = ", ".join(f"{key} {format_value(value)}" for key, value in best.values.items())
+        yield render_paragraph(f"Best: trial {best.id} with {settings}. To repeat it, run best.yaml from this folder.")
     if (gain := describe_gain(job, trials)) is not None:
-        yield paragraph(gain)
+        yield render_paragraph(gain)
     yield _render_legend(trials)
     yield from _render_objectives(job, trials, marks)
-    yield heading("Parallel coordinates")
+    yield render_heading("Parallel coordinates")
     axes = [
-        Axis.of(key, space, [trial.values[key] for trial in trials if key in trial.values])
+        Axis.from_space(key, space, [trial.values[key] for trial in trials if key in trial.values])
         for key, space in job.space.items()
     ]
     done = [trial for trial in trials if trial.state == "finished"]
     for name in job.objectives:
-        axes.append(Axis.over(name, [trial.metrics[name] for trial in done if name in trial.metrics]))
+        axes.append(Axis.from_values(name, [trial.metrics[name] for trial in done if name in trial.metrics]))
     values = [[*(trial.values.get(key) for key in job.space), *_get_objectives(job, trial)] for trial in trials]
-    yield parallel(axes, list(zip(marks, values, strict=True)))
-    for name, shares in importances(job, trials).items():
-        yield heading(f"Hyperparameter importance for {name}")
-        yield bars(shares)
+    yield draw_parallel_coordinates(axes, list(zip(marks, values, strict=True)))
+    for name, shares in compute_importances(job, trials).items():
+        yield render_heading(f"Hyperparameter importance for {name}")
+        yield draw_bars(shares)
     name, lines = _read_loss_curves(folder, trials)
     if any(lines):
-        yield heading("Loss curves")
-        yield curves(list(zip(marks, lines, strict=True)), what=f"{name}, nats/token")
-    yield heading("Trials")
+        yield render_heading("Loss curves")
+        yield draw_curves(list(zip(marks, lines, strict=True)), label=f"{name}, nats/token")
+    yield render_heading("Trials")
     yield _render_table(job, trials)
     yield SCRIPT
 
@@ -85,31 +93,35 @@ def _read_loss_curves(folder: Path, trials: Sequence[Trial]) -> tuple[str, list[
         return "eval.loss", [trial.losses for trial in trials]
     lines: list[Mapping[int, float]] = []
     for trial in trials:
-        steps, losses = series(read_events(folder / "trials" / trial.id / "events.jsonl"), "train.loss")
-        lines.append(dict(zip(steps, smoothed(losses), strict=True)))
+        steps, losses = extract_series(read_events(folder / "trials" / trial.id / "events.jsonl"), "train.loss")
+        lines.append(dict(zip(steps, smooth(losses), strict=True)))
     return "train.loss, smoothed", lines
 
 
-def _render_objectives(job: SweepJob, trials: Sequence[Trial], marks: Sequence[Mark]) -> Iterator[str]:
+def _render_objectives(job: SweepJob, trials: Sequence[Trial], marks: Sequence[TrialMark]) -> Iterator[str]:
     """Plots the first objective against each other one, or against the trial number if it is the only one."""
     first, *others = job.objectives
     done = [(mark, trial) for mark, trial in zip(marks, trials, strict=True) if trial.state == "finished"]
     if not done:
         return
-    up = Axis.over(_label_with_unit(first), [trial.metrics[first] for _, trial in done if first in trial.metrics])
-    yield heading(f"{first} and {' and '.join(others)}" if others else first)
+    up = Axis.from_values(
+        _label_with_unit(first), [trial.metrics[first] for _, trial in done if first in trial.metrics]
+    )
+    yield render_heading(f"{first} and {' and '.join(others)}" if others else first)
     for name in others:
-        across = Axis.over(_label_with_unit(name), [trial.metrics[name] for _, trial in done if name in trial.metrics])
+        across = Axis.from_values(
+            _label_with_unit(name), [trial.metrics[name] for _, trial in done if name in trial.metrics]
+        )
         points = [(mark, trial.metrics.get(name), trial.metrics.get(first)) for mark, trial in done]
-        yield scatter(across, up, points, front=len(others) == 1)
+        yield draw_scatter(across, up, points, front=len(others) == 1)
     if not others:
         order = sorted(trial.id for trial in trials)
         points = [(mark, order.index(trial.id) + 1, trial.metrics.get(first)) for mark, trial in done]
-        yield scatter(Axis.over("trial", range(1, len(order) + 1)), up, points)
+        yield draw_scatter(Axis.from_values("trial", range(1, len(order) + 1)), up, points)
 
 
 def _label_with_unit(name: str) -> str:
-    unit = metric(name).unit
+    unit = get_metric(name).unit
     return f"{name}, {unit}" if unit and unit != name.rpartition(".")[2] else name
 
 
@@ -117,25 +129,25 @@ def _get_objectives(job: SweepJob, trial: Trial) -> list[float | None]:
     return [trial.metrics.get(name) if trial.state == "finished" else None for name in job.objectives]
 
 
-def _make_marks(job: SweepJob, trials: Sequence[Trial]) -> list[Mark]:
-    best, on_front = picked(job, trials), {trial.id for trial in front(job, trials)}
+def _make_marks(job: SweepJob, trials: Sequence[Trial]) -> list[TrialMark]:
+    best, on_front = pick_best(job, trials), {trial.id for trial in find_pareto_front(job, trials)}
     marks = []
     for trial in trials:
-        facts = [f"trial {trial.id}: {ENDINGS.get(trial.state, trial.state)}, step {trial.step}"]
-        facts += [f"{name}: {shown(trial.metrics.get(name))}" for name in (*job.objectives, *job.constraints)]
-        facts += [f"{key}: {shown(value)}" for key, value in trial.values.items()]
-        marks.append(Mark(trial.id, trial.state, "\n".join(facts), trial.id in on_front, trial is best))
+        facts = [f"trial {trial.id}: {STATE_LABELS.get(trial.state, trial.state)}, step {trial.step}"]
+        facts += [f"{name}: {format_value(trial.metrics.get(name))}" for name in (*job.objectives, *job.constraints)]
+        facts += [f"{key}: {format_value(value)}" for key, value in trial.values.items()]
+        marks.append(TrialMark(trial.id, trial.state, "\n".join(facts), trial.id in on_front, trial is best))
     return marks
 
 
 def _render_legend(trials: Sequence[Trial]) -> str:
-    states = [state for state in ENDINGS if any(trial.state == state for trial in trials)]
-    keys = [("Pareto front or best", "#c8502d"), *((ENDINGS[state], COLOURS[state]) for state in states)]
+    states = [state for state in STATE_LABELS if any(trial.state == state for trial in trials)]
+    keys = [("Pareto front or best", "#c8502d"), *((STATE_LABELS[state], COLORS[state]) for state in states)]
     parts = (f'<span class="key" style="background:{color}"></span> {label}' for label, color in keys)
     return f'<p class="quiet">{"&ensp; ".join(parts)}</p>'
 
 
 def _render_table(job: SweepJob, trials: Sequence[Trial]) -> str:
-    head, body = rows(job, trials)
-    cells: list[list[str | Cell]] = [[*line[:3], *(number(cell) for cell in line[3:])] for line in body]
-    return table(cells, [*head[:3], *(number(cell) for cell in head[3:])], [trial.id for trial in trials])
+    head, body = tabulate_trials(job, trials)
+    cells: list[list[str | Cell]] = [[*line[:3], *(number_cell(cell) for cell in line[3:])] for line in body]
+    return render_table(cells, [*head[:3], *(number_cell(cell) for cell in head[3:])], [trial.id for trial in trials])

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from lmray.config.search import Scheduler
+from lmray.config.search import SchedulerConfig
 
 
-def rung_after(scheduler: Scheduler, step: int) -> int:
+def get_next_rung(scheduler: SchedulerConfig, step: int) -> int:
     """The first rung after `step`."""
     rung = scheduler.grace_steps
     while rung <= step:
@@ -13,5 +13,5 @@ def rung_after(scheduler: Scheduler, step: int) -> int:
     return rung
 
 
-def is_rung(scheduler: Scheduler, step: int) -> bool:
-    return rung_after(scheduler, step - 1) == step
+def is_rung(scheduler: SchedulerConfig, step: int) -> bool:
+    return get_next_rung(scheduler, step - 1) == step

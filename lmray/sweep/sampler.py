@@ -20,46 +20,46 @@ from scipy.stats.qmc import Halton
 
 from lmray.config.search import Space
 from lmray.job import SweepJob
-from lmray.job.space import combinations_of, every, is_varied, value_of
-from lmray.sweep.pareto import costs, excess
+from lmray.job.space import enumerate_combinations, is_varied, list_combinations, value_of
+from lmray.sweep.pareto import compute_violation, get_costs
 from lmray.sweep.record import Trial
 
-TRIES = 32
+MAX_SAMPLES = 32
 """Number of samples drawn before the sampler gives up on finding an untried point."""
-PARTS = ("objectives", "constraints")
+METRIC_FIELDS = ("objectives", "constraints")
 MIN_FOR_IMPORTANCE = 4
 """Minimum number of finished trials for computing importances."""
 
 
-def next_values(job: SweepJob, trials: Sequence[Trial]) -> dict[str, Any] | None:
+def sample_next_values(job: SweepJob, trials: Sequence[Trial]) -> dict[str, Any] | None:
     """Values that no trial has tried; None if the search space is exhausted."""
     if not trials:
         return _get_first_values(job)
-    fixed = next_of_grid(job, trials)
+    fixed = get_next_grid_point(job, trials)
     if fixed is None or len(fixed) == len(job.space):
         return fixed
     job = _drop_late_metrics(job, trials)
     tried, history = [dict(trial.values) for trial in trials], _to_optuna_trials(job, trials)
     is_startup = job.search.name == "optuna" and len(trials) < _count_startup_trials(job)
-    for attempt in range(TRIES):
+    for attempt in range(MAX_SAMPLES):
         if is_startup:
             values = _sample_halton(job, fixed, len(trials) + attempt)
         else:
-            values = _sample_optuna(job, fixed, history, _make_sampler(job, len(trials) * TRIES + attempt))
+            values = _sample_optuna(job, fixed, history, _make_sampler(job, len(trials) * MAX_SAMPLES + attempt))
         if values not in tried:
             return values
-    return next((point for point in combinations_of(job.job, job.space) or () if point not in tried), None)
+    return next((point for point in list_combinations(job.job, job.space) or () if point not in tried), None)
 
 
-def importances(job: SweepJob, trials: Sequence[Trial]) -> dict[str, dict[str, float]]:
+def compute_importances(job: SweepJob, trials: Sequence[Trial]) -> dict[str, dict[str, float]]:
     """Hyperparameter importances (fANOVA) by objective, largest first. Empty with too few or all-equal trials."""
-    done = [trial for trial in trials if trial.state == "finished" and costs(job, trial) is not None]
+    done = [trial for trial in trials if trial.state == "finished" and get_costs(job, trial) is not None]
     keys = [key for key in job.space if len({repr(value_of(job.job, key, trial.values)) for trial in done}) > 1]
     if len(done) < MIN_FOR_IMPORTANCE or not keys:
         return {}
     by_objective = {}
     for index, name in enumerate(job.objectives):
-        values = [(costs(job, trial) or ())[index] for trial in done]
+        values = [(get_costs(job, trial) or ())[index] for trial in done]
         if len(set(values)) < 2:
             continue
         study = optuna.create_study(sampler=RandomSampler(seed=0))
@@ -69,7 +69,7 @@ def importances(job: SweepJob, trials: Sequence[Trial]) -> dict[str, dict[str, f
     return by_objective
 
 
-def next_of_grid(job: SweepJob, trials: Sequence[Trial]) -> dict[str, Any] | None:
+def get_next_grid_point(job: SweepJob, trials: Sequence[Trial]) -> dict[str, Any] | None:
     """The least-tried combination of the grid keys, which is empty without any. None if all keys are grid keys and
     every combination has been tried."""
     grid = {key: space.values or () for key, space in job.space.items() if space.grid}
@@ -77,7 +77,7 @@ def next_of_grid(job: SweepJob, trials: Sequence[Trial]) -> dict[str, Any] | Non
         return {}
     tried = [{key: value for key, value in trial.values.items() if key in grid} for trial in trials]
     # Shuffled, because a scheduler stops nothing if trials happen to get steadily better.
-    combinations = list(every(job.job, job.space, grid))
+    combinations = list(enumerate_combinations(job.job, job.space, grid))
     random.Random(job.search.seed).shuffle(combinations)
     least_tried = min(combinations, key=tried.count)
     return None if least_tried in tried and len(grid) == len(job.space) else least_tried
@@ -97,7 +97,9 @@ def _drop_late_metrics(job: SweepJob, trials: Sequence[Trial]) -> SweepJob:
     """`job` without the metrics that are evaluated after all trials, which the sampler cannot use."""
     done = [trial.metrics for trial in trials if trial.state == "finished"]
     available = {name for name in (*job.objectives, *job.constraints) if all(name in metrics for metrics in done)}
-    parts = {part: {name: value for name, value in getattr(job, part).items() if name in available} for part in PARTS}
+    parts = {
+        part: {name: value for name, value in getattr(job, part).items() if name in available} for part in METRIC_FIELDS
+    }
     return job.model_copy(update=parts if parts["objectives"] else {})
 
 
@@ -162,13 +164,17 @@ def _make_sampler(job: SweepJob, draw: int) -> BaseSampler:
 def _to_optuna_trials(job: SweepJob, trials: Sequence[Trial]) -> list[FrozenTrial]:
     """The sampler's history. A trial that failed, ran out of memory, violates a constraint or is unfinished gets the
     worst result so far, so that the sampler avoids similar ones."""
-    finished = [cost for trial in trials if (cost := costs(job, trial)) is not None and trial.state == "finished"]
+    finished = [cost for trial in trials if (cost := get_costs(job, trial)) is not None and trial.state == "finished"]
     worst = [max(values) for values in zip(*finished, strict=True)]
     history = []
     for trial in trials:
         if job.stops_early and trial.state == "stopped":
             history.append(_to_optuna_trial(job, trial, [*job.space], None))
-        elif trial.state == "finished" and (cost := costs(job, trial)) is not None and not excess(job, trial):
+        elif (
+            trial.state == "finished"
+            and (cost := get_costs(job, trial)) is not None
+            and not compute_violation(job, trial)
+        ):
             history.append(_to_optuna_trial(job, trial, [*job.space], cost))
         elif worst:
             history.append(_to_optuna_trial(job, trial, [*job.space], worst))

@@ -11,21 +11,21 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal
 
 from lmray.job import SweepJob
-from lmray.runs.storage import run_home
-from lmray.storage.retry import Patience
+from lmray.runs.storage import open_run_storage
+from lmray.storage.retry import Retry
 from lmray.sweep.baseline import is_baseline
-from lmray.sweep.formatting import shown
-from lmray.sweep.pareto import costs
+from lmray.sweep.formatting import format_value
+from lmray.sweep.pareto import get_costs
 from lmray.sweep.record import Trial, add_seconds, mark_failed, mark_stopped, open_trial, read_trial, read_trials
-from lmray.sweep.step import Report, awaits_verdict
-from lmray.sweep.trials import Trials
+from lmray.sweep.step import TuneReport, is_awaiting_promotion
+from lmray.sweep.trials import TrialStore
 
 Propose = Callable[[Sequence[Trial]], Mapping[str, Any] | None]
 """Returns a new trial's values, given all trials so far; None if there are none until another trial ends."""
 StopReason = Literal["interrupt", "time budget"]
 
 
-class Search:
+class SearchState:
     """The state of one attempt at a sweep. Used by one thread at a time."""
 
     def __init__(
@@ -37,7 +37,7 @@ class Search:
         on_change: Callable[[Sequence[Trial]], None],
     ):
         self.job, self.log, self._propose, self._on_change = job, log, propose, on_change
-        self._folder, self._trials = run_home(job).folder, Trials(job)
+        self._folder, self._trials = open_run_storage(job).folder, TrialStore(job)
         self._stored = sorted(read_trials(self._folder), key=self._order_replay)
         self._running: dict[str, float] = {}
         """Start time of each running trial's current step."""
@@ -61,36 +61,36 @@ class Search:
         if trial is None:
             self._is_waiting = True
             return None
-        if trial.is_open or awaits_verdict(self.job, trial):
-            storage = self._trials.home(trial.id)
-            with storage.kept(Patience()):
+        if trial.is_open or is_awaiting_promotion(self.job, trial):
+            storage = self._trials.get_storage(trial.id)
+            with storage.syncing_up(Retry()):
                 if trial.is_open:
                     open_trial(storage.folder, trial.values)
-                storage.forget_stop()
+                storage.clear_stop()
         if is_baseline(self.job, trial):
             self._exempt.add(trial.id)
         self._running[trial.id] = time.monotonic()
         return trial
 
-    def record_report(self, trial_id: str, report: Report) -> None:
+    def record_report(self, trial_id: str, report: TuneReport) -> None:
         """Records a report after the scheduler's decision: a trial that is `done` at a rung was stopped early."""
         started, self._running[trial_id] = self._running[trial_id], time.monotonic()
-        storage = self._trials.home(trial_id)
+        storage = self._trials.get_storage(trial_id)
         if not report["replayed"]:
-            with storage.kept(Patience()):
+            with storage.syncing_up(Retry()):
                 add_seconds(storage.folder, time.monotonic() - started)
         if not report["done"]:
             return
-        if report["state"] == "running" or awaits_verdict(self.job, read_trial(storage.folder)):
-            with storage.kept(Patience()):
+        if report["state"] == "running" or is_awaiting_promotion(self.job, read_trial(storage.folder)):
+            with storage.syncing_up(Retry()):
                 mark_stopped(storage.folder, report["step"])
         self._end(trial_id, is_new=not report["replayed"])
 
     def record_failure(self, trial_id: str, *, is_oom: bool, is_last: bool) -> None:
-        """Records that the trial's worker raised or died. `is_last`: Tune does not retry it."""
+        """Records that the trial's worker raised or died. `is_final_output`: Tune does not retry it."""
         started, self._running[trial_id] = self._running[trial_id], time.monotonic()
-        storage = self._trials.home(trial_id)
-        with storage.kept(Patience()):
+        storage = self._trials.get_storage(trial_id)
+        with storage.syncing_up(Retry()):
             add_seconds(storage.folder, time.monotonic() - started)
             state = read_trial(storage.folder).state
             if state == "unfinished" and is_oom:
@@ -107,14 +107,14 @@ class Search:
         """Starts no more trials, and asks the running ones to save a checkpoint and end."""
         self.stop_reason = reason
         for trial_id in self._running:
-            storage = self._trials.home(trial_id)
+            storage = self._trials.get_storage(trial_id)
             if read_trial(storage.folder).state not in ("finished", "oom"):
-                storage.ask_to_stop()
+                storage.request_stop()
 
     def _end(self, trial_id: str, *, is_new: bool) -> None:
         del self._running[trial_id]
         self._is_waiting = False
-        trial = read_trial(self._trials.home(trial_id).folder)
+        trial = read_trial(self._trials.get_storage(trial_id).folder)
         if trial.state == "unfinished" and self.stop_reason is None:  # a stop request that was not this sweep's
             self._stored.append(trial)
         if is_new and trial.state != "unfinished":
@@ -129,7 +129,7 @@ class Search:
         taken, number = {trial.id for trial in trials}, len(trials) + 1
         while f"{number:03d}" in taken:
             number += 1
-        summary = ", ".join(f"{key}={shown(value)}" for key, value in values.items())
+        summary = ", ".join(f"{key}={format_value(value)}" for key, value in values.items())
         self.log(f"trial {number:03d}: starts with {summary}")
         return Trial(f"{number:03d}", values, "unfinished")
 
@@ -145,16 +145,16 @@ class Search:
 
     def _order_replay(self, trial: Trial) -> tuple[Any, ...]:
         """Ended trials come first, so that the scheduler knows them when it decides on the others."""
-        if awaits_verdict(self.job, trial):
+        if is_awaiting_promotion(self.job, trial):
             return (1, *self._rank_stopped(trial))
         return (2 if trial.is_open else 0,)
 
     def _rank_stopped(self, trial: Trial) -> tuple[Any, ...]:
-        return -trial.step, costs(self.job, trial) or (float("inf"),)
+        return -trial.step, get_costs(self.job, trial) or (float("inf"),)
 
 
 def _describe_ending(job: SweepJob, trial: Trial) -> str:
     if trial.state in ("failed", "oom"):
         return f"{'failed' if trial.state == 'failed' else 'ran out of memory'}: {trial.error}"
-    summary = ", ".join(f"{name} {shown(trial.metrics.get(name))}" for name in job.objectives)
+    summary = ", ".join(f"{name} {format_value(trial.metrics.get(name))}" for name in job.objectives)
     return f"{'stopped early' if trial.state == 'stopped' else 'finished'} at step {trial.step}: {summary}"

@@ -12,43 +12,43 @@ from typing import Any, Protocol
 
 from lmray.errors import LmrayError, OutOfMemoryError
 from lmray.job import SweepJob, TrainJob
-from lmray.storage.retry import Patience
-from lmray.sweep.jobs import trial_job
+from lmray.storage.retry import Retry
+from lmray.sweep.jobs import make_trial_job
 from lmray.sweep.record import Trial, mark_failed, open_trial, read_trial
-from lmray.sweep.rungs import is_rung, rung_after
-from lmray.sweep.trials import Trials
+from lmray.sweep.rungs import get_next_rung, is_rung
+from lmray.sweep.trials import TrialStore
 
-Report = dict[str, Any]
+TuneReport = dict[str, Any]
 """A result for Tune: metrics by name, `step`, `done`, `replayed`, and `state`, which is `running` at a rung and the
 trial's state otherwise. A failed trial adds `error`."""
 
 
-class Train(Protocol):
+class TrainFunction(Protocol):
     def __call__(self, job: TrainJob, place: str, until: int | None, /) -> object:
         """Trains `job` in the folder `place` of its store, up to optimizer step `until` or to its end."""
         ...
 
 
-def advance(job: SweepJob, trial_id: str, reported_step: int, train: Train) -> Report:
+def advance_trial(job: SweepJob, trial_id: str, reported_step: int, train: TrainFunction) -> TuneReport:
     """The trial's next report after `reported_step`. Raises only errors that a retry on a new worker might avoid."""
-    trials = Trials(job)
-    storage = trials.home(trial_id)
-    storage.bring()
+    trials = TrialStore(job)
+    storage = trials.get_storage(trial_id)
+    storage.pull()
     trial = read_trial(storage.folder)
     for report in replay_reports(job, trial):
         if report["step"] > reported_step or report["done"]:
             return report
     # A step is logged before its checkpoint is committed, so the last logged rung is requested again.
-    until = rung_after(job.scheduler, max(reported_step, trial.step - 1)) if job.stops_early else None
-    with storage.kept(Patience()):
+    until = get_next_rung(job.scheduler, max(reported_step, trial.step - 1)) if job.stops_early else None
+    with storage.syncing_up(Retry()):
         open_trial(storage.folder, trial.values, until=until)
     try:
-        if not storage.is_asked_to_stop():
-            train(trial_job(job, trial.values, trial_id), trials.place(trial_id), until)
+        if not storage.is_stop_requested():
+            train(make_trial_job(job, trial.values, trial_id), trials.get_place(trial_id), until)
     except Exception as error:
         is_final = isinstance(error, LmrayError) and error.final
         state = "oom" if isinstance(error, OutOfMemoryError) else "failed"
-        with storage.kept(Patience()):
+        with storage.syncing_up(Retry()):
             mark_failed(storage.folder, str(error) or type(error).__name__, state=state, is_final=is_final)
         if not is_final:
             raise
@@ -58,27 +58,27 @@ def advance(job: SweepJob, trial_id: str, reported_step: int, train: Train) -> R
     return report_outcome(job, trial) | {"replayed": False}
 
 
-def replay_reports(job: SweepJob, trial: Trial) -> list[Report]:
+def replay_reports(job: SweepJob, trial: Trial) -> list[TuneReport]:
     """The reports stored in the trial's folder. The last one is `done` unless the trial can train further."""
     rungs = [step for step in sorted(trial.losses) if step < trial.step and is_rung(job.scheduler, step)]
     reports = [_report_rung(trial, step) for step in rungs if job.stops_early]
-    if awaits_verdict(job, trial):
+    if is_awaiting_promotion(job, trial):
         return [*reports, report_outcome(job, trial) | {"done": False}]
     return reports if trial.is_open else [*reports, report_outcome(job, trial)]
 
 
-def awaits_verdict(job: SweepJob, trial: Trial) -> bool:
+def is_awaiting_promotion(job: SweepJob, trial: Trial) -> bool:
     """Whether an earlier release left the trial at a rung, waiting for promotion."""
     return trial.state == "stopped" and not trial.is_final and job.stops_early and is_rung(job.scheduler, trial.step)
 
 
-def report_outcome(job: SweepJob, trial: Trial) -> Report:
+def report_outcome(job: SweepJob, trial: Trial) -> TuneReport:
     """The last report of a trial. Missing objectives are NaN, which Tune never picks as the best."""
     metrics: Mapping[str, Any] = {"error": trial.error} if trial.state in ("failed", "oom") else trial.metrics
     facts = {"step": trial.step, "state": trial.state, "done": True, "replayed": True}
     return {**dict.fromkeys(job.objectives, math.nan), **metrics, **facts}
 
 
-def _report_rung(trial: Trial, step: int) -> Report:
+def _report_rung(trial: Trial, step: int) -> TuneReport:
     loss = trial.losses.get(step, math.nan)
     return {"eval.loss": loss, "step": step, "state": "running", "done": False, "replayed": True}

@@ -3,27 +3,27 @@
 from __future__ import annotations
 
 from lmray.job import SweepJob
-from lmray.runs.storage import Home, home_of, run_home
+from lmray.runs.storage import RunStorage, make_run_storage, open_run_storage
 from lmray.storage.store import open_store
 
 
-class Trials:
+class TrialStore:
     """Locates the trials of one sweep in its store."""
 
     def __init__(self, sweep: SweepJob):
         self._place, self._prefix = sweep.storage, f"runs/{sweep.name}/trials"
-        self._is_shared = run_home(sweep).is_shared
+        self._is_shared = open_run_storage(sweep).is_shared
 
-    def place(self, trial_id: str) -> str:
+    def get_place(self, trial_id: str) -> str:
         """The trial's location in the sweep's store."""
         return f"{self._prefix}/{trial_id}"
 
-    def home(self, trial_id: str) -> Home:
+    def get_storage(self, trial_id: str) -> RunStorage:
         """The trial's run storage."""
-        return home_of(open_store(self._place, patience=None), self.place(trial_id))
+        return make_run_storage(open_store(self._place, retry=None), self.get_place(trial_id))
 
-    def bring(self) -> None:
+    def pull(self) -> None:
         """Refreshes this machine's view of all trials."""
         if not self._is_shared:
             for trial_id in open_store(self._place).folders(self._prefix):
-                self.home(trial_id).look()
+                self.get_storage(trial_id).refresh()

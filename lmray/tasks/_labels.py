@@ -9,7 +9,7 @@ from pydantic import Field
 
 from lmray.data.base import Example
 from lmray.errors import DataError
-from lmray.tasks._words import words
+from lmray.tasks._words import split_words
 from lmray.tasks.base import Task
 
 MAX_LABELS = 100
@@ -25,7 +25,7 @@ class LabelTask(Task):
     needs = "answers"
 
     def for_examples(self, examples: Sequence[Example]) -> Self:
-        references = {example.answer.strip(): example.where for example in reversed(examples)}
+        references = {example.completion.strip(): example.where for example in reversed(examples)}
         if not self.labels:
             if len(references) > MAX_LABELS:
                 allowed, hint = f"at most {MAX_LABELS} labels", "`exact_match` and `f1` score free text"
@@ -37,13 +37,13 @@ class LabelTask(Task):
                 raise DataError(where, f"reference answer `{label}` is not a label", allowed=", ".join(self.labels))
         return self
 
-    def label_in(self, completion: str) -> str | None:
+    def extract_label(self, completion: str) -> str | None:
         """The label that equals the completion, or else the first one that occurs in it as whole words (the longest at
         that position); None if there is none."""
         if completion.strip() in self.labels:
             return completion.strip()
-        tokens = words(completion, keep_symbols=True)
-        patterns = {label: words(label, keep_symbols=True) for label in self.labels}
+        tokens = split_words(completion, keep_symbols=True)
+        patterns = {label: split_words(label, keep_symbols=True) for label in self.labels}
         for start in range(len(tokens)):
             matches = [label for label, word in patterns.items() if word and tokens[start : start + len(word)] == word]
             if matches:

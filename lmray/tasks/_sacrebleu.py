@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from sacrebleu.metrics.base import Metric
 
 from lmray.data.base import Example
-from lmray.tasks.base import Scored, Task
+from lmray.tasks.base import ScoredExample, Task
 
 
 class SacrebleuTask(Task):
@@ -22,15 +22,15 @@ class SacrebleuTask(Task):
 
     def statistics(self, example: Example, completion: str) -> tuple[float, ...]:
         # Every sacrebleu metric implements this for its own bootstrap: n-grams are counted once for all resamples.
-        (statistics,) = self.corpus_metric()._extract_corpus_statistics([completion], [[example.answer]])
+        (statistics,) = self.corpus_metric()._extract_corpus_statistics([completion], [[example.completion]])
         return tuple(statistics)
 
-    def corpus_score(self, scored: Sequence[Scored]) -> float:
+    def corpus_score(self, scored: Sequence[ScoredExample]) -> float:
         """sacrebleu's corpus score, scaled to 0 to 1."""
         totals = [sum(column) for column in zip(*(item.statistics for item in scored), strict=True)]
-        return fraction(self.corpus_metric()._compute_score_from_stats(totals).score)
+        return to_fraction(self.corpus_metric()._compute_score_from_stats(totals).score)
 
 
-def fraction(percent: float) -> float:
+def to_fraction(percent: float) -> float:
     """A percentage as a fraction, capped at 1 against rounding errors."""
     return min(percent / 100, 1.0)

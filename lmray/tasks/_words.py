@@ -32,7 +32,7 @@ _PRESERVED_FORMS = ("<super>", "<sub>", "<fraction>")
 _ARTICLES = ("a", "an", "the")
 
 
-def words(text: str, *, keep_symbols: bool = False) -> list[str]:
+def split_words(text: str, *, keep_symbols: bool = False) -> list[str]:
     """The lowercased words of `text`. With `keep_symbols`, signs, decimal points and the like stay in their word."""
     tokens: list[str] = []
     previous = " "
@@ -52,7 +52,7 @@ def words(text: str, *, keep_symbols: bool = False) -> list[str]:
     return tokens
 
 
-def fold(text: str) -> str:
+def normalize_text(text: str) -> str:
     """Collapse whitespace and normalize full-width and other variant forms; `10²` is preserved."""
     if not text.isascii():
         letters = (
@@ -70,7 +70,7 @@ def tokenize_answer(text: str) -> list[str]:
     and with canonical numbers. Unlike SQuAD's script (Rajpurkar et al. 2016, arXiv:1606.05250), it preserves the
     symbols that distinguish values, such as signs, decimal points and slashes. In scripts without spaces every letter
     is a token."""
-    text = UNSPACED.sub(lambda letter: f" {letter[0]} ", fold(text).translate(_EQUIVALENTS))
+    text = UNSPACED.sub(lambda letter: f" {letter[0]} ", normalize_text(text).translate(_EQUIVALENTS))
     tokens = [word for word in map(_strip_punctuation, text.split()) if word]
     if len(tokens) == 1 and re.fullmatch(r"\(\w+\)", tokens[0]):  # `(B)`
         tokens = [tokens[0][1:-1]]

@@ -10,4 +10,4 @@ class Accuracy(LabelTask):
     """`eval.accuracy`: the fraction of completions whose first label is the reference."""
 
     def score(self, example: Example, completion: str) -> dict[str, float]:
-        return {"accuracy": float(self.label_in(completion) == example.answer.strip())}
+        return {"accuracy": float(self.extract_label(completion) == example.completion.strip())}

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar, Literal, Self
 
-from lmray.config import MemberConfig
+from lmray.config import ComponentConfig
 from lmray.data.base import Example
 
 if TYPE_CHECKING:
@@ -15,17 +15,17 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True)
-class Scored:
+class ScoredExample:
     """One example's scores under a task; the input of `Task.aggregate`."""
 
     expected: str
-    answer: str
+    completion: str
     scores: dict[str, float]
     statistics: tuple[float, ...] = ()
     """Sufficient statistics of a corpus-level metric."""
 
 
-class Task(MemberConfig):
+class Task(ComponentConfig):
     """Base class of the tasks. A task needs one kind of model output, scores each example and aggregates the scores."""
 
     needs: ClassVar[Literal["answers", "choices", "loss", "model"]] = "loss"
@@ -35,7 +35,7 @@ class Task(MemberConfig):
     metrics: ClassVar[tuple[str, ...]] = ()
     """Patterns of its metric names, without `eval.`; which ones appear depends on the data. Empty: the task's name."""
 
-    alone: ClassVar[bool] = False
+    needs_idle_machine: ClassVar[bool] = False
     """Whether its metrics depend on machine load, so that a sweep evaluates it after its trials."""
 
     def check(self) -> None:
@@ -65,7 +65,7 @@ class Task(MemberConfig):
         """Metrics of a loaded model, reported as `eval.NAME`; `NAME_stderr` is the standard error of NAME."""
         raise NotImplementedError(f"{self.name} does not run the model itself")
 
-    def aggregate(self, scored: Sequence[Scored]) -> dict[str, float]:
+    def aggregate(self, scored: Sequence[ScoredExample]) -> dict[str, float]:
         """Metrics over one or more examples, as `eval.NAME`. By default each score's mean, counting missing ones as
         0."""
         names = {name for item in scored for name in item.scores}

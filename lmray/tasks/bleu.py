@@ -11,13 +11,13 @@ from typing import Annotated, Literal, Self
 
 from sacrebleu.metrics.bleu import BLEU
 
-from lmray.config import Later
+from lmray.config import OmitDefaultFromRunKey
 from lmray.data.base import Example
-from lmray.tasks._sacrebleu import SacrebleuTask, fraction
+from lmray.tasks._sacrebleu import SacrebleuTask, to_fraction
 from lmray.tasks._words import UNSPACED
-from lmray.tasks.base import Scored
+from lmray.tasks.base import ScoredExample
 
-SAMPLE = 1000
+NUM_SCRIPT_SAMPLES = 1000
 """Number of references used to detect the script."""
 
 
@@ -29,14 +29,14 @@ class Bleu(SacrebleuTask):
     without spaces; `intl`: also splits at non-ASCII punctuation; `char`: every character; `none`: at spaces only."""
     lowercase: bool = False
     """Compare case-insensitively."""
-    effective_order: Annotated[bool, Later()] = False
+    effective_order: Annotated[bool, OmitDefaultFromRunKey()] = False
     """Skip n-gram orders for which the completions are too short. Enabled automatically if no reference has four
     tokens, because correct completions would score 0."""
 
     def for_examples(self, examples: Sequence[Example]) -> Self:
-        tokenize = _choose_tokenizer(examples[:SAMPLE]) if self.tokenize == "13a" else self.tokenize
+        tokenize = _choose_tokenizer(examples[:NUM_SCRIPT_SAMPLES]) if self.tokenize == "13a" else self.tokenize
         split = _metric(tokenize, self.lowercase, effective_order=False).tokenizer
-        is_short = all(len(split(example.answer).split()) < 4 for example in examples)
+        is_short = all(len(split(example.completion).split()) < 4 for example in examples)
         return self.model_copy(update={"tokenize": tokenize, "effective_order": self.effective_order or is_short})
 
     def corpus_metric(self) -> BLEU:
@@ -44,14 +44,14 @@ class Bleu(SacrebleuTask):
 
     def score(self, example: Example, completion: str) -> dict[str, float]:
         metric = _metric(self.tokenize, self.lowercase, effective_order=True)
-        return {"bleu": fraction(metric.sentence_score(completion, [example.answer]).score)}
+        return {"bleu": to_fraction(metric.sentence_score(completion, [example.completion]).score)}
 
-    def aggregate(self, scored: Sequence[Scored]) -> dict[str, float]:
+    def aggregate(self, scored: Sequence[ScoredExample]) -> dict[str, float]:
         return {"bleu": self.corpus_score(scored)}
 
 
 def _choose_tokenizer(examples: Sequence[Example]) -> str:
-    tokens = [token for example in examples for token in example.answer.split()]
+    tokens = [token for example in examples for token in example.completion.split()]
     text, unspaced = "".join(tokens), [character for token in tokens for character in UNSPACED.findall(token)]
     is_segmented = len(text) < 2.5 * len(tokens)
     if len(unspaced) <= 0.2 * len(text) or is_segmented:

@@ -12,8 +12,8 @@ from typing import Literal
 from sacrebleu.metrics.chrf import CHRF
 
 from lmray.data.base import Example
-from lmray.tasks._sacrebleu import SacrebleuTask, fraction
-from lmray.tasks.base import Scored
+from lmray.tasks._sacrebleu import SacrebleuTask, to_fraction
+from lmray.tasks.base import ScoredExample
 
 
 class Chrf(SacrebleuTask):
@@ -26,9 +26,9 @@ class Chrf(SacrebleuTask):
         return _metric(self.word_order)
 
     def score(self, example: Example, completion: str) -> dict[str, float]:
-        return {"chrf": fraction(_metric(self.word_order).sentence_score(completion, [example.answer]).score)}
+        return {"chrf": to_fraction(_metric(self.word_order).sentence_score(completion, [example.completion]).score)}
 
-    def aggregate(self, scored: Sequence[Scored]) -> dict[str, float]:
+    def aggregate(self, scored: Sequence[ScoredExample]) -> dict[str, float]:
         return {"chrf": self.corpus_score(scored)}
 
 

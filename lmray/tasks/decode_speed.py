@@ -10,14 +10,14 @@ import torch
 from pydantic import Field
 
 from lmray.engines.native import generate
-from lmray.models.precision import computing
+from lmray.models.precision import mixed_precision
 from lmray.tasks._adapter import active_adapter
 from lmray.tasks.base import Task
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
-PROMPT = 32
+PROMPT_TOKENS = 32
 """Prompt length in tokens."""
 REPEATS = 3
 
@@ -30,15 +30,15 @@ class DecodeSpeed(Task):
 
     needs = "model"
     metrics = ("decode_tokens_per_s",)
-    alone = True
+    needs_idle_machine = True
 
     def run(self, model: torch.nn.Module, tokenizer: PreTrainedTokenizerBase, *, batch_size: int) -> dict[str, float]:
         """The median of three completions, excluding prefill."""
-        prompt = tuple(token % len(tokenizer) for token in range(1, PROMPT + 1))
+        prompt = tuple(token % len(tokenizer) for token in range(1, PROMPT_TOKENS + 1))
 
         def seconds(count: int) -> float:
             start = time.perf_counter()
-            with computing(model):
+            with mixed_precision(model):
                 options = {"stop_token_ids": (), "batch_size": 1, "threads": torch.get_num_threads()}
                 generate(model, [prompt], max_new_tokens=count, adapter=active_adapter(model), **options)
             return time.perf_counter() - start

@@ -15,6 +15,8 @@ class ExactMatch(Task):
     metrics = ("exact_match", "exact_match_strict")
 
     def score(self, example: Example, completion: str) -> dict[str, float]:
-        strict = completion.strip() == example.answer.strip()
-        matches = strict or tokenize_answer(completion) == tokenize_answer(example.answer) != []  # "?!" is not "..."
+        strict = completion.strip() == example.completion.strip()
+        matches = (
+            strict or tokenize_answer(completion) == tokenize_answer(example.completion) != []
+        )  # "?!" is not "..."
         return {"exact_match": float(matches), "exact_match_strict": float(strict)}

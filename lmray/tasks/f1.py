@@ -19,8 +19,8 @@ class F1(Task):
     needs = "answers"
 
     def score(self, example: Example, completion: str) -> dict[str, float]:
-        predicted, expected = tokenize_answer(completion), tokenize_answer(example.answer)
+        predicted, expected = tokenize_answer(completion), tokenize_answer(example.completion)
         if not predicted or not expected:
-            return {"f1": float(completion.strip() == example.answer.strip())}
+            return {"f1": float(completion.strip() == example.completion.strip())}
         common = (Counter(predicted) & Counter(expected)).total()
         return {"f1": 2 * common / (len(predicted) + len(expected))}

@@ -14,7 +14,7 @@ import re
 from typing import Any
 
 from lmray.data.base import Example
-from lmray.tasks._words import fold
+from lmray.tasks._words import normalize_text
 from lmray.tasks.base import Task
 
 _CALL = re.compile(r"<tool_call>(.*?)</tool_call>", re.DOTALL)
@@ -29,7 +29,7 @@ class JsonMatch(Task):
     def score(self, example: Example, completion: str) -> dict[str, float]:
         actual = _parse_json(completion)
         if example.accepted is None:
-            return {"json_match": float(actual is not None and _equal(actual, _parse_json(example.answer)))}
+            return {"json_match": float(actual is not None and _equal(actual, _parse_json(example.completion)))}
         name_matches = isinstance(actual, dict) and actual.get("name") == example.accepted["name"]
         is_correct = name_matches and _accepts(example.accepted["arguments"], actual.get("arguments"))
         return {"json_match": float(is_correct), "json_name_match": float(name_matches)}
@@ -68,7 +68,7 @@ def _value_accepted(value: Any, actual: Any) -> bool:
 
 def _equal(first: Any, second: Any) -> bool:
     if isinstance(first, str) and isinstance(second, str):
-        return fold(first).lower() == fold(second).lower()
+        return normalize_text(first).lower() == normalize_text(second).lower()
     if isinstance(first, bool) or isinstance(second, bool):
         return first is second
     if isinstance(first, dict) and isinstance(second, dict):

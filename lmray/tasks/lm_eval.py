@@ -22,7 +22,7 @@ from pydantic import BeforeValidator, Field
 
 from lmray.config import HoldsPath
 from lmray.errors import ConfigError, DataError, did_you_mean
-from lmray.models.precision import computing
+from lmray.models.precision import mixed_precision
 from lmray.tasks.base import Task
 
 if TYPE_CHECKING:
@@ -89,7 +89,7 @@ class LmEval(Task):
             benchmark.set_fewshot_seed(seed=SEED)
         random.seed(SEED)
         np.random.seed(SEED)
-        with _quiet(), computing(model), torch.random.fork_rng():
+        with _quiet(), mixed_precision(model), torch.random.fork_rng():
             torch.manual_seed(SEED)
             output: Any = evaluator.evaluate(
                 HFLM(pretrained=model, tokenizer=tokenizer, batch_size=batch_size),  # type: ignore[arg-type]
@@ -100,7 +100,7 @@ class LmEval(Task):
                 apply_chat_template=self.apply_chat_template,
                 fewshot_as_multiturn=self.apply_chat_template,
             )
-        return metrics_of({**output["results"], **output.get("groups", {})})
+        return flatten_results({**output["results"], **output.get("groups", {})})
 
     def _load(self) -> Any:
         manager = _get_task_manager(self.include_path, self.tasks)
@@ -113,7 +113,7 @@ class LmEval(Task):
             raise DataError(f"{WHERE}: {', '.join(self.tasks)}", f"cannot be loaded: {reason}", hint=hint) from error
 
 
-def metrics_of(results: Mapping[str, Mapping[str, Any]]) -> dict[str, float]:
+def flatten_results(results: Mapping[str, Mapping[str, Any]]) -> dict[str, float]:
     """Flatten the harness's `{benchmark: {"acc,none": ..., "acc_stderr,none": ...}}` to
     `lm_eval.BENCHMARK.METRIC[.FILTER]` and `..._stderr`, dropping non-numbers such as the stderr of one example."""
     metrics: dict[str, float] = {}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-from lmray.tasks.base import Scored, Task
+from lmray.tasks.base import ScoredExample, Task
 
 
 class Loss(Task):
@@ -13,7 +13,7 @@ class Loss(Task):
 
     metrics = ("loss", "perplexity")
 
-    def aggregate(self, scored: Sequence[Scored]) -> dict[str, float]:
+    def aggregate(self, scored: Sequence[ScoredExample]) -> dict[str, float]:
         """`statistics` are an example's summed loss in nats and its number of supervised tokens."""
         total, count = (math.fsum(item.statistics[index] for item in scored) for index in (0, 1))
         return {"loss": total / count, "perplexity": math.exp(total / count)}

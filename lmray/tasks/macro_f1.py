@@ -11,21 +11,21 @@ from collections.abc import Sequence
 
 from lmray.data.base import Example
 from lmray.tasks._labels import LabelTask
-from lmray.tasks.base import Scored
+from lmray.tasks.base import ScoredExample
 
 
 class MacroF1(LabelTask):
     """`eval.macro_f1`, over the labels that are expected or predicted. Per example: whether its label is correct."""
 
     def score(self, example: Example, completion: str) -> dict[str, float]:
-        return {"macro_f1": float(self.label_in(completion) == example.answer.strip())}
+        return {"macro_f1": float(self.extract_label(completion) == example.completion.strip())}
 
     def statistics(self, example: Example, completion: str) -> tuple[float, ...]:
         """Indices in `labels` of the reference and of the prediction (-1 if there is none)."""
-        predicted = self.label_in(completion)
-        return self.labels.index(example.answer.strip()), -1 if predicted is None else self.labels.index(predicted)
+        predicted = self.extract_label(completion)
+        return self.labels.index(example.completion.strip()), -1 if predicted is None else self.labels.index(predicted)
 
-    def aggregate(self, scored: Sequence[Scored]) -> dict[str, float]:
+    def aggregate(self, scored: Sequence[ScoredExample]) -> dict[str, float]:
         # Equals scikit-learn's f1_score (see the test), whose input checks are too slow for a thousand resamples.
         expected = Counter(item.statistics[0] for item in scored)
         predicted = Counter(item.statistics[1] for item in scored)

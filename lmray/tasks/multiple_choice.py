@@ -30,11 +30,11 @@ class MultipleChoice(Task):
 
     def score_choices(self, example: Example, log_likelihoods: Sequence[float]) -> dict[str, float]:
         texts, labels = self._texts_and_labels(example)
-        correct = (texts if example.answer in texts else labels).index(example.answer)
+        correct = (texts if example.completion in texts else labels).index(example.completion)
         per_byte = [value / len(text.encode()) for value, text in zip(log_likelihoods, texts, strict=True)]
         return {
-            "multiple_choice": float(likeliest(log_likelihoods) == correct),
-            "multiple_choice_norm": float(likeliest(per_byte) == correct),
+            "multiple_choice": float(argmax(log_likelihoods) == correct),
+            "multiple_choice_norm": float(argmax(per_byte) == correct),
         }
 
     def _texts_and_labels(self, example: Example) -> tuple[tuple[str, ...], tuple[str, ...]]:
@@ -47,13 +47,13 @@ class MultipleChoice(Task):
             raise DataError(where, f"holds {str(value)[:60]}", allowed="a list of two or more different texts")
         if labels and not (_are_texts(labels) and len(labels) == len(texts)):
             raise DataError(where, f"{len(texts)} texts with labels {str(labels)[:60]}", allowed="one label per text")
-        if example.answer not in texts and example.answer not in labels:
+        if example.completion not in texts and example.completion not in labels:
             allowed = ", ".join([*texts, *labels])
-            raise DataError(where, f"the reference answer `{example.answer}` is not a choice", allowed=allowed)
+            raise DataError(where, f"the reference answer `{example.completion}` is not a choice", allowed=allowed)
         return tuple(texts), tuple(labels)
 
 
-def likeliest(values: Sequence[float]) -> int:
+def argmax(values: Sequence[float]) -> int:
     """Index of the first maximum."""
     return max(range(len(values)), key=lambda index: values[index])
 

@@ -10,13 +10,13 @@ from rouge_score.rouge_scorer import RougeScorer
 from rouge_score.tokenizers import Tokenizer
 
 from lmray.data.base import Example
-from lmray.tasks._words import words
+from lmray.tasks._words import split_words
 from lmray.tasks.base import Task
 
 
 class _WordTokenizer(Tokenizer):
     def tokenize(self, text: str) -> list[str]:
-        return words(text)
+        return split_words(text)
 
 
 _SCORER = RougeScorer(["rouge1", "rouge2", "rougeL"], tokenizer=_WordTokenizer())
@@ -29,7 +29,7 @@ class Rouge(Task):
     metrics = ("rouge1", "rouge2", "rougeL")
 
     def score(self, example: Example, completion: str) -> dict[str, float]:
-        scores = _SCORER.score(example.answer, completion)
+        scores = _SCORER.score(example.completion, completion)
         return {
             "rouge1": scores["rouge1"].fmeasure,
             "rouge2": scores["rouge2"].fmeasure,

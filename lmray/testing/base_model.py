@@ -9,17 +9,17 @@ from transformers import PreTrainedTokenizerFast
 
 from lmray.testing.tiny import tiny_model_folder
 
-END = "<|endoftext|>"
+EOS_TOKEN = "<|endoftext|>"
 
 
 def base_tokenizer() -> PreTrainedTokenizerFast:
     """One token per byte, and an EOS token."""
     alphabet = sorted(pre_tokenizers.ByteLevel.alphabet())
-    vocabulary = {token: index for index, token in enumerate((END, *alphabet))}
+    vocabulary = {token: index for index, token in enumerate((EOS_TOKEN, *alphabet))}
     tokenizer = Tokenizer(models.BPE(vocab=vocabulary, merges=[]))
     tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)
     tokenizer.decoder = decoders.ByteLevel()
-    return PreTrainedTokenizerFast(tokenizer_object=tokenizer, eos_token=END, clean_up_tokenization_spaces=False)
+    return PreTrainedTokenizerFast(tokenizer_object=tokenizer, eos_token=EOS_TOKEN, clean_up_tokenization_spaces=False)
 
 
 def base_model_folder(folder: Path, **changes) -> Path:

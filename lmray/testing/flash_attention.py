@@ -17,7 +17,7 @@ from transformers import modeling_flash_attention_utils as flash
 
 
 @contextmanager
-def flash_attention_here() -> Iterator[list[torch.Tensor | None]]:
+def fake_flash_attention() -> Iterator[list[torch.Tensor | None]]:
     """Enables `flash_attention_2` on any device. Yields a list of each call's `cu_seqlens_q` (None if not varlen)."""
     calls: list[torch.Tensor | None] = []
 

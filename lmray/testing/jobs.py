@@ -11,7 +11,7 @@ from lmray.config.tree import set_value
 from lmray.context import LocalContext, Result
 from lmray.job import GenerateJob, TrainJob
 from lmray.metrics.events import read_events
-from lmray.runs.storage import run_home
+from lmray.runs.storage import open_run_storage
 from lmray.storage.store import run_folder
 from lmray.train.program import train
 
@@ -83,11 +83,14 @@ def _decode_with_changes(kind: type[J], document: Document, changes: dict[str, A
 
 def run_here(job: TrainJob, scratch: Path, *, stop_at: int | None = None) -> Result:
     """Trains `job` in this process; `stop_at` requests a stop after that many steps of this attempt."""
-    polls, storage = iter(range(1, 10**9)), run_home(job)
+    polls, storage = iter(range(1, 10**9)), open_run_storage(job)
     context = LocalContext(
-        storage.folder, scratch=scratch, stop=lambda: stop_at is not None and next(polls) >= stop_at, home=storage
+        storage.folder,
+        scratch=scratch,
+        stop=lambda: stop_at is not None and next(polls) >= stop_at,
+        run_storage=storage,
     )
-    with storage.kept(context.patience):
+    with storage.syncing_up(context.retry):
         return train(job, context)
 
 

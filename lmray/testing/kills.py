@@ -16,7 +16,7 @@ from unittest.mock import patch
 
 from lmray.storage import files
 
-WRITES = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_APPEND
+WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_APPEND
 DEAD_PID = 2**22 + 1
 """Greater than any real process id."""
 
@@ -46,7 +46,7 @@ class _KillInjector:
     @staticmethod
     def _is_write(event: str, arguments: tuple) -> bool:
         if event == "open":
-            return isinstance(arguments[2], int) and bool(arguments[2] & WRITES)
+            return isinstance(arguments[2], int) and bool(arguments[2] & WRITE_FLAGS)
         return event in ("os.rename", "os.remove", "os.rmdir", "os.mkdir", "os.truncate", "os.link")
 
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import uvicorn
 
-STARTS_S = 120.0
+START_TIMEOUT_S = 120.0
 PORTS = range(20500, 30000)
 """Above Ray's worker ports and below the system's ephemeral ports."""
 NUM_TRIES = 100
@@ -28,7 +28,7 @@ def free_port() -> int:
     raise OSError(f"none of {NUM_TRIES} ports is free")
 
 
-def is_cut(connection: socket.socket, *, timeout_s: float = 60.0) -> bool:
+def is_reset(connection: socket.socket, *, timeout_s: float = 60.0) -> bool:
     """True if the peer resets `connection` within `timeout_s`; reads nothing from it."""
     poller = select.poll()
     poller.register(connection, 0)  # resets are reported even with an empty event mask
@@ -57,8 +57,8 @@ def listening(app: Any, *, path: str = "", loop: str = "auto") -> Iterator[str]:
         listener.bind(("127.0.0.1", 0))
         thread = threading.Thread(target=server.run, args=([listener],), daemon=True)
         thread.start()
-        if not server.listens.wait(STARTS_S):
-            raise TimeoutError(f"the server does not listen after {STARTS_S:.0f} s")
+        if not server.listens.wait(START_TIMEOUT_S):
+            raise TimeoutError(f"the server does not listen after {START_TIMEOUT_S:.0f} s")
         try:
             yield f"http://127.0.0.1:{listener.getsockname()[1]}{path}"
         finally:

@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 from typing import Any
 
-STEP_ROWS = 8
+GLOBAL_BATCH_SIZE = 8
 """Global batch size, for any number of workers."""
 ADAPTERS: dict[str, dict[str, Any]] = {
     "lora": {"adapter": {"name": "lora", "r": 3, "lora_alpha": 8}},  # rank 3 does not shard evenly over four workers
@@ -29,6 +29,6 @@ def sharding(name: str, folder: Path) -> Any:
     return {"name": "deepspeed", "stage": int(stage), "config": str(path)}
 
 
-def shared_by(workers: int) -> dict[str, Any]:
+def split_over_workers(workers: int) -> dict[str, Any]:
     """Job changes that split the global batch over `workers`."""
-    return {"train__per_device_train_batch_size": STEP_ROWS // workers, "resources__workers": workers}
+    return {"train__per_device_train_batch_size": GLOBAL_BATCH_SIZE // workers, "resources__workers": workers}

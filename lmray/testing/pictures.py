@@ -13,7 +13,7 @@ from lmray.metrics import plots
 PNG = b"\x89PNG\r\n\x1a\n"
 
 
-class Blank:
+class BlankFigure:
     """A stub for a figure and its axes: accepts any call, and saves only the PNG signature."""
 
     def __getattr__(self, name: str) -> Any:
@@ -28,10 +28,10 @@ class Blank:
 
 def blank_figure(size: tuple[float, float]) -> tuple[Any, Any]:
     """Replaces `plots._figure`."""
-    return Blank(), Blank()
+    return BlankFigure(), BlankFigure()
 
 
-def draw_nothing(set_attribute: Callable[[Any, str, Any], object] = setattr) -> None:
+def disable_plots(set_attribute: Callable[[Any, str, Any], object] = setattr) -> None:
     """Disables plotting in this process. `set_attribute` can be `monkeypatch.setattr`, to undo it later."""
     set_attribute(plots, "_figure", blank_figure)
-    set_attribute(Figure, "savefig", Blank.savefig)
+    set_attribute(Figure, "savefig", BlankFigure.savefig)

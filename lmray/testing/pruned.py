@@ -16,7 +16,7 @@ TINY_ATP: dict[str, Any] = {
 }
 
 
-def made_up_masks(*, layers: int, steps: int, every: int, frozen: int) -> list[dict[str, Any]]:
+def make_mask_log(*, layers: int, steps: int, every: int, frozen: int) -> list[dict[str, Any]]:
     """A mask log with a line every `every` steps up to `steps`; middle layers lose more, until step `frozen`."""
     rng = random.Random(0)
     lines = []
@@ -37,7 +37,7 @@ def made_up_masks(*, layers: int, steps: int, every: int, frozen: int) -> list[d
     return lines
 
 
-def made_up_events(*, steps: int, frozen: int) -> list[dict[str, Any]]:
+def make_pruning_events(*, steps: int, frozen: int) -> list[dict[str, Any]]:
     """One event per step: the retained fraction falls to 0.6, and R with it; G rises, then falls to 0 at `frozen`."""
     events = []
     for step in range(1, steps + 1):

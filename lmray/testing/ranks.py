@@ -19,9 +19,9 @@ import torch
 
 from lmray.context import Result
 from lmray.job import TrainJob
-from lmray.runs.storage import run_home
+from lmray.runs.storage import open_run_storage
 from lmray.testing.listening import free_port
-from lmray.testing.pictures import draw_nothing
+from lmray.testing.pictures import disable_plots
 from lmray.train import interrupts
 from lmray.train.group import torchrun_context
 from lmray.train.program import train
@@ -65,8 +65,8 @@ _IDLE: dict[str, list[_Rank]] = defaultdict(list)
 """Idle processes, by pool name."""
 
 
-def outcomes(
-    count: int, function: Callable[..., Any], *args: Any, timeout_s: float = 400.0, stay: str = ""
+def collect_outcomes(
+    count: int, function: Callable[..., Any], *args: Any, timeout_s: float = 400.0, pool: str = ""
 ) -> list[Any]:
     """The result or exception of `function(rank, *args)` in each of `count` processes with a process group's
     environment.
@@ -74,13 +74,13 @@ def outcomes(
     `function` must be importable. If a rank hangs, kills all of them and raises TimeoutError. Calls with the same
     non-empty `pool` reuse the processes, so they must leave them in a compatible state.
     """
-    port, is_reusable, idle = free_port(), False, _IDLE[stay]
+    port, is_reusable, idle = free_port(), False, _IDLE[pool]
     ranks = [idle.pop(0) if idle else _Rank() for _ in range(count)]
     try:
         for rank, process in enumerate(ranks):
             process.submit((rank, count, port), function, args)
         results = [process.outcome(timeout_s) for process in ranks]
-        is_reusable = stay != "" and not any(isinstance(result, Exception) for result in results)
+        is_reusable = pool != "" and not any(isinstance(result, Exception) for result in results)
     finally:
         if is_reusable:
             idle[:0] = ranks
@@ -93,9 +93,9 @@ def outcomes(
 def _serve(pipe: Connection) -> None:
     gc.freeze()  # spares each full collection from traversing the objects inherited by the fork
     torch.set_num_threads(1)
-    draw_nothing()
+    disable_plots()
     os.fsync = lambda descriptor: None  # no test simulates a power loss
-    interrupts.FIRST_LOOK_S = interrupts.NEVER_S  # stop requests are polled only between steps
+    interrupts.FIRST_POLL_S = interrupts.NEVER_S  # stop requests are polled only between steps
     while True:
         try:
             (rank, count, port), function, args = pipe.recv()
@@ -113,9 +113,9 @@ def _serve(pipe: Connection) -> None:
             return  # exiting unblocks the ranks that wait for this one
 
 
-def run_ranks(count: int, function: Callable[..., Any], *args: Any, stay: str = "") -> list[Any]:
+def run_ranks(count: int, function: Callable[..., Any], *args: Any, pool: str = "") -> list[Any]:
     """Like `collect_outcomes`, but raises the first exception."""
-    results = outcomes(count, function, *args, stay=stay)
+    results = collect_outcomes(count, function, *args, pool=pool)
     for result in results:
         if isinstance(result, Exception):
             raise result
@@ -125,17 +125,17 @@ def run_ranks(count: int, function: Callable[..., Any], *args: Any, stay: str = 
 def train_ranks(job: TrainJob, *, stop_at: int | None = None, workers: int | None = None) -> Result:
     """Trains `job` on `workers` processes (default: its maximum). `stop_at` requests a stop after that many steps."""
     pool = "" if job.sharding.name == "deepspeed" else "pytorch"  # DeepSpeed never releases its process groups
-    return run_ranks(workers or job.resources.workers.max, _train, job, stop_at, stay=pool)[0]
+    return run_ranks(workers or job.resources.workers.max, _train, job, stop_at, pool=pool)[0]
 
 
 def train_until_killed(job: TrainJob, *, step: int) -> list[Any]:
     """Trains `job` on two ranks and kills rank 1 as it reports `step`; returns the outcome of each rank."""
-    return outcomes(2, _train_and_die, job, step)
+    return collect_outcomes(2, _train_and_die, job, step)
 
 
 def _train_and_die(rank: int, job: TrainJob, last: int) -> None:
-    home = run_home(job)
-    with torchrun_context(home.folder, home=home) as ctx:
+    home = open_run_storage(job)
+    with torchrun_context(home.folder, run_storage=home) as ctx:
         report = ctx.report
 
         def report_or_die(step: int, metrics: Any) -> None:
@@ -148,7 +148,7 @@ def _train_and_die(rank: int, job: TrainJob, last: int) -> None:
 
 
 def _train(rank: int, job: TrainJob, stop_at: int | None) -> Result:
-    polls, home = iter(range(1, 10**9)), run_home(job)
+    polls, home = iter(range(1, 10**9)), open_run_storage(job)
     stop = lambda: stop_at is not None and next(polls) >= stop_at  # noqa: E731
-    with torchrun_context(home.folder, stop=stop, home=home) as ctx:
+    with torchrun_context(home.folder, stop=stop, run_storage=home) as ctx:
         return train(job, ctx)

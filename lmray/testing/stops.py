@@ -5,17 +5,17 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable
 
-from lmray.heartbeat import PULSE
+from lmray.heartbeat import HEARTBEAT
 from lmray.train import interrupts
 
 
-def look_everywhere() -> None:
+def check_interrupts_always() -> None:
     """Makes this process check for interrupts at every opportunity, in every step."""
-    interrupts.FIRST_LOOK_S = interrupts.LOOK_S = 0.0
-    PULSE.step = 0
+    interrupts.FIRST_POLL_S = interrupts.POLL_INTERVAL_S = 0.0
+    HEARTBEAT.step = 0
 
 
-def within(step: int, look: int, doing: str = "") -> Callable[[], bool]:
+def stop_within_step(step: int, check: int, activity: str = "") -> Callable[[], bool]:
     """A stop predicate that is true from check number `check` on, counting those in `step` during `activity`."""
     checks = itertools.count(1)
-    return lambda: PULSE.step == step and doing in PULSE.doing and next(checks) >= look
+    return lambda: HEARTBEAT.step == step and activity in HEARTBEAT.activity and next(checks) >= check

@@ -12,7 +12,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, Protocol, Self
 
-from lmray.config import Later, MemberConfig, Name
+from lmray.config import ComponentConfig, Name, OmitDefaultFromRunKey
 from lmray.errors import ConfigError
 
 
@@ -31,7 +31,7 @@ class TrackedRun:
     """The job as YAML."""
 
 
-class Session(Protocol):
+class TrackerSession(Protocol):
     """An open run in a tracker. Used by one thread."""
 
     id: str
@@ -52,14 +52,14 @@ class Session(Protocol):
         ...
 
 
-class Tracker(MemberConfig):
+class Tracker(ComponentConfig):
     """Base of `lmray/trackers/*.py`. Passwords and keys are never fields: the tracker's library reads them from the
     worker's environment."""
 
     package: ClassVar[str] = ""
     """The optional package that it needs; empty if lmray's dependencies suffice."""
 
-    group: Annotated[Name | None, Later()] = None
+    group: Annotated[Name | None, OmitDefaultFromRunKey()] = None
     """Run group. Runs of a group are shown side by side, with their hyperparameters. Default for a trial: the name of
     its sweep."""
 
@@ -74,6 +74,6 @@ class Tracker(MemberConfig):
             raise ConfigError("report_to", f"`{self.name}` needs the package `{self.package}`", hint=hint)
 
     @abstractmethod
-    def open(self, run: TrackedRun, *, session_id: str | None, after: int) -> Session:
+    def open(self, run: TrackedRun, *, session_id: str | None, after: int) -> TrackerSession:
         """Opens `run`, or resumes its session `session_id`, which has received the steps up to `after`."""
         raise NotImplementedError

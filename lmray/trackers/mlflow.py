@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 from filelock import FileLock
 from pydantic import AfterValidator
 
-from lmray.trackers.base import Session, TrackedRun, Tracker
+from lmray.trackers.base import TrackedRun, Tracker, TrackerSession
 
 STATUS = {"succeeded": "FINISHED", "stopped": "KILLED", "failed": "FAILED"}
 MAX_PARAMS = 100
@@ -35,7 +35,7 @@ class Mlflow(Tracker):
     """URI of a tracking server, or `sqlite:///FILE`. Default: `mlflow.db` in the store."""
     experiment: str = "lmray"
 
-    def open(self, run: TrackedRun, *, session_id: str | None, after: int) -> Session:
+    def open(self, run: TrackedRun, *, session_id: str | None, after: int) -> TrackerSession:
         from mlflow import MlflowClient
 
         # Trials start together, and each would create the database's tables.

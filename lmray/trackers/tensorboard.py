@@ -11,17 +11,17 @@ from tensorboardX import SummaryWriter
 from tensorboardX.summary import hparams
 
 from lmray.config import HoldsPath
-from lmray.trackers.base import Session, TrackedRun, Tracker
+from lmray.trackers.base import TrackedRun, Tracker, TrackerSession
 
 
 class Tensorboard(Tracker):
     """Writes TensorBoard event files into the run folder, or into a folder for all runs."""
 
-    logdir: Annotated[str | None, HoldsPath(is_made=True)] = None
+    logdir: Annotated[str | None, HoldsPath(is_output=True)] = None
     """Log directory. The run gets a subfolder of its name, inside one of its `group`. Default: `tensorboard` in the run
     folder."""
 
-    def open(self, run: TrackedRun, *, session_id: str | None, after: int) -> Session:
+    def open(self, run: TrackedRun, *, session_id: str | None, after: int) -> TrackerSession:
         shared = Path(self.logdir or "", self.group or "", run.name).expanduser()
         session = _TensorboardSession(
             shared if self.logdir else run.folder / "tensorboard", run, after=after, is_resumed=session_id is not None

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, ClassVar, Literal
 
-from lmray.trackers.base import Session, TrackedRun, Tracker
+from lmray.trackers.base import TrackedRun, Tracker, TrackerSession
 
 
 class Wandb(Tracker):
@@ -19,7 +19,7 @@ class Wandb(Tracker):
     mode: Literal["online", "offline"] = "online"
     """Sync mode. `offline` sends nothing; upload later with `wandb sync RUN_FOLDER/wandb/offline-run-*`."""
 
-    def open(self, run: TrackedRun, *, session_id: str | None, after: int) -> Session:
+    def open(self, run: TrackedRun, *, session_id: str | None, after: int) -> TrackerSession:
         import wandb
 
         # Metrics only: no console, no git state, no code leaves the machine.

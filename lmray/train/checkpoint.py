@@ -23,12 +23,12 @@ from lmray.context import RunContext
 from lmray.errors import ArtifactError, CheckpointError
 from lmray.models.tensors import save_tensors
 from lmray.runs.shards import list_files
-from lmray.sharding.base import Placed
-from lmray.storage.files import MANIFEST, read_json, read_sealed, write_json
+from lmray.sharding.base import ParallelModel
+from lmray.storage.files import MANIFEST, read_json, verify_manifest, write_json
 from lmray.train.callbacks.base import TrainerCallback
 
 ADAPTER = "adapter.safetensors"
-Write = Callable[[Callable[[], object]], object]
+RetryingWrite = Callable[[Callable[[], object]], object]
 """Retries a write while the disk is full or unavailable. Only for local writes: a rank that repeated a collective would
 wait for the others forever."""
 STEP_BITS = 20
@@ -36,7 +36,7 @@ STEP_BITS = 20
 
 
 @dataclass(frozen=True)
-class Progress:
+class TrainerState:
     """The position of a run, as stored in a checkpoint's `progress.json`."""
 
     run_key: str
@@ -56,19 +56,19 @@ class Progress:
         return position | {"watch": self.monitor, "owed": self.pending_metrics}
 
     @classmethod
-    def from_json(cls, stored: Mapping[str, Any]) -> Progress:
+    def from_json(cls, stored: Mapping[str, Any]) -> TrainerState:
         position = (stored[key] for key in ("run_key", "step", "samples", "seconds"))
         return cls(*position, monitor=stored.get("watch", {}), pending_metrics=stored.get("owed"))
 
 
 def save_checkpoint(
     folder: Path,
-    state: Progress,
-    placed: Placed,
+    state: TrainerState,
+    placed: ParallelModel,
     adapter: Adapter,
     ctx: RunContext,
     *,
-    write: Write,
+    write: RetryingWrite,
     callbacks: Sequence[TrainerCallback] = (),
 ) -> None:
     """Writes this rank's part of a checkpoint into `folder`, replacing its contents, for `RunContext.commit`.
@@ -81,23 +81,25 @@ def save_checkpoint(
         placed.save(folder)
 
     def save_rest() -> None:
-        save_tensors(random_state(), folder / _rng_file(ctx.rank))
+        save_tensors(get_rng_state(), folder / _rng_file(ctx.rank))
         if ctx.rank == 0:
             save_tensors(adapter.resume_state(placed.model), folder / ADAPTER)
             for name, state_dict in callback_states.items():
                 _save_callback_state(state_dict, folder, name)
             write_json(folder / "progress.json", state.to_json())
 
-    if placed.saves_alone or ctx.world_size == 1:
+    if placed.saves_independently or ctx.world_size == 1:
         write(save_model)
     else:  # a collective cannot be retried: a failure on one rank ends the attempt
         save_model()
     write(save_rest)
 
 
-def save_weights(folder: Path, placed: Placed, adapter: Adapter, ctx: RunContext, *, write: Write) -> None:
+def save_weights(
+    folder: Path, placed: ParallelModel, adapter: Adapter, ctx: RunContext, *, write: RetryingWrite
+) -> None:
     """Saves the adapter, or the full model, into `folder` on rank 0. Collective."""
-    state = None if placed.whole else placed.gathered_state(trained_only=adapter.kept == "adapter")
+    state = None if placed.is_replicated else placed.full_state_dict(trained_only=adapter.artifact_kind == "adapter")
     if ctx.rank == 0:
         write(lambda: adapter.save(placed.model, folder, state=state))
 
@@ -105,17 +107,17 @@ def save_weights(folder: Path, placed: Placed, adapter: Adapter, ctx: RunContext
 def load_checkpoint(
     folder: Path,
     run_key: str,
-    placed: Placed,
+    placed: ParallelModel,
     adapter: Adapter,
     ctx: RunContext,
     *,
     callbacks: Sequence[TrainerCallback] = (),
-) -> Progress:
+) -> TrainerState:
     """Restores model, optimizer, callbacks and RNG state from `folder`. Collective. Falls back to the previous
     checkpoint if a file in a bucket turns out to be corrupt. Raises CheckpointError if a file is missing or does not
     match the manifest, or if the checkpoint is from another run or another sharding strategy."""
     folder = _fetch_required(folder, run_key, placed, ctx)
-    state = Progress.from_json(json.loads((folder / "progress.json").read_text(encoding="utf-8")))
+    state = TrainerState.from_json(json.loads((folder / "progress.json").read_text(encoding="utf-8")))
     placed.load(folder)
     adapter.resume(placed.model, load_file(folder / ADAPTER), step=state.step)
     for name, callback in _by_state_name(callbacks):
@@ -147,17 +149,17 @@ def _load_callback_state(folder: Path, name: str) -> dict[str, Any]:
     return others | (load_file(tensor_file) if tensor_file.is_file() else {})
 
 
-def _fetch_required(folder: Path, run_key: str, placed: Placed, ctx: RunContext) -> Path:
+def _fetch_required(folder: Path, run_key: str, placed: ParallelModel, ctx: RunContext) -> Path:
     """Returns the checkpoint to load, after fetching every file that this rank reads. With another world size or
     strategy those are more than `resume_from` has fetched."""
     # Files from a bucket were verified as they were fetched, and no node has all of them.
-    ctx.agreed(lambda: _check_manifest(folder, run_key, verify=not ctx.uploads))
-    if not ctx.uploads:
+    ctx.broadcast_from_rank0(lambda: _check_manifest(folder, run_key, verify=not ctx.uploads_checkpoints))
+    if not ctx.uploads_checkpoints:
         return folder
     try:
-        with ctx.together():
+        with ctx.sync_errors():
             for file in sorted({*placed.list_shards(folder), _rng_file(ctx.rank)} & {*list_files(folder)}):
-                ctx.here(folder / file)
+                ctx.localize(folder / file)
     except ArtifactError:  # the rank that verified this file had a good copy in its cache
         older = ctx.resume_from()
         if older is None or older == folder:
@@ -168,7 +170,7 @@ def _fetch_required(folder: Path, run_key: str, placed: Placed, ctx: RunContext)
 
 def _check_manifest(folder: Path, run_key: str, *, verify: bool) -> None:
     try:
-        manifest = read_sealed(folder) if verify else read_json(folder / MANIFEST, hint="")
+        manifest = verify_manifest(folder) if verify else read_json(folder / MANIFEST, hint="")
     except ArtifactError as error:
         raise CheckpointError(
             error.where, error.found, hint="remove this checkpoint; the run then resumes from the previous one"
@@ -183,7 +185,7 @@ def _rng_file(rank: int) -> str:
     return f"rng-{rank:05d}.safetensors" if rank else "rng.safetensors"
 
 
-def random_state() -> dict[str, torch.Tensor]:
+def get_rng_state() -> dict[str, torch.Tensor]:
     """The state of every random number generator that a step uses."""
     cuda = {"cuda": torch.cuda.get_rng_state()} if torch.cuda.is_initialized() else {}
     return {"cpu": torch.get_rng_state(), **cuda}
@@ -195,10 +197,10 @@ def _load_rng_state(path: Path, *, step: int) -> None:
     if not path.is_file():
         torch.manual_seed(_seed_for_step(step))
         return
-    set_random_state(load_file(path), step=step)
+    set_rng_state(load_file(path), step=step)
 
 
-def set_random_state(state: Mapping[str, torch.Tensor], *, step: int) -> None:
+def set_rng_state(state: Mapping[str, torch.Tensor], *, step: int) -> None:
     """Restores the `state` that `get_rng_state` returned after `step` steps."""
     torch.set_rng_state(state["cpu"])
     if not torch.cuda.is_initialized():

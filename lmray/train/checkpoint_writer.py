@@ -13,19 +13,19 @@ from itertools import cycle
 from pathlib import Path
 
 from lmray.context import RunContext
-from lmray.heartbeat import PULSE
+from lmray.heartbeat import HEARTBEAT
 from lmray.storage.files import replace_folder
-from lmray.train.checkpoint import Progress
+from lmray.train.checkpoint import TrainerState
 
 
 @dataclass(frozen=True)
-class Snapshot:
+class CheckpointSnapshot:
     """One rank's local copy of a step."""
 
     folder: Path
     """Holds this rank's part of the checkpoint in `checkpoint/`. On rank 0, `best/` holds the step's weights if it is
     the best so far and `load_best_model_at_end` is set."""
-    progress: Progress
+    state: TrainerState
 
     @property
     def checkpoint(self) -> Path:
@@ -36,26 +36,26 @@ class Snapshot:
         return self.folder / "best"
 
 
-def best_folder(folder: Path, step: int | None) -> Path:
+def get_best_folder(folder: Path, step: int | None) -> Path:
     """The folder for the weights of the best `step` of the run in `folder`; for None, one that never exists."""
     return folder / f"best-{step or 0:08d}"
 
 
-class Commits:
+class CheckpointWriter:
     """Commits snapshots, in the background if `is_async`. Its thread ends with the `with` block.
 
     A failed commit raises on all ranks together: in `poll` once rank 0 knows of it, in `submit`, or at the end of the
     block.
     """
 
-    def __init__(self, ctx: RunContext, *, beside: bool):
-        self._ctx, self._is_async = ctx, beside
+    def __init__(self, ctx: RunContext, *, is_async: bool):
+        self._ctx, self._is_async = ctx, is_async
         self._snapshots = ctx.scratch / "snapshots"
-        self._folders = cycle(self._snapshots / str(turn) for turn in range(2 if beside else 1))
+        self._folders = cycle(self._snapshots / str(turn) for turn in range(2 if is_async else 1))
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="lmray-commit")
         self._in_flight: Future[None] | None = None
 
-    def __enter__(self) -> Commits:
+    def __enter__(self) -> CheckpointWriter:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
@@ -63,7 +63,7 @@ class Commits:
             if error is None:
                 self.wait()
             elif self._in_flight is not None and (failure := self._in_flight.exception()) is not None:
-                self._ctx.patience.say(f"warning: the last checkpoint was not committed: {failure}")
+                self._ctx.retry.log(f"warning: the last checkpoint was not committed: {failure}")
         finally:
             self._thread.shutdown()
             shutil.rmtree(self._snapshots, ignore_errors=True)
@@ -72,30 +72,30 @@ class Commits:
         """The folder for the next snapshot, which is never that of the commit in flight."""
         return next(self._folders)
 
-    def begin(self, snapshot: Snapshot) -> None:
+    def submit(self, snapshot: CheckpointSnapshot) -> None:
         """Commits `snapshot` as soon as the previous commit is done. Raises that commit's error."""
         self.wait()
         self._in_flight = self._thread.submit(self._commit, snapshot)
         if not self._is_async:
             self.wait()
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Raises the error of the commit in flight, if it has failed. Collective."""
-        if self._in_flight is not None and self._ctx.agreed(self._in_flight.done):
+        if self._in_flight is not None and self._ctx.broadcast_from_rank0(self._in_flight.done):
             self.wait()
 
     def wait(self) -> None:
         """Waits for the commit in flight, and raises its error."""
         if self._in_flight is None:
             return
-        with PULSE.waiting("committing a checkpoint"):
+        with HEARTBEAT.suspend("committing a checkpoint"):
             self._in_flight.exception()  # waits; if this is interrupted, the commit stays in flight
         done, self._in_flight = self._in_flight, None
         done.result()
 
-    def _commit(self, snapshot: Snapshot) -> None:
-        ctx, state = self._ctx, snapshot.progress
-        best = best_folder(ctx.folder, state.monitor["best_step"])
+    def _commit(self, snapshot: CheckpointSnapshot) -> None:
+        ctx, state = self._ctx, snapshot.state
+        best = get_best_folder(ctx.folder, state.monitor["best_step"])
 
         def commit_best() -> None:
             # Before the checkpoint that refers to it, so that a committed checkpoint's best weights always exist.

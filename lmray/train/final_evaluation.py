@@ -5,43 +5,45 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from lmray.config import identity
+from lmray.config import dump_for_run_key
 from lmray.context import RunContext
-from lmray.evaluate.evaluator import LOSSES, HeldOut, Measured, measure
-from lmray.evaluate.result_cache import KeptMeasures, kept_path
-from lmray.models.layers import decoder_layers
-from lmray.train.interrupts import now_and_then, passing
-from lmray.train.model import Learnt, base_model, free_memory, measures_base_again
+from lmray.evaluate.evaluator import LOSSES, EvalData, TargetResult, evaluate_model
+from lmray.evaluate.result_cache import ResultCache, result_cache_path
+from lmray.models.layers import find_decoder_layers
+from lmray.train.interrupts import layer_abort_points, throttle
+from lmray.train.model import TrainedModel, free_memory, load_base_model, must_reload_base
 from lmray.train.trainer import Trainer
 
 
-class MeasuringStoppedError(Exception):
+class EvaluationStoppedError(Exception):
     """The run was asked to stop after its last step."""
 
 
-def evaluate_final_model(trainer: Trainer, trained: Learnt) -> Mapping[str, Measured]:
+def evaluate_final_model(trainer: Trainer, trained: TrainedModel) -> Mapping[str, TargetResult]:
     """Evaluates the `tuned` model and, if the job asks, the `base` model. For the base model the adapter is disabled;
     if that does not restore it, it is reloaded, and freed before the trained model is loaded. A comparison needs
     per-example losses, not just their mean, for its confidence interval."""
     job, plan, prepared, ctx = trainer.job, trainer.plan, trainer.prepared, trainer.ctx
     has_tasks = bool(job.evaluate.tasks)
-    if has_tasks and job.evaluate.base and trainer.final_losses and trained.kept is None:  # finalizers change losses
-        _result_cache(trainer, "tuned").once(LOSSES, lambda: trainer.final_losses)
+    if (
+        has_tasks and job.evaluate.base and trainer.final_losses and trained.finalizer is None
+    ):  # finalizers change losses
+        _result_cache(trainer, "tuned").get_or_compute(LOSSES, lambda: trainer.final_losses)
     _check_stop(ctx)
     if not has_tasks:
         return {}
-    held_out = HeldOut(prepared.examples.eval, prepared.answer_rows or prepared.eval_rows)
+    held_out = EvalData(prepared.examples.eval, prepared.chosen_sequences or prepared.eval_sequences)
 
-    def evaluate(label: str, model: Any, adapter: str | None, **options: Any) -> Measured:
+    def evaluate(label: str, model: Any, adapter: str | None, **options: Any) -> TargetResult:
         def progress(activity: str, done: int, total: int) -> None:
-            ctx.tell(f"{label}: {activity}", done, total)
+            ctx.report_progress(f"{label}: {activity}", done, total)
             _check_stop(ctx)
 
         model.eval()
         if plan.attention not in ("eager", "sdpa"):  # others do not support the KV cache slots used for generation
             model.set_attn_implementation("sdpa")
-        with passing(decoder_layers(model), now_and_then(lambda: _check_stop(ctx))):
-            return measure(
+        with layer_abort_points(find_decoder_layers(model), throttle(lambda: _check_stop(ctx))):
+            return evaluate_model(
                 model,
                 prepared.tokenizer,
                 held_out,
@@ -50,36 +52,36 @@ def evaluate_final_model(trainer: Trainer, trained: Learnt) -> Mapping[str, Meas
                 device=ctx.device,
                 threads=ctx.threads,
                 progress=progress,
-                kept=_result_cache(trainer, label),
+                cache=_result_cache(trainer, label),
                 **options,
             )
 
     free_memory()
-    reloads_base, handle = measures_base_again(job), None if job.kept == "model" else "default"
-    model = base_model(job, plan, prepared, ctx.device).to(ctx.device) if reloads_base else trained.whole()
+    reloads_base, handle = must_reload_base(job), None if job.kept == "model" else "default"
+    model = load_base_model(job, plan, prepared, ctx.device).to(ctx.device) if reloads_base else trained.load()
     if not job.evaluate.base:
-        known = trainer.final_loss if trained.kept is None else None
+        known = trainer.final_loss if trained.finalizer is None else None
         return {"tuned": evaluate("tuned", model, handle, loss=known)}
     base = evaluate("base", model, None, prefix="base")
     if reloads_base:
         del model
         free_memory()
-        model = trained.whole()
+        model = trained.load()
     return {"base": base, "tuned": evaluate("tuned", model, handle)}
 
 
 def _check_stop(ctx: RunContext) -> None:
-    if ctx.asked_to_stop():  # the trained weights are committed, and evaluation may outlast the grace period
-        raise MeasuringStoppedError
+    if ctx.is_stop_requested():  # the trained weights are committed, and evaluation may outlast the grace period
+        raise EvaluationStoppedError
 
 
-def _result_cache(trainer: Trainer, label: str) -> KeptMeasures:
+def _result_cache(trainer: Trainer, label: str) -> ResultCache:
     """Cached evaluation results of target `label` from earlier attempts; those of `tuned` are keyed by step."""
-    path = kept_path(trainer.ctx.folder, label)
+    path = result_cache_path(trainer.ctx.folder, label)
     weights = [trainer.state.step, trainer.monitor.best_step] if label == "tuned" else []
     hint = f"once {path} can be written, the same command resumes"
-    return KeptMeasures(
+    return ResultCache(
         path,
-        [trainer.plan.run_key, identity(trainer.job.evaluate), weights],
-        write=lambda write: trainer.ctx.patience(f"writing {path}", write, hint=hint),
+        [trainer.plan.run_key, dump_for_run_key(trainer.job.evaluate), weights],
+        write=lambda write: trainer.ctx.retry(f"writing {path}", write, hint=hint),
     )

@@ -23,19 +23,19 @@ import torch.distributed as dist
 
 from lmray.context import LocalContext
 from lmray.errors import ConfigError, LmrayError
-from lmray.heartbeat import PULSE
+from lmray.heartbeat import HEARTBEAT
 from lmray.metrics.events import EventLog
 from lmray.runs.bucket_checkpoints import BucketCheckpoints
-from lmray.runs.bucket_storage import BucketHome
-from lmray.runs.checkpoints import checkpoint_name, first_good
+from lmray.runs.bucket_storage import BucketRunStorage
+from lmray.runs.checkpoints import checkpoint_name, select_latest_valid
 from lmray.runs.shards import assign_files
-from lmray.storage.files import temporary_beside
+from lmray.storage.files import make_temporary_path
 
 T = TypeVar("T")
 
 COLLECTIVE_TIMEOUT_S = 1860.0
 """Minimum timeout of the model's collectives."""
-AGREEMENT_TIMEOUT = timedelta(hours=2)
+CONTROL_TIMEOUT = timedelta(hours=2)
 """Timeout of control messages: longer than any storage retry. A dead rank is still noticed at once."""
 
 
@@ -45,7 +45,7 @@ class GroupContext(LocalContext):
     def __init__(self, folder: Path, *, rank: int, world_size: int, **settings: Any):
         super().__init__(folder, **settings)
         self.rank, self.world_size = rank, world_size
-        self._steps, self._commits = Agreement(rank, world_size), Agreement(rank, world_size)
+        self._steps, self._commits = ControlGroup(rank, world_size), ControlGroup(rank, world_size)
 
     def report(self, step: int, metrics: Mapping[str, float]) -> None:
         if self.rank == 0:
@@ -54,25 +54,27 @@ class GroupContext(LocalContext):
     def commit(
         self, step: int, checkpoint: Path, *, before: Callable[[], object] = lambda: None, **facts: str | int
     ) -> None:
-        activity, hint = f"writing {self.folder / checkpoint_name(step)}", self.standing()
-        name = self._commits.agreed(lambda: self.patience(activity, lambda: self.home.begin(step), hint=hint))
-        with self._commits.together():
+        activity, hint = f"writing {self.folder / checkpoint_name(step)}", self.resume_hint()
+        name = self._commits.broadcast_from_rank0(
+            lambda: self.retry(activity, lambda: self.run_storage.begin_checkpoint(step), hint=hint)
+        )
+        with self._commits.sync_errors():
             self._seal(step, checkpoint, facts)
-            self.patience(activity, lambda: self.home.add_part(checkpoint, name, self.rank), hint=hint)
-        self._commits.agreed(lambda: self._commit(step, Path(name), before))
-        self.home.adopt(checkpoint, name)
+            self.retry(activity, lambda: self.run_storage.add_part(checkpoint, name, self.rank), hint=hint)
+        self._commits.broadcast_from_rank0(lambda: self._commit(step, Path(name), before))
+        self.run_storage.cache_part(checkpoint, name)
         self._last = self.folder / checkpoint_name(step)
 
     def _make_checkpoint(self, checkpoint: Path, step: int) -> None:
-        self.home.commit_parts(checkpoint.name, step, num_parts=self.world_size)
+        self.run_storage.commit_parts(checkpoint.name, step, num_parts=self.world_size)
 
     def resume_from(self) -> Path | None:
         """From a bucket, each rank has only the files that `assign_files` gives it; `localize` fetches any other."""
-        if isinstance(self.home, BucketHome):
-            name = self._fetch_newest_intact(self.home.checkpoints)
+        if isinstance(self.run_storage, BucketRunStorage):
+            name = self._fetch_newest_intact(self.run_storage.checkpoints)
             self._events = EventLog(self._events.path)  # as in `LocalContext.resume_from`
         else:
-            name = self.agreed(lambda: (found := super(GroupContext, self).resume_from()) and found.name)
+            name = self.broadcast_from_rank0(lambda: (found := super(GroupContext, self).resume_from()) and found.name)
         self._last = self.folder / name if name else None
         return self._last
 
@@ -81,45 +83,47 @@ class GroupContext(LocalContext):
         own_files = partial(assign_files, rank=self.rank, world_size=self.world_size)
 
         def retry(fn: Callable[[], T]) -> T:
-            return self.patience(f"reading {self.home.place}", fn, hint=self.standing())
+            return self.retry(f"reading {self.run_storage.location}", fn, hint=self.resume_hint())
 
         def fetch(name: str) -> None:
-            with self.together():
+            with self.sync_errors():
                 retry(lambda: checkpoints.fetch(name, own_files))
 
         def quarantine(name: str) -> None:
-            self.agreed(lambda: retry(lambda: checkpoints.set_aside(name)))
+            self.broadcast_from_rank0(lambda: retry(lambda: checkpoints.reject(name)))
 
-        names = self.agreed(lambda: retry(checkpoints.tidy))
-        say = self.patience.say if self.rank == 0 else lambda _: None
-        found = first_good(names, fetch, quarantine, say, run=self.home.place)
-        self.agreed(lambda: retry(checkpoints.remove_old))
+        names = self.broadcast_from_rank0(lambda: retry(checkpoints.clean_up))
+        say = self.retry.log if self.rank == 0 else lambda _: None
+        found = select_latest_valid(names, fetch, quarantine, say, run=self.run_storage.location)
+        self.broadcast_from_rank0(lambda: retry(checkpoints.remove_old))
         return found
 
-    def keep(self, stack: ExitStack) -> None:
+    def start_syncing(self, stack: ExitStack) -> None:
         """Syncs what the ranks write into the run folder to the run's storage until `stack` closes. Collective. Raises
         ConfigError if the ranks do not share the folder."""
         self.check_shared()
-        attempt = self.agreed(lambda: secrets.token_hex(8))
-        with self.together():
-            stack.enter_context(self.home.kept(self.patience, attempt=attempt))
+        attempt = self.broadcast_from_rank0(lambda: secrets.token_hex(8))
+        with self.sync_errors():
+            stack.enter_context(self.run_storage.syncing_up(self.retry, attempt=attempt))
 
     def check_shared(self) -> None:
         """Raises ConfigError on every rank if one cannot see what rank 0 writes into the run folder: its checkpoint
         shards would end up on a local disk. Does not apply to a bucket."""
-        if not self.home.is_shared:
+        if not self.run_storage.is_shared:
             return
-        name = self.agreed(lambda: self.patience(f"writing {self.folder}", self._probe, hint=self.standing()))
+        name = self.broadcast_from_rank0(
+            lambda: self.retry(f"writing {self.folder}", self._probe, hint=self.resume_hint())
+        )
         try:
-            with self.together():
+            with self.sync_errors():
                 if not (self.folder / name).is_file():
                     found = f"worker {self.rank} on {platform.node()} does not see {self.folder} of worker 0"
                     raise ConfigError("storage", found, hint="put it on a path that all machines share")
         finally:
-            self.agreed(lambda: self._remove(name))
+            self.broadcast_from_rank0(lambda: self._remove(name))
 
     def _probe(self) -> str:
-        probe = temporary_beside(self.folder / "shared")
+        probe = make_temporary_path(self.folder / "shared")
         probe.touch()
         return probe.name
 
@@ -127,37 +131,37 @@ class GroupContext(LocalContext):
         with suppress(OSError):  # a leftover is a temporary file, which the next start removes
             (self.folder / name).unlink()
 
-    def agreed(self, fn: Callable[[], T]) -> T:
-        return self._steps.agreed(fn)
+    def broadcast_from_rank0(self, fn: Callable[[], T]) -> T:
+        return self._steps.broadcast_from_rank0(fn)
 
-    def foretold(self, fn: Callable[[], int]) -> Callable[[], int]:
-        return self._steps.foretold(fn)
+    def broadcast_async(self, fn: Callable[[], int]) -> Callable[[], int]:
+        return self._steps.broadcast_async(fn)
 
-    def together(self) -> AbstractContextManager[None]:
-        return self._steps.together()
+    def sync_errors(self) -> AbstractContextManager[None]:
+        return self._steps.sync_errors()
 
 
-class Agreement:
+class ControlGroup:
     """Collectives for control messages, over a separate gloo group. Creating one is itself collective."""
 
     def __init__(self, rank: int, world_size: int):
         self.rank, self.world_size = rank, world_size
-        self._group: Any = dist.new_group(backend="gloo", timeout=AGREEMENT_TIMEOUT) if world_size > 1 else None
+        self._group: Any = dist.new_group(backend="gloo", timeout=CONTROL_TIMEOUT) if world_size > 1 else None
 
-    def agreed(self, fn: Callable[[], T]) -> T:
+    def broadcast_from_rank0(self, fn: Callable[[], T]) -> T:
         """See `RunContext.broadcast_from_rank0`."""
         outcome: list[tuple[T | None, LmrayError | None] | None] = [None]
         if self.rank == 0:
             outcome[0] = _capture(fn)
         if self._group is not None:
-            with PULSE.waiting("waiting for rank 0"):
+            with HEARTBEAT.suspend("waiting for rank 0"):
                 dist.broadcast_object_list(outcome, src=0, group=self._group)
         value, error = outcome[0]  # type: ignore[misc]
         if error is not None:
             raise error
         return value  # type: ignore[return-value]
 
-    def foretold(self, fn: Callable[[], int]) -> Callable[[], int]:
+    def broadcast_async(self, fn: Callable[[], int]) -> Callable[[], int]:
         """See `RunContext.broadcast_async`."""
         number = torch.tensor(fn() if self.rank == 0 else 0)
         if self._group is None:
@@ -165,16 +169,16 @@ class Agreement:
         work: Any = dist.broadcast(number, src=0, group=self._group, async_op=True)
 
         def wait() -> int:
-            activity = PULSE.doing
-            with PULSE.waiting("waiting for rank 0"):
+            activity = HEARTBEAT.activity
+            with HEARTBEAT.suspend("waiting for rank 0"):
                 work.wait()
-            PULSE.beat(activity)
+            HEARTBEAT.beat(activity)
             return int(number)
 
         return wait
 
     @contextmanager
-    def together(self) -> Iterator[None]:
+    def sync_errors(self) -> Iterator[None]:
         """See `RunContext.sync_errors`."""
         local_error: LmrayError | None = None
         try:
@@ -183,7 +187,7 @@ class Agreement:
             local_error = error
         errors: list[LmrayError | None] = [local_error] * self.world_size
         if self._group is not None:
-            with PULSE.waiting("waiting for all ranks"):
+            with HEARTBEAT.suspend("waiting for all ranks"):
                 dist.all_gather_object(errors, local_error, group=self._group)
         for error in errors:
             if error is not None:
@@ -218,7 +222,7 @@ def torchrun_context(
                 **settings,
             )
             with ExitStack() as stack:
-                context.keep(stack)
+                context.start_syncing(stack)
                 yield context
     except BaseException:
         if device == "cpu":  # NCCL would wait for messages that never come; its groups end with the process
@@ -232,10 +236,10 @@ def join_process_group(device: str, step_timeout_s: float | None) -> None:
     device type."""
     if device.startswith("cuda"):
         torch.cuda.set_device(device)
-    dist.init_process_group(backend_for(device), timeout=collective_timeout(step_timeout_s))
+    dist.init_process_group(choose_backend(device), timeout=collective_timeout(step_timeout_s))
 
 
-def backend_for(device: str) -> str:
+def choose_backend(device: str) -> str:
     """The `torch.distributed` backend. GPUs need gloo too, to reduce tensors that are offloaded to the CPU."""
     return "cpu:gloo,cuda:nccl" if device.startswith("cuda") else "gloo"
 

@@ -16,27 +16,27 @@ from typing import Any
 
 import torch
 
-from lmray.context import RunContext, Wish
+from lmray.context import RunContext, StopSignal
 
-FIRST_LOOK_S = 2.0
+FIRST_POLL_S = 2.0
 """Time from the start of a step to the first poll. Shorter steps are not worth aborting."""
-LOOK_S = 0.5
+POLL_INTERVAL_S = 0.5
 """Time between two polls."""
 NEVER_S = 1e9
 """As the time to the first poll: no step is ever aborted."""
-WISHES: Sequence[Wish] = ("continue", "save", "stop")
+STOP_SIGNALS: Sequence[StopSignal] = ("continue", "save", "stop")
 """In order of increasing priority."""
 
 
-class GivenUpError(Exception):
+class StepAbortedError(Exception):
     """Aborts the step in progress, at the same abort point on all ranks. The weights are those from before the step."""
 
-    def __init__(self, wish: Wish):
-        super().__init__(wish)
-        self.wish = wish
+    def __init__(self, signal: StopSignal):
+        super().__init__(signal)
+        self.signal = signal
 
 
-class Lookout:
+class InterruptCheck:
     """One rank's polling state. `has_unsaved_step`: whether the last completed step is in no checkpoint yet, the same
     on all ranks. `can_retry_step`: whether an aborted step can be repeated. `clock` is for tests."""
 
@@ -44,74 +44,79 @@ class Lookout:
         self,
         ctx: RunContext,
         *,
-        unsaved: Callable[[], bool],
-        goes_on: bool = True,
+        has_unsaved_step: Callable[[], bool],
+        can_retry_step: bool = True,
         clock: Callable[[], float] = time.monotonic,
     ):
-        self._ctx, self._has_unsaved_step, self._can_retry_step, self._clock = ctx, unsaved, goes_on, clock
+        self._ctx, self._has_unsaved_step, self._can_retry_step, self._clock = (
+            ctx,
+            has_unsaved_step,
+            can_retry_step,
+            clock,
+        )
         self._num_points, self._step_s = 0, 0.0
         """Abort points and duration of the last step. Like the signals, they matter on rank 0 only."""
-        self._signal: Wish = "continue"
-        self._polled: Wish = "continue"
+        self._signal: StopSignal = "continue"
+        self._polled: StopSignal = "continue"
         """The highest-priority signal polled since the last `sync_stop_signal`."""
         self._num_passed, self._next_poll, self._started = 0, 0, clock()
         self._pending: Callable[[], int] | None = None
 
-    def wish(self) -> Wish:
-        """See `RunContext.sync_stop_signal`. Restarts the count of abort points. Raises StepAborted if the signal calls
+    def sync_stop_signal(self) -> StopSignal:
+        """See `RunContext.sync_stop_signal`. Restarts the count of abort points. Raises StepAbortedError if the signal calls
         for a stop or a save, and the next step would be long."""
 
-        def poll() -> tuple[Wish, int, bool]:
-            first = int(FIRST_LOOK_S * self._num_points / max(self._step_s, 1e-9))
-            return _max_signal(self._polled, self._ctx.heard()), max(1, first), self._step_s > FIRST_LOOK_S
+        def poll() -> tuple[StopSignal, int, bool]:
+            first = int(FIRST_POLL_S * self._num_points / max(self._step_s, 1e-9))
+            return _max_signal(self._polled, self._ctx.local_stop_signal()), max(1, first), self._step_s > FIRST_POLL_S
 
-        self._signal, self._next_poll, is_long = self._ctx.agreed(poll)
+        self._signal, self._next_poll, is_long = self._ctx.broadcast_from_rank0(poll)
         self._polled, self._num_passed, self._pending, self._started = "continue", 0, None, self._clock()
         if is_long and self._should_abort(self._signal):
-            raise GivenUpError(self._signal)
+            raise StepAbortedError(self._signal)
         return self._signal
 
-    def paced(self) -> None:
+    def record_step(self) -> None:
         """Records the abort points and the time since the last `sync_stop_signal` as those of one step."""
         self._num_points, self._step_s = self._num_passed, self._clock() - self._started
 
-    def passes(self) -> None:
-        """Called at each abort point. Raises StepAborted if the run must stop, or must save its last completed step
+    def check(self) -> None:
+        """Called at each abort point. Raises StepAbortedError if the run must stop, or must save its last completed step
         before a preemption."""
         self._num_passed += 1
         if self._num_passed != self._next_poll:
             return
         num_points, signal = max(1, self._next_poll // 4), 0  # the first poll comes after four poll intervals
         if self._pending is not None:
-            num_points, signal = divmod(self._pending(), len(WISHES))
-        if self._should_abort(WISHES[signal]) and (self._can_retry_step or WISHES[signal] == "stop"):
+            num_points, signal = divmod(self._pending(), len(STOP_SIGNALS))
+        if self._should_abort(STOP_SIGNALS[signal]) and (self._can_retry_step or STOP_SIGNALS[signal] == "stop"):
             self._polled = "continue"
-            raise GivenUpError(WISHES[signal])
+            raise StepAbortedError(STOP_SIGNALS[signal])
         self._next_poll += num_points
-        self._pending = self._ctx.foretold(self._poll)
+        self._pending = self._ctx.broadcast_async(self._poll)
 
-    def _should_abort(self, signal: Wish) -> bool:
+    def _should_abort(self, signal: StopSignal) -> bool:
         return signal == "stop" or (signal == "save" and self._has_unsaved_step())
 
     def _poll(self) -> int:
         """Polls the signal. Encodes it in one integer with the number of abort points between the next two polls."""
         seconds, signal = self._clock() - self._started, self._signal
-        if seconds < FIRST_LOOK_S / 2:
+        if seconds < FIRST_POLL_S / 2:
             signal = "continue"
         else:
-            self._polled = _max_signal(self._polled, self._ctx.heard())
+            self._polled = _max_signal(self._polled, self._ctx.local_stop_signal())
             signal = _max_signal(signal, self._polled)
         # A rate measured over only a few points is unreliable.
-        num_points = min(self._num_passed, int(LOOK_S * self._num_passed / max(seconds, 1e-9)))
-        return max(1, num_points) * len(WISHES) + WISHES.index(signal)
+        num_points = min(self._num_passed, int(POLL_INTERVAL_S * self._num_passed / max(seconds, 1e-9)))
+        return max(1, num_points) * len(STOP_SIGNALS) + STOP_SIGNALS.index(signal)
 
 
-def _max_signal(one: Wish, other: Wish) -> Wish:
-    return one if WISHES.index(one) > WISHES.index(other) else other
+def _max_signal(one: StopSignal, other: StopSignal) -> StopSignal:
+    return one if STOP_SIGNALS.index(one) > STOP_SIGNALS.index(other) else other
 
 
 @contextmanager
-def passing(layers: Sequence[Any], check: Callable[[], None] | None) -> Iterator[None]:
+def layer_abort_points(layers: Sequence[Any], check: Callable[[], None] | None) -> Iterator[None]:
     """Within the block, calls `check` before each of `layers`, and when the gradient of its input is ready, which may
     be after the block. The calls stay outside compiled code."""
     if check is None:
@@ -138,13 +143,13 @@ def _with_check(call: Callable[..., Any], check: Callable[[], None]) -> Callable
     return wrapper
 
 
-def now_and_then(poll: Callable[[], None], *, clock: Callable[[], float] = time.monotonic) -> Callable[[], None]:
+def throttle(poll: Callable[[], None], *, clock: Callable[[], float] = time.monotonic) -> Callable[[], None]:
     """For abort points that one rank passes alone: a function that calls `poll` at most every few seconds."""
     last = clock()
 
     def check() -> None:
         nonlocal last
-        if clock() - last >= FIRST_LOOK_S:
+        if clock() - last >= FIRST_POLL_S:
             last = clock()
             poll()
 

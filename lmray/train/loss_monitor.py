@@ -13,7 +13,7 @@ from statistics import median
 from typing import Any, NoReturn
 
 from lmray.context import RunContext
-from lmray.data.batching.batch import Packed
+from lmray.data.batching.batch import PackedSequence
 from lmray.errors import DivergenceError
 from lmray.job import TrainArgs
 from lmray.storage.files import write_json
@@ -30,7 +30,7 @@ MIN_RISE = 1.0
 
 
 @dataclass
-class Watch:
+class LossMonitor:
     """Running statistics of the training and held-out losses. Field names are stored in checkpoints."""
 
     losses: list[float] = field(default_factory=list)
@@ -43,17 +43,17 @@ class Watch:
     without_improvement: int = 0
     """Evaluations since the last one that improved by more than `early_stopping_threshold`."""
 
-    def state(self) -> dict[str, Any]:
+    def to_json(self) -> dict[str, Any]:
         """The fields as JSON types; `LossMonitor(**state)` restores them."""
         return asdict(self)
 
-    def step(self, metrics: Mapping[str, float], args: TrainArgs) -> str | None:
+    def record_step(self, metrics: Mapping[str, float], args: TrainArgs) -> str | None:
         """Records an optimizer step. Returns a description of the divergence, if there is one."""
         loss, norm = metrics["train.loss"], metrics["train.grad_norm"]
         if not math.isfinite(loss) or not math.isfinite(norm):
             problem = f"the loss is {loss}" if not math.isfinite(loss) else f"the gradient norm is {norm}"
             return f"{problem}; the step was not applied"
-        limit = self.limit(args)
+        limit = self.spike_threshold(args)
         if loss <= limit:
             self.streak, self.losses = 0, [*self.losses, loss][-WINDOW_STEPS:]
             return None
@@ -65,19 +65,19 @@ class Watch:
             f"(running median {median(self.losses):.4g})"
         )
 
-    def limit(self, args: TrainArgs) -> float:
+    def spike_threshold(self, args: TrainArgs) -> float:
         """The loss above which the next step counts as a spike."""
         if args.divergence_factor is None or len(self.losses) < MIN_WINDOW_STEPS:
             return math.inf
         median_loss = median(self.losses)
         return max(args.divergence_factor * median_loss, median_loss + MIN_RISE)
 
-    def held_out(self, step: int, loss: float, args: TrainArgs, *, counts: bool = True) -> str | None:
+    def record_evaluation(self, step: int, loss: float, args: TrainArgs, *, is_comparable: bool = True) -> str | None:
         """Records a held-out loss, as a candidate for the best one if `is_comparable`. Returns a description of the
         divergence if it is not finite."""
         if not math.isfinite(loss):
             return f"the held-out loss is {loss}"
-        if not counts:
+        if not is_comparable:
             return None
         improved = self.best_loss is None or self.best_loss - loss > args.early_stopping_threshold
         self.without_improvement = 0 if improved else self.without_improvement + 1
@@ -92,7 +92,7 @@ def raise_divergence(
     *,
     run_name: str,
     step: int,
-    rows: Sequence[Packed],
+    rows: Sequence[PackedSequence],
     metrics: Mapping[str, float] | None = None,
 ) -> NoReturn:
     """Raises DivergenceError, after rank 0 has written the step's metrics and row locations to `diverged.json`."""

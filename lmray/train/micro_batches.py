@@ -6,13 +6,13 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from lmray.context import RunContext
-from lmray.data.batching.batch import Batch, Packed, PackedRows, collate
-from lmray.data.batching.concat_chunk import Stream
-from lmray.data.batching.sampler import Sampler
+from lmray.data.batching.batch import Batch, PackedDataset, PackedSequence, collate
+from lmray.data.batching.concat_chunk import ChunkedDataset
+from lmray.data.batching.sampler import ShuffleSampler
 from lmray.train.planning.plan import TrainPlan
-from lmray.train.policy import Policy, Share
+from lmray.train.policy import MicroBatches, Policy
 
-Rows = PackedRows | Stream | Sequence[Packed]
+Rows = PackedDataset | ChunkedDataset | Sequence[PackedSequence]
 
 
 class BatchSource(Protocol):
@@ -36,16 +36,16 @@ class SamplerBatchSource:
     can_prefetch = True
 
     def __init__(self, rows: Rows, plan: TrainPlan, *, seed: int):
-        self._rows, self._plan, self._sampler = rows, plan, Sampler(len(rows), seed)
+        self._rows, self._plan, self._sampler = rows, plan, ShuffleSampler(len(rows), seed)
 
     def get_batch(self, start: int) -> tuple[Rows, list[int]]:
-        return self._rows, self._sampler.rows(start, min(start + self._plan.rows_per_step, self._plan.samples))
+        return self._rows, self._sampler.get_indices(start, min(start + self._plan.rows_per_step, self._plan.samples))
 
     def evaluate(self) -> dict[str, float] | None:
         return None
 
 
-class Shares:
+class MicroBatchCollator:
     """Collates rows into micro-batches for `policy`. Reads nothing that a step changes, so any thread may use it."""
 
     def __init__(self, policy: Policy, ctx: RunContext, *, pad_token_id: int, micro_batch: int):
@@ -53,23 +53,23 @@ class Shares:
         self.micro_batch = micro_batch
         """Rows per forward pass: the job's, or fewer after running out of memory."""
 
-    def share(self, rows: Rows, indices: Sequence[int], size: int) -> Share:
+    def split(self, rows: Rows, indices: Sequence[int], size: int) -> MicroBatches:
         """This rank's part of `indices` in micro-batches of `size`. Dummy micro-batches, which repeat the first row,
         give every rank the same number."""
         local = indices[self.ctx.rank :: self.ctx.world_size]
         chunks = [local[first : first + size] for first in range(0, len(local), size)]
         max_local = -(-len(indices) // self.ctx.world_size)  # rank 0 has the most rows
         num_dummy = -(-max_local // size) - len(chunks)
-        return Share([self.batch(rows, chunk) for chunk in [*chunks, *[indices[:1]] * num_dummy]], num_dummy)
+        return MicroBatches([self.collate(rows, chunk) for chunk in [*chunks, *[indices[:1]] * num_dummy]], num_dummy)
 
-    def batch(self, rows: Rows, indices: Sequence[int]) -> Batch:
+    def collate(self, rows: Rows, indices: Sequence[int]) -> Batch:
         """The `rows` at `indices` as one micro-batch."""
         policy = self.policy
         batch = collate(
-            policy.joined([rows[index] for index in indices]),
+            policy.join_rows([rows[index] for index in indices]),
             pad_token_id=self.pad_token_id,
-            padded=policy.padded,
-            padding_apart=policy.padding_apart,
-            tells_starts=policy.tells_starts,
+            pad_length=policy.padded_length,
+            isolate_padding=policy.isolate_padding,
+            return_cu_seqlens=policy.needs_cu_seqlens,
         )
         return batch.pin_memory() if self.ctx.device.startswith("cuda") else batch

@@ -23,49 +23,59 @@ import torch
 from lmray.context import RunContext
 from lmray.errors import CheckpointError, LmrayError, OutOfMemoryError
 from lmray.job import TrainJob
-from lmray.resources.hardware import is_out_of_memory, release_heap, this_machine
+from lmray.resources.hardware import get_local_machine, is_out_of_memory, release_heap
 from lmray.storage.files import write_json
 from lmray.train.peak_memory import peak_memory_bytes
-from lmray.train.planning.memory import USABLE, largest_micro_batch
+from lmray.train.planning.memory import USABLE_FRACTION, find_max_micro_batch
 from lmray.train.planning.plan import TrainPlan, make_plan
-from lmray.train.planning.preflight import worker_memory
+from lmray.train.planning.preflight import get_worker_memory
 from lmray.train.planning.prepare import PreparedTraining
 from lmray.train.record import MEMORY
 from lmray.units import human_bytes
 
-CPU_TEXT = re.compile(r"you tried to allocate (\d+) bytes")
-MEASURING, PLACING = "evaluating the trained model", "loading the model"
-LESS: Mapping[str, Any] = {"train.gradient_checkpointing": True, "sharding": "fsdp2", "model.dtype": "bfloat16"}
+CPU_OOM_PATTERN = re.compile(r"you tried to allocate (\d+) bytes")
+EVALUATING, LOADING = "evaluating the trained model", "loading the model"
+MEMORY_SAVING_SETTINGS: Mapping[str, Any] = {
+    "train.gradient_checkpointing": True,
+    "sharding": "fsdp2",
+    "model.dtype": "bfloat16",
+}
 """Settings that save memory in most jobs; the planner computes whether and how much in a given one."""
 
 
-class RanOutError(Exception):
+class StepOutOfMemoryError(Exception):
     """Ends an attempt. Holds none of the step's tensors, so they are freed once it is handled."""
 
-    def __init__(self, step: int | None, found: str, *, doing: str):
-        super().__init__(step, found)
-        self.step, self.found, self.doing = step, found, doing
+    def __init__(self, step: int | None, message: str, *, activity: str):
+        super().__init__(step, message)
+        self.step, self.message, self.activity = step, message, activity
 
     def to_json(self, *, micro_batch: int, rank: int) -> dict[str, Any]:
         """Its entry for the `history` in `memory.json`."""
-        return {"micro_batch": micro_batch, "step": self.step, "doing": self.doing, "rank": rank, "found": self.found}
+        return {
+            "micro_batch": micro_batch,
+            "step": self.step,
+            "doing": self.activity,
+            "rank": rank,
+            "found": self.message,
+        }
 
 
 @contextmanager
-def noticing_shortage(step: int | None, *, doing: str = PLACING) -> Iterator[None]:
-    """Turns an OOM within the block into StepOutOfMemory; other errors pass. The block takes optimizer step `step` or,
+def catch_oom(step: int | None, *, activity: str = LOADING) -> Iterator[None]:
+    """Turns an OOM within the block into StepOutOfMemoryError; other errors pass. The block takes optimizer step `step` or,
     if that is None, does what `activity` describes."""
     try:
         yield
     except (MemoryError, RuntimeError) as error:
         if not is_out_of_memory(error):
             raise
-        raise RanOutError(step, _describe(error), doing=doing) from None
+        raise StepOutOfMemoryError(step, _describe(error), activity=activity) from None
 
 
 def _describe(error: BaseException) -> str:
     text = str(error).strip()
-    if requested := CPU_TEXT.search(text):
+    if requested := CPU_OOM_PATTERN.search(text):
         return f"{human_bytes(int(requested[1]))} could not be allocated"
     first, _, _ = text.partition(" If reserved but unallocated")  # drops PyTorch's advice about its allocator
     return first.partition("\n")[0] or "Python could not allocate an object"
@@ -93,15 +103,15 @@ def choose_micro_batch_size(job: TrainJob, ctx: RunContext) -> int:
     configured, path = job.train.per_device_train_batch_size, ctx.folder / MEMORY
     if job.resources.on_oom == "fail" or not path.is_file():
         return configured
-    recorded = ctx.patience(
+    recorded = ctx.retry(
         f"reading {path}", lambda: _read(path), hint=f"once {path} can be read, the same command resumes"
     )
     size = min(configured, recorded["micro_batch"])
     if size < configured:
         last = recorded["history"][-1]
-        ctx.patience.say(
+        ctx.retry.log(
             f"run `{job.name}`: micro-batch size {size} instead of {configured}, with the same global batch size, "
-            f"because it ran out of memory {shortage_text(last)}: {last['found']}"
+            f"because it ran out of memory {describe_oom(last)}: {last['found']}"
         )
     return size
 
@@ -117,9 +127,9 @@ def _record(job: TrainJob, ctx: RunContext, oom: Mapping[str, Any]) -> None:
         write_json(path, {"micro_batch": next_size, "history": [*history, oom]})
 
     try:
-        ctx.patience(f"writing {path}", write, hint=f"once {path} can be written, the same command resumes")
+        ctx.retry(f"writing {path}", write, hint=f"once {path} can be written, the same command resumes")
     except CheckpointError as error:  # like the OOM itself, this happened on one rank only
-        found = f"ran out of memory {shortage_text(oom)}, and {error.where} {error.found}"
+        found = f"ran out of memory {describe_oom(oom)}, and {error.where} {error.found}"
         raise OutOfMemoryError(f"run `{job.name}`", found, hint=error.hint) from None
 
 
@@ -127,10 +137,10 @@ def _read(path: Path) -> dict[str, Any]:
     return json.loads(path.read_text(encoding="utf-8"))
 
 
-def shortage_text(oom: Mapping[str, Any]) -> str:
+def describe_oom(oom: Mapping[str, Any]) -> str:
     """The step or activity, and the worker, of an entry of `history`."""
     step, rows = oom["step"], oom["micro_batch"]
-    when = f"at step {step} with micro-batch size {rows}" if step else f"while {oom.get('doing', PLACING)}"
+    when = f"at step {step} with micro-batch size {rows}" if step else f"while {oom.get('doing', LOADING)}"
     return f"{when}, on worker {oom['rank']}"
 
 
@@ -145,8 +155,8 @@ def _error(
     job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, ctx: RunContext, oom: Mapping[str, Any]
 ) -> OutOfMemoryError:
     on_gpu, micro_batch = plan.device == "cuda", oom["micro_batch"]
-    share = job.resources.gpu_share
-    capacity = worker_memory([this_machine()], workers=ctx.world_size, on_gpu=on_gpu, share=share)
+    share = job.resources.gpu_fraction
+    capacity = get_worker_memory([get_local_machine()], workers=ctx.world_size, on_gpu=on_gpu, share=share)
     peak = peak_memory_bytes(ctx.device)["train.peak_gpu_memory_bytes" if on_gpu else "train.peak_memory_bytes"]
     parts = ", ".join(f"{part} {human_bytes(size)}" for part, size in plan.memory_bytes.items() if part != "total")
     configured, total = job.train.per_device_train_batch_size, human_bytes(plan.memory_bytes["total"])
@@ -156,7 +166,7 @@ def _error(
         else ""
     )
     found = (
-        f"ran out of memory {shortage_text(oom)}: {oom['found']}; peak {'GPU ' if on_gpu else ''}memory was "
+        f"ran out of memory {describe_oom(oom)}: {oom['found']}; peak {'GPU ' if on_gpu else ''}memory was "
         f"{human_bytes(peak)}. Planned: {total} ({parts}) with micro-batch size {configured}{fewer}"
         f"; a worker has {human_bytes(capacity) if capacity else 'an unknown amount'} here"
     )
@@ -170,18 +180,18 @@ def _error(
 def _hint(
     job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, oom: Mapping[str, Any], capacity: int | None
 ) -> str:
-    if oom["doing"] == MEASURING:
+    if oom["doing"] == EVALUATING:
         fewer = f"`evaluate.batch_size={max(1, job.evaluate.batch_size // 2)}`"
         return f"with more memory the same command evaluates the last checkpoint; under another `name`: {fewer}"
     steps = oom["step"] is not None
-    fits = fitting(job, plan, prepared, oom["micro_batch"], capacity, steps=steps)
+    fits = suggest_settings(job, plan, prepared, oom["micro_batch"], capacity, steps=steps)
     options = [f"under another `name`: {', '.join(fits)}"] if fits else []
     if steps and job.resources.on_oom == "fail" and oom["micro_batch"] > 1:
         options.insert(0, "the same job with `resources.on_oom=halve` resumes from its last checkpoint")
     return "; or ".join(options) or "use a machine with more memory, or lower `data.max_length`"
 
 
-def fitting(
+def suggest_settings(
     job: TrainJob,
     plan: TrainPlan,
     prepared: PreparedTraining,
@@ -193,14 +203,14 @@ def fitting(
     """Settings for which the planner estimates less memory than for `micro_batch`, and less than `capacity` bytes, each
     with its estimate. `steps`: also suggest a smaller micro-batch size."""
     bound = planned_bytes(job, plan, micro_batch)
-    bound = bound if capacity is None else min(bound, USABLE * capacity)
+    bound = bound if capacity is None else min(bound, USABLE_FRACTION * capacity)
     candidates = []
-    rows, per_step = smaller_micro_batch(job, plan, micro_batch, capacity), job.train.per_device_train_batch_size
+    rows, per_step = find_smaller_micro_batch(job, plan, micro_batch, capacity), job.train.per_device_train_batch_size
     per_step *= job.train.gradient_accumulation_steps
     if steps and rows:
         setting = f"train.per_device_train_batch_size={rows} train.gradient_accumulation_steps={per_step // rows}"
         candidates.append((setting, planned_bytes(job, plan, rows)))
-    for key, value in LESS.items():
+    for key, value in MEMORY_SAVING_SETTINGS.items():
         planned = _planned_with(job, plan, prepared, {key: value}, micro_batch)
         if planned is not None and planned < bound:
             candidates.append((f"{key}={value if isinstance(value, str) else json.dumps(value)}", planned))
@@ -212,13 +222,15 @@ def planned_bytes(job: TrainJob, plan: TrainPlan, micro_batch: int) -> int:
     return plan.memory_bytes["total"] - (job.train.per_device_train_batch_size - micro_batch) * plan.row_bytes
 
 
-def smaller_micro_batch(job: TrainJob, plan: TrainPlan, micro_batch: int, capacity: int | None) -> int:
+def find_smaller_micro_batch(job: TrainJob, plan: TrainPlan, micro_batch: int, capacity: int | None) -> int:
     """The largest micro-batch size that fits into `capacity` bytes, is at most half of `micro_batch`, and divides the
     rows per step; 0 if not even one row fits."""
     configured, limit = job.train.per_device_train_batch_size, micro_batch // 2
     if capacity is not None:
         total = plan.memory_bytes["total"]
-        limit = min(limit, largest_micro_batch(total, rows=configured, row_bytes=plan.row_bytes, memory_bytes=capacity))
+        limit = min(
+            limit, find_max_micro_batch(total, rows=configured, row_bytes=plan.row_bytes, memory_bytes=capacity)
+        )
     per_step = configured * job.train.gradient_accumulation_steps
     return next((rows for rows in range(limit, 0, -1) if per_step % rows == 0), 0)
 

@@ -16,7 +16,7 @@ S = TypeVar("S")
 T = TypeVar("T")
 
 
-class Feed(Generic[S, T]):
+class Prefetcher(Generic[S, T]):
     """Yields `load(key)` for each of `keys`, in order, loading one item ahead in a thread that ends with the `with`
     block. An error from `load` is raised when its item is due. `device`: the device for which memory is pinned."""
 
@@ -27,7 +27,7 @@ class Feed(Generic[S, T]):
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="lmray-feed", initializer=set_device)
         self._next: Future[T] | None = None
 
-    def __enter__(self) -> Feed[S, T]:
+    def __enter__(self) -> Prefetcher[S, T]:
         self._submit_next()
         return self
 

@@ -21,15 +21,15 @@ from lmray.artifacts.artifact import Artifacts
 from lmray.config import dump
 from lmray.context import Result, RunContext
 from lmray.errors import CapacityError, DataError, DivergenceError
-from lmray.evaluate.completions import answers_path, save_answers
+from lmray.evaluate.completions import completions_path, save_completions
 from lmray.evaluate.confidence import deltas_json
-from lmray.evaluate.evaluator import Measured
-from lmray.evaluate.result_cache import forget
+from lmray.evaluate.evaluator import TargetResult
+from lmray.evaluate.result_cache import clear_result_cache
 from lmray.job import TrainJob
 from lmray.metrics.events import EventLog
-from lmray.models.chat import RECORDED
-from lmray.models.loading.load import pad_token_id
-from lmray.resources.hardware import Machine, keep_few_products
+from lmray.models.chat import RECORDED_FIELDS
+from lmray.models.loading.load import get_pad_token_id
+from lmray.resources.hardware import Machine, limit_onednn_cache
 from lmray.storage.files import read_json, write_atomic, write_json
 from lmray.storage.store import open_store
 from lmray.trackers.base import TrackedRun
@@ -37,28 +37,28 @@ from lmray.train.callbacks.base import TrainerCallback
 from lmray.train.callbacks.early_stopping import EarlyStoppingCallback
 from lmray.train.callbacks.pruning import PruningCallback
 from lmray.train.callbacks.tracking import TrackingCallback
-from lmray.train.final_evaluation import MeasuringStoppedError, evaluate_final_model
-from lmray.train.local_round import Part
-from lmray.train.micro_batches import SamplerBatchSource, Shares
-from lmray.train.model import Learnt, make_policy
-from lmray.train.out_of_memory import MEASURING, RanOutError, choose_micro_batch_size, handle_oom, noticing_shortage
+from lmray.train.final_evaluation import EvaluationStoppedError, evaluate_final_model
+from lmray.train.local_round import LocalRound
+from lmray.train.micro_batches import MicroBatchCollator, SamplerBatchSource
+from lmray.train.model import TrainedModel, make_policy
+from lmray.train.out_of_memory import EVALUATING, StepOutOfMemoryError, catch_oom, choose_micro_batch_size, handle_oom
 from lmray.train.planning.disk import check_worker_disk
-from lmray.train.planning.identity import begun
+from lmray.train.planning.identity import load_stored_plan
 from lmray.train.planning.plan import TrainPlan, make_plan
-from lmray.train.planning.preflight import run_cost
+from lmray.train.planning.preflight import compute_cost
 from lmray.train.planning.prepare import PreparedTraining, prepare_training
-from lmray.train.planning.statistics import data_statistics
+from lmray.train.planning.statistics import compute_statistics
 from lmray.train.record import DATA, DIVERGED, JOB, PLAN, RESULT
 from lmray.train.reporting.report import write_report
-from lmray.train.rollouts.buffer import Rounds
+from lmray.train.rollouts.buffer import RolloutBuffer
 from lmray.train.trainer import Trainer
-from lmray.train.watchdog import set_aside, watched
+from lmray.train.watchdog import archive_stack_dumps, watch_for_hangs
 
-BASE = ("source", "revision", "digest", "rope_scaling", *RECORDED)
+BASE_MODEL_FIELDS = ("source", "revision", "digest", "rope_scaling", *RECORDED_FIELDS)
 """The plan's facts about the base model that an artifact records."""
 
 
-def finished(folder: Path) -> Result | None:
+def read_finished_result(folder: Path) -> Result | None:
     """The result of the run in `folder`, with status `already-done`; None if it is not finished."""
     path = folder / RESULT
     if not path.is_file():
@@ -75,7 +75,7 @@ def train(
     prepared: PreparedTraining | None = None,
     machines: Sequence[Machine] = (),
     until: int | None = None,
-    part: Part | None = None,
+    part: LocalRound | None = None,
     callbacks: Sequence[TrainerCallback] = (),
 ) -> Result:
     """Runs `job` to its end or until asked to stop, resuming from the last committed checkpoint.
@@ -89,23 +89,23 @@ def train(
     """
     started = time.time()
     torch.set_num_threads(ctx.threads)
-    keep_few_products()
-    with ctx.together():
+    limit_onednn_cache()
+    with ctx.sync_errors():
         _check_workers(job, ctx)
         prepared = prepared or prepare_training(job)
-    planned = ctx.agreed(lambda: _plan_run(job, prepared, ctx, plan, machines))
+    planned = ctx.broadcast_from_rank0(lambda: _plan_run(job, prepared, ctx, plan, machines))
     if isinstance(planned, Result):
         return planned
-    with ctx.together():
+    with ctx.sync_errors():
         _check_same_data(planned, prepared, ctx)
         if part is None:  # a federated round saves no final result
             check_worker_disk(job, planned, ctx)
-    options = {"until": part.ends if part else until, "part": part, "callbacks": callbacks}
+    options = {"until": part.end_step if part else until, "part": part, "callbacks": callbacks}
     while True:
-        micro_batch = ctx.agreed(lambda: choose_micro_batch_size(job, ctx))
+        micro_batch = ctx.broadcast_from_rank0(lambda: choose_micro_batch_size(job, ctx))
         try:
             return _attempt(job, planned, prepared, ctx, started=started, micro_batch=micro_batch, **options)
-        except RanOutError as error:
+        except StepOutOfMemoryError as error:
             oom = error.to_json(micro_batch=micro_batch, rank=ctx.rank)
         handle_oom(job, planned, prepared, ctx, oom)  # outside `except`, whose traceback holds the model
 
@@ -117,18 +117,18 @@ def _attempt(
     ctx: RunContext,
     *,
     started: float,
-    part: Part | None,
+    part: LocalRound | None,
     **options: Any,
 ) -> Result:
     """One attempt: resumes from the last checkpoint, trains, then evaluates and saves the model."""
-    with noticing_shortage(step=None):
+    with catch_oom(step=None):
         trainer = _make_trainer(job, plan, prepared, ctx, part=part, **options)
     if part is not None:
         part.begin(trainer)
     ctx.begin_attempt(trainer.last_logged_step)
     prepare_s, result = time.time() - started, None
     try:
-        with watched(ctx, job.resources.step_timeout_s):
+        with watch_for_hangs(ctx, job.resources.step_timeout_s):
             with _reporting_divergence(ctx):
                 is_done = trainer.train()
             if part is not None:
@@ -136,7 +136,7 @@ def _attempt(
             if not is_done:
                 return (result := Result("stopped", str(ctx.folder), seconds=time.time() - started))
             peaks = trainer.gather_peak_memory()
-            with noticing_shortage(None, doing="gathering the trained weights"):
+            with catch_oom(None, activity="gathering the trained weights"):
                 weights = trainer.gather_weights()
         if ctx.rank != 0:  # rank 0 continues alone, so no rank waits for it in a collective
             return (result := Result("succeeded", str(ctx.folder)))
@@ -154,17 +154,19 @@ def _make_trainer(
     *,
     micro_batch: int,
     until: int | None,
-    part: Part | None,
+    part: LocalRound | None,
     callbacks: Sequence[TrainerCallback],
 ) -> Trainer:
     """Loads the model, and assembles the batch source and the callbacks that `job` needs."""
-    policy = make_policy(job, plan, prepared, ctx, beneath=part.beneath if part else {})
-    collator = Shares(policy, ctx, pad_token_id=pad_token_id(prepared.tokenizer), micro_batch=micro_batch)
-    rollouts = Rounds(job, plan, prepared, collator) if job.method.asking else None
-    source = rollouts or SamplerBatchSource(prepared.rows, plan, seed=job.train.seed)
+    policy = make_policy(job, plan, prepared, ctx, base_deltas=part.base_deltas if part else {})
+    collator = MicroBatchCollator(
+        policy, ctx, pad_token_id=get_pad_token_id(prepared.tokenizer), micro_batch=micro_batch
+    )
+    rollouts = RolloutBuffer(job, plan, prepared, collator) if job.method.rollout_config else None
+    source = rollouts or SamplerBatchSource(prepared.sequences, plan, seed=job.train.seed)
     built_in: list[TrainerCallback] = [rollouts] if rollouts else []
-    if policy.companion is not None:
-        built_in.append(PruningCallback(policy.companion, job, plan, prepared, collator=collator))
+    if policy.method_callback is not None:
+        built_in.append(PruningCallback(policy.method_callback, job, plan, prepared, collator=collator))
     if job.train.early_stopping_patience is not None:
         built_in.append(EarlyStoppingCallback(job.train.early_stopping_patience))
     if ctx.rank == 0:
@@ -178,11 +180,11 @@ def _plan_run(
     job: TrainJob, prepared: PreparedTraining, ctx: RunContext, plan: TrainPlan | None, machines: Sequence[Machine]
 ) -> TrainPlan | Result:
     """Writes the plan for all ranks into the run folder and returns it, or returns the result of a finished run."""
-    before = begun(job, prepared, ctx.folder)
-    if (done := finished(ctx.folder)) is not None:
+    before = load_stored_plan(job, prepared, ctx.folder)
+    if (done := read_finished_result(ctx.folder)) is not None:
         return done
-    final_plan = plan or make_plan(job, prepared, machines=machines, before=before)
-    ctx.patience(
+    final_plan = plan or make_plan(job, prepared, machines=machines, previous=before)
+    ctx.retry(
         f"writing {ctx.folder}/plan.json",
         lambda: _init_run_folder(job, final_plan, prepared, ctx.folder),
         hint=_resume_hint(ctx),
@@ -214,19 +216,19 @@ def _evaluate_and_save(
 ) -> Result:
     """Rank 0's work after training. `weights`: see `Trainer.gather_weights`."""
     job, ctx = trainer.job, trainer.ctx
-    finalizer = trainer.policy.companion.kept() if trainer.policy.companion else job.method.kept()
-    trained = Learnt(job, trainer.plan, trainer.prepared, ctx.device, weights or trainer.policy.model, finalizer)
+    finalizer = trainer.policy.method_callback.finalizer() if trainer.policy.method_callback else job.method.finalizer()
+    trained = TrainedModel(job, trainer.plan, trainer.prepared, ctx.device, weights or trainer.policy.model, finalizer)
     trainer.release_model()  # frees the optimizer, and the shard of a sharded model
     times = {"run.prepare_seconds": prepare_s, "run.train_seconds": trainer.state.seconds}
     eval_started = time.time()
     try:
-        with noticing_shortage(None, doing=MEASURING):
+        with catch_oom(None, activity=EVALUATING):
             evaluations = evaluate_final_model(trainer, trained)
-    except MeasuringStoppedError:
+    except EvaluationStoppedError:
         return Result("stopped", str(ctx.folder), seconds=time.time() - started)
     held_out_s = sum(event.get("eval.seconds", 0.0) for event in EventLog(ctx.folder / "events.jsonl").read())
     times["run.evaluate_seconds"] = held_out_s + time.time() - eval_started
-    return ctx.patience(
+    return ctx.retry(
         f"saving the result of {ctx.folder}",
         lambda: _save_result(trainer, trained, evaluations=evaluations, peaks=peaks, times=times, started=started),
         hint=_resume_hint(ctx),
@@ -250,9 +252,9 @@ def _reporting_divergence(ctx: RunContext) -> Iterator[None]:
 
 def _init_run_folder(job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, folder: Path) -> None:
     (folder / DIVERGED).unlink(missing_ok=True)  # left by an earlier attempt
-    set_aside(folder)
+    archive_stack_dumps(folder)
     write_json(folder / PLAN, plan.to_json())
-    write_json(folder / DATA, data_statistics(prepared))
+    write_json(folder / DATA, compute_statistics(prepared))
     write_atomic(folder / JOB, _to_yaml(job))
 
 
@@ -282,9 +284,9 @@ def _is_eval_metric(name: str) -> bool:
 
 def _save_result(
     trainer: Trainer,
-    trained: Learnt,
+    trained: TrainedModel,
     *,
-    evaluations: Mapping[str, Measured],
+    evaluations: Mapping[str, TargetResult],
     peaks: Sequence[float],
     times: dict[str, float],
     started: float,
@@ -293,8 +295,8 @@ def _save_result(
     job, plan, folder = trainer.job, trainer.plan, trainer.ctx.folder
     folder.stat()  # fails if the storage is unmounted, instead of recreating it below the mount point
     for label, entry in evaluations.items():
-        if entry.answers:
-            save_answers(entry.answers, answers_path(folder, label))
+        if entry.completions:
+            save_completions(entry.completions, completions_path(folder, label))
     kind = job.kept
     trained.save(folder / kind)
     trainer.prepared.tokenizer.save_pretrained(folder / kind)
@@ -307,17 +309,19 @@ def _save_result(
     metrics |= {name: round(seconds, 3) for name, seconds in times.items()}
     metrics["run.seconds"] = round(time.time() - started, 3)
     if job.resources.price_per_worker_hour is not None:
-        metrics["run.cost"] = round(run_cost(job.resources, metrics["run.seconds"], workers=trainer.ctx.world_size), 6)
-    base = {name: plan.model[name] for name in BASE if name in plan.model}
+        metrics["run.cost"] = round(
+            compute_cost(job.resources, metrics["run.seconds"], workers=trainer.ctx.world_size), 6
+        )
+    base = {name: plan.model[name] for name in BASE_MODEL_FIELDS if name in plan.model}
     origin = {"kind": kind, "base": base, "parents": trainer.prepared.model.parents, "run_key": plan.run_key}
     commits = trainer.prepared.examples.findings.get("commits")
     details: dict[str, Any] = {kind: str(folder / kind), **origin, "micro_batch": trainer.micro_batch}
     details["peak_memory_bytes_by_worker"] = list(peaks)
-    details["deltas"] = deltas_json({label: entry.evidence for label, entry in evaluations.items()})
+    details["deltas"] = deltas_json({label: entry.task_scores for label, entry in evaluations.items()})
     ref, metrics["model.bytes"] = None, sum(entry.stat().st_size for entry in (folder / kind).iterdir())
     if job.output is not None:
         artifacts = Artifacts(open_store(job.storage))
-        artifact = artifacts.keep(
+        artifact = artifacts.register(
             job.output.artifact,
             folder / kind,
             metrics=metrics,
@@ -330,5 +334,5 @@ def _save_result(
     if trainer.ctx.has_report:
         write_report(folder, result)
     write_json(folder / RESULT, result.to_json())
-    forget(folder)
+    clear_result_cache(folder)
     return result

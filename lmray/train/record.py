@@ -10,8 +10,8 @@ from typing import Any
 
 from lmray.context import Result
 from lmray.errors import ArtifactError
-from lmray.evaluate.completions import Answer, read_answers
-from lmray.metrics.events import Attempt, metrics_of, read_attempts, read_events
+from lmray.evaluate.completions import CompletionRecord, read_completions
+from lmray.metrics.events import Attempt, extract_metrics, read_attempts, read_events
 from lmray.storage.files import write_atomic
 from lmray.train.planning.plan import TrainPlan
 
@@ -21,7 +21,7 @@ ROUNDS = "rounds"
 
 
 @dataclass(frozen=True)
-class Record:
+class RunRecord:
     """The stored state of one training run, finished or not."""
 
     folder: Path
@@ -32,7 +32,7 @@ class Record:
     attempts: Sequence[Attempt]
     result: Result | None
     """None if the run is in progress, was stopped or failed."""
-    answers: Mapping[str, Sequence[Answer]]
+    completions: Mapping[str, Sequence[CompletionRecord]]
     """Evaluation completions by target, like `base` and `tuned`."""
     data: Mapping[str, Any]
     """Dataset statistics; see `lmray.train.planning.statistics`."""
@@ -40,7 +40,7 @@ class Record:
     """Details of the divergence that ended the run, if any."""
     memory: Mapping[str, Any] | None = None
     """Out-of-memory history, if any; see `lmray.train.out_of_memory`."""
-    asked: Sequence[Mapping[str, Any]] = ()
+    rollouts: Sequence[Mapping[str, Any]] = ()
     """Prompts and completions of the last round of an online method; see `lmray.train.rollouts.buffer`."""
 
     @property
@@ -64,7 +64,7 @@ class Record:
         """The result's metrics; for an unfinished run, the last logged value of each."""
         if self.result is not None:
             return self.result.metrics
-        return {name: value for event in self.events for name, value in metrics_of(event).items()}
+        return {name: value for event in self.events for name, value in extract_metrics(event).items()}
 
     @property
     def deltas(self) -> Mapping[str, Mapping[str, float]]:
@@ -72,23 +72,23 @@ class Record:
         return (self.result.details if self.result else {}).get("deltas", {}).get("tuned", {})
 
 
-def read_record(folder: Path) -> Record:
+def read_record(folder: Path) -> RunRecord:
     """Reads the run in `folder`. Raises ArtifactError if there is none, or its format is incompatible."""
     try:
         plan = TrainPlan(**json.loads((folder / PLAN).read_text(encoding="utf-8")))
         result = _read_optional_json(folder / RESULT)
-        return Record(
+        return RunRecord(
             folder=folder,
             plan=plan,
             job=(folder / JOB).read_text(encoding="utf-8"),
             events=read_events(folder / "events.jsonl"),
             attempts=read_attempts(folder),
             result=Result(**result) if result else None,
-            answers=read_answers(folder),
+            completions=read_completions(folder),
             data=_read_optional_json(folder / DATA) or {},
             diverged=_read_optional_json(folder / DIVERGED),
             memory=_read_optional_json(folder / MEMORY),
-            asked=_read_last_rollouts(folder / ROUNDS),
+            rollouts=_read_last_rollouts(folder / ROUNDS),
         )
     except OSError as error:
         hint = "give the folder of a training run, or its name in the store"
@@ -98,7 +98,7 @@ def read_record(folder: Path) -> Record:
         raise ArtifactError(str(folder), f"has an incompatible format: {error}", hint=hint) from None
 
 
-def add_line(path: Path, line: Mapping[str, Any]) -> None:
+def append_step_line(path: Path, line: Mapping[str, Any]) -> None:
     """Appends `line` to the log at `path`, dropping an earlier attempt's lines for the same or later steps."""
     earlier = [entry for entry in read_events(path) if entry["step"] < line["step"]]
     write_atomic(path, "".join(json.dumps(entry) + "\n" for entry in [*earlier, line]))

@@ -14,27 +14,27 @@ import numpy as np
 
 from lmray.config import Document
 from lmray.config.reader import parse_value
-from lmray.config.writer import Draft, fill
-from lmray.data.chat.template import make_room
-from lmray.data.examples import Examples, read_examples
+from lmray.config.writer import Scaffold, fill_template
+from lmray.data.chat.template import add_template_shims
+from lmray.data.examples import DatasetSplits, read_examples
 from lmray.data.guess import guess_source
-from lmray.data.prompt_completion import asked_plainly
+from lmray.data.prompt_completion import apply_plain_template
 from lmray.data.readers.files import SUFFIXES
 from lmray.data.readers.folder_splits import select_split
 from lmray.data.readers.sources import find_files
 from lmray.data.spec import DataSource, DataSpec
-from lmray.data.split import question_group
-from lmray.data.tokenization.tokenize import tokenise_all
+from lmray.data.split import hash_prompt
+from lmray.data.tokenization.tokenize import tokenize_all
 from lmray.errors import ConfigError
 from lmray.job import TrainJob, decode_job
-from lmray.models.chat import Chat
+from lmray.models.chat import ChatSettings
 from lmray.models.loading.load import has_template, load_config, load_tokenizer
-from lmray.models.loading.source import FoundModel, find_model
-from lmray.models.rope import num_positions
-from lmray.resources.hardware import measure_flops, this_machine
+from lmray.models.loading.source import ResolvedModel, find_model
+from lmray.models.rope import get_max_positions
+from lmray.resources.hardware import get_local_machine, measure_flops
 from lmray.storage.store import run_folder
 from lmray.train.planning.data_facts import describe_unread
-from lmray.train.planning.identity import begun
+from lmray.train.planning.identity import load_stored_plan
 from lmray.train.planning.plan import TrainPlan, make_plan
 from lmray.train.planning.preflight import Preflight, preflight
 from lmray.train.planning.prepare import PreparedTraining, prepare_training
@@ -48,10 +48,10 @@ model: $model  # a Hugging Face Hub id, or a folder
 data:
   train:
 """
-HELD_OUT = """\
+EVAL_SPLIT = """\
   eval: {split: $split, by_prompt: $by_prompt}  # fraction held out as the validation set
 """
-OWN_SPLITS = """\
+EVAL_SOURCES = """\
   eval: {sources: $held_out}  # the validation files of the folder, else its test files
 """
 TRAIN = """\
@@ -66,33 +66,33 @@ train:
   per_device_train_batch_size: $rows  # on out-of-memory (OOM), halve this and double the next
   gradient_accumulation_steps: $accumulation
 """
-MEASURED = """\
+EVALUATE = """\
 evaluate: {tasks: [loss]}  # `lmray show tasks` lists others, which score completions
 """
 TAIL = """\
 resources: {gpus_per_worker: $gpus}
 output: {artifact: $name}  # the name under which the result is registered and served
 """
-SAMPLE = 1000
+SAMPLE_SIZE = 1000
 """Number of examples tokenized to choose `max_length`."""
-MANY = 1000
+MIN_PACKED_EXAMPLES = 1000
 """Minimum examples for packing; a smaller dataset would give too few steps."""
-ROWS = 8
+BATCH_SIZE = 8
 """Sequences per optimizer step."""
 MIN_STEPS = 60
 """Minimum steps of a run, within ten epochs."""
-ENDINGS = (*SUFFIXES, ".gz")
+FILE_SUFFIXES = (*SUFFIXES, ".gz")
 TEMPLATE = "chatml"
 """The chat template for a model that has none."""
 ENTRY = "dataset_info.json:"
 """Precedes the dataset name in a LLaMA-Factory source."""
 
 
-def draft_train(sources: Sequence[str], *, model: str, name: str) -> Draft:
+def scaffold_train_job(sources: Sequence[str], *, model: str, name: str) -> Scaffold:
     """A job file that trains `model` on `sources`. It is named `name`, with a number appended if another run has that
     name. Raises DataError for unusable data and ArtifactError for an unusable model."""
     guesses = [guess_source(source) for source in sources]
-    specs, machine = tuple(source for source, _ in guesses), this_machine()
+    specs, machine = tuple(source for source, _ in guesses), get_local_machine()
     examples = read_examples(DataSpec(train=specs))
     notes = [
         f"read       {source.source}: {num_rows} rows, {description}"
@@ -100,81 +100,83 @@ def draft_train(sources: Sequence[str], *, model: str, name: str) -> Draft:
     ]
     model_section, resolved = _resolve_model(examples, model)
     values: dict[str, Any] = {"name": name, "model": model_section, "gpus": int(machine.gpus > 0)}
-    values["split"] = held_out_share(len(examples.train))
+    values["split"] = choose_eval_split(len(examples.train))
     values |= {"method": "sft" if examples.has_chats else "pretrain", "learning_rate": 5e-4}
-    values |= {"max_length": _choose_max_length(examples, resolved), "epochs": 1, "rows": ROWS, "accumulation": 1}
-    values["packing"] = len(examples.train) >= MANY
-    values["by_prompt"] = len({question_group(example, None) for example in examples.train[:SAMPLE]}) > 1
+    values |= {"max_length": _choose_max_length(examples, resolved), "epochs": 1, "rows": BATCH_SIZE, "accumulation": 1}
+    values["packing"] = len(examples.train) >= MIN_PACKED_EXAMPLES
+    values["by_prompt"] = len({hash_prompt(example, None) for example in examples.train[:SAMPLE_SIZE]}) > 1
     values["held_out"] = [_format_source(source) for source in specs if _has_splits(source)]
     first = _decode(specs, values)
     prepared = prepare_training(first)
     plan = make_plan(first, prepared)
     estimates = preflight(first, plan, (machine,), flops_per_s=measure_flops(plan.dtype, plan.device), disk=False)
-    values |= steps_of(plan.data["rows"], estimates.max_micro_batch, on_gpu=machine.gpus > 0)
+    values |= choose_schedule(plan.data["rows"], estimates.max_micro_batch, on_gpu=machine.gpus > 0)
     final_plan = _plan_with_free_name(specs, values, prepared)
     summary = _summarize(final_plan, estimates, values["epochs"])
-    return Draft(_render_job(specs, values | {"name": final_plan.name}), (*notes, *summary))
+    return Scaffold(_render_job(specs, values | {"name": final_plan.name}), (*notes, *summary))
 
 
-def name_of(source: str) -> str:
+def derive_name(source: str) -> str:
     """A valid run name from the last alphanumeric component of `source`, without file suffixes."""
     for part in reversed(unicodedata.normalize("NFC", source).replace(ENTRY, "").split("/")):
-        while Path(part).suffix.lower() in ENDINGS:
+        while Path(part).suffix.lower() in FILE_SUFFIXES:
             part = Path(part).stem
         if name := re.sub(r"[^\w.\-]+", "-", part).strip("-._")[:64]:
             return name
     return "own-data"
 
 
-def held_out_share(num_examples: int) -> float | None:
+def choose_eval_split(num_examples: int) -> float | None:
     """The validation fraction: 20% of a small dataset, 10% of a medium one, about 500 examples of a large one."""
     if num_examples < 2:
         return None
     return 0.2 if num_examples < 200 else 0.1 if num_examples <= 5000 else float(f"{500 / num_examples:.1g}")
 
 
-def length_for(lengths: np.ndarray, positions: int | None) -> int:
+def choose_max_length(lengths: np.ndarray, positions: int | None) -> int:
     """A `max_length` that covers the longest example, or the 99th percentile if there are outliers."""
     p99, longest = int(np.quantile(lengths, 0.99, method="higher")), int(lengths.max())
     length = longest if longest <= 1.5 * p99 else p99
     return min(math.ceil(length / 64) * 64, positions or length)
 
 
-def steps_of(num_sequences: int, max_micro_batch: int | None, *, on_gpu: bool) -> dict[str, Any]:
+def choose_schedule(num_sequences: int, max_micro_batch: int | None, *, on_gpu: bool) -> dict[str, Any]:
     """Epochs, micro-batch size and gradient accumulation for `num_sequences` per epoch. On a CPU, a micro-batch of two
     is as fast as a larger one."""
-    limit = min(ROWS if on_gpu else 2, max_micro_batch or 1)
+    limit = min(BATCH_SIZE if on_gpu else 2, max_micro_batch or 1)
     micro_batch = 2 ** int(math.log2(limit))
-    epochs = min(10, max(3 if num_sequences < 1000 * ROWS else 1, math.ceil(MIN_STEPS * ROWS / num_sequences)))
-    return {"epochs": epochs, "rows": micro_batch, "accumulation": ROWS // micro_batch}
+    epochs = min(
+        10, max(3 if num_sequences < 1000 * BATCH_SIZE else 1, math.ceil(MIN_STEPS * BATCH_SIZE / num_sequences))
+    )
+    return {"epochs": epochs, "rows": micro_batch, "accumulation": BATCH_SIZE // micro_batch}
 
 
-def _resolve_model(examples: Examples, source: str) -> tuple[dict[str, Any], FoundModel]:
+def _resolve_model(examples: DatasetSplits, source: str) -> tuple[dict[str, Any], ResolvedModel]:
     """The job's `model` section and the resolved model, with a chat template added if one is needed."""
-    resolved = asked_plainly(find_model(source, weights=False), examples)
+    resolved = apply_plain_template(find_model(source, weights=False), examples)
     if not examples.has_chats or has_template(resolved.folder):
         return {"source": source}, resolved
-    return {"source": source, "chat_template": TEMPLATE}, resolved.asked(Chat(TEMPLATE))
+    return {"source": source, "chat_template": TEMPLATE}, resolved.with_chat(ChatSettings(TEMPLATE))
 
 
-def _choose_max_length(examples: Examples, model: FoundModel) -> int:
+def _choose_max_length(examples: DatasetSplits, model: ResolvedModel) -> int:
     folder = model.folder
-    positions = num_positions(load_config(folder))
+    positions = get_max_positions(load_config(folder))
     if not examples.has_chats:  # documents are concatenated and chunked
         return min(512, positions or 512)
-    sample = examples.train[:: math.ceil(len(examples.train) / SAMPLE)]
+    sample = examples.train[:: math.ceil(len(examples.train) / SAMPLE_SIZE)]
     tokenizer = load_tokenizer(folder)
-    make_room(tokenizer, examples.held)
-    tokenized = tokenise_all(tokenizer, sample, max_length=2**31, over_long="drop")
-    return length_for(tokenized.examples.lengths, positions)
+    add_template_shims(tokenizer, examples.features)
+    tokenized = tokenize_all(tokenizer, sample, max_length=2**31, over_long="drop")
+    return choose_max_length(tokenized.examples.lengths, positions)
 
 
 def _render_job(specs: Sequence[DataSource], values: Mapping[str, Any]) -> str:
     sources = {f"source{number}": _format_source(source) for number, source in enumerate(specs)}
     held_out = values["split"] is not None
-    eval_section = OWN_SPLITS if values["held_out"] else HELD_OUT * held_out
-    parts = [HEAD, *(f"    - ${name}\n" for name in sources), eval_section, TRAIN, MEASURED * bool(eval_section), TAIL]
-    return fill("".join(parts), **sources, **values)
+    eval_section = EVAL_SOURCES if values["held_out"] else EVAL_SPLIT * held_out
+    parts = [HEAD, *(f"    - ${name}\n" for name in sources), eval_section, TRAIN, EVALUATE * bool(eval_section), TAIL]
+    return fill_template("".join(parts), **sources, **values)
 
 
 def _has_splits(source: DataSource) -> bool:
@@ -205,10 +207,10 @@ def _plan_with_free_name(
         name = values["name"] if number == 1 else f"{values['name'][:60]}-{number}"
         job = _decode(specs, {**values, "name": name})
         try:
-            previous = begun(job, prepared, run_folder(job))
+            previous = load_stored_plan(job, prepared, run_folder(job))
         except ConfigError:
             continue
-        return make_plan(job, prepared, before=previous)
+        return make_plan(job, prepared, previous=previous)
     raise AssertionError("unreachable")
 
 

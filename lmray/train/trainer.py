@@ -16,31 +16,31 @@ from functools import partial
 from pathlib import Path
 
 from lmray.evaluate.loss import held_out_batches, held_out_loss
-from lmray.heartbeat import PULSE
+from lmray.heartbeat import HEARTBEAT
 from lmray.job import TrainJob
-from lmray.metrics.names import metric
-from lmray.schedules.base import learning_rate
+from lmray.metrics.names import get_metric
+from lmray.schedules.base import compute_learning_rate
 from lmray.train.callbacks.base import TrainerCallback, TrainerControl
 from lmray.train.checkpoint import (
-    Progress,
-    Write,
+    RetryingWrite,
+    TrainerState,
+    get_rng_state,
     load_checkpoint,
-    random_state,
     save_checkpoint,
     save_weights,
-    set_random_state,
+    set_rng_state,
 )
-from lmray.train.checkpoint_writer import Commits, Snapshot, best_folder
-from lmray.train.interrupts import GivenUpError, Lookout
-from lmray.train.loss_monitor import Watch, raise_divergence
-from lmray.train.micro_batches import BatchSource, Shares
-from lmray.train.model import measures_base_again
-from lmray.train.out_of_memory import noticing_shortage
+from lmray.train.checkpoint_writer import CheckpointSnapshot, CheckpointWriter, get_best_folder
+from lmray.train.interrupts import InterruptCheck, StepAbortedError
+from lmray.train.loss_monitor import LossMonitor, raise_divergence
+from lmray.train.micro_batches import BatchSource, MicroBatchCollator
+from lmray.train.model import must_reload_base
+from lmray.train.out_of_memory import catch_oom
 from lmray.train.peak_memory import peak_memory_bytes
-from lmray.train.planning.plan import TrainPlan, epoch_samples
+from lmray.train.planning.plan import TrainPlan, count_epoch_samples
 from lmray.train.planning.prepare import PreparedTraining
-from lmray.train.policy import Share, StepReport
-from lmray.train.prefetch import Feed
+from lmray.train.policy import MicroBatches, StepReport
+from lmray.train.prefetch import Prefetcher
 
 
 class Trainer:
@@ -53,7 +53,7 @@ class Trainer:
         plan: TrainPlan,
         prepared: PreparedTraining,
         *,
-        collator: Shares,
+        collator: MicroBatchCollator,
         source: BatchSource,
         callbacks: Sequence[TrainerCallback] = (),
         until: int | None = None,
@@ -62,21 +62,23 @@ class Trainer:
         self.job, self.plan, self.prepared, self.policy, self.ctx = job, plan, prepared, policy, ctx
         self.callbacks, self.control, self.until = list(callbacks), TrainerControl(), until
         self.micro_batch = collator.micro_batch
-        self.metric_for_best = policy.objective.judged_by
-        self.metric_sign = -1.0 if metric(self.metric_for_best).better == "max" else 1.0
+        self.metric_for_best = policy.objective.metric_for_best
+        self.metric_sign = -1.0 if get_metric(self.metric_for_best).better == "max" else 1.0
         """Factor on `metric_for_best` that makes lower values better."""
         self.state = self._saved_state = self._resume()
-        self.monitor = Watch(**self.state.monitor)
-        self._interrupts = Lookout(ctx, unsaved=lambda: self._has_unsaved_step, goes_on=policy.placed.goes_on)
-        policy.passes = self._interrupts.passes if policy.placed.gives_up else None
+        self.monitor = LossMonitor(**self.state.monitor)
+        self._interrupts = InterruptCheck(
+            ctx, has_unsaved_step=lambda: self._has_unsaved_step, can_retry_step=policy.parallel.can_retry_step
+        )
+        policy.abort_check = self._interrupts.check if policy.parallel.can_abort_step else None
         self._collator, self._source = collator, source
         starts = range(self.state.samples, plan.samples, plan.rows_per_step) if source.can_prefetch else ()
-        self._prefetcher = Feed(self._load_micro_batches, starts, device=ctx.device)
-        self._loaded: Share | None = None
+        self._prefetcher = Prefetcher(self._load_micro_batches, starts, device=ctx.device)
+        self._loaded: MicroBatches | None = None
         """The current step's micro-batches; an aborted step is repeated with them."""
-        self._writer = Commits(ctx, beside=job.resources.async_checkpoints or ctx.uploads)
+        self._writer = CheckpointWriter(ctx, is_async=job.resources.async_checkpoints or ctx.uploads_checkpoints)
         self._is_save_postponed, self._will_compile = False, job.train.torch_compile
-        self._samples_per_epoch = epoch_samples(job, len(prepared.rows), plan.rows_per_step)
+        self._samples_per_epoch = count_epoch_samples(job, len(prepared.sequences), plan.rows_per_step)
         self.final_loss: float | None = None
         """Held-out loss of the final model, if it was computed."""
         self.final_losses: list[tuple[float, int]] | None = None
@@ -101,7 +103,7 @@ class Trainer:
         """Trains to the end and returns True, or returns False when asked to stop. Either way the last completed step
         is in a checkpoint.
 
-        Raises DivergenceError on all ranks, and StepOutOfMemory only on the rank that ran out of memory.
+        Raises DivergenceError on all ranks, and StepOutOfMemoryError only on the rank that ran out of memory.
         """
         for callback in self.callbacks:
             callback.on_train_begin(self.state, self.control)
@@ -110,15 +112,15 @@ class Trainer:
                 if self.until is not None and self.last_logged_step >= self.until:
                     break
                 try:
-                    signal = self._interrupts.wish()
-                    with noticing_shortage(self.last_logged_step + 1):
+                    signal = self._interrupts.sync_stop_signal()
+                    with catch_oom(self.last_logged_step + 1):
                         if self.state.pending_metrics is None:
                             self._train_step()
                         else:  # only the step's evaluation was interrupted
-                            PULSE.beat("evaluating", step=self.state.step)
+                            HEARTBEAT.beat("evaluating", step=self.state.step)
                         self._evaluate_log_save(force_save=signal != "continue")
-                except GivenUpError as aborted:
-                    signal = aborted.wish
+                except StepAbortedError as aborted:
+                    signal = aborted.signal
                 if signal == "stop":
                     break
                 if signal == "save" and self._has_unsaved_step:  # outside `except`, which holds the step's tensors
@@ -126,8 +128,8 @@ class Trainer:
             if self._has_unsaved_step:
                 self._save()
         if self.is_done and self.best_folder is not None:
-            if self.policy.placed.whole:
-                self.job.adapter.load(self.policy.model, self.ctx.here(self.best_folder))
+            if self.policy.parallel.is_replicated:
+                self.job.adapter.load(self.policy.model, self.ctx.localize(self.best_folder))
             self.final_loss, self.final_losses = self.monitor.best_loss, None
         for callback in self.callbacks:
             callback.on_train_end(self.state)
@@ -136,10 +138,10 @@ class Trainer:
     def _train_step(self) -> None:
         """Takes one optimizer step, and leaves its metrics in `state.pending_metrics`."""
         step, started, args = self.state.step + 1, time.perf_counter(), self.job.train
-        lr = learning_rate(
+        lr = compute_learning_rate(
             args.lr_scheduler_type, step, steps=self.plan.steps, peak=args.learning_rate, warmup_ratio=args.warmup_ratio
         )
-        PULSE.beat("loading batches", step=step)
+        HEARTBEAT.beat("loading batches", step=step)
         if self._loaded is None:
             can_prefetch = self._source.can_prefetch
             self._loaded = next(self._prefetcher) if can_prefetch else self._load_micro_batches(self.state.samples)
@@ -149,14 +151,14 @@ class Trainer:
             for callback in self.callbacks:
                 callback.on_optimizer_step(step, lr)
 
-        with PULSE.waiting("compiling") if self._will_compile else nullcontext(), self._rolling_back_on_abort(step):
+        with HEARTBEAT.suspend("compiling") if self._will_compile else nullcontext(), self._rolling_back_on_abort(step):
             for callback in self.callbacks:
                 callback.on_step_begin(step)
             report = self.policy.step(
-                local.batches, learning_rate=lr, step=step, num_idle=local.num_idle, on_update=on_update
+                local.batches, learning_rate=lr, step=step, num_dummy=local.num_dummy, on_update=on_update
             )
         self._loaded = None
-        self._interrupts.paced()
+        self._interrupts.record_step()
 
         seconds = time.perf_counter() - started
         samples = min(self.state.samples + self.plan.rows_per_step, self.plan.samples)
@@ -166,26 +168,26 @@ class Trainer:
             metrics["train.compile_seconds"], self._will_compile = seconds, False
         for callback in self.callbacks:
             callback.on_step_end(self.state, metrics, self.control)
-        self._check_divergence(self.monitor.step(metrics, args), metrics)
+        self._check_divergence(self.monitor.record_step(metrics, args), metrics)
         if not self.control.is_loss_comparable:
             self.monitor.losses.clear()
-        self.state = replace(self.state, monitor=self.monitor.state(), pending_metrics=metrics)
+        self.state = replace(self.state, monitor=self.monitor.to_json(), pending_metrics=metrics)
 
-    def _load_micro_batches(self, start: int) -> Share:
+    def _load_micro_batches(self, start: int) -> MicroBatches:
         """This rank's micro-batches of the step that follows `start` samples. May run in the prefetch thread."""
-        return self._collator.share(*self._source.get_batch(start), self.micro_batch)
+        return self._collator.split(*self._source.get_batch(start), self.micro_batch)
 
     @contextmanager
     def _rolling_back_on_abort(self, step: int) -> Iterator[None]:
         """Restores the state from before `step` if it is aborted, which can only happen before the weight update."""
-        rng_state = random_state()
+        rng_state = get_rng_state()
         try:
             yield
-        except GivenUpError:
+        except StepAbortedError:
             self.policy.abort_step()
             for callback in self.callbacks:
                 callback.on_step_abort(step)
-            set_random_state(rng_state, step=step - 1)
+            set_rng_state(rng_state, step=step - 1)
             raise
 
     def _step_metrics(self, report: StepReport, lr: float, seconds: float) -> dict[str, float]:
@@ -216,9 +218,11 @@ class Trainer:
         if evaluates := self._should_evaluate(step):
             metrics |= self._evaluate()
             value = self.metric_sign * metrics[self.metric_for_best]
-            problem = self.monitor.held_out(step, value, self.job.train, counts=self.control.is_loss_comparable)
+            problem = self.monitor.record_evaluation(
+                step, value, self.job.train, is_comparable=self.control.is_loss_comparable
+            )
             self._check_divergence(problem, metrics)
-        self.state = replace(self.state, monitor=self.monitor.state(), pending_metrics=None)
+        self.state = replace(self.state, monitor=self.monitor.to_json(), pending_metrics=None)
         for callback in self.callbacks if evaluates else ():
             callback.on_evaluate(self.state, metrics, self.control)
         self.final_loss = metrics.get("eval.loss") if self.is_done else None
@@ -229,50 +233,50 @@ class Trainer:
         if force_save or self.is_done or self.control.should_save or self._is_save_due(step):
             self._save()
         else:
-            self._writer.look()
+            self._writer.poll()
 
     def _should_evaluate(self, step: int) -> bool:
         every = self.job.train.eval_steps
         is_last = step in (self.plan.steps, self.until) or self.control.should_stop
-        return bool(self.prepared.eval_rows) and (is_last or bool(every and step % every == 0))
+        return bool(self.prepared.eval_sequences) and (is_last or bool(every and step % every == 0))
 
     def _evaluate(self) -> dict[str, float]:
         started = time.perf_counter()
         metrics = self._source.evaluate()
         if metrics is None:
-            has_metrics = self.policy.objective.measures is not None
+            has_metrics = self.policy.objective.eval_metrics is not None
             metrics = self._evaluate_objective() if has_metrics else {"eval.loss": self._evaluate_loss()}
         return metrics | {"eval.seconds": time.perf_counter() - started}
 
     def _evaluate_loss(self) -> float:
         """Mean loss per held-out token. The rows are split over the ranks."""
-        with self.policy.passing():
+        with self.policy.abort_points():
             return held_out_loss(
                 self.policy.model,
-                self.prepared.eval_rows,
+                self.prepared.eval_sequences,
                 batch_size=self.micro_batch,
                 pad_token_id=self._collator.pad_token_id,
                 device=self.ctx.device,
-                share=(self.ctx.rank, self.ctx.world_size),
-                all_sum=self.policy.placed.all_sum,
-                progress=partial(self.ctx.tell, "held-out loss"),
-                each=partial(setattr, self, "_example_losses"),
+                shard=(self.ctx.rank, self.ctx.world_size),
+                all_reduce_sum=self.policy.parallel.all_reduce_sum,
+                progress=partial(self.ctx.report_progress, "held-out loss"),
+                on_losses=partial(setattr, self, "_example_losses"),
             )
 
     def _evaluate_objective(self) -> dict[str, float]:
         """Means of the objective's own metrics over the held-out rows. The rows are split over the ranks, and dummy
         rows give every rank the same number of forward passes."""
-        rows, ctx, model = self.prepared.eval_rows, self.ctx, self.policy.model
+        rows, ctx, model = self.prepared.eval_sequences, self.ctx, self.policy.model
         local = rows[ctx.rank :: ctx.world_size]
         dummies = rows[: -(-len(rows) // ctx.world_size) - len(local)]
         total, sums, pad = len(local) + len(dummies), Counter[str](), self._collator.pad_token_id
-        ctx.tell("held-out rows", 0, total)
+        ctx.report_progress("held-out rows", 0, total)
         for part, is_real in ((local, True), (dummies, False)):
             for done, batch in held_out_batches(model, part, self.micro_batch, pad_token_id=pad, device=ctx.device):
-                batch_sums = self.policy.measured(batch)
+                batch_sums = self.policy.evaluate_batch(batch)
                 sums.update(batch_sums if is_real else dict.fromkeys(batch_sums, 0.0))
-                ctx.tell("held-out rows", done + (0 if is_real else len(local)), total)
-        global_sums = {name: self.policy.placed.all_sum(sums[name]) for name in sorted(sums)}
+                ctx.report_progress("held-out rows", done + (0 if is_real else len(local)), total)
+        global_sums = {name: self.policy.parallel.all_reduce_sum(sums[name]) for name in sorted(sums)}
         count = global_sums.pop("count")
         return {name: value / count for name, value in global_sums.items()}
 
@@ -286,30 +290,30 @@ class Trainer:
 
     def _save(self) -> None:
         """Writes a checkpoint to local scratch space, and starts to commit it to the run's storage."""
-        PULSE.beat("saving a checkpoint")
-        snapshot = Snapshot(self._writer.next_folder(), self.state)
+        HEARTBEAT.beat("saving a checkpoint")
+        snapshot = CheckpointSnapshot(self._writer.next_folder(), self.state)
         shutil.rmtree(snapshot.folder, ignore_errors=True)
-        write, placed, adapter = self._retrying_write(snapshot.folder), self.policy.placed, self.job.adapter
-        with self.ctx.together():  # so that no rank waits for one whose disk is full
+        write, placed, adapter = self._retrying_write(snapshot.folder), self.policy.parallel, self.job.adapter
+        with self.ctx.sync_errors():  # so that no rank waits for one whose disk is full
             if self.job.train.load_best_model_at_end and self.monitor.best_step == self.state.step:
                 save_weights(snapshot.best, placed, adapter, self.ctx, write=write)
             save_checkpoint(
                 snapshot.checkpoint, self.state, placed, adapter, self.ctx, write=write, callbacks=self.callbacks
             )
-        self._writer.begin(snapshot)
+        self._writer.submit(snapshot)
         self._saved_state, self.control.should_save = self.state, False
         for callback in self.callbacks:
             callback.on_save(self.state)
 
-    def _retrying_write(self, folder: Path) -> Write:
+    def _retrying_write(self, folder: Path) -> RetryingWrite:
         hint = f"{self.ctx.scratch} needs space for one more checkpoint; the same command resumes from the last one"
-        return lambda write: self.ctx.patience(f"writing {folder}", write, hint=hint)
+        return lambda write: self.ctx.retry(f"writing {folder}", write, hint=hint)
 
-    def _resume(self) -> Progress:
+    def _resume(self) -> TrainerState:
         folder, run_key = self.ctx.resume_from(), self.plan.run_key
         if folder is None:
-            return Progress(run_key, 0, 0, 0.0)
-        placed, adapter = self.policy.placed, self.job.adapter
+            return TrainerState(run_key, 0, 0, 0.0)
+        placed, adapter = self.policy.parallel, self.job.adapter
         return load_checkpoint(folder, run_key, placed, adapter, self.ctx, callbacks=self.callbacks)
 
     @property
@@ -318,13 +322,13 @@ class Trainer:
         best = self.monitor.best_step
         if not self.job.train.load_best_model_at_end or best in (None, self.state.step):
             return None
-        return best_folder(self.ctx.folder, best)
+        return get_best_folder(self.ctx.folder, best)
 
     def gather_weights(self) -> Path | None:
         """A folder from which rank 0 can load the final weights, or None if it can use the model in memory. It cannot
         if the model is sharded, or must be freed so that the base model can be evaluated. Collective."""
-        placed = self.policy.placed
-        if placed.whole and not measures_base_again(self.job):
+        placed = self.policy.parallel
+        if placed.is_replicated and not must_reload_base(self.job):
             return None
         if self.best_folder is not None:
             return self.best_folder
@@ -336,7 +340,7 @@ class Trainer:
         """Peak resident memory of each rank's process, in bytes. Collective."""
         peak = peak_memory_bytes(self.ctx.device)["train.peak_memory_bytes"]
         ranks = range(self.ctx.world_size)
-        return [self.policy.placed.all_sum(peak if rank == self.ctx.rank else 0.0) for rank in ranks]
+        return [self.policy.parallel.all_reduce_sum(peak if rank == self.ctx.rank else 0.0) for rank in ranks]
 
     def release_model(self) -> None:
         """Drops the trainer's references to model and optimizer, so that their memory can be freed."""

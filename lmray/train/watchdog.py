@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from lmray.errors import CheckpointError, HangError
-from lmray.heartbeat import PULSE, Pulse
+from lmray.heartbeat import HEARTBEAT, Heartbeat
 from lmray.logs import get_logger
 from lmray.storage.files import write_atomic
 from lmray.units import human_seconds
@@ -33,9 +33,9 @@ if TYPE_CHECKING:
 
 logger = get_logger(__name__)
 
-HUNG = 75
+EXIT_HUNG = 75
 """Exit status, `EX_TEMPFAIL`: another attempt may succeed."""
-LONGEST_LOOK_S = 5.0
+MAX_POLL_INTERVAL_S = 5.0
 """Maximum time between two polls; less with a short timeout."""
 GRACE_S = 30.0
 """Time that the first rank waits for the stack dumps of the others."""
@@ -54,15 +54,15 @@ class Watchdog:
         ctx: RunContext,
         timeout_s: float,
         *,
-        pulse: Pulse = PULSE,
+        heartbeat: Heartbeat = HEARTBEAT,
         clock: Callable[[], float] = time.monotonic,
         sleep: Callable[[float], None] = time.sleep,
-        end: Callable[[int], object] = os._exit,
+        exit_process: Callable[[int], object] = os._exit,
     ):
-        self.ctx, self.timeout_s, self.pulse = ctx, timeout_s, pulse
-        self._clock, self._sleep, self._exit_process = clock, sleep, end
-        self.look_s = min(timeout_s / 4, LONGEST_LOOK_S)
-        self._beats, self._idle_s, self._last_poll = pulse.beats, 0.0, clock()
+        self.ctx, self.timeout_s, self.heartbeat = ctx, timeout_s, heartbeat
+        self._clock, self._sleep, self._exit_process = clock, sleep, exit_process
+        self.poll_interval_s = min(timeout_s / 4, MAX_POLL_INTERVAL_S)
+        self._beats, self._idle_s, self._last_poll = heartbeat.num_beats, 0.0, clock()
         self._training_thread, self._finished = threading.get_ident(), threading.Event()
         self._thread = threading.Thread(target=self._work, name="lmray-watchdog", daemon=True)
 
@@ -77,54 +77,54 @@ class Watchdog:
         faulthandler.cancel_dump_traceback_later()
 
     def _work(self) -> None:
-        while not self._finished.wait(self.look_s):
+        while not self._finished.wait(self.poll_interval_s):
             self._reset_timer()
-            reason = self.look()
+            reason = self.poll()
             if reason is not None:
-                self.leave(reason)
+                self.abort(reason)
 
     def _reset_timer(self) -> None:
         faulthandler.dump_traceback_later(self.timeout_s + 2 * GRACE_S, exit=True, file=2)
 
-    def look(self) -> str | None:
+    def poll(self) -> str | None:
         """The reason to end this process, or None. Time without a heartbeat counts as idle, except for overlong gaps
         between polls, during which the whole process was suspended."""
         now, before = self._clock(), self._last_poll
         self._last_poll = now
-        if self.pulse.waits or self.pulse.beats != self._beats:
-            self._beats, self._idle_s = self.pulse.beats, 0.0
+        if self.heartbeat.is_suspended or self.heartbeat.num_beats != self._beats:
+            self._beats, self._idle_s = self.heartbeat.num_beats, 0.0
         else:
-            self._idle_s += min(now - before, 2 * self.look_s)
-        if not self._idle_s and not self.pulse.waits:
+            self._idle_s += min(now - before, 2 * self.poll_interval_s)
+        if not self._idle_s and not self.heartbeat.is_suspended:
             return None
         idle = human_seconds(self._idle_s)
         with suppress(OSError):  # the storage may be unavailable
-            if others := stacks(self.ctx.folder):
+            if others := list_stack_dumps(self.ctx.folder):
                 return f"followed rank {next(iter(others))}, after {idle} without progress"
         return f"no progress for {idle}" if self._idle_s >= self.timeout_s else None
 
-    def leave(self, reason: str) -> None:
+    def abort(self, reason: str) -> None:
         """Dumps the stacks, logs the reason, waits for the other ranks' dumps, and ends the process."""
         faulthandler.dump_traceback_later(2 * GRACE_S, exit=True, file=2)  # the storage may hang too
         try:
             self._dump_and_wait(reason)
         finally:
-            self._exit_process(HUNG)
+            self._exit_process(EXIT_HUNG)
 
     def _dump_and_wait(self, reason: str) -> None:
         ctx, path = self.ctx, self.ctx.folder / f"{PREFIX}{self.ctx.rank}.txt"
-        position = f"rank {ctx.rank} of {ctx.world_size} at step {self.pulse.step}, {self.pulse.doing}"
+        position = f"rank {ctx.rank} of {ctx.world_size} at step {self.heartbeat.step}, {self.heartbeat.activity}"
         text = "\n".join([f"{position}: {reason}", "", *self._format_stacks()])
         try:
             write_atomic(path, text)
         except OSError as error:
             logger.error(f"{path} cannot be written: {error}\n{text}")
         with suppress(CheckpointError):  # the timer may fire first
-            ctx.preserve()
+            ctx.flush()
         if not reason.startswith("followed"):
-            ctx.patience.say(f"{position}: {reason}; its stacks are in {path}, the process ends")
+            ctx.retry.log(f"{position}: {reason}; its stacks are in {path}, the process ends")
         until = self._clock() + GRACE_S
-        while self._clock() < until and len(stacks(ctx.folder)) < ctx.world_size:
+        while self._clock() < until and len(list_stack_dumps(ctx.folder)) < ctx.world_size:
             self._sleep(PAUSE_S)
 
     def _format_stacks(self) -> Iterator[str]:
@@ -140,7 +140,7 @@ class Watchdog:
 
 
 @contextmanager
-def watched(ctx: RunContext, timeout_s: float | None) -> Iterator[None]:
+def watch_for_hangs(ctx: RunContext, timeout_s: float | None) -> Iterator[None]:
     """Ends this process if it makes no progress for `timeout_s` within the block. None turns the watchdog off."""
     if timeout_s is None:
         yield
@@ -149,21 +149,21 @@ def watched(ctx: RunContext, timeout_s: float | None) -> Iterator[None]:
         yield
 
 
-def stacks(folder: Path) -> dict[int, Path]:
+def list_stack_dumps(folder: Path) -> dict[int, Path]:
     """The stack dumps of the last attempt of the run in `folder`, by rank."""
     by_rank = {path.stem.removeprefix(PREFIX): path for path in folder.glob(f"{PREFIX}*.txt")}
     return {int(rank): by_rank[rank] for rank in sorted(filter(str.isdecimal, by_rank), key=int)}
 
 
-def set_aside(folder: Path) -> None:
+def archive_stack_dumps(folder: Path) -> None:
     """Renames the stack dumps of an earlier attempt. Rank 0 calls it when an attempt begins."""
-    for path in stacks(folder).values():
+    for path in list_stack_dumps(folder).values():
         os.replace(path, path.with_name(f"earlier-{path.name}"))
 
 
-def hang_error(name: str, folder: Path) -> HangError | None:
+def make_hang_error(name: str, folder: Path) -> HangError | None:
     """The error for run `name` if its last attempt ended in a hang."""
-    dumps = stacks(folder)
+    dumps = list_stack_dumps(folder)
     if not dumps:
         return None
     summaries = [path.read_text(encoding="utf-8").partition("\n")[0] for path in dumps.values()]

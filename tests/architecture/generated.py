@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from lmray.components import FAMILIES
+from lmray.components import COMPONENT_TYPES
 from lmray.config.tree import YAML_NAMES, to_yaml_names
-from lmray.config.writer import inline
+from lmray.config.writer import to_inline_yaml
 from lmray.job import KINDS
 from lmray.metrics.names import METRICS
 from lmray.models.architectures import render_support_matrix
@@ -47,7 +47,7 @@ def describe_type(schema: dict[str, Any], defs: dict[str, Any], sections: dict[s
     for option in list_options(schema, defs):
         if "oneOf" in option:
             names = tuple(option["oneOf"][-1]["enum"])
-            key = next(key for key, component_type in FAMILIES.items() if component_type.names() == names)
+            key = next(key for key, component_type in COMPONENT_TYPES.items() if component_type.names() == names)
             parts.append(f"one of [{key}](#{key})")
         elif "properties" in option and "kind" in option["properties"]:
             kind = option["properties"]["kind"]["const"]
@@ -56,7 +56,7 @@ def describe_type(schema: dict[str, Any], defs: dict[str, Any], sections: dict[s
             sections.setdefault(option["title"], (option, defs))
             parts.append(f"[{option['title']}](#{option['title'].lower()}-section)")
         elif "enum" in option or "const" in option:
-            parts += [f"`{inline(value)}`" for value in option.get("enum") or [option["const"]]]
+            parts += [f"`{to_inline_yaml(value)}`" for value in option.get("enum") or [option["const"]]]
         elif option.get("items") or option.get("prefixItems"):
             parts.append(f"list of {describe_type(option.get('items') or option['prefixItems'][0], defs, sections)}")
         elif isinstance(values := next(iter(option.get("patternProperties", {}).values()), None), dict) or isinstance(
@@ -79,7 +79,13 @@ def render_fields(heading: str, schema: dict[str, Any], defs: dict[str, Any], se
         default = to_yaml_names(field.get("default", {}))
         if isinstance(default, dict):
             default = default.get("name", {})
-        shown = "required" if name in schema.get("required", ()) else "" if default == {} else f"`{inline(default)}`"
+        shown = (
+            "required"
+            if name in schema.get("required", ())
+            else ""
+            if default == {}
+            else f"`{to_inline_yaml(default)}`"
+        )
         cells = (f"`{name}`", describe_type(field, defs, sections), shown, field.get("description", ""))
         rows.append(f"| {' | '.join(map(to_cell, cells))} |\n")
     summary = " ".join(schema.get("description", "").partition("\n\n")[0].split())
@@ -96,7 +102,7 @@ def render_reference() -> str:
 
     jobs = [render(f"kind: {kind}", cls) for kind, cls in KINDS.items()]
     components = []
-    for key, component_type in FAMILIES.items():
+    for key, component_type in COMPONENT_TYPES.items():
         components.append(f"## {key}\n")
         components += [render(f"{key}: {name}", component_type.load(name)) for name in component_type.names()]
     rendered: dict[str, str] = {}

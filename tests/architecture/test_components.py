@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from lmray.components import FAMILIES, class_name
-from lmray.config import Member
+from lmray.components import COMPONENT_TYPES, class_name
+from lmray.config import Component
 from tests.architecture.source import ROOT, assert_none, name_of, python_files, tree_of
 
 BASES = {
@@ -23,7 +23,7 @@ BASES = {
     "tasks": "lmray.tasks.base.Task",
     "trackers": "lmray.trackers.base.Tracker",
     "engines": "lmray.engines.base.EngineConfig",
-    "speculation": "lmray.engines._native.speculation.base.Speculation",
+    "speculation": "lmray.engines._native.speculation.base.SpeculationConfig",
     "optim": "lmray.optim.base.OptimizerConfig",
     "schedules": "lmray.schedules.base.Schedule",
     "mappings": "lmray.data.base.Mapping",
@@ -31,7 +31,7 @@ BASES = {
     "templates": "lmray.models.templates.base.ChatTemplate",
 }
 SAY_NOTHING = {"utils", "util", "common", "helpers", "helper", "misc", "manager", "handler"}
-MEMBERS = [(family, name) for family, members in FAMILIES.items() for name in members.names()]
+MEMBERS = [(family, name) for family, members in COMPONENT_TYPES.items() for name in members.names()]
 
 
 def base_of(family: str) -> type:
@@ -40,13 +40,13 @@ def base_of(family: str) -> type:
 
 
 def file_of(family: str, name: str) -> Path:
-    folder = ROOT / FAMILIES[family].package.replace(".", "/")
+    folder = ROOT / COMPONENT_TYPES[family].package.replace(".", "/")
     return folder / f"{name}.py" if (folder / f"{name}.py").is_file() else folder / name / "__init__.py"
 
 
 def test_every_component_type_has_a_base_and_implementations():
-    assert set(BASES) == set(FAMILIES)
-    for family, members in FAMILIES.items():
+    assert set(BASES) == set(COMPONENT_TYPES)
+    for family, members in COMPONENT_TYPES.items():
         assert members.names(), f"{family} is empty: an empty folder is not a design"
         assert (base_of(family).__doc__ or "").strip(), f"the base of {family} has no docstring"
 
@@ -77,11 +77,11 @@ def test_the_rule_sees_a_wrong_class_name_and_a_missing_docstring():
 
 @pytest.mark.parametrize(("family", "name"), MEMBERS)
 def test_an_implementation_derives_from_its_base_and_decodes_from_its_name(family, name):
-    cls = FAMILIES[family].load(name)
+    cls = COMPONENT_TYPES[family].load(name)
     assert issubclass(cls, base_of(family))
     if any(field.is_required() for field in cls.model_fields.values()):
         return
-    member = Member(FAMILIES[family])
+    member = Component(COMPONENT_TYPES[family])
     made = member.decode(name)
     assert type(made) is cls
     assert made.name == name

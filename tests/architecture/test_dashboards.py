@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 import yaml
 
-from lmray.metrics.names import CLUSTER, METRICS, SERVE, TOLD
-from lmray.serve.monitoring.metrics import Metrics
-from lmray.serve.monitoring.replica_metrics import READ
+from lmray.metrics.names import CLUSTER_METRICS, EXPORTED_TRAIN_METRICS, METRICS, SERVE_METRICS
+from lmray.serve.monitoring.metrics import GatewayMetrics
+from lmray.serve.monitoring.replica_metrics import STAT_READERS
 from tests.architecture.source import ROOT, docstrings, name_of, python_files, tree_of
 
 BOARDS = {
@@ -21,7 +21,7 @@ BOARDS = {
 }
 RULES = yaml.safe_load((ROOT / "dashboards" / "alerts.yaml").read_text(encoding="utf-8"))
 NAME = re.compile(r"\b(?:ray_)?lmray_\w+")
-KNOWN = SERVE | {f"ray_{name}": metric for name, metric in CLUSTER.items()}
+KNOWN = SERVE_METRICS | {f"ray_{name}": metric for name, metric in CLUSTER_METRICS.items()}
 """As Prometheus knows them: Ray puts its name before those that it exports."""
 FOREIGN = re.compile(r"\bup\{|\bray_(?:placement_groups|serve_health_check_failures_total)\{")
 """Metrics of Prometheus and Ray, for what lmray's processes cannot report: that they are gone, or not there yet."""
@@ -61,8 +61,10 @@ def test_queried_metrics_and_labels_exist(expression):
             assert labels_of(expression) <= CLUSTER_LABELS
             continue
         plain = next((name.removesuffix(end) for end in HISTOGRAM if name.endswith(end)), name)
-        assert plain in SERVE, f"{name} is not in lmray/metrics/names.py"
-        assert (plain != name) == (SERVE[plain].unit == "s"), f"{name}: histograms are told as buckets, sum and count"
+        assert plain in SERVE_METRICS, f"{name} is not in lmray/metrics/names.py"
+        assert (plain != name) == (SERVE_METRICS[plain].unit == "s"), (
+            f"{name}: histograms are told as buckets, sum and count"
+        )
         asks_change = any(one in expression for one in ("rate(", "increase(", "label_values("))
         assert asks_change or not name.endswith("_total"), f"{name}: a counter, of which only the change says something"
         assert labels_of(expression) <= LABELS_OF | {"instance"}
@@ -116,8 +118,10 @@ def list_exported(tree: ast.Module) -> Iterator[str]:
 def test_code_exports_exactly_the_listed_metrics():
     files = [path for path in python_files("lmray") if name_of(path) != "lmray/metrics/names.py"]
     found = {name for path in files for name in list_exported(tree_of(path))}
-    assert found == set(SERVE) | set(CLUSTER) - {f"lmray_{name.replace('.', '_')}" for name in TOLD}
-    assert set(READ) < found and not set(KNOWN) & set(METRICS)
+    assert found == set(SERVE_METRICS) | set(CLUSTER_METRICS) - {
+        f"lmray_{name.replace('.', '_')}" for name in EXPORTED_TRAIN_METRICS
+    }
+    assert set(STAT_READERS) < found and not set(KNOWN) & set(METRICS)
 
 
 def test_every_endpoint_metric_has_help():
@@ -126,11 +130,11 @@ def test_every_endpoint_metric_has_help():
 
 
 def test_labels_are_those_that_metrics_have():
-    labels = {label for one in vars(Metrics()).values() for label in getattr(one, "_labelnames", ())}
+    labels = {label for one in vars(GatewayMetrics()).values() for label in getattr(one, "_labelnames", ())}
     assert labels | ELSEWHERE == LABELS_OF
 
 
 def test_the_rule_sees_a_label_and_a_metric_that_are_not_there():
     expression = 'sum by (modell) (rate(lmray_serve_request_total{stat="200"}[5m]))'
     assert labels_of(expression) == {"modell", "stat"}
-    assert [name for name in NAME.findall(expression) if name not in SERVE] == ["lmray_serve_request_total"]
+    assert [name for name in NAME.findall(expression) if name not in SERVE_METRICS] == ["lmray_serve_request_total"]

@@ -19,7 +19,7 @@ import lmray
 from lmray.cli.app import app
 from lmray.errors import LmrayError
 from lmray.job import KINDS
-from lmray.train.planning.identity import PLACEMENT
+from lmray.train.planning.identity import PLACEMENT_FIELDS
 from tests.architecture.source import ROOT, files, name_of
 
 PAGES = [path for path in files() if path.suffix == ".md"]
@@ -140,7 +140,7 @@ def test_a_run_that_a_page_changes_has_a_name_of_its_own():
         for words in commands(text):
             changed = {word.partition("=")[0] for word in words if re.match(r"[a-z_]+[\w.]*=", word)}
             runs = words[:2] in (["lmray", "run"], ["python", "jobs/run.py"])
-            if runs and "name" not in changed and any(key.partition(".")[0] not in PLACEMENT for key in changed):
+            if runs and "name" not in changed and any(key.partition(".")[0] not in PLACEMENT_FIELDS for key in changed):
                 yield f"`{' '.join(words)}`"
 
     assert not (found := broken(rule)), found

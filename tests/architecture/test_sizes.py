@@ -11,7 +11,7 @@ import re
 import pytest
 
 from lmray import job
-from lmray.components import FAMILIES
+from lmray.components import COMPONENT_TYPES
 from lmray.config import Config
 from tests.architecture.source import name_of, python_files, tree_of
 
@@ -69,7 +69,7 @@ def config_classes(cls: type[Config] = Config) -> list[type[Config]]:
 @pytest.fixture(scope="module", autouse=True)
 def _everything_is_imported():
     assert job.KINDS
-    for family in FAMILIES.values():
+    for family in COMPONENT_TYPES.values():
         for name in family.names():
             family.load(name)
 

@@ -6,7 +6,7 @@ import ast
 import re
 from collections import Counter, defaultdict
 
-from lmray.components import FAMILIES
+from lmray.components import COMPONENT_TYPES
 from tests.architecture.generated import render_pages
 from tests.architecture.source import ROOT, assert_none, files, name_of, nodes_of, python_files, tree_of
 
@@ -65,7 +65,7 @@ def test_no_class_name_is_defined_more_than_twice():
 
 def test_no_package_but_a_component_type_has_more_than_20_modules():
     counts = Counter(name_of(path.parent) for path in python_files("lmray") if path.name != "__init__.py")
-    exempt = {component_type.package.replace(".", "/") for component_type in FAMILIES.values()}
+    exempt = {component_type.package.replace(".", "/") for component_type in COMPONENT_TYPES.values()}
     assert {name: count for name, count in counts.items() if count > 20 and name not in exempt} == {}
 
 

@@ -23,8 +23,8 @@ import torch
 import lmray
 from lmray.adapters.lora import Lora
 from lmray.data.examples import read_examples
-from lmray.data.tokenization.tokenize import prompt_ids
-from lmray.engines.base import Sampling
+from lmray.data.tokenization.tokenize import encode_prompt
+from lmray.engines.base import SamplingParams
 from lmray.engines.native import sample
 from lmray.metrics.events import read_events
 from lmray.models.loading.load import load_model, load_tokenizer
@@ -40,16 +40,16 @@ QUESTIONS, ANSWERS, TOKENS = 8, 8, 64
 
 
 def sampling(rounds: int) -> str:
-    """Both ways in turns; no answer ends before `TOKENS`, so that both draw as many tokens."""
+    """Both ways in turns; no answer ends before `TOKEN_IDS_COLUMN`, so that both draw as many tokens."""
     folder, threads = find_model("smollm2-135m").folder, torch.get_num_threads()
     tokenizer, dtype = load_tokenizer(folder), resolve_dtype("auto", "cpu")[0]
     examples = read_examples(lmray.load(CONFIGS / "demo.yaml").data).eval
-    prompts = [prompt_ids(tokenizer, one.prompt, one.tools) for one in list(examples)[:QUESTIONS]]
+    prompts = [encode_prompt(tokenizer, one.prompt, one.tools) for one in list(examples)[:QUESTIONS]]
     model: Any = Lora().attach(load_model(folder, dtype).requires_grad_(False), seed=0).eval()
     longest = max(map(len, prompts))
     ids_PT = torch.tensor([[0] * (longest - len(prompt)) + list(prompt) for prompt in prompts])
     mask_PT = torch.tensor([[0] * (longest - len(prompt)) + [1] * len(prompt) for prompt in prompts])
-    drawn = [Sampling(TOKENS, temperature=1.0, seed=seed, logprobs=0) for seed in range(ANSWERS)]
+    drawn = [SamplingParams(TOKENS, temperature=1.0, seed=seed, logprobs=0) for seed in range(ANSWERS)]
     asked = [(prompt, one) for prompt in prompts for one in drawn]
 
     def ours() -> None:

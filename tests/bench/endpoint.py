@@ -34,17 +34,17 @@ from ray import serve as ray_serve
 from safetensors.torch import load_file, save_file
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.engines.base import Request, Sampling
+from lmray.engines.base import Request, SamplingParams
 from lmray.job import ServeJob
 from lmray.models.loading.load import load_model
 from lmray.models.loading.source import find_model
-from lmray.on_ray.cluster import connected
+from lmray.on_ray.cluster import connect_ray
 from lmray.on_ray.serve.endpoint import serve
 from lmray.scheduling.autoscaling import PRESETS
 from lmray.serve.fleet.fleet import Fleet
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.serve.models.canaries import Canaries
-from lmray.serve.models.catalog import Catalogue
+from lmray.serve.models.catalog import AdapterCatalog
 from lmray.serve.plan import ServePlan, check_out
 from lmray.serve.prepare import prepare_endpoint
 from lmray.serve.replica.live import LiveEngine
@@ -171,7 +171,7 @@ def names(root: Path) -> dict[str, float]:
     _keep_many(root)
     plan, store = prepare_endpoint(job), open_store(str(root / "store"))
     before = _mib()
-    catalogue = Catalogue(store, plan.served, plan.fit, reserved=plan.model_name)
+    catalogue = AdapterCatalog(store, plan.served, plan.adapter_requirements, reserved=plan.model_name)
     fleet = Fleet(_NoReplicas(), catalogue, Canaries(store, "endpoint"))
     app = make_app(fleet, tiny_tokenizer(), GatewaySettings("tiny", 256))
     began = time.monotonic()
@@ -191,7 +191,7 @@ def _keep_many(root: Path) -> None:
     for number in range(NUM_ADAPTERS):
         next(iter(tensors.values()))[0, 0] = number / NUM_ADAPTERS
         save_file(tensors, folder / "adapter_model.safetensors", metadata={"format": "pt"})
-        artifacts.promote(artifacts.keep(f"adapter-{number:04}", folder, base=base).ref, "production")
+        artifacts.promote(artifacts.register(f"adapter-{number:04}", folder, base=base).ref, "production")
 
 
 async def _ask_names(app: Any) -> list[float]:
@@ -213,7 +213,7 @@ async def _ask_all(job: ServeJob, plan: ServePlan, handles: list[str]) -> dict[s
     found: dict[str, float] = {}
     began = time.monotonic()
     for number, handle in enumerate(handles):
-        async for _ in live.stream(Request(handle, (1, 2, 3), Sampling(max_tokens=1), handle)):
+        async for _ in live.stream(Request(handle, (1, 2, 3), SamplingParams(max_tokens=1), handle)):
             pass
         if number == 32:
             found["replica_mib"] = _mib()
@@ -223,8 +223,8 @@ async def _ask_all(job: ServeJob, plan: ServePlan, handles: list[str]) -> dict[s
     return found
 
 
-def _lines(catalogue: Catalogue) -> list[Any]:
-    return [catalogue.line(name) for name in catalogue.names]
+def _lines(catalogue: AdapterCatalog) -> list[Any]:
+    return [catalogue.get_entry(name) for name in catalogue.names]
 
 
 def _mib() -> float:
@@ -236,7 +236,7 @@ class _NoReplicas:
         raise NotImplementedError
         yield
 
-    async def everywhere(self, method: str, *arguments: Any) -> list[Any]:
+    async def call_all(self, method: str, *arguments: Any) -> list[Any]:
         return []
 
 
@@ -267,7 +267,7 @@ def main() -> None:
     }
     os.environ["OMP_NUM_THREADS"] = "1"
     print(f"`{shlex.join(['lmray', 'bench', 'endpoint', *sys.argv[1:]])}`\n{describe(1)}\n")
-    with connected(num_cpus=4):
+    with connect_ray(num_cpus=4):
         for part in [part for part in parts if part.split()[0] in asked.parts.split(",")]:
             for _ in range(asked.rounds if part != "names" else 1):
                 with tempfile.TemporaryDirectory(prefix="endpoint-") as folder:

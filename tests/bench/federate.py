@@ -23,10 +23,10 @@ from typing import Any
 
 from lmray.config import Document, decode
 from lmray.context import Result
-from lmray.federate.record import Round, read_rounds
+from lmray.federate.record import RoundRecord, read_rounds
 from lmray.job import EvaluateJob, FederateJob
 from lmray.launcher.run import run
-from lmray.on_ray.cluster import connected
+from lmray.on_ray.cluster import connect_ray
 from lmray.storage.files import write_atomic
 
 HERE = Path(__file__).resolve().parent
@@ -137,24 +137,24 @@ def measured(folder: Path, results: list[Result]) -> list[float]:
     return [one["eval.loss"] for one in found.details["targets"].values()]
 
 
-def reached(rounds: tuple[Round, ...], loss: float) -> tuple[float, float] | None:
+def reached(rounds: tuple[RoundRecord, ...], loss: float) -> tuple[float, float] | None:
     """Virtual seconds and bytes until what is kept was as good as `loss`."""
     seconds = sent = 0.0
     for one in rounds:
         seconds, sent = seconds + one.virtual_seconds, sent + one.num_bytes
-        if one.best is not None and one.best <= loss:
+        if one.best_loss is not None and one.best_loss <= loss:
             return seconds, sent
     return None
 
 
-def table(found: dict[str, list[tuple[Round, ...]]], others: dict[str, list[float]]) -> str:
+def table(found: dict[str, list[tuple[RoundRecord, ...]]], others: dict[str, list[float]]) -> str:
     """A row an arm; the loss to reach is what one size for all ends with. `others`: losses of the results."""
     base = found.get("uniform") or next(iter(found.values()))
-    goal = base[0][-1].best or 0.0
+    goal = base[0][-1].best_loss or 0.0
     head = [f"loss on {OTHERS} rows", f"on the {HELD_OUT} of the rounds", "virtual time", f"to {goal:.3f}", "sent"]
     lines = [f"| | {' | '.join(head)} |", "|---" * (len(head) + 1) + "|"]
     for arm, runs in found.items():
-        both = [others[arm], [rounds[-1].best or 0.0 for rounds in runs]]
+        both = [others[arm], [rounds[-1].best_loss or 0.0 for rounds in runs]]
         words = " | ".join(f"{sum(one) / len(one):.3f}" + (f", {min(one):.3f}" if len(one) > 1 else "") for one in both)
         words += f" | {max(sum(one.virtual_seconds for one in rounds) for rounds in runs):.0f} s"
         first = reached(runs[0], goal) if len(runs) == 1 else None
@@ -172,7 +172,7 @@ def main() -> None:
     parser.add_argument("--out", type=Path, help="Markdown file to append the tables to")
     arguments = parser.parse_args()
     os.environ["HF_HUB_OFFLINE"], tables = "1", []
-    with connected(num_cpus=2):
+    with connect_ray(num_cpus=2):
         for seed in map(int, arguments.seeds.split(",")):
             folder, found, others = arguments.folder.absolute() / f"{arguments.split}-{seed}", {}, {}
             if not (folder / "others.jsonl").is_file():

@@ -74,8 +74,8 @@ def measure(setting: Setting, steps: int, kernels: str) -> dict[str, Any]:
         context = LocalContext(Path(scratch) / "run", scratch=Path(scratch) / "own", threads=threads)
         policy = make_policy(job, plan, prepared, context)
     loaded = peak_bytes()
-    rows = sorted(prepared.rows, key=lambda row: -sum(map(len, row)))[: setting[0]]
-    batch = collate(policy.joined(rows), pad_token_id=0, padded=policy.padded)
+    rows = sorted(prepared.sequences, key=lambda row: -sum(map(len, row)))[: setting[0]]
+    batch = collate(policy.join_rows(rows), pad_token_id=0, pad_length=policy.padded_length)
     for _ in range(steps):
         policy.step([batch], learning_rate=1e-4)
     return {

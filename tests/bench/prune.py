@@ -32,9 +32,9 @@ from pathlib import Path
 from typing import Any
 
 from lmray.config.places import cache_root
-from lmray.metrics.page import heading, page, paragraph, picture, verbatim
-from lmray.metrics.page import table as page_table
-from lmray.metrics.pruning_plots import pareto
+from lmray.metrics.page import render_heading, render_image, render_page, render_paragraph, render_preformatted
+from lmray.metrics.page import render_table as page_table
+from lmray.metrics.pruning_plots import plot_pareto
 from lmray.models.loading.source import find_model
 from lmray.models.precision import resolve_dtype
 from lmray.storage.files import build_once, sha256_json, write_atomic
@@ -211,7 +211,7 @@ def write_report(arguments: argparse.Namespace, rows: Rows, command: str) -> Non
     if not (arguments.plot or report) or not (shown := points(rows)):
         return
     title = f"{arguments.model}, {arguments.data}"
-    drawn = pareto(shown, title=title)
+    drawn = plot_pareto(shown, title=title)
     if arguments.plot:
         write_atomic(arguments.plot, drawn)
     if report:
@@ -219,9 +219,13 @@ def write_report(arguments: argparse.Namespace, rows: Rows, command: str) -> Non
         about = (
             "Filled points are those that no other model beats in both; tokens a second are of one thread's CPU time."
         )
-        body = [heading(f"Smaller models for one task: {title}", 1), verbatim(command), paragraph(about, "quiet")]
-        body += [picture(drawn, "Held-out loss against size and against time"), page_table(lines, head)]
-        write_atomic(report, page(title, body))
+        body = [
+            render_heading(f"Smaller models for one task: {title}", 1),
+            render_preformatted(command),
+            render_paragraph(about, "quiet"),
+        ]
+        body += [render_image(drawn, "Held-out loss against size and against time"), page_table(lines, head)]
+        write_atomic(report, render_page(title, body))
         print(f"report: {report}", file=sys.stderr)
 
 

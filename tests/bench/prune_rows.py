@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from lmray.evaluate.confidence import Delta, deltas
+from lmray.evaluate.confidence import MetricDelta, compute_deltas
 from lmray.storage.files import write_atomic
-from lmray.tasks.base import Scored
+from lmray.tasks.base import ScoredExample
 from lmray.tasks.loss import Loss
 
 FULL = ("base", "dense")
@@ -80,7 +80,7 @@ class Rows:
         return [self.made[cell, part] for cell in sorted(chosen, key=lambda cell: cell.seed)]
 
 
-def loss_difference(one: Sequence[Sequence[Any]], other: Sequence[Sequence[Any]]) -> Delta:
+def loss_difference(one: Sequence[Sequence[Any]], other: Sequence[Sequence[Any]]) -> MetricDelta:
     """Held-out loss of `other` less that of `one`, nats a token, with its 95 % interval, paired over examples. Each
     holds a list for every seed, of the summed loss and the tokens of each example; seeds are averaged first, example by
     example."""
@@ -88,14 +88,14 @@ def loss_difference(one: Sequence[Sequence[Any]], other: Sequence[Sequence[Any]]
         raise ValueError("losses of different tokens cannot be compared")
     means = [_over_seeds(seeds) for seeds in (one, other)]
     task = Loss()
-    found = deltas({"first": [(task, means[0])], "second": [(task, means[1])]})
+    found = compute_deltas({"first": [(task, means[0])], "second": [(task, means[1])]})
     return found["second"]["eval.loss"]
 
 
-def _over_seeds(seeds: Sequence[Sequence[Any]]) -> tuple[Scored, ...]:
+def _over_seeds(seeds: Sequence[Sequence[Any]]) -> tuple[ScoredExample, ...]:
     by_example = zip(*seeds, strict=True)
     means = ((statistics.fmean(loss for loss, _ in one), one[0][1]) for one in by_example)
-    return tuple(Scored("", "", {}, statistics=mean) for mean in means)
+    return tuple(ScoredExample("", "", {}, statistics=mean) for mean in means)
 
 
 def relative(found: dict[str, float], dense: dict[str, float], scores: Sequence[str]) -> float:
@@ -144,7 +144,7 @@ def columns(rows: Rows, budgets: Sequence[float], scores: Sequence[str]) -> list
 
 
 def points(rows: Rows) -> list[dict[str, Any]]:
-    """A row a model for `lmray.metrics.pruning_plots.pareto`: how good it is, how large, and how fast."""
+    """A row a model for `lmray.metrics.pruning_plots.plot_pareto`: how good it is, how large, and how fast."""
     found = []
     for (cell, part), quality in rows.made.items():
         if part != "quality":

@@ -23,8 +23,8 @@ from typing import Any
 
 from lmray.data.examples import read_examples
 from lmray.data.spec import DataSource, DataSpec
-from lmray.data.tokenization.cache import tokenise_cached
-from lmray.data.tokenization.options import Rules
+from lmray.data.tokenization.cache import tokenize_cached
+from lmray.data.tokenization.options import TokenizeOptions
 from lmray.models.loading.load import load_tokenizer
 from lmray.models.loading.source import find_model
 
@@ -66,7 +66,7 @@ def first_read(path: Path, tokenizer: Any) -> None:
     with tempfile.TemporaryDirectory() as cache:
         os.environ["LMRAY_CACHE"] = cache
         spec = DataSpec(train=(DataSource(source=str(path)),))
-        tokenise_cached(tokenizer, read_examples(spec).train, Rules(spec.max_length))
+        tokenize_cached(tokenizer, read_examples(spec).train, TokenizeOptions(spec.max_length))
 
 
 def seconds(run: Callable[[Path, Any], None], *given: Any) -> float:

@@ -19,14 +19,14 @@ from pathlib import Path
 
 import torch
 
-from lmray.data.batching.concat_chunk import Stream
+from lmray.data.batching.concat_chunk import ChunkedDataset
 from lmray.data.examples import read_examples
 from lmray.data.spec import DataSource, DataSpec
-from lmray.data.tokenization.tokenize import tokenise
+from lmray.data.tokenization.tokenize import tokenize_example
 from lmray.models.loading.load import load_config, load_model, load_tokenizer
 from lmray.models.loading.source import find_model
 from lmray.models.precision import resolve_dtype
-from lmray.models.rope import RopeScaling, num_positions
+from lmray.models.rope import RopeScaling, get_max_positions
 from lmray.ops.cross_entropy import cross_entropy_per_token
 
 sys.path.insert(0, str(Path(__file__).resolve().parent))
@@ -54,8 +54,12 @@ def losses(folder: Path, ids_T: torch.Tensor, dtype: str, scaling: RopeScaling |
 def windows(folder: Path, length: int, count: int) -> list[torch.Tensor]:
     """The first `count` windows of `length` tokens of the joined documents."""
     tokenizer, spec = load_tokenizer(folder, chat=False), DataSpec(train=(DataSource(source=SOURCE),))
-    documents = [tokenise(tokenizer, example) for example in read_examples(spec).train]
-    rows = [row for row in Stream(documents, max_length=length, apart=False)[:count] if len(row[0]) == length]
+    documents = [tokenize_example(tokenizer, example) for example in read_examples(spec).train]
+    rows = [
+        row
+        for row in ChunkedDataset(documents, max_length=length, isolate_examples=False)[:count]
+        if len(row[0]) == length
+    ]
     if not rows:
         raise SystemExit(f"{SOURCE} has fewer than {length} tokens: lower --times")
     return [torch.from_numpy(row[0].input_ids).long() for row in rows]
@@ -63,7 +67,7 @@ def windows(folder: Path, length: int, count: int) -> list[torch.Tensor]:
 
 def table(folder: Path, args: argparse.Namespace) -> str:
     """One row a type: perplexity by stretch of the window, over all of it, and the time it took."""
-    positions = num_positions(load_config(folder))
+    positions = get_max_positions(load_config(folder))
     assert positions is not None
     dtype, _ = resolve_dtype("auto", "cpu")
     rows = windows(folder, int(positions * args.times), args.windows)

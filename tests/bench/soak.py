@@ -213,7 +213,9 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="soak-") as folder, local_ray(Path(folder) / "home"):
         root = Path(folder) / "soak"
         root.mkdir()
-        summary, well = run(root, minutes=asked.minutes, num_adapters=asked.adapters, at_once=asked.at_once)
+        summary, well = run(
+            root, minutes=asked.minutes, num_adapters=asked.adapters, at_once=asked.max_concurrent_completions
+        )
     print(summary, flush=True)
     raise SystemExit(not well)
 

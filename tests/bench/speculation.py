@@ -24,13 +24,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from lmray.engines._native.paged_core import PagedStepper
+from lmray.engines._native.paged_core import PagedCore
 from lmray.engines._native.speculation.draft import Draft
 from lmray.engines._native.speculation.prompt_lookup import PromptLookup
-from lmray.engines.base import Request, Sampling
+from lmray.engines.base import Request, SamplingParams
 from lmray.engines.native import Native
 from lmray.errors import LmrayError
-from lmray.models.loading.load import load_empty_model, load_model, load_tokenizer, stop_token_ids
+from lmray.models.loading.load import get_stop_token_ids, load_empty_model, load_model, load_tokenizer
 from lmray.models.loading.source import find_model
 from lmray.models.precision import resolve_dtype
 from lmray.storage.files import write_atomic
@@ -68,14 +68,14 @@ def prompts_of(data: str, folder: Path, count: int, tokenizer: Any) -> Prompts:
     return [tuple(tokenizer.apply_chat_template(one, add_generation_prompt=True)["input_ids"]) for one in asked]
 
 
-def answer(core: PagedStepper, prompts: Prompts, batch: int, max_new_tokens: int, salt: str) -> Run:
+def answer(core: PagedCore, prompts: Prompts, batch: int, max_new_tokens: int, salt: str) -> Run:
     """Greedy answers, `batch` at a time; `salt`: no prompt is found in the cache."""
     answers: list[list[int]] = [[] for _ in prompts]
     start = time.process_time()
     for place in range(0, len(prompts), batch):
         for index in range(place, min(place + batch, len(prompts))):
-            core.add(Request(f"{salt} {index}", prompts[index], Sampling(max_new_tokens), cache_salt=salt))
-        while core.busy:
+            core.add(Request(f"{salt} {index}", prompts[index], SamplingParams(max_new_tokens), cache_salt=salt))
+        while core.has_unfinished_requests:
             for request_id, event in core.step():
                 if isinstance(event, LmrayError):
                     raise event
@@ -85,15 +85,15 @@ def answer(core: PagedStepper, prompts: Prompts, batch: int, max_new_tokens: int
     return Run(sum(map(len, answers)), seconds, answers, core.stats().get("speculation", {}))
 
 
-def contenders(model: Any, stops: tuple[int, ...], batch: int, drafts: dict[str, str]) -> dict[str, PagedStepper]:
+def contenders(model: Any, stops: tuple[int, ...], batch: int, drafts: dict[str, str]) -> dict[str, PagedCore]:
     """By name, each with caches of its own around the same weights."""
     ways: dict[str, Any] = {"none": None, "prompt_lookup": PromptLookup()}
     ways |= {name: Draft(model=folder) for name, folder in drafts.items()}
     found = {}
     for name, way in ways.items():
         config = Native(max_batch_size=batch, max_length=MAX_LENGTH, speculation=way)
-        core = config.make_stepper(model, stop_token_ids=stops)
-        assert isinstance(core, PagedStepper)
+        core = config.make_core(model, stop_token_ids=stops)
+        assert isinstance(core, PagedCore)
         found[name] = core
     return found
 
@@ -126,7 +126,7 @@ def main() -> None:
     model: Any = load_model(folder, dtype).requires_grad_(False)
     tokenizer = load_tokenizer(folder)
     prompts = prompts_of(args.data, data, args.questions, tokenizer)
-    stops, new = stop_token_ids(model, tokenizer), DATA[args.data].max_new_tokens
+    stops, new = get_stop_token_ids(model, tokenizer), DATA[args.data].max_new_tokens
     sizes = {name: f"{load_empty_model(Path(one)).num_parameters() / 1e6:.1f} M" for name, one in args.drafts.items()}
     lines = ["| proposer | its weights | batch | tokens/s | ratio | accepted | pays | same answers |", "|---" * 8 + "|"]
     described = describe(args.threads)  # sets the number of threads
@@ -147,8 +147,8 @@ def main() -> None:
 
 
 def measured(
-    cores: dict[str, PagedStepper],
-    run: Callable[[PagedStepper, str], Run],
+    cores: dict[str, PagedCore],
+    run: Callable[[PagedCore, str], Run],
     *,
     rounds: int,
     say: Callable[[str, Sequence[Run], Sequence[Run]], str],

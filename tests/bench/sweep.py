@@ -27,7 +27,7 @@ import yaml
 from lmray.config import dump
 from lmray.job import load
 from lmray.storage.files import write_atomic
-from lmray.sweep.jobs import best_job
+from lmray.sweep.jobs import make_best_job
 from lmray.sweep.record import read_trials
 
 HERE = Path(__file__).resolve().parent
@@ -92,7 +92,7 @@ def warm(trials: int, steps: int) -> str:
         together = outcome(root)["worker_seconds"]
         sweep = load(root / "bench.yaml")
         done = read_trials(root / "runs" / "bench")
-        jobs = [dump(best_job(sweep, one)) | {"name": f"alone-{one.id}"} for one in done]
+        jobs = [dump(make_best_job(sweep, one)) | {"name": f"alone-{one.id}"} for one in done]
         start = time.monotonic()
         with ThreadPoolExecutor(WORKERS) as pool:
             apart = sum(pool.map(lambda job: run(root, job), jobs))

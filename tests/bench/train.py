@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any
 
 from lmray.data.base import Example
-from lmray.data.tokenization.tokenize import tokenise
+from lmray.data.tokenization.tokenize import tokenize_example
 from lmray.models.loading.load import load_tokenizer
 from lmray.models.loading.source import find_model
 from lmray.storage.files import write_atomic
@@ -154,7 +154,7 @@ def main() -> None:
     tokenizer = load_tokenizer(model.folder)
     count = arguments.steps * arguments.batch_size
     conversations = DATA[arguments.data](folder)[:count]
-    lengths = [tokenise(tokenizer, Example(tuple(one), str(index))) for index, one in enumerate(conversations)]
+    lengths = [tokenize_example(tokenizer, Example(tuple(one), str(index))) for index, one in enumerate(conversations)]
     size = arguments.batch_size
     tokens = [sum(map(len, lengths[first : first + size])) for first in range(0, count, size)]
     supervised = sum(one.num_supervised for one in lengths) / sum(tokens)
@@ -164,7 +164,7 @@ def main() -> None:
         data.write_text("".join(json.dumps({"messages": one}) + "\n" for one in conversations), encoding="utf-8")
         settings = {"model": str(model.folder), "data": str(data), "learning_rate": 1e-4}
         settings |= {"steps": arguments.steps, "batch_size": size, "threads": arguments.threads}
-        turns = Turns(arguments.rows, [arguments.data, arguments.steps, size, arguments.threads])
+        turns = Turns(arguments.read_rows, [arguments.data, arguments.steps, size, arguments.threads])
         for turn in range(arguments.rounds):
             for name in names:
                 one = turns.once(turn, name, lambda name=name: measure(name, settings, tokens))

@@ -16,7 +16,7 @@ import pytest
 from ray.autoscaler._private.fake_multi_node.node_provider import FAKE_HEAD_NODE_ID
 
 from lmray.job import ServeJob, SweepJob
-from lmray.on_ray.cluster_state import NODES, machines
+from lmray.on_ray.cluster_state import NODES_PATH, parse_nodes
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import tiny_generate_job, tiny_job
 from lmray.testing.listening import free_port
@@ -68,7 +68,7 @@ class Cluster:
     def get_workers(self):
         """The nodes besides the head; None while it does not answer."""
         with suppress(httpx.HTTPError, KeyError):
-            nodes = machines(self._client.get(self.url + NODES).json())
+            nodes = parse_nodes(self._client.get(self.url + NODES_PATH).json())
             return [one for one in nodes if one.cpus] if nodes else None
 
     def await_zero(self):

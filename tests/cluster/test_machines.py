@@ -14,7 +14,7 @@ import httpx
 import pytest
 from ray.core.generated import gcs_pb2, gcs_service_pb2, gcs_service_pb2_grpc
 
-from lmray.on_ray.cluster_state import NODES, machines
+from lmray.on_ray.cluster_state import NODES_PATH, parse_nodes
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.waiting import wait_until
@@ -86,9 +86,9 @@ def test_dead_nodes_do_not_hide_live_ones(head):  # noqa: F811
 
     def get_cores(path):
         answer = httpx.get(head.url + path, headers=token, trust_env=False, timeout=60)
-        return [one.cpus for one in machines(answer.json())]
+        return [one.cpus for one in parse_nodes(answer.json())]
 
-    wait_until(lambda: get_cores(NODES), "the head's node")
+    wait_until(lambda: get_cores(NODES_PATH), "the head's node")
     with grpc.insecure_channel(head.address) as channel, socket.create_server(("127.0.0.1", 0)) as silent:
         gcs, metadata = gcs_service_pb2_grpc.NodeInfoGcsServiceStub(channel), list(token.items())
         for number in range(1, 301):
@@ -99,4 +99,4 @@ def test_dead_nodes_do_not_hide_live_ones(head):  # noqa: F811
                 gcs_service_pb2.UnregisterNodeRequest(node_id=node.node_id), metadata=metadata, timeout=30
             )
     assert get_cores("/api/v0/nodes?detail=true") == [], "else this test says nothing"
-    assert get_cores(NODES) == [2]
+    assert get_cores(NODES_PATH) == [2]

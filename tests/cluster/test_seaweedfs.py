@@ -13,7 +13,7 @@ import pytest
 from lmray.artifacts.artifact import Artifacts
 from lmray.storage.bucket_store import BucketStore
 from lmray.storage.store import Store, open_store
-from lmray.testing.ranks import RankDiedError, outcomes
+from lmray.testing.ranks import RankDiedError, collect_outcomes
 from tests.buckets import NO_CLOUD
 from tests.cluster.seaweedfs import SeaweedFS, run_seaweedfs
 from tests.contracts import test_artifacts, test_removal, test_runs, test_stores
@@ -46,7 +46,7 @@ def storage(bucket) -> str:
 
 @pytest.fixture
 def store(storage) -> Store:
-    return open_store(storage, patience=None)
+    return open_store(storage, retry=None)
 
 
 @pytest.fixture
@@ -71,7 +71,7 @@ TestStores, TestArtifacts, TestRuns, TestRemoval, TestHome = map(
 
 def test_a_killed_run_resumes_on_new_nodes_with_the_same_loss_curve(bucket, tiny_model, tiny_data, tmp_path):
     run = Run(tiny_model, tiny_data, bucket, tmp_path)
-    survivor, killed = outcomes(*run.arguments("fsdp2", "a b"), 5)
+    survivor, killed = collect_outcomes(*run.arguments("fsdp2", "a b"), 5)
     assert isinstance(killed, RankDiedError) and isinstance(survivor, Exception)
     for rank, seen in enumerate(run.train("fsdp2", "new-0 new-1")):
         assert seen.files(NEWEST) & {*SHARDS} == {SHARDS[rank]}
@@ -84,6 +84,6 @@ def test_160_mb_arrive_over_a_link_of_25_mbit_per_s(bucket, seaweedfs, tmp_path,
     with slow_link(seaweedfs.url, bits_per_s=25e6) as url, monkeypatch.context() as patch:
         patch.setenv("AWS_ENDPOINT_URL", url)
         began = time.monotonic()
-        BucketStore(bucket, patience=None, retries=0).put("weights", path)
+        BucketStore(bucket, retry=None, retries=0).put("weights", path)
         assert time.monotonic() - began > 8 * len(content) / 25e6 * 0.99, "the link is throttled"
     assert BucketStore(bucket).digest("weights") == hashlib.sha256(content).hexdigest()

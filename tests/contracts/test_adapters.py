@@ -15,7 +15,7 @@ from lmray.components import ADAPTERS
 from lmray.errors import ArtifactError, CheckpointError
 from lmray.models.loading.load import load_model
 from lmray.models.loading.merge_to_disk import write_merged
-from lmray.models.loading.sharded_load import Deferred
+from lmray.models.loading.sharded_load import DeferredModel
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.tiny import tiny_model_folder
@@ -49,7 +49,7 @@ def train_a_little(adapter, model) -> None:
 
 def load_with_stock_libraries(adapter, folder, base) -> torch.nn.Module:
     """The saved `folder`, loaded with stock `transformers` and `peft`."""
-    if adapter.kept == "model":
+    if adapter.artifact_kind == "model":
         return AutoModelForCausalLM.from_pretrained(folder)
     return PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(base), str(folder))
 
@@ -58,7 +58,7 @@ def test_fresh_adapter_is_identity_and_deterministic(attach, adapter, tiny_model
     if not adapter.virtual_tokens:
         plain = load_model(tiny_model, "float32")(IDS).logits
         torch.testing.assert_close(attach()(IDS).logits, plain, atol=1e-5, rtol=1e-5)
-    one, same = (adapter.trained(attach(1)) for _ in range(2))
+    one, same = (adapter.trainable_parameters(attach(1)) for _ in range(2))
     assert one and all(torch.equal(one[name], same[name]) for name in one)
 
 
@@ -71,12 +71,12 @@ def test_seeding_leaves_global_rng_unchanged(attach):
 
 
 def test_attach_before_loading_weights_matches_normal_attach(attach, adapter, tiny_model):
-    if adapter.starts_from_base:
+    if adapter.init_reads_base:
         return  # such a model is loaded in full
-    deferred = Deferred(tiny_model, "float32")
-    with deferred.standing_in() if adapter.kept == "adapter" else nullcontext():
+    deferred = DeferredModel(tiny_model, "float32")
+    with deferred.use_placeholders() if adapter.artifact_kind == "adapter" else nullcontext():
         model = adapter.attach(deferred.model, seed=3)
-    deferred.fill(model, "cpu")
+    deferred.materialize(model, "cpu")
     found, expected = (dict(one.named_parameters()) for one in (model, attach(3)))
     assert [*found] == [*expected]
     for name, tensor in expected.items():
@@ -87,7 +87,7 @@ def test_attach_before_loading_weights_matches_normal_attach(attach, adapter, ti
 def test_parameter_groups_hold_each_trainable_weight_once(attach, adapter):
     model = attach()
     given = [id(one) for group in adapter.parameter_groups(model) for one in group["params"]]
-    assert sorted(given) == sorted(map(id, adapter.trained(model).values()))
+    assert sorted(given) == sorted(map(id, adapter.trainable_parameters(model).values()))
 
 
 def test_save_and_load_round_trip(attach, adapter, tmp_path, tiny_model):
@@ -97,12 +97,12 @@ def test_save_and_load_round_trip(attach, adapter, tmp_path, tiny_model):
     expected = model.eval()(IDS).logits
     assert (expected - before).abs().max() > 1e-3
     adapter.save(model, tmp_path / "kept")
-    assert {path.name for path in (tmp_path / "kept").iterdir()} == FILES[adapter.kept]
+    assert {path.name for path in (tmp_path / "kept").iterdir()} == FILES[adapter.artifact_kind]
     again = attach(seed=5)
     adapter.load(again, tmp_path / "kept")
     torch.testing.assert_close(again(IDS).logits, expected, atol=1e-5, rtol=1e-5)
     adapter.save(again, tmp_path / "twice")
-    for name in FILES[adapter.kept]:
+    for name in FILES[adapter.artifact_kind]:
         one, two = (tmp_path / folder / name for folder in ("kept", "twice"))
         assert one.read_bytes() == two.read_bytes(), "equal state, equal files"
     plain = load_with_stock_libraries(adapter, tmp_path / "kept", tiny_model)
@@ -115,16 +115,16 @@ def test_saving_gathered_state_matches_saving_the_model(attach, adapter, tmp_pat
     train_a_little(adapter, model)
     adapter.save(model, tmp_path / "own")
     state = {name: tensor.clone() for name, tensor in model.state_dict().items()}
-    for parameter in adapter.trained(model).values():
+    for parameter in adapter.trainable_parameters(model).values():
         parameter.data.zero_()
     adapter.save(model, tmp_path / "given", state=state)
-    (name,) = (name for name in FILES[adapter.kept] if name.endswith(".safetensors"))
+    (name,) = (name for name in FILES[adapter.artifact_kind] if name.endswith(".safetensors"))
     one, two = (load_file(tmp_path / folder / name) for folder in ("own", "given"))
     assert one.keys() == two.keys() and all(torch.equal(one[key], two[key]) for key in one)
 
 
 def test_adapter_merges_or_reports_why_not(attach, adapter, tmp_path, tiny_model):
-    if adapter.kept == "model":
+    if adapter.artifact_kind == "model":
         return  # already a full model
     model = attach()
     train_a_little(adapter, model)
@@ -159,11 +159,11 @@ def test_resume_matches_uninterrupted_run(job, adapter, tmp_path, tiny_model):
     assert run_here(broken, tmp_path / "scratch", stop_at=3).status == "stopped"
     assert run_here(broken, tmp_path / "scratch").status == "succeeded"
     assert curve(broken) == curve(straight) and len(curve(straight)) == 6
-    assert result.details["kind"] == adapter.kept
-    (name,) = (name for name in FILES[adapter.kept] if name.endswith(".safetensors"))
-    one, two = (load_file(run_folder(run) / adapter.kept / name) for run in (straight, broken))
+    assert result.details["kind"] == adapter.artifact_kind
+    (name,) = (name for name in FILES[adapter.artifact_kind] if name.endswith(".safetensors"))
+    one, two = (load_file(run_folder(run) / adapter.artifact_kind / name) for run in (straight, broken))
     assert one.keys() == two.keys() and all(torch.equal(one[key], two[key]) for key in one)
-    load_with_stock_libraries(adapter, run_folder(straight) / adapter.kept, tiny_model)(IDS)
+    load_with_stock_libraries(adapter, run_folder(straight) / adapter.artifact_kind, tiny_model)(IDS)
 
 
 def test_bfloat16_run_trains_in_float32_and_evaluates_generation(job, adapter, tmp_path):

@@ -27,7 +27,7 @@ def register(artifacts: Artifacts, folder: Path, content: bytes = b"weights") ->
     folder.mkdir(exist_ok=True)
     (folder / "adapter_config.json").write_text('{"r": 8}', encoding="utf-8")
     (folder / "adapter_model.safetensors").write_bytes(content)
-    return artifacts.keep("calls", folder, base=BASE)
+    return artifacts.register("calls", folder, base=BASE)
 
 
 def test_concurrent_promotions_are_all_in_the_history(artifacts, tmp_path):
@@ -58,7 +58,7 @@ def test_files_round_trip_and_corruption_is_reported_and_repaired(artifacts, tmp
         for use in (artifacts.verify, artifacts.checkout):
             with pytest.raises(ArtifactError, match="safetensors: is missing or corrupt in") as caught:
                 use(registered)
-            assert f"{artifacts.store.place}/objects/{digest}" in str(caught.value)
+            assert f"{artifacts.store.location}/objects/{digest}" in str(caught.value)
     register(artifacts, tmp_path / "one")
     artifacts.verify(registered)
     out = artifacts.checkout(registered)
@@ -71,7 +71,7 @@ def test_evaluations_are_listed_oldest_first(artifacts):
     evaluations = Evaluations(artifacts.store)
     for loss in (1.0, 2.0):
         evaluations.add(Evaluation("calls@123456789abc", "asked", {"eval.loss": loss}, "run"))
-    assert [one.metrics["eval.loss"] for one in evaluations.of("calls")] == [1.0, 2.0]
+    assert [one.metrics["eval.loss"] for one in evaluations.history("calls")] == [1.0, 2.0]
     assert next(evaluations.newest_first("calls")).metrics == {"eval.loss": 2.0}
 
 
@@ -81,4 +81,4 @@ def test_corrupt_record_is_reported_with_its_location(artifacts, tmp_path):
     artifacts.store.put(key, json.dumps({"name": "calls"}).encode())
     with pytest.raises(ArtifactError, match="not a version record") as caught:
         artifacts.find("calls")
-    assert caught.value.where == f"{artifacts.store.place}/{key}"
+    assert caught.value.where == f"{artifacts.store.location}/{key}"

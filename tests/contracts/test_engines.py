@@ -16,9 +16,9 @@ from peft import PeftModel
 from transformers import LlamaForCausalLM
 
 from lmray.components import ENGINES
-from lmray.engines.base import EngineConfig, Request, Sampling
+from lmray.engines.base import EngineConfig, Request, SamplingParams
 from lmray.errors import ArtifactError, ConfigError, DataError
-from lmray.models.loading.load import load_empty_model, load_model, load_tokenizer, stop_token_ids
+from lmray.models.loading.load import get_stop_token_ids, load_empty_model, load_model, load_tokenizer
 from lmray.testing.listening import listening
 from lmray.testing.tiny import tiny_adapter_folder, tiny_config, tiny_model_folder
 from tests.unit.engines import vllm_command
@@ -39,7 +39,7 @@ def folders(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def stops(folders) -> tuple[int, ...]:
-    return stop_token_ids(load_model(folders[None], "float32"), load_tokenizer(folders[None]))
+    return get_stop_token_ids(load_model(folders[None], "float32"), load_tokenizer(folders[None]))
 
 
 @pytest.fixture(scope="module")
@@ -121,7 +121,7 @@ def load_for(config, folder):
 
 
 async def complete(engine, prompt: tuple[int, ...], adapter: str | None, name: str = "request") -> list[int]:
-    request = Request(name, prompt, Sampling(NUM_NEW), adapter)
+    request = Request(name, prompt, SamplingParams(NUM_NEW), adapter)
     return [event.token_id async for event in engine.submit(request) if event.token_id is not None]
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from lmray.components import MAPPINGS
 from lmray.config import Document, decode, dump
-from lmray.data.base import Row
+from lmray.data.base import DataRow
 from lmray.data.chat.turns import ROLES
 from lmray.data.spec import DataSource
 from lmray.errors import DataError
@@ -43,32 +43,32 @@ def mapping(request):
 
 
 def test_valid_row_becomes_conversation_or_text(mapping):
-    row = Row("file.jsonl:7", ROWS[mapping.name] | {"topic": "sums"})
-    assert mapping.takes(row)
-    example = mapping.example(row)
+    row = DataRow("file.jsonl:7", ROWS[mapping.name] | {"topic": "sums"})
+    assert mapping.accepts(row)
+    example = mapping.to_example(row)
     assert example.where == "file.jsonl:7"
     assert (example.text is None) == bool(example.messages)
     if example.messages:
         assert {message["role"] for message in example.messages} <= set(ROLES)
         assert all(isinstance(message["content"], str) for message in example.messages)
-        assert example.messages[-1]["role"] == "assistant" and example.answer
+        assert example.messages[-1]["role"] == "assistant" and example.completion
 
 
 def test_row_is_not_mutated(mapping):
-    row = Row("file.jsonl:7", deepcopy(ROWS[mapping.name]))
-    assert mapping.example(row) == mapping.example(row)
+    row = DataRow("file.jsonl:7", deepcopy(ROWS[mapping.name]))
+    assert mapping.to_example(row) == mapping.to_example(row)
     assert row.value == ROWS[mapping.name]
 
 
 def test_unread_columns_are_available_for_splitting(mapping):
-    example = mapping.example(Row("file.jsonl:7", ROWS[mapping.name] | {"topic": "sums"}))
+    example = mapping.to_example(DataRow("file.jsonl:7", ROWS[mapping.name] | {"topic": "sums"}))
     assert example.columns["topic"] == "sums"
 
 
 @pytest.mark.parametrize("value", [{}, {"messages": 3, "prompt": 3, "question": 3}])
 def test_wrong_shape_reports_the_row(mapping, value):
     with pytest.raises(DataError) as caught:
-        mapping.example(Row("file.jsonl:7", value))
+        mapping.to_example(DataRow("file.jsonl:7", value))
     assert caught.value.where.startswith("file.jsonl:7") and caught.value.exit_code == 2
 
 
@@ -76,10 +76,10 @@ def test_wrong_shape_reports_the_row(mapping, value):
 def test_odd_cells_never_crash_the_mapping(mapping, cell):
     """Any value in one column gives either an example or a DataError with the row."""
     for column in ROWS[mapping.name]:
-        row = Row("file.jsonl:7", ROWS[mapping.name] | {column: cell})
+        row = DataRow("file.jsonl:7", ROWS[mapping.name] | {column: cell})
         try:
-            if mapping.takes(row):
-                mapping.example(row)
+            if mapping.accepts(row):
+                mapping.to_example(row)
         except DataError as error:
             assert error.where.startswith("file.jsonl:7")
 

@@ -8,7 +8,7 @@ import pytest
 from lmray.adapters.lora import Lora
 from lmray.components import METHODS
 from lmray.data.batching.batch import collate
-from lmray.data.tokenization.tokenize import Tokenised
+from lmray.data.tokenization.tokenize import TokenizedExample
 from lmray.models.loading.load import load_model
 from lmray.rewards.length import Length
 from lmray.sharding.single import Single
@@ -17,7 +17,7 @@ from lmray.train.policy import Policy
 EXTRAS = {"advantage": np.ones(1, np.float32), "sampler_logprobs": np.full(5, -3.0, np.float32)}
 """The extras of a rollout."""
 ROWS = [
-    tuple(Tokenised([*range(one, one + 6)], [*range(one, one + 6)], more=EXTRAS) for one in (at, at + 9))
+    tuple(TokenizedExample([*range(one, one + 6)], [*range(one, one + 6)], extras=EXTRAS) for one in (at, at + 9))
     for at in (10, 40, 80)
 ]
 """Two examples per row: a pair, for the preference methods."""
@@ -31,7 +31,7 @@ def objective(request):
 
 def test_micro_batch_losses_sum_to_the_batch_loss(objective, tiny_model):
     model = Lora().attach(load_model(tiny_model, "float32").requires_grad_(False), seed=0)
-    policy = Policy(Single().place(model, lambda _: None, "cpu"), objective, max_grad_norm=1.0)
+    policy = Policy(Single().parallelize(model, lambda _: None, "cpu"), objective, max_grad_norm=1.0)
     whole, *parts = (collate(rows, pad_token_id=0) for rows in (ROWS, ROWS[:1], ROWS[1:]))
     total = sum(objective.loss(policy, part).item() for part in parts)
     assert objective.loss(policy, whole).item() == pytest.approx(total, rel=1e-5)

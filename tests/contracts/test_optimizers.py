@@ -11,7 +11,7 @@ import torch
 from lmray.adapters.full import Full
 from lmray.components import OPTIMIZERS
 from lmray.data.batching.batch import collate
-from lmray.data.tokenization.tokenize import Tokenised
+from lmray.data.tokenization.tokenize import TokenizedExample
 from lmray.errors import CheckpointError, ConfigError
 from lmray.methods.sft import Sft
 from lmray.models.loading.load import load_model
@@ -23,7 +23,7 @@ from lmray.train.policy import Policy
 
 RATES = {"sgd": 0.5, "lion": 3e-3, "schedule_free_adamw": 3e-2}
 """Learning rates of the optimizers for which 1e-2 is unsuitable."""
-ROW = (Tokenised(tuple(range(10, 40)), (-100, *range(11, 40))),)
+ROW = (TokenizedExample(tuple(range(10, 40)), (-100, *range(11, 40))),)
 
 
 def member(name: str) -> OptimizerConfig:
@@ -52,8 +52,8 @@ def policy(folder: Path, optimizer: OptimizerConfig) -> Policy:
     def make(model):
         return optimizer.make_optimizer(Full().parameter_groups(model), learning_rate=1.0, weight_decay=0.01)
 
-    (objective,) = Sft().objectives()
-    return Policy(Single().place(load_model(folder, "float32"), make, "cpu"), objective, max_grad_norm=1.0)
+    objective = Sft().objective()
+    return Policy(Single().parallelize(load_model(folder, "float32"), make, "cpu"), objective, max_grad_norm=1.0)
 
 
 def steps(policy: Policy, optimizer: OptimizerConfig, count: int) -> list[float]:
@@ -72,11 +72,11 @@ def test_resume_matches_uninterrupted_run(folder, optimizer, tmp_path):
     expected = steps(straight, optimizer, 7)
     broken = policy(folder, optimizer)
     steps(broken, optimizer, 3)
-    save_optimizer(broken.placed.optimizer, tmp_path)
+    save_optimizer(broken.parallel.optimizer, tmp_path)
     assert sorted(path.name for path in tmp_path.iterdir()) == ["optimizer.json", "optimizer.safetensors"]
     resumed = policy(folder, optimizer)
     resumed.model.load_state_dict(broken.model.state_dict())
-    load_optimizer(resumed.placed.optimizer, tmp_path)
+    load_optimizer(resumed.parallel.optimizer, tmp_path)
     assert steps(resumed, optimizer, 4) == expected[3:]
     for one, other in zip(straight.model.parameters(), resumed.model.parameters(), strict=True):
         assert torch.equal(one, other)
@@ -85,7 +85,7 @@ def test_resume_matches_uninterrupted_run(folder, optimizer, tmp_path):
 def test_state_bytes_matches_saved_size(folder, optimizer, tmp_path):
     made = policy(folder, optimizer)
     steps(made, optimizer, 1)
-    save_optimizer(made.placed.optimizer, tmp_path)
+    save_optimizer(made.parallel.optimizer, tmp_path)
     shapes = [tuple(parameter.shape) for parameter in made.model.parameters()]
     optimizer.check(shapes, device="cpu")
     found = (tmp_path / "optimizer.safetensors").stat().st_size  # with a header, counters and tables
@@ -96,7 +96,7 @@ def test_state_in_memory_equals_saved_state(folder, optimizer):
     """No views of larger tensors."""
     made = policy(folder, optimizer)
     steps(made, optimizer, 1)
-    states = made.placed.optimizer.state.values()
+    states = made.parallel.optimizer.state.values()
     values = [one for state in states for one in state.values()]
     values += [part for one in values if not isinstance(one, torch.Tensor | int | float) for part in vars(one).values()]
     tensors = [one for one in values if isinstance(one, torch.Tensor)]
@@ -106,23 +106,23 @@ def test_state_in_memory_equals_saved_state(folder, optimizer):
 
 
 def test_biases_and_norms_have_no_weight_decay(folder, optimizer):
-    for group in policy(folder, optimizer).placed.optimizer.param_groups:
+    for group in policy(folder, optimizer).parallel.optimizer.param_groups:
         decays = {parameter.dim() > 1 for parameter in group["params"]}
         assert decays == {group["weight_decay"] > 0}
 
 
 def test_lr_scale_scales_a_groups_learning_rate(folder, optimizer):
     made = policy(folder, optimizer)
-    made.placed.optimizer.param_groups[0]["lr_scale"] = 0.5
+    made.parallel.optimizer.param_groups[0]["lr_scale"] = 0.5
     steps(made, optimizer, 1)
-    first, *others = (group["lr"] for group in made.placed.optimizer.param_groups)
+    first, *others = (group["lr"] for group in made.parallel.optimizer.param_groups)
     assert others and all(first == pytest.approx(0.5 * rate) for rate in others)
 
 
 def test_load_rejects_state_of_another_optimizer(folder, tmp_path):
-    save_optimizer(policy(folder, member("adamw_torch")).placed.optimizer, tmp_path)
+    save_optimizer(policy(folder, member("adamw_torch")).parallel.optimizer, tmp_path)
     with pytest.raises(CheckpointError, match="of another optimizer"):
-        load_optimizer(policy(folder, member("muon")).placed.optimizer, tmp_path)
+        load_optimizer(policy(folder, member("muon")).parallel.optimizer, tmp_path)
 
 
 @pytest.mark.parametrize("name", [name for name in OPTIMIZERS.names() if OPTIMIZERS.load(name).needs_gpu])

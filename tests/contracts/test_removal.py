@@ -9,8 +9,8 @@ import pytest
 
 from lmray.artifacts import gc as removals
 from lmray.artifacts.artifact import Artifact, Artifacts
-from lmray.artifacts.gc import find_removal, remove
-from lmray.artifacts.gc_guard import KEY, LOST_S, at_rest, removing
+from lmray.artifacts.gc import plan_removal, remove
+from lmray.artifacts.gc_guard import KEY, TTL_S, removal_lock, wait_until_idle
 from lmray.errors import ArtifactError, CapacityError
 from lmray.storage.store import open_store
 
@@ -32,19 +32,19 @@ def keep(kept, tmp_path):
         folder.mkdir(exist_ok=True)
         (folder / "adapter_config.json").write_text("{}", encoding="utf-8")
         (folder / "adapter_model.safetensors").write_text(content, encoding="utf-8")
-        return kept.keep(name, folder, **{"base": BASE, **facts})
+        return kept.register(name, folder, **{"base": BASE, **facts})
 
     return one
 
 
 def collect(kept: Artifacts, *refs: str) -> list[str]:
     """Removes `refs` and returns the removed versions."""
-    return [version.ref for version in remove(kept, find_removal(kept, refs)).versions]
+    return [version.ref for version in remove(kept, plan_removal(kept, refs)).versions]
 
 
 def test_version_is_removed_with_its_unshared_files(kept, keep):
     first, second = keep("first"), keep("second")
-    found = find_removal(kept, [first.ref])
+    found = plan_removal(kept, [first.ref])
     assert found.num_bytes == 5 and [version.ref for version in found.versions] == [first.ref]
     assert kept.versions("calls") == [first, second], "planning removes nothing"
     remove(kept, found)
@@ -67,10 +67,10 @@ def test_staged_version_is_retained_and_rollback_target_unless_explicit(kept, ke
     with pytest.raises(
         ArtifactError, match=r"it is calls@production\n  hint: lmray artifacts withdraw calls production"
     ):
-        find_removal(kept, [now.ref])
-    found = find_removal(kept, ["calls"])
-    assert found.versions == (old,) and set(found.staying) == {before.ref, now.ref}
-    assert "rollback" in found.staying[before.ref]
+        plan_removal(kept, [now.ref])
+    found = plan_removal(kept, ["calls"])
+    assert found.versions == (old,) and set(found.retained) == {before.ref, now.ref}
+    assert "rollback" in found.retained[before.ref]
     assert collect(kept, before.ref) == [before.ref]
     with pytest.raises(ArtifactError, match="was removed\n  hint: lmray artifacts promote"):
         kept.rollback("calls", "production")
@@ -94,9 +94,9 @@ def test_ancestor_is_retained_until_descendants_are_removed(by, kept, keep):
     child = keep("child", "children", **source)
     grandchild = keep("grandchild", "children", parents=(child.ref,))
     with pytest.raises(ArtifactError, match=f"`{child.ref}` was derived from it"):
-        find_removal(kept, [first.ref])
+        plan_removal(kept, [first.ref])
     with pytest.raises(ArtifactError, match=f"`{grandchild.ref}` was derived from it"):
-        find_removal(kept, ["calls", child.ref])
+        plan_removal(kept, ["calls", child.ref])
     assert set(collect(kept, "calls", "children")) == {first.ref, child.ref, grandchild.ref}
 
 
@@ -115,7 +115,7 @@ def test_version_referenced_by_run_is_retained_until_run_is_removed(file, conten
     kept.store.put(f"runs/実験/{file}", content.format(ref=version.ref, key=version.run_key).encode())
     kept.store.put("runs/other/job.yaml", f"model: {{source: 'artifact:x{version.ref}'}}".encode())
     with pytest.raises(ArtifactError, match="run `実験` references it\n  hint: lmray runs remove 実験"):
-        find_removal(kept, ["calls"])
+        plan_removal(kept, ["calls"])
     kept.store.remove("runs/実験/")
     assert collect(kept, "calls") == [version.ref]
 
@@ -124,15 +124,15 @@ def test_reference_is_found_in_escaped_json(kept, keep):
     version = keep("first", "関数")
     kept.store.put("runs/run/result.json", json.dumps({"artifact": version.ref}).encode())
     with pytest.raises(ArtifactError, match="run `run` references it"):
-        find_removal(kept, ["関数"])
+        plan_removal(kept, ["関数"])
 
 
 def test_orphaned_files_are_removed_once_old(kept, keep, monkeypatch):
     version = keep("first")
     kept.store.put("objects/" + "0" * 64, b"forgotten")
-    assert find_removal(kept, []).files == {}, "a registration may be in progress"
-    monkeypatch.setattr(removals, "ABANDONED_S", -1e6)
-    assert remove(kept, find_removal(kept, [])).num_bytes == 9
+    assert plan_removal(kept, []).files == {}, "a registration may be in progress"
+    monkeypatch.setattr(removals, "ABANDONED_AFTER_S", -1e6)
+    assert remove(kept, plan_removal(kept, [])).num_bytes == 9
     kept.verify(version)
 
 
@@ -154,7 +154,7 @@ def test_registration_during_collection_keeps_its_files(kept, keep, monkeypatch)
 
 def test_version_promoted_during_removal_is_retained(kept, keep, monkeypatch):
     version = keep("first")
-    found, take = find_removal(kept, ["calls"]), type(kept.store).remove
+    found, take = plan_removal(kept, ["calls"]), type(kept.store).remove
 
     def late(store, *keys):
         monkeypatch.setattr(type(store), "remove", take)
@@ -189,12 +189,12 @@ def test_version_removed_during_promotion_leaves_stage_unchanged(kept, keep, mon
 
 def test_version_referenced_after_planning_is_retained(kept, keep):
     version = keep("first")
-    found = find_removal(kept, ["calls"])
+    found = plan_removal(kept, ["calls"])
     kept.promote(version.ref, "production")
     with pytest.raises(ArtifactError, match="it is calls@production"):
         remove(kept, found)
     kept.verify(version)
-    assert at_rest(kept.store) is not None, "the lock is released"
+    assert wait_until_idle(kept.store) is not None, "the lock is released"
 
 
 class Time:
@@ -212,24 +212,24 @@ class Time:
 
 def test_lock_of_killed_collection_expires(kept):
     time = Time()
-    with pytest.raises(CapacityError, match="taken over"), removing(kept.store) as renew:
+    with pytest.raises(CapacityError, match="taken over"), removal_lock(kept.store) as renew:
         renew()
-        at_rest(kept.store, **time.waiting())
+        wait_until_idle(kept.store, **time.waiting())
         renew()
-    assert LOST_S <= time.now < 2 * LOST_S
+    assert TTL_S <= time.now < 2 * TTL_S
 
 
 def test_renewed_lock_is_awaited_until_released(kept):
-    time, lock = Time(), removing(kept.store)
+    time, lock = Time(), removal_lock(kept.store)
     renew = lock.__enter__()
 
     def sleep(seconds: float) -> None:
         time.sleep(seconds)
-        if time.now > 3 * LOST_S:
+        if time.now > 3 * TTL_S:
             lock.__exit__(None, None, None)
         elif time.now % 60 == 0:
             renew()
 
     before = kept.store.get(KEY)
-    assert at_rest(kept.store, clock=lambda: time.now, sleep=sleep) != before
-    assert time.now > 3 * LOST_S
+    assert wait_until_idle(kept.store, clock=lambda: time.now, sleep=sleep) != before
+    assert time.now > 3 * TTL_S

@@ -8,7 +8,7 @@ import pytest
 
 from lmray.components import REWARDS
 from lmray.data.base import Example
-from lmray.rewards.base import Answered
+from lmray.rewards.base import RewardInput
 
 SETTINGS = {
     "endpoint": None,  # needs a server
@@ -27,7 +27,7 @@ def test_every_completion_gets_a_finite_reward_in_order(name):
     reward.check(storage=None)
     score = reward.start(storage=None, device="cpu")
     turns = ({"role": "user", "content": "which?"}, {"role": "assistant", "content": ODD[2]})
-    completions = [Answered(Example(turns, "data:1"), text, len(text)) for text in ODD]
+    completions = [RewardInput(Example(turns, "data:1"), text, len(text)) for text in ODD]
     rewards = list(score(completions))
     assert len(rewards) == len(completions) and all(map(math.isfinite, rewards))
     assert list(score(completions[::-1])) == rewards[::-1] and list(score([])) == []

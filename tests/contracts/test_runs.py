@@ -8,8 +8,8 @@ from collections.abc import Sequence
 import pytest
 
 from lmray.errors import ArtifactError, CapacityError
-from lmray.runs.listing import find_run, list_runs, remove_run, run_names
-from lmray.runs.storage import home_of
+from lmray.runs.listing import find_run, list_run_names, list_runs, remove_run
+from lmray.runs.storage import make_run_storage
 from lmray.storage.store import Store, open_store
 
 
@@ -62,20 +62,20 @@ def test_remove_deletes_hidden_files_and_local_mirror(store):
     for name in ("one", "one.1"):
         write(store, name, job={})
     store.put("runs/one/.hidden", b"")
-    home = home_of(store, "runs/one")
+    home = make_run_storage(store, "runs/one")
     home.folder.mkdir(parents=True, exist_ok=True)
     remove_run(store, "one")
-    assert run_names(store) == ["one.1"] and store.get("runs/one/.hidden") is None
+    assert list_run_names(store) == ["one.1"] and store.get("runs/one/.hidden") is None
     assert not home.folder.exists()
 
 
 def test_locked_run_is_not_removed(store):
     write(store, "one", job={"kind": "train"})
     assert find_run(store, "one").state == "unfinished"
-    with home_of(store, "runs/one").only_writer():
+    with make_run_storage(store, "runs/one").write_lock():
         assert find_run(store, "one").state == "running"
         with pytest.raises(CapacityError, match="another process"):
             remove_run(store, "one")
     assert find_run(store, "one").state == "unfinished"
     remove_run(store, "one")
-    assert run_names(store) == []
+    assert list_run_names(store) == []

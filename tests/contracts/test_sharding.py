@@ -20,7 +20,7 @@ def strategy(request):
 
 
 def place(strategy, folder):
-    return strategy.place(load_model(folder, "float32"), optimizer, "cpu")
+    return strategy.parallelize(load_model(folder, "float32"), optimizer, "cpu")
 
 
 def optimizer(model):
@@ -29,7 +29,7 @@ def optimizer(model):
 
 
 def values(placed) -> dict[str, torch.Tensor]:
-    return {name: tensor.clone() for name, tensor in placed.gathered_state().items()}
+    return {name: tensor.clone() for name, tensor in placed.full_state_dict().items()}
 
 
 def step(placed) -> float:
@@ -47,7 +47,7 @@ def test_parallelized_model_trains(strategy, tiny_model):
     assert step(placed) > 1e-3
     assert any(not torch.equal(before[name], after) for name, after in values(placed).items())
     assert all(parameter.grad is None for parameter in placed.model.parameters())
-    assert placed.all_sum(2.5) == 2.5
+    assert placed.all_reduce_sum(2.5) == 2.5
 
 
 def test_gradients_are_clipped_to_the_norm_and_not_below(strategy, tiny_model):
@@ -74,7 +74,7 @@ def test_state_of_other_parameters_is_rejected(strategy, tiny_model, tmp_path):
     placed.save(tmp_path)
     model = load_model(tiny_model, "float32").requires_grad_(False)
     model.model.norm.weight.requires_grad_(True)
-    other = strategy.place(model, optimizer, "cpu")
+    other = strategy.parallelize(model, optimizer, "cpu")
     with pytest.raises(CheckpointError, match="does not match"):
         other.load(tmp_path)
 
@@ -82,9 +82,9 @@ def test_state_of_other_parameters_is_rejected(strategy, tiny_model, tmp_path):
 def test_full_state_dict_has_only_trained_weights_by_default(strategy, tiny_model):
     model = load_model(tiny_model, "float32").requires_grad_(False)
     model.model.norm.weight.requires_grad_(True)
-    placed = strategy.place(model, optimizer, "cpu")
-    assert set(placed.gathered_state()) == {"model.norm.weight"}
-    assert set(model.state_dict()) == set(placed.gathered_state(trained_only=False))
+    placed = strategy.parallelize(model, optimizer, "cpu")
+    assert set(placed.full_state_dict()) == {"model.norm.weight"}
+    assert set(model.state_dict()) == set(placed.full_state_dict(trained_only=False))
 
 
 def test_optimizer_group_counters_are_saved():

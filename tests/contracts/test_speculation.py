@@ -10,9 +10,9 @@ import torch
 from peft import PeftModel
 
 from lmray.components import SPECULATIONS
-from lmray.engines.base import Request, Sampling
+from lmray.engines.base import Request, SamplingParams
 from lmray.engines.native import Native
-from lmray.models.loading.load import load_model, load_tokenizer, stop_token_ids
+from lmray.models.loading.load import get_stop_token_ids, load_model, load_tokenizer
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
 
 NUM_NEW = 40
@@ -33,12 +33,12 @@ def test_output_matches_transformers_and_draft_tokens_are_counted(folder, adapte
     cls = SPECULATIONS.load(name)
     config = Native(max_batch_size=4, max_length=128, speculation=cls(model=str(folder)) if name == "draft" else cls())
     model, tokenizer = load_model(folder, "float32"), load_tokenizer(folder)
-    stops, source = stop_token_ids(model, tokenizer), random.Random(2)
+    stops, source = get_stop_token_ids(model, tokenizer), random.Random(2)
     once = [tuple(source.randrange(3, 259) for _ in range(length)) for length in (7, 20, 3)]
     prompts = [prompt * 3 for prompt in once]
 
     async def generate(engine, place: int, handle: str | None) -> list[int]:
-        request = Request(f"{place} {handle}", prompts[place], Sampling(NUM_NEW), handle)
+        request = Request(f"{place} {handle}", prompts[place], SamplingParams(NUM_NEW), handle)
         return [event.token_id async for event in engine.submit(request) if event.token_id is not None]
 
     async def main():

@@ -94,7 +94,7 @@ def test_stamp_changes_with_content_and_ends_with_size(store):
 def test_snapshot_agrees_with_store(store):
     for key in ("a/b/1", "a/c/2", "a/3", "a/b/.hidden", "ab/4"):
         store.put(key, b"1")
-    listed = store.listed("a")
+    listed = store.snapshot("a")
     assert listed.folders("a") == store.folders("a") == ["b", "c"]
     assert listed.list("a/b") == store.list("a/b") == ["a/b/1"] and listed.list("a") == store.list("a")
     assert listed.stamp("a/3") == store.stamp("a/3") and listed.stamp("a/5") is None
@@ -141,6 +141,6 @@ def test_remove_deletes_key_or_folder_including_hidden_keys(store):
 def test_store_reopens_from_its_location(store):
     store.check_writable()
     store.put("a", b"1")
-    again = open_store(store.place)
-    assert (again.get("a"), again.root, again.place) == (b"1", store.root, store.place)
+    again = open_store(store.location)
+    assert (again.get("a"), again.root, again.location) == (b"1", store.root, store.location)
     assert again.root.is_absolute()

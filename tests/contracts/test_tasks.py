@@ -7,7 +7,7 @@ import pytest
 from lmray.components import TASKS
 from lmray.data.base import Example
 from lmray.metrics.names import METRICS
-from lmray.tasks.base import Scored
+from lmray.tasks.base import ScoredExample
 
 EXAMPLE = Example(
     ({"role": "user", "content": "q"}, {"role": "assistant", "content": '{"a": 1}'}),
@@ -31,18 +31,18 @@ def choosing(request):
     return TASKS.load(request.param)().for_examples([EXAMPLE])
 
 
-def scored(task, answer: str) -> Scored:
-    return Scored(EXAMPLE.answer, answer, task.score(EXAMPLE, answer), task.statistics(EXAMPLE, answer))
+def scored(task, answer: str) -> ScoredExample:
+    return ScoredExample(EXAMPLE.completion, answer, task.score(EXAMPLE, answer), task.statistics(EXAMPLE, answer))
 
 
 def test_reference_scores_one_and_nonsense_does_not(task):
-    for answer, value in ((EXAMPLE.answer, 1.0), (NONSENSE, 0.0), ("", 0.0)):
+    for answer, value in ((EXAMPLE.completion, 1.0), (NONSENSE, 0.0), ("", 0.0)):
         assert set(task.score(EXAMPLE, answer).values()) == {value}
         assert set(task.aggregate([scored(task, answer)] * 3).values()) == {value}
 
 
 def test_half_correct_completions_score_in_between(task):
-    value = task.aggregate([scored(task, EXAMPLE.answer), scored(task, NONSENSE)])
+    value = task.aggregate([scored(task, EXAMPLE.completion), scored(task, NONSENSE)])
     assert all(0.0 < one < 1.0 for one in value.values())
 
 
@@ -54,12 +54,12 @@ def test_score_names_match_registered_metrics(task):
 
 
 def test_most_likely_choice_is_scored(choosing):
-    assert choosing.choices(EXAMPLE) == (EXAMPLE.answer, "nonsense")
+    assert choosing.choices(EXAMPLE) == (EXAMPLE.completion, "nonsense")
     for values, right in (([-1.0, -9.0], 1.0), ([-9.0, -1.0], 0.0)):
         scores = choosing.score_choices(EXAMPLE, values)
         assert set(scores.values()) == {right}
         assert {f"eval.{name}" for name in scores} <= METRICS.keys()
-        assert choosing.aggregate([Scored(EXAMPLE.answer, "", scores)]) == scores
+        assert choosing.aggregate([ScoredExample(EXAMPLE.completion, "", scores)]) == scores
         assert scores.keys() <= set(choosing.metrics or [choosing.name])
 
 
@@ -81,6 +81,6 @@ def test_unneeded_methods_are_not_implemented(name):
 
 @pytest.mark.parametrize("name", task_names("loss"))
 def test_loss_is_token_weighted(name):
-    few, many = Scored("", "", {}, (3.0, 1)), Scored("", "", {}, (9.0, 5))
+    few, many = ScoredExample("", "", {}, (3.0, 1)), ScoredExample("", "", {}, (9.0, 5))
     metrics = TASKS.load(name)().aggregate([few, many])
     assert metrics["loss"] == 2.0 and metrics.keys() == set(TASKS.load(name).metrics)

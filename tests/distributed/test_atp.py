@@ -14,11 +14,11 @@ from transformers import AutoModelForCausalLM
 from lmray.job import TrainJob
 from lmray.methods._masking import Masking
 from lmray.metrics.events import read_events
-from lmray.pruning.generator import Generator
-from lmray.pruning.structure import KINDS
+from lmray.pruning.generator import MaskGenerator
+from lmray.pruning.structure import UNIT_KINDS
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl
-from lmray.testing.matrix import STEP_ROWS, shared_by
+from lmray.testing.matrix import GLOBAL_BATCH_SIZE, split_over_workers
 from lmray.testing.pruned import TINY_ATP
 from lmray.testing.ranks import RankDiedError, run_ranks, train_ranks, train_until_killed
 from lmray.train.group import torchrun_context
@@ -27,7 +27,7 @@ from lmray.train.program import train
 
 def atp_job(model: Path, rows: Path, folder: Path, strategy: str, workers: int, **changes: Any) -> TrainJob:
     settings = {"train__max_steps": 8, "train__eval_steps": 4, "resources__step_timeout_s": None}
-    settings |= {"method": TINY_ATP, "sharding": strategy, **shared_by(workers), **changes}
+    settings |= {"method": TINY_ATP, "sharding": strategy, **split_over_workers(workers), **changes}
     return tiny_job(model, rows, folder / f"{strategy}-{workers}", **settings)
 
 
@@ -89,16 +89,16 @@ def test_resume_after_a_killed_rank_in_either_phase(job, alone, strategy, killed
 
 def _masks_of_each_step(rank: int, one: TrainJob) -> list[list[list[float]]]:
     """This rank's masks. The second rank's generator has another seed."""
-    made, decided, found = Generator.__init__, Masking.before_step, []
+    made, decided, found = MaskGenerator.__init__, Masking.before_step, []
 
     def elsewhere(self, sizes, *, seed):
         made(self, sizes, seed=seed + rank)
 
     def kept(self, step, gradients):
         decided(self, step, gradients)
-        found.append([self.gates.masks[kind].tolist() for kind in KINDS])
+        found.append([self.gates.masks[kind].tolist() for kind in UNIT_KINDS])
 
-    patched = patch.object(Generator, "__init__", elsewhere), patch.object(Masking, "before_step", kept)
+    patched = patch.object(MaskGenerator, "__init__", elsewhere), patch.object(Masking, "before_step", kept)
     with patched[0], patched[1], torchrun_context(run_folder(one)) as ctx:
         train(one, ctx)
     return found
@@ -106,7 +106,7 @@ def _masks_of_each_step(rank: int, one: TrainJob) -> list[list[list[float]]]:
 
 @pytest.mark.parametrize("gate", ["gumbel", "deterministic"])
 def test_all_ranks_use_the_masks_of_rank_0(job, gate):
-    first, second = run_ranks(2, _masks_of_each_step, job("ddp", 2, method={**TINY_ATP, "gate": gate}), stay="pytorch")
+    first, second = run_ranks(2, _masks_of_each_step, job("ddp", 2, method={**TINY_ATP, "gate": gate}), pool="pytorch")
     assert len(first) == 8 and first[1] != first[-1]
     assert first == second
 
@@ -136,7 +136,7 @@ def test_dummy_micro_batches_do_not_affect_unit_scores(job, tmp_path):
     apart = [row | {"prompt": f"{number}", "topic": f"{number}"} for number, row in enumerate(tiny_rows(40))]
     rows = write_jsonl(tmp_path / "apart.jsonl", apart)
     few = {"rows": rows, "method": {**TINY_ATP, "search_fraction": 0.1}, "train__max_steps": 4}
-    one_by_one = {"train__per_device_train_batch_size": 1, "train__gradient_accumulation_steps": STEP_ROWS // 2}
+    one_by_one = {"train__per_device_train_batch_size": 1, "train__gradient_accumulation_steps": GLOBAL_BATCH_SIZE // 2}
     alone, shared = job("single", 1, **few), job("ddp", 2, **few, **one_by_one)
     run_here(alone, tmp_path / "scratch")
     assert json.loads((run_folder(alone) / "data.json").read_text())["search"]["examples"] == 3

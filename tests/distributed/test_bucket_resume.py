@@ -11,11 +11,11 @@ import pytest
 
 from lmray.errors import CheckpointError
 from lmray.job import TrainJob
-from lmray.runs.storage import run_home
+from lmray.runs.storage import open_run_storage
 from lmray.storage.bucket_store import BucketStore
-from lmray.storage.retry import Patience
+from lmray.storage.retry import Retry
 from lmray.testing.jobs import curve, run_here, tiny_job
-from lmray.testing.ranks import outcomes, run_ranks
+from lmray.testing.ranks import collect_outcomes, run_ranks
 from lmray.testing.waiting import wait_until
 from lmray.train.group import torchrun_context
 from lmray.train.program import train
@@ -64,9 +64,9 @@ def _train(
         return fetch(store, key, path)
 
     BucketStore.fetch = record
-    asked, home = iter(range(1, 10**9)), run_home(job)
+    asked, home = iter(range(1, 10**9)), open_run_storage(job)
     stop = lambda: stop_at is not None and next(asked) >= stop_at  # noqa: E731
-    with torchrun_context(home.folder, home=home, stop=stop, patience=Patience(say=seen.messages.append)) as ctx:
+    with torchrun_context(home.folder, run_storage=home, stop=stop, retry=Retry(log=seen.messages.append)) as ctx:
         report = ctx.report
 
         def report_or_die(step: int, metrics) -> None:
@@ -90,7 +90,7 @@ class Run:
     def job(self, sharding: object, workers: int, **changes) -> TrainJob:
         changes |= {"sharding": sharding, "resources": {"workers": workers}}
         changes["train__per_device_train_batch_size"] = 8 // workers
-        return tiny_job(self._model, self._data, changes.pop("storage", self.store.place), **changes)
+        return tiny_job(self._model, self._data, changes.pop("storage", self.store.location), **changes)
 
     def arguments(self, sharding: object, nodes: str, stop_at: int | None = None) -> tuple:
         caches = [self._folder / node for node in nodes.split()]
@@ -109,7 +109,7 @@ class Run:
     def check_curve(self) -> None:
         straight = self.job("single", 1, storage=self._folder / "straight")
         run_here(straight, self._folder / "scratch")
-        run_home(self.first).bring()
+        open_run_storage(self.first).pull()
         assert len(curve(straight)) == 6 and curve(self.first) == pytest.approx(curve(straight), abs=1e-5)
 
 
@@ -187,6 +187,6 @@ def test_all_ranks_fail_alike_when_no_checkpoint_is_intact(run):
     run.train("fsdp2", "a b", stop_at=4)
     run.damage(NEWEST, SHARDS[1])
     run.damage(OLDER, SHARDS[0])
-    first, second = outcomes(*run.arguments("fsdp2", "new-0 new-1"))
+    first, second = collect_outcomes(*run.arguments("fsdp2", "new-0 new-1"))
     assert isinstance(first, CheckpointError) and str(first) == str(second)
     assert "no valid checkpoint" in str(first) and run.store.folders("runs/tiny") == [OLDER, NEWEST]

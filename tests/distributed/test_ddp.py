@@ -28,7 +28,7 @@ class Branches(torch.nn.Module):
 
 def _gradients(rank: int) -> tuple[list[list[float] | None], float]:
     dist.init_process_group("gloo")
-    placed = Ddp().place(Branches(), lambda model: torch.optim.SGD(model.parameters(), lr=1.0), "cpu")
+    placed = Ddp().parallelize(Branches(), lambda model: torch.optim.SGD(model.parameters(), lr=1.0), "cpu")
     for number in (1, 2):  # two micro-batches, one all-reduce
         placed.backward(placed.model(rank), last=number == 2)
     found = [None if one.grad is None else one.grad.tolist() for one in placed.model.parameters()]
@@ -38,7 +38,7 @@ def _gradients(rank: int) -> tuple[list[list[float] | None], float]:
 
 
 def test_gradients_are_summed_over_ranks_and_micro_batches():
-    for found, norm in run_ranks(2, _gradients, stay="pytorch"):
+    for found, norm in run_ranks(2, _gradients, pool="pytorch"):
         assert found == [[6.0, 6.0], [10.0, 10.0], None]
         assert norm == pytest.approx((2 * 36 + 2 * 100) ** 0.5)
 
@@ -50,8 +50,8 @@ def _started(rank: int, sharding: Sharding) -> list[list[float]]:
     layer.bias.requires_grad_(False)
     for parameter in layer.parameters():
         torch.nn.init.constant_(parameter, rank + 1.0)
-    placed = sharding.place(model, lambda one: torch.optim.SGD([layer.weight], lr=1.0), "cpu")
-    state = placed.gathered_state(trained_only=False) if isinstance(sharding, Fsdp2) else layer.state_dict()
+    placed = sharding.parallelize(model, lambda one: torch.optim.SGD([layer.weight], lr=1.0), "cpu")
+    state = placed.full_state_dict(trained_only=False) if isinstance(sharding, Fsdp2) else layer.state_dict()
     dist.destroy_process_group()
     return [tensor.flatten().tolist() for tensor in (state or {}).values()]
 
@@ -59,5 +59,5 @@ def _started(rank: int, sharding: Sharding) -> list[list[float]]:
 @pytest.mark.parametrize("sharding", [Ddp(), Fsdp2()], ids=["ddp", "fsdp2"])
 def test_initial_weights_are_broadcast_from_rank_0(sharding):
     """Decomposing a weight on another machine gives other factors and another residual."""
-    first, other = run_ranks(2, _started, sharding, stay="pytorch")
+    first, other = run_ranks(2, _started, sharding, pool="pytorch")
     assert first == [[1.0] * 4, [1.0] * 2] and other in (first, [])

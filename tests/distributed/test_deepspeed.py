@@ -16,10 +16,10 @@ from safetensors.torch import load_file
 
 from lmray.errors import CheckpointError, ConfigError
 from lmray.models.loading.load import load_model
-from lmray.models.loading.sharded_load import Deferred
+from lmray.models.loading.sharded_load import DeferredModel
 from lmray.optim.adamw_torch import AdamwTorch
 from lmray.sharding._deepspeed_nvme import check_async_io, load_async_io
-from lmray.sharding.base import Placed, Sharding
+from lmray.sharding.base import ParallelModel, Sharding
 from lmray.sharding.deepspeed import Deepspeed
 from lmray.sharding.single import Single
 from lmray.testing.ranks import run_ranks
@@ -55,24 +55,24 @@ def groups(model: torch.nn.Module) -> list[dict]:
     return [{"params": [parameter for parameter in model.parameters() if parameter.requires_grad]}]
 
 
-def placed(chosen: Sharding, model_folder: Path, what: str) -> Placed:
+def placed(chosen: Sharding, model_folder: Path, what: str) -> ParallelModel:
     """Uses sharded loading if the strategy shards weights."""
-    deferred = Deferred(model_folder, "float32") if "weights" in chosen.divides else None
+    deferred = DeferredModel(model_folder, "float32") if "weights" in chosen.sharded_state else None
     model: Any = deferred.model if deferred else load_model(model_folder, "float32")
     if what == "lora":
         torch.manual_seed(0)
         model.requires_grad_(False)
-        with deferred.standing_in() if deferred else nullcontext():
+        with deferred.use_placeholders() if deferred else nullcontext():
             model = get_peft_model(model, LoraConfig(r=3, target_modules="all-linear", task_type="CAUSAL_LM"))
     else:
         model.requires_grad_(True)
-    fill: Any = {"fill": deferred.fill} if deferred else {}
-    return chosen.place(
+    fill: Any = {"fill": deferred.materialize} if deferred else {}
+    return chosen.parallelize(
         model, lambda one: AdamwTorch().make_optimizer(groups(one), learning_rate=1.0, weight_decay=0.1), "cpu", **fill
     )
 
 
-def trained(one: Placed, first: int, last: int, *, rank: int = 0, ranks: int = 1) -> list[tuple[float, float]]:
+def trained(one: ParallelModel, first: int, last: int, *, rank: int = 0, ranks: int = 1) -> list[tuple[float, float]]:
     """Loss and gradient norm of steps `first` to `last`, with the rows split over the ranks and one forward pass per
     row."""
     steps = []
@@ -89,8 +89,8 @@ def trained(one: Placed, first: int, last: int, *, rank: int = 0, ranks: int = 1
             one.backward(loss / DATA[:, 1:].numel(), last=number == len(parts))
             total += loss.item()
         norm = one.clip_grad_norm(0.3)
-        one.apply()
-        steps.append((one.all_sum(total) / DATA[:, 1:].numel(), norm))
+        one.optimizer_step()
+        steps.append((one.all_reduce_sum(total) / DATA[:, 1:].numel(), norm))
     return steps
 
 
@@ -112,7 +112,7 @@ def _from_the_start(rank: int, ranks: int, folder: Path, model: Path, cases: lis
         (folder / name / what).mkdir(parents=True, exist_ok=True)
         one.save(folder / name / what)
         steps += trained(one, SAVED_AT, STEPS, rank=rank, ranks=ranks)
-        state = one.gathered_state(trained_only=False)
+        state = one.full_state_dict(trained_only=False)
         assert (state is None) == (rank > 0)
         for part in ("float32params", "optimizer") if name in ON_DISK else ():
             assert list(folder.glob(f"disk/.lmray-offload/rank-*/zero_stage_3/{part}/rank{rank}/*.swp")), part
@@ -140,7 +140,7 @@ def alone(tiny_model) -> dict[str, tuple]:
     found = {}
     for what in ("lora", "full"):
         one = placed(Single(), tiny_model, what)
-        found[what] = trained(one, 0, STEPS), one.gathered_state(trained_only=False)
+        found[what] = trained(one, 0, STEPS), one.full_state_dict(trained_only=False)
         losses = [loss for loss, _ in found[what][0]]
         assert losses[-1] < losses[0] - 0.2, "the curve must move, else equality says nothing"
         assert found[what][0][0][1] > 0.3, "gradients must be clipped"

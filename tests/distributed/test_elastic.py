@@ -7,7 +7,7 @@ import json
 import pytest
 
 from lmray.errors import CapacityError
-from lmray.runs.checkpoints import committed
+from lmray.runs.checkpoints import list_committed
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.ranks import train_ranks
@@ -27,7 +27,7 @@ def job(tiny_model, tiny_data, tmp_path):
 def two_one_two(job) -> None:
     assert train_ranks(job, workers=2, stop_at=2).status == "stopped"
     assert train_ranks(job, workers=1, stop_at=2).status == "stopped"
-    assert [path.name[-1] for path in committed(run_folder(job))] == ["2", "4"]
+    assert [path.name[-1] for path in list_committed(run_folder(job))] == ["2", "4"]
     assert train_ranks(job, workers=2).status == "succeeded"
 
 

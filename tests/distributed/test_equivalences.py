@@ -11,10 +11,10 @@ import pytest
 from safetensors.torch import load_file
 
 from lmray.metrics.events import read_events
-from lmray.storage.files import MANIFEST, read_sealed
+from lmray.storage.files import MANIFEST, verify_manifest
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl
-from lmray.testing.matrix import ADAPTERS, sharding, shared_by
+from lmray.testing.matrix import ADAPTERS, sharding, split_over_workers
 from lmray.testing.ranks import train_ranks
 
 CHANGES = {"train__max_steps": 4, "train__save_steps": 2, "train__eval_steps": 2, "evaluate": {"tasks": ["loss"]}}
@@ -26,7 +26,7 @@ def job(matrix_model, tiny_data, tmp_path):
 
     def make(name: str, workers: int = 1, strategy: str = "auto", *, adapter: str = "lora", **changes):
         changes = {"sharding": sharding(strategy, tmp_path), **CHANGES, **ADAPTERS[adapter], **changes}
-        return tiny_job(matrix_model(adapter), tiny_data, tmp_path / name, **{**shared_by(workers), **changes})
+        return tiny_job(matrix_model(adapter), tiny_data, tmp_path / name, **{**split_over_workers(workers), **changes})
 
     return make
 
@@ -39,7 +39,7 @@ def alone(matrix_model, tmp_path_factory):
 
     @cache
     def of(adapter: str):
-        changes = {"sharding": "auto", **CHANGES, **ADAPTERS[adapter], **shared_by(1)}
+        changes = {"sharding": "auto", **CHANGES, **ADAPTERS[adapter], **split_over_workers(1)}
         one = tiny_job(matrix_model(adapter), rows, folder / adapter, **changes)
         return one, run_here(one, folder / "scratch")
 
@@ -130,7 +130,7 @@ def test_checkpoint_of_two_ranks_resumes_at_any_world_size(job, alone, tmp_path,
     (straight, result), broken = alone(adapter), job("broken", 2, strategy, adapter=adapter)
     assert train_ranks(broken, stop_at=2).status == "stopped"
     (checkpoint,) = run_folder(broken).glob("checkpoint-*")
-    files = set(read_sealed(checkpoint)["files"])
+    files = set(verify_manifest(checkpoint)["files"])
     assert PARTS[strategy] | {"rng-00001.safetensors"} <= files
     assert {path.name for path in checkpoint.iterdir()} == {name.partition("/")[0] for name in files} | {MANIFEST}
     assert strategy == "fsdp2" or {Path(name).suffix for name in files} == {".safetensors", ".json"}

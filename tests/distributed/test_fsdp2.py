@@ -14,11 +14,11 @@ import torch.distributed as dist
 from lmray.adapters.full import Full
 from lmray.adapters.lora import Lora
 from lmray.adapters.partial import Partial
-from lmray.models.layers import checkpoint_layers
+from lmray.models.layers import enable_gradient_checkpointing
 from lmray.models.loading import sharded_load as reading
 from lmray.models.loading.load import load_model
-from lmray.models.loading.sharded_load import Deferred
-from lmray.models.precision import computing
+from lmray.models.loading.sharded_load import DeferredModel
+from lmray.models.precision import mixed_precision
 from lmray.sharding.fsdp2 import Fsdp2
 from lmray.sharding.single import Single
 from lmray.testing.ranks import run_ranks
@@ -32,11 +32,11 @@ def _placed(sharding, folder: Path, adapter, dtype: str, *, by_part: bool):
 
     if not by_part:
         model = adapter.attach(load_model(folder, dtype).requires_grad_(False), seed=0)
-        return sharding.place(model, optimizer, "cpu", dtype=dtype)
-    deferred = Deferred(folder, dtype)
-    with deferred.standing_in() if adapter.kept == "adapter" else nullcontext():
+        return sharding.parallelize(model, optimizer, "cpu", dtype=dtype)
+    deferred = DeferredModel(folder, dtype)
+    with deferred.use_placeholders() if adapter.kept == "adapter" else nullcontext():
         model = adapter.attach(deferred.model, seed=0)
-    placed = sharding.place(model, optimizer, "cpu", dtype=dtype, fill=deferred.fill)
+    placed = sharding.parallelize(model, optimizer, "cpu", dtype=dtype, fill=deferred.materialize)
     assert not any(one.is_meta for one in (*placed.model.parameters(), *placed.model.buffers()))
     return placed
 
@@ -45,19 +45,19 @@ def _steps(placed, ids: torch.Tensor, *, again: bool = False) -> list[float]:
     """Losses and gradient norms of three steps on `ids`, this rank's rows."""
     placed.model.train()
     if again:
-        checkpoint_layers(placed.model, partial(computing, placed.model))
+        enable_gradient_checkpointing(placed.model, partial(mixed_precision, placed.model))
     losses, norms = [], []
     for _ in range(3):
         total = 0.0
         for number, part in enumerate(ids.split(1), 1):
-            with computing(placed.model):
+            with mixed_precision(placed.model):
                 logits = placed.model(part).logits.float()
             loss = torch.nn.functional.cross_entropy(logits[0, :-1], part[0, 1:], reduction="sum")
             placed.backward(loss / IDS.numel(), last=number == len(ids))
             total += loss.item() / IDS.numel()
         norms.append(placed.clip_grad_norm(1.0))
         placed.apply()
-        losses.append(placed.all_sum(total))
+        losses.append(placed.all_reduce_sum(total))
     return [*losses, *norms]
 
 
@@ -85,7 +85,7 @@ CASES = [
 
 @pytest.mark.slow  # test_equivalences compares sharded and unsharded training and saving
 def test_options_do_not_change_losses(tiny_model):
-    first, second = run_ranks(2, _shared, tiny_model, CASES, stay="pytorch")
+    first, second = run_ranks(2, _shared, tiny_model, CASES, pool="pytorch")
     assert first == second
     for (sharding, adapter, dtype), (whole, by_part, again) in zip(CASES, first, strict=True):
         alone = _steps(_placed(Single(), tiny_model, adapter, dtype, by_part=False), IDS)
@@ -98,7 +98,7 @@ def test_options_do_not_change_losses(tiny_model):
 
 
 def test_uneven_rows_on_three_ranks(tiny_model):
-    for whole, by_part in run_ranks(3, _uneven, tiny_model, stay="pytorch"):
+    for whole, by_part in run_ranks(3, _uneven, tiny_model, pool="pytorch"):
         assert by_part == whole
 
 
@@ -127,7 +127,7 @@ def _held(rank: int, folder: Path) -> tuple[int, int, int]:
     reading._read = counted
     placed = _placed(Fsdp2(), folder, Full(), "float32", by_part=True)
     placed.backward(placed.model(IDS).logits.sum(), last=True)
-    placed.apply()
+    placed.optimizer_step()
     held = [sum(one.to_local().numel() for one in part) for part in (placed.model.parameters(), _moments(placed))]
     whole = sum(one.numel() for one in placed.model.parameters())
     dist.destroy_process_group()

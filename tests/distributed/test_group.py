@@ -12,13 +12,13 @@ import pytest
 from lmray.errors import CapacityError, CheckpointError, ConfigError, DataError
 from lmray.metrics.events import read_events
 from lmray.runs import checkpoints
-from lmray.runs.checkpoints import committed
-from lmray.runs.storage import run_home
-from lmray.storage.files import read_sealed
-from lmray.storage.retry import Patience
+from lmray.runs.checkpoints import list_committed
+from lmray.runs.storage import open_run_storage
+from lmray.storage.files import verify_manifest
+from lmray.storage.retry import Retry
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl
-from lmray.testing.ranks import RankDiedError, outcomes, run_ranks, train_ranks, train_until_killed
+from lmray.testing.ranks import RankDiedError, collect_outcomes, run_ranks, train_ranks, train_until_killed
 from lmray.train import checkpoint
 from lmray.train.group import GroupContext, torchrun_context
 from lmray.train.program import train
@@ -47,9 +47,9 @@ def part(folder: Path, rank: int) -> Path:
 def _report(rank: int, folder: Path, parts: Path) -> tuple[str | None, list[str]]:
     asked = iter([False, False, False, rank == 0])  # only rank 0's stop signal counts
     warned = iter([False, rank == 0, rank == 1])
-    with torchrun_context(folder, stop=lambda: next(asked), warned=lambda: next(warned)) as ctx:
+    with torchrun_context(folder, stop=lambda: next(asked), preemption_notice=lambda: next(warned)) as ctx:
         assert ctx.resume_from() is None
-        wishes = [ctx.wish() for _ in range(4)]
+        wishes = [ctx.sync_stop_signal() for _ in range(4)]
         ctx.report(1, {"train.loss": 1.0})
         ctx.report(3, {"train.loss": 0.5})
         ctx.commit(3, part(parts, rank), run_key="key")
@@ -60,8 +60,8 @@ def _report(rank: int, folder: Path, parts: Path) -> tuple[str | None, list[str]
 def test_parts_form_one_checkpoint_and_all_ranks_get_the_same_signal(tmp_path):
     found = run_ranks(3, _report, tmp_path / "run", tmp_path)
     assert found == [("checkpoint-00000003", ["continue", "save", "continue", "stop"])] * 3
-    (checkpoint,) = committed(tmp_path / "run")
-    manifest = read_sealed(checkpoint)
+    (checkpoint,) = list_committed(tmp_path / "run")
+    manifest = verify_manifest(checkpoint)
     assert (manifest["step"], manifest["run_key"]) == (3, "key")
     assert list(manifest["files"]) == ["progress.json", "shards/__0_0", "shards/__1_0", "shards/__2_0"]
     assert {path.name for path in checkpoint.iterdir()} == {"manifest.json", "progress.json", "shards"}
@@ -70,14 +70,14 @@ def test_parts_form_one_checkpoint_and_all_ranks_get_the_same_signal(tmp_path):
 
 
 def test_failed_part_ends_all_ranks_and_preserves_the_previous_checkpoint(tmp_path):
-    found = outcomes(2, _full_disk, tmp_path / "run", tmp_path)
+    found = collect_outcomes(2, _full_disk, tmp_path / "run", tmp_path)
     assert [type(one) for one in found] == [CheckpointError, CheckpointError]
     assert all("No space left" in str(one) and "checkpoint-00000003 is intact" in str(one) for one in found)
-    assert [path.name for path in committed(tmp_path / "run")] == ["checkpoint-00000003"]
+    assert [path.name for path in list_committed(tmp_path / "run")] == ["checkpoint-00000003"]
 
 
 def _full_disk(rank: int, folder: Path, parts: Path) -> None:
-    with torchrun_context(folder, patience=Patience(total_s=0)) as ctx:
+    with torchrun_context(folder, retry=Retry(total_s=0)) as ctx:
         ctx.commit(3, part(parts, rank))
         if rank == 1:
             checkpoints.add_part = _no_space
@@ -91,12 +91,12 @@ def _no_space(*_: object) -> None:
 def _full_scratch(rank: int, job) -> None:
     if rank == 1:
         checkpoint.save_tensors = _no_space
-    with torchrun_context(run_folder(job), patience=Patience(total_s=0)) as ctx:
+    with torchrun_context(run_folder(job), retry=Retry(total_s=0)) as ctx:
         train(job, ctx)
 
 
 def test_full_scratch_disk_on_one_rank_ends_all(job):
-    found = outcomes(2, _full_scratch, job(resources={"workers": 2}))
+    found = collect_outcomes(2, _full_scratch, job(resources={"workers": 2}))
     assert [type(error) for error in found] == [CheckpointError, CheckpointError]
     assert all("No space left" in str(error) and "needs space" in str(error) for error in found)
 
@@ -111,7 +111,7 @@ def _full_disk_beside(rank: int, job) -> None:
         add(part, staging, at)
 
     checkpoints.add_part = add_part
-    with torchrun_context(run_folder(job), patience=Patience(total_s=0)) as ctx:
+    with torchrun_context(run_folder(job), retry=Retry(total_s=0)) as ctx:
         try:
             train(job, ctx)
         finally:
@@ -120,11 +120,11 @@ def _full_disk_beside(rank: int, job) -> None:
 
 def test_failed_async_commit_ends_all_ranks_with_its_error(job):
     one = job(resources={"workers": 2, "async_checkpoints": True})
-    found = outcomes(2, _full_disk_beside, one)
+    found = collect_outcomes(2, _full_disk_beside, one)
     assert [type(error) for error in found] == [CheckpointError, CheckpointError]
     assert str(found[0]) == str(found[1]) and "No space left" in str(found[0])
     assert "checkpoint-00000002 is intact" in str(found[0])
-    assert [path.name[-1] for path in committed(run_folder(one))] == ["2"]
+    assert [path.name[-1] for path in list_committed(run_folder(one))] == ["2"]
     assert train_ranks(one).status == "succeeded"
     assert [event["step"] for event in read_events(run_folder(one) / "events.jsonl")] == [1, 2, 3, 4, 5, 6]
     assert not list(run_folder(one).glob(".*.tmp"))
@@ -165,7 +165,7 @@ def test_ranks_keep_training_during_a_commit(job, sharding):
     again, straight = (one.model_copy(update={"name": name}) for name in ("again", "straight"))
     straight = straight.changed({"resources.async_checkpoints": False})
     assert train_ranks(again, stop_at=3).status == "stopped"
-    assert [path.name[-1] for path in committed(run_folder(again))] == ["2", "3"]
+    assert [path.name[-1] for path in list_committed(run_folder(again))] == ["2", "3"]
     assert train_ranks(again).status == train_ranks(straight).status == "succeeded"
     assert curve(one) == curve(again) == curve(straight)
 
@@ -180,7 +180,7 @@ def _apart(rank: int, job) -> None:
 
 
 def test_different_data_on_one_rank_ends_all(job):
-    found = outcomes(2, _apart, job())
+    found = collect_outcomes(2, _apart, job())
     assert [type(one) for one in found] == [DataError, DataError]
     assert "worker 1 reads a dataset that differs" in str(found[0])
 
@@ -193,7 +193,7 @@ def _missing(rank: int, job) -> None:
 
 
 def test_missing_file_on_one_rank_ends_all(job):
-    found = outcomes(2, _missing, job())
+    found = collect_outcomes(2, _missing, job())
     assert type(found[0]) is type(found[1]) and "nowhere" in str(found[0]) == str(found[1])
     assert not (run_folder(job()) / "plan.json").exists()
 
@@ -204,7 +204,7 @@ def _too_few(rank: int, job) -> None:
 
 
 def test_wrong_world_size_is_rejected(job):
-    for one in outcomes(2, _too_few, job(resources={"workers": 3})):
+    for one in collect_outcomes(2, _too_few, job(resources={"workers": 3})):
         assert isinstance(one, CapacityError) and "3, 2 were started" in str(one)
 
 
@@ -215,7 +215,7 @@ def test_killed_rank_ends_the_others_and_the_run_resumes(job, tmp_path, sharding
     run_here(straight, tmp_path / "scratch")
     survivor, dead = train_until_killed(one, step=4)  # before it adds its part of the checkpoint of step 4
     assert isinstance(dead, RankDiedError) and isinstance(survivor, Exception)
-    assert [path.name for path in committed(run_folder(one))] == ["checkpoint-00000002"]
+    assert [path.name for path in list_committed(run_folder(one))] == ["checkpoint-00000002"]
     assert train_ranks(one).status == "succeeded"
     assert curve(one) == pytest.approx(curve(straight), abs=1e-5)
     assert [event["step"] for event in read_events(run_folder(one) / "events.jsonl")] == [1, 2, 3, 4, 5, 6]
@@ -225,12 +225,12 @@ def test_killed_rank_ends_the_others_and_the_run_resumes(job, tmp_path, sharding
 def test_truncated_manifest_makes_all_ranks_fall_back(job):
     one = job(sharding="fsdp2")
     assert train_ranks(one, stop_at=4).status == "stopped"
-    assert [path.name[-1] for path in committed(run_folder(one))] == ["2", "4"]
-    manifest = committed(run_folder(one))[1] / "manifest.json"
+    assert [path.name[-1] for path in list_committed(run_folder(one))] == ["2", "4"]
+    manifest = list_committed(run_folder(one))[1] / "manifest.json"
     manifest.write_text(manifest.read_text(encoding="utf-8")[:50], encoding="utf-8")
     assert train_ranks(one, stop_at=1).status == "stopped"
     assert (run_folder(one) / "rejected-checkpoint-00000004").is_dir(), "until the run is past it"
-    assert [path.name[-1] for path in committed(run_folder(one))] == ["2", "3"]
+    assert [path.name[-1] for path in list_committed(run_folder(one))] == ["2", "3"]
     assert train_ranks(one).status == "succeeded"
     assert [event["step"] for event in read_events(run_folder(one) / "events.jsonl")] == [1, 2, 3, 4, 5, 6]
 
@@ -250,7 +250,7 @@ def _apart_on_disk(rank: int, root: Path) -> None:
 
 
 def test_ranks_without_a_shared_folder_fail_at_the_start(tmp_path):
-    found = outcomes(2, _apart_on_disk, tmp_path)
+    found = collect_outcomes(2, _apart_on_disk, tmp_path)
     assert [type(one) for one in found] == [ConfigError, ConfigError]
     assert "storage: worker 1 on " in str(found[0]) == str(found[1]) and "all machines share" in str(found[0])
     assert not list(tmp_path.rglob(".*.tmp"))
@@ -259,8 +259,10 @@ def test_ranks_without_a_shared_folder_fail_at_the_start(tmp_path):
 def _on_own_machine(rank: int, job, place: dict[str, str], caches: list[str], stop_at: int | None) -> str:
     """Each rank has a cache of its own; a bucket is all that they share."""
     os.environ |= {**place, "LMRAY_CACHE": caches[rank]}
-    asked, home = iter(range(1, 10**9)), run_home(job)
-    with torchrun_context(home.folder, home=home, stop=lambda: stop_at is not None and next(asked) >= stop_at) as ctx:
+    asked, home = iter(range(1, 10**9)), open_run_storage(job)
+    with torchrun_context(
+        home.folder, run_storage=home, stop=lambda: stop_at is not None and next(asked) >= stop_at
+    ) as ctx:
         return train(job, ctx).status
 
 

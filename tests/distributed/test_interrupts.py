@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from lmray.metrics.events import read_events
-from lmray.runs.checkpoints import committed
+from lmray.runs.checkpoints import list_committed
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, tiny_job
 from lmray.testing.ranks import run_ranks, train_ranks
-from lmray.testing.stops import look_everywhere, within
+from lmray.testing.stops import check_interrupts_always, stop_within_step
 from lmray.train.group import torchrun_context
 from lmray.train.program import train
 
@@ -24,8 +24,8 @@ def job(tiny_model, tiny_data, tmp_path):
 
 
 def _stopped(rank: int, job, *where) -> str:
-    look_everywhere()
-    stop = within(*where)
+    check_interrupts_always()
+    stop = stop_within_step(*where)
     with torchrun_context(run_folder(job), stop=lambda: rank == 0 and stop()) as ctx:  # only rank 0's signal counts
         return train(job, ctx).status
 
@@ -36,8 +36,8 @@ def test_aborted_step_on_all_ranks_resumes_with_the_same_losses(job, sharding):
     straight, broken = job("straight", **changes), job("broken", **changes)
     assert train_ranks(straight).status == "succeeded"
     for where, kept in [((3, 2), 2), ((3, 7), 2), ((4, 1, "held-out"), 4)]:
-        assert run_ranks(2, _stopped, broken, *where, stay="looking") == ["stopped", "stopped"]
-        assert [int(path.name[-1]) for path in committed(run_folder(broken))][-1] == kept
+        assert run_ranks(2, _stopped, broken, *where, pool="looking") == ["stopped", "stopped"]
+        assert [int(path.name[-1]) for path in list_committed(run_folder(broken))][-1] == kept
     assert train_ranks(broken).status == "succeeded"
     assert curve(broken) == curve(straight) and curve(broken, "eval.loss") == curve(straight, "eval.loss")
     assert [event["step"] for event in read_events(run_folder(broken) / "events.jsonl")] == [1, 2, 3, 4, 5, 6]

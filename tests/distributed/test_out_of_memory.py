@@ -15,7 +15,7 @@ from lmray.errors import OutOfMemoryError
 from lmray.metrics.events import read_events
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, write_jsonl
-from lmray.testing.ranks import outcomes, run_ranks
+from lmray.testing.ranks import collect_outcomes, run_ranks
 from lmray.testing.tiny import tiny_model_folder
 from lmray.train.group import torchrun_context
 from lmray.train.policy import Policy
@@ -37,9 +37,9 @@ def _limited(rank: int, job, scratch: Path) -> dict:
     real, hard = Policy.step, resource.getrlimit(resource.RLIMIT_AS)[1]
 
     def step(self, batches, **given):
-        if not hasattr(self, "limit"):  # each attempt has a new policy
-            self.limit = psutil.Process().memory_info().vms + ROOM_BYTES
-        resource.setrlimit(resource.RLIMIT_AS, (self.limit, hard))
+        if not hasattr(self, "spike_threshold"):  # each attempt has a new policy
+            self.spike_threshold = psutil.Process().memory_info().vms + ROOM_BYTES
+        resource.setrlimit(resource.RLIMIT_AS, (self.spike_threshold, hard))
         try:
             return real(self, batches, **given)
         finally:
@@ -65,7 +65,7 @@ def wide_job(tmp_path):
 
 def test_oom_error_reports_the_planned_memory(wide_job, tmp_path):
     one = wide_job("failing")
-    (error,) = outcomes(1, _limited, one, tmp_path / "scratch")
+    (error,) = collect_outcomes(1, _limited, one, tmp_path / "scratch")
     assert isinstance(error, OutOfMemoryError)
     assert "at step 1 with micro-batch size 8, on worker 0: " in str(error)
     assert "could not be allocated" in str(error) and "activations" in str(error)
@@ -106,7 +106,7 @@ def test_oom_on_one_rank_restarts_all_with_half_the_micro_batch(tiny_model, tiny
     job = tiny_job(
         tiny_model, tiny_data, tmp_path / "store", sharding=sharding, resources={"workers": 2, "on_oom": "halve"}
     )
-    found = outcomes(2, _short_of_memory, job, poor)
+    found = collect_outcomes(2, _short_of_memory, job, poor)
     error, other = found[poor], found[1 - poor]
     assert isinstance(error, OutOfMemoryError) and error.micro_batch == 2
     assert f"at step 3 with micro-batch size 4, on worker {poor}: " in str(error)
@@ -120,6 +120,6 @@ def test_oom_on_one_rank_restarts_all_with_half_the_micro_batch(tiny_model, tiny
 
 def test_oom_on_one_rank_without_halving_suggests_settings(tiny_model, tiny_data, tmp_path):
     job = tiny_job(tiny_model, tiny_data, tmp_path / "store", sharding="ddp", resources={"workers": 2})
-    other, error = outcomes(2, _short_of_memory, job, 1)
+    other, error = collect_outcomes(2, _short_of_memory, job, 1)
     assert isinstance(error, OutOfMemoryError) and error.micro_batch is None and "on_oom=halve" in error.hint
     assert isinstance(other, Exception)

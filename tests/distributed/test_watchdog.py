@@ -10,13 +10,13 @@ from pathlib import Path
 import pytest
 
 from lmray.context import Result
-from lmray.heartbeat import PULSE
+from lmray.heartbeat import HEARTBEAT
 from lmray.methods import sft
 from lmray.metrics.events import read_attempts, read_events
-from lmray.runs.checkpoints import committed
+from lmray.runs.checkpoints import list_committed
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
-from lmray.testing.ranks import outcomes, train_ranks
+from lmray.testing.ranks import collect_outcomes, train_ranks
 from lmray.train import watchdog as hang
 from lmray.train.group import torchrun_context
 from lmray.train.program import train
@@ -33,11 +33,11 @@ def job(tiny_model, tiny_data, tmp_path):
     return make
 
 
-HANGS, look = threading.Event(), hang.Watchdog.look
+HANGS, look = threading.Event(), hang.Watchdog.poll
 
 
 def hang_forever(model, batch):
-    if PULSE.step == 4:
+    if HEARTBEAT.step == 4:
         HANGS.set()
         threading.Event().wait()
     return sft_loss(model, batch)
@@ -51,9 +51,9 @@ def detect_hang(watchdog: hang.Watchdog) -> str | None:
 
 
 def _hanging(rank: int, job) -> Result:
-    hang.LONGEST_LOOK_S = 0.5
+    hang.MAX_POLL_INTERVAL_S = 0.5
     if rank == 1:
-        sft.sft_loss, hang.Watchdog.look = hang_forever, detect_hang
+        sft.sft_loss, hang.Watchdog.poll = hang_forever, detect_hang
     with torchrun_context(run_folder(job)) as ctx:
         return train(job, ctx)
 
@@ -61,20 +61,20 @@ def _hanging(rank: int, job) -> Result:
 @pytest.mark.parametrize("sharding", [pytest.param("ddp", marks=pytest.mark.slow), "fsdp2"])
 def test_hung_rank_ends_all_with_stack_dumps_and_the_run_resumes(job, tmp_path, sharding):
     one = job(120.0, sharding=sharding)
-    found = outcomes(2, _hanging, one)
-    assert [str(end) for end in found] == [f"exit code {hang.HUNG}"] * 2
+    found = collect_outcomes(2, _hanging, one)
+    assert [str(end) for end in found] == [f"exit code {hang.EXIT_HUNG}"] * 2
     folder = run_folder(one)
     waiting, hanging = ((folder / f"stacks-{rank}.txt").read_text(encoding="utf-8") for rank in (0, 1))
     assert hanging.startswith("rank 1 of 2 at step 4, micro-batch 1 of 1: ") and "in hang_forever" in hanging
     assert waiting.startswith("rank 0 of 2 at step 4, ") and "in hang_forever" not in waiting
     assert "torch/distributed" in waiting, "it waits in a collective"
-    assert [path.name for path in committed(folder)] == ["checkpoint-00000002"]
+    assert [path.name for path in list_committed(folder)] == ["checkpoint-00000002"]
     again = one.changed({"sharding": "single", "resources.workers": 1, "resources.step_timeout_s": None})
     straight = again.model_copy(update={"name": "straight"}).changed({"train.per_device_train_batch_size": 8})
     run_here(straight, tmp_path / "scratch")
     assert train_ranks(again).status == "succeeded"
     assert curve(again) == pytest.approx(curve(straight), abs=1e-5)
-    assert not hang.stacks(folder) and (folder / "earlier-stacks-1.txt").is_file()
+    assert not hang.list_stack_dumps(folder) and (folder / "earlier-stacks-1.txt").is_file()
     events = read_events(folder / "events.jsonl")
     assert [(event["step"], event["attempt"], event["world_size"]) for event in events] == [
         *((step, 1, 2) for step in (1, 2)),
@@ -98,6 +98,6 @@ def _holding(rank: int, job, log: Path) -> None:
 
 
 def test_process_that_holds_the_gil_ends_with_a_stack_dump(job, tmp_path):
-    (end,) = outcomes(1, _holding, job(6.0, 1), tmp_path / "stderr")
+    (end,) = collect_outcomes(1, _holding, job(6.0, 1), tmp_path / "stderr")
     assert str(end) == "exit code 1"
     assert "in hold_the_gil" in (tmp_path / "stderr").read_text(encoding="utf-8")

@@ -19,7 +19,7 @@ from ray.core.generated.autoscaler_pb2 import DrainNodeReason
 
 from lmray.job import TrainJob
 from lmray.on_ray.train.driver import train
-from lmray.runs.checkpoints import checkpoint_name, committed
+from lmray.runs.checkpoints import checkpoint_name, list_committed
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl
 from lmray.testing.waiting import wait_until
@@ -199,13 +199,13 @@ def test_run_saves_before_a_node_is_drained(ray_cluster, nodes, job, uninterrupt
         drained, DrainNodeReason.DRAIN_NODE_REASON_PREEMPTION, "spot", int((time.time() + DRAIN_S) * 1000)
     )
     assert accepted, why
-    run.until(lambda: committed(run.folder), "a checkpoint just in time")
-    (just_in_time,) = committed(run.folder)
+    run.until(lambda: list_committed(run.folder), "a checkpoint just in time")
+    (just_in_time,) = list_committed(run.folder)
     run.until(lambda: len(since(before)) == 2, "two new workers")
     assert drained not in since(before).values()
     lose(ray_cluster, drained)
     assert run.succeeded()
-    assert [path.name for path in committed(run.folder)] == [just_in_time.name, checkpoint_name(STEPS)]
+    assert [path.name for path in list_committed(run.folder)] == [just_in_time.name, checkpoint_name(STEPS)]
     assert capfd.readouterr().err.count("notice: the node of worker") == 1
     assert_matches_uninterrupted(one, uninterrupted)
 
@@ -221,8 +221,8 @@ def test_elastic_run_shrinks_and_grows(ray_cluster, nodes, job, uninterrupted):
     recount_nodes()
     run.until(lambda: len(since(both)) == 1, "one worker")
     alone = since(both)
-    newest = committed(run.folder)[-1]
-    run.until(lambda: committed(run.folder)[-1] != newest, "a checkpoint of one worker")
+    newest = list_committed(run.folder)[-1]
+    run.until(lambda: list_committed(run.folder)[-1] != newest, "a checkpoint of one worker")
     ray_cluster.add_node(**NODE)
     recount_nodes()
     run.until(lambda: len(since(both | alone)) == 2, "two workers again")

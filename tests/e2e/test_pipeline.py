@@ -50,9 +50,9 @@ def test_killed_pipeline_gives_the_same_artifact_and_a_failed_gate_changes_nothi
     assert last.returncode == 0, last.stderr
     assert one_json(last.stdout)["artifact"] == one_json(whole.stdout)["artifact"]
     kept = Artifacts(open_store(str(tmp_path / "store")))
-    before = kept.log("colours")
+    before = kept.stage_history("colours")
     worse = ("steps.train.job.train.seed=1", "steps.evaluate.gate=[eval.loss < production.eval.loss - 50]")
     refused = shell.lmray("run", pipeline_file.name, *worse, "--json")
     assert refused.returncode == 1 and "does not pass `eval.loss < production.eval.loss - 50`" in refused.stderr
     assert one_json(refused.stdout)["details"]["steps"]["promote"]["state"] == "waiting"
-    assert kept.log("colours") == before
+    assert kept.stage_history("colours") == before

@@ -13,11 +13,11 @@ from peft import LoraConfig, PeftModel, get_peft_model
 
 from lmray.engines._native.speculation.draft import Draft
 from lmray.engines._native.speculation.prompt_lookup import PromptLookup
-from lmray.engines.base import Request, Sampling
+from lmray.engines.base import Request, SamplingParams
 from lmray.errors import ArtifactError
 from lmray.models.loading.load import load_model, load_tokenizer
 from lmray.models.loading.source import find_model
-from lmray.pruning.depth import shallower
+from lmray.pruning.depth import drop_layers
 from tests.unit.engines.conftest import NUM_NEW, STOP, greedy
 from tests.unit.engines.paged import in_company, make, run
 
@@ -80,7 +80,7 @@ def draft(folder: Path, to: Path) -> Draft:
     """The model without three of its layers, not retrained: some of its proposals are accepted."""
     load_tokenizer(folder).save_pretrained(to)
     model = load_model(folder, "float32")
-    shallower(model, [layer for layer in range(30) if layer not in (12, 16, 20)]).save_pretrained(to)
+    drop_layers(model, [layer for layer in range(30) if layer not in (12, 16, 20)]).save_pretrained(to)
     return Draft(model=str(to), num_tokens=4)
 
 
@@ -112,6 +112,6 @@ def test_merged_adapter_matches_the_attached_one(folder, adapter_folders, prompt
         merged = PeftModel.from_pretrained(load_model(folder, "float32"), adapter).merge_and_unload()
         stepper = make(merged, max_batch_size=8)
         for place, prompt in enumerate(prompts):
-            stepper.add(Request(str(place), prompt, Sampling(NUM_NEW)))
+            stepper.add(Request(str(place), prompt, SamplingParams(NUM_NEW)))
         answers = run(stepper)
         assert [answers[str(place)] for place in range(len(prompts))] == [expected[name, one] for one in prompts]

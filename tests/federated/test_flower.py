@@ -30,11 +30,11 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from lmray.config import Document, decode
 from lmray.federate.prepare import prepare_federation
-from lmray.federate.program import federate
+from lmray.federate.program import run_federation
 from lmray.job import FederateJob
 from lmray.testing.jobs import tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_model_folder
-from tests.unit.federate.conftest import MACHINE, Seats
+from tests.unit.federate.conftest import MACHINE, LocalSites
 
 NAMES = ("north", "east", "south", "west")
 TOOLS = Path(sys.executable).parent
@@ -219,7 +219,7 @@ def test_secure_aggregation_matches_plain_aggregation(federation):
     seen["protect"] = {**job["protect"], "secure_aggregation": False}
     here = decode(FederateJob, Document("here", seen))
     (federation.folder / "store" / "runs" / "here").mkdir(parents=True)
-    federate(here, Seats(here), prepare_federation(here, [MACHINE]))
+    run_federation(here, LocalSites(here), prepare_federation(here, [MACHINE]))
     one, other = (
         load_file(federation.folder / "store" / "runs" / name / "adapter" / "adapter_model.safetensors")
         for name in ("across", "here")
@@ -242,7 +242,7 @@ def test_flower_rounds_match_local_rounds_bitwise(federation):
     job |= {"superlink": None, "sites": sites, "name": "here", "rounds": 2, "storage": str(federation.folder / "store")}
     here = decode(FederateJob, Document("here", job))
     (federation.folder / "store" / "runs" / "here").mkdir(parents=True)
-    federate(here, Seats(here), prepare_federation(here, [MACHINE]))
+    run_federation(here, LocalSites(here), prepare_federation(here, [MACHINE]))
     one, other = (
         load_file(federation.folder / "store" / "runs" / name / "adapter" / "adapter_model.safetensors")
         for name in ("across", "here")

@@ -15,7 +15,14 @@ from flwr.common import bytes_to_ndarray
 from flwr.supercore.task_identity import TaskIdentity
 
 from lmray.errors import RemoteError
-from lmray.federate.flower.masks import MOST, Sum, asked_to_add, masked, stream, to_add
+from lmray.federate.flower.masks import (
+    CLIPPING_RANGE,
+    SecureSum,
+    generate_masks,
+    make_secure_reply,
+    read_secure_request,
+    secure_aggregation_mod,
+)
 
 ROWS = {11: 30, 12: 10, 13: 20, 14: 40}
 
@@ -37,10 +44,10 @@ class Sites:
         self.leaves, self.num_messages, self.sent = dict(leaves), dict.fromkeys(ROWS, 0), {}
         self.app = ClientApp()
 
-        @self.app.train(mods=[masked])
+        @self.app.train(mods=[secure_aggregation_mod])
         def train(message, context):
-            node = asked_to_add(message)["node"]
-            return to_add(message, self.updates[node], ROWS[node])
+            node = read_secure_request(message)["node"]
+            return make_secure_reply(message, self.updates[node], ROWS[node])
 
     def answer(self, message):
         node = message.metadata.dst_node_id
@@ -63,21 +70,25 @@ class Sites:
 @pytest.mark.parametrize("leaves", [{}, {13: 3}], ids=["all stay", "one leaves after the keys are shared"])
 def test_mean_covers_the_sites_that_stay(leaves):
     sites = Sites(leaves)
-    survivors, mean = Sum(sites.answer, {node: {"node": node} for node in ROWS}, max(ROWS.values())).made()
+    survivors, mean = SecureSum(sites.answer, {node: {"node": node} for node in ROWS}, max(ROWS.values())).run()
     assert sorted(survivors) == [node for node in ROWS if node not in leaves]
     assert all(np.allclose(one, other, atol=1e-4) for one, other in zip(mean, sites.mean(survivors), strict=True))
     for node, (first, _) in sites.sent.items():
-        plain = (np.clip(sites.updates[node][0] * ROWS[node] / 40, -MOST, MOST) + MOST) * 2**22 / (2 * MOST)
+        plain = (
+            (np.clip(sites.updates[node][0] * ROWS[node] / 40, -CLIPPING_RANGE, CLIPPING_RANGE) + CLIPPING_RANGE)
+            * 2**22
+            / (2 * CLIPPING_RANGE)
+        )
         assert np.abs(first - plain).min() > 2**10, "a masked upload does not reveal the update"
 
 
 def test_too_many_dropouts_prevent_unmasking():
     sites = Sites({13: 3, 14: 3})
     with pytest.raises(RemoteError, match="sites dropped out"):
-        Sum(sites.answer, {node: {"node": node} for node in ROWS}, 40).made()
+        SecureSum(sites.answer, {node: {"node": node} for node in ROWS}, 40).run()
 
 
 def test_masks_differ_for_seeds_with_permuted_words():
     """Flower's own generator gives these seeds the same masks."""
-    one, other = (stream(seed, 2**32, [(64,)])[0] for seed in (b"aaaabbbb", b"bbbbaaaa"))
+    one, other = (generate_masks(seed, 2**32, [(64,)])[0] for seed in (b"aaaabbbb", b"bbbbaaaa"))
     assert (one != other).all() and one.min() >= 0 and one.max() < 2**32

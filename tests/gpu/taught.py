@@ -12,9 +12,9 @@ from place import WORDS, Place
 
 import lmray
 from lmray.artifacts.artifact import Artifacts
-from lmray.on_ray.cluster import connected
+from lmray.on_ray.cluster import connect_ray
 from lmray.on_ray.serve.endpoint import serve
-from lmray.serve.client import chat_events, chat_stream
+from lmray.serve.client import stream_chat, stream_chat_events
 from lmray.storage.store import open_store
 from lmray.testing.listening import free_port
 
@@ -61,7 +61,7 @@ def check_answers(place: Place, engine: Mapping[str, Any]) -> str:
     """Serves both with `engine` and sends all prompts concurrently. Raises AssertionError for a wrong response."""
     job = serve_job(place, teach(place), engine)
     asked = [(name, ask, say) for name, shift in (("model", 1), (ADAPTER, 2)) for ask, say in answers(shift).items()]
-    with connected(), serve(job) as service, ThreadPoolExecutor(len(asked)) as clients:
+    with connect_ray(), serve(job) as service, ThreadPoolExecutor(len(asked)) as clients:
         started = time.monotonic()
         said = list(clients.map(lambda one: _ask(service.url, one[0], one[1]), asked))
         seconds = time.monotonic() - started
@@ -75,7 +75,7 @@ def check_answers(place: Place, engine: Mapping[str, Any]) -> str:
 
 
 def _ask(url: str, model: str, question: str) -> str:
-    return "".join(chat_stream(url, model, [{"role": "user", "content": question}], max_tokens=24))
+    return "".join(stream_chat(url, model, [{"role": "user", "content": question}], max_tokens=24))
 
 
 def measure_speed(place: Place, engine: Mapping[str, Any], *, clients: int, tokens: int) -> float:
@@ -83,10 +83,10 @@ def measure_speed(place: Place, engine: Mapping[str, Any], *, clients: int, toke
     job = serve_job(place, model := place.large(), engine, adapters=False)
 
     def ask(url: str) -> int:
-        events = chat_events(url, model.name, [{"role": "user", "content": "count"}], max_tokens=tokens)
+        events = stream_chat_events(url, model.name, [{"role": "user", "content": "count"}], max_tokens=tokens)
         return max((one.usage["completion_tokens"] for one in events if one.usage), default=0)
 
-    with connected(), serve(job) as service, ThreadPoolExecutor(clients) as pool:
+    with connect_ray(), serve(job) as service, ThreadPoolExecutor(clients) as pool:
         ask(service.url)  # loads kernels
         started = time.monotonic()
         count = sum(pool.map(ask, [service.url] * clients))

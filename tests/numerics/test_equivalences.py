@@ -12,7 +12,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from lmray.artifacts.artifact import Artifacts
 from lmray.data.batching.batch import collate
-from lmray.data.batching.sampler import Sampler
+from lmray.data.batching.sampler import ShuffleSampler
 from lmray.models.exporting.export import export
 from lmray.models.kernels.lm_loss import supervised_loss
 from lmray.storage.store import open_store, run_folder
@@ -54,9 +54,9 @@ def test_packing_does_not_change_loss_or_gradient(job):
     losses, gradients = [], []
     for packing in (False, True):
         prepared = prepare_training(job(data__packing=packing))
-        assert any(len(row) > 1 for row in prepared.rows) == packing
+        assert any(len(row) > 1 for row in prepared.sequences) == packing
         model = AutoModelForCausalLM.from_pretrained(prepared.model.folder)
-        batch = collate(prepared.rows, pad_token_id=0)
+        batch = collate(prepared.sequences, pad_token_id=0)
         loss = supervised_loss(model, batch.inputs, batch.labels_BT)
         loss.backward()
         losses.append(loss.item())
@@ -90,7 +90,7 @@ def test_first_loss_matches_transformers_and_peft(job, tmp_path):
     one = job(train__max_steps=1)
     run_here(one, tmp_path / "scratch")
     prepared = prepare_training(one)
-    rows = Sampler(len(prepared.rows), one.train.seed).rows(0, 4)
+    rows = ShuffleSampler(len(prepared.sequences), one.train.seed).get_indices(0, 4)
     examples = [prepared.examples.train[row] for row in rows]
 
     tokenizer = AutoTokenizer.from_pretrained(prepared.model.folder)
@@ -104,7 +104,7 @@ def test_first_loss_matches_transformers_and_peft(job, tmp_path):
     mask = torch.zeros(4, width, dtype=torch.long)
     for row, (example, one_encoded) in enumerate(zip(examples, encoded, strict=True)):
         tokens = one_encoded["input_ids"]
-        answer = tokenizer(example.answer + "<|im_end|>", add_special_tokens=False)["input_ids"]
+        answer = tokenizer(example.completion + "<|im_end|>", add_special_tokens=False)["input_ids"]
         end = len(tokens) - 1  # the newline after the stop token
         assert tokens[end - len(answer) : end] == answer
         ids[row, : len(tokens)] = torch.tensor(tokens)
@@ -142,7 +142,7 @@ def test_saved_adapter_reproduces_final_eval_loss(job, tmp_path):
     model = PeftModel.from_pretrained(
         AutoModelForCausalLM.from_pretrained(one.model.source), str(Path(result.details["adapter"]))
     )
-    batch = collate(prepared.eval_rows, pad_token_id=0)
+    batch = collate(prepared.eval_sequences, pad_token_id=0)
     with torch.no_grad():
         loss = supervised_loss(model, batch.inputs, batch.labels_BT).item() / batch.num_supervised
     assert result.metrics["eval.loss"] == pytest.approx(loss, abs=1e-5)

@@ -18,15 +18,15 @@ from transformers import (
 )
 
 from lmray.adapters.lora import Lora
-from lmray.data.batching.batch import Packed, collate
-from lmray.data.tokenization.tokenize import Tokenised
+from lmray.data.batching.batch import PackedSequence, collate
+from lmray.data.tokenization.tokenize import TokenizedExample
 from lmray.errors import ConfigError
 from lmray.methods.sft import Sft, sft_loss
-from lmray.models.kernels.fused import Fused, unfit
+from lmray.models.kernels.fused import FusedKernels, find_unsupported_reason
 from lmray.models.rope import RopeScaling
-from lmray.models.rope_by_example import follow_examples
+from lmray.models.rope_by_example import enable_per_example_rope
 from lmray.ops.lora_linear import lora_linear, make_group
-from lmray.ops.packed_attention import Heads, make_blocks, packed_attention
+from lmray.ops.packed_attention import HeadLayout, make_length_groups, packed_attention
 from lmray.ops.rms_norm import rms_norm
 from lmray.ops.swiglu import swiglu
 from lmray.optim.adamw_torch import AdamwTorch
@@ -118,7 +118,9 @@ def test_packed_attention(dtype, lengths, heads):
 
     def ours(qkv):
         angles = cos.to(dtype), sin.to(dtype)
-        return packed_attention(qkv, angles, make_blocks(lengths), Heads(num_heads, num_kv_heads, 1 / math.sqrt(width)))
+        return packed_attention(
+            qkv, angles, make_length_groups(lengths), HeadLayout(num_heads, num_kv_heads, 1 / math.sqrt(width))
+        )
 
     check(ours, naive, [torch.randn(tokens, (num_heads + 2 * num_kv_heads) * width)], dtype)
 
@@ -145,7 +147,7 @@ def scaled(rope_type: str) -> LlamaForCausalLM:
     config = LlamaConfig(**SHAPE, max_position_embeddings=8)
     RopeScaling(**ROPE[rope_type]).apply(config)
     model = LlamaForCausalLM(config)
-    follow_examples(model)
+    enable_per_example_rope(model)
     assert model.model.rotary_emb.attention_scaling == (pytest.approx(1.1386, abs=1e-4) if rope_type == "yarn" else 1.0)
     return model
 
@@ -174,28 +176,28 @@ def adapted(make, **lora):
     return model
 
 
-def rows() -> list[Packed]:
+def rows() -> list[PackedSequence]:
     """Examples of 1 to 30 tokens, two of them packed together."""
     made = [torch.randint(64, (length,)).tolist() for length in (30, 7, 2, 18)]
-    one, two, three, four = (Tokenised(tuple(ids), (-100, *ids[1:])) for ids in made)
+    one, two, three, four = (TokenizedExample(tuple(ids), (-100, *ids[1:])) for ids in made)
     return [(one,), (two, three), (four,)]
 
 
 def policy(model, *, fused: bool) -> Policy:
     groups, make_optimizer = Lora().parameter_groups(model), AdamwTorch().make_optimizer
-    placed = Single().place(model, lambda _: make_optimizer(groups, learning_rate=1e-2, weight_decay=0.0), "cpu")
-    (objective,) = Sft().objectives()
-    return Policy(placed, objective, max_grad_norm=1.0, fused=Fused(placed.model) if fused else None)
+    placed = Single().parallelize(model, lambda _: make_optimizer(groups, learning_rate=1e-2, weight_decay=0.0), "cpu")
+    objective = Sft().objective()
+    return Policy(placed, objective, max_grad_norm=1.0, fused=FusedKernels(placed.model) if fused else None)
 
 
 @pytest.mark.parametrize("make", MODELS.values(), ids=MODELS)
 def test_fused_steps_match_stock_steps(make):
     plain, fused = policy(adapted(make), fused=False), policy(adapted(make), fused=True)
-    assert unfit(plain.model) is None
+    assert find_unsupported_reason(plain.model) is None
     for _ in range(3):
         micro = [rows()[:2], rows()[2:]]
         one, two = (
-            policy.step([collate(policy.joined(part), pad_token_id=0) for part in micro], learning_rate=1e-2)
+            policy.step([collate(policy.join_rows(part), pad_token_id=0) for part in micro], learning_rate=1e-2)
             for policy in (plain, fused)
         )
         assert two.loss == pytest.approx(one.loss, abs=1e-5)
@@ -208,7 +210,7 @@ def test_fused_gradients_match_stock_gradients(make):
     plain, fused, given = adapted(make), adapted(make), rows()
     sft_loss(plain, collate(given, pad_token_id=0)).backward()
     batch = collate([tuple(chain.from_iterable(given))], pad_token_id=0)
-    with Fused(fused).running(batch.position_ids_BT):
+    with FusedKernels(fused).activate(batch.position_ids_BT):
         sft_loss(fused, batch).backward()
     want, got = ([one.grad for one in model.parameters() if one.grad is not None] for model in (plain, fused))
     largest = max(float(grad.abs().max()) for grad in want)
@@ -221,7 +223,7 @@ def test_model_is_unpatched_outside_a_step(make):
     model, untouched = adapted(make), adapted(make)
     names = dict(model.named_modules())
     made = policy(model, fused=True)
-    made.step([collate(made.joined(rows()), pad_token_id=0)], learning_rate=0.0)
+    made.step([collate(made.join_rows(rows()), pad_token_id=0)], learning_rate=0.0)
     ids = torch.randint(64, (2, 11))
     assert dict(model.named_modules()) == names
     assert torch.equal(model(ids).logits, untouched(ids).logits)
@@ -241,7 +243,7 @@ def test_model_is_unpatched_outside_a_step(make):
 def test_unsupported_setup_gives_a_reason(make, lora, reason):
     model = make()
     model.requires_grad_(False)
-    assert reason in (unfit(Lora(**lora).attach(model, seed=0)) or "")
+    assert reason in (find_unsupported_reason(Lora(**lora).attach(model, seed=0)) or "")
 
 
 def test_plan_selects_kernels_and_rejects_unsupported_ones(tiny_model, tiny_data, tmp_path):

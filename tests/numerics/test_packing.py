@@ -11,33 +11,33 @@ from transformers import AutoConfig, AutoModelForCausalLM, masking_utils
 from transformers.integrations.flex_attention import WrappedFlexAttention
 
 from lmray.adapters.lora import Lora
-from lmray.data.batching.batch import collate, in_one, pack, unpacked
-from lmray.data.batching.concat_chunk import Stream
-from lmray.data.tokenization.table import Tokenised
+from lmray.data.batching.batch import collate, flatten_sequences, make_unpacked, pack
+from lmray.data.batching.concat_chunk import ChunkedDataset
+from lmray.data.tokenization.table import TokenizedExample
 from lmray.evaluate.loss import example_losses, held_out_loss
 from lmray.methods.sft import Sft
 from lmray.models.rope import RopeScaling
-from lmray.models.rope_by_example import follow_examples
+from lmray.models.rope_by_example import enable_per_example_rope
 from lmray.optim.adamw_torch import AdamwTorch
 from lmray.sharding.single import Single
-from lmray.testing.flash_attention import flash_attention_here
+from lmray.testing.flash_attention import fake_flash_attention
 from lmray.train.policy import Policy
 
 LENGTHS = (17, 9, 23, 5, 12)
 FLASH = "flash_attention_2"
 
 
-def examples() -> list[Tokenised]:
+def examples() -> list[TokenizedExample]:
     generator = torch.Generator().manual_seed(0)
     made = [torch.randint(3, 250, (length,), generator=generator).tolist() for length in LENGTHS]
-    return [Tokenised(ids, ids) for ids in made]  # type: ignore[arg-type]
+    return [TokenizedExample(ids, ids) for ids in made]  # type: ignore[arg-type]
 
 
 def logits_by_example(model, rows) -> dict[tuple[int, ...], torch.Tensor]:
     """Each example's logits, by its tokens."""
     one_row = model.config._attn_implementation == FLASH
-    rows = in_one(rows) if one_row else rows
-    batch = collate(rows, pad_token_id=0, tells_starts=one_row)
+    rows = flatten_sequences(rows) if one_row else rows
+    batch = collate(rows, pad_token_id=0, return_cu_seqlens=one_row)
     with torch.no_grad():
         logits_BTV = model(**batch.inputs, use_cache=False).logits
     found = {}
@@ -54,7 +54,7 @@ def told(monkeypatch):
     """FlashAttention's kernels in pure PyTorch, recording their arguments; flex attention without compilation."""
     monkeypatch.setattr(WrappedFlexAttention, "__call__", lambda _: flex_attention)
     monkeypatch.setattr(masking_utils, "create_block_mask", lambda *a, _compile, **how: create_block_mask(*a, **how))
-    with flash_attention_here() as calls:
+    with fake_flash_attention() as calls:
         yield calls
 
 
@@ -73,7 +73,7 @@ def test_packed_logits_match_unpacked(model, max_length):
     rows = pack(examples(), max_length=max_length)
     assert len(rows) < len(LENGTHS)
     packed = logits_by_example(model, rows)
-    for row in unpacked(examples()):
+    for row in make_unpacked(examples()):
         (alone,) = logits_by_example(model, [row]).items()
         torch.testing.assert_close(packed[alone[0]], alone[1], atol=1e-5, rtol=1e-5)
 
@@ -106,8 +106,8 @@ def test_flash_attention_treats_each_batch_row_as_one_example(tiny_model):
 
 ROWS = {
     "packed": lambda: pack(examples(), max_length=32),
-    "a row each": lambda: unpacked(examples()),
-    "cut from a stream": lambda: Stream(examples(), max_length=24, apart=True),
+    "a row each": lambda: make_unpacked(examples()),
+    "cut from a stream": lambda: ChunkedDataset(examples(), max_length=24, isolate_examples=True),
 }
 
 
@@ -116,20 +116,20 @@ def policy(tiny_model, attention: str, change=lambda config: None) -> Policy:
     change(config)
     torch.manual_seed(0)
     model = AutoModelForCausalLM.from_pretrained(tiny_model, config=config, attn_implementation=attention)
-    follow_examples(model)
+    enable_per_example_rope(model)
     adapted = Lora(r=4).attach(model.requires_grad_(False), seed=3)
     make = AdamwTorch().make_optimizer
     groups = Lora().parameter_groups(adapted)
-    placed = Single().place(adapted, lambda _: make(groups, learning_rate=1e-2, weight_decay=0.0), "cpu")
-    (objective,) = Sft().objectives()
+    placed = Single().parallelize(adapted, lambda _: make(groups, learning_rate=1e-2, weight_decay=0.0), "cpu")
+    objective = Sft().objective()
     return Policy(placed, objective, max_grad_norm=1.0)
 
 
 def curve(made: Policy, rows, size: int) -> list[float]:
     """Losses and gradient norms of steps over all `rows`, with micro-batches of `size`."""
-    how = {"padded": made.padded, "padding_apart": made.padding_apart, "tells_starts": made.tells_starts}
+    how = {"padded": made.padded_length, "padding_apart": made.isolate_padding, "tells_starts": made.needs_cu_seqlens}
     parts = [rows[first : first + size] for first in range(0, len(rows), size)]
-    batches = [collate(made.joined(list(part)), pad_token_id=0, **how) for part in parts]
+    batches = [collate(made.join_rows(list(part)), pad_token_id=0, **how) for part in parts]
     reports = [made.step(batches, learning_rate=1e-2, step=step) for step in (1, 2)]
     return list(chain.from_iterable((one.loss, one.grad_norm) for one in reports))
 

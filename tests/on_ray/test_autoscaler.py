@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from lmray.on_ray import autoscaler
-from lmray.scheduling.queue import Machine
+from lmray.scheduling.queue import NodeSpec
 
 CONFIG = """
 max_workers: 3
@@ -16,15 +16,15 @@ available_node_types:
 
 def test_node_types_of_a_ray_up_cluster(monkeypatch, tmp_path):
     path = tmp_path / "config.yaml"
-    monkeypatch.setattr(autoscaler, "OF_RAY_UP", path)
+    monkeypatch.setattr(autoscaler, "BOOTSTRAP_CONFIG", path)
     monkeypatch.delenv("RAY_CLUSTER_NAME", raising=False)
-    assert autoscaler.read_kinds() == ()
+    assert autoscaler.read_node_types() == ()
     path.write_text(CONFIG)
-    assert autoscaler.read_kinds() == ((Machine(8), 3), (Machine(16, 4, 0, "L4", {"pool": "a"}), 2))
+    assert autoscaler.read_node_types() == ((NodeSpec(8), 3), (NodeSpec(16, 4, 0, "L4", {"pool": "a"}), 2))
     path.write_text("{max_workers: 3, available_node_types: {local.cluster.node: {resources: {}}}}")
-    assert autoscaler.read_kinds() == (), "SSH hosts report their resources only after joining"
+    assert autoscaler.read_node_types() == (), "SSH hosts report their resources only after joining"
     path.write_text("available_node_types: [")
-    assert autoscaler.read_kinds() == (), "then the autoscaler itself is asked"
+    assert autoscaler.read_node_types() == (), "then the autoscaler itself is asked"
 
 
 def test_node_types_of_kuberay(monkeypatch, tmp_path):
@@ -49,8 +49,11 @@ def test_node_types_of_kuberay(monkeypatch, tmp_path):
 
     module = "ray.autoscaler._private.kuberay.autoscaling_config.node_provider.KubernetesHttpApiClient"
     monkeypatch.setattr(module, Kubernetes)
-    monkeypatch.setattr(autoscaler, "OF_RAY_UP", tmp_path / "none")
-    monkeypatch.setattr(autoscaler, "NAMESPACE", tmp_path / "namespace")
+    monkeypatch.setattr(autoscaler, "BOOTSTRAP_CONFIG", tmp_path / "none")
+    monkeypatch.setattr(autoscaler, "NAMESPACE_FILE", tmp_path / "namespace")
     (tmp_path / "namespace").write_text("ml")
     monkeypatch.setenv("RAY_CLUSTER_NAME", "models")
-    assert autoscaler.read_kinds() == ((Machine(8, 2, 8 * 2**30), 5),) and requests == ["ml", "rayclusters/models"]
+    assert autoscaler.read_node_types() == ((NodeSpec(8, 2, 8 * 2**30), 5),) and requests == [
+        "ml",
+        "rayclusters/models",
+    ]

@@ -13,25 +13,25 @@ import ray
 
 from lmray.errors import CapacityError, ConfigError, DataError, RemoteError
 from lmray.job import Resources
-from lmray.launcher.failures import error_inside, reason, unwrapped
+from lmray.launcher.failures import describe_failure, find_lmray_error, unwrap_errors
 from lmray.on_ray import cluster
-from lmray.on_ray.cluster import ClusterResources, Node, check_resources, cluster_resources, connected
-from lmray.on_ray.environment import user_token
+from lmray.on_ray.cluster import ClusterResources, RayNode, check_resources, connect_ray, read_cluster_resources
+from lmray.on_ray.environment import read_user_token
 from tests.homes import BOOTSTRAP, make_home
 from tests.on_ray.local import BESIDE_OTHER_TESTS
 
 
 def test_existing_connection_is_reused(ray_cluster):
-    with connected() as offered:
-        assert offered == cluster_resources() and (offered.cpus, offered.gpus) == (4, 0)
+    with connect_ray() as offered:
+        assert offered == read_cluster_resources() and (offered.cpus, offered.gpus) == (4, 0)
     assert ray.is_initialized()
 
 
 def test_worker_cannot_span_nodes():
-    offered = ClusterResources((Node("a", 3, 0, 1e9), Node("b", 8, 2, 1e9)))
-    assert offered.room_for(cpus=2, gpus=0) == 5
-    assert offered.room_for(cpus=2, gpus=1) == 2
-    assert offered.room_for(cpus=9, gpus=0) == 0
+    offered = ClusterResources((RayNode("a", 3, 0, 1e9), RayNode("b", 8, 2, 1e9)))
+    assert offered.count_workers(cpus=2, gpus=0) == 5
+    assert offered.count_workers(cpus=2, gpus=1) == 2
+    assert offered.count_workers(cpus=9, gpus=0) == 0
 
 
 @pytest.mark.parametrize(
@@ -68,7 +68,7 @@ def test_unusable_address_raises(monkeypatch, tmp_path, address, error, found):
     monkeypatch.setenv("RAY_TMPDIR", str(tmp_path))
     if address == "auto":
         monkeypatch.setattr(ray, "init", _no_cluster)
-    with pytest.raises(error, match=found), connected():
+    with pytest.raises(error, match=found), connect_ray():
         pass
 
 
@@ -83,7 +83,7 @@ def test_refused_token_hints_at_the_variables(monkeypatch):
     monkeypatch.setattr(ray, "is_initialized", lambda: False)
     monkeypatch.setattr(ray, "init", refuse)
     monkeypatch.setenv("RAY_ADDRESS", "auto")
-    with pytest.raises(RemoteError, match="RAY_AUTH_TOKEN_PATH"), connected():
+    with pytest.raises(RemoteError, match="RAY_AUTH_TOKEN_PATH"), connect_ray():
         pass
 
 
@@ -193,22 +193,22 @@ def test_user_token_is_found_where_ray_looks(monkeypatch, tmp_path):
     for name in ("RAY_AUTH_TOKEN", "RAY_AUTH_TOKEN_PATH"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("HOME", str(tmp_path))
-    assert user_token() is None
+    assert read_user_token() is None
     (tmp_path / ".ray").mkdir()
     (tmp_path / ".ray/auth_token").write_text("one\n")
-    assert user_token() == "one"
+    assert read_user_token() == "one"
     (tmp_path / "named").write_text("two")
     monkeypatch.setenv("RAY_AUTH_TOKEN_PATH", str(tmp_path / "named"))
-    assert user_token() == "two"
+    assert read_user_token() == "two"
     monkeypatch.setenv("RAY_AUTH_TOKEN", "three")
-    assert user_token() == "three"
+    assert read_user_token() == "three"
 
 
 def test_configured_token_file_must_exist(monkeypatch, tmp_path):
     with monkeypatch.context() as patch, pytest.raises(ConfigError, match="gone"):
         # Patched for Python only: a connected Ray would kill the process.
         patch.setattr(os, "environ", {"RAY_AUTH_TOKEN_PATH": str(tmp_path / "gone")})
-        user_token()
+        read_user_token()
 
 
 def test_worker_error_is_unwrapped(ray_cluster):
@@ -216,7 +216,7 @@ def test_worker_error_is_unwrapped(ray_cluster):
     def fails():
         raise DataError("rows.jsonl:3", "bad row", hint="mend it")
 
-    with pytest.raises(DataError) as caught, unwrapped():
+    with pytest.raises(DataError) as caught, unwrap_errors():
         ray.get(fails.remote())
     assert type(caught.value) is DataError and str(caught.value) == "rows.jsonl:3: bad row\n  hint: mend it"
 
@@ -227,13 +227,13 @@ def test_error_is_found_in_nested_wrappers():
     group, controller = RuntimeError("workers"), RuntimeError("controller")
     group.worker_failures = {0: RuntimeError("other"), 1: inner}
     controller.controller_failure = group
-    assert error_inside(controller) is inner
-    assert error_inside(RuntimeError("plain")) is None
-    assert reason(controller) == "rows.jsonl:3: bad row"
-    assert reason(RuntimeError("Traceback\n\nlast line\n")) == "last line"
-    assert reason(RuntimeError()) == "RuntimeError" and reason(None) == "unknown"
+    assert find_lmray_error(controller) is inner
+    assert find_lmray_error(RuntimeError("plain")) is None
+    assert describe_failure(controller) == "rows.jsonl:3: bad row"
+    assert describe_failure(RuntimeError("Traceback\n\nlast line\n")) == "last line"
+    assert describe_failure(RuntimeError()) == "RuntimeError" and describe_failure(None) == "unknown"
 
 
 def test_foreign_error_passes_through():
-    with pytest.raises(ZeroDivisionError), unwrapped():
+    with pytest.raises(ZeroDivisionError), unwrap_errors():
         raise ZeroDivisionError

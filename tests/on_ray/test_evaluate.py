@@ -11,7 +11,7 @@ import pytest
 
 from lmray.config import Document, decode
 from lmray.errors import CapacityError
-from lmray.evaluate.result_cache import kept_path
+from lmray.evaluate.result_cache import result_cache_path
 from lmray.job import EvaluateJob
 from lmray.on_ray.evaluate import evaluate
 from lmray.testing.jobs import tiny_rows, write_jsonl
@@ -40,7 +40,7 @@ def test_signal_stops_an_evaluation_and_keeps_partial_results(tiny_model, tmp_pa
         "--json",
     )
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as running:
-        cache = kept_path(tmp_path / "store" / "runs" / "e", "base")
+        cache = result_cache_path(tmp_path / "store" / "runs" / "e", "base")
         wait_until(lambda: cache.is_file() or running.poll() is not None, "the base's losses")
         running.send_signal(number)
         stdout, stderr = running.communicate(timeout=300)
@@ -54,6 +54,6 @@ def test_unwritable_store_fails_before_ray_starts(tiny_model, tiny_data, tmp_pat
     tree = {"name": "e", "storage": str(tmp_path / "file"), "model": {"source": str(tiny_model), "dtype": "float32"}}
     tree |= {"data": {"train": [{"source": str(tiny_data)}], "eval": {"split": 0.25}, "max_length": 256}}
     tree |= {"targets": [{"label": "base"}], "evaluate": {"tasks": ["loss"]}}
-    monkeypatch.setattr("lmray.on_ray.evaluate.connected", lambda: pytest.fail("Ray started"))
+    monkeypatch.setattr("lmray.on_ray.evaluate.connect_ray", lambda: pytest.fail("Ray started"))
     with pytest.raises(CapacityError, match="is a file"):
         evaluate(decode(EvaluateJob, Document("test", tree)))

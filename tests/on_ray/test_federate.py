@@ -10,13 +10,13 @@ import pytest
 
 from lmray.config import Document, decode, dump
 from lmray.errors import CapacityError, RemoteError
-from lmray.federate.jobs import site_place
+from lmray.federate.jobs import get_site_place
 from lmray.federate.record import read_rounds
 from lmray.job import FederateJob
 from lmray.launcher.run import run
 from lmray.on_ray import federate as on_ray
-from lmray.on_ray.cluster import cluster_resources
-from lmray.runs.storage import run_home
+from lmray.on_ray.cluster import read_cluster_resources
+from lmray.runs.storage import open_run_storage
 from lmray.testing.jobs import tiny_job
 
 
@@ -30,7 +30,7 @@ def job(tiny_model, tiny_data, tmp_path):
 
 
 def test_dead_site_is_restarted_in_next_round(ray_cluster, job, monkeypatch, capsys):
-    train, killed = on_ray.Actors.train, []
+    train, killed = on_ray.SiteActors.train, []
 
     def kills(self, site, request):
         if request.round == 2 and site.name == "south" and not killed:
@@ -38,7 +38,7 @@ def test_dead_site_is_restarted_in_next_round(ray_cluster, job, monkeypatch, cap
             os.kill(killed[0], signal.SIGKILL)
         return train(self, site, request)
 
-    monkeypatch.setattr(on_ray.Actors, "train", kills)
+    monkeypatch.setattr(on_ray.SiteActors, "train", kills)
     result = run(job)
     rounds = read_rounds(Path(result.run))
     assert result.artifact and len(rounds) == 3 and "eval.loss" in result.metrics
@@ -54,24 +54,24 @@ def test_site_without_cpu_capacity_is_named(ray_cluster, job):
 
 
 def test_site_without_memory_capacity_fails_without_waiting(ray_cluster, job):
-    most = 0.6 * cluster_resources().nodes[0].memory_bytes / 1e9
+    most = 0.6 * read_cluster_resources().nodes[0].memory_bytes / 1e9
     sites = tuple(site.model_copy(update={"memory_gb": most}) for site in job.sites)
     with pytest.raises(CapacityError, match=r"site `south`: its \S+ GB of memory"):
         on_ray._check_capacity(job.model_copy(update={"sites": sites}))
 
 
 def test_new_attempt_clears_stop_requests(job):
-    storage = run_home(job.job, f"{site_place(job, 'north')}/from-0001")
+    storage = open_run_storage(job.job, f"{get_site_place(job, 'north')}/from-0001")
     storage.folder.mkdir(parents=True)
-    on_ray.Actors(job).stop()
-    assert storage.is_asked_to_stop()
-    on_ray.Actors(job)
-    assert not storage.is_asked_to_stop()
+    on_ray.SiteActors(job).stop()
+    assert storage.is_stop_requested()
+    on_ray.SiteActors(job)
+    assert not storage.is_stop_requested()
 
 
 def test_request_during_close_starts_no_actor(job, monkeypatch):
     """Threads make such requests when a federation is interrupted in its first seconds."""
-    sites, killed = on_ray.Actors(job), []
+    sites, killed = on_ray.SiteActors(job), []
     sites._actors = {site.name: site for site in job.sites}
 
     def kill(actor):

@@ -14,11 +14,11 @@ from safetensors.torch import load_file, save_file
 
 from lmray.context import Result
 from lmray.errors import ArtifactError, ConfigError
-from lmray.generate.plan import answers_folder, make_plan, prepare_answers
+from lmray.generate.plan import make_plan, output_folder, prepare_generation
 from lmray.generate.program import generate as generate_program
-from lmray.generate.program import in_this_process
+from lmray.generate.program import generate_in_process
 from lmray.on_ray.generate import generate
-from lmray.on_ray.jobs.absolute_paths import portable
+from lmray.on_ray.jobs.absolute_paths import make_paths_absolute
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import tiny_generate_job, tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_model_folder
@@ -34,7 +34,7 @@ def job(tiny_model, tmp_path):
 
 
 def parts(job) -> dict[str, bytes]:
-    return {path.name: path.read_bytes() for path in sorted(answers_folder(job).glob("part-*"))}
+    return {path.name: path.read_bytes() for path in sorted(output_folder(job).glob("part-*"))}
 
 
 def kill_a_worker(job, killed: list[int]) -> None:
@@ -56,7 +56,7 @@ def kill_a_worker(job, killed: list[int]) -> None:
 def test_shards_of_a_killed_worker_are_retried(ray_cluster, job, capfd):
     long = {"sampling__max_tokens": 100, "engine__max_length": 256}
     reference, two = job(name="whole", **long), job(name="two", resources__workers=2, **long)
-    generate_program(reference, make_plan(reference, prepare_answers(reference)), in_this_process)
+    generate_program(reference, make_plan(reference, prepare_generation(reference)), generate_in_process)
     killed: list[int] = []
     killer = threading.Thread(target=kill_a_worker, args=(two, killed))
     killer.start()
@@ -69,7 +69,7 @@ def test_shards_of_a_killed_worker_are_retried(ray_cluster, job, capfd):
     assert "rows 12/12" in output.err and "tokens/s" in output.err and "Traceback" not in output.err
     again = generate(two)
     assert again.status == "already-done" and again.metrics == result.metrics
-    assert again.details == {"answers": str(answers_folder(two)), "digest": result.details["digest"]}
+    assert again.details == {"answers": str(output_folder(two)), "digest": result.details["digest"]}
 
 
 @pytest.mark.slow  # test_cluster covers unwrapping
@@ -84,9 +84,9 @@ def test_worker_error_reaches_the_driver(ray_cluster, job, tmp_path, capfd):
 
 
 def test_preamble_errors_precede_ray_startup(job, monkeypatch):
-    monkeypatch.setattr("lmray.on_ray.generate.connected", lambda: pytest.fail("Ray started"))
+    monkeypatch.setattr("lmray.on_ray.generate.connect_ray", lambda: pytest.fail("Ray started"))
     one = job(name="one", resources__workers=2)
-    generate_program(one, make_plan(one, prepare_answers(one)), in_this_process)
+    generate_program(one, make_plan(one, prepare_generation(one)), generate_in_process)
     assert isinstance(generate(one), Result)
     with pytest.raises(ConfigError, match=r"sampling\.seed: 0 -> 1"):
         generate(job(name="one", sampling__seed=1))
@@ -96,8 +96,8 @@ def test_relative_paths_become_absolute(job, tiny_model, tmp_path):
     (tmp_path / "rows.jsonl").touch()
     (tmp_path / "adapter").mkdir()
     relative = {"data__sources": [{"source": "rows.jsonl"}], "adapter": "adapter", "output__folder": "made"}
-    moved = portable(job(**relative), folder=tmp_path)
+    moved = make_paths_absolute(job(**relative), folder=tmp_path)
     assert moved.data.sources[0].source == str(tmp_path / "rows.jsonl") and moved.adapter == str(tmp_path / "adapter")
     assert Path(moved.output.folder).is_absolute()
     with pytest.raises(ConfigError, match=r"data\.sources\.0\.source: relative path `gone.jsonl`"):
-        portable(job(data__sources=[{"source": "gone.jsonl"}]), folder=tmp_path)
+        make_paths_absolute(job(data__sources=[{"source": "gone.jsonl"}]), folder=tmp_path)

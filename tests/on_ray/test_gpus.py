@@ -9,7 +9,7 @@ import sys
 import pytest
 import ray
 
-from lmray.on_ray.workdir import in_folder
+from lmray.on_ray.workdir import call_in_workdir
 from tests.homes import make_home
 
 FOUR = """
@@ -39,4 +39,4 @@ def test_worker_hides_gpus_on_any_other_cluster(monkeypatch, given, seen, tmp_pa
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", ",".join(given) or "0,1,2,3")
     monkeypatch.setattr(ray, "get_gpu_ids", lambda: given)
-    assert in_folder(str(tmp_path), os.environ.get, "CUDA_VISIBLE_DEVICES") == seen
+    assert call_in_workdir(str(tmp_path), os.environ.get, "CUDA_VISIBLE_DEVICES") == seen

@@ -22,9 +22,9 @@ from ray.dashboard.modules.job.pydantic_models import DriverInfo
 from ray.job_submission import JobDetails, JobStatus, JobType
 from ray.util import metrics as ray_metrics
 
-from lmray.context import STOP
-from lmray.metrics.names import CLUSTER
-from lmray.on_ray.metrics import Gauges, JobGauges, RunGauges, SweepGauges
+from lmray.context import STOP_FILE
+from lmray.metrics.names import CLUSTER_METRICS
+from lmray.on_ray.metrics import JobGauges, RefreshedGauges, RunGauges, SweepGauges
 from lmray.on_ray.train.driver import train
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import tiny_job, tiny_rows, write_jsonl
@@ -42,7 +42,7 @@ def recorded(monkeypatch) -> dict[str, dict[tuple[str, ...], float]]:
 
     class Fake:
         def __init__(self, name: str, help: str, labels: tuple[str, ...]):
-            assert (help and name in CLUSTER) or f"{name}_total" in CLUSTER
+            assert (help and name in CLUSTER_METRICS) or f"{name}_total" in CLUSTER_METRICS
             self.name, self.labels = name, labels
 
         def set(self, value: float, labels: dict[str, str]) -> None:
@@ -71,15 +71,15 @@ def test_run_exports_progress_and_metrics(tmp_path, recorded):
 
 
 def test_gauges_refresh_while_their_owner_lives(recorded):
-    gauges = Gauges(("lmray_sweep_best",), ("run",))
+    gauges = RefreshedGauges(("lmray_sweep_best",), ("run",))
     gauges.set("lmray_sweep_best", 0.5, {"run": "sweep"})
     recorded.clear()
-    Gauges.say_all_again()
+    RefreshedGauges.refresh_all()
     assert recorded == {"lmray_sweep_best": {("sweep",): 0.5}}
     recorded.clear()
     del gauges
     gc.collect()
-    Gauges.say_all_again()
+    RefreshedGauges.refresh_all()
     assert recorded == {}
 
 
@@ -96,7 +96,7 @@ def test_sweep_reports_empty_states_as_zero(recorded):
 @pytest.mark.parametrize(("raised", "state"), [(None, "done"), (KeyboardInterrupt, "done"), (ValueError, "failed")])
 def test_job_exports_its_outcome(recorded, raised, state):
     job, gauges = SimpleNamespace(name="job", kind="train"), JobGauges(list)
-    with pytest.raises(raised) if raised else nullcontext(), gauges.driven(job):
+    with pytest.raises(raised) if raised else nullcontext(), gauges.track(job):
         assert recorded["lmray_jobs"] == {("job", "train", "running"): 1}
         if raised:
             raise raised
@@ -116,10 +116,10 @@ def test_running_job_reports_the_waiting_ones(recorded):
         submission("ended", JobStatus.STOPPED),
     ]
     gauges = JobGauges(lambda: there)
-    gauges.tell_waiting()
+    gauges.report_waiting()
     assert recorded["lmray_jobs"] == {("waits", "sweep", "waiting"): 1}
     there.clear()
-    gauges.tell_waiting()
+    gauges.report_waiting()
     assert recorded["lmray_jobs"] == {("waits", "sweep", "waiting"): 0}
 
 
@@ -162,9 +162,9 @@ def test_every_panel_finds_data(ray_cluster, ask, tmp_path):
     changes = {"max_steps": 20_000, "eval_steps": 20, "save_steps": 1000}
     job = tiny_job(model, rows, tmp_path / "store", **{f"train__{key}": value for key, value in changes.items()})
     jobs = JobGauges(list)
-    with pytest.raises(ValueError), jobs.driven(job):
+    with pytest.raises(ValueError), jobs.track(job):
         raise ValueError
-    with ThreadPoolExecutor(1) as pool, jobs.driven(job):
+    with ThreadPoolExecutor(1) as pool, jobs.track(job):
         SweepGauges("sweep").report(["finished", "unfinished"], 0.5)
         running = pool.submit(train, job, progress=False)
         try:
@@ -175,5 +175,5 @@ def test_every_panel_finds_data(ray_cluster, ask, tmp_path):
                 assert not running.done(), running.result()
                 del missing[title]
         finally:
-            (run_folder(job) / STOP).touch()
+            (run_folder(job) / STOP_FILE).touch()
         assert running.result().status == "stopped"

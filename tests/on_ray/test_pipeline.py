@@ -31,7 +31,7 @@ def store(tmp_path):
 def release(tiny_model, tmp_path, store):
     """A pipeline that promotes an existing adapter."""
     folder = tiny_adapter_folder(tiny_model, tmp_path / "adapter", seed=0)
-    artifact = Artifacts(open_store(store)).keep("colours", folder, base={"source": str(tiny_model)})
+    artifact = Artifacts(open_store(store)).register("colours", folder, base={"source": str(tiny_model)})
     return PipelineJob(name="release", storage=store, steps={"promote": Step(promote=Promotion(artifact=artifact.ref))})
 
 
@@ -72,11 +72,11 @@ def test_concurrent_steps_get_their_own_gpus(tiny_model, tiny_data, tmp_path, mo
     job: Any = tiny_job(tiny_model, tiny_data, tmp_path)
     one, two, none = (job.changed({"resources.gpus_per_worker": count}) for count in (1, 2, 0))
     machine = _LocalCapacity()
-    with machine.gpus_for(one) as first, machine.gpus_for(two) as second, machine.gpus_for(none) as third:
+    with machine.assign_gpus(one) as first, machine.assign_gpus(two) as second, machine.assign_gpus(none) as third:
         seen = [variables["CUDA_VISIBLE_DEVICES"] for variables in (first, second, third)]
     assert seen == ["4", "5,6", ""]
-    with machine.gpus_for(two) as again:
+    with machine.assign_gpus(two) as again:
         assert len(again["CUDA_VISIBLE_DEVICES"].split(",")) == 2
     monkeypatch.setattr(module.torch.cuda, "device_count", lambda: 0)
-    with _LocalCapacity().gpus_for(none) as variables:
+    with _LocalCapacity().assign_gpus(none) as variables:
         assert variables == {}

@@ -7,29 +7,29 @@ from dataclasses import replace
 import pytest
 import ray
 
-from lmray.cli.preflight import look
+from lmray.cli.preflight import find_machines
 from lmray.errors import CapacityError, RemoteError
 from lmray.on_ray import resources
-from lmray.on_ray.resources import cluster_machines
-from lmray.resources.hardware import this_machine
+from lmray.on_ray.resources import probe_machines
+from lmray.resources.hardware import get_local_machine
 
 
 @pytest.mark.parametrize("here", [True, False])
 def test_every_node_reports_its_hardware(ray_cluster, monkeypatch, here):
     if not here:
         monkeypatch.setattr(resources, "_is_this_node", lambda node: False)
-    (machine,) = cluster_machines(on_gpu=False, speed_in="float32")
+    (machine,) = probe_machines(on_gpu=False, speed_in="float32")
     assert (machine.cpus, machine.gpus) == (4, 0), "logical resources, not physical ones"
     assert machine.memory_bytes > 10**8 and machine.flops_per_s["float32"] > 1e6
-    assert machine.libraries == this_machine().libraries
-    assert look(on_gpu=False, cluster=True) == (replace(machine, flops_per_s={}),)
+    assert machine.libraries == get_local_machine().libraries
+    assert find_machines(on_gpu=False, cluster=True) == (replace(machine, flops_per_s={}),)
 
 
 def test_unresponsive_node_is_named(ray_cluster, monkeypatch):
     monkeypatch.setattr(resources, "PROBE_TIMEOUT_S", 0.0)
     monkeypatch.setattr(resources, "_is_this_node", lambda node: False)
     with pytest.raises(RemoteError, match=r"node .* did not respond"):
-        cluster_machines(on_gpu=False)
+        probe_machines(on_gpu=False)
 
 
 @pytest.mark.slow
@@ -37,7 +37,7 @@ def test_vanished_node_is_left_out(ray_cluster, monkeypatch):
     (present,) = ray.nodes()
     gone = present | {"NodeID": "0" * 56, "NodeManagerAddress": "gone"}
     monkeypatch.setattr(ray, "nodes", lambda: [gone, present])
-    assert [one.name for one in cluster_machines(on_gpu=False)] == [present["NodeManagerAddress"]]
+    assert [one.name for one in probe_machines(on_gpu=False)] == [present["NodeManagerAddress"]]
 
 
 @pytest.mark.slow  # the message is tested without Ray
@@ -47,5 +47,5 @@ def test_gpus_without_cuda_in_pytorch_are_refused(ray_cluster, monkeypatch):
 
     monkeypatch.setattr(resources, "_apply_logical_resources", with_gpu)
     with pytest.raises(CapacityError, match=r"node gpu-1: offers 1 GPU\(s\), and its PyTorch was built without CUDA"):
-        cluster_machines(on_gpu=True)
-    assert cluster_machines(on_gpu=False)[0].name == "gpu-1"
+        probe_machines(on_gpu=True)
+    assert probe_machines(on_gpu=False)[0].name == "gpu-1"

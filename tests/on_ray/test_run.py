@@ -14,7 +14,7 @@ import pytest
 from lmray.context import Result
 from lmray.errors import ConfigError, DataError, RemoteError
 from lmray.launcher.kinds import JOB_KINDS
-from lmray.launcher.run import run, sigterm_as_interrupt
+from lmray.launcher.run import run, treat_sigterm_as_interrupt
 from lmray.on_ray.serve import driver
 
 
@@ -62,7 +62,7 @@ def test_sigterm_interrupts_as_ctrl_c_does(ray_cluster, launcher):
 def test_sigterm_interrupts_where_sigint_is_ignored():
     before = signal.signal(signal.SIGINT, signal.SIG_IGN)  # as in a job that Ray, nohup or a shell's & started
     try:
-        with pytest.raises(KeyboardInterrupt), sigterm_as_interrupt():
+        with pytest.raises(KeyboardInterrupt), treat_sigterm_as_interrupt():
             os.kill(os.getpid(), signal.SIGTERM)
             threading.Event().wait()
     finally:

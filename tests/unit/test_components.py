@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from lmray.components import ADAPTERS, FAMILIES, METHODS, Family, class_name
+from lmray.components import ADAPTERS, COMPONENT_TYPES, METHODS, ComponentType, class_name
 from lmray.errors import ConfigError
 
 
@@ -25,7 +25,7 @@ def test_base_and_private_modules_are_not_implementations(tmp_path, monkeypatch)
         (folder / f"{name}.py").write_text(class_text, encoding="utf-8")
     (folder / "notes.txt").write_text("", encoding="utf-8")
     monkeypatch.syspath_prepend(str(tmp_path))
-    family = Family("family_for_this_test", "thing")
+    family = ComponentType("family_for_this_test", "thing")
     assert family.names() == ("first", "second_one")
     assert family.load("second_one").__name__ == "SecondOne"
 
@@ -53,8 +53,8 @@ def test_listing_imports_no_implementation():
 
 
 def test_labels_and_packages_are_one_to_one():
-    assert len({family.package for family in FAMILIES.values()}) == len(FAMILIES)
-    assert len({family.word for family in FAMILIES.values()}) == len(FAMILIES)
+    assert len({family.package for family in COMPONENT_TYPES.values()}) == len(COMPONENT_TYPES)
+    assert len({family.label for family in COMPONENT_TYPES.values()}) == len(COMPONENT_TYPES)
 
 
 @pytest.mark.parametrize(("member", "expected"), [("sft", "Sft"), ("json_match", "JsonMatch"), ("rouge_l", "RougeL")])

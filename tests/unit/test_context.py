@@ -13,18 +13,18 @@ import pytest
 from lmray.context import LocalContext, Result, RunContext
 from lmray.errors import CheckpointError
 from lmray.metrics.events import read_events
-from lmray.runs.checkpoints import checkpoint_name, committed
-from lmray.runs.storage import run_home
-from lmray.storage.files import MANIFEST, read_sealed
-from lmray.storage.retry import Patience
+from lmray.runs.checkpoints import checkpoint_name, list_committed
+from lmray.runs.storage import open_run_storage
+from lmray.storage.files import MANIFEST, verify_manifest
+from lmray.storage.retry import Retry
 
 
 @pytest.fixture(params=["folder", "bucket"])
 def ctx(request, tmp_path) -> LocalContext:
     """A context on a folder and one on a bucket: programs see no difference."""
     storage = str(tmp_path / "shared") if request.param == "folder" else request.getfixturevalue("bucket")
-    home = run_home(SimpleNamespace(name="run", storage=storage))
-    return LocalContext(home.folder, scratch=tmp_path / "scratch", home=home)
+    home = open_run_storage(SimpleNamespace(name="run", storage=storage))
+    return LocalContext(home.folder, scratch=tmp_path / "scratch", run_storage=home)
 
 
 def save(ctx: LocalContext, step: int, metrics: dict[str, float] | None = None) -> None:
@@ -55,14 +55,14 @@ def test_a_checkpoint_is_committed_when_the_call_returns(ctx):
     found = ctx.resume_from()
     assert found == ctx.folder / "checkpoint-00000005"
     assert (found / "weights").read_text(encoding="utf-8") == "5"
-    manifest = read_sealed(found)
+    manifest = verify_manifest(found)
     assert (manifest["step"], manifest["run_key"]) == (5, "key")
 
 
 def test_the_last_two_checkpoints_stay_in_the_order_of_steps(ctx):
     for step in (5, 10, 100):
         save(ctx, step)
-    assert [path.name for path in committed(ctx.folder)] == ["checkpoint-00000010", "checkpoint-00000100"]
+    assert [path.name for path in list_committed(ctx.folder)] == ["checkpoint-00000010", "checkpoint-00000100"]
     assert ctx.resume_from() == ctx.folder / "checkpoint-00000100"
 
 
@@ -75,7 +75,7 @@ def test_folder_without_a_manifest_is_not_a_checkpoint(ctx):
 
 def test_new_context_resumes_the_run_in_its_folder(ctx, tmp_path):
     save(ctx, 5, {"train.loss": 0.5})
-    again = LocalContext(ctx.folder, scratch=tmp_path / "other", home=ctx.home)
+    again = LocalContext(ctx.folder, scratch=tmp_path / "other", run_storage=ctx.home)
     assert again.resume_from() == ctx.resume_from()
     again.report(6, {})
     assert [event["step"] for event in read_events(ctx.folder / "events.jsonl")] == [5, 6]
@@ -84,9 +84,9 @@ def test_new_context_resumes_the_run_in_its_folder(ctx, tmp_path):
 def test_stop_request_reaches_the_program(tmp_path):
     asked = []
     ctx = LocalContext(tmp_path / "run", scratch=tmp_path / "scratch", stop=lambda: bool(asked))
-    assert ctx.wish() == "continue"
+    assert ctx.sync_stop_signal() == "continue"
     asked.append(True)
-    assert ctx.wish() == "stop"
+    assert ctx.sync_stop_signal() == "stop"
 
 
 def test_a_result_is_one_json_object():
@@ -107,8 +107,8 @@ class Store:
     def __init__(self, tmp_path: Path):
         self.now, self.said, self.returns_at = 0.0, [], float("inf")
         self.folder, self.elsewhere = tmp_path / "run", tmp_path / "elsewhere"
-        patience = Patience(say=self.said.append, clock=lambda: self.now, sleep=self.sleep)
-        self.ctx = LocalContext(self.folder, scratch=tmp_path / "scratch", patience=patience)
+        patience = Retry(log=self.said.append, clock=lambda: self.now, sleep=self.sleep)
+        self.ctx = LocalContext(self.folder, scratch=tmp_path / "scratch", retry=patience)
 
     def take_away(self) -> None:
         self.folder.rename(self.elsewhere)
@@ -181,7 +181,7 @@ def test_full_disk_leaves_no_partial_checkpoint(store, monkeypatch):
     with monkeypatch.context() as patch, pytest.raises(CheckpointError, match="No space left"):
         patch.setattr(shutil, "copytree", full)
         save(store.ctx, 2)
-    assert [path.name for path in committed(store.folder)] == ["checkpoint-00000001"]
+    assert [path.name for path in list_committed(store.folder)] == ["checkpoint-00000001"]
     assert not list(store.folder.glob(".*.tmp"))
     assert store.ctx.resume_from() == store.folder / "checkpoint-00000001"
 
@@ -190,7 +190,7 @@ def test_unavailable_storage_is_not_a_stop_request(tmp_path):
     def away() -> bool:
         raise OSError(errno.ESTALE, "Stale file handle")
 
-    assert not LocalContext(tmp_path / "run", scratch=tmp_path / "scratch", stop=away).asked_to_stop()
+    assert not LocalContext(tmp_path / "run", scratch=tmp_path / "scratch", stop=away).is_stop_requested()
 
 
 def test_permanent_event_log_error_is_raised(ctx):

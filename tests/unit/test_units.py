@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lmray.units import human_bytes, human_count, human_seconds, read_seconds
+from lmray.units import human_bytes, human_count, human_seconds, parse_seconds
 
 
 @pytest.mark.parametrize(
@@ -48,4 +48,4 @@ def test_seconds(value, text):
 
 @pytest.mark.parametrize(("text", "value"), [("3.1 s", 3.1), ("1 min 05 s", 65), ("25 h 02 min", 90_120)])
 def test_seconds_are_read(text, value):
-    assert read_seconds(text) == value and human_seconds(value) == text
+    assert parse_seconds(text) == value and human_seconds(value) == text

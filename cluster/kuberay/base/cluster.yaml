@@ -86,7 +86,7 @@ spec:
                       - >-
                         ray drain-node --reason DRAIN_NODE_REASON_PREEMPTION --reason-message "the pod ends"
                         --deadline-remaining-seconds 120;
-                        workers='RayTrainWorker|ServeReplica|SweepTrial|LmrayTrial|RaySeat|AnswerWorker|MapWorker|in_folder';
+                        workers='RayTrainWorker|ServeReplica|SweepTrial|LmrayTrial|SiteActor|RolloutActor|MapWorker|call_in_workdir';
                         for second in {1..120}; do pgrep -f "^ray::($workers)" || break; sleep 1; done
               resources:
                 requests: {cpu: "4", memory: 16Gi, ephemeral-storage: 20Gi}

@@ -18,10 +18,10 @@ import numpy as np
 import torch
 
 from lmray.data.caching.lazy import LazySequence
-from lmray.data.tokenization.table import IGNORED, Table, Tokenised
-from lmray.models.kernels.packing_support import starting
+from lmray.data.tokenization.table import IGNORED, TokenizedExample, TokenTable
+from lmray.models.kernels.packing_support import make_varlen_kwargs
 
-Packed = tuple[Tokenised, ...]
+PackedSequence = tuple[TokenizedExample, ...]
 """The examples packed into one sequence."""
 
 
@@ -40,14 +40,14 @@ class Batch:
     """Excludes padding."""
     lengths: tuple[tuple[int, ...], ...] = ()
     """Example lengths, per sequence."""
-    answered: tuple[int, ...] = ()
+    completion_lengths: tuple[int, ...] = ()
     """Number of supervised tokens per example, in batch order."""
-    wanted: tuple[bool, ...] = ()
+    is_desirable: tuple[bool, ...] = ()
     """KTO label per example, in batch order."""
-    starts_E: torch.Tensor | None = None
+    cu_seqlens_E: torch.Tensor | None = None
     """int32; FlashAttention's cumulative lengths in a flattened batch, padding counted as an example. None if a mask
     marks the boundaries."""
-    more: Mapping[str, torch.Tensor] = field(default_factory=dict)
+    extras: Mapping[str, torch.Tensor] = field(default_factory=dict)
     """The examples' `TokenizedExample.extras`, concatenated."""
 
     @property
@@ -60,7 +60,7 @@ class Batch:
         return lengths_BT
 
     @property
-    def real(self) -> torch.Tensor:
+    def token_mask(self) -> torch.Tensor:
         """(B, T) bool; False for padding."""
         real_BT = torch.zeros_like(self.input_ids_BT, dtype=torch.bool)
         for row, lengths in enumerate(self.lengths):
@@ -71,10 +71,10 @@ class Batch:
     def inputs(self) -> dict[str, Any]:
         """Keyword arguments of the model's forward pass."""
         inputs = {"input_ids": self.input_ids_BT, "position_ids": self.position_ids_BT}
-        if self.starts_E is None:
+        if self.cu_seqlens_E is None:
             return inputs
         padding = self.input_ids_BT.shape[1] - sum(map(sum, self.lengths))
-        return inputs | starting(self.starts_E, max(chain(*self.lengths, [padding])))
+        return inputs | make_varlen_kwargs(self.cu_seqlens_E, max(chain(*self.lengths, [padding])))
 
     def pin_memory(self) -> Batch:
         return self._map_tensors(torch.Tensor.pin_memory)
@@ -85,45 +85,45 @@ class Batch:
 
     def _map_tensors(self, transform: Callable[[torch.Tensor], torch.Tensor]) -> Batch:
         ids, positions, labels = map(transform, (self.input_ids_BT, self.position_ids_BT, self.labels_BT))
-        ends_E = None if self.starts_E is None else transform(self.starts_E)
-        extras = {name: transform(tensor) for name, tensor in self.more.items()}
+        ends_E = None if self.cu_seqlens_E is None else transform(self.cu_seqlens_E)
+        extras = {name: transform(tensor) for name, tensor in self.extras.items()}
         return replace(
-            self, input_ids_BT=ids, position_ids_BT=positions, labels_BT=labels, starts_E=ends_E, more=extras
+            self, input_ids_BT=ids, position_ids_BT=positions, labels_BT=labels, cu_seqlens_E=ends_E, extras=extras
         )
 
-    def by_example(self, values_N: torch.Tensor) -> torch.Tensor:
+    def sum_by_example(self, values_N: torch.Tensor) -> torch.Tensor:
         """(E,) per-example sums of `values_N`."""
         indices_N = self._example_indices(values_N.device)
-        return values_N.new_zeros(len(self.answered)).index_add(0, indices_N, values_N)
+        return values_N.new_zeros(len(self.completion_lengths)).index_add(0, indices_N, values_N)
 
-    def by_token(self, values_E: torch.Tensor) -> torch.Tensor:
+    def expand_to_tokens(self, values_E: torch.Tensor) -> torch.Tensor:
         """(N,) each example's value, repeated for its supervised tokens."""
         return values_E.index_select(0, self._example_indices(values_E.device))
 
     def _example_indices(self, device: torch.device) -> torch.Tensor:
         """(N,) example index of each supervised token."""
-        counts_E = torch.tensor(self.answered, device=device)
+        counts_E = torch.tensor(self.completion_lengths, device=device)
         return torch.repeat_interleave(counts_E, output_size=self.num_supervised)
 
 
-class PackedRows(LazySequence[Packed]):
+class PackedDataset(LazySequence[PackedSequence]):
     """R sequences over the examples of `table`, built lazily. Sequence r holds the examples at
     `example_indices[offsets_R[r] : offsets_R[r + 1]]`."""
 
-    def __init__(self, table: Table, members: np.ndarray, starts_R: np.ndarray):
-        self.table, self.members, self.starts_R = table, members, starts_R
+    def __init__(self, table: TokenTable, example_indices: np.ndarray, offsets_R: np.ndarray):
+        self.table, self.example_indices, self.offsets_R = table, example_indices, offsets_R
 
     def __len__(self) -> int:
-        return len(self.starts_R) - 1
+        return len(self.offsets_R) - 1
 
-    def item(self, index: int) -> Packed:
-        start, stop = self.starts_R[index : index + 2]
-        return tuple(self.table[example_index] for example_index in self.members[start:stop].tolist())
+    def item(self, index: int) -> PackedSequence:
+        start, stop = self.offsets_R[index : index + 2]
+        return tuple(self.table[example_index] for example_index in self.example_indices[start:stop].tolist())
 
     @property
     def sizes(self) -> np.ndarray:
         """Number of examples per sequence."""
-        return np.diff(self.starts_R)
+        return np.diff(self.offsets_R)
 
     @property
     def lengths(self) -> np.ndarray:
@@ -137,17 +137,17 @@ class PackedRows(LazySequence[Packed]):
 
     def _sum_per_sequence(self, column: np.ndarray) -> np.ndarray:
         """Per-sequence sums of `column`, which has one value per example of the table."""
-        cumulative = np.concatenate([np.zeros(1, dtype=np.int64), np.cumsum(column[self.members])])
-        return np.diff(cumulative[self.starts_R])
+        cumulative = np.concatenate([np.zeros(1, dtype=np.int64), np.cumsum(column[self.example_indices])])
+        return np.diff(cumulative[self.offsets_R])
 
 
-def unpacked(examples: Sequence[Tokenised]) -> PackedRows:
-    return PackedRows(Table.of(examples), np.arange(len(examples)), np.arange(len(examples) + 1))
+def make_unpacked(examples: Sequence[TokenizedExample]) -> PackedDataset:
+    return PackedDataset(TokenTable.from_examples(examples), np.arange(len(examples)), np.arange(len(examples) + 1))
 
 
-def pack(examples: Sequence[Tokenised], *, max_length: int) -> PackedRows:
+def pack(examples: Sequence[TokenizedExample], *, max_length: int) -> PackedDataset:
     """Packs every example once into sequences of at most `max_length` tokens: best-fit decreasing, deterministic."""
-    table = Table.of(examples)
+    table = TokenTable.from_examples(examples)
     longest_first = np.argsort(-table.lengths, kind="stable")
     sequence_of = np.empty(len(table), dtype=np.int64)  # aligned with `longest_first`
     num_sequences = 0
@@ -169,21 +169,21 @@ def pack(examples: Sequence[Tokenised], *, max_length: int) -> PackedRows:
         heappush(by_capacity.setdefault(free, []), sequence)
     members = longest_first[np.argsort(sequence_of, kind="stable")]
     offsets = np.concatenate([[0], np.cumsum(np.bincount(sequence_of, minlength=num_sequences))])
-    return PackedRows(table, members, offsets)
+    return PackedDataset(table, members, offsets)
 
 
-def in_one(sequences: Sequence[Packed]) -> Sequence[Packed]:
+def flatten_sequences(sequences: Sequence[PackedSequence]) -> Sequence[PackedSequence]:
     """Concatenates `sequences` into one, for padding-free batches."""
     return [tuple(chain.from_iterable(sequences))]
 
 
 def collate(
-    sequences: Sequence[Packed],
+    sequences: Sequence[PackedSequence],
     *,
     pad_token_id: int,
-    padded: Callable[[int], int] = lambda longest: longest,
-    padding_apart: bool = False,
-    tells_starts: bool = False,
+    pad_length: Callable[[int], int] = lambda longest: longest,
+    isolate_padding: bool = False,
+    return_cu_seqlens: bool = False,
 ) -> Batch:
     """Stacks `sequences`, padded to `pad_length(longest)` tokens.
 
@@ -192,8 +192,8 @@ def collate(
     attends to. `return_cu_seqlens` adds the example boundaries of a single flattened sequence.
     """
     lengths = [sum(map(len, sequence)) for sequence in sequences]
-    shape = (len(sequences), padded(max(lengths)))
-    packed = any(len(sequence) > 1 for sequence in sequences) or (padding_apart and min(lengths) < shape[1])
+    shape = (len(sequences), pad_length(max(lengths)))
+    packed = any(len(sequence) > 1 for sequence in sequences) or (isolate_padding and min(lengths) < shape[1])
     ids_BT = np.full(shape, pad_token_id, dtype=np.int64)
     labels_BT = np.full(shape, IGNORED, dtype=np.int64)
     positions_BT = np.zeros(shape, dtype=np.int64) if packed else np.tile(np.arange(shape[1]), (shape[0], 1))
@@ -209,7 +209,7 @@ def collate(
             positions_BT[index, start:] = np.arange(shape[1] - start)
     examples = tuple(chain.from_iterable(sequences))
     completion_lengths = tuple(example.num_supervised for example in examples)
-    extras = {name: np.concatenate([example.more[name] for example in examples]) for name in examples[0].more}
+    extras = {name: np.concatenate([example.extras[name] for example in examples]) for name in examples[0].extras}
     return Batch(
         torch.from_numpy(ids_BT),
         torch.from_numpy(positions_BT),
@@ -217,14 +217,14 @@ def collate(
         num_supervised=sum(completion_lengths),
         num_tokens=sum(map(len, examples)),
         lengths=tuple(tuple(map(len, sequence)) for sequence in sequences),
-        answered=completion_lengths,
-        wanted=tuple(example.wanted for example in examples),
-        starts_E=_make_cu_seqlens(sequences, shape[1]) if tells_starts else None,
-        more={name: torch.from_numpy(values) for name, values in extras.items()},
+        completion_lengths=completion_lengths,
+        is_desirable=tuple(example.is_desirable for example in examples),
+        cu_seqlens_E=_make_cu_seqlens(sequences, shape[1]) if return_cu_seqlens else None,
+        extras={name: torch.from_numpy(values) for name, values in extras.items()},
     )
 
 
-def _make_cu_seqlens(sequences: Sequence[Packed], num_tokens: int) -> torch.Tensor:
+def _make_cu_seqlens(sequences: Sequence[PackedSequence], num_tokens: int) -> torch.Tensor:
     (sequence,) = sequences
     ends = list(accumulate(map(len, sequence), initial=0))
     return torch.tensor(ends if ends[-1] == num_tokens else [*ends, num_tokens], dtype=torch.int32)

@@ -14,16 +14,18 @@ from typing import overload
 
 import numpy as np
 
-from lmray.data.tokenization.table import Table, Tokenised
+from lmray.data.tokenization.table import TokenizedExample, TokenTable
 
 
-class Stream(Sequence[tuple[Tokenised, ...]]):
+class ChunkedDataset(Sequence[tuple[TokenizedExample, ...]]):
     """Fixed-length sequences over `examples`, built lazily; those without a supervised token are dropped. With
     `isolate_examples` positions restart at every example; otherwise attention crosses their boundaries."""
 
-    def __init__(self, examples: Sequence[Tokenised], *, max_length: int, apart: bool):
-        self.examples, self.max_length, self.apart = examples, max_length, apart
-        lengths = examples.lengths if isinstance(examples, Table) else np.array([len(example) for example in examples])
+    def __init__(self, examples: Sequence[TokenizedExample], *, max_length: int, isolate_examples: bool):
+        self.examples, self.max_length, self.isolate_examples = examples, max_length, isolate_examples
+        lengths = (
+            examples.lengths if isinstance(examples, TokenTable) else np.array([len(example) for example in examples])
+        )
         self._ends = np.cumsum(lengths)
         count = -(-int(self._ends[-1] - 1) // (max_length - 1))
         stats = np.array([_count_tokens(self._build_sequence(index)) for index in range(count)], dtype=np.int64)
@@ -35,15 +37,15 @@ class Stream(Sequence[tuple[Tokenised, ...]]):
         return len(self._chunk_indices)
 
     @overload
-    def __getitem__(self, index: int) -> tuple[Tokenised, ...]: ...
+    def __getitem__(self, index: int) -> tuple[TokenizedExample, ...]: ...
     @overload
-    def __getitem__(self, index: slice) -> list[tuple[Tokenised, ...]]: ...
-    def __getitem__(self, index: int | slice) -> tuple[Tokenised, ...] | list[tuple[Tokenised, ...]]:
+    def __getitem__(self, index: slice) -> list[tuple[TokenizedExample, ...]]: ...
+    def __getitem__(self, index: int | slice) -> tuple[TokenizedExample, ...] | list[tuple[TokenizedExample, ...]]:
         if isinstance(index, slice):
             return [self._build_sequence(chunk_index) for chunk_index in self._chunk_indices[index]]
         return self._build_sequence(self._chunk_indices[index])
 
-    def _build_sequence(self, chunk_index: int) -> tuple[Tokenised, ...]:
+    def _build_sequence(self, chunk_index: int) -> tuple[TokenizedExample, ...]:
         start = chunk_index * (self.max_length - 1)
         stop = min(start + self.max_length, int(self._ends[-1]))
         parts = []
@@ -53,16 +55,16 @@ class Stream(Sequence[tuple[Tokenised, ...]]):
             if begin >= stop:
                 break
             cut = slice(max(start - begin, 0), stop - begin)
-            parts.append(Tokenised(example.input_ids[cut], example.labels[cut], example.where))
-        return tuple(parts) if self.apart else (_concatenate(parts),)
+            parts.append(TokenizedExample(example.input_ids[cut], example.labels[cut], example.where))
+        return tuple(parts) if self.isolate_examples else (_concatenate(parts),)
 
 
-def _count_tokens(sequence: tuple[Tokenised, ...]) -> tuple[int, int, int]:
+def _count_tokens(sequence: tuple[TokenizedExample, ...]) -> tuple[int, int, int]:
     return len(sequence), sum(map(len, sequence)), sum(example.num_supervised for example in sequence)
 
 
-def _concatenate(parts: Sequence[Tokenised]) -> Tokenised:
+def _concatenate(parts: Sequence[TokenizedExample]) -> TokenizedExample:
     if len(parts) == 1:
         return parts[0]
     ids, labels = (np.concatenate([getattr(example, name) for example in parts]) for name in ("input_ids", "labels"))
-    return Tokenised(ids, labels, f"{parts[0].where} to {parts[-1].where}")
+    return TokenizedExample(ids, labels, f"{parts[0].where} to {parts[-1].where}")

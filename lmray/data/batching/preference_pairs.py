@@ -8,12 +8,12 @@ from itertools import takewhile
 
 import numpy as np
 
-from lmray.data.base import Example, check_sides_differ
-from lmray.data.batching.batch import PackedRows
+from lmray.data.base import Example, check_pair_differs
+from lmray.data.batching.batch import PackedDataset
 from lmray.data.caching.lazy import LazySequence
-from lmray.data.chat.turn_weights import MARK, Turn
-from lmray.data.tokenization.table import Table
-from lmray.data.tokenization.tokenize import TokenisedData
+from lmray.data.chat.turn_weights import WEIGHT_KEY, Turn
+from lmray.data.tokenization.table import TokenTable
+from lmray.data.tokenization.tokenize import TokenizedData
 from lmray.errors import DataError
 
 
@@ -27,7 +27,7 @@ class _PairedView(LazySequence[Example]):
         return 2 * len(self.examples)
 
 
-class Sides(_PairedView):
+class ChosenRejected(_PairedView):
     """The chosen, then the rejected conversation of each pair. Raises DataError for an invalid pair."""
 
     def item(self, index: int) -> Example:
@@ -35,7 +35,7 @@ class Sides(_PairedView):
         if pair.rejected is None:
             hint = "provide rows with `prompt`, `chosen` and `rejected`, or train with `method: sft`"
             raise DataError(pair.where, "is not a pair of chosen and rejected completions", hint=hint)
-        check_sides_differ(pair)
+        check_pair_differs(pair)
         sides = zip(pair.messages[:-1], pair.rejected[:-1], strict=False)
         num_shared = len(list(takewhile(lambda both: both[0] == both[1], sides)))
         messages = pair.messages if index % 2 == 0 else pair.rejected
@@ -44,11 +44,11 @@ class Sides(_PairedView):
 
 def _mask_prompt(messages: tuple[Turn, ...], length: int) -> tuple[Turn, ...]:
     """Masks the assistant turns among the first `length` messages: the preference is about what follows them."""
-    prompt = ({**turn, MARK: 0} if turn["role"] == "assistant" else turn for turn in messages[:length])
+    prompt = ({**turn, WEIGHT_KEY: 0} if turn["role"] == "assistant" else turn for turn in messages[:length])
     return (*prompt, *messages[length:])
 
 
-class Mismatched(_PairedView):
+class KtoPairs(_PairedView):
     """Each labeled example, then its prompt with the next example's completion (for KTO's KL estimate). Raises
     DataError for an example without a label."""
 
@@ -61,36 +61,36 @@ class Mismatched(_PairedView):
         length = max((position for position, turn in enumerate(example.messages) if turn["role"] == "user"), default=0)
         return replace(example, messages=_mask_prompt((*example.messages[:-1], completion), length))
 
-    def marked(self, sides: TokenisedData) -> TokenisedData:
+    def attach_labels(self, sides: TokenizedData) -> TokenizedData:
         """Attaches the labels to `sides`, the tokenized form of this view."""
         labels = np.fromiter((bool(example.label) for example in self.examples), bool, len(self.examples))
         is_desirable = np.repeat(labels, 2)
         table = sides.examples
-        return replace(sides, examples=Table(table.parts, table.places, table.chosen, is_desirable))
+        return replace(sides, examples=TokenTable(table.shards, table.locations, table.indices, is_desirable))
 
 
-def whole_pairs(sides: TokenisedData) -> TokenisedData:
+def drop_incomplete_pairs(sides: TokenizedData) -> TokenizedData:
     """Drops the pairs of which one side was too long. Raises DataError if no pair is left."""
     sources = sides.examples.sources
     if len(split := sources[1:][np.diff(sources) == 0]):
         problem = "its response has several turns, and the chat template rewrites the earlier ones"
-        raise DataError(sides.examples.places[int(split[0])], problem, hint="set `data.mask_history=true`")
+        raise DataError(sides.examples.locations[int(split[0])], problem, hint="set `data.mask_history=true`")
     pairs, counts = np.unique(sources // 2, return_counts=True)
-    complete = sides.examples.only(np.isin(sources // 2, pairs[counts == 2]))
+    complete = sides.examples.filter(np.isin(sources // 2, pairs[counts == 2]))
     if not len(complete):
         hint = "raise `data.max_length`, or set `data.over_long: truncate`"
         raise DataError("data", "no pair has two completions that fit in `data.max_length`", hint=hint)
     return replace(sides, examples=complete, num_dropped=len(np.unique(complete.collect("dropped_S") // 2)))
 
 
-def pair_rows(pairs: Table) -> PackedRows:
+def pack_pairs(pairs: TokenTable) -> PackedDataset:
     """One sequence per pair; `pairs` comes from `drop_incomplete_pairs`."""
-    return PackedRows(pairs, np.arange(len(pairs)), np.arange(0, len(pairs) + 1, 2))
+    return PackedDataset(pairs, np.arange(len(pairs)), np.arange(0, len(pairs) + 1, 2))
 
 
-def better_rows(pairs: Table) -> PackedRows:
+def select_chosen(pairs: TokenTable) -> PackedDataset:
     """One sequence per chosen completion, or per desirable one for labeled data."""
     indices = np.arange(0, len(pairs), 2)
-    if pairs.wanted is not None:
-        indices = indices[pairs.wanted[pairs.sources[indices]]]
-    return PackedRows(pairs, indices, np.arange(len(indices) + 1))
+    if pairs.is_desirable is not None:
+        indices = indices[pairs.is_desirable[pairs.sources[indices]]]
+    return PackedDataset(pairs, indices, np.arange(len(indices) + 1))

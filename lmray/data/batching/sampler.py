@@ -11,17 +11,17 @@ import torch
 
 
 @dataclass(frozen=True)
-class Sampler:
+class ShuffleSampler:
     """Indices 0 to `num_sequences` - 1, reshuffled every epoch. The order depends only on `seed` and the epoch, not on
     the number of workers or micro-batches."""
 
-    num_rows: int
+    num_sequences: int
     seed: int
 
-    def rows(self, start: int, stop: int) -> list[int]:
+    def get_indices(self, start: int, stop: int) -> list[int]:
         """The sequence indices of samples `start` to `stop` of the stream."""
         return [
-            int(_shuffle(self.num_rows, self.seed, sample // self.num_rows)[sample % self.num_rows])
+            int(_shuffle(self.num_sequences, self.seed, sample // self.num_sequences)[sample % self.num_sequences])
             for sample in range(start, stop)
         ]
 

@@ -15,35 +15,35 @@ from typing import Any
 import numpy as np
 
 from lmray.data.base import Example
-from lmray.data.chat.template import CALLED, OFFERED, THOUGHT, beyond_text
-from lmray.data.chat.turn_weights import unmarked
+from lmray.data.chat.template import REASONING, TOOL_CALLS, TOOLS, find_features
+from lmray.data.chat.turn_weights import strip_weights
 
 DIGEST_BYTES = 16
-SHOWN = 2
+RENDERING_VERSION = 2
 """Increment when tools, tool calls or reasoning render to different tokens, to invalidate cached tokens."""
 _dump_json = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
 _dump_sorted = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), sort_keys=True).encode
 
 
-def said(example: Example) -> bytes:
+def hash_conversation(example: Example) -> bytes:
     """Digest of the conversation or text, ignoring its loss mask."""
-    return tokenised(replace(example, messages=unmarked(example.messages), assistant_only_loss=True))
+    return hash_tokenizer_input(replace(example, messages=strip_weights(example.messages), assistant_only_loss=True))
 
 
-def tokenised(example: Example) -> bytes:
+def hash_tokenizer_input(example: Example) -> bytes:
     """Digest of the fields that determine the tokens and labels of `example`."""
     fields: list[Any] = [example.messages, example.tools, example.text, example.assistant_only_loss]
-    if beyond_text(example.messages, example.tools) & {OFFERED, CALLED, THOUGHT}:
-        fields.append(SHOWN)
+    if find_features(example.messages, example.tools) & {TOOLS, TOOL_CALLS, REASONING}:
+        fields.append(RENDERING_VERSION)
     return hashlib.sha256(_dump_json(fields).encode("utf-8", "surrogatepass")).digest()[:DIGEST_BYTES]
 
 
-def whole(parts: Iterable[Iterable[Example]]) -> str:
+def hash_splits(parts: Iterable[Iterable[Example]]) -> str:
     """`sha256_json` of the content of `parts`, computed one example at a time."""
-    return _hash_json_arrays(map(content, part) for part in parts)
+    return _hash_json_arrays(map(serialize_content, part) for part in parts)
 
 
-def content(example: Example) -> bytes:
+def serialize_content(example: Example) -> bytes:
     """The training content of `example` as JSON. Unset fields are omitted, so a new field changes no old digest."""
     optional = {
         "tools": example.tools,
@@ -57,7 +57,7 @@ def content(example: Example) -> bytes:
     return _dump_sorted(fields).encode("utf-8", "surrogatepass")
 
 
-class Contents:
+class ContentSpool:
     """Serialized examples in a temporary file, so that any subset can be hashed without mapping its rows again."""
 
     def __init__(self, folder: Path):
@@ -65,7 +65,7 @@ class Contents:
         self._starts = array("q", [0])
 
     def add(self, example: Example) -> None:
-        self._starts.append(self._starts[-1] + self._file.write(content(example) + b","))
+        self._starts.append(self._starts[-1] + self._file.write(serialize_content(example) + b","))
 
     def digest(self, parts: Iterable[np.ndarray]) -> str:
         """Equals `hash_splits` of the examples at these indices."""

@@ -20,12 +20,12 @@ from safetensors import SafetensorError, safe_open
 from lmray.config.places import cache_root
 from lmray.errors import ArtifactError, CapacityError
 from lmray.models.tensors import save_tensors
-from lmray.storage.files import fsync, read_sealed, seal, temporary_beside
+from lmray.storage.files import fsync, make_temporary_path, verify_manifest, write_manifest
 
 _T = TypeVar("_T")
 
 
-def entry(
+def load_or_build(
     kind: str,
     key: str,
     *,
@@ -55,10 +55,10 @@ def entry(
 def _write(folder: Path, make: Callable[[Path], Mapping[str, Any]]) -> None:
     for stale in folder.parent.glob(f".{folder.name}.*.tmp"):  # left by a killed process; we hold the lock
         shutil.rmtree(stale, ignore_errors=True)
-    temporary = temporary_beside(folder)
+    temporary = make_temporary_path(folder)
     temporary.mkdir()
     try:
-        seal(temporary, **make(temporary))
+        write_manifest(temporary, **make(temporary))
         shutil.rmtree(folder, ignore_errors=True)
         os.replace(temporary, folder)
         fsync(folder.parent)
@@ -69,7 +69,7 @@ def _write(folder: Path, make: Callable[[Path], Mapping[str, Any]]) -> None:
 def _read(folder: Path, read: Callable[[Path, Mapping[str, Any]], _T]) -> _T | None:
     """None if the entry is missing or corrupt."""
     try:
-        return read(folder, read_sealed(folder))
+        return read(folder, verify_manifest(folder))
     except (ArtifactError, SafetensorError, AttributeError, KeyError, TypeError, ValueError):
         return None
 

@@ -15,26 +15,26 @@ from typing import Any
 import numpy as np
 
 from lmray.components import MAPPINGS
-from lmray.data.base import Example, Row
+from lmray.data.base import DataRow, Example
 from lmray.data.base import Mapping as RowMapping
-from lmray.data.caching.digests import DIGEST_BYTES, Contents, said, tokenised
+from lmray.data.caching.digests import DIGEST_BYTES, ContentSpool, hash_conversation, hash_tokenizer_input
 from lmray.data.caching.entries import map_arrays, save_arrays
 from lmray.data.caching.lazy import LazySequence
-from lmray.data.caching.row_locations import Places, PlacesMaker
+from lmray.data.caching.row_locations import RowLocations, RowLocationsBuilder
 from lmray.data.limits import MAX_ROW_BYTES, make_size_error
 
-ROWS, NUMBERS = "rows.jsonl", "numbers.safetensors"
+ROWS_FILE, INDEX_FILE = "rows.jsonl", "numbers.safetensors"
 _dump_json = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), default=str).encode
 
 
-class Pool:
+class ExampleStore:
     """Random access to a folder written by `ExampleStoreWriter`, in insertion order."""
 
     def __init__(self, folder: Path, metadata: Mapping[str, Any]):
-        self._file = open(folder / ROWS, "rb", buffering=0)  # noqa: SIM115
-        arrays = map_arrays(folder / NUMBERS)
+        self._file = open(folder / ROWS_FILE, "rb", buffering=0)  # noqa: SIM115
+        arrays = map_arrays(folder / INDEX_FILE)
         self._starts, self.digests = arrays["starts"], arrays["digests"]
-        self.places = Places(tuple(metadata["names"]), arrays["files"], arrays["rows"])
+        self.locations = RowLocations(tuple(metadata["names"]), arrays["files"], arrays["rows"])
         self._source_starts = [source["first"] for source in metadata["sources"]]
         self._mappings = [_load_mapping(source["mapping"]) for source in metadata["sources"]]
         self._require_completion = [source.get("answered", True) for source in metadata["sources"]]
@@ -44,12 +44,16 @@ class Pool:
         start, stop = map(int, self._starts[index : index + 2])
         value = json.loads(os.pread(self._file.fileno(), stop - start, start))
         source = bisect_right(self._source_starts, index) - 1
-        make = self._mappings[source].example if self._require_completion[source] else self._mappings[source].asked
-        example = make(Row(self.places[index], value))
-        return learned(example, assistant_only_loss=self._assistant_only_loss[source])
+        make = (
+            self._mappings[source].to_example
+            if self._require_completion[source]
+            else self._mappings[source].to_prompt_example
+        )
+        example = make(DataRow(self.locations[index], value))
+        return set_loss_mask(example, assistant_only_loss=self._assistant_only_loss[source])
 
 
-def learned(example: Example, *, assistant_only_loss: bool) -> Example:
+def set_loss_mask(example: Example, *, assistant_only_loss: bool) -> Example:
     if example.assistant_only_loss == assistant_only_loss:
         return example
     return replace(example, assistant_only_loss=assistant_only_loss)
@@ -58,63 +62,63 @@ def learned(example: Example, *, assistant_only_loss: bool) -> Example:
 class StoredExamples(LazySequence[Example]):
     """A view of `store` at `indices`, which may repeat or omit examples."""
 
-    def __init__(self, pool: Pool, indices: np.ndarray):
-        self.pool, self.indices = pool, indices
+    def __init__(self, store: ExampleStore, indices: np.ndarray):
+        self.store, self.indices = store, indices
 
     def __len__(self) -> int:
         return len(self.indices)
 
     def item(self, index: int) -> Example:
-        return self.pool[int(self.indices[index])]
+        return self.store[int(self.indices[index])]
 
-    def once(self) -> tuple[StoredExamples, np.ndarray | None]:
+    def deduplicate(self) -> tuple[StoredExamples, np.ndarray | None]:
         if np.all(np.diff(self.indices) > 0):
             return self, None
         distinct, order = np.unique(self.indices, return_inverse=True)
-        return StoredExamples(self.pool, distinct), order
+        return StoredExamples(self.store, distinct), order
 
 
-def once(examples: Sequence[Example]) -> tuple[Sequence[Example], np.ndarray | None]:
+def deduplicate(examples: Sequence[Example]) -> tuple[Sequence[Example], np.ndarray | None]:
     """The distinct examples, and the inverse indices that restore the original order (None if nothing repeats)."""
-    return examples.once() if isinstance(examples, StoredExamples) else (examples, None)
+    return examples.deduplicate() if isinstance(examples, StoredExamples) else (examples, None)
 
 
-def places(examples: Sequence[Example]) -> Places:
+def get_locations(examples: Sequence[Example]) -> RowLocations:
     if isinstance(examples, StoredExamples):
-        return examples.pool.places.chosen(examples.indices)
-    return Places.of(example.where for example in examples)
+        return examples.store.locations.select(examples.indices)
+    return RowLocations.from_strings(example.where for example in examples)
 
 
-def also_among(others: Sequence[Example], examples: Sequence[Example]) -> np.ndarray:
+def find_duplicates(others: Sequence[Example], examples: Sequence[Example]) -> np.ndarray:
     """Boolean mask of the `examples` that also occur verbatim in `others`, ignoring location and loss mask."""
     if not others:
         return np.zeros(len(examples), bool)  # avoids loading the examples
-    known = {said(example) for example in others}
-    is_known = (said(example) in known for example in examples)
+    known = {hash_conversation(example) for example in others}
+    is_known = (hash_conversation(example) in known for example in examples)
     return np.fromiter(is_known, bool, len(examples))
 
 
-def examples_digest(examples: Sequence[Example]) -> str:
+def hash_examples(examples: Sequence[Example]) -> str:
     """Digest of the tokenizer inputs of `examples`, in order."""
     digest = hashlib.sha256()
     if isinstance(examples, StoredExamples):
         for first in range(0, len(examples), 1 << 16):
-            digest.update(examples.pool.digests[examples.indices[first : first + (1 << 16)]].tobytes())
+            digest.update(examples.store.digests[examples.indices[first : first + (1 << 16)]].tobytes())
     else:
         for example in examples:
-            digest.update(tokenised(example))
+            digest.update(hash_tokenizer_input(example))
     return digest.hexdigest()
 
 
-class PoolMaker:
+class ExampleStoreWriter:
     """Streams examples into `folder`."""
 
     def __init__(self, folder: Path):
         self.folder, self.sources = folder, list[dict[str, Any]]()
-        self._locations, self._starts, self._digests = PlacesMaker(), array("q", [0]), bytearray()
-        self._file, self._contents = open(folder / ROWS, "wb"), Contents(folder)  # noqa: SIM115
+        self._locations, self._starts, self._digests = RowLocationsBuilder(), array("q", [0]), bytearray()
+        self._file, self._contents = open(folder / ROWS_FILE, "wb"), ContentSpool(folder)  # noqa: SIM115
 
-    def __enter__(self) -> PoolMaker:
+    def __enter__(self) -> ExampleStoreWriter:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -124,37 +128,39 @@ class PoolMaker:
     def __len__(self) -> int:
         return len(self._starts) - 1
 
-    def begin(self, mapping: RowMapping, *, assistant_only_loss: bool = True, answered: bool = True) -> None:
+    def begin_source(
+        self, mapping: RowMapping, *, assistant_only_loss: bool = True, require_completion: bool = True
+    ) -> None:
         """Starts a source whose rows `mapping` converts. Without `require_completion`, rows may be prompts only."""
         source = {"mapping": mapping.model_dump(mode="json"), "assistant_only_loss": assistant_only_loss}
-        source |= {"answered": answered}
+        source |= {"answered": require_completion}
         self.sources.append({"first": len(self), **source})
 
-    def add(self, row: Row, example: Example) -> None:
+    def add(self, row: DataRow, example: Example) -> None:
         line = _dump_json(row.value).encode("utf-8", "surrogatepass") + b"\n"
         if len(line) > MAX_ROW_BYTES:
             raise make_size_error(row.where)
         self._file.write(line)
         self._starts.append(self._starts[-1] + len(line))
         self._locations.add(row.where)
-        self._digests += tokenised(example)
+        self._digests += hash_tokenizer_input(example)
         self._contents.add(example)
 
     def digest(self, parts: Iterable[np.ndarray]) -> str:
         """Content digest of the examples at these indices, in order."""
         return self._contents.digest(parts)
 
-    def facts(self) -> dict[str, Any]:
+    def finish(self) -> dict[str, Any]:
         """Writes the index and returns the metadata that `ExampleStore` needs."""
         self._file.close()
-        locations = self._locations.made()
+        locations = self._locations.build()
         arrays = {
             "starts": np.array(self._starts, dtype=np.int64),
             "digests": np.frombuffer(self._digests, dtype=np.uint8).reshape(-1, DIGEST_BYTES),
             "files": locations.files_M,
             "rows": locations.rows_M,
         }
-        save_arrays(arrays, self.folder / NUMBERS)
+        save_arrays(arrays, self.folder / INDEX_FILE)
         return {"names": list(locations.names), "sources": self.sources}
 
 

@@ -10,18 +10,18 @@ import numpy as np
 from lmray.data.caching.lazy import LazySequence
 
 
-class Places(LazySequence[str]):
+class RowLocations(LazySequence[str]):
     """M locations: row `rows_M[i]` of file `names[files_M[i]]`. A location without a row number is just the name."""
 
     def __init__(self, names: tuple[str, ...], files_M: np.ndarray, rows_M: np.ndarray):
         self.names, self.files_M, self.rows_M = names, files_M, rows_M
 
     @classmethod
-    def of(cls, locations: Iterable[str]) -> Places:
-        builder = PlacesMaker()
+    def from_strings(cls, locations: Iterable[str]) -> RowLocations:
+        builder = RowLocationsBuilder()
         for location in locations:
             builder.add(location)
-        return builder.made()
+        return builder.build()
 
     def __len__(self) -> int:
         return len(self.files_M)
@@ -30,15 +30,15 @@ class Places(LazySequence[str]):
         name, row = self.names[self.files_M[index]], int(self.rows_M[index])
         return name if row == NO_ROW else f"{name}:{row}"
 
-    def chosen(self, indices: np.ndarray) -> Places:
-        return Places(self.names, self.files_M[indices], self.rows_M[indices])
+    def select(self, indices: np.ndarray) -> RowLocations:
+        return RowLocations(self.names, self.files_M[indices], self.rows_M[indices])
 
 
 NO_ROW = -1
-NOWHERE = Places((), np.zeros(0, np.int32), np.zeros(0, np.int64))
+NO_LOCATIONS = RowLocations((), np.zeros(0, np.int32), np.zeros(0, np.int64))
 
 
-class PlacesMaker:
+class RowLocationsBuilder:
     """Builds `RowLocations` incrementally."""
 
     def __init__(self):
@@ -52,6 +52,6 @@ class PlacesMaker:
         self._files.append(self.names.setdefault(name, len(self.names)))
         self._rows.append(int(row))
 
-    def made(self) -> Places:
+    def build(self) -> RowLocations:
         files, rows = np.array(self._files, dtype=np.int32), np.array(self._rows, dtype=np.int64)
-        return Places(tuple(self.names), files, rows)
+        return RowLocations(tuple(self.names), files, rows)

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from lmray.data.values import kind
+from lmray.data.values import describe_type
 from lmray.errors import DataError
 
 _TEXT_FIELDS = {None: "text", "text": "text", "input_text": "text", "output_text": "text", "refusal": "refusal"}
 """Part type -> the field that holds its text."""
-MEDIA = {
+MEDIA_PLACEHOLDERS = {
     column: f"<{column.removesuffix('s')}>" for column in ("image", "images", "video", "videos", "audio", "audios")
 }
 """Media column -> its placeholder in messages."""
@@ -30,17 +30,17 @@ def _read_part(part: Any, content: Any, where: str) -> str:
         if isinstance(text, str):
             return text
         if isinstance(part.get("type"), str):
-            found = f"content is {kind(content)} with a part `{part['type']}`"
+            found = f"content is {describe_type(content)} with a part `{part['type']}`"
             hint = "lmray trains on text only; remove the row, or describe the content in words"
             raise DataError(where, found, allowed="text", hint=hint)
     if not isinstance(part, str):
-        raise DataError(where, f"content is {kind(content)}", allowed="text")
+        raise DataError(where, f"content is {describe_type(content)}", allowed="text")
     return part
 
 
-def check_text_alone(columns: Mapping[str, Any], messages: Sequence[Mapping[str, Any]], where: str) -> None:
+def check_text_only(columns: Mapping[str, Any], messages: Sequence[Mapping[str, Any]], where: str) -> None:
     """Raises DataError if a message has a placeholder for an image, audio or video column."""
-    for column, placeholder in MEDIA.items():
+    for column, placeholder in MEDIA_PLACEHOLDERS.items():
         if columns.get(column) and any(placeholder in turn["content"] for turn in messages):
             hint = "lmray trains on text only; remove such rows"
             raise DataError(f"{where}: column `{column}`", f"holds the media for `{placeholder}` in a turn", hint=hint)

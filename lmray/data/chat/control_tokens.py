@@ -16,10 +16,10 @@ from typing import Any
 
 from tokenizers import AddedToken, Regex, Tokenizer, normalizers
 
-from lmray.data.reasoning import MARKER_TOKENS, Markers, find_open_block
+from lmray.data.reasoning import MARKER_TOKENS, ReasoningMarkers, find_open_block
 from lmray.models.chat import PARSES_SPECIAL_TOKENS, TEXT_TOKENS
 
-MARK = "\ufdd0\ufdef"
+ESCAPE_MARK = "\ufdd0\ufdef"
 """Two Unicode noncharacters, which are reserved for a program's internal use."""
 _MARK_IN_JSON = r"\ufdd0\ufdef"
 _BRACKETED = re.compile(r"<.+>|\[.+\]", re.DOTALL)
@@ -47,7 +47,7 @@ class ControlTokens:
         if isinstance(value, str):
             if not any(start in value for start in self._starts):
                 return value
-            return self._pattern.sub(lambda match: match[0] if match[1] in keep else match[0] + MARK, value)
+            return self._pattern.sub(lambda match: match[0] if match[1] in keep else match[0] + ESCAPE_MARK, value)
         if isinstance(value, dict):
             return {self.escape(key, keep=keep): self.escape(item, keep=keep) for key, item in value.items()}
         return [self.escape(item, keep=keep) for item in value] if isinstance(value, list | tuple) else value
@@ -61,13 +61,13 @@ class ControlTokens:
         return re.compile(f"(?=({'|'.join(map(re.escape, sorted(self.texts, key=len, reverse=True)))})).", re.DOTALL)
 
     @cached_property
-    def unescaping(self) -> Tokenizer:
+    def unescaping_tokenizer(self) -> Tokenizer:
         """A copy of the tokenizer that removes ESCAPE_MARK."""
         assert self.backend is not None
         copy: Any = Tokenizer.from_str(self.backend.to_str())
         copy.no_truncation()
         copy.no_padding()
-        drop = normalizers.Replace(Regex(f"{MARK}|{re.escape(_MARK_IN_JSON)}"), "")
+        drop = normalizers.Replace(Regex(f"{ESCAPE_MARK}|{re.escape(_MARK_IN_JSON)}"), "")
         copy.normalizer = normalizers.Sequence([drop, *([copy.normalizer] if copy.normalizer else [])])  # type: ignore
         for token in copy.get_added_tokens_decoder().values():
             if token.normalized and token.content in self.texts:  # it would match once the mark is removed
@@ -100,14 +100,14 @@ def _find_control_tokens(tokenizer: Any) -> ControlTokens:
 
 
 def is_escaped(text: str) -> bool:
-    return MARK in text or _MARK_IN_JSON in text
+    return ESCAPE_MARK in text or _MARK_IN_JSON in text
 
 
 def encode_escaped(tokenizer: Any, text: str) -> list[int]:
     control = get_control_tokens(tokenizer)
     if control.backend is not None:
-        return control.unescaping.encode(text, add_special_tokens=False).ids
-    parts = text.replace(_MARK_IN_JSON, MARK).split(MARK)
+        return control.unescaping_tokenizer.encode(text, add_special_tokens=False).ids
+    parts = text.replace(_MARK_IN_JSON, ESCAPE_MARK).split(ESCAPE_MARK)
     return [id for part in parts for id in tokenizer(part, add_special_tokens=False)["input_ids"]]
 
 
@@ -118,6 +118,6 @@ def decode_output(tokenizer: Any, ids: Sequence[int]) -> str:
     return str(tokenizer.decode(visible, skip_special_tokens=False, clean_up_tokenization_spaces=False))
 
 
-def find_prompt_block(tokenizer: Any, prompt_ids: Sequence[int]) -> Markers | None:
+def find_prompt_block(tokenizer: Any, prompt_ids: Sequence[int]) -> ReasoningMarkers | None:
     """The reasoning block that a prompt leaves open, so that the output begins inside it."""
     return find_open_block(str(tokenizer.decode(list(prompt_ids[-32:]), skip_special_tokens=False)))

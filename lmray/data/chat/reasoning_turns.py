@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from lmray.data.chat.turns import THOUGHTS
-from lmray.data.reasoning import MARKERS, Markers, find_open_block, split_reasoning
+from lmray.data.chat.turns import REASONING_KEYS
+from lmray.data.reasoning import MARKERS, ReasoningMarkers, find_open_block, split_reasoning
 from lmray.errors import DataError
 
 _OPENING_CHARS = 64
@@ -23,7 +23,7 @@ def restore_reasoning(template: str, prompt: str, rendered: str, message: dict[s
     markers = next((pair for pair in MARKERS if pair.close in template or pair.open in template), None)
     if markers is None:
         return rendered
-    reasoning = (message.get(THOUGHTS[0]) or "").strip() or split_reasoning(message["content"])[0]
+    reasoning = (message.get(REASONING_KEYS[0]) or "").strip() or split_reasoning(message["content"])[0]
     is_open = find_open_block(prompt) is not None
     if rendered.startswith(prompt):
         turn = rendered[len(prompt) :]
@@ -43,7 +43,7 @@ def restore_reasoning(template: str, prompt: str, rendered: str, message: dict[s
     raise DataError(where, "has reasoning, but the chat template disables reasoning", hint=hint)
 
 
-def _find_turn(prompt: str, rendered: str, markers: Markers) -> str | None:
+def _find_turn(prompt: str, rendered: str, markers: ReasoningMarkers) -> str | None:
     """The assistant turn in `rendered`, if that matches `prompt` up to the reasoning block."""
     tail = max(0, len(prompt) - _OPENING_CHARS)
     start = prompt.rfind(markers.open, tail)

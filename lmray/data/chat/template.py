@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any
 
 from lmray.data.chat.control_tokens import get_control_tokens
 from lmray.data.chat.template_shims import PREAMBLES
-from lmray.data.chat.turn_weights import Turn, unmarked
-from lmray.data.chat.turns import THOUGHTS
+from lmray.data.chat.turn_weights import Turn, strip_weights
+from lmray.data.chat.turns import REASONING_KEYS
 from lmray.data.reasoning import MARKERS
 
 if TYPE_CHECKING:
@@ -27,16 +27,26 @@ if TYPE_CHECKING:
 Messages = Sequence[Turn]
 Tools = Sequence[dict[str, Any]] | None
 
-SYSTEM, OFFERED, CALLED, SEVERAL, RESULT, THOUGHT = "system", "tools", "tool_calls", "several", "tool", THOUGHTS[0]
+SYSTEM, TOOLS, TOOL_CALLS, PARALLEL_CALLS, TOOL_RESULT, REASONING = (
+    "system",
+    "tools",
+    "tool_calls",
+    "several",
+    "tool",
+    REASONING_KEYS[0],
+)
 """Template features: what a conversation may contain besides user and assistant text."""
 NAME = "name"
 """The speaker's name on a user turn. It has no shim, because there is no common format for it."""
-_WORDS = {key: f"word{key.replace('_', '')}" for key in (SYSTEM, OFFERED, CALLED, SEVERAL, RESULT, THOUGHT, NAME)}
+_WORDS = {
+    key: f"word{key.replace('_', '')}"
+    for key in (SYSTEM, TOOLS, TOOL_CALLS, PARALLEL_CALLS, TOOL_RESULT, REASONING, NAME)
+}
 FIXED_DATE = datetime(2025, 1, 1)
 _CLOCK = re.compile(r"""strftime_now\(\s*(['"])([^'"]*)\1\s*\)""")
 _PLAIN_KEYS = {"role", "content"}
 _USER_WORD, _ARG_WORD = "wordasked", "wordgiven"
-_CALL_IDS = {CALLED: "a1b2c3d4e", SEVERAL: "f6g7h8i9j"}
+_CALL_IDS = {TOOL_CALLS: "a1b2c3d4e", PARALLEL_CALLS: "f6g7h8i9j"}
 
 
 def fix_date(tokenizer: PreTrainedTokenizerBase, tools: Any = None) -> dict[str, str]:
@@ -52,7 +62,7 @@ def render(
     tokenizer: PreTrainedTokenizerBase,
     messages: Messages,
     *,
-    ask: bool,
+    as_prompt: bool,
     tools: Tools = None,
     fixed_date: bool = False,
     **template_kwargs: Any,
@@ -60,13 +70,13 @@ def render(
     """Applies the tokenizer's chat template; `as_prompt` adds the generation prompt. Control tokens in the input are
     escaped, so encode the result with `lmray.data.tokenization.spans.encode`."""
     control = get_control_tokens(tokenizer)
-    escaped = control.escape_messages(unmarked(messages))
+    escaped = control.escape_messages(strip_weights(messages))
     options: Any = {
         **control.escape(template_kwargs),
         **(fix_date(tokenizer, tools) if fixed_date else {}),
         "tools": control.escape(tools),
         "tokenize": False,
-        "add_generation_prompt": ask,
+        "add_generation_prompt": as_prompt,
     }
     try:
         return tokenizer.apply_chat_template(escaped, **options)  # type: ignore[return-value]
@@ -87,49 +97,49 @@ def _with_short_ids(messages: Messages) -> list[Turn]:
             ids |= {call.get("id", short): short for call, short in zip(calls, pending, strict=True)}
             message = {**message, "tool_calls": [{**call, "id": id} for call, id in zip(calls, pending, strict=True)]}
         elif message["role"] == "tool":
-            call_id = ids.get(message.get("tool_call_id", ""), pending[0] if pending else _CALL_IDS[CALLED])
+            call_id = ids.get(message.get("tool_call_id", ""), pending[0] if pending else _CALL_IDS[TOOL_CALLS])
             pending = [id for id in pending if id != call_id]
             message = {**message, "tool_call_id": call_id}
         changed.append(message)
     return changed
 
 
-def beyond_text(messages: Messages, tools: Tools) -> set[str]:
+def find_features(messages: Messages, tools: Tools) -> set[str]:
     """The features of a conversation that a chat template may not support."""
-    features = {OFFERED} if tools else set()
+    features = {TOOLS} if tools else set()
     for message in messages:
-        if message["role"] in (SYSTEM, RESULT):
+        if message["role"] in (SYSTEM, TOOL_RESULT):
             features.add(message["role"])
         if message.keys() == _PLAIN_KEYS:
             continue
-        features |= message.keys() & {CALLED, THOUGHT}
-        if len(message.get(CALLED, ())) > 1:
-            features.add(SEVERAL)
+        features |= message.keys() & {TOOL_CALLS, REASONING}
+        if len(message.get(TOOL_CALLS, ())) > 1:
+            features.add(PARALLEL_CALLS)
         if message["role"] == "user" and NAME in message:
             features.add(NAME)
     return features
 
 
-def make_room(tokenizer: PreTrainedTokenizerBase, features: Collection[str]) -> None:
+def add_template_shims(tokenizer: PreTrainedTokenizerBase, features: Collection[str]) -> None:
     """Prepends the fewest shims with which the tokenizer's chat template renders all `features`. If none are needed or
     none help, the template is unchanged; tokenization then reports the first row that loses content."""
     template, features = tokenizer.chat_template, set(features) - {NAME}
     if not features or not isinstance(template, str):
         return
     if any(markers.close in template for markers in MARKERS[1:]):  # not `<think>`: see `restore_reasoning`
-        features.discard(THOUGHT)
+        features.discard(REASONING)
     for preamble in _iter_preambles():
         if _renders_all(tokenizer, preamble + template, features):
             tokenizer.chat_template = preamble + template
             return
 
 
-def leaves_out_names(tokenizer: PreTrainedTokenizerBase, features: Collection[str]) -> bool:
+def drops_speaker_names(tokenizer: PreTrainedTokenizerBase, features: Collection[str]) -> bool:
     """True if the data has speaker names and the chat template ignores them."""
     return NAME in features and not _renders_all(tokenizer, tokenizer.chat_template, {NAME})  # type: ignore[arg-type]
 
 
-def without_room(template: Any) -> Any:
+def remove_template_shims(template: Any) -> Any:
     """The original `template`. Both render a conversation that needs no shim identically."""
     for preamble in PREAMBLES if isinstance(template, str) else ():
         template = template.removeprefix(preamble)
@@ -143,13 +153,13 @@ def _iter_preambles() -> Iterator[str]:
 
 def _renders_all(tokenizer: PreTrainedTokenizerBase, template: str, features: Collection[str]) -> bool:
     """True if `template` renders every marker word of a probe conversation with exactly these `features`."""
-    schema = {"name": _WORDS[OFFERED], "description": "", "parameters": {"type": "object", "properties": {}}}
-    tools = [{"type": "function", "function": schema}] if OFFERED in features else None
+    schema = {"name": _WORDS[TOOLS], "description": "", "parameters": {"type": "object", "properties": {}}}
+    tools = [{"type": "function", "function": schema}] if TOOLS in features else None
     try:
         text = tokenizer.apply_chat_template(_make_probe(features), tools=tools, chat_template=template, tokenize=False)  # type: ignore[arg-type]
     except Exception:  # a template can raise anything
         return False
-    words = [_USER_WORD, *(_WORDS[key] for key in features), *([_ARG_WORD] if CALLED in features else [])]
+    words = [_USER_WORD, *(_WORDS[key] for key in features), *([_ARG_WORD] if TOOL_CALLS in features else [])]
     return all(word in str(text) for word in words)
 
 
@@ -158,17 +168,17 @@ def _make_probe(features: Collection[str]) -> list[Turn]:
     if SYSTEM in features:
         turns.insert(0, {"role": "system", "content": _WORDS[SYSTEM]})
     called = [feature for feature in _CALL_IDS if feature in features]
-    if called or RESULT in features:
+    if called or TOOL_RESULT in features:
         functions = {_CALL_IDS[key]: {"name": _WORDS[key], "arguments": {"key": _ARG_WORD}} for key in called}
         calls = [{"id": id, "type": "function", "function": function} for id, function in functions.items()]
         turns.append({"role": "assistant", "content": "", "tool_calls": calls} if calls else _make_assistant_turn())
-    if RESULT in features:
-        result = {"role": "tool", "content": _WORDS[RESULT], "name": _WORDS[CALLED]}
-        turns += [{**result, "tool_call_id": _CALL_IDS[feature]} for feature in called or [CALLED]]
+    if TOOL_RESULT in features:
+        result = {"role": "tool", "content": _WORDS[TOOL_RESULT], "name": _WORDS[TOOL_CALLS]}
+        turns += [{**result, "tool_call_id": _CALL_IDS[feature]} for feature in called or [TOOL_CALLS]]
     if turns[-1]["role"] != "assistant":
         turns.append(_make_assistant_turn())
-    if THOUGHT in features:
-        turns[-1][THOUGHT] = _WORDS[THOUGHT]
+    if REASONING in features:
+        turns[-1][REASONING] = _WORDS[REASONING]
     return turns
 
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from lmray.data.base import Example
-from lmray.data.chat.template import CALLED, THOUGHT, Messages, Tools, render
+from lmray.data.chat.template import REASONING, TOOL_CALLS, Messages, Tools, render
 from lmray.data.chat.turn_weights import Turn
 from lmray.data.reasoning import split_reasoning
 from lmray.errors import DataError
@@ -17,15 +17,17 @@ if TYPE_CHECKING:
 HINT = "use a template that supports it: `model.chat_template=chatml`"
 
 
-def check_seen(tokenizer: PreTrainedTokenizerBase, example: Example, renderings: Sequence[tuple[int, str]]) -> None:
+def check_nothing_dropped(
+    tokenizer: PreTrainedTokenizerBase, example: Example, renderings: Sequence[tuple[int, str]]
+) -> None:
     """Raises DataError if changing part of `example` does not change its rendering. `renderings` has, for each
     assistant turn, its index and the rendered conversation through that turn."""
     last = renderings[-1][0]
     for position, text in renderings:
-        if position != last and not example.messages[position].keys() & {CALLED, THOUGHT}:
+        if position != last and not example.messages[position].keys() & {TOOL_CALLS, REASONING}:
             continue  # covered by the rendering through the last turn
         for part, messages, tools in _iter_suspects(example, position, text, is_last=position == last):
-            if render(tokenizer, messages, ask=False, tools=tools, fixed_date=True) == text:
+            if render(tokenizer, messages, as_prompt=False, tools=tools, fixed_date=True) == text:
                 raise DataError(f"{example.where}, turn {position + 1}", f"the chat template drops {part}", hint=HINT)
 
 
@@ -33,12 +35,12 @@ def _iter_suspects(example: Example, index: int, text: str, *, is_last: bool) ->
     """Yields each part that is not in `text` verbatim, and the conversation with that part changed. A template may
     format a part differently, and may drop the reasoning of earlier turns."""
     messages, assistant, tools = example.messages[: index + 1], example.messages[index], example.tools
-    for call in assistant.get(CALLED, ()):
+    for call in assistant.get(TOOL_CALLS, ()):
         name = call["function"]["name"]
         if name not in text:
-            yield f"the call of `{name}`", _replace_turn(messages, index, _drop_key(assistant, CALLED)), tools
-    if (assistant.get(THOUGHT) or "").strip() not in text:
-        yield f"`{THOUGHT}`", _replace_turn(messages, index, _drop_key(assistant, THOUGHT)), tools
+            yield f"the call of `{name}`", _replace_turn(messages, index, _drop_key(assistant, TOOL_CALLS)), tools
+    if (assistant.get(REASONING) or "").strip() not in text:
+        yield f"`{REASONING}`", _replace_turn(messages, index, _drop_key(assistant, REASONING)), tools
     reasoning, final = split_reasoning(assistant["content"] or "")
     if reasoning not in text:
         content = assistant["content"].replace(reasoning, "")

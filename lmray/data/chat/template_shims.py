@@ -3,7 +3,7 @@
 Their text is hashed into run keys and saved with models, so it must not change.
 """
 
-THOUGHT = """\
+REASONING = """\
 {%- set room = namespace(turns=[]) %}
 {%- for message in messages %}
 {%- if message['role'] == 'assistant' and message['reasoning_content'] %}
@@ -65,5 +65,5 @@ SYSTEM = """\
 {%- set messages = [{'role': 'user', 'content': text}] + messages[2:] %}
 {%- endif %}
 """
-PREAMBLES = (THOUGHT, TOOLS, SYSTEM)
+PREAMBLES = (REASONING, TOOLS, SYSTEM)
 """In order of application: a later one may rewrite the output of an earlier one."""

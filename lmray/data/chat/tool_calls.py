@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import islice, takewhile
 from typing import Any
 
-from lmray.data.values import drop_nulls, kind, parse_list
+from lmray.data.values import describe_type, drop_nulls, parse_list
 from lmray.errors import DataError
 
 ARGUMENT_KEYS = ("arguments", "parameters", "args", "input", "params", "kwargs")
@@ -45,7 +45,7 @@ def _read_call(call: Any, where: str) -> dict[str, Any]:
         raise DataError(where, f"the call of `{function['name']}` has `{unknown[0]}`", allowed=allowed)
     arguments = {} if arguments is None else parse_list(arguments, where)
     if not isinstance(arguments, dict):
-        found = f"the arguments of `{function['name']}` are {kind(arguments)}"
+        found = f"the arguments of `{function['name']}` are {describe_type(arguments)}"
         raise DataError(where, found, allowed="an object, or its JSON text")
     call_id = {"id": call["id"]} if isinstance(call.get("id"), str) else {}
     return {**call_id, "type": "function", "function": {"name": function["name"], "arguments": arguments}}
@@ -55,7 +55,7 @@ def read_tools(value: Any, where: str) -> tuple[dict[str, Any], ...]:
     """Parses a list of function schemas, or its JSON text. Raises DataError for an invalid schema."""
     tools = [] if _is_blank(value) else parse_list(value, where)
     if not isinstance(tools, list):
-        raise DataError(where, f"holds {kind(tools)}", allowed="a list of function schemas")
+        raise DataError(where, f"holds {describe_type(tools)}", allowed="a list of function schemas")
     return tuple(_read_tool(tool, f"{where}, tool {index}") for index, tool in enumerate(tools, start=1))
 
 
@@ -66,7 +66,7 @@ def _is_blank(value: Any) -> bool:
 def _read_tool(tool: Any, where: str) -> dict[str, Any]:
     function = tool.get("function", tool) if isinstance(tool, dict) else None
     if not isinstance(function, dict) or not isinstance(function.get("name"), str):
-        found = f"{kind(tool)} without a function name" if isinstance(tool, dict) else kind(tool)
+        found = f"{describe_type(tool)} without a function name" if isinstance(tool, dict) else describe_type(tool)
         raise DataError(where, found, allowed='{"type": "function", "function": {"name", "parameters"}}')
     if "input_schema" in function and "parameters" not in function:  # Anthropic's name for it
         function = {{"input_schema": "parameters"}.get(key, key): value for key, value in function.items()}

@@ -10,17 +10,17 @@ from collections.abc import Sequence
 from typing import Any
 
 from lmray.data.base import Example, Mapping
-from lmray.data.values import truth
+from lmray.data.values import parse_bool
 from lmray.errors import DataError
 
-MARK = "weight"
-_FLAG_KEYS = (MARK, "loss", "train", "training", "train_on_turn", "loss_scale")
+WEIGHT_KEY = "weight"
+_FLAG_KEYS = (WEIGHT_KEY, "loss", "train", "training", "train_on_turn", "loss_scale")
 _LABEL_COLUMNS = ("label", "kto_tag")
 _PARTIAL_MASK_KEYS = ("train_detail", "training_detail")
 Turn = dict[str, Any]
 
 
-def read_mark(turn: Turn, where: str) -> dict[str, int]:
+def read_weight(turn: Turn, where: str) -> dict[str, int]:
     """`{"weight": 0}` if the raw assistant `turn` is masked, else `{}`. Raises DataError for a non-boolean flag."""
     for key in _PARTIAL_MASK_KEYS:
         if turn.get(key):
@@ -29,43 +29,49 @@ def read_mark(turn: Turn, where: str) -> dict[str, int]:
     # The comparison with itself excludes NaN.
     flags = {key: turn[key] for key in _FLAG_KEYS if turn.get(key) not in (None, "") and turn[key] == turn[key]}
     supervised = [_is_supervised(value, f"{where}: `{key}`") for key, value in flags.items()]
-    return {} if all(supervised) else {MARK: 0}
+    return {} if all(supervised) else {WEIGHT_KEY: 0}
 
 
 def _is_supervised(value: Any, where: str) -> bool:
     if value in (0, 1):
         return bool(value)
-    flag = {"0": False, "1": True}.get(str(value).strip(), truth(value))
+    flag = {"0": False, "1": True}.get(str(value).strip(), parse_bool(value))
     if flag is None:
         hint = "to upweight rows, move them to a separate source with a `weight`"
         raise DataError(where, f"is {value!r}", allowed="0 or 1, true or false", hint=hint)
     return flag
 
 
-def is_read_only(turn: Turn) -> bool:
-    return turn.get(MARK) == 0
+def is_masked(turn: Turn) -> bool:
+    return turn.get(WEIGHT_KEY) == 0
 
 
-def is_unwanted(example: Example, mapping: Mapping) -> bool:
+def has_false_label(example: Example, mapping: Mapping) -> bool:
     """True if `example` has a false KTO label. Only a boolean counts as one, since classes are numbers or names, and
     only in a column that `mapping` does not read."""
     if example.text is not None or mapping.name == "preference":
         return False
-    bad = [column for column in _LABEL_COLUMNS if column in example.columns and truth(example.columns[column]) is False]
+    bad = [
+        column
+        for column in _LABEL_COLUMNS
+        if column in example.columns and parse_bool(example.columns[column]) is False
+    ]
     return any(column not in mapping.model_dump().values() for column in bad)
 
 
-def unmarked(messages: Sequence[Turn]) -> tuple[Turn, ...]:
-    return tuple({key: turn[key] for key in turn if key != MARK} if MARK in turn else turn for turn in messages)
+def strip_weights(messages: Sequence[Turn]) -> tuple[Turn, ...]:
+    return tuple(
+        {key: turn[key] for key in turn if key != WEIGHT_KEY} if WEIGHT_KEY in turn else turn for turn in messages
+    )
 
 
-def up_to_learned(messages: tuple[Turn, ...]) -> tuple[Turn, ...]:
+def trim_masked_tail(messages: tuple[Turn, ...]) -> tuple[Turn, ...]:
     """Drops the turns after the last supervised completion. If there is none, `messages` is unchanged."""
-    if not is_read_only(messages[-1]):
+    if not is_masked(messages[-1]):
         return messages
-    supervised = (at for at, turn in enumerate(messages) if turn["role"] == "assistant" and not is_read_only(turn))
+    supervised = (at for at, turn in enumerate(messages) if turn["role"] == "assistant" and not is_masked(turn))
     return messages[: max(supervised, default=len(messages) - 1) + 1]
 
 
 def find_label_columns(columns: dict[str, Any]) -> list[str]:
-    return [name for name in _LABEL_COLUMNS if truth(columns.get(name)) is not None]
+    return [name for name in _LABEL_COLUMNS if parse_bool(columns.get(name)) is not None]

@@ -10,11 +10,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from lmray.data.base import Row
-from lmray.data.chat.contents import MEDIA, read_content
+from lmray.data.base import DataRow
+from lmray.data.chat.contents import MEDIA_PLACEHOLDERS, read_content
 from lmray.data.chat.tool_calls import order_results, read_calls, read_tools
-from lmray.data.chat.turn_weights import read_mark
-from lmray.data.values import drop_nulls, kind, parse_list
+from lmray.data.chat.turn_weights import read_weight
+from lmray.data.values import describe_type, drop_nulls, parse_list
 from lmray.errors import DataError, did_you_mean
 
 ROLES = ("system", "user", "assistant", "tool")
@@ -48,19 +48,19 @@ _SHARED_ROLES = {
 """Roles accepted in both dialects; an endpoint also treats `developer` as `system`."""
 CHAT = Dialect("role", "content", {**{role: role for role in ROLES}, **_SHARED_ROLES})
 SHAREGPT = Dialect("from", "value", {"human": "user", "gpt": "assistant", **CHAT.roles})
-THOUGHTS = ("reasoning_content", "reasoning", "thinking")
+REASONING_KEYS = ("reasoning_content", "reasoning", "thinking")
 """Keys under which datasets store reasoning content."""
 _EXTRA_KEYS = {"tool": ("name", "tool_call_id"), "user": ("name",)}
 _CALL, _RESULT, _THINKING = "tool_use", "tool_result", "thinking"
 
 
-def dialect_of(value: Any) -> Dialect:
+def detect_dialect(value: Any) -> Dialect:
     """The dialect of a turn or a list of turns; CHAT by default."""
     first = value[0] if isinstance(value, list) and value else value
     return SHAREGPT if isinstance(first, dict) and "from" in first and "role" not in first else CHAT
 
 
-def read_column(row: Row, column: str) -> Any:
+def read_column(row: DataRow, column: str) -> Any:
     """The value of `column`. Raises DataError, suggesting the nearest name, if it is missing."""
     if column not in row.value:
         hint = did_you_mean(column, row.value)
@@ -69,20 +69,20 @@ def read_column(row: Row, column: str) -> Any:
     return row.value[column]
 
 
-def read_text(row: Row, column: str) -> str:
+def read_text(row: DataRow, column: str) -> str:
     """The text in `column`. Raises DataError with the file, row and column."""
     value = read_column(row, column)
     if not isinstance(value, str):
-        raise DataError(f"{row.where}: column `{column}`", f"holds {kind(value)}", allowed="text")
+        raise DataError(f"{row.where}: column `{column}`", f"holds {describe_type(value)}", allowed="text")
     return value
 
 
-def optional_text(row: Row, column: str | None) -> str:
+def get_text(row: DataRow, column: str | None) -> str:
     """Like `read_text`, but a missing or null column gives an empty string."""
     return "" if column is None or row.value.get(column) is None else read_text(row, column)
 
 
-def optional_tools(row: Row, column: str | None) -> tuple[dict[str, Any], ...] | None:
+def get_tools(row: DataRow, column: str | None) -> tuple[dict[str, Any], ...] | None:
     """The tools in an optional column; `tools` falls back to OpenAI's legacy `functions`. Raises DataError."""
     if column is None:
         return None
@@ -102,7 +102,7 @@ def read_turns(value: Any, where: str, dialect: Dialect = CHAT) -> tuple[Turn, .
     turns = parse_list(value, where)
     if not isinstance(turns, list) or not turns:
         allowed = f"a list of {{{dialect.role}, {dialect.content}}}"
-        raise DataError(where, f"holds {kind(turns)}", allowed=allowed)
+        raise DataError(where, f"holds {describe_type(turns)}", allowed=allowed)
     # A null `tool_calls` on a user turn comes from Arrow, which then also pads each call with all other argument keys.
     user_turns = (turn for turn in turns if type(turn) is dict and turn.get(dialect.role) == "user")
     if any(turn.get("tool_calls", 0) is None for turn in user_turns):
@@ -115,15 +115,15 @@ def read_turns(value: Any, where: str, dialect: Dialect = CHAT) -> tuple[Turn, .
     return tuple(order_results(messages))
 
 
-def read_history(row: Row, column: str | None) -> list[Turn]:
+def read_history(row: DataRow, column: str | None) -> list[Turn]:
     """Earlier turns from an optional column: `[[instruction, output], ...]` or a list of turns."""
     value = row.value.get(column) if column else None
     where = f"{row.where}: column `{column}`"
     pairs = parse_list(value, where) if value else []
     if not isinstance(pairs, list):
-        raise DataError(where, f"holds {kind(pairs)}", allowed="a list of [instruction, output]")
+        raise DataError(where, f"holds {describe_type(pairs)}", allowed="a list of [instruction, output]")
     if pairs and isinstance(pairs[0], dict) and pairs[0].keys() & {"role", "from"}:
-        return list(read_turns(pairs, where, dialect_of(pairs)))
+        return list(read_turns(pairs, where, detect_dialect(pairs)))
     turns = []
     for index, pair in enumerate(pairs, start=1):
         if not isinstance(pair, list) or len(pair) != 2 or not all(isinstance(text, str) for text in pair):
@@ -132,13 +132,13 @@ def read_history(row: Row, column: str | None) -> list[Turn]:
     return turns
 
 
-def check_answered(messages: tuple[Turn, ...], where: str) -> None:
+def check_has_completion(messages: tuple[Turn, ...], where: str) -> None:
     if messages[-1]["role"] != "assistant":
         found = f"ends with a turn of `{messages[-1]['role']}`"
         raise DataError(where, found, allowed="a last turn of `assistant`")
 
 
-def without_answer(messages: tuple[Turn, ...], where: str) -> tuple[Turn, ...]:
+def strip_completion(messages: tuple[Turn, ...], where: str) -> tuple[Turn, ...]:
     """Drops a final assistant turn. Raises DataError if no prompt remains."""
     prompt = messages[:-1] if messages[-1]["role"] == "assistant" else messages
     if not prompt:
@@ -146,7 +146,7 @@ def without_answer(messages: tuple[Turn, ...], where: str) -> tuple[Turn, ...]:
     return prompt
 
 
-def with_system(messages: tuple[Turn, ...], system: str) -> tuple[Turn, ...]:
+def prepend_system(messages: tuple[Turn, ...], system: str) -> tuple[Turn, ...]:
     """Prepends a system turn, unless `system` is empty or there already is one."""
     if not system or messages[0]["role"] == "system":
         return messages
@@ -163,10 +163,12 @@ def _read_plain(turn: Any, dialect: Dialect) -> tuple[Turn] | None:
 
 
 def _read_blocks(turn: Any, where: str, dialect: Dialect) -> list[Turn]:
-    return [_read_turn(message, where, dialect) for message in spread(turn, dialect.role, dialect.content)]
+    return [
+        _read_turn(message, where, dialect) for message in expand_content_blocks(turn, dialect.role, dialect.content)
+    ]
 
 
-def spread(turn: Any, role: str, content: str) -> list[Any]:
+def expand_content_blocks(turn: Any, role: str, content: str) -> list[Any]:
     """Converts Anthropic's content blocks to tool calls, reasoning, and one leading `tool` turn per result. `role` and
     `content` are the turn's keys. Any other turn is returned unchanged."""
     parts = turn.get(content) if isinstance(turn, dict) else None
@@ -199,14 +201,14 @@ def _read_turn(turn: Any, where: str, dialect: Dialect) -> Turn:
     raw_role = turn.get(dialect.role) if isinstance(turn, dict) else None
     role = dialect.find_role(raw_role) if isinstance(raw_role, str) else None
     if role is None:
-        found = f"{dialect.role} {raw_role!r}" if isinstance(turn, dict) else kind(turn)
+        found = f"{dialect.role} {raw_role!r}" if isinstance(turn, dict) else describe_type(turn)
         hint = did_you_mean(str(raw_role), dialect.roles)
         raise DataError(where, found, allowed=f"{dialect.role} {', '.join(dialect.roles)}", hint=hint)
-    for key in (key for key in MEDIA if turn.get(key)):
+    for key in (key for key in MEDIA_PLACEHOLDERS if turn.get(key)):
         raise DataError(where, f"has `{key}`", allowed="text", hint="lmray trains on text only; remove such rows")
     content = turn.get(dialect.content)
     if role == "function_call":
-        return _make_call_turn("", read_calls(content, where)) | read_mark(turn, where)
+        return _make_call_turn("", read_calls(content, where)) | read_weight(turn, where)
     calls = turn.get("tool_calls") or turn.get("function_call")
     if role != "assistant":
         if calls:
@@ -216,7 +218,7 @@ def _read_turn(turn: Any, where: str, dialect: Dialect) -> Turn:
         content = turn.get("refusal") or ""
     text = read_content(content, where)
     message = _make_call_turn(text, read_calls(calls, where)) if calls else {"role": role, "content": text}
-    return message | _read_reasoning(turn) | read_mark(turn, where)
+    return message | _read_reasoning(turn) | read_weight(turn, where)
 
 
 def _make_call_turn(content: str, calls: list[dict[str, Any]]) -> Turn:
@@ -225,8 +227,8 @@ def _make_call_turn(content: str, calls: list[dict[str, Any]]) -> Turn:
 
 def _read_reasoning(turn: Turn) -> dict[str, str]:
     """The turn's reasoning, under the key that most chat templates use."""
-    texts = _pick_strings(turn, THOUGHTS)
-    return {THOUGHTS[0]: next(iter(texts.values()))} if texts else {}
+    texts = _pick_strings(turn, REASONING_KEYS)
+    return {REASONING_KEYS[0]: next(iter(texts.values()))} if texts else {}
 
 
 def _pick_strings(turn: Turn, keys: tuple[str, ...]) -> dict[str, str]:

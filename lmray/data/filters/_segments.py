@@ -23,7 +23,7 @@ _DASHES = frozenset("\u2010\u2011\u2012\u2013\u2014\u2015\u2212\u30fc\uff70")
 
 
 @dataclass(frozen=True)
-class Span:
+class MatchSpan:
     """A match in a text."""
 
     start: int
@@ -31,11 +31,11 @@ class Span:
     kind: str
 
 
-Search = Callable[[str], Sequence[Span]]
+Search = Callable[[str], Sequence[MatchSpan]]
 """Returns the non-overlapping matches in a text, in order."""
 
 
-def plain(text: str) -> str:
+def normalize_text(text: str) -> str:
     """Normalizes `text` for ASCII patterns, preserving its length: full-width characters become narrow, dashes become
     hyphens, and scripts without spaces become newlines, which no match contains."""
     return text if text.isascii() else "".join(map(_normalize_char, text))
@@ -51,7 +51,7 @@ def _normalize_char(char: str) -> str:
     return "\n" if any(first <= ord(char) <= last for first, last in _NO_SPACES) else char
 
 
-class Segments:
+class SegmentedStream:
     """Filters one streamed text."""
 
     def __init__(self, search: Search, replace: Callable[[str], str] | None):
@@ -65,7 +65,7 @@ class Segments:
     def push(self, piece: str, *, last: bool) -> tuple[str, list[str]]:
         """Returns the text that is safe to emit and the kinds of the new matches. `last` marks the final chunk."""
         text, start, sent, kinds = self._held + piece, 0, [], []
-        normalized = plain(text)
+        normalized = normalize_text(text)
         while (segment := self._next_segment(normalized, start, last=last)) is not None:
             end, spans = segment
             for span in spans:
@@ -84,7 +84,7 @@ class Segments:
         self._held = text[start:]
         return "".join(sent), kinds
 
-    def _next_segment(self, normalized: str, start: int, *, last: bool) -> tuple[int, Sequence[Span]] | None:
+    def _next_segment(self, normalized: str, start: int, *, last: bool) -> tuple[int, Sequence[MatchSpan]] | None:
         """The end of the segment that starts at `start`, and its matches; None if more text is needed."""
         if start == len(normalized):
             return None
@@ -101,8 +101,10 @@ class Segments:
         self._in_match = cut == end
         return cut, [span for span in spans if span.end <= cut]
 
-    def _find_matches(self, normalized: str, start: int, end: int) -> list[Span]:
-        return [Span(start + span.start, start + span.end, span.kind) for span in self._search(normalized[start:end])]
+    def _find_matches(self, normalized: str, start: int, end: int) -> list[MatchSpan]:
+        return [
+            MatchSpan(start + span.start, start + span.end, span.kind) for span in self._search(normalized[start:end])
+        ]
 
 
 def _find_segment_end(normalized: str, start: int, *, last: bool) -> int | None:

@@ -8,14 +8,14 @@ from dataclasses import dataclass
 from importlib.util import find_spec
 from typing import ClassVar, Literal, Protocol
 
-from lmray.config import MemberConfig, Name
+from lmray.config import ComponentConfig, Name
 from lmray.errors import ConfigError
 
 Action = Literal["redact", "refuse"]
 
 
 @dataclass(frozen=True)
-class Found:
+class FilterMatch:
     """One match, without the matched text."""
 
     label: str
@@ -25,7 +25,7 @@ class Found:
     action: Action
 
 
-class Passage(Protocol):
+class FilterStream(Protocol):
     """The state of one filter for one streamed text."""
 
     stopped: bool
@@ -36,7 +36,7 @@ class Passage(Protocol):
         ...
 
 
-class TextFilter(MemberConfig):
+class TextFilter(ComponentConfig):
     """Base class of `lmray/data/filters/*.py`."""
 
     package: ClassVar[str] = ""
@@ -52,12 +52,12 @@ class TextFilter(MemberConfig):
 
     @property
     @abstractmethod
-    def takes(self) -> Action:
+    def match_action(self) -> Action:
         """The action on a match: `redact` replaces it; `refuse` ends a completion or rejects a request."""
         raise NotImplementedError
 
     @abstractmethod
-    def open(self) -> Passage:
+    def open_stream(self) -> FilterStream:
         """Starts filtering a new text."""
         raise NotImplementedError
 

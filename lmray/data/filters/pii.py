@@ -14,8 +14,8 @@ from typing import Annotated, Any, ClassVar, Literal
 
 from pydantic import Field, field_validator
 
-from lmray.data.filters._segments import Segments, Span
-from lmray.data.filters.base import Action, Passage, TextFilter
+from lmray.data.filters._segments import MatchSpan, SegmentedStream
+from lmray.data.filters.base import Action, FilterStream, TextFilter
 from lmray.errors import ConfigError
 
 Kind = Literal["EMAIL_ADDRESS", "PHONE_NUMBER", "CREDIT_CARD", "IBAN_CODE", "CRYPTO", "IP_ADDRESS", "US_SSN", "URL"]
@@ -64,35 +64,35 @@ class Pii(TextFilter):
             raise ConfigError("filters", f"`{unknown[0]}` is not a country with known phone numbers", hint=hint)
 
     @property
-    def takes(self) -> Action:
+    def match_action(self) -> Action:
         return self.action
 
-    def open(self) -> Passage:
+    def open_stream(self) -> FilterStream:
         replace = "<{}>".format if self.action == "redact" else None
-        return Segments(partial(search, self.kinds, self.regions), replace)
+        return SegmentedStream(partial(search, self.kinds, self.regions), replace)
 
 
-def search(kinds: tuple[Kind, ...], regions: tuple[str, ...], text: str) -> list[Span]:
+def search(kinds: tuple[Kind, ...], regions: tuple[str, ...], text: str) -> list[MatchSpan]:
     """The matches in `text`. Overlapping ones are merged."""
     if not _PREFILTER.search(text):
         return []
     scored = [
-        (result.score, Span(result.start, result.end, result.entity_type))
+        (result.score, MatchSpan(result.start, result.end, result.entity_type))
         for recognizer in _load_recognizers(kinds, regions)
         for result in recognizer.analyze(text, recognizer.supported_entities, None)
         if result.score >= MIN_SCORE
     ]
-    return joined(scored)
+    return merge_overlaps(scored)
 
 
-def joined(scored: Sequence[tuple[float, Span]]) -> list[Span]:
+def merge_overlaps(scored: Sequence[tuple[float, MatchSpan]]) -> list[MatchSpan]:
     """Sorts scored matches and merges overlapping ones, under the kind with the highest score."""
-    spans: list[tuple[float, Span]] = []
+    spans: list[tuple[float, MatchSpan]] = []
     for score, span in sorted(scored, key=lambda pair: (pair[1].start, -pair[1].end)):
         if spans and span.start < spans[-1][1].end:
             previous_score, first = spans.pop()
             kind = span.kind if score > previous_score else first.kind
-            spans.append((max(score, previous_score), Span(first.start, max(first.end, span.end), kind)))
+            spans.append((max(score, previous_score), MatchSpan(first.start, max(first.end, span.end), kind)))
         else:
             spans.append((score, span))
     return [span for _, span in spans]

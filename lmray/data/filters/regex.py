@@ -7,7 +7,7 @@ from typing import Annotated
 
 from pydantic import Field, field_validator
 
-from lmray.data.filters.base import Action, Passage, TextFilter
+from lmray.data.filters.base import Action, FilterStream, TextFilter
 
 
 class Regex(TextFilter):
@@ -31,10 +31,10 @@ class Regex(TextFilter):
         return pattern
 
     @property
-    def takes(self) -> Action:
+    def match_action(self) -> Action:
         return "refuse" if self.replacement is None else "redact"
 
-    def open(self) -> Passage:
+    def open_stream(self) -> FilterStream:
         return _RegexStream(self)
 
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from lmray.data.base import Example, Mapping, Prompt, Row
-from lmray.data.cells import cell_text, optional_cell
-from lmray.data.chat.turns import Turn, optional_text, optional_tools, read_history, with_system
+from lmray.data.base import DataRow, Example, Mapping, Prompt
+from lmray.data.cells import read_cell, read_optional_cell
+from lmray.data.chat.turns import Turn, get_text, get_tools, prepend_system, read_history
 
 
 class Alpaca(Mapping):
@@ -21,16 +21,16 @@ class Alpaca(Mapping):
     tools: str | None = "tools"
     """Optional column with function schemas."""
 
-    def example(self, row: Row) -> Example:
-        prompt = self.prompt_turns(row)
-        messages = (*prompt, {"role": "assistant", "content": cell_text(row, self.output)})
-        return Example(messages, row.where, columns=row.value, tools=optional_tools(row, self.tools))
+    def to_example(self, row: DataRow) -> Example:
+        prompt = self.read_prompt(row)
+        messages = (*prompt, {"role": "assistant", "content": read_cell(row, self.output)})
+        return Example(messages, row.where, columns=row.value, tools=get_tools(row, self.tools))
 
-    def question(self, row: Row) -> Prompt:
-        return Prompt(self.prompt_turns(row), row.where, tools=optional_tools(row, self.tools))
+    def to_prompt(self, row: DataRow) -> Prompt:
+        return Prompt(self.read_prompt(row), row.where, tools=get_tools(row, self.tools))
 
-    def prompt_turns(self, row: Row) -> tuple[Turn, ...]:
+    def read_prompt(self, row: DataRow) -> tuple[Turn, ...]:
         """The system, history and instruction turns. Raises DataError with the column."""
-        parts = (cell_text(row, self.instruction), optional_cell(row, self.input))
+        parts = (read_cell(row, self.instruction), read_optional_cell(row, self.input))
         user_turn = {"role": "user", "content": "\n".join(part for part in parts if part)}
-        return with_system((*read_history(row, self.history), user_turn), optional_text(row, self.system))
+        return prepend_system((*read_history(row, self.history), user_turn), get_text(row, self.system))

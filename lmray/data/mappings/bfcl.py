@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
-from lmray.config import Later
-from lmray.data.base import Example, Mapping, Row
+from lmray.config import OmitDefaultFromRunKey
+from lmray.data.base import DataRow, Example, Mapping
 from lmray.errors import DataError
 
 SYSTEM = 'Answer with one function call as JSON: {"name": ..., "arguments": {...}}. Functions:\n'
@@ -27,23 +27,23 @@ class Bfcl(Mapping):
         "live_simple",
     )
 
-    pairs: Annotated[bool, Later()] = False
+    pairs: Annotated[bool, OmitDefaultFromRunKey()] = False
     """Builds preference pairs: the rejected completion is the call without its last argument."""
 
-    def members(self) -> tuple[str, ...]:
+    def list_archive_members(self) -> tuple[str, ...]:
         return tuple(f"bfcl_eval/data/BFCL_v4_{category}.json" for category in self.categories)
 
-    def rows(self, files: tuple[Path, ...], read: Callable[[Path], Iterator[Row]]) -> Iterator[Row]:
+    def read_rows(self, files: tuple[Path, ...], read: Callable[[Path], Iterator[DataRow]]) -> Iterator[DataRow]:
         for file in files:
             answer_rows = read(_get_answers_path(file))
             answers = {str(row.value.get("id")): row.value.get("ground_truth") for row in answer_rows}
             for row in read(file):
-                yield Row(row.where, {**row.value, "ground_truth": answers.get(str(row.value.get("id")))})
+                yield DataRow(row.where, {**row.value, "ground_truth": answers.get(str(row.value.get("id")))})
 
-    def reads(self, files: tuple[Path, ...]) -> tuple[Path, ...]:
+    def list_input_files(self, files: tuple[Path, ...]) -> tuple[Path, ...]:
         return (*files, *map(_get_answers_path, files))
 
-    def example(self, row: Row) -> Example:
+    def to_example(self, row: DataRow) -> Example:
         try:
             ((call,), turns, functions) = row.value["ground_truth"], row.value["question"][0], row.value["function"]
             ((name, accepted),) = call.items()

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from lmray.data.base import Example, Mapping, Prompt, Row
-from lmray.data.cells import cell_text
+from lmray.data.base import DataRow, Example, Mapping, Prompt
+from lmray.data.cells import read_cell
 from lmray.data.chat.turns import (
     Turn,
-    check_answered,
-    dialect_of,
-    optional_tools,
+    check_has_completion,
+    detect_dialect,
+    get_tools,
     read_column,
     read_turns,
-    without_answer,
+    strip_completion,
 )
 
 
@@ -23,40 +23,40 @@ class Columns(Mapping):
     system: str | None = None
     """Column with a system message. Default: no system message."""
 
-    def example(self, row: Row) -> Example:
+    def to_example(self, row: DataRow) -> Example:
         if isinstance(row.value.get(self.prompt), list):
             return self._read_conversation(row)
         roles = {"system": self.system, "user": self.prompt, "assistant": self.completion}
-        messages = tuple({"role": role, "content": cell_text(row, column)} for role, column in roles.items() if column)
+        messages = tuple({"role": role, "content": read_cell(row, column)} for role, column in roles.items() if column)
         return Example(messages, row.where, columns=row.value)
 
-    def unread(self, row: Row) -> str | None:
+    def describe_unused(self, row: DataRow) -> str | None:
         system = row.value.get("system")
         if self.system is not None or not isinstance(system, str) or not system.strip():
             return None
         suggestion = f"{{prompt: {self.prompt}, completion: {self.completion}, system: system}}"
         return f"its column `system` is not read, `mapping: {suggestion}` reads it"
 
-    def _read_conversation(self, row: Row) -> Example:
+    def _read_conversation(self, row: DataRow) -> Example:
         turns = []
         for column in (self.prompt, self.completion):
             value = read_column(row, column)
             if not isinstance(value, list):
-                turns.append({"role": "assistant", "content": cell_text(row, column)})
+                turns.append({"role": "assistant", "content": read_cell(row, column)})
                 continue
-            turns += read_turns(value, f"{row.where}: column `{column}`", dialect_of(value))
-        check_answered(tuple(turns), f"{row.where}: column `{self.completion}`")
+            turns += read_turns(value, f"{row.where}: column `{column}`", detect_dialect(value))
+        check_has_completion(tuple(turns), f"{row.where}: column `{self.completion}`")
         if self.system:
-            turns = [{"role": "system", "content": cell_text(row, self.system)}, *turns]
-        return Example(tuple(turns), row.where, columns=row.value, tools=optional_tools(row, "tools"))
+            turns = [{"role": "system", "content": read_cell(row, self.system)}, *turns]
+        return Example(tuple(turns), row.where, columns=row.value, tools=get_tools(row, "tools"))
 
-    def question(self, row: Row) -> Prompt:
+    def to_prompt(self, row: DataRow) -> Prompt:
         value, where = read_column(row, self.prompt), f"{row.where}: column `{self.prompt}`"
         if isinstance(value, list):
-            prompt = without_answer(read_turns(value, where, dialect_of(value)), where)
+            prompt = strip_completion(read_turns(value, where, detect_dialect(value)), where)
         else:
-            prompt = ({"role": "user", "content": cell_text(row, self.prompt)},)
+            prompt = ({"role": "user", "content": read_cell(row, self.prompt)},)
         system: tuple[Turn, ...] = ()
         if self.system:
-            system = ({"role": "system", "content": cell_text(row, self.system)},)
-        return Prompt((*system, *prompt), row.where, tools=optional_tools(row, "tools"))
+            system = ({"role": "system", "content": read_cell(row, self.system)},)
+        return Prompt((*system, *prompt), row.where, tools=get_tools(row, "tools"))

@@ -5,8 +5,16 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from lmray.data.base import Example, Mapping, Prompt, Row
-from lmray.data.chat.turns import Turn, check_answered, kind, optional_tools, read_column, read_turns, without_answer
+from lmray.data.base import DataRow, Example, Mapping, Prompt
+from lmray.data.chat.turns import (
+    Turn,
+    check_has_completion,
+    describe_type,
+    get_tools,
+    read_column,
+    read_turns,
+    strip_completion,
+)
 from lmray.errors import DataError
 
 ROLES = {"user": "user", "model": "assistant", "system": "system", "function": "tool"}
@@ -18,20 +26,20 @@ class Gemini(Mapping):
 
     column: str = "contents"
 
-    def example(self, row: Row) -> Example:
+    def to_example(self, row: DataRow) -> Example:
         messages = self.turns(row)
-        check_answered(messages, f"{row.where}: column `{self.column}`")
+        check_has_completion(messages, f"{row.where}: column `{self.column}`")
         return Example(messages, row.where, columns=row.value, tools=_read_tools(row))
 
-    def question(self, row: Row) -> Prompt:
-        messages = without_answer(self.turns(row), f"{row.where}: column `{self.column}`")
+    def to_prompt(self, row: DataRow) -> Prompt:
+        messages = strip_completion(self.turns(row), f"{row.where}: column `{self.column}`")
         return Prompt(messages, row.where, tools=_read_tools(row))
 
-    def turns(self, row: Row) -> tuple[Turn, ...]:
+    def turns(self, row: DataRow) -> tuple[Turn, ...]:
         """The conversation, including its system message. Raises DataError with the number of the invalid turn."""
         where, contents = f"{row.where}: column `{self.column}`", read_column(row, self.column)
         if not isinstance(contents, list) or not contents:
-            raise DataError(where, f"holds {kind(contents)}", allowed="a list of {role, parts}")
+            raise DataError(where, f"holds {describe_type(contents)}", allowed="a list of {role, parts}")
         system = row.value.get("systemInstruction") or row.value.get("system_instruction")
         turns = _read_content({"role": "system", "parts": _get_parts(system)}, f"{row.where}: system") if system else []
         for number, content in enumerate(contents, start=1):
@@ -48,7 +56,7 @@ def _read_content(content: Any, where: str) -> list[Turn]:
     """Converts one Gemini turn; each function response becomes a separate `tool` turn."""
     role = ROLES.get(str(content.get("role") or "user")) if isinstance(content, dict) else None
     if role is None:
-        found = f"role {content.get('role')!r}" if isinstance(content, dict) else kind(content)
+        found = f"role {content.get('role')!r}" if isinstance(content, dict) else describe_type(content)
         raise DataError(where, found, allowed=f"role {', '.join(ROLES)}")
     parts = content.get("parts")
     parsed = [_read_part(part, where) for part in (parts if isinstance(parts, list) else [parts])]
@@ -82,12 +90,12 @@ def _format_response(response: Any) -> str:
     return response if isinstance(response, str) else json.dumps(response, ensure_ascii=False)
 
 
-def _read_tools(row: Row) -> tuple[dict[str, Any], ...] | None:
+def _read_tools(row: DataRow) -> tuple[dict[str, Any], ...] | None:
     """The functions in `tools`, given as `{functionDeclarations: [...]}` or as plain schemas."""
     tools = row.value.get("tools")
     if isinstance(tools, list):
         tools = [function for tool in tools for function in _get_declarations(tool)]
-    return optional_tools(Row(row.where, {"tools": tools}), "tools")
+    return get_tools(DataRow(row.where, {"tools": tools}), "tools")
 
 
 def _get_declarations(tool: Any) -> list[Any]:

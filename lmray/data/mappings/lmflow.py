@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-from lmray.data.base import Example, Mapping, Row
-from lmray.data.chat.turns import optional_text, with_system
+from lmray.data.base import DataRow, Example, Mapping
+from lmray.data.chat.turns import get_text, prepend_system
 from lmray.data.mappings.alpaca import Alpaca
 from lmray.data.mappings.messages import Messages
 from lmray.data.mappings.text import Text
 from lmray.errors import DataError, did_you_mean
 
-READ = {
+MAPPING_BY_TYPE = {
     "text_only": Text(),
     "text2text": Alpaca(instruction="input", input=None, system=None, history=None, tools=None),
     "conversation": Messages(),
 }
-KNOWN = (
-    *READ,
+LMFLOW_TYPES = (
+    *MAPPING_BY_TYPE,
     "paired_conversation",
     "paired_text_to_text",
     "text_to_textlist",
@@ -29,18 +29,20 @@ KNOWN = (
 class Lmflow(Mapping):
     """LMFlow types `text_only` (plain text), `text2text` (single turn) and `conversation` (with `system`, `tools`)."""
 
-    def takes(self, row: Row) -> bool:
-        return row.value.get("type") != "text_only" or READ["text_only"].takes(row)
+    def accepts(self, row: DataRow) -> bool:
+        return row.value.get("type") != "text_only" or MAPPING_BY_TYPE["text_only"].accepts(row)
 
-    def example(self, row: Row) -> Example:
+    def to_example(self, row: DataRow) -> Example:
         row_type = row.value.get("type")
-        if not isinstance(row_type, str) or row_type not in READ:
-            hint = did_you_mean(str(row_type), READ)
+        if not isinstance(row_type, str) or row_type not in MAPPING_BY_TYPE:
+            hint = did_you_mean(str(row_type), MAPPING_BY_TYPE)
             if row_type in ("paired_conversation", "paired_text_to_text"):
                 hint = "write pairs as rows with `prompt`, `chosen`, `rejected`"
-            raise DataError(f"{row.where}: column `type`", f"is {row_type!r}", allowed=", ".join(READ), hint=hint)
-        example = READ[row_type].example(row)
+            raise DataError(
+                f"{row.where}: column `type`", f"is {row_type!r}", allowed=", ".join(MAPPING_BY_TYPE), hint=hint
+            )
+        example = MAPPING_BY_TYPE[row_type].to_example(row)
         if row_type != "conversation":
             return example
-        messages = with_system(example.messages, optional_text(row, "system"))
+        messages = prepend_system(example.messages, get_text(row, "system"))
         return Example(messages, row.where, columns=row.value, tools=example.tools)

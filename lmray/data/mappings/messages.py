@@ -7,16 +7,16 @@ A `system` column is prepended to conversations that have no system message.
 
 from __future__ import annotations
 
-from lmray.data.base import Example, Mapping, Prompt, Row
-from lmray.data.chat.turn_weights import unmarked, up_to_learned
+from lmray.data.base import DataRow, Example, Mapping, Prompt
+from lmray.data.chat.turn_weights import strip_weights, trim_masked_tail
 from lmray.data.chat.turns import (
     Turn,
-    check_answered,
-    optional_tools,
+    check_has_completion,
+    get_tools,
+    prepend_system,
     read_column,
     read_turns,
-    with_system,
-    without_answer,
+    strip_completion,
 )
 
 
@@ -27,17 +27,19 @@ class Messages(Mapping):
     tools: str | None = "tools"
     """Optional column with the function schemas that the conversation may call."""
 
-    def example(self, row: Row) -> Example:
+    def to_example(self, row: DataRow) -> Example:
         where = f"{row.where}: column `{self.column}`"
         messages = self._read_turns(row, where)
-        check_answered(messages, where)
-        return Example(up_to_learned(messages), row.where, columns=row.value, tools=optional_tools(row, self.tools))
+        check_has_completion(messages, where)
+        return Example(trim_masked_tail(messages), row.where, columns=row.value, tools=get_tools(row, self.tools))
 
-    def question(self, row: Row) -> Prompt:
+    def to_prompt(self, row: DataRow) -> Prompt:
         where = f"{row.where}: column `{self.column}`"
-        messages = without_answer(self._read_turns(row, where), where)
-        return Prompt(unmarked(messages), row.where, tools=optional_tools(row, self.tools))
+        messages = strip_completion(self._read_turns(row, where), where)
+        return Prompt(strip_weights(messages), row.where, tools=get_tools(row, self.tools))
 
-    def _read_turns(self, row: Row, where: str) -> tuple[Turn, ...]:
+    def _read_turns(self, row: DataRow, where: str) -> tuple[Turn, ...]:
         system = row.value.get("system")
-        return with_system(read_turns(read_column(row, self.column), where), system if isinstance(system, str) else "")
+        return prepend_system(
+            read_turns(read_column(row, self.column), where), system if isinstance(system, str) else ""
+        )

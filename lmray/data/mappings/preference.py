@@ -10,21 +10,21 @@ from __future__ import annotations
 import re
 from typing import Annotated, Any, Literal, TypeGuard
 
-from lmray.config import Later
-from lmray.data.base import Example, Mapping, Row
+from lmray.config import OmitDefaultFromRunKey
+from lmray.data.base import DataRow, Example, Mapping
 from lmray.data.chat.turns import (
     Turn,
-    check_answered,
-    dialect_of,
-    kind,
-    optional_text,
-    optional_tools,
+    check_has_completion,
+    describe_type,
+    detect_dialect,
+    get_text,
+    get_tools,
+    prepend_system,
     read_column,
     read_history,
     read_turns,
-    with_system,
 )
-from lmray.data.values import truth
+from lmray.data.values import parse_bool
 from lmray.errors import DataError
 
 _TRANSCRIPT = re.compile(r"\s*Human:.*\n\nAssistant:", re.DOTALL)
@@ -43,7 +43,7 @@ class Preference(Mapping):
     """Boolean column that marks `completion` as desirable, for rows without `chosen`."""
     system: str | None = None
     """Column with a system message. Default: no system message."""
-    history: Annotated[str | None, Later()] = "history"
+    history: Annotated[str | None, OmitDefaultFromRunKey()] = "history"
     """Optional column with earlier turns, as `[[instruction, output], ...]`."""
     tools: str | None = "tools"
     """Optional column with function schemas."""
@@ -51,17 +51,17 @@ class Preference(Mapping):
     """Completions to use. `chosen` keeps only the chosen ones, as conversations for supervised fine-tuning, and skips
     rows whose label is false."""
 
-    def takes(self, row: Row) -> bool:
-        return self.use == "both" or self._is_pair(row) or truth(row.value.get(self.label)) is not False
+    def accepts(self, row: DataRow) -> bool:
+        return self.use == "both" or self._is_pair(row) or parse_bool(row.value.get(self.label)) is not False
 
-    def example(self, row: Row) -> Example:
+    def to_example(self, row: DataRow) -> Example:
         request = dict.get(row.value, self.prompt)
-        tools = optional_tools(Row(row.where, request) if _is_request(request) else row, self.tools)
+        tools = get_tools(DataRow(row.where, request) if _is_request(request) else row, self.tools)
         if not self._is_pair(row):
-            label = truth(read_column(row, self.label))
+            label = parse_bool(read_column(row, self.label))
             if label is None:
                 where = f"{row.where}: column `{self.label}`"
-                raise DataError(where, f"holds {kind(row.value[self.label])}", allowed="true or false")
+                raise DataError(where, f"holds {describe_type(row.value[self.label])}", allowed="true or false")
             label = label if self.use == "both" else None
             messages = self._read_conversation(row, self.completion)
             return Example(messages, row.where, row.value, tools=tools, label=label)
@@ -72,25 +72,25 @@ class Preference(Mapping):
         rejected_turns = rejected if self.use == "both" else None
         return Example(chosen, row.where, row.value, tools=tools, rejected=rejected_turns)
 
-    def _is_pair(self, row: Row) -> bool:
+    def _is_pair(self, row: DataRow) -> bool:
         return self.label not in row.value or self.chosen in row.value
 
-    def _read_conversation(self, row: Row, column: str) -> tuple[Turn, ...]:
+    def _read_conversation(self, row: DataRow, column: str) -> tuple[Turn, ...]:
         where = f"{row.where}: column `{column}`"
         completion = _parse_turns(read_column(row, column), where, "assistant")
-        check_answered(completion, where)
+        check_has_completion(completion, where)
         if completion[0]["role"] in ("system", "user"):  # a full conversation
-            return with_system(completion, optional_text(row, self.system))
+            return prepend_system(completion, get_text(row, self.system))
         value = read_column(row, self.prompt)
         prompt = _parse_turns(
             value["messages"] if _is_request(value) else value, f"{row.where}: column `{self.prompt}`", "user"
         )
-        extra_input = optional_text(row, self.input)
+        extra_input = get_text(row, self.input)
         if extra_input and isinstance(value, str):
             prompt = (*prompt[:-1], {"role": "user", "content": "\n".join(filter(None, (value, extra_input)))})
         first = int(prompt[0]["role"] == "system")
         prompt = (*prompt[:first], *read_history(row, self.history), *prompt[first:])
-        return with_system((*prompt, *completion), optional_text(row, self.system))
+        return prepend_system((*prompt, *completion), get_text(row, self.system))
 
 
 def _is_request(value: Any) -> TypeGuard[dict[str, Any]]:
@@ -113,4 +113,4 @@ def _parse_turns(value: Any, where: str, role: str) -> tuple[Turn, ...]:
     if isinstance(value, str):
         return ({"role": role, "content": value},)
     turns = [value] if isinstance(value, dict) else value
-    return read_turns(turns, where, dialect_of(turns))
+    return read_turns(turns, where, detect_dialect(turns))

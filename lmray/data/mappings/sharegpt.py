@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from functools import cache
 
-from lmray.data.base import Example, Mapping, Prompt, Row
-from lmray.data.chat.turn_weights import unmarked, up_to_learned
+from lmray.data.base import DataRow, Example, Mapping, Prompt
+from lmray.data.chat.turn_weights import strip_weights, trim_masked_tail
 from lmray.data.chat.turns import (
     SHAREGPT,
     Dialect,
     Turn,
-    check_answered,
-    optional_text,
-    optional_tools,
+    check_has_completion,
+    get_text,
+    get_tools,
+    prepend_system,
     read_column,
     read_turns,
-    with_system,
-    without_answer,
+    strip_completion,
 )
 
 
@@ -38,20 +38,20 @@ class Sharegpt(Mapping):
     """Role of turns whose content is tool calls in JSON: `{"name", "arguments"}`, or a list of those."""
     system_tag: str = "system"
 
-    def example(self, row: Row) -> Example:
+    def to_example(self, row: DataRow) -> Example:
         messages = self.turns(row)
-        check_answered(messages, f"{row.where}: column `{self.conversations}`")
-        return Example(up_to_learned(messages), row.where, columns=row.value, tools=optional_tools(row, self.tools))
+        check_has_completion(messages, f"{row.where}: column `{self.conversations}`")
+        return Example(trim_masked_tail(messages), row.where, columns=row.value, tools=get_tools(row, self.tools))
 
-    def question(self, row: Row) -> Prompt:
-        prompt = without_answer(self.turns(row), f"{row.where}: column `{self.conversations}`")
-        return Prompt(unmarked(prompt), row.where, tools=optional_tools(row, self.tools))
+    def to_prompt(self, row: DataRow) -> Prompt:
+        prompt = strip_completion(self.turns(row), f"{row.where}: column `{self.conversations}`")
+        return Prompt(strip_weights(prompt), row.where, tools=get_tools(row, self.tools))
 
-    def turns(self, row: Row) -> tuple[Turn, ...]:
+    def turns(self, row: DataRow) -> tuple[Turn, ...]:
         """The conversation, including its system message. Raises DataError with the number of the invalid turn."""
         where = f"{row.where}: column `{self.conversations}`"
         turns = read_turns(read_column(row, self.conversations), where, self.dialect)
-        return with_system(turns, optional_text(row, self.system))
+        return prepend_system(turns, get_text(row, self.system))
 
     @property
     def dialect(self) -> Dialect:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from lmray.data.base import Example, Mapping, Row
+from lmray.data.base import DataRow, Example, Mapping
 from lmray.data.chat.turns import read_text
 
 
@@ -11,9 +11,9 @@ class Text(Mapping):
 
     column: str = "text"
 
-    def takes(self, row: Row) -> bool:
+    def accepts(self, row: DataRow) -> bool:
         value = row.value.get(self.column)
         return not isinstance(value, str) or bool(value.strip())
 
-    def example(self, row: Row) -> Example:
+    def to_example(self, row: DataRow) -> Example:
         return Example((), row.where, columns=row.value, text=read_text(row, self.column))

@@ -12,10 +12,10 @@ from io import StringIO
 from itertools import chain, islice
 from typing import Any
 
-from lmray.data.base import Row
+from lmray.data.base import DataRow
 from lmray.data.limits import MAX_ROW_BYTES, make_size_error
 from lmray.data.readers.data_file import DataFile
-from lmray.data.readers.encodings import lines
+from lmray.data.readers.encodings import iter_lines
 from lmray.errors import DataError
 
 DELIMITERS = (",", ";", "\t", "|")
@@ -30,42 +30,42 @@ Record = tuple[str, list[str]]
 
 
 @dataclass(frozen=True)
-class Style:
+class CsvDialect:
     """The detected dialect of a CSV file."""
 
     delimiter: str
-    spaced: bool = False
+    skip_initial_space: bool = False
     """A space follows each delimiter and is not part of the cell."""
-    is_even: bool = False
+    is_rectangular: bool = False
     """The sampled records all have the same number of cells, and more than one."""
-    named: int = 0
+    num_known_columns: int = 0
     """Number of known column names in the header."""
 
 
-def csv_rows(file: DataFile, dialect: Style | None = None) -> Iterator[Row]:
+def read_csv(file: DataFile, dialect: CsvDialect | None = None) -> Iterator[DataRow]:
     """Yields the rows of `file` with their line numbers. Blank records are skipped."""
     csv.field_size_limit(MAX_ROW_BYTES)  # the default of 128 KiB is shorter than a document
-    dialect = dialect or style_of(file)
+    dialect = dialect or sniff_dialect(file)
     with file.open() as opened:
-        text = lines(opened, file.name)
-        reader = csv.reader(text, delimiter=dialect.delimiter, skipinitialspace=dialect.spaced, strict=True)
-        yield from record_rows(_read_records(reader, file), file, dialect.delimiter)
+        text = iter_lines(opened, file.name)
+        reader = csv.reader(text, delimiter=dialect.delimiter, skipinitialspace=dialect.skip_initial_space, strict=True)
+        yield from convert_records(_read_records(reader, file), file, dialect.delimiter)
 
 
-def record_rows(records: Iterator[Record], file: DataFile, delimiter: str) -> Iterator[Row]:
+def convert_records(records: Iterator[Record], file: DataFile, delimiter: str) -> Iterator[DataRow]:
     """Converts `records` to rows, using the header found among the first few."""
     header, records = _find_header(records, file)
     names = _read_column_names(header, file) if header else []
     for where, record in _convert_literals(records):
         try:
-            row = Row(where, _zip_cells(names, record, where, delimiter))
+            row = DataRow(where, _zip_cells(names, record, where, delimiter))
         except DataError as error:
             file.bad_row(error)
         else:
             yield row
 
 
-def style_of(file: DataFile) -> Style:
+def sniff_dialect(file: DataFile) -> CsvDialect:
     """Picks the delimiter that gives the most known column names, then one that gives a rectangular table. The fallback
     is a comma, or a tab for `.tsv`."""
     with file.open() as opened:
@@ -73,15 +73,15 @@ def style_of(file: DataFile) -> Style:
     text = sample.decode("utf-8", "replace")
     declared = text[len(_SEP) : len(_SEP) + 1]
     if text[: len(_SEP)].lower() == _SEP and text[len(_SEP) + 1 :].lstrip(declared)[:1] in ("\r", "\n"):
-        return Style(declared)
+        return CsvDialect(declared)
     default = "\t" if file.kind == ".tsv" else ","
     is_truncated = len(sample) == _SAMPLE_BYTES
     delimiters = sorted(DELIMITERS, key=lambda delimiter: delimiter != default)
     dialects = [_try_delimiter(text, delimiter, file, is_truncated) for delimiter in delimiters]
-    return max(dialects, key=lambda dialect: (dialect.named, dialect.is_even))
+    return max(dialects, key=lambda dialect: (dialect.num_known_columns, dialect.is_rectangular))
 
 
-def _try_delimiter(text: str, delimiter: str, file: DataFile, is_truncated: bool) -> Style:
+def _try_delimiter(text: str, delimiter: str, file: DataFile, is_truncated: bool) -> CsvDialect:
     records = []
     with suppress(csv.Error):  # a sample may end within a cell
         reader = csv.reader(StringIO(text, newline="\n"), delimiter=delimiter)
@@ -89,11 +89,11 @@ def _try_delimiter(text: str, delimiter: str, file: DataFile, is_truncated: bool
     if is_truncated and len(records) < 2 * _MAX_HEADER_SEARCH:
         records = records[:-1]
     if not records:
-        return Style(delimiter)
+        return CsvDialect(delimiter)
     widths = {len(record) for record in records}
-    header = max(records[:_MAX_HEADER_SEARCH], key=file.names)
+    header = max(records[:_MAX_HEADER_SEARCH], key=file.count_known)
     spaced = len(header) > 1 and all(name.startswith(" ") and name not in file.columns for name in header[1:])
-    return Style(delimiter, spaced, len(widths) == 1 and widths != {1}, file.names(header))
+    return CsvDialect(delimiter, spaced, len(widths) == 1 and widths != {1}, file.count_known(header))
 
 
 def _read_records(reader: Any, file: DataFile) -> Iterator[Record]:
@@ -129,7 +129,7 @@ def _find_header(records: Iterator[Record], file: DataFile) -> tuple[Record | No
     above = list[Record]()
     for record in islice(records, _MAX_HEADER_SEARCH):
         filled = sum(map(bool, record[1]))
-        if file.names(record[1]) and all(sum(map(bool, title)) < filled for _, title in above):
+        if file.count_known(record[1]) and all(sum(map(bool, title)) < filled for _, title in above):
             return record, records
         above.append(record)
     return (above[0], chain(above[1:], records)) if above else (None, records)

@@ -8,15 +8,25 @@ from pathlib import Path
 from typing import BinaryIO
 
 from lmray.data.limits import MAX_ROW_BYTES, MAX_UNPACKED_BYTES, LimitError
-from lmray.data.readers.encodings import BLANK, kind_of, open_utf8
+from lmray.data.readers.encodings import BLANK, get_file_type, open_utf8
 from lmray.errors import DataError
 from lmray.units import human_bytes
 
-COLUMNS = ("messages", "conversations", "instruction", "output", "prompt", "completion", "chosen", "rejected", "text")
+KNOWN_COLUMNS = (
+    "messages",
+    "conversations",
+    "instruction",
+    "output",
+    "prompt",
+    "completion",
+    "chosen",
+    "rejected",
+    "text",
+)
 """The column names that identify a format."""
 
 
-def refuse(error: DataError) -> None:
+def raise_error(error: DataError) -> None:
     """The default `bad_row` callback: fails at the first unreadable row."""
     raise error
 
@@ -30,9 +40,9 @@ class DataFile:
     """Display name for messages."""
     encoding: str | None = None
     """Fallback encoding, for a file that is not UTF-8 and does not declare one."""
-    columns: tuple[str, ...] = COLUMNS
+    columns: tuple[str, ...] = KNOWN_COLUMNS
     """Expected column names, used to tell the header from a title above it."""
-    bad_row: Callable[[DataError], None] = refuse
+    bad_row: Callable[[DataError], None] = raise_error
     """Called for each unreadable row; if it returns, reading continues."""
     sheet: str | None = None
     """The sheet to read from a workbook."""
@@ -41,12 +51,12 @@ class DataFile:
 
     @property
     def kind(self) -> str:
-        return kind_of(self.path)
+        return get_file_type(self.path)
 
     def open(self) -> BinaryIO:
         return open_utf8(self.path, self.encoding)
 
-    def read_whole(self) -> bytes:
+    def read_all(self) -> bytes:
         """The whole text. Raises LimitError if it decompresses to too large a size."""
         size = self.path.stat().st_size
         limit, content = max(MAX_UNPACKED_BYTES, 4 * size), bytearray()
@@ -58,7 +68,7 @@ class DataFile:
             raise LimitError(f"{self.name}:1", "is too large when decompressed", allowed=allowed, hint=hint)
         return bytes(content)
 
-    def first_lines(self, count: int = 1) -> list[bytes]:
+    def read_first_lines(self, count: int = 1) -> list[bytes]:
         """The first `count` non-blank lines, stripped. An overlong line counts as several."""
         lines = []
         with self.open() as file:
@@ -69,6 +79,6 @@ class DataFile:
                     break
         return lines
 
-    def names(self, cells: list[str]) -> int:
+    def count_known(self, cells: list[str]) -> int:
         """The number of `columns` among `cells`, ignoring case."""
         return len({cell.strip().casefold() for cell in cells} & {column.casefold() for column in self.columns})

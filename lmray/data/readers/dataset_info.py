@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from lmray.config.paths import ENTRY, entry_file
-from lmray.data.base import Mapping, Row
-from lmray.data.chat.turns import kind, read_column, read_turns
+from lmray.data.base import DataRow, Mapping
+from lmray.data.chat.turns import describe_type, read_column, read_turns
 from lmray.data.mappings.alpaca import Alpaca
 from lmray.data.mappings.preference import Preference
 from lmray.data.mappings.sharegpt import Sharegpt
@@ -30,13 +30,13 @@ _TAGS = ("role_tag", "content_tag", "user_tag", "assistant_tag", "observation_ta
 
 
 @dataclass(frozen=True)
-class Entry:
+class DatasetInfoEntry:
     """One dataset of a `dataset_info.json`."""
 
     source: str
     """The location of its rows, in the syntax of a job's `source`."""
     mapping: Mapping
-    adapt: Callable[[Row], Row]
+    adapt: Callable[[DataRow], DataRow]
     """Converts a row of the file to one that `mapping` reads."""
     definition: dict[str, Any]
     """The entry's raw JSON."""
@@ -46,7 +46,7 @@ def is_entry(source: str) -> bool:
     return entry_file(source) is not None
 
 
-def read_entry(source: str, job_mapping: Mapping | None) -> Entry:
+def read_entry(source: str, job_mapping: Mapping | None) -> DatasetInfoEntry:
     """Reads the entry that `source` names. The job's own mapping, `job_mapping`, may only be `preference`, to set
     `use`.
 
@@ -61,13 +61,13 @@ def read_entry(source: str, job_mapping: Mapping | None) -> Entry:
         hint = "remove `mapping`; it may be `{name: preference, use: chosen}` for an entry with preferences"
         raise DataError(where, f"defines its own format, but the job sets the mapping `{job_mapping.name}`", hint=hint)
     mapping = job_mapping if job_mapping is not None else layout.mapping
-    return Entry(_resolve_location(entry, path.parent, where), mapping, layout.adapt, entry)
+    return DatasetInfoEntry(_resolve_location(entry, path.parent, where), mapping, layout.adapt, entry)
 
 
 @dataclass(frozen=True)
 class _Layout:
     mapping: Mapping
-    adapt: Callable[[Row], Row] = lambda row: row
+    adapt: Callable[[DataRow], DataRow] = lambda row: row
 
 
 def _load_entry(path: Path, name: str | None) -> dict[str, Any]:
@@ -78,7 +78,9 @@ def _load_entry(path: Path, name: str | None) -> dict[str, Any]:
     except (OSError, ValueError) as error:
         raise DataError(str(path), f"is not a readable dataset_info.json: {error}") from None
     if not isinstance(entries, dict):
-        raise DataError(str(path), f"holds {kind(entries)}", allowed="an object with an entry for each dataset")
+        raise DataError(
+            str(path), f"holds {describe_type(entries)}", allowed="an object with an entry for each dataset"
+        )
     if name is None or not isinstance(entries.get(name), dict):
         found = f"defines no dataset `{name}`" if name else "holds several datasets, and none is named"
         hint = did_you_mean(name or "", entries) or "write dataset_info.json:NAME"
@@ -124,7 +126,9 @@ def _resolve_columns(entry: dict[str, Any], default: dict[str, str], where: str)
     if named is None:
         return default
     if not isinstance(named, dict):
-        raise DataError(f"{where}: columns", f"holds {kind(named)}", allowed="an object: role of a column -> its name")
+        raise DataError(
+            f"{where}: columns", f"holds {describe_type(named)}", allowed="an object: role of a column -> its name"
+        )
     for key in named:
         if key not in _COLUMNS:
             raise DataError(
@@ -163,9 +167,9 @@ def _make_sharegpt(columns: dict[str, str], tags: dict[str, str], where: str) ->
     )
 
 
-def _adapt_pair(row: Row, mapping: Alpaca | Sharegpt, columns: dict[str, str]) -> Row:
+def _adapt_pair(row: DataRow, mapping: Alpaca | Sharegpt, columns: dict[str, str]) -> DataRow:
     """Adds `prompt`, `chosen` and `rejected` for the `preference` mapping."""
-    prompt = mapping.prompt_turns(row) if isinstance(mapping, Alpaca) else mapping.turns(row)
+    prompt = mapping.read_prompt(row) if isinstance(mapping, Alpaca) else mapping.turns(row)
     completions = {}
     for key in ("chosen", "rejected"):
         column = columns.get(key, key)
@@ -176,13 +180,13 @@ def _adapt_pair(row: Row, mapping: Alpaca | Sharegpt, columns: dict[str, str]) -
     return _add_columns(row, columns, prompt=list(prompt), **completions)
 
 
-def _adapt_labeled(row: Row, mapping: Alpaca | Sharegpt, columns: dict[str, str]) -> Row:
+def _adapt_labeled(row: DataRow, mapping: Alpaca | Sharegpt, columns: dict[str, str]) -> DataRow:
     """Adds `prompt`, `completion` and `label` for the `preference` mapping."""
-    messages = mapping.example(row).messages
+    messages = mapping.to_example(row).messages
     label = read_column(row, columns["kto_tag"])
     return _add_columns(row, columns, prompt=list(messages[:-1]), completion=[messages[-1]], label=label)
 
 
-def _add_columns(row: Row, columns: dict[str, str], **values: Any) -> Row:
+def _add_columns(row: DataRow, columns: dict[str, str], **values: Any) -> DataRow:
     tools = row.value.get(columns["tools"]) if "tools" in columns else None
-    return Row(row.where, {**row.value, **values, "tools": tools})
+    return DataRow(row.where, {**row.value, **values, "tools": tools})

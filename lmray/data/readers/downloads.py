@@ -13,10 +13,10 @@ import fsspec
 from filelock import FileLock
 
 from lmray.config.places import cache_root
-from lmray.data.readers.encodings import kind_of
+from lmray.data.readers.encodings import get_file_type
 from lmray.data.readers.files import SUFFIXES, TABLES
 from lmray.errors import DataError
-from lmray.storage.files import temporary_beside
+from lmray.storage.files import make_temporary_path
 
 _URL = re.compile(r"[a-z][a-z0-9+.-]*://", re.IGNORECASE)
 _VERSION_KEYS = ("ETag", "etag", "Content-MD5", "md5Hash", "Last-Modified", "LastModified", "mtime", "size")
@@ -75,7 +75,7 @@ def _download_cached(filesystem: Any, path: str, where: str) -> Path:
 
 
 def _fetch(filesystem: Any, path: str, file: Path, where: str) -> None:
-    temporary = temporary_beside(file)
+    temporary = make_temporary_path(file)
     try:
         filesystem.get_file(path, str(temporary))
         size = filesystem.info(path).get("size")
@@ -87,4 +87,4 @@ def _fetch(filesystem: Any, path: str, file: Path, where: str) -> None:
 
 
 def _get_suffix(path: str) -> str:
-    return kind_of(unquote(urlsplit(path).path))
+    return get_file_type(unquote(urlsplit(path).path))

@@ -24,9 +24,9 @@ from lmray.data.limits import read_lines
 from lmray.errors import DataError
 
 BLANK = b" \t\r\n"
-PACKINGS = (".gz", ".bz2", ".xz", ".zst")
+COMPRESSION_SUFFIXES = (".gz", ".bz2", ".xz", ".zst")
 """Suffixes of compressed files; they follow the suffix of the format."""
-BROKEN = (EOFError, lzma.LZMAError, zlib.error)
+DECOMPRESSION_ERRORS = (EOFError, lzma.LZMAError, zlib.error)
 """Errors other than OSError from decompressing a truncated or corrupt file."""
 _WESTERN = ("cp1252", "cp1250", "cp1251", "gb18030")
 _EASTERN = ("gb18030", "cp932", "cp949", "big5", "cp1251")
@@ -44,10 +44,10 @@ _DECOMPRESSORS: dict[bytes, Callable[[Any], Any]] = {
 }
 
 
-def kind_of(path: str | Path) -> str:
+def get_file_type(path: str | Path) -> str:
     """The lowercase format suffix of `path`: `.jsonl` for `x.JSONL.gz`."""
     path = Path(path)
-    return Path(path.stem if path.suffix.lower() in PACKINGS else path).suffix.lower()
+    return Path(path.stem if path.suffix.lower() in COMPRESSION_SUFFIXES else path).suffix.lower()
 
 
 def open_utf8(path: Path, encoding: str | None = None) -> BinaryIO:
@@ -55,7 +55,7 @@ def open_utf8(path: Path, encoding: str | None = None) -> BinaryIO:
 
     `encoding` applies if the file declares none and is not valid UTF-8.
     """
-    detected = own_encoding(path)
+    detected = detect_encoding(path)
     if detected == "utf-8" and encoding and not _is_utf8(path):
         detected = encoding
     file = _open_decompressed(path)
@@ -67,7 +67,7 @@ def open_utf8(path: Path, encoding: str | None = None) -> BinaryIO:
     return file
 
 
-def own_encoding(path: Path) -> str:
+def detect_encoding(path: Path) -> str:
     """The encoding that the file's first bytes declare; `utf-8` by default."""
     with _open_decompressed(path) as file:
         return json.detect_encoding(file.peek(4)[:4])
@@ -118,12 +118,12 @@ def _is_utf8(path: Path) -> bool:
     return True
 
 
-def lines(file: BinaryIO, name: str) -> Iterator[str]:
+def iter_lines(file: BinaryIO, name: str) -> Iterator[str]:
     """Yields the decoded lines of `file`; `name` is used in errors."""
-    return (utf8(line, f"{name}:{number}") for number, line in read_lines(file, name))
+    return (decode_line(line, f"{name}:{number}") for number, line in read_lines(file, name))
 
 
-def utf8(line: bytes, where: str) -> str:
+def decode_line(line: bytes, where: str) -> str:
     """Decodes `line`. Raises DataError with a hint that shows it in likely encodings."""
     try:
         return line.decode("utf-8")
@@ -132,7 +132,7 @@ def utf8(line: bytes, where: str) -> str:
         raise DataError(where, found, hint=_suggest_encodings(line, error.start)) from None
 
 
-def decoded(content: bytes, name: str) -> str:
+def decode_file(content: bytes, name: str) -> str:
     """Decodes a whole file. Raises DataError like `decode_line`."""
     try:
         return content.decode("utf-8")

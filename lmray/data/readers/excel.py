@@ -10,22 +10,22 @@ from datetime import datetime, time
 from importlib import import_module
 from typing import Any
 
-from lmray.data.base import Row
+from lmray.data.base import DataRow
 from lmray.data.limits import MAX_ROW_BYTES, MAX_UNPACKED_BYTES, LimitError
-from lmray.data.readers.csv_files import Record, record_rows
+from lmray.data.readers.csv_files import Record, convert_records
 from lmray.data.readers.data_file import DataFile
 from lmray.errors import DataError, LmrayError, did_you_mean
 from lmray.units import human_bytes
 
 
-def sheet_rows(file: DataFile) -> Iterator[Row]:
+def read_excel(file: DataFile) -> Iterator[DataRow]:
     """Yields the rows of `file.sheet`, or of the first visible sheet, with their row numbers."""
     try:
         _check_size(file)
         with warnings.catch_warnings(action="ignore"):  # about unused styles and extensions
             book = import_module("openpyxl").load_workbook(file.path, read_only=True, data_only=True)
         with closing(book):
-            yield from record_rows(_read_records(_choose_sheet(book, file), file.name), file, ",")
+            yield from convert_records(_read_records(_choose_sheet(book, file), file.name), file, ",")
     except (LmrayError, FileNotFoundError, PermissionError):
         raise
     except Exception as error:  # a corrupt file can raise anything

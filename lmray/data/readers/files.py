@@ -14,23 +14,23 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from lmray.data.base import Row
+from lmray.data.base import DataRow
 from lmray.data.limits import MAX_ROW_BYTES, make_size_error
-from lmray.data.readers.csv_files import Style, csv_rows, style_of
-from lmray.data.readers.data_file import COLUMNS, DataFile, refuse
-from lmray.data.readers.encodings import BROKEN, lines, own_encoding
-from lmray.data.readers.excel import sheet_rows
-from lmray.data.readers.json_files import json_rows
+from lmray.data.readers.csv_files import CsvDialect, read_csv, sniff_dialect
+from lmray.data.readers.data_file import KNOWN_COLUMNS, DataFile, raise_error
+from lmray.data.readers.encodings import DECOMPRESSION_ERRORS, detect_encoding, iter_lines
+from lmray.data.readers.excel import read_excel
+from lmray.data.readers.json_files import read_json_rows
 from lmray.data.values import drop_nulls
 from lmray.errors import DataError
 
 TABLES = (".jsonl", ".ndjson", ".json", ".csv", ".tsv", ".parquet", ".arrow", ".xlsx")
 TEXTS = (".txt", ".text", ".md")
-SHEETS, SHEET = (".xls", ".ods", ".numbers"), "save the sheet as .xlsx or CSV UTF-8"
+SPREADSHEETS, SPREADSHEET_HINT = (".xls", ".ods", ".numbers"), "save the sheet as .xlsx or CSV UTF-8"
 ARCHIVES = (".zip", ".tar", ".tgz", ".7z", ".rar")
 SUFFIXES = (*TABLES, *TEXTS)
 BATCH_ROWS = 1024
-PIECE = 65_536
+TEXT_CHUNK_CHARS = 65_536
 """After this many characters, the next blank line ends a text row; after four times as many, any line does."""
 
 
@@ -40,26 +40,26 @@ def read_rows(
     *,
     encoding: str | None = None,
     columns: tuple[str, ...] = (),
-    bad_row: Callable[[DataError], None] = refuse,
+    bad_row: Callable[[DataError], None] = raise_error,
     sheet: str | None = None,
     note: Callable[[str], None] = lambda text: None,
-) -> Iterator[Row]:
+) -> Iterator[DataRow]:
     """Yields the records of `path` with their locations: `file:line` for JSON lines, text and CSV, else `file:row`.
 
     `display_name` replaces the path in messages; the other options are as in `DataFile`. A text file is one row with
     the column `text`, or several if it is longer than TEXT_CHUNK_CHARS, so that a single-file corpus can be split and
     streamed. Raises DataError; errors of single rows go to `bad_row`.
     """
-    file = DataFile(path, display_name or str(path), encoding, (*COLUMNS, *columns), bad_row, sheet, note)
+    file = DataFile(path, display_name or str(path), encoding, (*KNOWN_COLUMNS, *columns), bad_row, sheet, note)
     if sheet is not None and file.kind != ".xlsx":
         raise DataError(file.name, f"has no sheet `{sheet}`: it is not an .xlsx file", hint="remove `sheet`")
     read = _READERS.get(file.kind)
     if read is None:
-        hint = SHEET if file.kind in SHEETS else "extract it" if file.kind in ARCHIVES else None
+        hint = SPREADSHEET_HINT if file.kind in SPREADSHEETS else "extract it" if file.kind in ARCHIVES else None
         raise DataError(file.name, f"unknown file type `{file.kind}`", allowed=" ".join(SUFFIXES), hint=hint)
     try:
         yield from read(file)
-    except BROKEN as error:
+    except DECOMPRESSION_ERRORS as error:
         raise DataError(file.name, f"cannot be decompressed: {error}", hint="copy or compress it again") from None
     except UnicodeError as error:
         raise DataError(file.name, f"does not match its declared encoding: {error}", hint="save it as UTF-8") from None
@@ -67,46 +67,46 @@ def read_rows(
         raise DataError(file.name, f"cannot be read: {error.strerror or error}") from None
 
 
-def _read_text(file: DataFile) -> Iterator[Row]:
+def _read_text(file: DataFile) -> Iterator[DataRow]:
     if file.kind != ".md" and (rows := _try_read_table(file)):
         yield from rows
         return
     name, chunk = file.name, list[str]()
     size, first_line = 0, 1
     with file.open() as opened:
-        for number, line in enumerate(lines(opened, name), start=1):
+        for number, line in enumerate(iter_lines(opened, name), start=1):
             chunk.append(line.removesuffix("\r\n") + "\n" if line.endswith("\r\n") else line)
             size += len(line)
-            if size >= PIECE and (not line.strip() or size >= 4 * PIECE):
-                yield Row(f"{name}:{first_line}", {"text": "".join(chunk)})
+            if size >= TEXT_CHUNK_CHARS and (not line.strip() or size >= 4 * TEXT_CHUNK_CHARS):
+                yield DataRow(f"{name}:{first_line}", {"text": "".join(chunk)})
                 chunk, size, first_line = [], 0, number + 1
     if chunk:
-        yield Row(f"{name}:{first_line}", {"text": "".join(chunk)})
+        yield DataRow(f"{name}:{first_line}", {"text": "".join(chunk)})
 
 
-def _try_read_table(file: DataFile) -> Iterator[Row] | None:
+def _try_read_table(file: DataFile) -> Iterator[DataRow] | None:
     """The rows of a JSON or CSV file that has a text suffix; None for actual text."""
-    first = next(iter(file.first_lines()), b"")
+    first = next(iter(file.read_first_lines()), b"")
     if first.startswith(b"{"):
         with suppress(ValueError, RecursionError):
-            return json_rows(file) if file.names(list(json.loads(first))) else None
+            return read_json_rows(file) if file.count_known(list(json.loads(first))) else None
     dialect = _sniff_table(file)
-    return csv_rows(file, dialect) if dialect else None
+    return read_csv(file, dialect) if dialect else None
 
 
-def _sniff_table(file: DataFile) -> Style | None:
+def _sniff_table(file: DataFile) -> CsvDialect | None:
     """The dialect of a table saved as text: its header has known columns, or it is Excel's tab-separated UTF-16."""
-    dialect = style_of(file)
-    is_even = dialect.is_even and dialect.delimiter == "\t"
-    is_sheet = is_even and (dialect.named or own_encoding(file.path).startswith("utf-16"))
-    return dialect if dialect.named > 1 or is_sheet else None
+    dialect = sniff_dialect(file)
+    is_even = dialect.is_rectangular and dialect.delimiter == "\t"
+    is_sheet = is_even and (dialect.num_known_columns or detect_encoding(file.path).startswith("utf-16"))
+    return dialect if dialect.num_known_columns > 1 or is_sheet else None
 
 
-def _read_parquet(file: DataFile) -> Iterator[Row]:
+def _read_parquet(file: DataFile) -> Iterator[DataRow]:
     return _read_batches(file, "Parquet", lambda: pq.ParquetFile(file.path).iter_batches(batch_size=BATCH_ROWS))
 
 
-def _read_arrow(file: DataFile) -> Iterator[Row]:
+def _read_arrow(file: DataFile) -> Iterator[DataRow]:
     """`datasets` writes Arrow's stream format, pandas and Polars its file format."""
 
     def read_batches() -> Iterator[pa.RecordBatch]:
@@ -123,7 +123,7 @@ def _read_arrow(file: DataFile) -> Iterator[Row]:
     return _read_batches(file, "Arrow", read_batches)
 
 
-def _read_batches(file: DataFile, kind: str, read_batches: Callable[[], Iterator[pa.RecordBatch]]) -> Iterator[Row]:
+def _read_batches(file: DataFile, kind: str, read_batches: Callable[[], Iterator[pa.RecordBatch]]) -> Iterator[DataRow]:
     number, name = 0, file.name
     try:
         for batch in read_batches():
@@ -133,25 +133,25 @@ def _read_batches(file: DataFile, kind: str, read_batches: Callable[[], Iterator
             nested = any(pa.types.is_nested(field.type) for field in batch.schema)
             for value in batch.to_pylist():
                 number += 1
-                yield Row(f"{name}:{number}", without_gaps(value) if nested else value)
+                yield DataRow(f"{name}:{number}", drop_nested_nulls(value) if nested else value)
     except (pa.ArrowException, OSError) as error:
         found = f"is not a readable {kind} file: {error}" if number == 0 else f"is corrupt after row {number}: {error}"
         raise DataError(name, found, hint="write the file again; it may have been truncated during a copy") from None
 
 
-def without_gaps(value: dict[str, Any]) -> dict[str, Any]:
+def drop_nested_nulls(value: dict[str, Any]) -> dict[str, Any]:
     """Drops null keys from nested objects: Arrow gives every object in a column the keys of all the others."""
     return {column: drop_nulls(inner) for column, inner in value.items()}
 
 
 _READERS = {
-    ".jsonl": json_rows,
-    ".ndjson": json_rows,
-    ".json": json_rows,
-    ".csv": csv_rows,
-    ".tsv": csv_rows,
+    ".jsonl": read_json_rows,
+    ".ndjson": read_json_rows,
+    ".json": read_json_rows,
+    ".csv": read_csv,
+    ".tsv": read_csv,
     ".parquet": _read_parquet,
     ".arrow": _read_arrow,
-    ".xlsx": sheet_rows,
+    ".xlsx": read_excel,
     **dict.fromkeys(TEXTS, _read_text),
 }

@@ -10,17 +10,17 @@ from typing import Any
 
 import datasets
 
-from lmray.data.base import Row
-from lmray.data.readers.files import without_gaps
+from lmray.data.base import DataRow
+from lmray.data.readers.files import drop_nested_nulls
 from lmray.errors import DataError, did_you_mean
 
 _ID = re.compile(
     r"hf:(?P<id>[\w.-]+(/[\w.-]+)?)(@(?P<revision>[\w./-]+))?(:(?P<config>[\w.-]+)(?=:))?(:(?P<split>[\w.-]+(\[[\w:%.-]*\])?))?"
 )
-LOCAL = "check the id and the network, or use local data: a file, a folder, or a glob of downloaded files"
+LOCAL_DATA_HINT = "check the id and the network, or use local data: a file, a folder, or a glob of downloaded files"
 
 
-def open_dataset(source: str) -> tuple[Iterator[Row], str, str | None]:
+def open_dataset(source: str) -> tuple[Iterator[DataRow], str, str | None]:
     """Returns the rows of one split (default: `train`) located as `SOURCE:row`, the dataset's fingerprint and its
     commit. Rows are streamed from the library's memory-mapped files.
 
@@ -72,9 +72,9 @@ def _make_hint(message: str, split: str) -> str:
         return did_you_mean(split, known) or f"write one of its splits after the id: {', '.join(known)}"
     if "config" in message.lower() and known:
         return f"write a configuration and a split after the id: `:{known[0]}:train`"
-    return LOCAL
+    return LOCAL_DATA_HINT
 
 
-def _iter_rows(dataset: Any, name: str) -> Iterator[Row]:
+def _iter_rows(dataset: Any, name: str) -> Iterator[DataRow]:
     for number, value in enumerate(dataset, start=1):
-        yield Row(f"{name}:{number}", without_gaps(value))
+        yield DataRow(f"{name}:{number}", drop_nested_nulls(value))

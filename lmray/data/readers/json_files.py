@@ -10,24 +10,24 @@ import re
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from lmray.data.base import Row
+from lmray.data.base import DataRow
 from lmray.data.limits import MAX_DEPTH, check_depth, read_lines
 from lmray.data.readers.data_file import DataFile
-from lmray.data.readers.encodings import BLANK, decoded, utf8
-from lmray.data.readers.json_tables import is_lmflow, table_rows
+from lmray.data.readers.encodings import BLANK, decode_file, decode_line
+from lmray.data.readers.json_tables import extract_rows, is_lmflow
 from lmray.errors import DataError
 
 _DECODER = json.JSONDecoder(parse_constant=lambda name: None if name == "NaN" else float(name))
 """pandas writes missing values as `NaN`."""
 _SPACE = re.compile(r"\s*")
-RECORDS = 'pandas writes rows with `to_json(path, orient="records", lines=True)`'
+PANDAS_HINT = 'pandas writes rows with `to_json(path, orient="records", lines=True)`'
 
 
-def json_rows(file: DataFile) -> Iterator[Row]:
+def read_json_rows(file: DataFile) -> Iterator[DataRow]:
     """Yields the rows of `file`, located by line for JSON lines and by position otherwise."""
-    first, second, *_ = [*file.first_lines(2), b"", b""]
+    first, second, *_ = [*file.read_first_lines(2), b"", b""]
     if first.startswith(b"["):
-        yield from _number_rows(file, _parse(decoded(file.read_whole(), file.name), f"{file.name}:1"))
+        yield from _number_rows(file, _parse(decode_file(file.read_all(), file.name), f"{file.name}:1"))
     elif second and _is_multiline(file, first):
         yield from _read_objects(file)
     else:
@@ -47,7 +47,7 @@ def _is_multiline(file: DataFile, first: bytes) -> bool:
     return False
 
 
-def _read_json_lines(file: DataFile, *, is_single_line: bool) -> Iterator[Row]:
+def _read_json_lines(file: DataFile, *, is_single_line: bool) -> Iterator[DataRow]:
     """Reads JSON lines. A file's only line may hold a table, and any line may hold LMFlow instances."""
     name = file.name
     with file.open() as opened:
@@ -57,10 +57,12 @@ def _read_json_lines(file: DataFile, *, is_single_line: bool) -> Iterator[Row]:
             where = f"{name}:{number}"
             try:
                 row = _make_row(
-                    where, _parse(utf8(line, where), where), may_be_deep=line.count(b"[") + line.count(b"{") > MAX_DEPTH
+                    where,
+                    _parse(decode_line(line, where), where),
+                    may_be_deep=line.count(b"[") + line.count(b"{") > MAX_DEPTH,
                 )
                 is_table = is_single_line or (len(row.value) == 2 and is_lmflow(row.value))
-                rows = table_rows(row.value, file, name if is_single_line else where) if is_table else None
+                rows = extract_rows(row.value, file, name if is_single_line else where) if is_table else None
             except DataError as error:
                 file.bad_row(error)
                 continue
@@ -69,12 +71,12 @@ def _read_json_lines(file: DataFile, *, is_single_line: bool) -> Iterator[Row]:
             elif is_single_line:
                 yield from _number_rows(file, rows)
             else:
-                yield from (Row(where, value) for value in rows)
+                yield from (DataRow(where, value) for value in rows)
 
 
-def _read_objects(file: DataFile) -> Iterator[Row]:
+def _read_objects(file: DataFile) -> Iterator[DataRow]:
     """Reads concatenated objects of any number of lines, or a single object that holds a table."""
-    text = decoded(file.read_whole(), file.name)
+    text = decode_file(file.read_all(), file.name)
     values, offset = [], _skip_whitespace(text, 0)
     while offset < len(text):
         try:
@@ -84,8 +86,8 @@ def _read_objects(file: DataFile) -> Iterator[Row]:
         values.append(value)
         offset = _skip_whitespace(text, offset)
     first = values[0]
-    rows = table_rows(first, file, file.name) if len(values) == 1 else values
-    if rows is None and not file.names(first):
+    rows = extract_rows(first, file, file.name) if len(values) == 1 else values
+    if rows is None and not file.count_known(first):
         found = f"is one JSON object with {', '.join(first) or 'no keys'}"
         hint = "write the rows as an array, or one object per line"
         raise DataError(file.name, found, allowed="an array, JSON lines, or {type, instances}", hint=hint)
@@ -96,7 +98,7 @@ def _skip_whitespace(text: str, offset: int) -> int:
     return _SPACE.match(text, offset).end()  # type: ignore[union-attr]
 
 
-def _number_rows(file: DataFile, values: Iterable[Any]) -> Iterator[Row]:
+def _number_rows(file: DataFile, values: Iterable[Any]) -> Iterator[DataRow]:
     for number, value in enumerate(values, start=1):
         try:
             row = _make_row(f"{file.name}:{number}", value)
@@ -120,10 +122,10 @@ def _make_malformed_error(where: str, error: Exception) -> DataError:
     return DataError(where, f"malformed JSON: {error}", hint=hint)
 
 
-def _make_row(where: str, value: Any, *, may_be_deep: bool = True) -> Row:
+def _make_row(where: str, value: Any, *, may_be_deep: bool = True) -> DataRow:
     if not isinstance(value, dict):
-        hint = RECORDS if isinstance(value, list) else None
+        hint = PANDAS_HINT if isinstance(value, list) else None
         raise DataError(where, f"a row is a {type(value).__name__}", allowed="a JSON object with columns", hint=hint)
     if may_be_deep:
         check_depth(value, where)
-    return Row(where, value)
+    return DataRow(where, value)

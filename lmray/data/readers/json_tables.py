@@ -12,7 +12,7 @@ _CELL_KEYS = {"role", "from", "content", "value", "text", "type"}
 """Keys that mark an object as a cell of one row rather than a column of a table."""
 
 
-def table_rows(value: dict[str, Any], file: DataFile, where: str) -> Iterable[Any] | None:
+def extract_rows(value: dict[str, Any], file: DataFile, where: str) -> Iterable[Any] | None:
     """The rows in `value`; None if it is itself a row."""
     if is_lmflow(value):
         return _read_instances(value, where)
@@ -49,7 +49,7 @@ def _is_list_of(kind: type, values: Any) -> bool:
 
 def _are_rows(value: dict[str, Any], file: DataFile) -> bool:
     """True if `value` maps row labels to rows (orient="index") rather than names to columns."""
-    outer, inner = file.names(list(value)), file.names(list(next(iter(value.values()))))
+    outer, inner = file.count_known(list(value)), file.count_known(list(next(iter(value.values()))))
     return not outer and (inner > 1 or all(label.isdigit() for label in value))
 
 

@@ -11,30 +11,30 @@ from pathlib import Path
 from typing import Any
 
 from lmray.config import dump
-from lmray.config.paths import BESIDE, files_matching, is_relative
-from lmray.data.base import Mapping, Row
-from lmray.data.readers.data_file import refuse
+from lmray.config.paths import JOB_FOLDER, glob_files, is_relative
+from lmray.data.base import DataRow, Mapping
+from lmray.data.readers.data_file import raise_error
 from lmray.data.readers.dataset_info import is_entry, read_entry
 from lmray.data.readers.downloads import download, is_url
-from lmray.data.readers.encodings import kind_of
+from lmray.data.readers.encodings import get_file_type
 from lmray.data.readers.files import SUFFIXES, TABLES, TEXTS, read_rows
 from lmray.data.readers.folder_splits import Split, select_split
 from lmray.data.readers.stdlib_source import PREFIX as MODULE_PREFIX
-from lmray.data.readers.stdlib_source import module_file, module_texts
+from lmray.data.readers.stdlib_source import find_module_file, read_module_texts
 from lmray.errors import ArtifactError, DataError
 from lmray.storage.files import sha256_file
-from lmray.storage.wheels import wheel_folder
+from lmray.storage.wheels import fetch_wheel
 
-HUB = "hf:"
-DESCRIPTIONS = ("dataset_info.json", "dataset_infos.json", "dataset_dict.json")
+HUB_PREFIX = "hf:"
+METADATA_FILES = ("dataset_info.json", "dataset_infos.json", "dataset_dict.json")
 """Metadata files in data folders."""
 
 
 @dataclass(frozen=True)
-class OpenSource:
+class OpenedSource:
     """The lazily read rows of a source."""
 
-    rows: Iterator[Row]
+    rows: Iterator[DataRow]
     mapping: Mapping | None
     """The mapping that the job or the source specifies, if any."""
     inputs: tuple[Any, ...]
@@ -51,10 +51,10 @@ def open_source(
     *,
     encoding: str | None = None,
     columns: tuple[str, ...] = (),
-    bad_row: Callable[[DataError], None] = refuse,
+    bad_row: Callable[[DataError], None] = raise_error,
     sheet: str | None = None,
     split: Split | None = None,
-) -> OpenSource:
+) -> OpenedSource:
     """Opens `source` with the job's `mapping`. `split` selects files in a folder that has several splits; the other
     options are those of `read_rows`. Raises DataError if nothing is found."""
     if is_entry(source):
@@ -62,33 +62,33 @@ def open_source(
         options = {"encoding": encoding, "columns": _list_columns(entry.mapping, entry.definition), "bad_row": bad_row}
         inner = open_source(entry.source, None, **options, sheet=sheet, split=split)
         inputs = (*inner.inputs, entry.definition, dump(entry.mapping))
-        return OpenSource(map(entry.adapt, inner.rows), entry.mapping, inputs, inner.notes, inner.commit)
-    if source.startswith(HUB):
+        return OpenedSource(map(entry.adapt, inner.rows), entry.mapping, inputs, inner.notes, inner.commit)
+    if source.startswith(HUB_PREFIX):
         hub = import_module("lmray.data.readers.hub")  # lazy: `datasets` is slow to import, and most jobs read files
         rows, fingerprint, commit = hub.open_dataset(source)
-        return OpenSource(rows, mapping, (fingerprint, commit), commit=commit)
+        return OpenedSource(rows, mapping, (fingerprint, commit), commit=commit)
     if source.startswith(MODULE_PREFIX):
-        path = module_file(source)
-        return OpenSource(module_texts(source, path), mapping, (source, _hash_file(path, None)))
+        path = find_module_file(source)
+        return OpenedSource(read_module_texts(source, path), mapping, (source, _hash_file(path, None)))
     urls = download(source) if is_url(source) else dict.fromkeys(find_files(source, mapping))
     files, notes, folder = tuple(urls), list[str](), Path(source).expanduser()
     if not is_url(source) and folder.is_dir():
         files = files if split is None else tuple(select_split(folder, files, split))
         if others := sorted(urls.keys() - files):
             notes.append(f"{source}: read as `{split}` split, without {_format_files(others, folder)}")
-        if workbooks := [file for file in _list_files(folder) if kind_of(file) == ".xlsx" and file not in urls]:
+        if workbooks := [file for file in _list_files(folder) if get_file_type(file) == ".xlsx" and file not in urls]:
             notes.append(f"{source}: workbooks next to other tables are not read: {_format_files(workbooks, folder)}")
-    input_files = mapping.reads(files) if mapping else files
+    input_files = mapping.list_input_files(files) if mapping else files
     inputs = tuple((urls.get(path) or str(path), _hash_file(path, urls.get(path))) for path in input_files)
 
     options = {"encoding": encoding, "columns": (*columns, *_list_columns(mapping)), "bad_row": bad_row}
 
-    def read(path: Path) -> Iterator[Row]:
+    def read(path: Path) -> Iterator[DataRow]:
         assert path in input_files, f"the mapping's input files omit {path}"
         return read_rows(path, urls.get(path), **options, sheet=sheet, note=notes.append)
 
-    rows = mapping.rows(files, read) if mapping else chain.from_iterable(map(read, files))
-    return OpenSource(iter(rows), mapping, (*inputs, *notes), notes)
+    rows = mapping.read_rows(files, read) if mapping else chain.from_iterable(map(read, files))
+    return OpenedSource(iter(rows), mapping, (*inputs, *notes), notes)
 
 
 def _format_files(files: list[Path], folder: Path) -> str:
@@ -122,13 +122,13 @@ def find_files(source: str, mapping: Mapping | None) -> tuple[Path, ...]:
     if path.is_dir():
         files = _find_in_folder(path)
     else:
-        files = [path] if path.is_file() else files_matching(path)
+        files = [path] if path.is_file() else glob_files(path)
     if not files:
         where, allowed = f"data source `{source}`", " ".join(SUFFIXES)
         if path.is_dir():
             raise DataError(where, "holds no data files", allowed=allowed, hint="give a folder with such files in it")
         hint = _suggest_file(path) or "use a file, folder, glob, URL, pypi:PACKAGE, hf:OWNER/NAME or python:MODULE"
-        searched = f", looked in {Path.cwd()} and in {BESIDE}" if is_relative(source) else ""
+        searched = f", looked in {Path.cwd()} and in {JOB_FOLDER}" if is_relative(source) else ""
         raise DataError(where, f"no such file{searched}", allowed=allowed, hint=hint)
     return tuple(files)
 
@@ -137,7 +137,7 @@ def _list_files(folder: Path) -> list[Path]:
     def is_visible(file: Path) -> bool:
         return file.is_file() and not any(part.startswith((".", "~$")) for part in file.relative_to(folder).parts)
 
-    return sorted(file for file in folder.rglob("*") if is_visible(file) and file.name not in DESCRIPTIONS)
+    return sorted(file for file in folder.rglob("*") if is_visible(file) and file.name not in METADATA_FILES)
 
 
 def _find_in_folder(folder: Path) -> list[Path]:
@@ -149,16 +149,18 @@ def _find_in_folder(folder: Path) -> list[Path]:
         for file in files
         if file.parent not in saved or (file.suffix == ".arrow" and not file.name.startswith("cache-"))
     ]
-    tables = [file for file in files if kind_of(file) in TABLES]
-    plain = [file for file in tables if kind_of(file) != ".xlsx"]  # a workbook next to them is likely their origin
-    return plain or tables or [file for file in files if kind_of(file) in TEXTS]
+    tables = [file for file in files if get_file_type(file) in TABLES]
+    plain = [
+        file for file in tables if get_file_type(file) != ".xlsx"
+    ]  # a workbook next to them is likely their origin
+    return plain or tables or [file for file in files if get_file_type(file) in TEXTS]
 
 
 def _suggest_file(path: Path) -> str | None:
     """Suggests the data file in the same folder with the most similar stem."""
     if not path.parent.is_dir():
         return None
-    names = {file.stem: file.name for file in sorted(path.parent.iterdir()) if kind_of(file) in SUFFIXES}
+    names = {file.stem: file.name for file in sorted(path.parent.iterdir()) if get_file_type(file) in SUFFIXES}
     near = get_close_matches(path.stem, names, n=1)
     return f"did you mean `{names[near[0]]}`?" if near else None
 
@@ -166,10 +168,10 @@ def _suggest_file(path: Path) -> str | None:
 def _find_in_wheel(source: str, mapping: Mapping | None) -> tuple[Path, ...]:
     package, _, member = source.removeprefix("pypi:").partition("/")
     try:
-        folder = wheel_folder(package)
+        folder = fetch_wheel(package)
     except ArtifactError as error:
         raise DataError(f"data source `{source}`", error.found, allowed=error.allowed, hint=error.hint) from None
-    members = (member,) if member else mapping.members() if mapping else None
+    members = (member,) if member else mapping.list_archive_members() if mapping else None
     if members is None:
         hint = f"write `pypi:{package}/FOLDER/FILE.jsonl`, or name a mapping that knows the package"
         raise DataError(f"data source `{source}`", "names no file in the wheel", hint=hint)
@@ -177,7 +179,7 @@ def _find_in_wheel(source: str, mapping: Mapping | None) -> tuple[Path, ...]:
     for file in files:
         if not file.resolve().is_relative_to(folder.resolve()) or not file.is_file():
             names = sorted(
-                path.relative_to(folder).as_posix() for path in folder.rglob("*") if kind_of(path) in SUFFIXES
+                path.relative_to(folder).as_posix() for path in folder.rglob("*") if get_file_type(path) in SUFFIXES
             )
             raise DataError(
                 f"data source `{source}`", f"the wheel has no such file: {member}", allowed=", ".join(names[:8])

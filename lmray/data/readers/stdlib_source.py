@@ -14,14 +14,14 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from lmray.data.base import Row
+from lmray.data.base import DataRow
 from lmray.errors import DataError, did_you_mean
 
 PREFIX = "python:"
 _MODULE = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*")
 
 
-def module_file(source: str) -> Path:
+def find_module_file(source: str) -> Path:
     """The source file of the module. Raises DataError if it is not in the standard library."""
     where, name = f"data source `{source}`", source.removeprefix(PREFIX)
     allowed = "modules of the standard library, like `python:pydoc_data.topics`"
@@ -35,14 +35,15 @@ def module_file(source: str) -> Path:
     raise DataError(where, f"`{name}` has no source in this Python's library", allowed=allowed)
 
 
-def module_texts(source: str, path: Path) -> Iterator[Row]:
+def read_module_texts(source: str, path: Path) -> Iterator[DataRow]:
     """One row per text of the module, with the columns `name` and `text`. Raises DataError if there is none."""
     texts = _find_texts(ast.parse(path.read_bytes()))
     if not texts:
         where = f"data source `{source}`"
         raise DataError(where, "assigns no mapping of names to texts", hint="only dict literals are read")
     yield from (
-        Row(f"{source}:{number}", {"name": key, "text": text}) for number, (key, text) in enumerate(texts.items(), 1)
+        DataRow(f"{source}:{number}", {"name": key, "text": text})
+        for number, (key, text) in enumerate(texts.items(), 1)
     )
 
 

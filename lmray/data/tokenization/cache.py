@@ -16,12 +16,12 @@ import tokenizers
 import transformers
 
 from lmray.data.base import Example
-from lmray.data.caching.entries import entry, map_arrays, save_arrays
-from lmray.data.caching.examples import examples_digest, once, places
+from lmray.data.caching.entries import load_or_build, map_arrays, save_arrays
+from lmray.data.caching.examples import deduplicate, get_locations, hash_examples
 from lmray.data.chat.control_tokens import get_control_tokens
-from lmray.data.tokenization.options import Rules
-from lmray.data.tokenization.table import Part, Table
-from lmray.data.tokenization.tokenize import TokenisedData, tokenised_parts
+from lmray.data.tokenization.options import TokenizeOptions
+from lmray.data.tokenization.table import TokenShard, TokenTable
+from lmray.data.tokenization.tokenize import TokenizedData, tokenize_shards
 from lmray.storage.files import folder_digests, sha256_json
 
 if TYPE_CHECKING:
@@ -29,26 +29,30 @@ if TYPE_CHECKING:
 
 VERSION = 3
 """Increment when the same input gives different tokens, or when the storage format changes."""
-PART_TOKENS = 4_000_000
+SHARD_TOKENS = 4_000_000
 """Tokens per shard; about 32 MB."""
 
 
-def tokenise_cached(tokenizer: PreTrainedTokenizerBase, examples: Sequence[Example], options: Rules) -> TokenisedData:
+def tokenize_cached(
+    tokenizer: PreTrainedTokenizerBase, examples: Sequence[Example], options: TokenizeOptions
+) -> TokenizedData:
     """Cached `tokenize_all`; repeated examples are stored once. Raises CapacityError if the cache is unwritable."""
     if not examples:
-        return TokenisedData(Table([]))
-    distinct, order = once(examples)
-    digests = [tokenizer_digest(tokenizer), examples_digest(distinct), sorted(get_control_tokens(tokenizer).texts)]
+        return TokenizedData(TokenTable([]))
+    distinct, order = deduplicate(examples)
+    digests = [hash_tokenizer(tokenizer), hash_examples(distinct), sorted(get_control_tokens(tokenizer).texts)]
     key = sha256_json([VERSION, transformers.__version__, tokenizers.__version__, *digests, vars(options)])
 
     def make(folder: Path) -> dict[str, int]:
-        return {"parts": _write_shards(folder, tokenised_parts(tokenizer, distinct, options))}
+        return {"parts": _write_shards(folder, tokenize_shards(tokenizer, distinct, options))}
 
-    shards = entry("tokenised", key, make=make, read=lambda folder, metadata: _load_shards(folder, metadata["parts"]))
-    return TokenisedData.of(shards, places(distinct), max_length=options.max_length, order=order)
+    shards = load_or_build(
+        "tokenised", key, make=make, read=lambda folder, metadata: _load_shards(folder, metadata["parts"])
+    )
+    return TokenizedData.from_shards(shards, get_locations(distinct), max_length=options.max_length, order=order)
 
 
-def tokenizer_digest(tokenizer: PreTrainedTokenizerBase) -> str:
+def hash_tokenizer(tokenizer: PreTrainedTokenizerBase) -> str:
     """Digest of everything that determines how `tokenizer` renders and encodes, independent of its source files."""
     settings = [type(tokenizer).__name__, tokenizer.chat_template, dict(tokenizer.special_tokens_map)]
     if tokenizer.is_fast:
@@ -60,21 +64,21 @@ def tokenizer_digest(tokenizer: PreTrainedTokenizerBase) -> str:
     return sha256_json([*settings, backend_digest])
 
 
-def _write_shards(folder: Path, shards: Iterator[Part]) -> int:
+def _write_shards(folder: Path, shards: Iterator[TokenShard]) -> int:
     """Writes `shards`, merging small ones. Returns the number of files."""
-    count, pending = 0, list[Part]()
+    count, pending = 0, list[TokenShard]()
     for shard in shards:
         pending.append(shard)
-        if sum(len(item.ids_N) for item in pending) >= PART_TOKENS:
-            save_arrays(vars(Part.joined(pending)), _get_shard_path(folder, count))
+        if sum(len(item.ids_N) for item in pending) >= SHARD_TOKENS:
+            save_arrays(vars(TokenShard.concatenate(pending)), _get_shard_path(folder, count))
             count, pending = count + 1, []
     if pending:
-        save_arrays(vars(Part.joined(pending)), _get_shard_path(folder, count))
+        save_arrays(vars(TokenShard.concatenate(pending)), _get_shard_path(folder, count))
     return count + bool(pending)
 
 
-def _load_shards(folder: Path, count: int) -> list[Part]:
-    return [Part(**map_arrays(_get_shard_path(folder, number))) for number in range(count)]
+def _load_shards(folder: Path, count: int) -> list[TokenShard]:
+    return [TokenShard(**map_arrays(_get_shard_path(folder, number))) for number in range(count)]
 
 
 def _get_shard_path(folder: Path, number: int) -> Path:

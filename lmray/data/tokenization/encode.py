@@ -25,7 +25,7 @@ _ENCODE_METHODS = {"__call__", "_encode_plus", "_batch_encode_plus"}
 
 
 @dataclass(frozen=True, eq=False)
-class Encoded:
+class EncodedDocuments:
     """Concatenated token ids of documents."""
 
     ids_N: np.ndarray
@@ -34,13 +34,13 @@ class Encoded:
     """int32: the token id if supervised, else IGNORED."""
     offsets_D: np.ndarray
     """int64, D + 1: the start of each document, and the end."""
-    is_torn_D: np.ndarray
+    straddles_D: np.ndarray
     """bool: a token straddles the boundary between a span and its context."""
     is_escaped_D: np.ndarray
     """bool: a message contains the text of a control token."""
 
 
-def encode_documents(tokenizer: PreTrainedTokenizerBase, documents: Sequence[Document]) -> Encoded:
+def encode_documents(tokenizer: PreTrainedTokenizerBase, documents: Sequence[Document]) -> EncodedDocuments:
     """Encodes each span separately, after its context. Raises TypeError for invalid text."""
     spans = list(chain.from_iterable(documents))
     contexts = {context: encode(tokenizer, context) for context in {span.context for span in spans}}
@@ -61,7 +61,7 @@ def encode_documents(tokenizer: PreTrainedTokenizerBase, documents: Sequence[Doc
     torn = np.concatenate([np.zeros(1, np.int64), np.cumsum(is_torn)])
     escaped = np.concatenate([np.zeros(1, np.int64), np.cumsum(is_escaped_P)])
     labels = np.where(supervised, joined, np.int32(IGNORED))
-    return Encoded(joined, labels, offsets[ends], np.diff(torn[ends]) > 0, np.diff(escaped[ends]) > 0)
+    return EncodedDocuments(joined, labels, offsets[ends], np.diff(torn[ends]) > 0, np.diff(escaped[ends]) > 0)
 
 
 def encode_all(tokenizer: PreTrainedTokenizerBase, texts: list[str]) -> list[list[int]]:

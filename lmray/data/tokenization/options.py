@@ -6,11 +6,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from lmray.data.spec import DataSpec
-from lmray.models.loading.load import embedding_rows, stop_token_ids_in
+from lmray.models.loading.load import read_stop_token_ids, read_vocab_size
 
 
 @dataclass(frozen=True)
-class Rules:
+class TokenizeOptions:
     """Options from a job and its model. The field names are hashed into the cache key."""
 
     max_length: int | None
@@ -23,7 +23,7 @@ class Rules:
     """Size of the model's embedding, if known."""
 
     @classmethod
-    def of(cls, spec: DataSpec, model: Path, *, trust_remote_code: bool = False) -> Rules:
+    def from_spec(cls, spec: DataSpec, model: Path, *, trust_remote_code: bool = False) -> TokenizeOptions:
         """The options of `spec` for the model in the folder `model`. Raises ArtifactError for an unreadable config."""
-        vocab_size = embedding_rows(model, trust_remote_code=trust_remote_code)
-        return cls(spec.max_length, spec.over_long, spec.mask_history, stop_token_ids_in(model), vocab_size)
+        vocab_size = read_vocab_size(model, trust_remote_code=trust_remote_code)
+        return cls(spec.max_length, spec.over_long, spec.mask_history, read_stop_token_ids(model), vocab_size)

@@ -15,19 +15,29 @@ from lmray.data.base import Example
 from lmray.data.chat.control_tokens import encode_escaped, get_control_tokens, is_escaped
 from lmray.data.chat.reasoning_turns import restore_reasoning
 from lmray.data.chat.template import Messages, Tools, fix_date, render
-from lmray.data.chat.template_check import check_seen
-from lmray.data.chat.turn_weights import is_read_only, unmarked
+from lmray.data.chat.template_check import check_nothing_dropped
+from lmray.data.chat.turn_weights import is_masked, strip_weights
 from lmray.data.reasoning import MARKER_TOKENS
 from lmray.errors import DataError
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
-__all__ = ["Conventions", "Document", "Messages", "Piece", "Tools", "Turn", "documents", "encode", "render"]
+__all__ = [
+    "Document",
+    "Messages",
+    "RenderedTurn",
+    "TextSpan",
+    "TokenConventions",
+    "Tools",
+    "encode",
+    "make_documents",
+    "render",
+]
 
 
 @dataclass(frozen=True, slots=True)
-class Piece:
+class TextSpan:
     """Text that is encoded separately."""
 
     text: str
@@ -36,25 +46,25 @@ class Piece:
     """Prepended for encoding and then removed, because a tokenizer may treat the start of a text differently."""
 
 
-Document = tuple[Piece, ...]
+Document = tuple[TextSpan, ...]
 """The spans of one token sequence."""
 
 
 @dataclass(frozen=True)
-class Conventions:
+class TokenConventions:
     """A tokenizer's conventions for the start and end of a text."""
 
     stops: Mapping[str, int]
     """EOS and end-of-turn tokens, with their ids."""
-    start: str | None
+    bos: str | None
     """The BOS token, if the tokenizer adds one itself."""
     anchor: str
     """Context for a span in the middle of a text, which keeps a prefix-space tokenizer from inserting a space there.
     Empty for other tokenizers."""
 
     @classmethod
-    def of(cls, tokenizer: PreTrainedTokenizerBase, stop_token_ids: Sequence[int] = ()) -> Conventions:
-        """Probes `tokenizer`. `stop_token_ids` end a completion in addition to its EOS."""
+    def probe(cls, tokenizer: PreTrainedTokenizerBase, stop_token_ids: Sequence[int] = ()) -> TokenConventions:
+        """Probes `tokenizer`. `get_stop_token_ids` end a completion in addition to its EOS."""
         ids = dict.fromkeys((tokenizer.eos_token_id, *stop_token_ids))
         ids_of = {tokenizer.convert_ids_to_tokens(id): id for id in ids if isinstance(id, int)}
         stops = {text: id for text, id in ids_of.items() if isinstance(text, str) and encode(tokenizer, text) == [id]}
@@ -71,7 +81,7 @@ def encode(tokenizer: PreTrainedTokenizerBase, text: str) -> list[int]:
     return tokenizer(text, add_special_tokens=False)["input_ids"]  # type: ignore[return-value]
 
 
-def documents(example: Example, turns: Sequence[Turn], conventions: Conventions) -> list[Document]:
+def make_documents(example: Example, turns: Sequence[RenderedTurn], conventions: TokenConventions) -> list[Document]:
     """The documents of `example`: one, or several if the template rewrites earlier turns. Unsupervised ones are
     dropped. Raises DataError if a turn cannot be located exactly."""
     if example.text is not None:
@@ -80,43 +90,45 @@ def documents(example: Example, turns: Sequence[Turn], conventions: Conventions)
     return [document for document in candidates if any(span.supervised for span in document)] or candidates[:1]
 
 
-def _split_conversation(example: Example, turns: Sequence[Turn], conventions: Conventions) -> Iterator[Document]:
-    spans: list[Piece] = []
+def _split_conversation(
+    example: Example, turns: Sequence[RenderedTurn], conventions: TokenConventions
+) -> Iterator[Document]:
+    spans: list[TextSpan] = []
     consumed, last, first, supervise_all = "", "", 0, not example.assistant_only_loss
     for turn in turns:
-        if not turn.answered.startswith(turn.asked):
+        if not turn.completed.startswith(turn.prompt):
             hint = "the rendered turn does not start with the generation prompt; set `model.chat_template=chatml`"
             raise DataError(turn.where, "cannot be located exactly in the chat template's output", hint=hint)
-        if not turn.asked.startswith(consumed):
+        if not turn.prompt.startswith(consumed):
             yield tuple(spans)
             spans, consumed, last, first = [], "", "", 0
         completion, eos = _cut_after_eos(conventions.stops, turn)
-        before, message = example.messages[first : turn.place], example.messages[turn.place]
-        is_prompt_supervised = supervise_all and not any(map(is_read_only, before))
-        spans.append(Piece(turn.asked[len(consumed) :], is_prompt_supervised, context=last))
-        supervised = (supervise_all or turn.supervised) and not is_read_only(message)
-        spans.append(Piece(completion, supervised, context=conventions.anchor))
-        consumed, last, first = turn.asked + completion, eos, turn.place + 1
+        before, message = example.messages[first : turn.index], example.messages[turn.index]
+        is_prompt_supervised = supervise_all and not any(map(is_masked, before))
+        spans.append(TextSpan(turn.prompt[len(consumed) :], is_prompt_supervised, context=last))
+        supervised = (supervise_all or turn.supervised) and not is_masked(message)
+        spans.append(TextSpan(completion, supervised, context=conventions.anchor))
+        consumed, last, first = turn.prompt + completion, eos, turn.index + 1
     yield tuple(spans)
 
 
 @dataclass(frozen=True, slots=True)
-class Turn:
+class RenderedTurn:
     """An assistant turn as rendered by the chat template."""
 
-    asked: str
+    prompt: str
     """The conversation before the turn, with the generation prompt."""
-    answered: str
+    completed: str
     """The conversation through the turn."""
-    place: int
+    index: int
     """Index in the conversation."""
     where: str
     supervised: bool
 
 
-def rendered_turns(
+def render_turns(
     tokenizer: PreTrainedTokenizerBase, examples: Sequence[Example], *, mask_history: bool
-) -> list[list[Turn]]:
+) -> list[list[RenderedTurn]]:
     """Renders the assistant turns of every example. One that opens a conversation has no prompt and is masked. With
     `mask_history`, only the last one is supervised."""
     positions = [
@@ -127,7 +139,7 @@ def rendered_turns(
     ]
     prompts = _render_all(tokenizer, [(examples[number], index) for number, index in positions], ask=True)
     completed = _render_all(tokenizer, [(examples[number], index + 1) for number, index in positions], ask=False)
-    turns: list[list[Turn]] = [[] for _ in examples]
+    turns: list[list[RenderedTurn]] = [[] for _ in examples]
     final, template, control = dict(positions), str(tokenizer.chat_template), get_control_tokens(tokenizer)
     has_reasoning = any(token in template for token in MARKER_TOKENS)
     for (number, index), before, through in zip(positions, prompts, completed, strict=True):
@@ -135,17 +147,17 @@ def rendered_turns(
         if has_reasoning:
             (message,) = control.escape_messages(examples[number].messages[index : index + 1])
             through = restore_reasoning(template, before, through, message, where)
-        turns[number].append(Turn(before, through, index, where, not mask_history or index == final[number]))
+        turns[number].append(RenderedTurn(before, through, index, where, not mask_history or index == final[number]))
     for example, example_turns in zip(examples, turns, strict=True):
         if example_turns:
-            check_seen(tokenizer, example, [(turn.place, turn.answered) for turn in example_turns])
+            check_nothing_dropped(tokenizer, example, [(turn.index, turn.completed) for turn in example_turns])
     return turns
 
 
 def _render_all(tokenizer: PreTrainedTokenizerBase, parts: Sequence[tuple[Example, int]], *, ask: bool) -> list[str]:
     """Renders a prefix of each example's messages. Examples without tools are rendered in one batch, for speed."""
     escape = get_control_tokens(tokenizer).escape_messages
-    plain = [escape(unmarked(example.messages[:end])) for example, end in parts if example.tools is None]
+    plain = [escape(strip_weights(example.messages[:end])) for example, end in parts if example.tools is None]
     try:
         options: Any = {"add_generation_prompt": ask, **fix_date(tokenizer)}
         batched: Any = tokenizer.apply_chat_template(plain, tokenize=False, **options) if plain else ()
@@ -161,7 +173,7 @@ def _render_all(tokenizer: PreTrainedTokenizerBase, parts: Sequence[tuple[Exampl
 
 def _render_one(tokenizer: PreTrainedTokenizerBase, example: Example, end: int, *, ask: bool) -> str:
     try:
-        return render(tokenizer, example.messages[:end], ask=ask, tools=example.tools, fixed_date=True)
+        return render(tokenizer, example.messages[:end], as_prompt=ask, tools=example.tools, fixed_date=True)
     except Exception as error:  # a template can raise anything
         hint = "change the conversation (order of roles, system message, content), or set `model.chat_template=chatml`"
         raise DataError(
@@ -169,9 +181,9 @@ def _render_one(tokenizer: PreTrainedTokenizerBase, example: Example, end: int, 
         ) from None
 
 
-def _cut_after_eos(stops: Mapping[str, int], turn: Turn) -> tuple[str, str]:
+def _cut_after_eos(stops: Mapping[str, int], turn: RenderedTurn) -> tuple[str, str]:
     """The completion through its EOS or end-of-turn token, and that token."""
-    text = turn.answered[len(turn.asked) :]
+    text = turn.completed[len(turn.prompt) :]
     end, stop = max(((text.rfind(stop), stop) for stop in stops), default=(-1, ""))
     if not text.strip():
         hint = "the model would learn nothing; set `model.chat_template=chatml`, which renders assistant turns"
@@ -183,12 +195,12 @@ def _cut_after_eos(stops: Mapping[str, int], turn: Turn) -> tuple[str, str]:
     return text[: end + len(stop)], stop
 
 
-def _split_text(example: Example, conventions: Conventions) -> Document:
+def _split_text(example: Example, conventions: TokenConventions) -> Document:
     """Plain text, with BOS if the tokenizer adds it, and exactly one EOS."""
-    text, start = example.text or "", conventions.start
+    text, start = example.text or "", conventions.bos
     stop = next(iter(conventions.stops), None)
     if stop is None:
         hint = "set `eos_token` in tokenizer_config.json"
         raise DataError(example.where, "the tokenizer has no EOS token to end a document", hint=hint)
-    spans = (Piece(text.removesuffix(stop), True), Piece(stop, True))
-    return (Piece(start, True), *spans) if start and not text.startswith(start) else spans
+    spans = (TextSpan(text.removesuffix(stop), True), TextSpan(stop, True))
+    return (TextSpan(start, True), *spans) if start and not text.startswith(start) else spans

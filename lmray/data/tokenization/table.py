@@ -13,14 +13,14 @@ from functools import cached_property
 import numpy as np
 
 from lmray.data.caching.lazy import LazySequence
-from lmray.data.caching.row_locations import NOWHERE, Places
+from lmray.data.caching.row_locations import NO_LOCATIONS, RowLocations
 
 IGNORED = -100
-NONE = np.zeros(0, dtype=np.int64)
+NO_INDICES = np.zeros(0, dtype=np.int64)
 
 
 @dataclass(frozen=True, eq=False)
-class Tokenised:
+class TokenizedExample:
     """One example: `labels[t]` is `input_ids[t]` if supervised, else IGNORED."""
 
     input_ids: np.ndarray
@@ -28,9 +28,9 @@ class Tokenised:
     labels: np.ndarray
     where: str = ""
     """`file:row` of its source; ignored in comparisons."""
-    wanted: bool = True
+    is_desirable: bool = True
     """KTO label of the completion."""
-    more: Mapping[str, np.ndarray] = field(default_factory=dict)
+    extras: Mapping[str, np.ndarray] = field(default_factory=dict)
     """Method-specific arrays by name, with one value per example or per supervised token."""
 
     def __post_init__(self):
@@ -41,7 +41,7 @@ class Tokenised:
         return len(self.input_ids)
 
     def __eq__(self, other: object) -> bool:
-        if not isinstance(other, Tokenised):
+        if not isinstance(other, TokenizedExample):
             return NotImplemented
         return np.array_equal(self.input_ids, other.input_ids) and np.array_equal(self.labels, other.labels)
 
@@ -54,7 +54,7 @@ class Tokenised:
 
 
 @dataclass(frozen=True, eq=False)
-class Part:
+class TokenShard:
     """Concatenated examples, and a record of those that were dropped or changed. Field names are keys on disk."""
 
     ids_N: np.ndarray
@@ -79,27 +79,27 @@ class Part:
     """Sources in which the text of a control token was encoded as plain text."""
 
     @classmethod
-    def of(cls, examples: Sequence[Tokenised], sources: Sequence[int]) -> Part:
+    def from_examples(cls, examples: Sequence[TokenizedExample], sources: Sequence[int]) -> TokenShard:
         """Copies `examples` into one shard."""
         none = np.zeros(0, dtype=np.int32)
         ids = np.concatenate([none, *(example.input_ids for example in examples)])
         labels = np.concatenate([none, *(example.labels for example in examples)])
         offsets = np.cumsum([0, *map(len, examples)], dtype=np.int64)
-        return cls.made(ids, labels, offsets, np.array(sources, dtype=np.int64))
+        return cls.from_arrays(ids, labels, offsets, np.array(sources, dtype=np.int64))
 
     @classmethod
-    def made(
+    def from_arrays(
         cls,
         ids_N: np.ndarray,
         labels_N: np.ndarray,
         offsets_M: np.ndarray,
         sources_M: np.ndarray,
         *,
-        dropped_S: np.ndarray = NONE,
-        truncated_S: np.ndarray = NONE,
-        empty_S: np.ndarray = NONE,
-        escaped_S: np.ndarray = NONE,
-    ) -> Part:
+        dropped_S: np.ndarray = NO_INDICES,
+        truncated_S: np.ndarray = NO_INDICES,
+        empty_S: np.ndarray = NO_INDICES,
+        escaped_S: np.ndarray = NO_INDICES,
+    ) -> TokenShard:
         """Builds a shard, deriving the per-example arrays from the tokens."""
         starts, ends = offsets_M[:-1], offsets_M[1:]
         has_loss = labels_N != IGNORED
@@ -113,7 +113,7 @@ class Part:
         )
 
     @classmethod
-    def joined(cls, parts: Sequence[Part]) -> Part:
+    def concatenate(cls, parts: Sequence[TokenShard]) -> TokenShard:
         names = [field.name for field in fields(cls) if field.name != "offsets_M"]
         arrays = {name: np.concatenate([getattr(shard, name) for shard in parts]) for name in names}
         lengths = np.concatenate([np.diff(shard.offsets_M) for shard in parts])
@@ -123,33 +123,38 @@ class Part:
         return len(self.offsets_M) - 1
 
 
-class Table(LazySequence[Tokenised]):
+class TokenTable(LazySequence[TokenizedExample]):
     """The examples of all `shards` in order, or those at `indices`, which may repeat or omit some. `locations` holds
     the `file:row` of each source, and `is_desirable` its KTO label (None: all true)."""
 
     def __init__(
         self,
-        parts: Sequence[Part],
-        places: Places = NOWHERE,
-        chosen: np.ndarray | None = None,
-        wanted: np.ndarray | None = None,
+        shards: Sequence[TokenShard],
+        locations: RowLocations = NO_LOCATIONS,
+        indices: np.ndarray | None = None,
+        is_desirable: np.ndarray | None = None,
     ):
-        self.parts, self.places, self.chosen, self.wanted = tuple(parts), places, chosen, wanted
-        self._starts = np.cumsum([0, *map(len, parts)]).tolist()
+        self.shards, self.locations, self.indices, self.is_desirable = tuple(shards), locations, indices, is_desirable
+        self._starts = np.cumsum([0, *map(len, shards)]).tolist()
 
     @classmethod
-    def of(cls, examples: Sequence[Tokenised]) -> Table:
+    def from_examples(cls, examples: Sequence[TokenizedExample]) -> TokenTable:
         if isinstance(examples, cls):
             return examples
-        return cls([Part.of(examples, range(len(examples)))], Places.of(example.where for example in examples))
+        return cls(
+            [TokenShard.from_examples(examples, range(len(examples)))],
+            RowLocations.from_strings(example.where for example in examples),
+        )
 
-    def only(self, mask: np.ndarray) -> Table:
+    def filter(self, mask: np.ndarray) -> TokenTable:
         """The examples where `mask` is true, in order."""
         indices = np.flatnonzero(mask)
-        return Table(self.parts, self.places, indices if self.chosen is None else self.chosen[indices], self.wanted)
+        return TokenTable(
+            self.shards, self.locations, indices if self.indices is None else self.indices[indices], self.is_desirable
+        )
 
     def __len__(self) -> int:
-        return self._starts[-1] if self.chosen is None else len(self.chosen)
+        return self._starts[-1] if self.indices is None else len(self.indices)
 
     @cached_property
     def lengths(self) -> np.ndarray:
@@ -168,19 +173,19 @@ class Table(LazySequence[Tokenised]):
 
     def collect(self, name: str) -> np.ndarray:
         """Concatenates the array `name` of all shards."""
-        return np.concatenate([NONE, *(getattr(shard, name) for shard in self.parts)])
+        return np.concatenate([NO_INDICES, *(getattr(shard, name) for shard in self.shards)])
 
-    def column(self, getter: Callable[[Part], np.ndarray]) -> np.ndarray:
+    def column(self, getter: Callable[[TokenShard], np.ndarray]) -> np.ndarray:
         """One value per example, computed by `getter` one shard at a time."""
-        values = np.concatenate([NONE, *map(getter, self.parts)])
-        return values if self.chosen is None else values[self.chosen]
+        values = np.concatenate([NO_INDICES, *map(getter, self.shards)])
+        return values if self.indices is None else values[self.indices]
 
-    def item(self, index: int) -> Tokenised:
-        position = index if self.chosen is None else int(self.chosen[index])
+    def item(self, index: int) -> TokenizedExample:
+        position = index if self.indices is None else int(self.indices[index])
         shard_index = bisect_right(self._starts, position) - 1
-        shard, row = self.parts[shard_index], position - self._starts[shard_index]
+        shard, row = self.shards[shard_index], position - self._starts[shard_index]
         start, stop = shard.offsets_M[row : row + 2]
         source = int(shard.sources_M[row])
-        where = self.places[source] if self.places else ""
-        is_desirable = self.wanted is None or bool(self.wanted[source])
-        return Tokenised(shard.ids_N[start:stop], shard.labels_N[start:stop], where, is_desirable)
+        where = self.locations[source] if self.locations else ""
+        is_desirable = self.is_desirable is None or bool(self.is_desirable[source])
+        return TokenizedExample(shard.ids_N[start:stop], shard.labels_N[start:stop], where, is_desirable)

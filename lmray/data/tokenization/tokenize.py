@@ -15,22 +15,31 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import numpy as np
 
 from lmray.data.base import Example
-from lmray.data.caching.row_locations import Places
+from lmray.data.caching.row_locations import RowLocations
 from lmray.data.chat.template import Messages, Tools, render
 from lmray.data.tokenization.encode import encode_documents
-from lmray.data.tokenization.options import Rules
-from lmray.data.tokenization.spans import Conventions, Document, documents, encode, rendered_turns
-from lmray.data.tokenization.table import IGNORED, Part, Table, Tokenised
-from lmray.data.tokenization.truncate import Chunk, fitted, torn
+from lmray.data.tokenization.options import TokenizeOptions
+from lmray.data.tokenization.spans import Document, TokenConventions, encode, make_documents, render_turns
+from lmray.data.tokenization.table import IGNORED, TokenizedExample, TokenShard, TokenTable
+from lmray.data.tokenization.truncate import EncodedChunk, apply_max_length, make_boundary_error
 from lmray.errors import DataError
-from lmray.metrics.counter import Counter
+from lmray.metrics.counter import ProgressCounter
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
-__all__ = ["IGNORED", "Tokenised", "TokenisedData", "encode", "prompt_ids", "render", "tokenise", "tokenise_all"]
+__all__ = [
+    "IGNORED",
+    "TokenizedData",
+    "TokenizedExample",
+    "encode",
+    "encode_prompt",
+    "render",
+    "tokenize_all",
+    "tokenize_example",
+]
 
-CHUNK = 1000
+CHUNK_EXAMPLES = 1000
 """Maximum examples rendered and encoded together."""
 CHUNK_CHARS = 4_000_000
 """Maximum characters of a chunk; encoding briefly takes a hundred bytes per character."""
@@ -40,10 +49,10 @@ _Result = TypeVar("_Result")
 
 
 @dataclass(frozen=True)
-class TokenisedData:
+class TokenizedData:
     """The examples that fit, and counts of those that did not."""
 
-    examples: Table
+    examples: TokenTable
     num_dropped: int = 0
     """Longer than `max_length`."""
     num_truncated: int = 0
@@ -53,20 +62,25 @@ class TokenisedData:
     """Locations of the first few of those."""
 
     @classmethod
-    def of(
-        cls, shards: Sequence[Part], locations: Places, *, max_length: int | None, order: np.ndarray | None = None
-    ) -> TokenisedData:
+    def from_shards(
+        cls,
+        shards: Sequence[TokenShard],
+        locations: RowLocations,
+        *,
+        max_length: int | None,
+        order: np.ndarray | None = None,
+    ) -> TokenizedData:
         """Wraps `shards`, tokenized from the examples at `locations`. `order` selects and repeats those examples.
         Raises DataError if no supervised token is left."""
         num = len(locations)
         repeats = np.ones(num, np.int64) if order is None else np.bincount(order, minlength=num)
-        table = Table(shards, locations)
+        table = TokenTable(shards, locations)
         if order is not None:
-            table = Table(shards, locations, _expand_order(table.sources, order, num))
+            table = TokenTable(shards, locations, _expand_order(table.sources, order, num))
         dropped, truncated, empty = map(table.collect, ("dropped_S", "truncated_S", "empty_S"))
-        empty_rows = tuple(locations[int(index)] for index in empty[:NAMED])
+        empty_rows = tuple(locations[int(index)] for index in empty[:MAX_LISTED])
         if not table.supervised.sum():
-            rows = ", ".join(empty_rows or locations[:NAMED])
+            rows = ", ".join(empty_rows or locations[:MAX_LISTED])
             found = f"no supervised token in {repeats.sum()} example(s), {repeats[dropped].sum()} too long"
             limit = "" if max_length is None else f"`max_length` is {max_length}; "
             hint = f"{limit}check whether the completions are empty, or all masked out of the loss"
@@ -75,7 +89,7 @@ class TokenisedData:
         return cls(table, counts[0], counts[1], counts[2], empty_rows)
 
 
-NAMED = 3
+MAX_LISTED = 3
 """Number of rows listed in a message."""
 
 
@@ -87,47 +101,51 @@ def _expand_order(sources: np.ndarray, order: np.ndarray, num: int) -> np.ndarra
     return skipped + np.arange(len(skipped))
 
 
-def prompt_ids(
+def encode_prompt(
     tokenizer: PreTrainedTokenizerBase, messages: Messages, tools: Tools = None, **template_kwargs: Any
 ) -> tuple[int, ...]:
     """Token ids of `messages` with the generation prompt."""
-    return tuple(encode(tokenizer, render(tokenizer, messages, ask=True, tools=tools, **template_kwargs)))
+    return tuple(encode(tokenizer, render(tokenizer, messages, as_prompt=True, tools=tools, **template_kwargs)))
 
 
-def tokenise(tokenizer: PreTrainedTokenizerBase, example: Example) -> Tokenised:
+def tokenize_example(tokenizer: PreTrainedTokenizerBase, example: Example) -> TokenizedExample:
     """Tokenizes one example. Raises DataError if it does not become exactly one sequence."""
-    rendered = _render_chunk(tokenizer, 0, [example], Conventions.of(tokenizer), mask_history=False)
+    rendered = _render_chunk(tokenizer, 0, [example], TokenConventions.probe(tokenizer), mask_history=False)
     chunk = _encode_chunk(tokenizer, rendered)
-    if chunk.encoded.is_torn_D.any():
-        raise torn(example)
+    if chunk.encoded.straddles_D.any():
+        raise make_boundary_error(example)
     if len(chunk.example_D) != 1:
         hint = "the chat template changes earlier turns; keep one assistant turn per example"
         raise DataError(example.where, f"becomes {len(chunk.example_D)} sequences of tokens", hint=hint)
-    return Tokenised(chunk.encoded.ids_N, chunk.encoded.labels_N, example.where)
+    return TokenizedExample(chunk.encoded.ids_N, chunk.encoded.labels_N, example.where)
 
 
-def tokenise_all(
+def tokenize_all(
     tokenizer: PreTrainedTokenizerBase, examples: Sequence[Example], *, max_length: int, over_long: str, **options: Any
-) -> TokenisedData:
+) -> TokenizedData:
     """Tokenizes `examples` in memory. Long ones are dropped, truncated or rejected; long plain text is chunked.
     `options` are further fields of `TokenizeOptions`. Raises DataError if no supervised token is left."""
-    shards = list(tokenised_parts(tokenizer, examples, Rules(max_length, over_long, **options)))
-    return TokenisedData.of(shards, Places.of(example.where for example in examples), max_length=max_length)
+    shards = list(tokenize_shards(tokenizer, examples, TokenizeOptions(max_length, over_long, **options)))
+    return TokenizedData.from_shards(
+        shards, RowLocations.from_strings(example.where for example in examples), max_length=max_length
+    )
 
 
-def tokenised_parts(tokenizer: PreTrainedTokenizerBase, examples: Sequence[Example], options: Rules) -> Iterator[Part]:
+def tokenize_shards(
+    tokenizer: PreTrainedTokenizerBase, examples: Sequence[Example], options: TokenizeOptions
+) -> Iterator[TokenShard]:
     """Yields one shard per chunk, encoding a chunk while the next is rendered. Raises DataError for an example that
     cannot be tokenized exactly or that violates the options."""
-    conventions = Conventions.of(tokenizer, options.stop_token_ids)
+    conventions = TokenConventions.probe(tokenizer, options.stop_token_ids)
     render_chunk = partial(_render_chunk, mask_history=options.mask_history, max_length=options.max_length)
     texts = (render_chunk(tokenizer, first, chunk, conventions) for first, chunk in _iter_chunks(examples))
-    with Counter("tokenize", len(examples), unit="examples") as counter:
-        for chunk in beside(texts, partial(_encode_chunk, tokenizer)):
-            yield fitted(chunk, options, bos=tokenizer.bos_token_id)
-            counter.at(chunk.first + len(chunk.examples))
+    with ProgressCounter("tokenize", len(examples), unit="examples") as counter:
+        for chunk in map_in_background(texts, partial(_encode_chunk, tokenizer)):
+            yield apply_max_length(chunk, options, bos=tokenizer.bos_token_id)
+            counter.update(chunk.first + len(chunk.examples))
 
 
-def beside(items: Iterable[_Item], work: Callable[[_Item], _Result]) -> Iterator[_Result]:
+def map_in_background(items: Iterable[_Item], work: Callable[[_Item], _Result]) -> Iterator[_Result]:
     """`map` that runs `work` in a thread while the next item is produced; it pays off if `work` releases the GIL. At
     most two items are in memory. An error from `items` is raised after the results of the earlier items."""
     iterator, pending = iter(items), list[Future[_Result]]()
@@ -152,7 +170,7 @@ def _iter_chunks(examples: Sequence[Example]) -> Iterator[tuple[int, list[Exampl
     for example in examples:
         chunk.append(example)
         size += example.num_chars
-        if len(chunk) >= CHUNK or size >= CHUNK_CHARS:
+        if len(chunk) >= CHUNK_EXAMPLES or size >= CHUNK_CHARS:
             yield first, chunk
             chunk, first, size = [], first + len(chunk), 0
     if chunk:
@@ -172,16 +190,16 @@ def _render_chunk(
     tokenizer: PreTrainedTokenizerBase,
     first: int,
     examples: list[Example],
-    conventions: Conventions,
+    conventions: TokenConventions,
     *,
     mask_history: bool,
     max_length: int | None = None,
 ) -> _RenderedChunk:
-    turns = rendered_turns(tokenizer, examples, mask_history=mask_history)
+    turns = render_turns(tokenizer, examples, mask_history=mask_history)
     indexed = [
         (index, document if examples[index].text is not None else _shorten(document, max_length))
         for index, example_turns in enumerate(turns)
-        for document in documents(examples[index], example_turns, conventions)
+        for document in make_documents(examples[index], example_turns, conventions)
     ]
     return _RenderedChunk(first, examples, indexed)
 
@@ -194,7 +212,7 @@ def _shorten(document: Document, max_length: int | None) -> Document:
     return tuple(replace(span, text=span.text[:limit]) for span in document)
 
 
-def _encode_chunk(tokenizer: PreTrainedTokenizerBase, rendered: _RenderedChunk) -> Chunk:
+def _encode_chunk(tokenizer: PreTrainedTokenizerBase, rendered: _RenderedChunk) -> EncodedChunk:
     try:
         encoded = encode_documents(tokenizer, [document for _, document in rendered.documents])
     except TypeError:
@@ -205,7 +223,7 @@ def _encode_chunk(tokenizer: PreTrainedTokenizerBase, rendered: _RenderedChunk) 
                 raise DataError(where, "holds half of a surrogate pair, which is not valid text", hint=hint) from None
         raise
     indices = np.fromiter((index for index, _ in rendered.documents), np.int64, len(rendered.documents))
-    return Chunk(rendered.examples, rendered.first, indices, encoded)
+    return EncodedChunk(rendered.examples, rendered.first, indices, encoded)
 
 
 def _is_valid_text(text: str) -> bool:

@@ -12,14 +12,14 @@ from typing import Any
 import numpy as np
 
 from lmray.data.base import Example
-from lmray.data.tokenization.encode import Encoded
-from lmray.data.tokenization.options import Rules
-from lmray.data.tokenization.table import IGNORED, NONE, Part
+from lmray.data.tokenization.encode import EncodedDocuments
+from lmray.data.tokenization.options import TokenizeOptions
+from lmray.data.tokenization.table import IGNORED, NO_INDICES, TokenShard
 from lmray.errors import DataError
 
 
 @dataclass(frozen=True, eq=False)
-class Chunk:
+class EncodedChunk:
     """Encoded documents and the examples they came from."""
 
     examples: Sequence[Example]
@@ -27,10 +27,10 @@ class Chunk:
     """Source index of the first example."""
     example_D: np.ndarray
     """Index in `examples` of each document."""
-    encoded: Encoded
+    encoded: EncodedDocuments
 
 
-def fitted(chunk: Chunk, options: Rules, *, bos: Any) -> Part:
+def apply_max_length(chunk: EncodedChunk, options: TokenizeOptions, *, bos: Any) -> TokenShard:
     """Applies `max_length` to `chunk`. Plain text is cut into examples that overlap by one token, so that every token
     but the first is predicted once. Raises DataError for the first invalid document."""
     encoded, sources_D = chunk.encoded, chunk.first + chunk.example_D
@@ -45,13 +45,13 @@ def fitted(chunk: Chunk, options: Rules, *, bos: Any) -> Part:
     is_kept = cumulative[stops] > cumulative[np.minimum(starts + 1, stops)]  # nothing predicts an example's first token
     positions, offsets_K = _concat_ranges(starts[is_kept], stops[is_kept])
     over = sources_D[is_over]
-    return Part.made(
+    return TokenShard.from_arrays(
         encoded.ids_N[positions],
         encoded.labels_N[positions],
         offsets_K,
         sources_D[document_K[is_kept]],
-        dropped_S=over if options.over_long == "drop" else NONE,
-        truncated_S=over if options.over_long == "truncate" else NONE,
+        dropped_S=over if options.over_long == "drop" else NO_INDICES,
+        truncated_S=over if options.over_long == "truncate" else NO_INDICES,
         empty_S=sources_D[document_K[~is_kept]],
         escaped_S=sources_D[encoded.is_escaped_D],
     )
@@ -76,11 +76,11 @@ def _concat_ranges(starts: np.ndarray, stops: np.ndarray) -> tuple[np.ndarray, n
     return np.arange(offsets[-1]) + np.repeat(starts - offsets[:-1], lengths), offsets
 
 
-def _validate(chunk: Chunk, options: Rules, bos: Any, *, is_rejected: np.ndarray) -> None:
+def _validate(chunk: EncodedChunk, options: TokenizeOptions, bos: Any, *, is_rejected: np.ndarray) -> None:
     """Raises DataError for the first document that has a token across the completion boundary, two BOS tokens or an id
     outside the vocabulary, or that is rejected for its length."""
     encoded, starts = chunk.encoded, chunk.encoded.offsets_D[:-1]
-    is_invalid = encoded.is_torn_D | is_rejected
+    is_invalid = encoded.straddles_D | is_rejected
     if bos is not None:
         has_two = np.flatnonzero(np.diff(encoded.offsets_D) > 1)
         first, second = (encoded.ids_N[starts[has_two] + offset] for offset in (0, 1))
@@ -93,9 +93,11 @@ def _validate(chunk: Chunk, options: Rules, bos: Any, *, is_rejected: np.ndarray
         raise _make_error(encoded, index, chunk.examples[chunk.example_D[index]], options, bos)
 
 
-def _make_error(encoded: Encoded, index: int, example: Example, options: Rules, bos: Any) -> DataError:
-    if encoded.is_torn_D[index]:
-        return torn(example)
+def _make_error(
+    encoded: EncodedDocuments, index: int, example: Example, options: TokenizeOptions, bos: Any
+) -> DataError:
+    if encoded.straddles_D[index]:
+        return make_boundary_error(example)
     ids = encoded.ids_N[slice(*encoded.offsets_D[index : index + 2])]
     if bos is not None and len(ids) > 1 and ids[0] == ids[1] == bos:
         hint = "write it once: in the chat template or in the data, not in both"
@@ -108,7 +110,7 @@ def _make_error(encoded: Encoded, index: int, example: Example, options: Rules, 
     return DataError(example.where, f"is {len(ids)} tokens long", allowed=f"at most {options.max_length}", hint=hint)
 
 
-def torn(example: Example) -> DataError:
+def make_boundary_error(example: Example) -> DataError:
     """The error for a token that straddles the start of a completion."""
     hint = "start the completion with a letter or a digit, or remove the example"
     return DataError(example.where, "a completion starts in the middle of a token", hint=hint)

@@ -18,7 +18,7 @@ _PEFT_OPTIONS = {"autocast_adapter_dtype": False, "low_cpu_mem_usage": True}
 """Makes PEFT add layers in the model's dtype, without initializing them."""
 
 
-class AdapterBank:
+class PeftAdapterBank:
     """The PEFT adapters of a model, in the model's dtype. Owns the model while an engine runs.
 
     Adapters that are already attached are available under their PEFT names (`default`).

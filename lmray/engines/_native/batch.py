@@ -7,61 +7,61 @@ from typing import NamedTuple
 
 import torch
 
-from lmray.engines._native.decoder import Batch, Decoder
-from lmray.engines._native.scheduler import Limits
-from lmray.ops.paged_attention import PagedAttention, make_groups, make_run
+from lmray.engines._native.decoder import ForwardBatch, PagedDecoder
+from lmray.engines._native.scheduler import SchedulerConfig
+from lmray.ops.paged_attention import PagedAttention, make_decode_groups, make_prefill_chunk
 
 
-class Read(NamedTuple):
+class SequenceInput(NamedTuple):
     """Consecutive tokens of one sequence to compute in a forward pass."""
 
-    tokens: Sequence[int]
+    token_ids: Sequence[int]
     start: int
     """Position of the first token."""
-    blocks: Sequence[int]
+    block_table: Sequence[int]
     num_logits: int
     """Number of trailing tokens whose logits are needed."""
 
 
-class Pass:
+class ModelRunner:
     """A decoder with its paged KV cache."""
 
-    def __init__(self, decoder: Decoder, limits: Limits):
+    def __init__(self, decoder: PagedDecoder, limits: SchedulerConfig):
         self.decoder, self._block_size = decoder, limits.block_size
         shape = (decoder.num_kv, limits.num_blocks, limits.block_size * decoder.head_dim)
         blocks_2KBE = torch.empty(shape, dtype=decoder.dtype, device=decoder.device)  # committed lazily
         self._attention = PagedAttention(blocks_2KBE, decoder.head_dim)
 
-    def forward(self, batch: Batch) -> torch.Tensor:
+    def forward(self, batch: ForwardBatch) -> torch.Tensor:
         """Logits [n, V] at `batch.logit_indices_n`."""
         with torch.inference_mode(), torch.autocast(self.decoder.device.type, enabled=False):
             return self.decoder.forward(batch, self._attention)
 
-    def clear(self, blocks: Sequence[int]) -> None:
+    def zero_blocks(self, blocks: Sequence[int]) -> None:
         """Zero newly allocated blocks: stale NaNs would pass through the attention mask."""
         if blocks:
             with torch.inference_mode():
-                self.decoder.clear(torch.tensor(blocks, device=self.decoder.device), self._attention)
+                self.decoder.zero_blocks(torch.tensor(blocks, device=self.decoder.device), self._attention)
 
-    def batch(self, inputs: Sequence[Read]) -> Batch:
+    def make_batch(self, inputs: Sequence[SequenceInput]) -> ForwardBatch:
         """Build a batch without adapters. Decodes (one token) must come before longer inputs."""
         size, device = self._block_size, self.decoder.device
         ids, positions, slot_mapping, logit_indices, runs = [], [], [], [], []
         for tokens, start, blocks, num_logits in inputs:
             span = range(start, start + len(tokens))
             if len(span) > 1:
-                runs.append(make_run(slice(len(ids), len(ids) + len(span)), start, blocks, size, device))
+                runs.append(make_prefill_chunk(slice(len(ids), len(ids) + len(span)), start, blocks, size, device))
             ids += tokens
             positions += span
             slot_mapping += [blocks[position // size] * size + position % size for position in span]
             logit_indices += range(len(ids) - num_logits, len(ids))
-        decodes = [item for item in inputs if len(item.tokens) == 1]
-        lengths, tables = [item.start + 1 for item in decodes], [item.blocks for item in decodes]
-        return Batch(
+        decodes = [item for item in inputs if len(item.token_ids) == 1]
+        lengths, tables = [item.start + 1 for item in decodes], [item.block_table for item in decodes]
+        return ForwardBatch(
             ids_N=torch.tensor(ids, device=device),
             positions_N=torch.tensor(positions, device=device),
-            places_N=torch.tensor(slot_mapping, device=device),
-            groups=make_groups(lengths, tables, size, self._attention.blocks_2KBE),
-            runs=runs,
-            drawn_n=torch.tensor(logit_indices, dtype=torch.long, device=device),
+            slot_mapping_N=torch.tensor(slot_mapping, device=device),
+            decode_groups=make_decode_groups(lengths, tables, size, self._attention.blocks_2KBE),
+            prefill_chunks=runs,
+            logit_indices_n=torch.tensor(logit_indices, dtype=torch.long, device=device),
         )

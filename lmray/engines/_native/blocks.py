@@ -13,7 +13,7 @@ from collections.abc import Iterable, Sequence
 from hashlib import blake2b
 
 
-def block_key(parent: bytes, tokens: Iterable[int]) -> bytes:
+def hash_block(parent: bytes, tokens: Iterable[int]) -> bytes:
     """Hash of a full block: of its tokens and of `parent`, the previous block's hash."""
     return blake2b(parent + array("q", tokens).tobytes(), digest_size=16).digest()
 
@@ -37,7 +37,7 @@ class BlockPool:
         """Number of blocks that can be allocated, including evictable ones."""
         return len(self._free) + len(self._evictable)
 
-    def take(self, count: int) -> list[int] | None:
+    def allocate(self, count: int) -> list[int] | None:
         """Allocate `count` uninitialized blocks; None if fewer are available."""
         if count > self.num_free:
             return None
@@ -52,7 +52,7 @@ class BlockPool:
             allocated.append(block)
         return allocated
 
-    def find(self, hashes: Iterable[bytes]) -> list[int]:
+    def match_prefix(self, hashes: Iterable[bytes]) -> list[int]:
         """Return the cached blocks of the longest matching prefix of `hashes`, and add a reference to each."""
         matched = []
         for digest in hashes:
@@ -64,7 +64,7 @@ class BlockPool:
             matched.append(block)
         return matched
 
-    def keep(self, block: int, digest: bytes) -> None:
+    def cache(self, block: int, digest: bytes) -> None:
         """Add a full block that is in use to the prefix cache. The first block cached under a hash wins."""
         if digest not in self._block_by_hash and block not in self._hash_by_block:
             self._block_by_hash[digest], self._hash_by_block[block] = block, digest
@@ -79,7 +79,7 @@ class BlockPool:
                 else:
                     self._free.append(block)
 
-    def forget(self, blocks: Iterable[int]) -> None:
+    def invalidate(self, blocks: Iterable[int]) -> None:
         """Remove blocks that are in use from the prefix cache."""
         for block in blocks:
             if (digest := self._hash_by_block.pop(block, None)) is not None:

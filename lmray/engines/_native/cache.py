@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from transformers.cache_utils import Cache, CacheLayerMixin
 
-CLEAN_TOKENS = 64
+ZERO_STRIDE_TOKENS = 64
 """Rows are zeroed in strides of this many tokens."""
 
 
@@ -69,7 +69,7 @@ class _SlotLayer(CacheLayerMixin):
         is NaN if uninitialized memory holds NaN."""
         if length > self.num_zeroed:
             assert self.keys is not None and self.values is not None
-            end = min(-(-length // CLEAN_TOKENS) * CLEAN_TOKENS, self.max_length)
+            end = min(-(-length // ZERO_STRIDE_TOKENS) * ZERO_STRIDE_TOKENS, self.max_length)
             self.keys[:, :, self.num_zeroed : end] = 0
             self.values[:, :, self.num_zeroed : end] = 0
             self.num_zeroed = end
@@ -102,11 +102,11 @@ class SlotCache(Cache):
         self.cursor = _Cursor()
         super().__init__(layers=[_SlotLayer(num_rows, max_length, self.cursor) for _ in range(num_layers)])
 
-    def at_prompt(self, row: int, num_tokens: int) -> None:
+    def prepare_prefill(self, row: int, num_tokens: int) -> None:
         """Prepare to prefill a whole prompt of `num_tokens` into `row`."""
         self.cursor.row, self.cursor.longest = row, num_tokens
 
-    def at_positions(self, positions_N: torch.Tensor) -> None:
+    def prepare_decode(self, positions_N: torch.Tensor) -> None:
         """Prepare to decode one token per row, row i at position `positions_N[i]`."""
         self.cursor.row, self.cursor.positions_N = None, positions_N
         self.cursor.rows_N = torch.arange(len(positions_N), device=positions_N.device)

@@ -9,17 +9,17 @@ from typing import Any, Protocol
 import torch
 from torch import nn
 
-from lmray.engines._native.grammar import Grammars
-from lmray.engines._native.slots import Row
+from lmray.engines._native.grammar import GrammarBackend
+from lmray.engines._native.slots import RequestState
 from lmray.engines.base import Capabilities, Request, TokenEvent
 from lmray.errors import LmrayError
 from lmray.models.loading.adapter_folder import AdapterFolder
 
-Outcome = TokenEvent | LmrayError
+StepOutput = TokenEvent | LmrayError
 """A step's output for one request: a token, or the error that ended the request."""
 
 
-class Adapters(Protocol):
+class AdapterBank(Protocol):
     """The adapters loaded on one model, in the model's dtype."""
 
     base: nn.Module
@@ -38,17 +38,17 @@ class Adapters(Protocol):
         ...
 
 
-class Core(Protocol):
+class EngineCore(Protocol):
     """The synchronous part of an engine: a model, its adapters and its requests. Not thread-safe."""
 
     capabilities: Capabilities
     num_generated: int
 
     @property
-    def adapters(self) -> Adapters: ...
+    def adapters(self) -> AdapterBank: ...
 
     @property
-    def busy(self) -> bool:
+    def has_unfinished_requests(self) -> bool:
         """Whether any request is running or waiting."""
         ...
 
@@ -60,7 +60,7 @@ class Core(Protocol):
         """Abort a request and free its KV cache. Unknown ids belong to finished requests and are ignored."""
         ...
 
-    def step(self) -> list[tuple[str, Outcome]]:
+    def step(self) -> list[tuple[str, StepOutput]]:
         """Schedule and run one step; return `(request id, output)` for each sampled token."""
         ...
 
@@ -78,18 +78,20 @@ class Core(Protocol):
 
 
 @dataclass(frozen=True)
-class Sampler:
+class BatchSampler:
     """Samples the next tokens for all sequences of a step."""
 
     stop_token_ids: frozenset[int]
-    grammars: Grammars | None = None
+    grammars: GrammarBackend | None = None
 
-    def draw(self, sequences: Sequence[Row], logits_NV: torch.Tensor) -> list[Outcome]:
+    def sample(self, sequences: Sequence[RequestState], logits_NV: torch.Tensor) -> list[StepOutput]:
         """Sample and record the next token of each sequence. NaN logits, an unusable grammar or any other failure
         yields an error for that sequence only."""
         return [output for [output] in self.verify([(sequence, ()) for sequence in sequences], logits_NV)]
 
-    def verify(self, sequences: Sequence[tuple[Row, Sequence[int]]], logits_NV: torch.Tensor) -> list[list[Outcome]]:
+    def verify(
+        self, sequences: Sequence[tuple[RequestState, Sequence[int]]], logits_NV: torch.Tensor
+    ) -> list[list[StepOutput]]:
         """Sample with draft tokens. `logits_NV` holds, for each sequence, the logits of its last token and of each
         draft token. `num_computed_tokens` grows by one for each accepted draft token.
 
@@ -99,20 +101,20 @@ class Sampler:
         """
         max_N, greedy_N = logits_NV.max(dim=-1)
         is_nan, greedy = max_N.isnan().tolist(), greedy_N.tolist()
-        outputs: list[list[Outcome]] = []
+        outputs: list[list[StepOutput]] = []
         start = 0
         for sequence, draft_tokens in sequences:
             sampled = [self._try_sample(sequence, logits_NV[start], None if is_nan[start] else greedy[start])]
             for index, token_id in enumerate(draft_tokens, start + 1):
-                if is_last(sampled[-1]) or not is_token(sampled[-1], token_id):
+                if is_final_output(sampled[-1]) or not is_token(sampled[-1], token_id):
                     break
-                sequence.length += 1
+                sequence.num_computed_tokens += 1
                 sampled.append(self._try_sample(sequence, logits_NV[index], None if is_nan[index] else greedy[index]))
             outputs.append(sampled)
             start += 1 + len(draft_tokens)
         return outputs
 
-    def _try_sample(self, sequence: Row, logits_V: torch.Tensor, greedy: int | None) -> Outcome:
+    def _try_sample(self, sequence: RequestState, logits_V: torch.Tensor, greedy: int | None) -> StepOutput:
         """`greedy` is the argmax of the logits, or None if they are NaN."""
         try:
             if greedy is None:
@@ -124,27 +126,27 @@ class Sampler:
             problem = f"sampling the next token failed: {type(error).__name__}: {error}"
             return LmrayError(f"request {sequence.request.id}", problem)
 
-    def _sample(self, sequence: Row, logits_V: torch.Tensor, greedy: int) -> TokenEvent:
+    def _sample(self, sequence: RequestState, logits_V: torch.Tensor, greedy: int) -> TokenEvent:
         sampling, is_first = sequence.request.sampling, sequence.num_generated == 0
         if sampling.max_tokens == 0:
             event = TokenEvent(sequence.request.id, None, "length")
         else:
             if sampling.grammar is not None and is_first:
                 assert self.grammars is not None  # ensured by `check_request`
-                sequence.chooser.matching = self.grammars.start(sampling.grammar)
-            token_id, logprob = sequence.chooser.choose(logits_V, greedy)
-            event = sequence.take(token_id, self.stop_token_ids, logprob)
+                sequence.sampler.matcher = self.grammars.make_matcher(sampling.grammar)
+            token_id, logprob = sequence.sampler.sample(logits_V, greedy)
+            event = sequence.append_token(token_id, self.stop_token_ids, logprob)
         if not is_first:
             return event
-        return replace(event, prompt_logprobs=sequence.chooser.prompt_logprobs(), prefill_s=sequence.prefill_s())
+        return replace(event, prompt_logprobs=sequence.sampler.prompt_logprobs(), prefill_s=sequence.prefill_s())
 
 
-def is_last(output: Outcome) -> bool:
+def is_final_output(output: StepOutput) -> bool:
     """Whether the request ends with `output`."""
     return isinstance(output, LmrayError) or output.finish_reason is not None
 
 
-def is_token(output: Outcome, token_id: int | None = None) -> bool:
+def is_token(output: StepOutput, token_id: int | None = None) -> bool:
     """Whether `output` is a token and, if `token_id` is given, that token."""
     if not isinstance(output, TokenEvent) or output.token_id is None:
         return False

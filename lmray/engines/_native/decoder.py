@@ -21,48 +21,48 @@ from torch import nn
 
 from lmray.models.architectures import list_class_prefixes
 from lmray.models.hetero import DeciLMForCausalLM
-from lmray.models.rope import follows_length
+from lmray.models.rope import uses_dynamic_rope
 from lmray.ops.frozen_linear import FrozenLinear, PackedLinear, can_pack
-from lmray.ops.low_rank import LowRankStack, Piece
-from lmray.ops.paged_attention import Group, PagedAttention, Run
-from lmray.ops.pointwise import Pointwise
+from lmray.ops.low_rank import LoraSegment, LowRankStack
+from lmray.ops.paged_attention import DecodeGroup, PagedAttention, PrefillChunk
+from lmray.ops.pointwise import PointwiseOps
 
-FAMILIES = list_class_prefixes("paged_engine")
+SUPPORTED_CLASS_PREFIXES = list_class_prefixes("paged_engine")
 """Class name prefixes of the supported architectures."""
-ATTENTION = ("q_proj", "k_proj", "v_proj")
-MLP = ("gate_proj", "up_proj")
+QKV_PROJECTIONS = ("q_proj", "k_proj", "v_proj")
+GATE_UP_PROJECTIONS = ("gate_proj", "up_proj")
 
 
 @dataclass(frozen=True)
-class Batch:
+class ForwardBatch:
     """Inputs of one step: first one decode token per sequence in `decode_groups`, then the `prefill_chunks`."""
 
     ids_N: torch.Tensor
     positions_N: torch.Tensor
-    places_N: torch.Tensor
+    slot_mapping_N: torch.Tensor
     """KV cache slot of each token; see `PagedAttention.write`."""
-    groups: Sequence[Group]
-    runs: Sequence[Run]
-    drawn_n: torch.Tensor
+    decode_groups: Sequence[DecodeGroup]
+    prefill_chunks: Sequence[PrefillChunk]
+    logit_indices_n: torch.Tensor
     """Tokens whose logits are needed."""
-    pieces: Sequence[Piece] = ()
-    drawn_pieces: Sequence[Piece] = ()
+    lora_segments: Sequence[LoraSegment] = ()
+    logit_lora_segments: Sequence[LoraSegment] = ()
     """Like `lora_segments`, for those n tokens."""
     adapters: frozenset[str] = frozenset()
     """Handles of the adapters in `lora_segments`."""
 
 
-def linear_of(module: Any) -> Any:
+def unwrap_linear(module: Any) -> Any:
     """The base linear layer of `module`, which PEFT may have wrapped."""
     return module.base_layer if isinstance(module, LoraLayer) else module
 
 
-class Linears:
+class FusedLinear:
     """Linear layers that share an input, fused into one matmul, with their LoRA adapters."""
 
     def __init__(self, parent: str, module: Any, names: Sequence[str]):
         self.names = tuple(f"{parent}.{name}" if parent else name for name in names)
-        layers = [linear_of(getattr(module, name)) for name in names]
+        layers = [unwrap_linear(getattr(module, name)) for name in names]
         self.sizes = [layer.out_features for layer in layers]
         self.num_inputs: int = layers[0].in_features
         weights = _fuse_weights([layer.weight for layer in layers])
@@ -73,16 +73,16 @@ class Linears:
                 for layer, size in zip(layers, self.sizes, strict=True)
             ]
             biases = [torch.cat(filled)]
-        self.products: Sequence[FrozenLinear | PackedLinear] = [
+        self.matmuls: Sequence[FrozenLinear | PackedLinear] = [
             FrozenLinear(weight, bias) for weight, bias in zip(weights, biases, strict=False)
         ]
         self._layers, self._like = layers, weights[0].new_empty(0)
         self.stack: LowRankStack | None = None
         self.adapters: set[str] = set()
 
-    def __call__(self, x_NI: torch.Tensor, segments: Sequence[Piece], adapters: frozenset[str]) -> torch.Tensor:
+    def __call__(self, x_NI: torch.Tensor, segments: Sequence[LoraSegment], adapters: frozenset[str]) -> torch.Tensor:
         """The concatenated outputs of the layers."""
-        outputs = [product(x_NI) for product in self.products]
+        outputs = [product(x_NI) for product in self.matmuls]
         y_NO = outputs[0] if len(outputs) == 1 else torch.cat(outputs, dim=-1)
         if self.stack is not None and not adapters.isdisjoint(self.adapters):
             self.stack.add(y_NO, x_NI, segments)
@@ -90,20 +90,20 @@ class Linears:
 
     def pack(self) -> None:
         """Repack the weights if that is faster, and move the model's own copies to the `meta` device."""
-        plain = [product for product in self.products if isinstance(product, FrozenLinear) and can_pack(product)]
-        if len(plain) == len(self.products):
-            self.products = [PackedLinear(product) for product in plain]
+        plain = [product for product in self.matmuls if isinstance(product, FrozenLinear) and can_pack(product)]
+        if len(plain) == len(self.matmuls):
+            self.matmuls = [PackedLinear(product) for product in plain]
             for layer in self._layers:
                 layer.weight = nn.Parameter(layer.weight.to("meta"), requires_grad=False)
 
-    def put(self, handle: str, part: int, slots: range, factors: tuple[torch.Tensor, torch.Tensor]) -> None:
+    def add_adapter(self, handle: str, part: int, slots: range, factors: tuple[torch.Tensor, torch.Tensor]) -> None:
         """Add adapter `handle` to layer `part`: A [r, inputs] and the scaled B [outputs, r]."""
         if self.stack is None:
             self.stack = LowRankStack(self.sizes, self.num_inputs, self._like)
         self.adapters.add(handle)  # first, so that `remove_adapter` cleans up after a failure
         self.stack.put(part, slots, *factors)
 
-    def drop(self, handle: str, slots: range) -> None:
+    def remove_adapter(self, handle: str, slots: range) -> None:
         if handle in self.adapters:
             assert self.stack is not None
             self.stack.clear(slots)
@@ -139,18 +139,18 @@ class _DecoderLayer:
     name: str
     module: Any
     kv: slice
-    ops: Pointwise
-    qkv: Linears = field(init=False)
-    out: Linears = field(init=False)
-    gate_up: Linears = field(init=False)
-    down: Linears = field(init=False)
+    ops: PointwiseOps
+    qkv: FusedLinear = field(init=False)
+    out: FusedLinear = field(init=False)
+    gate_up: FusedLinear = field(init=False)
+    down: FusedLinear = field(init=False)
 
     def __post_init__(self) -> None:
         attention, mlp = self.module.self_attn, self.module.mlp
-        self.qkv = Linears(f"{self.name}.self_attn", attention, ATTENTION)
-        self.out = Linears(f"{self.name}.self_attn", attention, ["o_proj"])
-        self.gate_up = Linears(f"{self.name}.mlp", mlp, MLP)
-        self.down = Linears(f"{self.name}.mlp", mlp, ["down_proj"])
+        self.qkv = FusedLinear(f"{self.name}.self_attn", attention, QKV_PROJECTIONS)
+        self.out = FusedLinear(f"{self.name}.self_attn", attention, ["o_proj"])
+        self.gate_up = FusedLinear(f"{self.name}.mlp", mlp, GATE_UP_PROJECTIONS)
+        self.down = FusedLinear(f"{self.name}.mlp", mlp, ["down_proj"])
         self.scale: float = attention.scaling
         self.num_heads = self.qkv.sizes[0] // attention.head_dim
         self.head_dim: int = attention.head_dim
@@ -158,11 +158,11 @@ class _DecoderLayer:
         self.norm, self.mlp_norm = _rms(self.module.input_layernorm), _rms(self.module.post_attention_layernorm)
         self.activation = mlp.act_fn
 
-    def forward(self, x_NI: torch.Tensor, angles: Any, batch: Batch, attention: PagedAttention) -> torch.Tensor:
-        lora, ops = (batch.pieces, batch.adapters), self.ops
+    def forward(self, x_NI: torch.Tensor, angles: Any, batch: ForwardBatch, attention: PagedAttention) -> torch.Tensor:
+        lora, ops = (batch.lora_segments, batch.adapters), self.ops
         qkv_NED = self.qkv(ops.rms_norm(x_NI, *self.norm), *lora).unflatten(-1, (-1, self.head_dim))
         self._apply_rope(qkv_NED, angles)
-        attention.write(self.kv, qkv_NED[:, self.num_heads :], batch.places_N)
+        attention.write(self.kv, qkv_NED[:, self.num_heads :], batch.slot_mapping_N)
         attended_NI = self.out(self._attend(qkv_NED, batch, attention), *lora)
         x_NI, normed_NI = ops.add_rms_norm(x_NI, attended_NI, *self.mlp_norm)
         gate_NF, up_NF = self.gate_up(normed_NI, *lora).split(self.gate_up.sizes, dim=-1)
@@ -175,16 +175,16 @@ class _DecoderLayer:
             part_NHD.copy_(self.ops.rms_norm(part_NHD, *norm))
         self.ops.rotate(qkv_NED[:, : self.num_heads + num_kv], *angles)
 
-    def _attend(self, qkv_NED: torch.Tensor, batch: Batch, attention: PagedAttention) -> torch.Tensor:
-        num_decodes = sum(len(group.rows_n) for group in batch.groups)
-        if len(batch.groups) == 1 and not batch.runs:
-            return attention.one_each(qkv_NED[:, : self.num_heads], self.kv, batch.groups[0], self.scale)
+    def _attend(self, qkv_NED: torch.Tensor, batch: ForwardBatch, attention: PagedAttention) -> torch.Tensor:
+        num_decodes = sum(len(group.rows_n) for group in batch.decode_groups)
+        if len(batch.decode_groups) == 1 and not batch.prefill_chunks:
+            return attention.decode(qkv_NED[:, : self.num_heads], self.kv, batch.decode_groups[0], self.scale)
         attended_NI = qkv_NED.new_empty(len(qkv_NED), self.num_heads * self.head_dim)
-        for group in batch.groups:
-            output = attention.one_each(qkv_NED[:num_decodes, : self.num_heads], self.kv, group, self.scale)
+        for group in batch.decode_groups:
+            output = attention.decode(qkv_NED[:num_decodes, : self.num_heads], self.kv, group, self.scale)
             attended_NI.index_copy_(0, group.rows_n, output)
-        for run in batch.runs:
-            attended_NI[run.rows] = attention.run(qkv_NED[run.rows], self.kv, run, self.scale)
+        for run in batch.prefill_chunks:
+            attended_NI[run.rows] = attention.prefill(qkv_NED[run.rows], self.kv, run, self.scale)
         return attended_NI
 
 
@@ -193,7 +193,7 @@ def _rms(module: Any) -> tuple[torch.Tensor, float]:
     return module.weight.detach(), module.variance_epsilon
 
 
-class Decoder:
+class PagedDecoder:
     """The paged forward pass of a model for which `find_unsupported_reason` returns None."""
 
     def __init__(self, model: nn.Module, *, compiled: bool = False):
@@ -201,13 +201,13 @@ class Decoder:
         inner = base.model
         self._embedding = inner.embed_tokens.weight.detach()
         self._rotary, self._final_norm = inner.rotary_emb, _rms(inner.norm)
-        self._ops = Pointwise().compiled() if compiled else Pointwise()
+        self._ops = PointwiseOps().compile() if compiled else PointwiseOps()
         self.layers: list[_DecoderLayer] = []
         end = 0
         for index, module in enumerate(inner.layers):
-            start, end = end, end + 2 * linear_of(module.self_attn.k_proj).out_features // module.self_attn.head_dim
+            start, end = end, end + 2 * unwrap_linear(module.self_attn.k_proj).out_features // module.self_attn.head_dim
             self.layers.append(_DecoderLayer(f"model.layers.{index}", module, slice(start, end), self._ops))
-        self.head = Linears("", base, ["lm_head"])
+        self.head = FusedLinear("", base, ["lm_head"])
         self.num_kv = end
         """Number of key heads plus value heads, summed over all layers."""
         self.head_dim = self.layers[0].head_dim
@@ -221,9 +221,9 @@ class Decoder:
         return self._embedding.device
 
     @property
-    def weights(self) -> str:
+    def weight_layout(self) -> str:
         """Layout of the linear weights: `plain` or `packed`."""
-        return "packed" if isinstance(self.layers[0].qkv.products[0], PackedLinear) else "plain"
+        return "packed" if isinstance(self.layers[0].qkv.matmuls[0], PackedLinear) else "plain"
 
     def pack(self) -> None:
         """Repack the linear weights into the fastest layout, if there is one. Packed weights are removed from the
@@ -231,17 +231,17 @@ class Decoder:
         for linear in self.linears():
             linear.pack()
 
-    def clear(self, blocks_M: torch.Tensor, attention: PagedAttention) -> None:
+    def zero_blocks(self, blocks_M: torch.Tensor, attention: PagedAttention) -> None:
         """Zero the given KV cache blocks in all layers."""
         for layer in self.layers:
             attention.clear(layer.kv, blocks_M)
 
-    def linears(self) -> list[Linears]:
+    def linears(self) -> list[FusedLinear]:
         """All linear layers that can carry an adapter."""
         groups = ((layer.qkv, layer.out, layer.gate_up, layer.down) for layer in self.layers)
         return [self.head, *(linear for group in groups for linear in group)]
 
-    def forward(self, batch: Batch, attention: PagedAttention) -> torch.Tensor:
+    def forward(self, batch: ForwardBatch, attention: PagedAttention) -> torch.Tensor:
         """Logits [n, V] at `batch.logit_indices_n`."""
         x_NI = F.embedding(batch.ids_N, self._embedding)
         cos, sin = self._rotary(x_NI[None], batch.positions_N[None])
@@ -250,22 +250,22 @@ class Decoder:
         angles = cos[0][:, None], signed[0][:, None]
         for layer in self.layers:
             x_NI = layer.forward(x_NI, angles, batch, attention)
-        selected_nI = self._ops.rms_norm(x_NI.index_select(0, batch.drawn_n), *self._final_norm)
-        return self.head(selected_nI, batch.drawn_pieces, batch.adapters)
+        selected_nI = self._ops.rms_norm(x_NI.index_select(0, batch.logit_indices_n), *self._final_norm)
+        return self.head(selected_nI, batch.logit_lora_segments, batch.adapters)
 
 
-def unfit(model: nn.Module) -> str | None:
+def find_unsupported_reason(model: nn.Module) -> str | None:
     """The reason why `PagedDecoder` cannot run `model` (with or without PEFT adapters), or None if it can."""
     base: Any = model.get_base_model() if isinstance(model, PeftModel) else model
     name = type(base).__name__
-    prefix = next((known for known in FAMILIES if name == f"{known}ForCausalLM"), None)
+    prefix = next((known for known in SUPPORTED_CLASS_PREFIXES if name == f"{known}ForCausalLM"), None)
     if type(base) is DeciLMForCausalLM:
         prefix = "Mistral"
     elif prefix is None or not type(base).__module__.startswith("transformers.models."):
-        return f"{name} is not one of {', '.join(f'{known}ForCausalLM' for known in FAMILIES)}"
+        return f"{name} is not one of {', '.join(f'{known}ForCausalLM' for known in SUPPORTED_CLASS_PREFIXES)}"
     if isinstance(model, PeftModel) and any(item.peft_type != PeftType.LORA for item in model.peft_config.values()):
         return "a non-LoRA adapter is attached"
-    if follows_length(base.config):
+    if uses_dynamic_rope(base.config):
         return "its RoPE scaling depends on the sequence length"
     return _check_modules(base, prefix) or _check_weights(base)
 
@@ -283,11 +283,13 @@ def _check_modules(base: Any, prefix: str) -> str | None:
         attention, mlp = layer.self_attn, layer.mlp
         if type(attention).__name__ != f"{prefix}Attention" or type(mlp).__name__ != f"{prefix}MLP":
             return f"its layers have {type(attention).__name__} and {type(mlp).__name__}"
-        parts = [getattr(attention, name) for name in (*ATTENTION, "o_proj")] + [getattr(mlp, name) for name in MLP]
-        for part in map(linear_of, [*parts, mlp.down_proj, base.lm_head]):
+        parts = [getattr(attention, name) for name in (*QKV_PROJECTIONS, "o_proj")] + [
+            getattr(mlp, name) for name in GATE_UP_PROJECTIONS
+        ]
+        for part in map(unwrap_linear, [*parts, mlp.down_proj, base.lm_head]):
             if type(part) is not nn.Linear:
                 return f"its linear layers are {type(part).__name__}"
-        num_heads, num_kv = (linear_of(part).out_features // attention.head_dim for part in parts[:2])
+        num_heads, num_kv = (unwrap_linear(part).out_features // attention.head_dim for part in parts[:2])
         if num_heads != num_kv * attention.num_key_value_groups:
             return f"a layer has {num_heads} query heads over {num_kv} key-value heads"
         dims.add(attention.head_dim)

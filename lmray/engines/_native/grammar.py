@@ -24,7 +24,7 @@ def json_grammar(schema: Mapping[str, Any]) -> str:
     return json.dumps({"grammars": [{"name": "json_schema", "json_schema": with_options}]}, ensure_ascii=False)
 
 
-def grammar_fault(grammar: str) -> str | None:
+def find_grammar_error(grammar: str) -> str | None:
     """Why `grammar` cannot be enforced, or None. Lenient schemas are enforced best-effort. Slow for large grammars."""
     from llguidance import LLMatcher  # type: ignore[import-not-found]
 
@@ -32,36 +32,36 @@ def grammar_fault(grammar: str) -> str | None:
     return messages[0].splitlines()[0][:300] if failed else None
 
 
-class Grammars:
+class GrammarBackend:
     """The tokenizer as `llguidance` sees it; creates one matcher per request."""
 
     def __init__(self, tokenizer: PreTrainedTokenizerFast, vocab_size: int, stop_token_ids: Sequence[int]):
-        """Takes about a second for a vocabulary of 50,000. A completion may end with any of `stop_token_ids`."""
+        """Takes about a second for a vocabulary of 50,000. A completion may end with any of `get_stop_token_ids`."""
         from llguidance.hf import from_tokenizer  # type: ignore[import-not-found]
 
         self._vocab_size = vocab_size
         self._tokens = from_tokenizer(tokenizer, n_vocab=vocab_size, eos_token=list(stop_token_ids))
 
     @classmethod
-    def of(cls, tokenizer: Any, vocab_size: int, stop_token_ids: Sequence[int]) -> Grammars | None:
+    def create(cls, tokenizer: Any, vocab_size: int, stop_token_ids: Sequence[int]) -> GrammarBackend | None:
         """None if guided decoding is unavailable: no fast tokenizer, no stop token, or the extra is missing."""
         possible = isinstance(tokenizer, PreTrainedTokenizerFast) and stop_token_ids and find_spec("llguidance")
         return cls(tokenizer, vocab_size, stop_token_ids) if possible else None
 
-    def start(self, grammar: str) -> Matching:
+    def make_matcher(self, grammar: str) -> GrammarMatcher:
         """A matcher for one completion. An invalid grammar is reported with the first mask."""
         from llguidance import LLMatcher  # type: ignore[import-not-found]
 
-        return Matching(LLMatcher(self._tokens, grammar, log_level=0), self._vocab_size)
+        return GrammarMatcher(LLMatcher(self._tokens, grammar, log_level=0), self._vocab_size)
 
 
-class Matching:
+class GrammarMatcher:
     """The state of one completion in its grammar."""
 
     def __init__(self, matcher: Any, vocab_size: int):
         self._matcher, self._vocab_size = matcher, vocab_size
 
-    def allowed(self) -> torch.Tensor:
+    def compute_mask(self) -> torch.Tensor:
         """Mask [V] of the tokens that may come next; at the end of the grammar, the stop tokens.
 
         Raises DataError if the grammar is invalid or too large.
@@ -72,6 +72,6 @@ class Matching:
             raise DataError("grammar", f"cannot be enforced: {first[:200]}", hint="use a simpler schema")
         return torch.from_numpy(np.unpackbits(bits, count=self._vocab_size, bitorder="little").astype(np.bool_))
 
-    def take(self, token_id: int) -> None:
+    def accept_token(self, token_id: int) -> None:
         """Advance past `token_id`, which must be allowed."""
         self._matcher.consume_token(token_id)

@@ -12,7 +12,7 @@ from lmray.models.loading.load import load_empty_model, load_model
 from lmray.models.rope import RopeScaling
 
 
-def load_for(
+def load_model_for_engine(
     engine: EngineConfig,
     folder: Path,
     *,

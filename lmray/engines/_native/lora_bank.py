@@ -15,15 +15,15 @@ from peft.utils import TRANSFORMERS_MODELS_TO_LORA_TARGET_MODULES_MAPPING
 from peft.utils.other import get_pattern_key
 from torch import nn
 
-from lmray.engines._native.decoder import Decoder, Linears
+from lmray.engines._native.decoder import FusedLinear, PagedDecoder
 from lmray.errors import ArtifactError
 from lmray.models.loading.adapter_folder import WEIGHTS, AdapterFolder
-from lmray.ops.low_rank import num_slots
+from lmray.ops.low_rank import count_slots
 
 PREFIX = "base_model.model."
 
 
-class SlotSpace:
+class LoraSlotAllocator:
     """First-fit allocator that gives each adapter a contiguous range of slots in the stacked LoRA weights."""
 
     def __init__(self) -> None:
@@ -41,7 +41,7 @@ class SlotSpace:
     def handles(self) -> tuple[str, ...]:
         return tuple(self._ranges)
 
-    def take(self, handle: str, count: int) -> range:
+    def allocate(self, handle: str, count: int) -> range:
         assert handle not in self._ranges
         assert count > 0
         start = 0
@@ -67,10 +67,10 @@ class _Factors(NamedTuple):
 class LoraBank:
     """LoRA adapters by handle. Those already attached to the model are available under their PEFT names."""
 
-    def __init__(self, model: nn.Module, decoder: Decoder):
+    def __init__(self, model: nn.Module, decoder: PagedDecoder):
         self.base: Any = model.get_base_model() if isinstance(model, PeftModel) else model
         self._modules = {name: (linear, part) for linear in decoder.linears() for part, name in enumerate(linear.names)}
-        self._allocator = SlotSpace()
+        self._allocator = LoraSlotAllocator()
         self._dtype = decoder.dtype
         self._num_loaded = 0
         self._cache_salts: dict[str, bytes] = {}
@@ -85,12 +85,12 @@ class LoraBank:
         """The adapter's slots in the stacked weights; None for the base model."""
         return None if handle is None else self._allocator[handle]
 
-    def root(self, handle: str | None) -> bytes:
+    def cache_salt(self, handle: str | None) -> bytes:
         """The adapter's part of the prefix cache hash. It changes each time the adapter is loaded."""
         return b"" if handle is None else self._cache_salts[handle]
 
     @property
-    def reaches_head(self) -> bool:
+    def targets_lm_head(self) -> bool:
         """Whether any adapter targets `lm_head`."""
         return bool(self._modules["lm_head"][0].adapters)
 
@@ -107,19 +107,19 @@ class LoraBank:
         slots = self._allocator.free(handle)
         del self._cache_salts[handle]
         for linears in {id(linear): linear for linear, _ in self._modules.values()}.values():
-            linears.drop(handle, slots)
+            linears.remove_adapter(handle, slots)
 
     def restore(self) -> None:
         """No-op: the model's modules are never modified."""
 
     def _insert(self, handle: str, factors: Mapping[str, _Factors]) -> None:
-        slots = self._allocator.take(handle, num_slots(max(len(layer.a_RI) for layer in factors.values())))
+        slots = self._allocator.allocate(handle, count_slots(max(len(layer.a_RI) for layer in factors.values())))
         self._num_loaded += 1
         self._cache_salts[handle] = str(self._num_loaded).encode()
         try:
             for name, (a_RI, b_OR, scale) in factors.items():
                 linears, part = self._modules[name]
-                linears.put(handle, part, slots, (a_RI, b_OR.float() * scale))
+                linears.add_adapter(handle, part, slots, (a_RI, b_OR.float() * scale))
         except BaseException:
             self.remove(handle)
             raise
@@ -132,7 +132,9 @@ class LoraBank:
                 yield name, _Factors(a_RI, b_OR, module.scaling[handle])
 
 
-def _read_factors(adapter: AdapterFolder, base: Any, modules: Mapping[str, tuple[Linears, int]]) -> dict[str, _Factors]:
+def _read_factors(
+    adapter: AdapterFolder, base: Any, modules: Mapping[str, tuple[FusedLinear, int]]
+) -> dict[str, _Factors]:
     """The adapter's factors by module name, after checking that its weights match its config."""
     targets = _resolve_targets(adapter.config, base, modules)
     if not targets:

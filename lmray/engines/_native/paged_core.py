@@ -12,43 +12,43 @@ from typing import Any
 import torch
 from torch import nn
 
-from lmray.engines._native.batch import Pass, Read
-from lmray.engines._native.core import Outcome, Sampler, is_last, is_token
-from lmray.engines._native.decoder import Batch, Decoder
+from lmray.engines._native.batch import ModelRunner, SequenceInput
+from lmray.engines._native.core import BatchSampler, StepOutput, is_final_output, is_token
+from lmray.engines._native.decoder import ForwardBatch, PagedDecoder
 from lmray.engines._native.lora_bank import LoraBank
-from lmray.engines._native.scheduler import Chunk, Limits, Scheduler
+from lmray.engines._native.scheduler import ScheduledChunk, Scheduler, SchedulerConfig
 from lmray.engines._native.speculation.base import Proposer
 from lmray.engines._native.speculator import Speculator
 from lmray.engines.base import Capabilities, Request
 from lmray.errors import LmrayError
-from lmray.ops.low_rank import Piece, make_pieces
+from lmray.ops.low_rank import LoraSegment, make_segments
 
 BLOCK_SIZE = 16
 """Tokens per KV cache block."""
 
 
-class PagedStepper:
+class PagedCore:
     """The `EngineCore` of models that `PagedDecoder` supports."""
 
     def __init__(
         self,
         model: nn.Module,
         *,
-        sampler: Sampler,
+        sampler: BatchSampler,
         capabilities: Capabilities,
-        limits: Limits,
+        limits: SchedulerConfig,
         compiled: bool = False,
     ):
         self.capabilities = capabilities
         self.scheduler = Scheduler(limits)
         self.num_generated = 0
-        decoder = Decoder(model, compiled=compiled)
+        decoder = PagedDecoder(model, compiled=compiled)
         self.adapters = LoraBank(model, decoder)
-        self._runner = Pass(decoder, limits)
+        self._runner = ModelRunner(decoder, limits)
         self._sampler = sampler
         self._speculator: Speculator | None = None
 
-    def speculate(self, proposer: Proposer, num_tokens: int) -> None:
+    def enable_speculation(self, proposer: Proposer, num_tokens: int) -> None:
         """Enable speculative decoding with up to `num_tokens` draft tokens per sequence and step."""
         self._speculator = Speculator(proposer, self.scheduler, num_tokens)
 
@@ -57,11 +57,13 @@ class PagedStepper:
         self._runner.decoder.pack()
 
     @property
-    def busy(self) -> bool:
+    def has_unfinished_requests(self) -> bool:
         return bool(self.scheduler.running or self.scheduler.waiting)
 
     def add(self, request: Request) -> None:
-        self.scheduler.add(request, root=self.adapters.root(request.adapter) + b"/" + request.cache_salt.encode())
+        self.scheduler.add(
+            request, cache_salt=self.adapters.cache_salt(request.adapter) + b"/" + request.cache_salt.encode()
+        )
 
     def cancel(self, request_id: str) -> None:
         self.scheduler.cancel(request_id)
@@ -78,80 +80,85 @@ class PagedStepper:
             "waiting": len(scheduler.waiting),
             "running": len(scheduler.running),
             "forward": "paged",
-            "weights": self._runner.decoder.weights,
-            "waiting_tokens": sum(sequence.num_unread for sequence in (*scheduler.waiting, *scheduler.running)),
+            "weights": self._runner.decoder.weight_layout,
+            "waiting_tokens": sum(
+                sequence.num_uncomputed_tokens for sequence in (*scheduler.waiting, *scheduler.running)
+            ),
             "free_blocks": scheduler.pool.num_free,
             "num_blocks": scheduler.pool.num_blocks,
             "preemptions": scheduler.num_preempted,
-            "prefix_hit_tokens": scheduler.num_hit_tokens,
+            "prefix_hit_tokens": scheduler.num_prefix_hit_tokens,
             **({"speculation": self._speculator.stats()} if self._speculator is not None else {}),
         }
 
-    def step(self) -> list[tuple[str, Outcome]]:
+    def step(self) -> list[tuple[str, StepOutput]]:
         """Run the scheduled decodes and prefill chunks in one forward pass; sample for each fully computed sequence."""
-        scheduled = self.scheduler.plan()
+        scheduled = self.scheduler.schedule()
         if not scheduled.chunks:
             return []
         if self._speculator is not None:
-            scheduled = self._speculator.extended(scheduled)
+            scheduled = self._speculator.add_draft_tokens(scheduled)
         chunks = sorted(scheduled.chunks, key=self._batch_order)
-        self._runner.clear(scheduled.fresh)
+        self._runner.zero_blocks(scheduled.new_blocks)
         logits_nV = self._forward(chunks)
         for chunk in chunks:
-            self.scheduler.done(chunk)
+            self.scheduler.mark_computed(chunk)
         outputs = self._sample([chunk for chunk in chunks if chunk.num_logits], logits_nV)
         if self._speculator is not None:
-            self._speculator.timed(chunks, len(outputs))
+            self._speculator.record_step(chunks, len(outputs))
         return outputs
 
-    def _batch_order(self, chunk: Chunk) -> tuple[bool, int]:
+    def _batch_order(self, chunk: ScheduledChunk) -> tuple[bool, int]:
         """Decodes first, ordered by their adapter's slots; then longer chunks."""
         slots = self.adapters.slots(chunk.sequence.request.adapter)
-        return chunk.stop - chunk.start > 1, -1 if slots is None else slots.start
+        return chunk.end_with_draft - chunk.start > 1, -1 if slots is None else slots.start
 
-    def _forward(self, chunks: list[Chunk]) -> torch.Tensor:
+    def _forward(self, chunks: list[ScheduledChunk]) -> torch.Tensor:
         """Logits [n, V], `num_logits` of each chunk."""
         return self._runner.forward(self._make_batch(chunks))
 
-    def _make_batch(self, chunks: list[Chunk]) -> Batch:
-        inputs = [Read(chunk.tokens, chunk.start, chunk.sequence.blocks, chunk.num_logits) for chunk in chunks]
-        batch = self._runner.batch(inputs)
+    def _make_batch(self, chunks: list[ScheduledChunk]) -> ForwardBatch:
+        inputs = [
+            SequenceInput(chunk.token_ids, chunk.start, chunk.sequence.block_table, chunk.num_logits)
+            for chunk in chunks
+        ]
+        batch = self._runner.make_batch(inputs)
         used = frozenset(name for chunk in chunks if (name := chunk.sequence.request.adapter) is not None)
         if not used:
             return batch
         with_logits = [(chunk, chunk.num_logits) for chunk in chunks if chunk.num_logits]
         return replace(
             batch,
-            pieces=self._make_lora_segments([(chunk, chunk.stop - chunk.start) for chunk in chunks]),
-            drawn_pieces=self._make_lora_segments(with_logits) if self.adapters.reaches_head else (),
+            lora_segments=self._make_lora_segments([(chunk, chunk.end_with_draft - chunk.start) for chunk in chunks]),
+            logit_lora_segments=self._make_lora_segments(with_logits) if self.adapters.targets_lm_head else (),
             adapters=used,
         )
 
-    def _make_lora_segments(self, rows: list[tuple[Chunk, int]]) -> Sequence[Piece]:
+    def _make_lora_segments(self, rows: list[tuple[ScheduledChunk, int]]) -> Sequence[LoraSegment]:
         slots = tuple((self.adapters.slots(chunk.sequence.request.adapter), count) for chunk, count in rows)
-        return make_pieces(slots, self._runner.decoder.device)
+        return make_segments(slots, self._runner.decoder.device)
 
-    def _sample(self, chunks: list[Chunk], logits_nV: torch.Tensor) -> list[tuple[str, Outcome]]:
+    def _sample(self, chunks: list[ScheduledChunk], logits_nV: torch.Tensor) -> list[tuple[str, StepOutput]]:
         """Record prompt log-probabilities, sample for fully computed sequences, and free finished ones. `logits_nV`
         follows the order of `chunks`."""
-        complete: list[Chunk] = []
+        complete: list[ScheduledChunk] = []
         indices: list[int] = []
         end = 0
         for chunk in chunks:
             start, end = end, end + chunk.num_logits
-            if chunk.sequence.tells_prompt:
-                chunk.sequence.chooser.read(logits_nV[start:end], chunk.start)
+            if chunk.sequence.wants_prompt_logprobs:
+                chunk.sequence.sampler.record_prompt_logprobs(logits_nV[start:end], chunk.start)
             if chunk.is_last:
                 complete.append(chunk)
-                indices += range(end - 1 - len(chunk.proposed), end)
+                indices += range(end - 1 - len(chunk.draft_token_ids), end)
         if not complete:
             return []
-        sequences = [(chunk.sequence, chunk.proposed) for chunk in complete]
+        sequences = [(chunk.sequence, chunk.draft_token_ids) for chunk in complete]
         sampled = self._sampler.verify(sequences, logits_nV if len(indices) == end else logits_nV[indices])
         for chunk, outputs in zip(complete, sampled, strict=True):
             self.num_generated += sum(map(is_token, outputs))
             if self._speculator is not None:
-                self._speculator.settle(chunk)
-            if is_last(outputs[-1]):
-                self.scheduler.end(chunk.sequence, spoiled=isinstance(outputs[-1], LmrayError))
+                self._speculator.finish_verification(chunk)
+            if is_final_output(outputs[-1]):
+                self.scheduler.finish(chunk.sequence, invalidate=isinstance(outputs[-1], LmrayError))
         return [(seq.request.id, out) for (seq, _), group in zip(sequences, sampled, strict=True) for out in group]

@@ -12,67 +12,71 @@ from collections.abc import Sequence
 
 import torch
 
-from lmray.engines._native.grammar import Matching
-from lmray.engines.base import Request, Sampling, TokenLogprob
+from lmray.engines._native.grammar import GrammarMatcher
+from lmray.engines.base import Request, SamplingParams, TokenLogprob
 
-CANDIDATES = 256
+NUM_CANDIDATES = 256
 """Nucleus sampling considers this many top tokens, and sorts the whole vocabulary only if the cutoff lies beyond."""
 _LOGPROB_ROWS = 128
 """Prompt positions per log-softmax call."""
 
 
-class Chooser:
+class TokenSampler:
     """Samples the tokens of one request; holds its random generator, token counts and grammar state."""
 
     def __init__(self, request: Request):
         sampling = self._sampling = request.sampling
         # Python's generator ignores the sign of a seed
         self.random = random.Random(None if sampling.seed is None else sampling.seed % 2**64)
-        self.matching: Matching | None = None
+        self.matcher: GrammarMatcher | None = None
         """Grammar state, if the request uses structured output."""
         self._prompt_ids = request.prompt_ids
         self._prompt_logprobs: list[TokenLogprob | None] = [None]
         self._prompt = frozenset(request.prompt_ids) if sampling.repetition_penalty != 1.0 else frozenset()
         self._counts: Counter[int] = Counter()
-        self._skips_processing = changes_nothing(sampling)
+        self._skips_processing = has_no_logit_processors(sampling)
 
-    def read(self, logits_TV: torch.Tensor, start: int = 0) -> None:
+    def record_prompt_logprobs(self, logits_TV: torch.Tensor, start: int = 0) -> None:
         """Record prompt log-probabilities from the logits at positions `start` onward, replacing earlier ones."""
         assert self._sampling.prompt_logprobs is not None
         following = self._prompt_ids[start + 1 : start + 1 + len(logits_TV)]
         del self._prompt_logprobs[start + 1 :]
-        self._prompt_logprobs += logprobs_of(logits_TV, following, self._sampling.prompt_logprobs)
+        self._prompt_logprobs += compute_logprobs(logits_TV, following, self._sampling.prompt_logprobs)
 
     def prompt_logprobs(self) -> tuple[TokenLogprob | None, ...] | None:
         """Log-probability of each prompt token (None for the first), if requested."""
         return None if self._sampling.prompt_logprobs is None else tuple(self._prompt_logprobs)
 
-    def choose(self, logits_V: torch.Tensor, greedy: int) -> tuple[int, TokenLogprob | None]:
+    def sample(self, logits_V: torch.Tensor, greedy: int) -> tuple[int, TokenLogprob | None]:
         """Return the next token and, if requested, its log-probability. `greedy` is the argmax of `logits_V`. Raises
         DataError if the grammar cannot be enforced."""
         sampling, token = self._sampling, greedy
         if sampling.temperature > 0 or not self._skips_processing:
             processed_V = logits_V.float().cpu()
             if not self._skips_processing:
-                allowed_V = self.matching.allowed() if self.matching is not None else None
-                processed_V = process(processed_V, sampling, self._counts, prompt=self._prompt, allowed_V=allowed_V)
+                allowed_V = self.matcher.compute_mask() if self.matcher is not None else None
+                processed_V = process_logits(
+                    processed_V, sampling, self._counts, prompt=self._prompt, allowed_V=allowed_V
+                )
             is_random = sampling.temperature > 0
-            token = draw(processed_V, sampling, self.random.random()) if is_random else int(processed_V.argmax())
+            token = (
+                sample_token(processed_V, sampling, self.random.random()) if is_random else int(processed_V.argmax())
+            )
         self._counts[token] += 1
-        if self.matching is not None:
-            self.matching.take(token)
-        return token, None if sampling.logprobs is None else logprob_of(logits_V, token, sampling.logprobs)
+        if self.matcher is not None:
+            self.matcher.accept_token(token)
+        return token, None if sampling.logprobs is None else compute_logprob(logits_V, token, sampling.logprobs)
 
 
-def changes_nothing(sampling: Sampling) -> bool:
+def has_no_logit_processors(sampling: SamplingParams) -> bool:
     """Whether `process_logits` would leave the logits unchanged."""
     penalties = (sampling.repetition_penalty, sampling.frequency_penalty, sampling.presence_penalty)
     return penalties == (1.0, 0.0, 0.0) and not sampling.logit_bias and sampling.grammar is None
 
 
-def process(
+def process_logits(
     logits_V: torch.Tensor,
-    sampling: Sampling,
+    sampling: SamplingParams,
     counts: Counter[int],
     *,
     prompt: frozenset[int] = frozenset(),
@@ -99,7 +103,7 @@ def process(
     return logits_V if allowed_V is None else logits_V.masked_fill(~allowed_V, -torch.inf)
 
 
-def draw(logits_V: torch.Tensor, sampling: Sampling, uniform: float) -> int:
+def sample_token(logits_V: torch.Tensor, sampling: SamplingParams, uniform: float) -> int:
     """Sample a token by inverse CDF at `uniform` (0 to 1). `temperature` must be above 0.
 
     Applies temperature, `top_k`, `top_p` and `min_p` in this order, as `transformers` does.
@@ -116,7 +120,7 @@ def draw(logits_V: torch.Tensor, sampling: Sampling, uniform: float) -> int:
     return index if ids is None else int(ids[index])
 
 
-def _candidates(scaled_V: torch.Tensor, sampling: Sampling) -> tuple[torch.Tensor, torch.Tensor | None]:
+def _candidates(scaled_V: torch.Tensor, sampling: SamplingParams) -> tuple[torch.Tensor, torch.Tensor | None]:
     """Candidate probabilities and their token ids, most likely first; or all probabilities in id order, and None."""
     top_k = min(sampling.top_k or len(scaled_V), len(scaled_V))
     if top_k < len(scaled_V):
@@ -125,18 +129,18 @@ def _candidates(scaled_V: torch.Tensor, sampling: Sampling) -> tuple[torch.Tenso
     probabilities_V = scaled_V.softmax(0)
     if sampling.top_p == 1.0 and sampling.min_p == 0.0:
         return probabilities_V, None
-    probabilities, ids = probabilities_V.topk(min(CANDIDATES, len(scaled_V)))
+    probabilities, ids = probabilities_V.topk(min(NUM_CANDIDATES, len(scaled_V)))
     beyond_p = probabilities.sum() < sampling.top_p
     beyond_min_p = sampling.min_p == 0.0 or probabilities[-1] >= sampling.min_p * probabilities[0]
     return probabilities_V.sort(descending=True) if beyond_p and beyond_min_p else (probabilities, ids)
 
 
-def logprob_of(logits_V: torch.Tensor, token_id: int, num_top: int) -> TokenLogprob:
+def compute_logprob(logits_V: torch.Tensor, token_id: int, num_top: int) -> TokenLogprob:
     """The log-probability of `token_id`, with the `num_top` most likely tokens."""
     return _logprobs(logits_V[None], [token_id], num_top)[0]
 
 
-def logprobs_of(logits_TV: torch.Tensor, token_ids: Sequence[int], num_top: int) -> list[TokenLogprob]:
+def compute_logprobs(logits_TV: torch.Tensor, token_ids: Sequence[int], num_top: int) -> list[TokenLogprob]:
     """Like `compute_logprob`, for each of `token_ids` and the matching row of the logits."""
     logprobs: list[TokenLogprob] = []
     for start in range(0, len(token_ids), _LOGPROB_ROWS):

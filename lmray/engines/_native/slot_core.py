@@ -16,25 +16,25 @@ from torch import nn
 from transformers import PreTrainedModel
 from transformers.cache_utils import DynamicCache, DynamicLayer, DynamicSlidingWindowLayer
 
-from lmray.engines._native.adapters import AdapterBank
+from lmray.engines._native.adapters import PeftAdapterBank
 from lmray.engines._native.cache import SlotCache
-from lmray.engines._native.core import Outcome, Sampler, is_last, is_token
-from lmray.engines._native.slots import Row, Slots
+from lmray.engines._native.core import BatchSampler, StepOutput, is_final_output, is_token
+from lmray.engines._native.slots import RequestState, SlotScheduler
 from lmray.engines.base import Capabilities, Request, check_length
 from lmray.errors import ConfigError, LmrayError
 
-ATTENTIONS = ("sdpa", "eager")
+SUPPORTED_ATTENTION = ("sdpa", "eager")
 """Attention implementations that accept an arbitrary mask."""
 
 
-class Stepper:
+class SlotCore:
     """The `EngineCore` of any model that passes `check_model`."""
 
     def __init__(
         self,
         model: nn.Module,
         *,
-        sampler: Sampler,
+        sampler: BatchSampler,
         capabilities: Capabilities,
         max_prefill_tokens: int,
         reason: str,
@@ -43,8 +43,8 @@ class Stepper:
         base = model.get_base_model() if isinstance(model, PeftModel) else model
         assert isinstance(base, PreTrainedModel)
         self.base = base
-        self.adapters = AdapterBank(model)
-        self.slots = Slots(capabilities.max_batch_size, capabilities.max_length)
+        self.adapters = PeftAdapterBank(model)
+        self.slots = SlotScheduler(capabilities.max_batch_size, capabilities.max_length)
         self.capabilities = capabilities
         self.num_generated = 0
         self._sampler = sampler
@@ -53,12 +53,12 @@ class Stepper:
         num_layers = base.config.get_text_config(decoder=True).num_hidden_layers
         num_rows, max_length = capabilities.max_batch_size, capabilities.max_length
         self._cache = SlotCache(num_layers=num_layers, num_rows=num_rows, max_length=max_length)
-        self._cache_argument = states_input(base)
+        self._cache_argument = get_cache_argument(base)
         self._has_logits_to_keep = "logits_to_keep" in inspect.signature(base.forward).parameters
 
     @property
-    def busy(self) -> bool:
-        return self.slots.busy
+    def has_unfinished_requests(self) -> bool:
+        return self.slots.has_unfinished_requests
 
     def adapters_in_use(self) -> set[str | None]:
         return self.slots.adapters_in_use()
@@ -78,7 +78,7 @@ class Stepper:
             self._release(index)
 
     @torch.no_grad()
-    def step(self) -> list[tuple[str, Outcome]]:
+    def step(self) -> list[tuple[str, StepOutput]]:
         """Decode one token for each running request, then prefill waiting ones.
 
         Prompts are prefilled whole and one at a time, until `max_prefill_tokens` is reached; at least one per step.
@@ -90,40 +90,40 @@ class Stepper:
             num_prefilled += len(row.request.prompt_ids)
         return outputs
 
-    def _prefill(self, row: Row) -> list[tuple[str, Outcome]]:
+    def _prefill(self, row: RequestState) -> list[tuple[str, StepOutput]]:
         index, prompt_ids = len(self.slots.running) - 1, row.request.prompt_ids
         num_tokens = len(prompt_ids)
-        self._cache.at_prompt(index, num_tokens)
+        self._cache.prepare_prefill(index, num_tokens)
         visible_PP = torch.ones(num_tokens, num_tokens, dtype=torch.bool, device=self.base.device).tril()
         logits_1TV = self._forward(
             [row],
             torch.tensor([prompt_ids], device=self.base.device),
             torch.arange(num_tokens, device=self.base.device)[None],
             visible_PP[None, None],
-            all_logits=row.tells_prompt,
+            all_logits=row.wants_prompt_logprobs,
         )
-        row.length = num_tokens
-        if row.tells_prompt:
-            row.chooser.read(logits_1TV[0])
+        row.num_computed_tokens = num_tokens
+        if row.wants_prompt_logprobs:
+            row.sampler.record_prompt_logprobs(logits_1TV[0])
         return self._sample([index], logits_1TV[:, -1])
 
-    def _decode(self) -> list[tuple[str, Outcome]]:
+    def _decode(self) -> list[tuple[str, StepOutput]]:
         rows = self.slots.running
         if not rows:
             return []
-        positions_N = torch.tensor([row.length for row in rows], device=self.base.device)
-        self._cache.at_positions(positions_N)
-        key_positions_L = torch.arange(max(row.length for row in rows) + 1, device=self.base.device)
+        positions_N = torch.tensor([row.num_computed_tokens for row in rows], device=self.base.device)
+        self._cache.prepare_decode(positions_N)
+        key_positions_L = torch.arange(max(row.num_computed_tokens for row in rows) + 1, device=self.base.device)
         visible_NL = key_positions_L[None] <= positions_N[:, None]
         tokens_N = torch.tensor([row.last_token for row in rows], device=self.base.device)
         logits_N1V = self._forward(rows, tokens_N[:, None], positions_N[:, None], visible_NL[:, None, None])
         for row in rows:
-            row.length += 1
+            row.num_computed_tokens += 1
         return self._sample(range(len(rows)), logits_N1V[:, -1])
 
     def _forward(
         self,
-        rows: Sequence[Row],
+        rows: Sequence[RequestState],
         input_ids: torch.Tensor,
         position_ids: torch.Tensor,
         visible: torch.Tensor,
@@ -157,16 +157,16 @@ class Stepper:
             return {}
         return {"logits_to_keep": torch.tensor([num_tokens - 1], device=input_ids.device)}
 
-    def _sample(self, indices: Sequence[int], logits_NV: torch.Tensor) -> list[tuple[str, Outcome]]:
+    def _sample(self, indices: Sequence[int], logits_NV: torch.Tensor) -> list[tuple[str, StepOutput]]:
         """Sample a token for the rows `indices`, whose logits are in that order, and release the finished rows."""
         rows = [self.slots.running[index] for index in indices]
-        outputs = self._sampler.draw(rows, logits_NV)
+        outputs = self._sampler.sample(rows, logits_NV)
         finished = []
         for index, output in zip(indices, outputs, strict=True):
             self.num_generated += is_token(output)
             if isinstance(output, LmrayError):
                 self._cache.wipe(index)
-            if is_last(output):
+            if is_final_output(output):
                 finished.append(index)
         for index in reversed(finished):  # from the end, so that only unfinished rows are moved
             self._release(index)
@@ -175,10 +175,10 @@ class Stepper:
     def _release(self, index: int) -> None:
         move = self.slots.release(index)
         if move is not None:
-            self._cache.move(move.source, move.target, self.slots.running[move.target].length)
+            self._cache.move(move.source, move.target, self.slots.running[move.target].num_computed_tokens)
 
 
-def states_input(model: PreTrainedModel) -> str:
+def get_cache_argument(model: PreTrainedModel) -> str:
     """Name of the model's KV cache argument: `cache` since `transformers` 5.24."""
     return "cache" if "cache" in inspect.signature(model.forward).parameters else "past_key_values"
 
@@ -188,13 +188,13 @@ def check_model(model: PreTrainedModel, max_length: int) -> None:
     values, a sliding window shorter than `max_length`, or too few positions."""
     name = type(model).__name__
     inputs = inspect.signature(model.forward).parameters
-    missing = [key for key in ("position_ids", "attention_mask", states_input(model)) if key not in inputs]
+    missing = [key for key in ("position_ids", "attention_mask", get_cache_argument(model)) if key not in inputs]
     if missing or getattr(model.config, "alibi", False):
         problem = f"it takes no {', '.join(missing)}" if missing else "its positions are in the attention mask (ALiBi)"
         raise ConfigError("engine.name", f"`native` cannot run {name}: {problem}")
     attention = model.config._attn_implementation
-    if attention not in ATTENTIONS:
-        allowed = ", ".join(ATTENTIONS)
+    if attention not in SUPPORTED_ATTENTION:
+        allowed = ", ".join(SUPPORTED_ATTENTION)
         raise ConfigError("engine.name", f"`native` cannot run attention `{attention}`", allowed=allowed)
     for layer in DynamicCache(config=model.config).layers:
         if type(layer) is DynamicSlidingWindowLayer:

@@ -10,31 +10,31 @@ import time
 from collections import deque
 from dataclasses import dataclass, field
 
-from lmray.engines._native.sampling import Chooser
+from lmray.engines._native.sampling import TokenSampler
 from lmray.engines.base import FinishReason, Request, TokenEvent, TokenLogprob
 
 
 @dataclass(eq=False)
-class Row:
+class RequestState:
     """A running request. The KV cache holds `num_computed_tokens` tokens; `last_token` is sampled but not computed."""
 
     request: Request
     max_length: int
-    length: int = 0
+    num_computed_tokens: int = 0
     num_generated: int = 0
     last_token: int = -1
-    chooser: Chooser = field(init=False)
+    sampler: TokenSampler = field(init=False)
     _started_s: float | None = field(default=None, init=False)
 
     def __post_init__(self) -> None:
-        self.chooser = Chooser(self.request)
+        self.sampler = TokenSampler(self.request)
 
     @property
-    def tells_prompt(self) -> bool:
+    def wants_prompt_logprobs(self) -> bool:
         """Whether prompt log-probabilities are still due, which needs the logits of every prompt token."""
         return self.request.sampling.prompt_logprobs is not None and self.num_generated == 0
 
-    def start(self) -> None:
+    def start_prefill_timer(self) -> None:
         """Start the prefill timer; only the first call counts."""
         self._started_s = self._started_s or time.perf_counter()
 
@@ -42,7 +42,9 @@ class Row:
         assert self._started_s is not None
         return time.perf_counter() - self._started_s
 
-    def take(self, token_id: int, stop_token_ids: frozenset[int], logprob: TokenLogprob | None = None) -> TokenEvent:
+    def append_token(
+        self, token_id: int, stop_token_ids: frozenset[int], logprob: TokenLogprob | None = None
+    ) -> TokenEvent:
         """Record a sampled token and return its event."""
         if token_id in stop_token_ids:
             return TokenEvent(self.request.id, None, "stop", logprob)
@@ -51,28 +53,28 @@ class Row:
         return TokenEvent(self.request.id, token_id, self._finish_reason(), logprob)
 
     def _finish_reason(self) -> FinishReason | None:
-        full = self.length + 1 >= self.max_length
+        full = self.num_computed_tokens + 1 >= self.max_length
         return "length" if full or self.num_generated >= self.request.sampling.max_tokens else None
 
 
 @dataclass(frozen=True)
-class Move:
+class RowMove:
     """Row `source` becomes row `target`."""
 
     source: int
     target: int
 
 
-class Slots:
+class SlotScheduler:
     """At most `max_num_seqs` running requests of at most `max_length` tokens each, and a waiting queue."""
 
     def __init__(self, max_num_seqs: int, max_length: int):
-        self.max_rows, self.max_length = max_num_seqs, max_length
-        self.running: list[Row] = []
+        self.max_num_seqs, self.max_length = max_num_seqs, max_length
+        self.running: list[RequestState] = []
         self.waiting: deque[Request] = deque()
 
     @property
-    def busy(self) -> bool:
+    def has_unfinished_requests(self) -> bool:
         return bool(self.running or self.waiting)
 
     def adapters_in_use(self) -> set[str | None]:
@@ -82,22 +84,22 @@ class Slots:
     def add(self, request: Request) -> None:
         self.waiting.append(request)
 
-    def admit(self) -> Row | None:
+    def admit(self) -> RequestState | None:
         """Admit the first waiting request as the last row; None if none is waiting or no row is free."""
-        if not self.waiting or len(self.running) >= self.max_rows:
+        if not self.waiting or len(self.running) >= self.max_num_seqs:
             return None
         request = self.waiting.popleft()
-        self.running.append(Row(request, self.max_length))
-        self.running[-1].start()
+        self.running.append(RequestState(request, self.max_length))
+        self.running[-1].start_prefill_timer()
         return self.running[-1]
 
-    def release(self, index: int) -> Move | None:
+    def release(self, index: int) -> RowMove | None:
         """Free row `index`; return the move that fills the hole, if any."""
         last = self.running.pop()
         if index == len(self.running):
             return None
         self.running[index] = last
-        return Move(source=len(self.running), target=index)
+        return RowMove(source=len(self.running), target=index)
 
     def find(self, request_id: str) -> int | None:
         """The row index of a running request."""

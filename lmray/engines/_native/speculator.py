@@ -7,9 +7,9 @@ from dataclasses import replace
 from time import perf_counter
 from typing import Any
 
-from lmray.engines._native.scheduler import Chunk, Scheduler, StepPlan
+from lmray.engines._native.scheduler import ScheduledChunk, Scheduler, SchedulerOutput
 from lmray.engines._native.speculation.base import Proposer
-from lmray.engines._native.speculation_cost import Payoff
+from lmray.engines._native.speculation_cost import SpeculationCostModel
 
 
 class Speculator:
@@ -17,49 +17,53 @@ class Speculator:
     `finish_verification` and `record_step`."""
 
     def __init__(self, proposer: Proposer, scheduler: Scheduler, num_tokens: int):
-        self.payoff = Payoff()
+        self.cost_model = SpeculationCostModel()
         self._proposer, self._scheduler, self._num_tokens = proposer, scheduler, num_tokens
         self._started_s = 0.0
         self._requested_drafts = self._is_decode_only = False
 
-    def extended(self, scheduled: StepPlan) -> StepPlan:
+    def add_draft_tokens(self, scheduled: SchedulerOutput) -> SchedulerOutput:
         """Return `scheduled` with draft tokens added to its decodes."""
         self._started_s = perf_counter()
-        chunks = [chunk for chunk in scheduled.chunks if chunk.generates]
-        counts = self.payoff.num_tokens(len(chunks), [chunk.sequence.chance for chunk in chunks], self._num_tokens)
-        new_blocks, requests = list(scheduled.fresh), []
+        chunks = [chunk for chunk in scheduled.chunks if chunk.is_decode]
+        counts = self.cost_model.choose_num_draft_tokens(
+            len(chunks), [chunk.sequence.acceptance for chunk in chunks], self._num_tokens
+        )
+        new_blocks, requests = list(scheduled.new_blocks), []
         for chunk, count in zip(chunks, counts, strict=True):
-            num_slots, allocated = self._scheduler.make_room(chunk, count)
+            num_slots, allocated = self._scheduler.allocate_lookahead(chunk, count)
             new_blocks += allocated
             if num_slots > 0:
                 requests.append((chunk, num_slots))
         self._requested_drafts, self._is_decode_only = bool(requests), len(chunks) == len(scheduled.chunks)
-        self._proposer.forget(new_blocks)
+        self._proposer.reset_blocks(new_blocks)
         proposals = self._proposer.propose([(chunk.sequence, num_slots) for chunk, num_slots in requests])
         proposed = {id(chunk): tuple(tokens) for (chunk, _), tokens in zip(requests, proposals, strict=True)}
-        extended = tuple(replace(chunk, proposed=proposed.get(id(chunk), ())) for chunk in scheduled.chunks)
-        return StepPlan(extended, tuple(new_blocks))
+        extended = tuple(replace(chunk, draft_token_ids=proposed.get(id(chunk), ())) for chunk in scheduled.chunks)
+        return SchedulerOutput(extended, tuple(new_blocks))
 
-    def settle(self, chunk: Chunk) -> None:
+    def finish_verification(self, chunk: ScheduledChunk) -> None:
         """Account for a verified chunk; its sequence's `num_computed_tokens` includes the accepted draft tokens."""
-        self._scheduler.settle(chunk)
-        if chunk.proposed:
+        self._scheduler.free_lookahead(chunk)
+        if chunk.draft_token_ids:
             sequence = chunk.sequence
-            self.payoff.verified(sequence.chance, len(chunk.proposed), sequence.length - chunk.end)
+            self.cost_model.record_verification(
+                sequence.acceptance, len(chunk.draft_token_ids), sequence.num_computed_tokens - chunk.end
+            )
 
-    def timed(self, chunks: Sequence_[Chunk], num_generated: int) -> None:
+    def record_step(self, chunks: Sequence_[ScheduledChunk], num_generated: int) -> None:
         """Time the step, unless it included a prefill (of the target or the draft model), which would skew the time."""
-        num_proposed = sum(len(chunk.proposed) for chunk in chunks)
+        num_proposed = sum(len(chunk.draft_token_ids) for chunk in chunks)
         if self._is_decode_only and (num_proposed or not self._requested_drafts):
             seconds = perf_counter() - self._started_s
-            self.payoff.took(len(chunks), seconds, num_proposed=num_proposed, num_generated=num_generated)
+            self.cost_model.record_step(len(chunks), seconds, num_proposed=num_proposed, num_generated=num_generated)
 
     def stats(self) -> dict[str, Any]:
-        cost_model = self.payoff
+        cost_model = self.cost_model
         return {
             "proposed": cost_model.num_proposed,
             "accepted": cost_model.num_accepted,
             "acceptance": cost_model.num_accepted / cost_model.num_proposed if cost_model.num_proposed else None,
-            "gain": cost_model.gain,
+            "gain": cost_model.speedup,
             "active": cost_model.active,
         }

@@ -16,8 +16,8 @@ from typing import Any
 
 import torch
 
-from lmray.engines._native.core import Adapters, Core, Outcome
-from lmray.engines.base import Request, TokenEvent, check_loaded, check_new, check_request
+from lmray.engines._native.core import AdapterBank, EngineCore, StepOutput
+from lmray.engines.base import Request, TokenEvent, check_adapter_loaded, check_can_add_adapter, check_request
 from lmray.errors import ArtifactError, LmrayError
 from lmray.models.loading.adapter_folder import AdapterFolder, read_adapter_folder
 
@@ -27,12 +27,12 @@ WHERE = "engine `native`"
 class NativeEngine:
     """A running engine; see `lmray.engines.base.Engine` for its methods."""
 
-    def __init__(self, core: Core, *, threads: int):
+    def __init__(self, core: EngineCore, *, threads: int):
         self.capabilities = core.capabilities
-        self._stepper = core
+        self._core = core
         self._inbox: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._streams: dict[str, asyncio.Queue[Outcome]] = {}
+        self._streams: dict[str, asyncio.Queue[StepOutput]] = {}
         self._calls: set[asyncio.Future[None]] = set()
         self._adapters = set(core.adapters.handles)
         self._reserved = set(self._adapters)
@@ -47,7 +47,7 @@ class NativeEngine:
         check_request(request, self.capabilities, self._adapters, running=self._streams)
         self._loop = asyncio.get_running_loop()
         stream = self._streams[request.id] = asyncio.Queue()
-        self._inbox.put(partial(self._stepper.add, request))
+        self._inbox.put(partial(self._core.add, request))
         finished = False
         try:
             while not finished:
@@ -59,13 +59,13 @@ class NativeEngine:
         finally:
             del self._streams[request.id]
             if not finished:
-                self._inbox.put(partial(self._stepper.cancel, request.id))
+                self._inbox.put(partial(self._core.cancel, request.id))
 
     async def add_adapter(self, handle: str, folder: Path) -> None:
-        check_new(handle, self._reserved, self.capabilities.max_adapters)
+        check_can_add_adapter(handle, self._reserved, self.capabilities.max_adapters)
         self._reserved.add(handle)  # reserved while loading and unloading, too
         try:
-            bank = self._stepper.adapters
+            bank = self._core.adapters
             adapter = await asyncio.to_thread(read_adapter_folder, folder, bank.base)
             await self._call(lambda done: _run_then(partial(_load_adapter, bank, handle, adapter), done))
         except BaseException:
@@ -74,16 +74,16 @@ class NativeEngine:
         self._adapters.add(handle)
 
     async def remove_adapter(self, handle: str) -> None:
-        check_loaded(handle, self._adapters)
+        check_adapter_loaded(handle, self._adapters)
         self._adapters.discard(handle)
         await self._call(partial(self._pending_removals.__setitem__, handle))
         self._reserved.discard(handle)
 
     def stats(self) -> dict[str, Any]:
         return {
-            **self._stepper.stats(),
+            **self._core.stats(),
             "adapters": sorted(self._adapters),
-            "generated_tokens": self._stepper.num_generated,
+            "generated_tokens": self._core.num_generated,
             "failure": str(self._error) if self._error is not None else None,
         }
 
@@ -120,7 +120,7 @@ class NativeEngine:
         for future in self._calls:
             _resolve(future, self._error)
 
-    def _deliver(self, outputs: Iterable[tuple[str, Outcome]]) -> None:
+    def _deliver(self, outputs: Iterable[tuple[str, StepOutput]]) -> None:
         for request_id, output in outputs:
             if (stream := self._streams.get(request_id)) is not None:
                 stream.put_nowait(output)
@@ -134,19 +134,19 @@ class NativeEngine:
         torch.set_num_threads(threads)
         try:
             while self._process_inbox():
-                if self._stepper.busy:
-                    self._post(self._deliver, self._stepper.step())
+                if self._core.has_unfinished_requests:
+                    self._post(self._deliver, self._core.step())
                 self._unload_removed()
         except Exception as error:
-            self._stepper.clear()
+            self._core.clear()
             problem = f"a step failed: {type(error).__name__}: {error}"
             self._post(self._fail, LmrayError(WHERE, problem, hint="restart the engine"))
         finally:
-            self._stepper.adapters.restore()
+            self._core.adapters.restore()
 
     def _process_inbox(self) -> bool:
         """Run the calls in the inbox, blocking while the engine is idle; return False once it is closed."""
-        blocks = not self._stepper.busy
+        blocks = not self._core.has_unfinished_requests
         while blocks or not self._inbox.empty():
             call = self._inbox.get()
             if call is None:
@@ -157,13 +157,13 @@ class NativeEngine:
 
     def _unload_removed(self) -> None:
         """Unload the removed adapters that no request uses any more."""
-        used = self._stepper.adapters_in_use() if self._pending_removals else set()
+        used = self._core.adapters_in_use() if self._pending_removals else set()
         for handle in [handle for handle in self._pending_removals if handle not in used]:
-            self._stepper.adapters.remove(handle)
+            self._core.adapters.remove(handle)
             self._pending_removals.pop(handle)()
 
 
-def _load_adapter(bank: Adapters, handle: str, adapter: AdapterFolder) -> None:
+def _load_adapter(bank: AdapterBank, handle: str, adapter: AdapterFolder) -> None:
     """Load an adapter. Any failure, out of memory included, is reported as the adapter's and not the engine's."""
     try:
         bank.add(handle, adapter)

@@ -13,7 +13,7 @@ from typing import Any, Protocol
 
 from transformers import PreTrainedTokenizerBase
 
-from lmray.engines.base import FinishReason, Request, Sampling, TokenEvent, TokenLogprob
+from lmray.engines.base import FinishReason, Request, SamplingParams, TokenEvent, TokenLogprob
 from lmray.errors import DataError, RemoteError
 
 _TOKEN_ID = re.compile(r"token_id:(\d+)")
@@ -22,18 +22,18 @@ _NEUTRAL = {"top_k": 0, "min_p": 0.0, "repetition_penalty": 1.0}
 _REASONS: dict[str, FinishReason] = {"stop": "stop", "length": "length"}
 
 
-class Dialect(Protocol):
+class CompletionCodec(Protocol):
     """Builds the body of one request and parses its response."""
 
-    def body(self, model: str) -> dict[str, Any]: ...
+    def make_body(self, model: str) -> dict[str, Any]: ...
 
-    def read(self, choice: dict[str, Any]) -> Iterator[TokenEvent]:
+    def parse(self, choice: dict[str, Any]) -> Iterator[TokenEvent]:
         """The tokens in one response chunk. Raises RemoteError if it has no token ids, and KeyError, TypeError,
         ValueError or IndexError if it is malformed."""
         ...
 
 
-class ExactTokens:
+class TokenIdCodec:
     """Uses vLLM's extensions for token ids, log-probabilities by id, stop tokens and cache salts."""
 
     def __init__(self, request: Request, stop_token_ids: Sequence[int]):
@@ -41,7 +41,7 @@ class ExactTokens:
         self._prompt_logprobs: Any = None
         self._is_first = True
 
-    def body(self, model: str) -> dict[str, Any]:
+    def make_body(self, model: str) -> dict[str, Any]:
         request, sampling = self._request, self._request.sampling
         body = _make_common_body(request, model) | {name: getattr(sampling, name) for name in _NEUTRAL}
         body |= {"return_token_ids": True, "stop_token_ids": sorted(self._stops)}
@@ -53,7 +53,7 @@ class ExactTokens:
             body["structured_outputs"] = {"json": _extract_schema(request.id, sampling.grammar)}
         return body | ({"cache_salt": request.cache_salt} if request.cache_salt else {})
 
-    def read(self, choice: dict[str, Any]) -> Iterator[TokenEvent]:
+    def parse(self, choice: dict[str, Any]) -> Iterator[TokenEvent]:
         token_ids, reason = choice.get("token_ids"), _parse_finish_reason(choice)
         if token_ids is None:
             hint = "vLLM does since 0.10.2; set `engine.tokens: text` for a server that returns only text"
@@ -82,7 +82,7 @@ class ExactTokens:
         return TokenEvent(self._request.id, token_id, reason, logprob, prompt_logprobs)
 
 
-class TextTokens:
+class TextCodec:
     """Re-tokenizes the returned text. The server may have sampled different tokens, and a different number of them, so
     its token-level data is ignored."""
 
@@ -93,29 +93,29 @@ class TextTokens:
             raise DataError(f"request {request.id}", "log-probabilities need token ids", hint=hint)
         self._request, self._tokenizer = request, tokenizer
 
-    def body(self, model: str) -> dict[str, Any]:
+    def make_body(self, model: str) -> dict[str, Any]:
         sampling = self._request.sampling
         changed = {name: getattr(sampling, name) for name in _NEUTRAL if getattr(sampling, name) != _NEUTRAL[name]}
         return _make_common_body(self._request, model) | changed
 
-    def read(self, choice: dict[str, Any]) -> Iterator[TokenEvent]:
-        reason, token_ids = _parse_finish_reason(choice), written(self._tokenizer, choice["text"])
+    def parse(self, choice: dict[str, Any]) -> Iterator[TokenEvent]:
+        reason, token_ids = _parse_finish_reason(choice), tokenize_piece(self._tokenizer, choice["text"])
         for index, token_id in enumerate(token_ids):
             yield TokenEvent(self._request.id, token_id, reason if index == len(token_ids) - 1 else None)
         if reason is not None and not token_ids:
             yield TokenEvent(self._request.id, None, reason)
 
 
-def written(tokenizer: PreTrainedTokenizerBase, text: str) -> list[int]:
+def tokenize_piece(tokenizer: PreTrainedTokenizerBase, text: str) -> list[int]:
     """Tokenize `text` so that it decodes the same at any position in a completion."""
     return tokenizer(text, add_special_tokens=False, split_special_tokens=True)["input_ids"]  # type: ignore[return-value]
 
 
-def writes_pieces(tokenizer: PreTrainedTokenizerBase) -> bool:
+def supports_piecewise_tokenization(tokenizer: PreTrainedTokenizerBase) -> bool:
     """Whether text survives being tokenized in arbitrary pieces; not with tokenizers that add a prefix space."""
     pieces = ["One", " two", "thr", "ee\n", " ", " four", "日本", "語"]
     options = {"skip_special_tokens": True, "clean_up_tokenization_spaces": False}
-    ids = [token_id for piece in pieces for token_id in written(tokenizer, piece)]
+    ids = [token_id for piece in pieces for token_id in tokenize_piece(tokenizer, piece)]
     return str(tokenizer.decode(ids, **options)) == "".join(pieces)  # type: ignore[arg-type]
 
 
@@ -154,7 +154,7 @@ def _parse_finish_reason(choice: dict[str, Any]) -> FinishReason | None:
     return None if reason is None else _REASONS[reason]
 
 
-def _get_logprob(logprobs: dict[str, Any], index: int, token_id: int, sampling: Sampling) -> TokenLogprob:
+def _get_logprob(logprobs: dict[str, Any], index: int, token_id: int, sampling: SamplingParams) -> TokenLogprob:
     top = ((_parse_token_id(name), float(value)) for name, value in (logprobs["top_logprobs"][index] or {}).items())
     most_likely = sorted(top, key=lambda entry: -entry[1])[: sampling.logprobs or 0]
     return TokenLogprob(token_id, float(logprobs["token_logprobs"][index]), tuple(most_likely))

@@ -11,16 +11,23 @@ from typing import Any
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from lmray.engines._remote.completions import Dialect
-from lmray.engines._remote.server import Server, failure, refusal
-from lmray.engines.base import Capabilities, Request, TokenEvent, check_loaded, check_new, check_request
+from lmray.engines._remote.completions import CompletionCodec
+from lmray.engines._remote.server import ServerClient, translate_error, translate_status
+from lmray.engines.base import (
+    Capabilities,
+    Request,
+    TokenEvent,
+    check_adapter_loaded,
+    check_can_add_adapter,
+    check_request,
+)
 from lmray.errors import ArtifactError, LmrayError, RemoteError
 from lmray.models.loading.adapter_folder import AdapterFolder, read_adapter_folder
 from lmray.storage.files import folder_digests, sha256_json
 
-LAST_BYTES_S = 1.0
+DRAIN_TIMEOUT_S = 1.0
 """Time allowed for the bytes that a server sends after the end of a completion."""
-DIGITS = 12
+NUM_DIGEST_DIGITS = 12
 """Digest digits in an adapter's name. The digest keeps a server from reusing its cache of an older folder content."""
 METRICS_AGE_S = 2.0
 """Maximum age of the server's metrics before they are fetched again."""
@@ -37,7 +44,7 @@ METRICS = {
 
 
 @dataclass(frozen=True)
-class Remote:
+class RemoteSettings:
     """The settings of a remote engine."""
 
     name: str
@@ -46,7 +53,7 @@ class Remote:
     """The model without weights, for validating adapters."""
     base: str
     """The base model's name on the server."""
-    dialect: Callable[[Request], Dialect]
+    make_codec: Callable[[Request], CompletionCodec]
     adapter_name: str | None = None
     """Template of an adapter's name on the server. None: adapters are loaded by path, under generated names."""
     max_rank: int | None = None
@@ -66,7 +73,7 @@ class _ServerAdapter:
 class RemoteEngine:
     """A running engine; see `lmray.engines.base.Engine` for its methods."""
 
-    def __init__(self, server: Server, remote: Remote, capabilities: Capabilities):
+    def __init__(self, server: ServerClient, remote: RemoteSettings, capabilities: Capabilities):
         self.capabilities = capabilities
         self._server, self._remote = server, remote
         self._batch_slots = asyncio.Semaphore(capabilities.max_batch_size)
@@ -86,7 +93,7 @@ class RemoteEngine:
         check_request(request, self.capabilities, self._adapters, running=self._streams)
         remaining = self.capabilities.max_length - len(request.prompt_ids)  # servers reject more
         sampling = replace(request.sampling, max_tokens=min(request.sampling.max_tokens, remaining))
-        codec = self._remote.dialect(replace(request, sampling=sampling))
+        codec = self._remote.make_codec(replace(request, sampling=sampling))
         adapter = self._adapters.get(request.adapter or "")
         stream = self._streams[request.id] = asyncio.Queue()
         if adapter is not None:
@@ -104,7 +111,7 @@ class RemoteEngine:
         finally:
             try:
                 if finished:  # drain the response, so that the connection can be reused
-                    await asyncio.wait({task}, timeout=LAST_BYTES_S)
+                    await asyncio.wait({task}, timeout=DRAIN_TIMEOUT_S)
             finally:  # clean up now, even if the caller is cancelled meanwhile
                 del self._streams[request.id]
                 task.cancel()  # disconnecting aborts the request on the server
@@ -115,7 +122,7 @@ class RemoteEngine:
             await asyncio.gather(task, return_exceptions=True)
 
     async def _run_request(
-        self, codec: Dialect, adapter: _ServerAdapter | None, stream: asyncio.Queue[TokenEvent | LmrayError]
+        self, codec: CompletionCodec, adapter: _ServerAdapter | None, stream: asyncio.Queue[TokenEvent | LmrayError]
     ) -> None:
         """Put the server's tokens into `stream`, followed by an error that only an unfinished request reads."""
         async with self._batch_slots:
@@ -130,7 +137,7 @@ class RemoteEngine:
                     await self._stream_completion(codec, adapter, stream)
                 stream.put_nowait(RemoteError(self._server.address.url, "the response ended prematurely"))
             except Exception as error:
-                stream.put_nowait(self._add_context(failure(error, self._server.address.url)))
+                stream.put_nowait(self._add_context(translate_error(error, self._server.address.url)))
             finally:
                 self._running -= 1
 
@@ -139,25 +146,25 @@ class RemoteEngine:
         return error
 
     async def _stream_completion(
-        self, codec: Dialect, adapter: _ServerAdapter | None, stream: asyncio.Queue[TokenEvent | LmrayError]
+        self, codec: CompletionCodec, adapter: _ServerAdapter | None, stream: asyncio.Queue[TokenEvent | LmrayError]
     ) -> None:
-        body = codec.body(self._remote.base if adapter is None else adapter.name)
-        async with aclosing(self._server.choices(body)) as choices:
+        body = codec.make_body(self._remote.base if adapter is None else adapter.name)
+        async with aclosing(self._server.stream_choices(body)) as choices:
             async for choice in choices:
-                for event in codec.read(choice):
+                for event in codec.parse(choice):
                     stream.put_nowait(event)
 
     async def add_adapter(self, handle: str, folder: Path) -> None:
         if self._error is not None:
             raise self._error
-        check_new(handle, self._reserved, self.capabilities.max_adapters)
+        check_can_add_adapter(handle, self._reserved, self.capabilities.max_adapters)
         self._reserved.add(handle)
         try:
             adapter = await asyncio.to_thread(read_adapter_folder, folder, self._remote.model)
             check_rank(adapter, self._remote.max_rank)
             template = self._remote.adapter_name
             if template is None:
-                name = f"{handle}-{(await asyncio.to_thread(_digest, folder))[:DIGITS]}"
+                name = f"{handle}-{(await asyncio.to_thread(_digest, folder))[:NUM_DIGEST_DIGITS]}"
                 await self._load(name, folder)
                 self._adapters[handle] = _ServerAdapter(name, folder)
             else:
@@ -167,7 +174,7 @@ class RemoteEngine:
             raise
 
     async def remove_adapter(self, handle: str) -> None:
-        check_loaded(handle, self._adapters)
+        check_adapter_loaded(handle, self._adapters)
         adapter = self._adapters.pop(handle)
         try:
             if adapter.num_requests:
@@ -176,7 +183,7 @@ class RemoteEngine:
             if adapter.folder is not None and self._error is None:
                 response = await self._server.post("/v1/unload_lora_adapter", {"lora_name": adapter.name})
                 if response.status_code not in (200, 404):
-                    raise refusal(response.status_code, response.content, self._server.address.url)
+                    raise translate_status(response.status_code, response.content, self._server.address.url)
         finally:
             self._reserved.discard(handle)
 
@@ -205,9 +212,9 @@ class RemoteEngine:
         """Make the server load the adapter; another process may already have done so."""
         where, path = f"adapter `{name}`", str(folder.resolve())
         response = await self._server.post("/v1/load_lora_adapter", {"lora_name": name, "lora_path": path})
-        if response.status_code == 200 or (await self._server.models()).get(name, {}).get("root") == path:
+        if response.status_code == 200 or (await self._server.list_models()).get(name, {}).get("root") == path:
             return
-        message = refusal(response.status_code, response.content, self._server.address.url).found
+        message = translate_status(response.status_code, response.content, self._server.address.url).found
         hint = "vLLM needs --enable-lora, VLLM_ALLOW_RUNTIME_LORA_UPDATING=True and access to the path"
         raise ArtifactError(where, f"the server failed to load it: {message}", hint=hint)
 
@@ -215,7 +222,7 @@ class RemoteEngine:
         """The name of an adapter that the server already has, whatever its version."""
         name, _, version = handle.partition("@")
         name = template.format(model=self._remote.base, name=name, version=version)
-        served = sorted(await self._server.models())
+        served = sorted(await self._server.list_models())
         if name not in served:
             raise ArtifactError(f"adapter `{handle}`", f"the server has no model `{name}`", allowed=", ".join(served))
         return name
@@ -231,7 +238,7 @@ class RemoteEngine:
     async def _fetch_metrics(self) -> None:
         metrics: dict[str, float] = {}
         with suppress(ValueError):  # not in the Prometheus format
-            for family in text_string_to_metric_families(await self._server.text("/metrics") or ""):
+            for family in text_string_to_metric_families(await self._server.get_text("/metrics") or ""):
                 for sample in family.samples:
                     if (name := METRICS.get(sample.name)) is not None:
                         metrics[name] = metrics.get(name, 0.0) + sample.value

@@ -17,7 +17,7 @@ import httpx
 
 from lmray.errors import RemoteError
 
-WATCH = Path(__file__).with_name("watchdog.py")
+WATCHDOG = Path(__file__).with_name("watchdog.py")
 POLL_S = 0.1
 NUM_LINES, NUM_BYTES = 12, 8192
 """Size of the log tail in messages."""
@@ -25,7 +25,7 @@ LOG_BYTES = 2**20
 """Size of the log head that is searched for the first exception."""
 EXCEPTION = re.compile(rb"(?:^|[\])] )([\w.]+(?:Error|Exception): .+)", re.MULTILINE)
 """The last line of a traceback, possibly after a logger's prefix."""
-END_S = 30.0
+EXIT_TIMEOUT_S = 30.0
 """Maximum wait for the process group to exit."""
 
 
@@ -39,7 +39,7 @@ class ServerProcess:
         flags = fcntl.fcntl(self._log, fcntl.F_GETFL)
         fcntl.fcntl(self._log, fcntl.F_SETFL, flags | os.O_APPEND)  # writes go to the end even after truncation
         self._process = subprocess.Popen(
-            [sys.executable, "-I", "-S", str(WATCH), *command],
+            [sys.executable, "-I", "-S", str(WATCHDOG), *command],
             stdin=subprocess.PIPE,
             stdout=self._log,
             stderr=subprocess.STDOUT,
@@ -76,7 +76,7 @@ class ServerProcess:
         assert self._process.stdin is not None
         self._process.stdin.close()
         try:
-            self._process.wait(END_S)
+            self._process.wait(EXIT_TIMEOUT_S)
         except subprocess.TimeoutExpired:
             self._process.kill()
             self._process.wait()
@@ -88,11 +88,11 @@ class ServerProcess:
         log = self._log.fileno()
         start = max(0, os.fstat(log).st_size - NUM_BYTES)
         lines = os.pread(log, NUM_BYTES, start).decode(errors="replace").splitlines()[-NUM_LINES:]  # no seek
-        cause = self.cause()
+        cause = self.find_root_cause()
         suffix = "" if not cause or any(cause in line for line in lines) else f"\n  cause: {cause}"
         return "end of its log:\n" + "\n".join(lines) + suffix if lines else "its log is empty"
 
-    def cause(self) -> str:
+    def find_root_cause(self) -> str:
         """The first exception in the log, if any; vLLM refers to it with `See root cause above`."""
         match = None if self._log.closed else EXCEPTION.search(os.pread(self._log.fileno(), LOG_BYTES, 0))
         return match.group(1).decode(errors="replace") if match else ""

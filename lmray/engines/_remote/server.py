@@ -21,7 +21,7 @@ SERVER = "the model's server"
 
 
 @dataclass(frozen=True)
-class Address:
+class ServerAddress:
     """A server's address and connection settings."""
 
     url: str
@@ -30,7 +30,7 @@ class Address:
     connect_timeout_s: float = 10.0
     read_timeout_s: float = 300.0
     """Maximum time without data, before and during a response."""
-    is_own: bool = False
+    is_subprocess: bool = False
     """Whether this process started the server; proxy settings are then ignored."""
 
     @property
@@ -40,23 +40,23 @@ class Address:
             "headers": {"Authorization": f"Bearer {self.api_key}"} if self.api_key else {},
             "timeout": httpx.Timeout(self.read_timeout_s, connect=self.connect_timeout_s, pool=None),
             "limits": httpx.Limits(max_connections=None, max_keepalive_connections=None),
-            "trust_env": not self.is_own,
+            "trust_env": not self.is_subprocess,
         }
 
 
-class Server:
+class ServerClient:
     """Async client for one server."""
 
-    def __init__(self, address: Address):
+    def __init__(self, address: ServerAddress):
         self.address = address
         self._client = httpx.AsyncClient(**address.client_options)
 
-    async def choices(self, body: dict[str, Any]) -> AsyncGenerator[dict[str, Any], None]:
+    async def stream_choices(self, body: dict[str, Any]) -> AsyncGenerator[dict[str, Any], None]:
         """Yield the chunks of a completion's first choice. Closing the iterator disconnects. Raises LmrayError."""
         try:
             async with self._client.stream("POST", "/v1/completions", json=body) as response:
                 if response.status_code != 200:
-                    raise refusal(response.status_code, await response.aread(), self.address.url)
+                    raise translate_status(response.status_code, await response.aread(), self.address.url)
                 if not body["stream"]:
                     yield json.loads(await response.aread())["choices"][0]
                     return
@@ -64,20 +64,20 @@ class Server:
                     async for event in events:
                         if "error" in event:
                             content = json.dumps({"error": event["error"]}).encode()
-                            raise refusal(_status_code(event["error"]), content, self.address.url)
+                            raise translate_status(_status_code(event["error"]), content, self.address.url)
                         if event["choices"]:
                             yield event["choices"][0]
         except Exception as error:
-            raise failure(error, self.address.url) from None
+            raise translate_error(error, self.address.url) from None
 
     async def post(self, path: str, body: dict[str, Any]) -> httpx.Response:
         """Return the response, whatever its status. Raises RemoteError if there is none."""
         try:
             return await self._client.post(path, json=body)
         except httpx.HTTPError as error:
-            raise failure(error, self.address.url) from None
+            raise translate_error(error, self.address.url) from None
 
-    async def text(self, path: str) -> str | None:
+    async def get_text(self, path: str) -> str | None:
         """The body at `path`, or None on any failure."""
         try:
             response = await self._client.get(path)
@@ -85,27 +85,27 @@ class Server:
             return None
         return response.text if response.status_code == 200 else None
 
-    async def models(self) -> dict[str, dict[str, Any]]:
+    async def list_models(self) -> dict[str, dict[str, Any]]:
         """The server's model cards by name. Raises RemoteError."""
         try:
             return _parse_model_cards(await self._client.get("/v1/models"), self.address.url)
         except Exception as error:
-            raise failure(error, self.address.url) from None
+            raise translate_error(error, self.address.url) from None
 
     async def close(self) -> None:
         await self._client.aclose()
 
 
-def models_at(address: Address) -> dict[str, dict[str, Any]]:
+def fetch_models(address: ServerAddress) -> dict[str, dict[str, Any]]:
     """The server's model cards by name (blocking). Raises RemoteError."""
     try:
         with httpx.Client(**address.client_options) as client:
             return _parse_model_cards(client.get("/v1/models", timeout=address.connect_timeout_s), address.url)
     except Exception as error:
-        raise failure(error, address.url) from None
+        raise translate_error(error, address.url) from None
 
 
-def read_key(path: str | None, field: str = "engine.api_key_file") -> str | None:
+def read_api_key(path: str | None, field: str = "engine.api_key_file") -> str | None:
     """Read the API key in the file `path`, which the job's `field` names; None without a path."""
     if path is None:
         return None
@@ -118,7 +118,7 @@ def read_key(path: str | None, field: str = "engine.api_key_file") -> str | None
     return key
 
 
-def failure(error: Exception, url: str) -> LmrayError:
+def translate_error(error: Exception, url: str) -> LmrayError:
     """Translate the exception of an HTTP call into an lmray error."""
     if isinstance(error, LmrayError):
         return error
@@ -131,7 +131,7 @@ def failure(error: Exception, url: str) -> LmrayError:
     return RemoteError(url, f"request failed: {type(error).__name__}: {error}")
 
 
-def refusal(status: int, content: bytes, url: str) -> LmrayError:
+def translate_status(status: int, content: bytes, url: str) -> LmrayError:
     """Translate an HTTP error response into an lmray error."""
     message = _parse_message(content)
     match status:
@@ -161,7 +161,7 @@ async def _parse_events(response: httpx.Response) -> AsyncGenerator[dict[str, An
 
 def _parse_model_cards(response: httpx.Response, url: str) -> dict[str, dict[str, Any]]:
     if response.status_code != 200:
-        raise refusal(response.status_code, response.content, url)
+        raise translate_status(response.status_code, response.content, url)
     return {card["id"]: card for card in response.json()["data"]}
 
 

@@ -17,9 +17,9 @@ from contextlib import suppress
 
 GRACE_S = 5.0
 """Time between SIGTERM and SIGKILL."""
-LOOK_S = 60.0
+POLL_S = 60.0
 """Interval between checks of the log size."""
-LOG_BYTES, KEPT_BYTES = 4_000_000, 100_000
+LOG_BYTES, TAIL_BYTES = 4_000_000, 100_000
 """Maximum log size, and the size of the tail that survives truncation."""
 
 
@@ -35,7 +35,7 @@ def watch(command: list[str]) -> int:
 def _terminate_on_eof(process: subprocess.Popen[bytes]) -> None:
     is_open = True
     while is_open:
-        readable, _, _ = select.select([0], [], [], LOOK_S)
+        readable, _, _ = select.select([0], [], [], POLL_S)
         is_open = not readable or bool(os.read(0, 4096))
         _truncate_log(log=1)
     _signal(process.pid, signal.SIGTERM)
@@ -47,7 +47,7 @@ def _terminate_on_eof(process: subprocess.Popen[bytes]) -> None:
 def _truncate_log(log: int) -> None:
     size = os.fstat(log).st_size
     if size > LOG_BYTES:
-        tail = os.pread(log, KEPT_BYTES, size - KEPT_BYTES)
+        tail = os.pread(log, TAIL_BYTES, size - TAIL_BYTES)
         os.ftruncate(log, 0)
         os.write(log, tail)
 

@@ -14,9 +14,9 @@ from typing import Any
 
 from lmray.config import Document, decode
 from lmray.errors import LmrayError
-from lmray.federate.flower.library import flower
-from lmray.federate.flower.masks import asked_to_add, masked, to_add
-from lmray.federate.flower.policy import POLICY, read_policy
+from lmray.federate.flower.library import import_flower
+from lmray.federate.flower.masks import make_secure_reply, read_secure_request, secure_aggregation_mod
+from lmray.federate.flower.policy import POLICY_VARIABLE, read_policy
 from lmray.federate.flower.wire import from_record, to_record
 from lmray.job import FederateJob
 
@@ -30,19 +30,19 @@ def _answered(message: Any, handler: str) -> Any:
         reply, content = getattr(_here(head), handler)(head.get("asked", {}), body)
     except LmrayError as error:
         reply, content = {"error": str(error), "final": error.final}, b""
-    return flower("app").Message(to_record(reply, content), reply_to=message)
+    return import_flower("app").Message(to_record(reply, content), reply_to=message)
 
 
 def _here(head: Mapping[str, Any]) -> Any:
     """This site's handler for the federation in `head`. Raises ConfigError if the site's policy rejects the request."""
-    policy = read_policy(os.environ[POLICY])
+    policy = read_policy(os.environ[POLICY_VARIABLE])
     gc.disable()  # every message imports torch again: keep the collector off its objects, now and at exit
     try:
         job = decode(FederateJob, Document("the federation", head["job"]))
         policy.check(job, head.get("asked"))
-        from lmray.federate.flower.site import Here  # noqa: PLC0415
+        from lmray.federate.flower.site import SiteHandler  # noqa: PLC0415
 
-        return Here(policy, job)
+        return SiteHandler(policy, job)
     finally:
         gc.freeze()
         gc.enable()
@@ -51,22 +51,24 @@ def _here(head: Mapping[str, Any]) -> Any:
 @app.query()
 def name(message: Any, context: Any) -> Any:
     """Replies with the site's name."""
-    return flower("app").Message(to_record({"name": read_policy(os.environ[POLICY]).site.name}), reply_to=message)
+    return import_flower("app").Message(
+        to_record({"name": read_policy(os.environ[POLICY_VARIABLE]).site.name}), reply_to=message
+    )
 
 
 @app.query("means")
 def means(message: Any, context: Any) -> Any:
-    return _answered(message, "known")
+    return _answered(message, "describe")
 
 
-@app.train(mods=[masked])
+@app.train(mods=[secure_aggregation_mod])
 def train(message: Any, context: Any) -> Any:
-    head = asked_to_add(message)
+    head = read_secure_request(message)
     if head is None:
         return _answered(message, "train")
-    return to_add(message, *_here(head).learned(head["asked"]))
+    return make_secure_reply(message, *_here(head).get_update(head["asked"]))
 
 
 @app.evaluate()
 def evaluate(message: Any, context: Any) -> Any:
-    return _answered(message, "measure")
+    return _answered(message, "evaluate")

@@ -8,7 +8,7 @@ from typing import Any
 from lmray.errors import ConfigError
 
 
-def flower(module: str) -> Any:
+def import_flower(module: str) -> Any:
     """Imports `flwr.MODULE`. Raises ConfigError if `flwr` is not installed."""
     try:
         return import_module(f"flwr.{module}")

@@ -17,17 +17,17 @@ import numpy as np
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms
 
 from lmray.errors import RemoteError
-from lmray.federate.flower.library import flower
+from lmray.federate.flower.library import import_flower
 
-SITE, COORDINATOR = "client.mod.secure_aggregation.secaggplus_mod", "server.workflow.secure_aggregation"
-MOST = 4.0
+CLIENT_MODULE, SERVER_MODULE = "client.mod.secure_aggregation.secaggplus_mod", "server.workflow.secure_aggregation"
+CLIPPING_RANGE = 4.0
 """Values are clipped to this magnitude, then quantized to 2^22 levels."""
-STAYING = 0.67
+RECONSTRUCTION_THRESHOLD = 0.67
 """Fraction of the sites that must stay to the end for the sum to be unmasked."""
 HEAD = "head"
 
 
-def stream(seed: bytes, num_range: int, shapes: Iterable[tuple[int, ...]]) -> list[np.ndarray]:
+def generate_masks(seed: bytes, num_range: int, shapes: Iterable[tuple[int, ...]]) -> list[np.ndarray]:
     """Replaces Flower's `pseudo_rand_gen`: masks of `shapes` with values below `num_range`, a power of 2 up to 2^32."""
     keystream = Cipher(algorithms.ChaCha20(sha256(seed).digest(), bytes(16)), mode=None).encryptor()
     masks = []
@@ -37,30 +37,30 @@ def stream(seed: bytes, num_range: int, shapes: Iterable[tuple[int, ...]]) -> li
     return masks
 
 
-def masked(message: Any, context: Any, call_next: Callable[..., Any]) -> Any:
+def secure_aggregation_mod(message: Any, context: Any, call_next: Callable[..., Any]) -> Any:
     """Flower mod at a site: handles the messages of the SecAgg+ protocol and passes on all others."""
-    if flower("common.secure_aggregation.secaggplus_constants").RECORD_KEY_CONFIGS not in message.content:
+    if import_flower("common.secure_aggregation.secaggplus_constants").RECORD_KEY_CONFIGS not in message.content:
         return call_next(message, context)
-    protocol = flower(SITE)
-    protocol.pseudo_rand_gen = stream
+    protocol = import_flower(CLIENT_MODULE)
+    protocol.pseudo_rand_gen = generate_masks
     return protocol.secaggplus_mod(message, context, call_next)
 
 
-def asked_to_add(message: Any) -> dict[str, Any] | None:
+def read_secure_request(message: Any) -> dict[str, Any] | None:
     """The header that `SecureSum` sends to request a site's update; None for any other message."""
     config = message.content.get("fitins.config")
     return None if config is None else json.loads(config[HEAD])
 
 
-def to_add(message: Any, tensors: Sequence[np.ndarray], rows: int) -> Any:
+def make_secure_reply(message: Any, tensors: Sequence[np.ndarray], rows: int) -> Any:
     """The reply that carries a site's update, which `secure_aggregation_mod` masks."""
-    common = flower("common")
+    common = import_flower("common")
     result = common.FitRes(common.Status(common.Code.OK, ""), common.ndarrays_to_parameters(list(tensors)), rows, {})
-    content = flower("compat.common.recorddict_compat").fitres_to_recorddict(result, keep_input=True)
-    return flower("app").Message(content, reply_to=message)
+    content = import_flower("compat.common.recorddict_compat").fitres_to_recorddict(result, keep_input=True)
+    return import_flower("app").Message(content, reply_to=message)
 
 
-class Sum:
+class SecureSum:
     """Runs SecAgg+ at the coordinator, acting as Flower's grid, strategy and client manager.
 
     `exchange`: returns the reply to a message, or raises RemoteError. `heads`: the request header of each node.
@@ -71,15 +71,15 @@ class Sum:
         self._exchange, self._heads, self._max_weight = exchange, heads, max_weight
         self._result: tuple[list[int], list[np.ndarray]] | None = None
 
-    def made(self) -> tuple[list[int], list[np.ndarray]]:
+    def run(self) -> tuple[list[int], list[np.ndarray]]:
         """The participating nodes and their example-weighted mean. Raises RemoteError if too many drop out."""
-        app, protocol = flower("app"), flower(f"{COORDINATOR}.secaggplus_workflow")
-        protocol.pseudo_rand_gen = stream
+        app, protocol = import_flower("app"), import_flower(f"{SERVER_MODULE}.secaggplus_workflow")
+        protocol.pseudo_rand_gen = generate_masks
         state = app.RecordDict({"config": app.ConfigRecord({"current_round": 1}), "parameters": app.ArrayRecord()})
         plain = app.Context(run_id=0, node_id=0, node_config={}, state=state, run_config={})
-        context = flower("server.compat.legacy_context").LegacyContext(plain, strategy=self, client_manager=self)
-        options = {"max_weight": float(self._max_weight), "clipping_range": MOST}
-        protocol.SecAggPlusWorkflow(1.0, STAYING, **options)(self, context)
+        context = import_flower("server.compat.legacy_context").LegacyContext(plain, strategy=self, client_manager=self)
+        options = {"max_weight": float(self._max_weight), "clipping_range": CLIPPING_RANGE}
+        protocol.SecAggPlusWorkflow(1.0, RECONSTRUCTION_THRESHOLD, **options)(self, context)
         if self._result is None:
             hint = "they continue in the next round"
             raise RemoteError("secure aggregation", "too many sites dropped out", hint=hint)
@@ -89,7 +89,7 @@ class Sum:
         return len(self._heads)
 
     def configure_fit(self, server_round: int, parameters: Any, client_manager: Any) -> list[tuple[Any, Any]]:
-        common = flower("common")
+        common = import_flower("common")
         empty = common.Parameters([], "numpy.ndarray")
         return [
             (SimpleNamespace(node_id=node), common.FitIns(empty, {HEAD: json.dumps(head)}))
@@ -107,6 +107,6 @@ class Sum:
             return [received for received in pool.map(reply, messages) if received is not None]
 
     def aggregate_fit(self, server_round: int, results: Sequence[Any], failures: Any) -> tuple[None, dict[str, Any]]:
-        mean = flower("common").parameters_to_ndarrays(results[0][1].parameters)
+        mean = import_flower("common").parameters_to_ndarrays(results[0][1].parameters)
         self._result = [proxy.node_id for proxy, _ in results], mean
         return None, {}

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import NoReturn
 
 from lmray.config.places import cache_root
-from lmray.federate.flower.library import flower
-from lmray.federate.flower.policy import POLICY, SitePolicy, read_policy
+from lmray.federate.flower.library import import_flower
+from lmray.federate.flower.policy import POLICY_VARIABLE, SitePolicy, read_policy
 from lmray.storage.files import sha256_json, write_atomic
 
 COMMAND = "flwr-clientapp"
@@ -22,23 +22,23 @@ COMMAND = "flwr-clientapp"
 SCRIPT = "#!{python}\nfrom lmray.federate.flower.node import {entry}\n\n{entry}()\n"
 
 
-def take_part(path: Path) -> NoReturn:
+def run_supernode(path: Path) -> NoReturn:
     """Replaces this process with a SuperNode for the policy file `path`. Raises ConfigError for an invalid policy."""
     policy, bin_folder = read_policy(path), Path(sys.executable).parent
     folder = cache_root() / "flower" / sha256_json(sys.executable)[:16]
-    write_atomic(folder / COMMAND, SCRIPT.format(python=sys.executable, entry=answer.__name__))
+    write_atomic(folder / COMMAND, SCRIPT.format(python=sys.executable, entry=run_client_app.__name__))
     (folder / COMMAND).chmod(0o700)
     search_path = os.pathsep.join((str(folder), str(bin_folder), os.environ.get("PATH", "")))
-    variables = {"PATH": search_path, POLICY: str(path.absolute()), "FLWR_TELEMETRY_ENABLED": "0"}
+    variables = {"PATH": search_path, POLICY_VARIABLE: str(path.absolute()), "FLWR_TELEMETRY_ENABLED": "0"}
     command = str(bin_folder / "flower-supernode")
-    os.execve(command, [command, *words(policy)], {**os.environ, **variables})
+    os.execve(command, [command, *make_supernode_arguments(policy)], {**os.environ, **variables})
 
 
-def words(policy: SitePolicy) -> list[str]:
+def make_supernode_arguments(policy: SitePolicy) -> list[str]:
     """Command-line arguments of `flower-supernode`."""
     link = policy.superlink
     arguments = ["--superlink", link.address, "--port", str(_find_free_port())]
-    arguments += ["--insecure"] if link.is_here else []
+    arguments += ["--insecure"] if link.is_local else []
     if link.root_certificates:
         arguments += ["--root-certificates", str(Path(link.root_certificates).expanduser())]
     return arguments + (["--auth-supernode-private-key", policy.private_key] if policy.private_key else [])
@@ -50,7 +50,7 @@ def _find_free_port() -> int:
         return probe.getsockname()[1]
 
 
-def answer() -> None:
+def run_client_app() -> None:
     """Runs Flower's per-message process with lmray's own ClientApp."""
 
     def load_app(*_: object) -> object:
@@ -59,7 +59,7 @@ def answer() -> None:
 
         return app
 
-    runtime = flower("supernode.runtime.run_clientapp")
+    runtime = import_flower("supernode.runtime.run_clientapp")
     runtime.install_from_fab = lambda *_, **__: None
     runtime.get_load_client_app_fn = lambda **_: load_app
-    flower("supernode.cli").flwr_clientapp()
+    import_flower("supernode.cli").flwr_clientapp()

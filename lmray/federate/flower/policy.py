@@ -11,21 +11,20 @@ from typing import Annotated, Any
 from pydantic import Field
 
 from lmray.config import Config, HoldsPath, decode, read_document
-from lmray.config.annotations import Renamed
-from lmray.config.paths import found_beside
+from lmray.config.paths import resolve_beside_job
 from lmray.errors import ConfigError
-from lmray.federate.messages import PLANNED
+from lmray.federate.messages import PLANNED_KEYS
 from lmray.job import FederateJob, Site, Superlink, TrainJob
 from lmray.job.base import Job
 
-POLICY = "LMRAY_SITE"
+POLICY_VARIABLE = "LMRAY_SITE"
 """Environment variable that passes the policy file to a site's processes."""
-OWN = re.compile(r"(from-\d+/left/\d+)?")
+OWN_ADAPTER_PATH = re.compile(r"(from-\d+/left/\d+)?")
 """Paths at which a site saves its adapters, relative to its folder for one federation."""
 Hour = Annotated[int, Field(ge=0, le=23)]
 
 
-class Agreement(Config):
+class SiteLimits(Config):
     """Limits on what a federation may request of the site."""
 
     models: Annotated[tuple[str, ...], Field(min_length=1)]
@@ -34,7 +33,7 @@ class Agreement(Config):
     """Maximum number of rounds in one federation."""
     max_local_steps: Annotated[int, Field(ge=1)] = 1000
     """Maximum number of optimizer steps in one round."""
-    only_in_sums: Annotated[bool, Renamed("require_secure_aggregation")] = False
+    only_in_sums: bool = False
     """Accept only federations with `protect.secure_aggregation`, so that updates leave the site only masked."""
     hours: tuple[Hour, Hour] | None = None
     """Working hours, as start and end in the site's local time: `[20, 6]` is overnight. Default: always."""
@@ -49,7 +48,7 @@ class SitePolicy(Job):
     superlink: Superlink
     private_key: Annotated[str | None, HoldsPath()] = None
     """Private key file that authenticates the site. Without one, anyone who reaches the server can impersonate it."""
-    agrees: Agreement
+    agrees: SiteLimits
 
     def check(self, job: FederateJob, request: Mapping[str, Any] | None = None, *, now: datetime | None = None) -> None:
         """Raises ConfigError if the policy rejects the request. `request`: the fields of a `TrainRequest` or an
@@ -58,7 +57,9 @@ class SitePolicy(Job):
         request = request or {}
         rounds = max(job.rounds, request.get("round", 1))
         steps = max(job.local_steps, request.get("ends", 0) - request.get("begins", 0))
-        unplanned = sorted({*request.get("changes", ()), *request.get("weights", {}).get(self.site.name, ())} - PLANNED)
+        unplanned = sorted(
+            {*request.get("changes", ()), *request.get("weights", {}).get(self.site.name, ())} - PLANNED_KEYS
+        )
         is_exposed = self.agrees.only_in_sums and not job.protect.secure_aggregation
         refusals = {
             f"trains model `{trained.model.source}`": trained.model.source not in self.agrees.models,
@@ -66,7 +67,7 @@ class SitePolicy(Job):
             f"has {rounds} rounds": rounds > self.agrees.max_rounds,
             f"has {steps} steps per round": steps > self.agrees.max_local_steps,
             f"sets `{'`, `'.join(unplanned)}` in its plan": bool(unplanned),
-            "requests an adapter that is not its own": not OWN.fullmatch(request.get("own", "")),
+            "requests an adapter that is not its own": not OWN_ADAPTER_PATH.fullmatch(request.get("own", "")),
             "does not meet `agrees.require_secure_aggregation`": is_exposed,
             "sends a request outside the site's hours": not self._is_working_hour((now or datetime.now()).hour),
         }
@@ -85,7 +86,7 @@ def read_policy(path: str | Path) -> SitePolicy:
     document = read_document(path)
     document.tree.setdefault("name", (document.tree.get("site") or {}).get("name", "site"))
     policy = decode(SitePolicy, document)
-    moved = found_beside(policy, document)
+    moved = resolve_beside_job(policy, document)
     policy = policy.changed(moved) if moved else policy
     if not policy.site.data:
         raise ConfigError(str(path), "lists no data", hint="add `data: [{source: FILE}]` under `site`")

@@ -16,22 +16,22 @@ from typing import Any
 
 from lmray.config import Document, decode, dump
 from lmray.errors import ConfigError, RemoteError
-from lmray.federate.aggregation import way_of
-from lmray.federate.flower.library import flower
-from lmray.federate.flower.masks import Sum
+from lmray.federate.aggregation import make_aggregation_mode
+from lmray.federate.flower.library import import_flower
+from lmray.federate.flower.masks import SecureSum
 from lmray.federate.flower.wire import from_record, to_record
-from lmray.federate.jobs import judges_apart, judging_job, measured_by, site_place
-from lmray.federate.messages import Added, Answer, Ask, Look
-from lmray.federate.plan import Means
-from lmray.federate.prepare import check_rule, layers_of
-from lmray.federate.program import federate
-from lmray.federate.setup import Setting
-from lmray.federate.site_worker import Seat, base_digest, plain_tokenizer
+from lmray.federate.jobs import evaluate_at_sites, get_site_place, has_per_site_eval, make_eval_job
+from lmray.federate.messages import EvalRequest, SecureMean, TrainRequest, TrainResult
+from lmray.federate.plan import SiteCapacity
+from lmray.federate.prepare import check_aggregator, read_adapted_shapes
+from lmray.federate.program import run_federation
+from lmray.federate.setup import FederationSetup
+from lmray.federate.site_worker import SiteWorker, compute_base_digest, load_plain_tokenizer
 from lmray.job import FederateJob, Site
 from lmray.logs import get_logger
-from lmray.models.loading.source import model_of
-from lmray.runs.storage import run_home
-from lmray.storage.retry import Patience
+from lmray.models.loading.source import find_job_model
+from lmray.runs.storage import open_run_storage
+from lmray.storage.retry import Retry
 
 logger = get_logger(__name__)
 JOB = "job"
@@ -52,25 +52,25 @@ class Nodes:
         self._nodes: dict[int, str] = {}
         self._job_tree, self._names = dump(job), {site.name for site in job.sites}
 
-    def train(self, site: Site, request: Ask) -> Answer:
+    def train(self, site: Site, request: TrainRequest) -> TrainResult:
         head = {name: value for name, value in asdict(request).items() if name != "together"}
         header = {"job": self._job_tree, "asked": head}
         reply, adapter = self._request(site.name, "train", header, request.together, request.round)
-        return Answer(adapter, reply["base"], reply["numbers"])
+        return TrainResult(adapter, reply["base"], reply["numbers"])
 
-    def measure(self, request: Look, busy: Collection[str]) -> Mapping[str, Mapping[str, float]]:
-        if not judges_apart(self._job):  # the held-out data is on this machine
-            worker = Seat(site_place(self._job, "held-out"), way_of(self._job))
-            job = judging_job(self._job, self._job.sites[0])
-            return {"": worker.measure(job, replace(request, weights={}), self._job.job.evaluate.tasks)}
+    def evaluate(self, request: EvalRequest, busy: Collection[str]) -> Mapping[str, Mapping[str, float]]:
+        if not has_per_site_eval(self._job):  # the held-out data is on this machine
+            worker = SiteWorker(get_site_place(self._job, "held-out"), make_aggregation_mode(self._job))
+            job = make_eval_job(self._job, self._job.sites[0])
+            return {"": worker.evaluate(job, replace(request, weights={}), self._job.job.evaluate.tasks)}
         head = {name: value for name, value in asdict(request).items() if name != "adapter"}
 
         def evaluate_at(site: Site) -> Mapping[str, float]:
             return self._request(site.name, "evaluate", {"job": self._job_tree, "asked": head}, request.adapter)[0]
 
-        return measured_by(self._job, busy, evaluate_at)
+        return evaluate_at_sites(self._job, busy, evaluate_at)
 
-    def added_up(self, requests: Mapping[str, Ask], max_weight: float) -> Added:
+    def aggregate_securely(self, requests: Mapping[str, TrainRequest], max_weight: float) -> SecureMean:
         """Securely aggregates the updates that `requests` produced. `max_weight`: the largest number of examples of a
         site. Raises RemoteError if too many sites drop out."""
         heads = {}
@@ -78,8 +78,8 @@ class Nodes:
             fields = {key: value for key, value in asdict(request).items() if key != "together"}
             if (node := self._refresh_sites().get(name)) is not None:
                 heads[node] = {"job": self._job_tree, "asked": fields}
-        nodes, tensors = Sum(self._exchange, heads, max_weight).made()
-        return Added([self._nodes[node] for node in nodes], tensors)
+        nodes, tensors = SecureSum(self._exchange, heads, max_weight).run()
+        return SecureMean([self._nodes[node] for node in nodes], tensors)
 
     def _exchange(self, message: Any) -> Any:
         """Sends `message` and waits for the reply. Raises RemoteError if there is none."""
@@ -90,7 +90,7 @@ class Nodes:
     def stop(self) -> None:
         """Does nothing: sites save their own checkpoints."""
 
-    def known(self) -> list[dict[str, Any]]:
+    def describe_sites(self) -> list[dict[str, Any]]:
         """Waits for all sites to connect and returns their descriptions. After a timeout `min_sites` are enough; with
         fewer it raises RemoteError."""
         deadline, logged = time.monotonic() + WAIT_S, ""
@@ -141,7 +141,7 @@ class Nodes:
 
     def _send(self, node: int, kind: str, head: Mapping[str, Any], body: bytes = b"", round_: int = 0) -> str:
         content = to_record(head, body)
-        message = flower("app").Message(content, dst_node_id=node, message_type=kind, group_id=str(round_))
+        message = import_flower("app").Message(content, dst_node_id=node, message_type=kind, group_id=str(round_))
         with self._lock:
             return next(iter(self._grid.push_messages([message])))
 
@@ -163,30 +163,30 @@ class Nodes:
             time.sleep(LOOK_S)
 
 
-def setting_of(job: FederateJob, known: Iterable[Mapping[str, Any]]) -> Setting:
+def setting_of(job: FederateJob, known: Iterable[Mapping[str, Any]]) -> FederationSetup:
     """The setup, from the sites' descriptions. Raises ConfigError for a site with a different model or tokenizer."""
-    check_rule(job)
-    model, adapter = model_of(job.job), job.job.adapter
-    digest, capacities, base = base_digest(job.job, model), list[Means](), dict[str, Any]()
+    check_aggregator(job)
+    model, adapter = find_job_model(job.job), job.job.adapter
+    digest, capacities, base = compute_base_digest(job.job, model), list[SiteCapacity](), dict[str, Any]()
     for info in known:
         fields = info["means"] | {"site": Site(**info["means"]["site"])}
         if info["digest"] != digest:
             hint = f"`{job.job.model.source}` must have identical files at every site"
             raise ConfigError(f"site `{fields['site'].name}`", "has a different base model or tokenizer", hint=hint)
-        capacities, base = [*capacities, Means(**fields)], info["base"]
+        capacities, base = [*capacities, SiteCapacity(**fields)], info["base"]
     config: Any = adapter
-    tokenizer, layers = plain_tokenizer(job.job, model), layers_of(job.job, model, steps=job.steps)
-    return Setting(tuple(capacities), base, config.plain_config(), tokenizer, layers, digest)
+    tokenizer, layers = load_plain_tokenizer(job.job, model), read_adapted_shapes(job.job, model, steps=job.steps)
+    return FederationSetup(tuple(capacities), base, config.config_json(), tokenizer, layers, digest)
 
 
 @app.main()
 def main(grid: Any, context: Any) -> None:
     """Runs the federation."""
     job = decode(FederateJob, Document("the federation", json.loads(context.run_config[JOB])))
-    storage = run_home(job)
-    storage.bring()
+    storage = open_run_storage(job)
+    storage.pull()
     nodes = Nodes(grid, job)
-    with storage.only_writer(wait_s=GONE_S), storage.kept(Patience()):
-        setup = setting_of(job, nodes.known())
-        setup.added_up = nodes.added_up if job.protect.secure_aggregation else None
-        federate(job, nodes, setup)
+    with storage.write_lock(wait_s=GONE_S), storage.syncing_up(Retry()):
+        setup = setting_of(job, nodes.describe_sites())
+        setup.aggregate_securely = nodes.aggregate_securely if job.protect.secure_aggregation else None
+        run_federation(job, nodes, setup)

@@ -17,14 +17,14 @@ import lmray
 from lmray.config import dump
 from lmray.context import Result
 from lmray.errors import LmrayError, RemoteError
-from lmray.federate.flower.library import flower
+from lmray.federate.flower.library import import_flower
 from lmray.federate.jobs import check_federation
-from lmray.federate.program import finished
+from lmray.federate.program import read_finished_result
 from lmray.job import FederateJob, Superlink
-from lmray.runs.storage import run_home
+from lmray.runs.storage import open_run_storage
 from lmray.storage.store import open_store
 
-APP = """[build-system]
+APP_TEMPLATE = """[build-system]
 requires = ["hatchling"]
 build-backend = "hatchling.build"
 
@@ -45,28 +45,28 @@ clientapp = "lmray.federate.flower.client:app"
 [tool.flwr.app.config]
 job = {job}
 """
-LINK = "lmray"
-ATTEMPTS, BACK_S, PROBE_S = 5, 300.0, 2.0
+SUPERLINK_NAME = "lmray"
+MAX_SUBMISSIONS, MAX_OUTAGE_S, PROBE_S = 5, 300.0, 2.0
 """Maximum number of submissions; maximum wait for an unreachable server; interval between probes."""
 
 
 def submit(job: FederateJob, *, progress: bool = True) -> Result:
     """Runs `job` on its Flower server, which saves the run in the job's store. Raises ConfigError without `flwr`,
     RemoteError if the server is unreachable, and LmrayError if the federation ends without a result."""
-    flower("app")
-    storage = run_home(job)
-    storage.bring()
+    import_flower("app")
+    storage = open_run_storage(job)
+    storage.pull()
     check_federation(job, storage.folder)
-    placed = job.model_copy(update={"storage": open_store(job.storage).place})
+    placed = job.model_copy(update={"storage": open_store(job.storage).location})
     assert job.superlink is not None
-    for _ in range(ATTEMPTS):
-        if (done := finished(job, storage.folder)) is not None:
+    for _ in range(MAX_SUBMISSIONS):
+        if (done := read_finished_result(job, storage.folder)) is not None:
             return done
         _wait_for_server(job.superlink)
         with tempfile.TemporaryDirectory(prefix="lmray-flower-") as folder:
             code = _run_app(placed, job.superlink, Path(folder), progress=progress)
-        storage.look()
-        if (done := finished(job, storage.folder)) is not None:
+        storage.refresh()
+        if (done := read_finished_result(job, storage.folder)) is not None:
             return replace(done, status="succeeded")
         if code == 0 and _is_reachable(job.superlink):  # it was not cut off by the server
             break
@@ -79,20 +79,20 @@ def _run_app(job: FederateJob, link: Superlink, folder: Path, *, progress: bool)
     app = folder / "app"
     app.mkdir()
     text = json.dumps(json.dumps(dump(job), ensure_ascii=False), ensure_ascii=False)
-    (app / "pyproject.toml").write_text(APP.format(version=lmray.__version__, job=text), encoding="utf-8")
-    settings = {"address": link.address, "insecure": link.is_here}
+    (app / "pyproject.toml").write_text(APP_TEMPLATE.format(version=lmray.__version__, job=text), encoding="utf-8")
+    settings = {"address": link.address, "insecure": link.is_local}
     if link.root_certificates:
         settings["root-certificates"] = str(Path(link.root_certificates).expanduser().absolute())
-    lines = [f"[superlink.{LINK}]", *(f"{name} = {json.dumps(value)}" for name, value in settings.items())]
+    lines = [f"[superlink.{SUPERLINK_NAME}]", *(f"{name} = {json.dumps(value)}" for name, value in settings.items())]
     (folder / "config.toml").write_text("\n".join(lines) + "\n", encoding="utf-8")
     environment = {**os.environ, "FLWR_HOME": str(folder), "FLWR_TELEMETRY_ENABLED": "0"}
-    command = [str(Path(sys.executable).with_name("flwr")), "run", str(app), LINK, "--stream"]
+    command = [str(Path(sys.executable).with_name("flwr")), "run", str(app), SUPERLINK_NAME, "--stream"]
     output = None if progress else subprocess.DEVNULL
     return subprocess.run(command, env=environment, stdout=sys.stderr if progress else output, stderr=output).returncode
 
 
 def _wait_for_server(link: Superlink) -> None:
-    deadline = time.monotonic() + BACK_S
+    deadline = time.monotonic() + MAX_OUTAGE_S
     while not _is_reachable(link):
         if time.monotonic() > deadline:
             raise RemoteError(f"superlink `{link.address}`", "is unreachable", hint="start `flower-superlink`")

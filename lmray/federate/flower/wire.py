@@ -6,14 +6,14 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-from lmray.federate.flower.library import flower
+from lmray.federate.flower.library import import_flower
 
 HEAD, BODY, FORMAT = "head", "adapter", "safetensors"
 
 
 def to_record(head: Mapping[str, Any], body: bytes = b"") -> Any:
     """Encodes the content of a message. Flower sends large bodies in chunks."""
-    app = flower("app")
+    app = import_flower("app")
     content = {HEAD: app.ConfigRecord({HEAD: json.dumps(head, ensure_ascii=False)})}
     if body:
         content[BODY] = app.ArrayRecord({BODY: app.Array("uint8", (len(body),), FORMAT, body)})

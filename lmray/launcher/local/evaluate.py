@@ -7,25 +7,25 @@ from lmray.evaluate.program import PreparedEvaluation
 from lmray.evaluate.program import evaluate as evaluate_program
 from lmray.job import EvaluateJob
 from lmray.launcher.preamble import EvaluatePreamble, lock_run
-from lmray.launcher.resources import placed, without_gpus
-from lmray.launcher.spawn import in_new_process
-from lmray.launcher.supervised import Child
-from lmray.launcher.supervisor import Began
-from lmray.programs import placed_here
-from lmray.runs.storage import run_home
+from lmray.launcher.resources import make_gpu_variables, resolve_resources
+from lmray.launcher.spawn import call_in_subprocess
+from lmray.launcher.supervised import SupervisedProcess
+from lmray.launcher.supervisor import Started
+from lmray.programs import open_local_context
+from lmray.runs.storage import open_run_storage
 
 
 def evaluate(job: EvaluateJob, *, progress: bool = True) -> Result:
     """Evaluates `job` on this machine. An interrupted job resumes with the examples that are left."""
-    preamble, job = EvaluatePreamble(job), placed(job)
+    preamble, job = EvaluatePreamble(job), resolve_resources(job)
     with lock_run(preamble.storage, progress=progress):
-        if Child.own is not None:
+        if SupervisedProcess.current is not None:
             return _evaluate_supervised(job, preamble.prepared)
-        return in_new_process(_evaluate_supervised, job, **without_gpus(job.resources))
+        return call_in_subprocess(_evaluate_supervised, job, **make_gpu_variables(job.resources))
 
 
 def _evaluate_supervised(job: EvaluateJob, prepared: PreparedEvaluation | None = None) -> Result:
-    child = Child.get()
-    child.tell(Began(job.name, str(run_home(job).folder), job.resources.max_failures, saves=False))
-    with placed_here(job, scratch_root=child.scratch) as context:
+    child = SupervisedProcess.get()
+    child.send(Started(job.name, str(open_run_storage(job).folder), job.resources.max_failures, saves_on_stop=False))
+    with open_local_context(job, scratch_root=child.scratch) as context:
         return evaluate_program(job, context, prepared=prepared)

@@ -5,13 +5,13 @@ from __future__ import annotations
 from lmray.context import LocalContext, Result
 from lmray.job import TrainJob
 from lmray.launcher.preamble import TrainPreamble, lock_run
-from lmray.launcher.resources import placed, without_gpus
-from lmray.launcher.spawn import in_new_process
-from lmray.launcher.supervised import Child
-from lmray.launcher.supervisor import Began
+from lmray.launcher.resources import make_gpu_variables, resolve_resources
+from lmray.launcher.spawn import call_in_subprocess
+from lmray.launcher.supervised import SupervisedProcess
+from lmray.launcher.supervisor import Started
 from lmray.logs import get_logger
-from lmray.programs import placed_here
-from lmray.runs.storage import run_home
+from lmray.programs import open_local_context
+from lmray.runs.storage import open_run_storage
 from lmray.train.planning.plan import TrainPlan
 from lmray.train.planning.prepare import PreparedTraining
 from lmray.train.program import train as train_program
@@ -25,22 +25,24 @@ def train(job: TrainJob, *, progress: bool = True) -> Result:
     preamble = TrainPreamble(job)
     if preamble.result is not None:
         return preamble.result
-    plan, job = preamble.make_plan(job), placed(job)
-    if progress and not Child.is_restarted():
-        logger.info("\n".join(plan.head()))
+    plan, job = preamble.make_plan(job), resolve_resources(job)
+    if progress and not SupervisedProcess.is_restarted():
+        logger.info("\n".join(plan.summary_lines()))
     with lock_run(preamble.storage, progress=progress):
-        preamble.storage.forget_stop()
-        if Child.own is not None:
+        preamble.storage.clear_stop()
+        if SupervisedProcess.current is not None:
             return _train_supervised(job, plan, preamble.prepared)
-        return in_new_process(_train_supervised, job, plan, **without_gpus(job.resources))
+        return call_in_subprocess(_train_supervised, job, plan, **make_gpu_variables(job.resources))
 
 
 def _train_supervised(job: TrainJob, plan: TrainPlan, prepared: PreparedTraining | None = None) -> Result:
-    child, folder = Child.get(), str(run_home(job).folder)
+    child, folder = SupervisedProcess.get(), str(open_run_storage(job).folder)
     try:
         with (
-            child.restart_on_error(Began(job.name, folder, job.resources.max_failures)),
-            placed_here(job, waits=True, scratch_root=child.scratch, stop=lambda: child.asked, cls=_Context) as context,
+            child.restart_on_error(Started(job.name, folder, job.resources.max_failures)),
+            open_local_context(
+                job, as_worker=True, scratch_root=child.scratch, stop=lambda: child.stop_requested, cls=_Context
+            ) as context,
         ):
             return train_program(job, context, plan=plan, prepared=prepared)
     except KeyboardInterrupt:  # before there was a step to save
@@ -52,4 +54,4 @@ class _Context(LocalContext):
 
     def begin_attempt(self, step: int) -> None:
         super().begin_attempt(step)
-        Child.get().saves = True
+        SupervisedProcess.get().saves_on_stop = True

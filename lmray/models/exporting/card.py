@@ -16,20 +16,20 @@ from typing import Any
 import yaml
 
 from lmray.artifacts.artifact import Artifact, Artifacts
-from lmray.artifacts.stages import read_document
+from lmray.artifacts.stages import read_store_json
 from lmray.metrics.names import METRICS
-from lmray.models.exporting.public_ids import PublicModel, public_model
-from lmray.models.loading.hub import HUB
+from lmray.models.exporting.public_ids import PublicModel, find_public_model
+from lmray.models.loading.hub import HUB_PREFIX
 from lmray.units import human_count
 
 LIBRARIES = {"peft": "peft", "hf": "transformers", "gguf": "gguf"}
 """The Hub's `library_name` for each export format."""
-SETTINGS = (
+HYPERPARAMETERS = (
     "data.max_length", "train.learning_rate", "train.optim.name", "train.lr_scheduler_type.name",
     "train.per_device_train_batch_size", "train.gradient_accumulation_steps", "train.num_train_epochs", "train.seed",
 )  # fmt: skip
 """Job fields shown on the card; none can hold a path."""
-ADAPTER = (
+ADAPTER_FIELDS = (
     "peft_type", "r", "lora_alpha", "lora_dropout", "target_modules", "use_rslora", "use_dora", "modules_to_save",
     "num_virtual_tokens",
 )  # fmt: skip
@@ -38,23 +38,23 @@ _PUBLIC_DATA = re.compile(r"[a-z]+:(?![/\\])\S+")
 
 
 @dataclass(frozen=True)
-class Card:
+class ModelCard:
     """The card of `artifact`, published as `repo` in `format`; `folder` holds the exported files."""
 
-    kept: Artifacts
+    artifacts: Artifacts
     artifact: Artifact
     repo: str
     format: str
     folder: Path
 
-    def text(self) -> str:
+    def render(self) -> str:
         head = yaml.safe_dump(self._make_front_matter(), sort_keys=False, allow_unicode=True)
         parts = [f"# {self.repo.partition('/')[2]}", self._render_summary(), *self._render_sections()]
         return f"---\n{head}---\n\n" + "\n\n".join(parts) + "\n"
 
     @cached_property
     def base(self) -> PublicModel:
-        return public_model(self.artifact.base.get("source"), self.kept)
+        return find_public_model(self.artifact.base.get("source"), self.artifacts)
 
     def _make_front_matter(self) -> dict[str, Any]:
         relation = "adapter" if self.format == "peft" else "finetune"
@@ -78,7 +78,7 @@ class Card:
     def _render_base(self) -> str:
         if not self.base.id:
             return "a model that is not public"
-        return f"`{self.base.id}`" + (f" ({self.base.changed})" if self.base.changed else "")
+        return f"`{self.base.id}`" + (f" ({self.base.modification})" if self.base.modification else "")
 
     def _render_sections(self) -> Iterator[str]:
         yield "## Training details\n\n" + _render_table(("", ""), self._list_training_details())
@@ -92,13 +92,15 @@ class Card:
             yield "base model weights", f"SHA-256 `{digest}`"
         if fields:
             yield "method", f"`{fields.get('method.name')}`"
-            names = ", ".join(f"`{data_name(str(item.get('source')))}`" for item in fields.get("data.train") or ())
+            names = ", ".join(
+                f"`{format_data_name(str(item.get('source')))}`" for item in fields.get("data.train") or ()
+            )
             data = plan["data"]
             yield "data", f"{names}: {data['train_examples']:,} examples, SHA-256 `{data['digest']}`"
-            settings = ", ".join(f"{key.partition('.')[2]} {fields[key]}" for key in SETTINGS if key in fields)
+            settings = ", ".join(f"{key.partition('.')[2]} {fields[key]}" for key in HYPERPARAMETERS if key in fields)
             yield "hyperparameters", f"{settings}, {plan['steps']} steps"
         if adapter := self._adapter:
-            adapter_fields = {key: adapter[key] for key in ADAPTER if adapter.get(key)}
+            adapter_fields = {key: adapter[key] for key in ADAPTER_FIELDS if adapter.get(key)}
             yield "adapter", "; ".join(f"{key} {_format_value(value)}" for key, value in adapter_fields.items())
         if parameters := self.artifact.metrics.get("model.parameters"):
             trained = self.artifact.metrics.get("model.trainable_parameters")
@@ -133,7 +135,7 @@ class Card:
         yield "```python\n" + "\n".join([*lines, f'tokenizer = AutoTokenizer.from_pretrained("{tokenizer}")']) + "\n```"
         yield "With lmray, to evaluate, serve or fine-tune it:"
         base_flag = f" --base {self.base.source or 'FOLDER'}" if self.format == "peft" else ""
-        yield f"```sh\nlmray artifacts add {HUB}{self.repo} --name {self.artifact.name}{base_flag}\n```"
+        yield f"```sh\nlmray artifacts add {HUB_PREFIX}{self.repo} --name {self.artifact.name}{base_flag}\n```"
 
     def _fields(self) -> Mapping[str, Any]:
         return self._plan.get("fields", {})
@@ -143,9 +145,9 @@ class Card:
         """The plan of the run that produced the artifact; empty if it is not in storage."""
         if not self.artifact.run_key:
             return {}
-        store = self.kept.store
+        store = self.artifacts.store
         for key in store.list("runs"):
-            plan = read_document(store, key) if key.endswith("/plan.json") else None
+            plan = read_store_json(store, key) if key.endswith("/plan.json") else None
             if isinstance(plan, dict) and plan.get("run_key") == self.artifact.run_key and "fields" in plan:
                 return plan
         return {}
@@ -154,10 +156,10 @@ class Card:
     def _adapter(self) -> Mapping[str, Any]:
         if self.artifact.kind != "adapter":
             return {}
-        return json.loads((self.kept.checkout(self.artifact) / "adapter_config.json").read_text(encoding="utf-8"))
+        return json.loads((self.artifacts.checkout(self.artifact) / "adapter_config.json").read_text(encoding="utf-8"))
 
 
-def data_name(source: str) -> str:
+def format_data_name(source: str) -> str:
     """The public name of a data source, or else its file name without the path."""
     if _PUBLIC_DATA.fullmatch(source):
         return source

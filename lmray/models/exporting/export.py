@@ -8,17 +8,17 @@ from pathlib import Path
 
 from lmray.artifacts.artifact import Artifact, Artifacts
 from lmray.errors import ArtifactError
-from lmray.metrics.progress_state import Progress, untold
-from lmray.models.exporting.gguf_writer import TYPES, check_architecture, write_gguf
-from lmray.models.loading.merge_to_disk import PRUNING, write_merged
-from lmray.models.loading.progress import writing
+from lmray.metrics.progress_state import ProgressCallback, ignore_progress
+from lmray.models.exporting.gguf_writer import TENSOR_TYPES, check_architecture, write_gguf
+from lmray.models.loading.merge_to_disk import PRUNING_FILE, write_merged
+from lmray.models.loading.progress import track_writing
 from lmray.models.loading.source import find_base
 from lmray.models.rope import RopeScaling
 from lmray.storage.files import move_folder
 
 FORMATS = ("hf", "peft", "gguf")
 DTYPES = ("auto", "float32", "bfloat16")
-GGUF_TYPES = ("auto", *TYPES)
+GGUF_TYPES = ("auto", *TENSOR_TYPES)
 
 
 def export(
@@ -29,7 +29,7 @@ def export(
     *,
     dtype: str = "auto",
     gguf_type: str = "auto",
-    progress: Progress = untold,
+    progress: ProgressCallback = ignore_progress,
 ) -> None:
     """Writes `artifact` to the folder `target`, atomically.
 
@@ -40,7 +40,7 @@ def export(
     Raises ArtifactError for an unknown or unsuitable format or dtype, a non-empty folder, or a base model that is
     missing or has changed since training.
     """
-    check_words(artifact, format, dtype, gguf_type)
+    check_export_options(artifact, format, dtype, gguf_type)
     if target.exists() and (not target.is_dir() or any(target.iterdir())):
         raise ArtifactError(str(target), "already exists and is not empty", hint="choose a new folder")
     target.absolute().parent.mkdir(parents=True, exist_ok=True)
@@ -50,14 +50,14 @@ def export(
             _write_gguf(artifacts, artifact, written, gguf_type, progress)
         elif format == "peft" or (artifact.kind == "model" and dtype == "auto"):
             folder = artifacts.checkout(artifact)
-            with writing(written, artifact.num_bytes, progress):
+            with track_writing(written, artifact.num_bytes, progress):
                 shutil.copytree(folder, written)
         else:
             _write_full_model(artifacts, artifact, written, dtype, progress)
         move_folder(written, target)
 
 
-def check_words(artifact: Artifact, format: str, dtype: str, gguf_type: str) -> None:
+def check_export_options(artifact: Artifact, format: str, dtype: str, gguf_type: str) -> None:
     """Raises ArtifactError if `artifact` cannot be exported with these options."""
     for option, value, allowed in (
         ("format", format, FORMATS),
@@ -76,16 +76,18 @@ def check_words(artifact: Artifact, format: str, dtype: str, gguf_type: str) -> 
         raise ArtifactError(f"artifact `{artifact.ref}`", found, allowed="--format hf", hint=hint)
 
 
-def _write_full_model(artifacts: Artifacts, artifact: Artifact, target: Path, dtype: str, progress: Progress) -> None:
+def _write_full_model(
+    artifacts: Artifacts, artifact: Artifact, target: Path, dtype: str, progress: ProgressCallback
+) -> None:
     """Writes a full model in `dtype`; an adapter is merged into its base model."""
     folder = artifacts.checkout(artifact)
     is_full = artifact.kind == "model"
     base, adapter = (folder, None) if is_full else (find_base(artifacts, artifact).folder, folder)
-    scaling = None if is_full else RopeScaling.of(artifact.base)
+    scaling = None if is_full else RopeScaling.from_record(artifact.base)
     write_merged(base, adapter, target, dtype=dtype, rope_scaling=scaling, progress=progress)
 
 
-def _write_gguf(artifacts: Artifacts, artifact: Artifact, target: Path, type: str, progress: Progress) -> None:
+def _write_gguf(artifacts: Artifacts, artifact: Artifact, target: Path, type: str, progress: ProgressCallback) -> None:
     """Writes a folder with the GGUF file and, for a pruned model, its pruning record."""
     model = target.with_name("model")
     if artifact.kind == "adapter":
@@ -96,5 +98,5 @@ def _write_gguf(artifacts: Artifacts, artifact: Artifact, target: Path, type: st
         model = artifacts.checkout(artifact)
     target.mkdir()
     write_gguf(model, target / f"{artifact.name}.gguf", type=type, name=artifact.name, progress=progress)
-    if (model / PRUNING).is_file():
-        shutil.copy(model / PRUNING, target)
+    if (model / PRUNING_FILE).is_file():
+        shutil.copy(model / PRUNING_FILE, target)

@@ -12,7 +12,7 @@ from transformers.integrations.gguf.gguf_tokenizer_mapping import GGUF_PRE_TOKEN
 from lmray.errors import ArtifactError
 from lmray.models.loading.load import load_tokenizer
 
-NAMES = {regex: name for name, regex in reversed(GGUF_PRE_TOKENIZER_SPLITS.items())}
+PRE_TOKENIZER_NAMES = {regex: name for name, regex in reversed(GGUF_PRE_TOKENIZER_SPLITS.items())}
 """GGUF's pre-tokenizer names, by split regex."""
 
 
@@ -77,11 +77,11 @@ def _name_pre_tokenizer(spec: dict[str, Any], folder: Path) -> str:
         return "gpt-2"
     if kinds == ["Digits", "ByteLevel"] and steps[0]["individual_digits"] and steps[1]["use_regex"]:
         return "smollm"
-    if kinds == ["Split", "ByteLevel"] and regexes[0] in NAMES and not steps[1]["use_regex"]:
-        return NAMES[regexes[0]]
+    if kinds == ["Split", "ByteLevel"] and regexes[0] in PRE_TOKENIZER_NAMES and not steps[1]["use_regex"]:
+        return PRE_TOKENIZER_NAMES[regexes[0]]
     raise _make_unsupported_error(folder, f"has a pre-tokenizer ({' and '.join(kinds)})")
 
 
 def _make_unsupported_error(folder: Path, found: str) -> ArtifactError:
-    allowed = "the pre-tokenizers " + ", ".join(sorted({"gpt-2", "smollm", *NAMES.values()}))
+    allowed = "the pre-tokenizers " + ", ".join(sorted({"gpt-2", "smollm", *PRE_TOKENIZER_NAMES.values()}))
     return ArtifactError(f"tokenizer in {folder}", f"{found} that GGUF has no name for", allowed=allowed)

@@ -24,46 +24,48 @@ from gguf import GGMLQuantizationType, GGUFWriter, LlamaFileType
 from gguf.quants import quant_shape_to_byte_shape, quantize
 
 from lmray.errors import ArtifactError
-from lmray.heartbeat import PULSE
-from lmray.metrics.progress_state import Progress, untold
+from lmray.heartbeat import HEARTBEAT
+from lmray.metrics.progress_state import ProgressCallback, ignore_progress
 from lmray.models.architectures import get_architecture, list_model_types
 from lmray.models.exporting.gguf_vocabulary import add_vocabulary
 from lmray.models.loading.load import load_model
-from lmray.models.loading.progress import reading
+from lmray.models.loading.progress import track_loading
 from lmray.models.quiet import quiet
 
-ROTATIONS = ("default", "linear", "llama3", "yarn")
+ROPE_TYPES = ("default", "linear", "llama3", "yarn")
 """Values of `rope_type` that GGUF can express."""
 
 
 @dataclass(frozen=True)
-class Type:
+class GgufTypes:
     """Storage types of a GGUF file's matrices; 1-D tensors are always float32."""
 
     matrix: GGMLQuantizationType
     file: LlamaFileType
-    narrow: GGMLQuantizationType
+    fallback: GGMLQuantizationType
     """For matrices whose row length is not a multiple of the quantization block."""
 
 
 _F16 = GGMLQuantizationType.F16
-TYPES = {
-    "f32": Type(GGMLQuantizationType.F32, LlamaFileType.ALL_F32, GGMLQuantizationType.F32),
-    "f16": Type(_F16, LlamaFileType.MOSTLY_F16, _F16),
-    "bf16": Type(GGMLQuantizationType.BF16, LlamaFileType.MOSTLY_BF16, GGMLQuantizationType.BF16),
-    "q8_0": Type(GGMLQuantizationType.Q8_0, LlamaFileType.MOSTLY_Q8_0, _F16),
+TENSOR_TYPES = {
+    "f32": GgufTypes(GGMLQuantizationType.F32, LlamaFileType.ALL_F32, GGMLQuantizationType.F32),
+    "f16": GgufTypes(_F16, LlamaFileType.MOSTLY_F16, _F16),
+    "bf16": GgufTypes(GGMLQuantizationType.BF16, LlamaFileType.MOSTLY_BF16, GGMLQuantizationType.BF16),
+    "q8_0": GgufTypes(GGMLQuantizationType.Q8_0, LlamaFileType.MOSTLY_Q8_0, _F16),
 }
-OWN = {torch.float32: "f32", torch.float16: "f16", torch.bfloat16: "bf16"}
+TYPE_BY_DTYPE = {torch.float32: "f32", torch.float16: "f16", torch.bfloat16: "bf16"}
 
 
-def write_gguf(folder: Path, target: Path, *, type: str, name: str, progress: Progress = untold) -> None:
+def write_gguf(
+    folder: Path, target: Path, *, type: str, name: str, progress: ProgressCallback = ignore_progress
+) -> None:
     """Writes the model in `folder` to the file `target`, with matrices of `type` (`auto`: their own dtype). Raises
     ArtifactError for an unsupported architecture, RoPE scaling or tokenizer."""
     model_type = check_architecture(folder)
-    with quiet(), reading(progress):
-        model: Any = load_model(folder, dtype_of(folder))
+    with quiet(), track_loading(progress):
+        model: Any = load_model(folder, read_weights_dtype(folder))
     writer = GGUFWriter(target, str(get_architecture(model_type).gguf))
-    types = TYPES[OWN[model.dtype] if type == "auto" else type]
+    types = TENSOR_TYPES[TYPE_BY_DTYPE[model.dtype] if type == "auto" else type]
     writer.add_name(name)
     _add_hyperparameters(writer, model.config, folder)
     writer.add_file_type(types.file)
@@ -87,7 +89,7 @@ def check_architecture(folder: Path) -> str:
     return model_type
 
 
-def dtype_of(folder: Path) -> str:
+def read_weights_dtype(folder: Path) -> str:
     """The dtype of the weights in `folder`, as `load_model` names it."""
     config = json.loads((folder / "config.json").read_text(encoding="utf-8"))
     dtype = str(config.get("dtype") or config.get("torch_dtype") or "float32")
@@ -116,7 +118,7 @@ def _add_hyperparameters(writer: GGUFWriter, config: Any, folder: Path) -> None:
 
 def _add_rope_scaling(writer: GGUFWriter, config: Any, folder: Path) -> None:
     rope = config.rope_parameters
-    kind, allowed = rope["rope_type"], [name for name in ROTATIONS if name != "llama3" or writer.arch == "llama"]
+    kind, allowed = rope["rope_type"], [name for name in ROPE_TYPES if name != "llama3" or writer.arch == "llama"]
     custom = [key for key in ("attention_factor", "mscale", "mscale_all_dim") if rope.get(key) is not None]
     custom += ["truncate"] if rope.get("truncate") is False else []
     if kind not in allowed or custom:
@@ -135,7 +137,7 @@ def _add_rope_scaling(writer: GGUFWriter, config: Any, folder: Path) -> None:
                 getattr(writer, f"add_rope_scaling_yarn_{key}")(rope[key])
 
 
-def _write_tensors(writer: GGUFWriter, model: Any, types: Type, progress: Progress) -> None:
+def _write_tensors(writer: GGUFWriter, model: Any, types: GgufTypes, progress: ProgressCallback) -> None:
     """Converts one tensor at a time, to bound memory."""
     tensors = list(_rename_tensors(model, writer.arch))
     for name, tensor in tensors:
@@ -147,7 +149,7 @@ def _write_tensors(writer: GGUFWriter, model: Any, types: Type, progress: Progre
         writer.write_kv_data_to_file()
         writer.write_ti_data_to_file()
         for done, (name, tensor) in enumerate(tensors):
-            PULSE.beat(f"writing {name}")
+            HEARTBEAT.beat(f"writing {name}")
             progress("writing tensors", done, len(tensors))
             writer.write_tensor_data(quantize(tensor.float().numpy(), _choose_type(tensor, types)))
         progress("writing tensors", len(tensors), len(tensors))
@@ -155,11 +157,11 @@ def _write_tensors(writer: GGUFWriter, model: Any, types: Type, progress: Progre
         writer.close()
 
 
-def _choose_type(tensor: torch.Tensor, types: Type) -> GGMLQuantizationType:
+def _choose_type(tensor: torch.Tensor, types: GgufTypes) -> GGMLQuantizationType:
     if tensor.dim() == 1:
         return GGMLQuantizationType.F32
     block, _ = gguf.GGML_QUANT_SIZES[types.matrix]
-    return types.matrix if tensor.shape[-1] % block == 0 else types.narrow
+    return types.matrix if tensor.shape[-1] % block == 0 else types.fallback
 
 
 def _rename_tensors(model: Any, architecture: str) -> Iterator[tuple[str, torch.Tensor]]:
@@ -175,14 +177,14 @@ def _rename_tensors(model: Any, architecture: str) -> Iterator[tuple[str, torch.
         heads = {"q_proj": config.num_attention_heads, "k_proj": config.num_key_value_heads}
         layer = name.split(".")[-2]
         if architecture == "llama" and layer in heads:
-            tensor = neighbours_paired(tensor, heads[layer])
+            tensor = interleave_rope_rows(tensor, heads[layer])
         gguf_name = names.get_name(name, try_suffixes=(".weight", ".bias"))
         if gguf_name is None:
             raise ArtifactError(f"weights `{name}`", f"have no name in GGUF's `{architecture}`")
         yield gguf_name, tensor.detach().contiguous()
 
 
-def neighbours_paired(tensor: torch.Tensor, heads: int) -> torch.Tensor:
+def interleave_rope_rows(tensor: torch.Tensor, heads: int) -> torch.Tensor:
     """Reorders each head's rows from the half-split RoPE layout to the interleaved one."""
     paired_HDP = tensor.unflatten(0, (heads, 2, -1)).transpose(1, 2)
     return paired_HDP.reshape(tensor.shape)

@@ -8,9 +8,9 @@ from pathlib import Path, PurePath
 
 from lmray.artifacts.artifact import Artifacts
 from lmray.errors import ArtifactError
-from lmray.models.builtin import CATALOGUE
-from lmray.models.loading.hub import HUB, HubPlace, cached_id
-from lmray.models.loading.source import ARTIFACT, CONVERTED
+from lmray.models.builtin import BUILTIN_MODELS
+from lmray.models.loading.hub import HUB_PREFIX, HubLocation, parse_cached_repo_id
+from lmray.models.loading.source import ARTIFACT_PREFIX, CONVERTED
 
 _ID = re.compile(r"[\w.\-]+/[\w.\-]+", re.ASCII)
 
@@ -23,27 +23,27 @@ class PublicModel:
     """Its Hub id, if any."""
     source: str | None = None
     """A source that lmray resolves on any machine: a built-in name or a Hub id."""
-    changed: str | None = None
+    modification: str | None = None
     """Its difference from the model that `id` names."""
     license: str | None = None
     """The Hub's license identifier, if known."""
 
 
-def public_model(source: str | None, artifacts: Artifacts) -> PublicModel:
+def find_public_model(source: str | None, artifacts: Artifacts) -> PublicModel:
     """The public identity of a `model.source`: empty if it is local only, and its origin's if it is registered."""
     if source is None:
         return PublicModel()
-    if source.startswith(ARTIFACT):
-        return _find_artifact_origin(source.removeprefix(ARTIFACT), artifacts)
-    if source.startswith(HUB):
-        return PublicModel(*[HubPlace.parse(source).repo] * 2)
+    if source.startswith(ARTIFACT_PREFIX):
+        return _find_artifact_origin(source.removeprefix(ARTIFACT_PREFIX), artifacts)
+    if source.startswith(HUB_PREFIX):
+        return PublicModel(*[HubLocation.parse(source).repo] * 2)
     path = PurePath(source)
     name = path.name if path.parent.name == CONVERTED else source
-    if name in CATALOGUE:
-        model = CATALOGUE[name]
+    if name in BUILTIN_MODELS:
+        model = BUILTIN_MODELS[name]
         origin, _, changed = model.origin.partition(", ")
-        return PublicModel(origin, name, changed or None, model.licence.lower())
-    if repo := cached_id(path):
+        return PublicModel(origin, name, changed or None, model.license.lower())
+    if repo := parse_cached_repo_id(path):
         return PublicModel(repo, repo)
     if _ID.fullmatch(source) and not Path(source).exists():
         return PublicModel(source, source)
@@ -56,8 +56,8 @@ def _find_artifact_origin(ref: str, artifacts: Artifacts) -> PublicModel:
     except ArtifactError:
         return PublicModel()
     origin = str(artifact.origin.get("source", ""))
-    source = origin if artifact.kind == "model" and origin.startswith(HUB) else artifact.base.get("source")
-    ancestor = public_model(source, artifacts)
+    source = origin if artifact.kind == "model" and origin.startswith(HUB_PREFIX) else artifact.base.get("source")
+    ancestor = find_public_model(source, artifacts)
     if source == origin:
         return ancestor
     return PublicModel(ancestor.id, None, f"further fine-tuned, registered as `{artifact.ref}`", ancestor.license)

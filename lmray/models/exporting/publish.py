@@ -11,14 +11,18 @@ from huggingface_hub import HfApi, constants, get_token
 
 from lmray.artifacts.artifact import Artifact, Artifacts
 from lmray.errors import ArtifactError
-from lmray.metrics.progress_state import Progress, untold
-from lmray.models.exporting.card import Card
-from lmray.models.exporting.export import check_words, export
-from lmray.models.importing.folder import KINDS, TOKENIZER
-from lmray.models.loading.hub import HUB, LOG_IN, XET, HubPlace, told
+from lmray.metrics.progress_state import ProgressCallback, ignore_progress
+from lmray.models.exporting.card import ModelCard
+from lmray.models.exporting.export import check_export_options, export
+from lmray.models.importing.folder import FOLDER_LAYOUTS, TOKENIZER_FILES
+from lmray.models.loading.hub import HUB_PREFIX, LOGIN_HINT, XET_HINT, HubLocation, translate_hub_errors
 from lmray.storage.files import write_json
 
-WRITTEN = (*(name for kind in KINDS for name in (kind.config, *kind.kept)), *TOKENIZER, "*.gguf")
+MANAGED_FILES = (
+    *(name for kind in FOLDER_LAYOUTS for name in (kind.config, *kind.file_patterns)),
+    *TOKENIZER_FILES,
+    "*.gguf",
+)
 """Files that a push may write; stale ones from an earlier push are deleted."""
 
 
@@ -31,35 +35,35 @@ def publish(
     private: bool = False,
     dtype: str = "auto",
     gguf_type: str = "auto",
-    progress: Progress = untold,
+    progress: ProgressCallback = ignore_progress,
 ) -> str:
     """Uploads `artifact` to the repository `target` (`hf:OWNER/NAME`), creating it if needed, and returns its URL.
 
     The other arguments are those of `export`; by default an adapter is not merged. Raises what `export` raises,
     ArtifactError if the Hub rejects a request, and RemoteError if it is unreachable.
     """
-    location = HubPlace.parse(target)
-    if not target.startswith(HUB) or location.folder or location.revision:
-        raise ArtifactError(f"--push {target}", "is not a repository", allowed=f"{HUB}OWNER/NAME")
+    location = HubLocation.parse(target)
+    if not target.startswith(HUB_PREFIX) or location.folder or location.revision:
+        raise ArtifactError(f"--push {target}", "is not a repository", allowed=f"{HUB_PREFIX}OWNER/NAME")
     format = format or ("peft" if artifact.kind == "adapter" else "hf")
-    check_words(artifact, format, dtype, gguf_type)
-    with told(location):
+    check_export_options(artifact, format, dtype, gguf_type)
+    with translate_hub_errors(location):
         if get_token() is None:
-            raise ArtifactError(str(location), "cannot be written without a token", hint=LOG_IN)
+            raise ArtifactError(str(location), "cannot be written without a token", hint=LOGIN_HINT)
     with tempfile.TemporaryDirectory() as scratch:
         folder = Path(scratch, "files")
         export(artifacts, artifact, folder, format, dtype=dtype, gguf_type=gguf_type, progress=progress)
-        card = Card(artifacts, artifact, location.repo, format, folder)
+        card = ModelCard(artifacts, artifact, location.repo, format, folder)
         _remove_local_paths(folder, card.base.id)
-        (folder / "README.md").write_text(card.text(), encoding="utf-8")
-        with told(location):
+        (folder / "README.md").write_text(card.render(), encoding="utf-8")
+        with translate_hub_errors(location):
             HfApi().create_repo(location.repo, private=private or None, exist_ok=True)
-        with told(location, hint=XET):
+        with translate_hub_errors(location, hint=XET_HINT):
             HfApi().upload_folder(
                 repo_id=location.repo,
                 folder_path=folder,
                 commit_message=f"{artifact.ref} as {format}",
-                delete_patterns=list(WRITTEN),
+                delete_patterns=list(MANAGED_FILES),
             )
     return f"{constants.ENDPOINT}/{location.repo}"
 

@@ -14,9 +14,9 @@ from peft import PeftConfig, PeftType, get_peft_model, get_peft_model_state_dict
 from safetensors import safe_open
 
 from lmray.errors import ArtifactError
-from lmray.models.importing.folder import Asked, quoted
+from lmray.models.importing.folder import ImportRequest, quote_path
 from lmray.models.loading.load import load_empty_model, load_model
-from lmray.models.loading.source import FoundModel, check_readable
+from lmray.models.loading.source import ResolvedModel, check_readable
 from lmray.models.quiet import quiet
 from lmray.models.rope import RopeScaling
 from lmray.storage.files import read_json
@@ -40,27 +40,27 @@ def read_adapter_config(folder: Path) -> dict[str, Any]:
 
 
 @dataclass(frozen=True)
-class ForeignAdapter:
+class ExternalAdapter:
     """The adapter in `folder`, with its base model."""
 
     folder: Path
-    base: FoundModel
+    base: ResolvedModel
 
-    def check(self, request: Asked, *, others: Callable[[], str]) -> None:
+    def check(self, request: ImportRequest, *, suggest_base: Callable[[], str]) -> None:
         """Raises ArtifactError for corrupt or mismatched weights, with the hint that `suggest_base` returns."""
         saved = self._read_shapes()
         try:
             expected = self._inspect_attached(_get_saved_shapes)
         except (ValueError, TypeError, LookupError, RuntimeError, AttributeError) as error:
             reason = (str(error).strip().splitlines() or [type(error).__name__])[0][:300]
-            raise self._make_mismatch_error(reason, others()) from None
+            raise self._make_mismatch_error(reason, suggest_base()) from None
         embeddings = self._get_embedding_shapes()
         for name, shape in saved.items():
             if name in embeddings and shape[0] != embeddings[name][0] and shape[1:] == embeddings[name][1:]:
                 raise self._make_resized_error(shape[0], embeddings[name][0], request)
         saved = {name: shape for name, shape in saved.items() if name in expected or shape != embeddings.get(name)}
         if saved != expected:
-            self._check_names(saved, expected, others)
+            self._check_names(saved, expected, suggest_base)
         self._check_finite()
 
     def is_mergeable(self) -> bool:
@@ -73,9 +73,9 @@ class ForeignAdapter:
             return False
         return True
 
-    def empty_base(self) -> Any:
+    def load_empty_base(self) -> Any:
         """The base model on the meta device, with the adapter's RoPE scaling."""
-        return load_empty_model(self.base.folder, rope_scaling=RopeScaling.beside(self.folder))
+        return load_empty_model(self.base.folder, rope_scaling=RopeScaling.from_folder(self.folder))
 
     def _inspect_attached(self, inspect: Callable[[Any], T]) -> T:
         """Calls `inspect` on the base model with the adapter attached. Uses the meta device, except for the few adapter
@@ -84,9 +84,9 @@ class ForeignAdapter:
             warnings.simplefilter("ignore")
             try:
                 with torch.device("meta"):
-                    return inspect(get_peft_model(self.empty_base(), self._load_config()))
+                    return inspect(get_peft_model(self.load_empty_base(), self._load_config()))
             except RuntimeError:
-                scaling = RopeScaling.beside(self.folder)
+                scaling = RopeScaling.from_folder(self.folder)
                 return inspect(
                     get_peft_model(load_model(self.base.folder, "float32", rope_scaling=scaling), self._load_config())
                 )
@@ -105,7 +105,7 @@ class ForeignAdapter:
 
     def _get_embedding_shapes(self) -> Shapes:
         """Embedding and head shapes, under the names that PEFT saves them by if they are resized or have LoRA."""
-        model = self.empty_base()
+        model = self.load_empty_base()
         embeddings = {id(embedding) for embedding in (model.get_input_embeddings(), model.get_output_embeddings())}
         return {
             f"base_model.model.{name}{inner}.weight": tuple(module.weight.shape)
@@ -138,17 +138,19 @@ class ForeignAdapter:
         allowed = f"an adapter of `{self.base.source}`"
         return ArtifactError(f"adapter in {self.folder}", found, allowed=allowed, hint=hint)
 
-    def _make_resized_error(self, saved_rows: int, rows: int, request: Asked) -> ArtifactError:
+    def _make_resized_error(self, saved_rows: int, rows: int, request: ImportRequest) -> ArtifactError:
         """The error for an adapter that was trained on a base model with resized embeddings."""
         merged = f"{self.folder.name}-merged"
         tokenizer = self.folder if (self.folder / "tokenizer_config.json").is_file() else self.base.folder
         program = (
             "from transformers import AutoModelForCausalLM as M, AutoTokenizer as T; from peft import PeftModel as P; "
-            f"m = M.from_pretrained({quoted(self.base.folder)}); m.resize_token_embeddings({saved_rows}); "
-            f"P.from_pretrained(m, {quoted(self.folder)}).merge_and_unload().save_pretrained({quoted(merged)}); "
-            f"T.from_pretrained({quoted(tokenizer)}).save_pretrained({quoted(merged)})"
+            f"m = M.from_pretrained({quote_path(self.base.folder)}); m.resize_token_embeddings({saved_rows}); "
+            f"P.from_pretrained(m, {quote_path(self.folder)}).merge_and_unload().save_pretrained({quote_path(merged)}); "
+            f"T.from_pretrained({quote_path(tokenizer)}).save_pretrained({quote_path(merged)})"
         )
-        command = f"{shlex.join(['python', '-c', program])} && {replace(request, base=None).again(source=merged)}"
+        command = (
+            f"{shlex.join(['python', '-c', program])} && {replace(request, base=None).format_command(source=merged)}"
+        )
         problem = f"was trained with {saved_rows} tokens, and `{self.base.source}` has {rows}"
         hint = f"merge it, and add the full model: {command}"
         return ArtifactError(f"adapter in {self.folder}", problem, allowed=f"{rows} tokens", hint=hint)

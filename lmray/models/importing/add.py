@@ -18,14 +18,14 @@ from torch import nn
 from lmray.artifacts.artifact import Artifact, ArtifactRef, Artifacts
 from lmray.config import dump
 from lmray.errors import ArtifactError, ConfigError, LmrayError
-from lmray.models.chat import Chat
-from lmray.models.importing.adapter import ForeignAdapter, read_adapter_config
-from lmray.models.importing.base import find_foreign_base, known_bases, named_base
-from lmray.models.importing.folder import Asked, Part, find_part, names_in
+from lmray.models.chat import ChatSettings
+from lmray.models.importing.adapter import ExternalAdapter, read_adapter_config
+from lmray.models.importing.base import find_adapter_base, find_named_base, list_known_bases
+from lmray.models.importing.folder import FolderContent, ImportRequest, find_content, list_source_files
 from lmray.models.loading.adapter_vocabulary import read_vocabulary
-from lmray.models.loading.hub import HUB, HubPlace
+from lmray.models.loading.hub import HUB_PREFIX, HubLocation
 from lmray.models.loading.load import load_config, load_tokenizer
-from lmray.models.loading.source import FoundModel, find_model
+from lmray.models.loading.source import ResolvedModel, find_model
 from lmray.models.rope import RopeScaling
 from lmray.models.shape import read_shape
 
@@ -39,14 +39,14 @@ _PROBE_CONVERSATIONS = (
 
 
 @dataclass(frozen=True)
-class Added:
+class ImportResult:
     """The registered artifact, with notes for the user."""
 
     artifact: Artifact
     notes: tuple[str, ...]
 
 
-def add(artifacts: Artifacts, request: Asked, *, check_served: CheckServed) -> Added:
+def import_artifact(artifacts: Artifacts, request: ImportRequest, *, check_served: CheckServed) -> ImportResult:
     """Registers the source of `request` as a new version of its name.
 
     `check_served` gets an adapter folder and its base model on the meta device, and raises ArtifactError if multi-LoRA
@@ -58,12 +58,12 @@ def add(artifacts: Artifacts, request: Asked, *, check_served: CheckServed) -> A
     folder, origin, content = _fetch(request)
     if content.kind == "model":
         _check_model(folder)
-        base = named_base(request, storage=artifacts.store.place) if request.base else None
+        base = find_named_base(request, storage=artifacts.store.location) if request.base else None
         record, notes = _make_base_record(base), []
     else:
         base, notes = _find_base(artifacts, folder, request)
-        notes += _describe_uses(ForeignAdapter(folder, base), request.name, check_served)
-        record = _make_base_record(base) | _read_base_changes(folder, base) | base.chat.record()
+        notes += _describe_uses(ExternalAdapter(folder, base), request.name, check_served)
+        record = _make_base_record(base) | _read_base_changes(folder, base) | base.chat.to_record()
         if base.chat.vocabulary is not None:
             notes.append(
                 "its vocabulary is not the base model's and is saved with it; `lmray new serve` puts it in the job"
@@ -74,31 +74,31 @@ def add(artifacts: Artifacts, request: Asked, *, check_served: CheckServed) -> A
         notes.insert(0, f"{content.folder} is the only checkpoint, and was imported")
     with _link_files(folder, content) as files:
         parents = base.parents if base else ()
-        artifact = artifacts.keep(
+        artifact = artifacts.register(
             request.name, files, kind=content.kind, base=record, parents=parents, origin={"source": origin}
         )
-    return Added(artifact, tuple(notes))
+    return ImportResult(artifact, tuple(notes))
 
 
-def _fetch(request: Asked) -> tuple[Path, str, Part]:
+def _fetch(request: ImportRequest) -> tuple[Path, str, FolderContent]:
     """The local folder of the source, downloaded if needed, its origin, and its content."""
-    if request.source.startswith(HUB):
-        location, names = HubPlace.parse(request.source).resolved()
-        content = find_part(names, request)
-        location = location.below(content.folder)
+    if request.source.startswith(HUB_PREFIX):
+        location, names = HubLocation.parse(request.source).resolve()
+        content = find_content(names, request)
+        location = location.subfolder(content.folder)
         return location.download(content.files), str(location), content
     root = Path(request.source).expanduser().absolute()
     if not root.is_dir():
         is_id = re.fullmatch(r"[\w.\-]+/[\w.\-]+", request.source) and not root.parent.exists()
-        hint = f"on the Hub: `{request.again(source=HUB + request.source)}`" if is_id else None
+        hint = f"on the Hub: `{request.format_command(source=HUB_PREFIX + request.source)}`" if is_id else None
         found = "is a file" if root.is_file() else "no such folder"
         raise ArtifactError(str(root), found, allowed="a folder, hf:OWNER/NAME", hint=hint)
-    content = find_part(names_in(root), request)
+    content = find_content(list_source_files(root), request)
     return root / content.folder, str(root / content.folder), content
 
 
 @contextmanager
-def _link_files(folder: Path, content: Part) -> Iterator[Path]:
+def _link_files(folder: Path, content: FolderContent) -> Iterator[Path]:
     """A temporary folder with links to the files of `content` only."""
     with tempfile.TemporaryDirectory() as scratch:
         for name in content.files:
@@ -108,38 +108,38 @@ def _link_files(folder: Path, content: Part) -> Iterator[Path]:
         yield Path(scratch)
 
 
-def _find_base(artifacts: Artifacts, folder: Path, request: Asked) -> tuple[FoundModel, list[str]]:
+def _find_base(artifacts: Artifacts, folder: Path, request: ImportRequest) -> tuple[ResolvedModel, list[str]]:
     """Finds and validates the base model of the adapter in `folder`; also returns notes for the user."""
     others = partial(_suggest_base, artifacts, folder, request)
-    config, storage = read_adapter_config(folder), artifacts.store.place
-    base, notes = find_foreign_base(folder, config, request, storage=storage, others=others)
+    config, storage = read_adapter_config(folder), artifacts.store.location
+    base, notes = find_adapter_base(folder, config, request, storage=storage, suggest_base=others)
     try:
-        base = base.asked(Chat(vocabulary=read_vocabulary(folder, base.folder)))
+        base = base.with_chat(ChatSettings(vocabulary=read_vocabulary(folder, base.folder)))
     except ConfigError:
         notes = [*notes, f"its tokenizer renames base model tokens, so use it only merged: `artifact:{request.name}`"]
-    ForeignAdapter(folder, base).check(request, others=others)
+    ExternalAdapter(folder, base).check(request, suggest_base=others)
     return base, [*notes]
 
 
-def _suggest_base(artifacts: Artifacts, folder: Path, request: Asked) -> str:
+def _suggest_base(artifacts: Artifacts, folder: Path, request: ImportRequest) -> str:
     """A hint on `--base` for the adapter in `folder`: a locally available model that it matches, if any."""
-    for source in known_bases(artifacts):
+    for source in list_known_bases(artifacts):
         try:
-            ForeignAdapter(folder, find_model(source)).check(request, others=str)
+            ExternalAdapter(folder, find_model(source)).check(request, suggest_base=str)
         except LmrayError:
             continue
-        return f"if it was trained on `{source}`, which it matches: `{request.again(base=source)}`"
-    return f"specify the model that it was trained on: `{request.again(base='MODEL')}`"
+        return f"if it was trained on `{source}`, which it matches: `{request.format_command(base=source)}`"
+    return f"specify the model that it was trained on: `{request.format_command(base='MODEL')}`"
 
 
-def _make_base_record(base: FoundModel | None) -> dict[str, Any]:
+def _make_base_record(base: ResolvedModel | None) -> dict[str, Any]:
     """The base model record, as a training run writes it; empty for a full model with unknown base."""
     return {"source": base.source, "revision": base.revision, "digest": base.digest} if base else {}
 
 
-def _read_base_changes(folder: Path, base: FoundModel) -> dict[str, Any]:
+def _read_base_changes(folder: Path, base: ResolvedModel) -> dict[str, Any]:
     """RoPE scaling and chat template that the adapter in `folder` was trained with, if not the base model's."""
-    scaling, template = RopeScaling.beside(folder), read_changed_template(folder, base.folder)
+    scaling, template = RopeScaling.from_folder(folder), read_changed_template(folder, base.folder)
     return ({"rope_scaling": dump(scaling)} if scaling else {}) | ({"chat_template": template} if template else {})
 
 
@@ -159,10 +159,10 @@ def _check_model(folder: Path) -> None:
         raise ArtifactError(f"model folder {folder}", found, hint="weight files are missing: copy it again")
 
 
-def _describe_uses(adapter: ForeignAdapter, name: str, check_served: CheckServed) -> list[str]:
+def _describe_uses(adapter: ExternalAdapter, name: str, check_served: CheckServed) -> list[str]:
     """Notes on how to use an adapter that multi-LoRA serving does not support."""
     try:
-        check_served(adapter.folder, adapter.empty_base())
+        check_served(adapter.folder, adapter.load_empty_base())
         return []
     except ArtifactError as error:
         reason = error.found

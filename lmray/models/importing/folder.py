@@ -12,33 +12,35 @@ from pathlib import Path
 from typing import Literal
 
 from lmray.errors import ArtifactError
-from lmray.models.loading.hub import HUB, HubPlace
+from lmray.models.loading.hub import HUB_PREFIX, HubLocation
 
-TEMPLATES = "additional_chat_templates"
-TOKENIZER = (
+TEMPLATES_FOLDER = "additional_chat_templates"
+TOKENIZER_FILES = (
     "tokenizer.json", "tokenizer_config.json", "special_tokens_map.json", "added_tokens.json", "vocab.json",
     "merges.txt", "vocab.txt", "tokenizer.model", "spiece.model", "sentencepiece.bpe.model",
-    "chat_template.jinja", "chat_template.json", f"{TEMPLATES}/*.jinja",
+    "chat_template.jinja", "chat_template.json", f"{TEMPLATES_FOLDER}/*.jinja",
 )  # fmt: skip
 _CHECKPOINT = re.compile(r"checkpoint-(\d+)")
 """Checkpoint folders of the `transformers` Trainer."""
 
 
 @dataclass(frozen=True)
-class Kind:
+class FolderLayout:
     """The files of one kind of artifact, as other tools save them."""
 
     name: Literal["adapter", "model"]
     config: str
-    kept: tuple[str, ...]
+    file_patterns: tuple[str, ...]
     """Files to import besides config and tokenizer. Everything else (optimizer state, arguments, logs) is ignored."""
-    pickled: str
+    pickle_pattern: str
     """Pattern of its pickled weights, which may contain code."""
 
 
-KINDS = (
-    Kind("adapter", "adapter_config.json", ("adapter_model.safetensors", "rope_scaling.json"), "adapter_model.bin"),
-    Kind(
+FOLDER_LAYOUTS = (
+    FolderLayout(
+        "adapter", "adapter_config.json", ("adapter_model.safetensors", "rope_scaling.json"), "adapter_model.bin"
+    ),
+    FolderLayout(
         "model",
         "config.json",
         ("model*.safetensors", "model.safetensors.index.json", "generation_config.json", "pruning.json"),
@@ -48,7 +50,7 @@ KINDS = (
 
 
 @dataclass(frozen=True)
-class Asked:
+class ImportRequest:
     """The arguments of `lmray artifacts add`."""
 
     source: str
@@ -56,24 +58,26 @@ class Asked:
     name: str
     base: str | None = None
     """Default: the model that the adapter's config names."""
-    more: tuple[str, ...] = ()
+    extra_args: tuple[str, ...] = ()
     """Further command-line arguments."""
 
-    def again(self, **changes: str) -> str:
+    def format_command(self, **changes: str) -> str:
         """The command line with `changes` applied, ready to paste."""
         request = replace(self, **changes)
         base = ("--base", request.base) if request.base else ()
-        return shlex.join(["lmray", "artifacts", "add", request.source, "--name", request.name, *base, *request.more])
+        return shlex.join(
+            ["lmray", "artifacts", "add", request.source, "--name", request.name, *base, *request.extra_args]
+        )
 
-    def below(self, folder: str) -> str:
+    def subfolder(self, folder: str) -> str:
         """A subfolder of the source, as a source."""
-        if self.source.startswith(HUB):
-            return str(HubPlace.parse(self.source).below(folder))
+        if self.source.startswith(HUB_PREFIX):
+            return str(HubLocation.parse(self.source).subfolder(folder))
         return str(Path(self.source, folder))
 
 
 @dataclass(frozen=True)
-class Part:
+class FolderContent:
     """An adapter or a model found in the source, with the files to import."""
 
     kind: Literal["adapter", "model"]
@@ -82,14 +86,14 @@ class Part:
     files: tuple[str, ...]
 
 
-def names_in(root: Path) -> list[str]:
+def list_source_files(root: Path) -> list[str]:
     """Files in `root` and in its checkpoint and chat template folders."""
     inside = [path for path in root.iterdir() if path.is_dir()]
-    searched = [path for path in inside if _CHECKPOINT.fullmatch(path.name) or path.name == TEMPLATES]
+    searched = [path for path in inside if _CHECKPOINT.fullmatch(path.name) or path.name == TEMPLATES_FOLDER]
     return [path.relative_to(root).as_posix() for top in (root, *searched) for path in top.iterdir() if path.is_file()]
 
 
-def find_part(names: Collection[str], request: Asked) -> Part:
+def find_content(names: Collection[str], request: ImportRequest) -> FolderContent:
     """The adapter or model among the files `names`: at the top level, else in the only checkpoint. Raises ArtifactError
     if there is none, if there are several, or if the weights are pickled."""
     if content := _find_content_in("", names, request):
@@ -100,56 +104,58 @@ def find_part(names: Collection[str], request: Asked) -> Part:
         return checkpoints[0]
     if checkpoints:
         found = f"contains {len(checkpoints)} checkpoints: {', '.join(content.folder for content in checkpoints)}"
-        hint = f"the last one: `{request.again(source=request.below(checkpoints[-1].folder))}`"
+        hint = f"the last one: `{request.format_command(source=request.subfolder(checkpoints[-1].folder))}`"
         raise ArtifactError(request.source, found, allowed="one of them", hint=hint)
     listing = ", ".join(sorted({name.partition("/")[0] for name in names})[:8]) or "nothing"
     allowed = "adapter_config.json with adapter_model.safetensors, or config.json with model*.safetensors"
     raise ArtifactError(request.source, f"contains no adapter and no model, found {listing}", allowed=allowed)
 
 
-def _find_content_in(folder: str, names: Iterable[str], request: Asked) -> Part | None:
+def _find_content_in(folder: str, names: Iterable[str], request: ImportRequest) -> FolderContent | None:
     start = f"{folder}/" if folder else ""
     inside = [name.removeprefix(start) for name in names if name.startswith(start)]
-    candidates = [name for name in inside if "/" not in name or name.startswith(f"{TEMPLATES}/")]
-    for kind in KINDS:
+    candidates = [name for name in inside if "/" not in name or name.startswith(f"{TEMPLATES_FOLDER}/")]
+    for kind in FOLDER_LAYOUTS:
         if kind.config not in candidates:
             continue
-        patterns = (kind.config, *kind.kept, *TOKENIZER)
+        patterns = (kind.config, *kind.file_patterns, *TOKENIZER_FILES)
         files = sorted({name for pattern in patterns for name in fnmatch.filter(candidates, pattern)})
-        if fnmatch.filter(files, kind.kept[0]):
-            return Part(kind.name, folder, tuple(files))
-        if pickled := fnmatch.filter(candidates, kind.pickled):
+        if fnmatch.filter(files, kind.file_patterns[0]):
+            return FolderContent(kind.name, folder, tuple(files))
+        if pickled := fnmatch.filter(candidates, kind.pickle_pattern):
             raise _make_pickle_error(kind, request, folder, pickled[0])
     return None
 
 
-def quoted(*path: str | Path) -> str:
+def quote_path(*path: str | Path) -> str:
     """A path as a Python string literal in double quotes, which survive shell quoting."""
     return json.dumps(str(Path(*path)), ensure_ascii=False)
 
 
-def _make_pickle_error(kind: Kind, request: Asked, folder: str, file: str) -> ArtifactError:
+def _make_pickle_error(kind: FolderLayout, request: ImportRequest, folder: str, file: str) -> ArtifactError:
     """The error for pickled weights, which are never loaded here. Its hint converts them without running their code."""
-    source, fetch = request.below(folder) if folder else request.source, ""
-    if source.startswith(HUB):
-        hub = HubPlace.parse(source)
+    source, fetch = request.subfolder(folder) if folder else request.source, ""
+    if source.startswith(HUB_PREFIX):
+        hub = HubLocation.parse(source)
         source = str(Path(hub.repo.rpartition("/")[2], hub.folder))
         revision = ("--revision", hub.revision) if hub.revision else ()
         fetch = shlex.join(["hf", "download", hub.repo, *revision, "--local-dir", source]) + " && "
     if kind.name == "adapter":
         program = (
             "import torch; from safetensors.torch import save_file; "
-            f'tensors = torch.load({quoted(source, file)}, map_location="cpu", weights_only=True); '
+            f'tensors = torch.load({quote_path(source, file)}, map_location="cpu", weights_only=True); '
             "save_file({name: tensor.clone().contiguous() for name, tensor in tensors.items()}, "
-            f'{quoted(source, kind.kept[0])}, metadata={{"format": "pt"}})'
+            f'{quote_path(source, kind.file_patterns[0])}, metadata={{"format": "pt"}})'
         )
     else:
         program = (
             "from transformers import AutoModelForCausalLM as M, AutoTokenizer as T; "
-            f"M.from_pretrained({quoted(source)}).save_pretrained({quoted(f'{source}-safe')}); "
-            f"T.from_pretrained({quoted(source)}).save_pretrained({quoted(f'{source}-safe')})"
+            f"M.from_pretrained({quote_path(source)}).save_pretrained({quote_path(f'{source}-safe')}); "
+            f"T.from_pretrained({quote_path(source)}).save_pretrained({quote_path(f'{source}-safe')})"
         )
-    import_command = request.again(source=source if kind.name == "adapter" else f"{source}-safe")
+    import_command = request.format_command(source=source if kind.name == "adapter" else f"{source}-safe")
     hint = f"if you trust it, convert it: {fetch}{shlex.join(['python', '-c', program])} && {import_command}"
     found = f"contains pickled weights, {file}, which may run code when loaded"
-    return ArtifactError(request.below(folder) if folder else request.source, found, allowed=kind.kept[0], hint=hint)
+    return ArtifactError(
+        request.subfolder(folder) if folder else request.source, found, allowed=kind.file_patterns[0], hint=hint
+    )

@@ -19,17 +19,17 @@ from peft.tuners.lora.layer import Linear as LoraLayer
 
 from lmray.models.architectures import list_class_prefixes
 from lmray.ops.lora_linear import LoraGroup, lora_linear, make_group
-from lmray.ops.packed_attention import Block, Heads, make_blocks, packed_attention
+from lmray.ops.packed_attention import HeadLayout, LengthGroup, make_length_groups, packed_attention
 from lmray.ops.rms_norm import rms_norm
 from lmray.ops.swiglu import swiglu
 
-FAMILIES = list_class_prefixes("fused_kernels")
+CLASS_PREFIXES = list_class_prefixes("fused_kernels")
 """Class name prefixes of the supported architectures."""
 MASKLESS = "lmray_packed"
 """An attention implementation unknown to `transformers`, which therefore builds no mask. It is never called."""
 
 
-def unfit(model: torch.nn.Module) -> str | None:
+def find_unsupported_reason(model: torch.nn.Module) -> str | None:
     """The reason `model` with its adapter cannot use the fused kernels, or None. Needs no weights."""
     if not isinstance(model, PeftModel):
         return "the model's own weights are trained"
@@ -44,7 +44,7 @@ def unfit(model: torch.nn.Module) -> str | None:
     parts = [part for module in parents for part in module.children()]
     grouped = {layer for layer in parts if isinstance(layer, LoraLayer)}
     if not grouped or grouped != set(layers):
-        return f"LoRA outside attention and MLP of {', '.join(FAMILIES)}"
+        return f"LoRA outside attention and MLP of {', '.join(CLASS_PREFIXES)}"
     if any(isinstance(part, torch.nn.Linear) for part in parts):
         return "LoRA on only some of the linear layers"
     if any(not isinstance(dropout, torch.nn.Identity) for layer in layers for dropout in layer.lora_dropout.values()):
@@ -60,62 +60,62 @@ def unfit(model: torch.nn.Module) -> str | None:
 
 
 def _get_module_kind(module: torch.nn.Module) -> str | None:
-    """The class name without its architecture prefix, such as `Attention`, `MLP` or `RMSNorm`; None if unsupported."""
+    """The class name without its architecture prefix, such as `Attention`, `GATE_UP_PROJECTIONS` or `RMSNorm`; None if unsupported."""
     name = type(module).__name__
-    return next((name.removeprefix(prefix) for prefix in FAMILIES if name.startswith(prefix)), None)
+    return next((name.removeprefix(prefix) for prefix in CLASS_PREFIXES if name.startswith(prefix)), None)
 
 
-class Fused:
+class FusedKernels:
     """Patches a supported model with the fused kernels during training steps. It must already be on its device."""
 
     def __init__(self, model: torch.nn.Module):
         self.base: Any = model.get_base_model()  # type: ignore[operator]
-        self.blocks: tuple[Block, ...] = ()
-        self.adapted, self.is_running = True, False
+        self.length_groups: tuple[LengthGroup, ...] = ()
+        self.is_adapter_enabled, self.is_active = True, False
         makers = {"Attention": self._make_attention, "MLP": self._make_mlp, "RMSNorm": _make_norm}
         module_makers = [(module, makers.get(_get_module_kind(module) or "")) for module in self.base.modules()]
         self.forwards = {module: make(module) for module, make in module_makers if make is not None}
 
     @contextmanager
-    def running(self, position_ids_1N: torch.Tensor) -> Iterator[None]:
+    def activate(self, position_ids_1N: torch.Tensor) -> Iterator[None]:
         """Runs the model fused within the block, on one packed sequence whose examples each start at position 0."""
         starts = torch.nonzero(position_ids_1N[0] == 0)[:, 0].tolist()
         ends = [*starts[1:], position_ids_1N.shape[1]]
-        self.blocks = make_blocks([end - start for start, end in zip(starts, ends, strict=True)])
-        with self.again():
+        self.length_groups = make_length_groups([end - start for start, end in zip(starts, ends, strict=True)])
+        with self.reactivate():
             yield
 
     @contextmanager
-    def again(self) -> Iterator[None]:
+    def reactivate(self) -> Iterator[None]:
         """`activate` with the last packed sequence, for recomputation under gradient checkpointing."""
-        attention, was_active = self.base.config._attn_implementation, self.is_running
-        self.base.config._attn_implementation, self.is_running = MASKLESS, True
+        attention, was_active = self.base.config._attn_implementation, self.is_active
+        self.base.config._attn_implementation, self.is_active = MASKLESS, True
         for module, forward in self.forwards.items():
             module.forward = forward
         try:
             yield
         finally:
-            self.base.config._attn_implementation, self.is_running = attention, was_active
+            self.base.config._attn_implementation, self.is_active = attention, was_active
             for module in self.forwards:
                 del module.forward
 
     @contextmanager
-    def without_adapter(self) -> Iterator[None]:
+    def disable_adapter(self) -> Iterator[None]:
         """Disables LoRA within the block, for forward passes without gradient."""
-        self.adapted = False
+        self.is_adapter_enabled = False
         try:
             yield
         finally:
-            self.adapted = True
+            self.is_adapter_enabled = True
 
     def _make_attention(self, module: Any) -> Callable[..., Any]:
         qkv, out = self._make_linear(module.q_proj, module.k_proj, module.v_proj), self._make_linear(module.o_proj)
         width = module.head_dim
-        heads = Heads(module.q_proj.out_features // width, module.k_proj.out_features // width, module.scaling)
+        heads = HeadLayout(module.q_proj.out_features // width, module.k_proj.out_features // width, module.scaling)
 
         def forward(hidden_states: torch.Tensor, position_embeddings: Any, **_: Any) -> tuple[torch.Tensor, None]:
             cos_1ND, sin_1ND = position_embeddings
-            attended_NE = packed_attention(qkv(hidden_states[0]), (cos_1ND[0], sin_1ND[0]), self.blocks, heads)
+            attended_NE = packed_attention(qkv(hidden_states[0]), (cos_1ND[0], sin_1ND[0]), self.length_groups, heads)
             return out(attended_NE)[None], None
 
         return forward
@@ -127,7 +127,7 @@ class Fused:
     def _make_linear(self, *layers: Any) -> Callable[[torch.Tensor], torch.Tensor]:
         """One function that computes all of `layers`, which share an input."""
         group, factors = _group_layers(*layers)
-        return lambda x_NI: lora_linear(x_NI, group, factors) if self.adapted else group.base(x_NI)
+        return lambda x_NI: lora_linear(x_NI, group, factors) if self.is_adapter_enabled else group.forward_base(x_NI)
 
 
 def _make_norm(module: Any) -> Callable[..., Any]:

@@ -16,7 +16,7 @@ from transformers.modeling_outputs import MoeModelOutputWithPast
 _CACHE: WeakKeyDictionary[torch.nn.Module, bool] = WeakKeyDictionary()
 
 
-def plain_head(model: Any) -> torch.nn.Linear | None:
+def find_linear_head(model: Any) -> torch.nn.Linear | None:
     """The output head if it is an unwrapped linear layer whose output is the logits, else None. Needs no weights."""
     head = model.get_output_embeddings()
     if not isinstance(head, torch.nn.Linear) or type(head).forward is not torch.nn.Linear.forward:

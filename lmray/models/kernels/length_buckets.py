@@ -6,25 +6,25 @@ from collections.abc import Callable
 
 import torch
 
-from lmray.models.rope import num_positions
+from lmray.models.rope import get_max_positions
 
 
-def row_sizes(model: torch.nn.Module, device: str) -> Callable[[int], int]:
+def make_length_bucketer(model: torch.nn.Module, device: str) -> Callable[[int], int]:
     """A function from a batch's longest sequence to its padded length, never beyond the model's context length."""
     if device != "cpu":
         return _identity
-    positions = num_positions(model.config)
+    positions = get_max_positions(model.config)
     virtual = getattr(getattr(model, "active_peft_config", None), "num_virtual_tokens", 0)
     max_length = None if positions is None else positions - virtual
 
     def bucket(longest: int) -> int:
-        wanted = eighths(longest)
+        wanted = round_up_to_bucket(longest)
         return wanted if max_length is None else max(longest, min(wanted, max_length))
 
     return bucket
 
 
-def eighths(length: int) -> int:
+def round_up_to_bucket(length: int) -> int:
     """Rounds `length` up to one of four to eight buckets per power of two."""
     step = max(1, 1 << (length - 1).bit_length() >> 3)
     return -(-length // step) * step

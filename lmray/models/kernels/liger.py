@@ -21,10 +21,10 @@ from lmray.models.architectures import get_architecture
 
 ACTIVATIONS = {"silu": "swiglu", "swish": "swiglu", "gelu_pytorch_tanh": "geglu"}
 """Liger's gated MLP kernel for each activation function."""
-PARTS = {"rope": True, "rms_norm": True, "cross_entropy": False, "fused_linear_cross_entropy": False}
+PATCHES = {"rope": True, "rms_norm": True, "cross_entropy": False, "fused_linear_cross_entropy": False}
 
 
-def unfit(model: torch.nn.Module) -> str | None:
+def find_unsupported_reason(model: torch.nn.Module) -> str | None:
     """The reason `model` cannot use Liger's kernels, or None. Needs neither weights nor the package."""
     base: Any = model.get_base_model() if isinstance(model, PeftModel) else model
     if not get_architecture(base.config.model_type).liger_kernels or _find_modeling_module(base) is None:
@@ -43,12 +43,12 @@ def _find_modeling_module(base: Any) -> str | None:
     return next((name for name in modules if name.startswith("transformers.models.")), None)
 
 
-class Liger:
+class LigerKernels:
     """Patches a supported model with Liger's kernels during training steps. It must already be on its device."""
 
     def __init__(self, model: torch.nn.Module):
         base: Any = model.get_base_model() if isinstance(model, PeftModel) else model
-        self.code = vars(sys.modules[_find_modeling_module(base) or ""])
+        self.namespace = vars(sys.modules[_find_modeling_module(base) or ""])
         self.forwards: dict[torch.nn.Module, Any] = {}
         """Liger's forward methods, by the module that they patch."""
         self.functions = self._capture_patches(base)
@@ -60,12 +60,12 @@ class Liger:
     def _capture_patches(self, base: Any) -> dict[str, Any]:
         """Lets the package patch the model and its Python module, records the patches, and reverts them."""
         apply = import_module("liger_kernel.transformers")._apply_liger_kernel_to_instance
-        before = dict(self.code)
+        before = dict(self.namespace)
         original_attributes = {module: dict(vars(module)) for module in base.modules()}
         mlp = ACTIVATIONS[_get_activation(base.config) or ""]
-        apply(model=base, **PARTS, swiglu=mlp == "swiglu", geglu=mlp == "geglu")
-        changed = {name: new for name, new in self.code.items() if new is not before.get(name)}
-        self.code.update({name: before[name] for name in changed if name in before})
+        apply(model=base, **PATCHES, swiglu=mlp == "swiglu", geglu=mlp == "geglu")
+        changed = {name: new for name, new in self.namespace.items() if new is not before.get(name)}
+        self.namespace.update({name: before[name] for name in changed if name in before})
         for module, attributes in original_attributes.items():
             for name in ("forward", "extra_repr", "_get_name"):
                 new = vars(module).pop(name, None)
@@ -76,15 +76,15 @@ class Liger:
         return {name: new for name, new in changed.items() if name in before and not isinstance(new, type)}
 
     @contextmanager
-    def running(self) -> Iterator[None]:
+    def activate(self) -> Iterator[None]:
         """Applies the patches within the block."""
-        before = {name: self.code[name] for name in self.functions}
-        self.code.update(self.functions)
+        before = {name: self.namespace[name] for name in self.functions}
+        self.namespace.update(self.functions)
         for module, forward in self.forwards.items():
             module.forward = forward
         try:
             yield
         finally:
-            self.code.update(before)
+            self.namespace.update(before)
             for module in self.forwards:
                 del module.forward

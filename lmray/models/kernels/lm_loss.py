@@ -14,18 +14,18 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from lmray.models.kernels.head import plain_head
+from lmray.models.kernels.head import find_linear_head
 from lmray.ops.cross_entropy import cross_entropy_per_token, cross_entropy_sum
 from lmray.ops.linear_cross_entropy import (
-    linear_cross_entropy_each,
     linear_cross_entropy_per_token,
     linear_cross_entropy_sum,
+    linear_cross_entropy_unreduced,
 )
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-IGNORED = -100
+IGNORE_INDEX = -100
 """Label of a token that is excluded from the loss, as in PyTorch."""
 
 
@@ -33,7 +33,7 @@ def supervised_loss(
     model: torch.nn.Module, inputs: Mapping[str, torch.Tensor], labels_BT: torch.Tensor
 ) -> torch.Tensor:
     """Summed cross-entropy in nats over the supervised tokens: a float32 scalar, with gradient."""
-    if (head := plain_head(model)) is None:
+    if (head := find_linear_head(model)) is None:
         return cross_entropy_sum(*supervised_logits(model, inputs, labels_BT))
     return _compute_in_head(model, head, inputs, labels_BT, linear_cross_entropy_sum)
 
@@ -42,7 +42,7 @@ def supervised_losses(
     model: torch.nn.Module, inputs: Mapping[str, torch.Tensor], labels_BT: torch.Tensor
 ) -> torch.Tensor:
     """Cross-entropy in nats of every supervised token, (N,), in row-major order; without gradient."""
-    if (head := plain_head(model)) is None:
+    if (head := find_linear_head(model)) is None:
         return cross_entropy_per_token(*supervised_logits(model, inputs, labels_BT)).detach()
     return _compute_in_head(model, head, inputs, labels_BT, linear_cross_entropy_per_token)
 
@@ -51,10 +51,10 @@ def supervised_logprobs(
     model: torch.nn.Module, inputs: Mapping[str, torch.Tensor], labels_BT: torch.Tensor
 ) -> torch.Tensor:
     """Log-probabilities (N,) of the supervised tokens, with gradient. A trainable head materializes all logits."""
-    head = plain_head(model)
+    head = find_linear_head(model)
     if head is None or any(parameter.requires_grad for parameter in head.parameters()):
         return -cross_entropy_per_token(*supervised_logits(model, inputs, labels_BT))
-    return -_compute_in_head(model, head, inputs, labels_BT, linear_cross_entropy_each)
+    return -_compute_in_head(model, head, inputs, labels_BT, linear_cross_entropy_unreduced)
 
 
 def _compute_in_head(
@@ -66,7 +66,7 @@ def _compute_in_head(
 ) -> torch.Tensor:
     """Applies `loss` to the head's input and weight, inside the head's forward, where a sharded weight is gathered."""
     targets_BT = labels_BT[:, 1:]
-    supervised_BT = targets_BT != IGNORED
+    supervised_BT = targets_BT != IGNORE_INDEX
     targets_N = targets_BT[supervised_BT]
 
     def forward(hidden_BTD: torch.Tensor) -> torch.Tensor:
@@ -87,7 +87,7 @@ def supervised_logits(
     `labels_BT[b, t]` is the token at `t`, or IGNORE_INDEX; the logits that predict it are those of position `t - 1`.
     """
     targets_BT = labels_BT[:, 1:]
-    supervised_BT = targets_BT != IGNORED
+    supervised_BT = targets_BT != IGNORE_INDEX
 
     def pick(_head: torch.nn.Module, args: tuple[torch.Tensor, ...]) -> tuple[torch.Tensor, ...]:
         return (_select_hidden(args[0], supervised_BT).unsqueeze(0), *args[1:])

@@ -18,7 +18,7 @@ import torch
 
 
 @contextmanager
-def noisy_embeddings(model: Any, alpha: float, lengths_BT: torch.Tensor) -> Iterator[None]:
+def add_embedding_noise(model: Any, alpha: float, lengths_BT: torch.Tensor) -> Iterator[None]:
     """Adds noise from the global RNG within the block, in training mode. `lengths_BT`: each token's example length."""
 
     def add(_embedding: torch.nn.Module, _args: Any, embedded_BTD: torch.Tensor) -> torch.Tensor:

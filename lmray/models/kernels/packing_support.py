@@ -23,7 +23,7 @@ from lmray.models.quiet import quiet
 FLASH = "flash_attention_2"
 INSTALL_FLASH = "pip install flash-attn --no-build-isolation"
 """It must be built against the installed PyTorch."""
-WIDEST = 256
+MAX_FLASH_HEAD_DIM = 256
 """Largest head dimension that FlashAttention 2 supports."""
 _PROBE = "lmray_asked"
 """Name of the probing attention implementation, which computes nothing."""
@@ -32,31 +32,35 @@ _ATTENTION_LAYER_TYPES = {"full_attention", "sliding_attention", "chunked_attent
 
 
 @dataclass(frozen=True)
-class Apart:
+class PackingSupport:
     """The mechanisms by which an architecture isolates packed examples."""
 
-    by_mask: bool = True
+    isolates_by_mask: bool = True
     """With mask-based attention: `eager`, `sdpa`, `flex_attention`."""
-    by_starts: bool = True
+    isolates_by_cu_seqlens: bool = True
     """With FlashAttention, which the architecture supports and passes the example boundaries to."""
     has_flash: bool = True
-    recurs: bool = False
+    is_recurrent: bool = False
     """Whether layers other than attention mix the tokens of a sequence."""
-    beyond_flash: str | None = None
+    flash_limitation: str | None = None
     """A property of its attention that FlashAttention 2 does not support."""
 
-    def with_attention(self, name: str) -> bool:
+    def is_isolated_with(self, name: str) -> bool:
         """Whether packed examples are isolated with the attention implementation `name`."""
-        return not self.recurs and (self.by_starts if name == FLASH else self.by_mask)
+        return not self.is_recurrent and (self.isolates_by_cu_seqlens if name == FLASH else self.isolates_by_mask)
 
     @property
-    def unfit_for_flash(self) -> str | None:
+    def flash_unsupported_reason(self) -> str | None:
         """The reason FlashAttention cannot be used with the architecture, or None."""
-        if self.recurs:
+        if self.is_recurrent:
             return "the model has recurrent or convolutional layers, which leak across packed examples"
         if not self.has_flash:
             return "the model's code does not support it"
-        return self.beyond_flash if self.by_starts else "the model's code does not pass it the example boundaries"
+        return (
+            self.flash_limitation
+            if self.isolates_by_cu_seqlens
+            else "the model's code does not pass it the example boundaries"
+        )
 
 
 class _ProbeDoneError(Exception):
@@ -83,7 +87,7 @@ class _AttentionProbe:
         raise _ProbeDoneError
 
 
-def read_apart(config: Any, *, trust_remote_code: bool = False) -> Apart:
+def probe_packing_support(config: Any, *, trust_remote_code: bool = False) -> PackingSupport:
     """Probes the model of `config` on the meta device."""
     with quiet(), torch.device("meta"):
         model: Any = AutoModelForCausalLM.from_config(deepcopy(config), trust_remote_code=trust_remote_code).eval()
@@ -91,14 +95,20 @@ def read_apart(config: Any, *, trust_remote_code: bool = False) -> Apart:
     by_mask, by_starts = probe.received or (bool(probe.masks) and all(probe.masks), False)
     has_flash = bool(getattr(model, "_supports_flash_attn", False))
     limitation = _find_flash_limitation(model, probe.head_dim)
-    return Apart(by_mask, by_mask and by_starts and has_flash, has_flash, recurs(model), limitation)
+    return PackingSupport(
+        by_mask, by_mask and by_starts and has_flash, has_flash, has_recurrent_layers(model), limitation
+    )
 
 
 def _find_flash_limitation(model: Any, head_dim: int) -> str | None:
     if FLASH not in (getattr(model, "_compatible_flash_implementations", None) or [FLASH]):
         return "the model's attention needs another version of it"
     widest = max(head_dim, getattr(model.config.get_text_config(), "global_head_dim", None) or 0)
-    return f"it supports head dimensions up to {WIDEST}, and the model has {widest}" if widest > WIDEST else None
+    return (
+        f"it supports head dimensions up to {MAX_FLASH_HEAD_DIM}, and the model has {widest}"
+        if widest > MAX_FLASH_HEAD_DIM
+        else None
+    )
 
 
 def _run_probe(model: Any) -> _AttentionProbe:
@@ -111,11 +121,13 @@ def _run_probe(model: Any) -> _AttentionProbe:
     model.config._attn_implementation = _PROBE
     with FakeTensorMode(allow_non_fake_inputs=True), suppress(Exception):  # some code cannot run on fake tensors
         zeros_1T = torch.zeros(1, 8, dtype=torch.int64, device="meta")
-        model(input_ids=zeros_1T, position_ids=zeros_1T, **starting(zeros_1T[0, :3].int(), 4), use_cache=False)
+        model(
+            input_ids=zeros_1T, position_ids=zeros_1T, **make_varlen_kwargs(zeros_1T[0, :3].int(), 4), use_cache=False
+        )
     return probe
 
 
-def recurs(model: Any) -> bool:
+def has_recurrent_layers(model: Any) -> bool:
     """Whether layers other than attention mix the tokens of a sequence."""
     if kinds := getattr(model.config.get_text_config(), "layer_types", None):
         return not _ATTENTION_LAYER_TYPES.issuperset(kinds)
@@ -125,14 +137,14 @@ def recurs(model: Any) -> bool:
     return any(isinstance(module, torch.nn.Conv1d) for module in layers.modules())
 
 
-def takes_one_row(model: Any) -> bool:
+def is_padding_free(model: Any) -> bool:
     """Whether `model` runs a micro-batch as one packed sequence with `cu_seqlens`."""
-    if not is_flash_attention_requested(model.config.get_text_config()) or recurs(model):
+    if not is_flash_attention_requested(model.config.get_text_config()) or has_recurrent_layers(model):
         return False
     return not getattr(getattr(model, "active_peft_config", None), "num_virtual_tokens", 0)
 
 
-def starting(starts: torch.Tensor, longest: int) -> dict[str, Any]:
+def make_varlen_kwargs(starts: torch.Tensor, longest: int) -> dict[str, Any]:
     """FlashAttention's arguments for one packed sequence. `starts`: the examples' offsets, then the total length, in
     int32. `longest`: an upper bound on their lengths."""
     return {"cu_seq_lens_q": starts, "cu_seq_lens_k": starts, "max_length_q": longest, "max_length_k": longest}

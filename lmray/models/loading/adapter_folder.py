@@ -29,7 +29,7 @@ _TRAINING_ONLY = {
     "peft_type", "task_type", "auto_mapping", "base_model_name_or_path", "revision", "inference_mode",
     "init_lora_weights", "lora_dropout", "peft_version", "bias",
 }  # fmt: skip
-MERGE = "merge the adapter into the model instead"
+MERGE_HINT = "merge the adapter into the model instead"
 _CHANGES_BASE = ("pissa", "olora", "corda", "loftq", "lora_ga")
 """LoRA initializations that also modify the base weights, so that the adapter alone is incomplete."""
 _KEY = re.compile(r"base_model\.model\.(?P<module>.+)\.lora_(?P<side>[AB])\.weight")
@@ -96,7 +96,7 @@ def _read_config(path: Path) -> LoraConfig:
         raise ArtifactError(str(path), f"cannot be read: {error}", hint="an adapter folder must contain it") from None
     if not isinstance(fields, dict) or fields.get("peft_type") != "LORA":
         peft_type = fields.get("peft_type") if isinstance(fields, dict) else fields
-        raise ArtifactError(str(path), f"`peft_type` is {peft_type!r}", allowed="LORA", hint=MERGE)
+        raise ArtifactError(str(path), f"`peft_type` is {peft_type!r}", allowed="LORA", hint=MERGE_HINT)
     _check_settings(path, fields)
     used = {key: value for key, value in fields.items() if key in _USED}
     try:
@@ -112,13 +112,13 @@ def _check_settings(path: Path, fields: dict[str, Any]) -> None:
     defaults = LoraConfig().to_dict()
     for key, value in fields.items():
         if key not in _USED and key not in _TRAINING_ONLY and value and value != defaults.get(key):
-            raise ArtifactError(str(path), f"uses `{key}`, which this engine does not support", hint=MERGE)
+            raise ArtifactError(str(path), f"uses `{key}`, which this engine does not support", hint=MERGE_HINT)
     if fields.get("bias", "none") != "none":
         raise ArtifactError(str(path), f"`bias` is {fields['bias']!r}", allowed="none")
     init = str(fields.get("init_lora_weights", True)).lower()
     if init.startswith(_CHANGES_BASE):
         found = f"`init_lora_weights` is {init!r}, which changed the base model's weights too"
-        raise ArtifactError(str(path), found, allowed="true", hint=MERGE)
+        raise ArtifactError(str(path), found, allowed="true", hint=MERGE_HINT)
     rank = fields.get("r")
     if not isinstance(rank, int) or not 1 <= rank <= MAX_RANK:
         raise ArtifactError(str(path), f"`r` is {rank!r}", allowed=f"1 to {MAX_RANK}")
@@ -136,7 +136,7 @@ def _check_shapes(path: Path, shapes: dict[str, tuple[int, ...]], base: nn.Modul
     for name, shape in shapes.items():
         match = _KEY.fullmatch(name)
         if match is None:
-            raise ArtifactError(str(path), f"`{name}` is not a LoRA weight of a linear layer", hint=MERGE)
+            raise ArtifactError(str(path), f"`{name}` is not a LoRA weight of a linear layer", hint=MERGE_HINT)
         sizes = _get_linear_sizes(base, match["module"])
         if sizes is None:
             hint = "was it trained on another model?"

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from safetensors import SafetensorError, safe_open
 
-from lmray.models.loading.load import embedding_rows, load_empty_model, load_tokenizer, stop_token_ids_in
+from lmray.models.loading.load import load_empty_model, load_tokenizer, read_stop_token_ids, read_vocab_size
 from lmray.models.vocabulary import Vocabulary, compare_vocabularies
 
 
@@ -16,10 +16,10 @@ def read_vocabulary(adapter: Path, base: Path) -> Vocabulary | None:
     """The adapter's changes to the vocabulary of the model in `base`; None if there are none."""
     if not (adapter / "tokenizer_config.json").is_file():
         return None
-    rows = embedding_rows(base)
+    rows = read_vocab_size(base)
     resized = _find_saved_rows(adapter, base) or rows
     tokenizer, base_tokenizer = (load_tokenizer(folder, chat=False) for folder in (adapter, base))
-    vocabulary = compare_vocabularies(tokenizer, base_tokenizer, stop_token_ids=stop_token_ids_in(base), rows=resized)
+    vocabulary = compare_vocabularies(tokenizer, base_tokenizer, stop_token_ids=read_stop_token_ids(base), rows=resized)
     vocab_size = resized if resized != rows and resized >= len(tokenizer) else None
     vocabulary = vocabulary.model_copy(update={"vocab_size": vocab_size})
     return None if vocabulary == Vocabulary() else vocabulary

@@ -8,9 +8,9 @@ from pathlib import Path
 
 from lmray.artifacts.artifact import Artifacts
 from lmray.errors import ArtifactError
-from lmray.models.chat import Chat, check_same_chat
+from lmray.models.chat import ChatSettings, check_same_chat
 from lmray.models.loading.adapter_vocabulary import read_vocabulary
-from lmray.models.loading.source import FoundModel, check_readable
+from lmray.models.loading.source import ResolvedModel, check_readable
 from lmray.models.rope import RopeScaling, check_same_scaling
 from lmray.storage.files import folder_digests, sha256_json
 from lmray.storage.store import open_store
@@ -19,7 +19,7 @@ WEIGHTS = "adapter_model.safetensors"
 
 
 @dataclass(frozen=True)
-class FoundAdapter:
+class ResolvedAdapter:
     """A local adapter in PEFT's format."""
 
     name: str
@@ -30,18 +30,18 @@ class FoundAdapter:
 
 
 def find_adapter(
-    adapter: str, base: FoundModel, *, storage: str | None = None, rope_scaling: RopeScaling | None = None
-) -> FoundAdapter:
+    adapter: str, base: ResolvedModel, *, storage: str | None = None, rope_scaling: RopeScaling | None = None
+) -> ResolvedAdapter:
     """Resolves `adapter` (`NAME`, `NAME@STAGE`, `NAME@VERSION` or a folder) for `base` with `rope_scaling`. Raises
     ArtifactError if it is unknown, not an adapter, or trained on another model."""
     folder = Path(adapter).expanduser()
     if (folder / "adapter_config.json").is_file():
         _check_weights(folder)
-        check_same_scaling(f"adapter in {folder}", RopeScaling.beside(folder), rope_scaling)
+        check_same_scaling(f"adapter in {folder}", RopeScaling.from_folder(folder), rope_scaling)
         if read_vocabulary(folder, base.folder) is not None:
             hint = f"import it, and use the artifact: lmray artifacts add {shlex.quote(str(folder))} --name NAME"
             raise ArtifactError(f"adapter in {folder}", f"has tokens that `{base.source}` lacks", hint=hint)
-        return FoundAdapter(adapter, folder, sha256_json(folder_digests(folder)))
+        return ResolvedAdapter(adapter, folder, sha256_json(folder_digests(folder)))
     artifacts = Artifacts(open_store(storage))
     artifact = artifacts.find(adapter)
     where = f"artifact `{artifact.ref}`"
@@ -51,9 +51,9 @@ def find_adapter(
     if artifact.base.get("digest") != base.digest:
         allowed = f"{artifact.base.get('source')} with digest {str(artifact.base.get('digest'))[:12]}"
         raise ArtifactError(where, f"was trained on a base model other than `{base.source}`", allowed=allowed)
-    check_same_scaling(where, RopeScaling.of(artifact.base), rope_scaling)
-    check_same_chat(where, Chat.of(artifact.base), base.chat)
-    return FoundAdapter(artifact.ref, artifacts.checkout(artifact), artifact.id)
+    check_same_scaling(where, RopeScaling.from_record(artifact.base), rope_scaling)
+    check_same_chat(where, ChatSettings.from_record(artifact.base), base.chat)
+    return ResolvedAdapter(artifact.ref, artifacts.checkout(artifact), artifact.id)
 
 
 def _check_weights(folder: Path) -> None:

@@ -16,20 +16,20 @@ from typing import Any
 
 from lmray.config.places import cache_root
 from lmray.errors import ConfigError, did_you_mean
-from lmray.models.chat import FACTS, TEXT_TOKENS, Chat
+from lmray.models.chat import CHAT_METADATA_FILE, TEXT_TOKENS, ChatSettings
 from lmray.models.loading.hub_models import list_weight_files
-from lmray.models.loading.load import load_tokenizer, stop_token_ids_in
-from lmray.models.loading.resize_embeddings import write_rows
+from lmray.models.loading.load import load_tokenizer, read_stop_token_ids
+from lmray.models.loading.resize_embeddings import write_resized_embeddings
 from lmray.storage.files import build_once, read_json, sha256_file, sha256_json, write_json
 
 VERSION = "chat-2"
 """Cache subfolder; bump the number when the content of these folders changes."""
-SMALL = (".json", ".jinja", ".model", ".txt", ".py")
+METADATA_SUFFIXES = (".json", ".jinja", ".model", ".txt", ".py")
 """Suffixes of a model's files other than weights."""
-END = "<|endoftext|>"
+FALLBACK_EOS = "<|endoftext|>"
 """EOS for a tokenizer that has none."""
-ASKED, ANSWERED = "lmray asks", "lmray answers"
-TOKEN = re.compile(r"<[^\s<>]+>|\[[^\s\[\]]+\]")
+PROBE_PROMPT, PROBE_COMPLETION = "lmray asks", "lmray answers"
+SPECIAL_TOKEN_PATTERN = re.compile(r"<[^\s<>]+>|\[[^\s\[\]]+\]")
 """Text that looks like a special token."""
 
 
@@ -38,16 +38,18 @@ class ChatFolder:
     """A model folder with chat settings applied."""
 
     folder: Path
-    chat: Chat
+    chat: ChatSettings
     """Includes the tokens that the template added."""
     token_ids: tuple[int, ...]
     """Ids of `chat.tokens`, whose embeddings are trained."""
 
 
-def chat_folder(source: Path, chat: Chat, *, digest: str, trust_remote_code: bool = False) -> ChatFolder:
+def build_chat_folder(source: Path, chat: ChatSettings, *, digest: str, trust_remote_code: bool = False) -> ChatFolder:
     """Applies `chat` to the model in `source`, with weights of `digest`. Raises ConfigError for a bad template."""
-    file_digests = {path.name: sha256_file(path) for path in sorted(source.iterdir()) if path.suffix in SMALL}
-    settings = [_get_template_text(chat), chat.record(), chat.split_special_tokens]
+    file_digests = {
+        path.name: sha256_file(path) for path in sorted(source.iterdir()) if path.suffix in METADATA_SUFFIXES
+    }
+    settings = [_get_template_text(chat), chat.to_record(), chat.split_special_tokens]
     key = sha256_json([VERSION, str(source.resolve()), digest, file_digests, *settings])
     folder = build_once(
         cache_root() / "models" / VERSION / key,
@@ -56,15 +58,15 @@ def chat_folder(source: Path, chat: Chat, *, digest: str, trust_remote_code: boo
     for name in list_weight_files(source):  # links to shards that are not downloaded yet, for `fetch_weights`
         with suppress(FileExistsError):
             (folder / name).symlink_to((source / name).resolve())
-    metadata = read_json(folder / FACTS, hint=f"remove {folder}, which is then rebuilt")
+    metadata = read_json(folder / CHAT_METADATA_FILE, hint=f"remove {folder}, which is then rebuilt")
     return ChatFolder(folder, replace(chat, tokens=tuple(metadata["tokens"])), tuple(metadata["ids"]))
 
 
-def _get_template_text(chat: Chat) -> str | None:
-    return chat.template if chat.member is None else chat.member.text
+def _get_template_text(chat: ChatSettings) -> str | None:
+    return chat.template if chat.named_template is None else chat.named_template.text
 
 
-def _write(source: Path, target: Path, chat: Chat, *, trust_remote_code: bool) -> None:
+def _write(source: Path, target: Path, chat: ChatSettings, *, trust_remote_code: bool) -> None:
     tokenizer: Any = load_tokenizer(source, chat=False, trust_remote_code=trust_remote_code)
     if chat.vocabulary is not None and (wrong := chat.vocabulary.apply(tokenizer)):
         found, hint = f"does not match the model's tokenizer: `{wrong[0]}`", "use the adapter merged: `artifact:NAME`"
@@ -75,13 +77,13 @@ def _write(source: Path, target: Path, chat: Chat, *, trust_remote_code: bool) -
     ids = tokenizer.convert_tokens_to_ids(tokens)
     if chat.template is not None:
         adds_bos = tokenizer("")["input_ids"][:1] == [tokenizer.bos_token_id]
-        named = chat.member is not None
+        named = chat.named_template is not None
         tokenizer.chat_template = ("{{ bos_token }}" if adds_bos and named else "") + (_get_template_text(chat) or "")
         if chat.vocabulary is None or chat.vocabulary.eos_token is None:
             tokenizer.eos_token = _find_end_of_turn(tokenizer, chat)
     if chat.kwargs:
         tokenizer.chat_template = _with_defaults(tokenizer.chat_template, chat.kwargs)
-    control = {tokenizer.eos_token, *(chat.member.tokens if chat.member else ())}
+    control = {tokenizer.eos_token, *(chat.named_template.tokens if chat.named_template else ())}
     candidates = (*(tokenizer.init_kwargs.get(TEXT_TOKENS) or ()), *tokens)
     if text_tokens := [token for token in candidates if token not in control]:
         tokenizer.init_kwargs[TEXT_TOKENS] = list(dict.fromkeys(text_tokens))
@@ -90,11 +92,13 @@ def _write(source: Path, target: Path, chat: Chat, *, trust_remote_code: bool) -
     new = [token_id for token_id in ids if token_id not in set(known)]
     rows = chat.vocabulary and chat.vocabulary.vocab_size
     if new or rows:
-        write_rows(source, target, new, known=known, rows=rows, trust_remote_code=trust_remote_code)
+        write_resized_embeddings(source, target, new, known=known, rows=rows, trust_remote_code=trust_remote_code)
     _write_generation_config(source, target, tokenizer.eos_token_id)
-    write_json(target / FACTS, {"tokens": tokens, "ids": ids, "split_special_tokens": chat.split_special_tokens})
+    write_json(
+        target / CHAT_METADATA_FILE, {"tokens": tokens, "ids": ids, "split_special_tokens": chat.split_special_tokens}
+    )
     for path in source.iterdir():
-        if path.suffix in (".safetensors", *SMALL) and path.exists() and not (target / path.name).exists():
+        if path.suffix in (".safetensors", *METADATA_SUFFIXES) and path.exists() and not (target / path.name).exists():
             (target / path.name).symlink_to(path.resolve())
 
 
@@ -111,30 +115,30 @@ def _with_defaults(template: Any, kwargs: Mapping[str, Any]) -> Any:
     return defaults + template
 
 
-def _find_missing_tokens(tokenizer: Any, chat: Chat) -> Sequence[str]:
+def _find_missing_tokens(tokenizer: Any, chat: ChatSettings) -> Sequence[str]:
     """The template's special tokens that the tokenizer lacks."""
-    template, vocabulary = chat.member, tokenizer.get_vocab()
+    template, vocabulary = chat.named_template, tokenizer.get_vocab()
     if template is None:
         return ()
-    needed = template.tokens if template.stop or tokenizer.eos_token else (*template.tokens, END)
+    needed = template.tokens if template.stop or tokenizer.eos_token else (*template.tokens, FALLBACK_EOS)
     return [token for token in needed if token not in vocabulary]
 
 
-def _find_end_of_turn(tokenizer: Any, chat: Chat) -> str | None:
+def _find_end_of_turn(tokenizer: Any, chat: ChatSettings) -> str | None:
     """The end-of-turn token; for a custom template, the first special token after an assistant message. Other template
     errors are reported when the first example is rendered. Raises ConfigError if the tokenizer lacks the token."""
-    if chat.member is not None:
-        return chat.member.stop or tokenizer.eos_token or END
-    messages = [{"role": "user", "content": ASKED}, {"role": "assistant", "content": ANSWERED}]
+    if chat.named_template is not None:
+        return chat.named_template.stop or tokenizer.eos_token or FALLBACK_EOS
+    messages = [{"role": "user", "content": PROBE_PROMPT}, {"role": "assistant", "content": PROBE_COMPLETION}]
     try:
-        rest = tokenizer.apply_chat_template(messages, tokenize=False).partition(ANSWERED)[2]
+        rest = tokenizer.apply_chat_template(messages, tokenize=False).partition(PROBE_COMPLETION)[2]
     except Exception:  # templates can raise anything
         return tokenizer.eos_token
     special = {token.content for token in tokenizer.added_tokens_decoder.values() if token.special}
     matches = [(rest.find(token), -len(token), token) for token in special if token in rest]
     if matches:
         return min(matches)[2]
-    if (end := TOKEN.match(rest.strip())) is None:
+    if (end := SPECIAL_TOKEN_PATTERN.match(rest.strip())) is None:
         return tokenizer.eos_token
     hint = f"set `model.add_tokens: [{json.dumps(end[0])}]` to add it"
     found = f"ends a turn with {end[0]!r}, which is not a special token of the model"
@@ -145,6 +149,6 @@ def _write_generation_config(source: Path, target: Path, stop: int | None) -> No
     """Writes a generation config that also stops at `stop`."""
     path = source / "generation_config.json"
     config = json.loads(path.read_text(encoding="utf-8")) if path.is_file() else {}
-    ids = [token_id for token_id in dict.fromkeys((stop, *stop_token_ids_in(source))) if token_id is not None]
+    ids = [token_id for token_id in dict.fromkeys((stop, *read_stop_token_ids(source))) if token_id is not None]
     if ids:
         write_json(target / path.name, config | {"eos_token_id": ids})

@@ -15,8 +15,8 @@ import torch
 from transformers import AutoModelForSequenceClassification
 
 from lmray.errors import ArtifactError, ConfigError
-from lmray.models.kernels.head import plain_head
-from lmray.models.loading.load import is_classifier, unreadable
+from lmray.models.kernels.head import find_linear_head
+from lmray.models.loading.load import is_classifier, make_load_error
 from lmray.models.precision import resolve_dtype
 from lmray.models.quiet import quiet
 from lmray.models.tensors import copy_buffers
@@ -25,9 +25,9 @@ HEAD = "lm_head"
 """Attribute name of a causal LM's output head."""
 
 
-def with_score(model: Any) -> Any:
+def add_score_head(model: Any) -> Any:
     """Replaces the causal LM's head with a score head. Raises ConfigError if there is no matching classifier class."""
-    name, head = type(model).__name__, plain_head(model)
+    name, head = type(model).__name__, find_linear_head(model)
     if head is None or getattr(model, HEAD, None) is not head:
         raise ConfigError("method.name", f"{name} post-processes its logits, which a classifier does not")
     try:
@@ -47,15 +47,15 @@ def with_score(model: Any) -> Any:
     return model
 
 
-def padding_of(config: Any) -> int:
+def get_classifier_pad_id(config: Any) -> int:
     """The padding token id; EOS if the model has none."""
     token_id = config.eos_token_id if config.pad_token_id is None else config.pad_token_id
     return (token_id[0] if isinstance(token_id, list) else token_id) or 0
 
 
-def end_scores(model: Any, inputs: dict[str, Any], lengths: Sequence[Sequence[int]]) -> torch.Tensor:
+def score_sequences(model: Any, inputs: dict[str, Any], lengths: Sequence[Sequence[int]]) -> torch.Tensor:
     """Scores (E,) of the texts packed in `inputs`, whose `lengths` are given per sequence; float32, with gradient."""
-    ids_BT, padding = inputs["input_ids"].tolist(), padding_of(model.config)
+    ids_BT, padding = inputs["input_ids"].tolist(), get_classifier_pad_id(model.config)
     rows, positions = [], []
     for row, row_lengths in enumerate(lengths):
         start = 0
@@ -79,7 +79,7 @@ def end_scores(model: Any, inputs: dict[str, Any], lengths: Sequence[Sequence[in
         handle.remove()
 
 
-def as_classifier(model: Any) -> Any:
+def to_classifier(model: Any) -> Any:
     """Converts a model from `add_score_head`, without adapters, to a sequence classifier on the CPU."""
     with quiet(), torch.device("meta"):
         classifier = AutoModelForSequenceClassification.from_config(_make_config(model.config), dtype=model.dtype)
@@ -93,7 +93,7 @@ def as_classifier(model: Any) -> Any:
 
 def _make_config(config: Any) -> Any:
     changed = deepcopy(config)
-    changed.num_labels, changed.pad_token_id = 1, padding_of(config)
+    changed.num_labels, changed.pad_token_id = 1, get_classifier_pad_id(config)
     return changed
 
 
@@ -105,7 +105,7 @@ def load_classifier(folder: Path, *, device: str) -> Any:
                 folder, dtype="auto", use_safetensors=True, local_files_only=True
             )
         except Exception as error:  # a corrupt file can raise anything
-            raise unreadable(folder, error) from None
+            raise make_load_error(folder, error) from None
     if model.config.num_labels != 1 or not is_classifier(model.config):
         hint = "`method: reward` trains one"
         raise ArtifactError(f"model folder {folder}", "does not contain a reward model with a single output", hint=hint)

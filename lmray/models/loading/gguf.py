@@ -26,7 +26,7 @@ def convert_gguf(gguf: Path, folder: Path) -> None:
     tokenizer and chat template.
 
     `transformers` refuses to save a model loaded from GGUF, whose config marks it as quantized, so the weights move
-    into a new model without `quantization_config`.
+    into a new model without `make_quantization_config`.
     """
     with tempfile.TemporaryDirectory(dir=folder.parent, prefix=".gguf-") as scratch, quiet():
         loaded = AutoModelForCausalLM.from_pretrained(gguf.parent, gguf_file=gguf.name, dtype=torch.bfloat16)

@@ -24,13 +24,13 @@ from safetensors import safe_open
 from lmray.config.places import cache_root
 from lmray.errors import ArtifactError, LmrayError, RemoteError
 from lmray.logs import get_logger
-from lmray.models.loading.hub import LOG_IN
+from lmray.models.loading.hub import LOGIN_HINT
 from lmray.resources.disk import DiskNeed, check_disk, count_bytes
 from lmray.storage.files import read_json, write_json
 
 logger = get_logger(__name__)
 T = TypeVar("T")
-SMALL = ("*.json", "*.jinja", "*.model", "*.txt")
+METADATA_PATTERNS = ("*.json", "*.jinja", "*.model", "*.txt")
 INDEX, SINGLE = "model.safetensors.index.json", "model.safetensors"
 NUM_TRIES, MAX_WAIT_S = 5, 300.0
 _SNAPSHOT = re.compile(r"/models--(?P<repo>[^/]+)/snapshots/(?P<commit>[0-9a-f]{40})/[^/]+$")
@@ -42,7 +42,7 @@ class TensorHeader(NamedTuple):
     shape: tuple[int, ...]
 
 
-class Download(NamedTuple):
+class DownloadSize(NamedTuple):
     total_bytes: int
     missing_bytes: int
 
@@ -65,7 +65,7 @@ def download_model(repo: str, revision: str | None, *, code: bool, weights: bool
     Raises ArtifactError for a gated repository, RemoteError if the Hub keeps rate limiting, and otherwise the library's
     own errors.
     """
-    patterns = [*SMALL, *(["*.py"] if code else [])]
+    patterns = [*METADATA_PATTERNS, *(["*.py"] if code else [])]
     with _hide_progress(True):
         folder = Path(_retry(repo, lambda: snapshot_download(repo, revision=revision, allow_patterns=patterns)))
     commit = folder.name if re.fullmatch("[0-9a-f]{40}", folder.name) else None
@@ -133,14 +133,14 @@ def read_weight_map(folder: Path) -> dict[str, str]:
     return {}
 
 
-def count_download(folder: Path) -> Download:
+def count_download(folder: Path) -> DownloadSize:
     """Total and missing bytes of the Hub model in `folder`; zero for other models, and if the Hub lists no sizes."""
     shards = list_shards(folder)
     snapshot = next(filter(None, (_find_snapshot(folder / name) for name in shards)), None)
-    return Download(0, 0) if snapshot is None else count_shards(*snapshot)
+    return DownloadSize(0, 0) if snapshot is None else count_shards(*snapshot)
 
 
-def count_shards(repo: str, commit: str, names: Iterable[str] | None = None) -> Download:
+def count_shards(repo: str, commit: str, names: Iterable[str] | None = None) -> DownloadSize:
     """`count_download` by Hub id and commit, for all shards or those in `names`. Makes no request."""
     root = Path(constants.HF_HUB_CACHE) / f"models--{repo.replace('/', '--')}"
     folder, memo = root / "snapshots" / commit, _get_lfs_cache_path(commit)
@@ -149,16 +149,16 @@ def count_shards(repo: str, commit: str, names: Iterable[str] | None = None) -> 
     # Partial files first: one that another process completes meanwhile must not count as missing.
     partial = count_bytes(root.glob("blobs/*.incomplete"))
     missing = sum(size for name, size in sizes.items() if not (folder / name).is_file())
-    return Download(sum(sizes.values()), max(0, missing - partial))
+    return DownloadSize(sum(sizes.values()), max(0, missing - partial))
 
 
-def need_for_download(num_bytes: int) -> DiskNeed:
+def make_download_need(num_bytes: int) -> DiskNeed:
     """The disk need of `num_bytes` in this machine's Hub cache."""
     return DiskNeed("the model's download", Path(constants.HF_HUB_CACHE), num_bytes, "set HF_HOME to a larger volume")
 
 
 def _download_shards(repo: str, revision: str | None, names: Sequence[str]) -> None:
-    check_disk(lambda: [need_for_download(count_shards(repo, revision, names).missing_bytes)] if revision else [])
+    check_disk(lambda: [make_download_need(count_shards(repo, revision, names).missing_bytes)] if revision else [])
     logger.info(f"downloading {repo}")
     with _hide_progress(not sys.stderr.isatty()):
         _retry(repo, lambda: snapshot_download(repo, revision=revision, allow_patterns=list(names)))
@@ -241,7 +241,7 @@ def _retry(repo: str, request: Callable[[], T]) -> T:
         except Exception as error:
             causes = (error, error.__cause__)
             if any(isinstance(cause, GatedRepoError) for cause in causes):
-                hint = f"accept its terms on {constants.ENDPOINT}/{repo}, and log in: {LOG_IN}"
+                hint = f"accept its terms on {constants.ENDPOINT}/{repo}, and log in: {LOGIN_HINT}"
                 raise ArtifactError(f"model `{repo}`", "is gated, and you have no access yet", hint=hint) from None
             responses = (getattr(cause, "response", None) for cause in causes)
             response = next((cause for cause in responses if getattr(cause, "status_code", None) == 429), None)
@@ -252,7 +252,7 @@ def _retry(repo: str, request: Callable[[], T]) -> T:
             wait_s = min(float(retry_after) if retry_after.isdigit() else 2.0**attempt, MAX_WAIT_S)
             logger.info(f"rate limited by the Hub; retrying in {wait_s:g} s")
             time.sleep(wait_s)
-    hint = f"try again later, or log in for a higher limit: {LOG_IN}"
+    hint = f"try again later, or log in for a higher limit: {LOGIN_HINT}"
     raise RemoteError(f"model `{repo}`", f"{constants.ENDPOINT} is rate limiting requests (429)", hint=hint)
 
 

@@ -20,15 +20,15 @@ from transformers import (
 from transformers.utils.hub import CHAT_TEMPLATE_FILE
 
 from lmray.errors import ArtifactError, ConfigError
-from lmray.models.chat import FACTS, PARSES_SPECIAL_TOKENS
+from lmray.models.chat import CHAT_METADATA_FILE, PARSES_SPECIAL_TOKENS
 from lmray.models.hetero import HeteroConfig, is_hetero
 from lmray.models.kernels.packing_support import FLASH, INSTALL_FLASH
-from lmray.models.loading.hub import cached_id
+from lmray.models.loading.hub import parse_cached_repo_id
 from lmray.models.loading.hub_models import fetch_weights
-from lmray.models.loading.quantization import check_unquantised, keep_layout, quantization_config
+from lmray.models.loading.quantization import check_not_prequantized, disable_cpu_repacking, make_quantization_config
 from lmray.models.quiet import quiet
 from lmray.models.rope import RopeScaling
-from lmray.models.rope_by_example import follow_examples
+from lmray.models.rope_by_example import enable_per_example_rope
 from lmray.resources.hardware import is_out_of_memory
 from lmray.storage.files import read_json
 
@@ -51,11 +51,11 @@ def load_model(
     RoPE scaling, pre-quantized weights, or an unavailable attention implementation.
     """
     config = load_config(folder, trust_remote_code=trust_remote_code, rope_scaling=rope_scaling)
-    check_unquantised(config, folder)
+    check_not_prequantized(config, folder)
     fetch_weights(Path(folder))
     kwargs: dict[str, Any] = {"device_map": {"": device}} if quantization or device != "cpu" else {}
     if quantization:
-        kwargs["quantization_config"] = quantization_config(quantization, dtype)
+        kwargs["quantization_config"] = make_quantization_config(quantization, dtype)
     with quiet():
         try:
             model = AutoModelForCausalLM.from_pretrained(
@@ -74,9 +74,9 @@ def load_model(
                 raise
             if attn_implementation == FLASH and "flash" in str(error).lower():  # its kernels are resolved on load
                 raise _make_attention_error(attn_implementation, error) from None
-            raise unreadable(folder, error) from None
-    keep_layout(model)
-    follow_examples(model)
+            raise make_load_error(folder, error) from None
+    disable_cpu_repacking(model)
+    enable_per_example_rope(model)
     return model
 
 
@@ -91,7 +91,7 @@ def load_config(folder: Path, *, trust_remote_code: bool = False, rope_scaling: 
             else:
                 config = AutoConfig.from_pretrained(folder, trust_remote_code=trust_remote_code, **kwargs)
         except Exception as error:  # a corrupt file can raise anything
-            raise unreadable(folder, error) from None
+            raise make_load_error(folder, error) from None
         if is_classifier(config):
             found = "contains a sequence classifier, which cannot generate text"
             hint = "use it as a reward model: `rewards: [{name: model, source: ...}]`"
@@ -115,7 +115,7 @@ def _check_causal(config: Any, folder: Path) -> None:
     else:
         return
     found = f"is {kind} (`{config.model_type}`), and lmray works with decoder-only causal language models"
-    where = f"model `{repo}`" if (repo := cached_id(folder)) else f"model folder {folder}"
+    where = f"model `{repo}`" if (repo := parse_cached_repo_id(folder)) else f"model folder {folder}"
     raise ArtifactError(where, found, hint="use a model such as Llama, Qwen, Mistral or SmolLM2")
 
 
@@ -137,7 +137,7 @@ def load_empty_model(
     except (OSError, ValueError, KeyError) as error:
         first = (str(error).strip().splitlines() or [type(error).__name__])[0]
         raise ArtifactError(f"model folder {folder}", f"is not a causal language model: {first[:200]}") from None
-    if stop_ids := stop_token_ids_in(folder):
+    if stop_ids := read_stop_token_ids(folder):
         model.generation_config.eos_token_id = list(stop_ids)
     return model
 
@@ -157,7 +157,7 @@ def make_model(
         if attn_implementation is None:
             raise
         raise _make_attention_error(attn_implementation, error) from None
-    follow_examples(model)
+    enable_per_example_rope(model)
     return model
 
 
@@ -175,10 +175,10 @@ def load_tokenizer(folder: Path, *, chat: bool = True, trust_remote_code: bool =
                 folder, local_files_only=True, trust_remote_code=trust_remote_code
             )
         except Exception as error:  # a corrupt file can raise anything
-            raise unreadable(folder, error) from None
-    if (folder / FACTS).is_file() and not read_json(folder / FACTS, hint=f"remove {folder}").get(
-        "split_special_tokens", True
-    ):
+            raise make_load_error(folder, error) from None
+    if (folder / CHAT_METADATA_FILE).is_file() and not read_json(
+        folder / CHAT_METADATA_FILE, hint=f"remove {folder}"
+    ).get("split_special_tokens", True):
         setattr(tokenizer, PARSES_SPECIAL_TOKENS, True)
     if chat and not tokenizer.chat_template:
         hint = "set `model.chat_template: chatml`, or another that `lmray show templates` lists, or a `.jinja` file"
@@ -194,7 +194,7 @@ def has_template(folder: Path, *, trust_remote_code: bool = False) -> bool:
     return bool(load_tokenizer(folder, chat=False, trust_remote_code=trust_remote_code).chat_template)
 
 
-def embedding_rows(folder: Path, *, trust_remote_code: bool = False) -> int:
+def read_vocab_size(folder: Path, *, trust_remote_code: bool = False) -> int:
     """The config's vocabulary size. Raises ArtifactError if it is unreadable or not a language model's."""
     config = load_config(folder, trust_remote_code=trust_remote_code).get_text_config()
     if not hasattr(config, "vocab_size"):
@@ -203,19 +203,19 @@ def embedding_rows(folder: Path, *, trust_remote_code: bool = False) -> int:
     return config.vocab_size
 
 
-def stop_token_ids_in(folder: Path) -> tuple[int, ...]:
+def read_stop_token_ids(folder: Path) -> tuple[int, ...]:
     """The generation config's EOS ids, if any. Raises ArtifactError if it is unreadable: generation might not stop."""
     if not (folder / "generation_config.json").is_file():
         return ()
     try:
         config = GenerationConfig.from_pretrained(folder, local_files_only=True)
     except (OSError, ValueError, TypeError, AttributeError) as error:
-        raise unreadable(folder, error) from None
+        raise make_load_error(folder, error) from None
     ids = config.eos_token_id
     return tuple(ids) if isinstance(ids, list) else () if ids is None else (ids,)
 
 
-def stop_token_ids(model: PreTrainedModel, tokenizer: PreTrainedTokenizerBase) -> tuple[int, ...]:
+def get_stop_token_ids(model: PreTrainedModel, tokenizer: PreTrainedTokenizerBase) -> tuple[int, ...]:
     """Ids that end a completion: the EOS ids of the generation config and of the tokenizer."""
     stop_ids: set[int] = set()
     for source in (getattr(model, "generation_config", None), tokenizer):
@@ -224,13 +224,13 @@ def stop_token_ids(model: PreTrainedModel, tokenizer: PreTrainedTokenizerBase) -
     return tuple(sorted(stop_ids))
 
 
-def pad_token_id(tokenizer: PreTrainedTokenizerBase) -> int:
+def get_pad_token_id(tokenizer: PreTrainedTokenizerBase) -> int:
     """The padding token id; 0 if the tokenizer has none, since padding is excluded from the loss."""
     token_id = tokenizer.pad_token_id
     return token_id if isinstance(token_id, int) else 0
 
 
-def unreadable(folder: Path, error: Exception) -> ArtifactError:
+def make_load_error(folder: Path, error: Exception) -> ArtifactError:
     """The error for a model folder that failed to load."""
     if "trust_remote_code" in str(error):
         hint = "`model.trust_remote_code: true` runs it on every worker; set it only if you trust its authors"

@@ -12,28 +12,28 @@ from peft import PeftModel
 from safetensors import SafetensorError, safe_open
 
 from lmray.errors import ArtifactError
-from lmray.metrics.progress_state import Progress, untold
+from lmray.metrics.progress_state import ProgressCallback, ignore_progress
 from lmray.models.loading.load import load_config, load_model, load_tokenizer
-from lmray.models.loading.progress import merging, reading, writing
-from lmray.models.merge_in_memory import merged
+from lmray.models.loading.progress import track_loading, track_merging, track_writing
+from lmray.models.merge_in_memory import merge_and_verify
 from lmray.models.quiet import quiet
 from lmray.models.rope import RopeScaling
 from lmray.resources.hardware import is_out_of_memory
 
 WEIGHTS = "adapter_model.safetensors"
-IN_A_LAYER = re.compile(r"\.\d+\.")
+LAYER_INDEX = re.compile(r"\.\d+\.")
 """Matches the decoder layer index in a weight's name."""
-PRUNING = "pruning.json"
+PRUNING_FILE = "pruning.json"
 """The pruning record, stored with a pruned model's weights and copied to models merged from it."""
 
 
-def changes_tied_ends(base: Path, adapter: Path) -> bool:
+def changes_tied_embeddings(base: Path, adapter: Path) -> bool:
     """Whether the adapter changes the input or output embedding of a base model that ties them."""
     if not getattr(load_config(base).get_text_config(), "tie_word_embeddings", False):
         return False
     try:
         with safe_open(adapter / WEIGHTS, framework="pt") as file:
-            return any(IN_A_LAYER.search(name) is None for name in file.keys())  # noqa: SIM118
+            return any(LAYER_INDEX.search(name) is None for name in file.keys())  # noqa: SIM118
     except (SafetensorError, OSError):  # reported by the merge
         return False
 
@@ -46,7 +46,7 @@ def write_merged(
     dtype: str = "auto",
     rope_scaling: RopeScaling | None = None,
     trust_remote_code: bool = False,
-    progress: Progress = untold,
+    progress: ProgressCallback = ignore_progress,
 ) -> None:
     """Writes the model in `base`, with `rope_scaling` and with `adapter` merged in (None: no adapter), to `target`.
 
@@ -55,27 +55,27 @@ def write_merged(
     not match the base model, or contains NaN or infinity.
     """
     with quiet():
-        with reading(progress):
+        with track_loading(progress):
             model: Any = load_model(base, "float32", trust_remote_code=trust_remote_code, rope_scaling=rope_scaling)
         if adapter is not None:
             model = _attach_and_merge(model, adapter, progress)
         config = load_config(base, trust_remote_code=trust_remote_code)
         model.to((config.dtype or torch.float32) if dtype == "auto" else getattr(torch, dtype))
-        with writing(target, sum(parameter.nbytes for parameter in model.parameters()), progress):
+        with track_writing(target, sum(parameter.nbytes for parameter in model.parameters()), progress):
             model.save_pretrained(target)
         has_tokenizer = adapter is not None and (adapter / "tokenizer_config.json").is_file()
         tokenizer_from = adapter if has_tokenizer and adapter is not None else base
         load_tokenizer(tokenizer_from, chat=False, trust_remote_code=trust_remote_code).save_pretrained(target)
-    if (base / PRUNING).is_file():
-        shutil.copy(base / PRUNING, target)
+    if (base / PRUNING_FILE).is_file():
+        shutil.copy(base / PRUNING_FILE, target)
 
 
-def _attach_and_merge(model: Any, adapter: Path, progress: Progress) -> Any:
+def _attach_and_merge(model: Any, adapter: Path, progress: ProgressCallback) -> Any:
     try:
         attached = PeftModel.from_pretrained(model, str(adapter), torch_device="cpu")
         if not attached.active_peft_config.is_prompt_learning:
-            with merging(attached, progress):
-                return merged(attached)
+            with track_merging(attached, progress):
+                return merge_and_verify(attached)
     except (SafetensorError, ValueError, TypeError, KeyError, RuntimeError) as error:
         if is_out_of_memory(error):
             raise

@@ -10,15 +10,15 @@ from typing import Any
 from peft.tuners.tuners_utils import BaseTunerLayer
 from transformers.utils import logging
 
-from lmray.metrics.polling import looking
-from lmray.metrics.progress_state import Progress
+from lmray.metrics.polling import polling
+from lmray.metrics.progress_state import ProgressCallback
 
-LOOK_S = 0.5
+POLL_INTERVAL_S = 0.5
 MIB = 2**20
 
 
 @contextmanager
-def reading(progress: Progress) -> Iterator[None]:
+def track_loading(progress: ProgressCallback) -> Iterator[None]:
     """Forwards the progress bars of `transformers` model loading to `progress` within the block."""
 
     def make_bar(make: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
@@ -33,25 +33,25 @@ def reading(progress: Progress) -> Iterator[None]:
         logging.set_tqdm_hook(previous_hook)
 
 
-def _count_weights(weights: Any, progress: Progress) -> Iterator[Any]:
+def _count_weights(weights: Any, progress: ProgressCallback) -> Iterator[Any]:
     for done, weight in enumerate(weights):
         progress("reading weights", done, len(weights))
         yield weight
     progress("reading weights", len(weights), len(weights))
 
 
-def merging(attached: Any, progress: Progress) -> AbstractContextManager[None]:
+def track_merging(attached: Any, progress: ProgressCallback) -> AbstractContextManager[None]:
     """Reports the number of layers that `peft` has merged, within the block."""
     layers = [module for module in attached.modules() if isinstance(module, BaseTunerLayer)]
 
     def poll() -> None:
         progress("merging layers", sum(layer.merged for layer in layers), len(layers))
 
-    return looking(poll, every_s=LOOK_S, name="lmray-merging")
+    return polling(poll, interval_s=POLL_INTERVAL_S, name="lmray-merging")
 
 
 @contextmanager
-def writing(folder: Path, num_bytes: int, progress: Progress) -> Iterator[None]:
+def track_writing(folder: Path, num_bytes: int, progress: ProgressCallback) -> Iterator[None]:
     """Reports the growth of `folder` towards about `num_bytes`, within the block."""
     total = -(-num_bytes // MIB)
 
@@ -62,6 +62,6 @@ def writing(folder: Path, num_bytes: int, progress: Progress) -> Iterator[None]:
             return
         progress("writing MiB", min(written // MIB, total), total)
 
-    with looking(poll, every_s=LOOK_S, name="lmray-writing"):
+    with polling(poll, interval_s=POLL_INTERVAL_S, name="lmray-writing"):
         yield
     progress("writing MiB", total, total)

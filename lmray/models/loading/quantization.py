@@ -18,17 +18,17 @@ from transformers import BitsAndBytesConfig, PreTrainedModel
 from lmray.errors import ConfigError
 from lmray.libraries import is_installed
 
-BLOCK = 64
+NF4_BLOCK_SIZE = 64
 """Weights that share one scale in NF4."""
-MADE_WHOLE = ("mxfp4", "fp8")
+DEQUANTIZED_METHODS = ("mxfp4", "fp8")
 """Quantization methods that `transformers` dequantizes to bfloat16 if it lacks their kernels."""
-SCALES = 256
+NF4_BLOCKS_PER_SCALE = 256
 """Blocks whose scales share one second-level scale."""
 
 
-def quantization_config(quantization: str, dtype: str) -> BitsAndBytesConfig:
+def make_quantization_config(quantization: str, dtype: str) -> BitsAndBytesConfig:
     """The quantization config for a model that computes in `dtype`. Raises ConfigError without `bitsandbytes`."""
-    check_library()
+    check_bitsandbytes()
     # It warns on every matmul that inputs are cast, which is how LLM.int8() works.
     logging.getLogger("bitsandbytes.autograd._functions").setLevel(logging.ERROR)
     if quantization == "int8":
@@ -41,7 +41,7 @@ def quantization_config(quantization: str, dtype: str) -> BitsAndBytesConfig:
     )
 
 
-def keep_layout(model: torch.nn.Module) -> None:
+def disable_cpu_repacking(model: torch.nn.Module) -> None:
     """Stops `bitsandbytes` from repacking 4-bit weights. On CPUs with AVX512-BF16 it would do so permanently in eval
     mode, after which they compute in bfloat16 and block gradients."""
     for module in model.modules():
@@ -49,7 +49,7 @@ def keep_layout(model: torch.nn.Module) -> None:
             module.support_avx512bf16_for_cpu = False  # type: ignore[assignment]
 
 
-def check_library() -> None:
+def check_bitsandbytes() -> None:
     """Raises ConfigError if `bitsandbytes` is not installed."""
     if not is_installed("bitsandbytes"):
         hint = "pip install 'lmray[quant]'"
@@ -57,34 +57,34 @@ def check_library() -> None:
         raise ConfigError("model.quantization", found, hint=hint)
 
 
-def check_unquantised(config: Any, folder: Path, *, where: str = "model.source") -> None:
+def check_not_prequantized(config: Any, folder: Path, *, where: str = "model.source") -> None:
     """Raises ConfigError for pre-quantized weights that stay quantized, since the planner would misjudge their size."""
     inner = getattr(config.get_text_config(), "quantization_config", None)
     given = getattr(config, "quantization_config", None) or inner
     settings = given if isinstance(given, dict) or given is None else given.to_dict()
-    if not settings or settings.get("quant_method") in MADE_WHOLE:
+    if not settings or settings.get("quant_method") in DEQUANTIZED_METHODS:
         return
     found = f"the weights in {folder} are pre-quantized ({settings.get('quant_method', 'unknown')})"
     hint = "use the original model; `model.quantization: nf4` quantizes it during loading"
     raise ConfigError(where, found, hint=f"{hint}; `engine: vllm` serves it as it is")
 
 
-def check_quantised(model: PreTrainedModel, quantization: str) -> None:
+def check_quantizable(model: PreTrainedModel, quantization: str) -> None:
     """Raises ConfigError if `model`, which may be on the meta device, cannot be quantized here."""
-    check_library()
+    check_bitsandbytes()
     embeddings = (model.get_input_embeddings(), model.get_output_embeddings())
-    saved_bytes(model, quantization, {id(embedding.weight) for embedding in embeddings if embedding is not None})
+    count_saved_bytes(model, quantization, {id(embedding.weight) for embedding in embeddings if embedding is not None})
 
 
-def saved_bytes(model: torch.nn.Module, quantization: str, embeddings: Collection[int]) -> int:
+def count_saved_bytes(model: torch.nn.Module, quantization: str, embeddings: Collection[int]) -> int:
     """Bytes that quantization saves. `embeddings`: ids of the input and output embedding weights, which are skipped.
     Raises ConfigError if a layer's input size is not a multiple of the NF4 block size."""
     saved = 0
     for name, module in model.named_modules():
         if not isinstance(module, torch.nn.Linear) or id(module.weight) in embeddings:
             continue
-        if quantization == "nf4" and module.in_features % BLOCK:
-            found = f"`nf4` has blocks of {BLOCK} weights, and `{name}` has {module.in_features} inputs"
+        if quantization == "nf4" and module.in_features % NF4_BLOCK_SIZE:
+            found = f"`nf4` has blocks of {NF4_BLOCK_SIZE} weights, and `{name}` has {module.in_features} inputs"
             raise ConfigError("model.quantization", found, allowed="int8, null")
         saved += module.weight.nbytes - _count_quantized_bytes(module, quantization)
     return saved
@@ -94,5 +94,5 @@ def _count_quantized_bytes(linear: torch.nn.Linear, quantization: str) -> int:
     count = linear.weight.numel()
     if quantization == "int8":
         return count + 4 * linear.out_features
-    blocks = count // BLOCK
-    return count // 2 + blocks + 4 * -(-blocks // SCALES)
+    blocks = count // NF4_BLOCK_SIZE
+    return count // 2 + blocks + 4 * -(-blocks // NF4_BLOCKS_PER_SCALE)

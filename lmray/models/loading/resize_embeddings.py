@@ -21,7 +21,7 @@ from lmray.models.loading.load import load_empty_model
 from lmray.storage.files import write_json
 
 
-def write_rows(
+def write_resized_embeddings(
     source: Path, target: Path, new: Sequence[int], *, known: Sequence[int], rows: int | None = None, **kwargs: Any
 ) -> None:
     """Writes the embedding shards of `source` and a matching config to `target`. The rows `new` become the mean of the

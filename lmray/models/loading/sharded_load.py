@@ -20,7 +20,7 @@ from transformers.conversion_mapping import get_model_conversion_mapping
 from transformers.core_model_loading import WeightConverter
 
 from lmray.models.loading.hub_models import fetch_weights, list_shards, read_headers
-from lmray.models.loading.load import load_config, make_model, unreadable
+from lmray.models.loading.load import load_config, make_load_error, make_model
 from lmray.models.quiet import quiet
 from lmray.models.rope import RopeScaling
 
@@ -29,7 +29,7 @@ FLOATS = ("F32", "F16", "BF16")
 """Dtypes that are cast to the model's; any other means a quantized model."""
 
 
-def reads_whole(model: Any, folder: Path) -> str | None:
+def find_full_load_reason(model: Any, folder: Path) -> str | None:
     """The reason the weights of `model`, on the meta device, cannot be read tensor by tensor from `folder`, or None.
     `transformers` may fuse, split, rename, skip or upcast tensors while loading."""
     try:
@@ -67,7 +67,7 @@ def _list_files(folder: Path) -> list[str]:
     return [WEIGHTS] if (folder / WEIGHTS).is_file() else list_shards(folder)
 
 
-class Deferred:
+class DeferredModel:
     """A frozen model in eval mode, as from `load_model`, but with its weights on the meta device. Raises what
     `load_model` raises, and ArtifactError if `find_full_load_reason` gives a reason."""
 
@@ -89,12 +89,12 @@ class Deferred:
         self.model.eval().requires_grad_(False)
         if (folder / "generation_config.json").is_file():
             self.model.generation_config = GenerationConfig.from_pretrained(folder, local_files_only=True)
-        if reason := reads_whole(self.model, folder):
-            raise unreadable(folder, ValueError(reason))
+        if reason := find_full_load_reason(self.model, folder):
+            raise make_load_error(folder, ValueError(reason))
         self._files, self._names = open_weights(folder), _map_tensor_names(self.model)
 
     @contextmanager
-    def standing_in(self) -> Iterator[None]:
+    def use_placeholders(self) -> Iterator[None]:
         """Replaces each weight with an expanded zero on the CPU within the block, so that adapters built on it inherit
         its dtype and device and get real values."""
         swapped = [(weight, _make_placeholder(weight)) for weight in self.model.parameters()]
@@ -107,7 +107,7 @@ class Deferred:
                 swap_tensors(weight, placeholder)
 
     @torch.no_grad()
-    def fill(self, module: torch.nn.Module, device: str) -> None:
+    def materialize(self, module: torch.nn.Module, device: str) -> None:
         """Loads the meta weights of `module` onto `device`: in full, or this rank's rows if sharded. Parameter objects
         and weight tying are preserved. Raises ArtifactError if they cannot be read."""
         for submodule in module.modules():
@@ -118,7 +118,7 @@ class Deferred:
                 try:
                     values = _read_local(self._files[name], name, weight)
                 except (SafetensorError, OSError) as error:
-                    raise unreadable(self.folder, error) from None
+                    raise make_load_error(self.folder, error) from None
                 values = values.to(self.dtype).to(device, weight.dtype)
                 swap_tensors(weight, torch.nn.Parameter(_wrap_like(values, weight), weight.requires_grad))
 

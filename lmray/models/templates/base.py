@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import ClassVar
 
-from lmray.config import MemberConfig
+from lmray.config import ComponentConfig
 
 
-class ChatTemplate(MemberConfig):
+class ChatTemplate(ComponentConfig):
     """Base class of `lmray/models/templates/*.py`.
 
     A template does not write BOS; it is prepended if the tokenizer adds one.

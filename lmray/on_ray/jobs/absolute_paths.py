@@ -5,20 +5,20 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from lmray.config.paths import is_relative, leads_from, paths
+from lmray.config.paths import exists_in, is_relative, list_paths
 from lmray.errors import ConfigError
 from lmray.job import Job
 
 HINT = "the job runs elsewhere: give the absolute path of a place that every node sees, or a source like `pypi:PACKAGE`"
 
 
-def portable(job: Job, *, folder: Path) -> Any:
+def make_paths_absolute(job: Job, *, folder: Path) -> Any:
     """`job` with relative paths resolved against `folder`. Raises ConfigError for one that does not exist."""
     changes = {}
-    for key, text, annotation in paths(job):
+    for key, text, annotation in list_paths(job):
         if text.startswith("~"):
             changes[key] = str(Path(text).expanduser())
-        elif is_relative(text) and (annotation.is_made or leads_from(folder, text)):
+        elif is_relative(text) and (annotation.is_output or exists_in(folder, text)):
             changes[key] = str((folder / text).absolute())
         elif is_relative(text) and (not annotation.or_name or text.startswith(("./", "../"))):
             found = f"relative path `{text}` does not exist in {folder}"

@@ -10,35 +10,35 @@ from ray.job_submission import JobSubmissionClient
 
 from lmray.errors import RemoteError
 from lmray.logs import get_logger
-from lmray.on_ray.cluster_state import NODES, is_autoscaled, machines
-from lmray.on_ray.jobs.client import ask
+from lmray.on_ray.cluster_state import NODES_PATH, is_autoscaled, parse_nodes
+from lmray.on_ray.jobs.client import query_dashboard
 from lmray.on_ray.jobs.supervisor import check_fits
-from lmray.scheduling.queue import Cluster, Needs
+from lmray.scheduling.queue import Cluster, ResourceRequest
 
 logger = get_logger(__name__)
-VERSIONS, STATUS = "/api/v0/cluster_metadata", "/api/cluster_status"
-OLDEST = {"Python": ("pythonVersion", "3.11"), "Ray": ("rayVersion", "2.60")}
+VERSIONS_PATH, STATUS_PATH = "/api/v0/cluster_metadata", "/api/cluster_status"
+MIN_VERSIONS = {"Python": ("pythonVersion", "3.11"), "Ray": ("rayVersion", "2.60")}
 """Minimum versions on the cluster, where the job runs; they need not match this machine's."""
 NEWEST_RAY = "2.61"
 """The newest tested minor version."""
 
 
-def check_cluster(client: JobSubmissionClient, needs: Needs) -> None:
+def check_cluster(client: JobSubmissionClient, needs: ResourceRequest) -> None:
     """Raises RemoteError if the cluster is too old, CapacityError if the job can never fit; skips unreported facts."""
     where = client.get_address()
-    if (response := ask(client, VERSIONS)) is not None:
+    if (response := query_dashboard(client, VERSIONS_PATH)) is not None:
         check_versions(where, response["data"])
-    nodes, status = ask(client, NODES), ask(client, STATUS) or {}
+    nodes, status = query_dashboard(client, NODES_PATH), query_dashboard(client, STATUS_PATH) or {}
     report = ((status.get("data") or {}).get("clusterStatus") or {}).get("autoscalerReport")
     if nodes is not None and not is_autoscaled(report):  # else the job's supervisor knows more
-        check_fits(needs, Cluster(machines(nodes)))
+        check_fits(needs, Cluster(parse_nodes(nodes)))
 
 
 def check_versions(where: str, versions: Mapping[str, Any]) -> None:
     """Raises RemoteError for an unsupported version; warns of an untested Ray."""
     if _parse_version(version := versions.get("rayVersion", NEWEST_RAY)) > _parse_version(NEWEST_RAY):
-        logger.warning(f"{where} runs Ray {version}; lmray is tested with {OLDEST['Ray'][1]} to {NEWEST_RAY}")
-    for name, (key, oldest) in OLDEST.items():
+        logger.warning(f"{where} runs Ray {version}; lmray is tested with {MIN_VERSIONS['Ray'][1]} to {NEWEST_RAY}")
+    for name, (key, oldest) in MIN_VERSIONS.items():
         if _parse_version(versions.get(key, oldest)) < _parse_version(oldest):
             hint = "the job runs there with the cluster's own packages: update them, or submit to another cluster"
             raise RemoteError(where, f"runs {name} {versions[key]}", allowed=f"{name} {oldest} or later", hint=hint)

@@ -20,13 +20,13 @@ from ray.job_submission import JobSubmissionClient
 
 from lmray.errors import ConfigError, RemoteError
 from lmray.on_ray import private
-from lmray.on_ray.environment import user_token
+from lmray.on_ray.environment import read_user_token
 
 DEFAULT_URL = "http://127.0.0.1:8265"
-CONNECT_TIMEOUT_S, ANSWER_TIMEOUT_S = 4.0, 30.0
-STARTING_S, AGAIN_S = 60.0, 1.0
+CONNECT_TIMEOUT_S, RESPONSE_TIMEOUT_S = 4.0, 30.0
+AGENT_TIMEOUT_S, RETRY_INTERVAL_S = 60.0, 1.0
 """Timeout and retry interval for a starting cluster that has no job agent yet."""
-CHATTY = ("ray.dashboard.modules.dashboard_sdk", "ray.dashboard.modules.job.sdk", private.PACKAGING_LOGGER)
+VERBOSE_LOGGERS = ("ray.dashboard.modules.dashboard_sdk", "ray.dashboard.modules.job.sdk", private.PACKAGING_LOGGER)
 """Ray's loggers that report every upload and every end of a stream."""
 _TOKEN_HINT = (
     "put the cluster's token into a file only you can read, then set RAY_AUTH_MODE=token and RAY_AUTH_TOKEN_PATH=FILE"
@@ -34,7 +34,7 @@ _TOKEN_HINT = (
 )
 
 
-def api_url(address: str | None = None) -> str:
+def resolve_api_url(address: str | None = None) -> str:
     """`address`, else RAY_API_SERVER_ADDRESS, else RAY_ADDRESS, else this machine's dashboard."""
     configured = address or os.environ.get("RAY_API_SERVER_ADDRESS") or os.environ.get("RAY_ADDRESS")
     return DEFAULT_URL if configured in (None, "", "local") else configured.rstrip("/")
@@ -42,27 +42,27 @@ def api_url(address: str | None = None) -> str:
 
 def connect(address: str | None = None) -> JobSubmissionClient:
     """A client for the cluster at `address`. Raises RemoteError if it is unreachable or refuses the token."""
-    url = api_url(address)
+    url = resolve_api_url(address)
     if url.startswith("ray://"):
         allowed, hint = "http(s)://HOST:8265, HOST:6379, auto", "give the dashboard's address, like http://HOST:8265"
         raise ConfigError(f"address `{url}`", "is a Ray Client address", allowed=allowed, hint=hint)
-    for name in CHATTY:
+    for name in VERBOSE_LOGGERS:
         logging.getLogger(name).setLevel(logging.WARNING)
-    with speaking(url):
+    with convert_api_errors(url):
         _check_reachable(url)
         try:
             return _make_client(url)
         except AuthenticationError:
-            token = user_token()
+            token = read_user_token()
             if token is None:
                 raise
             return _make_client(url, {"Authorization": f"Bearer {token}"})
 
 
-def ask(client: JobSubmissionClient, path: str) -> Any | None:
+def query_dashboard(client: JobSubmissionClient, path: str) -> Any | None:
     """GETs `path` as JSON or text; None on failure. Ray's state API would need a connection to the cluster itself."""
     try:
-        response = private.request_dashboard(client, path, timeout_s=ANSWER_TIMEOUT_S)
+        response = private.request_dashboard(client, path, timeout_s=RESPONSE_TIMEOUT_S)
         if not response.ok:
             return None
         is_json = "json" in response.headers.get("Content-Type", "")
@@ -99,7 +99,7 @@ def _make_client(url: str, headers: dict[str, str] | None = None) -> JobSubmissi
 
 
 @contextmanager
-def speaking(where: str) -> Iterator[None]:
+def convert_api_errors(where: str) -> Iterator[None]:
     """Converts failures of the Jobs API to a RemoteError with a hint."""
     try:
         yield
@@ -116,7 +116,7 @@ def speaking(where: str) -> Iterator[None]:
 
 def start_job(client: JobSubmissionClient, **options: Any) -> None:
     """`client.submit_job`, retried while a starting cluster has no job agent."""
-    deadline = time.monotonic() + STARTING_S
+    deadline = time.monotonic() + AGENT_TIMEOUT_S
     while True:
         try:
             client.submit_job(**options)
@@ -124,7 +124,7 @@ def start_job(client: JobSubmissionClient, **options: Any) -> None:
         except RuntimeError as error:
             if private.NO_JOB_AGENT_TEXT not in str(error) or time.monotonic() > deadline:
                 raise
-            time.sleep(AGAIN_S)
+            time.sleep(RETRY_INTERVAL_S)
 
 
 def _first_line(error: Exception) -> str:

@@ -13,14 +13,14 @@ from typing import Any
 from lmray.errors import ConfigError, RemoteError
 from lmray.on_ray import private
 from lmray.on_ray.autoscaler import read_autoscaler
-from lmray.scheduling.queue import Cluster, Needs, needs, read_needs
+from lmray.scheduling.queue import Cluster, ResourceRequest, make_request, parse_request
 
 
 @dataclass(frozen=True)
-class Enrolled:
+class QueueEntry:
     """The facts that a submission needs to wait in the queue."""
 
-    needs: Needs
+    request: ResourceRequest
     url: str
     """Address of the Jobs API, as seen from this node."""
     headers: Mapping[str, str] = field(default_factory=dict, repr=False)
@@ -28,16 +28,16 @@ class Enrolled:
     autoscaler: Cluster = field(default_factory=lambda: Cluster(()))
 
 
-def enrol(id: str, metadata: Mapping[str, str], config: str, overrides: tuple[str, ...]) -> Enrolled:
+def join_queue(id: str, metadata: Mapping[str, str], config: str, overrides: tuple[str, ...]) -> QueueEntry:
     """Raises RemoteError if the cluster has no Jobs API; Ray's own errors pass through."""
     gcs = private.connect_gcs(os.environ["RAY_ADDRESS"])
     if (address := private.read_dashboard_address(gcs)) is None:
         raise RemoteError("the cluster", "has no Jobs API address")
-    request = read_needs(metadata) or publish_request(gcs, id, config, overrides)
-    return Enrolled(request, f"http://{address}", private.get_auth_headers(), read_autoscaler(gcs))
+    request = parse_request(metadata) or publish_request(gcs, id, config, overrides)
+    return QueueEntry(request, f"http://{address}", private.get_auth_headers(), read_autoscaler(gcs))
 
 
-def publish_request(gcs: Any, id: str, config: str, overrides: tuple[str, ...]) -> Needs:
+def publish_request(gcs: Any, id: str, config: str, overrides: tuple[str, ...]) -> ResourceRequest:
     """Adds the metadata that `lmray submit` sets to a plain `ray job submit`, from the job file `config`. An invalid
     file requests nothing: its driver reports the error."""
     from lmray.job import load
@@ -45,6 +45,8 @@ def publish_request(gcs: Any, id: str, config: str, overrides: tuple[str, ...]) 
     try:
         job = load(config, *overrides)
     except ConfigError:
-        return Needs()
-    private.update_job_metadata(gcs, id, {"lmray.kind": job.kind, "lmray.name": job.name, **needs(job).told()})
-    return needs(job)
+        return ResourceRequest()
+    private.update_job_metadata(
+        gcs, id, {"lmray.kind": job.kind, "lmray.name": job.name, **make_request(job).to_metadata()}
+    )
+    return make_request(job)

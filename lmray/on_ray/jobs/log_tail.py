@@ -10,55 +10,55 @@ from urllib.parse import urlencode
 
 from ray.job_submission import JobDetails
 
-from lmray.metrics.progress_state import Standing, read_line
-from lmray.on_ray.jobs.client import ask, connect
-from lmray.scheduling.queue import PLACED, TURN, is_waiting
+from lmray.metrics.progress_state import ProgressState, parse_progress_line
+from lmray.on_ray.jobs.client import connect, query_dashboard
+from lmray.scheduling.queue import DEQUEUED_MESSAGE, PLACED_MESSAGE, is_wait_message
 
 NUM_LINES = 40
 """Lines read per log; a finished run prints more after its last step."""
-MAX_ENDED = 20
+MAX_FINISHED = 20
 """Only the latest finished submissions are read, since each takes a request."""
-AT_ONCE = 8
+MAX_CONCURRENT_REQUESTS = 8
 _LOSS = re.compile(r"\bloss (\d+\.\d+)")
 
 
 @dataclass(frozen=True)
-class Said:
+class SubmissionStatus:
     """The state of one submission. `wait_reason` is empty unless it is waiting."""
 
-    waits: str = ""
-    standing: Standing | None = None
+    wait_reason: str = ""
+    progress: ProgressState | None = None
     loss: float | None = None
 
 
-def read_log(text: str) -> Said:
+def parse_log(text: str) -> SubmissionStatus:
     """Parses the tail of a log, latest line first."""
-    status = Said()
+    status = SubmissionStatus()
     for line in reversed(text.splitlines()):
-        if status.standing is None and is_waiting(line):
-            return Said(waits=line)
-        if line in (TURN, PLACED):
+        if status.progress is None and is_wait_message(line):
+            return SubmissionStatus(wait_reason=line)
+        if line in (DEQUEUED_MESSAGE, PLACED_MESSAGE):
             break
-        if (standing := read_line(line)) is not None:
+        if (standing := parse_progress_line(line)) is not None:
             loss = _LOSS.search(standing.facts)
-            status = Said(standing=status.standing or standing, loss=float(loss[1]) if loss else None)
+            status = SubmissionStatus(progress=status.progress or standing, loss=float(loss[1]) if loss else None)
             if loss:
                 break
     return status
 
 
-def said(jobs: Iterable[JobDetails], address: str | None = None) -> dict[str, Said]:
+def read_statuses(jobs: Iterable[JobDetails], address: str | None = None) -> dict[str, SubmissionStatus]:
     """By id, the status of the running and the most recently finished `jobs`."""
     client = connect(address)
     finished = [job for job in jobs if job.status.is_terminal()]
-    selected = [job for job in jobs if not job.status.is_terminal()] + finished[-MAX_ENDED:]
+    selected = [job for job in jobs if not job.status.is_terminal()] + finished[-MAX_FINISHED:]
 
-    def read(job: JobDetails) -> Said:
+    def read(job: JobDetails) -> SubmissionStatus:
         if job.driver_node_id is None:  # not started yet
-            return Said()
+            return SubmissionStatus()
         query = {"node_id": job.driver_node_id, "filename": f"job-driver-{job.submission_id}.log", "lines": NUM_LINES}
-        text = ask(client, f"/api/v0/logs/file?{urlencode(query)}")
-        return read_log(text) if isinstance(text, str) else Said()
+        text = query_dashboard(client, f"/api/v0/logs/file?{urlencode(query)}")
+        return parse_log(text) if isinstance(text, str) else SubmissionStatus()
 
-    with ThreadPoolExecutor(AT_ONCE) as pool:
+    with ThreadPoolExecutor(MAX_CONCURRENT_REQUESTS) as pool:
         return {str(job.submission_id): status for job, status in zip(selected, pool.map(read, selected), strict=True)}

@@ -24,12 +24,12 @@ from lmray.config import dump
 from lmray.context import Result
 from lmray.errors import ConfigError, RemoteError, did_you_mean
 from lmray.job import Job
-from lmray.on_ray.environment import package_environment
-from lmray.on_ray.jobs.absolute_paths import portable
+from lmray.on_ray.environment import make_package_environment
+from lmray.on_ray.jobs.absolute_paths import make_paths_absolute
 from lmray.on_ray.jobs.admission import check_cluster
-from lmray.on_ray.jobs.client import connect, speaking, start_job
-from lmray.on_ray.jobs.supervisor import DEFAULT_RETRIES, RETRIES
-from lmray.scheduling.queue import needs
+from lmray.on_ray.jobs.client import connect, convert_api_errors, start_job
+from lmray.on_ray.jobs.supervisor import DEFAULT_RETRIES, RETRIES_KEY
+from lmray.scheduling.queue import make_request
 from lmray.storage.files import sha256_json
 
 ENTRYPOINT = "exec python -m lmray run job.yaml --json"
@@ -49,7 +49,7 @@ class Run:
 
     def info(self) -> JobDetails:
         """The cluster's record: status, message, metadata, times. Raises RemoteError."""
-        with speaking(f"run `{self.id}`"):
+        with convert_api_errors(f"run `{self.id}`"):
             return self.client.get_job_info(self.id)
 
     def status(self) -> str:
@@ -58,7 +58,7 @@ class Run:
 
     def logs(self) -> str:
         """Its stdout and stderr so far."""
-        with speaking(f"run `{self.id}`"):
+        with convert_api_errors(f"run `{self.id}`"):
             return self.client.get_job_logs(self.id)
 
     def follow(self) -> Iterator[str]:
@@ -66,7 +66,7 @@ class Run:
         loop, chunks = asyncio.new_event_loop(), self.client.tail_job_logs(self.id)
         try:
             while True:
-                with speaking(f"run `{self.id}`"):
+                with convert_api_errors(f"run `{self.id}`"):
                     try:
                         chunk = loop.run_until_complete(anext(chunks))
                     except StopAsyncIteration:
@@ -105,7 +105,7 @@ class Run:
 
     def stop(self) -> bool:
         """Asks it to save and exit (SIGTERM; killed after `STOP_WAIT_S`). Returns at once whether it was running."""
-        with speaking(f"run `{self.id}`"):
+        with convert_api_errors(f"run `{self.id}`"):
             return self.client.stop_job(self.id)
 
 
@@ -118,7 +118,7 @@ def submit(
     Uploads the resolved job and this package, never data or environment variables. Raises RemoteError for an
     unreachable or outdated cluster, CapacityError if the job can never fit, ConfigError for a missing relative path.
     """
-    job = portable(job, folder=Path.cwd())
+    job = make_paths_absolute(job, folder=Path.cwd())
     client = connect(address)
     stem = submission_stem(job)
     earlier = _number_submissions(client, stem)
@@ -126,12 +126,12 @@ def submit(
     if last and not earlier[last].status.is_terminal():
         return Run(str(earlier[last].submission_id), client)
     run_id = f"{stem}-{last + 1}" if last else stem
-    check_cluster(client, needs(job))
+    check_cluster(client, make_request(job))
     with tempfile.TemporaryDirectory() as folder:
         text = yaml.safe_dump(dump(job), allow_unicode=True, sort_keys=False)
         (Path(folder) / "job.yaml").write_text(text, encoding="utf-8")
         try:
-            with speaking(client.get_address()):
+            with convert_api_errors(client.get_address()):
                 start_job(
                     client,
                     entrypoint=ENTRYPOINT + " --restart" * (restart or anew),
@@ -183,17 +183,22 @@ def last_result(logs: str) -> dict[str, Any] | None:
 
 def _metadata(job: Job, retries: int) -> dict[str, str]:
     """Ray shows metadata in plain text, like `env_vars`: no secrets here."""
-    common = {"lmray.kind": job.kind, "lmray.name": job.name, "lmray.version": lmray.__version__, RETRIES: str(retries)}
-    return {**common, **needs(job).told()}
+    common = {
+        "lmray.kind": job.kind,
+        "lmray.name": job.name,
+        "lmray.version": lmray.__version__,
+        RETRIES_KEY: str(retries),
+    }
+    return {**common, **make_request(job).to_metadata()}
 
 
 def _runtime_env(folder: str) -> dict[str, Any]:
     variables = {"RAY_JOB_STOP_WAIT_TIME_S": str(STOP_WAIT_S), "PYTHONUTF8": "1"}
-    return {"working_dir": folder, **package_environment(), "env_vars": variables}
+    return {"working_dir": folder, **make_package_environment(), "env_vars": variables}
 
 
 def _list_submissions(client: JobSubmissionClient) -> list[JobDetails]:
-    with speaking(client.get_address()):
+    with convert_api_errors(client.get_address()):
         submissions = [info for info in client.list_jobs() if info.type == JobType.SUBMISSION]
     return sorted(submissions, key=lambda info: (info.start_time or 0, str(info.submission_id)))
 

@@ -12,10 +12,10 @@ from typing import Any
 from lmray.context import Result
 from lmray.errors import ConfigError, LmrayError, RemoteError
 from lmray.job import Job, ServeJob
-from lmray.launcher.run import handling
-from lmray.launcher.supervised import Child
+from lmray.launcher.run import handle_signals
+from lmray.launcher.supervised import SupervisedProcess
 from lmray.logs import get_logger
-from lmray.on_ray.cluster import connected
+from lmray.on_ray.cluster import connect_ray
 from lmray.serve.prepare import prepare_endpoint
 
 logger = get_logger(__name__)
@@ -24,17 +24,19 @@ logger = get_logger(__name__)
 def serve(job: ServeJob, *, again: Callable[[], Job]) -> Result:
     """Serves until SIGINT or SIGTERM, then stops the endpoint. SIGUSR1 updates it to the result of `again`."""
     started, signals, stops = time.monotonic(), SimpleQueue[int](), list[int]()  # safe to change in a handler
-    is_restart = Child.own is not None and Child.own.attempt > 0  # Ray Serve may still hold the port
-    prepare_endpoint(job, listens=is_restart)  # fail before Ray starts
-    if Child.own is not None:
-        Child.own.imported()
+    is_restart = (
+        SupervisedProcess.current is not None and SupervisedProcess.current.attempt > 0
+    )  # Ray Serve may still hold the port
+    prepare_endpoint(job, is_running=is_restart)  # fail before Ray starts
+    if SupervisedProcess.current is not None:
+        SupervisedProcess.current.finish_imports()
 
     def on_signal(number: int, frame: Any) -> None:
         if number != signal.SIGUSR1:
             stops.append(number)
         signals.put(number)
 
-    with connected(job), handling(dict.fromkeys((signal.SIGINT, signal.SIGTERM, signal.SIGUSR1), on_signal)):
+    with connect_ray(job), handle_signals(dict.fromkeys((signal.SIGINT, signal.SIGTERM, signal.SIGUSR1), on_signal)):
         try:
             service = import_module("lmray.on_ray.serve.endpoint").serve(job, ended=lambda: bool(stops))
         except RemoteError:

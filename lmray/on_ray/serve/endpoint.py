@@ -23,25 +23,25 @@ from ray.serve.schema import ApplicationStatus, ApplicationStatusOverview
 from lmray.context import Result
 from lmray.errors import CapacityError, ConfigError, RemoteError
 from lmray.job import EvaluateJob, ServeJob
-from lmray.launcher.failures import reason
-from lmray.launcher.supervised import Child
+from lmray.launcher.failures import describe_failure
+from lmray.launcher.supervised import SupervisedProcess
 from lmray.on_ray import private
-from lmray.on_ray.cluster import cluster_resources, read_cluster
+from lmray.on_ray.cluster import read_cluster, read_cluster_resources
 from lmray.on_ray.evaluate import evaluate
 from lmray.on_ray.jobs.supervisor import check_fits
 from lmray.on_ray.reservation import reserve
 from lmray.on_ray.serve.deployments import (
-    endpoint_application,
-    engine_application,
-    merged_application,
+    build_endpoint_application,
+    build_engine_application,
+    get_merged_application_name,
     to_replica_needs,
 )
-from lmray.on_ray.serve.proxy import proxy_environment
-from lmray.scheduling.autoscaling import shutdown_s
-from lmray.scheduling.queue import count_cores, needs
-from lmray.serve.fleet.merged import MergedModels
-from lmray.serve.fleet.rolling_update import Rollout, Serving
-from lmray.serve.monitoring.schedule import Evaluator
+from lmray.on_ray.serve.proxy import build_proxy_environment
+from lmray.scheduling.autoscaling import compute_shutdown_timeout_s
+from lmray.scheduling.queue import count_cores, make_request
+from lmray.serve.fleet.merged import MergedModelUpdater
+from lmray.serve.fleet.rolling_update import EndpointState, RollingUpdater
+from lmray.serve.monitoring.schedule import EvaluationScheduler
 from lmray.serve.plan import ServePlan
 from lmray.serve.prepare import check_evaluations, prepare_endpoint
 
@@ -66,14 +66,14 @@ polls replicas ten times a second, which was a third of an idle endpoint's cost.
 class Service:
     """A running endpoint."""
 
-    def __init__(self, serving: Serving, *, ended: Callable[[], bool]):
+    def __init__(self, serving: EndpointState, *, ended: Callable[[], bool]):
         job = serving.job
         self.name, self.url = job.name, f"http://{_to_connect_host(job.http.host)}:{job.http.port}"
         self._stopping, self._stop_requested = threading.Event(), ended
-        self._rollout = Rollout(_Applications(job.name, self._should_stop), serving, ended=self._should_stop)
-        self._merged = MergedModels(self._rollout, self._stopping)
-        self._evaluator = Evaluator(
-            lambda: self._rollout.serving.job, self._stopping, run=evaluate_beside, reason=reason
+        self._rollout = RollingUpdater(_Applications(job.name, self._should_stop), serving, ended=self._should_stop)
+        self._merged = MergedModelUpdater(self._rollout, self._stopping)
+        self._evaluator = EvaluationScheduler(
+            lambda: self._rollout.serving.job, self._stopping, run=evaluate_unreserved, reason=describe_failure
         )
 
     def _should_stop(self) -> bool:
@@ -102,21 +102,21 @@ class Service:
         running = self._rollout.serving
         for field in ("name", "http.host", "http.port", "http.limits.send_timeout_s"):
             _check_unchanged(field, *(_get_field(each, field) for each in (running.job, job)))
-        plan = prepare_endpoint(job, listens=True)
+        plan = prepare_endpoint(job, is_running=True)
         check_evaluations(job, known=running.job.evaluations)
         if plan.digest != running.plan.digest:  # prompts are tokenized for one model, whichever replica gets them
             _check_unchanged("model.source", running.job.model.source, f"`{job.model.source}`, with other weights")
-        self._rollout.update(Serving(job, plan, _cpus_per_replica(job, running=running.num_cpus)))
+        self._rollout.update(EndpointState(job, plan, _cpus_per_replica(job, running=running.num_cpus)))
         self._start_threads()
 
     def stop(self) -> None:
         """Stops the endpoint after draining in-flight requests."""
         self._stopping.set()
-        with self._rollout.turn:
+        with self._rollout.lock:
             for name in ray_serve.status().applications:
                 private.delete_application(name)
             answer_timeout_s = self._rollout.serving.job.http.limits.answer_timeout_s
-            deadline = time.monotonic() + shutdown_s(answer_timeout_s) + STOP_TIMEOUT_S
+            deadline = time.monotonic() + compute_shutdown_timeout_s(answer_timeout_s) + STOP_TIMEOUT_S
             while ray_serve.status().applications and time.monotonic() < deadline:
                 time.sleep(POLL_S)
             self._evaluator.join(STOP_TIMEOUT_S)
@@ -135,11 +135,11 @@ class _Applications:
     def __init__(self, endpoint: str, ended: Callable[[], bool]):
         self._endpoint, self._should_stop = endpoint, ended
 
-    def put(self, serving: Serving, merged: str | None, plan: ServePlan, *, num_lost: int) -> None:
+    def put(self, serving: EndpointState, merged: str | None, plan: ServePlan, *, num_lost: int) -> None:
         """Raises RemoteError if the replicas do not start or cannot be placed in time, or the endpoint stops first."""
-        make = endpoint_application if merged is None else engine_application
+        make = build_endpoint_application if merged is None else build_engine_application
         application = make(serving.job, plan, serving.num_cpus, num_lost=num_lost)
-        name = self._endpoint if merged is None else merged_application(self._endpoint, merged)
+        name = self._endpoint if merged is None else get_merged_application_name(self._endpoint, merged)
         prefix = "/" if merged is None else None
         target = ray_serve.RunTarget(application, name=name, route_prefix=prefix, logging_config=_QUIET)
         try:
@@ -149,10 +149,10 @@ class _Applications:
             raise RemoteError(f"endpoint `{name}`", f"did not start: {error}") from None
 
     def remove(self, merged: str) -> None:
-        private.delete_application(merged_application(self._endpoint, merged))
+        private.delete_application(get_merged_application_name(self._endpoint, merged))
 
     def _await_running(self, name: str, job: ServeJob) -> None:
-        per_replica_s = START_TIMEOUT_S + shutdown_s(job.http.limits.answer_timeout_s)
+        per_replica_s = START_TIMEOUT_S + compute_shutdown_timeout_s(job.http.limits.answer_timeout_s)
         limit_s = job.autoscaling.max_replicas * per_replica_s
         where, deadline = f"endpoint `{name}`", time.monotonic() + limit_s
         while (overview := ray_serve.status().applications[name]).status != ApplicationStatus.RUNNING:
@@ -175,11 +175,15 @@ def serve(job: ServeJob, *, ended: Callable[[], bool] = lambda: False) -> Servic
     Raises as `prepare_endpoint` before anything starts, CapacityError if `min_replicas` do not fit or Ray Serve is in
     use, and RemoteError if the endpoint does not start.
     """
-    if Child.own is not None and Child.own.attempt and job.name in ray_serve.status().applications:
+    if (
+        SupervisedProcess.current is not None
+        and SupervisedProcess.current.attempt
+        and job.name in ray_serve.status().applications
+    ):
         _stop_ray_serve()  # its replicas outlive a crashed driver and hold the port and the nodes
     plan = prepare_endpoint(job)
     _check_free(job)
-    service = Service(Serving(job, plan, _await_nodes(job, ended)), ended=ended)
+    service = Service(EndpointState(job, plan, _await_nodes(job, ended)), ended=ended)
     logging.getLogger("ray.serve").setLevel(logging.WARNING)
     try:
         _start_ray_serve(job)
@@ -191,7 +195,7 @@ def serve(job: ServeJob, *, ended: Callable[[], bool] = lambda: False) -> Servic
     return service
 
 
-def evaluate_beside(job: EvaluateJob, *, ended: Callable[[], bool]) -> Result:
+def evaluate_unreserved(job: EvaluateJob, *, ended: Callable[[], bool]) -> Result:
     """Evaluates without reserving a CPU, so that new replicas can still start. Raises CapacityError if `job` would wait
     for a GPU and block the evaluations after it."""
     if requested := job.resources.gpus_per_worker:
@@ -199,13 +203,13 @@ def evaluate_beside(job: EvaluateJob, *, ended: Callable[[], bool]) -> Result:
         if free < requested:
             hint = "leave a GPU free of replicas, or evaluate on CPUs"
             raise CapacityError("resources.gpus_per_worker", f"{requested} requested, {free} free", hint=hint)
-    return evaluate(job, progress=False, reserves=False, ended=ended)
+    return evaluate(job, progress=False, reserves=False, should_stop=ended)
 
 
 def _start_ray_serve(job: ServeJob) -> None:
     """Raises RemoteError on failure, such as a port in use."""
     http = {"host": job.http.host, "port": job.http.port}
-    controller = {"runtime_env": {"env_vars": {**_CONTROLLER_ENV, **proxy_environment(job.http.limits)}}}
+    controller = {"runtime_env": {"env_vars": {**_CONTROLLER_ENV, **build_proxy_environment(job.http.limits)}}}
     try:
         ray_serve.start(http_options=http, logging_config=_QUIET, controller_options=controller)
     except _START_ERRORS as error:
@@ -221,8 +225,8 @@ def _stop_ray_serve() -> None:
 
 def _await_nodes(job: ServeJob, ended: Callable[[], bool]) -> int:
     """Waits for capacity for `min_replicas`, and returns the CPUs per replica."""
-    options: dict[str, Any] = {"check": lambda: _cpus_per_replica(job), "ended": ended}
-    with reserve(needs(job), **options):
+    options: dict[str, Any] = {"check": lambda: _cpus_per_replica(job), "should_stop": ended}
+    with reserve(make_request(job), **options):
         num_cpus = _cpus_per_replica(job)
     with reserve(to_replica_needs(job, num_cpus), **options):
         return num_cpus
@@ -233,12 +237,12 @@ def _cpus_per_replica(job: ServeJob, *, running: int = 0) -> int:
     never fit."""
     cluster = read_cluster()
     replica_needs = to_replica_needs(
-        job, job.resources.cpus_per_worker or running or count_cores(needs(job), cluster.machines)
+        job, job.resources.cpus_per_worker or running or count_cores(make_request(job), cluster.nodes)
     )
-    if cluster.grows:
+    if cluster.is_autoscaled:
         check_fits(replica_needs, cluster)
-    elif (capacity := sum(map(replica_needs.count_workers, cluster.machines))) < replica_needs.workers:
-        offered = cluster_resources().select(job.resources)
+    elif (capacity := sum(map(replica_needs.count_workers, cluster.nodes))) < replica_needs.workers:
+        offered = read_cluster_resources().select(job.resources)
         problem = (
             f"{replica_needs.describe().replace('worker', 'replica', 1)} cannot be placed; the cluster fits {capacity}"
         )

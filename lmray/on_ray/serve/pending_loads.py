@@ -10,18 +10,18 @@ COUNTS: Counter[str] = Counter()
 
 
 @dataclass(frozen=True)
-class WaitsForAdapter:
+class PendingLoad:
     """A replica's first message for a request whose adapter is not loaded. Until the request's first token, its batch
     slot is free for another."""
 
     replica: str
 
 
-def waits(replica: str) -> None:
+def add_pending_load(replica: str) -> None:
     COUNTS[replica] += 1
 
 
-def waits_no_more(replica: str | None) -> None:
+def remove_pending_load(replica: str | None) -> None:
     """Does nothing for None."""
     if replica is not None:
         COUNTS[replica] -= 1

@@ -8,17 +8,17 @@ from starlette.middleware import Middleware
 
 from lmray.config.endpoint import HttpLimits
 from lmray.on_ray.private import PROXY_CALLBACK_VARIABLE
-from lmray.serve.http.slow_clients import SlowClients
+from lmray.serve.http.slow_clients import SendTimeoutMiddleware
 
-SEND_TIMEOUT = "LMRAY_SEND_TIMEOUT_S"
+SEND_TIMEOUT_VARIABLE = "LMRAY_SEND_TIMEOUT_S"
 
 
-def proxy_environment(limits: HttpLimits) -> dict[str, str]:
+def build_proxy_environment(limits: HttpLimits) -> dict[str, str]:
     """Environment variables for the Serve controller, which the proxies inherit."""
-    call = f"{middlewares.__module__}.{middlewares.__qualname__}"
-    return {PROXY_CALLBACK_VARIABLE: call, SEND_TIMEOUT: str(limits.send_timeout_s)}
+    call = f"{build_middlewares.__module__}.{build_middlewares.__qualname__}"
+    return {PROXY_CALLBACK_VARIABLE: call, SEND_TIMEOUT_VARIABLE: str(limits.send_timeout_s)}
 
 
-def middlewares() -> list[Middleware]:
+def build_middlewares() -> list[Middleware]:
     """Called by Ray Serve in each proxy."""
-    return [Middleware(SlowClients, send_timeout_s=float(os.environ[SEND_TIMEOUT]))]
+    return [Middleware(SendTimeoutMiddleware, send_timeout_s=float(os.environ[SEND_TIMEOUT_VARIABLE]))]

@@ -20,25 +20,25 @@ from ray.exceptions import RayActorError, RayError, RayTaskError
 from ray.serve.exceptions import BackPressureError, DeploymentUnavailableError, RayServeException
 from ray.serve.handle import DeploymentHandle
 
-from lmray.engines._native.loading import load_for
-from lmray.engines.base import EngineConfig, Request, Sampling, TokenEvent
+from lmray.engines._native.loading import load_model_for_engine
+from lmray.engines.base import EngineConfig, Request, SamplingParams, TokenEvent
 from lmray.errors import CapacityError, LmrayError, RemoteError
-from lmray.launcher.failures import error_inside, reason
+from lmray.launcher.failures import describe_failure, find_lmray_error
 from lmray.logs import get_logger
-from lmray.models.loading.load import load_tokenizer, stop_token_ids
-from lmray.models.loading.source import ARTIFACT
+from lmray.models.loading.load import get_stop_token_ids, load_tokenizer
+from lmray.models.loading.source import ARTIFACT_PREFIX
 from lmray.models.precision import resolve_dtype
-from lmray.on_ray.gpus import keep_to_own_gpus
+from lmray.on_ray.gpus import hide_unassigned_gpus
 from lmray.on_ray.private import AppBuilder, get_replica_log_handlers
-from lmray.on_ray.serve.pending_loads import WaitsForAdapter, waits, waits_no_more
-from lmray.resources.cuda import device_for
+from lmray.on_ray.serve.pending_loads import PendingLoad, add_pending_load, remove_pending_load
+from lmray.resources.cuda import select_device
 from lmray.serve.fleet.fleet import Fleet
 from lmray.serve.http.admin import add_admin
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.serve.http.request_stats import ACCESS_LOG, FILTERS_LOG
 from lmray.serve.models.canaries import Canaries
-from lmray.serve.models.catalog import Catalogue
-from lmray.serve.models.tokenizers import AskedTokenizers
+from lmray.serve.models.catalog import AdapterCatalog
+from lmray.serve.models.tokenizers import AdapterTokenizers
 from lmray.serve.monitoring.monitor import Monitoring
 from lmray.serve.plan import ServePlan, check_out, check_out_engine
 from lmray.serve.replica.coalesce import CoalescingBuffer
@@ -47,7 +47,7 @@ from lmray.storage.store import open_store
 
 ENGINE = "engine"
 """Name of the deployment of engine replicas, in each application."""
-EVERYWHERE_TIMEOUT_S = 60.0
+BROADCAST_TIMEOUT_S = 60.0
 """Timeout of a call to all replicas."""
 logger = get_logger("ray.serve")
 
@@ -56,25 +56,25 @@ class EngineReplica:
     """One engine in its own process. If the engine fails, the process exits and Ray Serve replaces it."""
 
     async def __init__(self, plan: ServePlan, config: EngineConfig, dtype: str, num_cpus: int, num_gpus: int):
-        keep_to_own_gpus()
-        self._interval_s, self._version = plan.stream_interval_s, plan.source.removeprefix(ARTIFACT)
-        folder, device = check_out(plan), device_for(num_gpus)
+        hide_unassigned_gpus()
+        self._interval_s, self._version = plan.stream_interval_s, plan.source.removeprefix(ARTIFACT_PREFIX)
+        folder, device = check_out(plan), select_device(num_gpus)
         dtype, _ = resolve_dtype(dtype, device)  # type: ignore[arg-type]
         options: Any = {"quantization": plan.quantization, "rope_scaling": plan.rope_scaling}
-        model = load_for(config, folder, dtype=dtype, device=device, **options)
+        model = load_model_for_engine(config, folder, dtype=dtype, device=device, **options)
         tokenizer = load_tokenizer(folder)
-        stops = stop_token_ids(model, tokenizer)
+        stops = get_stop_token_ids(model, tokenizer)
         config = check_out_engine(plan, config)
         self._live = LiveEngine(config.start(model, stop_token_ids=stops, threads=num_cpus, tokenizer=tokenizer), plan)
         await self._live.start()
-        async for _ in self._live.stream(Request("warm-up", (0,), Sampling(max_tokens=1))):
+        async for _ in self._live.stream(Request("warm-up", (0,), SamplingParams(max_tokens=1))):
             pass  # warm-up: allocates memory, and fails here rather than on a user's request
 
-    async def stream(self, request: Request) -> AsyncGenerator[list[TokenEvent] | WaitsForAdapter, None]:
+    async def stream(self, request: Request) -> AsyncGenerator[list[TokenEvent] | PendingLoad, None]:
         version: str | None = self._version  # sent with the first event only
         try:
-            if not self._live.holds(request.adapter):
-                yield WaitsForAdapter(ray_serve.get_replica_context().replica_id.unique_id)
+            if not self._live.is_adapter_ready(request.adapter):
+                yield PendingLoad(ray_serve.get_replica_context().replica_id.unique_id)
             async with aclosing(CoalescingBuffer(self._live.stream(request), self._interval_s)) as buffer:
                 while events := await buffer.drain():
                     yield [replace(events[0], version=version), *events[1:]]
@@ -95,7 +95,7 @@ class EngineReplica:
         return self._live.demand.report()
 
     async def check_health(self) -> None:
-        await self._live.follow(again=True)
+        await self._live.sync_adapters(force=True)
         self._exit_if_engine_failed()
 
     def _exit_if_engine_failed(self) -> None:
@@ -124,8 +124,8 @@ class Gateway(AppBuilder):
     def build_app(self) -> FastAPI:
         _route_request_logs()
         plan = self._plan
-        store = open_store(plan.store, patience=None)
-        catalog = Catalogue(store, plan.served, plan.fit, reserved=plan.model_name)
+        store = open_store(plan.store, retry=None)
+        catalog = AdapterCatalog(store, plan.served, plan.adapter_requirements, reserved=plan.model_name)
         catalog.refresh()
         tokenizer = load_tokenizer(check_out(plan))
         merged_tokenizers = {name: load_tokenizer(check_out(merged_plan)) for name, merged_plan in plan.merged.items()}
@@ -137,8 +137,8 @@ class Gateway(AppBuilder):
             filters=plan.filters,
             page=plan.page,
             separate_reasoning=plan.separate_reasoning,
-            at_once=self._max_concurrent,
-            tokenizers=AskedTokenizers(tokenizer, merged_tokenizers, catalog, store),
+            max_concurrent_completions=self._max_concurrent,
+            tokenizers=AdapterTokenizers(tokenizer, merged_tokenizers, catalog, store),
             aliases=lambda: catalog.aliases,
             sends_request_id=False,  # Ray Serve sends it
         )
@@ -172,25 +172,25 @@ class RoutedReplicas:
         waiting: str | None = None
         try:
             async for events in response:
-                if isinstance(events, WaitsForAdapter):
+                if isinstance(events, PendingLoad):
                     waiting = events.replica
-                    waits(waiting)
+                    add_pending_load(waiting)
                     continue
-                waits_no_more(waiting)
+                remove_pending_load(waiting)
                 waiting = None
                 for event in events:
                     yield event
         except (RayError, RayServeException) as error:
             raise as_lmray_error(error) from None
         finally:
-            waits_no_more(waiting)
+            remove_pending_load(waiting)
             with suppress(RayError, RayServeException):  # `cancel` raises the routing error again
                 response.cancel()
 
-    async def everywhere(self, method: str, *arguments: Any) -> list[Any]:
+    async def call_all(self, method: str, *arguments: Any) -> list[Any]:
         try:
             response = self._engines.broadcast(method, *arguments)
-            outcomes = await response.results_async(timeout_s=EVERYWHERE_TIMEOUT_S, return_exceptions=True)
+            outcomes = await response.results_async(timeout_s=BROADCAST_TIMEOUT_S, return_exceptions=True)
         except DeploymentUnavailableError:
             return []  # scaled to zero
         except (RayError, RayServeException, TimeoutError) as error:
@@ -214,8 +214,8 @@ def as_lmray_error(error: Exception) -> LmrayError:
     """Converts a Ray error to an lmray error; RemoteError means that another replica may be tried."""
     if isinstance(error, BackPressureError):
         return CapacityError("endpoint", "too many requests are waiting", hint="retry shortly")
-    if (inner := error_inside(error)) is not None:
+    if (inner := find_lmray_error(error)) is not None:
         return inner
     if isinstance(error, RayTaskError) and not isinstance(error, RayActorError):
-        return LmrayError("endpoint", f"a replica failed: {reason(error)}")
+        return LmrayError("endpoint", f"a replica failed: {describe_failure(error)}")
     return RemoteError("endpoint", f"no replica responded: {type(error).__name__}")

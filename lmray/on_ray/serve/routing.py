@@ -14,7 +14,7 @@ from lmray.on_ray.private import make_router_base
 
 # Import the module: Ray Serve pickles the router class by value, which would copy an imported variable.
 from lmray.on_ray.serve import pending_loads
-from lmray.scheduling.placement import key_of, ranked
+from lmray.scheduling.placement import compute_routing_key, rank_replicas
 
 
 class AdapterRouter(make_router_base()):
@@ -47,10 +47,12 @@ class AdapterRouter(make_router_base()):
         by_name = {replica.replica_id.unique_id: replica for replica in candidate_replicas}
         lengths = self.replica_queue_len_cache
         loads = {name: lengths.get(replica.replica_id) or 0 for name, replica in by_name.items()}
-        return [[by_name[name]] for name in ranked(self._get_routing_key(pending_request), loads, light=self._light)]
+        return [
+            [by_name[name]] for name in rank_replicas(self._get_routing_key(pending_request), loads, light=self._light)
+        ]
 
     def _get_routing_key(self, pending: PendingRequest) -> str:
         request = pending.args[0] if pending.args else None
         if isinstance(request, Request):
-            return key_of(request.adapter, request.prompt_ids, request.cache_salt)
+            return compute_routing_key(request.adapter, request.prompt_ids, request.cache_salt)
         return self.get_call_id(pending)

@@ -16,11 +16,11 @@ from pathlib import Path
 import ray.train
 
 from lmray.context import WRITER_LOCK, WRITER_WAIT_S
-from lmray.on_ray.driver_log import say_to_driver
+from lmray.on_ray.driver_log import log_to_driver
 from lmray.on_ray.metrics import RunGauges
 from lmray.on_ray.private import get_preemption_info
-from lmray.runs.storage import FolderHome, Home
-from lmray.storage.retry import Patience
+from lmray.runs.storage import FolderRunStorage, RunStorage
+from lmray.storage.retry import Retry
 from lmray.train.group import GroupContext
 from lmray.units import human_seconds
 
@@ -28,9 +28,9 @@ from lmray.units import human_seconds
 class RayContext(GroupContext):
     """One Ray Train worker's `RunContext`."""
 
-    def __init__(self, folder: Path, *, device: str, threads: int, home: Home | None = None):
-        train_context, home = ray.train.get_context(), home or FolderHome(folder)
-        patience = Patience(say=lambda text: say_to_driver(home.place, text))
+    def __init__(self, folder: Path, *, device: str, threads: int, storage: RunStorage | None = None):
+        train_context, storage = ray.train.get_context(), storage or FolderRunStorage(folder)
+        retry = Retry(log=lambda text: log_to_driver(storage.location, text))
         super().__init__(
             folder,
             rank=train_context.get_world_rank(),
@@ -38,10 +38,10 @@ class RayContext(GroupContext):
             scratch=Path(tempfile.mkdtemp(prefix="lmray-")),
             device=device,
             threads=threads,
-            stop=home.is_asked_to_stop,
-            warned=self._has_new_preemption_notice,
-            patience=patience,
-            home=home,
+            stop=storage.is_stop_requested,
+            preemption_notice=self._has_new_preemption_notice,
+            retry=retry,
+            storage=storage,
         )
         self._stack, self._gauges = ExitStack(), RunGauges(folder)
         self._last_notice: ray.train.PreemptionInfo | None = None
@@ -54,7 +54,7 @@ class RayContext(GroupContext):
         self._last_notice, ranks = notice, ", ".join(map(str, notice.preempted_ranks))
         deadline_ms = notice.deadline_ms
         when = f"in {human_seconds(max(0.0, deadline_ms / 1000 - time.time()))}" if deadline_ms else "soon"
-        self.patience.say(f"notice: the node of worker {ranks} will be preempted {when}; saving the last finished step")
+        self.retry.log(f"notice: the node of worker {ranks} will be preempted {when}; saving the last finished step")
         return True
 
     def report(self, step: int, metrics: Mapping[str, float]) -> None:
@@ -65,10 +65,10 @@ class RayContext(GroupContext):
     def open(self) -> None:
         """Takes the worker's lock. Raises CapacityError if an earlier attempt's worker still holds it, ConfigError if
         the workers do not share the run folder."""
-        self.agreed(
-            lambda: self._stack.enter_context(self.home.only_writer(lock_name=WRITER_LOCK, wait_s=WRITER_WAIT_S))
+        self.broadcast_from_rank0(
+            lambda: self._stack.enter_context(self.run_storage.write_lock(lock_name=WRITER_LOCK, wait_s=WRITER_WAIT_S))
         )
-        self.keep(self._stack)
+        self.start_syncing(self._stack)
 
     def close(self, error: BaseException | None = None) -> None:
         """Removes the scratch folder and releases the lock. `error`: the exception that ended the work."""

@@ -20,36 +20,36 @@ from ray.util.placement_group import placement_group_table
 from lmray.context import Result
 from lmray.errors import CheckpointError, LmrayError, OutOfMemoryError, RemoteError
 from lmray.job import Resources, TrainJob
-from lmray.launcher.failures import error_inside, is_retryable
+from lmray.launcher.failures import find_lmray_error, is_retryable
 from lmray.launcher.preamble import TrainPreamble, lock_run
-from lmray.launcher.supervisor import STOPPING
+from lmray.launcher.supervisor import STOPPING_MESSAGE
 from lmray.logs import get_logger
 from lmray.metrics.events import read_attempts
-from lmray.on_ray.cluster import connected, joins
-from lmray.on_ray.driver_log import heard
-from lmray.on_ray.placement import count_workers, free_bundles, to_bundle
+from lmray.on_ray.cluster import connect_ray, joins_existing_cluster
+from lmray.on_ray.driver_log import relay_worker_logs
+from lmray.on_ray.placement import count_workers, remove_leaked_groups, to_bundle
 from lmray.on_ray.private import make_trainer
 from lmray.on_ray.reservation import report_waiting, reserve_workers
-from lmray.on_ray.resources import cluster_machines
+from lmray.on_ray.resources import probe_machines
 from lmray.on_ray.train.context import RayContext
-from lmray.on_ray.train.out_of_memory import EndsOutOfMemory, with_new_workers
-from lmray.on_ray.train.rendezvous import Rendezvous
-from lmray.on_ray.train.rollout_workers import Asks, answer_workers
-from lmray.on_ray.workdir import in_folder
-from lmray.resources.cuda import device_for
-from lmray.runs.storage import Home, run_home
-from lmray.scheduling.queue import Needs, to_needs
+from lmray.on_ray.train.out_of_memory import AbortOnOom, restart_on_oom
+from lmray.on_ray.train.rendezvous import RendezvousConfig
+from lmray.on_ray.train.rollout_workers import RolloutClient, start_rollout_workers
+from lmray.on_ray.workdir import call_in_workdir
+from lmray.resources.cuda import select_device
+from lmray.runs.storage import RunStorage, open_run_storage
+from lmray.scheduling.queue import ResourceRequest, to_request
 from lmray.train.group import join_process_group
 from lmray.train.planning.plan import TrainPlan
 from lmray.train.program import train as train_program
-from lmray.train.watchdog import hang_error
+from lmray.train.watchdog import make_hang_error
 
 logger = get_logger(__name__)
 
 RAY_FOLDER = "ray-train"
 """Ray Train's own files, inside the run folder."""
-LOOK_S = 0.2
-Work = Callable[[], Result | LmrayError]
+POLL_S = 0.2
+WorkerFunction = Callable[[], Result | LmrayError]
 
 
 def train(job: TrainJob, *, progress: bool = True, place: str | None = None, until: int | None = None) -> Result:
@@ -59,58 +59,58 @@ def train(job: TrainJob, *, progress: bool = True, place: str | None = None, unt
     preamble = TrainPreamble(job, place)
     if preamble.result is not None:
         return preamble.result
-    storage, plan = preamble.storage, None if joins() else preamble.make_plan(job)
-    with connected(job):
+    storage, plan = preamble.storage, None if joins_existing_cluster() else preamble.make_plan(job)
+    with connect_ray(job):
         with reserve_workers(job, storage) as job:
             if plan is None:
-                machines = cluster_machines(on_gpu=job.resources.gpus_per_worker > 0, resources=job.resources)
+                machines = probe_machines(on_gpu=job.resources.gpus_per_worker > 0, resources=job.resources)
                 plan = preamble.make_plan(job, machines)
             _log_elastic_capacity(job.resources)
         if progress:
-            logger.info("\n".join(plan.head()))
-        with lock_run(storage, progress=progress, remote=True), heard(storage.place):
+            logger.info("\n".join(plan.summary_lines()))
+        with lock_run(storage, progress=progress, remote=True), relay_worker_logs(storage.location):
             if place is None:  # else the stop request belongs to the sweep
-                storage.forget_stop()
-            with answer_workers(job, plan) as names, report_waiting(_to_train_needs(job.resources)):
+                storage.clear_stop()
+            with start_rollout_workers(job, plan) as names, report_waiting(_to_train_needs(job.resources)):
                 return _fit(job, _work(job, plan, place, until=until, names=names), storage).seen_in(storage.folder)
 
 
-def _to_train_needs(resources: Resources) -> Needs:
+def _to_train_needs(resources: Resources) -> ResourceRequest:
     """The request of the worker group alone, without rollout workers."""
-    return replace(to_needs(resources), workers=resources.workers.min, most=resources.workers.max)
+    return replace(to_request(resources), workers=resources.workers.min, most=resources.workers.max)
 
 
 def _log_elastic_capacity(resources: Resources) -> None:
     """Logs if an elastic run starts below its maximum number of workers."""
-    capacity = count_workers(to_needs(resources)) - resources.answer_workers
+    capacity = count_workers(to_request(resources)) - resources.answer_workers
     if resources.workers.elastic and capacity < resources.workers.max:
-        text = f"note: {resources.workers} workers, capacity for {resources.workers.within(capacity)} now"
+        text = f"note: {resources.workers} workers, capacity for {resources.workers.clamp(capacity)} now"
         logger.info(f"{text}; the run grows as nodes are added or freed")
 
 
-def _trainer(job: TrainJob, work: Work, folder: Path) -> Any:
+def _trainer(job: TrainJob, work: WorkerFunction, folder: Path) -> Any:
     """The controller unpickles all but `work`, so only that holds the job, whose unpickling imports torch."""
     resources = job.resources
     return make_trainer(
         work,
         count_workers=partial(count_workers, _to_train_needs(resources)),
-        backend_config=Rendezvous(),
+        backend_config=RendezvousConfig(),
         scaling_config=_scaling(resources),
         run_config=ray.train.RunConfig(
             name=RAY_FOLDER,  # not the run's: Ray Train puts it into metrics that hold ASCII only
             storage_path=str(folder),
             failure_config=ray.train.FailureConfig(max_failures=resources.max_failures, max_preemption_failures=-1),
-            callbacks=[EndsOutOfMemory()],
+            callbacks=[AbortOnOom()],
         ),
     )
 
 
 def _work(
     job: TrainJob, plan: TrainPlan, place: str | None = None, *, until: int | None = None, names: Sequence[str] = ()
-) -> Work:
+) -> WorkerFunction:
     """`names`: the rollout workers. The function takes no arguments, or Ray Train would pass it a config."""
     worker, cwd = _worker, os.getcwd()
-    return lambda: in_folder(cwd, worker, job, plan, place, until, names)
+    return lambda: call_in_workdir(cwd, worker, job, plan, place, until, names)
 
 
 def _scaling(resources: Resources) -> ray.train.ScalingConfig:
@@ -119,7 +119,7 @@ def _scaling(resources: Resources) -> ray.train.ScalingConfig:
         num_workers=(workers.min, workers.max) if workers.elastic else workers.max,
         elastic_resize_monitor_interval_s=workers.resize_interval_s,
         use_gpu=resources.gpus_per_worker > 0,
-        resources_per_worker=to_bundle(to_needs(resources)),
+        resources_per_worker=to_bundle(to_request(resources)),
         label_selector=resources.label_selector or None,
         placement_strategy="PACK" if resources.gpus_per_worker else "SPREAD",  # as memory and cores are planned
     )
@@ -129,13 +129,13 @@ def _worker(
     job: TrainJob, plan: TrainPlan, place: str | None, until: int | None, names: Sequence[str]
 ) -> Result | LmrayError:
     try:
-        device = "cpu" if device_for(job.resources.gpus_per_worker) == "cpu" else str(get_device())
+        device = "cpu" if select_device(job.resources.gpus_per_worker) == "cpu" else str(get_device())
     except LmrayError as error:
         return error  # a retry would fail the same way
     join_process_group(device, job.resources.step_timeout_s)  # destroyed when the process exits
-    home, failure = run_home(job, place), None
-    context = RayContext(home.folder, device=device, threads=job.resources.cpus_per_worker or 1, home=home)
-    context.answering = Asks(names) if names else None
+    home, failure = open_run_storage(job, place), None
+    context = RayContext(home.folder, device=device, threads=job.resources.cpus_per_worker or 1, storage=home)
+    context.remote_sampler = RolloutClient(names) if names else None
     try:
         context.open()
         return train_program(job, context, plan=plan, until=until)
@@ -149,7 +149,7 @@ def _worker(
         context.close(failure)
 
 
-def _fit(job: TrainJob, work: Work, storage: Home) -> Result:
+def _fit(job: TrainJob, work: WorkerFunction, storage: RunStorage) -> Result:
     """Fits in a thread so that Ctrl-C reaches this one: Ray Train's own handler would abort without saving. Before the
     first step there is nothing to save, and the workers are abandoned."""
     future, abandoned, folder = Future[ray.train.Result](), threading.Event(), storage.folder
@@ -158,7 +158,7 @@ def _fit(job: TrainJob, work: Work, storage: Home) -> Result:
     def fit() -> None:
         try:
             future.set_result(
-                with_new_workers(lambda: _fit_with_controller_restarts(job, work, folder, abandoned=abandoned))
+                restart_on_oom(lambda: _fit_with_controller_restarts(job, work, folder, abandoned=abandoned))
             )
         except BaseException as error:
             future.set_exception(error)
@@ -167,7 +167,7 @@ def _fit(job: TrainJob, work: Work, storage: Home) -> Result:
         threading.Thread(target=fit, name="lmray-fit", daemon=True).start()
         _wait(future)
     except KeyboardInterrupt:
-        logger.info(STOPPING)
+        logger.info(STOPPING_MESSAGE)
         try:
             _request_stop(storage)
             _wait(future, when=lambda: len(read_attempts(folder)) > num_attempts)
@@ -180,7 +180,7 @@ def _fit(job: TrainJob, work: Work, storage: Home) -> Result:
 
 def _wait(future: Future[Any], *, when: Callable[[], bool] = lambda: True) -> None:
     """Waits for `future` while `when()` holds. Polls, since a signal delivered to another thread wakes no one."""
-    while wait([future], timeout=LOOK_S).not_done and when():
+    while wait([future], timeout=POLL_S).not_done and when():
         pass
 
 
@@ -188,7 +188,7 @@ def _get_result(future: Future[ray.train.Result], job: TrainJob, folder: Path) -
     try:
         result = future.result().return_value
     except ray.train.WorkerGroupError as error:  # a hung worker kills its own process, which is all that Ray sees
-        if error_inside(error) is None and (hung := hang_error(job.name, folder)) is not None:
+        if find_lmray_error(error) is None and (hung := make_hang_error(job.name, folder)) is not None:
             raise hung from None
         raise
     if isinstance(result, LmrayError):
@@ -198,16 +198,16 @@ def _get_result(future: Future[ray.train.Result], job: TrainJob, folder: Path) -
     return result
 
 
-def _request_stop(storage: Home) -> None:
+def _request_stop(storage: RunStorage) -> None:
     try:
-        storage.ask_to_stop()
+        storage.request_stop()
     except OSError as error:
         found = f"is not writable, so the workers exit without saving: {error.strerror}"
-        raise CheckpointError(storage.place, found) from None
+        raise CheckpointError(storage.location, found) from None
 
 
 def _fit_with_controller_restarts(
-    job: TrainJob, work: Work, folder: Path, *, abandoned: threading.Event | None = None
+    job: TrainJob, work: WorkerFunction, folder: Path, *, abandoned: threading.Event | None = None
 ) -> ray.train.Result:
     """Fits; if the controller dies, and its workers with it, a new one resumes, unless the run is `abandoned`."""
     existing = set(placement_group_table())
@@ -217,7 +217,7 @@ def _fit_with_controller_restarts(
         except RayActorError as error:
             if abandoned is not None and abandoned.is_set():  # any call to Ray would start a new one
                 raise
-            free_bundles(existing)
+            remove_leaked_groups(existing)
             if attempt == job.resources.max_failures:
                 hint = "the same command resumes from the last checkpoint; `resources.max_failures` allows more"
                 raise RemoteError(f"run {job.name}", f"lost its controller: {_first_line(error)}", hint=hint) from None

@@ -9,28 +9,28 @@ from typing import Any, TypeVar
 from ray.train import UserCallback
 
 from lmray.errors import OutOfMemoryError
-from lmray.launcher.failures import error_inside
+from lmray.launcher.failures import find_lmray_error
 
 T = TypeVar("T")
 
 
-class EndsOutOfMemory(UserCallback):
+class AbortOnOom(UserCallback):
     """Runs in the controller. Ray Train does not retry a callback's error: `fit` raises it."""
 
     def after_exception(self, run_context: Any, worker_exceptions: Mapping[int, BaseException]) -> None:
         for error in worker_exceptions.values():
-            inner = error_inside(error)
+            inner = find_lmray_error(error)
             if isinstance(inner, OutOfMemoryError):
                 raise inner
 
 
-def with_new_workers(fit: Callable[[], T]) -> T:
+def restart_on_oom(fit: Callable[[], T]) -> T:
     """Repeats `fit()` while the run folder holds a halved micro-batch size to try. Else raises OutOfMemoryError."""
     while True:
         try:
             return fit()
         except Exception as error:
-            inner = error_inside(error)
+            inner = find_lmray_error(error)
             if not isinstance(inner, OutOfMemoryError):
                 raise
             if inner.micro_batch is None:

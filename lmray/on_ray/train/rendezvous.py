@@ -12,7 +12,7 @@ import ray.train
 from ray.train.backend import Backend, BackendConfig
 
 
-class Rendezvous(BackendConfig):
+class RendezvousConfig(BackendConfig):
     """Runs in the controller. The rendezvous is on worker 0's node."""
 
     @property

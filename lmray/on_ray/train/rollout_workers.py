@@ -13,53 +13,55 @@ from typing import Any
 import ray
 from ray.exceptions import RayActorError
 
-from lmray.engines.base import Asked, Sampled
+from lmray.engines.base import SampledCompletion, SamplingInput
 from lmray.errors import LmrayError, RemoteError
 from lmray.job import TrainJob
 from lmray.on_ray.placement import to_options
-from lmray.on_ray.workdir import in_folder
-from lmray.resources.cuda import device_for
-from lmray.scheduling.queue import to_needs
+from lmray.on_ray.workdir import call_in_workdir
+from lmray.resources.cuda import select_device
+from lmray.scheduling.queue import to_request
 from lmray.train.planning.plan import TrainPlan
-from lmray.train.rollouts.worker import Answerer
+from lmray.train.rollouts.worker import RolloutSampler
 
-LOOK_S = 1.0
-TRIES = 3
+POLL_S = 1.0
+MAX_RETRIES = 3
 
 
-@ray.remote(max_restarts=-1, max_task_retries=TRIES)
-class AnswerWorker:
+@ray.remote(max_restarts=-1, max_task_retries=MAX_RETRIES)
+class RolloutActor:
     """An actor that starts its engine on the first request. Deployed KubeRay manifests match its class name."""
 
     def __init__(self, folder: str, job: TrainJob, dtype: str):
         self._folder, self._job, self._dtype = folder, job, dtype
-        self._sampler: Answerer | None = None
+        self._sampler: RolloutSampler | None = None
 
-    def sample(self, files: dict[str, bytes], requests: Sequence[Asked]) -> list[Sampled] | LmrayError:
+    def sample(
+        self, files: dict[str, bytes], requests: Sequence[SamplingInput]
+    ) -> list[SampledCompletion] | LmrayError:
         """Samples with the adapter made of `files`. Returns an LmrayError instead of raising it, to avoid a retry."""
         try:
-            return in_folder(self._folder, self._sample, files, requests)
+            return call_in_workdir(self._folder, self._sample, files, requests)
         except LmrayError as error:
             return error
 
-    def _sample(self, files: dict[str, bytes], requests: Sequence[Asked]) -> list[Sampled]:
+    def _sample(self, files: dict[str, bytes], requests: Sequence[SamplingInput]) -> list[SampledCompletion]:
         if self._sampler is None:
             resources = self._job.resources
-            options = {"device": device_for(resources.gpus_per_worker), "threads": resources.cpus_per_worker or 1}
-            self._sampler = Answerer(self._job, dtype=self._dtype, **options)
+            options = {"device": select_device(resources.gpus_per_worker), "threads": resources.cpus_per_worker or 1}
+            self._sampler = RolloutSampler(self._job, dtype=self._dtype, **options)
         with tempfile.TemporaryDirectory(prefix="lmray-rollouts-") as folder:
             for name, content in files.items():
                 Path(folder, name).write_bytes(content)
-            return self._sampler.answer(Path(folder), requests)
+            return self._sampler.sample(Path(folder), requests)
 
 
 @contextmanager
-def answer_workers(job: TrainJob, plan: TrainPlan) -> Iterator[Sequence[str]]:
+def start_rollout_workers(job: TrainJob, plan: TrainPlan) -> Iterator[Sequence[str]]:
     """Starts the rollout workers for the block, and yields their names."""
-    request, count = to_needs(job.resources), job.resources.answer_workers
+    request, count = to_request(job.resources), job.resources.answer_workers
     names = [f"lmray-rollouts-{secrets.token_hex(8)}" for _ in range(count)]
     workers: list[Any] = [
-        AnswerWorker.options(name=name, **to_options(request)).remote(os.getcwd(), job, plan.dtype)  # type: ignore[attr-defined]
+        RolloutActor.options(name=name, **to_options(request)).remote(os.getcwd(), job, plan.dtype)  # type: ignore[attr-defined]
         for name in names
     ]
     try:
@@ -69,27 +71,29 @@ def answer_workers(job: TrainJob, plan: TrainPlan) -> Iterator[Sequence[str]]:
             ray.kill(worker)
 
 
-class Asks:
+class RolloutClient:
     """The trainer's client for the rollout workers."""
 
     def __init__(self, names: Sequence[str]):
         self._workers: list[Any] = [ray.get_actor(name) for name in names]
 
-    def __call__(self, adapter: Path, asked: Sequence[Asked], progress: Callable[[int], None]) -> list[Sampled]:
+    def __call__(
+        self, adapter: Path, requests: Sequence[SamplingInput], progress: Callable[[int], None]
+    ) -> list[SampledCompletion]:
         """Raises an engine's error, and RemoteError if a worker keeps dying."""
         files = ray.put({path.name: path.read_bytes() for path in adapter.iterdir()})
-        size = -(-len(asked) // len(self._workers))  # contiguous, so that a prompt's completions share its prefix
-        parts = [asked[first : first + size] for first in range(0, len(asked), size)]
+        size = -(-len(requests) // len(self._workers))  # contiguous, so that a prompt's completions share its prefix
+        parts = [requests[first : first + size] for first in range(0, len(requests), size)]
         tasks = [worker.sample.remote(files, part) for worker, part in zip(self._workers, parts, strict=False)]
         pending = list(tasks)
         while pending:
-            _, pending = ray.wait(pending, num_returns=len(pending), timeout=LOOK_S)
+            _, pending = ray.wait(pending, num_returns=len(pending), timeout=POLL_S)
             progress(sum(len(part) for part, task in zip(parts, tasks, strict=True) if task not in pending))
         try:
             results = ray.get(tasks)
         except RayActorError as error:
             hint = "the same command resumes the run; see the worker's log below `/tmp/ray/session_latest/logs`"
-            raise RemoteError("a rollout worker", f"died {TRIES + 1} times: {error}", hint=hint) from None
+            raise RemoteError("a rollout worker", f"died {MAX_RETRIES + 1} times: {error}", hint=hint) from None
         for result in results:
             if isinstance(result, LmrayError):
                 raise result

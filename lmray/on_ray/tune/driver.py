@@ -14,30 +14,30 @@ from ray import tune
 
 from lmray.context import Result
 from lmray.job import EvaluateJob, Resources, SweepJob
-from lmray.on_ray.cluster import check_resources, connected, joins, read_cluster
-from lmray.on_ray.driver_log import heard
+from lmray.on_ray.cluster import check_resources, connect_ray, joins_existing_cluster, read_cluster
+from lmray.on_ray.driver_log import relay_worker_logs
 from lmray.on_ray.metrics import SweepGauges
 from lmray.on_ray.placement import to_options
 from lmray.on_ray.reservation import report_waiting, reserve
-from lmray.on_ray.resources import cluster_machines
+from lmray.on_ray.resources import probe_machines
 from lmray.on_ray.tune import tuner
 from lmray.on_ray.tune.searchers import check_searcher, make_proposer
 from lmray.on_ray.tune.trainable import Program, SweepTrial, needs_ray_train
-from lmray.on_ray.workdir import in_folder
-from lmray.programs import placed_here, run
-from lmray.resources.hardware import Machine, this_machine
-from lmray.runs.storage import run_home
-from lmray.scheduling.queue import Needs, to_needs
+from lmray.on_ray.workdir import call_in_workdir
+from lmray.programs import open_local_context, run_program
+from lmray.resources.hardware import Machine, get_local_machine
+from lmray.runs.storage import open_run_storage
+from lmray.scheduling.queue import ResourceRequest, to_request
 from lmray.storage.files import check_writable
-from lmray.storage.retry import Patience
+from lmray.storage.retry import Retry
 from lmray.storage.store import open_store
-from lmray.sweep.jobs import check_sweep, job_of
-from lmray.sweep.pareto import picked
-from lmray.sweep.program import finished
-from lmray.sweep.program import sweep as sweep_program
+from lmray.sweep.jobs import check_sweep, get_train_job
+from lmray.sweep.pareto import pick_best
+from lmray.sweep.program import read_finished_result
+from lmray.sweep.program import run_sweep as sweep_program
 from lmray.sweep.record import Trial, read_trials
-from lmray.sweep.search import Propose, Search
-from lmray.sweep.trials import Trials
+from lmray.sweep.search import Propose, SearchState
+from lmray.sweep.trials import TrialStore
 from lmray.train.planning.plan import make_plan
 
 
@@ -65,30 +65,30 @@ def sweep(job: SweepJob, *, progress: bool = True, train: Program | None = None)
     Raises planning errors before Ray is started or anything is written, CapacityError if the cluster lacks the
     resources, and LmrayError if no trial is eligible.
     """
-    storage = run_home(job)
-    storage.bring()
+    storage = open_run_storage(job)
+    storage.pull()
     check_sweep(job, storage.folder)
-    placed = job.model_copy(update={"storage": open_store(job.storage).place})  # a worker's default store may differ
-    if (done := finished(job, storage.folder)) is not None:
+    placed = job.model_copy(update={"storage": open_store(job.storage).location})  # a worker's default store may differ
+    if (done := read_finished_result(job, storage.folder)) is not None:
         return SweepResult(*_get_fields(done), load_grid=lambda: _replay(placed))
     check_searcher(job)
-    machines = () if joins() else (this_machine(),)
+    machines = () if joins_existing_cluster() else (get_local_machine(),)
     if machines:
-        make_plan(job_of(job), machines=machines)
+        make_plan(get_train_job(job), machines=machines)
     check_writable(storage.folder)
-    with connected(job):
+    with connect_ray(job):
         resources = job.job.resources
-        with reserve(to_needs(resources), check=lambda: check_resources(resources), home=storage):
+        with reserve(to_request(resources), check=lambda: check_resources(resources), storage=storage):
             if not machines:
-                machines = cluster_machines(on_gpu=resources.gpus_per_worker > 0, resources=resources)
-                make_plan(job_of(job), machines=machines)
+                machines = probe_machines(on_gpu=resources.gpus_per_worker > 0, resources=resources)
+                make_plan(get_train_job(job), machines=machines)
             engine, gauges = TuneEngine(placed, machines, train), SweepGauges(job.name)
 
         def report(trials: Sequence[Trial]) -> None:
-            best = picked(job, trials)
+            best = pick_best(job, trials)
             gauges.report([trial.state for trial in trials], best.metrics[next(iter(job.objectives))] if best else None)
 
-        with storage.only_writer(), storage.kept(Patience()), heard(storage.place):
+        with storage.write_lock(), storage.syncing_up(Retry()), relay_worker_logs(storage.location):
             result = sweep_program(placed, engine, progress=progress, on_change=report)
     grid = engine.grid if engine.grid is not None and len(engine.grid) == result.details["trials"] else None
     return SweepResult(*_get_fields(result), load_grid=lambda: _replay(placed) if grid is None else grid)
@@ -99,20 +99,20 @@ class TuneEngine:
 
     def __init__(self, job: SweepJob, machines: Sequence[Machine], program: Program | None = None):
         self._job, self._machines, self._program = job, machines, program
-        resources, nodes = job.job.resources, read_cluster().machines
-        needs = to_needs(resources)
+        resources, nodes = job.job.resources, read_cluster().nodes
+        needs = to_request(resources)
         smallest = min((node.cpus for node in nodes if needs.count_workers(node)), default=1.0)
         self._cpus = resources.cpus_per_worker or max(1, int(smallest // job.max_concurrent_trials))
         self.grid: tune.ResultGrid | None = None
         """Tune's result, as long as it agrees with the trial folders."""
 
-    def _to_needs(self, resources: Resources) -> Needs:
-        return replace(to_needs(resources), cpus=self._cpus)
+    def _to_needs(self, resources: Resources) -> ResourceRequest:
+        return replace(to_request(resources), cpus=self._cpus)
 
     def make_proposer(self, log: Callable[[str], None]) -> Propose:
         return make_proposer(self._job, log)
 
-    def fit(self, search: Search) -> None:
+    def fit(self, search: SearchState) -> None:
         attributes = {"sweep": self._job, "machines": self._machines, "program": self._program}
         attributes |= {"default_cpus": self._cpus, "cwd": os.getcwd()}
         resources = self._job.job.resources  # trials of several workers report their own waiting
@@ -121,19 +121,21 @@ class TuneEngine:
 
     def evaluate(self, job: EvaluateJob, place: str) -> Result:
         self.grid, resources = None, job.resources
-        task: Any = ray.remote(**to_options(self._to_needs(resources)), max_retries=resources.max_failures)(in_folder)
+        task: Any = ray.remote(**to_options(self._to_needs(resources)), max_retries=resources.max_failures)(
+            call_in_workdir
+        )
         return ray.get(task.remote(os.getcwd(), _evaluate_here, job, place, self._cpus))
 
 
 def _evaluate_here(job: EvaluateJob, place: str, cpus: int) -> Result:
-    with placed_here(job, place, cpus=cpus, has_report=False, waits=True) as context:
-        return run(job, context)
+    with open_local_context(job, place, cpus=cpus, has_report=False, as_worker=True) as context:
+        return run_program(job, context)
 
 
 def _replay(job: SweepJob) -> tune.ResultGrid:
-    Trials(job).bring()
-    with connected():
-        return tuner.replay(job, read_trials(run_home(job).folder))
+    TrialStore(job).pull()
+    with connect_ray():
+        return tuner.replay(job, read_trials(open_run_storage(job).folder))
 
 
 def _get_fields(result: Result) -> tuple[Any, ...]:

@@ -21,14 +21,14 @@ from lmray.errors import ConfigError, LmrayError, did_you_mean
 from lmray.job import SweepJob
 from lmray.job.space import is_varied, value_of
 from lmray.on_ray.tune.trainable import to_python
-from lmray.sweep.jobs import timed_metrics
-from lmray.sweep.pareto import costs, eligible, excess
+from lmray.sweep.jobs import get_timed_metrics
+from lmray.sweep.pareto import compute_violation, filter_eligible, get_costs
 from lmray.sweep.record import Trial
-from lmray.sweep.sampler import TRIES, next_of_grid, next_values
+from lmray.sweep.sampler import MAX_SAMPLES, get_next_grid_point, sample_next_values
 from lmray.sweep.search import Propose
 
 SEED_ARGUMENTS = ("seed", "random_state_seed", "random_state")
-POINTS = "points_to_evaluate"
+POINTS_ARGUMENT = "points_to_evaluate"
 Values = dict[str, Any]
 
 
@@ -37,7 +37,7 @@ def check_searcher(job: SweepJob) -> None:
     if job.search.name in BUILT_IN:
         return
     where = f"search `{job.search.name}`"
-    if timed := sorted(timed_metrics(job) & job.objectives.keys()):
+    if timed := sorted(get_timed_metrics(job) & job.objectives.keys()):
         problem = f"cannot optimize `{timed[0]}`, which is evaluated only after all trials"
         raise ConfigError(where, problem, hint="use `search.name=optuna`, or make it a constraint")
     if not _get_non_grid_space(job):
@@ -55,7 +55,7 @@ def make_proposer(job: SweepJob, log: Callable[[str], None]) -> Propose:
                 log("plateau: the best trials are alike, so no more are started; `search.plateau=null` disables this")
                 logged.append(True)
             return None
-        return external.propose(trials) if external and trials else next_values(job, trials)
+        return external.propose(trials) if external and trials else sample_next_values(job, trials)
 
     return propose
 
@@ -65,7 +65,7 @@ def _has_plateaued(job: SweepJob, trials: Sequence[Trial]) -> bool:
         return False
     metric, mode = next(iter(job.objectives.items()))
     stopper = ExperimentPlateauStopper(metric, std=plateau.std, top=plateau.top, mode=mode, patience=plateau.patience)
-    return any(stopper(trial.id, dict(trial.metrics)) for trial in eligible(job, trials))
+    return any(stopper(trial.id, dict(trial.metrics)) for trial in filter_eligible(job, trials))
 
 
 class _TuneSearcher:
@@ -91,21 +91,23 @@ class _TuneSearcher:
         job, tried = self._job, [dict(trial.values) for trial in trials]
         if self._searcher is None:
             self._start(trials)
-        fixed = next_of_grid(job, trials) or {}
-        for _ in range(TRIES):
+        fixed = get_next_grid_point(job, trials) or {}
+        for _ in range(MAX_SAMPLES):
             self._tell(trials)
             if (suggestion := self._spare.pop(0) if self._spare else self._ask()) is None:
                 return None
             self._untold[suggestion[0]] = values = _decode(job, suggestion[1], fixed)
             if values not in tried:
                 return values
-        return next_values(job, trials)  # the Searcher only repeats itself
+        return sample_next_values(job, trials)  # the Searcher only repeats itself
 
     def _start(self, trials: Sequence[Trial]) -> None:
         stored = [(point, trial) for trial in trials if (point := _encode(self._job, trial.values)) is not None]
         self._searcher = _make_searcher(self._job, [point for point, _ in stored], seed_offset=len(trials) - 1)
-        if POINTS not in inspect.signature(type(self._searcher)).parameters:
-            self._log(f"warning: the searcher takes no `{POINTS}`, so it does not learn from the trials so far")
+        if POINTS_ARGUMENT not in inspect.signature(type(self._searcher)).parameters:
+            self._log(
+                f"warning: the searcher takes no `{POINTS_ARGUMENT}`, so it does not learn from the trials so far"
+            )
             return
         while stored and (suggestion := self._ask()) is not None:
             decoded = _decode(self._job, suggestion[1], {})
@@ -127,7 +129,9 @@ class _TuneSearcher:
         Searcher avoids similar ones."""
         assert self._searcher is not None
         job = self._job
-        scored = [trial for trial in trials if trial.state in ("finished", "stopped") and costs(job, trial) is not None]
+        scored = [
+            trial for trial in trials if trial.state in ("finished", "stopped") and get_costs(job, trial) is not None
+        ]
         worst = {
             name: (max if mode == "min" else min)((trial.metrics[name] for trial in scored), default=0.0)
             for name, mode in job.objectives.items()
@@ -137,7 +141,7 @@ class _TuneSearcher:
             if trial is None:
                 continue
             del self._untold[suggestion_id]
-            is_good = trial in scored and (trial.state == "stopped" or not excess(job, trial))
+            is_good = trial in scored and (trial.state == "stopped" or not compute_violation(job, trial))
             result = {**(trial.metrics if is_good else worst), "training_iteration": 1, "step": trial.step}
             self._searcher.on_trial_complete(suggestion_id, result if scored else None, error=not scored)
 
@@ -191,12 +195,14 @@ def _make_arguments(job: SweepJob, cls: type[Searcher], points: Sequence[Values]
     elif job.search.seed:
         raise ConfigError("search.seed", f"`{cls.__name__}` takes no seed", hint="remove `search.seed`")
     points = list(points)
-    for values in arguments.get(POINTS) or ():
+    for values in arguments.get(POINTS_ARGUMENT) or ():
         point = _encode(job, values) if isinstance(values, dict) and values.keys() <= job.space.keys() else None
         if point is None:
-            raise ConfigError(f"search.args.{POINTS}", f"{values} is not in `space`", hint="widen `space`")
+            raise ConfigError(f"search.args.{POINTS_ARGUMENT}", f"{values} is not in `space`", hint="widen `space`")
         points += [point] if point not in points else []
-    return arguments | ({POINTS: [dict(entry) for entry in points]} if POINTS in parameters and points else {})
+    return arguments | (
+        {POINTS_ARGUMENT: [dict(entry) for entry in points]} if POINTS_ARGUMENT in parameters and points else {}
+    )
 
 
 def _import_searcher(name: str) -> type[Searcher]:

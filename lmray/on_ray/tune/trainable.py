@@ -23,22 +23,22 @@ from lmray.context import Result
 from lmray.errors import ConfigError
 from lmray.job import Resources, SweepJob, TrainJob
 from lmray.job.space import with_values
-from lmray.launcher.spawn import in_logged_process
-from lmray.metrics.events import metrics_of, read_events
-from lmray.metrics.polling import looking
-from lmray.on_ray.cluster import connected, way_here
-from lmray.on_ray.driver_log import say_to_driver
+from lmray.launcher.spawn import call_in_logged_subprocess
+from lmray.metrics.events import extract_metrics, read_events
+from lmray.metrics.polling import polling
+from lmray.on_ray.cluster import connect_ray, make_join_variables
+from lmray.on_ray.driver_log import log_to_driver
 from lmray.on_ray.placement import to_bundle
-from lmray.on_ray.workdir import in_folder
-from lmray.programs import placed_here, run
-from lmray.resources.hardware import Machine, settle
-from lmray.runs.storage import run_home
-from lmray.scheduling.queue import to_needs
+from lmray.on_ray.workdir import call_in_workdir
+from lmray.programs import open_local_context, run_program
+from lmray.resources.hardware import Machine, freeze_gc
+from lmray.runs.storage import open_run_storage
+from lmray.scheduling.queue import to_request
 from lmray.storage.files import read_json, write_json
 from lmray.storage.store import open_store
-from lmray.sweep.step import advance
+from lmray.sweep.step import advance_trial
 from lmray.train.model import free_memory
-from lmray.train.planning.prepare import PreparedTraining, prepare_training, prepared_by
+from lmray.train.planning.prepare import PreparedTraining, hash_preparation_inputs, prepare_training
 
 TRIAL_KEY = "trial"
 """Key of a sweep trial's config that holds the name of its folder."""
@@ -73,14 +73,14 @@ class _Training(tune.Trainable):
             options["prepared"] = self._prepare(job)
         cpus = max(1, int(self.trial_resources.required_resources.get("CPU", 1)))  # type: ignore[union-attr]
         # A worker of a driver that was killed may outlive it by seconds.
-        with placed_here(job, place, cpus=cpus, has_report=self.has_report, waits=True) as context:
-            return (program or run)(job, context, **options)
+        with open_local_context(job, place, cpus=cpus, has_report=self.has_report, as_worker=True) as context:
+            return (program or run_program)(job, context, **options)
 
     def _prepare(self, job: TrainJob) -> PreparedTraining:
-        key = prepared_by(job)
+        key = hash_preparation_inputs(job)
         if self._prepared is None or self._prepared[0] != key:
             self._prepared = key, prepare_training(job)
-            settle()
+            freeze_gc()
         return self._prepared[1]
 
 
@@ -106,8 +106,8 @@ class SweepTrial(_Training):
         self._trial_id, self._reported_step = config[TRIAL_KEY], 0
 
     def step(self) -> dict[str, Any]:
-        train = partial(self.run_training, driver=run_home(self.sweep).place)
-        report = in_folder(self.cwd, advance, self.sweep, self._trial_id, self._reported_step, train)
+        train = partial(self.run_training, driver=open_run_storage(self.sweep).location)
+        report = call_in_workdir(self.cwd, advance_trial, self.sweep, self._trial_id, self._reported_step, train)
         self._reported_step = report["step"]
         if report["state"] in ("failed", "oom") and not report["replayed"]:
             free_memory()  # the next trial reuses this process
@@ -142,11 +142,11 @@ class JobTrial(_Training):
 
     def step(self) -> dict[str, Any]:
         until = self._reported_step + self.report_steps if self.report_steps else None
-        result = in_folder(self.cwd, self.run_training, self._job, f"runs/{self._job.name}", until)
+        result = call_in_workdir(self.cwd, self.run_training, self._job, f"runs/{self._job.name}", until)
         events = read_events(Path(result.run) / "events.jsonl")
         self._reported_step = events[-1]["step"] if events else 0
         is_paused = result.status == "stopped" and until is not None and self._reported_step >= until
-        metrics = metrics_of(events[-1]) if events and result.status == "stopped" else result.metrics
+        metrics = extract_metrics(events[-1]) if events and result.status == "stopped" else result.metrics
         paths = {name: result.details[name] for name in ("adapter", "model") if name in result.details}
         return {**metrics, **paths, "run": result.run, "step": self._reported_step, "done": not is_paused}
 
@@ -172,7 +172,7 @@ def trainable(job: TrainJob, *, report_steps: int | None = None) -> type[tune.Tr
         raise ConfigError("lmray.trainable", problem, allowed="a job of kind `train`", hint=hint)
     if report_steps is not None and report_steps < 1:
         raise ConfigError("lmray.trainable", f"`report_steps` is {report_steps}", allowed="1 or more")
-    placed = job.model_copy(update={"storage": open_store(job.storage).place})  # a worker's default store may differ
+    placed = job.model_copy(update={"storage": open_store(job.storage).location})  # a worker's default store may differ
     fields = {"job": placed, "report_steps": report_steps or job.train.eval_steps, "cwd": os.getcwd()}
     return type("LmrayTrial", (JobTrial,), fields)
 
@@ -190,7 +190,7 @@ def request_resources(resources: Resources, *, default_cpus: int) -> tune.Placem
     """The resources that Tune reserves for a trial; called in the driver."""
     if needs_ray_train(resources):
         return request_driver_node()
-    needs = replace(to_needs(resources), cpus=resources.cpus_per_worker or default_cpus)
+    needs = replace(to_request(resources), cpus=resources.cpus_per_worker or default_cpus)
     labels: dict[str, Any] = {"bundle_label_selector": [resources.label_selector]} if resources.label_selector else {}
     return tune.PlacementGroupFactory([to_bundle(needs)], **labels)
 
@@ -205,25 +205,25 @@ def _run_ray_train(job: TrainJob, place: str, until: int | None, *, driver: str)
 
     def log(text: str) -> None:
         lines = "\n".join(f"trial {Path(place).name}: {line}" for line in text.splitlines())
-        say_to_driver(driver, lines) if driver else print(lines, flush=True)
+        log_to_driver(driver, lines) if driver else print(lines, flush=True)
 
     runtime_env = dict(ray.get_runtime_context().runtime_env)
     try:
-        return in_logged_process(log, _drive_ray_train, job, place, until, runtime_env, **way_here())
+        return call_in_logged_subprocess(log, _drive_ray_train, job, place, until, runtime_env, **make_join_variables())
     except KeyboardInterrupt:
-        return Result("stopped", str(run_home(job, place).folder))
+        return Result("stopped", str(open_run_storage(job, place).folder))
 
 
 def _drive_ray_train(job: TrainJob, place: str, until: int | None, runtime_env: dict[str, Any]) -> Result:
     from lmray.on_ray.train.driver import train  # noqa: PLC0415  single-worker trials skip Ray Train
 
-    storage, interrupted = run_home(job, place), list[bool]()
+    storage, interrupted = open_run_storage(job, place), list[bool]()
 
     def forward_stop() -> None:
         """Workers that still wait for resources cannot see the request."""
-        if not interrupted and storage.is_asked_to_stop():
+        if not interrupted and storage.is_stop_requested():
             interrupted.append(True)
             interrupt_main()
 
-    with connected(job, runtime_env=runtime_env), looking(forward_stop, every_s=POLL_S, name="lmray-stop"):
+    with connect_ray(job, runtime_env=runtime_env), polling(forward_stop, interval_s=POLL_S, name="lmray-stop"):
         return train(job, progress=False, place=place, until=until)

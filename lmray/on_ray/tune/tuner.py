@@ -28,11 +28,11 @@ from ray.tune.stopper import Stopper, TimeoutStopper
 from ray.util.placement_group import placement_group_table
 
 from lmray.job import SweepJob
-from lmray.on_ray.placement import free_bundles
+from lmray.on_ray.placement import remove_leaked_groups
 from lmray.on_ray.private import OUT_OF_MEMORY_TEXTS
 from lmray.on_ray.tune.trainable import TRIAL_KEY, request_driver_node
 from lmray.sweep.record import Trial
-from lmray.sweep.search import Search
+from lmray.sweep.search import SearchState
 from lmray.sweep.step import replay_reports, report_outcome
 
 POLL_S = 0.2
@@ -76,7 +76,7 @@ class TrialSearcher(_NotSaved, Searcher):
 class ReplayScheduler(_NotSaved, FIFOScheduler):
     """Shows each rung to a Tune scheduler once, and overrules its decision if the trial has already trained further."""
 
-    def __init__(self, search: Search):
+    def __init__(self, search: SearchState):
         super().__init__()
         self._search, self._inner = search, _make_scheduler(search.job)
         self._seen_steps: dict[str, int] = {}
@@ -112,10 +112,10 @@ def _make_scheduler(job: SweepJob) -> TrialScheduler:
     return MedianStoppingRule(**shared, hard_stop=False, min_time_slice=never)
 
 
-class Recorder(_NotSaved, tune.Callback):
+class SearchCallback(_NotSaved, tune.Callback):
     """Forwards Tune's events, and stop requests from other threads, to the search."""
 
-    def __init__(self, search: Search):
+    def __init__(self, search: SearchState):
         self._search, budget_s = search, search.job.time_budget_s
         # Not Tune's own `time_budget_s`, which kills trials before they can save.
         self._budget = None if budget_s is None else TimeoutStopper(budget_s)
@@ -156,7 +156,7 @@ class Recorder(_NotSaved, tune.Callback):
 class _AfterSaving(_NotSaved, Stopper, tune.Callback):
     """Ends a stopped search once no trial is running; pending trials might wait for resources forever."""
 
-    def __init__(self, search: Search):
+    def __init__(self, search: SearchState):
         self._search, self.trials = search, list[TuneTrial]()
 
     def on_step_begin(self, iteration: int, trials: list[TuneTrial], **info: Any) -> None:
@@ -169,10 +169,10 @@ class _AfterSaving(_NotSaved, Stopper, tune.Callback):
         return self._search.stop_reason is not None and all(trial.status != TuneTrial.RUNNING for trial in self.trials)
 
 
-def fit(search: Search, trainable: type[tune.Trainable]) -> tune.ResultGrid | None:
+def fit(search: SearchState, trainable: type[tune.Trainable]) -> tune.ResultGrid | None:
     """Runs the search; returns None if it was stopped. The first interrupt makes running trials save and stop; the
     second is raised at once."""
-    job, recorder, stopper = search.job, Recorder(search), _AfterSaving(search)
+    job, recorder, stopper = search.job, SearchCallback(search), _AfterSaving(search)
     searcher = TrialSearcher(search.next_trial, lambda: search.is_idle)
     config = _make_config(job, searcher, max_concurrent_trials=job.max_concurrent_trials)
     config.scheduler = ReplayScheduler(search)
@@ -197,7 +197,7 @@ def fit(search: Search, trainable: type[tune.Trainable]) -> tune.ResultGrid | No
             elif recorder.num_interrupts > 2:
                 raise
     if isinstance(future.exception(), _AbortError):
-        free_bundles(existing_groups)
+        remove_leaked_groups(existing_groups)
         raise KeyboardInterrupt
     if recorder.num_interrupts:
         search.stop_reason = "interrupt"

@@ -13,22 +13,22 @@ from typing import Any
 import torch
 from torch.utils.hooks import RemovableHandle
 
-from lmray.pruning.structure import KINDS, Kind, Part, Structure, linear_in
+from lmray.pruning.structure import UNIT_KINDS, LinearSlice, PrunableStructure, UnitKind, get_linear
 
 CalibrationRows = Sequence[tuple[torch.Tensor, torch.Tensor]]
 """Calibration batches of training data: token ids and labels (-100 if not in the loss), [B, T] each, unpadded."""
-Scores = dict[Kind, torch.Tensor]
+Scores = dict[UnitKind, torch.Tensor]
 """[L, U] per kind, float64: the mean importance of a unit's weights, 0 or more."""
 
 
-def read_rows(model: Any, rows: CalibrationRows) -> None:
+def run_calibration(model: Any, rows: CalibrationRows) -> None:
     """Runs `model` over calibration `rows`."""
     for ids_BT, _ in rows:
         model(input_ids=ids_BT.to(model.device), use_cache=False)
 
 
 @contextmanager
-def hooked(handles: Iterable[RemovableHandle]) -> Iterator[None]:
+def temporary_hooks(handles: Iterable[RemovableHandle]) -> Iterator[None]:
     """Removes the hooks on exit."""
     try:
         yield
@@ -37,16 +37,18 @@ def hooked(handles: Iterable[RemovableHandle]) -> Iterator[None]:
             handle.remove()
 
 
-def unit_scores(model: Any, structure: Structure, importance: Callable[[Any, Part], torch.Tensor | None]) -> Scores:
+def unit_scores(
+    model: Any, structure: PrunableStructure, importance: Callable[[Any, LinearSlice], torch.Tensor | None]
+) -> Scores:
     """Scores of all units, from the per-weight `importance` [O, I] of each part's linear layer (None: ignored)."""
     scores = {}
-    for kind in KINDS:
+    for kind in UNIT_KINDS:
         costs_U = torch.tensor(structure.sizes.costs(kind), dtype=torch.float64)
         rows = []
         for layer in structure.layers(model):
             sums_U = torch.zeros_like(costs_U)
             for part in structure.layout[kind].parts:
-                importance_OI = importance(linear_in(layer, part.linear), part)
+                importance_OI = importance(get_linear(layer, part.linear), part)
                 if importance_OI is not None:
                     sums = importance_OI.detach().double().cpu().sum(1 if part.side == "rows" else 0)
                     sums_U.index_add_(0, structure.sizes.unit_of(part), sums)
@@ -55,7 +57,7 @@ def unit_scores(model: Any, structure: Structure, importance: Callable[[Any, Par
     return scores
 
 
-def relative(scores: Scores, structure: Structure) -> Scores:
+def normalize_per_layer(scores: Scores, structure: PrunableStructure) -> Scores:
     """Normalizes `scores` to a mean of 1 per weight in each layer and kind, for criteria that are local to a layer."""
     normalized = {}
     for kind, scores_LU in scores.items():

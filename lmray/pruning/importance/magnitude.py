@@ -8,10 +8,12 @@ from __future__ import annotations
 
 from typing import Any
 
-from lmray.pruning.importance.base import CalibrationRows, Scores, relative, unit_scores
-from lmray.pruning.structure import Structure
+from lmray.pruning.importance.base import CalibrationRows, Scores, normalize_per_layer, unit_scores
+from lmray.pruning.structure import PrunableStructure
 
 
-def magnitude(model: Any, structure: Structure, rows: CalibrationRows = ()) -> Scores:
+def magnitude(model: Any, structure: PrunableStructure, rows: CalibrationRows = ()) -> Scores:
     """Scores of all units of `model`, normalized per layer and kind."""
-    return relative(unit_scores(model, structure, lambda linear, part: linear.weight.detach().double() ** 2), structure)
+    return normalize_per_layer(
+        unit_scores(model, structure, lambda linear, part: linear.weight.detach().double() ** 2), structure
+    )

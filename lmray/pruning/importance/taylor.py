@@ -11,15 +11,15 @@ from typing import Any
 import torch
 
 from lmray.pruning.importance.base import CalibrationRows, Scores, unit_scores
-from lmray.pruning.structure import KINDS, Structure, linear_in
+from lmray.pruning.structure import UNIT_KINDS, PrunableStructure, get_linear
 
 
-def taylor(model: Any, structure: Structure, rows: CalibrationRows) -> Scores:
+def taylor(model: Any, structure: PrunableStructure, rows: CalibrationRows) -> Scores:
     """Scores in nats per supervised token and weight, on `rows`. Restores `requires_grad` and clears gradients."""
     weights = {
-        id(linear_in(layer, part.linear).weight)
+        id(get_linear(layer, part.linear).weight)
         for layer in structure.layers(model)
-        for kind in KINDS
+        for kind in UNIT_KINDS
         for part in structure.layout[kind].parts
     }
     original_flags = {parameter: parameter.requires_grad for parameter in model.parameters()}

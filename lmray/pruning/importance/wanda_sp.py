@@ -14,36 +14,46 @@ from typing import Any
 import torch
 from torch.distributed.tensor import DTensor
 
-from lmray.pruning.importance.base import CalibrationRows, Scores, hooked, read_rows, relative, unit_scores
-from lmray.pruning.structure import KINDS, Kind, Part, Structure, linear_in
+from lmray.pruning.importance.base import (
+    CalibrationRows,
+    Scores,
+    normalize_per_layer,
+    run_calibration,
+    temporary_hooks,
+    unit_scores,
+)
+from lmray.pruning.structure import UNIT_KINDS, LinearSlice, PrunableStructure, UnitKind, get_linear
 
-Squares = dict[Kind, torch.Tensor]
+SquaredInputs = dict[UnitKind, torch.Tensor]
 """[L, I] per kind, float64 on the CPU: the squared inputs of the output projections, summed over tokens."""
 
 
-def wanda_sp(model: Any, structure: Structure, rows: CalibrationRows) -> Scores:
+def wanda_sp(model: Any, structure: PrunableStructure, rows: CalibrationRows) -> Scores:
     """Scores of all units of `model` on calibration `rows`, normalized per layer and kind."""
-    squares = no_inputs(structure)
-    with torch.no_grad(), adding_inputs(model, structure, squares):
-        read_rows(model, rows)
-    return scores_of(model, structure, squares)
+    squares = zero_inputs(structure)
+    with torch.no_grad(), accumulate_inputs(model, structure, squares):
+        run_calibration(model, rows)
+    return compute_scores(model, structure, squares)
 
 
-def no_inputs(structure: Structure) -> Squares:
+def zero_inputs(structure: PrunableStructure) -> SquaredInputs:
     """An empty accumulator for `accumulate_inputs`."""
     sizes = structure.sizes
-    widths = {kind: len(sizes.unit_of(_output_part(structure, kind))) for kind in KINDS}
-    return {kind: torch.zeros(sizes.layers, widths[kind], dtype=torch.float64) for kind in KINDS}
+    widths = {kind: len(sizes.unit_of(_output_part(structure, kind))) for kind in UNIT_KINDS}
+    return {kind: torch.zeros(sizes.layers, widths[kind], dtype=torch.float64) for kind in UNIT_KINDS}
 
 
 @contextmanager
-def adding_inputs(
-    model: Any, structure: Structure, squares: Squares, token_mask: Callable[[], torch.Tensor | None] | None = None
+def accumulate_inputs(
+    model: Any,
+    structure: PrunableStructure,
+    squares: SquaredInputs,
+    token_mask: Callable[[], torch.Tensor | None] | None = None,
 ) -> Iterator[None]:
     """Adds the squared input activations to `squares` during forward passes. `token_mask` returns the tokens to count,
     [B, T] bool, or None to skip the pass, as for recomputation under gradient checkpointing."""
 
-    def make_hook(kind: Kind, index: int) -> Callable[..., None]:
+    def make_hook(kind: UnitKind, index: int) -> Callable[..., None]:
         def hook(module: Any, inputs: tuple[torch.Tensor, ...]) -> None:
             inputs_BTI = inputs[0].detach()
             mask_BT = token_mask() if token_mask else torch.ones(inputs_BTI.shape[:2], dtype=torch.bool)
@@ -54,34 +64,34 @@ def adding_inputs(
         return hook
 
     handles = [
-        linear_in(layer, _output_part(structure, kind).linear).register_forward_pre_hook(make_hook(kind, index))
+        get_linear(layer, _output_part(structure, kind).linear).register_forward_pre_hook(make_hook(kind, index))
         for index, layer in enumerate(structure.layers(model))
-        for kind in KINDS
+        for kind in UNIT_KINDS
     ]
-    with hooked(handles):
+    with temporary_hooks(handles):
         yield
 
 
 @torch.no_grad()
-def scores_of(model: Any, structure: Structure, squares: Squares) -> Scores:
+def compute_scores(model: Any, structure: PrunableStructure, squares: SquaredInputs) -> Scores:
     """Scores of all units of `model` from accumulated activations; an adapter's weights are ignored."""
     norms = {
-        linear_in(layer, _output_part(structure, kind).linear): squares[kind][index].sqrt()
+        get_linear(layer, _output_part(structure, kind).linear): squares[kind][index].sqrt()
         for index, layer in enumerate(structure.layers(model))
-        for kind in KINDS
+        for kind in UNIT_KINDS
     }
 
-    def importance(linear: Any, part: Part) -> torch.Tensor | None:
+    def importance(linear: Any, part: LinearSlice) -> torch.Tensor | None:
         if linear not in norms:
             return None
         weight = getattr(linear, "base_layer", linear).weight
         weight = weight.full_tensor() if isinstance(weight, DTensor) else weight
         return weight.double().abs() * norms[linear].to(weight.device)
 
-    return relative(unit_scores(model, structure, importance), structure)
+    return normalize_per_layer(unit_scores(model, structure, importance), structure)
 
 
-def _output_part(structure: Structure, kind: Kind) -> Part:
+def _output_part(structure: PrunableStructure, kind: UnitKind) -> LinearSlice:
     """The output projection through which units of `kind` write to the residual stream."""
     (part,) = (part for part in structure.layout[kind].parts if part.side == "columns")
     return part

@@ -15,9 +15,9 @@ from typing import Any, Protocol
 from lmray.engines.base import Request, TokenEvent
 from lmray.errors import LmrayError, RemoteError
 from lmray.serve.fleet.retry import Attempts, RequestGroup
-from lmray.serve.fleet.single_flight import Look
+from lmray.serve.fleet.single_flight import SingleFlightCache
 from lmray.serve.models.canaries import Canaries
-from lmray.serve.models.catalog import Catalogue
+from lmray.serve.models.catalog import AdapterCatalog
 
 Observer = Callable[[Request, bool], AbstractContextManager[Callable[[TokenEvent], None]]]
 """Called with each attempt and whether it goes to a merged model; the context gives a callback for its events."""
@@ -30,7 +30,7 @@ class Replicas(Protocol):
         """Raises RemoteError if the replica died or none responds."""
         ...
 
-    async def everywhere(self, method: str, *arguments: Any) -> list[Any]:
+    async def call_all(self, method: str, *arguments: Any) -> list[Any]:
         """Calls `method` on every running replica, skipping those that die meanwhile. Raises LmrayError."""
         ...
 
@@ -41,7 +41,7 @@ class Fleet:
     def __init__(
         self,
         replicas: Replicas,
-        catalogue: Catalogue,
+        catalog: AdapterCatalog,
         canaries: Canaries,
         *,
         merged: Mapping[str, Replicas] | None = None,
@@ -50,32 +50,32 @@ class Fleet:
         clock: Callable[[], float] = time.monotonic,
     ):
         """`merged`: merged models, whose own replicas serve no adapters."""
-        self.replicas, self.catalogue, self.canaries = replicas, catalogue, canaries
+        self.replicas, self.catalog, self.canaries = replicas, catalog, canaries
         self._merged = dict(merged or {})
         self._observe: Observer = observe or (lambda request, is_merged: nullcontext(lambda event: None))
         self._min_replicas, self._clock = min_replicas, clock
-        self._stats_cache = Look(self._fetch_stats, clock=clock)
+        self._stats_cache = SingleFlightCache(self._fetch_stats, clock=clock)
 
     async def ready(self) -> None:
         """Raises RemoteError while no replica is running, unless the endpoint scales to zero: then the next request
         starts one."""
-        for name, stats in (await self._stats_cache.told()).items():
+        for name, stats in (await self._stats_cache.get()).items():
             if not stats and self._min_replicas > 0:
                 raise RemoteError(name or "endpoint", "no replica is running", hint="wait for one to start")
 
     async def adapters(self) -> tuple[str, ...]:
         """The names that requests may use; no replica is called."""
-        await self.catalogue.look()
-        return tuple(sorted((*self.catalogue.names, *self._merged)))
+        await self.catalog.poll()
+        return tuple(sorted((*self.catalog.names, *self._merged)))
 
     async def stats(self) -> list[dict[str, Any]]:
         """Each replica's engine stats from the last poll, with its time as `seen_s`. Raises LmrayError."""
-        return [replica for stats in (await self._stats_cache.told()).values() for replica in stats]
+        return [replica for stats in (await self._stats_cache.get()).values() for replica in stats]
 
-    async def merged(self) -> dict[str, list[str]]:
+    async def get_merged_versions(self) -> dict[str, list[str]]:
         """Merged model -> the `NAME@VERSION`s that its replicas serve: several during a rolling update, none without
         replicas. Raises LmrayError."""
-        stats = await self._stats_cache.told()
+        stats = await self._stats_cache.get()
         return {name: sorted({replica["version"] for replica in stats[name]}) for name in self._merged}
 
     async def stream(self, request: Request, group: RequestGroup | None = None) -> AsyncGenerator[TokenEvent, None]:
@@ -84,7 +84,7 @@ class Fleet:
         replicas, is_merged = self.replicas, request.adapter in self._merged
         if is_merged:
             replicas, request = self._merged[request.adapter or ""], replace(request, adapter=None)
-        attempts = Attempts(request, group or RequestGroup(), self.catalogue, self.canaries, self._clock)
+        attempts = Attempts(request, group or RequestGroup(), self.catalog, self.canaries, self._clock)
         while True:
             attempt = attempts.request
             try:
@@ -102,7 +102,7 @@ class Fleet:
     async def _fetch_stats(self) -> dict[str | None, list[dict[str, Any]]]:
         """Stats by merged model; the base model's are under None."""
         by_model = {None: self.replicas, **self._merged}
-        stats = await asyncio.gather(*(replicas.everywhere("stats") for replicas in by_model.values()))
+        stats = await asyncio.gather(*(replicas.call_all("stats") for replicas in by_model.values()))
         seen_s = self._clock()
         return {
             name: [{**replica, "seen_s": seen_s} for replica in results]

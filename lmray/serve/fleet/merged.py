@@ -11,17 +11,17 @@ from dataclasses import dataclass
 from lmray.artifacts.served import ServedAdapter
 from lmray.errors import RemoteError
 from lmray.logs import get_logger
-from lmray.serve.fleet.rolling_update import Rollout, Serving
-from lmray.serve.models.catalog import EVERY_S
-from lmray.serve.prepare import merged_plan, merged_source
+from lmray.serve.fleet.rolling_update import EndpointState, RollingUpdater
+from lmray.serve.models.catalog import POLL_INTERVAL_S
+from lmray.serve.prepare import find_merged_source, plan_merged_model
 
-RETRY_S, LONGEST_RETRY_S = 60.0, 3600.0
+RETRY_S, MAX_RETRY_S = 60.0, 3600.0
 """Initial and maximum delay of the exponential backoff for a version that could not be served."""
 logger = get_logger(__name__)
 
 
 @dataclass(frozen=True)
-class Refused:
+class FailedVersion:
     """A version of a merged model that could not be served."""
 
     source: str
@@ -30,14 +30,16 @@ class Refused:
     """Time of the next retry even if the stage has not moved: the merge may have failed for a transient reason."""
 
 
-class MergedModels:
+class MergedModelUpdater:
     """Background thread that keeps one endpoint's merged models at the versions of their stages."""
 
-    def __init__(self, rollout: Rollout, stopping: threading.Event, *, clock: Callable[[], float] = time.monotonic):
+    def __init__(
+        self, rollout: RollingUpdater, stopping: threading.Event, *, clock: Callable[[], float] = time.monotonic
+    ):
         """`stopping` is set when the endpoint stops."""
         self._rollout, self._stopping, self._clock = rollout, stopping, clock
         self._thread = threading.Thread(target=self._follow, name="lmray-merged", daemon=True)
-        self.refused: dict[str, Refused] = {}
+        self.failed: dict[str, FailedVersion] = {}
         """Merged model -> the version in its stage that cannot be served."""
         self._errors: dict[str, str] = {}
         """Merged model -> its last error message."""
@@ -47,27 +49,27 @@ class MergedModels:
         if self._rollout.serving.plan.merged and not self._thread.is_alive() and not self._stopping.is_set():
             self._thread.start()
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Deploys the versions that the stages hold now."""
         serving = self._rollout.serving
         for served in [adapter for adapter in serving.job.adapters if adapter.merged and not self._rollout.ended()]:
             self._update(served, serving)
 
     def _follow(self) -> None:
-        while not self._stopping.wait(EVERY_S):
-            self.look()
+        while not self._stopping.wait(POLL_INTERVAL_S):
+            self.poll()
 
-    def _update(self, served: ServedAdapter, serving: Serving) -> None:
+    def _update(self, served: ServedAdapter, serving: EndpointState) -> None:
         """On failure, logs the error and keeps the served version. A failed merge is retried with backoff; other
         failures only after the stage has moved."""
         name, source, message = served.artifact, "", self._errors.get(served.artifact, "")
         try:
-            source = merged_source(served, serving.plan)
-            if source == serving.plan.merged[name].source and self._rollout.runs(name):
-                self.refused.pop(name, None)
+            source = find_merged_source(served, serving.plan)
+            if source == serving.plan.merged[name].source and self._rollout.is_running(name):
+                self.failed.pop(name, None)
                 message = ""
             elif self._is_due(name, source):
-                self._rollout.replace(serving, name, merged_plan(served, serving.plan))
+                self._rollout.replace(serving, name, plan_merged_model(served, serving.plan))
                 message = ""
         except Exception as error:  # this thread must survive any error
             message = str(error) or type(error).__name__
@@ -76,18 +78,18 @@ class MergedModels:
             elif source:
                 self._record_failure(name, source, retry=not isinstance(error, RemoteError))
             else:  # the stage holds no usable version
-                self.refused.pop(name, None)
+                self.failed.pop(name, None)
         if message and message != self._errors.get(name) and not self._rollout.ended():
             logger.warning("merged model `%s` was not updated: %s", name, message)
         self._errors[name] = message
 
     def _is_due(self, name: str, source: str) -> bool:
-        previous = self.refused.get(name)
+        previous = self.failed.get(name)
         return previous is None or previous.source != source or self._clock() >= previous.until_s
 
     def _record_failure(self, name: str, source: str, *, retry: bool) -> None:
         """`retry` is off if its replicas did not start, since the attempt may have taken down the running ones."""
-        previous, wait_s = self.refused.get(name), RETRY_S
+        previous, wait_s = self.failed.get(name), RETRY_S
         if previous is not None and previous.source == source:
-            wait_s = min(2 * previous.wait_s, LONGEST_RETRY_S)
-        self.refused[name] = Refused(source, wait_s, self._clock() + wait_s if retry else math.inf)
+            wait_s = min(2 * previous.wait_s, MAX_RETRY_S)
+        self.failed[name] = FailedVersion(source, wait_s, self._clock() + wait_s if retry else math.inf)

@@ -15,9 +15,17 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 from lmray.engines.base import Request
-from lmray.errors import ArtifactError, CapacityError, DataError, LmrayError, NoRoomError, RemoteError, did_you_mean
-from lmray.serve.models.canaries import Canaries, Comparison, answer_of
-from lmray.serve.models.catalog import Catalogue, Line
+from lmray.errors import (
+    AdapterCacheFullError,
+    ArtifactError,
+    CapacityError,
+    DataError,
+    LmrayError,
+    RemoteError,
+    did_you_mean,
+)
+from lmray.serve.models.canaries import Canaries, CanaryComparison, to_response_id
+from lmray.serve.models.catalog import AdapterCatalog, CatalogEntry
 
 MAX_ATTEMPTS = 2
 """Attempts per version when replicas die. Low, so that a request that crashes replicas does not crash all of them."""
@@ -43,7 +51,12 @@ class Attempts:
     """The attempts of one request, and their canary statistics. Raises ArtifactError for an unknown adapter."""
 
     def __init__(
-        self, request: Request, group: RequestGroup, catalog: Catalogue, canaries: Canaries, clock: Callable[[], float]
+        self,
+        request: Request,
+        group: RequestGroup,
+        catalog: AdapterCatalog,
+        canaries: Canaries,
+        clock: Callable[[], float],
     ):
         self._request, self._group = request, group
         self._catalog, self._canaries, self._clock = catalog, canaries, clock
@@ -62,9 +75,11 @@ class Attempts:
         self._has_started = self._group.has_started = True
         if (comparison := self._comparison) is not None:
             ttft_s = self._clock() - self._sent_s
-            self._canaries.answered(comparison, self._version or "", request_id=self._request.id, first_token_s=ttft_s)
+            self._canaries.record_first_token(
+                comparison, self._version or "", request_id=self._request.id, first_token_s=ttft_s
+            )
             if self._previous_was_lost:
-                self._canaries.lost(comparison, now_s=self._clock())
+                self._canaries.record_lost(comparison, now_s=self._clock())
 
     async def prepare_retry(self, error: LmrayError) -> bool:
         """Records `error`, waits as needed and sets up the next attempt. Returns False if there is none."""
@@ -110,18 +125,18 @@ class Attempts:
         self._version, self._attempt, self._sent_s = self._versions.pop(0), 1, self._clock()
         self._lost_s: float | None = None
 
-    def _choose_versions(self) -> tuple[list[str | None], Comparison | None]:
+    def _choose_versions(self) -> tuple[list[str | None], CanaryComparison | None]:
         """Adapter handles to try in order, and the canary comparison that the request counts toward."""
         name = self._request.adapter
         if name is None:
             return [None], None
-        entry = self._catalog.line(name)
+        entry = self._catalog.get_entry(name)
         if entry is None or entry.current is None:
             raise ArtifactError(f"adapter `{name}`", "is not served", hint=did_you_mean(name, self._catalog.names))
         if self._group.stage:
             canary = entry.canary if self._names_canary_stage(entry) else None
             return [(canary or entry.current).ref], None
-        response_id = answer_of(self._request.id)  # all completions of one HTTP request use one version
+        response_id = to_response_id(self._request.id)  # all completions of one HTTP request use one version
         sticky_keys = {"request": response_id, "key": self._group.key or response_id}
         chosen, comparison = self._canaries.choose(name, entry, sticky_keys)
         return list(dict.fromkeys((chosen.ref, entry.current.ref))), comparison
@@ -129,17 +144,17 @@ class Attempts:
     async def _find_replacement(self, error: LmrayError) -> list[str | None]:
         """The version to try, if any, after the last chosen one failed with `error`."""
         name, version = self._request.adapter, self._version
-        entry = self._catalog.line(name or "")
+        entry = self._catalog.get_entry(name or "")
         if name is None or version is None or entry is None or self._names_canary_stage(entry):
             return []
         other = None
         if isinstance(error, ArtifactError):  # replicas reject its weights
-            other = await self._catalog.refuse(name, version, str(error))
-        elif isinstance(error, NoRoomError):  # replicas may have seen a newer promotion
-            other = await self._catalog.current(name)
+            other = await self._catalog.reject(name, version, str(error))
+        elif isinstance(error, AdapterCacheFullError):  # replicas may have seen a newer promotion
+            other = await self._catalog.read_current(name)
         return [other.ref] if other is not None and other.ref != version else []
 
-    def _names_canary_stage(self, entry: Line) -> bool:
+    def _names_canary_stage(self, entry: CatalogEntry) -> bool:
         return entry.settings is not None and self._group.stage == entry.settings.stage
 
     def _record_failure(self, error: LmrayError) -> None:
@@ -148,10 +163,10 @@ class Attempts:
         if self._comparison is None or isinstance(error, CapacityError | DataError):
             return
         if not isinstance(error, RemoteError):
-            self._canaries.failed(self._comparison, self._version or "", answered=self._has_started)
+            self._canaries.record_failure(self._comparison, self._version or "", has_started=self._has_started)
         elif self._has_started:
-            self._canaries.broke_off(self._comparison, self._version or "", now_s=self._clock())
+            self._canaries.record_crash(self._comparison, self._version or "", now_s=self._clock())
 
 
 def _is_backpressure(error: LmrayError) -> bool:
-    return isinstance(error, CapacityError) and not isinstance(error, NoRoomError)
+    return isinstance(error, CapacityError) and not isinstance(error, AdapterCacheFullError)

@@ -18,7 +18,7 @@ from lmray.serve.plan import ServePlan
 
 
 @dataclass(frozen=True)
-class Serving:
+class EndpointState:
     """The running or desired state of an endpoint."""
 
     job: ServeJob
@@ -30,7 +30,7 @@ class Serving:
 class Deployments(Protocol):
     """The deployments of one endpoint: the gateway with the base model, and each merged model."""
 
-    def put(self, serving: Serving, merged: str | None, plan: ServePlan, *, num_lost: int) -> None:
+    def put(self, serving: EndpointState, merged: str | None, plan: ServePlan, *, num_lost: int) -> None:
         """Blocks until all replicas of the model `merged` (None: the endpoint itself) serve `plan`. Raises RemoteError
         if they do not start. `num_lost`: failed rollbacks so far."""
         ...
@@ -40,12 +40,12 @@ class Deployments(Protocol):
         ...
 
 
-class Rollout:
+class RollingUpdater:
     """Applies updates to one endpoint, one at a time."""
 
-    def __init__(self, deployments: Deployments, serving: Serving, *, ended: Callable[[], bool]):
+    def __init__(self, deployments: Deployments, serving: EndpointState, *, ended: Callable[[], bool]):
         """Nothing is started once `ended` returns True."""
-        self.serving, self.ended, self.turn = serving, ended, threading.Lock()
+        self.serving, self.ended, self.lock = serving, ended, threading.Lock()
         self._deployments = deployments
         self._failing: set[str | None] = set()
         """Models whose last deployment failed; None is the endpoint itself."""
@@ -54,32 +54,32 @@ class Rollout:
 
     def start(self) -> None:
         """Blocks until all replicas are ready. Raises RemoteError if they do not start."""
-        with self.turn:
+        with self.lock:
             self._deploy_all(self.serving)
 
-    def update(self, new: Serving) -> None:
+    def update(self, new: EndpointState) -> None:
         """Blocks until all replicas serve `new`. Raises RemoteError if they do not start, after a rollback; the error
         says if that failed too."""
-        with self.turn:
+        with self.lock:
             old = self.serving
             with self._rollback_on_error(lambda: self._deploy_all(old, replacing=new)):
                 self._deploy_all(new, replacing=old)
 
-    def replace(self, serving: Serving, name: str, plan: ServePlan) -> None:
+    def replace(self, serving: EndpointState, name: str, plan: ServePlan) -> None:
         """Serves `plan` as the merged model `name`, unless the endpoint has changed since `serving`. Raises as
         `update`."""
-        with self.turn:
+        with self.lock:
             if self.serving is serving and not self.ended():
                 before = serving.plan.merged[name]
                 with self._rollback_on_error(lambda: self._deploy(serving, name, before)):
                     self._deploy(serving, name, plan)
                 serving.plan.merged[name] = plan  # the rollback target of later updates
 
-    def runs(self, name: str) -> bool:
+    def is_running(self, name: str) -> bool:
         """Whether the last deployment of the merged model `name` started."""
         return name not in self._failing
 
-    def _deploy_all(self, new: Serving, *, replacing: Serving | None = None) -> None:
+    def _deploy_all(self, new: EndpointState, *, replacing: EndpointState | None = None) -> None:
         for name in sorted(replacing.plan.merged.keys() - new.plan.merged.keys()) if replacing else ():
             self._deployments.remove(name)  # new replicas may need its resources
         for name, plan in new.plan.merged.items():
@@ -87,7 +87,7 @@ class Rollout:
         self._deploy(new, None, new.plan)
         self.serving = new
 
-    def _deploy(self, serving: Serving, name: str | None, plan: ServePlan) -> None:
+    def _deploy(self, serving: EndpointState, name: str | None, plan: ServePlan) -> None:
         self._failing.discard(name)
         try:
             self._deployments.put(serving, name, plan, num_lost=self._num_lost[name])

@@ -17,14 +17,14 @@ from lmray.artifacts.artifact import ArtifactRef, Artifacts
 from lmray.errors import ArtifactError, did_you_mean
 from lmray.serve.fleet.fleet import Fleet
 from lmray.serve.http.keyring import Keyring
-from lmray.serve.http.request_stats import Account
+from lmray.serve.http.request_stats import RequestStats
 from lmray.serve.models.pins import Pins
-from lmray.serve.monitoring.drift import Drift
+from lmray.serve.monitoring.drift import DriftDetector
 from lmray.serve.plan import ServePlan
 from lmray.storage.store import open_store
 
 
-class Judged(BaseModel):
+class ResponseScore(BaseModel):
     """A score for one response."""
 
     model_config = ConfigDict(extra="forbid", allow_inf_nan=False)
@@ -32,10 +32,10 @@ class Judged(BaseModel):
     score: float
 
 
-ON_REPLICAS, ON_PINS = ("load", "prewarm", "unload"), ("pin", "unpin")
+REPLICA_ACTIONS, PIN_ACTIONS = ("load", "prewarm", "unload"), ("pin", "unpin")
 
 
-def add_admin(app: FastAPI, fleet: Fleet, plan: ServePlan, drift: Drift | None = None) -> None:
+def add_admin(app: FastAPI, fleet: Fleet, plan: ServePlan, drift: DriftDetector | None = None) -> None:
     """Adds the `/admin` routes to an app from `make_app`, if the plan has admin keys."""
     if plan.admin_keys:
         admin = _Admin(fleet, plan, drift)
@@ -50,8 +50,8 @@ def add_admin(app: FastAPI, fleet: Fleet, plan: ServePlan, drift: Drift | None =
 class _Admin:
     """The admin route handlers."""
 
-    def __init__(self, fleet: Fleet, plan: ServePlan, drift: Drift | None):
-        store = open_store(plan.store, patience=None)
+    def __init__(self, fleet: Fleet, plan: ServePlan, drift: DriftDetector | None):
+        store = open_store(plan.store, retry=None)
         self._fleet, self._plan, self._drift = fleet, plan, drift
         self._keyring = Keyring(plan.admin_keys)
         self._artifacts, self._pins = Artifacts(store), Pins(store, plan.endpoint)
@@ -61,20 +61,20 @@ class _Admin:
         its replicas serve."""
         if (denied := self._authenticate(http)) is not None:
             return denied
-        await self._fleet.catalogue.look(now=True)
-        catalog, pinned = self._fleet.catalogue, await asyncio.to_thread(self._pins.names)
+        await self._fleet.catalog.poll(now=True)
+        catalog, pinned = self._fleet.catalog, await asyncio.to_thread(self._pins.names)
         adapters = [
-            _entry(name, indexed.current.ref, pinned=name in pinned, refused=indexed.refused)
+            _entry(name, indexed.current.ref, pinned=name in pinned, refused=indexed.error)
             for name in catalog.names
-            if (indexed := catalog.line(name)) is not None and indexed.current is not None
+            if (indexed := catalog.get_entry(name)) is not None and indexed.current is not None
         ]
         served = {entry["name"] for entry in adapters}
         adapters += [
             _entry(name, None, pinned=name in pinned, refused=reason)
-            for name, reason in catalog.refused.items()
+            for name, reason in catalog.errors.items()
             if name not in served
         ]
-        for name, versions in (await self._fleet.merged()).items():
+        for name, versions in (await self._fleet.get_merged_versions()).items():
             adapters += [_entry(name, version, merged=True) for version in versions or [None]]
         return JSONResponse({"adapters": adapters, "replicas": await self._manage_all("list", "")})
 
@@ -83,15 +83,15 @@ class _Admin:
         failed."""
         if (denied := self._authenticate(http)) is not None:
             return denied
-        if action not in ON_REPLICAS + ON_PINS:
-            known = ON_REPLICAS + ON_PINS
+        if action not in REPLICA_ACTIONS + PIN_ACTIONS:
+            known = REPLICA_ACTIONS + PIN_ACTIONS
             message = f"unknown action `{action}`; available: {', '.join(known)}"
             hint = did_you_mean(action, known)
             return _error(404, f"{message}; {hint}" if hint else message, code="unknown_action")
         if (name := reference.partition("@")[0]) in self._plan.merged and action != "unpin":
             message = f"`{name}` is merged: its replicas serve nothing else; promote the version they should serve"
             return _error(409, message, code="not_done")
-        if action in ON_PINS:
+        if action in PIN_ACTIONS:
             return await self._pin(reference, pinned=action == "pin")
         artifact = await asyncio.to_thread(self._find, reference)
         outcomes = await self._manage_all(action, artifact)
@@ -111,10 +111,10 @@ class _Admin:
         if (denied := self._authenticate(http)) is not None:
             return denied
         try:
-            body = Judged.model_validate_json(await http.body())
+            body = ResponseScore.model_validate_json(await http.body())
         except ValidationError as error:
             return _error(400, str(error.errors(include_url=False)[0]["msg"]), code="invalid_score")
-        self._fleet.canaries.score(body.id, body.score)
+        self._fleet.canaries.record_score(body.id, body.score)
         return JSONResponse({"canaries": self._fleet.canaries.report()})
 
     async def drift(self, http: Request) -> Response:
@@ -131,34 +131,34 @@ class _Admin:
         return JSONResponse({"versions": self._drift.report()})
 
     async def _pin(self, name: str, *, pinned: bool) -> Response:
-        await self._fleet.catalogue.look(now=True)
-        catalog = self._fleet.catalogue
-        if pinned and catalog.line(name) is None:
+        await self._fleet.catalog.poll(now=True)
+        catalog = self._fleet.catalog
+        if pinned and catalog.get_entry(name) is None:
             hint = did_you_mean(name, catalog.names)
-            raise ArtifactError(f"adapter `{name}`", catalog.refused.get(name, "is not served"), hint=hint)
+            raise ArtifactError(f"adapter `{name}`", catalog.errors.get(name, "is not served"), hint=hint)
         names = await asyncio.to_thread(lambda: self._pins.change(name, pinned=pinned))
         return JSONResponse({"pinned": list(names), "replicas": await self._manage_all("follow", "")})
 
     async def _manage_all(self, action: str, handle: str) -> list[dict[str, Any]]:
-        return await self._fleet.replicas.everywhere("manage", action, handle)
+        return await self._fleet.replicas.call_all("manage", action, handle)
 
     def _find(self, reference: str) -> str:
         """The handle of `reference`. Raises ArtifactError if it is unknown or incompatible."""
         ref = ArtifactRef.parse(reference)
-        entry = self._fleet.catalogue.line(ref.name)
+        entry = self._fleet.catalog.get_entry(ref.name)
         if entry is None or entry.current is None:
-            hint = did_you_mean(ref.name, self._fleet.catalogue.names)
+            hint = did_you_mean(ref.name, self._fleet.catalog.names)
             raise ArtifactError(f"adapter `{ref.name}`", "is not served", hint=hint)
         if ref.at is None:
             return entry.current.ref
         artifact = self._artifacts.find(ref)
-        self._plan.fit.check(artifact)
+        self._plan.adapter_requirements.check(artifact)
         return artifact.ref
 
     def _authenticate(self, http: Request) -> Response | None:
         """The 401 response for a request without a valid admin key, else None."""
         scheme, _, key = http.headers.get("authorization", "").partition(" ")
-        stats: Account = http.state.account
+        stats: RequestStats = http.state.account
         stats.path = http.scope["route"].path
         known = self._keyring.find(key.strip()) if scheme.lower() == "bearer" else None
         # The two files are reloaded separately, so a key may end up in both; it then counts as a client key.

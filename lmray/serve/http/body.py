@@ -8,8 +8,8 @@ from typing import Any
 from fastapi import Request
 
 from lmray.config.endpoint import HttpLimits
-from lmray.serve.protocol.failures import AnswerError, RequestError, error_body
-from lmray.serve.protocol.json_text import read_json
+from lmray.serve.protocol.failures import HttpError, RequestError, error_body
+from lmray.serve.protocol.json_text import parse_strict_json
 
 
 async def read_body(http: Request, limits: HttpLimits) -> bytes:
@@ -25,14 +25,14 @@ async def read_body(http: Request, limits: HttpLimits) -> bytes:
                 _check_length(len(content), limits)
     except TimeoutError:
         message = f"the body was not received within {limits.body_timeout_s:g} s"
-        raise AnswerError(408, error_body(message, code="timeout")) from None
+        raise HttpError(408, error_body(message, code="timeout")) from None
     return bytes(content)
 
 
-def decode(content: bytes) -> Any:
+def parse_body(content: bytes) -> Any:
     """Parses UTF-8 JSON. Raises RequestError for anything else."""
     try:
-        return read_json(content.decode("utf-8-sig"))
+        return parse_strict_json(content.decode("utf-8-sig"))
     except ValueError as error:
         raise RequestError(None, f"the body is not JSON: {error}") from None
 
@@ -40,4 +40,4 @@ def decode(content: bytes) -> Any:
 def _check_length(num_bytes: int, limits: HttpLimits) -> None:
     if num_bytes > limits.max_body_bytes:
         message = f"the body is longer than {limits.max_body_bytes} bytes"
-        raise AnswerError(413, error_body(message, code="request_too_large"))
+        raise HttpError(413, error_body(message, code="request_too_large"))

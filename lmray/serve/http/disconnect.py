@@ -11,14 +11,14 @@ from typing import TypeVar
 
 from fastapi import Request
 
-from lmray.serve.protocol.failures import AnswerError, error_body
+from lmray.serve.protocol.failures import HttpError, error_body
 
 T = TypeVar("T")
 _CLOSING: set[asyncio.Future[None]] = set()
 """Strong references to cleanup tasks; the event loop holds only weak ones."""
 
 
-class ClientGoneError(Exception):
+class ClientDisconnectedError(Exception):
     """The client closed the connection."""
 
 
@@ -46,10 +46,10 @@ async def merge_streams(
                 await asyncio.wait({disconnect, *reads}, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
                 done = sorted((read for read in reads if read.done()), key=reads.__getitem__)
             if disconnect.done():  # even if an item is ready: items may arrive without a pause
-                raise ClientGoneError
+                raise ClientDisconnectedError
             if not done or loop.time() > deadline_s:
                 message = f"the response was not complete after {timeout_s:g} s"
-                raise AnswerError(504, error_body(message, kind="server_error", code="timeout"))
+                raise HttpError(504, error_body(message, kind="server_error", code="timeout"))
             read = done.pop(0)
             index = reads.pop(read)
             if isinstance(read.exception(), StopAsyncIteration):
@@ -65,7 +65,7 @@ async def merge_streams(
         await asyncio.shield(closing)
 
 
-async def unless_gone(http: Request, work: Awaitable[T]) -> T:
+async def await_unless_disconnected(http: Request, work: Awaitable[T]) -> T:
     """Awaits `work`. Raises ClientDisconnectedError once the client disconnects."""
 
     async def as_stream() -> AsyncGenerator[T, None]:

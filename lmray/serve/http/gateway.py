@@ -27,34 +27,34 @@ from lmray.engines.base import TokenEvent
 from lmray.errors import LmrayError, RemoteError, did_you_mean
 from lmray.serve.fleet.fleet import Fleet
 from lmray.serve.fleet.retry import RequestGroup
-from lmray.serve.http.body import decode, read_body
-from lmray.serve.http.disconnect import ClientGoneError, merge_streams, unless_gone
+from lmray.serve.http.body import parse_body, read_body
+from lmray.serve.http.disconnect import ClientDisconnectedError, await_unless_disconnected, merge_streams
 from lmray.serve.http.keyring import Keyring
-from lmray.serve.http.middleware import CLIENT_CLOSED, answer_failures
+from lmray.serve.http.middleware import CLIENT_CLOSED, add_error_handling
 from lmray.serve.http.page import add_page
 from lmray.serve.http.prompt_filters import PromptFilters
-from lmray.serve.http.quotas import Quotas
-from lmray.serve.http.request_stats import Account
+from lmray.serve.http.quotas import RateLimiters
+from lmray.serve.http.request_stats import RequestStats
 from lmray.serve.keys import ApiKey
-from lmray.serve.monitoring.metrics import Metrics
+from lmray.serve.monitoring.metrics import GatewayMetrics
 from lmray.serve.openapi import openapi_document
-from lmray.serve.protocol.completion import Answer, Backend, Piece, Question
-from lmray.serve.protocol.failures import AnswerError, error_body, failure_of
+from lmray.serve.protocol.completion import Backend, CompletionBuilder, Delta, TokenizedPrompt
+from lmray.serve.protocol.failures import HttpError, error_body, to_http_error
 from lmray.serve.protocol.fields import ignored_header
-from lmray.serve.protocol.filters import of_answers
-from lmray.serve.protocol.formats import Chat, Completion, Form, engine_requests
+from lmray.serve.protocol.filters import select_completion_filters
+from lmray.serve.protocol.formats import ApiFormat, ChatFormat, CompletionFormat, make_engine_requests
 from lmray.serve.protocol.guided import check_grammar
-from lmray.serve.protocol.json_text import json_parts
-from lmray.serve.protocol.openai import ChatRequest, CompletionRequest, read_request
+from lmray.serve.protocol.json_text import iter_json_parts
+from lmray.serve.protocol.openai import ChatRequest, CompletionRequest, parse_request
 
 T = TypeVar("T")
-Pieces = AsyncGenerator[tuple[int, Piece], None]
+IndexedDeltas = AsyncGenerator[tuple[int, Delta], None]
 """Deltas of all completions of one request, each with its completion's index."""
 _LINE_END_ESCAPES = {ord(end): f"\\u{ord(end):04x}" for end in "\u0085\u2028\u2029"}
 """Escapes for characters that `str.splitlines` treats as line ends but server-sent events do not."""
-READERS = 4
+NUM_TOKENIZER_THREADS = 4
 """Threads that parse bodies and tokenize prompts."""
-MAX_NAMED = 20
+MAX_LISTED_MODELS = 20
 """Model names listed in an error message."""
 
 
@@ -78,7 +78,7 @@ class GatewaySettings:
     """Tokenizers of adapters with their own chat template, by name."""
     page: bool = True
     """Whether to serve the chat page at `/` and its `/load` route."""
-    at_once: int = 32
+    max_concurrent_completions: int = 32
     """Concurrent completions per request."""
     separate_reasoning: bool = False
 
@@ -99,7 +99,7 @@ def make_app(backend: Backend, tokenizer: PreTrainedTokenizerBase, settings: Gat
     app.add_api_route("/v1/completions", gateway.complete, methods=["POST"])
     if settings.page:
         add_page(app, backend, gateway.metrics, gateway.check_metrics_access)
-    answer_failures(app, metrics=gateway.metrics, sends_request_id=settings.sends_request_id)
+    add_error_handling(app, metrics=gateway.metrics, sends_request_id=settings.sends_request_id)
     return app
 
 
@@ -115,13 +115,13 @@ class _Gateway:
         self._created = int(time.time())
         self._filters = PromptFilters(settings.filters, tokenizer)
         self.keyring = Keyring(settings.keys)
-        self._quotas = Quotas(settings.keys, time.monotonic)
-        self._executor = ThreadPoolExecutor(READERS, thread_name_prefix="lmray-tokenize")
+        self._quotas = RateLimiters(settings.keys, time.monotonic)
+        self._executor = ThreadPoolExecutor(NUM_TOKENIZER_THREADS, thread_name_prefix="lmray-tokenize")
         for text_filter in settings.filters:
-            text_filter.open().push("a.b@example.com", last=True)  # warm-up
+            text_filter.open_stream().push("a.b@example.com", last=True)  # warm-up
         tokenizer("")  # the first call may change its settings, which is not thread-safe
         self._document = openapi_document(version=__version__, has_keys=bool(settings.keys))
-        self.metrics = Metrics()
+        self.metrics = GatewayMetrics()
 
     async def openapi(self) -> Response:
         return JSONResponse(self._document)
@@ -132,18 +132,18 @@ class _Gateway:
             await self._backend.ready()
             names = await self._list_names()
         except LmrayError as error:
-            return JSONResponse(failure_of(error).body, 503)
+            return JSONResponse(to_http_error(error).body, 503)
         return JSONResponse({"status": "ready"} | ({} if self._settings.keys else {"models": list(names)}))
 
     async def metrics_page(self, http: Request) -> Response:
         self.check_metrics_access(http)
-        return Response(await self.metrics.page(), media_type="text/plain; version=0.0.4; charset=utf-8")
+        return Response(await self.metrics.render(), media_type="text/plain; version=0.0.4; charset=utf-8")
 
     def check_metrics_access(self, http: Request) -> None:
         """Raises HttpError (403) for a key that may not read metrics."""
         key = self._authenticate(http)
         if key is not None and not key.metrics:
-            raise AnswerError(403, error_body("this key may not read metrics", code="not_allowed"))
+            raise HttpError(403, error_body("this key may not read metrics", code="not_allowed"))
 
     async def models(self, http: Request) -> dict[str, Any]:
         key = self._authenticate(http)
@@ -155,18 +155,18 @@ class _Gateway:
         return self._model_card(name, adapter)
 
     async def chat(self, http: Request) -> Response:
-        def parse(body: Any) -> Chat:
-            request = read_request(ChatRequest, body, self._settings.limits)
-            return Chat(
+        def parse(body: Any) -> ChatFormat:
+            request = parse_request(ChatRequest, body, self._settings.limits)
+            return ChatFormat(
                 request, self._get_tokenizer(request.model), separate_reasoning=self._settings.separate_reasoning
             )
 
         return await self._generate(http, parse)
 
     async def complete(self, http: Request) -> Response:
-        def parse(body: Any) -> Completion:
-            request = read_request(CompletionRequest, body)
-            return Completion(request, self._get_tokenizer(request.model))
+        def parse(body: Any) -> CompletionFormat:
+            request = parse_request(CompletionRequest, body)
+            return CompletionFormat(request, self._get_tokenizer(request.model))
 
         return await self._generate(http, parse)
 
@@ -176,29 +176,31 @@ class _Gateway:
         adapter, _ = self._settings.aliases().get(plain, (plain, ""))
         return self._settings.tokenizers.get(adapter, self._tokenizer)
 
-    async def _generate(self, http: Request, parse: Callable[[Any], Form]) -> Response:
+    async def _generate(self, http: Request, parse: Callable[[Any], ApiFormat]) -> Response:
         """Handles a completion request. Request rate limits apply before the body is read, token rate limits after a
         worker thread has tokenized the prompts."""
         key, stats, limits = self._authenticate(http), _get_stats(http), self._settings.limits
-        charge_prompt = stats.leaving.enter_context(self._quotas.using(key, lambda: stats.num_answer_tokens))
+        charge_prompt = stats.exit_stack.enter_context(self._quotas.admit(key, lambda: stats.num_completion_tokens))
         content = await read_body(http, limits)
-        api = await self._run_in_thread(http, lambda: parse(decode(content)))
-        adapter, stage = await self._resolve_model(api.asked.model, key)
+        api = await self._run_in_thread(http, lambda: parse(parse_body(content)))
+        adapter, stage = await self._resolve_model(api.request.model, key)
         stats.model = adapter or self._settings.model
         requests = await self._run_in_thread(http, lambda: self._build_requests(api, adapter, stats))
-        num_prompt_tokens = sum(len(request.prompt_ids) for request, _ in requests) // api.asked.n
+        num_prompt_tokens = sum(len(request.prompt_ids) for request, _ in requests) // api.request.n
         charge_prompt(num_prompt_tokens)
-        stats.ask(num_prompt_tokens)
-        filters, group = of_answers(self._settings.filters), RequestGroup(stage, stats.key)
+        stats.record_submission(num_prompt_tokens)
+        filters, group = select_completion_filters(self._settings.filters), RequestGroup(stage, stats.key)
         streams = [
-            _decode_stream(self._stream(request, group), api.answer(prompt, filters), stats)
+            _decode_stream(self._stream(request, group), api.make_builder(prompt, filters), stats)
             for request, prompt in requests
         ]
-        deltas = merge_streams(http, streams, max_concurrent=self._settings.at_once, timeout_s=limits.answer_timeout_s)
-        stats.leaving.push_async_callback(deltas.aclose)
-        head = {"id": api.id, "created": int(time.time()), "model": api.asked.model}
+        deltas = merge_streams(
+            http, streams, max_concurrent=self._settings.max_concurrent_completions, timeout_s=limits.answer_timeout_s
+        )
+        stats.exit_stack.push_async_callback(deltas.aclose)
+        head = {"id": api.id, "created": int(time.time()), "model": api.request.model}
         headers = ignored_header(api.ignored)
-        if not api.asked.stream:
+        if not api.request.stream:
             response = await _build_response(head, api, len(streams), deltas, stats)
             return Response(response, media_type="application/json", headers=headers)
         first = await anext(deltas)  # an error before the first token becomes an HTTP status, not an event
@@ -212,16 +214,18 @@ class _Gateway:
 
     async def _run_in_thread(self, http: Request, work: Callable[[], T]) -> T:
         """Runs `work` on a tokenizer thread. Raises ClientDisconnectedError once the client disconnects."""
-        return await unless_gone(http, asyncio.get_running_loop().run_in_executor(self._executor, work))
+        return await await_unless_disconnected(http, asyncio.get_running_loop().run_in_executor(self._executor, work))
 
-    def _build_requests(self, api: Form, adapter: str | None, stats: Account) -> list[tuple[EngineRequest, Question]]:
+    def _build_requests(
+        self, api: ApiFormat, adapter: str | None, stats: RequestStats
+    ) -> list[tuple[EngineRequest, TokenizedPrompt]]:
         """Builds the engine requests, in time proportional to the prompts. Raises RequestError and HttpError."""
-        check_grammar(api.asked.grammar, where=api.asked.grammar_field)
+        check_grammar(api.request.grammar, where=api.request.grammar_field)
         max_length, salt = self._settings.max_length, stats.key  # or timing would leak other keys' prompts
-        requests = engine_requests(api, adapter, max_length, cache_salt=salt)
-        if self._filters.replace(api, stats):  # after the first pass, which rejects a prompt too long to search
-            requests = engine_requests(api, adapter, max_length, cache_salt=salt)
-        self._filters.check(api, [prompt for _, prompt in requests[:: api.asked.n]], stats)
+        requests = make_engine_requests(api, adapter, max_length, cache_salt=salt)
+        if self._filters.redact(api, stats):  # after the first pass, which rejects a prompt too long to search
+            requests = make_engine_requests(api, adapter, max_length, cache_salt=salt)
+        self._filters.check(api, [prompt for _, prompt in requests[:: api.request.n]], stats)
         return requests
 
     async def _list_names(self, key: ApiKey | None = None) -> dict[str, str | None]:
@@ -230,22 +234,22 @@ class _Gateway:
         names: dict[str, str | None] = {base: None}
         for adapter in await self._backend.adapters():
             names |= {adapter: adapter, f"{base}:{adapter}": adapter}
-        return {name: adapter for name, adapter in names.items() if key is None or key.may_ask(adapter or base)}
+        return {name: adapter for name, adapter in names.items() if key is None or key.can_access(adapter or base)}
 
     async def _resolve_model(self, model: str, key: ApiKey | None) -> tuple[str | None, str]:
         """The adapter (None: the base model) and the stage that `model` names. Raises HttpError."""
         base, adapters = self._settings.model, await self._backend.adapters()  # also refreshes the aliases
         plain = model.removeprefix(f"{base}:")
         adapter, stage = (None, "") if model == base else self._settings.aliases().get(plain, (plain, ""))
-        if (adapter is None or adapter in adapters) and (key is None or key.may_ask(adapter or base)):
+        if (adapter is None or adapter in adapters) and (key is None or key.can_access(adapter or base)):
             return adapter, stage
         names = await self._list_names(key)
         if key is not None and key.models:  # a restricted key must not learn whether the model exists
             message = f"this key may not use `{model}`; allowed: {_format_names(names) or 'no served model'}"
-            raise AnswerError(403, error_body(message, code="model_not_allowed", param="model"))
+            raise HttpError(403, error_body(message, code="model_not_allowed", param="model"))
         hint = did_you_mean(model, names)
         message = f"unknown model `{model}`; available: {_format_names(names)}" + (f"; {hint}" if hint else "")
-        raise AnswerError(404, error_body(message, code="model_not_found", param="model"))
+        raise HttpError(404, error_body(message, code="model_not_found", param="model"))
 
     def _model_card(self, name: str, adapter: str | None) -> dict[str, Any]:
         parent = self._settings.model if adapter else None
@@ -261,31 +265,31 @@ class _Gateway:
         key = self.keyring.find(given.strip()) if scheme.lower() == "bearer" else None
         if key is None:
             message = "wrong API key" if given else "no API key; send `Authorization: Bearer KEY`"
-            raise AnswerError(401, error_body(message, code="invalid_api_key"), {"WWW-Authenticate": "Bearer"})
+            raise HttpError(401, error_body(message, code="invalid_api_key"), {"WWW-Authenticate": "Bearer"})
         stats.key = key.name
         return key
 
 
 def _format_names(names: Iterable[str]) -> str:
-    first, more = list(names)[:MAX_NAMED], len(list(names)) - MAX_NAMED
+    first, more = list(names)[:MAX_LISTED_MODELS], len(list(names)) - MAX_LISTED_MODELS
     return ", ".join(first) + (f" and {more} more" if more > 0 else "")
 
 
-def _get_stats(http: Request) -> Account:
+def _get_stats(http: Request) -> RequestStats:
     return http.state.account
 
 
 async def _decode_stream(
-    events: AsyncGenerator[TokenEvent, None], decoder: Answer, stats: Account
-) -> AsyncGenerator[Piece, None]:
+    events: AsyncGenerator[TokenEvent, None], decoder: CompletionBuilder, stats: RequestStats
+) -> AsyncGenerator[Delta, None]:
     """Decodes `events` into deltas up to the finish reason. Closing it, or a stop string, cancels the request."""
     previous_s = None
     async with aclosing(events):
         async for event in events:
-            previous_s = stats.take(event, previous_s)
+            previous_s = stats.record_event(event, previous_s)
             is_slow = event.prompt_logprobs is not None  # decoding a whole prompt would block the event loop
             delta = await asyncio.to_thread(decoder.push, event) if is_slow else decoder.push(event)
-            stats.find("answers", delta.filtered)
+            stats.record_matches("answers", delta.filter_matches)
             yield delta
             if delta.finish_reason is not None:
                 return
@@ -293,43 +297,49 @@ async def _decode_stream(
 
 
 async def _build_response(
-    head: Mapping[str, Any], api: Form, num_choices: int, deltas: Pieces, stats: Account
+    head: Mapping[str, Any], api: ApiFormat, num_choices: int, deltas: IndexedDeltas, stats: RequestStats
 ) -> bytes:
     """The JSON body of a non-streaming response."""
-    by_choice: list[list[Piece]] = [[] for _ in range(num_choices)]
+    by_choice: list[list[Delta]] = [[] for _ in range(num_choices)]
     async with aclosing(deltas):
         async for index, delta in deltas:
             by_choice[index].append(delta)
 
     def serialize() -> bytes:
-        choices = [api.whole(index, choice_deltas) for index, choice_deltas in enumerate(by_choice)]
-        body = {**head, "object": api.whole_object, "choices": choices, "usage": _usage(stats)}
-        return "".join(json_parts(body)).encode()
+        choices = [api.make_choice(index, choice_deltas) for index, choice_deltas in enumerate(by_choice)]
+        body = {**head, "object": api.response_object, "choices": choices, "usage": _usage(stats)}
+        return "".join(iter_json_parts(body)).encode()
 
     return await _run_formatting(api, serialize)
 
 
 async def _stream_events(
-    head: Mapping[str, Any], api: Form, num_choices: int, deltas: Pieces, stats: Account, *, first: tuple[int, Piece]
+    head: Mapping[str, Any],
+    api: ApiFormat,
+    num_choices: int,
+    deltas: IndexedDeltas,
+    stats: RequestStats,
+    *,
+    first: tuple[int, Delta],
 ) -> AsyncIterator[str]:
     """Server-sent events of all completions. An error is sent as an event, because the status is already sent."""
-    include_usage = api.asked.include_usage
-    frame = {**head, "object": api.piece_object} | ({"usage": None} if include_usage else {})
+    include_usage = api.request.include_usage
+    frame = {**head, "object": api.chunk_object} | ({"usage": None} if include_usage else {})
     for index in range(num_choices):
-        for choice in api.opening(index):
+        for choice in api.make_opening_chunks(index):
             yield _sse({**frame, "choices": [choice]})
     try:
         async with aclosing(deltas):
-            item: tuple[int, Piece] | None = first
+            item: tuple[int, Delta] | None = first
             while item is not None:
-                for choice in api.streamed(*item):
+                for choice in api.make_chunks(*item):
                     yield _sse({**frame, "choices": [choice]})
                 item = await anext(deltas, None)
-    except ClientGoneError:
+    except ClientDisconnectedError:
         stats.status = CLIENT_CLOSED
         return
     except Exception as error:
-        failure = failure_of(error)
+        failure = to_http_error(error)
         stats.status = failure.status
         yield _sse(failure.body)
         return
@@ -338,17 +348,17 @@ async def _stream_events(
     yield "data: [DONE]\n\n"
 
 
-async def _run_formatting(api: Form, work: Callable[[], T]) -> T:
+async def _run_formatting(api: ApiFormat, work: Callable[[], T]) -> T:
     """Runs `work`, on a thread if log-probabilities make it slow."""
-    request = api.asked
+    request = api.request
     is_slow = request.num_logprobs is not None or request.num_prompt_logprobs is not None
     return await asyncio.to_thread(work) if is_slow else work()
 
 
-def _usage(stats: Account) -> dict[str, int]:
+def _usage(stats: RequestStats) -> dict[str, int]:
     return {
         "prompt_tokens": stats.num_prompt_tokens,
-        "completion_tokens": stats.num_answer_tokens,
+        "completion_tokens": stats.num_completion_tokens,
         "total_tokens": stats.num_tokens,
     }
 

@@ -13,10 +13,10 @@ from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect
 
 from lmray.errors import LmrayError
-from lmray.serve.http.disconnect import ClientGoneError
-from lmray.serve.http.request_stats import Account
-from lmray.serve.monitoring.metrics import Metrics
-from lmray.serve.protocol.failures import AnswerError, error_body, failure_of
+from lmray.serve.http.disconnect import ClientDisconnectedError
+from lmray.serve.http.request_stats import RequestStats
+from lmray.serve.monitoring.metrics import GatewayMetrics
+from lmray.serve.protocol.failures import HttpError, error_body, to_http_error
 
 CLIENT_CLOSED = 499
 """Status in logs and metrics for a client that disconnected; never received by anyone."""
@@ -24,10 +24,10 @@ _REQUEST_ID = re.compile(r"[\w.:-]{1,128}")
 Send = Callable[[Any], Awaitable[None]]
 
 
-class Envelope:
+class RequestMiddleware:
     """ASGI middleware that opens and closes each request's `RequestStats`."""
 
-    def __init__(self, app: Any, *, metrics: Metrics, sends_request_id: bool):
+    def __init__(self, app: Any, *, metrics: GatewayMetrics, sends_request_id: bool):
         self._app, self._metrics, self._sends_request_id = app, metrics, sends_request_id
 
     async def __call__(self, scope: Any, receive: Any, send: Send) -> None:
@@ -36,7 +36,7 @@ class Envelope:
             return
         given = next((value.decode("latin-1") for name, value in scope["headers"] if name == b"x-request-id"), "")
         request_id = given if _REQUEST_ID.fullmatch(given) else f"req-{uuid.uuid4().hex}"
-        stats = Account(self._metrics, request_id)
+        stats = RequestStats(self._metrics, request_id)
         scope.setdefault("state", {})["account"] = stats
         wrapped_send = self._wrap_send(send, stats)
         try:
@@ -44,15 +44,15 @@ class Envelope:
         except Exception as error:
             disconnected, has_started = _is_disconnect(error), stats.status
             if disconnected or has_started:
-                stats.status = CLIENT_CLOSED if disconnected else failure_of(error).status
+                stats.status = CLIENT_CLOSED if disconnected else to_http_error(error).status
             if has_started and not disconnected:  # headers are sent: only closing the connection is left
                 raise
             if not has_started and not disconnected:
-                await answer_failure(Request(scope), error)(scope, receive, wrapped_send)
+                await build_error_response(Request(scope), error)(scope, receive, wrapped_send)
         finally:
             await stats.close()
 
-    def _wrap_send(self, send: Send, stats: Account) -> Send:
+    def _wrap_send(self, send: Send, stats: RequestStats) -> Send:
         async def wrapped_send(message: Any) -> None:
             if message["type"] == "http.response.start":
                 stats.status = stats.status or message["status"]
@@ -66,26 +66,26 @@ class Envelope:
 def _is_disconnect(error: BaseException | None) -> bool:
     """Whether `error` or one of its causes is a client disconnect."""
     return error is not None and (
-        isinstance(error, ClientGoneError | ClientDisconnect) or _is_disconnect(error.__cause__)
+        isinstance(error, ClientDisconnectedError | ClientDisconnect) or _is_disconnect(error.__cause__)
     )
 
 
-def answer_failure(http: Request, error: Exception) -> Response:
-    if isinstance(error, ClientGoneError):
+def build_error_response(http: Request, error: Exception) -> Response:
+    if isinstance(error, ClientDisconnectedError):
         return Response(status_code=CLIENT_CLOSED)
     if isinstance(error, HTTPException):
         message = f"{http.method} {http.url.path}: {error.detail}"
         return JSONResponse(error_body(message), error.status_code, headers=error.headers)
-    failure = failure_of(error)
+    failure = to_http_error(error)
     return JSONResponse(failure.body, failure.status, headers=dict(failure.headers))
 
 
-def answer_failures(app: FastAPI, **options: Any) -> None:
+def add_error_handling(app: FastAPI, **options: Any) -> None:
     """Adds `RequestMiddleware` with `options` to `app`, and gives all errors OpenAI's body."""
 
     async def handle(http: Request, error: Exception) -> Response:
-        return answer_failure(http, error)
+        return build_error_response(http, error)
 
-    for error_class in (LmrayError, AnswerError, HTTPException, ClientGoneError):
+    for error_class in (LmrayError, HttpError, HTTPException, ClientDisconnectedError):
         app.add_exception_handler(error_class, handle)
-    app.add_middleware(Envelope, **options)
+    app.add_middleware(RequestMiddleware, **options)

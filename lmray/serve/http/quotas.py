@@ -11,13 +11,13 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from lmray.serve.keys import ApiKey
-from lmray.serve.protocol.failures import AnswerError, RequestError, error_body
+from lmray.serve.protocol.failures import HttpError, RequestError, error_body
 
 MINUTE_S, DAY_S = 60.0, 86_400.0
 _SLOTS = 60
 
 
-class Window:
+class SlidingWindow:
     """A sliding-window sum over the last `span_s` seconds, in 60 slots."""
 
     def __init__(self, limit: int, span_s: float):
@@ -48,13 +48,13 @@ class Window:
         return (slot + 1) * self._slot_s + self._span_s
 
 
-class Quota:
+class RateLimiter:
     """The rate limiter of one key."""
 
     def __init__(self, key: ApiKey):
         self._running = 0
-        self._requests: dict[str, Window] = {}
-        self._tokens: dict[str, Window] = {}
+        self._requests: dict[str, SlidingWindow] = {}
+        self._tokens: dict[str, SlidingWindow] = {}
         self.set_limits(key)
 
     def set_limits(self, key: ApiKey) -> None:
@@ -63,7 +63,7 @@ class Quota:
         self._requests = _update_windows(self._requests, key, requests_per_minute=MINUTE_S)
         self._tokens = _update_windows(self._tokens, key, tokens_per_minute=MINUTE_S, tokens_per_day=DAY_S)
 
-    def enter(self, now_s: float) -> None:
+    def admit(self, now_s: float) -> None:
         """Admits a request. Raises HttpError (429) if a limit is reached."""
         if self._max_concurrent is not None and self._running >= self._max_concurrent:
             raise _rate_limit_error("max_concurrent_requests", self._max_concurrent, 1.0)
@@ -74,7 +74,7 @@ class Quota:
         for window in self._requests.values():
             window.add(now_s, 1)
 
-    def take(self, now_s: float, num_tokens: int) -> None:
+    def charge_prompt(self, now_s: float, num_tokens: int) -> None:
         """Charges a prompt. Raises HttpError (429) if too few tokens are left, RequestError if it exceeds a limit by
         itself."""
         for name, window in self._tokens.items():
@@ -86,52 +86,52 @@ class Quota:
         for window in self._tokens.values():
             window.add(now_s, num_tokens)
 
-    def leave(self, now_s: float, num_tokens: int) -> None:
+    def release(self, now_s: float, num_tokens: int) -> None:
         """Ends a request and charges its `num_tokens` completion tokens."""
         self._running -= 1
         for window in self._tokens.values():
             window.add(now_s, num_tokens)
 
 
-class Quotas:
+class RateLimiters:
     """The rate limiters of all keys, by name, so that usage survives a reload of the keys file and key rotation."""
 
     def __init__(self, keys: tuple[ApiKey, ...], clock: Callable[[], float]):
-        self._limiters, self._clock = {key.name: Quota(key) for key in keys}, clock
+        self._limiters, self._clock = {key.name: RateLimiter(key) for key in keys}, clock
 
     @contextmanager
-    def using(self, key: ApiKey | None, num_completion_tokens: Callable[[], int]) -> Iterator[Callable[[int], None]]:
+    def admit(self, key: ApiKey | None, num_completion_tokens: Callable[[], int]) -> Iterator[Callable[[int], None]]:
         """Admits a request of `key` and charges `num_completion_tokens()` at its end. Gives a callback that charges the
         prompt tokens. Raises as `RateLimiter.admit`; the callback as `RateLimiter.charge_prompt`."""
         if key is None:
             yield lambda num_tokens: None
             return
         if key.name not in self._limiters:
-            self._limiters[key.name] = Quota(key)
+            self._limiters[key.name] = RateLimiter(key)
         limiter = self._limiters[key.name]
         limiter.set_limits(key)
-        limiter.enter(self._clock())
+        limiter.admit(self._clock())
         try:
-            yield lambda num_tokens: limiter.take(self._clock(), num_tokens)
+            yield lambda num_tokens: limiter.charge_prompt(self._clock(), num_tokens)
         finally:
-            limiter.leave(self._clock(), num_completion_tokens())
+            limiter.release(self._clock(), num_completion_tokens())
 
 
-def _update_windows(windows: dict[str, Window], key: ApiKey, **spans_s: float) -> dict[str, Window]:
+def _update_windows(windows: dict[str, SlidingWindow], key: ApiKey, **spans_s: float) -> dict[str, SlidingWindow]:
     """A window for each limit among `spans_s` that `key` has, reusing those in `windows`."""
     updated = {}
     for name, span_s in spans_s.items():
         if (limit := getattr(key, name)) is not None:
-            updated[name] = windows.get(name) or Window(limit, span_s)
+            updated[name] = windows.get(name) or SlidingWindow(limit, span_s)
             updated[name].limit = limit
     return updated
 
 
-def _rate_limit_error(name: str, limit: int, wait_s: float) -> AnswerError:
+def _rate_limit_error(name: str, limit: int, wait_s: float) -> HttpError:
     body = error_body(
         f"rate limit exceeded: this key's {name} ({limit})",
         kind="rate_limit_error",
         code="rate_limit_exceeded",
         param=None,
     )
-    return AnswerError(429, body, {"Retry-After": str(max(1, math.ceil(wait_s)))})
+    return HttpError(429, body, {"Retry-After": str(max(1, math.ceil(wait_s)))})

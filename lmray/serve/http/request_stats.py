@@ -9,10 +9,10 @@ from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 
-from lmray.data.filters.base import Found
+from lmray.data.filters.base import FilterMatch
 from lmray.engines.base import TokenEvent
 from lmray.logs import get_logger
-from lmray.serve.monitoring.metrics import Metrics
+from lmray.serve.monitoring.metrics import GatewayMetrics
 
 ACCESS_LOG, FILTERS_LOG = "lmray.serve.access", "lmray.serve.filters"
 """Loggers of requests and of filter matches."""
@@ -29,10 +29,10 @@ access_logger, filters_logger = _get_opt_in_logger(ACCESS_LOG), _get_opt_in_logg
 
 
 @dataclass
-class Account:
+class RequestStats:
     """Filled in while a request runs, and reported to the metrics and the log once, at the end."""
 
-    metrics: Metrics
+    metrics: GatewayMetrics
     request_id: str
     path: str = ""
     """The route's path; empty if no route matched."""
@@ -42,10 +42,10 @@ class Account:
     """Name of the served model."""
     status: int = 0
     num_prompt_tokens: int = 0
-    num_answer_tokens: int = 0
+    num_completion_tokens: int = 0
     started_s: float = field(default_factory=time.perf_counter)
-    asked_s: float = 0.0
-    leaving: AsyncExitStack = field(default_factory=AsyncExitStack)
+    submitted_s: float = 0.0
+    exit_stack: AsyncExitStack = field(default_factory=AsyncExitStack)
     """Cleanup for the end of the request."""
     _matches: defaultdict[tuple[str, str, str], Counter[str]] = field(
         default_factory=lambda: defaultdict(Counter), init=False
@@ -56,7 +56,7 @@ class Account:
 
     @property
     def num_tokens(self) -> int:
-        return self.num_prompt_tokens + self.num_answer_tokens
+        return self.num_prompt_tokens + self.num_completion_tokens
 
     @property
     def _labels(self) -> tuple[str, str]:
@@ -66,29 +66,29 @@ class Account:
             self.metrics.use(self.model, self.key)
         return self.metrics.labels(self.model, self.key)
 
-    def ask(self, num_prompt_tokens: int) -> None:
+    def record_submission(self, num_prompt_tokens: int) -> None:
         """Marks the submission to the engine; the request counts as running until `close`."""
-        self.asked_s, self.num_prompt_tokens = time.perf_counter(), num_prompt_tokens
+        self.submitted_s, self.num_prompt_tokens = time.perf_counter(), num_prompt_tokens
         model, _ = self._labels
         running = self.metrics.running.labels(model)  # decrement this same series, even if it is dropped meanwhile
         running.inc()
-        self._between_tokens_s = self.metrics.between_tokens_s.labels(model)  # looked up once, not for every token
-        self.leaving.callback(running.dec)
+        self._between_tokens_s = self.metrics.inter_token_s.labels(model)  # looked up once, not for every token
+        self.exit_stack.callback(running.dec)
 
-    def take(self, event: TokenEvent, previous_s: float | None) -> float:
+    def record_event(self, event: TokenEvent, previous_s: float | None) -> float:
         """Counts an engine event and returns the time; pass that as `previous_s` with the completion's next event."""
         now_s = time.perf_counter()
-        self.num_answer_tokens += event.token_id is not None
+        self.num_completion_tokens += event.token_id is not None
         if previous_s is not None:
-            self._between_tokens_s.observe(now_s - previous_s if event.after_s is None else event.after_s)
+            self._between_tokens_s.observe(now_s - previous_s if event.inter_token_s is None else event.inter_token_s)
             return now_s
         model, _ = self._labels
-        self.metrics.first_token_s.labels(model).observe(now_s - self.asked_s)
+        self.metrics.first_token_s.labels(model).observe(now_s - self.submitted_s)
         if event.prefill_s is not None:
-            self.metrics.queue_s.labels(model).observe(max(0.0, now_s - self.asked_s - event.prefill_s))
+            self.metrics.queue_s.labels(model).observe(max(0.0, now_s - self.submitted_s - event.prefill_s))
         return now_s
 
-    def find(self, on: str, matches: Sequence[Found]) -> None:
+    def record_matches(self, on: str, matches: Sequence[FilterMatch]) -> None:
         """Counts filter matches in `prompts` or `answers`."""
         for match in matches:
             self.metrics.filtered.labels(match.label, on, match.kind, match.action).inc()
@@ -102,14 +102,14 @@ class Account:
     async def close(self) -> None:
         """Runs the cleanup, updates the metrics, and logs one line plus one per filter that matched. No line contains
         request text."""
-        await self.leaving.aclose()
+        await self.exit_stack.aclose()
         self._log_matches()
         if not self.path:
             return
         model, key = self._labels
         self.metrics.requests.labels(self.path, model, key, str(self.status)).inc()
         self.metrics.prompt_tokens.labels(model, key).inc(self.num_prompt_tokens)
-        self.metrics.answer_tokens.labels(model, key).inc(self.num_answer_tokens)
+        self.metrics.completion_tokens.labels(model, key).inc(self.num_completion_tokens)
         access_logger.info(
             "request=%s path=%s model=%s key=%s status=%d prompt_tokens=%d answer_tokens=%d seconds=%.3f",
             self.request_id,
@@ -118,6 +118,6 @@ class Account:
             self.key or "-",
             self.status,
             self.num_prompt_tokens,
-            self.num_answer_tokens,
+            self.num_completion_tokens,
             time.perf_counter() - self.started_s,
         )

@@ -8,13 +8,13 @@ import socket
 import struct
 from typing import Any
 
-LOOKS = 4
+NUM_BUFFER_CHECKS = 4
 """Checks of the write buffer per send timeout."""
 _RESET = struct.pack("ii", 1, 0)
 """SO_LINGER on with 0 s: closing discards the data that the kernel still buffers."""
 
 
-class SlowClients:
+class SendTimeoutMiddleware:
     """ASGI middleware, directly below uvicorn, that aborts a connection whose client reads nothing for
     `send_timeout_s`. The application sees an ordinary disconnect."""
 
@@ -40,8 +40,8 @@ class SlowClients:
     async def _flush(self, transport: Any) -> None:
         """Waits until the write buffer is empty: `send` waits for earlier data, not for its own."""
         before, waited = transport.get_write_buffer_size(), 0
-        while before and waited < LOOKS:
-            await asyncio.sleep(self._send_timeout_s / LOOKS)
+        while before and waited < NUM_BUFFER_CHECKS:
+            await asyncio.sleep(self._send_timeout_s / NUM_BUFFER_CHECKS)
             left = transport.get_write_buffer_size()
             before, waited = left, 0 if left < before else waited + 1
         if before:

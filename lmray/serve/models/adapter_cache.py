@@ -14,14 +14,14 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal, Protocol
 
-from lmray.errors import ArtifactError, LmrayError, NoRoomError
+from lmray.errors import AdapterCacheFullError, ArtifactError, LmrayError
 from lmray.logs import get_logger
 
 logger = get_logger(__name__)
 
 
 @dataclass(frozen=True)
-class Candidate:
+class LocalAdapter:
     """A verified adapter on this node's disk."""
 
     folder: Path
@@ -29,14 +29,14 @@ class Candidate:
     """Size of its files, which counts against the cache."""
 
 
-class Loader(Protocol):
+class AdapterLoader(Protocol):
     """Finds, loads and unloads adapters. Calls for different handles run concurrently."""
 
-    async def find(self, handle: str) -> Candidate:
+    async def find(self, handle: str) -> LocalAdapter:
         """Raises ArtifactError for an adapter that is missing or must not be served."""
         ...
 
-    async def load(self, handle: str, candidate: Candidate) -> None:
+    async def load(self, handle: str, candidate: LocalAdapter) -> None:
         """Raises ArtifactError for an adapter that is incompatible with the model."""
         ...
 
@@ -44,7 +44,7 @@ class Loader(Protocol):
 
 
 @dataclass(frozen=True)
-class Limits:
+class CacheLimits:
     """Capacity of the cache, and the time to live of load failures."""
 
     max_adapters: int
@@ -72,7 +72,7 @@ class _Entry:
 class AdapterCache:
     """Leases on adapters. All methods are called on one event loop."""
 
-    def __init__(self, loader: Loader, limits: Limits, *, clock: Callable[[], float] = time.monotonic):
+    def __init__(self, loader: AdapterLoader, limits: CacheLimits, *, clock: Callable[[], float] = time.monotonic):
         self._loader, self._limits, self._clock = loader, limits, clock
         self._entries: dict[str, _Entry] = {}
         self._failures: dict[str, tuple[float, LmrayError]] = {}
@@ -97,7 +97,7 @@ class AdapterCache:
             entry.leases -= 1
             self._on_release(entry)
 
-    def holds(self, handle: str) -> bool:
+    def is_ready(self, handle: str) -> bool:
         """Whether a lease on `handle` would begin at once."""
         entry = self._entries.get(handle)
         return entry is not None and entry.state == "ready" and not entry.draining and not entry.unload_requested
@@ -107,7 +107,7 @@ class AdapterCache:
         async with self.lease(handle):
             pass
 
-    def begin(self, handle: str) -> None:
+    def start_loading(self, handle: str) -> None:
         """Starts loading an adapter in the background; the outcome shows in `stats` and the log."""
         if handle not in self._entries:
             self._failures.pop(handle, None)
@@ -124,7 +124,7 @@ class AdapterCache:
             entry.pinned = False
             self._on_release(entry)
 
-    def follow(self, handles: Iterable[str]) -> None:
+    def set_pinned(self, handles: Iterable[str]) -> None:
         """Pins exactly `handles`: loads missing ones in the background and unpins the rest. A failed load is retried on
         a later call."""
         wanted = set(handles)
@@ -228,7 +228,7 @@ class AdapterCache:
             problem = f"{num_bytes} bytes do not fit beside {len(pinned)} pinned adapter(s) of {held} bytes"
             allowed = f"{self._limits.max_adapters} adapters, {self._limits.max_bytes} bytes"
             hint = "unpin one, or raise `engine.max_adapters` or `adapter_cache.max_bytes`"
-            raise NoRoomError(f"adapter `{handle}`", problem, allowed=allowed, hint=hint)
+            raise AdapterCacheFullError(f"adapter `{handle}`", problem, allowed=allowed, hint=hint)
 
     def _evict(self, num_bytes: int) -> None:
         """Evicts or drains as few adapters as needed: idle ones first, then least recently used."""

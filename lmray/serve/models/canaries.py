@@ -18,27 +18,29 @@ from lmray.artifacts.artifact import Artifact
 from lmray.artifacts.served import Canary
 from lmray.errors import ArtifactError, DataError
 from lmray.logs import get_logger
-from lmray.scheduling.canary import Rule, Tally, objection, takes_canary
-from lmray.serve.models.catalog import Line
+from lmray.scheduling.canary import RollbackRule, VersionStats, find_rollback_reason, routes_to_canary
+from lmray.serve.models.catalog import CatalogEntry
 from lmray.storage.store import Store
 
 Arm = Literal["current", "canary"]
-REMEMBERED = 10_000
+MAX_SCORABLE_RESPONSES = 10_000
 """Number of recent responses that can still be scored."""
-APART_S = 10.0
+CRASH_WINDOW_S = 10.0
 """Replica crashes count once per version in this interval: one crash fails all of the replica's requests."""
 logger = get_logger(__name__)
 
 
 @dataclass
-class Comparison:
+class CanaryComparison:
     """The current version and the canary of one adapter, since their first request."""
 
     current: str
     canary: str
-    rule: Rule
-    tallies: dict[Arm, Tally] = field(default_factory=lambda: {"current": Tally(), "canary": Tally()})
-    taken_back: str | None = None
+    rule: RollbackRule
+    stats: dict[Arm, VersionStats] = field(
+        default_factory=lambda: {"current": VersionStats(), "canary": VersionStats()}
+    )
+    rollback_reason: str | None = None
     """The reason why the canary was rolled back."""
     counted_s: dict[str, float] = field(default_factory=dict)
     """Version -> time of the last counted replica crash."""
@@ -50,88 +52,92 @@ class Canaries:
     def __init__(self, store: Store, endpoint: str):
         self._store, self._key = store, f"endpoints/{endpoint}/canaries.json"
         self._rollbacks: dict[str, str] = self._read()
-        self._comparisons: dict[str, Comparison] = {}
+        self._comparisons: dict[str, CanaryComparison] = {}
         self._responses: OrderedDict[str, tuple[str, str]] = OrderedDict()
         self._writing: set[asyncio.Future[None]] = set()
 
-    def choose(self, name: str, entry: Line, keys: dict[str, str]) -> tuple[Artifact, Comparison | None]:
+    def choose(self, name: str, entry: CatalogEntry, keys: dict[str, str]) -> tuple[Artifact, CanaryComparison | None]:
         """Picks the version of `name` for a request, and its comparison. `keys`: routing key per `sticky` mode."""
         assert entry.current is not None
         if entry.canary is None or entry.settings is None:
             return entry.current, None
         comparison = self._get_comparison(name, entry.current.ref, entry.canary.ref, entry.settings)
-        is_canary = takes_canary(f"{entry.canary.ref} {keys[entry.settings.sticky]}", entry.settings.share)
-        if comparison.taken_back is None and is_canary:
+        is_canary = routes_to_canary(f"{entry.canary.ref} {keys[entry.settings.sticky]}", entry.settings.share)
+        if comparison.rollback_reason is None and is_canary:
             return entry.canary, comparison
         return entry.current, comparison
 
-    def answered(self, comparison: Comparison, version: str, *, request_id: str, first_token_s: float) -> None:
+    def record_first_token(
+        self, comparison: CanaryComparison, version: str, *, request_id: str, first_token_s: float
+    ) -> None:
         """Counts a request that got its first token."""
-        self._responses[answer_of(request_id)] = (comparison.current, version)
-        if len(self._responses) > REMEMBERED:
+        self._responses[to_response_id(request_id)] = (comparison.current, version)
+        if len(self._responses) > MAX_SCORABLE_RESPONSES:
             self._responses.popitem(last=False)
-        self._count(comparison, version, lambda stats: stats.answered(first_token_s))
+        self._count(comparison, version, lambda stats: stats.with_success(first_token_s))
 
-    def failed(self, comparison: Comparison, version: str, *, answered: bool) -> None:
+    def record_failure(self, comparison: CanaryComparison, version: str, *, has_started: bool) -> None:
         """Counts a request that failed, before its first token or (`has_started`) after it."""
-        self._count(comparison, version, lambda stats: stats.failed(answered=answered))
+        self._count(comparison, version, lambda stats: stats.with_failure(has_started=has_started))
 
-    def lost(self, comparison: Comparison, *, now_s: float) -> None:
+    def record_lost(self, comparison: CanaryComparison, *, now_s: float) -> None:
         """Counts a canary request that no replica completed, after the current version did."""
         if self._is_new_crash(comparison, comparison.canary, now_s):
-            self._count(comparison, comparison.canary, lambda stats: stats.lost_one())
+            self._count(comparison, comparison.canary, lambda stats: stats.with_lost())
 
-    def broke_off(self, comparison: Comparison, version: str, *, now_s: float) -> None:
+    def record_crash(self, comparison: CanaryComparison, version: str, *, now_s: float) -> None:
         """Counts a replica crash after the first token as a failure."""
         if self._is_new_crash(comparison, version, now_s):
-            self.failed(comparison, version, answered=True)
+            self.record_failure(comparison, version, has_started=True)
 
-    def score(self, response_id: str, score: float) -> None:
+    def record_score(self, response_id: str, score: float) -> None:
         """Records a score of a response; higher is better. Raises DataError if it is too old or not in a comparison."""
-        current, version = self._responses.get(answer_of(response_id), ("", ""))
+        current, version = self._responses.get(to_response_id(response_id), ("", ""))
         comparison = next((each for each in self._comparisons.values() if each.current == current), None)
         if comparison is None or version not in (comparison.current, comparison.canary):
             problem = "is too old, or not from an adapter with a canary"
             raise DataError(f"response `{response_id}`", problem, allowed="the `id` of a recent response")
-        self._count(comparison, version, lambda stats: stats.scored(score))
+        self._count(comparison, version, lambda stats: stats.with_score(score))
 
     def report(self) -> list[dict[str, Any]]:
         """All comparisons; JSON types."""
         return [
             {
                 "name": name,
-                "current": {"version": each.current, **each.tallies["current"].summary()},
-                "canary": {"version": each.canary, **each.tallies["canary"].summary()},
-                "taken_back": each.taken_back,
+                "current": {"version": each.current, **each.stats["current"].summary()},
+                "canary": {"version": each.canary, **each.stats["canary"].summary()},
+                "taken_back": each.rollback_reason,
             }
             for name, each in sorted(self._comparisons.items())
         ]
 
-    def _get_comparison(self, name: str, current: str, canary: str, settings: Canary) -> Comparison:
+    def _get_comparison(self, name: str, current: str, canary: str, settings: Canary) -> CanaryComparison:
         comparison = self._comparisons.get(name)
         if comparison is None or (comparison.current, comparison.canary) != (current, canary):
-            comparison = Comparison(current, canary, _to_rule(settings), taken_back=self._rollbacks.get(canary))
+            comparison = CanaryComparison(
+                current, canary, _to_rule(settings), rollback_reason=self._rollbacks.get(canary)
+            )
             self._comparisons[name] = comparison
         return comparison
 
-    def _is_new_crash(self, comparison: Comparison, version: str, now_s: float) -> bool:
-        if now_s - comparison.counted_s.get(version, -math.inf) < APART_S:
+    def _is_new_crash(self, comparison: CanaryComparison, version: str, now_s: float) -> bool:
+        if now_s - comparison.counted_s.get(version, -math.inf) < CRASH_WINDOW_S:
             return False
         comparison.counted_s[version] = now_s
         return True
 
-    def _count(self, comparison: Comparison, version: str, change: Any) -> None:
+    def _count(self, comparison: CanaryComparison, version: str, change: Any) -> None:
         arm: Arm = "canary" if version == comparison.canary else "current"
-        comparison.tallies[arm] = change(comparison.tallies[arm])
-        if comparison.taken_back is None:
-            comparison.taken_back = objection(
-                comparison.rule, comparison.tallies["current"], comparison.tallies["canary"]
+        comparison.stats[arm] = change(comparison.stats[arm])
+        if comparison.rollback_reason is None:
+            comparison.rollback_reason = find_rollback_reason(
+                comparison.rule, comparison.stats["current"], comparison.stats["canary"]
             )
-            if comparison.taken_back is not None:
-                self._rollbacks[comparison.canary] = comparison.taken_back
-                logger.warning("canary `%s` was rolled back: %s", comparison.canary, comparison.taken_back)
+            if comparison.rollback_reason is not None:
+                self._rollbacks[comparison.canary] = comparison.rollback_reason
+                logger.warning("canary `%s` was rolled back: %s", comparison.canary, comparison.rollback_reason)
                 writing = asyncio.ensure_future(
-                    asyncio.to_thread(self._write, comparison.canary, comparison.taken_back)
+                    asyncio.to_thread(self._write, comparison.canary, comparison.rollback_reason)
                 )
                 self._writing.add(writing)
                 writing.add_done_callback(self._writing.discard)
@@ -142,7 +148,7 @@ class Canaries:
                 version: record["why"] for version, record in json.loads(self._store.get(self._key) or b"{}").items()
             }
         raise ArtifactError(
-            f"{self._store.place}/{self._key}", "is corrupt: not a valid canary record", hint="remove the file"
+            f"{self._store.location}/{self._key}", "is corrupt: not a valid canary record", hint="remove the file"
         )
 
     def _write(self, version: str, reason: str) -> None:
@@ -154,12 +160,12 @@ class Canaries:
                 return
 
 
-def _to_rule(settings: Canary) -> Rule:
-    return Rule(
+def _to_rule(settings: Canary) -> RollbackRule:
+    return RollbackRule(
         settings.min_requests, settings.max_error_increase, settings.max_latency_increase, settings.max_score_drop
     )
 
 
-def answer_of(request_id: str) -> str:
+def to_response_id(request_id: str) -> str:
     """The response id that clients see; the engine requests of its completions append an index to it."""
     return "-".join(request_id.split("-")[:2])

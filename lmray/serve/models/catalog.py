@@ -17,36 +17,36 @@ from lmray.artifacts.served import Canary, ServedAdapter
 from lmray.config import is_name
 from lmray.errors import ArtifactError
 from lmray.logs import get_logger
-from lmray.serve.models.compatibility import Fit
-from lmray.storage.store import Listed, Store
+from lmray.serve.models.compatibility import AdapterRequirements
+from lmray.storage.store import KeyListing, Store
 
-EVERY_S = 1.0
+POLL_INTERVAL_S = 1.0
 """Minimum interval between polls of the store."""
-UNFIT_S = 60.0
+REJECT_S = 60.0
 """Delay before a version that replicas rejected is tried again: the failure may have been transient."""
-PATIENCE_S = 0.05
+MAX_WAIT_S = 0.05
 """Longest wait for a poll; after it, the previous index is used."""
 logger = get_logger(__name__)
 
 
 @dataclass(frozen=True)
-class Line:
+class CatalogEntry:
     """The versions served under one adapter name."""
 
     stamp: object
     current: Artifact | None
-    refused: str | None = None
+    error: str | None = None
     """The reason why its current version or its canary is not served."""
     canary: Artifact | None = None
     settings: Canary | None = None
     """The canary's settings."""
-    unfit: frozenset[str] = frozenset()
+    rejected: frozenset[str] = frozenset()
     """Versions that replicas rejected since the entry was read."""
     until_s: float = math.inf
     """Time at which the entry is read again even if its stamp is unchanged."""
 
 
-class Catalogue:
+class AdapterCatalog:
     """The compatible adapters of `store` that match `served`. Merged adapters match no pattern and appear only in
     `aliases`. `refresh` may run on another thread than the other methods."""
 
@@ -54,7 +54,7 @@ class Catalogue:
         self,
         store: Store,
         served: Sequence[ServedAdapter],
-        fit: Fit,
+        fit: AdapterRequirements,
         *,
         reserved: str = "",
         only: Callable[[], Iterable[str]] | None = None,
@@ -67,7 +67,7 @@ class Catalogue:
         )  # exact names take precedence over patterns
         self._merged = tuple(adapter.artifact for adapter in served if adapter.merged)
         self._reserved, self._only, self._clock = reserved, only, clock
-        self._entries: dict[str, Line] = {}
+        self._entries: dict[str, CatalogEntry] = {}
         self._names: tuple[str, ...] = ()
         self._aliases: dict[str, tuple[str, str]] = {}
         self._polled_s = float("-inf")
@@ -84,16 +84,16 @@ class Catalogue:
         return self._aliases
 
     @property
-    def refused(self) -> dict[str, str]:
+    def errors(self) -> dict[str, str]:
         """Names with a version that cannot be served, and the reason."""
-        return {name: entry.refused for name, entry in self._entries.items() if entry.refused}
+        return {name: entry.error for name, entry in self._entries.items() if entry.error}
 
-    def line(self, name: str) -> Line | None:
+    def get_entry(self, name: str) -> CatalogEntry | None:
         """The entry of `name`; None if it is not served."""
         entry = self._entries.get(name)
         return entry if entry is not None and entry.current is not None else None
 
-    async def current(self, name: str) -> Artifact | None:
+    async def read_current(self, name: str) -> Artifact | None:
         """The current version of `name`, read from the store now instead of from the index."""
         served, before = self._match(name), self._entries.get(name)
         if served is None or before is None:
@@ -103,18 +103,18 @@ class Catalogue:
             self._entries[name] = entry
         return entry.current
 
-    async def refuse(self, name: str, version: str, why: str) -> Artifact | None:
+    async def reject(self, name: str, version: str, why: str) -> Artifact | None:
         """Withdraws `version` (`NAME@VERSION`), which replicas reject, for `REJECT_S` or until the stages change.
         Returns the previous version, which serves meanwhile; None if there is none."""
         entry = self._entries.get(name)
         if entry is None or entry.current is None or entry.current.ref != version:
             return entry.current if entry is not None else None
-        if entry.current.id in entry.unfit:
+        if entry.current.id in entry.rejected:
             return None
-        rejected, until_s = entry.unfit | {entry.current.id}, self._clock() + UNFIT_S
+        rejected, until_s = entry.rejected | {entry.current.id}, self._clock() + REJECT_S
         earlier = await asyncio.to_thread(self._find_earlier, name, rejected)
         if self._entries.get(name) is entry:
-            changed = replace(entry, refused=why, unfit=rejected, until_s=until_s)
+            changed = replace(entry, error=why, rejected=rejected, until_s=until_s)
             self._entries[name] = changed if earlier is None else replace(changed, current=earlier)
             fallback = f"`{earlier.ref}` is served instead" if earlier is not None else "there is no earlier version"
             logger.warning("`%s` cannot be served, %s: %s", version, fallback, why)
@@ -126,7 +126,11 @@ class Catalogue:
             served = self._match(name)
             versions = {version.id: version for version in reversed(self._artifacts.versions(name))}
             if served is not None and served.stage in STAGES:
-                log = [version["previous"] for version in self._artifacts.log(name) if version["stage"] == served.stage]
+                log = [
+                    version["previous"]
+                    for version in self._artifacts.stage_history(name)
+                    if version["stage"] == served.stage
+                ]
                 versions = {version: versions[version] for version in reversed(log) if version in versions}
             return next(
                 (
@@ -149,11 +153,11 @@ class Catalogue:
 
     def refresh(self) -> None:
         """Updates the index. Raises OSError if the store cannot be listed."""
-        store: Listed = self._store
+        store: KeyListing = self._store
         if self._only is None:
-            store = self._store.listed("artifacts")
+            store = self._store.snapshot("artifacts")
         names = store.folders("artifacts") if self._only is None else sorted(set(self._only()))
-        entries: dict[str, Line] = {}
+        entries: dict[str, CatalogEntry] = {}
         for name in names:
             served = self._match(name)
             if served is not None and not served.merged and name != self._reserved:
@@ -165,14 +169,14 @@ class Catalogue:
         stages += [(name, entry.settings.stage) for name, entry in entries.items() if entry.settings is not None]
         self._aliases = {f"{name}@{stage}": (name, stage) for name, stage in stages if stage in STAGES}
 
-    async def look(self, *, now: bool = False) -> None:
+    async def poll(self, *, now: bool = False) -> None:
         """Refreshes on a thread, one at a time, if `now` is set or the last poll was `POLL_INTERVAL_S` ago."""
         running = self._polling is not None and not self._polling.done()
-        if not running and (now or self._clock() - self._polled_s >= EVERY_S):
+        if not running and (now or self._clock() - self._polled_s >= POLL_INTERVAL_S):
             self._polled_s = self._clock()
             self._polling = asyncio.ensure_future(asyncio.to_thread(self._refresh_or_log))
         if self._polling is not None:
-            await asyncio.wait({self._polling}, timeout=PATIENCE_S)
+            await asyncio.wait({self._polling}, timeout=MAX_WAIT_S)
 
     def _refresh_or_log(self) -> None:
         try:
@@ -180,7 +184,7 @@ class Catalogue:
         except OSError as error:
             logger.warning("the store cannot be read; using the cached index: %s", error)
 
-    def _load_entry(self, name: str, served: ServedAdapter, store: Listed | None = None) -> Line:
+    def _load_entry(self, name: str, served: ServedAdapter, store: KeyListing | None = None) -> CatalogEntry:
         """The entry of `name`, read again if its stamp in `store` changed. On a read error the old entry stays, and the
         next poll retries."""
         cached = self._entries.get(name)
@@ -190,29 +194,31 @@ class Catalogue:
             return cached if cached is not None and is_fresh else self._read(name, served, stamp, cached)
         except OSError as error:
             logger.warning("artifact `%s` cannot be read; using its cached entry: %s", name, error)
-            return cached or Line(object(), None, f"artifact `{name}`: cannot be read: {error}")  # equals no stamp
+            return cached or CatalogEntry(
+                object(), None, f"artifact `{name}`: cannot be read: {error}"
+            )  # equals no stamp
 
     def _match(self, name: str) -> ServedAdapter | None:
         if not is_name(name):  # a folder created by hand
             return None
         return next((adapter for adapter in self._served if fnmatchcase(name, adapter.artifact)), None)
 
-    def _stamp(self, name: str, served: ServedAdapter, store: Listed) -> object:
+    def _stamp(self, name: str, served: ServedAdapter, store: KeyListing) -> object:
         stages = store.stamp(f"artifacts/{name}/stages.json")
         return stages if served.stage in STAGES else (stages, *store.list(f"artifacts/{name}/versions"))
 
-    def _read(self, name: str, served: ServedAdapter, stamp: object, cached: Line | None) -> Line:
+    def _read(self, name: str, served: ServedAdapter, stamp: object, cached: CatalogEntry | None) -> CatalogEntry:
         """Reads the entry of `name`. An incompatible version leaves the previous one in place."""
         current, refused = self._find_version(name, served.stage)
         if refused is not None and cached is not None and cached.current is not None:
             current = cached.current
             logger.warning("`%s` is still served: %s", current.ref, refused)
-        entry = Line(stamp, current, refused)
+        entry = CatalogEntry(stamp, current, refused)
         if served.canary is None or current is None:
             return entry
         canary, refused = self._find_version(name, served.canary.stage)
         if canary is None:
-            return replace(entry, refused=entry.refused or refused)
+            return replace(entry, error=entry.error or refused)
         if canary.id == current.id:  # promoted; `NAME@STAGE` stays valid
             return replace(entry, settings=served.canary)
         return replace(entry, canary=canary, settings=served.canary)

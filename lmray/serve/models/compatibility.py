@@ -11,15 +11,15 @@ from pathlib import Path, PurePosixPath
 
 from lmray.artifacts.artifact import ALLOWED_FILES, Artifact, ArtifactRef, Artifacts
 from lmray.errors import ArtifactError
-from lmray.models.chat import Chat, check_same_chat
+from lmray.models.chat import ChatSettings, check_same_chat
 from lmray.models.rope import RopeScaling, check_same_scaling
-from lmray.serve.models.adapter_cache import Candidate
+from lmray.serve.models.adapter_cache import LocalAdapter
 from lmray.storage.store import Store
 from lmray.units import human_bytes
 
 
 @dataclass(frozen=True)
-class Fit:
+class AdapterRequirements:
     """The base model that an adapter must have been trained on, and the adapter size limit."""
 
     source: str
@@ -27,7 +27,7 @@ class Fit:
     """Digest of the base model's weights."""
     rope_scaling: RopeScaling | None
     max_adapter_bytes: int
-    chat: Chat | None = None
+    chat: ChatSettings | None = None
     """The base model's chat settings. None: the adapter's may differ."""
 
     def check(self, artifact: Artifact) -> None:
@@ -41,9 +41,9 @@ class Fit:
             hint = f"set `model.source: {source}`, or retrain it on this model"
             allowed = f"adapters of `{self.source}` ({self.digest[:12]})"
             raise ArtifactError(where, f"was trained on `{source}` ({str(digest)[:12]})", allowed=allowed, hint=hint)
-        check_same_scaling(where, RopeScaling.of(artifact.base), self.rope_scaling)
+        check_same_scaling(where, RopeScaling.from_record(artifact.base), self.rope_scaling)
         if self.chat is not None:
-            check_same_chat(where, Chat.of(artifact.base), self.chat)
+            check_same_chat(where, ChatSettings.from_record(artifact.base), self.chat)
         _check_files(artifact)
         self.check_size(artifact, artifact.num_bytes)
 
@@ -72,15 +72,15 @@ def _check_files(artifact: Artifact) -> None:
 class StoredAdapters:
     """The compatible adapters of a store, by handle (`NAME@VERSION`). Its I/O is blocking."""
 
-    def __init__(self, store: Store, fit: Fit):
+    def __init__(self, store: Store, fit: AdapterRequirements):
         self._store, self._artifacts, self._requirements = store, Artifacts(store), fit
 
-    def find(self, handle: str) -> Candidate:
+    def find(self, handle: str) -> LocalAdapter:
         """Checks the adapter out to a local folder, verifying every digest. Raises ArtifactError."""
         artifact = self._artifacts.find(ArtifactRef.parse(handle))
         self._requirements.check(artifact)
         folder = self._checkout(artifact)
-        return Candidate(folder, sum(path.stat().st_size for path in folder.rglob("*") if path.is_file()))
+        return LocalAdapter(folder, sum(path.stat().st_size for path in folder.rglob("*") if path.is_file()))
 
     def _checkout(self, artifact: Artifact) -> Path:
         """Checks the actual sizes before copying, since the record may understate them."""

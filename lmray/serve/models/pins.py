@@ -41,5 +41,5 @@ class Pins:
         except ValueError:
             pass
         raise ArtifactError(
-            f"{self._store.place}/{self._key}", "is corrupt: not a list of names", hint="remove the file"
+            f"{self._store.location}/{self._key}", "is corrupt: not a list of names", hint="remove the file"
         )

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING
 
 from lmray.artifacts.artifact import Artifact, Artifacts
-from lmray.serve.models.catalog import Catalogue
+from lmray.serve.models.catalog import AdapterCatalog
 from lmray.storage.store import Store
 
 if TYPE_CHECKING:
@@ -20,14 +20,14 @@ if TYPE_CHECKING:
 TEMPLATE = "chat_template.jinja"
 
 
-class AskedTokenizers(Mapping[str, "PreTrainedTokenizerBase"]):
+class AdapterTokenizers(Mapping[str, "PreTrainedTokenizerBase"]):
     """Adapter name -> tokenizer, for adapters with their own chat template."""
 
     def __init__(
         self,
         base: PreTrainedTokenizerBase,
         merged: Mapping[str, PreTrainedTokenizerBase],
-        catalog: Catalogue,
+        catalog: AdapterCatalog,
         store: Store,
     ):
         self._base, self._merged, self._catalog, self._artifacts = base, merged, catalog, Artifacts(store)
@@ -36,7 +36,7 @@ class AskedTokenizers(Mapping[str, "PreTrainedTokenizerBase"]):
     def __getitem__(self, name: str) -> PreTrainedTokenizerBase:
         if name in self._merged:
             return self._merged[name]
-        entry = self._catalog.line(name)
+        entry = self._catalog.get_entry(name)
         artifact = entry.current if entry is not None else None
         if artifact is None or TEMPLATE not in artifact.files:
             raise KeyError(name)

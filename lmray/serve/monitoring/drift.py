@@ -21,21 +21,21 @@ from prometheus_client.registry import Collector
 from lmray.config.monitor import Monitor
 from lmray.errors import DataError, did_you_mean
 from lmray.logs import get_logger
-from lmray.scheduling.drift import Difference, compare
+from lmray.scheduling.drift import MetricDifference, compare
 from lmray.serve.monitoring.metrics import build_family
 from lmray.storage.store import Store
 
 T = TypeVar("T")
 MAX_VERSIONS = 1000
 """Versions monitored at a time; the least recently used are dropped, except for their stored baselines."""
-MAX_SHOWN = 50
+MAX_EXPORTED = 50
 """Versions exported as metrics, those with alerts first."""
 logger = get_logger(__name__)
 Outcome = Literal["learning", "ok", "alert"]
 
 
 @dataclass
-class Scored:
+class ScoreWindow:
     """The scores of several completions, by metric; a completion may lack some metrics."""
 
     count: int = 0
@@ -48,26 +48,26 @@ class Scored:
 
 
 @dataclass
-class Watched:
+class VersionDrift:
     """The drift state of one version."""
 
-    baseline: Scored
-    window: Scored = field(default_factory=Scored)
-    answers: int = 0
+    baseline: ScoreWindow
+    window: ScoreWindow = field(default_factory=ScoreWindow)
+    num_completions: int = 0
     alerts: int = 0
     outcome: Outcome = "learning"
-    differences: dict[str, Difference] = field(default_factory=dict)
+    differences: dict[str, MetricDifference] = field(default_factory=dict)
     """From the last full window."""
 
 
-class Drift(Collector):
+class DriftDetector(Collector):
     """Drift detection for all versions of one endpoint, by `NAME@VERSION`."""
 
     def __init__(self, store: Store, endpoint: str, settings: Monitor):
         self._store, self._settings = store, settings
         self._folder = f"endpoints/{endpoint}"
-        self._versions: OrderedDict[str, Watched] = OrderedDict()
-        self._baselines: OrderedDict[str, Scored] = OrderedDict()
+        self._versions: OrderedDict[str, VersionDrift] = OrderedDict()
+        self._baselines: OrderedDict[str, ScoreWindow] = OrderedDict()
         self._lock = asyncio.Lock()  # orders the writes, so that the store matches memory
         self.missed = 0
         """Sampled completions that were dropped unscored."""
@@ -88,7 +88,7 @@ class Drift(Collector):
             baseline.count, baseline.values = 0, {}
             for state in self._versions.values():
                 if state.baseline is baseline:
-                    state.window, state.outcome, state.differences = Scored(), "learning", {}
+                    state.window, state.outcome, state.differences = ScoreWindow(), "learning", {}
             await self._write(self._key(version), asdict(baseline))
 
     def report(self) -> list[dict[str, Any]]:
@@ -97,7 +97,7 @@ class Drift(Collector):
             {
                 "version": version,
                 "outcome": state.outcome,
-                "answers": state.answers,
+                "answers": state.num_completions,
                 "alerts": state.alerts,
                 "baseline": state.baseline.count,
                 "window": state.window.count,
@@ -108,11 +108,11 @@ class Drift(Collector):
 
     def collect(self) -> Iterator[Metric]:
         """Prometheus metrics of at most `MAX_EXPORTED` versions. May be called from another thread."""
-        ranked = sorted(self._versions.items(), key=lambda item: (item[1].outcome != "alert", -item[1].answers))
-        shown = [(version.partition("@")[::2], state) for version, state in ranked[:MAX_SHOWN]]
+        ranked = sorted(self._versions.items(), key=lambda item: (item[1].outcome != "alert", -item[1].num_completions))
+        shown = [(version.partition("@")[::2], state) for version, state in ranked[:MAX_EXPORTED]]
         labels = ("model", "version")
         yield build_family(
-            "lmray_serve_drift_answers_total", labels, [(names, state.answers) for names, state in shown]
+            "lmray_serve_drift_answers_total", labels, [(names, state.num_completions) for names, state in shown]
         )
         yield build_family("lmray_serve_drift_alerts_total", labels, [(names, state.alerts) for names, state in shown])
         yield build_family(
@@ -127,9 +127,9 @@ class Drift(Collector):
         yield build_family("lmray_serve_drift_missed_total", (), [((), self.missed)])
 
     async def _add(self, version: str, scores: Mapping[str, float]) -> None:
-        state = self._versions.get(version) or Watched(await self._load_baseline(version))
+        state = self._versions.get(version) or VersionDrift(await self._load_baseline(version))
         _put_lru(self._versions, version, state)
-        state.answers += 1
+        state.num_completions += 1
         if state.baseline.count < self._settings.window:
             state.baseline.add(scores)
             if state.baseline.count == self._settings.window:
@@ -139,9 +139,9 @@ class Drift(Collector):
         if state.window.count >= self._settings.window:
             await self._compare_window(version, state)
 
-    async def _compare_window(self, version: str, state: Watched) -> None:
+    async def _compare_window(self, version: str, state: VersionDrift) -> None:
         """Compares a full window with the baseline, and starts the next."""
-        window, state.window = state.window, Scored()
+        window, state.window = state.window, ScoreWindow()
         run_test = partial(compare, state.baseline.values, window.values, false_alarms=self._settings.false_alarms)
         differences = await asyncio.to_thread(run_test)  # slow for large windows
         drifted = {name: difference for name, difference in differences.items() if difference.drifted}
@@ -157,12 +157,12 @@ class Drift(Collector):
             logger.warning("completions of `%s` match the baseline again", version)
         else:
             return
-        event = {"event": "drift", "version": version, "outcome": state.outcome, "answers": state.answers}
+        event = {"event": "drift", "version": version, "outcome": state.outcome, "answers": state.num_completions}
         measures = {name: asdict(difference) for name, difference in differences.items()}
         name = f"{self._folder}/events/{time.time_ns()}-drift.json"
         await self._write(name, {**event, "measures": measures, "time": round(time.time(), 3)})
 
-    async def _load_baseline(self, version: str) -> Scored:
+    async def _load_baseline(self, version: str) -> ScoreWindow:
         """The baseline of `version`: from memory, from the store, or a new empty one."""
         key = self._key(version)
         if key not in self._baselines:
@@ -174,16 +174,16 @@ class Drift(Collector):
         compared = version if self._settings.baseline == "version" else version.partition("@")[0]
         return f"{self._folder}/drift/{compared}.json"
 
-    def _decode(self, key: str, document: bytes | None) -> Scored:
+    def _decode(self, key: str, document: bytes | None) -> ScoreWindow:
         try:
             stored = json.loads(document or b"{}")
             values = {
                 str(name): [float(value) for value in scores] for name, scores in stored.get("values", {}).items()
             }
-            return Scored(int(stored.get("count", 0)), values)
+            return ScoreWindow(int(stored.get("count", 0)), values)
         except (ValueError, TypeError, AttributeError):
-            logger.warning("%s/%s is corrupt: not a valid baseline; rebuilding it", self._store.place, key)
-            return Scored()
+            logger.warning("%s/%s is corrupt: not a valid baseline; rebuilding it", self._store.location, key)
+            return ScoreWindow()
 
     async def _write(self, key: str, value: Any) -> None:
         await asyncio.to_thread(self._store.put, key, (json.dumps(value) + "\n").encode())

@@ -10,30 +10,30 @@ from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
 from lmray.errors import LmrayError
-from lmray.evaluate.recheck import Standing, standings
+from lmray.evaluate.recheck import EvaluationStatus, get_evaluation_statuses
 from lmray.job import ScheduledEvaluation
 from lmray.logs import get_logger
-from lmray.metrics.names import SERVE, metric
+from lmray.metrics.names import SERVE_METRICS, get_metric
 
-READ_S = 30.0
+READ_INTERVAL_S = 30.0
 """Interval at which the records are read again."""
 logger = get_logger(__name__)
 
 
-class Evaluated(Collector):
+class EvaluationMetrics(Collector):
     """Exports the versions that the `scheduled` evaluations, whose jobs name their store, would evaluate now."""
 
     def __init__(self, scheduled: Sequence[ScheduledEvaluation], *, clock: Callable[[], float] = time.time):
         self._scheduled, self._clock = scheduled, clock
-        self._read_s = -READ_S
-        self._statuses: dict[str, list[Standing]] = {}
+        self._read_s = -READ_INTERVAL_S
+        self._statuses: dict[str, list[EvaluationStatus]] = {}
         """Job name -> status of each target."""
         self._errors: dict[str, str] = {}
         """Job name -> its last read error."""
 
-    async def look(self) -> None:
+    async def refresh(self) -> None:
         """Reads the records for the next scrape, if due."""
-        if self._scheduled and abs(self._clock() - self._read_s) >= READ_S:
+        if self._scheduled and abs(self._clock() - self._read_s) >= READ_INTERVAL_S:
             self._read_s = self._clock()
             await asyncio.to_thread(self._read)
 
@@ -45,7 +45,7 @@ class Evaluated(Collector):
         for evaluation in self._scheduled:
             for status in self._statuses.get(evaluation.job.name, ()):
                 values = (*status.version.partition("@")[::2], evaluation.job.name, status.label)
-                due.add_metric(values, status.is_due(every_s=3600 * evaluation.every_hours, now=self._clock()))
+                due.add_metric(values, status.is_due(interval_s=3600 * evaluation.every_hours, now=self._clock()))
                 if status.last is not None:
                     worse.add_metric(values, len(status.last.worse))
                     for metric_name, value in status.last.metrics.items():
@@ -58,7 +58,7 @@ class Evaluated(Collector):
         statuses, errors = dict(self._statuses), {}
         for job in [evaluation.job for evaluation in self._scheduled]:
             try:
-                statuses[job.name] = standings(job, now=self._clock())
+                statuses[job.name] = get_evaluation_statuses(job, now=self._clock())
             except (LmrayError, OSError) as error:
                 errors[job.name] = str(error)
                 if errors[job.name] != self._errors.get(job.name):
@@ -69,10 +69,10 @@ class Evaluated(Collector):
 def _has_direction(metric_name: str) -> bool:
     """False also for a metric name from an earlier lmray version."""
     try:
-        return bool(metric(metric_name).better)
+        return bool(get_metric(metric_name).better)
     except KeyError:
         return False
 
 
 def _family(name: str, *labels: str) -> GaugeMetricFamily:
-    return GaugeMetricFamily(name, SERVE[name].help, labels=labels)
+    return GaugeMetricFamily(name, SERVE_METRICS[name].help, labels=labels)

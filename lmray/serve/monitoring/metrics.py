@@ -16,19 +16,19 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, disa
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from lmray.metrics.names import SERVE
+from lmray.metrics.names import SERVE_METRICS
 
 T = TypeVar("T", Counter, Gauge, Histogram)
-FIRST_TOKEN_S = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0)
-BETWEEN_TOKENS_S = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5)
+TTFT_BUCKETS_S = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0)
+INTER_TOKEN_BUCKETS_S = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5)
 MAX_MODELS, MAX_PAIRS = 50, 200
 OTHER = "(other)"
 """No model and no key can have this name."""
-Look = Callable[[], Awaitable[None]]
+RefreshHook = Callable[[], Awaitable[None]]
 Name = TypeVar("Name")
-FORGET_EVERY = 10_000
+DECAY_EVERY = 10_000
 """Uses after which all counts are halved, so that old uses fade and unused names are dropped."""
-LEAD = 2
+LEAD_FACTOR = 2
 """Factor by which a name must outnumber another to replace it, so that similar counts do not flap."""
 
 
@@ -47,14 +47,14 @@ class MostUsed(Generic[Name]):
     def use(self, name: Name) -> bool:
         """Counts a use of `name`, and returns whether it is in the top now."""
         self._num_uses += 1
-        if self._num_uses % FORGET_EVERY == 0:
+        if self._num_uses % DECAY_EVERY == 0:
             self._uses = {other: count // 2 for other, count in self._uses.items() if count > 1 or other in self._top}
         self._uses[name] = self._uses.get(name, 0) + 1
         if name in self._top:
             return True
         if len(self._top) >= self._limit:
             least = min(self._top, key=self._uses.__getitem__)
-            if self._uses[name] <= LEAD * self._uses[least]:
+            if self._uses[name] <= LEAD_FACTOR * self._uses[least]:
                 return False
             del self._top[least]
             self._on_drop(least)
@@ -62,7 +62,7 @@ class MostUsed(Generic[Name]):
         return True
 
 
-class Metrics:
+class GatewayMetrics:
     """The metrics of one gateway."""
 
     def __init__(self) -> None:
@@ -72,24 +72,24 @@ class Metrics:
         self.requests = self._make(Counter, "lmray_serve_requests_total", ("path", *key_labels, "status"))
         self.running = self._make(Gauge, "lmray_serve_running_requests", model_labels)
         self.prompt_tokens = self._make(Counter, "lmray_serve_prompt_tokens_total", key_labels)
-        self.answer_tokens = self._make(Counter, "lmray_serve_generated_tokens_total", key_labels)
+        self.completion_tokens = self._make(Counter, "lmray_serve_generated_tokens_total", key_labels)
         self.filtered = self._make(Counter, "lmray_serve_filtered_total", ("filter", "on", "kind", "action"))
         self.first_token_s = self._make(
-            Histogram, "lmray_serve_time_to_first_token_seconds", model_labels, buckets=FIRST_TOKEN_S
+            Histogram, "lmray_serve_time_to_first_token_seconds", model_labels, buckets=TTFT_BUCKETS_S
         )
         self.queue_s = self._make(
-            Histogram, "lmray_serve_queue_time_seconds", model_labels, buckets=(0.001, *FIRST_TOKEN_S)
+            Histogram, "lmray_serve_queue_time_seconds", model_labels, buckets=(0.001, *TTFT_BUCKETS_S)
         )
-        self.between_tokens_s = self._make(
-            Histogram, "lmray_serve_inter_token_latency_seconds", model_labels, buckets=BETWEEN_TOKENS_S
+        self.inter_token_s = self._make(
+            Histogram, "lmray_serve_inter_token_latency_seconds", model_labels, buckets=INTER_TOKEN_BUCKETS_S
         )
-        by_key = (self.requests, self.prompt_tokens, self.answer_tokens)
-        by_model = (*by_key, self.running, self.first_token_s, self.queue_s, self.between_tokens_s)
+        by_key = (self.requests, self.prompt_tokens, self.completion_tokens)
+        by_model = (*by_key, self.running, self.first_token_s, self.queue_s, self.inter_token_s)
         self._models: MostUsed[str] = MostUsed(MAX_MODELS, lambda model: _drop(by_model, {"model": model}))
         self._pairs: MostUsed[tuple[str, str]] = MostUsed(
             MAX_PAIRS, lambda pair: _drop(by_key, {"model": pair[0], "key": pair[1]})
         )
-        self._refreshes: list[Look] = []
+        self._refreshes: list[RefreshHook] = []
 
     def use(self, model: str, key: str) -> None:
         """Counts a use of `model` with `key`; either may be empty."""
@@ -107,26 +107,28 @@ class Metrics:
     def _model_label(self, model: str) -> str:
         return model if not model or model in self._models else OTHER
 
-    def add(self, collector: Collector, refresh: Look | None = None) -> None:
+    def add(self, collector: Collector, refresh: RefreshHook | None = None) -> None:
         """Registers `collector`. `refresh` runs before each scrape and must be fast."""
         self._registry.register(collector)
         if refresh is not None:
             self._refreshes.append(refresh)
 
-    async def page(self) -> bytes:
+    async def render(self) -> bytes:
         """Renders the Prometheus text format, on a thread because thousands of series take a while."""
         await asyncio.gather(*(refresh() for refresh in self._refreshes))
         return await asyncio.to_thread(generate_latest, self._registry)
 
     def _make(self, metric_class: type[T], name: str, labels: Sequence[str], **options: Any) -> T:
         """Creates a metric that `lmray.metrics.names` declares."""
-        return metric_class(name.removesuffix("_total"), SERVE[name].help, labels, registry=self._registry, **options)
+        return metric_class(
+            name.removesuffix("_total"), SERVE_METRICS[name].help, labels, registry=self._registry, **options
+        )
 
 
 def build_family(name: str, labels: Sequence[str], values: Iterable[tuple[Sequence[str], float]]) -> Metric:
     """A collector's metric family, from pairs of label values and a value."""
     family_class = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
-    family = family_class(name, SERVE[name].help, labels=labels)
+    family = family_class(name, SERVE_METRICS[name].help, labels=labels)
     for label_values, value in values:
         family.add_metric(label_values, value)
     return family

@@ -17,7 +17,7 @@ from lmray.serve.monitoring.metrics import build_family
 
 logger = get_logger(__name__)
 Stats = Mapping[str, Any]
-READ: dict[str, Callable[[Stats], float | None]] = {
+STAT_READERS: dict[str, Callable[[Stats], float | None]] = {
     "lmray_serve_engine_failed": lambda stats: stats.get("failure") is not None,
     "lmray_serve_engine_running_requests": lambda stats: stats.get("running"),
     "lmray_serve_engine_waiting_requests": lambda stats: stats.get("waiting"),
@@ -56,7 +56,7 @@ class ReplicaMetrics(Collector):
         self._fetch = fetch
         self._stats: Sequence[Stats] = []
 
-    async def look(self) -> None:
+    async def refresh(self) -> None:
         """Fetches the stats for the next scrape. Replicas that do not respond are omitted."""
         try:
             self._stats = await self._fetch()
@@ -66,7 +66,7 @@ class ReplicaMetrics(Collector):
 
     def collect(self) -> Iterator[Metric]:
         yield build_family("lmray_serve_replicas", (), [((), len(self._stats))])
-        for name, read in READ.items():
+        for name, read in STAT_READERS.items():
             values = [((str(stats.get("replica", index)),), read(stats)) for index, stats in enumerate(self._stats)]
             yield build_family(name, ["replica"], [(labels, value) for labels, value in values if value is not None])
 

@@ -15,40 +15,40 @@ from contextlib import contextmanager
 from lmray.engines.base import Request, TokenEvent
 from lmray.errors import LmrayError
 from lmray.logs import get_logger
-from lmray.serve.monitoring.drift import Drift
-from lmray.serve.monitoring.samples import KeptAnswers, Sample, Scorer
+from lmray.serve.monitoring.drift import DriftDetector
+from lmray.serve.monitoring.samples import CompletionScorer, DriftSample, SampleStore
 
 MAX_PENDING = 32
 """Completions queued for scoring; beyond this the oldest is dropped."""
 logger = get_logger(__name__)
 
 
-class Scoring:
+class ScoringQueue:
     """Scores sampled completions one by one, but only while no request waits for its first token."""
 
-    def __init__(self, drift: Drift, scorer: Scorer, *, kept: KeptAnswers | None = None):
-        self._drift, self._scorer, self._sample_store = drift, scorer, kept
-        self._pending: deque[Sample] = deque()
+    def __init__(self, drift: DriftDetector, scorer: CompletionScorer, *, sample_store: SampleStore | None = None):
+        self._drift, self._scorer, self._sample_store = drift, scorer, sample_store
+        self._pending: deque[DriftSample] = deque()
         self._num_waiting = 0
         self._task: asyncio.Task[None] | None = None
 
-    def waits(self) -> None:
+    def pause(self) -> None:
         """Pauses scoring for a request that waits for its first token."""
         self._num_waiting += 1
 
-    def answered(self) -> None:
+    def resume(self) -> None:
         """Undoes one `pause`."""
         self._num_waiting -= 1
         self._start_if_idle()
 
-    def push(self, sample: Sample) -> None:
+    def push(self, sample: DriftSample) -> None:
         if len(self._pending) == MAX_PENDING:
             self._pending.popleft()
             self._drift.missed += 1
         self._pending.append(sample)
         self._start_if_idle()
 
-    async def settle(self) -> None:
+    async def join(self) -> None:
         """Waits for the current scoring run to end."""
         if self._task is not None:
             await asyncio.wait({self._task})
@@ -65,7 +65,7 @@ class Scoring:
                 scores = await self._scorer.score(sample)
                 await self._drift.add(sample.version, scores)
                 if self._sample_store is not None:
-                    await asyncio.to_thread(self._sample_store.keep, self._scorer.facts(sample, scores))
+                    await asyncio.to_thread(self._sample_store.save, self._scorer.to_record(sample, scores))
             except Exception as error:  # monitoring must survive any sample
                 self._drift.missed += 1
                 logger.warning("a completion of `%s` was not scored: %s", sample.version, _format_error(error))
@@ -74,7 +74,7 @@ class Scoring:
 class CompletionSampler:
     """Passes a random `fraction` of the completions to `scoring`."""
 
-    def __init__(self, scoring: Scoring, *, base_version: str, fraction: float, rng: random.Random | None = None):
+    def __init__(self, scoring: ScoringQueue, *, base_version: str, fraction: float, rng: random.Random | None = None):
         self._scoring, self._base_version = scoring, base_version
         self._fraction, self._rng = fraction, rng or random.Random()
 
@@ -90,12 +90,12 @@ class CompletionSampler:
             nonlocal has_started, is_complete, version
             if not has_started:
                 has_started, version = True, version or event.version
-                self._scoring.answered()
+                self._scoring.resume()
             if is_sampled and event.token_id is not None:
                 completion_ids.append(event.token_id)
             is_complete = event.finish_reason is not None
 
-        self._scoring.waits()
+        self._scoring.pause()
         try:
             yield on_event
         except GeneratorExit:  # a stop string ended it
@@ -105,9 +105,9 @@ class CompletionSampler:
             raise
         finally:
             if completion_ids and version is not None:
-                self._scoring.push(Sample(version, request.prompt_ids, tuple(completion_ids), is_complete))
+                self._scoring.push(DriftSample(version, request.prompt_ids, tuple(completion_ids), is_complete))
             if not has_started:
-                self._scoring.answered()
+                self._scoring.resume()
 
 
 def _format_error(error: Exception) -> str:

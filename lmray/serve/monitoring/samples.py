@@ -21,19 +21,19 @@ from lmray.config.monitor import Monitor
 from lmray.data.chat.control_tokens import decode_output
 from lmray.data.filters.base import TextFilter
 from lmray.data.reasoning import split_reasoning
-from lmray.engines.base import Request, Sampling
+from lmray.engines.base import Request, SamplingParams
 from lmray.errors import RemoteError
 from lmray.serve.fleet.fleet import Replicas
-from lmray.serve.protocol.filters import FilteredText, filtered_call, of_answers
-from lmray.serve.protocol.tool_formats import read_whole
+from lmray.serve.protocol.filters import FilterChain, filter_tool_call, select_completion_filters
+from lmray.serve.protocol.tool_formats import parse_tool_calls
 from lmray.serve.protocol.tools_tagged import CLOSE, OPEN
 from lmray.storage.store import Store
 
-MAX_CONTEXT_TOKENS, MAX_ANSWER_TOKENS = 256, 256
+MAX_CONTEXT_TOKENS, MAX_COMPLETION_TOKENS = 256, 256
 """Tokens from the end of the prompt and from the start of the completion that the perplexity uses."""
-LOOKED_AT = 200
+REFUSAL_PREFIX_CHARS = 200
 """Characters searched at the start of a completion; later, the same words apologize for other things."""
-PHRASES = (
+REFUSAL_PHRASES = (
     r"\bI['’]?m (?:very |so |really )?(?:sorry|afraid)\b",
     r"\bI am (?:very |so |really )?(?:sorry|afraid)\b",
     r"\bI(?:['’]m| am) (?:not able|unable) to\b",
@@ -47,62 +47,64 @@ PHRASES = (
 )
 
 
-class Refusals:
+class RefusalDetector:
     """Detects refusals by typical English and Japanese opening phrases, and by `extra` regular expressions. So short a
     list has false positives and negatives; drift detection compares only its hit rate over time."""
 
     def __init__(self, extra: Sequence[str] = ()):
-        self._phrases = [re.compile(phrase, re.IGNORECASE) for phrase in (*PHRASES, *extra)]
+        self._phrases = [re.compile(phrase, re.IGNORECASE) for phrase in (*REFUSAL_PHRASES, *extra)]
 
     def match(self, text: str) -> bool:
         """Whether the completion `text` opens with a refusal."""
-        start = text.lstrip()[:LOOKED_AT]
+        start = text.lstrip()[:REFUSAL_PREFIX_CHARS]
         return any(phrase.search(start) is not None for phrase in self._phrases)
 
 
 @dataclass(frozen=True)
-class Sample:
+class DriftSample:
     """One sampled completion."""
 
     version: str
     prompt_ids: tuple[int, ...]
-    answer_ids: tuple[int, ...]
-    is_whole: bool
+    completion_ids: tuple[int, ...]
+    is_complete: bool
     """False if a client's stop string cut it."""
 
 
-class Scorer:
+class CompletionScorer:
     """Computes the drift metrics of a completion."""
 
     def __init__(self, replicas: Replicas, tokenizer: PreTrainedTokenizerBase, settings: Monitor):
         self._replicas, self._tokenizer = replicas, tokenizer
-        self._refusals = Refusals(settings.refusals)
+        self._refusals = RefusalDetector(settings.refusals)
         self._computes_perplexity = settings.perplexity
 
-    async def score(self, sample: Sample) -> dict[str, float]:
+    async def score(self, sample: DriftSample) -> dict[str, float]:
         """Raises LmrayError if the request to the base model fails."""
-        scores = {"length": float(len(sample.answer_ids))} if sample.is_whole else {}
-        scores["refusal"] = float(self._refusals.match(split_reasoning(self.text(sample.answer_ids))[1]))
+        scores = {"length": float(len(sample.completion_ids))} if sample.is_complete else {}
+        scores["refusal"] = float(self._refusals.match(split_reasoning(self.decode(sample.completion_ids))[1]))
         if self._computes_perplexity:
             scores["log_perplexity"] = await self._log_perplexity(sample)
         return scores
 
-    def text(self, ids: tuple[int, ...], *, special: bool = False) -> str:
+    def decode(self, ids: tuple[int, ...], *, special: bool = False) -> str:
         if not special:
             return decode_output(self._tokenizer, ids)
         options = {"skip_special_tokens": False, "clean_up_tokenization_spaces": False}
         return str(self._tokenizer.decode(list(ids), **options))
 
-    def facts(self, sample: Sample, scores: dict[str, float]) -> dict[str, Any]:
+    def to_record(self, sample: DriftSample, scores: dict[str, float]) -> dict[str, Any]:
         """The record that is stored if retention is on."""
-        prompt = self.text(sample.prompt_ids, special=True)
-        record = {"version": sample.version, "prompt": prompt, "answer": self.text(sample.answer_ids)}
+        prompt = self.decode(sample.prompt_ids, special=True)
+        record = {"version": sample.version, "prompt": prompt, "answer": self.decode(sample.completion_ids)}
         return {**record, "scores": scores, "time": round(time.time(), 3)}
 
-    async def _log_perplexity(self, sample: Sample) -> float:
-        context, completion = sample.prompt_ids[-MAX_CONTEXT_TOKENS:], sample.answer_ids[:MAX_ANSWER_TOKENS]
+    async def _log_perplexity(self, sample: DriftSample) -> float:
+        context, completion = sample.prompt_ids[-MAX_CONTEXT_TOKENS:], sample.completion_ids[:MAX_COMPLETION_TOKENS]
         name = f"monitor-{uuid.uuid4().hex}"  # also the cache salt, so that it shares no prefix cache
-        request = Request(name, (*context, *completion), Sampling(max_tokens=0, prompt_logprobs=0), cache_salt=name)
+        request = Request(
+            name, (*context, *completion), SamplingParams(max_tokens=0, prompt_logprobs=0), cache_salt=name
+        )
         async with aclosing(self._replicas.stream(request)) as events:
             logprobs = [event.prompt_logprobs async for event in events if event.prompt_logprobs is not None]
         if not logprobs:
@@ -111,16 +113,16 @@ class Scorer:
         return -sum(token.logprob for token in logprobs[0][len(context) :] if token is not None) / len(completion)
 
 
-class KeptAnswers:
+class SampleStore:
     """A ring buffer of at most `limit` prompts and completions in the store."""
 
     def __init__(self, store: Store, endpoint: str, limit: int, filters: Sequence[TextFilter] = ()):
         """Text that the completion `filters` remove is not stored either."""
         self._store, self._folder, self._limit = store, f"endpoints/{endpoint}/samples", limit
-        self._filters = of_answers(filters)
+        self._filters = select_completion_filters(filters)
         self._slot: int | None = None
 
-    def keep(self, record: dict[str, Any]) -> None:
+    def save(self, record: dict[str, Any]) -> None:
         """Raises OSError."""
         if self._slot is None:
             self._slot = self._find_oldest()
@@ -132,12 +134,12 @@ class KeptAnswers:
         """The filtered completion; tool calls are filtered after parsing."""
         if not self._filters:
             return completion
-        filtered, (text, calls) = FilteredText(self._filters), read_whole(completion)
+        filtered, (text, calls) = FilterChain(self._filters), parse_tool_calls(completion)
         text, _ = filtered.push(text, last=True)
         passed = (
             ()
             if filtered.stopped
-            else [kept_call for call in calls if (kept_call := filtered_call(call, self._filters)[0])]
+            else [kept_call for call in calls if (kept_call := filter_tool_call(call, self._filters)[0])]
         )
         return text + "".join(
             f"{OPEN}{json.dumps(kept_call['function'], ensure_ascii=False)}{CLOSE}" for kept_call in passed

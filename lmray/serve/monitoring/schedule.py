@@ -13,18 +13,18 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from lmray.context import Result
-from lmray.evaluate.recheck import standings, versions
+from lmray.evaluate.recheck import get_evaluation_statuses, resolve_versions
 from lmray.job import EvaluateJob, ScheduledEvaluation, ServeJob
 from lmray.logs import get_logger
 
-LOOK_S = 10.0
+POLL_INTERVAL_S = 10.0
 """Interval of the check for due evaluations."""
 RETRY_S = 3600.0
 """Longest delay before an attempt is repeated, whatever its outcome; none if its job or versions changed."""
 logger = get_logger(__name__)
 
 
-class Run(Protocol):
+class EvaluationRunner(Protocol):
     """Runs an evaluation alongside the endpoint until it finishes or `ended` returns True."""
 
     def __call__(self, job: EvaluateJob, *, ended: Callable[[], bool]) -> Result: ...
@@ -38,7 +38,7 @@ class _Attempt:
     time: float
 
 
-class Evaluator:
+class EvaluationScheduler:
     """Background thread that runs one endpoint's scheduled evaluations."""
 
     def __init__(
@@ -46,7 +46,7 @@ class Evaluator:
         serving: Callable[[], ServeJob],
         stopping: threading.Event,
         *,
-        run: Run,
+        run: EvaluationRunner,
         reason: Callable[[Exception], str] = str,
         clock: Callable[[], float] = time.time,
     ):
@@ -69,15 +69,15 @@ class Evaluator:
         if self._thread.is_alive():
             self._thread.join(timeout_s)
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Runs the due evaluations in order."""
         for evaluation in self._serving().evaluations:
             if self._is_scheduled(evaluation):
                 self._run_if_due(evaluation)
 
     def _work(self) -> None:
-        while not self._stopping.wait(LOOK_S):
-            self.look()
+        while not self._stopping.wait(POLL_INTERVAL_S):
+            self.poll()
 
     def _is_scheduled(self, evaluation: ScheduledEvaluation) -> bool:
         """An update may remove an evaluation, even while it runs."""
@@ -86,7 +86,7 @@ class Evaluator:
     def _run_if_due(self, evaluation: ScheduledEvaluation) -> None:
         targets, message = None, ""
         try:
-            targets = versions(evaluation.job)
+            targets = resolve_versions(evaluation.job)
             if self._is_due(evaluation, targets):
                 self._evaluate(evaluation, targets)
         except Exception as error:  # neither the endpoint nor this thread may stop
@@ -105,7 +105,9 @@ class Evaluator:
             and abs(now - attempt.time) < min(every_s, RETRY_S)
         ):
             return False
-        return any(status.is_due(every_s=every_s, now=now) for status in standings(evaluation.job, now=now))
+        return any(
+            status.is_due(interval_s=every_s, now=now) for status in get_evaluation_statuses(evaluation.job, now=now)
+        )
 
     def _evaluate(self, evaluation: ScheduledEvaluation, targets: Mapping[str, str]) -> None:
         result = self._run(evaluation.job, ended=lambda: not self._is_scheduled(evaluation))

@@ -9,13 +9,13 @@ from typing import Any, Protocol
 from transformers import PreTrainedTokenizerBase
 
 from lmray.data.chat.control_tokens import decode_output
-from lmray.data.detokenize import AnswerText, Detokeniser
-from lmray.data.filters.base import Found, TextFilter
+from lmray.data.detokenize import CompletionText, Detokenizer
+from lmray.data.filters.base import FilterMatch, TextFilter
 from lmray.data.reasoning import ReasoningStream
 from lmray.engines.base import Request, TokenEvent, TokenLogprob
-from lmray.serve.protocol.filters import FilteredText, filtered_call
-from lmray.serve.protocol.tokens import Told
-from lmray.serve.protocol.tools import CallReader
+from lmray.serve.protocol.filters import FilterChain, filter_tool_call
+from lmray.serve.protocol.tokens import TokenInfo
+from lmray.serve.protocol.tools import ToolCallParser
 
 
 class Backend(Protocol):
@@ -39,7 +39,7 @@ class Backend(Protocol):
 
 
 @dataclass(frozen=True)
-class Question:
+class TokenizedPrompt:
     """A tokenized prompt."""
 
     ids: tuple[int, ...]
@@ -48,23 +48,23 @@ class Question:
 
 
 @dataclass(frozen=True)
-class Piece:
+class Delta:
     """One token's addition to a completion, possibly without text. The last delta has a `finish_reason`."""
 
     text: str
     finish_reason: str | None = None
     calls: tuple[dict[str, Any], ...] = ()
     """Tool calls that this token completes."""
-    told: tuple[Told, ...] = ()
+    logprobs: tuple[TokenInfo, ...] = ()
     """Token log-probabilities, if requested."""
-    read: tuple[TokenLogprob | None, ...] = ()
+    prompt_logprobs: tuple[TokenLogprob | None, ...] = ()
     """Prompt log-probabilities, in the first delta."""
-    filtered: tuple[Found, ...] = ()
+    filter_matches: tuple[FilterMatch, ...] = ()
     """Content filter matches."""
     reasoning: str = ""
 
 
-class Answer:
+class CompletionBuilder:
     """Turns the token events of one completion into deltas."""
 
     def __init__(
@@ -72,29 +72,29 @@ class Answer:
         tokenizer: PreTrainedTokenizerBase,
         stops: tuple[str, ...] = (),
         *,
-        calls: CallReader | None = None,
-        echo: Question | None = None,
+        calls: ToolCallParser | None = None,
+        echo: TokenizedPrompt | None = None,
         filters: Sequence[TextFilter] = (),
         reasoning: ReasoningStream | None = None,
     ):
         """`calls` and `reasoning` extract tool calls and reasoning content from the text. `echo` is a prompt to
         prepend, which `filters` do not see."""
-        self._reasoning, self._reasoning_filters = reasoning, FilteredText(filters)
+        self._reasoning, self._reasoning_filters = reasoning, FilterChain(filters)
         self._tokenizer = tokenizer
-        self._text = AnswerText(self._make_decoder(special=False), stops)
-        self._filter_configs, self._filters = tuple(filters), FilteredText(filters)
+        self._text = CompletionText(self._make_decoder(special=False), stops)
+        self._filter_configs, self._filters = tuple(filters), FilterChain(filters)
         self._calls = calls
         self._echo = echo
         self._start = len(echo.text) if echo is not None else 0
 
-    def push(self, event: TokenEvent) -> Piece:
+    def push(self, event: TokenEvent) -> Delta:
         """The delta for `event`; text that may start a tool call is held back. If the model stops after calling tools,
         the finish reason is `tool_calls`. Must not be called after a delta with a `finish_reason`."""
         logprobs = self._token_logprobs(event)
         text, reason = self._text.push(event.token_id, event.finish_reason)
         reasoning, text, in_reasoning = self._split_reasoning(text, last=reason is not None)
         if self._reasoning_filters.stopped:
-            return Piece("", "content_filter", (), logprobs, event.prompt_logprobs or (), in_reasoning, reasoning)
+            return Delta("", "content_filter", (), logprobs, event.prompt_logprobs or (), in_reasoning, reasoning)
         calls: tuple[dict[str, Any], ...] = ()
         if self._calls is not None:
             text, calls = self._calls.push(text)
@@ -106,9 +106,9 @@ class Answer:
         text, calls, reason, hits = self._apply_filters(text, calls, reason)
         if self._echo is not None:
             text, self._echo = self._echo.text + text, None
-        return Piece(text, reason, calls, logprobs, event.prompt_logprobs or (), (*in_reasoning, *hits), reasoning)
+        return Delta(text, reason, calls, logprobs, event.prompt_logprobs or (), (*in_reasoning, *hits), reasoning)
 
-    def _split_reasoning(self, text: str, *, last: bool) -> tuple[str, str, tuple[Found, ...]]:
+    def _split_reasoning(self, text: str, *, last: bool) -> tuple[str, str, tuple[FilterMatch, ...]]:
         """Split `text` into filtered reasoning content, the remaining text, and the filter matches in the reasoning."""
         if self._reasoning is None:
             return "", text, ()
@@ -123,15 +123,15 @@ class Answer:
 
     def _apply_filters(
         self, text: str, calls: tuple[dict[str, Any], ...], reason: str | None
-    ) -> tuple[str, tuple[dict[str, Any], ...], str | None, tuple[Found, ...]]:
+    ) -> tuple[str, tuple[dict[str, Any], ...], str | None, tuple[FilterMatch, ...]]:
         """Apply the content filters, which may end the completion. Tool calls are filtered separately from the text,
         because JSON escaping could hide a match."""
         if not self._filter_configs:
             return text, calls, reason, ()
         passed: list[dict[str, Any]] = []
-        hits: list[Found] = []
+        hits: list[FilterMatch] = []
         for call in calls:
-            filtered, matches = filtered_call(call, self._filter_configs)
+            filtered, matches = filter_tool_call(call, self._filter_configs)
             hits += matches
             if filtered is None:
                 reason = "content_filter"
@@ -142,18 +142,18 @@ class Answer:
             passed, reason = [], "content_filter"
         return text, tuple(passed), reason, (*hits, *matches)
 
-    def _token_logprobs(self, event: TokenEvent) -> tuple[Told, ...]:
+    def _token_logprobs(self, event: TokenEvent) -> tuple[TokenInfo, ...]:
         """Log-probability of the event's token, preceded by those of an echoed prompt."""
         position = self._start + self._text.num_chars
-        current = () if event.logprob is None else (Told(event.logprob.token_id, position, event.logprob),)
+        current = () if event.logprob is None else (TokenInfo(event.logprob.token_id, position, event.logprob),)
         if self._echo is None or event.prompt_logprobs is None:
             return current
-        detokenizer, offset, echoed = Detokeniser(self._make_decoder(special=True)), 0, []
+        detokenizer, offset, echoed = Detokenizer(self._make_decoder(special=True)), 0, []
         for token_id, logprob in zip(self._echo.ids, event.prompt_logprobs, strict=True):
             echoed.append((token_id, offset, logprob))
             offset += len(detokenizer.push(token_id))
         added = offset + len(detokenizer.finish()) - len(self._echo.text)  # special tokens that the tokenizer prepended
-        return (*(Told(token_id, max(0, start - added), logprob) for token_id, start, logprob in echoed), *current)
+        return (*(TokenInfo(token_id, max(0, start - added), logprob) for token_id, start, logprob in echoed), *current)
 
     def _make_decoder(self, *, special: bool) -> Callable[[list[int]], str]:
         if not special:

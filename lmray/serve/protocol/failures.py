@@ -24,7 +24,7 @@ class RequestError(DataError):
         self.param = param
 
 
-class AnswerError(Exception):
+class HttpError(Exception):
     """An HTTP error response."""
 
     def __init__(self, status: int, body: dict[str, Any], headers: Mapping[str, str] | None = None):
@@ -40,22 +40,22 @@ def error_body(
     return {"error": {"message": message[:MAX_MESSAGE], "type": kind, "param": short, "code": code}}
 
 
-def failure_of(error: Exception) -> AnswerError:
+def to_http_error(error: Exception) -> HttpError:
     """The HTTP response for an exception. Server-side errors are logged, and their details hidden from clients."""
-    if isinstance(error, AnswerError):
+    if isinstance(error, HttpError):
         return error
     if isinstance(error, DataError):
-        return AnswerError(400, error_body(str(error), code="invalid_value", param=getattr(error, "param", None)))
+        return HttpError(400, error_body(str(error), code="invalid_value", param=getattr(error, "param", None)))
     if isinstance(error, ArtifactError):
-        return AnswerError(404, error_body(str(error), code="model_not_found", param="model"))
+        return HttpError(404, error_body(str(error), code="model_not_found", param="model"))
     if isinstance(error, CapacityError):
         body = error_body(str(error), kind="rate_limit_error", code="overloaded")
-        return AnswerError(429, body, {"Retry-After": "1"})
+        return HttpError(429, body, {"Retry-After": "1"})
     if isinstance(error, RemoteError):
-        return AnswerError(503, error_body(error.found, kind="server_error", code="unavailable"), {"Retry-After": "1"})
+        return HttpError(503, error_body(error.found, kind="server_error", code="unavailable"), {"Retry-After": "1"})
     if isinstance(error, LmrayError):
         logger.error("a request failed: %s", error)
-        return AnswerError(500, error_body(error.found, kind="server_error"))
+        return HttpError(500, error_body(error.found, kind="server_error"))
     frames = "".join(traceback.format_tb(error.__traceback__)[-MAX_FRAMES:])  # its message may quote a prompt
     logger.error("a request failed: %s\n%s", type(error).__name__, frames)
-    return AnswerError(500, error_body("internal error", kind="server_error"))
+    return HttpError(500, error_body("internal error", kind="server_error"))

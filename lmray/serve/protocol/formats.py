@@ -17,18 +17,18 @@ from lmray.data.chat.tool_calls import order_results
 from lmray.data.filters.base import TextFilter
 from lmray.data.reasoning import ReasoningStream
 from lmray.data.tokenization.spans import Messages
-from lmray.data.tokenization.tokenize import prompt_ids
+from lmray.data.tokenization.tokenize import encode_prompt
 from lmray.engines.base import Request
-from lmray.serve.protocol.completion import Answer, Piece, Question
+from lmray.serve.protocol.completion import CompletionBuilder, Delta, TokenizedPrompt
 from lmray.serve.protocol.failures import RequestError
-from lmray.serve.protocol.json_text import changed_values
+from lmray.serve.protocol.json_text import map_json_values
 from lmray.serve.protocol.openai import ChatRequest, CompletionRequest, GenerationRequest
 from lmray.serve.protocol.tokens import chat_logprobs, prompt_logprobs, text_logprobs
-from lmray.serve.protocol.tool_formats import TAGGED, form_of
+from lmray.serve.protocol.tool_formats import TAGGED, detect_tool_format
 
 Choice = dict[str, Any]
 """One entry of `choices`."""
-MAX_TOLD = 2**20
+MAX_LOGPROBS_PER_RESPONSE = 2**20
 """Maximum log-probabilities per response (tokens times entries per token), to bound the gateway's memory."""
 _RESERVED = {"messages", "conversations", *inspect.signature(PreTrainedTokenizerBase.apply_chat_template).parameters}
 """Chat template arguments that clients may not set."""
@@ -44,24 +44,24 @@ class _TemplateKwargs:
     developer_role: str
 
 
-class Form(Protocol):
+class ApiFormat(Protocol):
     """One HTTP request in its API format."""
 
     id: str
     param: str
     """The field that holds the prompt."""
-    whole_object: str
-    piece_object: str
+    response_object: str
+    chunk_object: str
 
     @property
-    def asked(self) -> GenerationRequest: ...
+    def request(self) -> GenerationRequest: ...
 
     @property
     def ignored(self) -> Iterable[str]:
         """Names of the fields that were sent and have no effect."""
         ...
 
-    def questions(self) -> list[Question]:
+    def tokenize_prompts(self) -> list[TokenizedPrompt]:
         """The tokenized prompts. Raises RequestError for a prompt that the model cannot take."""
         ...
 
@@ -69,50 +69,52 @@ class Form(Protocol):
         """Apply `change` to every text in the prompts; return whether any changed."""
         ...
 
-    def answer(self, question: Question, filters: Sequence[TextFilter]) -> Answer:
+    def make_builder(self, question: TokenizedPrompt, filters: Sequence[TextFilter]) -> CompletionBuilder:
         """A builder for one completion, whose output passes through `filters`."""
         ...
 
-    def opening(self, index: int) -> list[Choice]:
+    def make_opening_chunks(self, index: int) -> list[Choice]:
         """The chunks to stream before a completion's first delta."""
         ...
 
-    def streamed(self, index: int, delta: Piece) -> Iterator[Choice]:
+    def make_chunks(self, index: int, delta: Delta) -> Iterator[Choice]:
         """The chunks for one delta of completion `index`."""
         ...
 
-    def whole(self, index: int, deltas: Sequence[Piece]) -> Choice:
+    def make_choice(self, index: int, deltas: Sequence[Delta]) -> Choice:
         """The non-streaming choice for all deltas of completion `index`."""
         ...
 
 
-class Chat:
+class ChatFormat:
     """`POST /v1/chat/completions`."""
 
-    param, whole_object, piece_object = "messages", "chat.completion", "chat.completion.chunk"
+    param, response_object, chunk_object = "messages", "chat.completion", "chat.completion.chunk"
 
     def __init__(self, body: ChatRequest, tokenizer: PreTrainedTokenizerBase, *, separate_reasoning: bool = False):
         self.id, self._separate_reasoning = f"chatcmpl-{uuid.uuid4().hex}", separate_reasoning
-        self.asked, self._tokenizer = body, tokenizer
+        self.request, self._tokenizer = body, tokenizer
         self._kwargs = _resolve_template_kwargs(tokenizer, body)
-        self._messages = order_results([item.plain(developer=self._kwargs.developer_role) for item in body.messages])
-        self._tool_format = form_of(tokenizer.chat_template)
-        body.written_in(self._tool_format or TAGGED)
+        self._messages = order_results(
+            [item.to_template_dict(developer=self._kwargs.developer_role) for item in body.messages]
+        )
+        self._tool_format = detect_tool_format(tokenizer.chat_template)
+        body.set_tool_format(self._tool_format or TAGGED)
         self._num_calls: dict[int, int] = {}
 
     @property
     def ignored(self) -> Iterable[str]:
-        return (*self.asked.unread(), *self._kwargs.ignored)
+        return (*self.request.ignored_fields(), *self._kwargs.ignored)
 
     def rewrite(self, change: Callable[[str], str]) -> bool:
         """Covers messages and tool call arguments, but not tool definitions, which the application wrote."""
         before, self._messages = self._messages, [_rewrite_message(message, change) for message in self._messages]
         return self._messages != before
 
-    def questions(self) -> list[Question]:
+    def tokenize_prompts(self) -> list[TokenizedPrompt]:
         kwargs = self._kwargs.known
         try:
-            return [Question(self._tokenize_checked(partial(prompt_ids, self._tokenizer, **kwargs)), "")]
+            return [TokenizedPrompt(self._tokenize_checked(partial(encode_prompt, self._tokenizer, **kwargs)), "")]
         except TemplateError as error:
             raise RequestError("messages", f"the model's chat template rejects them: {error}") from None
         except Exception as error:
@@ -123,12 +125,12 @@ class Chat:
 
     def _tokenize_checked(self, tokenize: Callable[..., tuple[int, ...]]) -> tuple[int, ...]:
         """Tokenize the chat. Raises RequestError if the template silently drops the tools or earlier tool calls."""
-        messages, tools = self._messages, self.asked.offered_tools
+        messages, tools = self._messages, self.request.offered_tools
         ids = tokenize(messages, tools)
         if tools and tokenize(messages) == ids:
             hint = "remove them, or serve a model that was trained to call functions"
             raise RequestError("tools", "the model's chat template does not support them", hint=hint)
-        if tools and self._tool_format is None and self.asked.grammar is None and self.asked.tool_choice != "none":
+        if tools and self._tool_format is None and self.request.grammar is None and self.request.tool_choice != "none":
             hint = 'send `tool_choice: "required"` or name a function, which constrains the output to a known format'
             raise RequestError(
                 "tools", "the model's chat template uses a tool call format that lmray cannot parse", hint=hint
@@ -138,25 +140,27 @@ class Chat:
             raise RequestError("messages", "the model's chat template does not support `tool_calls`")
         return ids
 
-    def answer(self, question: Question, filters: Sequence[TextFilter]) -> Answer:
+    def make_builder(self, question: TokenizedPrompt, filters: Sequence[TextFilter]) -> CompletionBuilder:
         """Tool calls are parsed if the template uses a known format, or a grammar enforces one."""
-        request, calls = self.asked, None
+        request, calls = self.request, None
         tool_format = self._tool_format or (None if request.grammar is None else TAGGED)
         if request.offered_tools and tool_format is not None:
-            calls = tool_format.reader({tool.function.name for tool in request.tools}, request.max_calls)
+            calls = tool_format.parser({tool.function.name for tool in request.tools}, request.max_calls)
         opened = find_prompt_block(self._tokenizer, question.ids) if self._separate_reasoning else None
         # A grammar applies from the first token, which leaves no reasoning content.
         reasoning = ReasoningStream(opened) if self._separate_reasoning and request.grammar is None else None
-        return Answer(self._tokenizer, request.stop_strings, calls=calls, filters=filters, reasoning=reasoning)
+        return CompletionBuilder(
+            self._tokenizer, request.stop_strings, calls=calls, filters=filters, reasoning=reasoning
+        )
 
-    def opening(self, index: int) -> list[Choice]:
+    def make_opening_chunks(self, index: int) -> list[Choice]:
         return [_chat_chunk(index, {"role": "assistant", "content": ""})]
 
-    def streamed(self, index: int, delta: Piece) -> Iterator[Choice]:
+    def make_chunks(self, index: int, delta: Delta) -> Iterator[Choice]:
         if delta.reasoning:
             yield _chat_chunk(index, {"reasoning_content": delta.reasoning})
-        if delta.text or delta.told:
-            logprobs = chat_logprobs(self._tokenizer, delta.told) if delta.told else None
+        if delta.text or delta.logprobs:
+            logprobs = chat_logprobs(self._tokenizer, delta.logprobs) if delta.logprobs else None
             yield _chat_chunk(index, {"content": delta.text}, logprobs=logprobs)
         start = self._num_calls.get(index, 0)
         for position, call in enumerate(delta.calls, start=start):
@@ -165,31 +169,31 @@ class Chat:
         if delta.finish_reason is not None:
             yield _chat_chunk(index, {}, finish_reason=delta.finish_reason)
 
-    def whole(self, index: int, deltas: Sequence[Piece]) -> Choice:
+    def make_choice(self, index: int, deltas: Sequence[Delta]) -> Choice:
         text, calls = "".join(delta.text for delta in deltas), [call for delta in deltas for call in delta.calls]
         message: dict[str, Any] = {"role": "assistant", "content": text, "refusal": None}
         if reasoning := "".join(delta.reasoning for delta in deltas):
             message["reasoning_content"] = reasoning
         if calls:
             message |= {"content": text.strip() or None, "tool_calls": calls}
-        tokens = [token for delta in deltas for token in delta.told]
-        logprobs = None if self.asked.num_logprobs is None else chat_logprobs(self._tokenizer, tokens)
+        tokens = [token for delta in deltas for token in delta.logprobs]
+        logprobs = None if self.request.num_logprobs is None else chat_logprobs(self._tokenizer, tokens)
         return {"index": index, "message": message, "logprobs": logprobs, "finish_reason": deltas[-1].finish_reason}
 
 
-class Completion:
+class CompletionFormat:
     """`POST /v1/completions`."""
 
-    param, whole_object, piece_object = "prompt", "text_completion", "text_completion"
+    param, response_object, chunk_object = "prompt", "text_completion", "text_completion"
 
     def __init__(self, body: CompletionRequest, tokenizer: PreTrainedTokenizerBase):
         self.id = f"cmpl-{uuid.uuid4().hex}"
-        self.asked, self._tokenizer = body, tokenizer
+        self.request, self._tokenizer = body, tokenizer
         self._prompts = body.prompt
 
     @property
     def ignored(self) -> Iterable[str]:
-        return self.asked.unread()
+        return self.request.ignored_fields()
 
     def rewrite(self, change: Callable[[str], str]) -> bool:
         """A token-id prompt keeps its ids unless its text changes."""
@@ -205,41 +209,41 @@ class Completion:
             return text
         return tuple(self._tokenizer(text, add_special_tokens=False)["input_ids"])  # type: ignore[arg-type]
 
-    def questions(self) -> list[Question]:
+    def tokenize_prompts(self) -> list[TokenizedPrompt]:
         return [self._encode(prompt) for prompt in self._prompts]
 
-    def _encode(self, prompt: str | tuple[int, ...]) -> Question:
+    def _encode(self, prompt: str | tuple[int, ...]) -> TokenizedPrompt:
         if isinstance(prompt, str):
-            return Question(tuple(self._tokenizer(prompt)["input_ids"]), prompt)  # type: ignore[arg-type]
+            return TokenizedPrompt(tuple(self._tokenizer(prompt)["input_ids"]), prompt)  # type: ignore[arg-type]
         if (token_id := next((token for token in prompt if not 0 <= token < len(self._tokenizer)), None)) is not None:
             allowed = f"0 to {len(self._tokenizer) - 1}"
             raise RequestError("prompt", f"token id {token_id} is outside the vocabulary", allowed=allowed)
-        return Question(prompt, self._decode(prompt) if self.asked.echo else "")
+        return TokenizedPrompt(prompt, self._decode(prompt) if self.request.echo else "")
 
     def _decode(self, prompt: tuple[int, ...]) -> str:
         options = {"skip_special_tokens": False, "clean_up_tokenization_spaces": False}
         return str(self._tokenizer.decode(list(prompt), **options))
 
-    def answer(self, question: Question, filters: Sequence[TextFilter]) -> Answer:
-        echo = question if self.asked.echo else None
-        return Answer(self._tokenizer, self.asked.stop_strings, echo=echo, filters=filters)
+    def make_builder(self, question: TokenizedPrompt, filters: Sequence[TextFilter]) -> CompletionBuilder:
+        echo = question if self.request.echo else None
+        return CompletionBuilder(self._tokenizer, self.request.stop_strings, echo=echo, filters=filters)
 
-    def opening(self, index: int) -> list[Choice]:
+    def make_opening_chunks(self, index: int) -> list[Choice]:
         return []
 
-    def streamed(self, index: int, delta: Piece) -> Iterator[Choice]:
-        if delta.text or delta.told or delta.finish_reason is not None:
-            yield self._make_choice(index, delta.text, delta.told, delta.finish_reason)
+    def make_chunks(self, index: int, delta: Delta) -> Iterator[Choice]:
+        if delta.text or delta.logprobs or delta.finish_reason is not None:
+            yield self._make_choice(index, delta.text, delta.logprobs, delta.finish_reason)
 
-    def whole(self, index: int, deltas: Sequence[Piece]) -> Choice:
-        text, tokens = "".join(delta.text for delta in deltas), [token for delta in deltas for token in delta.told]
+    def make_choice(self, index: int, deltas: Sequence[Delta]) -> Choice:
+        text, tokens = "".join(delta.text for delta in deltas), [token for delta in deltas for token in delta.logprobs]
         choice = self._make_choice(index, text, tokens, deltas[-1].finish_reason)
-        if self.asked.prompt_logprobs is not None:
-            choice["prompt_logprobs"] = prompt_logprobs(self._tokenizer, deltas[0].read)
+        if self.request.prompt_logprobs is not None:
+            choice["prompt_logprobs"] = prompt_logprobs(self._tokenizer, deltas[0].prompt_logprobs)
         return choice
 
     def _make_choice(self, index: int, text: str, tokens: Sequence[Any], finish_reason: str | None) -> Choice:
-        logprobs = text_logprobs(self._tokenizer, tokens) if self.asked.logprobs is not None else None
+        logprobs = text_logprobs(self._tokenizer, tokens) if self.request.logprobs is not None else None
         return {"index": index, "text": text, "logprobs": logprobs, "finish_reason": finish_reason}
 
 
@@ -260,21 +264,21 @@ def _resolve_template_kwargs(tokenizer: PreTrainedTokenizerBase, request: ChatRe
     return _TemplateKwargs(known, tuple(ignored), "developer" if "developer" in template else "system")
 
 
-def engine_requests(
-    form: Form, adapter: str | None, max_length: int, *, cache_salt: str = ""
-) -> list[tuple[Request, Question]]:
+def make_engine_requests(
+    form: ApiFormat, adapter: str | None, max_length: int, *, cache_salt: str = ""
+) -> list[tuple[Request, TokenizedPrompt]]:
     """The engine requests in the order of `choices`: all completions of the first prompt, then of the next. Raises
     RequestError for a prompt that is invalid or too long."""
-    requests: list[tuple[Request, Question]] = []
-    prompts, body = form.questions(), form.asked
+    requests: list[tuple[Request, TokenizedPrompt]] = []
+    prompts, body = form.tokenize_prompts(), form.request
     is_single = len(prompts) * body.n == 1
     for prompt in prompts:
         remaining = max_length - len(prompt.ids)
-        if remaining < min(1, body.limit(1)):
+        if remaining < min(1, body.get_max_tokens(1)):
             raise _too_long_error(form.param, len(prompt.ids), max_length)
         for index in range(body.n):
             request_id = form.id if is_single else f"{form.id}-{len(requests)}"
-            sampling = body.sampling(remaining, index)
+            sampling = body.make_sampling_params(remaining, index)
             requests.append((Request(request_id, prompt.ids, sampling, adapter, cache_salt), prompt))
     _check_logprob_count([request for request, _ in requests])
     return requests
@@ -287,9 +291,11 @@ def _check_logprob_count(requests: Sequence[Request]) -> None:
         sampling = request.sampling
         total += 0 if sampling.logprobs is None else sampling.max_tokens * (1 + sampling.logprobs)
         total += 0 if sampling.prompt_logprobs is None else len(request.prompt_ids) * (1 + sampling.prompt_logprobs)
-    if total > MAX_TOLD:
+    if total > MAX_LOGPROBS_PER_RESPONSE:
         hint = "lower `n`, `max_tokens` or the number of top log-probabilities, or send fewer prompts"
-        raise RequestError("logprobs", f"would total {total}", allowed=f"up to {MAX_TOLD} per response", hint=hint)
+        raise RequestError(
+            "logprobs", f"would total {total}", allowed=f"up to {MAX_LOGPROBS_PER_RESPONSE} per response", hint=hint
+        )
 
 
 def _too_long_error(param: str, num_tokens: int, max_length: int) -> RequestError:
@@ -303,7 +309,7 @@ def _too_long_error(param: str, num_tokens: int, max_length: int) -> RequestErro
 
 def _rewrite_message(message: dict[str, Any], change: Callable[[str], str]) -> dict[str, Any]:
     calls = [
-        {**call, "function": {**call["function"], "arguments": changed_values(call["function"]["arguments"], change)}}
+        {**call, "function": {**call["function"], "arguments": map_json_values(call["function"]["arguments"], change)}}
         for call in message.get("tool_calls", ())
     ]
     texts = {field: change(message[field]) for field in ("content", "name", "reasoning_content") if field in message}

@@ -7,9 +7,9 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field
 
-from lmray.engines._native.grammar import grammar_fault, json_grammar
+from lmray.engines._native.grammar import find_grammar_error, json_grammar
 from lmray.serve.protocol.failures import RequestError
-from lmray.serve.protocol.messages import Inner
+from lmray.serve.protocol.messages import NestedRequestModel
 
 MAX_GRAMMAR = 120_000
 """In characters. A grammar of this length compiles in a third of a second."""
@@ -19,7 +19,7 @@ _ANNOTATION_KEYWORDS = frozenset(("$defs", "definitions", "title", "description"
 """Keywords that may accompany a `$ref` without causing a merge."""
 
 
-class JsonSchema(Inner):
+class JsonSchema(NestedRequestModel):
     name: Annotated[str, Field(min_length=1)]
     description: str = ""
     schema_: Annotated[dict[str, Any], Field(alias="schema", default_factory=dict)]
@@ -27,7 +27,7 @@ class JsonSchema(Inner):
     """Ignored: the schema is always enforced."""
 
 
-class ResponseFormat(Inner):
+class ResponseFormat(NestedRequestModel):
     """The required format of a completion."""
 
     type: Literal["text", "json_object", "json_schema"] = "text"
@@ -36,7 +36,7 @@ class ResponseFormat(Inner):
     """A schema without a name, as other servers accept it."""
 
 
-def schema_of(response_format: ResponseFormat) -> dict[str, Any] | None:
+def get_schema(response_format: ResponseFormat) -> dict[str, Any] | None:
     """The JSON schema of a completion; None for free text."""
     if response_format.type == "text":
         return None
@@ -44,9 +44,9 @@ def schema_of(response_format: ResponseFormat) -> dict[str, Any] | None:
     return named.schema_ if named is not None else response_format.schema_ or {"type": "object"}
 
 
-def grammar_of(response_format: ResponseFormat) -> str | None:
+def make_grammar(response_format: ResponseFormat) -> str | None:
     """The `llguidance` grammar; None for free text."""
-    schema = schema_of(response_format)
+    schema = get_schema(response_format)
     return None if schema is None else json_grammar(schema)
 
 
@@ -59,10 +59,10 @@ def check_format(response_format: ResponseFormat) -> None:
     if schema is not None and kind == "text":
         raise RequestError("response_format.schema", "requires type `json_object`")
     if schema is not None:
-        check_schema(schema, where=schema_field(response_format))
+        check_schema(schema, where=get_schema_field(response_format))
 
 
-def schema_field(response_format: ResponseFormat) -> str:
+def get_schema_field(response_format: ResponseFormat) -> str:
     """The path of the schema in the request, for error messages."""
     inner = ".json_schema" if response_format.json_schema is not None else ""
     return f"response_format{inner}.schema" if inner or response_format.schema_ is not None else "response_format"
@@ -93,5 +93,5 @@ def check_grammar(grammar: str | None, *, where: str) -> None:
         raise RequestError(where, f"yields a grammar of {len(grammar)} characters", allowed=f"up to {MAX_GRAMMAR}")
     if find_spec("llguidance") is None:
         raise RequestError(where, "this endpoint has no guided decoding", hint="install `lmray[guided]` on its nodes")
-    if (problem := grammar_fault(grammar)) is not None:
+    if (problem := find_grammar_error(grammar)) is not None:
         raise RequestError(where, problem)

@@ -13,7 +13,7 @@ _CHUNK = 256
 """List items serialized per call."""
 
 
-def read_json(text: str, *, max_depth: int | None = None) -> Any:
+def parse_strict_json(text: str, *, max_depth: int | None = None) -> Any:
     """Parse JSON strictly. Raises ValueError also for what `json` accepts although it is invalid or ambiguous: NaN,
     infinities, overflowing numbers, lone surrogates and duplicate keys."""
     hooks: Any = {"object_pairs_hook": _parse_object, "parse_constant": _reject_constant, "parse_float": _parse_float}
@@ -27,29 +27,29 @@ def read_json(text: str, *, max_depth: int | None = None) -> Any:
     return value
 
 
-def changed_values(value: Any, change: Callable[[str], str]) -> Any:
+def map_json_values(value: Any, change: Callable[[str], str]) -> Any:
     """Apply `change` to every string and number in a JSON value, but not to keys. A changed number becomes a string."""
     if isinstance(value, dict):
-        return {name: changed_values(item, change) for name, item in value.items()}
+        return {name: map_json_values(item, change) for name, item in value.items()}
     if isinstance(value, list):
-        return [changed_values(item, change) for item in value]
+        return [map_json_values(item, change) for item in value]
     if isinstance(value, bool) or value is None:
         return value
     text = value if isinstance(value, str) else json.dumps(value)
     return value if (new := change(text)) == text else new
 
 
-def json_parts(value: Any) -> Iterator[str]:
+def iter_json_parts(value: Any) -> Iterator[str]:
     """Serialize `value` in small parts, so that other threads can take the GIL in between."""
     if isinstance(value, dict):
         for index, (name, item) in enumerate(value.items()):
             yield ("," if index else "{") + json.dumps(name, ensure_ascii=False) + ":"
-            yield from json_parts(item)
+            yield from iter_json_parts(item)
         yield "}" if value else "{}"
     elif isinstance(value, list) and any(isinstance(item, dict | list) for item in value[:2]) and len(value) <= _CHUNK:
         for index, item in enumerate(value):
             yield "," if index else "["
-            yield from json_parts(item)
+            yield from iter_json_parts(item)
         yield "]"
     elif isinstance(value, list):
         yield "["

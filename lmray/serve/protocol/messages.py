@@ -8,40 +8,40 @@ from typing import Annotated, Any, ClassVar, Literal, Self, TypeVar
 
 from pydantic import BaseModel, ConfigDict, Field, field_validator, model_validator
 
-from lmray.serve.protocol.json_text import MAX_DEPTH, read_json
+from lmray.serve.protocol.json_text import MAX_DEPTH, parse_strict_json
 
 T = TypeVar("T")
 Items = Annotated[list[T], Field(fail_fast=True)]
 """A list whose validation stops at the first invalid item, as one body may hold half a million."""
 
 
-CALLED = "functions"
+LEGACY_CALL_ID = "functions"
 """Id for a legacy function call, which has none; nine letters, as Mistral's template requires."""
 _REASONING_TYPES = ("thinking", "redacted_thinking", "reasoning")
 """Content part types in which other servers store reasoning content."""
 
 
-class Wire(BaseModel):
+class RequestModel(BaseModel):
     """Base of the request models. Unknown fields are accepted and reported by `ignored_fields`."""
 
     model_config = ConfigDict(extra="allow", strict=True, allow_inf_nan=False)
-    read_over: ClassVar[tuple[str, ...]] = ()
+    no_effect_fields: ClassVar[tuple[str, ...]] = ()
     """Known fields that have no effect."""
 
-    def unread(self, at: str = "") -> Iterator[str]:
+    def ignored_fields(self, prefix: str = "") -> Iterator[str]:
         """Dotted paths, each with `prefix` before it, of the fields that were sent and have no effect."""
         for name, value in (self.model_extra or {}).items():
             if value not in (None, "", [], {}):  # empty values request nothing
-                yield f"{at}{name}"
-        yield from (f"{at}{name}" for name in self.read_over if getattr(self, name))
+                yield f"{prefix}{name}"
+        yield from (f"{prefix}{name}" for name in self.no_effect_fields if getattr(self, name))
         for name in type(self).model_fields:
             value = getattr(self, name)
             for item in value if isinstance(value, list) else (value,):
-                if isinstance(item, Wire):
-                    yield from item.unread(f"{at}{name}.")
+                if isinstance(item, RequestModel):
+                    yield from item.ignored_fields(f"{prefix}{name}.")
 
 
-class Inner(Wire):
+class NestedRequestModel(RequestModel):
     """A nested request model. Null fields are dropped, because clients send responses back unchanged."""
 
     @model_validator(mode="before")
@@ -50,7 +50,7 @@ class Inner(Wire):
         return {name: value for name, value in raw.items() if value is not None} if isinstance(raw, dict) else raw
 
 
-class Part(Inner):
+class Part(NestedRequestModel):
     """A content part: text, or an assistant's refusal."""
 
     type: Literal["text", "refusal"] = "text"
@@ -72,16 +72,16 @@ class Part(Inner):
     @model_validator(mode="after")
     def _check_fields(self) -> Self:
         other = self.refusal if self.type == "text" else self.text
-        if self.said is None or other is not None:
+        if self.content_text is None or other is not None:
             raise ValueError(f"a part of type `{self.type}` must have exactly one content field, `{self.type}`")
         return self
 
     @property
-    def said(self) -> str | None:
+    def content_text(self) -> str | None:
         return self.text if self.type == "text" else self.refusal
 
 
-class Function(Inner):
+class Function(NestedRequestModel):
     """A function that a model may call."""
 
     name: Annotated[str, Field(min_length=1)]
@@ -98,28 +98,28 @@ class Function(Inner):
         return schema
 
 
-class Tool(Inner):
+class Tool(NestedRequestModel):
     type: Literal["function"]
     function: Function
 
-    def plain(self) -> dict[str, Any]:
+    def to_template_dict(self) -> dict[str, Any]:
         """The tool in the format of chat templates."""
         function = self.function.model_dump(exclude_unset=True, include={"name", "description", "parameters"})
         return {"type": self.type, "function": function}
 
 
-class NamedFunction(Inner):
+class NamedFunction(NestedRequestModel):
     name: str
 
 
-class NamedTool(Inner):
+class NamedTool(NestedRequestModel):
     """The function that the model must call."""
 
     type: Literal["function"]
     function: NamedFunction
 
 
-class Called(Inner):
+class Called(NestedRequestModel):
     """The function of a tool call."""
 
     name: str
@@ -130,23 +130,23 @@ class Called(Inner):
     @classmethod
     def _check_arguments(cls, raw: str | dict[str, Any]) -> str:
         text = raw if isinstance(raw, str) else json.dumps(raw)
-        if text.strip() and not isinstance(read_json(text, max_depth=MAX_DEPTH), dict):
+        if text.strip() and not isinstance(parse_strict_json(text, max_depth=MAX_DEPTH), dict):
             raise ValueError("must be a JSON object")
         return text
 
-    def plain(self, call_id: str) -> dict[str, Any]:
+    def to_template_dict(self, call_id: str) -> dict[str, Any]:
         """The call in the format of chat templates, with the arguments as an object."""
         arguments = json.loads(str(self.arguments).strip() or "{}")
         return {"id": call_id, "type": "function", "function": {"name": self.name, "arguments": arguments}}
 
 
-class ToolCall(Inner):
-    id: str = CALLED
+class ToolCall(NestedRequestModel):
+    id: str = LEGACY_CALL_ID
     type: Literal["function"] = "function"
     function: Called
 
 
-class ChatMessage(Inner):
+class ChatMessage(NestedRequestModel):
     """One message of a conversation."""
 
     role: Literal["system", "developer", "user", "assistant", "tool", "function"]
@@ -164,7 +164,7 @@ class ChatMessage(Inner):
     """The assistant's reasoning content, for chat templates that render it."""
     annotations: list[Any] | None = None
     """Server annotations of an earlier response; ignored."""
-    read_over = ("annotations",)
+    no_effect_fields = ("annotations",)
 
     @model_validator(mode="after")
     def _check_role(self) -> Self:
@@ -183,17 +183,19 @@ class ChatMessage(Inner):
             raise ValueError(f"tool_call_id requires role `tool`, not `{self.role}`")
         return self
 
-    def plain(self, *, developer: str = "system") -> dict[str, Any]:
+    def to_template_dict(self, *, developer: str = "system") -> dict[str, Any]:
         """The message for chat templates, with string content. `developer` replaces the role of that name."""
-        text = self.content if isinstance(self.content, str) else "".join(part.said or "" for part in self._parts)
+        text = (
+            self.content if isinstance(self.content, str) else "".join(part.content_text or "" for part in self._parts)
+        )
         role = {"developer": developer, "function": "tool"}.get(self.role, self.role)
-        calls = [call.function.plain(call.id) for call in self.tool_calls or ()]
+        calls = [call.function.to_template_dict(call.id) for call in self.tool_calls or ()]
         if self.function_call is not None and not calls:
-            calls = [self.function_call.plain(CALLED)]
+            calls = [self.function_call.to_template_dict(LEGACY_CALL_ID)]
         optional = {
             "name": self.name,
             "tool_calls": calls or None,
-            "tool_call_id": self.tool_call_id or (CALLED if self.role == "function" else None),
+            "tool_call_id": self.tool_call_id or (LEGACY_CALL_ID if self.role == "function" else None),
             "reasoning_content": self.reasoning_content or None,
         }
         present = {name: value for name, value in optional.items() if value is not None}

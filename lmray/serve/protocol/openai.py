@@ -13,14 +13,14 @@ from typing import Annotated, Any, Literal, TypeVar
 from pydantic import AfterValidator, Field, PrivateAttr, ValidationError, WithJsonSchema, field_validator
 
 from lmray.config.endpoint import HttpLimits
-from lmray.engines.base import REPETITION_PENALTIES, Sampling
+from lmray.engines.base import REPETITION_PENALTIES, SamplingParams
 from lmray.errors import did_you_mean
 from lmray.serve.protocol.failures import RequestError
-from lmray.serve.protocol.fields import MEANT, OTHER_NAMES, check_meant
-from lmray.serve.protocol.guided import ResponseFormat, check_format, check_schema, grammar_of, schema_field
-from lmray.serve.protocol.messages import ChatMessage, Inner, Items, NamedTool, Tool, Wire
+from lmray.serve.protocol.fields import FIELD_ALIASES, UNSUPPORTED_FIELDS, check_unsupported_field
+from lmray.serve.protocol.guided import ResponseFormat, check_format, check_schema, get_schema_field, make_grammar
+from lmray.serve.protocol.messages import ChatMessage, Items, NamedTool, NestedRequestModel, RequestModel, Tool
 from lmray.serve.protocol.tool_formats import TAGGED
-from lmray.serve.protocol.tools import CallForm
+from lmray.serve.protocol.tools import ToolCallFormat
 
 MAX_CHOICES = 128
 """Completions per request, over all its prompts."""
@@ -60,14 +60,14 @@ R = TypeVar("R", bound="GenerationRequest")
 DEFAULT_LIMITS = HttpLimits()
 
 
-class StreamOptions(Inner):
+class StreamOptions(NestedRequestModel):
     include_usage: bool = False
     include_obfuscation: bool = False
     """Ignored: chunks are never padded to hide their length."""
-    read_over = ("include_obfuscation",)
+    no_effect_fields = ("include_obfuscation",)
 
 
-class GenerationRequest(Wire):
+class GenerationRequest(RequestModel):
     """Fields common to chat and text completion requests."""
 
     model: Annotated[str, Field(max_length=MAX_NAME)]
@@ -98,10 +98,10 @@ class GenerationRequest(Wire):
     def include_usage(self) -> bool:
         return self.stream_options is not None and self.stream_options.include_usage
 
-    def sampling(self, remaining: int, index: int) -> Sampling:
+    def make_sampling_params(self, remaining: int, index: int) -> SamplingParams:
         """Sampling parameters for completion `index` of a prompt that leaves `remaining` tokens of context."""
-        return Sampling(
-            max_tokens=self.limit(remaining),
+        return SamplingParams(
+            max_tokens=self.get_max_tokens(remaining),
             temperature=self.temperature,
             top_p=self.top_p,
             top_k=max(self.top_k, 0),
@@ -119,14 +119,14 @@ class GenerationRequest(Wire):
     @cached_property
     def grammar(self) -> str | None:
         """The `llguidance` grammar that completions must match; None for free text."""
-        return grammar_of(self.response_format)
+        return make_grammar(self.response_format)
 
     @property
     def grammar_field(self) -> str:
         """The request field that `grammar` comes from."""
-        return schema_field(self.response_format)
+        return get_schema_field(self.response_format)
 
-    def limit(self, remaining: int) -> int:
+    def get_max_tokens(self, remaining: int) -> int:
         """Maximum completion tokens, given `remaining` tokens of context."""
         raise NotImplementedError
 
@@ -161,16 +161,16 @@ class ChatRequest(GenerationRequest):
     """Extra variables for the chat template, such as `enable_thinking`."""
     reasoning_effort: str | None = None
     """Passed to the chat template under this name."""
-    _tool_format: CallForm = PrivateAttr(TAGGED)
+    _tool_format: ToolCallFormat = PrivateAttr(TAGGED)
 
-    def written_in(self, form: CallForm) -> None:
+    def set_tool_format(self, form: ToolCallFormat) -> None:
         """Set the format that the tool call grammar enforces. Must be called before `grammar` is read."""
         self._tool_format = form
 
     @property
     def offered_tools(self) -> list[dict[str, Any]] | None:
         """The tools to pass to the chat template; None if the model is not to call any."""
-        return [tool.plain() for tool in self.tools] if self.tools and self.tool_choice != "none" else None
+        return [tool.to_template_dict() for tool in self.tools] if self.tools and self.tool_choice != "none" else None
 
     @property
     def max_calls(self) -> int | None:
@@ -190,18 +190,18 @@ class ChatRequest(GenerationRequest):
         if isinstance(self.tool_choice, NamedTool):
             named = self.tool_choice.function.name
             chosen = [function for function in functions if function.name == named]
-            return self._tool_format.grammar(chosen, required=True, several=False)
+            return self._tool_format.make_grammar(chosen, required=True, several=False)
         if self.tool_choice == "required":
-            return self._tool_format.grammar(functions, required=True, several=self.parallel_tool_calls)
+            return self._tool_format.make_grammar(functions, required=True, several=self.parallel_tool_calls)
         if any(function.strict for function in functions):
-            return self._tool_format.grammar(functions, required=False, several=self.parallel_tool_calls)
+            return self._tool_format.make_grammar(functions, required=False, several=self.parallel_tool_calls)
         return None
 
     @property
     def num_logprobs(self) -> int | None:
         return self.top_logprobs if self.logprobs else None
 
-    def limit(self, remaining: int) -> int:
+    def get_max_tokens(self, remaining: int) -> int:
         return min([remaining, *(num for num in (self.max_tokens, self.max_completion_tokens) if num and num > 0)])
 
     def check(self) -> None:
@@ -259,7 +259,7 @@ class CompletionRequest(GenerationRequest):
         counts = [num for num in (echoed, self.prompt_logprobs) if num is not None]
         return max(counts, default=None)
 
-    def limit(self, remaining: int) -> int:
+    def get_max_tokens(self, remaining: int) -> int:
         return remaining if self.max_tokens == -1 else min(remaining, self.max_tokens)
 
     def check(self) -> None:
@@ -275,21 +275,21 @@ def _is_tokens(raw: Any) -> bool:
     return isinstance(raw, list) and bool(raw) and all(type(token) is int for token in raw)
 
 
-def read_request(kind: type[R], body: Any, limits: HttpLimits = DEFAULT_LIMITS) -> R:
+def parse_request(kind: type[R], body: Any, limits: HttpLimits = DEFAULT_LIMITS) -> R:
     """Validate `body` (decoded JSON) as a request. Raises RequestError naming the field."""
     if not isinstance(body, dict):
         raise RequestError(None, "the body is not a JSON object")
     _check_num_parts(body.get("messages"), limits)
     fields = {}
     for key, value in body.items():
-        name = OTHER_NAMES.get(key, key)
+        name = FIELD_ALIASES.get(key, key)
         if value is None or (name != key and body.get(name) is not None):
             continue
         if name == "logit_bias" and isinstance(value, dict) and len(value) > MAX_BIASES:  # before validating each
             raise RequestError(name, f"has {len(value)} items", allowed=f"at most {MAX_BIASES} items")
-        if name in MEANT and name not in kind.model_fields:
+        if name in UNSUPPORTED_FIELDS and name not in kind.model_fields:
             if (name, value) != ("best_of", body.get("n")):  # same as plain `n`
-                check_meant(name, value)
+                check_unsupported_field(name, value)
         else:
             fields[name] = (
                 int(value) if isinstance(value, float) and value.is_integer() else value

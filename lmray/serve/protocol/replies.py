@@ -11,19 +11,19 @@ Count = Annotated[int, Field(ge=0)]
 Bytes = list[Annotated[int, Field(ge=0, le=255)]]
 
 
-class Reply(BaseModel):
+class ResponseModel(BaseModel):
     """Base of the response models, which have no extra fields."""
 
     model_config = ConfigDict(extra="forbid")
 
 
-class Usage(Reply):
+class Usage(ResponseModel):
     prompt_tokens: Count
     completion_tokens: Count
     total_tokens: Count
 
 
-class Error(Reply):
+class Error(ResponseModel):
     message: str
     type: Literal["invalid_request_error", "rate_limit_error", "server_error"]
     param: str | None
@@ -31,11 +31,11 @@ class Error(Reply):
     code: str | None
 
 
-class ErrorReply(Reply):
+class ErrorReply(ResponseModel):
     error: Error
 
 
-class ModelCard(Reply):
+class ModelCard(ResponseModel):
     id: str
     object: Literal["model"]
     created: int
@@ -44,24 +44,24 @@ class ModelCard(Reply):
     """The base model, if this is an adapter."""
 
 
-class ModelList(Reply):
+class ModelList(ResponseModel):
     object: Literal["list"]
     data: list[ModelCard]
 
 
-class CalledFunction(Reply):
+class CalledFunction(ResponseModel):
     name: str
     arguments: str
     """A serialized JSON object."""
 
 
-class Call(Reply):
+class Call(ResponseModel):
     id: str
     type: Literal["function"]
     function: CalledFunction
 
 
-class Message(Reply):
+class Message(ResponseModel):
     role: Literal["assistant"]
     content: str | None
     refusal: None
@@ -70,7 +70,7 @@ class Message(Reply):
     tool_calls: list[Call] = []
 
 
-class Likely(Reply):
+class Likely(ResponseModel):
     token: str
     logprob: float
     bytes: Bytes
@@ -80,19 +80,19 @@ class ToldToken(Likely):
     top_logprobs: list[Likely]
 
 
-class ChatLogprobs(Reply):
+class ChatLogprobs(ResponseModel):
     content: list[ToldToken]
     refusal: None
 
 
-class ChatChoice(Reply):
+class ChatChoice(ResponseModel):
     index: Count
     message: Message
     logprobs: ChatLogprobs | None
     finish_reason: Reason
 
 
-class ChatReply(Reply):
+class ChatReply(ResponseModel):
     id: str
     object: Literal["chat.completion"]
     created: int
@@ -101,14 +101,14 @@ class ChatReply(Reply):
     usage: Usage
 
 
-class TextLogprobs(Reply):
+class TextLogprobs(ResponseModel):
     tokens: list[str]
     token_logprobs: list[float | None]
     top_logprobs: list[dict[str, float] | None]
     text_offset: list[Count]
 
 
-class CompletionChoice(Reply):
+class CompletionChoice(ResponseModel):
     index: Count
     text: str
     logprobs: TextLogprobs | None
@@ -117,7 +117,7 @@ class CompletionChoice(Reply):
     """Present if requested."""
 
 
-class CompletionReply(Reply):
+class CompletionReply(ResponseModel):
     id: str
     object: Literal["text_completion"]
     created: int
@@ -126,11 +126,11 @@ class CompletionReply(Reply):
     usage: Usage
 
 
-class Alive(Reply):
+class Alive(ResponseModel):
     status: Literal["alive"]
 
 
-class Ready(Reply):
+class Ready(ResponseModel):
     status: Literal["ready"]
     models: list[str] = []
     """Present if the endpoint requires no API key."""

@@ -22,7 +22,7 @@ _ONE_BYTE = re.compile(r"<0x([0-9A-F]{2})>")
 
 
 @dataclass(frozen=True)
-class Told:
+class TokenInfo:
     """A token with its position in the text and its log-probability."""
 
     token_id: int
@@ -49,7 +49,7 @@ def token_bytes(tokenizer: PreTrainedTokenizerBase, token_id: int) -> bytes:
     return (space + text).encode()
 
 
-def chat_logprobs(tokenizer: PreTrainedTokenizerBase, tokens: Iterable[Told]) -> dict[str, Any]:
+def chat_logprobs(tokenizer: PreTrainedTokenizerBase, tokens: Iterable[TokenInfo]) -> dict[str, Any]:
     """The `logprobs` object of a chat completion."""
 
     def entry(token_id: int, logprob: float) -> dict[str, Any]:
@@ -64,7 +64,7 @@ def chat_logprobs(tokenizer: PreTrainedTokenizerBase, tokens: Iterable[Told]) ->
     return {"content": content, "refusal": None}
 
 
-def text_logprobs(tokenizer: PreTrainedTokenizerBase, tokens: Sequence[Told]) -> dict[str, Any]:
+def text_logprobs(tokenizer: PreTrainedTokenizerBase, tokens: Sequence[TokenInfo]) -> dict[str, Any]:
     """The `logprobs` object of a text completion: four lists with one entry per token. Of top tokens with the same
     text, the most likely one is reported."""
     tops: list[dict[str, float] | None] = []

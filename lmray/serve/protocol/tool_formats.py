@@ -2,23 +2,27 @@
 
 from __future__ import annotations
 
-from lmray.serve.protocol.tools import CallForm, Calls
-from lmray.serve.protocol.tools_bare import Llama, Mistral
-from lmray.serve.protocol.tools_tagged import Tagged
+from lmray.serve.protocol.tools import ToolCallFormat, ToolCalls
+from lmray.serve.protocol.tools_bare import LlamaToolFormat, MistralToolFormat
+from lmray.serve.protocol.tools_tagged import HermesToolFormat
 
-TAGGED = Tagged()
-FORMS: tuple[CallForm, ...] = (TAGGED, Llama(), Mistral())
+TAGGED = HermesToolFormat()
+TOOL_FORMATS: tuple[ToolCallFormat, ...] = (TAGGED, LlamaToolFormat(), MistralToolFormat())
 
 
-def form_of(template: object) -> CallForm | None:
+def detect_tool_format(template: object) -> ToolCallFormat | None:
     """The tool call format of a chat template; None if it has none or an unknown one."""
-    return next((form for form in FORMS if form.is_of(template)), None) if isinstance(template, str) else None
+    return (
+        next((form for form in TOOL_FORMATS if form.matches_template(template)), None)
+        if isinstance(template, str)
+        else None
+    )
 
 
-def read_whole(completion: str) -> tuple[str, Calls]:
+def parse_tool_calls(completion: str) -> tuple[str, ToolCalls]:
     """Split a finished completion into text and tool calls, in any format."""
-    for form in FORMS:
-        parser = form.reader()
+    for form in TOOL_FORMATS:
+        parser = form.parser()
         text, calls = parser.push(completion)
         rest, more = parser.finish()
         if calls + more:

@@ -12,14 +12,14 @@ from abc import abstractmethod
 from collections.abc import Collection
 from typing import Any
 
-from lmray.serve.protocol.tools import DECODER, CallForm, CallReader, Calls, wire
+from lmray.serve.protocol.tools import DECODER, ToolCallFormat, ToolCallParser, ToolCalls, make_tool_call
 
 _SPACE = " \t\r\n"
 _TEXT = r"TEXT: /[^\s{\[](.|\n)*/"
 """Grammar rule for text that the parser does not hold back."""
 
 
-class BareCalls(CallReader):
+class BareJsonParser(ToolCallParser):
     """Parses completions that consist only of tool calls."""
 
     def __init__(self, names: Collection[str] | None = None, max_calls: int | None = None) -> None:
@@ -28,7 +28,7 @@ class BareCalls(CallReader):
         self._is_json: bool | None = None
         """Whether the completion starts like JSON; None before its first non-space character."""
 
-    def push(self, piece: str) -> tuple[str, Calls]:
+    def push(self, piece: str) -> tuple[str, ToolCalls]:
         self._buffer += piece
         if self._is_json is None and (stripped := self._buffer.lstrip(_SPACE)):
             self._is_json = stripped[0] in "{["
@@ -37,13 +37,15 @@ class BareCalls(CallReader):
         text, self._buffer = self._buffer, ""
         return text, ()
 
-    def finish(self) -> tuple[str, Calls]:
+    def finish(self) -> tuple[str, ToolCalls]:
         buffered, self._buffer = self._buffer, ""
         values = _parse_values(buffered)
         if not values or not all(map(self._is_call, values)):
             return buffered, ()
         # Mistral's template requires ids of nine alphanumeric characters
-        return "", self._accept(wire(call["name"], _get_arguments(call), uuid.uuid4().hex[:9]) for call in values)
+        return "", self._accept(
+            make_tool_call(call["name"], _get_arguments(call), uuid.uuid4().hex[:9]) for call in values
+        )
 
     def _is_call(self, value: Any) -> bool:
         if not isinstance(value, dict) or not isinstance(value.get("name"), str):
@@ -51,40 +53,40 @@ class BareCalls(CallReader):
         return isinstance(_get_arguments(value), dict) and (self._names is None or value["name"] in self._names)
 
 
-class Bare(CallForm):
+class BareJsonFormat(ToolCallFormat):
     """Base of the bare JSON formats."""
 
-    reader = BareCalls
+    parser = BareJsonParser
 
     @abstractmethod
-    def calls(self, *, several: bool) -> str:
+    def make_calls_rule(self, *, several: bool) -> str:
         """Grammar expression for a completion of one `call`, or `several`."""
         raise NotImplementedError
 
-    def start(self, *, required: bool, several: bool) -> list[str]:
-        calls = self.calls(several=several)
+    def make_start_rules(self, *, required: bool, several: bool) -> list[str]:
+        calls = self.make_calls_rule(several=several)
         return [f"start: {calls}"] if required else [f"start: {calls} | TEXT?", _TEXT]
 
 
-class Llama(Bare):
+class LlamaToolFormat(BareJsonFormat):
     """The custom function format of Llama 3.1 to 3.3; several calls follow each other."""
 
-    arguments = "parameters"
+    arguments_key = "parameters"
 
-    def is_of(self, template: str) -> bool:
+    def matches_template(self, template: str) -> bool:
         return '"parameters": ' in template and "ipython" in template
 
-    def calls(self, *, several: bool) -> str:
+    def make_calls_rule(self, *, several: bool) -> str:
         return 'call ("; " call)*' if several else "call"
 
 
-class Mistral(Bare):
+class MistralToolFormat(BareJsonFormat):
     """The format of Mistral's v3 tokenizer. Later versions separate names from arguments, which is not supported."""
 
-    def is_of(self, template: str) -> bool:
+    def matches_template(self, template: str) -> bool:
         return "[TOOL_CALLS]" in template and "[ARGS]" not in template
 
-    def calls(self, *, several: bool) -> str:
+    def make_calls_rule(self, *, several: bool) -> str:
         return '"[" call (", " call)* "]"' if several else '"[" call "]"'
 
 

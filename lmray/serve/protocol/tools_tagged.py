@@ -8,15 +8,15 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Any
 
-from lmray.data.detokenize import num_unfinished
-from lmray.serve.protocol.tools import DECODER, CallForm, CallReader, Calls, quoted, wire
+from lmray.data.detokenize import count_partial_match
+from lmray.serve.protocol.tools import DECODER, ToolCallFormat, ToolCallParser, ToolCalls, make_tool_call, quote_literal
 
 OPEN, CLOSE = "<tool_call>", "</tool_call>"
 _XML_MARKER = "<function="
 """Marks a template that uses XML between the same tags."""
 
 
-class TaggedCalls(CallReader):
+class HermesParser(ToolCallParser):
     """Parses tool calls anywhere in the text. Tagged content that is not a call stays text."""
 
     def __init__(self, names: Collection[str] | None = None, max_calls: int | None = None) -> None:
@@ -25,7 +25,7 @@ class TaggedCalls(CallReader):
         self._after_call = False
         """Whether a call just ended, so that following whitespace is dropped."""
 
-    def push(self, piece: str) -> tuple[str, Calls]:
+    def push(self, piece: str) -> tuple[str, ToolCalls]:
         rest, text, parsed = self._buffer + piece, "", ()
         if self._after_call:
             rest = rest.lstrip()
@@ -43,35 +43,35 @@ class TaggedCalls(CallReader):
             if self.done:
                 self._buffer = ""
                 return text, parsed
-        num_held = len(opened + after) if opened else num_unfinished(rest, (OPEN,))
+        num_held = len(opened + after) if opened else count_partial_match(rest, (OPEN,))
         self._buffer = rest[len(rest) - num_held :]
         return text + rest[: len(rest) - num_held], parsed
 
-    def finish(self) -> tuple[str, Calls]:
+    def finish(self) -> tuple[str, ToolCalls]:
         buffered, self._buffer = self._buffer, ""
         return buffered, ()
 
 
-class Tagged(CallForm):
-    reader = TaggedCalls
+class HermesToolFormat(ToolCallFormat):
+    parser = HermesParser
 
-    def is_of(self, template: str) -> bool:
+    def matches_template(self, template: str) -> bool:
         return OPEN in template and CLOSE in template and _XML_MARKER not in template
 
-    def start(self, *, required: bool, several: bool) -> list[str]:
-        content, closing = r'"\n" call "\n"', quoted(CLOSE)
+    def make_start_rules(self, *, required: bool, several: bool) -> list[str]:
+        content, closing = r'"\n" call "\n"', quote_literal(CLOSE)
         if required:
             more = r' ("\n" one)*' if several else ""
-            return [f"start: one{more}", f"one: {quoted(OPEN)} {content} {closing}"]
+            return [f"start: one{more}", f"one: {quote_literal(OPEN)} {content} {closing}"]
         return [  # free text up to the first tag
             f"start: one{'*' if several else '?'} TEXT",
             f"one: opening {content} {closing}",
-            f"opening[lazy]: TEXT {quoted(OPEN)}",
+            f"opening[lazy]: TEXT {quote_literal(OPEN)}",
             r"TEXT: /(.|\n)*/",
         ]
 
 
-def _parse_calls(content: str) -> Calls:
+def _parse_calls(content: str) -> ToolCalls:
     """The calls in `content`; empty if it is anything else."""
     try:
         value = DECODER.decode(content.strip())
@@ -80,7 +80,7 @@ def _parse_calls(content: str) -> Calls:
     values = value if isinstance(value, list) else [value]
     if not all(map(_is_call, values)):
         return ()
-    return tuple(wire(call["name"], call["arguments"]) for call in values)
+    return tuple(make_tool_call(call["name"], call["arguments"]) for call in values)
 
 
 def _is_call(value: Any) -> bool:

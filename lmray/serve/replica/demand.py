@@ -7,25 +7,25 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-RECENT = 32
+NUM_RECENT = 32
 """Number of recent requests in the timing statistics."""
 RECENT_S = 30.0
 
 
-class Demand:
+class ReplicaLoad:
     """Tracks running requests, prompts that await prefill, and recent TTFTs."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic):
         self._clock = clock
         self._waiting: dict[object, tuple[float, int]] = {}
-        self._prefills: deque[tuple[float, float, float, int]] = deque(maxlen=RECENT)
+        self._prefills: deque[tuple[float, float, float, int]] = deque(maxlen=NUM_RECENT)
         """Per request: time of the first token, TTFT, prefill time, prompt tokens."""
         self._last_prefill_s = float("-inf")
         self._num_requests, self._request_s = 0, 0.0
         self._reported_s = self._counted_s = clock()
 
     @contextmanager
-    def request(self, num_tokens: int) -> Iterator[Callable[[], None]]:
+    def track_request(self, num_tokens: int) -> Iterator[Callable[[], None]]:
         """Counts a request while the block runs. Call the callback for each token; the first call ends the prefill."""
         ticket, started_s = object(), self._clock()
         self._waiting[ticket] = started_s, num_tokens

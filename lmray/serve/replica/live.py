@@ -14,17 +14,17 @@ from dataclasses import replace
 from typing import Any
 
 from lmray.engines.base import Engine, Request, TokenEvent
-from lmray.errors import ArtifactError, LmrayError, NoRoomError
+from lmray.errors import AdapterCacheFullError, ArtifactError, LmrayError
 from lmray.logs import get_logger
-from lmray.serve.models.adapter_cache import AdapterCache, Candidate, Limits
-from lmray.serve.models.catalog import Catalogue
+from lmray.serve.models.adapter_cache import AdapterCache, CacheLimits, LocalAdapter
+from lmray.serve.models.catalog import AdapterCatalog
 from lmray.serve.models.compatibility import StoredAdapters
 from lmray.serve.models.pins import Pins
 from lmray.serve.plan import ServePlan
-from lmray.serve.replica.demand import Demand
+from lmray.serve.replica.demand import ReplicaLoad
 from lmray.storage.store import Store, open_store
 
-AHEAD_S = 60.0
+PRELOAD_TIMEOUT_S = 60.0
 """Longest wait at startup for optional preloads."""
 logger = get_logger(__name__)
 
@@ -35,10 +35,10 @@ class EngineLoader:
     def __init__(self, engine: Engine, adapters: StoredAdapters):
         self._engine, self._adapters = engine, adapters
 
-    async def find(self, handle: str) -> Candidate:
+    async def find(self, handle: str) -> LocalAdapter:
         return await asyncio.to_thread(self._adapters.find, handle)
 
-    async def load(self, handle: str, candidate: Candidate) -> None:
+    async def load(self, handle: str, candidate: LocalAdapter) -> None:
         await self._engine.add_adapter(handle, candidate.folder)
 
     async def unload(self, handle: str) -> None:
@@ -49,16 +49,18 @@ class LiveEngine:
     """An engine with its adapter cache and artifact store."""
 
     def __init__(self, engine: Engine, plan: ServePlan, *, store: Store | None = None):
-        store = store or open_store(plan.store, patience=None)
+        store = store or open_store(plan.store, retry=None)
         self.engine = engine
-        limits = Limits(engine.capabilities.max_adapters, plan.cache.max_bytes, plan.cache.missing_s)
-        self.cache = AdapterCache(EngineLoader(engine, StoredAdapters(store, plan.fit)), limits)
+        limits = CacheLimits(engine.capabilities.max_adapters, plan.cache.max_bytes, plan.cache.missing_s)
+        self.cache = AdapterCache(EngineLoader(engine, StoredAdapters(store, plan.adapter_requirements)), limits)
         self._named = tuple(adapter.artifact for adapter in plan.served if not adapter.is_pattern)
         self._planned = {f"{name}@{version[:12]}" for name, version in plan.adapters.items()}
         self._pins = Pins(store, plan.endpoint)
-        self._catalog = Catalogue(store, plan.served, plan.fit, reserved=plan.model_name, only=self._pinned_names)
+        self._catalog = AdapterCatalog(
+            store, plan.served, plan.adapter_requirements, reserved=plan.model_name, only=self._pinned_names
+        )
         self._pinned: set[str] = set()
-        self.demand = Demand()
+        self.demand = ReplicaLoad()
 
     async def start(self) -> None:
         """Loads the planned adapters and raises their errors. Then preloads canaries and adapters promoted or pinned
@@ -72,14 +74,14 @@ class LiveEngine:
                 raise outcome
         if others:  # in the remaining capacity; the cache logs failures
             loading = asyncio.gather(*(self.cache.pin(handle) for handle in others), return_exceptions=True)
-            await asyncio.wait({loading}, timeout=AHEAD_S)
+            await asyncio.wait({loading}, timeout=PRELOAD_TIMEOUT_S)
 
     async def stream(self, request: Request) -> AsyncGenerator[TokenEvent, None]:
         """Streams the tokens of `request`, holding a lease on its adapter. Closing it cancels the request. Raises the
         errors of the cache and the engine."""
         async with AsyncExitStack() as stack:
-            on_token = stack.enter_context(self.demand.request(len(request.prompt_ids)))
-            await self.follow()
+            on_token = stack.enter_context(self.demand.track_request(len(request.prompt_ids)))
+            await self.sync_adapters()
             if request.adapter is not None:
                 await self._lease(request.adapter, stack)
             events = await stack.enter_async_context(aclosing(self.engine.submit(request)))
@@ -87,29 +89,29 @@ class LiveEngine:
             async for event in events:
                 on_token()
                 now_s = time.perf_counter()
-                yield event if previous_s is None else replace(event, after_s=now_s - previous_s)
+                yield event if previous_s is None else replace(event, inter_token_s=now_s - previous_s)
                 previous_s = now_s
 
-    def holds(self, handle: str | None) -> bool:
+    def is_adapter_ready(self, handle: str | None) -> bool:
         """Whether the adapter (None: the base model) is ready for requests."""
-        return handle is None or self.cache.holds(handle)
+        return handle is None or self.cache.is_ready(handle)
 
     async def _lease(self, handle: str, stack: AsyncExitStack) -> None:
         try:
             await stack.enter_async_context(self.cache.lease(handle))
-        except NoRoomError:  # a stage may have moved since the last poll, which frees its old version
-            await self._catalog.current(handle.partition("@")[0])
+        except AdapterCacheFullError:  # a stage may have moved since the last poll, which frees its old version
+            await self._catalog.read_current(handle.partition("@")[0])
             self._pinned = self._get_handles_to_pin()
-            self.cache.follow(self._pinned)
+            self.cache.set_pinned(self._pinned)
             await stack.enter_async_context(self.cache.lease(handle))
 
-    async def follow(self, *, again: bool = False) -> None:
+    async def sync_adapters(self, *, force: bool = False) -> None:
         """Preloads the adapters that stages and pins name now. `force`: polls at once and retries failed loads."""
-        await self._catalog.look(now=again)
+        await self._catalog.poll(now=force)
         handles = self._get_handles_to_pin()
-        if again or handles != self._pinned:
+        if force or handles != self._pinned:
             self._pinned = handles
-            self.cache.follow(handles)
+            self.cache.set_pinned(handles)
 
     async def manage(self, action: str, handle: str) -> dict[str, Any]:
         """Runs an admin action: `load`, `prewarm` (load without waiting), `unload` or `follow` (poll stages and pins
@@ -119,11 +121,11 @@ class LiveEngine:
                 case "load":
                     await self.cache.prewarm(handle)
                 case "prewarm":
-                    self.cache.begin(handle)
+                    self.cache.start_loading(handle)
                 case "unload":
                     await self.cache.unload(handle)
                 case "follow":
-                    await self.follow(again=True)
+                    await self.sync_adapters(force=True)
         except LmrayError as error:
             return {"error": str(error), "held": self.cache.stats()}
         return {"error": None, "held": self.cache.stats()}
@@ -146,6 +148,6 @@ class LiveEngine:
 
     def _get_handles_to_pin(self) -> set[str]:
         """Handles of the served versions, canaries included, of named and pinned adapters."""
-        entries = [self._catalog.line(name) for name in self._catalog.names]
+        entries = [self._catalog.get_entry(name) for name in self._catalog.names]
         versions = [version for entry in entries if entry is not None for version in (entry.current, entry.canary)]
         return {version.ref for version in versions if version is not None}

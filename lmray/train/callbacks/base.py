@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from lmray.context import Result
-    from lmray.train.checkpoint import Progress
+    from lmray.train.checkpoint import TrainerState
 
 
 @dataclass
@@ -46,7 +46,7 @@ class TrainerCallback:
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
         """Restores what `state_dict` returned. Called only when the run resumes from a checkpoint that holds it."""
 
-    def on_train_begin(self, state: Progress, control: TrainerControl) -> None:
+    def on_train_begin(self, state: TrainerState, control: TrainerControl) -> None:
         """Called before the first step, also of a resumed run."""
 
     def on_step_begin(self, step: int) -> None:
@@ -59,23 +59,23 @@ class TrainerCallback:
     def on_optimizer_step(self, step: int, learning_rate: float) -> None:
         """Called right after the weight update. Skipped, like the update, if loss or gradients are not finite."""
 
-    def on_step_end(self, state: Progress, metrics: dict[str, float], control: TrainerControl) -> None:
+    def on_step_end(self, state: TrainerState, metrics: dict[str, float], control: TrainerControl) -> None:
         """Called after the step, before the divergence check. Entries added to `metrics` are logged."""
 
-    def on_evaluate(self, state: Progress, metrics: dict[str, float], control: TrainerControl) -> None:
+    def on_evaluate(self, state: TrainerState, metrics: dict[str, float], control: TrainerControl) -> None:
         """Called after an evaluation, with its metrics and the step's. Entries added to `metrics` are logged."""
 
-    def on_log(self, state: Progress, metrics: Mapping[str, float]) -> None:
+    def on_log(self, state: TrainerState, metrics: Mapping[str, float]) -> None:
         """Called for every step with its final metrics, just before they are logged."""
 
     def state_dict(self) -> dict[str, Any]:
         """State to store in a checkpoint. Each value is a tensor or of a JSON type."""
         return {}
 
-    def on_save(self, state: Progress) -> None:
+    def on_save(self, state: TrainerState) -> None:
         """Called after a checkpoint was written locally. Its upload may still be running."""
 
-    def on_train_end(self, state: Progress) -> None:
+    def on_train_end(self, state: TrainerState) -> None:
         """Called when training has finished or was stopped, but not after an error. Drop any reference to the model
         here: the final evaluation needs its memory."""
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from lmray.train.callbacks.base import TrainerCallback, TrainerControl
-from lmray.train.checkpoint import Progress
+from lmray.train.checkpoint import TrainerState
 
 
 class EarlyStoppingCallback(TrainerCallback):
@@ -12,8 +12,8 @@ class EarlyStoppingCallback(TrainerCallback):
     def __init__(self, patience: int):
         self.patience = patience
 
-    def on_train_begin(self, state: Progress, control: TrainerControl) -> None:
+    def on_train_begin(self, state: TrainerState, control: TrainerControl) -> None:
         self.on_evaluate(state, {}, control)  # the run may resume from the step at which it stopped early
 
-    def on_evaluate(self, state: Progress, metrics: dict[str, float], control: TrainerControl) -> None:
+    def on_evaluate(self, state: TrainerState, metrics: dict[str, float], control: TrainerControl) -> None:
         control.should_stop |= state.monitor.get("without_improvement", 0) >= self.patience

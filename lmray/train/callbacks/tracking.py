@@ -17,12 +17,12 @@ from typing import Any
 
 from lmray.context import Result
 from lmray.logs import get_logger
-from lmray.metrics.events import metrics_of, read_events
+from lmray.metrics.events import extract_metrics, read_events
 from lmray.metrics.progress import EventTail
 from lmray.storage.files import write_json
-from lmray.trackers.base import Session, TrackedRun, Tracker
+from lmray.trackers.base import TrackedRun, Tracker, TrackerSession
 from lmray.train.callbacks.base import TrainerCallback, TrainerControl
-from lmray.train.checkpoint import Progress
+from lmray.train.checkpoint import TrainerState
 
 logger = get_logger(__name__)
 
@@ -38,7 +38,7 @@ class TrackingCallback(TrainerCallback):
         self._trackers, self._run = trackers, run
         self._forwarders: list[_Forwarder] = []
 
-    def on_train_begin(self, state: Progress, control: TrainerControl) -> None:
+    def on_train_begin(self, state: TrainerState, control: TrainerControl) -> None:
         self._forwarders = [_Forwarder(tracker, self._run) for tracker in self._trackers]
 
     def on_run_end(self, result: Result | None) -> None:
@@ -104,7 +104,7 @@ class _Forwarder:
         tail, is_finished = EventTail(self.run.folder / "events.jsonl"), False
         while not is_finished:
             is_finished = self._finished.wait(POLL_S)  # checked first, so that the last poll follows the last event
-            self._send(session, cursor, tail.new())
+            self._send(session, cursor, tail.read_new())
         if self._status == "succeeded":
             in_events = {name for event in read_events(tail.path) for name in event}
             final = {name: value for name, value in self._final.items() if name not in in_events}
@@ -113,10 +113,10 @@ class _Forwarder:
         cursor.ended = self._status == "succeeded"
         cursor.save()
 
-    def _send(self, session: Session, cursor: _Cursor, events: Sequence[Mapping[str, Any]]) -> None:
+    def _send(self, session: TrackerSession, cursor: _Cursor, events: Sequence[Mapping[str, Any]]) -> None:
         new = [event for event in events if event["step"] > cursor.step]
         for event in new:
-            session.log(event["step"], event["time"], metrics_of(event))
+            session.log(event["step"], event["time"], extract_metrics(event))
             cursor.step = event["step"]
         if new:
             session.flush()

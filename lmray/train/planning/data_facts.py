@@ -11,20 +11,20 @@ from typing import Any
 import numpy as np
 
 from lmray.config import dump
-from lmray.data.bad_rows import LeftOut
-from lmray.data.chat.template import leaves_out_names
-from lmray.data.tokenization.table import IGNORED, Table, Tokenised
+from lmray.data.bad_rows import SkippedRows
+from lmray.data.chat.template import drops_speaker_names
+from lmray.data.tokenization.table import IGNORED, TokenizedExample, TokenTable
 from lmray.data.unused_columns import LIKELY_INPUT
 from lmray.job import TrainJob
 from lmray.train.planning.prepare import PreparedTraining
 
 PERCENTILES = {"tokens_median": 50, "tokens_p90": 90, "tokens_p95": 95, "tokens_p99": 99, "tokens_max": 100}
-MANY_DROPPED = 0.05
+MAX_DROPPED_FRACTION = 0.05
 """Fraction of dropped or truncated examples above which the plan warns."""
-FEW_SUPERVISED = 0.01
+MIN_SUPERVISED_FRACTION = 0.01
 
 
-def data_facts(prepared: PreparedTraining, *, max_length: int) -> dict[str, Any]:
+def summarize_data(prepared: PreparedTraining, *, max_length: int) -> dict[str, Any]:
     """Counts of examples, sequences and tokens, and of EOS and BOS tokens, as JSON."""
     examples = prepared.train.examples
     lengths = np.sort(examples.lengths)
@@ -35,12 +35,12 @@ def data_facts(prepared: PreparedTraining, *, max_length: int) -> dict[str, Any]
         "formats": list(prepared.examples.formats),
         "train_examples": len(examples),
         "eval_examples": len(prepared.eval.examples),
-        **({"search_examples": len(prepared.search.examples)} if prepared.search_rows else {}),
-        **({"held_out_too": prepared.num_held_out_too} if prepared.num_held_out_too else {}),
-        **({"names_left_out": True} if leaves_out_names(prepared.tokenizer, prepared.examples.held) else {}),
+        **({"search_examples": len(prepared.search.examples)} if prepared.search_sequences else {}),
+        **({"held_out_too": prepared.num_duplicates} if prepared.num_duplicates else {}),
+        **({"names_left_out": True} if drops_speaker_names(prepared.tokenizer, prepared.examples.features) else {}),
         "dropped": prepared.train.num_dropped + prepared.eval.num_dropped,
         "truncated": prepared.train.num_truncated + prepared.eval.num_truncated,
-        **({"bad_rows": asdict(prepared.examples.left_out)} if prepared.examples.left_out else {}),
+        **({"bad_rows": asdict(prepared.examples.skipped_rows)} if prepared.examples.skipped_rows else {}),
         "empty": prepared.train.num_empty + prepared.eval.num_empty,
         "empty_rows": [*prepared.train.empty_rows, *prepared.eval.empty_rows],
         "row_counts": dict(prepared.row_counts),
@@ -52,7 +52,7 @@ def data_facts(prepared: PreparedTraining, *, max_length: int) -> dict[str, Any]
         "supervised_tokens": supervised,
         "supervised_share": round(supervised / tokens, 4),
         **percentiles,
-        "rows": len(prepared.rows),
+        "rows": len(prepared.sequences),
         "stop": _count_eos(prepared.tokenizer, examples),
         "bos": _count_bos(prepared.tokenizer, examples),
     }
@@ -71,14 +71,14 @@ def _count_mixture(prepared: PreparedTraining) -> dict[str, int]:
     return by_source
 
 
-def _count_eos(tokenizer: Any, examples: Table) -> dict[str, Any]:
+def _count_eos(tokenizer: Any, examples: TokenTable) -> dict[str, Any]:
     """The EOS token, and the number of examples whose last label it is."""
     stop = tokenizer.eos_token_id
     ending = int(np.count_nonzero(examples.column(lambda part: part.borders_M3[:, 2]) == stop))
     return {"token": tokenizer.eos_token, "id": stop, "examples": ending, "share": round(ending / len(examples), 4)}
 
 
-def _count_bos(tokenizer: Any, examples: Table) -> dict[str, Any]:
+def _count_bos(tokenizer: Any, examples: TokenTable) -> dict[str, Any]:
     """The BOS token, and the number of examples that start with one or two of them."""
     bos, counts = tokenizer.bos_token_id, (0, 0)
     if bos is not None:
@@ -87,7 +87,7 @@ def _count_bos(tokenizer: Any, examples: Table) -> dict[str, Any]:
     return {"token": tokenizer.bos_token, "id": bos, "examples": counts[0], "doubled": counts[1]}
 
 
-def data_warnings(facts: dict[str, Any]) -> list[str]:
+def find_data_warnings(facts: dict[str, Any]) -> list[str]:
     """Warnings about data that would train a bad model while the loss looks fine."""
     count, warnings = facts["train_examples"], []
     if "held_out_too" in facts:
@@ -95,7 +95,7 @@ def data_warnings(facts: dict[str, Any]) -> list[str]:
     if "names_left_out" in facts:
         warnings.append("the chat template ignores the `name` of a speaker: put it in the turn's text")
     if "bad_rows" in facts:
-        warnings.append(str(LeftOut.of(facts["bad_rows"])))
+        warnings.append(str(SkippedRows.from_dict(facts["bad_rows"])))
     warnings += _describe_findings(facts["findings"], facts["row_counts"])
     num_without_eos = count - facts["stop"]["examples"]
     if num_without_eos:
@@ -104,9 +104,9 @@ def data_warnings(facts: dict[str, Any]) -> list[str]:
         warnings.append(f"{facts['bos']['doubled']} of {count} examples begin with two {facts['bos']['token']} tokens")
     lost = facts["dropped"] + facts["truncated"]
     seen = count + facts["eval_examples"] + facts["dropped"]
-    if lost > MANY_DROPPED * seen:
+    if lost > MAX_DROPPED_FRACTION * seen:
         warnings.append(f"{lost} of {seen} examples are over {facts['max_length']} tokens: raise `data.max_length`")
-    if facts["supervised_share"] < FEW_SUPERVISED:
+    if facts["supervised_share"] < MIN_SUPERVISED_FRACTION:
         warnings.append(f"only {facts['supervised_share']:.2%} of the tokens are supervised")
     return warnings
 
@@ -128,14 +128,15 @@ def _describe_findings(findings: dict[str, Any], counts: dict[str, Any]) -> Iter
 def describe_unread(findings: dict[str, Any]) -> list[str]:
     """Plan lines for the columns, files and sheets that are not read."""
     columns = (
-        f"{source}: column {', '.join(map(visible, names))}" for source, names in findings["unused_columns"].items()
+        f"{source}: column {', '.join(map(make_visible, names))}"
+        for source, names in findings["unused_columns"].items()
     )
     return [f"unused     {line}" for line in (*columns, *findings["notes"])]
 
 
 def find_unused_columns(job: TrainJob, findings: dict[str, Any]) -> dict[str, list[str]]:
     """By source, the columns that no mapping, task or reward of `job` reads."""
-    rewards = job.method.asking.rewards if job.method.asking else ()
+    rewards = job.method.rollout_config.rewards if job.method.rollout_config else ()
     if any(reward.name == "python" for reward in rewards):  # it receives all columns
         return {}
     read = {value for task in job.evaluate.tasks for value in dump(task).values() if isinstance(value, str)}
@@ -145,7 +146,7 @@ def find_unused_columns(job: TrainJob, findings: dict[str, Any]) -> dict[str, li
 
 
 @dataclass(frozen=True)
-class Piece:
+class PreviewSpan:
     """A span of an example's text that is either fully supervised or fully masked."""
 
     text: str
@@ -153,7 +154,7 @@ class Piece:
     supervised: bool
 
 
-def preview(prepared: PreparedTraining, count: int = 2, *, max_chars: int = 400) -> list[list[Piece]]:
+def preview(prepared: PreparedTraining, count: int = 2, *, max_chars: int = 400) -> list[list[PreviewSpan]]:
     """`count` training examples as the model sees them: the first, then some of evenly spread lengths. Each span is
     shortened to about `max_chars`."""
     examples = prepared.train.examples
@@ -163,17 +164,17 @@ def preview(prepared: PreparedTraining, count: int = 2, *, max_chars: int = 400)
     return [_split_spans(prepared.tokenizer, examples[index], max_chars) for index in chosen]
 
 
-def _split_spans(tokenizer: Any, example: Tokenised, max_chars: int) -> list[Piece]:
+def _split_spans(tokenizer: Any, example: TokenizedExample, max_chars: int) -> list[PreviewSpan]:
     marked = zip(example.input_ids, example.labels, strict=True)
     spans = []
     for supervised, run in groupby(marked, key=lambda pair: pair[1] != IGNORED):
         ids = [int(token) for token, _ in run]
         text = tokenizer.decode(ids, skip_special_tokens=False, clean_up_tokenization_spaces=False)
-        spans.append(Piece(_shorten(visible(text), max_chars), bool(supervised)))
+        spans.append(PreviewSpan(_shorten(make_visible(text), max_chars), bool(supervised)))
     return spans
 
 
-def visible(text: str) -> str:
+def make_visible(text: str) -> str:
     """Shows hidden characters: `↵` before a line break, escapes like `\\u3000` for control characters and spaces."""
     return "".join("↵\n" if char == "\n" else _escape(char) for char in text)
 

@@ -17,16 +17,16 @@ from typing import Any, Protocol
 from lmray.config.places import store_place
 from lmray.context import RunContext
 from lmray.job import TrainJob
-from lmray.models.loading.hub_models import count_download, count_shards, need_for_download
-from lmray.models.shape import WIDTH, ModelShape
-from lmray.resources.disk import DiskNeed, check_disk, count_bytes, share_disk
+from lmray.models.loading.hub_models import count_download, count_shards, make_download_need
+from lmray.models.shape import DTYPE_BYTES, ModelShape
+from lmray.resources.disk import DiskNeed, check_disk, count_bytes, is_same_file_system
 from lmray.resources.hardware import Machine
-from lmray.runs.checkpoints import CHECKPOINTS_KEPT, checkpoint_name
+from lmray.runs.checkpoints import MAX_CHECKPOINTS, checkpoint_name
 from lmray.sharding.base import Sharding
 from lmray.storage.store import run_folder
 from lmray.units import human_bytes
 
-SMALLER = "train an adapter, or with a smaller optimizer state (`train.optim`)"
+SHRINK_HINT = "train an adapter, or with a smaller optimizer state (`train.optim`)"
 
 
 class DiskPlan(Protocol):
@@ -48,18 +48,18 @@ def estimate_disk(
     """Sizes in bytes: one `checkpoint`, the `result`, the `best` step's weights, the weights `gathered` on rank 0, the
     peak in the `store`, the peak `scratch` of a worker, and the `download` of the model in `folder`. Also `num_saves`,
     the number of checkpoints, and `is_sharded`, whether each worker writes a shard."""
-    weights = 4 * shape.trained if sharding.keeps_masters else shape.trained_bytes
+    weights = 4 * shape.trained if sharding.has_master_weights else shape.trained_bytes
     optimizer = job.train.optim.state_bytes(shape.trained_shapes) * weights // (4 * max(1, shape.trained))
-    saved = shape.trained_bytes if job.adapter.kept == "adapter" else shape.total * WIDTH[dtype]
+    saved = shape.trained_bytes if job.adapter.artifact_kind == "adapter" else shape.total * DTYPE_BYTES[dtype]
     saves_best, every = job.train.load_best_model_at_end, job.train.save_steps
     sizes = {
         "checkpoint": weights + optimizer,
-        "result": shape.base * WIDTH[dtype] if job.method.prunes else saved,
+        "result": shape.base * DTYPE_BYTES[dtype] if job.method.prunes else saved,
         "best": saved if saves_best else 0,
-        "gathered": saved if "weights" in sharding.divides else 0,
+        "gathered": saved if "weights" in sharding.sharded_state else 0,
         "download": count_download(folder).total_bytes,
         "num_saves": math.ceil(steps / (min(every, job.train.eval_steps or every) if saves_best else every)),
-        "is_sharded": int("optimizer" in sharding.divides),
+        "is_sharded": int("optimizer" in sharding.sharded_state),
     }
     share = _checkpoint_fraction(sizes, 1, job.resources.workers.min, has_rank0=True)
     scratch = _count_scratch(job, sizes, share=share, has_rank0=True)
@@ -118,7 +118,7 @@ def _checkpoint_fraction(sizes: Mapping[str, int], count: int, world_size: int, 
 
 def _count_retained(sizes: Mapping[str, int]) -> int:
     """Peak checkpoints in the store: an old one is removed only after a new one is committed."""
-    return min(sizes["num_saves"], CHECKPOINTS_KEPT + 1)
+    return min(sizes["num_saves"], MAX_CHECKPOINTS + 1)
 
 
 def _count_store(job: TrainJob, sizes: Mapping[str, int]) -> int:
@@ -143,7 +143,7 @@ def _list_store_needs(job: TrainJob, plan: DiskPlan, folder: Path) -> list[DiskN
         num_bytes = sizes["result"] * (1 + (job.output is not None))
     else:
         num_bytes = sizes["store"] - count_bytes(folder.rglob("*"))
-    hint = f"set `storage` to a larger volume or a bucket; or {SMALLER}"
+    hint = f"set `storage` to a larger volume or a bucket; or {SHRINK_HINT}"
     return [DiskNeed("checkpoints and result", folder, num_bytes, hint)]
 
 
@@ -156,9 +156,9 @@ def _list_node_needs(
     hint += ", or `resources.async_checkpoints=false`" if job.resources.async_checkpoints else ""
     needs = [DiskNeed("scratch", scratch, _count_scratch(job, sizes, share=share, has_rank0=has_rank0), hint)]
     if sizes["download"]:
-        needs.append(need_for_download(count_shards(source, commit).missing_bytes))
+        needs.append(make_download_need(count_shards(source, commit).missing_bytes))
     if _uses_bucket(job):  # uploaded shards move into the local mirror if it is on the same disk
-        retained = min(sizes["num_saves"] - 1, CHECKPOINTS_KEPT) if share_disk(scratch, folder) else 0
+        retained = min(sizes["num_saves"] - 1, MAX_CHECKPOINTS) if is_same_file_system(scratch, folder) else 0
         num_bytes = math.ceil(retained * share * sizes["checkpoint"]) + has_rank0 * (sizes["result"] + sizes["best"])
         hint = "set LMRAY_CACHE to a larger volume"
         needs.append(DiskNeed("the run's local copy", folder, num_bytes - count_bytes(folder.rglob("*")), hint))

@@ -14,19 +14,19 @@ EFFICIENCY = (0.1, 0.25, 0.5)
 """Lowest, likely and highest fraction of matmul throughput that a training step reaches."""
 
 
-def step_flops(shape: ModelShape, *, tokens: float, supervised: float, row_tokens: float) -> float:
+def count_step_flops(shape: ModelShape, *, tokens: float, supervised: float, seq_length: float) -> float:
     """FLOPs of one optimizer step over `tokens`, of which `supervised` reach the head."""
     in_base = 4 + 2 * shape.trained_fraction
     matrices = in_base * (shape.base - shape.embedding) + 6 * shape.added
-    attention = 12 * shape.layers * row_tokens * shape.query_width
+    attention = 12 * shape.layers * seq_length * shape.query_width
     return tokens * (matrices + attention) + supervised * in_base * shape.hidden * shape.vocabulary
 
 
-def forward_flops(shape: ModelShape, *, tokens: float) -> float:
+def count_forward_flops(shape: ModelShape, *, tokens: float) -> float:
     return tokens * 2 * (shape.base - shape.embedding + shape.added)
 
 
-def seconds(flops: float, flops_per_s: float) -> tuple[float, float, float]:
+def estimate_seconds(flops: float, flops_per_s: float) -> tuple[float, float, float]:
     """Shortest, likely and longest duration according to EFFICIENCY."""
     low, likely, high = EFFICIENCY
     return tuple(flops / (flops_per_s * share) for share in (high, likely, low))  # type: ignore[return-value]

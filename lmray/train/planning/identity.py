@@ -6,43 +6,43 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from lmray.config import identity
+from lmray.config import dump_for_run_key
 from lmray.errors import ArtifactError
 from lmray.job import TrainJob
-from lmray.runs.archive import HINT
+from lmray.runs.archive import RESTART_HINT
 from lmray.runs.resume_check import check_same_plan
 from lmray.storage.files import read_json, sha256_json
 from lmray.train.planning.prepare import PreparedTraining
 
-PLACEMENT = ("name", "storage", "sharding", "resources", "output", "report_to")
+PLACEMENT_FIELDS = ("name", "storage", "sharding", "resources", "output", "report_to")
 """Job fields that do not affect the computation."""
-WATCHED = ("train.divergence_factor", "data.bad_rows")
+FAILURE_FIELDS = ("train.divergence_factor", "data.bad_rows")
 """Nested fields that only decide when a run fails; they may change on resume."""
-KEPT = ("run_key", "fields", "rows_per_step", "samples", "steps", "dtype")
+INHERITED_FIELDS = ("run_key", "fields", "rows_per_step", "samples", "steps", "dtype")
 """Plan fields that a resumed run inherits, so that its loss curve is the same on any machines and world size."""
 
 
-def identity_of(job: TrainJob, prepared: PreparedTraining) -> dict[str, Any]:
+def compute_identity(job: TrainJob, prepared: PreparedTraining) -> dict[str, Any]:
     """The input of `check_same_plan`: `name`, `run_key`, `fields`, and the digests of `model` and `data`."""
     job = job.model_copy(update={"adapter": job.adapter.with_tokens(prepared.model.token_ids)})
-    fields = _flatten({key: value for key, value in identity(job).items() if key not in PLACEMENT})
-    fields = {key: value for key, value in fields.items() if key not in WATCHED}
+    fields = _flatten({key: value for key, value in dump_for_run_key(job).items() if key not in PLACEMENT_FIELDS})
+    fields = {key: value for key, value in fields.items() if key not in FAILURE_FIELDS}
     model, data = prepared.model.digest, prepared.digest
     digests = {"model": {"digest": model}, "data": {"digest": data}}
     return {"name": job.name, "run_key": sha256_json([fields, model, data]), "fields": fields, **digests}
 
 
-def begun(job: TrainJob, prepared: PreparedTraining, folder: Path) -> Mapping[str, Any] | None:
+def load_stored_plan(job: TrainJob, prepared: PreparedTraining, folder: Path) -> Mapping[str, Any] | None:
     """The plan that the run in `folder` started with, if any. Raises ConfigError with the differences if it belongs to
     a different job, and ArtifactError if it is corrupt."""
     path = folder / "plan.json"
     if not path.is_file():
         return None
-    hint = f"remove it, and the unchanged job resumes from its last checkpoint; {HINT}"
+    hint = f"remove it, and the unchanged job resumes from its last checkpoint; {RESTART_HINT}"
     stored = read_json(path, hint=hint)
-    if not isinstance(stored, dict) or not {"model", "data", *KEPT} <= stored.keys():
+    if not isinstance(stored, dict) or not {"model", "data", *INHERITED_FIELDS} <= stored.keys():
         raise ArtifactError(str(path), "is corrupt: not a valid plan", hint=hint)
-    check_same_plan(stored, identity_of(job, prepared), folder)
+    check_same_plan(stored, compute_identity(job, prepared), folder)
     return stored
 
 

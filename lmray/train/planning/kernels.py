@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from lmray.errors import ConfigError
 from lmray.job import TrainJob
-from lmray.models.kernels.packing_support import FLASH, INSTALL_FLASH, Apart
+from lmray.models.kernels.packing_support import FLASH, INSTALL_FLASH, PackingSupport
 from lmray.models.shape import ModelShape
 from lmray.resources.hardware import Machine
 from lmray.sharding.base import Sharding
@@ -16,12 +16,12 @@ GPU_ATTENTION = {
     "flex_attention": "PyTorch supports its backward pass on GPUs only",
 }
 """Attention implementations that cannot train on a CPU, with the reason."""
-CHOSEN = "the default of `transformers` for the architecture"
+DEFAULT_REASON = "the default of `transformers` for the architecture"
 INSTALL_LIGER = "pip install 'lmray[gpu]'"
 
 
-def attention_of(
-    job: TrainJob, support: Apart, machines: Sequence[Machine], *, dtype: str, device: str
+def choose_attention(
+    job: TrainJob, support: PackingSupport, machines: Sequence[Machine], *, dtype: str, device: str
 ) -> tuple[str | None, str]:
     """The attention implementation on `machines` (None: the default of `transformers`), and the reason. Raises
     ConfigError if the requested one cannot train there."""
@@ -29,7 +29,7 @@ def attention_of(
     if requested == "auto":
         why_not = None if device == "cpu" else _why_not_flash(job, support, machines, dtype)
         if device == "cpu" or why_not:
-            return None, "; ".join(filter(None, (CHOSEN, why_not)))
+            return None, "; ".join(filter(None, (DEFAULT_REASON, why_not)))
         return FLASH, "packed examples need no mask with it, and batches no padding"
     if device == "cpu" and requested in GPU_ATTENTION:
         found = f"`{requested}` cannot train on a CPU: {GPU_ATTENTION[requested]}"
@@ -42,11 +42,11 @@ def attention_of(
     return requested, "set by the job"
 
 
-def _why_not_flash(job: TrainJob, support: Apart, machines: Sequence[Machine], dtype: str) -> str | None:
-    if job.method.joins == "through" or not (job.method.joins or job.data.packing or _needs_padding(job)):
+def _why_not_flash(job: TrainJob, support: PackingSupport, machines: Sequence[Machine], dtype: str) -> str | None:
+    if job.method.concat_mode == "through" or not (job.method.concat_mode or job.data.packing or _needs_padding(job)):
         return "sequences need neither a mask nor padding, so `flash_attention_2` gains nothing"
-    if support.unfit_for_flash:
-        return f"`flash_attention_2` is not supported: {support.unfit_for_flash}"
+    if support.flash_unsupported_reason:
+        return f"`flash_attention_2` is not supported: {support.flash_unsupported_reason}"
     if dtype != "bfloat16":
         return f"`flash_attention_2` does not support {dtype}"
     if old := [machine.name for machine in machines if not machine.gpu_bfloat16]:
@@ -69,23 +69,23 @@ def _describe_missing(package: str, machines: Sequence[Machine]) -> str | None:
     return f"`{package.replace('_', '-')}` is not installed on {lacking[0]}" if lacking else None
 
 
-def check_apart(job: TrainJob, support: Apart) -> None:
+def check_packing_support(job: TrainJob, support: PackingSupport) -> None:
     """Raises ConfigError if packed examples would attend to each other, or FlashAttention miss their boundaries."""
     requested = job.model.attn_implementation
-    if requested == FLASH and not (support.by_starts or support.recurs):
-        found = f"`{requested}` cannot be used: {support.unfit_for_flash}"
+    if requested == FLASH and not (support.isolates_by_cu_seqlens or support.is_recurrent):
+        found = f"`{requested}` cannot be used: {support.flash_unsupported_reason}"
         raise ConfigError("model.attn_implementation", found, hint="`auto` picks one that the model supports")
-    isolates_documents = job.method.joins == "apart"
-    if support.with_attention(requested) or not (isolates_documents or job.data.packing):
+    isolates_documents = job.method.concat_mode == "apart"
+    if support.is_isolated_with(requested) or not (isolates_documents or job.data.packing):
         return
     field, allowed = ("method.cross_document_attention", "true") if isolates_documents else ("data.packing", "false")
     found = "the model's code does not pass the boundaries of packed examples to attention"
-    if support.recurs:
+    if support.is_recurrent:
         found = "the model has recurrent layers, which carry state from one packed example into the next"
     raise ConfigError(field, found, allowed=allowed)
 
 
-def fused_conflict(job: TrainJob) -> str | None:
+def find_fused_conflict(job: TrainJob) -> str | None:
     """The job setting that rules out fused kernels, or None."""
     if job.model.attn_implementation != "auto":
         return f"the job sets attention to `{job.model.attn_implementation}`"
@@ -98,13 +98,15 @@ def _find_layer_conflict(job: TrainJob) -> str | None:
     return "`torch_compile` compiles the model's own layers" if job.train.torch_compile else None
 
 
-def kernels_of(
+def choose_kernels(
     job: TrainJob, shape: ModelShape, machines: Sequence[Machine], *, device: str, sharding: Sharding
 ) -> tuple[str, str]:
     """The kernels to use on `machines`, and the reason. Raises ConfigError if the requested ones are unsupported."""
     requested = job.model.kernels
-    fused = fused_conflict(job) or (shape.unfit if device == "cpu" else "the fused kernels run on CPUs")
-    if "weights" in sharding.divides:
+    fused = find_fused_conflict(job) or (
+        shape.fused_unsupported_reason if device == "cpu" else "the fused kernels run on CPUs"
+    )
+    if "weights" in sharding.sharded_state:
         fused = "the fused kernels need unsharded weights"
     liger = _why_not_liger(job, shape, machines) if device == "cuda" else "Liger's kernels run on GPUs"
     for name, why_not in (("fused", fused), ("liger", liger)):
@@ -119,6 +121,8 @@ def kernels_of(
 
 
 def _why_not_liger(job: TrainJob, shape: ModelShape, machines: Sequence[Machine]) -> str | None:
-    why_not = _find_layer_conflict(job) or (f"for Liger's kernels, {shape.unfit_liger}" if shape.unfit_liger else None)
+    why_not = _find_layer_conflict(job) or (
+        f"for Liger's kernels, {shape.liger_unsupported_reason}" if shape.liger_unsupported_reason else None
+    )
     missing = _describe_missing("liger_kernel", machines)
     return why_not or (f"{missing}: run `{INSTALL_LIGER}` there for faster steps" if missing else None)

@@ -17,28 +17,28 @@ import numpy as np
 import psutil
 
 from lmray.data.batching import batch
-from lmray.data.batching.concat_chunk import Stream
-from lmray.models.shape import WIDTH, AdaptedLinear, ModelShape
-from lmray.ops.linear_cross_entropy import chunk_rows
+from lmray.data.batching.concat_chunk import ChunkedDataset
+from lmray.models.shape import DTYPE_BYTES, AdaptedLinear, ModelShape
+from lmray.ops.linear_cross_entropy import get_chunk_rows
 from lmray.sharding.base import Sharding
 
-HEAP_SHARE = 0.5
+HEAP_OVERHEAD = 0.5
 """Heap fragmentation on a CPU, as a fraction of the saved tensors: freed temporaries leave holes that are not reused.
 `tests/bench/memory.py` measured 0.3 to 0.9, and 0.5 on average."""
-FUSED_SHARE = {4: 0.0, 2: 0.35}
+FUSED_OVERHEAD = {4: 0.0, 2: 0.35}
 """Heap fragmentation with fused kernels, which free few temporaries, by bytes per element."""
 FUSED_BYTES = 140 * 2**20
 """Total code and buffers of the matmuls in fused kernels."""
-CUDA_SHARE = 0.1
+CUDA_OVERHEAD = 0.1
 """Fragmentation in PyTorch's CUDA caching allocator."""
 CUDA_PROCESS_BYTES = 512 * 2**20
 """CUDA context and kernels of one process."""
-USABLE = 0.9
+USABLE_FRACTION = 0.9
 """Fraction of a machine's memory that a micro-batch may fill."""
 
 
 @dataclass(frozen=True)
-class PlannedRows:
+class PlannedBatch:
     """The worst-case micro-batch: `count` sequences of the maximum length, with the most supervised tokens."""
 
     count: int
@@ -52,39 +52,43 @@ class PlannedRows:
     """Steps use `lmray.models.kernels.fused`."""
     eager: bool = False
     """Eager attention, which saves T weights per token and head."""
-    again: bool = False
+    checkpointed: bool = False
     """Layers save only their inputs, and are recomputed one at a time."""
     searched: bool = False
     """The batch trains pruning masks, which need the unmasked activations."""
     distilled: bool = False
     """Self-distillation against the unmasked model, which needs the full logits of both."""
-    search: PlannedRows | None = None
+    search: PlannedBatch | None = None
     """The largest single sequence of the mask search, which runs `get_search_batch_size` at a time."""
 
 
-def worst_rows(sequences: batch.PackedRows | Stream, count: int, *, fused: bool = False) -> PlannedRows:
+def find_worst_batch(
+    sequences: batch.PackedDataset | ChunkedDataset, count: int, *, fused: bool = False
+) -> PlannedBatch:
     """The micro-batch of `count` sequences that needs the most memory."""
     supervised = np.sort(sequences.supervised)[-count:]
     tokens = int(sequences.lengths.max())
     packed = bool((sequences.sizes > 1).any())
-    return PlannedRows(count, tokens, -(-int(supervised.sum()) // len(supervised)), packed, fused)
+    return PlannedBatch(count, tokens, -(-int(supervised.sum()) // len(supervised)), packed, fused)
 
 
-def searched_at_once(micro_batch: int) -> int:
+def get_search_batch_size(micro_batch: int) -> int:
     """Micro-batch size of the mask search. Its sequences save up to 40% more than in training and fragment a CPU's heap
     more; half the batch was measured to be no slower."""
     return max(1, micro_batch // 2)
 
 
-def kept_bytes(shape: ModelShape, micro_batch: PlannedRows, dtype: str, *, device: str = "cpu") -> int:
+def count_saved_bytes(shape: ModelShape, micro_batch: PlannedBatch, dtype: str, *, device: str = "cpu") -> int:
     """Bytes that autograd saves in all layers for one micro-batch; the module docstring lists the tensors."""
-    if micro_batch.again:
-        inputs = micro_batch.count * micro_batch.tokens * shape.hidden * WIDTH[dtype]
-        one_layer = kept_bytes(shape, replace(micro_batch, again=False), dtype, device=device) // shape.layers
+    if micro_batch.checkpointed:
+        inputs = micro_batch.count * micro_batch.tokens * shape.hidden * DTYPE_BYTES[dtype]
+        one_layer = (
+            count_saved_bytes(shape, replace(micro_batch, checkpointed=False), dtype, device=device) // shape.layers
+        )
         return shape.layers * inputs + one_layer
     if micro_batch.fused:
-        return micro_batch.count * micro_batch.tokens * shape.layers * _count_fused_bytes(shape, WIDTH[dtype])
-    width, repeated = WIDTH[dtype], micro_batch.packed and device == "cpu"
+        return micro_batch.count * micro_batch.tokens * shape.layers * _count_fused_bytes(shape, DTYPE_BYTES[dtype])
+    width, repeated = DTYPE_BYTES[dtype], micro_batch.packed and device == "cpu"
     keys = shape.query_width if repeated else shape.key_value_width
     layer = width * (2 * shape.query_width + 2 * keys + 3 * shape.intermediate) + 4 * shape.heads
     layer += 2 * (4 * shape.hidden + 4)
@@ -124,9 +128,9 @@ def _follows_attention(linear: AdaptedLinear, shape: ModelShape) -> bool:
     return is_output and shape.query_width != shape.hidden
 
 
-def memory_parts(
+def estimate_memory(
     shape: ModelShape,
-    micro_batch: PlannedRows,
+    micro_batch: PlannedBatch,
     dtype: str,
     *,
     optimizer_bytes: int,
@@ -134,7 +138,7 @@ def memory_parts(
     process_bytes: int,
     workers: int = 1,
     sharding: Sharding | None = None,
-    reads_whole: bool = False,
+    loads_unsharded: bool = False,
 ) -> dict[str, int]:
     """Bytes by part and in `total`.
 
@@ -142,16 +146,16 @@ def memory_parts(
     weights), `buffers` and `gathered` (all-gathered weights). With `loads_unsharded`, `loading` is the extra peak from
     loading all weights before sharding. Mixed precision also holds bf16 copies of the fp32 trainable weights.
     """
-    divides = sharding.divides if sharding else frozenset()
-    copies = shape.trained * WIDTH[dtype] if shape.trained_bytes > shape.trained * WIDTH[dtype] else 0
+    divides = sharding.sharded_state if sharding else frozenset()
+    copies = shape.trained * DTYPE_BYTES[dtype] if shape.trained_bytes > shape.trained * DTYPE_BYTES[dtype] else 0
     sizes = {"weights": shape.weights_bytes, "gradients": shape.trained_bytes, "optimizer": optimizer_bytes}
     parts = {part: -(-size // (workers if part in divides else 1)) for part, size in sizes.items()}
-    if sharding and sharding.keeps_masters:
+    if sharding and sharding.has_master_weights:
         parts["masters"] = -(-4 * shape.trained // workers)
         parts["buffers"] = sharding.buffer_bytes(shape.trained)
     shards_weights = workers > 1 and "weights" in divides
     if sharding and shards_weights:
-        casts = bool(copies) and sharding.gathers_masters
+        casts = bool(copies) and sharding.gathers_master_weights
         parts["gathered"] = _count_gathered_bytes(shape, "float32" if casts else dtype)
         copies = copies if casts else 0  # each matmul saves its own copy for the backward pass
     parts |= {
@@ -160,7 +164,7 @@ def memory_parts(
         **({"search": _count_search_bytes(shape, micro_batch, dtype, device)} if micro_batch.search else {}),
         "process": CUDA_PROCESS_BYTES if device == "cuda" else process_bytes,
     }
-    if shards_weights and reads_whole:
+    if shards_weights and loads_unsharded:
         parts["loading"] = max(0, shape.weights_bytes + parts["process"] - sum(parts.values()))
     return parts | {"total": sum(parts.values())}
 
@@ -168,60 +172,60 @@ def memory_parts(
 def _count_gathered_bytes(shape: ModelShape, dtype: str) -> int:
     """All-gathered weights in the compute dtype: embedding, head, the current block and the prefetched one."""
     blocks = (shape.base - shape.embedding) // shape.layers * 2
-    return (shape.embedding + blocks) * WIDTH[dtype]
+    return (shape.embedding + blocks) * DTYPE_BYTES[dtype]
 
 
-def bytes_per_row(shape: ModelShape, micro_batch: PlannedRows, dtype: str, *, device: str) -> int:
+def estimate_sequence_bytes(shape: ModelShape, micro_batch: PlannedBatch, dtype: str, *, device: str) -> int:
     """An upper bound on the bytes that each further sequence adds; a mask search runs half as many."""
     training = _sequence_bytes(shape, micro_batch, dtype, device)
     search = micro_batch.search
     return training if search is None else max(training, -(-_sequence_bytes(shape, search, dtype, device) // 2))
 
 
-def _count_search_bytes(shape: ModelShape, micro_batch: PlannedRows, dtype: str, device: str) -> int:
+def _count_search_bytes(shape: ModelShape, micro_batch: PlannedBatch, dtype: str, device: str) -> int:
     """Extra memory of a mask search over a training step. With m sequences a step takes m s bytes and a search max(1, m
     // 2) t. Both are at most m r + max(0, t - r) with r = max(s, t / 2), which is planned for any m."""
     assert micro_batch.search is not None
     training, searched = (_sequence_bytes(shape, part, dtype, device) for part in (micro_batch, micro_batch.search))
-    each = bytes_per_row(shape, micro_batch, dtype, device=device)
+    each = estimate_sequence_bytes(shape, micro_batch, dtype, device=device)
     return micro_batch.count * (each - training) + max(0, searched - each)
 
 
-def _sequence_bytes(shape: ModelShape, micro_batch: PlannedRows, dtype: str, device: str) -> int:
+def _sequence_bytes(shape: ModelShape, micro_batch: PlannedBatch, dtype: str, device: str) -> int:
     larger = replace(micro_batch, count=micro_batch.count + 1)
     activations = _activation_bytes(shape, larger, dtype, device) - _activation_bytes(shape, micro_batch, dtype, device)
     return activations + _logit_bytes(shape, larger, dtype, device) - _logit_bytes(shape, micro_batch, dtype, device)
 
 
-def _activation_bytes(shape: ModelShape, micro_batch: PlannedRows, dtype: str, device: str) -> int:
-    saved = kept_bytes(shape, micro_batch, dtype, device=device)
+def _activation_bytes(shape: ModelShape, micro_batch: PlannedBatch, dtype: str, device: str) -> int:
+    saved = count_saved_bytes(shape, micro_batch, dtype, device=device)
     if micro_batch.fused:
-        return int(saved * (1 + FUSED_SHARE[WIDTH[dtype]])) + FUSED_BYTES
-    return int(saved * (1 + (CUDA_SHARE if device == "cuda" else HEAP_SHARE)))
+        return int(saved * (1 + FUSED_OVERHEAD[DTYPE_BYTES[dtype]])) + FUSED_BYTES
+    return int(saved * (1 + (CUDA_OVERHEAD if device == "cuda" else HEAP_OVERHEAD)))
 
 
-def _logit_bytes(shape: ModelShape, micro_batch: PlannedRows, dtype: str, device: str) -> int:
+def _logit_bytes(shape: ModelShape, micro_batch: PlannedBatch, dtype: str, device: str) -> int:
     """Logits of the supervised tokens. With chunked cross-entropy: one chunk in the compute dtype and in float32, every
     token's hidden state and gradient, and for a trainable head its float32 gradient and one chunk's update. Otherwise:
     all logits in the compute dtype, and in float32 with their gradient."""
-    width, tokens = WIDTH[dtype], micro_batch.count * micro_batch.supervised
+    width, tokens = DTYPE_BYTES[dtype], micro_batch.count * micro_batch.supervised
     low = width if width < 4 else 0
     if micro_batch.distilled:  # two models' logits; in float32 their log-probs, one probability and two gradients
         return tokens * shape.vocabulary * (2 * width + 5 * 4)
-    if not shape.plain_head:
+    if not shape.has_linear_head:
         return tokens * shape.vocabulary * (2 * 4 + low)
-    chunk_tokens = min(tokens, chunk_rows(shape.vocabulary, device))
+    chunk_tokens = min(tokens, get_chunk_rows(shape.vocabulary, device))
     chunk = chunk_tokens * shape.vocabulary * (4 + low)
     return chunk + tokens * shape.hidden * 2 * width + shape.trained_head * (4 + width)
 
 
-def largest_micro_batch(total_bytes: int, *, rows: int, row_bytes: int, memory_bytes: int) -> int:
+def find_max_micro_batch(total_bytes: int, *, rows: int, row_bytes: int, memory_bytes: int) -> int:
     """The largest micro-batch that fits in `memory_bytes`, or 0, given that `rows` sequences of `row_bytes` each bring
     the worker to `total_bytes`."""
     fixed = total_bytes - rows * row_bytes
-    return max(0, int((USABLE * memory_bytes - fixed) // row_bytes))
+    return max(0, int((USABLE_FRACTION * memory_bytes - fixed) // row_bytes))
 
 
-def process_bytes() -> int:
+def get_process_bytes() -> int:
     """RSS of this process. With libraries and data loaded but no weights, it is the baseline of a worker."""
     return psutil.Process().memory_info().rss

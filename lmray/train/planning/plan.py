@@ -9,42 +9,48 @@ from typing import Any
 
 from lmray.config import dump
 from lmray.data.batching import batch
-from lmray.data.batching.concat_chunk import Stream
+from lmray.data.batching.concat_chunk import ChunkedDataset
 from lmray.job import TrainJob
-from lmray.libraries import installed
-from lmray.models.precision import common_dtype
+from lmray.libraries import assume_installed
+from lmray.models.precision import choose_common_dtype
 from lmray.models.rope import RopeScaling
 from lmray.models.shape import ModelShape
-from lmray.resources.capacity import workers_on
-from lmray.resources.hardware import Machine, described, this_machine
+from lmray.resources.capacity import find_eligible_nodes
+from lmray.resources.hardware import Machine, describe_machines, get_local_machine
 from lmray.sharding.base import Sharding
-from lmray.train.planning.data_facts import data_facts, data_warnings, describe_unread, find_unused_columns
+from lmray.train.planning.data_facts import describe_unread, find_data_warnings, find_unused_columns, summarize_data
 from lmray.train.planning.disk import describe_disk, estimate_disk
-from lmray.train.planning.duration import forward_flops, step_flops
-from lmray.train.planning.identity import identity_of
-from lmray.train.planning.kernels import attention_of, kernels_of
-from lmray.train.planning.memory import PlannedRows, bytes_per_row, memory_parts, process_bytes, worst_rows
+from lmray.train.planning.duration import count_forward_flops, count_step_flops
+from lmray.train.planning.identity import compute_identity
+from lmray.train.planning.kernels import choose_attention, choose_kernels
+from lmray.train.planning.memory import (
+    PlannedBatch,
+    estimate_memory,
+    estimate_sequence_bytes,
+    find_worst_batch,
+    get_process_bytes,
+)
 from lmray.train.planning.prepare import PreparedTraining, prepare_training
 from lmray.train.planning.row_counts import describe_rows
-from lmray.train.planning.shape import shape_of
+from lmray.train.planning.shape import compute_shape
 from lmray.train.planning.steps import (
-    chat_reason,
     check_evaluation_fits,
-    check_goes_on,
     check_layers,
-    check_placed,
-    check_pruned,
+    check_loftq,
+    check_pruning,
     check_quantization,
     check_reference,
-    check_start,
+    check_resumable,
+    check_sharding,
     check_virtual_tokens,
-    loading_of,
-    sharding_of,
-    step_reasons,
+    choose_loading,
+    choose_sharding,
+    describe_chat_template,
+    describe_steps,
 )
 from lmray.units import human_bytes, human_count
 
-BEGAN = "as at the start of the run"
+RESUMED_REASON = "as at the start of the run"
 
 
 @dataclass(frozen=True)
@@ -138,7 +144,7 @@ class TrainPlan:
         return f"{count} for the mask search, " if count else ""
 
     def _describe_positions(self) -> list[str]:
-        scaling = RopeScaling.of(self.model)
+        scaling = RopeScaling.from_record(self.model)
         return [f"positions  {scaling}"] if scaling else []
 
     def _describe_chat(self) -> list[str]:
@@ -160,7 +166,7 @@ class TrainPlan:
         sizes = f"{self.data['rows']} of {self.data['max_length']} tokens, the last may be shorter"
         return [f"sequences  {sizes}: concatenated examples, {attention[self.data['joined']]}"]
 
-    def head(self) -> list[str]:
+    def summary_lines(self) -> list[str]:
         """The summary printed at the start of a run."""
         memory = f"memory     about {human_bytes(self.memory_bytes['total'])} per worker"
         machines = f"machines   {', '.join(self.machines)}"
@@ -189,45 +195,48 @@ def make_plan(
     prepared: PreparedTraining | None = None,
     *,
     machines: Sequence[Machine] = (),
-    before: Mapping[str, Any] | None = None,
+    previous: Mapping[str, Any] | None = None,
 ) -> TrainPlan:
     """Plans `job` for `machines` (default: this one) from the model config and the data, without loading weights.
     `previous` is the run's first plan, from `load_stored_plan`. Raises the errors of `prepare_training`, and
     ConfigError or CapacityError for a job that cannot run."""
     for tracker in job.report_to:
         tracker.check()
-    prepared, workers = prepared or prepare_training(job), workers_on(machines or (this_machine(),), job.resources)
-    with installed(set.intersection(*(set(machine.libraries) for machine in workers))):
-        return _build_plan(job, prepared, workers, before)
+    prepared, workers = (
+        prepared or prepare_training(job),
+        find_eligible_nodes(machines or (get_local_machine(),), job.resources),
+    )
+    with assume_installed(set.intersection(*(set(machine.libraries) for machine in workers))):
+        return _build_plan(job, prepared, workers, previous)
 
 
 def _build_plan(
     job: TrainJob, prepared: PreparedTraining, machines: Sequence[Machine], previous: Mapping[str, Any] | None
 ) -> TrainPlan:
-    identity = identity_of(job, prepared)
+    identity = compute_identity(job, prepared)
     job = job.model_copy(update={"adapter": job.adapter.with_tokens(prepared.model.token_ids)})
     device = "cuda" if job.resources.gpus_per_worker else "cpu"
     dtype, dtype_reason = _choose_dtype(job, machines, previous)
-    attention, attention_reason = attention_of(job, prepared.apart, machines, dtype=dtype, device=device)
+    attention, attention_reason = choose_attention(job, prepared.packing_support, machines, dtype=dtype, device=device)
     check_virtual_tokens(job)
     check_reference(job)
-    check_pruned(job)
-    rows_per_step, samples, steps = _compute_schedule(job, len(prepared.rows), previous)
-    shape = shape_of(job, prepared, steps, dtype=dtype, attention=attention)
+    check_pruning(job)
+    rows_per_step, samples, steps = _compute_schedule(job, len(prepared.sequences), previous)
+    shape = compute_shape(job, prepared, steps, dtype=dtype, attention=attention)
     check_layers(job.train, shape)
     job.train.optim.check(shape.trained_shapes, device=device)
     micro_batch, settings = _find_largest_batch(job, prepared, shape), _make_memory_settings(job, shape, dtype, device)
-    sharding, sharding_reason = sharding_of(job, shape, micro_batch, settings, machines)
-    check_placed(job, sharding)
-    check_start(job, shape)
+    sharding, sharding_reason = choose_sharding(job, shape, micro_batch, settings, machines)
+    check_sharding(job, sharding)
+    check_loftq(job, shape)
     check_evaluation_fits(job, shape, sharding, machines, dtype=dtype)
-    check_goes_on(job, sharding)
-    check_pruned(job, sharding)
+    check_resumable(job, sharding)
+    check_pruning(job, sharding)
     if job.model.quantization:
         check_quantization(job, sharding)
-    kernels, kernels_reason = kernels_of(job, shape, machines, device=device, sharding=sharding)
-    loading, loading_reason = loading_of(job, shape, sharding)
-    data: dict[str, Any] = data_facts(prepared, max_length=job.data.max_length) | {"joined": job.method.joins}
+    kernels, kernels_reason = choose_kernels(job, shape, machines, device=device, sharding=sharding)
+    loading, loading_reason = choose_loading(job, shape, sharding)
+    data: dict[str, Any] = summarize_data(prepared, max_length=job.data.max_length) | {"joined": job.method.concat_mode}
     data["findings"]["unused_columns"] = find_unused_columns(job, data["findings"])
     micro_batch = replace(micro_batch, fused=kernels == "fused")
     disk = estimate_disk(job, shape, sharding, dtype=dtype, steps=steps, folder=prepared.model.folder)
@@ -237,7 +246,7 @@ def _build_plan(
         fields=previous["fields"] if previous else identity["fields"],
         model=_describe_model(job, prepared, shape) | {"disk_bytes": disk},
         data=data,
-        machines=described(machines),
+        machines=describe_machines(machines),
         device=device,
         dtype=dtype,
         attention=attention or shape.attention,
@@ -245,30 +254,30 @@ def _build_plan(
         sharding=dump(sharding),
         loading=loading,
         reasons={"dtype": dtype_reason, "attention": attention_reason, "kernels": kernels_reason}
-        | ({"sharding": sharding_reason} | loading_reason | chat_reason(job, prepared.model.chat))
-        | step_reasons(job, shape, steps),
+        | ({"sharding": sharding_reason} | loading_reason | describe_chat_template(job, prepared.model.chat))
+        | describe_steps(job, shape, steps),
         rows_per_step=rows_per_step,
         samples=samples,
         steps=steps,
         memory_bytes=_estimate_memory(
             job, shape, micro_batch, **settings, sharding=sharding, reads_whole=loading == "whole"
         ),
-        row_bytes=bytes_per_row(shape, micro_batch, dtype, device=device),
+        row_bytes=estimate_sequence_bytes(shape, micro_batch, dtype, device=device),
         flops=_estimate_flops(job, shape, data, rows_per_step=rows_per_step, steps=steps),
-        warnings=(*_dtype_warnings(dtype, dtype_reason), *_job_warnings(job, sharding), *data_warnings(data)),
+        warnings=(*_dtype_warnings(dtype, dtype_reason), *_job_warnings(job, sharding), *find_data_warnings(data)),
     )
 
 
 def _choose_dtype(job: TrainJob, machines: Sequence[Machine], previous: Mapping[str, Any] | None) -> tuple[str, str]:
     """The compute dtype and the reason. A resumed run keeps its dtype."""
-    dtype, reason = common_dtype(job.model.dtype, machines, on_gpu=job.resources.gpus_per_worker > 0)
+    dtype, reason = choose_common_dtype(job.model.dtype, machines, on_gpu=job.resources.gpus_per_worker > 0)
     if previous is None or previous["dtype"] == dtype:
         return dtype, reason
-    return previous["dtype"], f"{BEGAN}, to preserve its loss curve; a new run would use {dtype}: {reason}"
+    return previous["dtype"], f"{RESUMED_REASON}, to preserve its loss curve; a new run would use {dtype}: {reason}"
 
 
 def _dtype_warnings(dtype: str, reason: str) -> list[str]:
-    return [f"{dtype} {reason}"] if reason.startswith(BEGAN) else []
+    return [f"{dtype} {reason}"] if reason.startswith(RESUMED_REASON) else []
 
 
 def _compute_schedule(job: TrainJob, num_rows: int, previous: Mapping[str, Any] | None) -> tuple[int, int, int]:
@@ -279,54 +288,54 @@ def _compute_schedule(job: TrainJob, num_rows: int, previous: Mapping[str, Any] 
     rows_per_step = args.per_device_train_batch_size * args.gradient_accumulation_steps * job.resources.workers.max
     if args.max_steps:
         return rows_per_step, args.max_steps * rows_per_step, args.max_steps
-    samples = max(1, round(args.num_train_epochs * epoch_samples(job, num_rows, rows_per_step)))
-    if job.method.asking:  # only whole rollout rounds
-        per_round = job.method.asking.steps(rows_per_step) * rows_per_step
+    samples = max(1, round(args.num_train_epochs * count_epoch_samples(job, num_rows, rows_per_step)))
+    if job.method.rollout_config:  # only whole rollout rounds
+        per_round = job.method.rollout_config.steps_per_round(rows_per_step) * rows_per_step
         samples = max(1, round(samples / per_round)) * per_round
     return rows_per_step, samples, math.ceil(samples / rows_per_step)
 
 
-def epoch_samples(job: TrainJob, num_rows: int, rows_per_step: int) -> float:
+def count_epoch_samples(job: TrainJob, num_rows: int, rows_per_step: int) -> float:
     """Sequences trained on per epoch: those of the dataset, or the rollouts for all its prompts."""
-    rollouts = job.method.asking
+    rollouts = job.method.rollout_config
     if rollouts is None:
         return num_rows
-    return num_rows / rollouts.num_questions * rollouts.steps(rows_per_step) * rows_per_step
+    return num_rows / rollouts.num_prompts * rollouts.steps_per_round(rows_per_step) * rows_per_step
 
 
-def _find_largest_batch(job: TrainJob, prepared: PreparedTraining, shape: ModelShape) -> PlannedRows:
+def _find_largest_batch(job: TrainJob, prepared: PreparedTraining, shape: ModelShape) -> PlannedBatch:
 
-    def find_worst(sequences: batch.PackedRows | Stream, count: int) -> PlannedRows:
-        largest = worst_rows(sequences, count)
+    def find_worst(sequences: batch.PackedDataset | ChunkedDataset, count: int) -> PlannedBatch:
+        largest = find_worst_batch(sequences, count)
         return replace(
             largest,
             tokens=largest.tokens + job.adapter.virtual_tokens,
             eager=shape.attention == "eager",
-            again=job.train.gradient_checkpointing,
-            distilled=job.method.distils,
+            checkpointed=job.train.gradient_checkpointing,
+            distilled=job.method.distills,
         )
 
-    largest = find_worst(prepared.rows, job.train.per_device_train_batch_size)
-    if rollouts := job.method.asking:
-        longest_prompt = int((prepared.rows.lengths - prepared.rows.supervised).max())
+    largest = find_worst(prepared.sequences, job.train.per_device_train_batch_size)
+    if rollouts := job.method.rollout_config:
+        longest_prompt = int((prepared.sequences.lengths - prepared.sequences.supervised).max())
         tokens = min(job.data.max_length, longest_prompt + rollouts.max_tokens)
         return replace(largest, tokens=tokens, supervised=rollouts.max_tokens)
-    if not job.method.answers:
+    if not job.method.is_generative:
         return replace(largest, supervised=2)  # one score at the end of each completion
-    if not prepared.search_rows:
+    if not prepared.search_sequences:
         return largest
-    return replace(largest, search=replace(find_worst(prepared.search_rows, 1), searched=True))
+    return replace(largest, search=replace(find_worst(prepared.search_sequences, 1), searched=True))
 
 
 def _estimate_memory(
-    job: TrainJob, shape: ModelShape, micro_batch: PlannedRows, dtype: str, **settings: Any
+    job: TrainJob, shape: ModelShape, micro_batch: PlannedBatch, dtype: str, **settings: Any
 ) -> dict[str, int]:
     """`estimate_memory`, plus the KV cache's excess over a step if the worker samples rollouts itself."""
-    parts, rollouts = memory_parts(shape, micro_batch, dtype, **settings), job.method.asking
+    parts, rollouts = estimate_memory(shape, micro_batch, dtype, **settings), job.method.rollout_config
     if rollouts is None or job.resources.answer_workers:
         return parts
-    num_concurrent = min(rollouts.engine.max_batch_size, rollouts.num_questions * rollouts.num_answers)
-    cache = shape.cache_bytes(dtype, rows=num_concurrent, tokens=micro_batch.tokens)
+    num_concurrent = min(rollouts.engine.max_batch_size, rollouts.num_prompts * rollouts.num_generations)
+    cache = shape.kv_cache_bytes(dtype, rows=num_concurrent, tokens=micro_batch.tokens)
     extra = max(0, cache - parts["activations"] - parts["logits"])
     return {**parts, "answers": extra, "total": parts["total"] + extra}
 
@@ -335,7 +344,7 @@ def _make_memory_settings(job: TrainJob, shape: ModelShape, dtype: str, device: 
     """Arguments of the memory estimate. Optimizers report their state size for float32 weights."""
     optimizer_bytes = job.train.optim.state_bytes(shape.trained_shapes) * shape.trained_bytes
     optimizer_bytes //= 4 * max(1, shape.trained)
-    sizes = {"process_bytes": process_bytes(), "optimizer_bytes": optimizer_bytes}
+    sizes = {"process_bytes": get_process_bytes(), "optimizer_bytes": optimizer_bytes}
     fewest = job.resources.workers.min  # the largest shards
     return {"dtype": dtype, "device": device, "workers": fewest, **sizes}
 
@@ -345,7 +354,7 @@ def _describe_model(job: TrainJob, prepared: PreparedTraining, shape: ModelShape
     model: dict[str, Any] = {"source": resolved.source, "revision": resolved.revision, "digest": resolved.digest}
     if job.model.rope_scaling is not None:
         model["rope_scaling"] = dump(job.model.rope_scaling)
-    model |= resolved.chat.record() | ({"token_ids": list(resolved.token_ids)} if resolved.token_ids else {})
+    model |= resolved.chat.to_record() | ({"token_ids": list(resolved.token_ids)} if resolved.token_ids else {})
     return model | {"parameters": shape.total, "trainable_parameters": shape.trained}
 
 
@@ -360,14 +369,14 @@ def _trust_warnings(job: TrainJob) -> list[str]:
 
 
 def _disk_warnings(sharding: Sharding) -> list[str]:
-    if sharding.goes_on:
+    if sharding.can_resume:
         return []
     return ["sharding: with `nvme` a failure ends the run; with `cpu` it resumes from its checkpoint"]
 
 
 def _schedule_warnings(job: TrainJob) -> list[str]:
     name = job.train.lr_scheduler_type.name
-    if not job.train.optim.averages or name == "constant":
+    if not job.train.optim.is_schedule_free or name == "constant":
         return []
     found = f"`{job.train.optim.name}` averages weights in place of a schedule, and `{name}` lowers its learning rate"
     return [f"{found}: set `train.lr_scheduler_type: constant`"]
@@ -378,8 +387,12 @@ def _estimate_flops(
 ) -> dict[str, float]:
     row_tokens = data["train_tokens"] / data["rows"]
     supervised = rows_per_step * data["supervised_tokens"] / data["rows"]
-    step = step_flops(shape, tokens=rows_per_step * row_tokens, supervised=supervised, row_tokens=row_tokens)
-    validation = forward_flops(shape, tokens=data["eval_tokens"])
+    step = count_step_flops(shape, tokens=rows_per_step * row_tokens, supervised=supervised, seq_length=row_tokens)
+    validation = count_forward_flops(shape, tokens=data["eval_tokens"])
     passes = 1 + (steps - 1) // job.train.eval_steps if job.train.eval_steps else 1
     passes += 2 * bool(job.evaluate.tasks and job.evaluate.base)  # the base model, and the tuned model per example
-    return {"step": step, "eval": validation, "total": job.method.passes(steps) * step + passes * validation}
+    return {
+        "step": step,
+        "eval": validation,
+        "total": job.method.estimate_step_cost(steps) * step + passes * validation,
+    }

@@ -8,14 +8,19 @@ from typing import Any
 
 from lmray.errors import CapacityError, ConfigError, LmrayError, Problem
 from lmray.job import Resources, TrainJob
-from lmray.models.loading.source import model_of
-from lmray.resources.capacity import check_room, cores_for, room_for, workers_on
-from lmray.resources.hardware import Machine, worker_memory
+from lmray.models.loading.source import find_job_model
+from lmray.resources.capacity import (
+    check_worker_capacity,
+    choose_cpus_per_worker,
+    count_fitting_workers,
+    find_eligible_nodes,
+)
+from lmray.resources.hardware import Machine, get_worker_memory
 from lmray.train.planning.disk import check_planned_disk
-from lmray.train.planning.duration import EFFICIENCY, FORMULA, seconds
-from lmray.train.planning.memory import USABLE, largest_micro_batch
+from lmray.train.planning.duration import EFFICIENCY, FORMULA, estimate_seconds
+from lmray.train.planning.memory import USABLE_FRACTION, find_max_micro_batch
 from lmray.train.planning.plan import TrainPlan
-from lmray.train.planning.prepare import examples_of
+from lmray.train.planning.prepare import read_job_examples
 from lmray.units import human_bytes, human_seconds
 
 
@@ -56,7 +61,7 @@ class Preflight:
         ]
         if self.max_micro_batch is not None:
             fits = f"at most {self.max_micro_batch} sequences per micro-batch"
-            lines.append(f"fits       {fits} in {USABLE:.0%} of {available} per worker")
+            lines.append(f"fits       {fits} in {USABLE_FRACTION:.0%} of {available} per worker")
         lines.append(
             f"time       about {human_seconds(likely)} of steps and validation, likely between {human_seconds(low)} "
             f"and {human_seconds(high)}; generation is not included"
@@ -80,27 +85,27 @@ def preflight(
     resources = job.resources
     on_gpu = resources.gpus_per_worker > 0
     check_resources(resources, machines)
-    machines = workers_on(machines, resources)
-    workers = workers_now(resources, machines)
-    memory = worker_memory(machines, workers=workers, on_gpu=on_gpu, share=resources.gpu_share)
+    machines = find_eligible_nodes(machines, resources)
+    workers = count_workers(resources, machines)
+    memory = get_worker_memory(machines, workers=workers, on_gpu=on_gpu, share=resources.gpu_fraction)
     warnings, max_batch = [], None
     if memory is not None:
         count = job.train.per_device_train_batch_size
-        max_batch = largest_micro_batch(
+        max_batch = find_max_micro_batch(
             plan.memory_bytes["total"], rows=count, row_bytes=plan.row_bytes, memory_bytes=memory
         )
-        at_min_workers = worker_memory(
-            machines, workers=resources.workers.min, on_gpu=on_gpu, share=resources.gpu_share
+        at_min_workers = get_worker_memory(
+            machines, workers=resources.workers.min, on_gpu=on_gpu, share=resources.gpu_fraction
         )
         check_weights(plan.memory_bytes["weights"], at_min_workers or memory)
         _check_state(job, plan, at_min_workers or memory)
-        if plan.memory_bytes["total"] > USABLE * memory:
+        if plan.memory_bytes["total"] > USABLE_FRACTION * memory:
             warnings.append(_describe_oom_risk(plan, memory, max_batch, count))
     warnings += _host_warnings(job, plan, machines) if on_gpu else []
     if disk:
         check_planned_disk(job, plan, machines)
     speed = workers * flops_per_s * (1.0 if on_gpu else _get_core_fraction(resources, machines))
-    total = seconds(plan.flops["total"], speed)
+    total = estimate_seconds(plan.flops["total"], speed)
     price = resources.price_per_worker_hour
     return Preflight(
         plan=plan,
@@ -109,16 +114,18 @@ def preflight(
         worker_memory_bytes=memory,
         max_micro_batch=max_batch,
         flops_per_s=flops_per_s,
-        step_seconds=seconds(plan.flops["step"], speed),
+        step_seconds=estimate_seconds(plan.flops["step"], speed),
         total_seconds=total,
-        cost=None if price is None else tuple(run_cost(resources, duration, workers=workers) for duration in total),  # type: ignore[arg-type]
+        cost=None if price is None else tuple(compute_cost(resources, duration, workers=workers) for duration in total),  # type: ignore[arg-type]
         warnings=tuple(warnings),
     )
 
 
 def _get_core_fraction(resources: Resources, machines: Sequence[Machine]) -> float:
     """The fraction of a machine's cores that one worker uses; throughput was measured on all of them."""
-    cores = resources.cpus_per_worker or cores_for(machines, workers=workers_now(resources, machines), gpus=0)
+    cores = resources.cpus_per_worker or choose_cpus_per_worker(
+        machines, workers=count_workers(resources, machines), gpus=0
+    )
     return min(1.0, cores / min(machine.cpus for machine in machines if machine.cpus))
 
 
@@ -130,7 +137,7 @@ def _describe_resources(resources: Resources, *, now: int) -> str:
     return f"{resources.workers} worker(s) with {cores} and {resources.gpus_per_worker} GPU(s) each{capacity}"
 
 
-def run_cost(resources: Resources, num_seconds: float, *, workers: int) -> float:
+def compute_cost(resources: Resources, num_seconds: float, *, workers: int) -> float:
     """The cost of `workers` for `num_seconds`. Requires a price in `resources`."""
     assert resources.price_per_worker_hour is not None
     return workers * resources.price_per_worker_hour * num_seconds / 3600
@@ -139,12 +146,14 @@ def run_cost(resources: Resources, num_seconds: float, *, workers: int) -> float
 def check_resources(resources: Resources, machines: Sequence[Machine]) -> None:
     """Raises CapacityError if `machines` can never hold the minimum number of workers."""
     cpus, gpus = resources.cpus_per_worker, resources.gpus_per_worker
-    check_room(machines, workers=resources.workers, cpus=cpus, gpus=gpus, memory_bytes=resources.memory_bytes)
+    check_worker_capacity(
+        machines, workers=resources.workers, cpus=cpus, gpus=gpus, memory_bytes=resources.memory_bytes
+    )
 
 
-def workers_now(resources: Resources, machines: Sequence[Machine]) -> int:
-    return resources.workers.within(
-        room_for(machines, cpus=resources.cpus_per_worker or 1, gpus=resources.gpus_per_worker)
+def count_workers(resources: Resources, machines: Sequence[Machine]) -> int:
+    return resources.workers.clamp(
+        count_fitting_workers(machines, cpus=resources.cpus_per_worker or 1, gpus=resources.gpus_per_worker)
     )
 
 
@@ -191,18 +200,18 @@ def _describe_oom_risk(plan: TrainPlan, memory: int, max_batch: int, count: int)
     )
 
 
-def check_parts(job: TrainJob, machines: Sequence[Machine] | None) -> None:
+def check_sections(job: TrainJob, machines: Sequence[Machine] | None) -> None:
     """Checks model, data, sharding and (if `machines` are known) resources, and reports all problems together."""
     checks: tuple[Callable[[], Any], ...] = (
-        lambda: model_of(job),
-        lambda: examples_of(job),
+        lambda: find_job_model(job),
+        lambda: read_job_examples(job),
         lambda: job.sharding.resolve(workers=job.resources.workers.max),
         lambda: check_resources(job.resources, machines) if machines else None,
     )
-    raise_all(checks)
+    run_checks(checks)
 
 
-def raise_all(checks: Sequence[Callable[[], Any]]) -> None:
+def run_checks(checks: Sequence[Callable[[], Any]]) -> None:
     """Runs every check. Raises a single error as it is, and several as one ConfigError."""
     errors: list[LmrayError] = []
     for check in checks:

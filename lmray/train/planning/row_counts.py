@@ -10,14 +10,14 @@ import numpy as np
 
 from lmray.data.base import Example
 from lmray.data.caching.examples import StoredExamples
-from lmray.data.examples import Examples
-from lmray.data.tokenization.table import NONE, Table
+from lmray.data.examples import DatasetSplits
+from lmray.data.tokenization.table import NO_INDICES, TokenTable
 
 
 def count_rows(
-    examples: Examples, tables: Mapping[str, Table], *, paired: bool, duplicates: np.ndarray = NONE
+    examples: DatasetSplits, tables: Mapping[str, TokenTable], *, paired: bool, duplicates: np.ndarray = NO_INDICES
 ) -> dict[str, Any]:
-    """Row counts: `read`, `trained`, `held_out`, `searched`, `dropped` by reason, and `escaped` (rows with the text of
+    """Row counts: `read`, `trained`, `select_validation`, `searched`, `dropped` by reason, and `escaped` (rows with the text of
     a control token). Each row counts once, whatever its weight. `tables` has the three splits by name, with two entries
     per example if `paired`. `duplicates` are training sources dropped for being in the validation set."""
     dropped = Counter(examples.dropped)
@@ -26,7 +26,7 @@ def count_rows(
         rows = _map_sources(split, paired=paired)
         remaining, table = np.unique(rows), tables[names[0]]
         by_name = {name: tables[name].sources for name in names if name in tables}
-        by_name["also held out"] = duplicates if split is examples.train else NONE
+        by_name["also held out"] = duplicates if split is examples.train else NO_INDICES
         by_name |= {"over max_length": table.collect("dropped_S"), "no token to learn": table.collect("empty_S")}
         for name, sources in by_name.items():
             is_here = np.isin(remaining, rows[sources])

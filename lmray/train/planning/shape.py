@@ -16,7 +16,9 @@ _SHAPES: dict[str, ModelShape] = {}
 """Per-process cache, keyed by a digest of the inputs: building a model takes a second."""
 
 
-def shape_of(job: TrainJob, prepared: PreparedTraining, steps: int, *, dtype: str, attention: str | None) -> ModelShape:
+def compute_shape(
+    job: TrainJob, prepared: PreparedTraining, steps: int, *, dtype: str, attention: str | None
+) -> ModelShape:
     """Raises the errors of `read_shape` and of the method's `check`."""
     options = {"dtype": dtype, "quantization": job.model.quantization}
     options["attn_implementation"] = None if attention == FLASH else attention  # its kernels may be missing here
@@ -33,7 +35,7 @@ def shape_of(job: TrainJob, prepared: PreparedTraining, steps: int, *, dtype: st
         _SHAPES[key] = read_shape(
             prepared.model.folder,
             lambda model: _attach(job, model, steps),
-            headed=job.method.headed,
+            with_head=job.method.with_head,
             trust_remote_code=job.model.trust_remote_code,
             rope_scaling=job.model.rope_scaling,
             **options,
@@ -42,12 +44,12 @@ def shape_of(job: TrainJob, prepared: PreparedTraining, steps: int, *, dtype: st
 
 
 def _attach(job: TrainJob, model: Any, steps: int) -> Any:
-    adapted = adapter_of(job, steps).attach(model, seed=0)
+    adapted = resolve_adapter(job, steps).attach(model, seed=0)
     job.method.check(adapted, steps=steps)
     return adapted
 
 
-def adapter_of(job: TrainJob, steps: int) -> Adapter:
+def resolve_adapter(job: TrainJob, steps: int) -> Adapter:
     """The job's adapter for a run of `steps` steps, including a new head if the method has one."""
     adapter = job.adapter.for_steps(steps)
-    return adapter if job.method.answers else adapter.with_head()
+    return adapter if job.method.is_generative else adapter.with_head()

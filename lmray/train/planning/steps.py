@@ -8,69 +8,73 @@ from typing import Any
 from lmray.config import dump
 from lmray.errors import CapacityError, ConfigError
 from lmray.job import TrainArgs, TrainJob
-from lmray.models.chat import Chat, is_named
-from lmray.models.loading.quantization import check_library
-from lmray.models.shape import WIDTH, ModelShape
-from lmray.resources.hardware import Machine, worker_memory
-from lmray.sharding.base import Need, Sharding
+from lmray.models.chat import ChatSettings, is_template_name
+from lmray.models.loading.quantization import check_bitsandbytes
+from lmray.models.shape import DTYPE_BYTES, ModelShape
+from lmray.resources.hardware import Machine, get_worker_memory
+from lmray.sharding.base import ModelNeeds, Sharding
 from lmray.sharding.ddp import Ddp
-from lmray.train.planning.memory import USABLE, PlannedRows, memory_parts
+from lmray.train.planning.memory import USABLE_FRACTION, PlannedBatch, estimate_memory
 from lmray.units import human_bytes
 
-QUANTISED = {
+QUANTIZATION_LABELS = {
     "nf4": "nf4 with double quantization in the linear layers, frozen",
     "int8": "int8 in the linear layers, frozen",
 }
 """Plan descriptions of the quantization formats."""
 
 
-def chat_reason(job: TrainJob, chat: Chat) -> dict[str, str]:
+def describe_chat_template(job: TrainJob, chat: ChatSettings) -> dict[str, str]:
     """The chat template and the reason for it, if it is not the model's own."""
     if chat.template is None:
         return {}
     if job.model.chat_template is None:
         why = "the model has no chat template, and the data is prompt-completion pairs"
         return {"chat_template": f"{chat.template} (prompt, completion, EOS): {why}"}
-    template = chat.template if is_named(chat.template) else "from a file"
+    template = chat.template if is_template_name(chat.template) else "from a file"
     return {"chat_template": f"{template}: set by the job"}
 
 
 def check_layers(args: TrainArgs, shape: ModelShape) -> None:
     """Raises ConfigError if gradient checkpointing or compilation is on and the model has no decoder layers for it."""
     for name in ("gradient_checkpointing", "torch_compile"):
-        if getattr(args, name) and not shape.layers_again:
+        if getattr(args, name) and not shape.num_checkpointable_layers:
             found = f"`{name}` needs decoder layers as `transformers` builds them, and this model has none"
             raise ConfigError(f"train.{name}", found, hint="remove it")
 
 
-def step_reasons(job: TrainJob, shape: ModelShape, steps: int) -> dict[str, str]:
+def describe_steps(job: TrainJob, shape: ModelShape, steps: int) -> dict[str, str]:
     """Plan descriptions of the loss computation, the quantization, and the pruning schedule for `steps` steps."""
     loss = "chunked cross-entropy: nothing follows the output head"
-    if not shape.plain_head:
+    if not shape.has_linear_head:
         loss = "from all logits at once: something follows or adapts the head"
-    elif not job.method.answers:
+    elif not job.method.is_generative:
         loss = "from a score at the end of each completion"
-    elif job.method.distils:
+    elif job.method.distills:
         loss = "from all logits at once: compared with a teacher's"
     return {
         "loss": loss,
-        **({"quantization": QUANTISED[job.model.quantization]} if job.model.quantization else {}),
-        **({"pruning": description} if (description := job.method.pruning(steps)) else {}),
+        **({"quantization": QUANTIZATION_LABELS[job.model.quantization]} if job.model.quantization else {}),
+        **({"pruning": description} if (description := job.method.describe_pruning(steps)) else {}),
     }
 
 
-def sharding_of(
-    job: TrainJob, shape: ModelShape, micro_batch: PlannedRows, settings: Mapping[str, Any], machines: Sequence[Machine]
+def choose_sharding(
+    job: TrainJob,
+    shape: ModelShape,
+    micro_batch: PlannedBatch,
+    settings: Mapping[str, Any],
+    machines: Sequence[Machine],
 ) -> tuple[Sharding, str]:
     """The sharding strategy for `machines`, and the reason."""
     workers = job.resources.workers.max  # a strategy for several workers also runs on one
     job.sharding.check(dump(job.train), workers=workers, dtype=settings["dtype"])
-    total = memory_parts(shape, micro_batch, **settings)["total"]
-    capacity = worker_memory(machines, workers=workers, on_gpu=settings["device"] == "cuda")
-    fits = capacity is None or total <= USABLE * capacity
+    total = estimate_memory(shape, micro_batch, **settings)["total"]
+    capacity = get_worker_memory(machines, workers=workers, on_gpu=settings["device"] == "cuda")
+    fits = capacity is None or total <= USABLE_FRACTION * capacity
     if job.sharding.name == "auto" and job.model.quantization and workers > 1 and not fits:
         return Ddp(), "quantized weights cannot be sharded, so each worker holds them all"
-    return job.sharding.resolve(workers=workers, need=Need(job.adapter.kept == "adapter", fits))
+    return job.sharding.resolve(workers=workers, need=ModelNeeds(job.adapter.artifact_kind == "adapter", fits))
 
 
 def check_evaluation_fits(
@@ -78,22 +82,22 @@ def check_evaluation_fits(
 ) -> None:
     """Raises CapacityError if the unsharded weights exceed one GPU and tasks follow training. Rank 0 evaluates alone,
     so the run would fail after its last step, before saving its result."""
-    if not (job.evaluate.tasks and job.resources.gpus_per_worker and "weights" in sharding.divides):
+    if not (job.evaluate.tasks and job.resources.gpus_per_worker and "weights" in sharding.sharded_state):
         return
-    weights = shape.base * WIDTH[dtype]
-    capacity = worker_memory(machines, workers=job.resources.workers.max, on_gpu=True)
+    weights = shape.base * DTYPE_BYTES[dtype]
+    capacity = get_worker_memory(machines, workers=job.resources.workers.max, on_gpu=True)
     if capacity is not None and weights > capacity:
         found = f"run on one GPU after training, and the unsharded weights take {human_bytes(weights)}"
         hint = "set `evaluate.tasks=[]`; the validation loss is still computed, by all workers together"
         raise CapacityError("evaluate.tasks", found, allowed=f"{human_bytes(capacity)} per GPU", hint=hint)
 
 
-def loading_of(job: TrainJob, shape: ModelShape, sharding: Sharding) -> tuple[str, dict[str, str]]:
+def choose_loading(job: TrainJob, shape: ModelShape, sharding: Sharding) -> tuple[str, dict[str, str]]:
     """The loading mode, `whole` or `by part`, and the reason if the weights are sharded."""
-    if "weights" not in sharding.divides:
+    if "weights" not in sharding.sharded_state:
         return "whole", {}
-    why_whole = shape.reads_whole
-    if job.adapter.starts_from_base:
+    why_whole = shape.full_load_reason
+    if job.adapter.init_reads_base:
         why_whole = f"`{job.adapter.name}` with these settings is initialized from the model's weights"
     if why_whole:
         return "whole", {"loading": f"on every worker, before they are sharded: {why_whole}"}
@@ -104,7 +108,7 @@ def check_virtual_tokens(job: TrainJob) -> None:
     """Raises ConfigError for settings that conflict with an adapter's virtual tokens."""
     if not job.adapter.virtual_tokens:
         return
-    isolates = job.method.joins == "apart"
+    isolates = job.method.concat_mode == "apart"
     if isolates or job.data.packing:
         field, allowed = ("method.cross_document_attention", "true") if isolates else ("data.packing", "false")
         found = f"the virtual tokens of `{job.adapter.name}` would precede only the first example of a packed sequence"
@@ -116,14 +120,14 @@ def check_virtual_tokens(job: TrainJob) -> None:
 
 def check_reference(job: TrainJob) -> None:
     """Raises ConfigError if the method needs a reference model and disabling the adapter does not restore it."""
-    if not job.method.asks_reference or not (job.adapter.changes_base or job.adapter.virtual_tokens):
+    if not job.method.needs_reference or not (job.adapter.changes_base or job.adapter.virtual_tokens):
         return
     found = f"`{job.method.name}` needs a reference model, which disabling `{job.adapter.name}` does not restore"
     hint = "`adapter: {name: lora}`, or a reference-free method: `simpo`, `orpo`"
     raise ConfigError("adapter.name", found, hint=hint)
 
 
-def check_placed(job: TrainJob, sharding: Sharding) -> None:
+def check_sharding(job: TrainJob, sharding: Sharding) -> None:
     """Raises ConfigError if the sharding strategy conflicts with the method, adapter or optimizer."""
     _check_rollouts(job, sharding)
     _check_sharded_optimizer(job, sharding)
@@ -132,10 +136,10 @@ def check_placed(job: TrainJob, sharding: Sharding) -> None:
 
 def _check_rollouts(job: TrainJob, sharding: Sharding) -> None:
     """Raises ConfigError if an online method cannot sample rollouts from the model in training."""
-    if job.method.asking is None:
+    if job.method.rollout_config is None:
         return
     name = job.method.name
-    if "weights" in sharding.divides:
+    if "weights" in sharding.sharded_state:
         found = f"`{sharding.name}` shards the weights, but `{name}` samples from each worker's full model"
         raise ConfigError("sharding.name", found, allowed="single, ddp, or `deepspeed` at stage 1 or 2")
     if job.adapter.virtual_tokens:
@@ -145,9 +149,9 @@ def _check_rollouts(job: TrainJob, sharding: Sharding) -> None:
 
 def _check_head(job: TrainJob, sharding: Sharding) -> None:
     """Raises ConfigError if a full model with a new head would have to be reloaded; no `transformers` class can."""
-    if job.method.answers or job.adapter.kept == "adapter":
+    if job.method.is_generative or job.adapter.artifact_kind == "adapter":
         return
-    is_sharded = "weights" in sharding.divides
+    is_sharded = "weights" in sharding.sharded_state
     for field, applies in (("sharding.name", is_sharded), ("train", job.train.load_best_model_at_end)):
         if applies:
             what = f"`{sharding.name}`" if field == "sharding.name" else "`load_best_model_at_end`"
@@ -157,10 +161,10 @@ def _check_head(job: TrainJob, sharding: Sharding) -> None:
 
 def _check_sharded_optimizer(job: TrainJob, sharding: Sharding) -> None:
     """Raises ConfigError if the optimizer step is sharded but the adapter or optimizer needs full weights."""
-    if "optimizer" not in sharding.divides:
+    if "optimizer" not in sharding.sharded_state:
         return
     for field, component, is_shardable in (
-        ("sharding.name", job.adapter, not job.adapter.needs_whole_weights),
+        ("sharding.name", job.adapter, not job.adapter.needs_unsharded_weights),
         ("train.optim", job.train.optim, job.train.optim.elementwise),
     ):
         if not is_shardable:
@@ -170,30 +174,30 @@ def _check_sharded_optimizer(job: TrainJob, sharding: Sharding) -> None:
 
 def check_quantization(job: TrainJob, sharding: Sharding) -> None:
     """Raises ConfigError if the quantization library is missing, or quantized weights would be changed or sharded."""
-    check_library()
+    check_bitsandbytes()
     if job.adapter.changes_base:
         found = f"`{job.adapter.name}` with these settings changes the base weights, which are quantized and frozen"
         hint = "train an adapter like `lora`, or the unquantized model: `model.quantization: null`"
         raise ConfigError("model.quantization", found, hint=hint)
-    if "weights" in sharding.divides:
+    if "weights" in sharding.sharded_state:
         found = f"`{sharding.name}` shards the weights, and quantized weights cannot be sharded"
         raise ConfigError("model.quantization", found, allowed="sharding: single, ddp, or `deepspeed` at stage 1 or 2")
 
 
-def check_pruned(job: TrainJob, sharding: Sharding | None = None) -> None:
+def check_pruning(job: TrainJob, sharding: Sharding | None = None) -> None:
     if not job.method.prunes:
         return
     if job.model.quantization:
         found = f"`{job.method.name}` prunes weights, and quantized weights cannot be pruned"
         hint = "prune the unquantized model (`model.quantization: null`), then quantize the result"
         raise ConfigError("model.quantization", found, hint=hint)
-    if job.adapter.takes_from_base:
+    if job.adapter.init_modifies_base:
         found = "moves part of the base weights into the adapter, which temporarily masked units would lose"
         raise ConfigError("adapter.init_lora_weights", found, allowed="true, gaussian, orthogonal")
     if job.train.torch_compile:
         found = f"compiled layers would not see the masks of `{job.method.name}`, which change every step"
         raise ConfigError("train.torch_compile", found, allowed="false")
-    if job.train.optim.averages:
+    if job.train.optim.is_schedule_free:
         found = f"`{job.train.optim.name}` averages weights, so those that `{job.method.name}` zeroes would not stay 0"
         raise ConfigError("train.optim", found, hint="`adamw_torch` does not")
     if sharding is not None and sharding.owns_backward:
@@ -201,9 +205,9 @@ def check_pruned(job: TrainJob, sharding: Sharding | None = None) -> None:
         raise ConfigError("sharding.name", found, allowed="single, ddp, fsdp2")
 
 
-def check_goes_on(job: TrainJob, sharding: Sharding) -> None:
+def check_resumable(job: TrainJob, sharding: Sharding) -> None:
     """Raises ConfigError if the job would resume from checkpoints automatically and `sharding` cannot."""
-    if sharding.goes_on:
+    if sharding.can_resume:
         return
     hint = "offload to the `cpu` instead of `nvme`"
     if job.resources.workers.elastic:
@@ -214,15 +218,15 @@ def check_goes_on(job: TrainJob, sharding: Sharding) -> None:
         raise ConfigError("resources.on_oom", found, hint=hint)
 
 
-def check_start(job: TrainJob, shape: ModelShape) -> None:
+def check_loftq(job: TrainJob, shape: ModelShape) -> None:
     """Raises ConfigError if LoftQ is requested without NF4, or if the original weights cannot be read one by one."""
-    if not job.adapter.starts_from_residual:
+    if not job.adapter.init_reads_quantization_error:
         return
     if job.model.quantization != "nf4":
         description = f"quantized to {job.model.quantization}" if job.model.quantization else "not quantized"
         found = f"`loftq` is initialized from the NF4 quantization error, but the weights are {description}"
         hint = "set `model.quantization: nf4`, or `init_lora_weights: true`"
         raise ConfigError("adapter.init_lora_weights", found, hint=hint)
-    if shape.reads_whole:
-        found = f"`loftq` must read every original weight, but cannot: {shape.reads_whole}"
+    if shape.full_load_reason:
+        found = f"`loftq` must read every original weight, but cannot: {shape.full_load_reason}"
         raise ConfigError("adapter.init_lora_weights", found, hint="`init_lora_weights: true` needs none")

@@ -12,23 +12,31 @@ from typing import Any
 
 import yaml
 
-from lmray.evaluate.completions import Answer
-from lmray.evaluate.page import answer_block
-from lmray.metrics.names import METRICS, metric
-from lmray.metrics.page import Cell, heading, number, page, paragraph, picture, table
-from lmray.metrics.plots import Curve, plot_comparison, series
+from lmray.evaluate.completions import CompletionRecord
+from lmray.evaluate.page import render_completions
+from lmray.metrics.names import METRICS, get_metric
+from lmray.metrics.page import (
+    Cell,
+    number_cell,
+    render_heading,
+    render_image,
+    render_page,
+    render_paragraph,
+    render_table,
+)
+from lmray.metrics.plots import Curve, extract_series, plot_comparison
 from lmray.storage.files import write_atomic
-from lmray.train.record import Record
-from lmray.train.reporting.report import MAX_ANSWERS, shown
+from lmray.train.record import RunRecord
+from lmray.train.reporting.report import MAX_SHOWN_PROMPTS, format_with_unit
 
 NOT_COMPARED = ("name", "storage")
 
 
 @dataclass(frozen=True)
-class Comparison:
+class RunComparison:
     """Two or more runs, in the order they were named."""
 
-    runs: Sequence[Record]
+    runs: Sequence[RunRecord]
 
     @cached_property
     def labels(self) -> list[str]:
@@ -53,7 +61,7 @@ class Comparison:
 
     def best(self, name: str) -> frozenset[int]:
         """Indices of the runs with the best value of metric `name`; empty if no value is better than another."""
-        better, values = metric(name).better, [value for value in self.metrics[name] if value is not None]
+        better, values = get_metric(name).better, [value for value in self.metrics[name] if value is not None]
         if not better or len(set(values)) < 2 or name.startswith("base."):
             return frozenset()
         best = min(values) if better == "min" else max(values)
@@ -74,83 +82,88 @@ class Comparison:
     def rows(self) -> list[tuple[str, ...]]:
         """The metrics as text, the best marked with `*`."""
         return [
-            (name, *(_format_cell(name, value) + mark for value, mark in self.marked(name))) for name in self.metrics
+            (name, *(_format_cell(name, value) + mark for value, mark in self.mark_best(name))) for name in self.metrics
         ]
 
     def difference_rows(self) -> list[tuple[str, ...]]:
         """The differences as text."""
         return [(key, *map(_format_setting, values)) for key, values in self.differences.items()]
 
-    def marked(self, name: str) -> list[tuple[float | None, str]]:
+    def mark_best(self, name: str) -> list[tuple[float | None, str]]:
         """Metric `name` in each run, with a mark where it is best."""
         best = self.best(name)
         return [(value, " *" if index in best else "") for index, value in enumerate(self.metrics[name])]
 
-    def answers(self) -> list[tuple[Answer, list[Answer]]]:
+    def common_completions(self) -> list[tuple[CompletionRecord, list[CompletionRecord]]]:
         """Prompts that all runs were evaluated on, each with the completions of the tuned models."""
-        by_run = [{(row.prompt, row.expected): row for row in run.answers.get("tuned", ())} for run in self.runs]
+        by_run = [{(row.prompt, row.expected): row for row in run.completions.get("tuned", ())} for run in self.runs]
         common = [key for key in by_run[0] if all(key in rows for rows in by_run)]
         return [(by_run[0][key], [rows[key] for rows in by_run]) for key in common]
 
 
-def write_comparison(comparison: Comparison, path: Path) -> None:
+def write_comparison(comparison: RunComparison, path: Path) -> None:
     """Writes the page that shows `comparison`: one self-contained HTML file."""
     labels = comparison.labels
     title = " | ".join(labels)
     marked = [
         (
-            Cell(name, title=metric(name).help),
-            *(number(_format_cell(name, value), "good" if mark else "") for value, mark in comparison.marked(name)),
+            Cell(name, title=get_metric(name).help),
+            *(
+                number_cell(_format_cell(name, value), "good" if mark else "")
+                for value, mark in comparison.mark_best(name)
+            ),
         )
         for name in comparison.metrics
     ]
     differing = [(key, *cells) for key, *cells in comparison.difference_rows()]
     body = [
-        heading(title, 1),
-        paragraph(
+        render_heading(title, 1),
+        render_paragraph(
             "; ".join(f"{label}: {run.status}" for label, run in zip(labels, comparison.runs, strict=True)), "quiet"
         ),
-        heading("Config differences"),
-        table(differing, ("", *labels)) if differing else paragraph("None: the jobs are the same."),
-        heading("Metrics"),
-        paragraph("The best value of each metric is green.", "quiet"),
-        table(marked, ("", *map(number, labels))),
-        heading("Loss curves"),
+        render_heading("Config differences"),
+        render_table(differing, ("", *labels)) if differing else render_paragraph("None: the jobs are the same."),
+        render_heading("Metrics"),
+        render_paragraph("The best value of each metric is green.", "quiet"),
+        render_table(marked, ("", *map(number_cell, labels))),
+        render_heading("Loss curves"),
         *_curves_section(comparison),
         *_completions_section(comparison),
     ]
-    write_atomic(path, page(title, body))
+    write_atomic(path, render_page(title, body))
 
 
-def _curves_section(comparison: Comparison) -> Iterator[str]:
+def _curves_section(comparison: RunComparison) -> Iterator[str]:
     curves = [Curve(label, run.events) for label, run in zip(comparison.labels, comparison.runs, strict=True)]
     for name, caption in (("train.loss", "training loss, smoothed"), ("eval.loss", "validation loss")):
-        present = [curve for curve in curves if series(curve.events, name)[0]]
+        present = [curve for curve in curves if extract_series(curve.events, name)[0]]
         if present:
-            yield picture(plot_comparison(present, name, by="step", title=f"{caption}, by step"), f"{caption} by step")
-            yield picture(
+            yield render_image(
+                plot_comparison(present, name, by="step", title=f"{caption}, by step"), f"{caption} by step"
+            )
+            yield render_image(
                 plot_comparison(present, name, by="tokens", title=f"{caption}, by token"), f"{caption} by token"
             )
 
 
-def _completions_section(comparison: Comparison) -> Iterator[str]:
-    common = comparison.answers()
+def _completions_section(comparison: RunComparison) -> Iterator[str]:
+    common = comparison.common_completions()
     if not common:
         return
-    yield heading("Completions")
-    for prompt, completions in common[:MAX_ANSWERS]:
-        yield answer_block(prompt, zip(comparison.labels, completions, strict=True))
+    yield render_heading("Completions")
+    for prompt, completions in common[:MAX_SHOWN_PROMPTS]:
+        yield render_completions(prompt, zip(comparison.labels, completions, strict=True))
 
 
 def _format_cell(name: str, value: float | None) -> str:
-    return "-" if value is None else shown(name, value)
+    return "-" if value is None else format_with_unit(name, value)
 
 
 def _format_setting(value: Any) -> str:
     return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
 
 
-def _settings(run: Record) -> dict[str, Any]:
+def _settings(run: RunRecord) -> dict[str, Any]:
     """The job by dotted key, and the model and data digests, which reveal the same job on changed data."""
     tree = {key: value for key, value in yaml.safe_load(run.job).items() if key not in NOT_COMPARED}
     digests = {"model digest": run.plan.model["digest"][:12], "data digest": run.plan.data["digest"][:12]}

@@ -9,23 +9,41 @@ from pathlib import Path
 from typing import Any
 
 from lmray.context import Result
-from lmray.evaluate.completions import Answer
-from lmray.evaluate.page import INTERVALS, answer_block, delta_text, shade, shown_names, value_text
+from lmray.evaluate.completions import CompletionRecord
+from lmray.evaluate.page import (
+    INTERVALS,
+    format_delta,
+    format_metric,
+    get_change_style,
+    render_completions,
+    select_table_metrics,
+)
 from lmray.metrics.events import read_events
-from lmray.metrics.names import metric
-from lmray.metrics.page import Cell, cards, heading, number, page, paragraph, picture, split, table, verbatim
-from lmray.metrics.plots import SMALL, plot_lengths, plot_losses, plot_metric
-from lmray.metrics.pruning_plots import freeze_step, plot_kept, plot_search
+from lmray.metrics.names import get_metric
+from lmray.metrics.page import (
+    Cell,
+    number_cell,
+    render_cards,
+    render_heading,
+    render_image,
+    render_page,
+    render_paragraph,
+    render_preformatted,
+    render_stacked_bar,
+    render_table,
+)
+from lmray.metrics.plots import SECONDARY_METRICS, plot_lengths, plot_losses, plot_metric
+from lmray.metrics.pruning_plots import find_freeze_step, plot_retained, plot_search
 from lmray.storage.files import write_atomic
-from lmray.train.out_of_memory import shortage_text
+from lmray.train.out_of_memory import describe_oom
 from lmray.train.planning.statistics import MAX_FILES
-from lmray.train.record import DATA, Record, read_record
+from lmray.train.record import DATA, RunRecord, read_record
 from lmray.units import human_bytes, human_count, human_seconds
 
-MAX_ANSWERS = 8
-MAX_ROWS = 400
+MAX_SHOWN_PROMPTS = 8
+MAX_ROW_LIST_CHARS = 400
 """Maximum characters of a split's list of row numbers."""
-PARTS = {"train": "training", "search": "mask search", "eval": "validation"}
+SPLIT_LABELS = {"train": "training", "search": "mask search", "eval": "validation"}
 MASKS = "masks.jsonl"
 """The mask log of a pruning run: the retained units, one line per evaluation."""
 TIMES = {
@@ -43,44 +61,48 @@ def write_report(folder: Path, result: Result | None = None) -> Path:
     losses = folder / "loss.png"
     plot_losses(run.events, losses, title=run.name, base_loss=run.metrics.get("base.loss"))
     body = [
-        heading(run.name, 1),
-        paragraph(_format_status(run), "quiet"),
+        render_heading(run.name, 1),
+        render_paragraph(_format_status(run), "quiet"),
         *_attempts_section(run),
         *_divergence_section(run.diverged),
         *_oom_section(run),
         *_headline_section(run),
-        *before_and_after(run.metrics, run.deltas),
-        heading("Training curves"),
-        picture(losses.read_bytes(), "Loss over steps"),
+        *render_base_vs_tuned(run.metrics, run.deltas),
+        render_heading("Training curves"),
+        render_image(losses.read_bytes(), "Loss over steps"),
         '<div class="grid">',
-        *(picture(png, SMALL[name]) for name in SMALL if (png := plot_metric(run.events, name))),
+        *(
+            render_image(png, SECONDARY_METRICS[name])
+            for name in SECONDARY_METRICS
+            if (png := plot_metric(run.events, name))
+        ),
         "</div>",
         *_pruning_section(run),
         *_resources_section(run),
         *_data_section(run.data),
         *_bad_rows_section(run.plan.data.get("bad_rows")),
-        *_rollouts_section(run.asked),
-        *answers_section(run.answers),
-        heading("Metrics"),
-        metrics_table(run.metrics),
-        heading("Plan"),
-        verbatim("\n".join(run.plan.lines())),
-        heading("Job"),
-        verbatim(run.job),
+        *_rollouts_section(run.rollouts),
+        *render_completions_section(run.completions),
+        render_heading("Metrics"),
+        render_metrics_table(run.metrics),
+        render_heading("Plan"),
+        render_preformatted("\n".join(run.plan.lines())),
+        render_heading("Job"),
+        render_preformatted(run.job),
     ]
     path = folder / "report.html"
-    write_atomic(path, page(run.name, body))
+    write_atomic(path, render_page(run.name, body))
     return path
 
 
-def _format_status(run: Record) -> str:
+def _format_status(run: RunRecord) -> str:
     if run.result is None:
         return run.status
     artifact = f"; registered as {run.result.artifact}" if run.result.artifact else ""
     return f"{run.status} in {human_seconds(run.result.seconds)}{artifact}"
 
 
-def _attempts_section(run: Record) -> Iterator[str]:
+def _attempts_section(run: RunRecord) -> Iterator[str]:
     """The run's restarts and the number of steps they repeated."""
     if len(run.attempts) < 2:
         return
@@ -90,28 +112,30 @@ def _attempts_section(run: Record) -> Iterator[str]:
     entries = (f"{start} (workers: {attempt.world_size})" for start, attempt in zip(starts, run.attempts, strict=True))
     num_replayed = sum(event.get("replayed", False) for event in run.events)
     text = f"{len(run.attempts)} attempts: {', '.join(entries)}. Repeated steps: {num_replayed}"
-    yield paragraph(text, "quiet")
+    yield render_paragraph(text, "quiet")
 
 
 def _divergence_section(diverged: Mapping[str, Any] | None) -> Iterator[str]:
     if diverged is not None:
         yield '<div class="alarm">'
-        yield paragraph(f"Diverged at step {diverged['step']}: {diverged['found']}", "bad")
-        yield paragraph("Rows in the step's batch:")
-        yield verbatim("\n".join(diverged["rows"]))
+        yield render_paragraph(f"Diverged at step {diverged['step']}: {diverged['found']}", "bad")
+        yield render_paragraph("Rows in the step's batch:")
+        yield render_preformatted("\n".join(diverged["rows"]))
         yield "</div>"
 
 
-def _oom_section(run: Record) -> Iterator[str]:
+def _oom_section(run: RunRecord) -> Iterator[str]:
     """Out-of-memory errors, and the micro-batch size that the run finished with."""
     for entry in run.memory["history"] if run.memory else ():
-        yield paragraph(f"Out of memory {shortage_text(entry)}: {entry['found']}", "bad")
+        yield render_paragraph(f"Out of memory {describe_oom(entry)}: {entry['found']}", "bad")
     if run.memory and run.result:
         rows = run.result.details["micro_batch"]
-        yield paragraph(f"Finished with micro-batch size {rows}; the batch size stayed {run.plan.rows_per_step}.")
+        yield render_paragraph(
+            f"Finished with micro-batch size {rows}; the batch size stayed {run.plan.rows_per_step}."
+        )
 
 
-def _headline_section(run: Record) -> Iterator[str]:
+def _headline_section(run: RunRecord) -> Iterator[str]:
     """The headline figures."""
     metrics = run.metrics
     figures = [("steps", f"{run.step} of {run.plan.steps}")]
@@ -122,40 +146,45 @@ def _headline_section(run: Record) -> Iterator[str]:
         figures.append(("tokens/s, median" if run.result else "tokens/s", f"{metrics['train.tokens_per_s']:,.0f}"))
     if "train.peak_memory_bytes" in metrics:
         figures.append(("peak memory of a worker", human_bytes(metrics["train.peak_memory_bytes"])))
-    yield cards(figures)
+    yield render_cards(figures)
 
 
-def before_and_after(metrics: Mapping[str, float], deltas: Mapping[str, Mapping[str, float]]) -> Iterator[str]:
+def render_base_vs_tuned(metrics: Mapping[str, float], deltas: Mapping[str, Mapping[str, float]]) -> Iterator[str]:
     """Base model against tuned model; `deltas` holds the differences with confidence intervals, where known."""
-    pairs = [name for name in shown_names(metrics) if name.startswith("eval.") and f"base.{name[5:]}" in metrics]
+    pairs = [
+        name for name in select_table_metrics(metrics) if name.startswith("eval.") and f"base.{name[5:]}" in metrics
+    ]
     if not pairs:
         return
-    yield heading("Before and after")
-    yield table(
+    yield render_heading("Before and after")
+    yield render_table(
         (_change_row(name, metrics, deltas.get(name)) for name in pairs),
-        ("validation", number("base"), number("tuned"), number("change")),
+        ("validation", number_cell("base"), number_cell("tuned"), number_cell("change")),
     )
     if deltas:
-        yield paragraph(f"In brackets: {INTERVALS}. Colored if the interval excludes zero.", "quiet")
+        yield render_paragraph(f"In brackets: {INTERVALS}. Colored if the interval excludes zero.", "quiet")
 
 
 def _change_row(name: str, metrics: Mapping[str, float], delta: Mapping[str, float] | None) -> tuple[Cell, ...]:
     base_name = f"base.{name[5:]}"
     gain = metrics[name] - metrics[base_name]
     low, high = (delta["low"], delta["high"]) if delta else (gain, gain)
-    change = number(delta_text(delta) if delta else f"{gain:+.4g}", shade(name, low=low, high=high))
-    texts = (number(value_text(key, metrics)) for key in (base_name, name))
-    return Cell(name[5:], title=metric(name).help), *texts, change
+    change = number_cell(format_delta(delta) if delta else f"{gain:+.4g}", get_change_style(name, low=low, high=high))
+    texts = (number_cell(format_metric(key, metrics)) for key in (base_name, name))
+    return Cell(name[5:], title=get_metric(name).help), *texts, change
 
 
-def metrics_table(metrics: Mapping[str, float]) -> str:
+def render_metrics_table(metrics: Mapping[str, float]) -> str:
     """A table of all metrics with their help texts."""
-    return table((name, number(shown(name, metrics[name])), Cell(metric(name).help, "quiet")) for name in metrics)
+    return render_table(
+        (name, number_cell(format_with_unit(name, metrics[name])), Cell(get_metric(name).help, "quiet"))
+        for name in metrics
+    )
 
 
-def shown(name: str, value: float) -> str:
+def format_with_unit(name: str, value: float) -> str:
     """A metric's value formatted with its unit."""
-    unit = metric(name).unit
+    unit = get_metric(name).unit
     if unit == "bytes":
         return human_bytes(value)
     if unit == "s":
@@ -166,15 +195,15 @@ def shown(name: str, value: float) -> str:
     return digits if unit == "fraction" else f"{digits} {unit}".rstrip()
 
 
-def _pruning_section(run: Record) -> Iterator[str]:
+def _pruning_section(run: RunRecord) -> Iterator[str]:
     """Retained units per layer, and the distance to the budget."""
     by_step = {entry["step"]: entry for entry in read_events(run.folder / MASKS)}  # a replayed step is logged again
     masks = [by_step[step] for step in sorted(by_step)]
-    frozen = freeze_step(masks)
+    frozen = find_freeze_step(masks)
     curves = plot_search(run.events, frozen)
     if not masks and curves is None:
         return
-    yield heading("Pruning")
+    yield render_heading("Pruning")
     if masks:
         last = masks[-1]
         retained = [
@@ -187,10 +216,10 @@ def _pruning_section(run: Record) -> Iterator[str]:
             ("MLP channels per layer", _format_range([last["channels"][layer] for layer in retained])),
             ("masks", "searching" if frozen is None else f"frozen from step {frozen}"),
         ]
-        yield cards(figures)
-        yield picture(plot_kept(masks, title=run.name), "Retained units per layer over steps")
+        yield render_cards(figures)
+        yield render_image(plot_retained(masks, title=run.name), "Retained units per layer over steps")
     if curves is not None:
-        yield picture(curves, "Weights retained, distance to the budget and norms of pruned units over steps")
+        yield render_image(curves, "Weights retained, distance to the budget and norms of pruned units over steps")
 
 
 def _format_range(counts: Sequence[int]) -> str:
@@ -198,86 +227,95 @@ def _format_range(counts: Sequence[int]) -> str:
     return f"{low}" if low == high else f"{low} to {high}"
 
 
-def _resources_section(run: Record) -> Iterator[str]:
+def _resources_section(run: RunRecord) -> Iterator[str]:
     metrics, details = run.metrics, run.result.details if run.result else {}
     times = [(label, metrics[name], human_seconds(metrics[name])) for name, label in TIMES.items() if name in metrics]
     rows = [
-        (f"worker {rank}, peak memory", number(human_bytes(peak)))
+        (f"worker {rank}, peak memory", number_cell(human_bytes(peak)))
         for rank, peak in enumerate(details.get("peak_memory_bytes_by_worker", ()))
     ]
     if "train.peak_gpu_memory_bytes" in metrics:
-        rows.append(("worker 0, peak GPU memory", number(human_bytes(metrics["train.peak_gpu_memory_bytes"]))))
+        rows.append(("worker 0, peak GPU memory", number_cell(human_bytes(metrics["train.peak_gpu_memory_bytes"]))))
     if rows:
         planned = human_bytes(run.plan.memory_bytes["total"])
-        rows.append(("planned per worker, excluding process overhead", number(planned)))
+        rows.append(("planned per worker, excluding process overhead", number_cell(planned)))
     if times or rows:
-        yield heading("Time and memory")
+        yield render_heading("Time and memory")
     if times:
-        yield split(times)
+        yield render_stacked_bar(times)
     if rows:
-        yield table(rows)
+        yield render_table(rows)
 
 
 def _data_section(data: Mapping[str, Any]) -> Iterator[str]:
     """Counts by source, and the length distribution."""
     if not data:
         return
-    yield heading("Data")
+    yield render_heading("Data")
     rows = []
     for part, stats in data.items():
-        label = PARTS[part]
+        label = SPLIT_LABELS[part]
         several = len(stats["sources"]) > 1
         rows.append(_counts_row(label if several else f"{label}: {next(iter(stats['sources']))}", stats))
         rows += [_counts_row(f"\u2003{name}", counts) for name, counts in stats["sources"].items() if several]
-    yield table(rows, ("", number("examples"), number("tokens"), number("mean length"), number("supervised")))
-    yield from (paragraph(line, "quiet") for part, stats in data.items() for line in _describe_rows(part, stats))
+    yield render_table(
+        rows,
+        ("", number_cell("examples"), number_cell("tokens"), number_cell("mean length"), number_cell("supervised")),
+    )
+    yield from (render_paragraph(line, "quiet") for part, stats in data.items() for line in _describe_rows(part, stats))
     lengths = data["train"]["lengths"]
-    yield f'<div class="grid">{picture(plot_lengths(lengths["edges"], lengths["counts"]), "Lengths in tokens")}</div>'
+    yield f'<div class="grid">{render_image(plot_lengths(lengths["edges"], lengths["counts"]), "Lengths in tokens")}</div>'
 
 
 def _bad_rows_section(bad_rows: Mapping[str, Any] | None) -> Iterator[str]:
     """Unreadable rows that the run skipped, if any."""
     if bad_rows:
         more = bad_rows["count"] - len(bad_rows["named"])
-        yield paragraph(f"Unreadable rows skipped: {bad_rows['count']}", "bad")
-        yield verbatim("\n".join([*bad_rows["named"], *([f"and {more} more"] if more else [])]))
+        yield render_paragraph(f"Unreadable rows skipped: {bad_rows['count']}", "bad")
+        yield render_preformatted("\n".join([*bad_rows["named"], *([f"and {more} more"] if more else [])]))
 
 
 def _describe_rows(part: str, stats: Mapping[str, Any]) -> Iterator[str]:
     """The rows that a split took from each of the first files, if the files were divided among splits."""
     rows_in = stats.get("rows_in", {})
     for name, rows in islice(rows_in.items(), MAX_FILES):
-        text = rows if len(rows) <= MAX_ROWS else f"{rows[:MAX_ROWS].rpartition(', ')[0]}, … (all: `{DATA}`)"
-        yield f"{PARTS[part]}: " + (f"rows {text} of {name}" if rows else name)
+        text = (
+            rows
+            if len(rows) <= MAX_ROW_LIST_CHARS
+            else f"{rows[:MAX_ROW_LIST_CHARS].rpartition(', ')[0]}, … (all: `{DATA}`)"
+        )
+        yield f"{SPLIT_LABELS[part]}: " + (f"rows {text} of {name}" if rows else name)
     if len(rows_in) > MAX_FILES:
-        yield f"{PARTS[part]}: {len(rows_in) - MAX_FILES} more files (`{DATA}`)"
+        yield f"{SPLIT_LABELS[part]}: {len(rows_in) - MAX_FILES} more files (`{DATA}`)"
 
 
 def _counts_row(label: str, stats: Mapping[str, int]) -> tuple[str | Cell, ...]:
     examples, tokens = stats["examples"], stats["tokens"]
     share = stats["supervised_tokens"] / tokens
-    return label, *map(number, (f"{examples:,}", human_count(tokens), f"{tokens / examples:.0f}", f"{share:.0%}"))
+    return label, *map(number_cell, (f"{examples:,}", human_count(tokens), f"{tokens / examples:.0f}", f"{share:.0%}"))
 
 
 def _rollouts_section(rollouts: Sequence[Mapping[str, Any]]) -> Iterator[str]:
     """The first prompts of the last round, each with its best and worst completion."""
     if not rollouts:
         return
-    yield heading("Rollouts")
-    yield paragraph(f"From the {len(rollouts)} prompts of the last round: best and worst completions.", "quiet")
-    for group in rollouts[:MAX_ANSWERS]:
-        prompt = Answer(group["question"], group["expected"], "")
+    yield render_heading("Rollouts")
+    yield render_paragraph(f"From the {len(rollouts)} prompts of the last round: best and worst completions.", "quiet")
+    for group in rollouts[:MAX_SHOWN_PROMPTS]:
+        prompt = CompletionRecord(group["question"], group["expected"], "")
         by_reward = sorted(group["answers"], key=lambda sample: -sample["reward"])
         ranked = [replace(prompt, answer=sample["answer"], scores={"reward": sample["reward"]}) for sample in by_reward]
-        yield answer_block(prompt, [("best", ranked[0]), ("worst", ranked[-1])])
+        yield render_completions(prompt, [("best", ranked[0]), ("worst", ranked[-1])])
 
 
-def answers_section(answers: Mapping[str, Sequence[Answer]], count: int = MAX_ANSWERS) -> Iterator[str]:
+def render_completions_section(
+    answers: Mapping[str, Sequence[CompletionRecord]], count: int = MAX_SHOWN_PROMPTS
+) -> Iterator[str]:
     """The first `count` prompts with each target's completion."""
     targets = [label for label, rows in answers.items() if rows]
     if not targets:
         return
-    yield heading("Completions")
+    yield render_heading("Completions")
     for index, prompt in enumerate(answers[targets[0]][:count]):
         completions = ((label, answers[label][index]) for label in targets if index < len(answers[label]))
-        yield answer_block(prompt, completions)
+        yield render_completions(prompt, completions)

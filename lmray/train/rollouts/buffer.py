@@ -23,121 +23,128 @@ from safetensors import SafetensorError, safe_open
 from safetensors.torch import save
 
 from lmray.data.base import Example
-from lmray.data.batching.batch import Packed
-from lmray.data.batching.sampler import Sampler
-from lmray.data.caching.examples import once
-from lmray.data.tokenization.table import IGNORED, Tokenised
+from lmray.data.batching.batch import PackedSequence
+from lmray.data.batching.sampler import ShuffleSampler
+from lmray.data.caching.examples import deduplicate
+from lmray.data.tokenization.table import IGNORED, TokenizedExample
 from lmray.evaluate.completions import sample_evenly
 from lmray.job import TrainJob
 from lmray.storage.files import sha256_json, write_atomic
 from lmray.train.callbacks.base import TrainerCallback, TrainerControl
-from lmray.train.checkpoint import Progress
-from lmray.train.micro_batches import Shares
+from lmray.train.checkpoint import TrainerState
+from lmray.train.micro_batches import MicroBatchCollator
 from lmray.train.planning.plan import TrainPlan
 from lmray.train.planning.prepare import PreparedTraining
 from lmray.train.record import ROUNDS
-from lmray.train.rollouts.collector import Answers, Asker
+from lmray.train.rollouts.collector import RolloutCollector, Rollouts
 
-HELD_OUT = 4
+NUM_EVAL_GENERATIONS = 4
 """Completions sampled per held-out prompt."""
-LATE = 10
+MAX_SAVE_DELAY_STEPS = 10
 """Steps by which a checkpoint may be postponed."""
 
 
 @dataclass(frozen=True)
-class Round:
+class RolloutRound:
     """The training rows and metrics of one round of rollouts."""
 
     number: int
-    rows: Sequence[Packed]
+    rows: Sequence[PackedSequence]
     metrics: Mapping[str, float]
 
 
-class Rounds(TrainerCallback):
+class RolloutBuffer(TrainerCallback):
     """A `BatchSource` that samples from the policy round by round, and the callback that logs the rounds' metrics."""
 
     can_prefetch = False
 
-    def __init__(self, job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, collator: Shares):
-        config = job.method.asking
+    def __init__(self, job: TrainJob, plan: TrainPlan, prepared: PreparedTraining, collator: MicroBatchCollator):
+        config = job.method.rollout_config
         assert config is not None
         self.job, self.plan, self.prepared, self.ctx, self._config = job, plan, prepared, collator.ctx, config
-        self._collator, self._collector = collator, Asker(job, prepared.tokenizer, collator.policy, self.ctx)
-        self._steps_per_round = config.steps(plan.rows_per_step)
-        self._num_stored_rounds = 2 + (job.train.save_steps + LATE) // self._steps_per_round
-        self._sampler = Sampler(len(prepared.rows), job.train.seed)
-        self._round: Round | None = None
+        self._collator, self._collector = collator, RolloutCollector(job, prepared.tokenizer, collator.policy, self.ctx)
+        self._steps_per_round = config.steps_per_round(plan.rows_per_step)
+        self._num_stored_rounds = 2 + (job.train.save_steps + MAX_SAVE_DELAY_STEPS) // self._steps_per_round
+        self._sampler = ShuffleSampler(len(prepared.sequences), job.train.seed)
+        self._round: RolloutRound | None = None
         self._base_metrics: Mapping[str, float] = {}
 
-    def get_batch(self, start: int) -> tuple[Sequence[Packed], list[int]]:
+    def get_batch(self, start: int) -> tuple[Sequence[PackedSequence], list[int]]:
         """See `BatchSource`. Samples new rollouts when a round begins."""
         steps = self._steps_per_round
         number, offset = divmod(start // self.plan.rows_per_step, steps)
-        if number == offset == 0 and self.job.evaluate.base and self.prepared.eval_rows:
+        if number == offset == 0 and self.job.evaluate.base and self.prepared.eval_sequences:
             self._base_metrics = {"base.reward": self.evaluate()["eval.reward"]}
         if self._round is None or self._round.number != number:
             self._round = self._load_or_collect(number)
         rows = self._round.rows
-        order = Sampler(max(1, len(rows)), self.job.train.seed + number).rows(0, len(rows) * self._config.num_passes)
+        order = ShuffleSampler(max(1, len(rows)), self.job.train.seed + number).get_indices(
+            0, len(rows) * self._config.num_iterations
+        )
         return rows, order[offset * len(order) // steps : (offset + 1) * len(order) // steps]
 
     def evaluate(self) -> dict[str, float]:
         """The mean reward of completions for held-out prompts, sampled as in training."""
         prompts = sample_evenly(self.prepared.examples.eval, self.job.evaluate.max_examples)
         # The label seeds the sampling: rewording it would change the metric.
-        rollouts = self._collector.ask(
-            prompts, times=HELD_OUT, temperature=self._config.temperature, of="held-out questions"
+        rollouts = self._collector.collect(
+            prompts,
+            num_generations=NUM_EVAL_GENERATIONS,
+            temperature=self._config.temperature,
+            label="held-out questions",
         )
-        return {"eval.reward": float(rollouts.total(self._config).mean())}
+        return {"eval.reward": float(rollouts.rewards(self._config).mean())}
 
-    def on_step_end(self, state: Progress, metrics: dict[str, float], control: TrainerControl) -> None:
+    def on_step_end(self, state: TrainerState, metrics: dict[str, float], control: TrainerControl) -> None:
         """Adds a round's metrics to its first step, and the base model's reward to step 1."""
         if self._round is not None and (state.step - 1) % self._steps_per_round == 0:
             metrics |= self._round.metrics
         if state.step == 1:
             metrics |= self._base_metrics
 
-    def on_train_end(self, state: Progress) -> None:
+    def on_train_end(self, state: TrainerState) -> None:
         del self._collator, self._collector
 
-    def _load_or_collect(self, number: int) -> Round:
+    def _load_or_collect(self, number: int) -> RolloutRound:
         prompts = self._prompts(number)
         digest = sha256_json([self.plan.run_key, number, [prompt.messages for prompt in prompts]])
-        stored = self.ctx.agreed(lambda: _read(self._path(number), digest))
+        stored = self.ctx.broadcast_from_rank0(lambda: _read(self._path(number), digest))
         if stored is None:
-            times, temperature = self._config.num_answers, self._config.temperature
-            rollouts = self._collector.ask(prompts, times=times, temperature=temperature, of=f"round {number + 1}")
+            times, temperature = self._config.num_generations, self._config.temperature
+            rollouts = self._collector.collect(
+                prompts, num_generations=times, temperature=temperature, label=f"round {number + 1}"
+            )
             advantages_A = self._advantages(rollouts)
             rows = list(self._rows(prompts, rollouts, advantages_A, None))
             old_AT = self._old_logprobs(rows, rollouts, advantages_A) if self._steps_per_round > 1 else None
-            with self.ctx.together():
+            with self.ctx.sync_errors():
                 if self.ctx.rank == 0:
                     self._write(number, prompts, rollouts, advantages_A, old_AT=old_AT, digest=digest)
         else:
             rollouts, old_AT = stored
             advantages_A = self._advantages(rollouts)
         rows = list(self._rows(prompts, rollouts, advantages_A, old_AT))
-        return Round(number, rows, self._round_metrics(rollouts, advantages_A))
+        return RolloutRound(number, rows, self._round_metrics(rollouts, advantages_A))
 
     def _prompts(self, number: int) -> list[Example]:
-        count = self._config.num_questions
-        examples, _ = once(self.prepared.examples.train)
+        count = self._config.num_prompts
+        examples, _ = deduplicate(self.prepared.examples.train)
         sources = self.prepared.train.examples.sources
-        return [examples[int(sources[row])] for row in self._sampler.rows(number * count, (number + 1) * count)]
+        return [examples[int(sources[row])] for row in self._sampler.get_indices(number * count, (number + 1) * count)]
 
-    def _advantages(self, rollouts: Answers) -> torch.Tensor:
+    def _advantages(self, rollouts: Rollouts) -> torch.Tensor:
         """(A,) the advantage of each completion."""
-        rewards_PK = rollouts.total(self._config).view(-1, self._config.num_answers)
-        advantages_A = self.job.method.lessons(rewards_PK).flatten()
-        return advantages_A * rollouts.finished_A if self._config.only_finished else advantages_A
+        rewards_PK = rollouts.rewards(self._config).view(-1, self._config.num_generations)
+        advantages_A = self.job.method.advantages(rewards_PK).flatten()
+        return advantages_A * rollouts.finished_A if self._config.mask_truncated else advantages_A
 
     def _rows(
-        self, prompts: Sequence[Example], rollouts: Answers, advantages_A: torch.Tensor, old_AT: torch.Tensor | None
-    ) -> Iterator[Packed]:
+        self, prompts: Sequence[Example], rollouts: Rollouts, advantages_A: torch.Tensor, old_AT: torch.Tensor | None
+    ) -> Iterator[PackedSequence]:
         """A training row for each completion with a non-zero advantage."""
         for index in advantages_A.nonzero()[:, 0].tolist():
-            example = prompts[index // self._config.num_answers]
-            prompt_ids, length = self._collector.prompt(example), int(rollouts.lengths_A[index])
+            example = prompts[index // self._config.num_generations]
+            prompt_ids, length = self._collector.encode_prompt(example), int(rollouts.lengths_A[index])
             ids = rollouts.ids_AT[index, :length].numpy()
             extras = {
                 "advantage": np.array([float(advantages_A[index])], dtype=np.float32),
@@ -145,9 +152,11 @@ class Rounds(TrainerCallback):
                 **({} if old_AT is None else {"old_logprobs": old_AT[index, :length].numpy()}),
             }
             labels = np.concatenate([np.full(len(prompt_ids), IGNORED), ids])
-            yield (Tokenised(np.concatenate([prompt_ids, ids]), labels, example.where, more=extras),)
+            yield (TokenizedExample(np.concatenate([prompt_ids, ids]), labels, example.where, extras=extras),)
 
-    def _old_logprobs(self, rows: Sequence[Packed], rollouts: Answers, advantages_A: torch.Tensor) -> torch.Tensor:
+    def _old_logprobs(
+        self, rows: Sequence[PackedSequence], rollouts: Rollouts, advantages_A: torch.Tensor
+    ) -> torch.Tensor:
         """(A, T) token log-probabilities under the policy before the round's first step."""
         policy, micro_batch = self._collator.policy, self._collator.micro_batch
         old_AT = torch.zeros_like(rollouts.logprobs_AT)
@@ -155,15 +164,15 @@ class Rounds(TrainerCallback):
         local = range(self.ctx.rank, len(rows), self.ctx.world_size)
         for first in range(0, len(local), micro_batch):
             chunk = local[first : first + micro_batch]
-            batch = self._collator.batch(rows, chunk).to(self.ctx.device)
-            logprobs = policy.looked(batch).float().cpu().split(batch.answered)
+            batch = self._collator.collate(rows, chunk).to(self.ctx.device)
+            logprobs = policy.logprobs_no_grad(batch).float().cpu().split(batch.completion_lengths)
             for row, row_logprobs in zip(chunk, logprobs, strict=True):
                 old_AT[indices[row], : len(row_logprobs)] = row_logprobs
-        return policy.placed.sum_tensor(old_AT)
+        return policy.parallel.all_reduce_tensor(old_AT)
 
-    def _round_metrics(self, rollouts: Answers, advantages_A: torch.Tensor) -> dict[str, float]:
+    def _round_metrics(self, rollouts: Rollouts, advantages_A: torch.Tensor) -> dict[str, float]:
         return {
-            "train.reward": float(rollouts.total(self._config).mean()),
+            "train.reward": float(rollouts.rewards(self._config).mean()),
             "train.answer_tokens": float(rollouts.lengths_A.double().mean()),
             "train.answers_cut": float(1 - rollouts.finished_A.double().mean()),
             "train.answers_learned": float((advantages_A != 0).double().mean()),
@@ -176,7 +185,7 @@ class Rounds(TrainerCallback):
         self,
         number: int,
         prompts: Sequence[Example],
-        rollouts: Answers,
+        rollouts: Rollouts,
         advantages_A: torch.Tensor,
         *,
         old_AT: torch.Tensor | None,
@@ -195,33 +204,33 @@ class Rounds(TrainerCallback):
             write_atomic(path, save(tensors, metadata={"asked": digest}))
             self._path(number - self._num_stored_rounds).unlink(missing_ok=True)
 
-        self.ctx.patience(f"writing {path}", write, hint=f"once {path} can be written, the same command resumes")
-        self.ctx.preserve()
+        self.ctx.retry(f"writing {path}", write, hint=f"once {path} can be written, the same command resumes")
+        self.ctx.flush()
 
     def _lines(
-        self, prompts: Sequence[Example], rollouts: Answers, advantages_A: torch.Tensor
+        self, prompts: Sequence[Example], rollouts: Rollouts, advantages_A: torch.Tensor
     ) -> Iterator[dict[str, Any]]:
         """The lines of the round's JSONL file, one per prompt."""
         names = [reward.name for reward in self._config.rewards]
         records = zip(
             rollouts.ids_AT.tolist(),
             rollouts.lengths_A.tolist(),
-            rollouts.total(self._config).tolist(),
+            rollouts.rewards(self._config).tolist(),
             rollouts.scores_AR.tolist(),
             advantages_A.tolist(),
             strict=True,
         )
         for example in prompts:
             completions = [
-                {"answer": self._collector.text(ids[:length]), "reward": reward}
+                {"answer": self._collector.decode(ids[:length]), "reward": reward}
                 | ({"rewards": dict(zip(names, scores, strict=True))} if len(names) > 1 else {})
                 | {"learned": round(advantage, 4)}
-                for ids, length, reward, scores, advantage in islice(records, self._config.num_answers)
+                for ids, length, reward, scores, advantage in islice(records, self._config.num_generations)
             ]
-            yield {"question": example.prompt[-1]["content"], "expected": example.answer, "answers": completions}
+            yield {"question": example.prompt[-1]["content"], "expected": example.completion, "answers": completions}
 
 
-def _read(path: Path, digest: str) -> tuple[Answers, torch.Tensor | None] | None:
+def _read(path: Path, digest: str) -> tuple[Rollouts, torch.Tensor | None] | None:
     """The rollouts and old log-probabilities stored at `path`; None if the file is missing, corrupt, or for other
     prompts."""
     try:
@@ -232,4 +241,4 @@ def _read(path: Path, digest: str) -> tuple[Answers, torch.Tensor | None] | None
     except (OSError, SafetensorError):
         return None
     old_AT = tensors.pop("old_AT", None)
-    return Answers(**tensors), old_AT
+    return Rollouts(**tensors), old_AT

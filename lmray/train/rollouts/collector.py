@@ -14,15 +14,15 @@ import torch
 from lmray.context import RunContext
 from lmray.data.base import Example
 from lmray.data.chat.control_tokens import decode_output, find_prompt_block
-from lmray.data.tokenization.tokenize import prompt_ids
-from lmray.engines.base import Asked, Sampled, Sampling
-from lmray.heartbeat import PULSE
+from lmray.data.tokenization.tokenize import encode_prompt
+from lmray.engines.base import SampledCompletion, SamplingInput, SamplingParams
+from lmray.heartbeat import HEARTBEAT
 from lmray.job import TrainJob
-from lmray.methods.base import Asking
-from lmray.models.loading.load import stop_token_ids
-from lmray.rewards.base import Answered
+from lmray.methods.base import RolloutConfig
+from lmray.models.loading.load import get_stop_token_ids
+from lmray.rewards.base import RewardInput
 from lmray.storage.files import sha256_json
-from lmray.train.interrupts import GivenUpError, now_and_then
+from lmray.train.interrupts import StepAbortedError, throttle
 from lmray.train.policy import Policy
 
 
@@ -31,7 +31,7 @@ class _StopRequestedError(Exception):
 
 
 @dataclass(frozen=True)
-class Answers:
+class Rollouts:
     """Scored completions, the same on every rank. Field names are stored in the run folder."""
 
     ids_AT: torch.Tensor
@@ -44,93 +44,95 @@ class Answers:
     scores_AR: torch.Tensor
     """float64 score of each reward function, before weighting."""
 
-    def total(self, config: Asking) -> torch.Tensor:
+    def rewards(self, config: RolloutConfig) -> torch.Tensor:
         """(A,) the weighted sum of the scores."""
         return self.scores_AR @ torch.tensor([reward.weight for reward in config.rewards], dtype=self.scores_AR.dtype)
 
 
-class Asker:
+class RolloutCollector:
     """Samples completions from `policy`, and scores them."""
 
     def __init__(self, job: TrainJob, tokenizer: Any, policy: Policy, ctx: RunContext):
-        config = job.method.asking
+        config = job.method.rollout_config
         assert config is not None
-        self.job, self.tokenizer, self.policy, self.ctx, self.asking = job, tokenizer, policy, ctx, config
+        self.job, self.tokenizer, self.policy, self.ctx, self.config = job, tokenizer, policy, ctx, config
         model: Any = policy.model
-        self._stop_token_ids = stop_token_ids(model, tokenizer)
-        with ctx.together():
-            self._scorers = [reward.start(storage=job.storage, device=ctx.device) for reward in config.rewards]
+        self._stop_token_ids = get_stop_token_ids(model, tokenizer)
+        with ctx.sync_errors():
+            self._scorers = [reward.make_scorer(storage=job.storage, device=ctx.device) for reward in config.rewards]
 
-    def prompt(self, example: Example) -> tuple[int, ...]:
+    def encode_prompt(self, example: Example) -> tuple[int, ...]:
         """The prompt's token ids."""
-        return prompt_ids(self.tokenizer, example.prompt, example.tools, fixed_date=True)
+        return encode_prompt(self.tokenizer, example.prompt, example.tools, fixed_date=True)
 
-    def text(self, ids: Sequence[int]) -> str:
+    def decode(self, ids: Sequence[int]) -> str:
         """The text of a completion."""
         return decode_output(self.tokenizer, ids)
 
-    def ask(self, examples: Sequence[Example], *, times: int, temperature: float, of: str) -> Answers:
+    def collect(self, examples: Sequence[Example], *, num_generations: int, temperature: float, label: str) -> Rollouts:
         """Samples and scores `num_generations` completions per prompt. `label` and the run's seed determine the
-        samples, at any world size. Raises StepAborted on a stop request, and the errors of reward functions, on every
+        samples, at any world size. Raises StepAbortedError on a stop request, and the errors of reward functions, on every
         rank."""
         ranks, local = self.ctx.world_size, range(self.ctx.rank, len(examples), self.ctx.world_size)
-        tensors, stopped = self._empty(len(examples) * times), 0.0
-        with self.ctx.together():
-            prompts = {number: self.prompt(examples[number]) for number in local}
+        tensors, stopped = self._empty(len(examples) * num_generations), 0.0
+        with self.ctx.sync_errors():
+            prompts = {number: self.encode_prompt(examples[number]) for number in local}
             requests = [
-                (prompt, self._sampling(prompt, temperature, f"{of} {number} {repeat}"))
+                (prompt, self._sampling(prompt, temperature, f"{label} {number} {repeat}"))
                 for number, prompt in prompts.items()
-                for repeat in range(times)
+                for repeat in range(num_generations)
             ]
             try:
-                samples = self._sample(requests, of)
+                samples = self._sample(requests, label)
             except _StopRequestedError:
                 samples, stopped = [], 1.0
-            indices = [number * times + repeat for number in local for repeat in range(times)]
-            self._fill(tensors, indices if samples else [], samples, [examples[index // times] for index in indices])
-        if self.policy.placed.all_sum(stopped):
-            raise GivenUpError("stop")
+            indices = [number * num_generations + repeat for number in local for repeat in range(num_generations)]
+            self._fill(
+                tensors, indices if samples else [], samples, [examples[index // num_generations] for index in indices]
+            )
+        if self.policy.parallel.all_reduce_sum(stopped):
+            raise StepAbortedError("stop")
         if ranks > 1:
-            tensors = {name: self.policy.placed.sum_tensor(tensor) for name, tensor in tensors.items()}
+            tensors = {name: self.policy.parallel.all_reduce_tensor(tensor) for name, tensor in tensors.items()}
         longest = int(tensors["lengths_A"].max())
-        return Answers(
+        return Rollouts(
             **{name: tensor[:, :longest] if name.endswith("T") else tensor for name, tensor in tensors.items()}
         )
 
     def _empty(self, count: int) -> dict[str, torch.Tensor]:
-        shape = (count, self.asking.max_tokens)
+        shape = (count, self.config.max_tokens)
         return {
             "ids_AT": torch.zeros(shape, dtype=torch.int64),
             "logprobs_AT": torch.zeros(shape),
             "lengths_A": torch.zeros(count, dtype=torch.int64),
             "finished_A": torch.zeros(count, dtype=torch.int64),
-            "scores_AR": torch.zeros(count, len(self.asking.rewards), dtype=torch.float64),
+            "scores_AR": torch.zeros(count, len(self.config.rewards), dtype=torch.float64),
         }
 
-    def _sampling(self, prompt: Sequence[int], temperature: float, label: str) -> Sampling:
+    def _sampling(self, prompt: Sequence[int], temperature: float, label: str) -> SamplingParams:
         available = self.job.data.max_length - len(prompt)
         seed = int(sha256_json([self.job.train.seed, label])[:12], 16)
-        max_tokens = max(1, min(self.asking.max_tokens, available))
-        return Sampling(max_tokens=max_tokens, temperature=temperature, seed=seed, logprobs=0)
+        max_tokens = max(1, min(self.config.max_tokens, available))
+        return SamplingParams(max_tokens=max_tokens, temperature=temperature, seed=seed, logprobs=0)
 
-    def _sample(self, requests: Sequence[Asked], label: str) -> list[Sampled]:
+    def _sample(self, requests: Sequence[SamplingInput], label: str) -> list[SampledCompletion]:
         def check_stop() -> None:
-            if self.ctx.asked_to_stop():
+            if self.ctx.is_stop_requested():
                 raise _StopRequestedError
 
-        throttled_check = now_and_then(check_stop)
+        throttled_check = throttle(check_stop)
 
         def progress(done: int) -> None:
-            PULSE.beat(f"completion {done} of {len(requests)}")
-            self.ctx.tell(f"completions for {label}", done, len(requests))
+            HEARTBEAT.beat(f"completion {done} of {len(requests)}")
+            self.ctx.report_progress(f"completions for {label}", done, len(requests))
             throttled_check()
 
-        if self.ctx.answering is not None:
+        if self.ctx.remote_sampler is not None:
             folder = self.ctx.scratch / "answering"
             self.job.adapter.save(self.policy.model, folder)
-            with PULSE.waiting("waiting for rollout workers"):
-                return self.ctx.answering(folder, requests, progress)
-        rows = self.asking.engine.max_batch_size
+            with HEARTBEAT.suspend("waiting for rollout workers"):
+                return self.ctx.remote_sampler(folder, requests, progress)
+        rows = self.config.engine.max_batch_size
         options = {"stop_token_ids": self._stop_token_ids, "batch_size": rows, "threads": self.ctx.threads}
         return self.policy.sample(requests, progress=progress, **options)
 
@@ -138,20 +140,20 @@ class Asker:
         self,
         tensors: dict[str, torch.Tensor],
         indices: Sequence[int],
-        samples: Sequence[Sampled],
+        samples: Sequence[SampledCompletion],
         examples: Sequence[Example],
     ) -> None:
         """Scores this rank's completions, and writes them into `tensors` at `indices`."""
         completions, distinct = [], {id(item): item for item in examples}
-        blocks = {key: find_prompt_block(self.tokenizer, self.prompt(item)) for key, item in distinct.items()}
+        blocks = {key: find_prompt_block(self.tokenizer, self.encode_prompt(item)) for key, item in distinct.items()}
         for index, item, example in zip(indices, samples, examples, strict=False):
             length, finished = len(item.logprobs), len(item.logprobs) > len(item.token_ids)
             tensors["ids_AT"][index, :length] = torch.tensor([token.token_id for token in item.logprobs])
             tensors["logprobs_AT"][index, :length] = torch.tensor([token.logprob for token in item.logprobs])
             tensors["lengths_A"][index], tensors["finished_A"][index] = length, finished
             ids = tuple(token.token_id for token in item.logprobs)
-            completions.append(Answered(example, self.text(item.token_ids), length, ids, blocks[id(example)]))
+            completions.append(RewardInput(example, self.decode(item.token_ids), length, ids, blocks[id(example)]))
         if completions:
-            with PULSE.waiting("scoring completions"):
+            with HEARTBEAT.suspend("scoring completions"):
                 scores = [score(completions) for score in self._scorers]
             tensors["scores_AR"][list(indices)] = torch.tensor(scores, dtype=torch.float64).T

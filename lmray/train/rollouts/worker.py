@@ -7,56 +7,56 @@ from collections.abc import Sequence
 from contextlib import aclosing
 from pathlib import Path
 
-from lmray.engines._gather import all_of
-from lmray.engines._native.loading import load_for
-from lmray.engines.base import Asked, Request, Sampled, TokenLogprob
+from lmray.engines._gather import gather_or_cancel
+from lmray.engines._native.loading import load_model_for_engine
+from lmray.engines.base import Request, SampledCompletion, SamplingInput, TokenLogprob
 from lmray.job import TrainJob
-from lmray.models.loading.load import load_tokenizer, stop_token_ids
-from lmray.models.loading.source import model_of
-from lmray.resources.hardware import keep_few_products
+from lmray.models.loading.load import get_stop_token_ids, load_tokenizer
+from lmray.models.loading.source import find_job_model
+from lmray.resources.hardware import limit_onednn_cache
 
 
-class Answerer:
+class RolloutSampler:
     """The job's base model in its method's engine, computing in `dtype`. Raises the errors of loading the model and
     starting the engine."""
 
     def __init__(self, job: TrainJob, *, dtype: str, device: str, threads: int):
-        config, spec = job.method.asking, job.model
+        config, spec = job.method.rollout_config, job.model
         assert config is not None
-        keep_few_products()
-        engine, source = config.engine.model_copy(update={"max_length": job.data.max_length}), model_of(job)
+        limit_onednn_cache()
+        engine, source = config.engine.model_copy(update={"max_length": job.data.max_length}), find_job_model(job)
         options = {"quantization": spec.quantization, "rope_scaling": spec.rope_scaling}
-        model = load_for(
+        model = load_model_for_engine(
             engine, source.folder, dtype=dtype, device=device, trust_remote_code=job.model.trust_remote_code, **options
         )
         tokenizer = load_tokenizer(source.folder, chat=False, trust_remote_code=job.model.trust_remote_code)
-        stops = stop_token_ids(model, tokenizer)
+        stops = get_stop_token_ids(model, tokenizer)
         self._loop, self._number = asyncio.Runner(), 0
         self._engine = engine.start(model, stop_token_ids=stops, threads=threads, tokenizer=tokenizer)
 
-    def answer(self, adapter: Path, prompts: Sequence[Asked]) -> list[Sampled]:
+    def sample(self, adapter: Path, prompts: Sequence[SamplingInput]) -> list[SampledCompletion]:
         """Samples a completion per request with the adapter in that folder. Raises ArtifactError if the engine cannot
         run the adapter unmerged, and the engine's errors."""
         return self._loop.run(self._sample_all(adapter, prompts))
 
-    async def _sample_all(self, adapter: Path, prompts: Sequence[Asked]) -> list[Sampled]:
+    async def _sample_all(self, adapter: Path, prompts: Sequence[SamplingInput]) -> list[SampledCompletion]:
         self._number += 1
         handle = f"round-{self._number}"
         await self._engine.add_adapter(handle, adapter)
         try:
             requests = (Request(f"{handle}-{index}", *prompt, handle) for index, prompt in enumerate(prompts))
-            return await all_of(self._sample_one(request) for request in requests)
+            return await gather_or_cancel(self._sample_one(request) for request in requests)
         finally:
             await self._engine.remove_adapter(handle)
 
-    async def _sample_one(self, request: Request) -> Sampled:
+    async def _sample_one(self, request: Request) -> SampledCompletion:
         ids: list[int] = []
         logprobs: list[TokenLogprob] = []
         async with aclosing(self._engine.submit(request)) as events:
             async for event in events:
                 ids += [] if event.token_id is None else [event.token_id]
                 logprobs += [] if event.logprob is None else [event.logprob]
-        return Sampled(tuple(ids), tuple(logprobs))
+        return SampledCompletion(tuple(ids), tuple(logprobs))
 
     def close(self) -> None:
         """Shuts the engine down."""

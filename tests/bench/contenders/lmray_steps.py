@@ -15,7 +15,7 @@ from lmray.config import Document, decode
 from lmray.context import LocalContext
 from lmray.data.batching.batch import collate
 from lmray.job import TrainJob
-from lmray.models.loading.load import pad_token_id
+from lmray.models.loading.load import get_pad_token_id
 from lmray.train.model import make_policy
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.prepare import prepare_training
@@ -43,11 +43,11 @@ def main() -> None:
         seconds, losses = [], []
         for step in range(settings["steps"]):
             start = time.perf_counter()
-            rows = prepared.rows[step * size : (step + 1) * size]
+            rows = prepared.sequences[step * size : (step + 1) * size]
             batch = collate(
-                policy.joined(rows),
-                pad_token_id=pad_token_id(prepared.tokenizer),
-                padded=policy.padded,
+                policy.join_rows(rows),
+                pad_token_id=get_pad_token_id(prepared.tokenizer),
+                pad_length=policy.padded_length,
             )
             losses.append(policy.step([batch], learning_rate=settings["learning_rate"]).loss)
             seconds.append(time.perf_counter() - start)

@@ -28,16 +28,16 @@ from lmray.context import LocalContext  # noqa: E402
 from lmray.data.batching.batch import pack  # noqa: E402
 from lmray.data.examples import read_examples  # noqa: E402
 from lmray.data.spec import DataSpec  # noqa: E402
-from lmray.data.tokenization.cache import tokenise_cached  # noqa: E402
-from lmray.data.tokenization.options import Rules  # noqa: E402
-from lmray.data.tokenization.tokenize import TokenisedData  # noqa: E402
-from lmray.evaluate.evaluator import HeldOut, measure  # noqa: E402
+from lmray.data.tokenization.cache import tokenize_cached  # noqa: E402
+from lmray.data.tokenization.options import TokenizeOptions  # noqa: E402
+from lmray.data.tokenization.tokenize import TokenizedData  # noqa: E402
+from lmray.evaluate.evaluator import EvalData, evaluate_model  # noqa: E402
 from lmray.job import EvaluateArgs, TrainJob  # noqa: E402
 from lmray.metrics.events import read_events  # noqa: E402
-from lmray.models.layers import decoder_layers  # noqa: E402
+from lmray.models.layers import find_decoder_layers  # noqa: E402
 from lmray.models.loading.load import load_empty_model, load_model, load_tokenizer  # noqa: E402
 from lmray.models.loading.merge_to_disk import write_merged  # noqa: E402
-from lmray.pruning.structure import structure_of  # noqa: E402
+from lmray.pruning.structure import find_structure  # noqa: E402
 from lmray.pruning.two_stage import write_pruned  # noqa: E402
 from lmray.storage.files import build_once  # noqa: E402
 from lmray.storage.store import run_folder  # noqa: E402
@@ -71,7 +71,7 @@ def as_row(ids: Any) -> torch.Tensor:
 
 def _optipfair(settings: Settings, model: Path, target: Path, rows: list[list[int]]) -> None:
     """It removes MLP channels alone, so that these are the whole budget."""
-    sizes = structure_of(load_empty_model(model), block=1).sizes
+    sizes = find_structure(load_empty_model(model), block=1).sizes
     groups, channels = (sum(sizes.costs(kind)) for kind in ("groups", "channels"))
     room = (settings["remaining"] * (groups + channels) - groups) / channels * sizes.channels
     width = int(room // settings["multiple_of"] * settings["multiple_of"])
@@ -156,16 +156,18 @@ def score(settings: Settings) -> Settings:
     folder, data = Path(settings["tuned"] or settings["model"]), DATA[settings["data"]]
     model, tokenizer = load_model(folder, settings["dtype"]), load_tokenizer(folder)
     explained, tokens = _read(settings, HELD_OUT, folder)
-    held_out = HeldOut(explained, pack(tokens.examples, max_length=settings["max_length"]))
-    loss = measure(model, tokenizer, held_out, _asked(["loss"], data.max_new_tokens), adapter=None)
+    held_out = EvalData(explained, pack(tokens.examples, max_length=settings["max_length"]))
+    loss = evaluate_model(model, tokenizer, held_out, _asked(["loss"], data.max_new_tokens), adapter=None)
     questions, _ = _read(settings, QUESTIONS, folder)
     asked = _asked(data.tasks, data.max_new_tokens)
-    answered = measure(model, tokenizer, HeldOut(questions, ()), asked, adapter=None, threads=settings["threads"])
-    ((_, losses),) = loss.evidence
+    answered = evaluate_model(
+        model, tokenizer, EvalData(questions, ()), asked, adapter=None, threads=settings["threads"]
+    )
+    ((_, losses),) = loss.task_scores
     return {
         "metrics": loss.metrics | answered.metrics,
         "losses": [one.statistics for one in losses],
-        "scores": {task.name: [one.scores for one in scored] for task, scored in answered.evidence},
+        "scores": {task.name: [one.scores for one in scored] for task, scored in answered.task_scores},
         "parameters": model.num_parameters(),
         "prunable_share": prunable(model) / prunable(load_empty_model(Path(settings["model"]))),
         "bytes": sum(path.stat().st_size for path in folder.glob("*.safetensors")),
@@ -174,16 +176,16 @@ def score(settings: Settings) -> Settings:
 
 def prunable(model: Any) -> int:
     """Weights of all products in decoder layers."""
-    modules = (module for layer in decoder_layers(model) for module in layer.modules())
+    modules = (module for layer in find_decoder_layers(model) for module in layer.modules())
     return sum(module.weight.numel() for module in modules if isinstance(module, torch.nn.Linear))
 
 
-def _read(settings: Settings, file: str, model: Path) -> tuple[Any, TokenisedData]:
+def _read(settings: Settings, file: str, model: Path) -> tuple[Any, TokenizedData]:
     """Examples of `file`, and as the model in folder `model` reads them."""
     sources = [{"source": str(Path(settings["data_folder"]) / file)}]
     spec = decode(DataSpec, Document("bench", {"train": sources, "max_length": settings["max_length"]}))
     examples = read_examples(spec).train
-    return examples, tokenise_cached(load_tokenizer(model), examples, Rules.of(spec, model))
+    return examples, tokenize_cached(load_tokenizer(model), examples, TokenizeOptions.from_spec(spec, model))
 
 
 def _asked(tasks: Any, max_new_tokens: int) -> EvaluateArgs:

@@ -20,8 +20,8 @@ from peft import LoraConfig, PeftModel, get_peft_model
 from safetensors.torch import load_file, save_file
 from transformers import ContinuousBatchingConfig, GenerationConfig
 
-from lmray.engines._native.paged_core import PagedStepper
-from lmray.engines.base import Request, Sampling
+from lmray.engines._native.paged_core import PagedCore
+from lmray.engines.base import Request, SamplingParams
 from lmray.engines.native import Native
 from lmray.models.loading.adapter_folder import WEIGHTS, read_adapter_folder
 from lmray.models.loading.load import load_model
@@ -54,7 +54,7 @@ def write_adapters(model: Any, root: Path, count: int) -> list[Path]:
     return folders
 
 
-def make_core(model: Any, settings: dict[str, Any], folders: list[Path]) -> PagedStepper:
+def make_core(model: Any, settings: dict[str, Any], folders: list[Path]) -> PagedCore:
     is_merged = settings["contender"] == "lmray merged"
     if is_merged:
         model = PeftModel.from_pretrained(model, folders[0], autocast_adapter_dtype=False).merge_and_unload()
@@ -62,8 +62,8 @@ def make_core(model: Any, settings: dict[str, Any], folders: list[Path]) -> Page
     compiled = settings["contender"] == "lmray compiled"
     sizes: dict[str, Any] = {"max_batch_size": settings["batch"], "max_adapters": len(folders), "max_length": longest}
     config = Native(**sizes, torch_compile=compiled)
-    core = config.make_stepper(model.requires_grad_(False), stop_token_ids=())
-    assert isinstance(core, PagedStepper)
+    core = config.make_core(model.requires_grad_(False), stop_token_ids=())
+    assert isinstance(core, PagedCore)
     core.pack()
     for index, folder in enumerate(() if is_merged else folders):
         core.adapters.add(str(index), read_adapter_folder(folder, core.adapters.base))
@@ -76,15 +76,15 @@ def adapters_of(settings: dict[str, Any], count: int) -> list[str | None]:
     return [None if asks_base else str(index % settings["adapters"]) for index in range(count)]
 
 
-def run_at_once(core: PagedStepper, prompts: list[Prompt], settings: dict[str, Any]) -> Callable[[int], Timed]:
+def run_at_once(core: PagedCore, prompts: list[Prompt], settings: dict[str, Any]) -> Callable[[int], Timed]:
     """All requests come at once."""
     salts = map(str, itertools.count())  # another each time, so that no prompt is found in the cache
 
     def run(num_out: int) -> Timed:
         salt, start, first, waiting = next(salts), time.perf_counter(), 0.0, set(range(len(prompts)))
         for index, (prompt, adapter) in enumerate(zip(prompts, adapters_of(settings, len(prompts)), strict=True)):
-            core.add(Request(str(index), prompt, Sampling(num_out), adapter, cache_salt=salt))
-        while core.busy:
+            core.add(Request(str(index), prompt, SamplingParams(num_out), adapter, cache_salt=salt))
+        while core.has_unfinished_requests:
             told = core.step()
             if waiting:
                 waiting -= {int(request_id) for request_id, _ in told}
@@ -95,7 +95,7 @@ def run_at_once(core: PagedStepper, prompts: list[Prompt], settings: dict[str, A
     return run
 
 
-def run_in_turn(core: PagedStepper, prompts: list[Prompt], settings: dict[str, Any]) -> Callable[[int], Timed]:
+def run_in_turn(core: PagedCore, prompts: list[Prompt], settings: dict[str, Any]) -> Callable[[int], Timed]:
     """As many requests run as `batch` says, and whenever one ends another comes: the first end one after the other.
     Timed from the first that comes in another's place to the last."""
     salts = map(str, itertools.count())
@@ -110,8 +110,10 @@ def run_in_turn(core: PagedStepper, prompts: list[Prompt], settings: dict[str, A
         waits, num_tokens, start, end = [], 0, 0.0, 0.0
         coming = iter(range(len(prompts)))
         for index in itertools.islice(coming, batch):
-            core.add(Request(str(index), prompts[index], Sampling(lengths[index]), adapters[index], cache_salt=salt))
-        while core.busy:
+            core.add(
+                Request(str(index), prompts[index], SamplingParams(lengths[index]), adapters[index], cache_salt=salt)
+            )
+        while core.has_unfinished_requests:
             told = core.step()
             now = time.perf_counter()
             num_tokens += len(told) if start and not end else 0
@@ -126,7 +128,7 @@ def run_in_turn(core: PagedStepper, prompts: list[Prompt], settings: dict[str, A
                     continue
                 start, came[str(index)] = start or now, now
                 request = Request(
-                    str(index), prompts[index], Sampling(lengths[index]), adapters[index], cache_salt=salt
+                    str(index), prompts[index], SamplingParams(lengths[index]), adapters[index], cache_salt=salt
                 )
                 core.add(request)
         return statistics.median(waits), num_tokens / (end - start)

@@ -23,13 +23,14 @@ def gate(function, name):
 
 
 def patch_driver(module):
-    module.prepare_training = gate(module.prepare_training, "prepare")
-    module.make_plan = gate(module.make_plan, "plan")
+    preamble = module.TrainPreamble
+    preamble.__init__ = gate(preamble.__init__, "prepare")
+    preamble.make_plan = gate(preamble.make_plan, "plan")
 
 
 PATCHES = {
     "lmray.on_ray.train.driver": patch_driver,
-    "lmray.resources.cuda": lambda module: setattr(module, "device_for", lambda num_gpus: "cpu"),
+    "lmray.resources.cuda": lambda module: setattr(module, "select_device", lambda num_gpus: "cpu"),
     "lmray.on_ray.resources": lambda module: setattr(module, "_check_gpus", lambda *_, **__: None),
 }
 

@@ -8,7 +8,7 @@ import torch
 from place import WORDS, NotHereError, Place, curve
 
 import lmray
-from lmray.on_ray.cluster import connected
+from lmray.on_ray.cluster import connect_ray
 
 ALLOWED = 1e-3
 """Relative difference of losses in float32."""
@@ -21,7 +21,7 @@ def check(place: Place) -> tuple[str, dict[str, Any]]:
     data = place.data("workers", [(f"say {one}", f"{one} {one}") for one in WORDS * 4])
     alone = curve(place.train_here(place.job("workers-1", data, f"train.per_device_train_batch_size={ROWS}")))
     found = {}
-    with connected(num_cpus=None if place.on_gpu else 2):
+    with connect_ray(num_cpus=None if place.on_gpu else 2):
         for sharding in ("ddp", "fsdp2"):
             told = [f"sharding={sharding}", f"train.per_device_train_batch_size={ROWS // 2}", "resources.workers=2"]
             result = lmray.run(place.job(f"workers-{sharding}", data, *told), progress=False)

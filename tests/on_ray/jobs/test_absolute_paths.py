@@ -10,7 +10,7 @@ import yaml
 from lmray.config import Document, decode
 from lmray.errors import ConfigError
 from lmray.job import EvaluateJob, PipelineJob, Promotion, ServeJob, Step
-from lmray.on_ray.jobs.absolute_paths import portable
+from lmray.on_ray.jobs.absolute_paths import make_paths_absolute
 from lmray.testing.jobs import tiny_job
 
 
@@ -24,17 +24,17 @@ def test_relative_paths_become_absolute(job, tiny_data, tmp_path):
     (tmp_path / "dataset_info.json").write_text("{}", encoding="utf-8")
     mine = (tiny_data.name, "*.jsonl", "dataset_info.json:alpaca")
     sources = [{"source": text} for text in (*mine, *fetched)]
-    moved = portable(job(data__train=sources).changed({"storage": "s"}), folder=tiny_data.parent)
+    moved = make_paths_absolute(job(data__train=sources).changed({"storage": "s"}), folder=tiny_data.parent)
     assert [one.source for one in moved.data.train] == [*(str(tmp_path / name) for name in mine), *fetched]
     assert Path(moved.storage).is_absolute()
 
 
 def test_missing_relative_path_is_refused(job, tmp_path):
     with pytest.raises(ConfigError, match=r"data\.train\.0\.source: relative path `gone.jsonl`") as caught:
-        portable(job(data__train=[{"source": "gone.jsonl"}]), folder=tmp_path)
+        make_paths_absolute(job(data__train=[{"source": "gone.jsonl"}]), folder=tmp_path)
     assert "every node sees" in str(caught.value)
     with pytest.raises(ConfigError, match=r"model\.source"):
-        portable(job(model__source="./gone"), folder=tmp_path)
+        make_paths_absolute(job(model__source="./gone"), folder=tmp_path)
 
 
 def test_pipeline_steps_become_absolute_and_references_stay(job, tiny_data, tmp_path):
@@ -42,25 +42,27 @@ def test_pipeline_steps_become_absolute_and_references_stay(job, tiny_data, tmp_
     steps = {"train": Step(job=train), "last": Step(promote=Promotion(artifact="${steps.train.artifact}"))}
     again = job(model__source="artifact:${steps.last.artifact}", data__train=[{"source": "${steps.train.run}/rows"}])
     pipeline = PipelineJob(name="p", storage=train.storage, steps={**steps, "again": Step(job=again)})
-    moved = portable(pipeline, folder=tiny_data.parent)
+    moved = make_paths_absolute(pipeline, folder=tiny_data.parent)
     assert moved.steps["train"].job.data.train[0].source == str(tiny_data)
     assert (moved.steps["last"], moved.steps["again"]) == (pipeline.steps["last"], pipeline.steps["again"])
 
 
 def test_names_stay_and_home_folders_are_not_made_relative(job, tmp_path):
-    moved = portable(job(model__source="smollm2-135m", data__train=[{"source": "~/x.jsonl"}]), folder=tmp_path)
+    moved = make_paths_absolute(
+        job(model__source="smollm2-135m", data__train=[{"source": "~/x.jsonl"}]), folder=tmp_path
+    )
     assert moved.model.source == "smollm2-135m" and moved.data.train[0].source == str(Path.home() / "x.jsonl")
 
 
 def test_paths_of_other_kinds_are_found_too(job, tmp_path):
     (tmp_path / "keys").write_text("k")
     sharding = {"name": "deepspeed", "config": "keys"}
-    moved = portable(job(sharding=sharding, data__train=[{"source": "pypi:x"}]), folder=tmp_path)
+    moved = make_paths_absolute(job(sharding=sharding, data__train=[{"source": "pypi:x"}]), folder=tmp_path)
     assert moved.sharding.config == str(tmp_path / "keys")
     (tmp_path / "adapter").mkdir()
     tree = {"name": "s", "model": {"source": "m"}, "engine": "native"}
     tree["http"] = {"api_keys_file": "keys", "admin_keys_file": "keys"}
-    http = portable(decode(ServeJob, Document("s", tree)), folder=tmp_path).http
+    http = make_paths_absolute(decode(ServeJob, Document("s", tree)), folder=tmp_path).http
     assert http.api_keys_file == http.admin_keys_file == str(tmp_path / "keys")
     text = """
     name: e
@@ -70,7 +72,7 @@ def test_paths_of_other_kinds_are_found_too(job, tmp_path):
       {label: c, model: adapter}, {label: d, model: "artifact:kept"}]
     evaluate: {tasks: [loss, {name: lm_eval, tasks: mine, include_path: adapter}]}
     """
-    moved = portable(decode(EvaluateJob, Document("e", yaml.safe_load(text))), folder=tmp_path)
+    moved = make_paths_absolute(decode(EvaluateJob, Document("e", yaml.safe_load(text))), folder=tmp_path)
     assert moved.data.eval.sources[0].source == str(tmp_path / "keys")
     adapters, models = (
         [None, str(tmp_path / "adapter"), "kept@production"],

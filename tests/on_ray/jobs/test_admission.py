@@ -11,9 +11,9 @@ import pytest
 from lmray.errors import CapacityError, RemoteError
 from lmray.on_ray.jobs import admission
 from lmray.on_ray.jobs import client as job_client
-from lmray.on_ray.jobs.admission import NEWEST_RAY, OLDEST, check_cluster, check_versions
+from lmray.on_ray.jobs.admission import MIN_VERSIONS, NEWEST_RAY, check_cluster, check_versions
 from lmray.on_ray.jobs.client import connect
-from lmray.scheduling.queue import Needs
+from lmray.scheduling.queue import ResourceRequest
 
 WHERE = "http://there:8265"
 NODES = {"data": {"result": {"result": [{"state": "ALIVE", "resources_total": {"CPU": 2.0}}]}}}
@@ -26,8 +26,8 @@ def status(kind):
 @pytest.fixture
 def responses(monkeypatch):
     """The dashboard's responses, by path."""
-    found = {admission.NODES: NODES, admission.STATUS: status("node_8022")}
-    monkeypatch.setattr(admission, "ask", lambda client, path: found.get(path))
+    found = {admission.NODES_PATH: NODES, admission.STATUS_PATH: status("node_8022")}
+    monkeypatch.setattr(admission, "query_dashboard", lambda client, path: found.get(path))
     return found
 
 
@@ -37,27 +37,27 @@ class Client:
 
 
 def test_job_that_can_never_fit_is_refused(responses):
-    check_cluster(Client(), Needs(2, 2, 1))
+    check_cluster(Client(), ResourceRequest(2, 2, 1))
     with pytest.raises(CapacityError, match="3 workers with 1 CPU each can never run") as caught:
-        check_cluster(Client(), Needs(3, 3, 1))
+        check_cluster(Client(), ResourceRequest(3, 3, 1))
     assert "1 node(s), the largest: 1 with 2 CPUs" in str(caught.value)
 
 
 def test_autoscaled_cluster_decides_for_itself(responses):
-    responses[admission.STATUS] = status("gpu-group")
-    check_cluster(Client(), Needs(3, 3, 1))
+    responses[admission.STATUS_PATH] = status("gpu-group")
+    check_cluster(Client(), ResourceRequest(3, 3, 1))
     responses.clear()
-    check_cluster(Client(), Needs(3, 3, 1))
+    check_cluster(Client(), ResourceRequest(3, 3, 1))
 
 
 @pytest.mark.parametrize(
     ("key", "version", "found"), [("pythonVersion", "3.9.18", "Python"), ("rayVersion", "2.9.3", "Ray")]
 )
 def test_outdated_cluster_is_refused(responses, key, version, found):
-    responses[admission.VERSIONS] = {"data": {"pythonVersion": "3.13.1", "rayVersion": "2.61.0", key: version}}
+    responses[admission.VERSIONS_PATH] = {"data": {"pythonVersion": "3.13.1", "rayVersion": "2.61.0", key: version}}
     with pytest.raises(RemoteError, match=f"{WHERE}: runs {found} {version}") as caught:
-        check_cluster(Client(), Needs())
-    assert f"{found} {OLDEST[found][1]} or later" in str(caught.value)
+        check_cluster(Client(), ResourceRequest())
+    assert f"{found} {MIN_VERSIONS[found][1]} or later" in str(caught.value)
 
 
 def test_versions_may_differ_from_the_clients(responses):
@@ -73,8 +73,8 @@ def test_untested_ray_version_warns(capfd):
 
 def test_minimum_versions_match_pyproject():
     project = tomllib.loads(Path("pyproject.toml").read_text(encoding="utf-8"))["project"]
-    assert project["requires-python"] == f">={OLDEST['Python'][1]}"
-    assert any(one.startswith("ray[") and f">={OLDEST['Ray'][1]}," in one for one in project["dependencies"])
+    assert project["requires-python"] == f">={MIN_VERSIONS['Python'][1]}"
+    assert any(one.startswith("ray[") and f">={MIN_VERSIONS['Ray'][1]}," in one for one in project["dependencies"])
 
 
 def test_unresponsive_address_times_out_quickly(monkeypatch):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 from lmray.on_ray.jobs.enqueue import publish_request
-from lmray.scheduling.queue import Needs, read_needs
+from lmray.scheduling.queue import ResourceRequest, parse_request
 
 
 class FakeGcs:
@@ -26,9 +26,9 @@ def test_request_is_added_to_the_existing_metadata():
     gcs = FakeGcs()
     needs = publish_request(gcs, "x", "configs/train/demo.yaml", ("resources.cpus_per_worker=2",))
     (record,) = gcs.store.values()
-    assert needs == Needs(1, 1, 2) == read_needs(record["metadata"]) and record["status"] == "RUNNING"
+    assert needs == ResourceRequest(1, 1, 2) == parse_request(record["metadata"]) and record["status"] == "RUNNING"
     assert record["metadata"].items() >= {"by": "me", "lmray.kind": "train", "lmray.name": "function-calls"}.items()
 
 
 def test_invalid_job_file_requests_nothing(tmp_path):
-    assert publish_request(FakeGcs(), "x", str(tmp_path / "none.yaml"), ()) == Needs()
+    assert publish_request(FakeGcs(), "x", str(tmp_path / "none.yaml"), ()) == ResourceRequest()

@@ -26,12 +26,12 @@ from lmray.errors import CapacityError, ConfigError, RemoteError
 from lmray.job import PipelineJob, ServeJob, TrainJob
 from lmray.metrics.events import read_events
 from lmray.on_ray.jobs import client as job_client
-from lmray.on_ray.jobs.client import api_url, connect, speaking
-from lmray.on_ray.jobs.log_tail import said
+from lmray.on_ray.jobs.client import connect, convert_api_errors, resolve_api_url
+from lmray.on_ray.jobs.log_tail import read_statuses
 from lmray.on_ray.jobs.submission import Run, find, last_result, list_jobs, submission_stem, submit
-from lmray.programs import in_this_process
-from lmray.runs.checkpoints import committed
-from lmray.scheduling.queue import Needs, read_needs
+from lmray.programs import run_in_process
+from lmray.runs.checkpoints import list_committed
+from lmray.scheduling.queue import ResourceRequest, parse_request
 from lmray.storage.files import MANIFEST, write_atomic
 from lmray.storage.store import open_store, run_folder
 from lmray.testing.jobs import tiny_job
@@ -57,17 +57,19 @@ def test_pipeline_survives_a_killed_driver(head, token, job, monkeypatch, tmp_pa
         monkeypatch.setenv(name, f"hunter2-{name}")
     train = job(train__max_steps=40, train__save_steps=5, output={"artifact": "関数"}, resources__cpus_per_worker=1)
     place = tmp_path / "hunter2-of-the-file"
-    reference = in_this_process(train.model_copy(update={"name": "undisturbed", "storage": str(place)})).artifact
+    reference = run_in_process(train.model_copy(update={"name": "undisturbed", "storage": str(place)})).artifact
     run = submit(one := make_release(train, "eval.loss <= 100", place))
     assert run.id.startswith("release-") and submit(one).id == run.id, "it is started once"
-    wait_until(lambda: committed(place / "runs" / "release.train"), "a checkpoint")
+    wait_until(lambda: list_committed(place / "runs" / "release.train"), "a checkpoint")
     _driver(run.id).kill()
     assert (run.result().status, run.status()) == ("succeeded", "succeeded") and run.result().artifact == reference
     assert Artifacts(open_store(str(place))).find("関数@production").ref == reference
     assert "train: step 40/40" in "".join(run.follow()) and "restarting" in run.logs()
     info = run.info()
     assert (info.metadata["lmray.kind"], info.metadata["lmray.name"]) == ("pipeline", "release")
-    assert info.metadata["lmray.version"] == lmray.__version__ and read_needs(info.metadata) == Needs(1, 1, 1)
+    assert info.metadata["lmray.version"] == lmray.__version__ and parse_request(info.metadata) == ResourceRequest(
+        1, 1, 1
+    )
     shown = requests.get(f"{head.url}/api/jobs/", headers={"Authorization": f"Bearer {TOKEN}"}, timeout=60).text
     assert run.id in shown and TOKEN not in shown and "hunter2" not in shown
 
@@ -76,11 +78,11 @@ def test_pipeline_survives_a_killed_driver(head, token, job, monkeypatch, tmp_pa
 def test_failed_gate_changes_nothing(head, token, job, tmp_path):
     train = job(train__max_steps=2, output={"artifact": "関数"}, resources__cpus_per_worker=1)
     artifacts = Artifacts(open_store(train.storage))
-    artifacts.promote(in_this_process(train.model_copy(update={"name": "before"})).artifact, "production")
-    before, gate = artifacts.log("関数"), "eval.loss < production.eval.loss - 50"
+    artifacts.promote(run_in_process(train.model_copy(update={"name": "before"})).artifact, "production")
+    before, gate = artifacts.stage_history("関数"), "eval.loss < production.eval.loss - 50"
     with pytest.raises(RemoteError, match=r"does not pass `eval\.loss < production\.eval\.loss - 50`"):
         submit(make_release(train, gate, train.storage), address=head.url).result()
-    assert artifacts.log("関数") == before, "production is as it was"
+    assert artifacts.stage_history("関数") == before, "production is as it was"
 
 
 @pytest.mark.slow
@@ -96,7 +98,7 @@ def test_pipeline_in_a_bucket_survives_a_ten_second_outage(head, token, job, buc
     result = run.result()
     assert result.status == "succeeded" and len(bucket_server.requests) > refused
     reference = train.model_copy(update={"name": "undisturbed", "storage": bucket})
-    assert result.artifact == in_this_process(reference).artifact == Artifacts(store).find("kept@production").ref
+    assert result.artifact == run_in_process(reference).artifact == Artifacts(store).find("kept@production").ref
 
 
 def make_release(train: TrainJob, gate: str, place: Path | str) -> PipelineJob:
@@ -131,15 +133,15 @@ def test_submitted_job_returns_its_result(head, token, job, monkeypatch, tiny_da
     assert info.metadata["lmray.version"] == lmray.__version__
     shown = requests.get(f"{head.url}/api/jobs/", headers={"Authorization": f"Bearer {TOKEN}"}, timeout=60).text
     assert run.id in shown and TOKEN not in shown and "hunter2" not in shown
-    assert read_needs(info.metadata) == Needs(1, 1, None)
-    status = said([info])[run.id]
-    assert status.standing is not None and (status.standing.done, status.standing.total) == (2, 2) and status.loss
+    assert parse_request(info.metadata) == ResourceRequest(1, 1, None)
+    status = read_statuses([info])[run.id]
+    assert status.progress is not None and (status.progress.done, status.progress.total) == (2, 2) and status.loss
 
 
 @pytest.mark.slow  # tests/unit/launcher covers the restart itself
 def test_killed_driver_restarts_and_resumes(head, token, job):
     run = submit(one := job(name="killed", train__max_steps=60, train__save_steps=5), address=head.url)
-    wait_until(lambda: committed(run_folder(one)), "a checkpoint")
+    wait_until(lambda: list_committed(run_folder(one)), "a checkpoint")
     _driver(run.id).kill()
     assert run.result().status == "succeeded"
     assert "ended by SIGKILL; restarting" in run.logs()
@@ -230,7 +232,7 @@ def test_job_is_submitted_once_and_saves_when_stopped(head, token, job):
     assert run.stop() and run.wait() == "stopped"
     result = run.result()
     assert (result.status, result.run) == ("stopped", str(run_folder(one)))
-    assert committed(run_folder(one)), "it was asked to save, not killed"
+    assert list_committed(run_folder(one)), "it was asked to save, not killed"
     assert not run.stop(), "it has ended"
     again = submit(one, address=head.url)
     assert again.id == f"{run.id}-2"
@@ -258,9 +260,9 @@ def test_submitted_working_dir_provides_job_model_and_data(head, token, job, tin
     environment = {"working_dir": str(folder), "env_vars": {"PYTHONPATH": str(Path(lmray.__file__).parents[1])}}
     id = client.submit_job(entrypoint=f"{sys.executable} -m lmray run jobs/job.yaml --json", runtime_env=environment)
     assert Run(id, client).result().status == "succeeded"
-    assert committed(store / "runs" / "tiny")
+    assert list_committed(store / "runs" / "tiny")
     metadata = Run(id, client).info().metadata
-    assert read_needs(metadata) == Needs(1, 1, None) and metadata["lmray.name"] == "tiny", (
+    assert parse_request(metadata) == ResourceRequest(1, 1, None) and metadata["lmray.name"] == "tiny", (
         "other jobs see it in the queue"
     )
 
@@ -330,12 +332,12 @@ def test_a_client_address_is_refused():
 
 
 def test_api_failure_becomes_remote_error():
-    with pytest.raises(RemoteError, match="status code 500: broken"), speaking("http://there"):
+    with pytest.raises(RemoteError, match="status code 500: broken"), convert_api_errors("http://there"):
         raise RuntimeError("Request failed with status code 500: broken.\nTraceback ...")
 
 
 def test_submission_retries_while_the_cluster_starts(monkeypatch):
-    monkeypatch.setattr(job_client, "AGAIN_S", 0.0)
+    monkeypatch.setattr(job_client, "RETRY_INTERVAL_S", 0.0)
     replies = [RuntimeError("status code 500: No available agent to submit job, please try again"), None]
 
     class Starting:
@@ -353,14 +355,14 @@ def test_submission_retries_while_the_cluster_starts(monkeypatch):
 def test_the_address_is_the_argument_then_the_environment_then_this_machine(monkeypatch):
     for name in ("RAY_ADDRESS", "RAY_API_SERVER_ADDRESS"):
         monkeypatch.delenv(name, raising=False)
-    assert api_url() == "http://127.0.0.1:8265"
+    assert resolve_api_url() == "http://127.0.0.1:8265"
     monkeypatch.setenv("RAY_ADDRESS", "local")
-    assert api_url() == "http://127.0.0.1:8265"
+    assert resolve_api_url() == "http://127.0.0.1:8265"
     monkeypatch.setenv("RAY_ADDRESS", "http://b:8265/")
-    assert api_url() == "http://b:8265"
+    assert resolve_api_url() == "http://b:8265"
     monkeypatch.setenv("RAY_API_SERVER_ADDRESS", "http://c:8265")
-    assert api_url() == "http://c:8265"
-    assert api_url("http://d:1") == "http://d:1"
+    assert resolve_api_url() == "http://c:8265"
+    assert resolve_api_url("http://d:1") == "http://d:1"
 
 
 def test_ids_are_ascii_and_follow_name_and_content(job):

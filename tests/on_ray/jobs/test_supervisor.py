@@ -14,14 +14,14 @@ import pytest
 
 import lmray.cli.run
 from lmray.errors import CapacityError
-from lmray.launcher.supervisor import Began, Outcome, _monitor
-from lmray.on_ray.cluster_state import before, is_autoscaled, machines
-from lmray.on_ray.jobs.supervisor import LONGEST_PAUSE_S, NODE_TIMEOUT_S, Line, await_turn, submission
+from lmray.launcher.supervisor import ChildOutcome, Started, _monitor
+from lmray.on_ray.cluster_state import is_autoscaled, list_requests_ahead, parse_nodes
+from lmray.on_ray.jobs.supervisor import MAX_PAUSE_S, NODE_TIMEOUT_S, QueuePosition, await_turn, get_current_submission
 from lmray.on_ray.private import JOB_CONFIG_VARIABLE
-from lmray.scheduling.queue import Cluster, Machine, Needs
+from lmray.scheduling.queue import Cluster, NodeSpec, ResourceRequest
 
-ONE, TWO = Needs(1, 1, 1), Needs(1, 1, 2)
-CLUSTER = Cluster((Machine(2),))
+ONE, TWO = ResourceRequest(1, 1, 1), ResourceRequest(1, 1, 2)
+CLUSTER = Cluster((NodeSpec(2),))
 
 
 @pytest.fixture
@@ -38,7 +38,7 @@ def wait(caplog):
                 raise reply
             return reply if isinstance(reply, tuple) else (reply, CLUSTER)
 
-        await_turn(Line(request, poll), sleep=pauses.append)
+        await_turn(QueuePosition(request, poll), sleep=pauses.append)
         assert next(remaining, None) is None, "no more polls than needed"
         return list(caplog.messages), pauses
 
@@ -58,32 +58,32 @@ def test_wait_reason_is_logged_when_it_changes(wait):
 
 def test_unresponsive_cluster_is_polled_again(wait):
     messages, pauses = wait(ONE, ConnectionRefusedError("refused"), KeyError("data"), [])
-    assert "waits for the cluster to list its jobs: refused" in messages and pauses == [LONGEST_PAUSE_S] * 2
+    assert "waits for the cluster to list its jobs: refused" in messages and pauses == [MAX_PAUSE_S] * 2
 
 
 def test_oversized_job_is_refused_with_the_numbers(wait):
     with pytest.raises(CapacityError, match="2 workers with 2 CPUs each can never run") as caught:
-        wait(Needs(2, 2, 2), [TWO])
+        wait(ResourceRequest(2, 2, 2), [TWO])
     assert "1 node(s), the largest: 1 with 2 CPUs" in str(caught.value)
 
 
 def test_a_job_leaves_the_queue_before_the_autoscaler_has_added_its_nodes(wait):
-    head = (Machine(0),)
-    for cluster in (Cluster(head, ((Machine(2), 4),), grows=True), Cluster(head, grows=True)):
+    head = (NodeSpec(0),)
+    for cluster in (Cluster(head, ((NodeSpec(2), 4),), is_autoscaled=True), Cluster(head, is_autoscaled=True)):
         assert wait(TWO, ([], cluster)) == ([], [])
 
 
 def test_temporarily_missing_node_is_awaited(wait):
-    gone = ([ONE], Cluster((Machine(1),)))
+    gone = ([ONE], Cluster((NodeSpec(1),)))
     messages, _ = wait(TWO, [ONE], gone, [])
     assert messages[1:] == ["waits for nodes for 1 worker with 2 CPUs each", "its turn has come"]
     with pytest.raises(CapacityError, match="no nodes arrived within 30 min 00 s for 1 worker with 2 CPUs"):
-        wait(TWO, [ONE], *[gone] * (int(NODE_TIMEOUT_S / LONGEST_PAUSE_S) + 1))
+        wait(TWO, [ONE], *[gone] * (int(NODE_TIMEOUT_S / MAX_PAUSE_S) + 1))
 
 
 def record(id, at_ms=0, status="RUNNING", needs=ONE, entrypoint="exec python -m lmray run job.yaml"):
     """A record of the Jobs API."""
-    metadata = {"x": "y"} | (needs.told() if needs else {})
+    metadata = {"x": "y"} | (needs.to_metadata() if needs else {})
     facts = {"submission_id": id, "start_time": at_ms, "status": status, "metadata": metadata}
     return facts | {"entrypoint": entrypoint}
 
@@ -97,15 +97,15 @@ def test_jobs_ahead_are_earlier_and_unfinished():
         record("own", 20),
         {"submission_id": None, "start_time": 5, "status": "RUNNING", "metadata": {}, "entrypoint": ""},
     ]
-    assert before("own", records, now_ms=100) == [ONE, TWO]
-    assert before("a", records, now_ms=100) == []
+    assert list_requests_ahead("own", records, now_ms=100) == [ONE, TWO]
+    assert list_requests_ahead("a", records, now_ms=100) == []
 
 
 def test_plain_submission_has_time_to_publish_its_request():
     plain = {"needs": None, "entrypoint": "python jobs/run.py configs/train/demo.yaml"}
     records = [record("plain", **plain), record("other", needs=None, entrypoint="python x.py"), record("own", 1)]
-    assert before("own", records, now_ms=1000) == [Needs(), None]
-    assert before("own", records, now_ms=10**6) == [Needs(), Needs()]
+    assert list_requests_ahead("own", records, now_ms=1000) == [ResourceRequest(), None]
+    assert list_requests_ahead("own", records, now_ms=10**6) == [ResourceRequest(), ResourceRequest()]
 
 
 def test_only_live_nodes_are_parsed():
@@ -114,7 +114,10 @@ def test_only_live_nodes_are_parsed():
         {"state": "ALIVE", "resources_total": {"memory": 1.0}},
         {"state": "DEAD", "resources_total": {"CPU": 4.0}},
     ]
-    assert machines({"data": {"result": {"result": nodes}}}) == (Machine(4, 1, 0, "L4", {"a": "b"}), Machine(0, 0, 1))
+    assert parse_nodes({"data": {"result": {"result": nodes}}}) == (
+        NodeSpec(4, 1, 0, "L4", {"a": "b"}),
+        NodeSpec(0, 0, 1),
+    )
 
 
 @pytest.mark.parametrize(
@@ -136,13 +139,13 @@ def test_cli_uses_the_same_variable():
 
 
 def test_current_submission_is_read_from_the_environment(monkeypatch):
-    monkeypatch.setattr("lmray.on_ray.jobs.supervisor.may_fork", lambda: True)
+    monkeypatch.setattr("lmray.on_ray.jobs.supervisor.can_fork", lambda: True)
     for text in ("{}", "broken", json.dumps({"metadata": None})):
         monkeypatch.setenv(JOB_CONFIG_VARIABLE, text)
-        assert submission() is None
+        assert get_current_submission() is None
     for metadata, retries in (({}, 3), ({"lmray.retries": "0"}, 0), ({"lmray.retries": "many"}, 3)):
         monkeypatch.setenv(JOB_CONFIG_VARIABLE, json.dumps({"metadata": {"job_submission_id": "x", **metadata}}))
-        current = submission()
+        current = get_current_submission()
         assert current is not None and (current.id, current.retries) == ("x", retries)
 
 
@@ -197,8 +200,8 @@ def test_driver_that_raises_is_not_restarted():
 def test_driver_gets_a_stop_signal_only_once(monkeypatch, signals, sent):
     """Ray signals every process of a job; a second signal would kill a run that is saving."""
     here, there = Pipe()
-    there.send(Began("x", "", 3, saves=False, is_told=True))
-    there.send(Outcome())
+    there.send(Started("x", "", 3, saves_on_stop=False, is_signaled_directly=True))
+    there.send(ChildOutcome())
     codes, killed = iter([None, None, 0]), []
     monkeypatch.setattr(os, "kill", lambda pid, number: killed.append(number))
     _monitor(SimpleNamespace(pid=1, poll=lambda: next(codes)), here, signals, print)

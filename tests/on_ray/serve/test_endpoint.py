@@ -19,16 +19,16 @@ from ray.serve._private.logging_utils import get_serve_logs_dir
 
 from lmray.artifacts.artifact import Artifacts
 from lmray.artifacts.evaluations import Evaluations
-from lmray.data.tokenization.tokenize import prompt_ids
+from lmray.data.tokenization.tokenize import encode_prompt
 from lmray.errors import CapacityError
 from lmray.job import ServeJob
 from lmray.models.loading.load import load_model, load_tokenizer
 from lmray.models.loading.source import find_model
 from lmray.on_ray.serve.endpoint import serve
-from lmray.serve.client import chat_stream, list_models
+from lmray.serve.client import list_models, stream_chat
 from lmray.storage.store import open_store
 from lmray.testing.jobs import tiny_rows, write_jsonl
-from lmray.testing.listening import free_port, is_cut
+from lmray.testing.listening import free_port, is_reset
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
 from lmray.testing.waiting import wait_until
 from tests.on_ray.endpoints import kill_replica
@@ -47,7 +47,7 @@ def job(ray_cluster, tmp_path_factory) -> ServeJob:
     model = tiny_model_folder(root / "tiny", max_position_embeddings=MAX_LENGTH)
     artifacts = Artifacts(open_store(str(root / "store")))
     base = {"source": str(model), "revision": None, "digest": find_model(str(model)).digest}
-    artifacts.keep("helper", tiny_adapter_folder(model, root / "adapter", seed=1), base=base)
+    artifacts.register("helper", tiny_adapter_folder(model, root / "adapter", seed=1), base=base)
     artifacts.promote("helper", "production")
     (root / "keys").write_text(f"# the test's\n{KEY}\n")
     rows = write_jsonl(root / "rows.jsonl", tiny_rows())
@@ -96,7 +96,7 @@ def texts(job) -> dict[str, str]:
     model, tokenizer = load_model(folder, "float32"), load_tokenizer(folder)
     artifacts = Artifacts(open_store(job.storage))
     adapted = PeftModel.from_pretrained(load_model(folder, "float32"), artifacts.checkout(artifacts.find("helper")))
-    ids = torch.tensor([prompt_ids(tokenizer, MESSAGES)])
+    ids = torch.tensor([encode_prompt(tokenizer, MESSAGES)])
 
     def answer(model) -> str:
         told = {"attention_mask": torch.ones_like(ids), "max_new_tokens": MAX_TOKENS, "do_sample": False}
@@ -122,7 +122,7 @@ def test_the_clients_of_lmray_and_openai_see_the_same_models(service, client):
 
 
 def test_lmray_client_streams_the_same_text(service, texts):
-    pieces = chat_stream(service.url, "helper", MESSAGES, api_key=KEY, max_tokens=MAX_TOKENS)
+    pieces = stream_chat(service.url, "helper", MESSAGES, api_key=KEY, max_tokens=MAX_TOKENS)
     assert "".join(pieces) == texts["helper"]
 
 
@@ -173,7 +173,7 @@ def test_requests_waiting_for_an_adapter_do_not_block_the_batch(service, client,
     artifacts, base = Artifacts(open_store(job.storage)), find_model(job.model.source)
     about = {"source": job.model.source, "revision": None, "digest": base.digest}
     for name, seed in (("late-runs", 5), ("late-waits", 6)):
-        artifacts.keep(name, tiny_adapter_folder(base.folder, tmp_path / name, seed=seed), base=about)
+        artifacts.register(name, tiny_adapter_folder(base.folder, tmp_path / name, seed=seed), base=about)
         artifacts.promote(name, "production")
     wait_until(lambda: {one.id for one in client.models.list()} >= {"late-runs", "late-waits"}, "both names")
     told = {"messages": MESSAGES, "temperature": 0, "max_tokens": 4}
@@ -220,7 +220,7 @@ def test_slow_client_is_disconnected_and_its_request_canceled(service, job):
         lines = ("POST /v1/chat/completions HTTP/1.1", *fields, f"Content-Length: {len(body)}", "", "")
         reader.sendall("\r\n".join(lines).encode() + body)
         assert reader.recv(100).startswith(b"HTTP/1.1 200")
-        assert is_cut(reader, timeout_s=120)
+        assert is_reset(reader, timeout_s=120)
     wait_until(lambda: not engine.stats.remote().result()["running"], "the end of the request")
     generated = engine.stats.remote().result()["generated_tokens"] - before
     assert generated < 0.9 * MAX_LENGTH, "it was answered to its end"
@@ -235,10 +235,10 @@ def test_promotion_and_rollback_apply_while_serving(client, job, texts, tmp_path
 
     folder = tiny_adapter_folder(find_model(job.model.source).folder, tmp_path / "late", seed=2)
     base = artifacts.find("helper").base
-    artifacts.promote(artifacts.keep("late", folder, base=base).ref, "production")
+    artifacts.promote(artifacts.register("late", folder, base=base).ref, "production")
     wait_until(lambda: "late" in [model.id for model in client.models.list()], "a new name")
     assert answer("late") not in texts.values()
-    artifacts.promote(artifacts.keep("helper", folder, base=base).ref, "production")
+    artifacts.promote(artifacts.register("helper", folder, base=base).ref, "production")
     wait_until(lambda: answer("helper") != texts["helper"], "the new version")
     assert answer("helper") == answer("late")
     artifacts.rollback("helper", "production")
@@ -247,8 +247,8 @@ def test_promotion_and_rollback_apply_while_serving(client, job, texts, tmp_path
 
 def test_production_version_is_evaluated_and_exported_as_metrics(service, job):
     evaluations = Evaluations(open_store(job.storage))
-    wait_until(lambda: evaluations.of("helper"), "an evaluation")
-    first = evaluations.of("helper")[0]
+    wait_until(lambda: evaluations.history("helper"), "an evaluation")
+    first = evaluations.history("helper")[0]
     assert first.version.startswith("helper@") and first.run.endswith("runs/daily") and not first.worse
 
     def page() -> str:

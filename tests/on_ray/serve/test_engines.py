@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
-from lmray.engines.base import Request, Sampling
+from lmray.engines.base import Request, SamplingParams
 from lmray.job import ServeJob
-from lmray.models.loading.load import load_model, load_tokenizer, stop_token_ids
+from lmray.models.loading.load import get_stop_token_ids, load_model, load_tokenizer
 from lmray.on_ray.serve.replicas import EngineReplica
 from lmray.serve.prepare import prepare_endpoint
 from lmray.testing.listening import listening
@@ -28,7 +28,7 @@ def answer(root, source, engine, **model) -> tuple[list[int], str]:
         replica = EngineReplica.__new__(EngineReplica)
         await replica.__init__(prepare_endpoint(job), job.engine, job.model.dtype, 1, 0)
         try:
-            asked = Request("request", PROMPT, Sampling(NUM_NEW))
+            asked = Request("request", PROMPT, SamplingParams(NUM_NEW))
             events = [event async for several in replica.stream(asked) for event in several]
             ids = [event.token_id for event in events if event.token_id is not None]
             return ids, replica._live.stats()["forward"]
@@ -39,7 +39,7 @@ def answer(root, source, engine, **model) -> tuple[list[int], str]:
 
 
 def test_replica_with_a_remote_engine_loads_no_weights(tiny_model, tmp_path):
-    stops = stop_token_ids(load_model(tiny_model, "float32"), load_tokenizer(tiny_model))
+    stops = get_stop_token_ids(load_model(tiny_model, "float32"), load_tokenizer(tiny_model))
     with listening(VllmServer(tiny_model, stops).app()) as url:
         engine = {"name": "openai", "url": url, "model": NAME, "max_length": 128, "max_batch_size": 2}
         found, forward = answer(tmp_path, tiny_model, engine)

@@ -21,7 +21,7 @@ from lmray.on_ray.serve import deployments
 from lmray.on_ray.serve import endpoint as module
 from lmray.on_ray.serve.endpoint import serve
 from lmray.on_ray.serve.replicas import RoutedReplicas, as_lmray_error
-from lmray.scheduling.queue import Cluster, Machine
+from lmray.scheduling.queue import Cluster, NodeSpec
 from lmray.testing.listening import free_port
 from lmray.testing.tiny import tiny_model_folder
 
@@ -123,11 +123,11 @@ def test_endpoint_on_all_interfaces_is_reached_at_loopback(host, asked):
 @pytest.mark.parametrize(
     ("cluster", "percent"),
     [
-        (Cluster((Machine(2),)), 0),
-        (Cluster((Machine(3),)), 20),
-        (Cluster((Machine(0), Machine(1)), ((Machine(1), 2),), grows=True), 0),
-        (Cluster((Machine(0), Machine(1)), ((Machine(1), 3),), grows=True), 20),
-        (Cluster((Machine(0), Machine(1)), grows=True), 20),
+        (Cluster((NodeSpec(2),)), 0),
+        (Cluster((NodeSpec(3),)), 20),
+        (Cluster((NodeSpec(0), NodeSpec(1)), ((NodeSpec(1), 2),), is_autoscaled=True), 0),
+        (Cluster((NodeSpec(0), NodeSpec(1)), ((NodeSpec(1), 3),), is_autoscaled=True), 20),
+        (Cluster((NodeSpec(0), NodeSpec(1)), is_autoscaled=True), 20),
     ],
 )
 def test_rolling_update_surges_only_with_spare_capacity(monkeypatch, tmp_path, cluster, percent):
@@ -141,11 +141,11 @@ def test_rolling_update_surges_only_with_spare_capacity(monkeypatch, tmp_path, c
             "storage": str(tmp_path),
         }
     )
-    assert deployments.surge_percent(job, 1) == percent, "the base and the merged model take a core each"
+    assert deployments.compute_surge_percent(job, 1) == percent, "the base and the merged model take a core each"
 
 
 def test_a_replica_shares_the_cores_of_the_nodes_that_can_run_it(monkeypatch):
-    nodes = (Machine(0), Machine(2), Machine(8, 1, accelerator_type="L4"), Machine(96, 8, accelerator_type="H100"))
+    nodes = (NodeSpec(0), NodeSpec(2), NodeSpec(8, 1, accelerator_type="L4"), NodeSpec(96, 8, accelerator_type="H100"))
     monkeypatch.setattr(module, "read_cluster", lambda: Cluster(nodes))
     job = ServeJob.model_validate({"name": "endpoint", "model": {"source": "x"}, "engine": "native"})
     job = job.changed({"resources.gpus_per_worker": 1, "autoscaling.max_replicas": 4})
@@ -173,7 +173,7 @@ class BroadcastHandle:
 
 def broadcast(*found: object) -> list[object]:
     handle: Any = BroadcastHandle(*found)
-    return asyncio.run(RoutedReplicas(handle).everywhere("stats"))
+    return asyncio.run(RoutedReplicas(handle).call_all("stats"))
 
 
 def test_broadcast_skips_a_dead_replica():

@@ -111,7 +111,7 @@ def break_engine(job: ServeJob) -> None:
 
         live = getattr(replica._replica_impl._user_callable_wrapper._callable, "_live", None)
         if live is not None:
-            live.engine._stepper.step = fail
+            live.engine._core.step = fail
         return live is not None
 
     def break_first() -> list[str]:

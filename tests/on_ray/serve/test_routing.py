@@ -23,13 +23,13 @@ from ray.serve._private.request_router.common import PendingRequest
 from ray.serve.exceptions import BackPressureError
 from ray.serve.request_router import RunningReplica
 
-from lmray.engines.base import Request, Sampling, TokenEvent
+from lmray.engines.base import Request, SamplingParams, TokenEvent
 from lmray.engines.openai import Openai
 from lmray.errors import CapacityError, RemoteError
 from lmray.job import ServeJob
 from lmray.on_ray.serve import pending_loads
-from lmray.on_ray.serve.deployments import SPARE_SLOTS, engine_version
-from lmray.on_ray.serve.pending_loads import WaitsForAdapter
+from lmray.on_ray.serve.deployments import SPARE_SLOTS, compute_engine_version
+from lmray.on_ray.serve.pending_loads import PendingLoad
 from lmray.on_ray.serve.replicas import RoutedReplicas
 from lmray.on_ray.serve.routing import AdapterRouter
 from lmray.serve.prepare import prepare_endpoint
@@ -53,7 +53,7 @@ class Replica(RunningReplica):
         return self.load
 
 
-ADAPTED = Request("r", (1,), Sampling(max_tokens=1), "helper@1")
+ADAPTED = Request("r", (1,), SamplingParams(max_tokens=1), "helper@1")
 
 
 def chosen(
@@ -100,7 +100,7 @@ def test_requests_waiting_for_an_adapter_free_their_batch_slots(monkeypatch, num
 
 def test_pending_load_is_counted_until_first_token_or_end():
     seen: list[dict[str, int]] = []
-    first, second = WaitsForAdapter("a"), [TokenEvent("r", 1)]
+    first, second = PendingLoad("a"), [TokenEvent("r", 1)]
 
     async def ask(*lists) -> None:
         replicas = RoutedReplicas(FakeHandle(lists))  # type: ignore[arg-type]
@@ -212,9 +212,11 @@ def test_only_engine_settings_replace_engine_replicas(tmp_path, tiny_model, chan
         path.write_text(f"key of {name}\n")
     other = job.changed({**changes, **{name: str(path) for name, path in keys.items()}})
     plans = [replace(prepare_endpoint(one), adapters={"a": version}) for one, version in ((job, "1"), (other, "2"))]
-    versions = [engine_version(one, plan, 1) for one, plan in zip((job, other), plans, strict=True)]
+    versions = [compute_engine_version(one, plan, 1) for one, plan in zip((job, other), plans, strict=True)]
     assert (versions[0] == versions[1]) is stays
-    assert engine_version(job, plans[0], 2) != versions[0] != engine_version(job, plans[0], 1, num_lost=1)
+    assert (
+        compute_engine_version(job, plans[0], 2) != versions[0] != compute_engine_version(job, plans[0], 1, num_lost=1)
+    )
 
 
 def test_new_api_key_of_a_remote_engine_replaces_it(tmp_path, tiny_model):
@@ -225,7 +227,7 @@ def test_new_api_key_of_a_remote_engine_replaces_it(tmp_path, tiny_model):
 
     def version(key: str) -> str:
         path.write_text(key)
-        return engine_version(job, plan, 1)
+        return compute_engine_version(job, plan, 1)
 
     assert version("one") == version("one") != version("other")
 
@@ -234,7 +236,7 @@ def test_base_model_prompts_are_routed_by_prefix():
     idle = {"a": 0, "b": 0, "c": 0}
 
     def home(number: int, *prompt_ids: int) -> str | None:
-        return chosen(Request(str(number), prompt_ids, Sampling(max_tokens=1)), str(number), **idle)
+        return chosen(Request(str(number), prompt_ids, SamplingParams(max_tokens=1)), str(number), **idle)
 
     assert len({home(number, *range(64), number) for number in range(6)}) == 1
     assert len({home(0, number) for number in range(20)}) == 3

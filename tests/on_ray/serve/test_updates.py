@@ -16,9 +16,9 @@ from lmray.errors import ConfigError, RemoteError
 from lmray.job import ServeJob
 from lmray.on_ray.serve import endpoint as module
 from lmray.on_ray.serve.endpoint import Service
-from lmray.scheduling.queue import Cluster, Machine
+from lmray.scheduling.queue import Cluster, NodeSpec
 from lmray.serve.fleet import merged
-from lmray.serve.fleet.rolling_update import Serving
+from lmray.serve.fleet.rolling_update import EndpointState
 from tests.unit.serve.deployments import merged_version, merging_job, serving_of
 
 FAILS, PENDING = ApplicationStatus.DEPLOY_FAILED, ApplicationStatus.DEPLOYING
@@ -63,15 +63,17 @@ def ray_serve(monkeypatch) -> FakeServe:
     fake = FakeServe()
     monkeypatch.setattr(module, "ray_serve", fake)
     monkeypatch.setattr(module, "POLL_S", 0.001)
-    monkeypatch.setattr(merged, "EVERY_S", 0.001)
-    monkeypatch.setattr(merged, "merged_source", lambda served, plan: f"{served.artifact}@1")
+    monkeypatch.setattr(merged, "POLL_INTERVAL_S", 0.001)
+    monkeypatch.setattr(merged, "find_merged_source", lambda served, plan: f"{served.artifact}@1")
     monkeypatch.setattr(module, "_stop_ray_serve", lambda: None)
-    monkeypatch.setattr(module, "read_cluster", lambda: Cluster((Machine(8),)))
+    monkeypatch.setattr(module, "read_cluster", lambda: Cluster((NodeSpec(8),)))
     monkeypatch.setattr("ray.serve.delete", fake.delete)
     monkeypatch.setattr(module, "prepare_endpoint", lambda job, **options: serving_of(job).plan)
     gateway = lambda job, plan, num_cpus, **told: f"gateway@{job.engine.max_length}:{num_cpus}"  # noqa: E731
-    monkeypatch.setattr(module, "endpoint_application", gateway)
-    monkeypatch.setattr(module, "engine_application", lambda job, plan, num_cpus, **told: f"{plan.source}:{num_cpus}")
+    monkeypatch.setattr(module, "build_endpoint_application", gateway)
+    monkeypatch.setattr(
+        module, "build_engine_application", lambda job, plan, num_cpus, **told: f"{plan.source}:{num_cpus}"
+    )
     return fake
 
 
@@ -86,7 +88,7 @@ def start(ray_serve) -> Any:
     started: list[Service] = []
 
     def start(job: ServeJob, *, ended: Callable[[], bool] = lambda: False) -> Service:
-        service = Service(Serving(job, serving_of(job).plan, module._cpus_per_replica(job)), ended=ended)
+        service = Service(EndpointState(job, serving_of(job).plan, module._cpus_per_replica(job)), ended=ended)
         started.append(service)
         service._start()
         ray_serve.done.clear()
@@ -125,7 +127,7 @@ def test_replicas_keep_their_cpus_when_a_merged_model_is_removed(ray_serve, star
 
 def test_update_without_capacity_times_out(monkeypatch, ray_serve, start, job):
     monkeypatch.setattr(module, "START_TIMEOUT_S", 0.01)
-    monkeypatch.setattr(module, "shutdown_s", lambda answer_timeout_s: 0.0)
+    monkeypatch.setattr(module, "compute_shutdown_timeout_s", lambda answer_timeout_s: 0.0)
     service = start(job)
     ray_serve.fates["gateway@32:4"] = PENDING
     with pytest.raises(RemoteError, match=r"did not start within 0 s: no capacity for gateway@32:4\n  hint: .*lower"):
@@ -145,8 +147,8 @@ def test_stop_does_not_wait_for_a_promotion_without_capacity(monkeypatch, ray_se
     service = start(job)
     ray_serve.fates["fn@2:4"] = PENDING
     ray_serve.deploying.clear()
-    monkeypatch.setattr(merged, "merged_plan", lambda served, plan: merged_version("fn@2"))
-    monkeypatch.setattr(merged, "merged_source", lambda served, plan: "fn@2")
+    monkeypatch.setattr(merged, "plan_merged_model", lambda served, plan: merged_version("fn@2"))
+    monkeypatch.setattr(merged, "find_merged_source", lambda served, plan: "fn@2")
     assert ray_serve.deploying.wait(60)
     stopping = threading.Thread(target=service.stop, daemon=True)
     stopping.start()

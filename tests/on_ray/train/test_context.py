@@ -15,15 +15,15 @@ from ray.exceptions import ActorDiedError
 from ray.train import PreemptionInfo
 from ray.train.v2._internal.execution.preemption import PreemptionContext
 
-from lmray.context import STOP
+from lmray.context import STOP_FILE
 from lmray.errors import CapacityError, CheckpointError, HangError, RemoteError
 from lmray.metrics.events import EventLog
 from lmray.on_ray import reservation
-from lmray.on_ray.cluster import ClusterResources, Node
+from lmray.on_ray.cluster import ClusterResources, RayNode
 from lmray.on_ray.train import context, driver
 from lmray.on_ray.train.context import RayContext
-from lmray.runs.storage import FolderHome
-from lmray.storage.files import only_writer
+from lmray.runs.storage import FolderRunStorage
+from lmray.storage.files import write_lock
 from lmray.testing.jobs import tiny_job
 from lmray.testing.waiting import wait_until
 
@@ -47,7 +47,7 @@ def ctx(tmp_path, monkeypatch, train_context):
 def test_open_fails_while_another_worker_holds_the_lock(ctx, monkeypatch):
     monkeypatch.setattr(context, "WRITER_WAIT_S", 0)
     with (
-        only_writer(ctx.folder, lock_name=context.WRITER_LOCK),
+        write_lock(ctx.folder, lock_name=context.WRITER_LOCK),
         pytest.raises(CapacityError, match="another process"),
     ):
         ctx.open()
@@ -55,19 +55,19 @@ def test_open_fails_while_another_worker_holds_the_lock(ctx, monkeypatch):
 
 
 def test_stop_file_requests_a_stop(ctx):
-    assert ctx.wish() == "continue"
-    (ctx.folder / STOP).touch()
-    assert ctx.wish() == "stop"
+    assert ctx.sync_stop_signal() == "continue"
+    (ctx.folder / STOP_FILE).touch()
+    assert ctx.sync_stop_signal() == "stop"
 
 
 def test_each_preemption_notice_logs_and_saves_once(ctx, train_context, monkeypatch):
     messages = []
-    monkeypatch.setattr(context, "say_to_driver", lambda folder, text: messages.append((folder, text)))
+    monkeypatch.setattr(context, "log_to_driver", lambda folder, text: messages.append((folder, text)))
     signals = []
     in_a_minute = int((time.time() + 61) * 1000)
     for info in (None, PreemptionInfo(in_a_minute, {"n1": [1]}), PreemptionInfo(None, {"n1": [1], "n2": [0, 3]})):
         train_context.preemption_context.preemption_info = info
-        signals += [ctx.wish(), ctx.wish()]
+        signals += [ctx.sync_stop_signal(), ctx.sync_stop_signal()]
     assert signals == ["continue", "continue", "save", "continue", "save", "continue"]
     assert [folder for folder, _ in messages] == [str(ctx.folder)] * 2
     assert re.search("worker 1 .*preempted in 1 min", messages[0][1])
@@ -82,17 +82,19 @@ def test_worker_range_becomes_elastic_scaling(tmp_path, workers, asked):
 
 
 def test_elastic_run_below_its_maximum_is_logged(tmp_path, monkeypatch, capfd):
-    nodes = ClusterResources((Node("head", 0, 0, 1e9), Node("a", 2, 0, 1e9)))
-    monkeypatch.setattr(reservation, "cluster_resources", lambda: nodes)
+    nodes = ClusterResources((RayNode("head", 0, 0, 1e9), RayNode("a", 2, 0, 1e9)))
+    monkeypatch.setattr(reservation, "read_cluster_resources", lambda: nodes)
     monkeypatch.setattr(driver, "count_workers", lambda own: 2)
     for workers in (2, {"min": 1, "max": 2}, {"min": 1, "max": 3}):
-        job = reservation.placed(tiny_job(tmp_path, tmp_path, tmp_path, resources={"workers": workers}))
+        job = reservation.resolve_on_cluster(tiny_job(tmp_path, tmp_path, tmp_path, resources={"workers": workers}))
         assert job.resources.cpus_per_worker == 1, "a head without cores counts for nothing"
         driver._log_elastic_capacity(job.resources)
     (line,) = capfd.readouterr().err.splitlines()
     assert "1 to 3 workers, capacity for 2" in line
     with pytest.raises(CapacityError, match="at least 3 worker"):
-        reservation.placed(tiny_job(tmp_path, tmp_path, tmp_path, resources={"workers": {"min": 3, "max": 4}}))
+        reservation.resolve_on_cluster(
+            tiny_job(tmp_path, tmp_path, tmp_path, resources={"workers": {"min": 3, "max": 4}})
+        )
 
 
 class DyingTrainer:
@@ -111,7 +113,7 @@ def test_controller_restarts_up_to_max_failures(tmp_path, monkeypatch, capfd, de
     job, trainer = tiny_job(tmp_path, tmp_path, tmp_path, resources={"max_failures": 2}), DyingTrainer(deaths)
     monkeypatch.setattr(driver, "_trainer", lambda *_: trainer)
     monkeypatch.setattr(driver, "placement_group_table", dict)
-    monkeypatch.setattr(driver, "free_bundles", lambda taken: None)
+    monkeypatch.setattr(driver, "remove_leaked_groups", lambda taken: None)
     if deaths == 2:
         assert driver._fit_with_controller_restarts(job, None, tmp_path) == "result"
     else:
@@ -138,7 +140,7 @@ def test_hang_after_the_last_retry_raises_hang_error(tmp_path, monkeypatch, left
         (tmp_path / "stacks-1.txt").write_text(f"{head}\n\nThread\n", encoding="utf-8")
     monkeypatch.setattr(driver, "_fit_with_controller_restarts", fails)
     with pytest.raises(expected, match=said) as caught:
-        driver._fit(tiny_job(tmp_path, tmp_path, tmp_path), None, FolderHome(tmp_path))
+        driver._fit(tiny_job(tmp_path, tmp_path, tmp_path), None, FolderRunStorage(tmp_path))
     assert expected is not HangError or str(tmp_path / "stacks-1.txt") in str(caught.value)
 
 
@@ -148,11 +150,11 @@ def fitting(tmp_path, monkeypatch):
     over = threading.Event()
 
     def fit(act):
-        monkeypatch.setattr(driver, "LOOK_S", 0.01)
+        monkeypatch.setattr(driver, "POLL_S", 0.01)
         monkeypatch.setattr(
             driver, "_fit_with_controller_restarts", lambda job, plan, folder, abandoned: (act(), over.wait(60))
         )
-        return driver._fit(tiny_job(tmp_path, tmp_path, tmp_path), None, FolderHome(tmp_path))
+        return driver._fit(tiny_job(tmp_path, tmp_path, tmp_path), None, FolderRunStorage(tmp_path))
 
     yield fit
     over.set()
@@ -160,14 +162,14 @@ def fitting(tmp_path, monkeypatch):
 
 def test_interrupt_before_the_first_step_returns_at_once(tmp_path, fitting):
     assert fitting(lambda: os.kill(os.getpid(), signal.SIGINT)).status == "stopped"
-    assert (tmp_path / STOP).is_file(), "in case the workers are just starting"
+    assert (tmp_path / STOP_FILE).is_file(), "in case the workers are just starting"
 
 
 def test_second_interrupt_exits_while_workers_save(tmp_path, fitting):
     def act() -> None:
         EventLog(tmp_path / "events.jsonl").begin_attempt(0, world_size=1)
         os.kill(os.getpid(), signal.SIGINT)
-        wait_until((tmp_path / STOP).exists, "the stop file")
+        wait_until((tmp_path / STOP_FILE).exists, "the stop file")
         os.kill(os.getpid(), signal.SIGINT)
 
     with pytest.raises(KeyboardInterrupt):
@@ -176,4 +178,4 @@ def test_second_interrupt_exits_while_workers_save(tmp_path, fitting):
 
 def test_stop_request_fails_if_the_store_is_unreachable(tmp_path):
     with pytest.raises(CheckpointError, match="without saving"):
-        driver._request_stop(FolderHome(tmp_path / "away"))
+        driver._request_stop(FolderRunStorage(tmp_path / "away"))

@@ -21,17 +21,17 @@ from ray.util.placement_group import placement_group_table
 from safetensors.torch import load_file
 
 from lmray import heartbeat
-from lmray.context import STOP, Result
+from lmray.context import STOP_FILE, Result
 from lmray.errors import CapacityError, ConfigError, HangError, OutOfMemoryError
 from lmray.methods import sft
 from lmray.metrics.events import read_attempts, read_events
-from lmray.models.precision import compute_dtype
+from lmray.models.precision import get_compute_dtype
 from lmray.on_ray.train import driver as on_ray
 from lmray.on_ray.train.driver import train
-from lmray.resources.hardware import Machine, this_machine
+from lmray.resources.hardware import Machine, get_local_machine
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
-from lmray.testing.matrix import ADAPTERS, sharding, shared_by
+from lmray.testing.matrix import ADAPTERS, sharding, split_over_workers
 from lmray.testing.waiting import wait_until
 from lmray.train import watchdog as hang
 from lmray.train.policy import Policy
@@ -78,7 +78,7 @@ def waiting_at(step: int, gate: Path):
         loss = sft.sft_loss
 
         def waits(model, batch):
-            if heartbeat.PULSE.step == step:
+            if heartbeat.HEARTBEAT.step == step:
                 wait_until(gate.exists, "the test")
             return loss(model, batch)
 
@@ -154,8 +154,8 @@ def test_killed_worker_resumes_with_the_local_loss_curve(
 def test_two_workers_match_one_even_if_one_is_killed(ray_cluster, job, train_and, tmp_path, strategy, adapter, killed):
     steps = 12 if killed else 4
     changes = {"train__max_steps": steps, "train__save_steps": 4, "evaluate": {"tasks": ["loss"]}}
-    local = job("local", adapter=adapter, **changes, **shared_by(1))
-    remote = job("remote", adapter=adapter, **changes, **shared_by(2), sharding=sharding(strategy, tmp_path))
+    local = job("local", adapter=adapter, **changes, **split_over_workers(1))
+    remote = job("remote", adapter=adapter, **changes, **split_over_workers(2), sharding=sharding(strategy, tmp_path))
     reference = run_here(local, tmp_path / "scratch")
     if killed:
         result = train_and(remote, killing("RayTrainWorker", 2), at=6)
@@ -174,10 +174,10 @@ def hanging_at(step: int, until: int):
     worker = on_ray._worker
 
     def work(job, plan, *where):
-        loss, look, folder, hangs = sft.sft_loss, hang.Watchdog.look, run_folder(job), threading.Event()
+        loss, look, folder, hangs = sft.sft_loss, hang.Watchdog.poll, run_folder(job), threading.Event()
 
         def never_comes_back(model, batch):
-            if heartbeat.PULSE.step == step and len(read_attempts(folder)) < until:
+            if heartbeat.HEARTBEAT.step == step and len(read_attempts(folder)) < until:
                 hangs.set()
                 threading.Event().wait()
             return loss(model, batch)
@@ -187,7 +187,7 @@ def hanging_at(step: int, until: int):
                 watchdog.timeout_s = 1.0
             return look(watchdog)
 
-        sft.sft_loss, hang.Watchdog.look, hang.LONGEST_LOOK_S = never_comes_back, shorten_timeout, 0.5
+        sft.sft_loss, hang.Watchdog.poll, hang.MAX_POLL_INTERVAL_S = never_comes_back, shorten_timeout, 0.5
         return worker(job, plan, *where)
 
     return work
@@ -197,7 +197,7 @@ def hanging_at(step: int, until: int):
 def test_hung_worker_restarts_and_a_repeated_hang_raises(ray_cluster, job, tmp_path, monkeypatch, capfd):
     local, remote = (job(name, train__max_steps=12, train__save_steps=4) for name in ("local", "remote"))
     run_here(local, tmp_path / "scratch")
-    remote = remote.changed({"resources.step_timeout_s": 120.0, "resources.max_failures": 1})
+    remote = remote.modification({"resources.step_timeout_s": 120.0, "resources.max_failures": 1})
     folder = run_folder(remote)
     monkeypatch.setattr(on_ray, "_worker", hanging_at(7, until=3))
     with pytest.raises(HangError, match="rank 0 of 1 at step 7, micro-batch 1 of 1: no progress for") as caught:
@@ -225,12 +225,12 @@ def test_checkpoint_of_two_workers_resumes_on_one_and_on_four(
     ray_cluster, job, train_and, tmp_path, strategy, adapter, workers
 ):
     changes = {"adapter": adapter, "train__max_steps": 12, "train__save_steps": 1000}
-    local = job("local", **changes, **shared_by(1))
-    remote = job("remote", **changes, **shared_by(2), sharding=sharding(strategy, tmp_path))
+    local = job("local", **changes, **split_over_workers(1))
+    remote = job("remote", **changes, **split_over_workers(2), sharding=sharding(strategy, tmp_path))
     run_here(local, tmp_path / "scratch")
-    result = train_and(remote, (run_folder(remote) / STOP).touch, at=1)
+    result = train_and(remote, (run_folder(remote) / STOP_FILE).touch, at=1)
     assert result.status == "stopped"
-    assert train(remote.changed({"resources.workers": workers}), progress=False).status == "succeeded"
+    assert train(remote.modification({"resources.workers": workers}), progress=False).status == "succeeded"
     assert_same(remote, local, atol=1e-5)
 
 
@@ -240,7 +240,7 @@ def test_stop_request_saves_and_the_job_resumes(ray_cluster, job, train_and, tmp
     local = job("local", train__max_steps=12, train__save_steps=1000)
     run_here(local, tmp_path / "scratch")
     folder = run_folder(remote)
-    result = train_and(remote, (folder / STOP).touch, at=1)
+    result = train_and(remote, (folder / STOP_FILE).touch, at=1)
     done = len(read_events(folder / "events.jsonl"))
     assert result.status == "stopped" and 0 < done < 12
     assert [path.name for path in folder.rglob("checkpoint-*")] == [f"checkpoint-{done:08d}"]
@@ -259,16 +259,16 @@ def test_missing_resources_are_refused_before_anything_is_written(ray_cluster, j
 @pytest.mark.slow  # planning for other machines is tested without Ray
 def test_workers_follow_the_plan_not_the_drivers_hardware(ray_cluster, job, monkeypatch, capfd):
     """The faked nodes are fast in another dtype than this machine."""
-    wanted = "float32" if this_machine().cpu_bfloat16 else "bfloat16"
+    wanted = "float32" if get_local_machine().cpu_bfloat16 else "bfloat16"
     nodes = [Machine(f"node-{one}", 2, 0, 2**36, cpu_bfloat16="AMX" if wanted == "bfloat16" else None) for one in "ab"]
-    monkeypatch.setattr(on_ray, "cluster_machines", lambda **_: nodes)
+    monkeypatch.setattr(on_ray, "probe_machines", lambda **_: nodes)
     worker = on_ray._worker
 
     def noting(job, plan, *where):
         real, rank = Policy._loss, ray.train.get_context().get_world_rank()
 
         def loss(self, batch):
-            (run_folder(job) / f"computed-{rank}").write_text(str(compute_dtype(self.model)), encoding="utf-8")
+            (run_folder(job) / f"computed-{rank}").write_text(str(get_compute_dtype(self.model)), encoding="utf-8")
             return real(self, batch)
 
         Policy._loss = loss
@@ -342,7 +342,7 @@ def oom_job(job, monkeypatch):
         return worker(job, plan, *where)
 
     monkeypatch.setattr(on_ray, "_worker", oom_worker)
-    return job("remote").changed({"sharding": "ddp", "resources.workers": 2, "resources.max_failures": 0})
+    return job("remote").modification({"sharding": "ddp", "resources.workers": 2, "resources.max_failures": 0})
 
 
 @pytest.mark.slow  # the error and the end of all ranks are tested without a cluster
@@ -357,7 +357,7 @@ def test_oom_on_one_worker_resumes_with_half_the_micro_batch(ray_cluster, job, o
     """It does not count toward `max_failures`."""
     local, remote = job("local", train__per_device_train_batch_size=8), oom_job
     run_here(local, tmp_path / "scratch")
-    result = train(remote.changed({"resources.on_oom": "halve"}), progress=False)
+    result = train(remote.modification({"resources.on_oom": "halve"}), progress=False)
     assert result.status == "succeeded" and result.details["micro_batch"] == 2
     assert "micro-batch size 2 instead of 4" in capfd.readouterr().err
     assert curve(remote) == pytest.approx(curve(local), abs=1e-5)

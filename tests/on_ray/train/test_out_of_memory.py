@@ -8,7 +8,7 @@ import pytest
 from ray.train import ControllerError, WorkerGroupError
 
 from lmray.errors import DataError, OutOfMemoryError
-from lmray.on_ray.train.out_of_memory import EndsOutOfMemory, with_new_workers
+from lmray.on_ray.train.out_of_memory import AbortOnOom, restart_on_oom
 
 
 def make_oom(micro_batch: int | None) -> OutOfMemoryError:
@@ -18,7 +18,7 @@ def make_oom(micro_batch: int | None) -> OutOfMemoryError:
 
 
 def test_controller_raises_the_workers_oom():
-    end = EndsOutOfMemory().after_exception
+    end = AbortOnOom().after_exception
     end(SimpleNamespace(), {0: RuntimeError("connection closed"), 1: DataError("rows", "are empty")})
     with pytest.raises(OutOfMemoryError) as caught:
         end(SimpleNamespace(), {0: RuntimeError("connection closed"), 1: make_oom(2)})
@@ -34,10 +34,10 @@ def test_fit_repeats_while_a_smaller_micro_batch_exists():
             raise end
         return end
 
-    assert with_new_workers(fit) == "result"
+    assert restart_on_oom(fit) == "result"
     ends += [ControllerError(make_oom(1)), ControllerError(make_oom(None)), "never"]
     with pytest.raises(OutOfMemoryError):
-        with_new_workers(fit)
+        restart_on_oom(fit)
     assert ends.pop() == "never"
 
 
@@ -47,5 +47,5 @@ def test_other_errors_pass_through(error):
         raise error
 
     with pytest.raises(type(error)) as caught:
-        with_new_workers(fit)
+        restart_on_oom(fit)
     assert caught.value is error

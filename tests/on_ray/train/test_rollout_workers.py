@@ -39,7 +39,7 @@ def vowels(completions, prompts):
         marker.unlink()
         for process in psutil.process_iter():
             with suppress(psutil.Error):
-                if "AnswerWorker" in " ".join(process.cmdline()):
+                if "RolloutActor" in " ".join(process.cmdline()):
                     process.send_signal(signal.SIGKILL)
     return [sum(letter in "aeiou01234" for letter in text) for text in completions]
 

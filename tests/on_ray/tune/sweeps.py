@@ -12,10 +12,10 @@ from ray.tune.search import Searcher
 from lmray.context import Result
 from lmray.metrics.events import EventLog, read_events
 from lmray.on_ray.tune.searchers import make_proposer
-from lmray.on_ray.tune.tuner import Recorder, ReplayScheduler, TrialSearcher
+from lmray.on_ray.tune.tuner import ReplayScheduler, SearchCallback, TrialSearcher
 from lmray.storage.files import write_json
-from lmray.sweep.program import sweep
-from lmray.sweep.step import advance
+from lmray.sweep.program import run_sweep
+from lmray.sweep.step import advance_trial
 
 STEPS = 8
 
@@ -58,7 +58,7 @@ class InProcess:
         self.job, self.before, self.trained, self.evaluated = job, before, {}, []
 
     def run(self, **options):
-        return sweep(self.job, self, **{"progress": False, **options})
+        return run_sweep(self.job, self, **{"progress": False, **options})
 
     def make_proposer(self, log):
         return make_proposer(self.job, log)
@@ -68,7 +68,7 @@ class InProcess:
         return Result("succeeded", place, metrics={"eval.decode_tokens_per_s": 100.0, "run.seconds": 1.0})
 
     def fit(self, search):
-        self.recorder, self.scheduler = Recorder(search), ReplayScheduler(search)
+        self.recorder, self.scheduler = SearchCallback(search), ReplayScheduler(search)
         searcher, running = TrialSearcher(search.next_trial, lambda: search.is_idle), deque()
         self.controller = SimpleNamespace(get_live_trials=lambda: running)
         for number in range(10_000):
@@ -85,7 +85,7 @@ class InProcess:
 
     def _step(self, trial) -> bool:
         try:
-            report = advance(self.job, trial.config["trial"], trial.step, self._train)
+            report = advance_trial(self.job, trial.config["trial"], trial.step, self._train)
         except Exception:
             trial.step, trial.num_failures = 0, trial.num_failures + 1
             retries = trial.num_failures <= self.job.job.resources.max_failures

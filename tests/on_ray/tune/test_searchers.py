@@ -130,7 +130,7 @@ SPEED = {"job": {"evaluate__tasks": ["decode_speed"]}, "objectives": {"eval.deco
     ],
 )
 def test_invalid_searcher_is_rejected_before_ray_starts(make, folder, monkeypatch, search, fields, message):
-    monkeypatch.setattr("lmray.on_ray.tune.driver.connected", lambda job: pytest.fail("Ray started"))
+    monkeypatch.setattr("lmray.on_ray.tune.driver.connect_ray", lambda job: pytest.fail("Ray started"))
     with pytest.raises(ConfigError, match=message):
         sweep(make(search=search, **fields))
     assert not folder.exists()

@@ -24,7 +24,7 @@ from lmray.errors import CapacityError, ConfigError, OutOfMemoryError
 from lmray.job import SweepJob, load
 from lmray.metrics.events import read_attempts, read_events
 from lmray.on_ray.tune.driver import sweep
-from lmray.programs import run
+from lmray.programs import run_program
 from lmray.storage.files import write_json
 from lmray.storage.store import open_store
 from lmray.sweep.record import read_trials
@@ -59,7 +59,7 @@ def outcome(folder) -> dict:
 
 def test_store_that_is_a_file_fails_before_ray_starts(make, tmp_path, monkeypatch):
     (tmp_path / "file").write_text("", encoding="utf-8")
-    monkeypatch.setattr("lmray.on_ray.tune.driver.connected", lambda: pytest.fail("Ray started"))
+    monkeypatch.setattr("lmray.on_ray.tune.driver.connect_ray", lambda: pytest.fail("Ray started"))
     with pytest.raises(CapacityError, match="is a file"):
         sweep(make(storage=str(tmp_path / "file")))
 
@@ -131,7 +131,7 @@ def test_sweep_continues_after_trial_exhausts_retries(ray_cluster, make, folder)
     def die_or_train(job, ctx, **options):
         if job.name == "trial-001":
             os.kill(os.getpid(), signal.SIGKILL)
-        return run(job, ctx, **options)
+        return run_program(job, ctx, **options)
 
     job = make(job={"resources__max_failures": 1}, search={"num_trials": 2})
     result = sweep(job, train=die_or_train, progress=False)

@@ -14,8 +14,8 @@ from lmray.errors import DataError, LmrayError, OutOfMemoryError, RemoteError
 from lmray.job import load
 from lmray.storage.files import write_json
 from lmray.storage.store import open_store
-from lmray.sweep.jobs import check_sweep, trial_job
-from lmray.sweep.program import finished
+from lmray.sweep.jobs import check_sweep, make_trial_job
+from lmray.sweep.program import read_finished_result
 from lmray.sweep.record import read_trials
 from tests.on_ray.tune.sweeps import STEPS, InProcess, learn
 from tests.unit.sweep.conftest import make  # noqa: F401  fixture
@@ -56,7 +56,7 @@ def test_worse_trials_stop_early_and_best_is_registered(make, folder, capsys, sc
     assert best.adapter.r == result.details["values"]["adapter.r"] and best.name == "探索-best"
     stderr = capsys.readouterr().err
     assert "trials 12/12" in stderr and "stopped early at step 2" in stderr and f"finished at step {STEPS}" in stderr
-    assert finished(job, folder).status == "already-done"
+    assert read_finished_result(job, folder).status == "already-done"
 
 
 def test_baseline_runs_first_to_completion_and_gain_is_reported(make, folder):
@@ -121,11 +121,11 @@ def test_spent_time_budget_registers_best_finished_trial(make, folder, monkeypat
     monkeypatch.setattr(TimeoutStopper, "stop_all", lambda self: "002" in second.trained)
     result = second.run()
     assert (result.status, result.details["best"], result.details["trials"]) == ("succeeded", "001", 2)
-    assert finished(job, folder).status == "already-done"
+    assert read_finished_result(job, folder).status == "already-done"
     monkeypatch.undo()
     longer = job.changed({"time_budget_s": 3600})
     check_sweep(longer, folder)
-    assert finished(longer, folder) is None and InProcess(longer).run().details["trials"] == 6
+    assert read_finished_result(longer, folder) is None and InProcess(longer).run().details["trials"] == 6
 
 
 def test_plateau_ends_search(make, folder, capsys):
@@ -144,8 +144,8 @@ def test_extending_finished_sweep_preserves_decisions(make, folder, scheduler):
     before = states_in(folder)
     space = {"adapter.r": {"choice": [2, 4, 16]}, "train.learning_rate": {"loguniform": [1e-4, 1e-1]}}
     more = InProcess(make(search={"num_trials": 14}, space=space, **fields))
-    assert finished(more.job, folder) is None
-    assert more.run().details["trials"] == 14 and finished(more.job, folder).status == "already-done"
+    assert read_finished_result(more.job, folder) is None
+    assert more.run().details["trials"] == 14 and read_finished_result(more.job, folder).status == "already-done"
     assert before.items() <= states_in(folder).items() and not before.keys() & more.trained.keys()
 
 
@@ -211,7 +211,7 @@ def test_speed_is_evaluated_once_after_all_trials(make):
 def store_trial(job, folder, name, rate, *, until, **files):
     values = {"adapter.r": 2, "train.learning_rate": rate}
     write_json(folder / "trials" / name / "trial.json", {"values": values})
-    learn(trial_job(job, values, name), folder / "trials" / name, until)
+    learn(make_trial_job(job, values, name), folder / "trials" / name, until)
     for file, content in files.items():
         write_json(folder / "trials" / name / f"{file}.json", content)
 

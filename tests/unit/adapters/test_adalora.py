@@ -83,9 +83,9 @@ def test_regularizer_is_mean_distance_from_orthogonal(tiny_model):
             rows = one.detach() if "lora_A" in name else one.detach().T
             gram = [[float((a * b).sum()) - (i == j) for j, b in enumerate(rows)] for i, a in enumerate(rows)]
             distances.append(sum(value**2 for row in gram for value in row) ** 0.5)
-    found = adapter.penalty(model)
+    found = adapter.regularization_loss(model)
     assert found is not None and found.item() == pytest.approx(2.0 * sum(distances) / len(distances), rel=1e-4)
-    assert Adalora(orth_reg_weight=0.0).penalty(model) is None
+    assert Adalora(orth_reg_weight=0.0).regularization_loss(model) is None
 
 
 def test_plan_rejects_schedule_longer_than_the_run(job):

@@ -13,7 +13,7 @@ from lmray.adapters.full import Full
 from lmray.artifacts.artifact import Artifacts
 from lmray.errors import CheckpointError, ConfigError
 from lmray.models.loading.load import load_model
-from lmray.models.precision import computing
+from lmray.models.precision import mixed_precision
 from lmray.storage.store import open_store, run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.tiny import tiny_model_folder
@@ -65,7 +65,7 @@ def test_master_weights_compute_in_the_model_dtype(tiny_model):
     seen = []
     layer = model.model.layers[0].self_attn.q_proj
     layer.register_forward_hook(lambda _module, _args, output: seen.append(output.dtype))
-    with computing(model):
+    with mixed_precision(model):
         model(IDS).logits.float().sum().backward()
     assert seen == [torch.bfloat16]
     assert all(one.grad is not None and one.grad.dtype == torch.float32 for one in model.parameters())
@@ -99,7 +99,7 @@ def test_full_model_is_saved_in_its_load_dtype(tmp_path, tied, dtype):
     assert (plain.lm_head.weight is plain.model.embed_tokens.weight) is tied
     tolerance = 1e-5 if dtype == "float32" else 0.3
     torch.testing.assert_close(plain(IDS).logits, model(IDS).logits, atol=tolerance, rtol=tolerance)
-    with computing(model):
+    with mixed_precision(model):
         assert model.model.layers[0].mlp(torch.ones(1, 32)).dtype == getattr(torch, dtype), "also after saving"
 
 

@@ -20,7 +20,7 @@ from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.tiny import tiny_model_folder
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.prepare import prepare_training
-from lmray.train.planning.steps import check_placed
+from lmray.train.planning.steps import check_sharding
 from lmray.train.policy import Policy
 
 
@@ -65,13 +65,13 @@ def optimizer_bytes(job, adapter, steps: int) -> int:
     ready = prepare_training(job)
     model = adapter.attach(load_model(ready.model.folder, "float32").requires_grad_(False), seed=0)
     groups = adapter.parameter_groups(model)
-    placed = Single().place(
+    placed = Single().parallelize(
         model, lambda _: AdamwTorch().make_optimizer(groups, learning_rate=1e-3, weight_decay=0.0), "cpu"
     )
-    (objective,) = Sft().objectives()
+    objective = Sft().objective()
     policy = Policy(placed, objective, max_grad_norm=1.0, adapter=adapter)
     for step in range(1, steps + 1):
-        policy.step([collate(ready.rows[:2], pad_token_id=0)], learning_rate=1e-3, step=step)
+        policy.step([collate(ready.sequences[:2], pad_token_id=0)], learning_rate=1e-3, step=step)
     return sum(one.nbytes for facts in placed.optimizer.state.values() for one in facts.values() if one.dim())
 
 
@@ -100,11 +100,11 @@ def test_resume_is_exact_at_and_between_samplings(job, tmp_path, stop_at):
 
 def test_sharding_is_rejected(job):
     with pytest.raises(ConfigError, match=r"`fsdp2` shards .*`lisa` needs unsharded"):
-        check_placed(job(), Fsdp2())
+        check_sharding(job(), Fsdp2())
     with pytest.raises(ConfigError, match="which `adalora` needs unsharded"):
-        check_placed(job(adapter="adalora"), Fsdp2())
-    check_placed(job(adapter="full"), Fsdp2())
-    check_placed(job(), Ddp())
+        check_sharding(job(adapter="adalora"), Fsdp2())
+    check_sharding(job(adapter="full"), Fsdp2())
+    check_sharding(job(), Ddp())
 
 
 def test_too_many_active_layers_are_rejected(deep):

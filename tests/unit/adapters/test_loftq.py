@@ -232,9 +232,9 @@ def test_plan_counts_the_trained_rank(job):
 
 @pytest.mark.usefixtures("_as_if_installed")
 def test_weights_that_need_a_full_load_are_rejected(job, monkeypatch):
-    real = steps.check_start
+    real = steps.check_loftq
     monkeypatch.setattr(
-        "lmray.train.planning.plan.check_start",
+        "lmray.train.planning.plan.check_loftq",
         lambda one, shape: real(one, shape.__class__(**shape.__dict__ | {"reads_whole": "`transformers` converts"})),
     )
     with pytest.raises(ConfigError, match=r"original weight.*: `transformers` converts"):

@@ -13,7 +13,7 @@ from transformers import AutoModelForCausalLM
 
 from lmray.adapters.lora import Lora
 from lmray.data.batching.batch import collate
-from lmray.data.tokenization.tokenize import Tokenised
+from lmray.data.tokenization.tokenize import TokenizedExample
 from lmray.methods.sft import Sft
 from lmray.models.loading.load import load_model
 from lmray.models.loading.merge_to_disk import write_merged
@@ -127,9 +127,9 @@ def test_lora_plus_scales_the_learning_rate_of_b(tiny_model):
     model = trained(adapter, tiny_model, steps=0)
     groups = adapter.parameter_groups(model)
     make = AdamwTorch().make_optimizer
-    placed = Single().place(model, lambda _: make(groups, learning_rate=1.0, weight_decay=0.0), "cpu")
-    (objective,) = Sft().objectives()
-    row = (Tokenised((5, 6, 7), (-100, 6, 7)),)
+    placed = Single().parallelize(model, lambda _: make(groups, learning_rate=1.0, weight_decay=0.0), "cpu")
+    objective = Sft().objective()
+    row = (TokenizedExample((5, 6, 7), (-100, 6, 7)),)
     Policy(placed, objective, max_grad_norm=1.0).step([collate([row], pad_token_id=0)], learning_rate=0.1)
     assert [group["lr"] for group in placed.optimizer.param_groups] == [0.1, 0.1 * ratio]
 

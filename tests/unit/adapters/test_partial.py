@@ -6,7 +6,7 @@ import pytest
 import torch
 from pydantic import ValidationError
 
-from lmray.adapters._whole import decoder_layers
+from lmray.adapters._whole import find_decoder_layer_list
 from lmray.adapters.partial import Partial
 from lmray.errors import ConfigError
 from lmray.models.loading.load import load_model
@@ -61,7 +61,7 @@ def test_model_without_a_layer_list_is_rejected(tiny_model):
     model = load_model(tiny_model, "float32")
     model.model.layers = torch.nn.ModuleList(list(model.model.layers)[:1])
     with pytest.raises(ConfigError, match="2 layers in one list"):
-        decoder_layers(model)
+        find_decoder_layer_list(model)
 
 
 def test_run_changes_and_plans_for_trainable_weights_only(tiny_model, tiny_data, tmp_path):

@@ -48,7 +48,7 @@ def test_loss_decreases_and_matches_peft(job, tmp_path, tiny_model):
     result = run_here(one, tmp_path / "scratch")
     assert curve(one)[-1] < curve(one)[0] - 0.1
     base = AutoModelForCausalLM.from_pretrained(tiny_model)
-    batches = [collate([row], pad_token_id=0) for row in prepare_training(one).eval_rows]
+    batches = [collate([row], pad_token_id=0) for row in prepare_training(one).eval_sequences]
     count = sum(batch.num_supervised for batch in batches)
     with torch.no_grad():
         untouched = sum(supervised_loss(base, batch.inputs, batch.labels_BT).item() for batch in batches)

@@ -19,10 +19,10 @@ from lmray.errors import ConfigError
 from lmray.models.exporting.export import export
 from lmray.models.loading import quantization as quantised
 from lmray.models.loading.load import load_model
-from lmray.models.lora_delta import add_changes
+from lmray.models.lora_delta import apply_deltas
 from lmray.models.shape import read_shape
 from lmray.ops.low_rank_mean import LowRank
-from lmray.resources.hardware import this_machine
+from lmray.resources.hardware import get_local_machine
 from lmray.storage.store import open_store, run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.train.planning import plan
@@ -102,8 +102,8 @@ def test_lora_deltas_leave_quantized_weights_unchanged(wide_model, quantization)
     change = LowRank(torch.randn(layer.out_features, 2), torch.randn(2, layer.in_features))
     inputs, weight = torch.randn(1, 3, layer.in_features), layer.weight.clone()
     before = layer(inputs)
-    add_changes(model, {"model.layers.0.mlp.up_proj": change})
-    torch.testing.assert_close(layer(inputs), before + inputs @ change.whole().T, atol=1e-4, rtol=1e-4)
+    apply_deltas(model, {"model.layers.0.mlp.up_proj": change})
+    torch.testing.assert_close(layer(inputs), before + inputs @ change.to_dense().T, atol=1e-4, rtol=1e-4)
     assert torch.equal(layer.weight, weight)
 
 
@@ -161,8 +161,8 @@ def test_sharding_is_rejected(job, sharding):
 
 @pytest.mark.usefixtures("_as_if_installed")
 def test_auto_sharding_never_shards_quantized_weights(job, monkeypatch):
-    small = replace(this_machine(), memory_bytes=2**20)
-    monkeypatch.setattr(plan, "this_machine", lambda: small)
+    small = replace(get_local_machine(), memory_bytes=2**20)
+    monkeypatch.setattr(plan, "get_local_machine", lambda: small)
     assert "ddp: quantized weights cannot be sharded" in "\n".join(
         make_plan(job(sharding="auto", resources={"workers": 2})).lines()
     )

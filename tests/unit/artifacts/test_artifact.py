@@ -39,7 +39,7 @@ def fill(folder: Path, content: bytes) -> Path:
 
 
 def register(artifacts: Artifacts, folder: Path, content: bytes = b"weights", name: str = "calls", **facts) -> Artifact:
-    return artifacts.keep(name, fill(folder, content), base=BASE, **facts)
+    return artifacts.register(name, fill(folder, content), base=BASE, **facts)
 
 
 def stored(artifacts: Artifacts, artifact: Artifact, path: str = "adapter_model.safetensors") -> Path:
@@ -68,7 +68,7 @@ def test_registering_twice_gives_one_version(artifacts, folder):
 def test_concurrent_registration_gives_one_version(artifacts, folder):
     fill(folder, b"weights")
     with ThreadPoolExecutor(8) as pool:
-        registered = list(pool.map(lambda _: artifacts.keep("calls", folder, base=BASE), range(16)))
+        registered = list(pool.map(lambda _: artifacts.register("calls", folder, base=BASE), range(16)))
     assert len({artifact.id for artifact in registered}) == 1
     assert len(artifacts.versions("calls")) == 1
     artifacts.verify(registered[0])
@@ -85,7 +85,7 @@ def test_identical_files_are_stored_once(artifacts, folder):
 def test_files_that_may_contain_code_are_rejected(artifacts, folder, name):
     (folder / name).write_bytes(b"x")
     with pytest.raises(ArtifactError, match="cannot be registered") as caught:
-        artifacts.keep("calls", folder, base=BASE)
+        artifacts.register("calls", folder, base=BASE)
     assert ".safetensors" in str(caught.value)
     assert artifacts.names() == []
 
@@ -95,7 +95,7 @@ def test_registers_full_model_and_reads_record_without_kind_as_adapter(artifacts
     whole.mkdir()
     for name in ("config.json", "model.safetensors", "tokenizer_config.json", "tokenizer.json", "merges.txt"):
         (whole / name).write_text("{}", encoding="utf-8")
-    registered = artifacts.keep("whole", whole, base=BASE, kind="model")
+    registered = artifacts.register("whole", whole, base=BASE, kind="model")
     assert artifacts.find("whole").kind == "model"
     artifacts.verify(registered)
     assert sorted(path.name for path in artifacts.checkout(registered).iterdir()) == sorted(registered.files)
@@ -113,7 +113,7 @@ def test_registers_full_model_and_reads_record_without_kind_as_adapter(artifacts
 )
 def test_folder_that_does_not_match_its_kind_is_rejected(artifacts, folder, kind, found):
     with pytest.raises(ArtifactError, match=found):
-        artifacts.keep("calls", folder, base=BASE, kind=kind)
+        artifacts.register("calls", folder, base=BASE, kind=kind)
     assert artifacts.names() == []
 
 
@@ -259,7 +259,7 @@ def promote_two_versions(store: FileStore, folder: Path) -> None:
     """Registers two versions and promotes both in turn. Idempotent."""
     artifacts = Artifacts(store)
     first, second = register(artifacts, folder), register(artifacts, folder, b"others")
-    if artifacts.log("calls")[1:]:
+    if artifacts.stage_history("calls")[1:]:
         return
     for artifact in (first, second):
         artifacts.promote(artifact.ref, "production")
@@ -276,11 +276,11 @@ def test_kill_at_any_file_operation_keeps_stages_and_log_consistent(tmp_path):
         with pytest.raises(Killed):
             file_operations(store.root, lambda store=store: promote_two_versions(store, folder), kill_at=kill)
         artifacts = Artifacts(store)
-        log = artifacts.log("calls")
+        log = artifacts.stage_history("calls")
         assert artifacts.stages("calls") == ({"production": log[-1]["version"]} if log else {}), what
         promote_two_versions(store, folder)
         first, second = artifacts.versions("calls")
-        changes = [(entry["version"], entry["previous"]) for entry in artifacts.log("calls")]
+        changes = [(entry["version"], entry["previous"]) for entry in artifacts.stage_history("calls")]
         assert changes == [(first.id, None), (second.id, first.id)], what
         assert sorted(path.relative_to(store.root) for path in store.root.rglob("*")) == files, what
         assert artifacts.rollback("calls", "production") == first, what

@@ -21,7 +21,7 @@ def registered(artifacts, tmp_path) -> Artifact:
     folder = tmp_path / "adapter"
     folder.mkdir()
     (folder / "adapter_config.json").write_text('{"r": 8}', encoding="utf-8")
-    return artifacts.keep("calls", folder, base={"source": "tiny", "revision": None, "digest": "d" * 64})
+    return artifacts.register("calls", folder, base={"source": "tiny", "revision": None, "digest": "d" * 64})
 
 
 @pytest.mark.parametrize(

@@ -22,7 +22,7 @@ def versions(request, tmp_path, monkeypatch):
         folder.mkdir()
         (folder / "adapter_config.json").write_text(json.dumps({"r": rank}))
         registered.append(
-            registry.keep("関数", folder, base={"source": "tiny", "digest": "d"}, metrics={"eval.loss": 1 / rank})
+            registry.register("関数", folder, base={"source": "tiny", "digest": "d"}, metrics={"eval.loss": 1 / rank})
         )
     return registered
 
@@ -87,7 +87,7 @@ def test_store_option_selects_another_store(cli, versions, tmp_path):
 
 
 def test_full_model_is_listed_and_exported(cli, versions, tiny_model, tmp_path):
-    artifact = Artifacts(open_store()).keep("whole", tiny_model, base=versions[0].base, kind="model")
+    artifact = Artifacts(open_store()).register("whole", tiny_model, base=versions[0].base, kind="model")
     kinds = {row["artifact"]: row["kind"] for row in json.loads(cli("artifacts", "list", "--json").out)["artifacts"]}
     assert kinds == {versions[0].ref: "adapter", versions[1].ref: "adapter", artifact.ref: "model"}
     result = cli("artifacts", "export", "whole", tmp_path / "out", "--format", "peft")
@@ -97,7 +97,7 @@ def test_full_model_is_listed_and_exported(cli, versions, tiny_model, tmp_path):
 
 
 def test_full_model_is_exported_as_gguf(cli, versions, tiny_model, tmp_path):
-    Artifacts(open_store()).keep("模型", tiny_model, base=versions[0].base, kind="model")
+    Artifacts(open_store()).register("模型", tiny_model, base=versions[0].base, kind="model")
     result = cli("artifacts", "export", "模型", tmp_path / "out", "--format", "gguf", "--gguf-type", "q8_0", "--json")
     assert result.code == 0 and json.loads(result.out)["format"] == "gguf"
     assert (tmp_path / "out" / "模型.gguf").read_bytes()[:4] == b"GGUF"

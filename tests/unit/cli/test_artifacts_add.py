@@ -10,9 +10,9 @@ import yaml
 from peft import LoraConfig, PeftModel, get_peft_model
 from transformers import AutoModelForCausalLM
 
-from lmray.cli.chat_backends import in_process
+from lmray.cli.chat_backends import open_local_backend
 from lmray.context import LocalContext
-from lmray.evaluate.command import Words, make_job
+from lmray.evaluate.command import EvaluateCommand, make_job
 from lmray.evaluate.program import evaluate
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import run_here, tiny_job
@@ -52,7 +52,7 @@ def added(cli, peft_folder):
 
 
 def test_imported_adapter_is_evaluated(added, tiny_data, tmp_path):
-    job = make_job(Words(["base", "outside@production"], "loss", [str(tiny_data)]))
+    job = make_job(EvaluateCommand(["base", "outside@production"], "loss", [str(tiny_data)]))
     targets = evaluate(job, LocalContext(run_folder(job), scratch=tmp_path / "scratch")).details["targets"]
     assert targets["base"]["eval.loss"] != targets["outside-production"]["eval.loss"]
 
@@ -61,9 +61,9 @@ def test_imported_adapter_changes_chat_output(added, tiny_model):
     question = [{"role": "user", "content": "say red"}]
 
     def answer(backend, name):
-        return "".join(chunk.text for chunk in backend.answer(name, question))
+        return "".join(chunk.text for chunk in backend.stream(name, question))
 
-    with in_process(f"{tiny_model}:outside", max_tokens=12, temperature=0.0) as backend:
+    with open_local_backend(f"{tiny_model}:outside", max_tokens=12, temperature=0.0) as backend:
         assert answer(backend, "outside") != answer(backend, str(tiny_model))
 
 

@@ -30,7 +30,7 @@ def artifact(tiny_model, tmp_path):
     """An adapter in the test's store."""
     folder = tiny_adapter_folder(tiny_model, tmp_path / "adapter", seed=1)
     base = {"source": str(tiny_model), "digest": find_model(str(tiny_model)).digest}
-    return Artifacts(open_store()).keep("kept", folder, base=base, metrics={"eval.loss": 0.5, "base.loss": 0.75})
+    return Artifacts(open_store()).register("kept", folder, base=base, metrics={"eval.loss": 0.5, "base.loss": 0.75})
 
 
 def front_matter(hub, name):
@@ -73,7 +73,7 @@ def test_model_card_describes_training_without_local_paths(cli, hub, tmp_path, t
 
 def test_builtin_base_model_is_named_by_hub_id(cli, hub, tiny_model, tmp_path):
     folder = tiny_adapter_folder(tiny_model, tmp_path / "adapter", seed=1)
-    Artifacts(open_store()).keep("small", folder, base={"source": "smollm2-135m", "digest": "d"})
+    Artifacts(open_store()).register("small", folder, base={"source": "smollm2-135m", "digest": "d"})
     assert cli("artifacts", "export", "small", "--push", "hf:someone/small").code == 0
     head, text = front_matter(hub, "someone/small")
     assert head["base_model"] == "HuggingFaceTB/SmolLM2-135M-Instruct" and head["license"] == "apache-2.0"

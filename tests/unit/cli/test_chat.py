@@ -21,7 +21,7 @@ from lmray.models.loading import load
 from lmray.models.loading.source import find_model
 from lmray.models.rope import RopeScaling
 from lmray.serve import client
-from lmray.serve.client import Said
+from lmray.serve.client import ChatDelta
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.serve.keys import ApiKey
 from lmray.storage.store import open_store
@@ -210,10 +210,10 @@ def test_interrupted_response_stays_in_history(cli, url, type_in, monkeypatch, b
 @pytest.mark.parametrize("as_json", [False, True])
 def test_ctrl_c_ends_single_prompt(cli, url, backend, monkeypatch, as_json):
     def answer(*args, **options):
-        yield Said("は")
+        yield ChatDelta("は")
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(client, "chat_events", answer)
+    monkeypatch.setattr(client, "stream_chat_events", answer)
     result = cli("chat", url, "one", *(["--json"] if as_json else []))
     assert result.code == 130
     if as_json:
@@ -306,7 +306,7 @@ def test_unusable_gpu_is_reported_and_cpu_is_used(cli, tiny_model, monkeypatch, 
 def test_adapter_changes_response(cli, tiny_model, tmp_path):
     base = find_model(str(tiny_model))
     folder = tiny_adapter_folder(tiny_model, tmp_path / "adapter", seed=3)
-    Artifacts(open_store()).keep("関数", folder, base={"source": str(tiny_model), "digest": base.digest})
+    Artifacts(open_store()).register("関数", folder, base={"source": str(tiny_model), "digest": base.digest})
     plain = cli("chat", tiny_model, "hello", "--max-tokens", "8")
     adapted = cli("chat", f"{tiny_model}:関数", "hello", "--max-tokens", "8")
     assert adapted.code == 0 and adapted.out != plain.out
@@ -315,8 +315,8 @@ def test_adapter_changes_response(cli, tiny_model, tmp_path):
 def test_registered_model_with_and_without_adapter(cli, tiny_model, tmp_path):
     registry, model = Artifacts(open_store()), find_model(str(tiny_model))
     base = {"source": str(tiny_model), "digest": model.digest}
-    registry.keep("whole", tiny_model, base=base, kind="model")
-    registry.keep("関数", tiny_adapter_folder(tiny_model, tmp_path / "adapter", seed=3), base=base)
+    registry.register("whole", tiny_model, base=base, kind="model")
+    registry.register("関数", tiny_adapter_folder(tiny_model, tmp_path / "adapter", seed=3), base=base)
     for ref, folder in (("artifact:whole", tiny_model), ("artifact:whole:関数", f"{tiny_model}:関数")):
         expected = cli("chat", folder, "hello", "--max-tokens", "6")
         result = cli("chat", ref, "hello", "--max-tokens", "6")
@@ -329,7 +329,7 @@ def test_adapter_rope_scaling_is_applied(cli, tiny_model, tmp_path, monkeypatch)
     folder, base = tiny_adapter_folder(tiny_model, tmp_path / "adapter", seed=3), find_model(str(tiny_model))
     scaling = RopeScaling(rope_type="yarn", factor=2.0)
     entry = {"source": str(tiny_model), "digest": base.digest, "rope_scaling": dump(scaling)}
-    Artifacts(open_store()).keep("long", folder, base=entry)
+    Artifacts(open_store()).register("long", folder, base=entry)
     asked, load_model = [], load.load_model
     monkeypatch.setattr(load, "load_model", lambda *args, **more: asked.append(more) or load_model(*args, **more))
     assert cli("chat", f"{tiny_model}:long", "hello", "--max-tokens", "8").code == 0
@@ -339,7 +339,7 @@ def test_adapter_rope_scaling_is_applied(cli, tiny_model, tmp_path, monkeypatch)
 
 def test_adapter_of_another_base_model_is_rejected(cli, tiny_model, tmp_path):
     folder = tiny_adapter_folder(tiny_model, tmp_path / "adapter", seed=3)
-    Artifacts(open_store()).keep("other", folder, base={"source": "smollm2-135m", "digest": "d"})
+    Artifacts(open_store()).register("other", folder, base={"source": "smollm2-135m", "digest": "d"})
     result = cli("chat", f"{tiny_model}:other", "hello")
     assert result.code == 2 and "was trained on `smollm2-135m`" in result.err
 
@@ -352,7 +352,7 @@ def test_endpoint_options_need_url(cli, tiny_model):
 def test_local_chat_switches_from_adapter_to_base_model(cli, tiny_model, tmp_path, type_in):
     base = find_model(str(tiny_model))
     folder = tiny_adapter_folder(tiny_model, tmp_path / "adapter", seed=3)
-    Artifacts(open_store()).keep("関数", folder, base={"source": str(tiny_model), "digest": base.digest})
+    Artifacts(open_store()).register("関数", folder, base={"source": str(tiny_model), "digest": base.digest})
     alone = [cli("chat", one, "hello", "--max-tokens", 8, "--json").out for one in (f"{tiny_model}:関数", tiny_model)]
     type_in("hello", "/reset", f"/model {tiny_model}", "hello")
     result = cli("chat", f"{tiny_model}:関数", "--max-tokens", 8)

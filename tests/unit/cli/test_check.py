@@ -8,7 +8,7 @@ import socket
 import pytest
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.components import FAMILIES
+from lmray.components import COMPONENT_TYPES
 from lmray.job import load
 from lmray.models.loading.source import find_model
 from lmray.resources.hardware import Machine
@@ -102,7 +102,7 @@ def test_unusable_gpu_error_has_install_hint(cli, train_file, monkeypatch, tmp_p
 
 def test_oversized_weights_fail_and_other_memory_warns(cli, train_file, monkeypatch):
     def machine(memory: int) -> None:
-        monkeypatch.setattr("lmray.resources.hardware.this_machine", lambda: Machine("small", 2, 0, memory))
+        monkeypatch.setattr("lmray.resources.hardware.get_local_machine", lambda: Machine("small", 2, 0, memory))
 
     machine(10_000)
     result = cli("check", train_file)
@@ -196,7 +196,7 @@ def test_check_of_an_endpoint_counts_the_replicas_of_merged_models(cli, tmp_path
     artifacts = Artifacts(open_store(str(tmp_path / "store")))
     base = {"source": str(tiny_model), "digest": find_model(str(tiny_model)).digest}
     for seed, name in enumerate(("one", "two")):
-        artifacts.keep(name, tiny_adapter_folder(tiny_model, tmp_path / name, seed=seed), base=base)
+        artifacts.register(name, tiny_adapter_folder(tiny_model, tmp_path / name, seed=seed), base=base)
     path = tmp_path / "serve.yaml"
     path.write_text(
         f"kind: serve\nname: s\nmodel: {{source: {tiny_model}}}\nengine: {{name: native, max_length: 512}}\n"
@@ -215,7 +215,7 @@ def test_check_of_an_endpoint_counts_the_replicas_of_merged_models(cli, tmp_path
 def test_check_of_an_endpoint_lists_periodic_evaluations(cli, tmp_path, tiny_model, tiny_data, free_port):
     artifacts = Artifacts(open_store(str(tmp_path / "store")))
     base = {"source": str(tiny_model), "digest": find_model(str(tiny_model)).digest}
-    artifacts.keep("one", tiny_adapter_folder(tiny_model, tmp_path / "one", seed=1), base=base)
+    artifacts.register("one", tiny_adapter_folder(tiny_model, tmp_path / "one", seed=1), base=base)
     nightly = {"name": "nightly", "model": {"source": str(tiny_model), "dtype": "float32"}}
     nightly |= {"data": {"train": [{"source": str(tiny_data)}], "eval": {"split": 0.25}, "max_length": 256}}
     nightly |= {"targets": [{"label": "one", "adapter": "one"}], "evaluate": {"tasks": ["loss"]}}
@@ -249,7 +249,7 @@ def test_show_lists_component_type(cli):
 
 def test_show_help_names_every_component_type(cli):
     words = cli("show", "--help").out.replace(",", " ").replace(".", " ").split()
-    assert set(FAMILIES) <= set(words)
+    assert set(COMPONENT_TYPES) <= set(words)
 
 
 def test_show_lists_renamed_field_under_new_name(cli):

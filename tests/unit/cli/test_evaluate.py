@@ -13,7 +13,7 @@ from lmray.context import LocalContext
 from lmray.evaluate.program import evaluate
 from lmray.evaluate.review import KEY
 from lmray.on_ray import evaluate as on_ray
-from lmray.runs.storage import brought, run_home
+from lmray.runs.storage import open_run_storage, pull_run_folder
 from lmray.storage.store import run_folder
 from lmray.testing.tiny import tiny_adapter_folder
 
@@ -82,14 +82,14 @@ def write_votes_for_tuned(key, path):
 def test_run_in_bucket_is_reviewed_from_other_machines(compared, local_jobs, cli, bucket, tmp_path, monkeypatch):
     monkeypatch.setenv("LMRAY_STORE", bucket)
     compared()
-    run_home(local_jobs[0]).send()
+    open_run_storage(local_jobs[0]).push()
     assert cli("evaluate", "--review", "比較", "--out", tmp_path / "sheet.html").code == 0
     monkeypatch.setenv("LMRAY_CACHE", str(tmp_path / "second"))
-    key = json.loads((brought(local_jobs[0]) / KEY).read_text(encoding="utf-8"))
+    key = json.loads((pull_run_folder(local_jobs[0]) / KEY).read_text(encoding="utf-8"))
     output = cli("evaluate", "--votes", write_votes_for_tuned(key, tmp_path / "votes.json"), "比較")
     assert output.code == 0, output.err
     monkeypatch.setenv("LMRAY_CACHE", str(tmp_path / "third"))
-    result = json.loads((brought(local_jobs[0]) / "result.json").read_text(encoding="utf-8"))
+    result = json.loads((pull_run_folder(local_jobs[0]) / "result.json").read_text(encoding="utf-8"))
     assert result["metrics"]["eval.human_win_rate"] == 1.0
 
 
@@ -98,7 +98,7 @@ def test_progress_goes_to_stderr(cli, monkeypatch, tiny_model, tiny_data):
     monkeypatch.setenv("RAY_ADDRESS", "local")
     done = {"wait": lambda refs, timeout: (refs, []), "get": lambda result: result}
     monkeypatch.setattr(on_ray, "ray", SimpleNamespace(remote=lambda **_: _called_at_once, **done))
-    monkeypatch.setattr(on_ray, "connected", nullcontext)
+    monkeypatch.setattr(on_ray, "connect_ray", nullcontext)
     monkeypatch.setattr(on_ray, "reserve_workers", lambda job, *_, **__: nullcontext(job))
     arguments = ["base", "--model", tiny_model, "--tasks", "f1", "--data", tiny_data, "--max-new-tokens", "2"]
     output = cli("evaluate", *arguments, "--max-examples", "3")

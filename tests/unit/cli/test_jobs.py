@@ -11,8 +11,8 @@ import lmray.on_ray.jobs.log_tail
 import lmray.on_ray.jobs.submission
 from lmray.context import Result
 from lmray.errors import ConfigError, RemoteError
-from lmray.metrics.progress_state import Standing
-from lmray.on_ray.jobs.log_tail import Said
+from lmray.metrics.progress_state import ProgressState
+from lmray.on_ray.jobs.log_tail import SubmissionStatus
 
 
 def record(id="run-1", status="RUNNING", **fields):
@@ -62,7 +62,7 @@ def cluster(monkeypatch):
 
     def submit(job, *, address=None, **given):
         found.submitted.append(job)
-        found.given = given
+        found.make_round_inputs = given
         found.addresses.append(address)
         return found.run
 
@@ -76,7 +76,7 @@ def cluster(monkeypatch):
     monkeypatch.setattr(lmray.on_ray.jobs.submission, "submit", submit)
     monkeypatch.setattr(lmray.on_ray.jobs.submission, "find", find)
     monkeypatch.setattr(lmray.on_ray.jobs.submission, "list_jobs", lambda address=None: listed)
-    monkeypatch.setattr(lmray.on_ray.jobs.log_tail, "said", lambda jobs, address=None: found.said)
+    monkeypatch.setattr(lmray.on_ray.jobs.log_tail, "read_statuses", lambda jobs, address=None: found.said)
     return found
 
 
@@ -88,8 +88,8 @@ def test_submit_prints_the_id(cli, cluster, train_file):
 
 
 def test_submit_passes_retries(cli, cluster, train_file):
-    assert cli("submit", train_file, "--retries", "0").code == 0 and cluster.given == {"retries": 0}
-    assert cli("submit", train_file).code == 0 and cluster.given == {}
+    assert cli("submit", train_file, "--retries", "0").code == 0 and cluster.make_round_inputs == {"retries": 0}
+    assert cli("submit", train_file).code == 0 and cluster.make_round_inputs == {}
     assert cli("submit", train_file, "--retries", "-1").code == 2
 
 
@@ -127,8 +127,11 @@ def test_list_shows_every_run(cli, cluster):
 
 
 def test_list_shows_progress_and_wait_reason(cli, cluster):
-    step = Standing("step", 12, 100, "loss 2.3401", 65.0)
-    cluster.said = {"run-1": Said(standing=step, loss=2.3401), "other": Said(standing=step, loss=2.0)}
+    step = ProgressState("step", 12, 100, "loss 2.3401", 65.0)
+    cluster.said = {
+        "run-1": SubmissionStatus(progress=step, loss=2.3401),
+        "other": SubmissionStatus(progress=step, loss=2.0),
+    }
     lines = cli("jobs", "list").out.splitlines()
     assert lines[1].endswith("65       2.3401  1 min 05 s  step 12/100")
     assert lines[2].endswith("2.0     -           step 12/100")
@@ -144,7 +147,7 @@ def test_list_shows_progress_and_wait_reason(cli, cluster):
     }
     assert rows[0].items() >= {"status": "running", **expected}.items()
     assert (rows[1]["state"], rows[1]["left_s"]) == ("succeeded", None)
-    cluster.said = dict.fromkeys(("run-1", "other"), Said(waits="waits for 2 GPUs; 1 before it"))
+    cluster.said = dict.fromkeys(("run-1", "other"), SubmissionStatus(wait_reason="waits for 2 GPUs; 1 before it"))
     lines = cli("jobs", "list").out.splitlines()
     assert lines[1].split()[1] == "waiting" and lines[1].endswith("waits for 2 GPUs; 1 before it")
     assert lines[2].split()[1] == "succeeded" and lines[2].endswith("-")
@@ -155,7 +158,7 @@ def test_list_shows_progress_and_wait_reason(cli, cluster):
 def test_status_logs_stop(cli, cluster):
     assert json.loads(cli("jobs", "status", "run", "--json").out)["status"] == "running"
     assert "waits" not in cli("jobs", "status", "run").out
-    cluster.said = {"run-1": Said(waits="waits for 2 GPUs; next in line")}
+    cluster.said = {"run-1": SubmissionStatus(wait_reason="waits for 2 GPUs; next in line")}
     assert "state    waiting\nwaits    waits for 2 GPUs; next in line" in cli("jobs", "status", "run").out
     assert cli("jobs", "logs", "run").out == "line 1\nline 2\n"
     assert cli("jobs", "logs", "run", "--follow").err == "line 1\nline 2\n"

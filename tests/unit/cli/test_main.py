@@ -13,10 +13,10 @@ import pytest
 import lmray
 import lmray.launcher.run
 from lmray.cli import run as run_commands
-from lmray.cli.output import table
+from lmray.cli.output import format_table
 from lmray.context import Result
 from lmray.errors import CapacityError, RemoteError
-from lmray.metrics.counter import Counter
+from lmray.metrics.counter import ProgressCounter
 
 COMMANDS = ("run", "submit", "jobs", "check", "show", "schema", "evaluate", "artifacts", "chat", "demo", "doctor")
 COMMANDS += ("report", "bench", "new")
@@ -180,7 +180,9 @@ def test_jobs_run_py_is_lmray_run(train_file):
 @pytest.mark.parametrize("doing", ["read", "tokenize"])
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_signal_during_data_preparation_leaves_no_partial_files(cli, train_file, tmp_path, monkeypatch, number, doing):
-    monkeypatch.setattr(Counter, "at", lambda self, done: os.kill(os.getpid(), number) if self.what == doing else None)
+    monkeypatch.setattr(
+        ProgressCounter, "update", lambda self, done: os.kill(os.getpid(), number) if self.label == doing else None
+    )
     result = cli("run", train_file, "--json")
     assert result.code == 130 and json.loads(result.out)["status"] == "stopped"
     cached = [path for path in (tmp_path / "cache" / "tokenised").glob("*") if path.suffix != ".lock"]
@@ -188,10 +190,10 @@ def test_signal_during_data_preparation_leaves_no_partial_files(cli, train_file,
 
 
 def test_a_table_aligns_wide_characters():
-    assert table(("名前", "n"), [("a", 1), ("関数", 22)]).splitlines() == ["名前  n", "a     1", "関数  22"]
+    assert format_table(("名前", "n"), [("a", 1), ("関数", 22)]).splitlines() == ["名前  n", "a     1", "関数  22"]
 
 
 def test_piped_job_is_not_read_early(tmp_path, train_file):
     os.mkfifo(tmp_path / "pipe")
-    assert run_commands._content(str(tmp_path / "pipe"), ()) == {}
-    assert run_commands._content(str(train_file), ["name=another"])["name"] == "another"
+    assert run_commands._read_job_tree(str(tmp_path / "pipe"), ()) == {}
+    assert run_commands._read_job_tree(str(train_file), ["name=another"])["name"] == "another"

@@ -14,7 +14,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.cli.new import written_to
+from lmray.cli.new import find_stdout_file
 from lmray.errors import ArtifactError
 from lmray.job import load
 from lmray.models.loading.source import find_model
@@ -116,7 +116,7 @@ def register(tmp_path, tiny_model):
         base = find_model(str(model))
         folder = tiny_adapter_folder(model, tmp_path / name, seed=1)
         origin = {"source": base.source, "revision": None, "digest": base.digest, **chat}
-        Artifacts(open_store()).keep(name, folder, base=origin)
+        Artifacts(open_store()).register(name, folder, base=origin)
 
     return put
 
@@ -143,7 +143,7 @@ def test_adapter_with_other_chat_template_is_served_merged(cli, register):
 
 def test_full_model_is_served_as_base(cli, tiny_model):
     registry = Artifacts(open_store())
-    registry.keep("whole", tiny_model, base={"source": "x", "digest": "y"}, kind="model")
+    registry.register("whole", tiny_model, base={"source": "x", "digest": "y"}, kind="model")
     path = written(cli("new", "serve", "whole"))
     assert load(path).model.source == "artifact:whole" and cli("check", path).code == 0
 
@@ -185,7 +185,7 @@ def test_next_command_names_redirected_file(tmp_path):
     command = [
         sys.executable,
         "-c",
-        f"import sys; from lmray.cli.new import {written_to.__name__} as find; print(find(), file=sys.stderr)",
+        f"import sys; from lmray.cli.new import {find_stdout_file.__name__} as find; print(find(), file=sys.stderr)",
     ]
     with open(tmp_path / "serve.yaml", "w", encoding="utf-8") as file:
         process = subprocess.run(command, stdout=file, stderr=subprocess.PIPE, text=True, check=True, cwd=tmp_path)

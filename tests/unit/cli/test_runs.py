@@ -7,7 +7,7 @@ import json
 import pytest
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.storage.files import only_writer
+from lmray.storage.files import write_lock
 from lmray.storage.store import open_store
 
 
@@ -21,7 +21,7 @@ def registry(request, tmp_path, monkeypatch) -> Artifacts:
         folder = tmp_path / name
         folder.mkdir()
         (folder / "adapter_config.json").write_text(json.dumps({"r": rank}))
-        one = registry.keep("calls", folder, base={"source": "tiny", "digest": "d"})
+        one = registry.register("calls", folder, base={"source": "tiny", "digest": "d"})
         registry.store.put(f"runs/{name}/job.yaml", b"kind: train")
         result = {"status": "succeeded", "artifact": one.ref, "metrics": {"train.steps": 6, "train.loss": 0.25}}
         registry.store.put(f"runs/{name}/result.json", json.dumps(result).encode())
@@ -52,7 +52,7 @@ def test_runs_are_listed_and_shown(cli, registry):
     shown = cli("runs", "show", "first").out
     assert (
         f"artifact: {registry.versions('calls')[0].ref}\n" in shown
-        and f"place: {registry.store.place}/runs/first" in shown
+        and f"place: {registry.store.location}/runs/first" in shown
     )
     assert "did you mean `first`" in cli("runs", "show", "frist").err
 
@@ -96,6 +96,6 @@ def test_remove_without_terminal_needs_yes(cli, registry, monkeypatch):
 
 def test_running_run_is_not_removed(cli, tmp_path):
     folder = open_store().root / "runs" / "one"
-    with only_writer(folder):
+    with write_lock(folder):
         result = cli("runs", "remove", "one", "--yes")
     assert result.code == 2 and "run `one`: is running" in result.err and folder.is_dir()

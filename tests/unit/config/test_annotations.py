@@ -4,25 +4,25 @@ from __future__ import annotations
 
 from typing import Annotated, Any
 
-from lmray.config import Config, HoldsPath, Later, dump, identity
-from lmray.config.annotations import marked
+from lmray.config import Config, HoldsPath, OmitDefaultFromRunKey, dump, dump_for_run_key
+from lmray.config.annotations import find_annotated
 
 
 class Inner(Config):
     old: int = 0
-    new: Annotated[int, Later()] = 1
+    read_new: Annotated[int, OmitDefaultFromRunKey()] = 1
     file: Annotated[str | None, HoldsPath()] = None
 
 
 class Outer(Config):
     inner: Inner = Inner()
     many: tuple[Inner, ...] = ()
-    more: Annotated[Any, Later()] = ()
+    more: Annotated[Any, OmitDefaultFromRunKey()] = ()
 
 
 def test_the_run_key_omits_annotated_fields_only_at_their_default():
     one = Outer(inner=Inner(new=2), many=(Inner(), Inner(new=3)))
-    assert identity(one) == {
+    assert dump_for_run_key(one) == {
         "inner": {"old": 0, "new": 2, "file": None},
         "many": [{"old": 0, "file": None}, {"old": 0, "new": 3, "file": None}],
     }
@@ -31,5 +31,5 @@ def test_the_run_key_omits_annotated_fields_only_at_their_default():
 
 def test_annotated_fields_are_found_recursively():
     one = Outer(inner=Inner(file="a"), many=(Inner(), Inner(file="b")))
-    found = {place: value for place, value, _ in marked(one, HoldsPath)}
+    found = {place: value for place, value, _ in find_annotated(one, HoldsPath)}
     assert found == {("inner", "file"): "a", ("many", 0, "file"): None, ("many", 1, "file"): "b"}

@@ -11,12 +11,12 @@ import pytest
 from pydantic import Field, ValidationError
 
 import lmray
-from lmray.components import MAPPINGS, Family
+from lmray.components import MAPPINGS, ComponentType
 from lmray.config import (
+    Component,
+    ComponentConfig,
     Config,
     Document,
-    Member,
-    MemberConfig,
     Name,
     decode,
     dump,
@@ -48,7 +48,7 @@ evaluate: {tasks: [loss]}
 
 class Inner(Config):
     number: int = 0
-    mapping: Annotated[Mapping, Member(MAPPINGS, default="columns")] | None = None
+    mapping: Annotated[Mapping, Component(MAPPINGS, default="columns")] | None = None
 
 
 class Outer(Config):
@@ -176,12 +176,12 @@ def test_true_is_accepted_where_a_bool_is_allowed():
     class One(Config):
         plain: bool
         either: bool | int
-        word: Literal["auto", True] | float
+        label: Literal["auto", True] | float
         any: tuple[Any, ...]
         bounds: tuple[float, float] = (0, 1)
 
     found = One.model_validate({"plain": True, "either": True, "word": True, "any": [True, 1]})
-    assert (found.plain, found.either, found.word, found.any) == (True, True, True, (True, 1))
+    assert (found.plain, found.either, found.label, found.any) == (True, True, True, (True, 1))
     with pytest.raises(ValidationError, match="valid number"):
         One.model_validate({**found.model_dump(), "bounds": [False, True]})
 
@@ -329,7 +329,7 @@ def test_the_json_schema_of_a_member_with_parts_resolves(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(str(tmp_path))
 
     class Owner(Config):
-        member: Annotated[MemberConfig, Member(Family("family_with_parts", "whole"))]
+        member: Annotated[ComponentConfig, Component(ComponentType("family_with_parts", "whole"))]
 
     check = jsonschema.Draft202012Validator(Owner.model_json_schema())
     assert check.is_valid({"member": {"name": "whole", "part": {"size": 3}}})

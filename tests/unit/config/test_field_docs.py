@@ -1,5 +1,5 @@
 from lmray.config import Config
-from lmray.config.field_docs import field_strings
+from lmray.config.field_docs import read_field_docs
 
 
 class Parent(Config):
@@ -18,7 +18,7 @@ class Child(Parent):
 
 def test_strings_under_fields_describe_them_in_the_schema_too():
     strings = {"kept": "Of the parent,\non two lines.", "own": "The child's."}
-    assert field_strings(Child) == strings
+    assert read_field_docs(Child) == strings
     properties = Child.model_json_schema()["properties"]
     assert {name: one["description"] for name, one in properties.items() if "description" in one} == strings
 
@@ -26,4 +26,4 @@ def test_strings_under_fields_describe_them_in_the_schema_too():
 def test_a_class_without_source_has_none():
     made = {}
     exec("from lmray.config import Config\nclass Made(Config):\n    field: int = 0\n", made)
-    assert field_strings(made["Made"]) == {}
+    assert read_field_docs(made["Made"]) == {}

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lmray.config import read_document
-from lmray.config.writer import fill, inline
+from lmray.config.writer import fill_template, to_inline_yaml
 
 TEXTS = st.text(st.characters(exclude_categories=["Cs"]))
 ODD = ["", "1e5", "2024", "0x1f", "on", "null", "~", "a: b", "a #b", "- a", "{a}", "a, b", "'", '"', "a\nname: b", "$x"]
@@ -38,7 +38,7 @@ def read(tmp_path, text: str):
 @pytest.mark.parametrize("value", ODD)
 def test_any_string_round_trips(tmp_path, value):
     template = "kind: train\nname: $value  # of $value\ndata:\n  - {a: $value, b: [$value]}\n  - more: $mapping\n"
-    tree = read(tmp_path, fill(template, value=value, mapping={value: value}))
+    tree = read(tmp_path, fill_template(template, value=value, mapping={value: value}))
     assert tree == {"kind": "train", "name": value, "data": [{"a": value, "b": [value]}, {"more": {value: value}}]}
 
 
@@ -50,5 +50,5 @@ def test_any_string_round_trips(tmp_path, value):
 )
 def test_any_value_round_trips(tmp_path_factory, value):
     folder = tmp_path_factory.mktemp("any")
-    assert "\n" not in inline(value)
-    assert read(folder, f"value: {inline(value)}\n") == {"value": value}
+    assert "\n" not in to_inline_yaml(value)
+    assert read(folder, f"value: {to_inline_yaml(value)}\n") == {"value": value}

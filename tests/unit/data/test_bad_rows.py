@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from lmray.config import Document, decode, identity
-from lmray.data.bad_rows import MAX_NAMED
+from lmray.config import Document, decode, dump_for_run_key
+from lmray.data.bad_rows import MAX_LISTED
 from lmray.data.examples import read_examples
 from lmray.data.spec import DataSpec
 from lmray.errors import DataError
@@ -48,7 +48,7 @@ def test_only_the_first_bad_rows_are_listed(tmp_path):
     with pytest.raises(DataError) as caught:
         read_examples(spec(tmp_path / "x.jsonl", with_bad(bad)))
     text = str(caught.value)
-    assert text.count("an empty list") == MAX_NAMED and "and 30 more" in text and text.count("allowed:") == 1
+    assert text.count("an empty list") == MAX_LISTED and "and 30 more" in text and text.count("allowed:") == 1
 
 
 def test_single_bad_row_keeps_its_own_error(tmp_path):
@@ -66,8 +66,10 @@ def test_unreadable_file_fails_early(tmp_path):
 def test_skip_policy_drops_counts_and_lists_bad_rows(tmp_path):
     found = read_examples(spec(tmp_path / "x.jsonl", with_bad(BAD), bad_rows="skip", eval={"split": 0.2}))
     assert len(found.train) + len(found.eval) == 55
-    assert found.left_out is not None and found.left_out.count == 5
-    assert [line.split(": ")[0] for line in found.left_out.named] == [f"{tmp_path / 'x.jsonl'}:{row}" for row in BAD]
+    assert found.skipped_rows is not None and found.skipped_rows.count == 5
+    assert [line.split(": ")[0] for line in found.skipped_rows.named] == [
+        f"{tmp_path / 'x.jsonl'}:{row}" for row in BAD
+    ]
     assert "5 unreadable" in found.formats[0]
     with pytest.raises(DataError, match="no row can be read"):
         read_examples(spec(tmp_path / "x.jsonl", ['{"a', "["], bad_rows="skip"))
@@ -76,5 +78,5 @@ def test_skip_policy_drops_counts_and_lists_bad_rows(tmp_path):
 def test_skip_policy_has_no_effect_on_clean_data(tmp_path):
     skipping, strict = (spec(tmp_path / "x.jsonl", LINES, bad_rows=how) for how in ("skip", "error"))
     assert read_examples(skipping).digest == read_examples(strict).digest
-    assert read_examples(skipping).left_out is None
-    assert "bad_rows" not in identity(strict) and "encoding" not in identity(strict)["train"][0]
+    assert read_examples(skipping).skipped_rows is None
+    assert "bad_rows" not in dump_for_run_key(strict) and "encoding" not in dump_for_run_key(strict)["train"][0]

@@ -3,8 +3,8 @@
 import pytest
 
 from lmray.config import Document, decode
-from lmray.data.base import Row
-from lmray.data.detect import detect, reading_of
+from lmray.data.base import DataRow
+from lmray.data.detect import detect, find_format
 from lmray.data.examples import read_examples
 from lmray.data.mappings.alpaca import Alpaca
 from lmray.data.mappings.columns import Columns
@@ -51,8 +51,8 @@ def spec(path, **source) -> DataSpec:
     ],
 )
 def test_most_specific_format_wins(value, mapping, also):
-    reading = detect([Row("f:1", value)] * 3)
-    assert (reading.mapping, reading.also) == (mapping, also)
+    reading = detect([DataRow("f:1", value)] * 3)
+    assert (reading.mapping, reading.alternatives) == (mapping, also)
 
 
 @pytest.mark.parametrize(
@@ -70,7 +70,7 @@ def test_most_specific_format_wins(value, mapping, also):
     ],
 )
 def test_detected_format_names(value, name):
-    assert detect([Row("f:1", value)]).mapping.name == name
+    assert detect([DataRow("f:1", value)]).mapping.name == name
 
 
 @pytest.mark.parametrize(
@@ -84,31 +84,35 @@ def test_detected_format_names(value, name):
     ],
 )
 def test_column_names_are_case_insensitive(value, mapping):
-    assert detect([Row("f:1", value)]).mapping == mapping
+    assert detect([DataRow("f:1", value)]).mapping == mapping
 
 
 def test_first_readable_row_decides():
-    rows = [Row("f:1", {"id": 1}), Row("f:2", {"conversations": "x"}), Row("f:3", {"conversations": SHARED})]
-    assert reading_of(rows).mapping == Sharegpt()
+    rows = [
+        DataRow("f:1", {"id": 1}),
+        DataRow("f:2", {"conversations": "x"}),
+        DataRow("f:3", {"conversations": SHARED}),
+    ]
+    assert find_format(rows).mapping == Sharegpt()
 
 
 def test_pretokenized_rows_are_rejected():
     with pytest.raises(DataError, match="holds token ids") as caught:
-        detect([Row("f:1", {"input_ids": [1], "labels": [1]})])
+        detect([DataRow("f:1", {"input_ids": [1], "labels": [1]})])
     assert "tokenizer.decode" in str(caught.value)
 
 
 def test_alternative_is_listed_only_if_it_fits_all_rows():
-    rows = [Row("f:1", MESSAGES | {"text": "a"}), Row("f:2", MESSAGES)]
-    assert detect(rows).also == ()
+    rows = [DataRow("f:1", MESSAGES | {"text": "a"}), DataRow("f:2", MESSAGES)]
+    assert detect(rows).alternatives == ()
 
 
 def test_unknown_columns_suggest_the_nearest_names():
     with pytest.raises(DataError, match="columns instrution, output") as caught:
-        detect([Row("f:1", {"instrution": "a", "output": "b"})])
+        detect([DataRow("f:1", {"instrution": "a", "output": "b"})])
     assert "column `instrution`: did you mean `instruction`?" in str(caught.value)
     with pytest.raises(DataError, match="columns none"):
-        detect([Row("f:1", {})])
+        detect([DataRow("f:1", {})])
 
 
 @pytest.mark.parametrize("place", [2, 20, 21, 300])

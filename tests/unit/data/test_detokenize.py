@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from transformers.convert_slow_tokenizer import bytes_to_unicode
 
-from lmray.data.detokenize import REPLACEMENT, Detokeniser, StopStrings
+from lmray.data.detokenize import REPLACEMENT, Detokenizer, StopStrings
 from lmray.testing.tiny import tiny_tokenizer
 
 TOKENIZER = tiny_tokenizer()
@@ -20,7 +20,7 @@ def decode(ids: list[int]) -> str:
 
 
 def pieces(ids: list[int]) -> list[str]:
-    detokeniser = Detokeniser(decode)
+    detokeniser = Detokenizer(decode)
     return [*(detokeniser.push(token_id) for token_id in ids), detokeniser.finish()]
 
 
@@ -36,13 +36,13 @@ def test_deltas_are_complete_characters_and_cover_the_text(text):
 @given(st.text(max_size=40), st.data())
 def test_streaming_matches_full_decode(text, data):
     ids = TOKENIZER(text, add_special_tokens=False)["input_ids"]
-    end = data.draw(st.integers(0, len(ids)))
+    end = data.sample(st.integers(0, len(ids)))
     assert "".join(pieces(ids[:end])) == decode(ids[:end])
 
 
 @given(st.lists(st.integers(3, 258), max_size=200))
 def test_invalid_bytes_are_not_held_back_for_long(ids):
-    detokeniser = Detokeniser(decode)
+    detokeniser = Detokenizer(decode)
     sent = ""
     for place, token_id in enumerate(ids):
         sent += detokeniser.push(token_id)
@@ -60,7 +60,7 @@ def test_decode_window_is_bounded_for_invalid_bytes(text):
         longest = max(longest, len(window))
         return decode(window)
 
-    detokeniser = Detokeniser(counted)
+    detokeniser = Detokenizer(counted)
     assert "".join(detokeniser.push(one) for one in ids) + detokeniser.finish() == decode(ids)
     assert longest < 100
 
@@ -98,7 +98,7 @@ def test_stop_strings_are_independent_of_chunking(stops, parts, expected):
 
 @given(st.text("ab", max_size=30), st.lists(st.text("ab", min_size=1, max_size=4), max_size=3), st.data())
 def test_text_ends_before_the_first_stop_string_to_complete(text, stops, data):
-    places = sorted(data.draw(st.lists(st.integers(0, len(text)), max_size=8)))
+    places = sorted(data.sample(st.lists(st.integers(0, len(text)), max_size=8)))
     parts = [text[start:end] for start, end in zip([0, *places], [*places, len(text)], strict=True)]
     ends = [(end, end - len(stop)) for end in range(len(text) + 1) for stop in stops if text[:end].endswith(stop)]
     found, stopped = cut(stops, parts)

@@ -3,9 +3,9 @@ from dataclasses import replace
 import pytest
 
 from lmray.config import Document, decode
-from lmray.data.base import Example, Row
+from lmray.data.base import DataRow, Example
 from lmray.data.detect import detect
-from lmray.data.examples import Examples, read_examples
+from lmray.data.examples import DatasetSplits, read_examples
 from lmray.data.spec import DataSpec
 from lmray.errors import ConfigError, DataError
 from lmray.testing.jobs import tiny_rows, write_jsonl
@@ -45,10 +45,10 @@ def test_separate_validation_sources(tiny_data, tmp_path):
 
 
 def test_formats_are_detected_from_the_first_row():
-    assert detect([Row("f:1", {"messages": []})]).mapping.name == "messages"
-    assert detect([Row("f:1", {"prompt": "", "completion": "", "more": 1})]).mapping.name == "columns"
+    assert detect([DataRow("f:1", {"messages": []})]).mapping.name == "messages"
+    assert detect([DataRow("f:1", {"prompt": "", "completion": "", "more": 1})]).mapping.name == "columns"
     with pytest.raises(DataError, match="columns question, reply") as caught:
-        detect([Row("f:1", {"question": "", "reply": ""})])
+        detect([DataRow("f:1", {"question": "", "reply": ""})])
     assert "mapping:" in str(caught.value)
 
 
@@ -193,9 +193,9 @@ def test_only_tools_text_and_rejected_change_the_digest(tmp_path):
         replace(plain, label=False),
         replace(plain, accepted={"name": "f"}),
     ]
-    digests = [Examples((one,), (), ()).digest for one in (plain, *others)]
+    digests = [DatasetSplits((one,), (), ()).digest for one in (plain, *others)]
     assert len(set(digests)) == 6
-    assert Examples((replace(plain, where="g:9", columns={"x": 1}),), (), ("line",)).digest == digests[0]
+    assert DatasetSplits((replace(plain, where="g:9", columns={"x": 1}),), (), ("line",)).digest == digests[0]
     assert digests[0] == "0afaf9227544e14fcf7b2c0570c77b29f2bcd6a835f6757d5fe64f6ec32c6832", (
         "runs made before these fields existed keep their keys"
     )
@@ -217,7 +217,7 @@ def test_undesirable_completions_are_dropped_and_counted(tmp_path):
 def test_label_column_can_be_the_completion(tmp_path):
     path = write_jsonl(tmp_path / "x.jsonl", [{"text": "good", "label": "true"}, {"text": "bad", "label": "false"}])
     source = {"source": str(path), "mapping": {"prompt": "text", "completion": "label"}}
-    assert [one.answer for one in read_examples(spec(path, train=[source])).train] == ["true", "false"]
+    assert [one.completion for one in read_examples(spec(path, train=[source])).train] == ["true", "false"]
 
 
 def test_image_columns_are_reported(tmp_path):

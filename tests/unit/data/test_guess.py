@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from lmray.data.base import Row
-from lmray.data.guess import guess
+from lmray.data.base import DataRow
+from lmray.data.guess import guess_mapping
 from lmray.data.mappings.alpaca import Alpaca
 from lmray.data.mappings.columns import Columns
 from lmray.data.mappings.text import Text
@@ -14,7 +14,7 @@ ASK, ANSWER = "Where is my order?", "It left our store yesterday and arrives tom
 
 
 def guess_rows(*rows: dict):
-    return guess([Row(f"a.csv:{number}", row) for number, row in enumerate(rows, start=2)])
+    return guess_mapping([DataRow(f"a.csv:{number}", row) for number, row in enumerate(rows, start=2)])
 
 
 @pytest.mark.parametrize(

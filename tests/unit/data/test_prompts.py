@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from lmray.config import Document, decode
-from lmray.data.prompts import read_questions
+from lmray.data.prompts import read_prompts
 from lmray.data.spec import PromptSpec
 from lmray.errors import DataError
 from lmray.testing.jobs import write_jsonl
@@ -47,7 +47,7 @@ def rows(tmp_path):
     ids=lambda row: "+".join(row),
 )
 def test_completion_is_stripped_from_the_prompt(rows, row):
-    (question,) = read_questions(spec(rows(row)))
+    (question,) = read_prompts(spec(rows(row)))
     assert question.prompt.messages == (ASKED,) and question.prompt.text is None
 
 
@@ -55,13 +55,13 @@ def test_prompt_includes_tools_and_system_message(rows):
     tools = rows({"messages": [ASKED], "tools": [TOOL]}, name="a.jsonl")
     system = rows({"q": "2+2は?", "s": "短く"}, name="b.jsonl")
     tree = {"sources": [{"source": str(tools)}, {"source": str(system), "mapping": {"prompt": "q", "system": "s"}}]}
-    first, second = read_questions(decode(PromptSpec, Document("test", tree)))
+    first, second = read_prompts(decode(PromptSpec, Document("test", tree)))
     assert first.prompt.tools == (TOOL,)
     assert second.prompt.messages == ({"role": "system", "content": "短く"}, ASKED)
 
 
 def test_plain_text_is_a_raw_prompt(rows):
-    questions = read_questions(spec(rows({"text": "昔々"}, {"text": " "}, {"text": "Once"})))
+    questions = read_prompts(spec(rows({"text": "昔々"}, {"text": " "}, {"text": "Once"})))
     assert [one.prompt.text for one in questions] == ["昔々", "Once"] and not questions.has_chats
 
 
@@ -69,7 +69,7 @@ def test_order_ids_adapters_and_locations_are_preserved(rows):
     path = rows(
         *({"prompt": f"q{index}", "key": index, "who": "ab"[index % 2] if index else None} for index in range(5))
     )
-    questions = read_questions(spec(path, id="key", adapter="who"))
+    questions = read_prompts(spec(path, id="key", adapter="who"))
     assert [one.prompt.messages[0]["content"] for one in questions] == ["q0", "q1", "q2", "q3", "q4"]
     assert [one.id for one in questions] == ["0", "1", "2", "3", "4"]
     assert [one.adapter for one in questions] == [None, "b", "a", "b", "a"]
@@ -80,17 +80,17 @@ def test_order_ids_adapters_and_locations_are_preserved(rows):
 def test_max_rows_applies_across_sources(rows):
     first = rows({"prompt": "a"}, {"prompt": "b"}, name="1.jsonl")
     second = rows({"prompt": "c"}, {"prompt": "d"}, name="2.jsonl")
-    asked = [one.prompt.messages[0]["content"] for one in read_questions(spec(first, second, max_rows=3))]
+    asked = [one.prompt.messages[0]["content"] for one in read_prompts(spec(first, second, max_rows=3))]
     assert asked == ["a", "b", "c"]
-    assert len(read_questions(spec(first, second, max_rows=2))) == 2
+    assert len(read_prompts(spec(first, second, max_rows=2))) == 2
 
 
 def test_digest_ignores_location(rows):
-    digest = read_questions(spec(rows({"prompt": "a"}, name="1.jsonl"))).digest
-    assert read_questions(spec(rows({"prompt": "a", "more": 1}, name="2.jsonl"))).digest == digest
-    assert read_questions(spec(rows({"prompt": "b"}, name="3.jsonl"))).digest != digest
+    digest = read_prompts(spec(rows({"prompt": "a"}, name="1.jsonl"))).digest
+    assert read_prompts(spec(rows({"prompt": "a", "more": 1}, name="2.jsonl"))).digest == digest
+    assert read_prompts(spec(rows({"prompt": "b"}, name="3.jsonl"))).digest != digest
     changed = rows({"prompt": "c"}, name="1.jsonl")
-    assert read_questions(spec(changed)).digest != digest, "a file that changed is read again"
+    assert read_prompts(spec(changed)).digest != digest, "a file that changed is read again"
 
 
 @pytest.mark.parametrize(
@@ -107,20 +107,20 @@ def test_digest_ignores_location(rows):
 )
 def test_invalid_row_is_reported_with_its_location(rows, row, fields, message):
     with pytest.raises(DataError, match=message) as raised:
-        read_questions(spec(rows(row), **fields))
+        read_prompts(spec(rows(row), **fields))
     assert "問い.jsonl:1" in str(raised.value)
 
 
 def test_row_in_another_format_is_reported(rows):
     path = rows(*[{"prompt": "a"}] * 25, {"messages": [ASKED]})
     with pytest.raises(DataError, match="the rows before it in `columns`"):
-        read_questions(spec(path))
+        read_prompts(spec(path))
 
 
 def test_empty_source_is_reported(rows, tmp_path):
     with pytest.raises(DataError, match="is empty"):
-        read_questions(spec(rows()))
+        read_prompts(spec(rows()))
     with pytest.raises(DataError, match="has no row that the mapping `text` accepts"):
-        read_questions(spec(rows({"text": " "}, name="blank.jsonl")))
+        read_prompts(spec(rows({"text": " "}, name="blank.jsonl")))
     with pytest.raises(DataError, match="no such file"):
-        read_questions(spec(tmp_path / "nowhere.jsonl"))
+        read_prompts(spec(tmp_path / "nowhere.jsonl"))

@@ -12,7 +12,7 @@ import pyarrow as pa
 import pytest
 from pyarrow import feather
 
-from lmray.data.batching.preference_pairs import Mismatched, Sides
+from lmray.data.batching.preference_pairs import ChosenRejected, KtoPairs
 from lmray.data.examples import read_examples
 from lmray.data.limits import MAX_ROW_BYTES
 from lmray.data.spec import DataSpec
@@ -41,7 +41,7 @@ def example(tmp_path):
 
 
 def answers(examples):
-    return [one.answer for one in examples]
+    return [one.completion for one in examples]
 
 
 HISTORY = (user("Hello"), assistant("Morning."), user("Gate?"))
@@ -77,7 +77,7 @@ def test_published_preference_layouts_are_read(example, row, prompt):
 def test_only_the_response_of_a_preference_is_supervised(example):
     pair = example({"prompt": HISTORY, **PAIR}, preferences=True)
     single = example({"prompt": HISTORY, "completion": "4.", "label": False}, preferences=True)
-    for side in (*Sides([pair]), *Mismatched([single])):
+    for side in (*ChosenRejected([pair]), *KtoPairs([single])):
         assert [turn.get("weight") for turn in side.messages] == [None, 0, None, None]
 
 
@@ -87,7 +87,7 @@ def test_identical_pair_is_a_bad_row(tmp_path):
     )
     with pytest.raises(DataError, match=r"rows.jsonl:2: has identical"):
         read(path, preferences=True)
-    assert read(path, preferences=True, bad_rows="skip").left_out.count == 1
+    assert read(path, preferences=True, bad_rows="skip").skipped_rows.count == 1
 
 
 def call(id="a", **function):
@@ -97,7 +97,7 @@ def call(id="a", **function):
 @pytest.mark.parametrize("key", ["arguments", "parameters", "args", "input"])
 def test_call_arguments_are_read_under_common_keys(example, key):
     found = example({"messages": [user("q"), assistant("", tool_calls=[call(**{key: {"flight": 7}})])]})
-    assert json.loads(found.answer) == {"name": "gate", "arguments": {"flight": 7}}
+    assert json.loads(found.completion) == {"name": "gate", "arguments": {"flight": 7}}
 
 
 def test_arguments_under_an_unknown_key_are_rejected(example):
@@ -117,8 +117,8 @@ def test_only_nulls_added_by_arrow_are_dropped(example):
     calling = assistant("", tool_calls=[call(arguments={"flight": 7, "city": None})])
     tools = [{"name": "gate", "parameters": {"properties": {"flight": {"type": "integer"}, "city": None}}}]
     filled = example({"messages": [user("q") | {"tool_calls": None}, calling], "tools": tools})
-    assert "city" not in filled.answer and "city" not in str(filled.tools)
-    assert '"city": null' in example({"messages": [user("q"), calling]}).answer
+    assert "city" not in filled.completion and "city" not in str(filled.tools)
+    assert '"city": null' in example({"messages": [user("q"), calling]}).completion
 
 
 def test_roles_are_case_insensitive_and_images_are_rejected(example):
@@ -196,7 +196,7 @@ def test_prompt_overlap_is_counted_and_by_prompt_removes_it(tmp_path):
 
 def test_empty_completion_does_not_shift_the_split(tmp_path):
     before = read(write_jsonl(tmp_path / "a.jsonl", ROWS), eval={"split": 0.3})
-    emptied = [row | {"completion": " "} if row["completion"] == before.train[0].answer else row for row in ROWS]
+    emptied = [row | {"completion": " "} if row["completion"] == before.train[0].completion else row for row in ROWS]
     after = read(write_jsonl(tmp_path / "b.jsonl", emptied), eval={"split": 0.3})
     assert (answers(after.train), answers(after.eval)) == (answers(before.train)[1:], answers(before.eval))
 

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from lmray.data.base import Example
 from lmray.data.reasoning import MARKERS, ReasoningStream, find_open_block, split_reasoning
 from lmray.data.tokenization.table import IGNORED
-from lmray.data.tokenization.tokenize import prompt_ids, tokenise_all
+from lmray.data.tokenization.tokenize import encode_prompt, tokenize_all
 from lmray.errors import DataError
 from lmray.testing.tiny import CHATML, tiny_tokenizer
 
@@ -62,7 +62,7 @@ def learn(template: str, *messages) -> list[tuple[tuple[int, ...], str]]:
     """Per sequence: the ids before the supervised text, and that text."""
     tokenizer = tiny_tokenizer()
     tokenizer.chat_template = template
-    found = tokenise_all(tokenizer, [Example(messages, "rows:1")], max_length=999, over_long="error").examples
+    found = tokenize_all(tokenizer, [Example(messages, "rows:1")], max_length=999, over_long="error").examples
     return [
         (tuple(one.input_ids[one.labels == IGNORED]), tokenizer.decode(one.labels[one.labels != IGNORED]))
         for one in found
@@ -83,7 +83,7 @@ def learn(template: str, *messages) -> list[tuple[tuple[int, ...], str]]:
 def test_turn_is_supervised_as_it_follows_the_generation_prompt(opening, answer, learned):
     tokenizer, template = tiny_tokenizer(), CUTS.replace("OPENING", opening)
     tokenizer.chat_template = template
-    expected = (prompt_ids(tokenizer, [QUESTION]), f"{learned}<|im_end|>")
+    expected = (encode_prompt(tokenizer, [QUESTION]), f"{learned}<|im_end|>")
     assert learn(template, QUESTION, {"role": "assistant", **answer}) == [expected]
 
 

@@ -8,7 +8,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from lmray.config import Document, decode
-from lmray.data.examples import Examples, read_examples
+from lmray.data.examples import DatasetSplits, read_examples
 from lmray.data.spec import DataSpec
 from lmray.testing.jobs import write_jsonl
 
@@ -77,7 +77,7 @@ WAYS = {
 }
 
 
-def read(folder, way: str, **more) -> Examples:
+def read(folder, way: str, **more) -> DatasetSplits:
     write, rows, mapping = WAYS[way]
     path = folder / way
     path.parent.mkdir(exist_ok=True)

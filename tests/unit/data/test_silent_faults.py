@@ -15,8 +15,8 @@ from tokenizers import processors
 from transformers import AutoTokenizer
 
 from lmray.data.base import Example
-from lmray.data.batching.batch import collate, unpacked
-from lmray.data.tokenization.tokenize import IGNORED, prompt_ids, tokenise, tokenise_all
+from lmray.data.batching.batch import collate, make_unpacked
+from lmray.data.tokenization.tokenize import IGNORED, encode_prompt, tokenize_all, tokenize_example
 from lmray.errors import DataError
 from lmray.testing.jobs import run_here, tiny_job
 from lmray.testing.tiny import CHATML, tiny_tokenizer
@@ -38,15 +38,18 @@ LONG = {"max_length": 1000, "over_long": "error"}
 def test_loss_mask_needs_no_generation_markers_and_locates_completions_by_position():
     tokenizer = tiny_tokenizer()
     assert "generation %}" not in CHATML
-    tokens = tokenise(tokenizer, EXAMPLE)
+    tokens = tokenize_example(tokenizer, EXAMPLE)
     places = [place for place, label in enumerate(tokens.labels) if label != IGNORED]
-    first, second = len(prompt_ids(tokenizer, EXAMPLE.messages[:2])), len(prompt_ids(tokenizer, EXAMPLE.messages[:4]))
+    first, second = (
+        len(encode_prompt(tokenizer, EXAMPLE.messages[:2])),
+        len(encode_prompt(tokenizer, EXAMPLE.messages[:4])),
+    )
     assert places == [*range(first, first + 7), *range(second, second + 5)], "answer and user, each with its stop token"
 
 
 def test_all_zero_loss_mask_is_an_error_with_rows():
     with pytest.raises(DataError, match="no supervised token in 5 example") as caught:
-        tokenise_all(tiny_tokenizer(), [Example(EXAMPLE.messages[:2], f"file:{n}") for n in range(1, 6)], **LONG)
+        tokenize_all(tiny_tokenizer(), [Example(EXAMPLE.messages[:2], f"file:{n}") for n in range(1, 6)], **LONG)
     assert caught.value.where == "file:1, file:2, file:3 and after"
 
 
@@ -54,10 +57,10 @@ def test_eos_is_supervised_even_if_it_is_the_pad_token():
     tokenizer = tiny_tokenizer()
     tokenizer.pad_token = tokenizer.eos_token
     short = Example(EXAMPLE.messages[:3], "file:2")
-    data = tokenise_all(tokenizer, [EXAMPLE, short], **LONG)
+    data = tokenize_all(tokenizer, [EXAMPLE, short], **LONG)
     stop = tokenizer.eos_token_id
     assert [one.labels.tolist().count(stop) for one in data.examples] == [2, 1]
-    batch = collate(list(unpacked(data.examples)), pad_token_id=stop)
+    batch = collate(list(make_unpacked(data.examples)), pad_token_id=stop)
     assert (batch.labels_BT == stop).sum(dim=1).tolist() == [2, 1], "no padding is learned, and no stop token lost"
     assert int((batch.labels_BT != IGNORED).sum()) == batch.num_supervised
 
@@ -70,9 +73,9 @@ def test_bos_is_not_doubled_by_tokenizer_and_template():
         single="<|endoftext|> $A", special_tokens=[("<|endoftext|>", 0)]
     )
     assert tokenizer("a")["input_ids"][0] == 0, "the tokenizer adds one by itself"  # type: ignore[index]
-    ids = tokenise(tokenizer, EXAMPLE).input_ids.tolist()
+    ids = tokenize_example(tokenizer, EXAMPLE).input_ids.tolist()
     assert ids[0] == 0 and ids.count(0) == 1
-    assert prompt_ids(tokenizer, EXAMPLE.messages[:2]).count(0) == 1
+    assert encode_prompt(tokenizer, EXAMPLE.messages[:2]).count(0) == 1
 
 
 def test_template_is_saved_with_the_adapter(tiny_model, tiny_data, tmp_path):
@@ -83,8 +86,8 @@ def test_template_is_saved_with_the_adapter(tiny_model, tiny_data, tmp_path):
     result = run_here(tiny_job(model, tiny_data, tmp_path / "store", train__max_steps=1), tmp_path / "scratch")
     kept = AutoTokenizer.from_pretrained(Path(result.details["adapter"]))
     assert kept.chat_template == template
-    asked = prompt_ids(kept, EXAMPLE.messages[:2])
-    trained_on = tokenise(AutoTokenizer.from_pretrained(model), EXAMPLE)
+    asked = encode_prompt(kept, EXAMPLE.messages[:2])
+    trained_on = tokenize_example(AutoTokenizer.from_pretrained(model), EXAMPLE)
     assert tuple(trained_on.input_ids[: len(asked)]) == asked
 
 

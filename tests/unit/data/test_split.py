@@ -8,7 +8,7 @@ import pytest
 
 from lmray.data.base import Example
 from lmray.data.spec import EvalData
-from lmray.data.split import group_number, held_out
+from lmray.data.split import get_group_id, select_validation
 
 
 def slow_held_out(examples: list[Example], spec: EvalData) -> list[bool]:
@@ -35,5 +35,5 @@ def test_whole_groups_are_held_out_in_the_order_of_their_digests(split, by):
         ]  # with duplicates
         examples = [Example((), place, {"topic": chance.choice(("赤", "b", 3, None))}) for place in places]
         spec = EvalData(split=split, by=by, seed=seed)
-        numbers = np.array([group_number(one, spec) for one in examples], dtype=np.uint64)
-        assert held_out(numbers, spec).tolist() == slow_held_out(examples, spec)
+        numbers = np.array([get_group_id(one, spec) for one in examples], dtype=np.uint64)
+        assert select_validation(numbers, spec).tolist() == slow_held_out(examples, spec)

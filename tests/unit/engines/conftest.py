@@ -53,7 +53,7 @@ def vllm(model_folder):
 def way(request, monkeypatch) -> str:
     """The engine core under test: paged, or the slot core as a forced fallback."""
     if request.param == "transformers":
-        monkeypatch.setattr(native, "unfit", lambda model: "the test asks for it")
+        monkeypatch.setattr(native, "find_unsupported_reason", lambda model: "the test asks for it")
     return request.param
 
 

@@ -7,8 +7,8 @@ from collections import defaultdict
 from collections.abc import Sequence
 from pathlib import Path
 
-from lmray.engines._native.paged_core import PagedStepper
-from lmray.engines.base import Request, Sampling
+from lmray.engines._native.paged_core import PagedCore
+from lmray.engines.base import Request, SamplingParams
 from lmray.engines.native import Native
 from lmray.errors import LmrayError
 from lmray.models.loading.adapter_folder import read_adapter_folder
@@ -19,17 +19,17 @@ Asked = tuple[str | None, tuple[int, ...]]
 """An adapter and a prompt."""
 
 
-def make(model, folders: dict[str, Path] | None = None, *, tokenizer=None, **changes) -> PagedStepper:
+def make(model, folders: dict[str, Path] | None = None, *, tokenizer=None, **changes) -> PagedCore:
     """A core with the adapters in `folders`; `changes` override the engine config."""
     config = Native(**{"max_batch_size": 4, "max_length": 80, **changes})
-    core = config.make_stepper(model, stop_token_ids=STOP, tokenizer=tokenizer)
-    assert isinstance(core, PagedStepper)
+    core = config.make_core(model, stop_token_ids=STOP, tokenizer=tokenizer)
+    assert isinstance(core, PagedCore)
     for name, folder in (folders or {}).items():
         core.adapters.add(name, read_adapter_folder(folder, core.adapters.base))
     return core
 
 
-def step(core: PagedStepper, completions: Answers) -> None:
+def step(core: PagedCore, completions: Answers) -> None:
     for request_id, outcome in core.step():
         if isinstance(outcome, LmrayError):
             raise outcome
@@ -37,16 +37,16 @@ def step(core: PagedStepper, completions: Answers) -> None:
             completions[request_id].append(outcome.token_id)
 
 
-def run(core: PagedStepper, completions: Answers | None = None) -> Answers:
+def run(core: PagedCore, completions: Answers | None = None) -> Answers:
     """Step until idle; return each request's tokens, added to `completions`."""
     completions = defaultdict(list) if completions is None else completions
-    while core.busy:
+    while core.has_unfinished_requests:
         step(core, completions)
     return completions
 
 
 def in_company(
-    core: PagedStepper, prompts: Sequence[tuple[int, ...]], source: random.Random, *, max_steps: int
+    core: PagedCore, prompts: Sequence[tuple[int, ...]], source: random.Random, *, max_steps: int
 ) -> list[tuple[Asked, list[int]]]:
     """Greedy completions of every prompt with every adapter and with none, submitted in random order over several
     steps. Some requests are cancelled and omitted."""
@@ -56,7 +56,7 @@ def in_company(
     stayed: dict[str, Asked] = {}
     for place, adapter in wanted:
         name = f"{place} {adapter}"
-        core.add(Request(name, prompts[place], Sampling(NUM_NEW), adapter))
+        core.add(Request(name, prompts[place], SamplingParams(NUM_NEW), adapter))
         for _ in range(source.randrange(max_steps)):
             step(core, completions)
         if source.random() < 0.15:

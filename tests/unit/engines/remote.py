@@ -11,7 +11,7 @@ from fastapi import FastAPI, Request
 from fastapi.responses import Response, StreamingResponse
 
 from lmray.engines.base import Request as EngineRequest
-from lmray.engines.base import Sampling, TokenEvent
+from lmray.engines.base import SamplingParams, TokenEvent
 from lmray.engines.openai import Openai
 from tests.unit.engines.conftest import NUM_NEW, STOP
 from tests.unit.engines.vllm_server import NAME
@@ -69,7 +69,7 @@ def chunk(**choice) -> str:
 
 
 def request(prompt=(5, 6, 7), name: str = "request", adapter: str | None = None, **sampling) -> EngineRequest:
-    return EngineRequest(name, tuple(prompt), Sampling(**{"max_tokens": NUM_NEW, **sampling}), adapter, "salt")
+    return EngineRequest(name, tuple(prompt), SamplingParams(**{"max_tokens": NUM_NEW, **sampling}), adapter, "salt")
 
 
 async def events(engine, engine_request: EngineRequest) -> list[TokenEvent]:

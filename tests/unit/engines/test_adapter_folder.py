@@ -10,7 +10,7 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from lmray.engines._native.adapters import AdapterBank
+from lmray.engines._native.adapters import PeftAdapterBank
 from lmray.errors import ArtifactError
 from lmray.models.loading.adapter_folder import CONFIG, MAX_RANK, WEIGHTS, read_adapter_folder
 
@@ -118,7 +118,7 @@ def test_file_without_tensors_is_rejected(folder, model):
 @pytest.mark.parametrize("attached_before", [False, True])
 def test_mismatched_weights_leave_the_model_unchanged(folder, adapter_folders, model, attached_before):
     set_tensors(folder, **{Q_PROJ.format("A"): None})
-    bank = AdapterBank(model)
+    bank = PeftAdapterBank(model)
     if attached_before:
         bank.add("b", read_adapter_folder(adapter_folders["b"], bank.base))
     with pytest.raises(ArtifactError, match=r"`.*q_proj\.lora_A\.weight` \[4, 32\]"):
@@ -128,7 +128,7 @@ def test_mismatched_weights_leave_the_model_unchanged(folder, adapter_folders, m
 
 
 def test_failed_weight_loading_leaves_the_model_unchanged(folder, model, monkeypatch):
-    bank, found = AdapterBank(model), read_adapter_folder(folder, model)
+    bank, found = PeftAdapterBank(model), read_adapter_folder(folder, model)
     with monkeypatch.context() as patched:
         patched.setattr("lmray.engines._native.adapters.set_peft_model_state_dict", fail)
         with pytest.raises(MemoryError):
@@ -144,6 +144,6 @@ def fail(*args, **kwargs):
 
 def test_config_without_matching_targets_is_rejected(folder, model):
     set_config(folder, target_modules=["no_such_layer"])
-    bank = AdapterBank(model)
+    bank = PeftAdapterBank(model)
     with pytest.raises(ArtifactError, match="cannot be attached: Target modules"):
         bank.add("a", read_adapter_folder(folder, bank.base))

@@ -10,8 +10,8 @@ import torch
 from torch._dynamo.utils import counters
 
 from lmray.engines import native
-from lmray.engines._native.paged_core import PagedStepper
-from lmray.engines.base import Request, Sampling, TokenEvent
+from lmray.engines._native.paged_core import PagedCore
+from lmray.engines.base import Request, SamplingParams, TokenEvent
 from lmray.engines.native import Native
 from lmray.errors import ConfigError
 from lmray.models.loading.adapter_folder import read_adapter_folder
@@ -32,17 +32,17 @@ def _compiler(request, monkeypatch) -> None:
 def test_compiled_greedy_output_matches_transformers(model, adapter_folders, prompts, expected):
     torch.compiler.reset()
     counters.clear()
-    stepper = COMPILED.make_stepper(model, stop_token_ids=STOP)
-    assert isinstance(stepper, PagedStepper)
+    stepper = COMPILED.make_core(model, stop_token_ids=STOP)
+    assert isinstance(stepper, PagedCore)
     asked: dict[str, tuple[str | None, int]] = {}
     for name, folder in adapter_folders.items():
         stepper.adapters.add(name, read_adapter_folder(folder, stepper.adapters.base))
     for place, prompt in enumerate(prompts):
         adapter = (None, "a", "b")[place % 3]
         asked[str(place)] = adapter, place
-        stepper.add(Request(str(place), prompt, Sampling(NUM_NEW), adapter))
+        stepper.add(Request(str(place), prompt, SamplingParams(NUM_NEW), adapter))
     answers: dict[str, list[int]] = {name: [] for name in asked}
-    while stepper.busy:
+    while stepper.has_unfinished_requests:
         for name, outcome in stepper.step():
             assert isinstance(outcome, TokenEvent)
             answers[name] += [] if outcome.token_id is None else [outcome.token_id]
@@ -54,7 +54,7 @@ def test_compiled_greedy_output_matches_transformers(model, adapter_folders, pro
 def test_missing_compiler_is_rejected(model, monkeypatch):
     monkeypatch.setenv("CXX", "no-such-compiler")
     with pytest.raises(ConfigError, match="there is no `no-such-compiler` to compile with") as caught:
-        COMPILED.make_stepper(model, stop_token_ids=STOP)
+        COMPILED.make_core(model, stop_token_ids=STOP)
     assert "engine.torch_compile" in str(caught.value)
     with pytest.raises(ConfigError, match="no-such-compiler"):
         COMPILED.check(model, {})
@@ -66,5 +66,5 @@ def test_missing_compiler_is_rejected(model, monkeypatch):
 def test_slot_core_cannot_be_compiled(model):
     model.model.layers[1].mlp.register_forward_hook(lambda *_: None)
     with pytest.raises(ConfigError, match="`native` cannot compile this model: LlamaMLP has hooks") as caught:
-        COMPILED.make_stepper(model, stop_token_ids=STOP)
+        COMPILED.make_core(model, stop_token_ids=STOP)
     assert "engine.torch_compile" in str(caught.value)

@@ -13,10 +13,10 @@ from peft import PeftModel
 from safetensors.torch import load_file, save_file
 
 from lmray.engines import native
-from lmray.engines._native.core import Core
-from lmray.engines._native.decoder import unfit
-from lmray.engines._native.sampling import Chooser
-from lmray.engines.base import Request, Sampling
+from lmray.engines._native.core import EngineCore
+from lmray.engines._native.decoder import find_unsupported_reason
+from lmray.engines._native.sampling import TokenSampler
+from lmray.engines.base import Request, SamplingParams
 from lmray.engines.native import Native, generate
 from lmray.errors import ArtifactError, ConfigError, DataError, LmrayError
 from lmray.models.loading.adapter_folder import WEIGHTS, read_adapter_folder
@@ -55,9 +55,9 @@ def small_model(config, attention: str = "sdpa") -> transformers.PreTrainedModel
     return model.eval()
 
 
-def make_core(model, **changes) -> Core:
+def make_core(model, **changes) -> EngineCore:
     config = Native(**{"max_batch_size": 4, "max_length": 128, **changes})
-    return config.make_stepper(model, stop_token_ids=STOP)
+    return config.make_core(model, stop_token_ids=STOP)
 
 
 @pytest.fixture
@@ -66,7 +66,7 @@ def make(way):
     return make_core
 
 
-def step(core: Core, completions: dict[str, list[int]]) -> None:
+def step(core: EngineCore, completions: dict[str, list[int]]) -> None:
     """Run one step and add its tokens to `completions` by request id. Raises a request's error."""
     for request_id, outcome in core.step():
         if isinstance(outcome, LmrayError):
@@ -75,10 +75,10 @@ def step(core: Core, completions: dict[str, list[int]]) -> None:
             completions[request_id].append(outcome.token_id)
 
 
-def run(core: Core) -> dict[str, list[int]]:
+def run(core: EngineCore) -> dict[str, list[int]]:
     """Step until idle."""
     completions: dict[str, list[int]] = defaultdict(list)
-    while core.busy:
+    while core.has_unfinished_requests:
         step(core, completions)
     return completions
 
@@ -86,7 +86,7 @@ def run(core: Core) -> dict[str, list[int]]:
 @pytest.mark.parametrize("family", FAMILIES)
 def test_ragged_batches_of_other_architectures_match_transformers(family, prompts):
     model = small_model(*FAMILIES[family])
-    assert (unfit(model) is None) == (family not in ("gemma3", "gpt2"))
+    assert (find_unsupported_reason(model) is None) == (family not in ("gemma3", "gpt2"))
     expected = [greedy(model, prompt) for prompt in prompts]
     completions = generate(model, prompts, stop_token_ids=STOP, max_new_tokens=NUM_NEW, batch_size=4, threads=1)
     assert completions == expected
@@ -139,10 +139,10 @@ def test_many_requests_with_mixed_adapters_are_exact(make, model, adapter_folder
     source.shuffle(wanted)
     completions: dict[str, list[int]] = defaultdict(list)
     for place, adapter in wanted:
-        core.add(Request(f"{place} {adapter}", prompts[place], Sampling(NUM_NEW), adapter))
+        core.add(Request(f"{place} {adapter}", prompts[place], SamplingParams(NUM_NEW), adapter))
         for _ in range(source.randrange(9)):
             step(core, completions)
-    while core.busy:
+    while core.has_unfinished_requests:
         step(core, completions)
     assert {key: completions[f"{key[0]} {key[1]}"] for key in wanted} == {
         key: expected[key[1]][key[0]] for key in wanted
@@ -165,15 +165,15 @@ def test_adapters_with_different_ranks_and_targets_share_a_batch(
     core.adapters.add("small", read_adapter_folder(folder, core.adapters.base))
     core.adapters.add("a", read_adapter_folder(adapter_folders["a"], core.adapters.base))
     for place, adapter in ((0, "small"), (1, "a"), (2, None)):
-        core.add(Request(str(place), prompts[place], Sampling(NUM_NEW), adapter))
+        core.add(Request(str(place), prompts[place], SamplingParams(NUM_NEW), adapter))
     assert run(core)["0"] == greedy(reference, prompts[0])
 
 
 def test_slot_core_prefills_up_to_the_budget_but_at_least_one_prompt(model, monkeypatch):
-    monkeypatch.setattr(native, "unfit", lambda model: "the test asks for it")
+    monkeypatch.setattr(native, "find_unsupported_reason", lambda model: "the test asks for it")
     core = make_core(model, max_prefill_tokens=10)
     for name, length in (("a", 30), ("b", 4), ("c", 4), ("d", 4)):
-        core.add(Request(name, (5,) * length, Sampling(8)))
+        core.add(Request(name, (5,) * length, SamplingParams(8)))
     assert [request_id for request_id, _ in core.step()] == ["a"]
     assert [request_id for request_id, _ in core.step()] == ["a", "b", "c", "d"]
 
@@ -181,7 +181,7 @@ def test_slot_core_prefills_up_to_the_budget_but_at_least_one_prompt(model, monk
 def test_cancellation_frees_the_slot_and_leaves_others_exact(make, model, prompts, expected):
     core = make(model, max_batch_size=2)
     for place in range(3):
-        core.add(Request(str(place), prompts[place], Sampling(NUM_NEW)))
+        core.add(Request(str(place), prompts[place], SamplingParams(NUM_NEW)))
     first = core.step()
     assert [request_id for request_id, _ in first] == ["0", "1"]
     core.cancel("0")
@@ -194,8 +194,8 @@ def test_cancellation_frees_the_slot_and_leaves_others_exact(make, model, prompt
 
 def test_a_waiting_request_can_be_cancelled(make, model, prompts):
     core = make(model, max_batch_size=1)
-    core.add(Request("runs", prompts[0], Sampling(2)))
-    core.add(Request("waits", prompts[1], Sampling(2)))
+    core.add(Request("runs", prompts[0], SamplingParams(2)))
+    core.add(Request("waits", prompts[1], SamplingParams(2)))
     core.step()
     core.cancel("waits")
     assert "waits" not in run(core)
@@ -203,19 +203,19 @@ def test_a_waiting_request_can_be_cancelled(make, model, prompts):
 
 def test_completion_ends_at_max_length(make, model):
     core = make(model, max_length=16)
-    core.add(Request("a", (5,) * 10, Sampling(99)))
+    core.add(Request("a", (5,) * 10, SamplingParams(99)))
     outcomes = [outcome for _ in range(6) for _, outcome in core.step()]
     assert len(outcomes) == 6
     assert outcomes[-1].finish_reason == "length"
-    assert not core.busy
+    assert not core.has_unfinished_requests
 
 
 def test_seeded_samples_are_independent_of_batching(make, model, prompts):
     def answer(*neighbors: int) -> list[int]:
         core = make(model)
-        core.add(Request("me", prompts[0], Sampling(NUM_NEW, temperature=1.0, top_p=0.9, seed=7)))
+        core.add(Request("me", prompts[0], SamplingParams(NUM_NEW, temperature=1.0, top_p=0.9, seed=7)))
         for place in neighbors:
-            core.add(Request(str(place), prompts[place], Sampling(NUM_NEW, temperature=1.0)))
+            core.add(Request(str(place), prompts[place], SamplingParams(NUM_NEW, temperature=1.0)))
         return run(core)["me"]
 
     assert answer() == answer(1, 2) != greedy(model, prompts[0])
@@ -231,29 +231,29 @@ def test_nan_adapter_fails_only_its_request_and_leaves_a_clean_cache(
     save_file(tensors, Path(broken / WEIGHTS))
     core = make(model, max_batch_size=2)
     core.adapters.add("broken", read_adapter_folder(broken, core.adapters.base))
-    core.add(Request("good", prompts[0], Sampling(NUM_NEW)))
-    core.add(Request("bad", prompts[3], Sampling(NUM_NEW), "broken"))
+    core.add(Request("good", prompts[0], SamplingParams(NUM_NEW)))
+    core.add(Request("bad", prompts[3], SamplingParams(NUM_NEW), "broken"))
     first = dict(core.step())
     assert isinstance(first["bad"], LmrayError)
     assert "adapter `broken` produced NaN" in str(first["bad"])
     # a short request reuses the NaN row next to a longer one, so that masked positions enter attention
-    core.add(Request("next", prompts[5], Sampling(NUM_NEW)))
+    core.add(Request("next", prompts[5], SamplingParams(NUM_NEW)))
     completions = run(core)
     assert [first["good"].token_id, *completions["good"]] == expected[None][0]
     assert completions["next"] == expected[None][5]
 
 
 def test_sampling_failure_fails_only_its_request(make, model, prompts, expected, monkeypatch):
-    core, choose = make(model), Chooser.choose
+    core, choose = make(model), TokenSampler.sample
 
     def fail(self, logits_V, greedy):
         if self._sampling.seed == 13:
             raise IndexError("no candidate")
         return choose(self, logits_V, greedy)
 
-    monkeypatch.setattr(Chooser, "choose", fail)
-    core.add(Request("good", prompts[0], Sampling(NUM_NEW)))
-    core.add(Request("bad", prompts[3], Sampling(NUM_NEW, seed=13)))
+    monkeypatch.setattr(TokenSampler, "sample", fail)
+    core.add(Request("good", prompts[0], SamplingParams(NUM_NEW)))
+    core.add(Request("bad", prompts[3], SamplingParams(NUM_NEW, seed=13)))
     first = dict(core.step())
     assert isinstance(first["bad"], LmrayError) and "IndexError: no candidate" in str(first["bad"])
     assert [first["good"].token_id, *run(core)["good"]] == expected[None][0]

@@ -9,7 +9,7 @@ import jsonschema
 import pytest
 import torch
 
-from lmray.engines.base import Request, Sampling, TokenEvent
+from lmray.engines.base import Request, SamplingParams, TokenEvent
 from lmray.engines.native import Native
 from lmray.errors import DataError, LmrayError
 from lmray.testing.tiny import tiny_tokenizer
@@ -29,11 +29,11 @@ pytestmark = pytest.mark.usefixtures("way")
 def stepped(model, *requests: Request, tokenizer=None, **changes) -> dict[str, list[TokenEvent]]:
     """The events of all `requests`, batched together. Raises a request's error."""
     told = {"stop_token_ids": STOP, "tokenizer": tokenizer}
-    core = Native(**{"max_batch_size": 4, "max_length": 128, **changes}).make_stepper(model, **told)
+    core = Native(**{"max_batch_size": 4, "max_length": 128, **changes}).make_core(model, **told)
     events: dict[str, list[TokenEvent]] = {request.id: [] for request in requests}
     for request in requests:
         core.add(request)
-    while core.busy:
+    while core.has_unfinished_requests:
         for request_id, outcome in core.step():
             if isinstance(outcome, LmrayError):
                 raise outcome
@@ -50,11 +50,11 @@ def model_logprobs(model, ids: list[int]) -> torch.Tensor:
 @pytest.mark.parametrize("prefill", [512, 7, 1])
 def test_prompt_and_completion_logprobs_match_the_model(model, prompts, prefill):
     prompt = prompts[1]
-    asked = Sampling(6, logprobs=2, prompt_logprobs=1)
+    asked = SamplingParams(6, logprobs=2, prompt_logprobs=1)
     told = stepped(
         model,
-        Request("before", prompt, Sampling(9)),  # fills the prefix cache
-        Request("b", prompts[0], Sampling(9)),
+        Request("before", prompt, SamplingParams(9)),  # fills the prefix cache
+        Request("b", prompts[0], SamplingParams(9)),
         Request("a", prompt, asked),
         max_prefill_tokens=prefill,
     )
@@ -76,7 +76,7 @@ def test_prompt_and_completion_logprobs_match_the_model(model, prompts, prefill)
 
 
 def test_stop_token_has_a_logprob_but_no_token_id(model, prompts):
-    chosen = Sampling(9, logit_bias=((STOP[0], 1000.0),), logprobs=0)
+    chosen = SamplingParams(9, logit_bias=((STOP[0], 1000.0),), logprobs=0)
     [event] = stepped(model, Request("a", prompts[0], chosen))["a"]
     assert (event.token_id, event.finish_reason) == (None, "stop")
     assert event.logprob is not None
@@ -87,9 +87,9 @@ def test_zero_max_tokens_only_prefills(model, prompts):
     full = (5,) * 128
     events = stepped(
         model,
-        Request("a", prompts[0], Sampling(0, prompt_logprobs=0)),
-        Request("b", full, Sampling(0)),
-        Request("c", prompts[1], Sampling(NUM_NEW)),
+        Request("a", prompts[0], SamplingParams(0, prompt_logprobs=0)),
+        Request("b", full, SamplingParams(0)),
+        Request("c", prompts[1], SamplingParams(NUM_NEW)),
     )
     assert events["a"] == [TokenEvent("a", None, "length", prompt_logprobs=events["a"][0].prompt_logprobs)]
     assert len(events["a"][0].prompt_logprobs or ()) == len(prompts[0])
@@ -112,10 +112,10 @@ def grammar(schema: dict) -> str:
 @pytest.mark.parametrize("temperature", [0.0, 1.5])
 def test_completion_matches_its_grammar_without_affecting_the_batch(guided, model, prompts, temperature):
     held = [
-        Request(str(seed), prompts[seed], Sampling(99, temperature, seed=seed, grammar=grammar(SCHEMA)))
+        Request(str(seed), prompts[seed], SamplingParams(99, temperature, seed=seed, grammar=grammar(SCHEMA)))
         for seed in range(3)
     ]
-    events = guided(*held, Request("free", prompts[3], Sampling(NUM_NEW)))
+    events = guided(*held, Request("free", prompts[3], SamplingParams(NUM_NEW)))
     assert [event.token_id for event in events["free"] if event.token_id is not None] == greedy(model, prompts[3])
     for request in held:
         assert events[request.id][-1].finish_reason == "stop"
@@ -125,18 +125,18 @@ def test_completion_matches_its_grammar_without_affecting_the_batch(guided, mode
 
 def test_invalid_grammar_fails_its_request(guided, prompts):
     with pytest.raises(DataError, match="grammar: cannot be enforced"):
-        guided(Request("a", prompts[0], Sampling(9, grammar="start: missing")))
+        guided(Request("a", prompts[0], SamplingParams(9, grammar="start: missing")))
 
 
 def test_invalid_grammar_does_not_affect_the_batch(model, prompts):
     pytest.importorskip("llguidance")
     told = {"stop_token_ids": STOP, "tokenizer": tiny_tokenizer()}
-    core = Native(max_batch_size=3, max_length=128).make_stepper(model, **told)
+    core = Native(max_batch_size=3, max_length=128).make_core(model, **told)
     asked = [(0, None), (1, "start: missing"), (3, None)]
     for place, held in asked:
-        core.add(Request(str(place), prompts[place], Sampling(NUM_NEW, grammar=held)))
+        core.add(Request(str(place), prompts[place], SamplingParams(NUM_NEW, grammar=held)))
     outcomes: dict[str, list] = {str(place): [] for place, _ in asked}
-    while core.busy:
+    while core.has_unfinished_requests:
         for request_id, outcome in core.step():
             outcomes[request_id].append(outcome)
     [error] = outcomes["1"]
@@ -150,7 +150,7 @@ def test_engine_without_tokenizer_rejects_grammars(model, prompts):
     async def main() -> None:
         engine = Native(max_batch_size=1, max_length=128).start(model, stop_token_ids=STOP, threads=1)
         try:
-            async for _ in engine.submit(Request("a", prompts[0], Sampling(9, grammar="start: /a/"))):
+            async for _ in engine.submit(Request("a", prompts[0], SamplingParams(9, grammar="start: /a/"))):
                 pass
         finally:
             await engine.close()

@@ -8,8 +8,8 @@ from contextlib import aclosing
 import pytest
 import torch
 
-from lmray.engines._native.decoder import Linears
-from lmray.engines.base import Request, Sampling, TokenEvent
+from lmray.engines._native.decoder import FusedLinear
+from lmray.engines.base import Request, SamplingParams, TokenEvent
 from lmray.engines.native import Native
 from lmray.errors import ArtifactError, CapacityError, DataError, LmrayError
 from tests.unit.engines.conftest import NUM_NEW, STOP
@@ -36,9 +36,9 @@ async def tokens(engine, request: Request) -> list[int]:
 def test_request_joins_a_running_batch(model, prompts, expected):
     async def main():
         async with Running(model) as engine:
-            first = engine.submit(Request("first", prompts[0], Sampling(NUM_NEW)))
+            first = engine.submit(Request("first", prompts[0], SamplingParams(NUM_NEW)))
             got = [(await anext(first)).token_id for _ in range(3)]
-            joined = await tokens(engine, Request("second", prompts[3], Sampling(NUM_NEW)))
+            joined = await tokens(engine, Request("second", prompts[3], SamplingParams(NUM_NEW)))
             got += [event.token_id async for event in first if event.token_id is not None]
             return got, joined
 
@@ -48,9 +48,9 @@ def test_request_joins_a_running_batch(model, prompts, expected):
 def test_closing_the_generator_frees_the_slot(model, prompts, expected):
     async def main():
         async with Running(model, max_batch_size=1) as engine:
-            async with aclosing(engine.submit(Request("long", prompts[0], Sampling(120)))) as events:
+            async with aclosing(engine.submit(Request("long", prompts[0], SamplingParams(120)))) as events:
                 await anext(events)
-                waiting = asyncio.ensure_future(tokens(engine, Request("next", prompts[1], Sampling(NUM_NEW))))
+                waiting = asyncio.ensure_future(tokens(engine, Request("next", prompts[1], SamplingParams(NUM_NEW))))
                 await anext(events)
             return await waiting, engine.stats()
 
@@ -66,13 +66,13 @@ def test_cancelling_the_task_frees_the_slot(model, prompts, expected):
             begun = asyncio.Event()
 
             async def ask():
-                async for _ in engine.submit(Request("long", prompts[0], Sampling(120))):
+                async for _ in engine.submit(Request("long", prompts[0], SamplingParams(120))):
                     begun.set()
 
             task = asyncio.ensure_future(ask())
             await begun.wait()
             task.cancel()
-            return await tokens(engine, Request("next", prompts[1], Sampling(NUM_NEW)))
+            return await tokens(engine, Request("next", prompts[1], SamplingParams(NUM_NEW)))
 
     assert asyncio.run(main()) == expected[None][1]
 
@@ -80,18 +80,18 @@ def test_cancelling_the_task_frees_the_slot(model, prompts, expected):
 def test_adapters_load_and_unload_while_requests_run(model, adapter_folders, prompts, expected):
     async def main():
         async with Running(model) as engine:
-            base = engine.submit(Request("base", prompts[0], Sampling(NUM_NEW)))
+            base = engine.submit(Request("base", prompts[0], SamplingParams(NUM_NEW)))
             got = [(await anext(base)).token_id]
             await engine.add_adapter("with.dots-and-日本語", adapter_folders["a"])
             await engine.add_adapter("b", adapter_folders["b"])
             names = engine.stats()["adapters"]
-            with_a = engine.submit(Request("a", prompts[1], Sampling(NUM_NEW), "with.dots-and-日本語"))
+            with_a = engine.submit(Request("a", prompts[1], SamplingParams(NUM_NEW), "with.dots-and-日本語"))
             answer = [(await anext(with_a)).token_id]
             leaving = asyncio.ensure_future(engine.remove_adapter("with.dots-and-日本語"))
             answer += [event.token_id async for event in with_a if event.token_id is not None]
             await leaving
             got += [event.token_id async for event in base if event.token_id is not None]
-            other = await tokens(engine, Request("b", prompts[2], Sampling(NUM_NEW), "b"))
+            other = await tokens(engine, Request("b", prompts[2], SamplingParams(NUM_NEW), "b"))
             return names, answer, got, other, engine.stats()["adapters"]
 
     names, answer, got, other, left = asyncio.run(main())
@@ -104,12 +104,12 @@ def test_removed_adapter_is_rejected_at_once_and_its_handle_is_freed_later(model
     async def main():
         async with Running(model) as engine:
             await engine.add_adapter("a", adapter_folders["a"])
-            running = engine.submit(Request("runs", prompts[0], Sampling(NUM_NEW), "a"))
+            running = engine.submit(Request("runs", prompts[0], SamplingParams(NUM_NEW), "a"))
             await anext(running)
             leaving = asyncio.ensure_future(engine.remove_adapter("a"))
             await asyncio.wait({leaving}, timeout=0)
             with pytest.raises(ArtifactError, match="unknown adapter `a`"):
-                await tokens(engine, Request("late", prompts[1], Sampling(1), "a"))
+                await tokens(engine, Request("late", prompts[1], SamplingParams(1), "a"))
             with pytest.raises(ArtifactError, match="already loaded"):
                 await engine.add_adapter("a", adapter_folders["b"])
             with pytest.raises(ArtifactError, match="is not loaded"):
@@ -117,7 +117,7 @@ def test_removed_adapter_is_rejected_at_once_and_its_handle_is_freed_later(model
             await running.aclose()
             await leaving
             await engine.add_adapter("a", adapter_folders["b"])
-            return await tokens(engine, Request("new", prompts[1], Sampling(NUM_NEW), "a"))
+            return await tokens(engine, Request("new", prompts[1], SamplingParams(NUM_NEW), "a"))
 
     assert asyncio.run(main())
 
@@ -128,7 +128,7 @@ def test_reloaded_handle_uses_the_new_weights(model, adapter_folders, prompts, e
             answers = []
             for folder in adapter_folders.values():
                 await engine.add_adapter("same", folder)
-                answers.append(await tokens(engine, Request("r", prompts[3], Sampling(NUM_NEW), "same")))
+                answers.append(await tokens(engine, Request("r", prompts[3], SamplingParams(NUM_NEW), "same")))
                 await engine.remove_adapter("same")
             return answers
 
@@ -149,7 +149,7 @@ def test_invalid_adapter_is_rejected_and_its_handle_stays_free(model, adapter_fo
 
 
 def test_adapter_load_failure_does_not_affect_the_engine(model, adapter_folders, prompts, expected, monkeypatch):
-    put, num_put = Linears.put, 0
+    put, num_put = FusedLinear.add_adapter, 0
 
     def fail_later(self, *args):
         nonlocal num_put
@@ -162,12 +162,14 @@ def test_adapter_load_failure_does_not_affect_the_engine(model, adapter_folders,
         async with Running(model) as engine:
             await engine.add_adapter("b", adapter_folders["b"])
             with monkeypatch.context() as patched:
-                patched.setattr(Linears, "put", fail_later)
+                patched.setattr(FusedLinear, "add_adapter", fail_later)
                 with pytest.raises(ArtifactError, match="cannot be loaded: OutOfMemoryError: no room"):
                     await engine.add_adapter("a", adapter_folders["a"])
             assert engine.stats()["failure"] is None and engine.stats()["adapters"] == ["b"]
             await engine.add_adapter("a", adapter_folders["a"])
-            return [await tokens(engine, Request("r", prompts[0], Sampling(NUM_NEW), one)) for one in (None, "a", "b")]
+            return [
+                await tokens(engine, Request("r", prompts[0], SamplingParams(NUM_NEW), one)) for one in (None, "a", "b")
+            ]
 
     assert asyncio.run(main()) == [expected[one][0] for one in (None, "a", "b")]
 
@@ -184,7 +186,7 @@ def test_adapter_load_failure_does_not_affect_the_engine(model, adapter_folders,
 def test_invalid_prompts_are_rejected(model, prompt, found):
     async def main():
         async with Running(model) as engine:
-            await tokens(engine, Request("r", prompt, Sampling(1)))
+            await tokens(engine, Request("r", prompt, SamplingParams(1)))
 
     with pytest.raises(DataError) as caught:
         asyncio.run(main())
@@ -195,11 +197,11 @@ def test_duplicate_request_id_is_rejected(model, prompts):
     async def main():
         async with (
             Running(model) as engine,
-            aclosing(engine.submit(Request("same", prompts[0], Sampling(99)))) as events,
+            aclosing(engine.submit(Request("same", prompts[0], SamplingParams(99)))) as events,
         ):
             await anext(events)
             with pytest.raises(DataError, match="already running"):
-                await tokens(engine, Request("same", prompts[1], Sampling(1)))
+                await tokens(engine, Request("same", prompts[1], SamplingParams(1)))
 
     asyncio.run(main())
 
@@ -207,22 +209,22 @@ def test_duplicate_request_id_is_rejected(model, prompts):
 def test_failed_step_fails_all_requests_and_is_reported(model, prompts, adapter_folders, monkeypatch):
     async def main():
         async with Running(model, max_batch_size=1) as engine:
-            running = engine.submit(Request("runs", prompts[0], Sampling(120)))
+            running = engine.submit(Request("runs", prompts[0], SamplingParams(120)))
             await anext(running)
-            waiting = asyncio.ensure_future(tokens(engine, Request("waits", prompts[1], Sampling(9))))
+            waiting = asyncio.ensure_future(tokens(engine, Request("waits", prompts[1], SamplingParams(9))))
             await asyncio.wait({waiting}, timeout=0)
 
             def boom(*args, **kwargs):
                 raise MemoryError("no room")
 
-            monkeypatch.setattr(engine._stepper, "_forward", boom)
+            monkeypatch.setattr(engine._core, "_forward", boom)
             with pytest.raises(LmrayError, match="a step failed: MemoryError: no room"):
                 async for _ in running:
                     pass
             with pytest.raises(LmrayError, match="a step failed: MemoryError"):
                 await waiting
             with pytest.raises(LmrayError, match="a step failed: MemoryError"):
-                await tokens(engine, Request("late", prompts[1], Sampling(9)))
+                await tokens(engine, Request("late", prompts[1], SamplingParams(9)))
             with pytest.raises(LmrayError, match="a step failed: MemoryError"):
                 await engine.add_adapter("a", adapter_folders["a"])
             return engine.stats()
@@ -235,14 +237,14 @@ def test_failed_step_fails_all_requests_and_is_reported(model, prompts, adapter_
 def test_close_ends_requests_and_the_thread(model, prompts):
     async def main():
         async with Running(model) as engine:
-            running = engine.submit(Request("runs", prompts[0], Sampling(120)))
+            running = engine.submit(Request("runs", prompts[0], SamplingParams(120)))
             await anext(running)
             await engine.close()
             with pytest.raises(LmrayError, match="engine `native`: is closed"):
                 async for _ in running:
                     pass
             with pytest.raises(LmrayError, match="is closed"):
-                await tokens(engine, Request("late", prompts[0], Sampling(1)))
+                await tokens(engine, Request("late", prompts[0], SamplingParams(1)))
             return engine
 
     assert not asyncio.run(main())._thread.is_alive()
@@ -251,7 +253,7 @@ def test_close_ends_requests_and_the_thread(model, prompts):
 def test_last_event_has_the_finish_reason(model, prompts, expected):
     async def main():
         async with Running(model) as engine:
-            return [event async for event in engine.submit(Request("r", prompts[0], Sampling(2)))]
+            return [event async for event in engine.submit(Request("r", prompts[0], SamplingParams(2)))]
 
     first, last = expected[None][0][:2]
     assert asyncio.run(main()) == [TokenEvent("r", first, None), TokenEvent("r", last, "length")]

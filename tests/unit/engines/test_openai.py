@@ -17,7 +17,7 @@ from lmray.engines.openai import Openai
 from lmray.errors import ArtifactError, CapacityError, ConfigError, DataError
 from lmray.models.loading.load import load_model, load_tokenizer
 from lmray.serve.http.gateway import GatewaySettings, make_app
-from lmray.serve.protocol.guided import JsonSchema, ResponseFormat, grammar_of
+from lmray.serve.protocol.guided import JsonSchema, ResponseFormat, make_grammar
 from lmray.testing.listening import listening
 from tests.unit.engines.conftest import NUM_NEW, STOP
 from tests.unit.engines.remote import MAX_LENGTH, Scripted, chunk, events, request, run
@@ -85,7 +85,7 @@ def test_json_schemas_use_vllms_field_and_other_grammars_are_rejected(empty):
     wanted = ResponseFormat(type="json_schema", json_schema=JsonSchema(name="place", schema=schema))
 
     async def ask(engine):
-        await events(engine, request(grammar=grammar_of(wanted)))
+        await events(engine, request(grammar=make_grammar(wanted)))
         for grammar in ('start: "a"', "[]", '{"grammars": [{"lark_grammar": "start: \'a\'"}]}'):
             with pytest.raises(DataError, match="JSON schema"):
                 await events(engine, request(grammar=grammar))

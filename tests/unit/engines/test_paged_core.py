@@ -9,9 +9,9 @@ import torch
 from peft import PeftModel
 from torch import nn
 
-from lmray.engines._native.decoder import Decoder, unfit
-from lmray.engines._native.paged_core import PagedStepper
-from lmray.engines.base import Request, Sampling, TokenEvent
+from lmray.engines._native.decoder import PagedDecoder, find_unsupported_reason
+from lmray.engines._native.paged_core import PagedCore
+from lmray.engines.base import Request, SamplingParams, TokenEvent
 from lmray.engines.native import Native, generate
 from lmray.errors import LmrayError
 from lmray.models.loading.adapter_folder import read_adapter_folder
@@ -66,7 +66,7 @@ def test_greedy_output_is_independent_of_batching(
 def test_small_cache_preempts_and_common_prefix_is_prefilled_once(model, prompts, reference):
     core = make(model, cache_tokens=112, max_batch_size=8)
     for place in (3, 6, 8, 1):
-        core.add(Request(str(place), prompts[place], Sampling(NUM_NEW)))
+        core.add(Request(str(place), prompts[place], SamplingParams(NUM_NEW)))
     completions = run(core)
     assert completions == {str(place): reference(None, prompts[place]) for place in (3, 6, 8, 1)}
     assert core.stats()["preemptions"] > 0
@@ -76,13 +76,13 @@ def test_small_cache_preempts_and_common_prefix_is_prefilled_once(model, prompts
 def test_generate_prefills_the_common_prefix_once(model, adapter_folders, prompts, reference, monkeypatch):
     """Also if one prompt is exactly that prefix."""
     begin = prompts[3][:35]
-    asked, read, forward = [(*begin, 7), (*begin, 8, 9), begin, (*begin, 7)], [0], Decoder.forward
+    asked, read, forward = [(*begin, 7), (*begin, 8, 9), begin, (*begin, 7)], [0], PagedDecoder.forward
 
     def counted(decoder, batch, attention):
         read[0] += len(batch.ids_N)
         return forward(decoder, batch, attention)
 
-    monkeypatch.setattr(Decoder, "forward", counted)
+    monkeypatch.setattr(PagedDecoder, "forward", counted)
     attached = PeftModel.from_pretrained(model, adapter_folders["a"], adapter_name="a")
     run_logprobs = {"stop_token_ids": STOP, "max_new_tokens": NUM_NEW, "batch_size": 4, "threads": 1}
     for adapter in (None, "a"):
@@ -100,7 +100,7 @@ def test_prefix_cache_is_isolated_by_adapter_salt_and_reload(model, adapter_fold
     def ask(name: str, adapter: str | None, salt: str = "") -> int:
         """The number of prefix cache hit tokens."""
         before = core.stats()["prefix_hit_tokens"]
-        core.add(Request(name, prompt, Sampling(NUM_NEW), adapter, cache_salt=salt))
+        core.add(Request(name, prompt, SamplingParams(NUM_NEW), adapter, cache_salt=salt))
         assert run(core)[name] == reference(adapter, prompt)
         return core.stats()["prefix_hit_tokens"] - before
 
@@ -111,18 +111,18 @@ def test_prefix_cache_is_isolated_by_adapter_salt_and_reload(model, adapter_fold
     assert ask("8", "a") == 0
     core.adapters.remove("a")
     core.adapters.add("a", read_adapter_folder(adapter_folders["b"], core.adapters.base))
-    core.add(Request("9", prompt, Sampling(NUM_NEW), "a"))
+    core.add(Request("9", prompt, SamplingParams(NUM_NEW), "a"))
     assert run(core)["9"] == reference("b", prompt), "other weights under the same handle"
 
 
 def test_prompt_logprobs_are_complete_after_preemption(model, prompts):
     """Once preempted by a growing neighbor, and once with its prefix in the cache."""
 
-    def run_logprobs(core: PagedStepper, *requests: Request) -> tuple:
+    def run_logprobs(core: PagedCore, *requests: Request) -> tuple:
         for request in requests:
             core.add(request)
         found, preemptions = None, 0
-        while core.busy:
+        while core.has_unfinished_requests:
             for request_id, outcome in core.step():
                 if isinstance(outcome, LmrayError):
                     raise outcome
@@ -131,11 +131,11 @@ def test_prompt_logprobs_are_complete_after_preemption(model, prompts):
         assert found is not None
         return tuple(one and one.token_id for one in found), [one.logprob for one in found if one], preemptions
 
-    asks = Request("asks", prompts[3], Sampling(30, prompt_logprobs=0))
+    asks = Request("asks", prompts[3], SamplingParams(30, prompt_logprobs=0))
     ids, alone, _ = run_logprobs(make(model), asks)
     assert ids == (None, *prompts[3][1:])
     small = make(model, cache_tokens=112, max_prefill_tokens=1)
-    grows = Request("grows", prompts[3][8:], Sampling(48, logit_bias=((STOP[0], -1e9),)))
+    grows = Request("grows", prompts[3][8:], SamplingParams(48, logit_bias=((STOP[0], -1e9),)))
     ids, crowded, preemptions = run_logprobs(small, grows, asks)
     assert preemptions > 0
     assert ids == (None, *prompts[3][1:])
@@ -148,8 +148,8 @@ def test_prompt_logprobs_are_complete_after_preemption(model, prompts):
 
 def test_prefill_chunks_share_a_step_with_decodes(model, prompts):
     core = make(model, max_prefill_tokens=10)
-    core.add(Request("short", prompts[5], Sampling(NUM_NEW)))
-    core.add(Request("long", prompts[3], Sampling(NUM_NEW)))
+    core.add(Request("short", prompts[5], SamplingParams(NUM_NEW)))
+    core.add(Request("long", prompts[3], SamplingParams(NUM_NEW)))
     run_logprobs = [[request_id for request_id, _ in core.step()] for _ in range(6)]
     assert run_logprobs == [["short"]] * 4 + [["short", "long"]] * 2
 
@@ -167,7 +167,7 @@ def test_layers_of_different_widths_are_supported(prompts, model_folder, adapter
     expected = [greedy(model, prompt) for prompt in prompts]
     core = make(model, max_batch_size=4)
     for place, prompt in enumerate(prompts):
-        core.add(Request(str(place), prompt, Sampling(NUM_NEW)))
+        core.add(Request(str(place), prompt, SamplingParams(NUM_NEW)))
     assert run(core) == {str(place): answer for place, answer in enumerate(expected) if answer}
 
 
@@ -193,8 +193,8 @@ def test_frozen_weights_are_fused_without_copies_and_trainable_ones_are_not_move
 
 @pytest.mark.skipif(not can_pack(BFLOAT16), reason="this processor has no faster layout")
 def test_packed_weights_give_the_same_output_without_copies(model_folder, adapter_folders, prompts):
-    def run_logprobs(core: PagedStepper, adapter: str | None) -> list[float]:
-        core.add(Request("asks", prompts[3], Sampling(1, prompt_logprobs=0), adapter))
+    def run_logprobs(core: PagedCore, adapter: str | None) -> list[float]:
+        core.add(Request("asks", prompts[3], SamplingParams(1, prompt_logprobs=0), adapter))
         [(_, outcome)] = core.step()
         assert isinstance(outcome, TokenEvent)
         return [one.logprob for one in outcome.prompt_logprobs or () if one]
@@ -219,7 +219,7 @@ def test_weights_without_a_faster_layout_stay_in_the_model(model, prompts, refer
     core = make(model)
     core.pack()
     assert core.stats()["weights"] == "plain"
-    core.add(Request("asks", prompts[1], Sampling(NUM_NEW)))
+    core.add(Request("asks", prompts[1], SamplingParams(NUM_NEW)))
     assert run(core)["asks"] == reference(None, prompts[1])
     assert model(torch.tensor([prompts[0]])).logits.isfinite().all()
 
@@ -227,7 +227,7 @@ def test_weights_without_a_faster_layout_stay_in_the_model(model, prompts, refer
 def test_stats_report_the_core_and_the_fallback_reason(model, adapter_folders):
     assert make(model).stats()["forward"] == "paged"
     model.model.layers[1].mlp.register_forward_hook(lambda *_: None)
-    core = Native(max_length=80).make_stepper(model, stop_token_ids=STOP)
+    core = Native(max_length=80).make_core(model, stop_token_ids=STOP)
     assert core.stats()["forward"].startswith("transformers: LlamaMLP has hooks")
 
 
@@ -246,9 +246,9 @@ def test_stats_report_the_core_and_the_fallback_reason(model, adapter_folders):
     ],
 )
 def test_unsupported_models_are_detected(model, change, found):
-    assert unfit(model) is None
+    assert find_unsupported_reason(model) is None
     change(model)
-    assert found in (unfit(model) or "")
+    assert found in (find_unsupported_reason(model) or "")
 
 
 def test_cache_smaller_than_one_request_is_rejected():

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 from peft import PeftModel
 
-from lmray.engines.base import Request, Sampling
+from lmray.engines.base import Request, SamplingParams
 from lmray.engines.native import Native
 from lmray.models.loading.load import load_model
 from lmray.testing.tiny import tiny_adapter_folder
@@ -30,7 +30,7 @@ def complete_all(model, adapters, wanted, *, batch_size: int) -> tuple[list[list
     """The engine's completions for concurrent `(prompt, adapter)` pairs, and its `forward` statistic."""
 
     async def ask(engine, index, prompt, adapter):
-        request = Request(str(index), prompt, Sampling(NUM_NEW), adapter)
+        request = Request(str(index), prompt, SamplingParams(NUM_NEW), adapter)
         return [event.token_id async for event in engine.submit(request) if event.token_id is not None]
 
     async def main():

@@ -14,11 +14,11 @@ from transformers.generation.logits_process import (
     TopPLogitsWarper,
 )
 
-from lmray.engines._native.sampling import CANDIDATES, Chooser, draw, logprob_of, process
-from lmray.engines.base import Request, Sampling
+from lmray.engines._native.sampling import NUM_CANDIDATES, TokenSampler, compute_logprob, process_logits, sample_token
+from lmray.engines.base import Request, SamplingParams
 from lmray.errors import DataError
 
-VOCABULARY = 2 * CANDIDATES
+VOCABULARY = 2 * NUM_CANDIDATES
 GRID = [(place + 0.5) / 4000 for place in range(4000)]
 
 
@@ -26,7 +26,7 @@ def logits(spread: float) -> torch.Tensor:
     return torch.randn(VOCABULARY, generator=torch.Generator().manual_seed(0)) * spread
 
 
-def expected(logits_V: torch.Tensor, sampling: Sampling) -> torch.Tensor:
+def expected(logits_V: torch.Tensor, sampling: SamplingParams) -> torch.Tensor:
     scores = logits_V.double()[None]
     unused = torch.zeros(1, 1, dtype=torch.long)
     scores = TemperatureLogitsWarper(sampling.temperature)(unused, scores)
@@ -43,23 +43,23 @@ def expected(logits_V: torch.Tensor, sampling: Sampling) -> torch.Tensor:
 @pytest.mark.parametrize(
     "sampling",
     [
-        Sampling(1, temperature=1.0),
-        Sampling(1, temperature=0.5),
-        Sampling(1, temperature=1.0, top_k=5),
-        Sampling(1, temperature=1.0, top_p=0.9),
-        Sampling(1, temperature=1.5, top_k=40, top_p=0.5),
-        Sampling(1, temperature=1.0, top_p=0.01),
-        Sampling(1, temperature=1.0, top_k=10 * VOCABULARY),
-        Sampling(1, temperature=1.0, min_p=0.1),
-        Sampling(1, temperature=1.0, min_p=0.9, top_p=0.99),
-        Sampling(1, temperature=2.0, min_p=0.3, top_k=30),
+        SamplingParams(1, temperature=1.0),
+        SamplingParams(1, temperature=0.5),
+        SamplingParams(1, temperature=1.0, top_k=5),
+        SamplingParams(1, temperature=1.0, top_p=0.9),
+        SamplingParams(1, temperature=1.5, top_k=40, top_p=0.5),
+        SamplingParams(1, temperature=1.0, top_p=0.01),
+        SamplingParams(1, temperature=1.0, top_k=10 * VOCABULARY),
+        SamplingParams(1, temperature=1.0, min_p=0.1),
+        SamplingParams(1, temperature=1.0, min_p=0.9, top_p=0.99),
+        SamplingParams(1, temperature=2.0, min_p=0.3, top_k=30),
     ],
     ids=str,
 )
 def test_token_frequencies_match_transformers(sampling, spread):
     logits_V = logits(spread)
     sample_tokens = torch.bincount(
-        torch.tensor([draw(logits_V, sampling, uniform) for uniform in GRID]), minlength=VOCABULARY
+        torch.tensor([sample_token(logits_V, sampling, uniform) for uniform in GRID]), minlength=VOCABULARY
     )
     probability = expected(logits_V, sampling)
     torch.testing.assert_close(sample_tokens.double() / len(GRID), probability, atol=2 / len(GRID), rtol=0)
@@ -68,8 +68,8 @@ def test_token_frequencies_match_transformers(sampling, spread):
 
 @pytest.mark.parametrize("uniform", [0.0, 1.0 - 2**-53])
 def test_extreme_uniform_values_yield_tokens(uniform):
-    for sampling in (Sampling(1, temperature=1.0), Sampling(1, temperature=1.0, top_k=3, top_p=0.7)):
-        assert 0 <= draw(logits(1.0), sampling, uniform) < VOCABULARY
+    for sampling in (SamplingParams(1, temperature=1.0), SamplingParams(1, temperature=1.0, top_k=3, top_p=0.7)):
+        assert 0 <= sample_token(logits(1.0), sampling, uniform) < VOCABULARY
 
 
 @pytest.mark.parametrize(
@@ -93,70 +93,74 @@ def test_extreme_uniform_values_yield_tokens(uniform):
 )
 def test_out_of_range_values_are_rejected_by_name(field, value):
     with pytest.raises(DataError, match=rf"{field}: is {value}"):
-        Sampling(**{"max_tokens": 1, field: value})
+        SamplingParams(**{"max_tokens": 1, field: value})
 
 
 @pytest.mark.parametrize("told", [{"temperature": 1e-310}, {"temperature": 1e-6}, {"temperature": 1.0, "top_p": 0.0}])
 def test_effectively_greedy_parameters_become_greedy(told):
-    assert Sampling(1, **told) == Sampling(1, temperature=0.0)
+    assert SamplingParams(1, **told) == SamplingParams(1, temperature=0.0)
 
 
 def test_repetition_penalty_matches_transformers():
     logits_V, seen = logits(3.0), [3, 3, 8, 11]
-    sampling = Sampling(1, repetition_penalty=1.3)
-    found = process(logits_V, sampling, Counter(seen[2:]), prompt=frozenset(seen[:2]))
+    sampling = SamplingParams(1, repetition_penalty=1.3)
+    found = process_logits(logits_V, sampling, Counter(seen[2:]), prompt=frozenset(seen[:2]))
     expected_V = RepetitionPenaltyLogitsProcessor(1.3)(torch.tensor([seen]), logits_V.clone()[None])[0]
     torch.testing.assert_close(found, expected_V)
     assert torch.equal(logits_V, logits(3.0)), "the input is not modified"
 
 
 def test_frequency_and_presence_penalties_ignore_the_prompt():
-    sampling = Sampling(1, frequency_penalty=0.5, presence_penalty=0.25)
-    found = process(torch.zeros(6), sampling, Counter([2, 2, 2, 5]), prompt=frozenset([1]))
+    sampling = SamplingParams(1, frequency_penalty=0.5, presence_penalty=0.25)
+    found = process_logits(torch.zeros(6), sampling, Counter([2, 2, 2, 5]), prompt=frozenset([1]))
     assert found.tolist() == [0.0, 0.0, -1.75, 0.0, 0.0, -0.75]
 
 
 def test_logit_bias_and_grammar_mask_are_applied():
     allowed_V = torch.tensor([True, False, True])
-    found = process(torch.zeros(3), Sampling(1, logit_bias=((0, 1.5), (1, 100.0))), Counter(), allowed_V=allowed_V)
+    found = process_logits(
+        torch.zeros(3), SamplingParams(1, logit_bias=((0, 1.5), (1, 100.0))), Counter(), allowed_V=allowed_V
+    )
     assert found.tolist() == [1.5, -torch.inf, 0.0]
 
 
 def test_penalties_do_not_overflow_logits():
     logits_V = torch.tensor([3e38, -3e38, 0.0])
     for penalty in (0.01, 100.0):
-        found = process(logits_V, Sampling(1, repetition_penalty=penalty), Counter([0, 1]))
+        found = process_logits(logits_V, SamplingParams(1, repetition_penalty=penalty), Counter([0, 1]))
         assert found.isfinite().all()
-        assert draw(found, Sampling(1, temperature=1e-4, min_p=0.5), 0.5) == 0
+        assert sample_token(found, SamplingParams(1, temperature=1e-4, min_p=0.5), 0.5) == 0
 
 
 @pytest.mark.parametrize("cut", [{}, {"min_p": 0.5}, {"top_p": 0.5}, {"top_k": 1, "min_p": 1.0}], ids=str)
 def test_infinite_logit_is_always_sampled(cut):
     logits_V = torch.tensor([0.0, torch.inf, -torch.inf])
-    assert draw(logits_V, Sampling(1, temperature=0.7, **cut), 0.9) == 1
+    assert sample_token(logits_V, SamplingParams(1, temperature=0.7, **cut), 0.9) == 1
 
 
-def sample_tokens(sampling: Sampling, num: int) -> torch.Tensor:
+def sample_tokens(sampling: SamplingParams, num: int) -> torch.Tensor:
     """Counts of four tokens over `num` one-token completions, each with its own seed."""
     logits_V = torch.tensor([1.0, 0.0, -1.0, 0.5])
-    choosers = (Chooser(Request("r", (0,), Sampling(**{**vars(sampling), "seed": seed}))) for seed in range(num))
-    chosen = [sampler.choose(logits_V, 0)[0] for sampler in choosers]
+    choosers = (
+        TokenSampler(Request("r", (0,), SamplingParams(**{**vars(sampling), "seed": seed}))) for seed in range(num)
+    )
+    chosen = [sampler.sample(logits_V, 0)[0] for sampler in choosers]
     return torch.bincount(torch.tensor(chosen), minlength=4).double()
 
 
 @pytest.mark.parametrize(
     "sampling",
     [
-        Sampling(1, temperature=0.7),
-        Sampling(1, temperature=1.0, logit_bias=((2, 2.0), (0, -1.0))),
-        Sampling(1, temperature=1.0, repetition_penalty=2.0),
-        Sampling(1, temperature=1.3, min_p=0.3),
+        SamplingParams(1, temperature=0.7),
+        SamplingParams(1, temperature=1.0, logit_bias=((2, 2.0), (0, -1.0))),
+        SamplingParams(1, temperature=1.0, repetition_penalty=2.0),
+        SamplingParams(1, temperature=1.3, min_p=0.3),
     ],
     ids=str,
 )
 def test_seeded_samples_pass_a_chi_squared_test(sampling):
     """With 3 degrees of freedom, the statistic exceeds 16.3 for one in 1000 seed sets; these seeds are fixed."""
-    logits_V = process(torch.tensor([1.0, 0.0, -1.0, 0.5]), sampling, Counter(), prompt=frozenset([0]))
+    logits_V = process_logits(torch.tensor([1.0, 0.0, -1.0, 0.5]), sampling, Counter(), prompt=frozenset([0]))
     expected_V = 4000 * expected(logits_V, sampling)
     counts_V, possible_V = sample_tokens(sampling, 4000), expected_V > 0
     assert not counts_V[~possible_V].any()
@@ -165,38 +169,38 @@ def test_seeded_samples_pass_a_chi_squared_test(sampling):
 
 
 def test_penalties_track_generated_tokens():
-    sampler = Chooser(Request("r", (1,), Sampling(9, frequency_penalty=1.0)))
+    sampler = TokenSampler(Request("r", (1,), SamplingParams(9, frequency_penalty=1.0)))
     logits_V = torch.tensor([2.7, 1.1, 0.0])
-    assert [sampler.choose(logits_V, 0)[0] for _ in range(6)] == [0, 0, 1, 0, 1, 2]
+    assert [sampler.sample(logits_V, 0)[0] for _ in range(6)] == [0, 0, 1, 0, 1, 2]
 
 
 def test_logprobs_come_from_the_raw_distribution():
     logits_V = logits(2.0)
-    sampling = Sampling(1, temperature=0.1, logit_bias=((7, 100.0),), logprobs=3)
-    token, told = Chooser(Request("r", (1,), sampling)).choose(logits_V, int(logits_V.argmax()))
+    sampling = SamplingParams(1, temperature=0.1, logit_bias=((7, 100.0),), logprobs=3)
+    token, told = TokenSampler(Request("r", (1,), sampling)).sample(logits_V, int(logits_V.argmax()))
     own = logits_V.log_softmax(0)
     assert token == 7
-    assert told == logprob_of(logits_V, 7, 3)
+    assert told == compute_logprob(logits_V, 7, 3)
     assert told is not None and told.logprob == pytest.approx(float(own[7]))
     assert [one for one, _ in told.top] == own.topk(3).indices.tolist()
     assert [value for _, value in told.top] == pytest.approx(own.topk(3).values.tolist())
-    assert Chooser(Request("r", (1,), Sampling(1))).choose(logits_V, 0)[1] is None
+    assert TokenSampler(Request("r", (1,), SamplingParams(1))).sample(logits_V, 0)[1] is None
 
 
 def test_prompt_logprobs_are_conditioned_on_earlier_tokens():
     generator = torch.Generator().manual_seed(1)
     logits_TV, prompt_ids = torch.randn(300, 9, generator=generator), tuple(place % 9 for place in range(300))
-    sampler = Chooser(Request("r", prompt_ids, Sampling(1, prompt_logprobs=2)))
-    sampler.read(torch.randn(40, 9, generator=generator))  # recomputed from the start below
+    sampler = TokenSampler(Request("r", prompt_ids, SamplingParams(1, prompt_logprobs=2)))
+    sampler.record_prompt_logprobs(torch.randn(40, 9, generator=generator))  # recomputed from the start below
     for start, end in ((0, 30), (30, 31), (31, 300)):
-        sampler.read(logits_TV[start:end], start)
+        sampler.record_prompt_logprobs(logits_TV[start:end], start)
     told = sampler.prompt_logprobs()
     assert told is not None
     assert told[0] is None
     assert len(told) == 300
     for place in (1, 29, 30, 31, 32, 127, 128, 129, 299):
-        assert told[place] == logprob_of(logits_TV[place - 1], prompt_ids[place], 2)
-    assert Chooser(Request("r", prompt_ids, Sampling(1))).prompt_logprobs() is None
+        assert told[place] == compute_logprob(logits_TV[place - 1], prompt_ids[place], 2)
+    assert TokenSampler(Request("r", prompt_ids, SamplingParams(1))).prompt_logprobs() is None
 
 
 def test_seeds_of_opposite_sign_give_different_samples():
@@ -204,7 +208,7 @@ def test_seeds_of_opposite_sign_give_different_samples():
     logits = torch.zeros(VOCABULARY)
 
     def sample_tokens(seed: int) -> list[int]:
-        sampler = Chooser(Request("r", (0,), Sampling(8, temperature=1.0, seed=seed)))
-        return [sampler.choose(logits, 0)[0] for _ in range(8)]
+        sampler = TokenSampler(Request("r", (0,), SamplingParams(8, temperature=1.0, seed=seed)))
+        return [sampler.sample(logits, 0)[0] for _ in range(8)]
 
     assert len({tuple(sample_tokens(seed)) for seed in range(-3, 4)}) == 7 and sample_tokens(-2) == sample_tokens(-2)

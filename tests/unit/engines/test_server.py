@@ -160,7 +160,7 @@ def test_unreachable_server_is_reported(empty):
             with pytest.raises(RemoteError, match="does not respond"):
                 await anext(answer)
         with pytest.raises(RemoteError, match="does not respond"):
-            await engine._server.models()
+            await engine._server.list_models()
         await engine.close()
 
     asyncio.run(ask())

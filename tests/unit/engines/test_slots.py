@@ -5,22 +5,22 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lmray.engines._native.slots import Move, Row, Slots
-from lmray.engines.base import Request, Sampling, TokenEvent
+from lmray.engines._native.slots import RequestState, RowMove, SlotScheduler
+from lmray.engines.base import Request, SamplingParams, TokenEvent
 
 STOP = frozenset({2})
 
 
 def request(name: str, *, max_tokens: int = 8, num_tokens: int = 4, adapter: str | None = None) -> Request:
-    return Request(name, (5,) * num_tokens, Sampling(max_tokens), adapter)
+    return Request(name, (5,) * num_tokens, SamplingParams(max_tokens), adapter)
 
 
-def names(slots: Slots) -> list[str]:
+def names(slots: SlotScheduler) -> list[str]:
     return [row.request.id for row in slots.running]
 
 
 def test_requests_are_admitted_in_order_and_wait_for_a_free_row():
-    slots = Slots(max_num_seqs=2, max_length=32)
+    slots = SlotScheduler(max_num_seqs=2, max_length=32)
     for name in "abc":
         slots.add(request(name))
     assert [row.request.id for row in iter(slots.admit, None)] == ["a", "b"]
@@ -29,50 +29,50 @@ def test_requests_are_admitted_in_order_and_wait_for_a_free_row():
 
 
 def test_last_row_fills_the_hole_of_a_finished_one():
-    slots = Slots(max_num_seqs=3, max_length=32)
+    slots = SlotScheduler(max_num_seqs=3, max_length=32)
     for name in "abc":
         slots.add(request(name))
         slots.admit()
-    assert slots.release(0) == Move(source=2, target=0)
+    assert slots.release(0) == RowMove(source=2, target=0)
     assert names(slots) == ["c", "b"]
     assert slots.release(1) is None
     assert names(slots) == ["c"]
 
 
 def test_stop_token_finishes_the_request_and_is_not_sent():
-    row = Row(request("a"), max_length=32, length=4)
-    assert row.take(7, STOP) == TokenEvent("a", 7, None)
-    assert row.take(2, STOP) == TokenEvent("a", None, "stop")
+    row = RequestState(request("a"), max_length=32, num_computed_tokens=4)
+    assert row.append_token(7, STOP) == TokenEvent("a", 7, None)
+    assert row.append_token(2, STOP) == TokenEvent("a", None, "stop")
     assert row.num_generated == 1
 
 
 def test_request_finishes_at_max_tokens():
-    row = Row(request("a", max_tokens=2), max_length=32, length=4)
-    assert row.take(7, STOP).finish_reason is None
-    assert row.take(7, STOP) == TokenEvent("a", 7, "length")
+    row = RequestState(request("a", max_tokens=2), max_length=32, num_computed_tokens=4)
+    assert row.append_token(7, STOP).finish_reason is None
+    assert row.append_token(7, STOP) == TokenEvent("a", 7, "length")
 
 
 def test_request_finishes_at_max_length():
-    row = Row(request("a", max_tokens=99), max_length=6, length=4)
-    assert row.take(7, STOP).finish_reason is None
-    row.length = 5
-    assert row.take(7, STOP).finish_reason == "length"
+    row = RequestState(request("a", max_tokens=99), max_length=6, num_computed_tokens=4)
+    assert row.append_token(7, STOP).finish_reason is None
+    row.num_computed_tokens = 5
+    assert row.append_token(7, STOP).finish_reason == "length"
 
 
 def test_equal_seeds_give_equal_samples():
     def draws(seed: int | None) -> list[float]:
-        slots = Slots(max_num_seqs=1, max_length=32)
-        slots.add(Request("a", (5,), Sampling(8, temperature=1.0, seed=seed)))
+        slots = SlotScheduler(max_num_seqs=1, max_length=32)
+        slots.add(Request("a", (5,), SamplingParams(8, temperature=1.0, seed=seed)))
         row = slots.admit()
         assert row is not None
-        return [row.chooser.random.random() for _ in range(4)]
+        return [row.sampler.random.random() for _ in range(4)]
 
     assert draws(3) == draws(3)
     assert draws(None) != draws(None)
 
 
 def test_waiting_requests_can_be_dropped_and_used_adapters_are_tracked():
-    slots = Slots(max_num_seqs=1, max_length=32)
+    slots = SlotScheduler(max_num_seqs=1, max_length=32)
     slots.add(request("a", adapter="x"))
     slots.add(request("b", adapter="y"))
     slots.admit()
@@ -81,13 +81,13 @@ def test_waiting_requests_can_be_dropped_and_used_adapters_are_tracked():
     assert not slots.drop_waiting("a"), "it runs, so it does not wait"
     assert slots.adapters_in_use() == {"x"}
     assert slots.clear() == ["a"]
-    assert not slots.busy
+    assert not slots.has_unfinished_requests
 
 
 @given(st.lists(st.integers(min_value=-1, max_value=3), max_size=60))
 def test_rows_stay_dense_and_nothing_is_lost(steps: list[int]):
     """-1 adds and admits a request; any other number releases that row, if it exists."""
-    slots, kept, places = Slots(max_num_seqs=3, max_length=32), set(), {}
+    slots, kept, places = SlotScheduler(max_num_seqs=3, max_length=32), set(), {}
     for number, step in enumerate(steps):
         if step < 0:
             slots.add(request(str(number)))

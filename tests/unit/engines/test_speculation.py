@@ -16,11 +16,11 @@ from scipy.stats import chisquare
 from lmray.config import Document, decode
 from lmray.engines._native import speculation_cost as _payoff
 from lmray.engines._native import speculator as _speculator
-from lmray.engines._native.core import Sampler
-from lmray.engines._native.slots import Row
+from lmray.engines._native.core import BatchSampler
+from lmray.engines._native.slots import RequestState
 from lmray.engines._native.speculation.draft import Draft
 from lmray.engines._native.speculation.prompt_lookup import PromptLookup
-from lmray.engines.base import Request, Sampling
+from lmray.engines.base import Request, SamplingParams
 from lmray.engines.native import Native
 from lmray.errors import ArtifactError, ConfigError, LmrayError
 from lmray.models.loading.load import load_model
@@ -34,7 +34,7 @@ NO_STOP = frozenset({-1})
 @pytest.fixture(autouse=True)
 def _constant_step_time(monkeypatch):
     """Make every step take equally long, so that any accepted draft pays off from the start."""
-    monkeypatch.setattr(_payoff, "PLAIN_STEPS", 1)
+    monkeypatch.setattr(_payoff, "NUM_BASELINE_STEPS", 1)
     monkeypatch.setattr(_speculator, "perf_counter", count().__next__)
 
 
@@ -74,7 +74,7 @@ class Oracle:
         right = following[: self._source.randrange(count + 1)]
         return [token if self._source.random() < 0.8 else 5 for token in right]
 
-    def forget(self, blocks):
+    def reset_blocks(self, blocks):
         pass
 
 
@@ -92,7 +92,7 @@ def reference(model_folder, adapter_folders):
         wanted = [(name, one) for one in prompts for name in (None, "a", "b") if (name, one) not in answers]
         core = make(load_model(model_folder, "float32"), adapter_folders, max_batch_size=8)
         for place, (name, prompt) in enumerate(wanted):
-            core.add(Request(str(place), prompt, Sampling(NUM_NEW), name))
+            core.add(Request(str(place), prompt, SamplingParams(NUM_NEW), name))
         found = run(core)
         answers.update({key: found[str(place)] for place, key in enumerate(wanted)})
         return answers
@@ -119,7 +119,7 @@ def test_greedy_output_is_independent_of_batching(
     speculation = Draft(model=str(folder), num_tokens=5) if folder else PromptLookup(max_matching_ngram_size=1)
     core = make(model, adapter_folders, speculation=speculation, **sizes)
     if proposer == "oracle":
-        core.speculate(Oracle(expected), 6)
+        core.enable_speculation(Oracle(expected), 6)
     found = in_company(core, prompts, source, max_steps=5)
     assert found == [(key, expected[key]) for key, _ in found]
     stats = core.stats()
@@ -140,9 +140,9 @@ def test_exact_draft_is_always_accepted_and_saves_steps(model, model_folder, pro
     """Full acceptance also shows that the draft model's KV cache is correct in every block."""
 
     def steps(core) -> int:
-        core.add(Request("a", prompts[3], Sampling(30, logit_bias=((STOP[0], -1e9),))))
+        core.add(Request("a", prompts[3], SamplingParams(30, logit_bias=((STOP[0], -1e9),))))
         num_steps = 0
-        while core.busy:
+        while core.has_unfinished_requests:
             num_steps += 1
             core.step()
         return num_steps
@@ -159,8 +159,8 @@ def test_exact_draft_is_always_accepted_and_saves_steps(model, model_folder, pro
 def test_draft_model_prefills_a_long_prompt_in_chunks(model, model_folder, prompts):
     prompt = prompts[3] * 3
     core = make(model, speculation=exact_draft(model_folder), max_length=200, max_prefill_tokens=16)
-    core.add(Request("a", prompt, Sampling(NUM_NEW)))
-    core.add(Request("b", prompt, Sampling(NUM_NEW)))
+    core.add(Request("a", prompt, SamplingParams(NUM_NEW)))
+    core.add(Request("b", prompt, SamplingParams(NUM_NEW)))
     answers = run(core)
     assert answers["a"] == answers["b"] == greedy(model, prompt)
     assert core.stats()["speculation"]["acceptance"] == 1.0
@@ -169,7 +169,7 @@ def test_draft_model_prefills_a_long_prompt_in_chunks(model, model_folder, promp
 def test_completion_ends_where_it_would_without_speculation(model, model_folder, prompts):
     """At `max_tokens`, at `max_length`, and at a proposed stop token."""
     drafted = Draft(model=str(model_folder), num_tokens=8)
-    for sampling, max_length in ((Sampling(7), 80), (Sampling(99), 24), (Sampling(99), 80)):
+    for sampling, max_length in ((SamplingParams(7), 80), (SamplingParams(99), 24), (SamplingParams(99), 80)):
         requests = Request("a", prompts[1], sampling)
         verify = []
         for core in (
@@ -178,7 +178,7 @@ def test_completion_ends_where_it_would_without_speculation(model, model_folder,
         ):
             core.add(requests)
             events = []
-            while core.busy:
+            while core.has_unfinished_requests:
                 events += [outcome for _, outcome in core.step()]
             verify.append(events)
         assert verify[0] == verify[1]
@@ -186,12 +186,14 @@ def test_completion_ends_where_it_would_without_speculation(model, model_folder,
 
 
 SAMPLINGS = {
-    "drawn": Sampling(NUM_NEW, temperature=0.7, seed=3),
-    "cut": Sampling(NUM_NEW, temperature=1.0, top_k=9, top_p=0.9, min_p=0.02, seed=4),
-    "penalties": Sampling(NUM_NEW, repetition_penalty=1.3, frequency_penalty=0.4, presence_penalty=0.2),
-    "bias": Sampling(NUM_NEW, logit_bias=((70, 3.0), (STOP[0], -1e9))),
-    "logprobs": Sampling(NUM_NEW, logprobs=3, prompt_logprobs=1),
-    "all": Sampling(NUM_NEW, temperature=0.5, seed=5, repetition_penalty=1.1, logit_bias=((80, 2.0),), logprobs=1),
+    "drawn": SamplingParams(NUM_NEW, temperature=0.7, seed=3),
+    "cut": SamplingParams(NUM_NEW, temperature=1.0, top_k=9, top_p=0.9, min_p=0.02, seed=4),
+    "penalties": SamplingParams(NUM_NEW, repetition_penalty=1.3, frequency_penalty=0.4, presence_penalty=0.2),
+    "bias": SamplingParams(NUM_NEW, logit_bias=((70, 3.0), (STOP[0], -1e9))),
+    "logprobs": SamplingParams(NUM_NEW, logprobs=3, prompt_logprobs=1),
+    "all": SamplingParams(
+        NUM_NEW, temperature=0.5, seed=5, repetition_penalty=1.1, logit_bias=((80, 2.0),), logprobs=1
+    ),
 }
 
 
@@ -203,7 +205,7 @@ def test_seeds_penalties_biases_and_logprobs_are_unchanged(model, model_folder, 
         for place in (0, 3, 9):
             core.add(Request(str(place), prompts[place], SAMPLINGS[name]))
         events = defaultdict(list)
-        while core.busy:
+        while core.has_unfinished_requests:
             for request_id, outcome in core.step():
                 assert not isinstance(outcome, LmrayError)
                 events[request_id].append(outcome)
@@ -228,7 +230,7 @@ def test_structured_output_is_unchanged(model, model_folder, prompts):
     for speculation in (None, exact_draft(model_folder), PromptLookup(max_matching_ngram_size=1)):
         core = make(model, speculation=speculation, tokenizer=tiny_tokenizer())
         for place in (0, 3):
-            core.add(Request(str(place), prompts[place], Sampling(30, grammar=grammar)))
+            core.add(Request(str(place), prompts[place], SamplingParams(30, grammar=grammar)))
         verify.append(run(core))
     assert verify[0] == verify[1] == verify[2]
 
@@ -243,12 +245,15 @@ PLACES = torch.tensor(
 @pytest.mark.parametrize("proposed", [(0, 2, 3), (3, 0, 1)], ids=["likely", "unlikely"])
 def test_samples_follow_the_target_distribution_for_any_draft(proposed):
     """Checked per position, over the samples that reach it; rejected tokens are never emitted."""
-    rows = [(Row(Request(str(seed), (0,), Sampling(9, 1.0, seed=seed)), 64), proposed) for seed in range(NUM_DRAWS)]
+    rows = [
+        (RequestState(Request(str(seed), (0,), SamplingParams(9, 1.0, seed=seed)), 64), proposed)
+        for seed in range(NUM_DRAWS)
+    ]
     for row, _ in rows:
-        row.start()
-    drawn = Sampler(NO_STOP).verify(rows, PLACES.log().repeat(NUM_DRAWS, 1))
+        row.start_prefill_timer()
+    drawn = BatchSampler(NO_STOP).verify(rows, PLACES.log().repeat(NUM_DRAWS, 1))
     verify = [tuple(one.token_id for one in outcomes) for outcomes in drawn]
-    assert all(row.length == len(tokens) - 1 for (row, _), tokens in zip(rows, verify, strict=True))
+    assert all(row.num_computed_tokens == len(tokens) - 1 for (row, _), tokens in zip(rows, verify, strict=True))
     num_reached = NUM_DRAWS
     for place, probabilities in enumerate(PLACES):
         reached = Counter(tokens[place] for tokens in verify if len(tokens) > place)
@@ -264,9 +269,9 @@ def test_nan_logits_fail_the_request_only_when_reached():
     logits[2] = torch.nan
 
     def verify(*proposed: int):
-        row = Row(Request("a", (0,), Sampling(9)), 64)
-        row.start()
-        [outcomes] = Sampler(NO_STOP).verify([(row, proposed)], logits)
+        row = RequestState(Request("a", (0,), SamplingParams(9)), 64)
+        row.start_prefill_timer()
+        [outcomes] = BatchSampler(NO_STOP).verify([(row, proposed)], logits)
         return outcomes
 
     assert [one.token_id for one in verify(1, 2, 3)] == [0]
@@ -313,7 +318,7 @@ def test_slot_core_rejects_speculation(model):
     model.model.layers[1].mlp.register_forward_hook(lambda *_: None)
     config = Native(speculation=PromptLookup(), max_length=80)
     with pytest.raises(ConfigError, match=r"speculative decoding.*LlamaMLP has hooks") as caught:
-        config.make_stepper(model, stop_token_ids=STOP)
+        config.make_core(model, stop_token_ids=STOP)
     assert caught.value.where == "engine.speculation"
     with pytest.raises(ConfigError, match="LlamaMLP has hooks"):
         config.check(model, {})

@@ -24,7 +24,7 @@ from transformers import Gemma2Config, GPT2Config, GPT2LMHeadModel
 
 from lmray.engines._remote import process as _process
 from lmray.engines._remote.process import ServerProcess
-from lmray.engines.base import Request, Sampling
+from lmray.engines.base import Request, SamplingParams
 from lmray.engines.vllm import Vllm
 from lmray.errors import ArtifactError, CapacityError, ConfigError, RemoteError
 from lmray.testing.listening import listening
@@ -78,7 +78,7 @@ def test_server_gets_the_jobs_sizes_and_a_key_outside_the_command_line(
     async def main():
         engine = start(empty, python=str(command), arguments=("--enforce-eager",), max_lora_rank=8, max_loras=9)
         try:
-            answer = [event async for event in engine.submit(Request("r", (5, 6), Sampling(3)))]
+            answer = [event async for event in engine.submit(Request("r", (5, 6), SamplingParams(3)))]
             return answer, engine.stats()
         finally:
             await engine.close()
@@ -163,7 +163,7 @@ def test_server_error_includes_its_root_cause(command, notes, empty, monkeypatch
     async def main():
         engine = start(empty, python=str(command))
         try:
-            return [event async for event in engine.submit(Request("r", (5, 6), Sampling(3)))]
+            return [event async for event in engine.submit(Request("r", (5, 6), SamplingParams(3)))]
         finally:
             await engine.close()
 
@@ -205,7 +205,7 @@ def test_process_death_is_reported_as_engine_failure(server, command, notes, emp
             os.kill(json.loads(notes.read_text())["pid"], signal.SIGKILL)
             engine._process._process.wait(120)
             with pytest.raises(RemoteError, match="does not respond"):
-                async for _ in engine.submit(Request("r", (5, 6), Sampling(3))):
+                async for _ in engine.submit(Request("r", (5, 6), SamplingParams(3))):
                     pass
             return engine.stats()["failure"]
         finally:
@@ -317,12 +317,12 @@ time.sleep(600)
 
 
 def test_growing_log_is_truncated_to_its_tail(tmp_path, monkeypatch):
-    source = _process.WATCH.read_text(encoding="utf-8")
+    source = _process.WATCHDOG.read_text(encoding="utf-8")
     for long, short in {"LOOK_S = 60.0": "LOOK_S = 0.01", "4_000_000, 100_000": "2000, 500"}.items():
         assert long in source
         source = source.replace(long, short)
-    monkeypatch.setattr(_process, "WATCH", tmp_path / "watch.py")
-    _process.WATCH.write_text(source, encoding="utf-8")
+    monkeypatch.setattr(_process, "WATCHDOG", tmp_path / "watch.py")
+    _process.WATCHDOG.write_text(source, encoding="utf-8")
     os.mkfifo(tmp_path / "go")
     process = ServerProcess([sys.executable, "-c", TALKATIVE, str(tmp_path / "go")], os.environ, name="test")
 

@@ -15,7 +15,7 @@ from fastapi import FastAPI, Request
 from fastapi.responses import JSONResponse, PlainTextResponse, Response, StreamingResponse
 
 from lmray.engines.base import Request as EngineRequest
-from lmray.engines.base import Sampling, TokenEvent, TokenLogprob
+from lmray.engines.base import SamplingParams, TokenEvent, TokenLogprob
 from lmray.engines.native import Native
 from lmray.errors import LmrayError
 from lmray.models.loading.load import load_model
@@ -125,7 +125,7 @@ class VllmServer:
         same += ("frequency_penalty", "presence_penalty", "logprobs", "prompt_logprobs")
         told: dict[str, Any] = {name: body[name] for name in same if name in body}
         biases = body.get("logit_bias", {})
-        sampling = Sampling(**told, logit_bias=tuple((int(token), bias) for token, bias in biases.items()))
+        sampling = SamplingParams(**told, logit_bias=tuple((int(token), bias) for token, bias in biases.items()))
         adapter = None if body["model"] == NAME else body["model"]
         return EngineRequest(str(self.num), tuple(body["prompt"]), sampling, adapter, body.get("cache_salt", ""))
 

@@ -9,7 +9,7 @@ import pytest
 
 from lmray.artifacts.artifact import Artifacts
 from lmray.errors import ArtifactError, ConfigError
-from lmray.evaluate.command import Words, make_job
+from lmray.evaluate.command import EvaluateCommand, make_job
 from lmray.storage.store import open_store
 from lmray.testing.tiny import tiny_adapter_folder
 
@@ -19,13 +19,13 @@ def adapter(tiny_model, tmp_path):
     return tiny_adapter_folder(tiny_model, tmp_path / "run-7" / "adapter", seed=1)
 
 
-def build(arguments: Words) -> Any:
+def build(arguments: EvaluateCommand) -> Any:
     """The job, untyped so that any component's fields can be read."""
     return make_job(arguments)
 
 
-def command(*targets, tasks="f1", data=("rows.jsonl",), **changes) -> Words:
-    return Words(targets, tasks, data, **changes)
+def command(*targets, tasks="f1", data=("rows.jsonl",), **changes) -> EvaluateCommand:
+    return EvaluateCommand(targets, tasks, data, **changes)
 
 
 def test_all_data_is_evaluated_without_a_split():
@@ -62,7 +62,7 @@ def test_benchmarks_need_no_data_and_accept_bracketed_lists():
 
 
 def test_base_model_comes_from_the_artifact(adapter, tiny_model):
-    kept = Artifacts(open_store()).keep(
+    kept = Artifacts(open_store()).register(
         "関数", adapter, base={"source": str(tiny_model), "revision": "r1", "digest": "d"}
     )
     job = build(command("base", "関数", kept.ref))
@@ -88,7 +88,7 @@ def test_folder_target_gets_a_label_and_an_absolute_path(tiny_model, tmp_path, m
 
 def test_full_models_are_targets_with_or_without_their_base(tiny_model):
     base = {"source": "smollm2-135m", "revision": None, "digest": "d"}
-    Artifacts(open_store()).keep("whole", tiny_model, base=base, kind="model")
+    Artifacts(open_store()).register("whole", tiny_model, base=base, kind="model")
     job = build(command("base", "artifact:whole"))
     assert job.model.source == "smollm2-135m"
     assert [(one.label, one.model) for one in job.targets] == [("base", None), ("whole", "artifact:whole")]
@@ -142,7 +142,7 @@ def test_unknown_artifact_is_reported():
 
 
 def test_full_model_of_unknown_origin_gives_no_base(tiny_model):
-    Artifacts(open_store()).keep("whole", tiny_model, base={}, kind="model")
+    Artifacts(open_store()).register("whole", tiny_model, base={}, kind="model")
     with pytest.raises(ConfigError, match="no target names one") as caught:
         build(command("base", "whole"))
     assert caught.value.hint == "add `--model MODEL`"

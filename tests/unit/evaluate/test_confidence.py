@@ -9,8 +9,8 @@ import pytest
 import sacrebleu
 
 from lmray.data.base import Example
-from lmray.evaluate.confidence import deltas, reference_label
-from lmray.tasks.base import Scored
+from lmray.evaluate.confidence import compute_deltas, reference_label
+from lmray.tasks.base import ScoredExample
 from lmray.tasks.bleu import Bleu
 from lmray.tasks.exact_match import ExactMatch
 from lmray.tasks.loss import Loss
@@ -35,14 +35,14 @@ def evidence(task, answers):
     ]
     fitted = task.for_examples(examples)
     scored = [
-        Scored(one.answer, text, fitted.score(one, text), fitted.statistics(one, text))
+        ScoredExample(one.completion, text, fitted.score(one, text), fitted.statistics(one, text))
         for one, text in zip(examples, answers, strict=True)
     ]
     return [(fitted, scored)]
 
 
 def matches(*values: float):
-    return [(ExactMatch(), [Scored("", "", {"exact_match": value}) for value in values])]
+    return [(ExactMatch(), [ScoredExample("", "", {"exact_match": value}) for value in values])]
 
 
 def quantile(values: list[float], share: float) -> float:
@@ -84,25 +84,25 @@ def share_equal(expected, answers) -> float:
 @pytest.mark.parametrize("seed", [0, 7])
 def test_intervals_match_a_naive_bootstrap(task, name, metric, seed):
     targets = {label: evidence(task, answers) for label, answers in ANSWERS.items()}
-    found = deltas(targets, num_resamples=200, seed=seed)["tuned"][name]
+    found = compute_deltas(targets, num_resamples=200, seed=seed)["tuned"][name]
     assert (found.delta, found.low, found.high) == pytest.approx(naive(metric, num_resamples=200, seed=seed), abs=1e-12)
 
 
 def test_constant_improvement_has_a_zero_width_interval():
-    found = deltas({"base": matches(0, 0, 0, 0), "tuned": matches(1, 1, 1, 1)})["tuned"]["eval.exact_match"]
+    found = compute_deltas({"base": matches(0, 0, 0, 0), "tuned": matches(1, 1, 1, 1)})["tuned"]["eval.exact_match"]
     assert (found.delta, found.low, found.high, found.num_examples) == (1.0, 1.0, 1.0, 4)
 
 
 def test_two_disagreeing_examples_span_both_signs():
     """Of four equally likely resamples, one is all better and one all worse, which exceeds 2.5 % on both sides."""
-    found = deltas({"base": matches(0, 1), "tuned": matches(1, 0)})["tuned"]["eval.exact_match"]
+    found = compute_deltas({"base": matches(0, 1), "tuned": matches(1, 0)})["tuned"]["eval.exact_match"]
     assert (found.delta, found.low, found.high) == (0.0, -1.0, 1.0)
 
 
 def test_pairing_removes_variance_between_examples():
     """A small gain on every example is significant, however much the examples differ."""
     hard = [0.0, 0.9] * 10
-    found = deltas({"base": matches(*hard), "tuned": matches(*[one + 0.1 for one in hard])})["tuned"][
+    found = compute_deltas({"base": matches(*hard), "tuned": matches(*[one + 0.1 for one in hard])})["tuned"][
         "eval.exact_match"
     ]
     assert (found.low, found.high) == (pytest.approx(0.1), pytest.approx(0.1))
@@ -110,9 +110,11 @@ def test_pairing_removes_variance_between_examples():
 
 def test_losses_are_token_weighted_in_every_resample():
     def sums(*pairs):
-        return [(Loss(), [Scored("", "", {}, pair) for pair in pairs])]
+        return [(Loss(), [ScoredExample("", "", {}, pair) for pair in pairs])]
 
-    found = deltas({"base": sums((9.0, 3), (1.0, 1)), "tuned": sums((6.0, 3), (1.0, 1))}, num_resamples=400)["tuned"]
+    found = compute_deltas({"base": sums((9.0, 3), (1.0, 1)), "tuned": sums((6.0, 3), (1.0, 1))}, num_resamples=400)[
+        "tuned"
+    ]
     assert found["eval.loss"].delta == pytest.approx(7 / 4 - 10 / 4)
     assert (found["eval.loss"].low, found["eval.loss"].high) == (pytest.approx(-1.0), pytest.approx(0.0))
     assert found["eval.perplexity"].delta == pytest.approx(math.exp(7 / 4) - math.exp(10 / 4))
@@ -120,15 +122,15 @@ def test_losses_are_token_weighted_in_every_resample():
 
 def test_corpus_metric_is_recomputed_per_resample():
     targets = {label: evidence(MacroF1(), answers) for label, answers in ANSWERS.items()}
-    found = deltas(targets, num_resamples=50)["tuned"]["eval.macro_f1"]
+    found = compute_deltas(targets, num_resamples=50)["tuned"]["eval.macro_f1"]
     assert found.delta == pytest.approx(2 / 5 - 1 / 5) and found.low <= found.delta <= found.high
 
 
 def test_reference_is_base_or_the_first_target():
     assert (reference_label(["a", "base"]), reference_label(["b", "a"])) == ("base", "b")
-    found = deltas({"a": matches(1, 1), "base": matches(1, 0), "c": matches(0, 0)}, num_resamples=10)
+    found = compute_deltas({"a": matches(1, 1), "base": matches(1, 0), "c": matches(0, 0)}, num_resamples=10)
     assert {label: one["eval.exact_match"].delta for label, one in found.items()} == {"a": 0.5, "c": -0.5}
 
 
 def test_single_target_has_no_deltas():
-    assert deltas({"base": matches(1.0)}) == {}
+    assert compute_deltas({"base": matches(1.0)}) == {}

@@ -10,11 +10,11 @@ import torch
 
 from lmray.data.base import Example
 from lmray.data.batching.batch import pack
-from lmray.data.tokenization.tokenize import IGNORED, encode, prompt_ids, tokenise
+from lmray.data.tokenization.tokenize import IGNORED, encode, encode_prompt, tokenize_example
 from lmray.errors import ConfigError, DataError
 from lmray.evaluate.choices import choice_log_likelihoods
-from lmray.evaluate.completions import Answer, answers_path, read_answers, save_answers
-from lmray.evaluate.evaluator import HeldOut, check_tasks, measure
+from lmray.evaluate.completions import CompletionRecord, completions_path, read_completions, save_completions
+from lmray.evaluate.evaluator import EvalData, check_tasks, evaluate_model
 from lmray.evaluate.loss import example_losses, held_out_loss
 
 
@@ -38,7 +38,7 @@ def test_choice_log_likelihoods_match_the_naive_reference(loaded, examples, batc
     )
     assert seen[-1] == 8 and seen == sorted(seen)
     for (example, choices), values in zip(asked, found, strict=True):
-        prompt = prompt_ids(loaded.tokenizer, [*examples[0].messages, *example.prompt])
+        prompt = encode_prompt(loaded.tokenizer, [*examples[0].messages, *example.prompt])
         for choice, value in zip(choices, values, strict=True):
             expected = naive_log_likelihood(loaded.model, prompt, encode(loaded.tokenizer, choice))
             assert value == pytest.approx(expected, abs=1e-3)
@@ -46,7 +46,7 @@ def test_choice_log_likelihoods_match_the_naive_reference(loaded, examples, batc
 
 @pytest.mark.parametrize("max_length", [64, 512])
 def test_packing_does_not_change_per_example_losses(loaded, examples, max_length):
-    rows = pack([tokenise(loaded.tokenizer, example) for example in examples], max_length=max_length)
+    rows = pack([tokenize_example(loaded.tokenizer, example) for example in examples], max_length=max_length)
     found = example_losses(loaded.model, rows, batch_size=2, pad_token_id=0, device="cpu")
     packed = [example for row in rows for example in row]
     assert len(packed) == len(examples) and any(len(row) > 1 for row in rows) == (max_length == 512)
@@ -59,12 +59,12 @@ def test_packing_does_not_change_per_example_losses(loaded, examples, max_length
 
 
 def test_every_kind_of_task_runs_on_one_model(loaded, examples, args, tmp_path):
-    rows = pack([tokenise(loaded.tokenizer, example) for example in examples], max_length=512)
+    rows = pack([tokenize_example(loaded.tokenizer, example) for example in examples], max_length=512)
     reports = []
-    found = measure(
+    found = evaluate_model(
         loaded.model,
         loaded.tokenizer,
-        HeldOut(examples, rows),
+        EvalData(examples, rows),
         args("loss", "multiple_choice", "f1", "bleu", max_examples=2),
         adapter=None,
         prefix="base",
@@ -76,39 +76,41 @@ def test_every_kind_of_task_runs_on_one_model(loaded, examples, args, tmp_path):
     }
     assert found.metrics["base.perplexity"] == pytest.approx(math.exp(found.metrics["base.loss"]))
     assert {("loss", 1, 1), ("completions", 2, 2), ("choices", 4, 4)} <= set(reports)
-    assert [task.name for task, _ in found.evidence] == ["loss", "multiple_choice", "f1", "bleu"]
-    assert [answer.expected for answer in found.answers] == ["red", "one"], "spread evenly"
-    assert set(found.answers[0].scores) == {"multiple_choice", "multiple_choice_norm", "f1", "bleu"}
-    assert set(found.answers[0].log_likelihoods) == {"red", "blue"}
+    assert [task.name for task, _ in found.task_scores] == ["loss", "multiple_choice", "f1", "bleu"]
+    assert [answer.expected for answer in found.completions] == ["red", "one"], "spread evenly"
+    assert set(found.completions[0].scores) == {"multiple_choice", "multiple_choice_norm", "f1", "bleu"}
+    assert set(found.completions[0].log_likelihoods) == {"red", "blue"}
 
 
 def test_completions_round_trip_with_any_text(tmp_path):
     """JSON leaves Unicode line separators unescaped."""
-    separated = Answer("one\u2028two", "three\x85", "four\x0bfive\n", {"f1": 0.5})
-    answers = [separated, Answer("六", "七", "", {}, {"七": -1.5})]
-    save_answers(answers, answers_path(tmp_path, "base"))
-    save_answers([], answers_path(tmp_path, "tuned"))
-    assert read_answers(tmp_path) == {"base": answers, "tuned": []}
+    separated = CompletionRecord("one\u2028two", "three\x85", "four\x0bfive\n", {"f1": 0.5})
+    answers = [separated, CompletionRecord("六", "七", "", {}, {"七": -1.5})]
+    save_completions(answers, completions_path(tmp_path, "base"))
+    save_completions([], completions_path(tmp_path, "tuned"))
+    assert read_completions(tmp_path) == {"base": answers, "tuned": []}
 
 
 def test_choices_alone_generate_nothing_and_record_the_most_likely(loaded, examples, args):
     reports = []
-    found = measure(
+    found = evaluate_model(
         loaded.model,
         loaded.tokenizer,
-        HeldOut(examples, ()),
+        EvalData(examples, ()),
         args("multiple_choice"),
         adapter=None,
         progress=lambda *state: reports.append(state[0]),
     )
     assert set(reports) == {"choices"}
-    for answer in found.answers:
+    for answer in found.completions:
         assert answer.answer == max(answer.log_likelihoods, key=lambda choice: answer.log_likelihoods[choice])
 
 
 def test_known_loss_is_not_recomputed(loaded, examples, args):
-    rows = pack([tokenise(loaded.tokenizer, example) for example in examples], max_length=512)
-    found = measure(loaded.model, loaded.tokenizer, HeldOut(examples, rows), args("loss"), adapter=None, loss=1.5)
+    rows = pack([tokenize_example(loaded.tokenizer, example) for example in examples], max_length=512)
+    found = evaluate_model(
+        loaded.model, loaded.tokenizer, EvalData(examples, rows), args("loss"), adapter=None, loss=1.5
+    )
     assert found.metrics == {"eval.loss": 1.5, "eval.perplexity": pytest.approx(math.exp(1.5))}
 
 
@@ -132,10 +134,10 @@ def test_prompts_include_the_examples_tools(loaded, examples, args, monkeypatch)
     )
     loaded.tokenizer.chat_template = "{% for tool in tools or [] %}{{ tool.function.name }};{% endfor %}ask"
     tools = ({"type": "function", "function": {"name": "send_mail", "parameters": {}}},)
-    measure(
+    evaluate_model(
         loaded.model,
         loaded.tokenizer,
-        HeldOut([replace(examples[0], tools=tools)], []),
+        EvalData([replace(examples[0], tools=tools)], []),
         args("exact_match"),
         adapter=None,
     )
@@ -152,5 +154,7 @@ def test_plain_text_supports_only_the_loss(args):
 def test_reasoning_is_recorded_but_not_scored(loaded, examples, args, monkeypatch):
     said = "<think>blue?</think>\n\nred"
     monkeypatch.setattr("lmray.evaluate.completions.generate", lambda *_, **__: [encode(loaded.tokenizer, said)])
-    found = measure(loaded.model, loaded.tokenizer, HeldOut(examples[:1], []), args("exact_match"), adapter=None)
-    assert found.metrics["eval.exact_match"] == 1.0 and found.answers[0].answer == said
+    found = evaluate_model(
+        loaded.model, loaded.tokenizer, EvalData(examples[:1], []), args("exact_match"), adapter=None
+    )
+    assert found.metrics["eval.exact_match"] == 1.0 and found.completions[0].answer == said

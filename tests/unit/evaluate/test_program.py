@@ -12,7 +12,7 @@ from lmray.context import LocalContext
 from lmray.errors import ArtifactError, ConfigError, DataError
 from lmray.evaluate import evaluator as measuring
 from lmray.evaluate.program import evaluate, prepare_evaluation
-from lmray.evaluate.result_cache import KeptMeasures
+from lmray.evaluate.result_cache import ResultCache
 from lmray.job import EvaluateJob
 from lmray.storage.store import open_store, run_folder
 from lmray.testing.jobs import write_jsonl
@@ -77,7 +77,7 @@ def test_base_model_is_evaluated_with_the_adapter_disabled(job, tmp_path):
 def test_full_model_is_evaluated_next_to_the_base_model(job, tiny_model, tmp_path):
     kept = Artifacts(open_store(str(tmp_path / "store")))
     other = tiny_model_folder(tmp_path / "other", seed=5)
-    kept.keep("whole", other, base={"source": str(tiny_model), "digest": "d"}, kind="model")
+    kept.register("whole", other, base={"source": str(tiny_model), "digest": "d"}, kind="model")
     targets = [{"label": "base"}, {"label": "whole", "model": "artifact:whole"}, {"label": "again"}]
     measured = run(job(targets=targets), tmp_path).details["targets"]
     assert list(measured) == ["base", "whole", "again"]
@@ -134,7 +134,7 @@ def test_progress_is_written_during_the_run(job, tmp_path):
 
 
 def test_interrupted_run_resumes_from_cached_outputs(job, tmp_path, monkeypatch):
-    asked, generate, interrupted = [], measuring.generate_answers, [True]
+    asked, generate, interrupted = [], measuring.generate_completions, [True]
 
     def once_interrupted(*args, adapter, **options):
         if adapter is not None and interrupted.pop():
@@ -142,7 +142,7 @@ def test_interrupted_run_resumes_from_cached_outputs(job, tmp_path, monkeypatch)
         asked.append(adapter)
         return generate(*args, adapter=adapter, **options)
 
-    monkeypatch.setattr(measuring, "generate_answers", once_interrupted)
+    monkeypatch.setattr(measuring, "generate_completions", once_interrupted)
     with pytest.raises(KeyboardInterrupt):
         run(job(), tmp_path)
     kept = {path.name for path in run_folder(job()).glob("measured-*")}
@@ -158,10 +158,10 @@ def test_interrupted_run_resumes_from_cached_outputs(job, tmp_path, monkeypatch)
 
 
 def test_cache_of_a_different_job_is_not_reused(job, tmp_path):
-    kept = KeptMeasures(tmp_path / "measured-a.json", ["one"])
-    assert kept.once("answers", lambda: ["赤"]) == ["赤"]
-    assert KeptMeasures(tmp_path / "measured-a.json", ["one"]).once("answers", lambda: ["other"]) == ["赤"]
-    assert KeptMeasures(tmp_path / "measured-a.json", ["two"]).once("answers", lambda: ["other"]) == ["other"]
+    kept = ResultCache(tmp_path / "measured-a.json", ["one"])
+    assert kept.get_or_compute("answers", lambda: ["赤"]) == ["赤"]
+    assert ResultCache(tmp_path / "measured-a.json", ["one"]).get_or_compute("answers", lambda: ["other"]) == ["赤"]
+    assert ResultCache(tmp_path / "measured-a.json", ["two"]).get_or_compute("answers", lambda: ["other"]) == ["other"]
 
 
 def test_unsuitable_task_preserves_the_earlier_result(job, tmp_path):

@@ -14,7 +14,7 @@ from lmray.config import Document, decode
 from lmray.context import LocalContext
 from lmray.errors import ArtifactError, ConfigError
 from lmray.evaluate import program
-from lmray.evaluate.recheck import recheck, standings, versions
+from lmray.evaluate.recheck import check_regressions, get_evaluation_statuses, resolve_versions
 from lmray.job import EvaluateJob, load
 from lmray.models.loading.source import find_model
 from lmray.storage.store import open_store, run_folder
@@ -31,7 +31,7 @@ def register(tiny_model, tmp_path):
 
     def register_version(seed: int) -> str:
         folder = tiny_adapter_folder(tiny_model, tmp_path / f"adapter-{seed}", seed=seed)
-        return artifacts.promote(artifacts.keep("helper", folder, base=base).ref, "production").ref
+        return artifacts.promote(artifacts.register("helper", folder, base=base).ref, "production").ref
 
     return register_version
 
@@ -56,7 +56,7 @@ def job(tiny_model, tiny_data, tmp_path):
 
 def find_regressions(job: EvaluateJob, loss: float, *, f1: float = 0.5) -> list[str]:
     """The regressions reported for an evaluation with these metrics."""
-    return recheck(job, {"production": {"eval.loss": loss, "eval.f1": f1}}, versions(job), run="run")
+    return check_regressions(job, {"production": {"eval.loss": loss, "eval.f1": f1}}, resolve_versions(job), run="run")
 
 
 def test_unchanged_metrics_succeed_and_a_regression_fails(job, register, tmp_path, monkeypatch):
@@ -80,7 +80,7 @@ def test_unchanged_metrics_succeed_and_a_regression_fails(job, register, tmp_pat
     assert third.status == "failed"
     assert third.details["worse"] == [f"{version}: eval.loss is {loss + 0.2:.4g}, was {loss:.4g}"]
     assert json.loads((run_folder(job()) / "result.json").read_text())["status"] == "failed"
-    found = Evaluations(open_store(str(tmp_path / "store"))).of("helper")
+    found = Evaluations(open_store(str(tmp_path / "store"))).history("helper")
     assert [one.version for one in found] == [version] * 3
     assert [dict(one.worse) for one in found] == [{}, {}, {"eval.loss": pytest.approx(loss)}]
     assert found[0].metrics["eval.loss"] == pytest.approx(loss) and found[0].time > 0
@@ -100,7 +100,7 @@ def test_example_job_runs_and_exits_with_1_on_regression(register, tiny_model, t
     job = load(PRODUCTION).changed(changes)
     first = program.evaluate(job, LocalContext(run_folder(job), scratch=tmp_path / "scratch"))
     assert (first.status, EXIT_CODES[first.status]) == ("succeeded", 0)
-    monkeypatch.setattr(program, "recheck", lambda *args, **kwargs: ["helper: eval.loss is 3, was 2"])
+    monkeypatch.setattr(program, "check_regressions", lambda *args, **kwargs: ["helper: eval.loss is 3, was 2"])
     find_regressions = program.evaluate(job, LocalContext(run_folder(job), scratch=tmp_path / "scratch"))
     assert (find_regressions.status, EXIT_CODES[find_regressions.status]) == ("failed", 1)
 
@@ -126,7 +126,7 @@ def test_evaluation_is_due_without_a_recent_record(job, register, monkeypatch):
     register(1)
 
     def due(now: float, **changes) -> bool:
-        return any(one.is_due(every_s=100.0, now=now) for one in standings(job(**changes), now=now))
+        return any(one.is_due(interval_s=100.0, now=now) for one in get_evaluation_statuses(job(**changes), now=now))
 
     monkeypatch.setattr("lmray.artifacts.evaluations.time.time", lambda: 1000.0)
     assert due(1000.0), "never evaluated"
@@ -147,7 +147,7 @@ def test_record_from_the_future_is_ignored(job, register, monkeypatch):
     for made in (1e6, 1000.0):
         monkeypatch.setattr("lmray.artifacts.evaluations.time.time", lambda made=made: made)
         find_regressions(job(), 2.0)
-        (one,) = standings(job(), now=1000.0)
+        (one,) = get_evaluation_statuses(job(), now=1000.0)
         assert (one.last and one.last.time) == (1000.0 if made == 1000.0 else None)
 
 
@@ -161,7 +161,7 @@ def test_promotion_during_the_run_does_not_change_the_target(job, register, tmp_
 
     monkeypatch.setattr(program, "_evaluate_targets", promoted_meanwhile)
     program.evaluate(job(), LocalContext(run_folder(job()), scratch=tmp_path / "scratch"))
-    assert [one.version for one in Evaluations(open_store(str(tmp_path / "store"))).of("helper")] == [first]
+    assert [one.version for one in Evaluations(open_store(str(tmp_path / "store"))).history("helper")] == [first]
 
 
 def test_metric_direction_decides_what_is_a_regression(job, register):
@@ -182,8 +182,8 @@ def test_only_evaluations_with_equal_settings_are_compared(job, register, tiny_d
 def test_non_artifact_targets_are_evaluated_but_not_recorded(job, register, tmp_path):
     version = register(1)
     targets = [{"label": "base"}, {"label": "production", "adapter": "helper@production"}]
-    assert versions(job(targets=targets)) == {"production": version}
-    assert versions(job(targets=targets, tolerances={})) == {}
+    assert resolve_versions(job(targets=targets)) == {"production": version}
+    assert resolve_versions(job(targets=targets, tolerances={})) == {}
     for only in ({"label": "base"}, {"label": "folder", "adapter": str(tmp_path / "adapter-1")}):
         with pytest.raises(ConfigError, match="no target is an artifact"):
             program.prepare_evaluation(job(targets=[only]))

@@ -8,7 +8,7 @@ import re
 import pytest
 
 from lmray.errors import ArtifactError, DataError
-from lmray.evaluate.review import KEY, count_votes, wilson, write_sheet
+from lmray.evaluate.review import KEY, count_votes, wilson_interval, write_sheet
 
 QUESTIONS = 12
 
@@ -90,13 +90,13 @@ def test_win_rate_counts_ties_as_half(run, tmp_path):
     result = json.loads((run / "result.json").read_text(encoding="utf-8"))
     assert result["metrics"] == {"eval.f1": 0.5, "eval.human_win_rate": pytest.approx(7 / 9)}
     assert result["details"]["reference"] == "base"
-    assert result["details"]["human_review"]["low"] == pytest.approx(wilson(7 / 9, 9)[0])
+    assert result["details"]["human_review"]["low"] == pytest.approx(wilson_interval(7 / 9, 9)[0])
 
 
 @pytest.mark.parametrize(("wins", "count"), [(0, 10), (7, 10), (10, 10), (60, 80)])
 def test_wilson_interval_inverts_the_score_test(wins, count):
     """Its bounds solve |p - wins/count| = z sqrt(p (1 - p) / count), here by bisection."""
-    rate, found = wins / count, wilson(wins / count, count)
+    rate, found = wins / count, wilson_interval(wins / count, count)
     z = 1.959963984540054
 
     def is_accepted(share):

@@ -7,30 +7,33 @@ import threading
 import pytest
 
 from lmray.config import Document, decode, dump
-from lmray.federate.aggregation import way_of
-from lmray.federate.jobs import judging_job, measured_by, site_job, site_place
-from lmray.federate.partition import deal
+from lmray.federate.aggregation import make_aggregation_mode
+from lmray.federate.jobs import evaluate_at_sites, get_site_place, make_eval_job, make_site_job
+from lmray.federate.partition import partition_dataset
 from lmray.federate.prepare import prepare_federation
-from lmray.federate.program import federate
-from lmray.federate.site_worker import Seat
+from lmray.federate.program import run_federation
+from lmray.federate.site_worker import SiteWorker
 from lmray.job import FederateJob
-from lmray.libraries import installed_here
+from lmray.libraries import list_installed
 from lmray.resources.hardware import Machine
-from lmray.runs.storage import run_home
+from lmray.runs.storage import open_run_storage
 from lmray.testing.jobs import tiny_job, tiny_rows, write_jsonl
 
-MACHINE = Machine("here", 2, 0, 8 * 2**30, flops_per_s={"float32": 1e9}, libraries=installed_here())
+MACHINE = Machine("here", 2, 0, 8 * 2**30, flops_per_s={"float32": 1e9}, libraries=list_installed())
 
 
-class Seats:
+class LocalSites:
     """Implements `lmray.federate.program.Sites`. `tamper` may change a site's reply, or raise. `memory_limits`: bytes
     by site name."""
 
     def __init__(self, job, tamper=lambda site, request, result: result, memory_limits=()):
         self.job, self.tamper, self.requests, self._lock = job, tamper, [], threading.Lock()
         self.workers = {
-            site.name: Seat(
-                site_place(job, site.name), way_of(job), MACHINE, memory_bytes=dict(memory_limits).get(site.name)
+            site.name: SiteWorker(
+                get_site_place(job, site.name),
+                make_aggregation_mode(job),
+                MACHINE,
+                memory_bytes=dict(memory_limits).get(site.name),
             )
             for site in job.sites
         }
@@ -38,15 +41,17 @@ class Seats:
     def train(self, site, request):
         with self._lock:
             self.requests.append((site.name, request))
-            return self.tamper(site.name, request, self.workers[site.name].train(site_job(self.job, site), request))
+            return self.tamper(
+                site.name, request, self.workers[site.name].train(make_site_job(self.job, site), request)
+            )
 
-    def measure(self, request, busy):
+    def evaluate(self, request, busy):
         def evaluate_at(site):
             with self._lock:
                 tasks = self.job.job.evaluate.tasks
-                return self.workers[site.name].measure(judging_job(self.job, site), request, tasks)
+                return self.workers[site.name].evaluate(make_eval_job(self.job, site), request, tasks)
 
-        return measured_by(self.job, busy, evaluate_at)
+        return evaluate_at_sites(self.job, busy, evaluate_at)
 
     def stop(self):
         raise AssertionError("unexpected stop request")
@@ -74,11 +79,11 @@ def run():
 
     def run_to_end(job, log=None, machine=MACHINE, **options):
         setup = prepare_federation(job, [machine])
-        setup.say = (log if log is not None else []).append
-        run_home(job).folder.mkdir(parents=True, exist_ok=True)
+        setup.log = (log if log is not None else []).append
+        open_run_storage(job).folder.mkdir(parents=True, exist_ok=True)
         if job.dealt:
-            deal(job)
-        sites = Seats(job, **options)
-        return federate(job, sites, setup), sites.requests
+            partition_dataset(job)
+        sites = LocalSites(job, **options)
+        return run_federation(job, sites, setup), sites.requests
 
     return run_to_end

@@ -7,13 +7,13 @@ import torch
 from safetensors.torch import save
 
 from lmray.adapters.lora import Lora
-from lmray.aggregators.base import Update
+from lmray.aggregators.base import SiteUpdate
 from lmray.aggregators.fedavg import Fedavg
 from lmray.aggregators.ffa import Ffa
 from lmray.aggregators.stack import Stack
-from lmray.federate.aggregation import Factors, Products, Sent
-from lmray.federate.messages import Ask
-from lmray.models.lora_delta import CONFIG, WEIGHTS, norm, unpacked
+from lmray.federate.aggregation import FactorAggregation, ProductAggregation, SiteUpload
+from lmray.federate.messages import TrainRequest
+from lmray.models.lora_delta import CONFIG, WEIGHTS, compute_delta_norm, deserialize_deltas
 from lmray.ops.low_rank_mean import LowRank
 from lmray.storage.files import write_json
 
@@ -29,19 +29,19 @@ def adapter(rank: int) -> bytes:
 
 def config(site: str) -> dict:
     rank, alpha, _ = RANKS[site]
-    return Lora(r=rank, lora_alpha=alpha).plain_config()
+    return Lora(r=rank, lora_alpha=alpha).config_json()
 
 
-def product(mode: Products, site: str, content: bytes) -> torch.Tensor:
-    upload = Sent(site, content, config(site))
-    return mode.learned(upload)[LAYER].whole().double()
+def product(mode: ProductAggregation, site: str, content: bytes) -> torch.Tensor:
+    upload = SiteUpload(site, content, config(site))
+    return mode.extract_update(upload)[LAYER].to_dense().double()
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_all_sites_start_round_with_same_model(tmp_path, dtype):
     """Three rounds, of which `west` misses the second. The global adapter is the sum of the mean updates, and equals a
     site's weight offset plus its own adapter."""
-    mode, folders, global_adapter = Products(Stack(energy=1.0), dtype), {}, b""
+    mode, folders, global_adapter = ProductAggregation(Stack(energy=1.0), dtype), {}, b""
     expected = torch.zeros(OUTPUTS, INPUTS, dtype=torch.float64)
     for number in range(3):
         present = [site for site in RANKS if (site, number) != ("west", 1)]
@@ -50,32 +50,36 @@ def test_all_sites_start_round_with_same_model(tmp_path, dtype):
             own = tmp_path / site / str(number - 1) if site in folders else None
             if own is not None:
                 own = folders[site]
-            inputs = mode.given(Ask(number, 1, 4, 8, {}, global_adapter, str(own or "")), own, tmp_path)
+            inputs = mode.make_round_inputs(
+                TrainRequest(number, 1, 4, 8, {}, global_adapter, str(own or "")), own, tmp_path
+            )
             if global_adapter:
-                mine = product(mode, site, mode.sent(own))
-                sum_ = inputs["beneath"][LAYER].whole().double() + mine
+                mine = product(mode, site, mode.serialize(own))
+                sum_ = inputs["beneath"][LAYER].to_dense().double() + mine
                 assert torch.allclose(sum_, expected, atol=1e-4 if dtype == torch.float32 else 0.2)
             folder = tmp_path / site / str(number)
             folder.mkdir(parents=True)
             (folder / WEIGHTS).write_bytes(adapter(RANKS[site][0]))
             write_json(folder / CONFIG, config(site))
-            before = mode.sent(own) if own else b""
-            upload = Sent(site, mode.sent(folder), config(site), before)
-            updates.append(Update(site, RANKS[site][2], mode.learned(upload)))
+            before = mode.serialize(own) if own else b""
+            upload = SiteUpload(site, mode.serialize(folder), config(site), before)
+            updates.append(SiteUpdate(site, RANKS[site][2], mode.extract_update(upload)))
             folders[site] = folder
-        total = sum(one.counts for one in updates)
-        expected = expected + sum(one.counts / total * one.layers[LAYER].whole().double() for one in updates)
-        global_adapter = mode.merged(global_adapter, updates)
-        found = unpacked(global_adapter)[LAYER]
-        assert torch.allclose(found.whole().double(), expected, atol=1e-4 if dtype == torch.float32 else 0.2)
-        assert norm({LAYER: found}) == pytest.approx(float(found.whole().double().norm()), rel=1e-5)
+        total = sum(one.weight for one in updates)
+        expected = expected + sum(one.weight / total * one.layers[LAYER].to_dense().double() for one in updates)
+        global_adapter = mode.aggregate(global_adapter, updates)
+        found = deserialize_deltas(global_adapter)[LAYER]
+        assert torch.allclose(found.to_dense().double(), expected, atol=1e-4 if dtype == torch.float32 else 0.2)
+        assert compute_delta_norm({LAYER: found}) == pytest.approx(float(found.to_dense().double().norm()), rel=1e-5)
 
 
 def test_half_fraction_halves_update():
-    mode = Products(Stack(energy=1.0))
-    one = Sent("north", adapter(2), config("north"))
-    updates = [Update("north", 1.0, mode.learned(one))]
-    whole, half = (unpacked(mode.merged(b"", updates, share=share))[LAYER].whole() for share in (1.0, 0.5))
+    mode = ProductAggregation(Stack(energy=1.0))
+    one = SiteUpload("north", adapter(2), config("north"))
+    updates = [SiteUpdate("north", 1.0, mode.extract_update(one))]
+    whole, half = (
+        deserialize_deltas(mode.aggregate(b"", updates, fraction=share))[LAYER].to_dense() for share in (1.0, 0.5)
+    )
     assert torch.allclose(half, whole / 2, atol=1e-5)
 
 
@@ -84,8 +88,8 @@ def test_incompatible_factors_are_detected():
     a, b = torch.randn(2, INPUTS), torch.randn(OUTPUTS, 2)
     usual, flipped, smaller = ({LAYER: one} for one in (LowRank(b, a), LowRank(b, a.flip(0)), LowRank(b[:, :1], a[:1])))
     sites = {"north": flipped, "south": usual, "west": usual, "east": smaller}
-    shared = Factors(Ffa())
-    assert shared.strangers(b"", sites) == ["north", "east"]
-    global_adapter = shared.merged(b"", [Update("west", 1.0, usual)])
-    assert shared.strangers(global_adapter, {"north": flipped, "south": usual}) == ["north"]
-    assert Factors(Fedavg()).strangers(b"", sites) == ["east"]
+    shared = FactorAggregation(Ffa())
+    assert shared.find_incompatible(b"", sites) == ["north", "east"]
+    global_adapter = shared.aggregate(b"", [SiteUpdate("west", 1.0, usual)])
+    assert shared.find_incompatible(global_adapter, {"north": flipped, "south": usual}) == ["north"]
+    assert FactorAggregation(Fedavg()).find_incompatible(b"", sites) == ["east"]

@@ -15,9 +15,17 @@ from scipy.optimize import LinearConstraint, milp
 from lmray.errors import CapacityError
 from lmray.evaluate.program import prepare_evaluation
 from lmray.federate import prepare, site_worker
-from lmray.federate.plan import BITS, TEMPER, Means, Took, plan_sites, ranks_by_use, rebalanced
-from lmray.federate.record import Standing, read_rounds
-from lmray.federate.site_state import asked
+from lmray.federate.plan import (
+    BITS,
+    RANK_UTILITY_SCALE,
+    RoundTiming,
+    SiteCapacity,
+    allocate_ranks,
+    plan_sites,
+    rebalance_plans,
+)
+from lmray.federate.record import SiteState, read_rounds
+from lmray.federate.site_state import make_train_request
 from lmray.job import Planning
 from lmray.models.loading import quantization
 from lmray.ops.low_rank_mean import LowRank
@@ -34,7 +42,7 @@ def job(make):
 
 def means(job, **of_sites):
     """Identical capacities for all sites, except for the per-site field values in `of_sites`."""
-    whole = Means(job.sites[0], 100, 0.1, 2**30, 2**20, None, 10**6)
+    whole = SiteCapacity(job.sites[0], 100, 0.1, 2**30, 2**20, None, 10**6)
     return [
         replace(whole, site=site, **{name: values[at] for name, values in of_sites.items()})
         for at, site in enumerate(job.sites)
@@ -51,7 +59,11 @@ def test_slower_sites_get_fewer_then_smaller_steps(job):
 def test_learning_rate_scales_with_number_of_sites(job):
     def rates(job, count):
         plans = plan_sites(job, means(job)[:count])
-        found = [asked(job, Standing(), plan, number, b"").changes for plan in plans.values() for number in (1, 2)]
+        found = [
+            make_train_request(job, SiteState(), plan, number, b"").changes
+            for plan in plans.values()
+            for number in (1, 2)
+        ]
         return {one["train.learning_rate"] for one in found}
 
     job = job.model_copy(
@@ -105,12 +117,12 @@ def test_low_memory_site_uses_smaller_dtype(make, run, large, monkeypatch):
     bits = lines[0].index("bits")
     assert [line[bits] for line in lines[1:]] == ["32", "16", "16"]
     rounds = read_rounds(Path(result.run))
-    assert all(one.counts for one in rounds) and rounds[-1].best < rounds[0].best
+    assert all(one.counts for one in rounds) and rounds[-1].best_loss < rounds[0].best_loss
 
 
 def test_gradient_checkpointing_precedes_quantization(make, large):
     job = make(plan={})
-    means = prepare.look_at_site(job, job.sites[0].model_copy(update={"memory_gb": 6}), [MACHINE]).means
+    means = prepare.inspect_site(job, job.sites[0].model_copy(update={"memory_gb": 6}), [MACHINE]).capacity
     assert (means.bits, means.weights) == (32, {"train.gradient_checkpointing": True})
 
 
@@ -120,7 +132,7 @@ def test_site_without_native_bfloat16_quantizes(make, run, large, wide_model, me
     job = make(count=2, plan={}, job={"model__source": str(wide_model)})
     small = job.sites[1].model_copy(update={"memory_gb": memory_gb})
     rounds = read_rounds(Path(run(job.model_copy(update={"sites": (job.sites[0], small)}))[0].run))
-    assert rounds[-1].standing["site1"].plan["bits"] == bits and rounds[-1].best < rounds[0].best
+    assert rounds[-1].standing["site1"].plan["bits"] == bits and rounds[-1].best_loss < rounds[0].best_loss
     assert all(one.sites["site1"].state == "counted" for one in rounds)
 
 
@@ -147,21 +159,25 @@ def test_low_bandwidth_lowers_rank(job):
 def test_slow_site_is_replanned_with_less_work(job):
     plans = plan_sites(job, means(job))
     options = {"off_by": 0.2, "local_steps": 2}
-    assert rebalanced(plans, dict.fromkeys(plans, Took(10.0)), **options) == {}, "all were slower alike"
-    found = rebalanced(plans, {"site0": Took(10.0), "site1": Took(11.0), "site2": Took(160.0)}, **options)
+    assert rebalance_plans(plans, dict.fromkeys(plans, RoundTiming(10.0)), **options) == {}, "all were slower alike"
+    found = rebalance_plans(
+        plans, {"site0": RoundTiming(10.0), "site1": RoundTiming(11.0), "site2": RoundTiming(160.0)}, **options
+    )
     assert [*found] == ["site2"] and (found["site2"].steps, found["site2"].rows) == (1, 1)
-    again = rebalanced(plans | found, {"site0": Took(10.0), "site1": Took(10.0), "site2": Took(2.0)}, **options)
+    again = rebalance_plans(
+        plans | found, {"site0": RoundTiming(10.0), "site1": RoundTiming(10.0), "site2": RoundTiming(2.0)}, **options
+    )
     assert again["site2"].rows * again["site2"].steps > 1, "it was another job that had slowed it down"
 
 
 def test_overhead_counts_toward_round_time(job):
     plans = plan_sites(job, means(job))
     plans = {name: replace(one, steps=16 if name == "site0" else 4, rows=4) for name, one in plans.items()}
-    timings = {"site0": Took(62.0, 5.0), "site1": Took(60.0, 3.0), "site2": Took(74.0, 18.0)}
-    found = rebalanced(plans, timings, off_by=0.2, local_steps=16)
+    timings = {"site0": RoundTiming(62.0, 5.0), "site1": RoundTiming(60.0, 3.0), "site2": RoundTiming(74.0, 18.0)}
+    found = rebalance_plans(plans, timings, threshold=0.2, local_steps=16)
     assert [*found] == ["site2"] and (found["site2"].steps, found["site2"].rows) == (3, 4)
     assert found["site2"].seconds == pytest.approx(18 + 74 * 3 / 4)
-    none = rebalanced(plans, timings | {"site2": Took(74.0, 100.0)}, off_by=0.2, local_steps=16)
+    none = rebalance_plans(plans, timings | {"site2": RoundTiming(74.0, 100.0)}, threshold=0.2, local_steps=16)
     assert (none["site2"].steps, none["site2"].rows) == (1, 1), "every site gets at least one step"
 
 
@@ -169,19 +185,19 @@ def test_ranks_follow_importance_within_budget():
     torch.manual_seed(3)
     sizes, levels, rank = [(8, 8), (8, 24), (24, 8), (16, 16), (8, 40)], (0, 2, 4, 8), 3
     learned = [{f"layer{at}": LowRank(torch.randn(o, 2) * 3**at, torch.randn(2, i)) for at, (o, i) in enumerate(sizes)}]
-    found = ranks_by_use(learned, levels, rank)
-    costs, uses = [o + i for o, i in sizes], [float(one.whole().norm()) for one in learned[0].values()]
+    found = allocate_ranks(learned, levels, rank)
+    costs, uses = [o + i for o, i in sizes], [float(one.to_dense().norm()) for one in learned[0].values()]
     budget = rank * sum(costs)
     assert sum(cost * r for cost, r in zip(costs, found.values(), strict=True)) <= budget
 
     def use(ranks) -> float:
-        return sum(one * np.log1p(r / TEMPER) for one, r in zip(uses, ranks, strict=True))
+        return sum(one * np.log1p(r / RANK_UTILITY_SCALE) for one, r in zip(uses, ranks, strict=True))
 
     pairs = list(product(range(len(sizes)), levels))
     each = np.array([[float(at == layer) for at, _ in pairs] for layer in range(len(sizes))])
     bounds = [LinearConstraint(each, 1, 1), LinearConstraint([[costs[at] * r for at, r in pairs]], 0, budget)]
     best = milp(
-        [-uses[at] * np.log1p(r / TEMPER) for at, r in pairs],
+        [-uses[at] * np.log1p(r / RANK_UTILITY_SCALE) for at, r in pairs],
         integrality=np.ones(len(pairs)),
         bounds=(0, 1),
         constraints=bounds,

@@ -10,12 +10,12 @@ import yaml
 
 from lmray.errors import ConfigError
 from lmray.federate.flower.policy import read_policy
-from lmray.federate.flower.site import Here
-from lmray.federate.jobs import site_job
+from lmray.federate.flower.site import SiteHandler
+from lmray.federate.jobs import make_site_job
 from lmray.federate.plan import SitePlan
 from lmray.federate.prepare import _list_memory_savings
-from lmray.federate.record import Standing
-from lmray.federate.site_state import asked
+from lmray.federate.record import SiteState
+from lmray.federate.site_state import make_train_request
 from lmray.resources.hardware import Machine
 
 
@@ -72,7 +72,9 @@ def test_policy_accepts_every_planned_key(policy):
     site_policy, job = policy()
     for weights in _list_memory_savings(site_policy.site, [Machine("there", 1, 0, 1, cpu_bfloat16="AMX")]):
         plan = SitePlan("north", 2, 4, 2, 4, 0, 1.0, 0, ranks={"one": 8, "other": 0}, weights=weights)
-        request = asked(job, Standing(own="from-0001/left/00000002", changes=plan.changes()), plan, 2, b"")
+        request = make_train_request(
+            job, SiteState(own="from-0001/left/00000002", changes=plan.to_overrides()), plan, 2, b""
+        )
         assert request.own and weights.items() <= request.changes.items()
         site_policy.check(job, asdict(request))
 
@@ -81,11 +83,11 @@ def test_site_ignores_paths_from_federation(policy, tmp_path):
     site_policy, job = policy()
     held = {"split": None, "sources": [{"source": "other.jsonl"}]}
     theirs = {"storage": str(tmp_path / "theirs"), "data.eval": held}
-    handler = Here(site_policy, job.model_copy(update={"job": job.job.changed(theirs)}))
-    trained = site_job(handler.job, handler.site)
+    handler = SiteHandler(site_policy, job.model_copy(update={"job": job.job.changed(theirs)}))
+    trained = make_site_job(handler.job, handler.site)
     assert trained.storage == str(tmp_path / "store") and trained.data.eval is None
     with pytest.raises(ConfigError, match=r"site `north`: .*data that the federation specifies"):
-        handler.measure({"config": {}}, b"")
+        handler.evaluate({"config": {}}, b"")
 
 
 def test_working_hours_span_midnight(policy):

@@ -13,11 +13,11 @@ from safetensors.torch import load, save
 
 from lmray.errors import ConfigError, LmrayError, RemoteError
 from lmray.federate import program
-from lmray.federate.messages import Added
-from lmray.federate.program import federate, finished
+from lmray.federate.messages import SecureMean
+from lmray.federate.program import read_finished_result, run_federation
 from lmray.federate.record import read_rounds
-from lmray.models.lora_delta import factors_of, read_changes, scaled
-from lmray.runs.storage import run_home
+from lmray.models.lora_delta import parse_factors, read_deltas, scale_factors
+from lmray.runs.storage import open_run_storage
 from tests.unit.federate.clock import Clock
 from tests.unit.federate.toy import LAYER, OUTPUTS, KilledError, Toy, make_setup
 
@@ -36,8 +36,8 @@ def clock(monkeypatch):
 
 
 def run_toy(job, sites, log=None):
-    run_home(job).folder.mkdir(parents=True, exist_ok=True)
-    return federate(job, sites, make_setup(job, [] if log is None else log))
+    open_run_storage(job).folder.mkdir(parents=True, exist_ok=True)
+    return run_federation(job, sites, make_setup(job, [] if log is None else log))
 
 
 def changed(reply, change):
@@ -58,8 +58,8 @@ def negate_b(factor):
 def test_low_rank_sites_reach_high_rank_mean(job):
     result = run_toy(job, Toy(job))
     rounds = read_rounds(Path(result.run))
-    assert rounds[-1].best < 0.1 * Toy(job).mean.square().mean() and result.artifact.startswith("toy@")
-    assert all(later.best <= before.best for before, later in pairwise(rounds))
+    assert rounds[-1].best_loss < 0.1 * Toy(job).mean.square().mean() and result.artifact.startswith("toy@")
+    assert all(later.best_loss <= before.best_loss for before, later in pairwise(rounds))
 
 
 def test_faulty_updates_are_reported_and_harmless(job):
@@ -86,8 +86,8 @@ def test_faulty_updates_are_reported_and_harmless(job):
     assert "round 4: the update of site `site2` is rejected: it was trained with a different base model" in text
     assert "round 5: the update of site `site3` is rejected: it cannot be read" in text
     assert "round 1: site `site3` failed: site `site3`: does not answer" in text
-    assert all(later.best <= before.best for before, later in pairwise(rounds))
-    assert rounds[-1].best < 0.2 * sites.mean.square().mean()
+    assert all(later.best_loss <= before.best_loss for before, later in pairwise(rounds))
+    assert rounds[-1].best_loss < 0.2 * sites.mean.square().mean()
     started = {(site, request.round): request.since for site, request in sites.requests}
     assert started["site0", 3] == 3 and started["site0", 4] == 3, "a rejected site starts a new run"
     assert started["site3", 2] == 1, "a failed site resumes its run"
@@ -111,8 +111,8 @@ def test_converges_with_dropouts_stragglers_and_bad_updates(make, clock):
 
     log, sites = [], Toy(job, tamper)
     rounds, text = read_rounds(Path(run_toy(job, sites, log).run)), "\n".join(log)
-    assert len(rounds) == 12 and all(later.best <= before.best for before, later in pairwise(rounds))
-    assert rounds[-1].best < 0.2 * sites.mean.square().mean()
+    assert len(rounds) == 12 and all(later.best_loss <= before.best_loss for before, later in pairwise(rounds))
+    assert rounds[-1].best_loss < 0.2 * sites.mean.square().mean()
     assert [one.sites["site0"].state for one in rounds[:10]] == ["late"] * 10
     for at, one in enumerate(rounds, 1):
         assert {name for name, part in one.sites.items() if part.state == "failed"} == set(away[at])
@@ -177,10 +177,10 @@ def test_updates_are_weighted_by_examples(make):
     job = make(count=2, rounds=1, send_dtype="float32", protect={"tolerance": None})
     sites = Toy(job, tamper, apart=2.0)
     adapter = Path(run_toy(job, sites).run) / "adapter"
-    learned = scaled(
-        factors_of(load(sites.adapters["site0", "from-0001/left/00000002"]), "toy"), job.job.adapter.plain_config()
+    learned = scale_factors(
+        parse_factors(load(sites.adapters["site0", "from-0001/left/00000002"]), "toy"), job.job.adapter.config_json()
     )
-    assert read_changes(adapter)[LAYER].whole().allclose(learned[LAYER].whole(), atol=1e-3)
+    assert read_deltas(adapter)[LAYER].to_dense().allclose(learned[LAYER].to_dense(), atol=1e-3)
 
 
 def test_secure_aggregation_survives_dropout(make):
@@ -194,10 +194,12 @@ def test_secure_aggregation_survives_dropout(make):
             load(sites.adapters[name, f"from-{requests[name].since:04d}/left/{requests[name].ends:08d}"])
             for name in survivors
         ]
-        return Added(survivors, [sum(one[name] for one in learned) / len(survivors) for name in sorted(learned[0])])
+        return SecureMean(
+            survivors, [sum(one[name] for one in learned) / len(survivors) for name in sorted(learned[0])]
+        )
 
-    run_home(job).folder.mkdir(parents=True, exist_ok=True)
-    result = federate(job, sites, dataclasses.replace(make_setup(job, log), added_up=added_up))
+    open_run_storage(job).folder.mkdir(parents=True, exist_ok=True)
+    result = run_federation(job, sites, dataclasses.replace(make_setup(job, log), aggregate_securely=added_up))
     rounds = read_rounds(Path(result.run))
     assert [one.sites["site1"].state for one in rounds] == ["counted", "failed", "counted"]
     assert all(one.counts for one in rounds) and not [*Path(result.run).rglob("site*.safetensors")]
@@ -217,7 +219,7 @@ def test_straggler_contributes_to_later_round(job, clock):
     rounds = read_rounds(Path(run_toy(job, sites).run))
     states = [one.sites["site0"].state for one in rounds]
     assert states[:4] == ["counted", "late", "late", "counted"]
-    assert all(later.best <= before.best for before, later in pairwise(rounds))
+    assert all(later.best_loss <= before.best_loss for before, later in pairwise(rounds))
 
 
 def test_site_that_lost_its_state_restarts_in_same_round(job):
@@ -244,7 +246,10 @@ def test_resume_after_kill_reaches_same_loss(make):
             with pytest.raises(KilledError):
                 run_toy(job, sites)
         result = run_toy(job, sites)
-        assert len(read_rounds(Path(result.run))) == 3 and finished(job, Path(result.run)).status == "already-done"
+        assert (
+            len(read_rounds(Path(result.run))) == 3
+            and read_finished_result(job, Path(result.run)).status == "already-done"
+        )
         found.add(round(result.metrics["eval.loss"], 5))
     assert len(found) == 1
 
@@ -256,8 +261,10 @@ def test_resume_reuses_stored_plans(make):
     with pytest.raises(KilledError):
         run_toy(job, killed)
     other = make_setup(job, [])
-    other.means = tuple(dataclasses.replace(one, row_s=0.1 * (1 + 3 * at)) for at, one in enumerate(other.means))
-    federate(job, again, other)
+    other.capacities = tuple(
+        dataclasses.replace(one, row_s=0.1 * (1 + 3 * at)) for at, one in enumerate(other.capacities)
+    )
+    run_federation(job, again, other)
     assert {site: request.changes for site, request in killed.requests} == {
         site: request.changes for site, request in again.requests
     }
@@ -296,7 +303,7 @@ def test_implausible_timings_do_not_end_federation(make):
 def test_resume_allows_more_rounds_but_no_other_change(job):
     first, sites = run_toy(job, Toy(job)), Toy(job)
     longer = job.model_copy(update={"rounds": 10})
-    assert finished(longer, Path(first.run)) is None
+    assert read_finished_result(longer, Path(first.run)) is None
     assert run_toy(longer, sites).metrics["eval.loss"] <= first.metrics["eval.loss"]
     assert {request.round for _, request in sites.requests} == {9, 10}
     with pytest.raises(ConfigError, match=r"already exists.*local_steps"):
@@ -309,7 +316,7 @@ def test_worse_round_is_rejected(job):
 
     rounds = read_rounds(Path(run_toy(job, Toy(job, harm)).run))
     assert [one.counts for one in rounds[:4]] == [False, True, False, True]
-    assert rounds[2].good == 2 and rounds[2].best == rounds[1].best < rounds[2].loss
+    assert rounds[2].good == 2 and rounds[2].best_loss == rounds[1].best_loss < rounds[2].loss
 
 
 class Scripted(Toy):
@@ -319,7 +326,7 @@ class Scripted(Toy):
         super().__init__(job)
         self.losses = iter(losses)
 
-    def measure(self, look, busy):
+    def evaluate(self, look, busy):
         loss = self.last if look.is_last else next(self.losses)
         self.last = loss
         return {"": {"eval.loss": loss, "rows": 10}}
@@ -331,7 +338,7 @@ def test_training_continues_from_slightly_worse_round_and_best_is_saved(make):
     result = run_toy(job, sites, log)
     rounds = read_rounds(Path(result.run))
     assert [one.counts for one in rounds] == [True, False, False, False, False] and result.details["round"] == 1
-    assert [one.onward for one in rounds] == [1, 2, 3, 1, 5]
+    assert [one.next_start for one in rounds] == [1, 2, 3, 1, 5]
     started = {request.round: request for site, request in sites.requests if site == "site0"}
     assert [started[at].since for at in (2, 3, 4, 5)] == [1, 1, 1, 5]  # no new run before round 5
     assert started[5].together == started[2].together and len({started[at].together for at in (2, 3, 4)}) == 3
@@ -363,12 +370,12 @@ def test_sites_are_timed_by_reported_capacity(make):
 
     job, log = make(count=2, plan={}, local_steps=16, send_dtype="float32"), []
     setup = make_setup(job, log)
-    setup.means = tuple(
+    setup.capacities = tuple(
         dataclasses.replace(one, site=one.site.model_copy(update={"cpus": cpus}), row_s=2 / cpus)
-        for one, cpus in zip(setup.means, (8, 2), strict=True)
+        for one, cpus in zip(setup.capacities, (8, 2), strict=True)
     )
-    run_home(job).folder.mkdir(parents=True)
-    rounds = read_rounds(Path(federate(job, Toy(job, timed), setup).run))
+    open_run_storage(job).folder.mkdir(parents=True)
+    rounds = read_rounds(Path(run_federation(job, Toy(job, timed), setup).run))
     assert [one.virtual_seconds for one in rounds] == [16.0] * 3
     assert not any("replanned" in line for line in log)
 
@@ -376,9 +383,9 @@ def test_sites_are_timed_by_reported_capacity(make):
 def test_absent_site_joins_on_resume(make):
     job, log = make(count=3, rounds=2, plan={}, send_dtype="float32"), []
     sites, fewer = Toy(job), make_setup(job, log)
-    fewer.means = fewer.means[:2]
-    run_home(job).folder.mkdir(parents=True)
-    federate(job, sites, fewer)
+    fewer.capacities = fewer.capacities[:2]
+    open_run_storage(job).folder.mkdir(parents=True)
+    run_federation(job, sites, fewer)
     assert any(line.startswith("site `site2` has not connected") for line in log)
     rounds = read_rounds(Path(run_toy(job.model_copy(update={"rounds": 3}), sites).run))
     assert [sum(part.state == "counted" for part in one.sites.values()) for one in rounds] == [2, 2, 3]

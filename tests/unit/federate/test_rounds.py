@@ -10,7 +10,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from lmray.federate.jobs import site_job
+from lmray.federate.jobs import make_site_job
 from lmray.federate.record import read_rounds
 from lmray.models.tensors import load_tree
 from lmray.testing.jobs import curve, run_here
@@ -20,7 +20,7 @@ def test_single_site_equals_plain_training_bitwise(make, run, tmp_path):
     for aggregator in ("stack", "fedavg"):
         job = make(count=1, name=aggregator, aggregator=aggregator)
         result, _ = run(job)
-        alone = site_job(job, job.sites[0]).changed({"name": f"alone-{aggregator}"})
+        alone = make_site_job(job, job.sites[0]).changed({"name": f"alone-{aggregator}"})
         run_here(alone, tmp_path / aggregator)
         found, plain = (
             load_file(Path(one) / "adapter_model.safetensors")
@@ -39,7 +39,7 @@ def test_loss_falls_over_rounds(make, run):
     rounds = read_rounds(Path(result.run))
     print("\n".join(log))
     assert [one.counts for one in rounds] == [True] * 3 and len(requests) == 9
-    assert rounds[-1].best < rounds[0].best
+    assert rounds[-1].best_loss < rounds[0].best_loss
 
 
 def test_replanned_site_retains_optimizer_state(make, run):
@@ -85,4 +85,4 @@ def test_sites_train_on_quantized_base_model(make, run, wide_model, quantization
     pytest.importorskip("bitsandbytes", reason="needs bitsandbytes, of the extra `dev`")
     job = make(count=2, job={"model__source": str(wide_model), "model__quantization": quantization})
     rounds = read_rounds(Path(run(job)[0].run))
-    assert all(one.counts for one in rounds) and rounds[-1].best < rounds[0].best
+    assert all(one.counts for one in rounds) and rounds[-1].best_loss < rounds[0].best_loss

@@ -9,11 +9,11 @@ import torch
 from safetensors.torch import load, save
 
 from lmray.adapters.lora import Lora
-from lmray.federate.messages import Answer
-from lmray.federate.plan import Means
-from lmray.federate.setup import Setting
-from lmray.models.lora_delta import WEIGHTS, factors_of, scaled, unpacked
-from lmray.ops.low_rank_mean import LowRank, compressed
+from lmray.federate.messages import TrainResult
+from lmray.federate.plan import SiteCapacity
+from lmray.federate.setup import FederationSetup
+from lmray.models.lora_delta import WEIGHTS, deserialize_deltas, parse_factors, scale_factors
+from lmray.ops.low_rank_mean import LowRank, truncate_rank
 
 LAYER, OUTPUTS, INPUTS = "model.layers.0.q_proj", 12, 16
 
@@ -47,17 +47,17 @@ class Toy:
     def train(self, site, request):
         self._called()
         self.requests.append((site.name, request))
-        config = self.job.job.changed(dict(request.changes)).adapter.plain_config()
+        config = self.job.job.modification(dict(request.changes)).adapter.config_json()
         place = f"from-{request.since:04d}/left/{request.ends:08d}"
         if (site.name, place) not in self.adapters:
             if request.own and (site.name, request.own) not in self.adapters:
-                return Answer()
-            global_layer = unpacked(request.together).get(LAYER)
-            model = global_layer.whole() if global_layer else torch.zeros(OUTPUTS, INPUTS)
+                return TrainResult()
+            global_layer = deserialize_deltas(request.together).get(LAYER)
+            model = global_layer.to_dense() if global_layer else torch.zeros(OUTPUTS, INPUTS)
             own = self._product(self.adapters[site.name, request.own], config) if request.own else 0.0
             wanted = own + 0.5 * (self.targets[site.name] - model)
             rank, scale = config["r"], config["lora_alpha"] / config["r"]
-            found = compressed(LowRank(wanted, torch.eye(INPUTS)), max_rank=rank)
+            found = truncate_rank(LowRank(wanted, torch.eye(INPUTS)), max_rank=rank)
             name = f"base_model.model.{LAYER}.lora_"
             both = {f"{name}B.weight": found.b_Or / scale, f"{name}A.weight": found.a_rI}
             self.adapters[site.name, place] = save({name: one.contiguous() for name, one in both.items()})
@@ -70,12 +70,12 @@ class Toy:
             "cpu_seconds": 1.0,
             "train.loss": 1.0,
         }
-        return self.tamper(site.name, request, Answer(self.adapters[site.name, place], "base", numbers))
+        return self.tamper(site.name, request, TrainResult(self.adapters[site.name, place], "base", numbers))
 
     def _product(self, content, config):
-        return scaled(factors_of(load(content), "toy"), config)[LAYER].whole()
+        return scale_factors(parse_factors(load(content), "toy"), config)[LAYER].to_dense()
 
-    def measure(self, request, busy):
+    def evaluate(self, request, busy):
         self._called()
         found = self._product(request.adapter, request.config) if request.adapter else torch.zeros(OUTPUTS, INPUTS)
         return {"": {"eval.loss": float((found - self.mean).square().mean()), "rows": 10}}
@@ -85,9 +85,9 @@ class Toy:
 
 
 def make_setup(job, log):
-    means = tuple(Means(site, 10, 0.1, 0, 1, None, 1000) for site in job.sites)
-    return Setting(
-        means, {"source": "toy"}, Lora(r=4).plain_config(), Tokenizer(), {LAYER: (OUTPUTS, INPUTS)}, "base", log.append
+    means = tuple(SiteCapacity(site, 10, 0.1, 0, 1, None, 1000) for site in job.sites)
+    return FederationSetup(
+        means, {"source": "toy"}, Lora(r=4).config_json(), Tokenizer(), {LAYER: (OUTPUTS, INPUTS)}, "base", log.append
     )
 
 

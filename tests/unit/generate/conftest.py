@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from lmray.generate.plan import answers_folder, check_begin, continued, make_plan, prepare_answers
-from lmray.generate.program import generate, in_this_process
+from lmray.generate.plan import adopt_stored_identity, check_can_start, make_plan, output_folder, prepare_generation
+from lmray.generate.program import generate, generate_in_process
 from lmray.job import GenerateJob
 from lmray.testing.jobs import tiny_generate_job, write_jsonl
 
@@ -42,9 +42,9 @@ def job(tiny_model, questions, tmp_path):
 def run():
     """Runs a job in this process, as `lmray run` does on a cluster."""
 
-    def run(job: GenerateJob, workers=in_this_process):
-        plan = continued(job, make_plan(job, prepare_answers(job)))
-        check_begin(job, plan)
+    def run(job: GenerateJob, workers=generate_in_process):
+        plan = adopt_stored_identity(job, make_plan(job, prepare_generation(job)))
+        check_can_start(job, plan)
         return generate(job, plan, workers)
 
     return run
@@ -52,7 +52,7 @@ def run():
 
 def parts(job: GenerateJob) -> dict[str, bytes]:
     """The output files, except the manifest, which holds timings."""
-    return {path.name: path.read_bytes() for path in sorted(answers_folder(job).glob("part-*"))}
+    return {path.name: path.read_bytes() for path in sorted(output_folder(job).glob("part-*"))}
 
 
 def rows_of(job: GenerateJob) -> list[dict]:

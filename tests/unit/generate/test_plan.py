@@ -9,9 +9,9 @@ import pytest
 
 from lmray.artifacts.artifact import Artifacts
 from lmray.errors import ArtifactError, CapacityError, ConfigError, DataError, LmrayError
-from lmray.generate.plan import answers_folder, check_begin, make_plan, prepare_answers
-from lmray.generate.program import in_this_process
-from lmray.generate.worker import Worker
+from lmray.generate.plan import check_can_start, make_plan, output_folder, prepare_generation
+from lmray.generate.program import generate_in_process
+from lmray.generate.worker import GenerateWorker
 from lmray.models.loading.source import find_model
 from lmray.storage.files import write_json
 from lmray.storage.store import open_store, run_folder
@@ -26,15 +26,15 @@ def artifacts(tiny_model, tmp_path) -> Artifacts:
     base = {"source": str(tiny_model), "revision": None, "digest": find_model(str(tiny_model)).digest}
     for seed, stage in ((1, "staging"), (2, "production")):
         folder = tiny_adapter_folder(tiny_model, tmp_path / f"adapter-{seed}", seed=seed)
-        artifacts.promote(artifacts.keep("helper", folder, base=base).ref, stage)
-    artifacts.keep("other", folder, base={"source": "another", "revision": None, "digest": "0" * 64})
-    artifacts.keep("whole", tiny_model_folder(tmp_path / "whole", seed=5), base=base, kind="model")
+        artifacts.promote(artifacts.register("helper", folder, base=base).ref, stage)
+    artifacts.register("other", folder, base={"source": "another", "revision": None, "digest": "0" * 64})
+    artifacts.register("whole", tiny_model_folder(tmp_path / "whole", seed=5), base=base, kind="model")
     return artifacts
 
 
 def test_plan_lists_versions_and_counts(job, artifacts):
     one = job(adapter="helper@staging")
-    plan = make_plan(one, prepare_answers(one))
+    plan = make_plan(one, prepare_generation(one))
     version = artifacts.find("helper@staging")
     assert plan.adapters == {"helper@staging": {"name": version.ref, "digest": version.id}}
     assert (plan.data["rows"], plan.num_shards) == (10, 3)
@@ -49,7 +49,7 @@ LINEAR = {"rope_type": "linear", "factor": 2.0}
 
 def test_run_key_covers_settings_but_not_placement(job, artifacts):
     def key(**changes) -> str:
-        return make_plan(job(**changes), prepare_answers(job(**changes))).run_key
+        return make_plan(job(**changes), prepare_generation(job(**changes))).run_key
 
     same = key()
     assert key(resources__workers=3) == key(engine__max_batch_size=9) == key(output__folder="/elsewhere") == same
@@ -82,7 +82,7 @@ def test_run_key_covers_settings_but_not_placement(job, artifacts):
     ids=["native", "openai", "vllm"],
 )
 def test_run_key_covers_engine_fields_that_affect_completions(job, engine, same, other):
-    ready = prepare_answers(job())
+    ready = prepare_generation(job())
 
     def key(changes) -> str:
         return make_plan(job(engine={**engine, **changes}), ready).run_key
@@ -107,7 +107,7 @@ def test_run_key_covers_engine_fields_that_affect_completions(job, engine, same,
 )
 def test_unrunnable_job_is_rejected_during_preparation(job, artifacts, changes, error, said):
     with pytest.raises(error, match=said):
-        prepare_answers(job(**changes))
+        prepare_generation(job(**changes))
 
 
 @pytest.mark.parametrize(
@@ -133,7 +133,7 @@ def test_inconsistent_job_is_rejected(job, changes, said):
 def test_unknown_adapter_is_reported_with_its_row(job, artifacts, tmp_path):
     path = write_jsonl(tmp_path / "rows.jsonl", [{"prompt": "a", "who": "helper"}, {"prompt": "b", "who": "helpr"}])
     with pytest.raises(ArtifactError, match=r"rows.jsonl:2: column `who`: artifact `helpr`"):
-        prepare_answers(job(data=path, data__adapter="who"))
+        prepare_generation(job(data=path, data__adapter="who"))
 
 
 def test_too_many_adapters_are_rejected(job, artifacts, tmp_path):
@@ -141,9 +141,9 @@ def test_too_many_adapters_are_rejected(job, artifacts, tmp_path):
         tmp_path / "rows.jsonl", [{"prompt": "a", "who": f"helper@{at}"} for at in ("staging", "production")]
     )
     with pytest.raises(ConfigError, match="2 adapters") as raised:
-        prepare_answers(job(data=path, data__adapter="who", engine__max_adapters=1))
+        prepare_generation(job(data=path, data__adapter="who", engine__max_adapters=1))
     assert "engine.max_adapters` to 2" in str(raised.value)
-    assert len(prepare_answers(job(data=path, data__adapter="who")).adapters) == 2
+    assert len(prepare_generation(job(data=path, data__adapter="who")).adapters) == 2
 
 
 def test_chats_need_a_template_and_plain_text_does_not(job, tiny_model, tmp_path):
@@ -154,9 +154,9 @@ def test_chats_need_a_template_and_plain_text_does_not(job, tiny_model, tmp_path
     config.pop("chat_template", None)
     write_json(bare / "tokenizer_config.json", config)
     with pytest.raises(ArtifactError, match="has no chat template"):
-        prepare_answers(job(model__source=str(bare)))
+        prepare_generation(job(model__source=str(bare)))
     texts = write_jsonl(tmp_path / "texts.jsonl", [{"text": "a"}])
-    prepare_answers(job(model__source=str(bare), data=texts))
+    prepare_generation(job(model__source=str(bare), data=texts))
 
 
 def test_a_schema_needs_the_extra_and_a_fast_tokenizer(job, monkeypatch):
@@ -164,56 +164,56 @@ def test_a_schema_needs_the_extra_and_a_fast_tokenizer(job, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr("lmray.generate.plan.find_spec", lambda name: None)
         with pytest.raises(ConfigError, match=r"install `lmray\[guided\]`"):
-            prepare_answers(one)
+            prepare_generation(one)
     pytest.importorskip("llguidance")
     monkeypatch.setattr("transformers.PreTrainedTokenizerFast.is_fast", False)
     with pytest.raises(ConfigError, match="needs a fast tokenizer"):
-        prepare_answers(one)
+        prepare_generation(one)
 
 
 def test_text_only_engine_rejects_json_schema(job):
     changes = {"engine": OPENAI, "engine__tokens": "text", "sampling__json_schema": {"type": "object"}}
     with pytest.raises(ConfigError, match=r"sampling.json_schema: engine `openai` .*structured output"):
-        prepare_answers(job(**changes))
+        prepare_generation(job(**changes))
 
 
 def test_different_run_with_the_same_name_is_rejected(job, run, artifacts):
     run(job())
     other = job(sampling__max_tokens=9, adapter="helper")
     with pytest.raises(ConfigError, match=r"sampling\.max_tokens: 8 -> 9") as raised:
-        check_begin(other, make_plan(other, prepare_answers(other)))
+        check_can_start(other, make_plan(other, prepare_generation(other)))
     assert "adapters" in str(raised.value) and "another `name`" in str(raised.value)
-    check_begin(job(), make_plan(job(), prepare_answers(job())))
+    check_can_start(job(), make_plan(job(), prepare_generation(job())))
     (run_folder(job()) / "plan.json").write_text('{"run_key": 1}', encoding="utf-8")
     with pytest.raises(ArtifactError, match="not a batch inference plan"):
-        check_begin(job(), make_plan(job(), prepare_answers(job())))
+        check_can_start(job(), make_plan(job(), prepare_generation(job())))
 
 
 def test_output_folder_must_be_empty_or_owned(job, run, tmp_path):
     one = job(output__folder=str(tmp_path / "答え"))
     run(one)
-    assert answers_folder(one) == tmp_path / "答え" and (tmp_path / "答え" / "manifest.json").is_file()
+    assert output_folder(one) == tmp_path / "答え" and (tmp_path / "答え" / "manifest.json").is_file()
     two = job(name="two", output__folder=str(tmp_path / "答え"))
     with pytest.raises(ConfigError, match=r"output.folder: .* contains manifest.json"):
-        check_begin(two, make_plan(two, prepare_answers(two)))
+        check_can_start(two, make_plan(two, prepare_generation(two)))
     (tmp_path / "file").write_text("", encoding="utf-8")
     three = job(name="three", output__folder=str(tmp_path / "file"))
     with pytest.raises(CapacityError, match="is a file"):
-        check_begin(three, make_plan(three, prepare_answers(three)))
+        check_can_start(three, make_plan(three, prepare_generation(three)))
     four = job(name="four", output__folder="s3://bucket/answers")
     with pytest.raises(ConfigError, match="is a URL"):
-        check_begin(four, make_plan(four, prepare_answers(four)))
+        check_can_start(four, make_plan(four, prepare_generation(four)))
 
 
 def test_run_does_not_resume_into_another_runs_output(job, run, tmp_path):
     folder = tmp_path / "answers"
     cut = job(output__folder=str(folder))
     with pytest.raises(LmrayError, match="ended without 2 of 3 shards"):
-        run(cut, lambda job, plan, shards: in_this_process(job, plan, shards[:1]))
+        run(cut, lambda job, plan, shards: generate_in_process(job, plan, shards[:1]))
     run(job(name="two", sampling__max_tokens=4))
     two = job(name="two", sampling__max_tokens=4, output__folder=str(folder))
     with pytest.raises(ConfigError, match=r"output.folder: .* contains part-000000.jsonl, run.json"):
-        check_begin(two, make_plan(two, prepare_answers(two)))
+        check_can_start(two, make_plan(two, prepare_generation(two)))
     assert run(cut).status == "succeeded"
     (tmp_path / "moved").mkdir()
     (tmp_path / "moved" / ".run.json.node-1-ab.tmp").write_text("left by a writer that was killed", encoding="utf-8")
@@ -224,23 +224,23 @@ def test_run_does_not_resume_into_another_runs_output(job, run, tmp_path):
 def test_worker_rejects_a_node_that_differs_from_the_plan(job, tiny_model, questions, tmp_path):
     model = shutil.copytree(tiny_model, tmp_path / "model")
     one = job(model__source=str(model))
-    plan = make_plan(one, prepare_answers(one))
+    plan = make_plan(one, prepare_generation(one))
     tiny_model_folder(model, seed=9)
     with pytest.raises(ArtifactError, match="differs in: model"):
-        Worker(one, plan)
+        GenerateWorker(one, plan)
     tiny_model_folder(model, seed=0)
     write_jsonl(questions, [{"prompt": "other", "key": 1}])
     with pytest.raises(ArtifactError, match="differs in: data"):
-        Worker(one, plan)
+        GenerateWorker(one, plan)
 
 
 def test_worker_uses_the_planned_version_after_a_promotion(job, artifacts):
     one = job(adapter="helper@production")
-    plan = make_plan(one, prepare_answers(one))
+    plan = make_plan(one, prepare_generation(one))
     artifacts.promote(artifacts.find("helper@staging").ref, "production")
-    Worker(one, plan).close()
+    GenerateWorker(one, plan).close()
 
 
 def test_prequantized_weights_are_rejected(job, quantised_model):
     with pytest.raises(ConfigError, match=r"gptq"):
-        prepare_answers(job(model__source=str(quantised_model)))
+        prepare_generation(job(model__source=str(quantised_model)))

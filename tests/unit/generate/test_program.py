@@ -11,14 +11,14 @@ import torch
 from peft import PeftModel
 from transformers import AutoModelForCausalLM
 
-from lmray.data.tokenization.tokenize import prompt_ids
+from lmray.data.tokenization.tokenize import encode_prompt
 from lmray.engines._native.worker import NativeEngine
 from lmray.engines.native import generate as engine_generate
 from lmray.errors import ArtifactError, CapacityError, DataError, LmrayError, RemoteError
 from lmray.generate import worker as worker_module
-from lmray.generate.plan import answers_folder, make_plan, prepare_answers
-from lmray.generate.program import finished, in_this_process
-from lmray.generate.worker import Worker
+from lmray.generate.plan import make_plan, output_folder, prepare_generation
+from lmray.generate.program import generate_in_process, load_finished_result
+from lmray.generate.worker import GenerateWorker
 from lmray.metrics.events import read_events
 from lmray.models.loading.load import load_model
 from lmray.storage.store import run_folder
@@ -38,7 +38,7 @@ def greedy(folder, texts, *, adapter=None, count=8) -> list[str]:
     tokenizer, model = tiny_tokenizer(), load_model(folder, "float32")
     if adapter is not None:
         model = PeftModel.from_pretrained(model, adapter)
-    prompts = [prompt_ids(tokenizer, [{"role": "user", "content": text}]) for text in texts]
+    prompts = [encode_prompt(tokenizer, [{"role": "user", "content": text}]) for text in texts]
     attached = "default" if adapter else None
     options = {"adapter": attached, "stop_token_ids": (2,), "max_new_tokens": count, "batch_size": 3, "threads": 1}
     return [tokenizer.decode(ids, skip_special_tokens=True) for ids in engine_generate(model, prompts, **options)]
@@ -52,7 +52,7 @@ def test_greedy_completions_match_the_engine(job, run, tiny_model):
         (index, f"k{index}", None, None) for index in range(len(QUESTIONS))
     ]
     tokenizer = tiny_tokenizer()
-    asked = [len(prompt_ids(tokenizer, [{"role": "user", "content": text}])) for text in QUESTIONS]
+    asked = [len(encode_prompt(tokenizer, [{"role": "user", "content": text}])) for text in QUESTIONS]
     assert [row["usage"]["prompt_tokens"] for row in rows] == asked
     assert all(row["usage"]["completion_tokens"] <= 8 for row in rows)
     assert result.status == "succeeded" and result.metrics["generate.rows"] == 10
@@ -62,11 +62,11 @@ def test_greedy_completions_match_the_engine(job, run, tiny_model):
 
 def test_run_resumes_after_its_data_moved(job, run, questions):
     run(job())
-    there = (answers_folder(job()) / "part-000001.jsonl").stat().st_mtime_ns
-    (answers_folder(job()) / "part-000000.jsonl").unlink()
+    there = (output_folder(job()) / "part-000001.jsonl").stat().st_mtime_ns
+    (output_folder(job()) / "part-000000.jsonl").unlink()
     moved = job(data=questions.rename(questions.with_name("elsewhere.jsonl")))
     assert run(moved).status == "succeeded" and len(rows_of(moved)) == len(QUESTIONS)
-    assert (answers_folder(moved) / "part-000001.jsonl").stat().st_mtime_ns == there
+    assert (output_folder(moved) / "part-000001.jsonl").stat().st_mtime_ns == there
 
 
 def test_penalties_match_transformers(job, run, tiny_model):
@@ -74,7 +74,7 @@ def test_penalties_match_transformers(job, run, tiny_model):
     tokenizer, model = tiny_tokenizer(), load_model(tiny_model, "float32")
     expected = []
     for text in QUESTIONS:
-        ids = torch.tensor([prompt_ids(tokenizer, [{"role": "user", "content": text}])])
+        ids = torch.tensor([encode_prompt(tokenizer, [{"role": "user", "content": text}])])
         told = {"attention_mask": torch.ones_like(ids), "max_new_tokens": 8, "do_sample": False}
         found = model.generate(ids, **told, repetition_penalty=1.5, eos_token_id=2, pad_token_id=0)
         expected.append(tokenizer.decode(found[0, ids.shape[1] :], skip_special_tokens=True))
@@ -101,7 +101,7 @@ def test_quantized_model_matches_the_engine(wide_model, questions, tmp_path, run
     run(quantised)
     model = load_model(wide_model, "float32", quantization=quantization, device="cpu")
     tokenizer = tiny_tokenizer()
-    prompts = [prompt_ids(tokenizer, [{"role": "user", "content": text}]) for text in QUESTIONS]
+    prompts = [encode_prompt(tokenizer, [{"role": "user", "content": text}]) for text in QUESTIONS]
     options = {"stop_token_ids": (2,), "max_new_tokens": 8, "batch_size": 3, "threads": 1}
     expected = [tokenizer.decode(ids, skip_special_tokens=True) for ids in engine_generate(model, prompts, **options)]
     assert texts_of(quantised) == expected != greedy(wide_model, QUESTIONS)
@@ -109,7 +109,7 @@ def test_quantized_model_matches_the_engine(wide_model, questions, tmp_path, run
 
 def test_manifest_and_events_describe_the_output(job, run):
     result = run(job())
-    manifest = json.loads((answers_folder(job()) / "manifest.json").read_text(encoding="utf-8"))
+    manifest = json.loads((output_folder(job()) / "manifest.json").read_text(encoding="utf-8"))
     assert [*manifest["files"]] == [*parts(job())] == [f"part-00000{index}.jsonl" for index in range(3)]
     assert (manifest["rows"], manifest["errors"]) == (10, 0)
     assert manifest["digest"] == result.details["digest"] and manifest["seconds"] > 0
@@ -122,7 +122,7 @@ def killed_after(count: int):
     """Workers that die after `count` shards."""
 
     def workers(job, plan, shards):
-        for done, record in enumerate(in_this_process(job, plan, shards), start=1):
+        for done, record in enumerate(generate_in_process(job, plan, shards), start=1):
             yield record
             if done == count:
                 raise Killed("killed")
@@ -137,7 +137,7 @@ def test_resumed_run_matches_an_uninterrupted_one(job, run, changes):
     with pytest.raises(Killed):
         run(disturbed, killed_after(1))
     assert len(parts(disturbed)) == len(disturbed.output.suffixes)
-    first = {path: path.stat().st_mtime_ns for path in answers_folder(disturbed).glob("part-*")}
+    first = {path: path.stat().st_mtime_ns for path in output_folder(disturbed).glob("part-*")}
     result = run(disturbed)
     assert parts(disturbed) == parts(undisturbed) and result.details["digest"] == whole.details["digest"]
     assert {path: path.stat().st_mtime_ns for path in first} == first, "finished shards are not regenerated"
@@ -149,14 +149,14 @@ def test_resumed_run_matches_an_uninterrupted_one(job, run, changes):
 
 def test_finished_run_is_already_done_until_a_file_is_corrupt(job, run):
     first = run(job())
-    plan = make_plan(job(), prepare_answers(job()))
+    plan = make_plan(job(), prepare_generation(job()))
     before = parts(job())
-    again = finished(job(), plan)
+    again = load_finished_result(job(), plan)
     assert again is not None and again.status == "already-done" and again.metrics == first.metrics
-    (answers_folder(job()) / "part-000001.jsonl").write_text("spoilt", encoding="utf-8")
-    assert finished(job(), plan) is None
+    (output_folder(job()) / "part-000001.jsonl").write_text("spoilt", encoding="utf-8")
+    assert load_finished_result(job(), plan) is None
     asked = []
-    run(job(), lambda job, plan, shards: in_this_process(job, plan, asked.append([*shards]) or shards))
+    run(job(), lambda job, plan, shards: generate_in_process(job, plan, asked.append([*shards]) or shards))
     assert asked == [[1]] and parts(job()) == before
 
 
@@ -174,7 +174,7 @@ def test_row_completion_is_independent_of_sharding(job, run):
 
 def test_parquet_matches_jsonl(job, run):
     run(job(output__format="both"))
-    tables = [pq.read_table(path) for path in sorted(answers_folder(job()).glob("*.parquet"))]
+    tables = [pq.read_table(path) for path in sorted(output_folder(job()).glob("*.parquet"))]
     assert [row for table in tables for row in table.to_pylist()] == [
         json.loads(line)
         for name, content in parts(job()).items()
@@ -264,7 +264,7 @@ def failing(monkeypatch):
                 yield event
 
         monkeypatch.setattr(NativeEngine, "submit", submit_or_fail)
-        monkeypatch.setattr(worker_module, "PAUSES_S", (0.0, 0.0))
+        monkeypatch.setattr(worker_module, "BACKOFF_S", (0.0, 0.0))
 
     return failing
 
@@ -313,18 +313,18 @@ def test_truncated_stream_is_a_row_error(job, run, monkeypatch):
 
 def test_missing_shards_are_reported(job, run):
     with pytest.raises(LmrayError, match="ended without 2 of 3 shards"):
-        run(job(), lambda job, plan, shards: in_this_process(job, plan, shards[:1]))
+        run(job(), lambda job, plan, shards: generate_in_process(job, plan, shards[:1]))
 
 
 def test_shard_that_keeps_killing_workers_fails_the_run(job):
     one = job(resources__max_failures=1)
-    worker = Worker(one, make_plan(one, prepare_answers(one)))
+    worker = GenerateWorker(one, make_plan(one, prepare_generation(one)))
     try:
         for _ in range(2):
-            worker._shards.begin(0, max_failures=1)  # an attempt that never finished
+            worker._shards.record_attempt(0, max_failures=1)  # an attempt that never finished
         with pytest.raises(LmrayError, match=r"shard 0 \(rows 0 to 3\): 2 workers died") as raised:
-            worker.answer(0)
+            worker.generate_shard(0)
         assert "max_failures" in str(raised.value)
-        assert worker.answer(1).rows == 4
+        assert worker.generate_shard(1).rows == 4
     finally:
         worker.close()

@@ -6,7 +6,7 @@ import shutil
 
 import pytest
 
-from lmray.generate.shards import ShardRecord, Shards, busy_seconds
+from lmray.generate.shards import ShardRecord, ShardStore, busy_seconds
 from lmray.testing.kills import Killed, file_operations
 
 
@@ -16,12 +16,12 @@ def row(index: int, error: str | None = None) -> dict:
     return {"index": index, "id": None, "adapter": None, "choices": choices, "usage": usage, "error": error}
 
 
-def shards(root, num_rows: int = 10) -> Shards:
-    return Shards(root / "run", root / "answers", num_rows=num_rows, size=4, suffixes=("jsonl", "parquet"))
+def shards(root, num_rows: int = 10) -> ShardStore:
+    return ShardStore(root / "run", root / "answers", num_rows=num_rows, size=4, suffixes=("jsonl", "parquet"))
 
 
-def write_shard(store: Shards, index: int) -> ShardRecord:
-    store.begin(index, max_failures=0)
+def write_shard(store: ShardStore, index: int) -> ShardRecord:
+    store.record_attempt(index, max_failures=0)
     return store.write(index, [row(place) for place in store.rows(index)], began=1.0, ended=2.0)
 
 
@@ -38,9 +38,9 @@ def test_rows_are_split_in_order(tmp_path):
 def test_kill_at_any_file_operation_leaves_a_shard_complete_or_unfinished(tmp_path):
     def run(root) -> None:
         store = shards(root)
-        store.tidy()
+        store.clean_up()
         for index in range(len(store)):
-            if index not in store.done():
+            if index not in store.find_finished():
                 write_shard(store, index)
 
     run(tmp_path / "whole")
@@ -52,22 +52,22 @@ def test_kill_at_any_file_operation_leaves_a_shard_complete_or_unfinished(tmp_pa
             file_operations(root, lambda root=root: run(root), kill_at=at)
         run(root)
         assert content(root) == content(tmp_path / "whole"), operations[at - 1]
-        assert len(shards(root).done()) == 3
+        assert len(shards(root).find_finished()) == 3
         shutil.rmtree(root)
 
 
 def test_record_has_counts_and_round_trips(tmp_path):
     store = shards(tmp_path, num_rows=2)
-    store.tidy()
+    store.clean_up()
     record = store.write(0, [row(0), row(1, "the prompt is empty")], began=5.0, ended=7.5)
     assert (record.rows, record.errors, record.prompt_tokens, record.completion_tokens) == (2, 1, 6, 4)
-    assert store.done() == {0: record} and set(record.files) == {"part-000000.jsonl", "part-000000.parquet"}
+    assert store.find_finished() == {0: record} and set(record.files) == {"part-000000.jsonl", "part-000000.parquet"}
 
 
 @pytest.mark.parametrize("spoil", ["file", "gone", "record", "other"])
 def test_shard_that_mismatches_its_record_is_unfinished(tmp_path, spoil):
     store = shards(tmp_path)
-    store.tidy()
+    store.clean_up()
     write_shard(store, 0)
     write_shard(store, 1)
     file, record = tmp_path / "answers" / "part-000001.parquet", tmp_path / "run" / "shards" / "000001.json"
@@ -79,7 +79,7 @@ def test_shard_that_mismatches_its_record_is_unfinished(tmp_path, spoil):
         record.write_text("{", encoding="utf-8")
     else:
         shutil.copy(tmp_path / "run" / "shards" / "000000.json", record)
-    assert [*store.done()] == [0]
+    assert [*store.find_finished()] == [0]
 
 
 def test_overlapping_shard_time_counts_once():

@@ -11,7 +11,7 @@ from lmray.config import Document, decode, dump
 from lmray.errors import ConfigError
 from lmray.job import PipelineJob, Step, load
 from lmray.job.gate import Gate
-from lmray.job.graph import levels, needs
+from lmray.job.graph import find_dependencies, sort_into_levels
 
 TRAIN = """
 kind: train
@@ -102,7 +102,7 @@ def test_all_problems_are_reported_at_once(written):
   judged: {promote: {artifact: x}, gate: [eval.loss < 1]}
 """)
     )
-    assert "did you mean `learning_rate`" in found["steps.train.job.train.learning_rat"]
+    assert "did you mean `compute_learning_rate`" in found["steps.train.job.train.learning_rat"]
     assert "does not report `eval.rougeL`" in found["steps.evaluate.gate.1"]
     assert "not a comparison" in found["steps.evaluate.gate.2"]
     assert "there is no step `trian`" in found["steps.evaluate.after.0"]
@@ -158,7 +158,7 @@ def test_a_federation_step_is_gated_and_promoted(written, tmp_path):
     (tmp_path / "jobs" / "federate.yaml").write_text(text, encoding="utf-8")
     gates = "gate: [eval.exact_match > production.eval.exact_match, federate.bytes < 1e9]"
     steps = f"  all: {{job: jobs/federate.yaml, {gates}}}\n  use: {{promote: {{artifact: '${{steps.all.artifact}}'}}}}"
-    assert levels(dump(load(written(steps)))["steps"]) == [["all"], ["use"]]
+    assert sort_into_levels(dump(load(written(steps)))["steps"]) == [["all"], ["use"]]
     wrong = problems(written(steps.replace("exact_match >", "accuracy >")))
     assert "does not report `eval.accuracy`" in wrong["steps.all.gate.0"]
 
@@ -176,7 +176,7 @@ def test_a_federation_step_is_gated_and_promoted(written, tmp_path):
     ],
 )
 def test_a_gate_compares(text, value, held, passes):
-    assert Gate.parse(text).holds(value, held) is passes
+    assert Gate.parse(text).passes(value, held) is passes
 
 
 @pytest.mark.parametrize("text", ["", "eval.loss", "1 < 2", "eval.loss < eval.loss", "eval.loss < 1 + 1", "f() < 1"])
@@ -191,5 +191,5 @@ def test_a_promotion_that_a_gate_needs_comes_before_it():
         "check": {"job": {"kind": "evaluate"}, "gate": ["eval.loss < 1"], "after": ["promote"]},
         "other": {"job": {"kind": "evaluate"}, "gate": ["eval.loss < 1"]},
     }
-    assert needs(steps) == {"promote": ("other",), "check": ("promote",), "other": ()}
-    assert levels(steps) == [["other"], ["promote"], ["check"]]
+    assert find_dependencies(steps) == {"promote": ("other",), "check": ("promote",), "other": ()}
+    assert sort_into_levels(steps) == [["other"], ["promote"], ["check"]]

@@ -7,7 +7,7 @@ import pytest
 from lmray.config import Document, decode, dump
 from lmray.errors import ConfigError
 from lmray.job import SweepJob
-from lmray.job.space import check_space, corners, with_values
+from lmray.job.space import check_space, list_corners, with_values
 from lmray.testing.jobs import tiny_job
 
 
@@ -49,7 +49,7 @@ def test_a_large_space_is_validated_pairwise(job):
     keys = [f"adapter.{one}" for one in ("r", "lora_alpha")]
     keys += [f"train.{one}" for one in ("max_steps", "save_steps", "per_device_train_batch_size", "seed")]
     sweep = make_sweep(job, {key: {"choice": [1, 2, 3, 4]} for key in keys})
-    found = list(corners(sweep.job, sweep.space))
+    found = list(list_corners(sweep.job, sweep.space))
     pairs = {
         (one, other, values[one], values[other]) for values in found for one in keys for other in keys if one < other
     }

@@ -48,7 +48,7 @@ def test_killed_run_resumes_from_the_bucket_despite_an_outage(
     assert first.wait() == -signal.SIGKILL, read_log("one")
     second = start("two")
     wait_until(lambda: steps() > 14 or second.poll() is not None, "steps of the second")
-    bucket_server.trouble(*[503] * 30)
+    bucket_server.inject_faults(*[503] * 30)
     stdout, _ = second.communicate()
     assert second.returncode == 0, read_log("two")
     assert json.loads(stdout)["status"] == "succeeded"

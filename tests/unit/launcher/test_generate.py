@@ -10,8 +10,8 @@ import pytest
 import yaml
 
 from lmray.config import dump
-from lmray.generate.plan import answers_folder, make_plan, prepare_answers
-from lmray.generate.program import generate, in_this_process
+from lmray.generate.plan import make_plan, output_folder, prepare_generation
+from lmray.generate.program import generate, generate_in_process
 from lmray.testing.jobs import tiny_generate_job
 
 COMMAND = """
@@ -42,7 +42,7 @@ finally:
 @pytest.mark.slow  # test_train covers a kill, tests/unit/generate the shards
 def test_killed_command_generates_each_shard_once(tiny_model, tiny_data, tmp_path):
     reference, killed = (tiny_generate_job(tiny_model, tiny_data, tmp_path / name) for name in ("whole", "alone"))
-    generate(reference, make_plan(reference, prepare_answers(reference)), in_this_process)
+    generate(reference, make_plan(reference, prepare_generation(reference)), generate_in_process)
     (tmp_path / "job.yaml").write_text(yaml.safe_dump(dump(killed)), encoding="utf-8")
     command = [sys.executable, "-c", COMMAND, "run", str(tmp_path / "job.yaml"), "--json"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
@@ -50,7 +50,7 @@ def test_killed_command_generates_each_shard_once(tiny_model, tiny_data, tmp_pat
     assert json.loads(done.stdout)["status"] == "succeeded" and "rows 24/24" in done.stderr
     assert "ended by SIGKILL; restarting" in done.stderr
     parts = [
-        {path.name: path.read_bytes() for path in sorted(answers_folder(job).glob("part-*"))}
+        {path.name: path.read_bytes() for path in sorted(output_folder(job).glob("part-*"))}
         for job in (reference, killed)
     ]
     assert parts[0] == parts[1] and len(parts[0]) == 6

@@ -9,7 +9,7 @@ from logging.handlers import BufferingHandler
 
 import pytest
 
-from lmray.launcher.spawn import in_named_process, in_new_process
+from lmray.launcher.spawn import call_in_named_subprocess, call_in_subprocess
 
 FORKED = """
 import logging
@@ -38,18 +38,18 @@ def read_records():
 
 
 def test_spawned_child_logs_through_the_parent(read_records, capfd):
-    in_new_process(WARN, "disk %d%% full", 90)
+    call_in_subprocess(WARN, "disk %d%% full", 90)
     assert read_records() == EXPECTED and capfd.readouterr().err == ""
 
 
 def test_unrouted_message_reaches_stderr_once(capfd):
-    in_new_process(WARN, "disk %d%% full", 90)
+    call_in_subprocess(WARN, "disk %d%% full", 90)
     assert capfd.readouterr().err == "warning: disk 90% full\n"
 
 
 def test_named_child_logs_messages_and_output_with_its_name(read_records, capfd):
-    in_named_process("step", WARN, "slow")
-    in_named_process("step", print, "50% done")
+    call_in_named_subprocess("step", WARN, "slow")
+    call_in_named_subprocess("step", print, "50% done")
     assert [record[1:] for record in read_records()] == [("WARNING", "step: slow"), ("INFO", "step: 50% done")]
     assert capfd.readouterr().err == ""
 

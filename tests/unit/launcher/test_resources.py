@@ -6,7 +6,7 @@ import pytest
 
 from lmray.errors import CapacityError
 from lmray.launcher import resources
-from lmray.launcher.resources import placed
+from lmray.launcher.resources import resolve_resources
 from lmray.resources.hardware import Machine
 from lmray.testing.jobs import tiny_job
 
@@ -15,9 +15,9 @@ from lmray.testing.jobs import tiny_job
 def test_worker_uses_the_containers_cpu_quota(tiny_model, tiny_data, tmp_path, monkeypatch, limit, cores):
     if limit is not None:
         (tmp_path / "cpu.max").write_text(limit)
-    monkeypatch.setattr(resources, "QUOTA", tmp_path / "cpu.max")
-    monkeypatch.setattr(resources, "this_machine", lambda: Machine("here", 8, 0, 2**36))
+    monkeypatch.setattr(resources, "CPU_QUOTA_FILE", tmp_path / "cpu.max")
+    monkeypatch.setattr(resources, "get_local_machine", lambda: Machine("here", 8, 0, 2**36))
     job = tiny_job(tiny_model, tiny_data, tmp_path / "store")
-    assert placed(job).resources.cpus_per_worker == cores
+    assert resolve_resources(job).resources.cpus_per_worker == cores
     with pytest.raises(CapacityError, match="do not fit"):
-        placed(job.changed({"resources.cpus_per_worker": 9}))
+        resolve_resources(job.changed({"resources.cpus_per_worker": 9}))

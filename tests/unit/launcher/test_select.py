@@ -10,7 +10,7 @@ from lmray.config import dump
 from lmray.job import KINDS
 from lmray.launcher import select
 from lmray.launcher.kinds import JOB_KINDS
-from lmray.launcher.select import runs_alone, runs_in_fork
+from lmray.launcher.select import can_run_in_fork, can_run_locally
 from lmray.testing.jobs import tiny_job
 
 
@@ -31,20 +31,20 @@ def test_table_has_every_job_kind():
 
 
 def test_one_worker_runs_locally_unless_ray_address_is_set(job, monkeypatch):
-    assert runs_alone(job) and runs_in_fork(dump(job))
+    assert can_run_locally(job) and can_run_in_fork(dump(job))
     for address in ("local", "10.0.0.1:6379"):
         monkeypatch.setenv("RAY_ADDRESS", address)
-        assert not runs_alone(job) and not runs_in_fork(dump(job))
+        assert not can_run_locally(job) and not can_run_in_fork(dump(job))
 
 
 @pytest.mark.parametrize("workers", [2, {"min": 1, "max": 4}])
 def test_more_workers_need_ray(job, workers):
     changed = job.changed({"sharding": "auto", "resources.workers": workers})
-    assert not runs_alone(changed) and not runs_in_fork(dump(changed))
+    assert not can_run_locally(changed) and not can_run_in_fork(dump(changed))
 
 
 def test_endpoints_and_sweeps_need_ray(job):
-    assert not any(runs_in_fork({**dump(job), "kind": kind}) for kind in ("serve", "sweep"))
+    assert not any(can_run_in_fork({**dump(job), "kind": kind}) for kind in ("serve", "sweep"))
 
 
 def test_class_defined_in_a_script_needs_ray(job, monkeypatch):
@@ -52,18 +52,18 @@ def test_class_defined_in_a_script_needs_ray(job, monkeypatch):
         pass
 
     defined = job.model_copy(update={"method": Own()})
-    assert not runs_alone(defined), "in a function"
+    assert not can_run_locally(defined), "in a function"
     monkeypatch.setattr(sys.modules["__main__"], "Own", Own, raising=False)
     Own.__module__, Own.__qualname__ = "__main__", "Own"
-    assert not runs_alone(defined), "in the script itself"
+    assert not can_run_locally(defined), "in the script itself"
 
 
 def test_cpu_job_on_a_gpu_machine_is_not_forked(job, tmp_path):
     (tmp_path / "nvidia0").touch()
-    assert runs_alone(job) and not runs_in_fork(dump(job))
-    assert runs_in_fork(dump(job.changed({"resources.gpus_per_worker": 1})))
+    assert can_run_locally(job) and not can_run_in_fork(dump(job))
+    assert can_run_in_fork(dump(job.changed({"resources.gpus_per_worker": 1})))
 
 
 @pytest.mark.parametrize("resources", [None, [], "two"])
 def test_missing_resources_mean_one_worker_and_invalid_ones_are_not_forked(resources):
-    assert runs_in_fork({"kind": "train", "resources": resources}) is (resources in (None, []))
+    assert can_run_in_fork({"kind": "train", "resources": resources}) is (resources in (None, []))

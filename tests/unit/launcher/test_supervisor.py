@@ -12,7 +12,7 @@ import pytest
 
 from lmray.config import read_document
 from lmray.errors import ConfigError, RemoteError
-from lmray.launcher.spawn import in_new_process
+from lmray.launcher.spawn import call_in_subprocess
 
 FORKED = """
 import os, signal, threading
@@ -110,18 +110,18 @@ def test_child_dies_with_its_parent():
 
 
 def test_subprocess_returns_and_raises_like_its_function():
-    assert in_new_process(os.getpid) != os.getpid()
-    assert in_new_process(os.getenv, "ASKED", ASKED="yes") == "yes"
-    assert in_new_process(gc.isenabled)
+    assert call_in_subprocess(os.getpid) != os.getpid()
+    assert call_in_subprocess(os.getenv, "ASKED", ASKED="yes") == "yes"
+    assert call_in_subprocess(gc.isenabled)
     with pytest.raises(ConfigError) as caught:
-        in_new_process(read_document, "nothing.yaml")
+        call_in_subprocess(read_document, "nothing.yaml")
     with pytest.raises(ConfigError) as here:
         read_document("nothing.yaml")
     assert (str(caught.value), caught.value.problems) == (str(here.value), here.value.problems)
     with pytest.raises(ZeroDivisionError):
-        in_new_process(operator.truediv, 1, 0)
+        call_in_subprocess(operator.truediv, 1, 0)
     with pytest.raises(RemoteError, match="ended by status 75"):
-        in_new_process(os._exit, 75)
+        call_in_subprocess(os._exit, 75)
 
 
 NAMED = """

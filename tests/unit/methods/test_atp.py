@@ -21,20 +21,20 @@ from lmray.config import dump
 from lmray.errors import DataError, DivergenceError
 from lmray.evaluate.loss import held_out_loss
 from lmray.job import TrainJob
-from lmray.methods._distill import distilled
+from lmray.methods._distill import make_distillation_loss
 from lmray.metrics.events import read_events
-from lmray.models.kernels.lm_loss import IGNORED
+from lmray.models.kernels.lm_loss import IGNORE_INDEX
 from lmray.models.loading.load import load_model
-from lmray.models.precision import round_weights
+from lmray.models.precision import cast_weights
 from lmray.models.shape import read_shape
-from lmray.pruning.gates import Gates
-from lmray.pruning.record import Pruning
-from lmray.pruning.structure import structure_of
+from lmray.pruning.gates import MaskGates
+from lmray.pruning.record import PruningRecord
+from lmray.pruning.structure import find_structure
 from lmray.storage.store import run_folder as folder_of
 from lmray.testing.jobs import curve, run_here, tiny_rows, write_jsonl
 from lmray.testing.kills import Killed, file_operations
 from lmray.testing.tiny import tiny_model_folder
-from lmray.train.planning.memory import PlannedRows, bytes_per_row, memory_parts, searched_at_once
+from lmray.train.planning.memory import PlannedBatch, estimate_memory, estimate_sequence_bytes, get_search_batch_size
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.prepare import prepare_training
 from lmray.train.policy import Policy
@@ -57,7 +57,7 @@ def test_result_is_a_smaller_model_that_transformers_loads(job, tmp_path):
     model = AutoModelForCausalLM.from_pretrained(folder_of(one) / "model")
     base = AutoModelForCausalLM.from_pretrained(one.model.source)
     record = json.loads((folder_of(one) / "model" / "pruning.json").read_text())
-    read = Pruning.beside(folder_of(one) / "model")
+    read = PruningRecord.load(folder_of(one) / "model")
     assert read is not None and read.model_dump(mode="json") == record, "what a run wrote, its class reads"
     assert record["parameters"] == {"before": base.num_parameters(), "after": model.num_parameters()}
     assert result.metrics["model.parameters"] == model.num_parameters() < base.num_parameters()
@@ -76,14 +76,14 @@ def test_result_is_a_smaller_model_that_transformers_loads(job, tmp_path):
 @pytest.mark.parametrize("trained", [pytest.param("float32", marks=pytest.mark.slow), "bfloat16"])
 def test_result_has_the_dtype_of_the_base_files_and_is_evaluated_in_it(job, tmp_path, trained):
     base = tiny_model_folder(tmp_path / "base")
-    round_weights(load_model(base, "float32"), torch.bfloat16).save_pretrained(base)
+    cast_weights(load_model(base, "float32"), torch.bfloat16).save_pretrained(base)
     one = job(model__source=str(base), model__dtype=trained, evaluate__tasks=["loss"])
     result = run_here(one, tmp_path / "scratch")
     kept = folder_of(one) / "model"
     assert {tensor.dtype for tensor in weights(one).values()} == {torch.bfloat16}
     assert json.loads((kept / "config.json").read_text())["dtype"] == "bfloat16"
     assert (kept / "model.safetensors").stat().st_size < (base / "model.safetensors").stat().st_size
-    rows = prepare_training(one).eval_rows
+    rows = prepare_training(one).eval_sequences
     again = held_out_loss(load_model(kept, trained), rows, batch_size=8, pad_token_id=0, device="cpu")
     assert result.metrics["eval.loss"] == pytest.approx(again, abs=1e-6)
 
@@ -92,7 +92,7 @@ def test_layers_of_different_widths_match_the_masked_model(job, tmp_path):
     one = job(method__shape="hetero", train__load_best_model_at_end=False)
     result = run_here(one, tmp_path / "scratch")
     folder = folder_of(one) / "model"
-    record = Pruning.beside(folder)
+    record = PruningRecord.load(folder)
     model: Any = load_model(folder, "float32")
     assert record is not None and record.shape == "hetero" and record.remaining <= 0.6
     widths = [layer.mlp.up_proj.out_features for layer in model.model.layers]
@@ -105,7 +105,7 @@ def test_depth_pruning_removes_whole_layers(job, tmp_path):
     one = job(method__layers=1, method__remaining=0.4, train__load_best_model_at_end=False)
     result = run_here(one, tmp_path / "scratch")
     folder = folder_of(one) / "model"
-    model, record = AutoModelForCausalLM.from_pretrained(folder), Pruning.beside(folder)
+    model, record = AutoModelForCausalLM.from_pretrained(folder), PruningRecord.load(folder)
     assert model.config.num_hidden_layers == 1 and record is not None and record.remaining <= 0.4
     assert "1 of 2" in (folder_of(one) / "report.html").read_text(encoding="utf-8"), "layers kept"
     assert sorted(map(len, record.kept["groups"]))[0] == 0 == logged(one)[-1]["groups"].count(0) - 1
@@ -192,8 +192,8 @@ def test_training_and_search_rows_are_disjoint(job):
     ]
     assert topics[0] and topics[1] and not topics[0] & topics[1], "`data.eval.by` keeps rows together here, too"
     assert len(sets[1]) == pytest.approx(0.25 * (len(sets[0]) + len(sets[1])), abs=4)
-    assert {example.where for row in prepared.search_rows for example in row} == sets[1]
-    assert {example.where for row in prepared.rows for example in row} == sets[0]
+    assert {example.where for row in prepared.search_sequences for example in row} == sets[1]
+    assert {example.where for row in prepared.sequences for example in row} == sets[0]
 
 
 def test_search_uses_half_the_micro_batch_and_the_plan_counts_its_memory(job, tmp_path, monkeypatch):
@@ -225,16 +225,16 @@ def test_search_uses_half_the_micro_batch_and_the_plan_counts_its_memory(job, tm
 def test_plan_accounts_for_longer_search_rows(tiny_model):
     shape = read_shape(tiny_model, lambda model: Lora(r=4).attach(model, seed=0))
     settings = {"device": "cpu", "process_bytes": 0, "optimizer_bytes": 0}
-    longest = PlannedRows(1, 400, 40, False, searched=True)
-    sizes = {"step": PlannedRows(1, 40, 4, False), "search": longest}
-    step, search = (bytes_per_row(shape, one, "float32", device="cpu") for one in sizes.values())
+    longest = PlannedBatch(1, 400, 40, False, searched=True)
+    sizes = {"step": PlannedBatch(1, 40, 4, False), "search": longest}
+    step, search = (estimate_sequence_bytes(shape, one, "float32", device="cpu") for one in sizes.values())
     for count in (1, 2, 3, 4, 8):
         rows = replace(sizes["step"], count=count, search=longest)
-        parts = memory_parts(shape, rows, "float32", **settings)
+        parts = estimate_memory(shape, rows, "float32", **settings)
         planned = sum(parts[part] for part in ("activations", "logits", "search"))
-        assert planned >= max(count * step, searched_at_once(count) * search)
+        assert planned >= max(count * step, get_search_batch_size(count) * search)
         assert planned <= count * step + (count / 2 + 1) * search
-        assert bytes_per_row(shape, rows, "float32", device="cpu") == -(-search // 2)
+        assert estimate_sequence_bytes(shape, rows, "float32", device="cpu") == -(-search // 2)
 
 
 def test_default_gate_is_deterministic(job):
@@ -269,7 +269,7 @@ def test_held_out_rows_are_excluded_from_training_and_search(job, tmp_path):
     all_held = one.changed({"data.eval.sources": [dump(one.data.train[0])]})
     with pytest.raises(DataError, match="every training row is also"):
         prepare_training(all_held)
-    assert prepare_training(all_held.changed({"method": {"name": "sft"}})).num_held_out_too == 0
+    assert prepare_training(all_held.changed({"method": {"name": "sft"}})).num_duplicates == 0
 
 
 def test_report_lists_the_rows_of_each_split(job, tmp_path):
@@ -340,9 +340,9 @@ def test_distillation_loss_is_the_kl_from_the_unmasked_model(tiny_model):
     model = get_peft_model(
         AutoModelForCausalLM.from_pretrained(tiny_model), LoraConfig(target_modules="all-linear", r=2)
     ).eval()
-    gates = Gates(model, structure_of(model, block=1))
+    gates = MaskGates(model, find_structure(model, block=1))
     ids_BT = torch.arange(24).view(2, 12)
-    labels_BT = ids_BT.masked_fill(torch.arange(12) < 5, IGNORED)
+    labels_BT = ids_BT.masked_fill(torch.arange(12) < 5, IGNORE_INDEX)
     inputs = {"input_ids": ids_BT}
     given: Any = SimpleNamespace(inputs=inputs, labels_BT=labels_BT)
     open_BTV = model(**inputs).logits.double()
@@ -355,7 +355,7 @@ def test_distillation_loss_is_the_kl_from_the_unmasked_model(tiny_model):
             taught, said = (one[row, place].log_softmax(-1) for one in (open_BTV, shut_BTV))
             expected += float((taught.exp() * (taught - said)).sum()) * 0.7 - float(said[labels_BT[row, place + 1]])
     assert float((open_BTV - shut_BTV).abs().max()) > 1e-3
-    assert float(distilled(gates, 0.7)(model, given)) == pytest.approx(expected, rel=1e-5)
+    assert float(make_distillation_loss(gates, 0.7)(model, given)) == pytest.approx(expected, rel=1e-5)
 
 
 def test_progressive_stages_remove_at_most_a_third(job, tmp_path):

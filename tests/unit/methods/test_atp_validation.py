@@ -18,8 +18,8 @@ from transformers import (
 from lmray.adapters.lora import Lora
 from lmray.errors import ConfigError
 from lmray.methods.atp import Atp
-from lmray.pruning.masks import Budget
-from lmray.pruning.structure import structure_of
+from lmray.pruning.masks import PruningBudget
+from lmray.pruning.structure import find_structure
 from lmray.train.planning.plan import make_plan
 
 REJECTED: dict[str, tuple[dict[str, Any], str, str]] = {
@@ -121,13 +121,13 @@ def test_undescribed_per_head_tensor_is_rejected():
 
 def test_head_counts_without_a_valid_config_are_never_chosen():
     model = adapted_to(LlamaConfig(**sized(4, 64), attention_bias=True))
-    structure = structure_of(model, block=1)
-    budget = Atp(remaining=0.8, multiple_of=8).budget(model, structure)
+    structure = find_structure(model, block=1)
+    budget = Atp(remaining=0.8, multiple_of=8).make_budget(model, structure)
     assert budget.group_counts == (1, 2, 4), "3 heads do not divide 64"
     scores: Any = {"groups": torch.tensor([[4.0, 4.0, 4.0, -9.0]] * 2), "channels": torch.zeros(2, 32)}
-    assert budget.cut(scores)["groups"].sum(1).tolist() != [3, 3]
-    free = Budget(structure.sizes, 0.8, "uniform")
-    assert free.cut(scores)["groups"].sum(1).tolist() == [3, 3], "which is what they are worth"
+    assert budget.project(scores)["groups"].sum(1).tolist() != [3, 3]
+    free = PruningBudget(structure.sizes, 0.8, "uniform")
+    assert free.project(scores)["groups"].sum(1).tolist() == [3, 3], "which is what they are worth"
     Atp(remaining=0.8, multiple_of=8).check(model, steps=10)
     with pytest.raises(ConfigError, match="only for 1, 2, 4") as caught:
         Atp(remaining=0.8, multiple_of=8, shape="padded").check(model, steps=10)
@@ -183,4 +183,4 @@ def test_multimodal_model_is_rejected():
     with torch.device("meta"):
         model = AutoModelForCausalLM.from_config(Gemma3Config(text_config=text, vision_config=sight))
     with pytest.raises(ConfigError, match="`gemma3` contains more than a language model"):
-        structure_of(model, block=1)
+        find_structure(model, block=1)

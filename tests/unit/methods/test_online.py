@@ -38,7 +38,7 @@ def naive_advantages(rewards, scale):
 
 @pytest.mark.parametrize("scale", ["group", "batch", "none"])
 def test_advantages_are_relative_to_the_group(scale):
-    found = Grpo(**GIVEN, scale_rewards=scale).lessons(torch.tensor(REWARDS, dtype=torch.float64))
+    found = Grpo(**GIVEN, scale_rewards=scale).advantages(torch.tensor(REWARDS, dtype=torch.float64))
     for group, expected in zip(found.tolist(), naive_advantages(REWARDS, scale), strict=True):
         assert group == pytest.approx(expected, abs=1e-9)
     assert not found[1:].any(), "nothing is learned where all are alike, whatever rounding leaves"
@@ -46,8 +46,8 @@ def test_advantages_are_relative_to_the_group(scale):
 
 def test_raft_selects_the_best_completion_above_min_reward():
     rewards = torch.tensor(REWARDS, dtype=torch.float64)
-    assert Raft(**GIVEN).lessons(rewards).tolist() == [[1, 0, 0, 0]] * 3
-    assert Raft(**GIVEN, min_reward=0.1).lessons(rewards).tolist() == [[1, 0, 0, 0], [0, 0, 0, 0], [1, 0, 0, 0]]
+    assert Raft(**GIVEN).advantages(rewards).tolist() == [[1, 0, 0, 0]] * 3
+    assert Raft(**GIVEN, min_reward=0.1).advantages(rewards).tolist() == [[1, 0, 0, 0], [0, 0, 0, 0], [1, 0, 0, 0]]
 
 
 def naive_loss(method, logprob, old, sampler, reference, advantage):
@@ -85,7 +85,7 @@ def test_losses_match_the_papers(method, advantages):
     more = {"advantage": torch.tensor(advantages, dtype=torch.float64)}
     more |= {name: torch.tensor(TOKENS[name], dtype=torch.float64) for name in ("old_logprobs", "sampler_logprobs")}
     none = torch.zeros(1, 1)
-    batch = Batch(none, none, none, num_supervised=3, num_tokens=5, answered=(2, 1), more=more)
+    batch = Batch(none, none, none, num_supervised=3, num_tokens=5, completion_lengths=(2, 1), extras=more)
     of_token = [
         naive_loss(method, *(TOKENS[name][place] for name in TOKENS), advantages[answer])
         for place, answer in enumerate((0, 0, 1))

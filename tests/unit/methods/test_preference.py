@@ -9,9 +9,9 @@ import torch
 
 from lmray.adapters.lora import Lora
 from lmray.data.batching.batch import collate
-from lmray.data.tokenization.table import Tokenised
+from lmray.data.tokenization.table import TokenizedExample
 from lmray.errors import ConfigError, DataError
-from lmray.methods._preference import Sides
+from lmray.methods._preference import PairLogprobs
 from lmray.methods.dpo import Dpo
 from lmray.methods.kto import Kto
 from lmray.methods.orpo import Orpo
@@ -66,7 +66,9 @@ def naive(method, policy, reference, tokens) -> float:
     ids=repr,
 )
 def test_losses_match_the_papers(method):
-    sides = Sides(torch.tensor(LEARNED), torch.tensor(BEFORE) if method.asks_reference else None, torch.tensor(TOKENS))
+    sides = PairLogprobs(
+        torch.tensor(LEARNED), torch.tensor(BEFORE) if method.needs_reference else None, torch.tensor(TOKENS)
+    )
     expected = [naive(method, *one) for one in zip(LEARNED, BEFORE, TOKENS, strict=True)]
     assert method.losses(sides).tolist() == pytest.approx(expected, rel=1e-5)
 
@@ -78,7 +80,7 @@ def test_label_smoothing_applies_to_some_losses_only():
 
 def test_reference_is_the_base_model_and_the_adapter_stays_trainable(tiny_model):
     base = load_model(tiny_model, "float32")
-    rows = [tuple(Tokenised([*range(at, at + 5)], [-100, -100, *range(at + 2, at + 5)]) for at in (10, 20))]
+    rows = [tuple(TokenizedExample([*range(at, at + 5)], [-100, -100, *range(at + 2, at + 5)]) for at in (10, 20))]
     batch = collate(rows, pad_token_id=0)
     objective = Dpo().objective()
     with torch.no_grad():
@@ -89,7 +91,7 @@ def test_reference_is_the_base_model_and_the_adapter_stays_trainable(tiny_model)
     for name, parameter in model.named_parameters():
         if "lora_B" in name:
             torch.nn.init.normal_(parameter, std=0.5)
-    policy = Policy(Single().place(model, lambda _: None, "cpu"), objective, max_grad_norm=1.0)
+    policy = Policy(Single().parallelize(model, lambda _: None, "cpu"), objective, max_grad_norm=1.0)
     before = policy.logprobs(batch, reference=True)
     assert before.tolist() == pytest.approx(expected, rel=1e-5) and not before.requires_grad
     now = policy.logprobs(batch)

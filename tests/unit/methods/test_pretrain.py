@@ -49,7 +49,7 @@ def job(tiny_model, corpus, tmp_path):
 
 def text_of(ready) -> str:
     """The concatenated tokens of the rows, each once."""
-    rows = [[token for one in row for token in one.input_ids.tolist()] for row in ready.rows]
+    rows = [[token for one in row for token in one.input_ids.tolist()] for row in ready.sequences]
     return ready.tokenizer.decode([*rows[0], *(token for row in rows[1:] for token in row[1:])])
 
 
@@ -58,10 +58,12 @@ def test_rows_are_the_corpus_with_eos_between_documents(job, attention):
     method = {"name": "pretrain", "cross_document_attention": attention}
     ready = prepare_training(job(method=method))
     assert text_of(ready) == "".join(f"{example.text}<|im_end|>" for example in ready.examples.train)
-    lengths = [sum(map(len, row)) for row in ready.rows]
-    assert set(lengths[:-1]) == {64} and len(ready.rows) == math.ceil((sum(map(len, ready.train.examples)) - 1) / 63)
-    assert any(len(row) > 1 for row in ready.rows) is not attention
-    assert all(one.num_supervised == len(one) - 1 for row in ready.rows for one in row)
+    lengths = [sum(map(len, row)) for row in ready.sequences]
+    assert set(lengths[:-1]) == {64} and len(ready.sequences) == math.ceil(
+        (sum(map(len, ready.train.examples)) - 1) / 63
+    )
+    assert any(len(row) > 1 for row in ready.sequences) is not attention
+    assert all(one.num_supervised == len(one) - 1 for row in ready.sequences for one in row)
 
 
 def test_documents_are_held_out_whole(job):
@@ -74,7 +76,7 @@ def test_documents_are_held_out_whole(job):
 
 def test_loss_is_plain_cross_entropy(job, tiny_model):
     ready = prepare_training(job())
-    batch = collate(ready.rows[:1], pad_token_id=0)
+    batch = collate(ready.sequences[:1], pad_token_id=0)
     model = load_model(tiny_model, "float32")
     objective = Pretrain().objective()
     with torch.no_grad():
@@ -107,7 +109,7 @@ def test_conversations_are_mixed_in_by_weight_with_completion_only_loss(job, tmp
     rendered = text_of(ready)
     assert rendered.count("<|im_start|>assistant\n") == 20 and IROHA in rendered
     learned = ready.tokenizer.decode(
-        [t for row in ready.rows for one in row for t in one.labels[1:].tolist() if t >= 0]
+        [t for row in ready.sequences for one in row for t in one.labels[1:].tolist() if t >= 0]
     )
     assert "<|im_start|>" not in learned and IROHA in learned
     assert learned.count("<|im_end|>") == 8 + 20, "one a document, one an answer"
@@ -132,7 +134,7 @@ def test_plan_reports_the_token_share_of_each_source(job, corpus, tmp_path, weig
 
 def left_out(ready) -> int:
     """The number of rows that lie entirely within a prompt."""
-    return math.ceil((sum(map(len, ready.train.examples)) - 1) / 63) - len(ready.rows)
+    return math.ceil((sum(map(len, ready.train.examples)) - 1) / 63) - len(ready.sequences)
 
 
 def test_source_can_put_the_loss_on_whole_conversations(job, tmp_path):

@@ -10,13 +10,13 @@ from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
 from lmray.data.base import Example
 from lmray.data.batching.batch import collate
-from lmray.data.tokenization.table import Tokenised
-from lmray.data.tokenization.tokenize import tokenise
+from lmray.data.tokenization.table import TokenizedExample
+from lmray.data.tokenization.tokenize import tokenize_example
 from lmray.errors import ArtifactError, ConfigError
 from lmray.methods.reward import Reward
-from lmray.models.loading.classifier import as_classifier, end_scores, with_score
+from lmray.models.loading.classifier import add_score_head, score_sequences, to_classifier
 from lmray.models.loading.load import load_model
-from lmray.rewards.base import Answered
+from lmray.rewards.base import RewardInput
 from lmray.rewards.model import Model
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
@@ -40,14 +40,14 @@ def test_losses_match_the_papers():
 
 def test_scores_match_the_classifier_at_any_position_in_a_row(tiny_model):
     texts = [Example(({"role": "user", "content": "q"}, {"role": "assistant", "content": one}), "x") for one in "ab"]
-    model = with_score(load_model(tiny_model, "float32"))
+    model = add_score_head(load_model(tiny_model, "float32"))
     torch.nn.init.normal_(model.lm_head.weight)
     tokenizer = AutoTokenizer.from_pretrained(tiny_model)
-    one, other = (tokenise(tokenizer, text) for text in texts)
+    one, other = (tokenize_example(tokenizer, text) for text in texts)
     found = []
     for rows in ([(one, other)], [(one,), (other,)], [(other, one)]):
         batch = collate(rows, pad_token_id=0)
-        found.append(end_scores(model, batch.inputs, batch.lengths).tolist())
+        found.append(score_sequences(model, batch.inputs, batch.lengths).tolist())
     assert found[1] == pytest.approx(found[0], rel=1e-4) and found[2][::-1] == pytest.approx(found[0], rel=1e-4)
 
 
@@ -55,13 +55,13 @@ def test_score_is_read_at_the_same_token_as_in_transformers(tiny_model):
     """If the EOS token is also the padding token, the score is read before it."""
     model = load_model(tiny_model, "float32")
     model.config.pad_token_id = end = model.config.eos_token_id
-    model = with_score(model)
+    model = add_score_head(model)
     torch.nn.init.normal_(model.lm_head.weight)
     texts = [[5, 6, 7, 8, end], [9, 10, end]]
-    batch = collate([(Tokenised(text, text),) for text in texts], pad_token_id=end)
+    batch = collate([(TokenizedExample(text, text),) for text in texts], pad_token_id=end)
     with torch.no_grad():
-        expected = as_classifier(model).eval()(input_ids=batch.input_ids_BT).logits[:, 0].tolist()
-        assert end_scores(model, batch.inputs, batch.lengths).tolist() == pytest.approx(expected, rel=1e-4)
+        expected = to_classifier(model).eval()(input_ids=batch.input_ids_BT).logits[:, 0].tolist()
+        assert score_sequences(model, batch.inputs, batch.lengths).tolist() == pytest.approx(expected, rel=1e-4)
 
 
 HEAD = {"name": "partial", "train_layers": ["lm_head"]}
@@ -91,10 +91,12 @@ def test_result_is_a_classifier_that_transformers_loads(job, tmp_path, adapter, 
     reward = Model(source="artifact:judge", batch_size=1)
     reward.check(storage=one.storage)
     example = Example((asked, {"role": "assistant", "content": "red 3"}), "x")
-    score = reward.start(storage=one.storage, device="cpu")
-    found = score([Answered(example, said, 3) for said in ("red 3", "no red")])
+    score = reward.make_scorer(storage=one.storage, device="cpu")
+    found = score([RewardInput(example, said, 3) for said in ("red 3", "no red")])
     assert found == pytest.approx([better, worse], rel=1e-4, abs=1e-4)
-    assert all(map(math.isfinite, score([Answered(example, said, 1) for said in ("", "\x00", "<|im_end|>", "赤" * 9)])))
+    assert all(
+        map(math.isfinite, score([RewardInput(example, said, 1) for said in ("", "\x00", "<|im_end|>", "赤" * 9)]))
+    )
     with pytest.raises(ArtifactError, match="cannot generate text"):
         make_plan(job("next", model__source="artifact:judge"))
 
@@ -130,4 +132,4 @@ def test_unsupported_jobs_are_rejected(job, tiny_model):
     with pytest.raises(ConfigError, match="`load_best_model_at_end` does not support full fine-tuning"):
         make_plan(job(adapter="full", train__eval_steps=2, train__load_best_model_at_end=True))
     with pytest.raises(ArtifactError, match="does not contain a reward model"):
-        Model(source=str(tiny_model)).start(storage=None, device="cpu")
+        Model(source=str(tiny_model)).make_scorer(storage=None, device="cpu")

@@ -1,6 +1,6 @@
 import io
 
-from lmray.metrics.counter import Counter
+from lmray.metrics.counter import ProgressCounter
 
 
 class Terminal(io.StringIO):
@@ -11,9 +11,9 @@ class Terminal(io.StringIO):
 def output_of(times: list[float], stream: io.StringIO) -> str:
     """The output of a loop that starts at time 0 and finishes one item at each of `times`."""
     now = 0.0
-    with Counter("tokenize", len(times), unit="examples", stream=stream, clock=lambda: now) as counter:
+    with ProgressCounter("tokenize", len(times), unit="examples", stream=stream, clock=lambda: now) as counter:
         for done, now in enumerate(times, start=1):  # noqa: B007
-            counter.at(done)
+            counter.update(done)
     return stream.getvalue()
 
 
@@ -36,9 +36,9 @@ def test_a_terminal_gets_a_bar():
 
 def test_unknown_total_shows_count_only():
     stream, now = io.StringIO(), 0.0
-    with Counter("read", None, unit="rows", stream=stream, clock=lambda: now) as counter:
+    with ProgressCounter("read", None, unit="rows", stream=stream, clock=lambda: now) as counter:
         for done, now in ((1000, 4.0), (1500, 6.0)):  # noqa: B007
-            counter.at(done)
+            counter.update(done)
     assert stream.getvalue().splitlines() == [
         "read 1,000/?  250 rows/s  4.0 s elapsed",
         "read 1,500/?  250 rows/s  6.0 s elapsed",

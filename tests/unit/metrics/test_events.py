@@ -7,7 +7,7 @@ import os
 
 import pytest
 
-from lmray.metrics.events import EventLog, metrics_of, read_attempts, read_events
+from lmray.metrics.events import EventLog, extract_metrics, read_attempts, read_events
 
 
 def steps(log: EventLog) -> list[int]:
@@ -71,7 +71,7 @@ def test_events_record_attempt_and_replay_across_kills(tmp_path):
     assert [(one.attempt, one.after_step, one.world_size, one.reported) for one in read_attempts(tmp_path)] == [
         *((1, 0, 2, 0), (2, 2, 3, 5), (3, 2, 1, 5))
     ]
-    assert metrics_of(events[-1]) == {"train.loss": 1.0}, "the other keys are not metrics"
+    assert extract_metrics(events[-1]) == {"train.loss": 1.0}, "the other keys are not metrics"
 
 
 def test_legacy_log_resumes_as_second_attempt(tmp_path):

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from lmray.metrics.names import METRICS, metric
+from lmray.metrics.names import METRICS, get_metric
 
 
 def test_base_metric_resolves_to_eval_metric():
-    assert metric("base.loss") is METRICS["eval.loss"]
-    assert metric("eval.loss") is METRICS["eval.loss"]
+    assert get_metric("base.loss") is METRICS["eval.loss"]
+    assert get_metric("eval.loss") is METRICS["eval.loss"]
 
 
 def test_benchmark_metrics_match_patterns():
@@ -22,8 +22,8 @@ def test_benchmark_metrics_match_patterns():
         "eval.lm_eval.wmt16.ter": "min",
         "eval.lm_eval.arc_easy.acc_stderr": "",
     }
-    assert {name: metric(name).better for name in better} == better
-    assert "Standard error" in metric("base.lm_eval.gsm8k.exact_match.strict-match_stderr").help
+    assert {name: get_metric(name).better for name in better} == better
+    assert "Standard error" in get_metric("base.lm_eval.gsm8k.exact_match.strict-match_stderr").help
 
 
 @pytest.mark.parametrize(
@@ -31,4 +31,4 @@ def test_benchmark_metrics_match_patterns():
 )
 def test_unknown_name_raises_key_error(name):
     with pytest.raises(KeyError):
-        metric(name)
+        get_metric(name)

@@ -6,7 +6,7 @@ import io
 import json
 
 from lmray.metrics.events import EventLog
-from lmray.metrics.progress import EventTail, Followed, Steps, follow
+from lmray.metrics.progress import EventTail, RunProgress, StepProgress, display_run_progress
 from lmray.metrics.progress_state import ProgressFile
 
 
@@ -15,7 +15,7 @@ def event(step, **metrics):
 
 
 def left_s(steps):
-    state = steps.standing()
+    state = steps.state()
     assert state is not None
     return state.left_s
 
@@ -23,18 +23,18 @@ def left_s(steps):
 def test_tail_returns_each_event_once(tmp_path):
     path = tmp_path / "events.jsonl"
     tail = EventTail(path)
-    assert tail.new() == []
+    assert tail.read_new() == []
     log = EventLog(path)
     log.append(1, {"train.loss": 3.0})
     log.append(2, {"train.loss": 2.0})
-    assert [one["step"] for one in tail.new()] == [1, 2]
-    assert tail.new() == []
+    assert [one["step"] for one in tail.read_new()] == [1, 2]
+    assert tail.read_new() == []
     with open(path, "a") as file:
         file.write('{"step": 3, "ti')  # a partially written event
-    assert tail.new() == []
+    assert tail.read_new() == []
     with open(path, "a") as file:
         file.write('me": 1.0}\n')
-    assert [one["step"] for one in tail.new()] == [3]
+    assert [one["step"] for one in tail.read_new()] == [3]
 
 
 def test_tail_restarts_after_log_is_rewritten(tmp_path):
@@ -42,9 +42,9 @@ def test_tail_restarts_after_log_is_rewritten(tmp_path):
     log, tail = EventLog(path), EventTail(path)
     for step in (1, 2, 3):
         log.append(step, {})
-    tail.new()
+    tail.read_new()
     log.begin_attempt(2, world_size=1)
-    assert [one["step"] for one in tail.new()] == [1, 2]
+    assert [one["step"] for one in tail.read_new()] == [1, 2]
 
 
 def test_tail_skips_truncated_line_and_tolerates_unavailable_store(tmp_path):
@@ -52,16 +52,16 @@ def test_tail_skips_truncated_line_and_tolerates_unavailable_store(tmp_path):
     path.parent.mkdir()
     log, tail = EventLog(path), EventTail(path)
     path.write_text('{"step": 1}\n{"step": 2, "ti', encoding="utf-8")
-    assert [one["step"] for one in tail.new()] == [1]
+    assert [one["step"] for one in tail.read_new()] == [1]
     log.append(3, {})
-    assert [one["step"] for one in tail.new()] == [3]
+    assert [one["step"] for one in tail.read_new()] == [3]
     path.parent.rename(tmp_path / "away")
     path.parent.write_text("a file where the folder was")
-    assert tail.new() == []
+    assert tail.read_new() == []
 
 
 def test_remaining_time_uses_rate_of_current_attempt():
-    steps = Steps(total=11)
+    steps = StepProgress(total=11)
     steps.add([event(1)])
     assert left_s(steps) is None
     steps.add([event(2), event(6)])
@@ -69,7 +69,7 @@ def test_remaining_time_uses_rate_of_current_attempt():
 
 
 def test_gap_between_attempts_does_not_affect_rate():
-    steps = Steps(total=11)
+    steps = StepProgress(total=11)
     steps.add([event(1, attempt=1), event(2, attempt=1)])
     assert left_s(steps) == 18.0
     steps.add([{**event(3, attempt=2), "time": 5000.0}])
@@ -80,10 +80,10 @@ def test_gap_between_attempts_does_not_affect_rate():
 
 
 def test_line_shows_step_losses_rate_throughput_and_times():
-    steps = Steps(total=20)
+    steps = StepProgress(total=20)
     steps.add([event(1), event(10, **{"train.learning_rate": 2e-4, "train.tokens_per_s": 3456.7, "eval.loss": 1.5})])
-    state = steps.standing()
-    assert state and state.line(elapsed_s=65.0) == (
+    state = steps.state()
+    assert state and state.format_line(elapsed_s=65.0) == (
         "step 10/20  loss 0.1000  val loss 1.5000  lr 2.00e-04  3,457 tokens/s  1 min 05 s elapsed, 20.0 s left"
     )
 
@@ -91,7 +91,7 @@ def test_line_shows_step_losses_rate_throughput_and_times():
 def test_display_ends_with_final_step(tmp_path):
     stream = io.StringIO()
     (tmp_path / "plan.json").write_text(json.dumps({"steps": 2}))
-    with follow(tmp_path, stream=stream):
+    with display_run_progress(tmp_path, stream=stream):
         log = EventLog(tmp_path / "events.jsonl")
         log.append(1, {"train.loss": 3.0})
         log.append(2, {"train.loss": 2.5})
@@ -100,26 +100,26 @@ def test_display_ends_with_final_step(tmp_path):
 
 def test_display_is_silent_without_events(tmp_path):
     stream = io.StringIO()
-    with follow(tmp_path, stream=stream):
+    with display_run_progress(tmp_path, stream=stream):
         pass
     assert stream.getvalue() == ""
 
 
 def test_evaluation_progress_is_shown_between_and_after_steps(tmp_path):
-    ProgressFile(tmp_path).tell("old: answers", 7, 7)
-    run, log, file = Followed(tmp_path), EventLog(tmp_path / "events.jsonl"), ProgressFile(tmp_path)
+    ProgressFile(tmp_path).report("old: answers", 7, 7)
+    run, log, file = RunProgress(tmp_path), EventLog(tmp_path / "events.jsonl"), ProgressFile(tmp_path)
 
     def seen() -> list[str]:
-        return [f"{one.what} {one.done}/{one.total}" for one in run.look()]
+        return [f"{one.what} {one.done}/{one.total}" for one in run.poll()]
 
     assert seen() == []
     log.append(1, {})
     assert seen() == ["step 1/None"]
     (tmp_path / "plan.json").write_text(json.dumps({"steps": 2}))
-    file.tell("held-out loss", 85, 85)
+    file.report("held-out loss", 85, 85)
     assert seen() == ["held-out loss 85/85"]
     log.append(2, {})
     assert seen() == ["step 2/2"]
-    file.tell("base: answers", 3, 3)
+    file.report("base: answers", 3, 3)
     assert seen() == ["base: answers 3/3"]
     assert seen() == ["base: answers 3/3"], "without news the latest state is repeated"

@@ -7,8 +7,8 @@ import random
 import pytest
 
 from lmray.metrics import pruning_plots as module
-from lmray.metrics.pruning_plots import freeze_step, front, pareto, plot_kept, plot_search
-from lmray.testing.pruned import made_up_events, made_up_masks
+from lmray.metrics.pruning_plots import find_freeze_step, pareto_front, plot_pareto, plot_retained, plot_search
+from lmray.testing.pruned import make_mask_log, make_pruning_events
 
 pytestmark = pytest.mark.draws
 
@@ -19,19 +19,19 @@ PNG = b"\x89PNG"
 def figures(monkeypatch):
     """Collects the figures before they are rendered to PNG."""
     drawn = []
-    png_of = module.png_of
+    png_of = module.render_png
 
     def record_figure(figure):
         drawn.append(figure)
         return png_of(figure)
 
-    monkeypatch.setattr(module, "png_of", record_figure)
+    monkeypatch.setattr(module, "render_png", record_figure)
     return drawn
 
 
 def test_masks_are_plotted_by_layer_and_step(figures, recwarn):
-    masks = made_up_masks(layers=12, steps=40, every=4, frozen=24)
-    assert plot_kept(masks, title="枝刈りの実験").startswith(PNG)
+    masks = make_mask_log(layers=12, steps=40, every=4, frozen=24)
+    assert plot_retained(masks, title="枝刈りの実験").startswith(PNG)
     (figure,) = figures
     groups, channels = figure.axes[:2]
     mesh = groups.collections[0]
@@ -45,17 +45,17 @@ def test_masks_are_plotted_by_layer_and_step(figures, recwarn):
 
 
 def test_single_mask_line_can_be_plotted():
-    assert plot_kept(made_up_masks(layers=2, steps=1, every=1, frozen=9), title="one").startswith(PNG)
+    assert plot_retained(make_mask_log(layers=2, steps=1, every=1, frozen=9), title="one").startswith(PNG)
 
 
 def test_freeze_step_is_first_frozen_line():
-    assert freeze_step(made_up_masks(layers=2, steps=20, every=5, frozen=12)) == 15
-    assert freeze_step(made_up_masks(layers=2, steps=20, every=5, frozen=99)) is None
-    assert freeze_step([]) is None
+    assert find_freeze_step(make_mask_log(layers=2, steps=20, every=5, frozen=12)) == 15
+    assert find_freeze_step(make_mask_log(layers=2, steps=20, every=5, frozen=99)) is None
+    assert find_freeze_step([]) is None
 
 
 def test_search_plot_marks_freeze_step(figures):
-    events = made_up_events(steps=40, frozen=24)
+    events = make_pruning_events(steps=40, frozen=24)
     assert (plot_search(events, 24) or b"").startswith(PNG)
     retained, budget, norms = figures[0].axes
     assert list(retained.lines[0].get_ydata()) == [event["prune.remaining"] for event in events]
@@ -85,7 +85,7 @@ ROWS = [
 
 
 def test_quality_is_plotted_against_size_and_latency(figures):
-    assert pareto(ROWS, title="品質").startswith(PNG)
+    assert plot_pareto(ROWS, title="品質").startswith(PNG)
     size, prefill, decode = figures[0].axes
     assert [axis.get_xlabel() for axis in (size, prefill, decode)] == [
         module.AXES[name] for name in ("remaining", "prefill_1_tokens_per_s", "decode_1_tokens_per_s")
@@ -98,14 +98,14 @@ def test_quality_is_plotted_against_size_and_latency(figures):
 
 def test_batch_size_8_panels_are_in_second_row(figures):
     both = {"prefill_8_tokens_per_s": 7.0, "decode_8_tokens_per_s": 70.0}
-    pareto([row | both for row in ROWS[:2]], title="five")
+    plot_pareto([row | both for row in ROWS[:2]], title="five")
     places = [axis.get_subplotspec() for axis in figures[0].axes]
     assert [(place.rowspan.start, place.colspan.start) for place in places] == [(0, 0), (0, 1), (0, 2), (1, 0), (1, 1)]
     assert figures[0].axes[4].lines[0].get_xdata()[0] == pytest.approx(1000 / 70)
 
 
 def test_unmeasured_latencies_have_no_panel(figures):
-    pareto([ROWS[3]], title="one")
+    plot_pareto([ROWS[3]], title="one")
     assert len(figures[0].axes) == 1
 
 
@@ -113,4 +113,4 @@ def test_pareto_front_has_exactly_the_undominated_points():
     rng = random.Random(0)
     points = [(rng.randint(0, 9) / 10, rng.randint(0, 9) / 10) for _ in range(30)]
     dominated = {(x, y) for x, y in points if any(a <= x and b <= y and (a, b) != (x, y) for a, b in points)}
-    assert front(points) == sorted(set(points) - dominated)
+    assert pareto_front(points) == sorted(set(points) - dominated)

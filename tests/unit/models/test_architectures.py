@@ -25,10 +25,10 @@ def test_kernels_and_paged_engine_match_table(model_type):
     model = AutoModelForCausalLM.from_config(AutoConfig.for_model(model_type, **SMALL, **no_window))
     if row.class_prefix:
         assert type(model).__name__ == f"{row.class_prefix}ForCausalLM"
-    assert (decoder.unfit(model.eval()) is None) == row.paged_engine
+    assert (decoder.find_unsupported_reason(model.eval()) is None) == row.paged_engine
     adapted = Lora(r=4).attach(model.requires_grad_(False), seed=0)
-    assert (fused.unfit(adapted) is None) == row.fused_kernels
-    assert (liger.unfit(adapted) is None) == row.liger_kernels
+    assert (fused.find_unsupported_reason(adapted) is None) == row.fused_kernels
+    assert (liger.find_unsupported_reason(adapted) is None) == row.liger_kernels
 
 
 @pytest.mark.parametrize("model_type", [*ARCHITECTURES, "gpt2"])

@@ -8,10 +8,10 @@ import shutil
 import pytest
 import torch
 
-from lmray.config import dump, identity
+from lmray.config import dump, dump_for_run_key
 from lmray.errors import ArtifactError, ConfigError
-from lmray.models.chat import Chat, check_same_chat
-from lmray.models.loading.load import load_model, load_tokenizer, stop_token_ids_in
+from lmray.models.chat import ChatSettings, check_same_chat
+from lmray.models.loading.load import load_model, load_tokenizer, read_stop_token_ids
 from lmray.models.loading.source import find_model
 from lmray.models.spec import ModelSpec
 from lmray.testing.base_model import base_model_folder
@@ -21,7 +21,7 @@ OWN = "{% for one in messages %}<{{ one.role }}>{{ one.content }}<|done|>{% endf
 
 
 def test_default_chat_settings_do_not_change_the_run_key():
-    assert {"chat_template", "add_tokens"}.isdisjoint(identity(ModelSpec(source="x")))
+    assert {"chat_template", "add_tokens"}.isdisjoint(dump_for_run_key(ModelSpec(source="x")))
     told = {"chat_template": "chatml", "add_tokens": ["<|call|>"]}
     assert told.items() <= dump(ModelSpec.model_validate({"source": "x", **told})).items()
 
@@ -51,9 +51,9 @@ def test_template_file_is_inlined(tmp_path):
 def test_unknown_end_of_turn_token_is_rejected_with_a_working_hint(base_model):
     found = find_model(str(base_model))
     with pytest.raises(ConfigError, match=r"ends a turn with '<\|done\|>'") as caught:
-        found.asked(Chat(OWN))
+        found.with_chat(ChatSettings(OWN))
     tokens = json.loads(str(caught.value.hint).partition("add_tokens: ")[2].partition("`")[0])
-    asked = found.asked(Chat(OWN, tuple(tokens)))
+    asked = found.with_chat(ChatSettings(OWN, tuple(tokens)))
     assert load_tokenizer(asked.folder).eos_token == "<|done|>"
 
 
@@ -61,24 +61,24 @@ def test_unknown_end_of_turn_token_is_rejected_with_a_working_hint(base_model):
 def test_new_tokens_start_at_the_mean_embedding(tmp_path, tied):
     base = base_model_folder(tmp_path / "base", tie_word_embeddings=tied)
     found = find_model(str(base))
-    asked = found.asked(Chat("chatml"))
+    asked = found.with_chat(ChatSettings("chatml"))
     assert asked.chat.tokens == ("<|im_start|>", "<|im_end|>") and asked.digest == found.digest
     before, after = (load_model(folder, "float32").state_dict() for folder in (base, asked.folder))
     for name in ("model.embed_tokens.weight", "lm_head.weight"):
         was, now = before[name], after[name]
         assert torch.equal(now[: len(was)], was)
         torch.testing.assert_close(now[list(asked.token_ids)], was.mean(0).expand(2, -1))
-    assert stop_token_ids_in(asked.folder) == (asked.token_ids[1], 0)
+    assert read_stop_token_ids(asked.folder) == (asked.token_ids[1], 0)
 
 
 def test_weights_are_linked_if_no_token_is_new(tiny_model):
-    asked = find_model(str(tiny_model)).asked(Chat("chatml"))
+    asked = find_model(str(tiny_model)).with_chat(ChatSettings("chatml"))
     assert not asked.token_ids
     assert (asked.folder / "model.safetensors").resolve() == (tiny_model / "model.safetensors").resolve()
 
 
 def test_existing_token_can_be_made_special_and_trained(base_model):
-    asked = find_model(str(base_model)).asked(Chat("plain", ("%",)))
+    asked = find_model(str(base_model)).with_chat(ChatSettings("plain", ("%",)))
     tokenizer = load_tokenizer(asked.folder)
     assert asked.token_ids == tuple(tokenizer("%")["input_ids"])
     assert tokenizer.decode(tokenizer("5%")["input_ids"], skip_special_tokens=True) == "5"
@@ -86,13 +86,13 @@ def test_existing_token_can_be_made_special_and_trained(base_model):
 
 def test_chat_folder_is_rebuilt_after_the_model_moves(tmp_path):
     base = base_model_folder(tmp_path / "base")
-    find_model(str(base)).asked(Chat("plain"))
+    find_model(str(base)).with_chat(ChatSettings("plain"))
     moved = shutil.move(base, tmp_path / "moved")
-    load_model(find_model(str(moved)).asked(Chat("plain")).folder, "float32")
+    load_model(find_model(str(moved)).with_chat(ChatSettings("plain")).folder, "float32")
 
 
 def test_adapter_with_other_chat_settings_is_rejected_with_both_fixes():
     with pytest.raises(ArtifactError, match="trained with chat_template: gemma") as caught:
-        check_same_chat("artifact `a`", Chat("gemma"), Chat())
+        check_same_chat("artifact `a`", ChatSettings("gemma"), ChatSettings())
     assert "set `model: {chat_template: gemma}`" in str(caught.value.hint) and "merged" in str(caught.value.hint)
-    check_same_chat("artifact `a`", Chat("gemma"), Chat("gemma"))
+    check_same_chat("artifact `a`", ChatSettings("gemma"), ChatSettings("gemma"))

@@ -18,12 +18,12 @@ from lmray.artifacts.artifact import Artifacts
 from lmray.config import Document, decode, dump
 from lmray.context import LocalContext
 from lmray.errors import ArtifactError, ConfigError
-from lmray.evaluate.command import Words, make_job
+from lmray.evaluate.command import EvaluateCommand, make_job
 from lmray.evaluate.program import evaluate
 from lmray.job import EvaluateJob, ServeJob
 from lmray.models.exporting.export import export
 from lmray.models.loading.load import load_model
-from lmray.models.rope import RopeScaling, check_positions, check_same_scaling, num_positions
+from lmray.models.rope import RopeScaling, check_positions, check_same_scaling, get_max_positions
 from lmray.models.spec import ModelSpec
 from lmray.serve.prepare import prepare_endpoint
 from lmray.storage.store import open_store
@@ -100,7 +100,7 @@ def test_logits_match_transformers_with_the_same_config(short, scaling, tmp_path
         want, got = AutoModelForCausalLM.from_pretrained(folder)(ids).logits, ours(ids).logits
         assert torch.equal(got, want)
         assert not torch.allclose(got, load_model(short, "float32")(ids).logits, atol=1e-2)
-    assert num_positions(ours.config) == 256
+    assert get_max_positions(ours.config) == 256
 
 
 def test_job_scaling_overrides_the_models():
@@ -154,7 +154,7 @@ def test_longrope_is_rejected():
 
 def test_longrope_model_is_limited_to_its_original_length():
     bands = {"short_factor": [1.0] * 4, "long_factor": [2.0] * 4, "original_max_position_embeddings": 256}
-    assert num_positions(tiny_config(rope_parameters={"rope_type": "longrope", "factor": 4.0, **bands})) == 256
+    assert get_max_positions(tiny_config(rope_parameters={"rope_type": "longrope", "factor": 4.0, **bands})) == 256
 
 
 @pytest.mark.parametrize(
@@ -230,12 +230,12 @@ PLAIN = {"model.rope_scaling": None, "data.max_length": 64}
 
 def test_artifact_records_scaling_and_rejects_another(scaled_run):
     base = scaled_run.artifacts.find("long").base
-    was = RopeScaling.of(base)
-    assert was is not None and was == RopeScaling.beside(
+    was = RopeScaling.from_record(base)
+    assert was is not None and was == RopeScaling.from_folder(
         scaled_run.artifacts.checkout(scaled_run.artifacts.find("long"))
     )
     check_same_scaling("long", was, scaled_run.job.model.rope_scaling)
-    check_same_scaling("short", RopeScaling.of({}), None)
+    check_same_scaling("short", RopeScaling.from_record({}), None)
     with pytest.raises(ArtifactError, match=r"RoPE scaling rope_type: yarn, factor: 4\.0") as caught:
         check_same_scaling("long", was, None)
     assert "set `model.rope_scaling: {rope_type: yarn" in str(caught.value.hint)
@@ -250,7 +250,7 @@ def test_export_has_scaling_in_its_config(scaled_run, tmp_path):
     plain = AutoModelForCausalLM.from_pretrained(tmp_path / "merged")
     assert plain.config.rope_parameters["rope_type"] == "yarn" and plain.config.max_position_embeddings == 256
     ours = PeftModel.from_pretrained(
-        load_model(Path(artifact.base["source"]), "float32", rope_scaling=RopeScaling.of(artifact.base)),
+        load_model(Path(artifact.base["source"]), "float32", rope_scaling=RopeScaling.from_record(artifact.base)),
         str(scaled_run.artifacts.checkout(artifact)),
     )
     ids = torch.randint(3, 250, (1, 200), generator=torch.Generator().manual_seed(0))
@@ -293,15 +293,15 @@ def test_cli_takes_scaling_from_the_artifact(scaled_run, monkeypatch):
     monkeypatch.setenv("LMRAY_STORE", scaled_run.job.storage)
     folder = scaled_run.artifacts.checkout(scaled_run.artifacts.find("long"))
     for target in ("long", str(folder)):
-        job = make_job(Words([target], "loss", ["rows.jsonl"]))
+        job = make_job(EvaluateCommand([target], "loss", ["rows.jsonl"]))
         assert job.model.rope_scaling == scaled_run.job.model.rope_scaling
 
 
 def test_corrupt_scaling_file_is_rejected(tmp_path):
-    assert RopeScaling.beside(tmp_path) is None
+    assert RopeScaling.from_folder(tmp_path) is None
     (tmp_path / "rope_scaling.json").write_text('{"rope_type": "yarn"}')
     with pytest.raises(ArtifactError, match="not a valid RoPE scaling"):
-        RopeScaling.beside(tmp_path)
+        RopeScaling.from_folder(tmp_path)
 
 
 def test_endpoint_accepts_longer_prompts_and_only_matching_adapters(scaled_run):

@@ -10,17 +10,17 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM, LlamaConfig, LlamaForCausalLM
 
-from lmray.data.batching.batch import collate, pack, unpacked
-from lmray.data.tokenization.table import Tokenised
-from lmray.engines.base import Request, Sampling
+from lmray.data.batching.batch import collate, make_unpacked, pack
+from lmray.data.tokenization.table import TokenizedExample
+from lmray.engines.base import Request, SamplingParams
 from lmray.engines.native import Native
 from lmray.errors import ConfigError
 from lmray.evaluate.loss import example_losses
 from lmray.models.kernels.lm_loss import supervised_loss
 from lmray.models.loading.load import load_model, make_model
-from lmray.models.loading.sharded_load import Deferred
-from lmray.models.rope import RopeScaling, num_positions
-from lmray.models.rope_by_example import example_lengths, follow_examples
+from lmray.models.loading.sharded_load import DeferredModel
+from lmray.models.rope import RopeScaling, get_max_positions
+from lmray.models.rope_by_example import compute_example_lengths, enable_per_example_rope
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.tiny import tiny_config, tiny_model_folder
 from lmray.train.planning.plan import make_plan
@@ -48,20 +48,24 @@ def plain(folder) -> Any:
     return AutoModelForCausalLM.from_pretrained(folder).eval()
 
 
-def examples() -> list[Tokenised]:
+def examples() -> list[TokenizedExample]:
     generator = torch.Generator().manual_seed(0)
     rows = [torch.randint(3, 250, (length,), generator=generator).tolist() for length in LENGTHS]
-    return [Tokenised(tuple(row), (-100, *row[1:])) for row in rows]
+    return [TokenizedExample(tuple(row), (-100, *row[1:])) for row in rows]
 
 
-def ids_of(one: Tokenised) -> torch.Tensor:
+def ids_of(one: TokenizedExample) -> torch.Tensor:
     return torch.tensor([[int(token) for token in one.input_ids]])
 
 
 def test_lengths_are_derived_from_positions():
     positions = torch.tensor([[0, 1, 2, 0, 0, 1], [7, 8, 9, 0, 1, 2], [1, 1, 1, 0, 1, 2]])
-    assert example_lengths(positions).tolist() == [[3, 3, 3, 1, 2, 2], [10, 10, 10, 3, 3, 3], [2, 2, 2, 3, 3, 3]]
-    assert example_lengths(torch.tensor([[4], [9]])).tolist() == [[5], [10]], "a step of generation"
+    assert compute_example_lengths(positions).tolist() == [
+        [3, 3, 3, 1, 2, 2],
+        [10, 10, 10, 3, 3, 3],
+        [2, 2, 2, 3, 3, 3],
+    ]
+    assert compute_example_lengths(torch.tensor([[4], [9]])).tolist() == [[5], [10]], "a step of generation"
 
 
 @torch.no_grad()
@@ -104,7 +108,7 @@ def test_packed_and_padded_losses_match_single_examples(short, plain_folder, att
         with torch.no_grad():
             logits_TV = plain(plain_folder)(ids_of(one), use_cache=False).logits[0, :-1]
         alone[tuple(one.input_ids)] = float(torch.nn.functional.cross_entropy(logits_TV, ids_of(one)[0, 1:]))
-    for rows, size in ((pack(given, max_length=64), 1), (pack(given, max_length=64), 4), (unpacked(given), 8)):
+    for rows, size in ((pack(given, max_length=64), 1), (pack(given, max_length=64), 4), (make_unpacked(given), 8)):
         found = example_losses(model, rows, batch_size=size, pad_token_id=0, device="cpu")
         order = list(chain.from_iterable(rows))
         for one, (loss, count) in zip(order, found, strict=True):
@@ -121,10 +125,10 @@ def test_gradients_match_single_examples(short):
             supervised_loss(model, batch.inputs, batch.labels_BT).backward()
         return [one.grad for one in model.parameters() if one.grad is not None]
 
-    alone = gradients([[row] for row in unpacked(given)])
+    alone = gradients([[row] for row in make_unpacked(given)])
     packed = gradients([pack(given, max_length=64)[:]])
-    padded = gradients([unpacked(given)[:]], padding_apart=True)
-    joined = gradients([unpacked(given)[:]])
+    padded = gradients([make_unpacked(given)[:]], padding_apart=True)
+    joined = gradients([make_unpacked(given)[:]])
     largest = max(float(one.abs().max()) for one in alone)
 
     def gap(other: list[torch.Tensor]) -> float:
@@ -135,8 +139,8 @@ def test_gradients_match_single_examples(short):
 
 
 def test_deferred_model_has_the_same_positions(short):
-    deferred = Deferred(short, "float32", rope_scaling=SCALING)
-    deferred.fill(deferred.model, "cpu")
+    deferred = DeferredModel(short, "float32", rope_scaling=SCALING)
+    deferred.materialize(deferred.model, "cpu")
     ids, model = ids_of(examples()[0]), load_model(short, "float32", rope_scaling=SCALING)
     assert torch.equal(deferred.model(ids, use_cache=False).logits, model(ids, use_cache=False).logits)
 
@@ -178,7 +182,7 @@ def test_engine_matches_transformers_on_single_prompts(short, plain_folder):
         engine = Native(max_batch_size=4, max_length=64).start(model, stop_token_ids=(), threads=1)
 
         async def answer(place: int) -> list[int]:
-            request = Request(str(place), prompts[place], Sampling(14))
+            request = Request(str(place), prompts[place], SamplingParams(14))
             return [event.token_id async for event in engine.submit(request) if event.token_id is not None]
 
         try:
@@ -192,14 +196,14 @@ def test_engine_matches_transformers_on_single_prompts(short, plain_folder):
 def test_engine_context_is_limited_by_the_factor(short):
     model = load_model(short, "float32", rope_scaling=SCALING)
     with pytest.raises(ConfigError, match="65 tokens exceed"):
-        Native(max_length=65).make_stepper(model, stop_token_ids=())
+        Native(max_length=65).make_core(model, stop_token_ids=())
 
 
 def test_model_with_dynamic_rope_in_its_config_is_patched(plain_folder):
     model = load_model(plain_folder, "float32")
-    assert num_positions(model.config) == 4 * ORIGINAL
+    assert get_max_positions(model.config) == 4 * ORIGINAL
     names = [type(module).__name__ for module in model.modules()]
-    follow_examples(model)
+    enable_per_example_rope(model)
     assert [type(module).__name__ for module in model.modules()] == names, "done twice, it is done once"
     other = load_model(plain_folder, "float32", rope_scaling=None)
     one = examples()[0]
@@ -215,6 +219,6 @@ def test_custom_dynamic_rope_code_is_rejected():
             del self.model.rotary_emb.rope_type
 
     with pytest.raises(ConfigError, match="`Own` has its own `dynamic` RoPE") as caught:
-        follow_examples(Own(config))
+        enable_per_example_rope(Own(config))
     assert caught.value.where == "model.rope_scaling" and "yarn" in str(caught.value.hint)
     assert type(make_model(config, "float32").model.rotary_emb).__mro__[1].__name__ == "_ByExample"

@@ -7,8 +7,8 @@ import torch
 import torch.nn.functional as F
 
 from lmray.ops.linear_cross_entropy import (
-    IGNORED,
-    chunk_rows,
+    IGNORE_INDEX,
+    get_chunk_rows,
     linear_cross_entropy_per_token,
     linear_cross_entropy_sum,
 )
@@ -23,7 +23,7 @@ def given(dtype: torch.dtype = torch.float32, *, bias: bool = False, scale: floa
     hidden, weight = (torch.randn(shape, generator=generator) for shape in ((N, D), (V, D)))
     shift = torch.randn(V, generator=generator).to(dtype) if bias else None
     targets = torch.randint(0, V, (N,), generator=generator)
-    targets[2] = IGNORED
+    targets[2] = IGNORE_INDEX
     return (hidden * scale).to(dtype), weight.to(dtype), shift, targets
 
 
@@ -125,5 +125,5 @@ def test_all_logits_are_never_materialized():
 
 
 def test_chunks_are_sized_in_bytes():
-    assert chunk_rows(49152, "cpu") * 49152 * 4 <= 32 * 2**20 < (chunk_rows(49152, "cpu") + 1) * 49152 * 4
-    assert chunk_rows(49152, "cuda") > chunk_rows(49152, "cpu") and chunk_rows(10**9, "cpu") == 1
+    assert get_chunk_rows(49152, "cpu") * 49152 * 4 <= 32 * 2**20 < (get_chunk_rows(49152, "cpu") + 1) * 49152 * 4
+    assert get_chunk_rows(49152, "cuda") > get_chunk_rows(49152, "cpu") and get_chunk_rows(10**9, "cpu") == 1

@@ -5,12 +5,20 @@ from __future__ import annotations
 import pytest
 import torch
 
-from lmray.ops.low_rank import MAX_LOOKED_UP, WIDTH, LowRankStack, Mixed, Product, make_pieces, num_slots
+from lmray.ops.low_rank import (
+    MAX_LOOKUP_ROWS,
+    SLOT_RANK,
+    LookupSegment,
+    LowRankStack,
+    MatmulSegment,
+    count_slots,
+    make_segments,
+)
 
 CPU = torch.device("cpu")
 NUM_INPUTS = 4
 SIZES = [(5, 3), (6, 2, 2), (4, 4), (7,)]
-RANKS = {"a": 2, "b": WIDTH, "c": 1, "d": 2 * WIDTH + 3}
+RANKS = {"a": 2, "b": SLOT_RANK, "c": 1, "d": 2 * SLOT_RANK + 3}
 SLOTS = {"a": range(1), "b": range(1, 2), "c": range(2, 3), "d": range(5, 8)}
 
 
@@ -40,7 +48,7 @@ def reference(sizes, x, rows, factors):
 
 
 def segments_of(rows):
-    return make_pieces(tuple((SLOTS.get(name), count) for name, count in rows), CPU)
+    return make_segments(tuple((SLOTS.get(name), count) for name, count in rows), CPU)
 
 
 @pytest.mark.parametrize(
@@ -72,12 +80,16 @@ def test_many_rows_use_a_matmul_and_few_share_a_lookup_segment():
     def shapes(rows):
         return [(type(one), one.rows.start, one.rows.stop) for one in segments_of(rows)]
 
-    few, many = MAX_LOOKED_UP, MAX_LOOKED_UP + 1
-    assert shapes([(None, 4), ("a", few), ("b", 2)]) == [(Mixed, 4, 6 + few)]
-    assert shapes([("a", few), ("a", 1), ("b", 1)]) == [(Product, 0, many), (Mixed, many, many + 1)]
-    assert shapes([("a", 1), ("b", many), ("c", 1)]) == [(Mixed, 0, 1), (Product, 1, 1 + many), (Mixed, 1 + many, 11)]
-    assert shapes([("a", 1), (None, 1), ("c", 1)]) == [(Mixed, 0, 1), (Mixed, 2, 3)]
-    assert [num_slots(rank) for rank in (1, WIDTH, WIDTH + 1)] == [1, 1, 2]
+    few, many = MAX_LOOKUP_ROWS, MAX_LOOKUP_ROWS + 1
+    assert shapes([(None, 4), ("a", few), ("b", 2)]) == [(LookupSegment, 4, 6 + few)]
+    assert shapes([("a", few), ("a", 1), ("b", 1)]) == [(MatmulSegment, 0, many), (LookupSegment, many, many + 1)]
+    assert shapes([("a", 1), ("b", many), ("c", 1)]) == [
+        (LookupSegment, 0, 1),
+        (MatmulSegment, 1, 1 + many),
+        (LookupSegment, 1 + many, 11),
+    ]
+    assert shapes([("a", 1), (None, 1), ("c", 1)]) == [(LookupSegment, 0, 1), (LookupSegment, 2, 3)]
+    assert [count_slots(rank) for rank in (1, SLOT_RANK, SLOT_RANK + 1)] == [1, 1, 2]
 
 
 def test_adapter_of_other_layers_leaves_its_rows_unchanged():
@@ -114,7 +126,7 @@ def test_cleared_slots_are_reused():
     assert torch.allclose(y, reference(sizes, x, [("a", 1), ("b", 1)], kept))
 
 
-@pytest.mark.parametrize("num_each", [1, MAX_LOOKED_UP + 1])
+@pytest.mark.parametrize("num_each", [1, MAX_LOOKUP_ROWS + 1])
 def test_bfloat16_error_is_within_its_precision(num_each):
     torch.manual_seed(0)
     stack = LowRankStack((64, 32), 48, torch.zeros(1, dtype=torch.bfloat16))

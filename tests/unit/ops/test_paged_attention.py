@@ -6,7 +6,7 @@ import random
 
 import torch
 
-from lmray.ops.paged_attention import SPLIT_TOKENS, PagedAttention, make_groups, make_run
+from lmray.ops.paged_attention import SPLIT_TOKENS, PagedAttention, make_decode_groups, make_prefill_chunk
 
 SIZE, DIM, NUM_KV, NUM_HEADS, SCALE = 4, 6, 2, 4, 0.3
 LAYER = slice(4, 8)
@@ -43,10 +43,10 @@ def test_decode_matches_the_reference_for_any_length():
     lengths = [3, 70, 1, 8, 65, 4]
     cache = Cache(lengths)
     q = torch.randn(len(lengths), NUM_HEADS, DIM, dtype=torch.float64)
-    groups = make_groups(lengths, cache.tables, SIZE, cache.attention.blocks_2KBE)
+    groups = make_decode_groups(lengths, cache.tables, SIZE, cache.attention.blocks_2KBE)
     assert sorted(row for group in groups for row in group.rows_n.tolist()) == list(range(len(lengths)))
     for group in groups:
-        mixed = cache.attention.one_each(q, LAYER, group, SCALE)
+        mixed = cache.attention.decode(q, LAYER, group, SCALE)
         for row, found in zip(group.rows_n.tolist(), mixed, strict=True):
             assert torch.allclose(found, cache.slow(q[row], row, lengths[row]))
 
@@ -56,7 +56,7 @@ def test_short_sequences_get_their_own_group_if_it_saves_padding():
     like = torch.zeros(1)
 
     def split(lengths: list[int]) -> list[list[int]]:
-        return [group.rows_n.tolist() for group in make_groups(lengths, tables * len(lengths), SIZE, like)]
+        return [group.rows_n.tolist() for group in make_decode_groups(lengths, tables * len(lengths), SIZE, like)]
 
     assert split([5, long, 6, long]) == [[1, 3], [0, 2]]
     assert split([long - SIZE, long]) == [[0, 1]]
@@ -70,8 +70,8 @@ def test_prefill_chunk_attends_causally_to_the_cache_and_itself():
         qkv = torch.zeros(end - start, NUM_HEADS + 2 * NUM_KV, DIM, dtype=torch.float64)
         qkv[:, :NUM_HEADS] = torch.randn(end - start, NUM_HEADS, DIM, dtype=torch.float64)
         qkv[:, NUM_HEADS:] = cache.kv[0][start:end]
-        run = make_run(rows, start, cache.tables[0], SIZE, torch.device("cpu"))
-        mixed = cache.attention.run(qkv, LAYER, run, SCALE)
+        run = make_prefill_chunk(rows, start, cache.tables[0], SIZE, torch.device("cpu"))
+        mixed = cache.attention.prefill(qkv, LAYER, run, SCALE)
         expected = [cache.slow(qkv[place, :NUM_HEADS], 0, start + place + 1) for place in range(end - start)]
         assert torch.allclose(mixed, torch.stack(expected))
 
@@ -86,7 +86,7 @@ def test_clear_zeroes_only_the_given_blocks():
     cache = Cache([9, 5])
     cache.attention.clear(LAYER, torch.tensor(cache.tables[0]))
     q = torch.randn(2, NUM_HEADS, DIM, dtype=torch.float64)
-    [group] = make_groups([9, 5], cache.tables, SIZE, cache.attention.blocks_2KBE)
-    mixed = cache.attention.one_each(q, LAYER, group, SCALE)
+    [group] = make_decode_groups([9, 5], cache.tables, SIZE, cache.attention.blocks_2KBE)
+    mixed = cache.attention.decode(q, LAYER, group, SCALE)
     assert not mixed[0].any()
     assert torch.allclose(mixed[1], cache.slow(q[1], 1, 5))

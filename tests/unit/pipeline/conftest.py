@@ -13,7 +13,7 @@ from lmray.artifacts.artifact import Artifacts
 from lmray.config import Document, decode
 from lmray.context import LocalContext, Result
 from lmray.job import PipelineJob
-from lmray.pipeline.program import Surroundings, pipeline
+from lmray.pipeline.program import StepExecutor, pipeline
 from lmray.storage.store import open_store, run_folder
 
 MODEL = {"source": "smollm2-135m"}
@@ -62,14 +62,14 @@ class Fake:
         folder = self.root / "adapter"
         folder.mkdir(exist_ok=True)
         (folder / "adapter_config.json").write_text(f'{{"rate": {job.train.learning_rate}}}', encoding="utf-8")
-        return Artifacts(open_store(job.storage)).keep(job.output.artifact, folder, base={"source": "x"}).ref
+        return Artifacts(open_store(job.storage)).register(job.output.artifact, folder, base={"source": "x"}).ref
 
     def __call__(self, job: PipelineJob, **options: Any) -> Result:
         """Runs the pipeline in this process."""
         self.ran.clear()
         self.messages.clear()
         context = LocalContext(run_folder(job), scratch=self.root / "scratch", stop=options.pop("stop", lambda: False))
-        return pipeline(job, context, Surroundings(self.run, say=self.messages.append, **options))
+        return pipeline(job, context, StepExecutor(self.run, log=self.messages.append, **options))
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from lmray.errors import ArtifactError, ConfigError, DataError
-from lmray.runs.archive import HINT
+from lmray.runs.archive import RESTART_HINT
 from lmray.storage.store import run_folder
 from tests.unit.pipeline.conftest import EVALUATE, PROMOTE, TRAIN
 
@@ -157,7 +157,7 @@ def test_conflicting_run_of_a_step_is_restarted(fake, make):
     def strict(job, *, anew=False):
         restarts.append(anew)
         if not anew:
-            raise ConfigError(f"run `{job.name}`", "already exists with different settings", hint=HINT)
+            raise ConfigError(f"run `{job.name}`", "already exists with different settings", hint=RESTART_HINT)
         return run(job)
 
     fake.run = strict

@@ -7,8 +7,8 @@ from typing import Any
 from lmray.artifacts.artifact import Artifacts
 from lmray.config import dump
 from lmray.context import LocalContext
-from lmray.pipeline.program import Surroundings, pipeline
-from lmray.programs import in_this_process
+from lmray.pipeline.program import StepExecutor, pipeline
+from lmray.programs import run_in_process
 from lmray.storage.store import open_store, run_folder
 from lmray.testing.jobs import tiny_generate_job, tiny_job
 
@@ -29,7 +29,7 @@ def test_train_evaluate_promote_export_and_generate(tiny_model, tiny_data, tmp_p
 
     def run():
         context = LocalContext(run_folder(release), scratch=tmp_path / "scratch")
-        return pipeline(release, context, Surroundings(in_this_process))
+        return pipeline(release, context, StepExecutor(run_in_process))
 
     result = run()
     outcomes = result.details["steps"]

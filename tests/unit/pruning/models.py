@@ -10,9 +10,9 @@ import torch
 from transformers import AutoModelForCausalLM
 
 from lmray.pruning.masks import Shape
-from lmray.pruning.record import Counts, KeptUnits, Pruning, record_of
-from lmray.pruning.shrink import num_parameters, shrunk
-from lmray.pruning.structure import Structure
+from lmray.pruning.record import KeptUnits, PruningRecord, WeightCounts, make_pruning_record
+from lmray.pruning.shrink import build_pruned_model, num_parameters
+from lmray.pruning.structure import PrunableStructure
 
 PARENT = {"source": "親モデル", "revision": None, "digest": "d" * 64}
 IDS = torch.randint(1, 97, (2, 21), generator=torch.Generator().manual_seed(0))
@@ -34,12 +34,12 @@ def logits(model: Any) -> torch.Tensor:
 
 
 def save(
-    model: Any, structure: Structure, kept: KeptUnits, folder: Path, *, shape: Shape, asked: float = 0.6
-) -> Pruning:
+    model: Any, structure: PrunableStructure, kept: KeptUnits, folder: Path, *, shape: Shape, asked: float = 0.6
+) -> PruningRecord:
     """Prunes `model` and saves it with its pruning record, as a run does."""
-    pruned = shrunk(model, structure, kept, shape)
-    counts = Counts(before=num_parameters(model), after=num_parameters(pruned))
-    record = record_of(structure.sizes, kept, shape=shape, asked=asked, parent=PARENT, parameters=counts)
+    pruned = build_pruned_model(model, structure, kept, shape)
+    counts = WeightCounts(before=num_parameters(model), after=num_parameters(pruned))
+    record = make_pruning_record(structure.sizes, kept, shape=shape, asked=asked, parent=PARENT, parameters=counts)
     pruned.save_pretrained(folder)
     record.save(folder)
     return record

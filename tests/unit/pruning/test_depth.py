@@ -7,7 +7,7 @@ import torch
 from transformers import AutoModelForCausalLM, Gemma3TextConfig, Qwen2Config
 
 from lmray.errors import ConfigError
-from lmray.pruning.depth import adding_influence, block_influence, layers_to_keep, no_influence, shallower
+from lmray.pruning.depth import accumulate_influence, block_influence, drop_layers, layers_to_keep, zero_influence
 from lmray.testing.tiny import tiny_config
 
 SHAPE = {"hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 4, "num_attention_heads": 4}
@@ -64,14 +64,14 @@ def test_identity_layer_is_dropped_first():
     before = logits(model)
     kept = layers_to_keep(block_influence(model, [(IDS, IDS)]), 0.75)
     assert kept == [0, 1, 3]
-    assert torch.allclose(logits(shallower(model, kept)), before, atol=1e-5)
+    assert torch.allclose(logits(drop_layers(model, kept)), before, atol=1e-5)
 
 
 @pytest.mark.parametrize("name", CONFIGS)
 def test_dropped_layers_are_skipped_and_model_loads_in_transformers(name, tmp_path):
     model = make_model(name)
     whole = logits(model)
-    pruned = shallower(model, [0, 3])
+    pruned = drop_layers(model, [0, 3])
     assert torch.equal(logits(model), whole), "the original model is unchanged"
     hooks = [
         model.model.layers[number].register_forward_hook(
@@ -105,12 +105,12 @@ def test_padding_and_recomputation_add_no_influence():
     model, real = make_model("llama"), torch.ones_like(IDS, dtype=torch.bool)
     real[:, -2:] = False
     reading = [real, None]
-    sums, short = (no_influence(model) for _ in range(2))
+    sums, short = (zero_influence(model) for _ in range(2))
     with torch.no_grad():
-        with adding_influence(model, sums, lambda: reading[0]):
+        with accumulate_influence(model, sums, lambda: reading[0]):
             model(IDS)
             reading.pop(0)
             model(IDS)
-        with adding_influence(model, short):
+        with accumulate_influence(model, short):
             model(IDS[:, :-2])
     torch.testing.assert_close(sums, short, rtol=1e-4, atol=1e-6)

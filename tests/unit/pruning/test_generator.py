@@ -5,28 +5,28 @@ from __future__ import annotations
 import pytest
 import torch
 
-from lmray.pruning.generator import Generator, draw, harden, soften
-from lmray.pruning.structure import KINDS, Sizes
+from lmray.pruning.generator import MaskGenerator, add_gumbel_noise, harden, soften
+from lmray.pruning.structure import UNIT_KINDS, LayerSizes
 
-SIZES = Sizes(layers=4, hidden=32, groups=2, heads_per_group=2, head_dim=8, channels=64, block=1)
+SIZES = LayerSizes(layers=4, hidden=32, groups=2, heads_per_group=2, head_dim=8, channels=64, block=1)
 
 
 def decide(scores, noise):
-    return soften(draw(scores, noise))
+    return soften(add_gumbel_noise(scores, noise))
 
 
 def test_gumbel_noise_is_unbiased():
-    level = {kind: torch.zeros(200, 500) for kind in KINDS}
+    level = {kind: torch.zeros(200, 500) for kind in UNIT_KINDS}
     hard = harden(decide(level, torch.Generator().manual_seed(0)))
     assert float(hard["channels"].mean()) == pytest.approx(0.5, abs=0.01)
 
 
 def test_init_scores_sets_outputs_and_keeps_gradients():
-    generator = Generator(SIZES, seed=0)
-    wanted = {kind: torch.randn(SIZES.layers, SIZES.units(kind)) for kind in KINDS}
-    generator.say(wanted)
+    generator = MaskGenerator(SIZES, seed=0)
+    wanted = {kind: torch.randn(SIZES.layers, SIZES.units(kind)) for kind in UNIT_KINDS}
+    generator.init_scores(wanted)
     scores = generator()
-    for kind in KINDS:
+    for kind in UNIT_KINDS:
         torch.testing.assert_close(scores[kind], wanted[kind], rtol=1e-4, atol=1e-5)
     scores["channels"].sum().backward()
     steepest = {name: float(one.grad.abs().max()) for name, one in generator.named_parameters() if one.grad is not None}
@@ -35,7 +35,7 @@ def test_init_scores_sets_outputs_and_keeps_gradients():
 
 
 def test_scores_and_noise_are_deterministic_by_seed():
-    one, two = Generator(SIZES, seed=3), Generator(SIZES, seed=3)
+    one, two = MaskGenerator(SIZES, seed=3), MaskGenerator(SIZES, seed=3)
     assert all(torch.equal(a, b) for a, b in zip(one().values(), two().values(), strict=True))
     scores = one()
     drawn = [decide(scores, torch.Generator().manual_seed(seed))["channels"] for seed in (5, 5, 6)]

@@ -6,12 +6,12 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM, Qwen2Config
 
-from lmray.pruning.importance.base import relative
+from lmray.pruning.importance.base import normalize_per_layer
 from lmray.pruning.importance.magnitude import magnitude
 from lmray.pruning.importance.taylor import taylor
 from lmray.pruning.importance.wanda_sp import wanda_sp
-from lmray.pruning.masks import project, remaining
-from lmray.pruning.structure import KINDS, structure_of
+from lmray.pruning.masks import project, retained_fraction
+from lmray.pruning.structure import UNIT_KINDS, find_structure
 from lmray.testing.tiny import tiny_config
 
 SHAPE = {"hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 2, "num_attention_heads": 4}
@@ -60,7 +60,7 @@ def units(layer):
 
 def expected(model, importance, *, columns_only=False):
     """[L, U] per kind: the mean of `importance(linear) -> [O, I]` over all weights of a unit."""
-    found = {kind: [] for kind in KINDS}
+    found = {kind: [] for kind in UNIT_KINDS}
     for layer in model.model.layers:
         for kind, of_kind in units(layer).items():
             found[kind].append(
@@ -86,13 +86,13 @@ def normalized(scores):
 
 
 def assert_equal(found, wanted):
-    for kind in KINDS:
+    for kind in UNIT_KINDS:
         assert found[kind].shape == wanted[kind].shape
         assert torch.allclose(found[kind], wanted[kind], rtol=1e-9, atol=0), kind
 
 
 def test_magnitude_is_the_squared_norm_of_all_weights_of_a_unit(model):
-    found = magnitude(model, structure_of(model, block=BLOCK))
+    found = magnitude(model, find_structure(model, block=BLOCK))
     assert_equal(found, normalized(expected(model, lambda linear: linear.weight.detach() ** 2)))
 
 
@@ -114,13 +114,13 @@ def test_wanda_weights_columns_by_input_norm_over_all_rows(model, rows):
     def importance(linear):
         return torch.stack([abs(column) * norm for column, norm in zip(linear.weight.T, norms[linear], strict=True)]).T
 
-    found = wanda_sp(model, structure_of(model, block=BLOCK), rows)
+    found = wanda_sp(model, find_structure(model, block=BLOCK), rows)
     assert_equal(found, normalized(expected(model, importance, columns_only=True)))
 
 
 def test_taylor_is_the_first_order_change_of_the_mean_loss(model, rows):
     before = {name: parameter.requires_grad for name, parameter in model.named_parameters()}
-    found = taylor(model, structure_of(model, block=BLOCK), rows)
+    found = taylor(model, find_structure(model, block=BLOCK), rows)
     assert {name: parameter.requires_grad for name, parameter in model.named_parameters()} == before
     assert all(parameter.grad is None for parameter in model.parameters())
 
@@ -137,23 +137,23 @@ def test_taylor_is_the_first_order_change_of_the_mean_loss(model, rows):
 
 
 def test_normalized_scores_are_invariant_to_layer_scale(model):
-    structure = structure_of(model, block=BLOCK)
+    structure = find_structure(model, block=BLOCK)
     before = magnitude(model, structure)
     with torch.no_grad():
         model.model.layers[1].mlp.down_proj.weight.mul_(10)
         model.model.layers[1].mlp.gate_proj.weight.mul_(10)
         model.model.layers[1].mlp.up_proj.weight.mul_(10)
     assert_equal(magnitude(model, structure), before)
-    assert torch.allclose(relative(before, structure)["groups"], before["groups"])
+    assert torch.allclose(normalize_per_layer(before, structure)["groups"], before["groups"])
 
 
 @pytest.mark.parametrize("name", SCORES)
 def test_projection_retains_highest_scores(name, model, rows):
-    structure = structure_of(model, block=1)
+    structure = find_structure(model, block=1)
     scores = SCORES[name](model, structure, rows)
-    masks = project(scores, structure.sizes, 0.6, shape="uniform", multiple_of=8, worth=lambda score: score)
-    assert 0.5 < float(remaining(masks, structure.sizes)) <= 0.6
-    for kind in KINDS:
+    masks = project(scores, structure.sizes, 0.6, shape="uniform", multiple_of=8, importance=lambda score: score)
+    assert 0.5 < float(retained_fraction(masks, structure.sizes)) <= 0.6
+    for kind in UNIT_KINDS:
         for layer in range(2):
             kept, gone = (scores[kind][layer][masks[kind][layer] == one] for one in (1, 0))
             assert len(gone) == 0 or kept.min() >= gone.max()
@@ -161,11 +161,11 @@ def test_projection_retains_highest_scores(name, model, rows):
 
 def test_importance_decides_between_groups_and_channels(model):
     """Unimportant groups leave the budget to the MLP; more important ones are all retained."""
-    structure = structure_of(model, block=1)
+    structure = find_structure(model, block=1)
     sizes = structure.sizes
     scores = {"groups": torch.full((2, 2), 1e-6), "channels": torch.full((2, 64), 1.0)}
-    masks = project(scores, sizes, 0.85, shape="uniform", multiple_of=8, worth=lambda score: score)
+    masks = project(scores, sizes, 0.85, shape="uniform", multiple_of=8, importance=lambda score: score)
     assert masks["groups"].sum(1).tolist() == [1.0, 1.0] and masks["channels"].sum(1).tolist() == [64.0, 64.0]
     scores["groups"] *= 2e6
-    masks = project(scores, sizes, 0.85, shape="uniform", multiple_of=8, worth=lambda score: score)
+    masks = project(scores, sizes, 0.85, shape="uniform", multiple_of=8, importance=lambda score: score)
     assert masks["groups"].sum(1).tolist() == [2.0, 2.0]

@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from lmray.engines._native.decoder import unfit
-from lmray.engines.base import Request, Sampling
+from lmray.engines._native.decoder import find_unsupported_reason
+from lmray.engines.base import Request, SamplingParams
 from lmray.engines.native import Native
 from lmray.models.loading.load import load_model
 from lmray.pruning.masks import Shape
 from lmray.pruning.record import KeptUnits
-from lmray.pruning.structure import structure_of
+from lmray.pruning.structure import find_structure
 from lmray.testing.tiny import tiny_model_folder, tiny_tokenizer
 from tests.unit.engines.conftest import NUM_NEW, STOP, greedy
 from tests.unit.pruning.models import save
@@ -40,17 +40,17 @@ def parent(tmp_path_factory) -> Path:
 def test_greedy_output_matches_transformers(name, parent, tmp_path: Path):
     shape, class_prefix, kept = CASES[name]
     model = load_model(parent, "float32")
-    structure = structure_of(model, block=16)
+    structure = find_structure(model, block=16)
     save(model, structure, kept, tmp_path, shape=shape)
     tiny_tokenizer().save_pretrained(tmp_path)
     pruned = load_model(tmp_path, "float32")
     assert type(pruned).__name__ == f"{class_prefix}ForCausalLM"
 
     async def generate() -> list[list[int]]:
-        assert unfit(pruned) is None, "not through transformers' own forward"
+        assert find_unsupported_reason(pruned) is None, "not through transformers' own forward"
         engine = Native(max_batch_size=4, max_length=128).start(pruned, stop_token_ids=STOP, threads=1)
         try:
-            requests = (Request(str(index), prompt, Sampling(NUM_NEW)) for index, prompt in enumerate(PROMPTS))
+            requests = (Request(str(index), prompt, SamplingParams(NUM_NEW)) for index, prompt in enumerate(PROMPTS))
             return await asyncio.gather(*(tokens(engine, one) for one in requests))
         finally:
             await engine.close()

@@ -21,9 +21,9 @@ from transformers import (
 )
 
 from lmray.errors import ArtifactError, ConfigError
-from lmray.pruning.record import Pruning
-from lmray.pruning.shrink import shrunk
-from lmray.pruning.structure import structure_of
+from lmray.pruning.record import PruningRecord
+from lmray.pruning.shrink import build_pruned_model
+from lmray.pruning.structure import find_structure
 from tests.unit.pruning.models import logits, make, save
 
 GROUPS, PER_GROUP, HEAD_DIM, CHANNELS, BLOCK = 4, 2, 8, 44, 8
@@ -77,8 +77,8 @@ def zero_removed(model, kept) -> None:
 @pytest.mark.parametrize("name", CONFIGS)
 def test_pruned_model_matches_zeroed_model_and_reloads(name, shape, kept, tmp_path: Path):
     model = make(CONFIGS[name])
-    structure = structure_of(model, block=BLOCK)
-    pruned = shrunk(model, structure, kept, shape)
+    structure = find_structure(model, block=BLOCK)
+    pruned = build_pruned_model(model, structure, kept, shape)
     record = save(model, structure, kept, tmp_path / "小", shape=shape)
     reloaded = AutoModelForCausalLM.from_pretrained(tmp_path / "小").eval()
     original = logits(model)
@@ -103,13 +103,13 @@ def test_pruned_model_matches_zeroed_model_and_reloads(name, shape, kept, tmp_pa
 def test_parent_model_is_unchanged():
     model = make(CONFIGS["qwen2"])
     before = {name: tensor.clone() for name, tensor in model.state_dict().items()}
-    shrunk(model, structure_of(model, block=BLOCK), UNIFORM, "uniform")
+    build_pruned_model(model, find_structure(model, block=BLOCK), UNIFORM, "uniform")
     assert all(torch.equal(before[name], tensor) for name, tensor in model.state_dict().items())
 
 
 def test_dtype_is_preserved(tmp_path: Path):
     model = make(CONFIGS["qwen3"], torch.bfloat16)
-    save(model, structure_of(model, block=BLOCK), UNIFORM, tmp_path, shape="uniform")
+    save(model, find_structure(model, block=BLOCK), UNIFORM, tmp_path, shape="uniform")
     assert {tensor.dtype for tensor in load_file(tmp_path / "model.safetensors").values()} == {torch.bfloat16}
     assert AutoModelForCausalLM.from_pretrained(tmp_path).dtype == torch.bfloat16
 
@@ -120,7 +120,7 @@ def test_llama_saved_as_mistral_keeps_tensors_and_rope(tmp_path: Path):
     torch.manual_seed(0)
     model = AutoModelForCausalLM.from_config(config).eval()
     kept = {"groups": [[0, 2, 3]] * 2, "channels": [[0, 1, 2]] * 2}
-    save(model, structure_of(model, block=BLOCK), kept, tmp_path, shape="uniform")
+    save(model, find_structure(model, block=BLOCK), kept, tmp_path, shape="uniform")
     reloaded = AutoModelForCausalLM.from_pretrained(tmp_path).eval()
     assert type(reloaded).__name__ == "MistralForCausalLM" and reloaded.config.sliding_window is None
     written = json.loads((tmp_path / "config.json").read_text())
@@ -135,21 +135,21 @@ def test_quantized_weights_are_rejected():
     model = make(CONFIGS["llama"])
     model.config.quantization_config = {"quant_method": "bitsandbytes"}
     with pytest.raises(ConfigError, match=r"model.quantization: quantized weights") as caught:
-        shrunk(model, structure_of(model, block=BLOCK), UNIFORM, "uniform")
+        build_pruned_model(model, find_structure(model, block=BLOCK), UNIFORM, "uniform")
     assert "hint: merge the adapter" in str(caught.value)
 
 
 def test_unequal_layers_are_rejected_as_uniform(tmp_path: Path):
     model = make(CONFIGS["llama"])
     with pytest.raises(ConfigError, match=r"`kept.groups` has 1 to 2 units .* not uniform"):
-        save(model, structure_of(model, block=BLOCK), PADDED, tmp_path / "x", shape="uniform")
+        save(model, find_structure(model, block=BLOCK), PADDED, tmp_path / "x", shape="uniform")
     assert not (tmp_path / "x").exists()
 
 
 def test_record_has_retained_units_parent_and_counts(tmp_path: Path):
     model = make(CONFIGS["llama"])
-    written = save(model, structure_of(model, block=BLOCK), PADDED, tmp_path, shape="padded")
-    assert Pruning.beside(tmp_path) == written
+    written = save(model, find_structure(model, block=BLOCK), PADDED, tmp_path, shape="padded")
+    assert PruningRecord.load(tmp_path) == written
     assert written.kept == PADDED and written.parent.source == "親モデル" and written.asked == 0.6
     group, channel = 2 * (PER_GROUP + 1) * HEAD_DIM * 64, 3 * 64
     assert written.prunable.before == 2 * (GROUPS * group + CHANNELS * channel)
@@ -159,7 +159,7 @@ def test_record_has_retained_units_parent_and_counts(tmp_path: Path):
 
 
 def test_unpruned_model_has_no_record(tmp_path: Path):
-    assert Pruning.beside(tmp_path) is None
+    assert PruningRecord.load(tmp_path) is None
 
 
 CORRUPTIONS = {
@@ -178,21 +178,21 @@ CORRUPTIONS = {
 @pytest.mark.parametrize(("corrupt", "message"), CORRUPTIONS.values(), ids=CORRUPTIONS)
 def test_corrupt_record_is_reported(corrupt, message, tmp_path: Path):
     model = make(CONFIGS["llama"])
-    save(model, structure_of(model, block=BLOCK), PADDED, tmp_path, shape="padded")
+    save(model, find_structure(model, block=BLOCK), PADDED, tmp_path, shape="padded")
     path = tmp_path / "pruning.json"
     record = json.loads(path.read_text(encoding="utf-8"))
     replacement = corrupt(record)
     path.write_text(replacement if isinstance(replacement, str) else json.dumps(record), encoding="utf-8")
     with pytest.raises(ArtifactError, match=r"pruning.json: is not a valid pruning record") as caught:
-        Pruning.beside(tmp_path)
+        PruningRecord.load(tmp_path)
     assert message in str(caught.value) and "hint: copy the model again" in str(caught.value)
 
 
 def test_padded_mlp_width_is_rounded_to_multiple():
     model = make(CONFIGS["llama"])
-    structure = structure_of(model, block=1)
+    structure = find_structure(model, block=1)
     kept = {"groups": [[0], [1, 2]], "channels": [[3], list(range(17))]}
-    exact, wider, whole = (shrunk(model, structure, kept, "padded", multiple_of=one) for one in (1, 16, 50))
+    exact, wider, whole = (build_pruned_model(model, structure, kept, "padded", multiple_of=one) for one in (1, 16, 50))
     assert [one.config.intermediate_size for one in (exact, wider, whole)] == [17, 32, CHANNELS]
     assert torch.allclose(logits(wider), logits(exact), atol=1e-5)
     assert torch.allclose(logits(whole), logits(exact), atol=1e-5)
@@ -203,9 +203,9 @@ def test_padded_mlp_width_is_rounded_to_multiple():
 def test_layer_without_units_is_dropped(name, shape, tmp_path: Path):
     model = make(CONFIGS[name])
     kept = {"groups": [[], [0, 3]], "channels": [[], [1, 2, 3]]}
-    record = save(model, structure_of(model, block=BLOCK), kept, tmp_path, shape=shape)
+    record = save(model, find_structure(model, block=BLOCK), kept, tmp_path, shape=shape)
     reloaded = AutoModelForCausalLM.from_pretrained(tmp_path).eval()
     zero_removed(model, kept)
     assert torch.allclose(logits(reloaded), logits(model), atol=1e-4)
     assert reloaded.config.num_hidden_layers == len(reloaded.model.layers) == 1
-    assert record.parameters.after == reloaded.num_parameters() and Pruning.beside(tmp_path) == record
+    assert record.parameters.after == reloaded.num_parameters() and PruningRecord.load(tmp_path) == record

@@ -8,8 +8,8 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from lmray.errors import ConfigError
 from lmray.models.loading.load import load_model
-from lmray.pruning.structure import structure_of
-from lmray.pruning.two_stage import IMPORTANCE, WAYS, smaller_model, write_pruned
+from lmray.pruning.structure import find_structure
+from lmray.pruning.two_stage import CRITERIA, IMPORTANCE, prune_model, write_pruned
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job, tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_model_folder
@@ -23,15 +23,15 @@ def folder(tmp_path):
     return tiny_model_folder(tmp_path / "model", num_hidden_layers=4, num_attention_heads=8, num_key_value_heads=4)
 
 
-@pytest.mark.parametrize("criterion", WAYS)
+@pytest.mark.parametrize("criterion", CRITERIA)
 def test_saved_model_matches_pruned_model_and_meets_budget(criterion, folder, tmp_path):
     before = load_model(folder, "float32")
     write_pruned(folder, tmp_path / "smaller", criterion, ROWS, remaining=0.6, multiple_of=8)
     reloaded = AutoModelForCausalLM.from_pretrained(tmp_path / "smaller").eval()
-    wanted = smaller_model(before, criterion, ROWS, remaining=0.6, multiple_of=8)
+    wanted = prune_model(before, criterion, ROWS, remaining=0.6, multiple_of=8)
     with torch.no_grad():
         assert torch.allclose(reloaded(IDS).logits, wanted(IDS).logits, atol=1e-6)
-    whole, left = (structure_of(model, block=1).sizes.prunable for model in (before, reloaded))
+    whole, left = (find_structure(model, block=1).sizes.prunable for model in (before, reloaded))
     assert 0.45 < left / whole <= 0.6
     assert AutoTokenizer.from_pretrained(tmp_path / "smaller").chat_template
     assert reloaded.dtype == before.config.dtype
@@ -54,10 +54,10 @@ def test_pruned_model_trains_in_an_ordinary_job(folder, tmp_path):
 
 def test_unknown_criterion_lists_choices(folder):
     with pytest.raises(ConfigError, match="`wanda` is unknown") as caught:
-        smaller_model(load_model(folder, "float32"), "wanda", ROWS, remaining=0.6)
+        prune_model(load_model(folder, "float32"), "wanda", ROWS, remaining=0.6)
     assert "wanda_sp" in str(caught.value) and all(name in str(caught.value) for name in IMPORTANCE)
 
 
 def test_budget_below_minimum_is_rejected(folder):
     with pytest.raises(ConfigError, match=r"0.05 is less than one key-value group"):
-        smaller_model(load_model(folder, "float32"), "magnitude", ROWS, remaining=0.05)
+        prune_model(load_model(folder, "float32"), "magnitude", ROWS, remaining=0.05)

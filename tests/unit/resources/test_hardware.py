@@ -9,16 +9,16 @@ import sys
 import psutil
 import pytest
 
-from lmray.resources.hardware import keep_few_products, measure_flops, release_heap, this_machine
+from lmray.resources.hardware import get_local_machine, limit_onednn_cache, measure_flops, release_heap
 
 
 def test_container_limit_caps_memory(tmp_path):
     (tmp_path / "limit").write_text("1048576\n")
     (tmp_path / "none").write_text("max\n")
     limits = [str(tmp_path / name) for name in ("limit", "none", "missing")]
-    assert this_machine(limits).memory_bytes == 2**20
-    assert this_machine(limits[1:]).memory_bytes == psutil.virtual_memory().total
-    assert this_machine(()).cpus >= 1
+    assert get_local_machine(limits).memory_bytes == 2**20
+    assert get_local_machine(limits[1:]).memory_bytes == psutil.virtual_memory().total
+    assert get_local_machine(()).cpus >= 1
 
 
 def test_speed_is_measured_in_flops():
@@ -67,8 +67,8 @@ def test_large_blocks_are_mmapped_whatever_was_freed_before():
 
 def test_onednn_cache_is_limited_unless_the_user_set_it(monkeypatch):
     monkeypatch.delenv("ONEDNN_PRIMITIVE_CACHE_CAPACITY", raising=False)
-    keep_few_products()
+    limit_onednn_cache()
     assert int(os.environ["ONEDNN_PRIMITIVE_CACHE_CAPACITY"]) < 1024
     monkeypatch.setenv("ONEDNN_PRIMITIVE_CACHE_CAPACITY", "2048")
-    keep_few_products()
+    limit_onednn_cache()
     assert os.environ["ONEDNN_PRIMITIVE_CACHE_CAPACITY"] == "2048"

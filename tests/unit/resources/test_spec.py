@@ -6,9 +6,9 @@ from jsonschema import Draft202012Validator
 from lmray.config import Config, Document, decode, dump
 from lmray.errors import CapacityError, ConfigError
 from lmray.job import Resources, decode_job
-from lmray.resources.capacity import check_room, room_for
-from lmray.resources.hardware import Machine, worker_memory
-from lmray.resources.spec import ONE
+from lmray.resources.capacity import check_worker_capacity, count_fitting_workers
+from lmray.resources.hardware import Machine, get_worker_memory
+from lmray.resources.spec import ONE_WORKER
 
 GIB = 2**30
 FOUR = Machine("four", 4, 0, 16 * GIB)
@@ -23,7 +23,7 @@ def test_workers_serialize_as_written():
         asked = resources(workers=written)
         assert str(asked.workers) == text and dump(asked)["workers"] == written
         assert decode(Resources, Document("job.yaml", dump(asked))) == asked
-    assert Resources().workers == ONE and dump(Resources())["workers"] == 1
+    assert Resources().workers == ONE_WORKER and dump(Resources())["workers"] == 1
     kept = {"min": 2, "max": 2, "resize_interval_s": 5.0}
     assert dump(resources(workers=kept))["workers"] == kept, "nothing that was written is lost"
 
@@ -31,8 +31,8 @@ def test_workers_serialize_as_written():
 def test_only_a_range_is_elastic_and_clamps_to_capacity():
     fixed, one_to_four = resources(workers=2).workers, resources(workers={"min": 1, "max": 4}).workers
     assert not fixed.elastic and one_to_four.elastic and one_to_four.resize_interval_s == 60
-    assert [fixed.within(room) for room in (0, 2, 9)] == [2, 2, 2]
-    assert [one_to_four.within(room) for room in (0, 2, 9)] == [1, 2, 4]
+    assert [fixed.clamp(room) for room in (0, 2, 9)] == [2, 2, 2]
+    assert [one_to_four.clamp(room) for room in (0, 2, 9)] == [1, 2, 4]
 
 
 @pytest.mark.parametrize(
@@ -64,13 +64,13 @@ class _Job(Config):
 def test_fractional_gpu_needs_a_single_worker():
     half = resources(gpus_per_worker=0.5)
     assert (
-        dump(half)["gpus_per_worker"] == half.gpu_share == 0.5
+        dump(half)["gpus_per_worker"] == half.gpu_fraction == 0.5
         and type(resources(gpus_per_worker=1.0).gpus_per_worker) is int
     )
     one = Machine("node", 8, 1, 64 * GIB, 80 * GIB)
-    check_room((one,), workers=resources(workers=1).workers, cpus=1, gpus=0.5)
-    assert room_for((one,), cpus=1, gpus=0.5) == 2
-    assert worker_memory((one,), workers=1, on_gpu=True, share=0.5) == 40 * GIB
+    check_worker_capacity((one,), workers=resources(workers=1).workers, cpus=1, gpus=0.5)
+    assert count_fitting_workers((one,), cpus=1, gpus=0.5) == 2
+    assert get_worker_memory((one,), workers=1, on_gpu=True, share=0.5) == 40 * GIB
     with pytest.raises(ConfigError, match="cannot share GPUs with each other"):
         resources(workers={"min": 1, "max": 2}, gpus_per_worker=0.5)
     with pytest.raises(ConfigError, match="a whole number, or a fraction below 1"):
@@ -91,9 +91,9 @@ def test_json_schema_accepts_number_and_range():
 
 def test_unsatisfiable_elastic_range_is_rejected_with_the_capacity():
     asked = resources(workers={"min": 3, "max": 8}).workers
-    check_room((FOUR,), workers=asked, cpus=1, gpus=0)
+    check_worker_capacity((FOUR,), workers=asked, cpus=1, gpus=0)
     with pytest.raises(CapacityError) as caught:
-        check_room((FOUR,), workers=asked, cpus=2, gpus=0)
+        check_worker_capacity((FOUR,), workers=asked, cpus=2, gpus=0)
     assert "at least 3 worker(s) with 2 core(s)" in str(caught.value) and "capacity for 2" in str(caught.value)
     assert "4 cores and 0 GPUs on 1 machine(s)" in str(caught.value)
     assert "lower `resources.workers.min` to 2" in str(caught.value)
@@ -101,9 +101,9 @@ def test_unsatisfiable_elastic_range_is_rejected_with_the_capacity():
 
 def test_idle_gpus_are_reported():
     """As when a newcomer requests one worker with all eight GPUs of a machine."""
-    assert "one of its 8 GPUs" in str(resources(gpus_per_worker=8).idle_gpus(shared=False))
-    assert resources(gpus_per_worker=8).idle_gpus(shared=True) is None
-    assert resources(workers=8, gpus_per_worker=1).idle_gpus(shared=False) is None
+    assert "one of its 8 GPUs" in str(resources(gpus_per_worker=8).describe_idle_gpus(shared=False))
+    assert resources(gpus_per_worker=8).describe_idle_gpus(shared=True) is None
+    assert resources(workers=8, gpus_per_worker=1).describe_idle_gpus(shared=False) is None
 
 
 @pytest.mark.parametrize(
@@ -122,4 +122,4 @@ def test_invalid_node_selectors_are_rejected(asked, found):
 def test_worker_memory_must_fit_on_one_machine():
     asked = resources(workers=2, memory_per_worker_gib=0.6 * FOUR.memory_bytes / 2**30)
     with pytest.raises(CapacityError, match=r"memory_per_worker_gib: 2 worker.* capacity for 1"):
-        check_room((FOUR,), workers=asked.workers, cpus=1, gpus=0, memory_bytes=asked.memory_bytes)
+        check_worker_capacity((FOUR,), workers=asked.workers, cpus=1, gpus=0, memory_bytes=asked.memory_bytes)

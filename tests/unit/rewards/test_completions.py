@@ -10,18 +10,21 @@ import pytest
 from lmray.data.base import Example
 from lmray.data.reasoning import MARKERS
 from lmray.errors import ConfigError
-from lmray.rewards.base import Answered
+from lmray.rewards.base import RewardInput
 from lmray.rewards.exact_match import ExactMatch
 from lmray.rewards.python import Python
 from lmray.rewards.regex import Regex
 
 PROMPT = [{"role": "system", "content": "Add."}, {"role": "user", "content": "1 + 41?"}]
 EXAMPLE = Example((*PROMPT, {"role": "assistant", "content": "42"}), "rows:1", {"prompt": PROMPT, "task": "sum"})
-COMPLETIONS = [Answered(EXAMPLE, "42", 2, (7, 2)), Answered(EXAMPLE, "seven", 1, (9,))]
+COMPLETIONS = [RewardInput(EXAMPLE, "42", 2, (7, 2)), RewardInput(EXAMPLE, "seven", 1, (9,))]
 
 
 def test_rewards_score_the_final_answer():
-    reasoned, unfinished = Answered(EXAMPLE, "<think>7?</think>42", 9), Answered(EXAMPLE, "42", 1, opened=MARKERS[0])
+    reasoned, unfinished = (
+        RewardInput(EXAMPLE, "<think>7?</think>42", 9),
+        RewardInput(EXAMPLE, "42", 1, open_markers=MARKERS[0]),
+    )
     assert [ExactMatch().score(one) for one in (reasoned, unfinished)] == [1, 0]
     assert [Regex(pattern=one).score(reasoned) for one in ("7", "^42$", r"^<think>.*<\/think>")] == [0, 1, 1]
 
@@ -74,10 +77,10 @@ def broken(completions):
     [from_messages, guarded, not_applicable, from_ids, text_contains, text_length, text_pattern, text_equals],
 )
 def test_trl_style_and_string_functions_run_unchanged(function):
-    score = Python(function=f"{__name__}:{function.__name__}").start(storage=None, device="cpu")
+    score = Python(function=f"{__name__}:{function.__name__}").make_scorer(storage=None, device="cpu")
     assert score(COMPLETIONS) == score(COMPLETIONS) == [1.0, 0.0]
 
 
 def test_dry_run_reports_failing_function():
     with pytest.raises(ConfigError, match="failed: KeyError: 'text'"):
-        Python(function=f"{__name__}:broken").try_out(EXAMPLE)
+        Python(function=f"{__name__}:broken").dry_run(EXAMPLE)

@@ -11,7 +11,7 @@ import pytest
 from lmray.data.base import Example
 from lmray.errors import ConfigError, RemoteError
 from lmray.rewards import endpoint
-from lmray.rewards.base import Answered
+from lmray.rewards.base import RewardInput
 from lmray.rewards.endpoint import Endpoint
 from lmray.rewards.exact_match import ExactMatch
 from lmray.rewards.json_match import JsonMatch
@@ -23,9 +23,9 @@ from lmray.rewards.regex import Regex
 CALL = {"name": "area", "arguments": {"base": [10], "unit": ["cm", ""]}}
 
 
-def make_input(text: str, *, expected: str = "The red one", accepted=None, **columns) -> Answered:
+def make_input(text: str, *, expected: str = "The red one", accepted=None, **columns) -> RewardInput:
     turns = ({"role": "user", "content": "which?"}, {"role": "assistant", "content": expected})
-    return Answered(Example(turns, "data:1", columns, accepted), text, len(text.split()))
+    return RewardInput(Example(turns, "data:1", columns, accepted), text, len(text.split()))
 
 
 @pytest.mark.parametrize(
@@ -84,8 +84,8 @@ def function(name: str) -> Python:
 
 def test_function_receives_the_arguments_it_names():
     answers = [make_input("which?: t1", topic="t1"), make_input("which?: t1", topic="t2")]
-    assert function("same_topic").start(storage=None, device="cpu")(answers) == [1.0, 0.0]
-    assert function("number_of_words").start(storage=None, device="cpu")(answers) == [2.0, 2.0]
+    assert function("same_topic").make_scorer(storage=None, device="cpu")(answers) == [1.0, 0.0]
+    assert function("number_of_words").make_scorer(storage=None, device="cpu")(answers) == [2.0, 2.0]
 
 
 def test_check_reports_missing_or_uncallable_function():
@@ -106,7 +106,7 @@ def test_check_reports_missing_or_uncallable_function():
 )
 def test_failing_function_is_reported(name, found):
     with pytest.raises(ConfigError, match=found):
-        function(name).start(storage=None, device="cpu")([make_input("a"), make_input("b")])
+        function(name).make_scorer(storage=None, device="cpu")([make_input("a"), make_input("b")])
 
 
 @pytest.fixture
@@ -143,7 +143,7 @@ def test_endpoint_scores_in_batches_and_retries_when_busy(scorer, tmp_path, monk
     url = f"http://127.0.0.1:{scorer.server_port}/score"
     reward = Endpoint(url=url, api_key_file=str(tmp_path / "key"), batch_size=2)
     reward.check(storage=None)
-    assert reward.start(storage=None, device="cpu")([make_input("a"), make_input("bb"), make_input("ccc")]) == [
+    assert reward.make_scorer(storage=None, device="cpu")([make_input("a"), make_input("bb"), make_input("ccc")]) == [
         1.0,
         2.0,
         3.0,
@@ -165,12 +165,16 @@ def test_endpoint_scores_in_batches_and_retries_when_busy(scorer, tmp_path, monk
 def test_invalid_endpoint_response_is_an_error(scorer, reply, found):
     scorer.replies.append(reply)
     with pytest.raises(RemoteError, match=found):
-        Endpoint(url=f"http://127.0.0.1:{scorer.server_port}").start(storage=None, device="cpu")([make_input("a")])
+        Endpoint(url=f"http://127.0.0.1:{scorer.server_port}").make_scorer(storage=None, device="cpu")(
+            [make_input("a")]
+        )
 
 
 def test_endpoint_gives_up_after_max_attempts(scorer, monkeypatch):
     monkeypatch.setattr(endpoint.time, "sleep", lambda seconds: None)
-    scorer.replies += [(503, {})] * endpoint.TRIES
+    scorer.replies += [(503, {})] * endpoint.MAX_ATTEMPTS
     with pytest.raises(RemoteError, match="HTTP 503"):
-        Endpoint(url=f"http://127.0.0.1:{scorer.server_port}").start(storage=None, device="cpu")([make_input("a")])
-    assert len(scorer.requests) == endpoint.TRIES
+        Endpoint(url=f"http://127.0.0.1:{scorer.server_port}").make_scorer(storage=None, device="cpu")(
+            [make_input("a")]
+        )
+    assert len(scorer.requests) == endpoint.MAX_ATTEMPTS

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from lmray.errors import CapacityError
-from lmray.runs.archive import set_aside
-from lmray.storage.files import only_writer
+from lmray.runs.archive import archive_runs
+from lmray.storage.files import write_lock
 
 
 @pytest.fixture
@@ -19,7 +19,7 @@ def run(tmp_path):
 
 def test_each_archived_run_gets_the_next_number(run):
     for number in (1, 2):
-        with set_aside([run, run.with_name("not-there")]) as moved:
+        with archive_runs([run, run.with_name("not-there")]) as moved:
             assert moved == {run: run.with_name(f"mine.{number}")} and not run.exists()
             run.mkdir()
             (run / "plan.json").write_text(str(number + 1))
@@ -27,19 +27,19 @@ def test_each_archived_run_gets_the_next_number(run):
 
 
 def test_failure_before_new_run_restores_the_archived_one(run):
-    with pytest.raises(ValueError, match="wrong"), set_aside([run]):
+    with pytest.raises(ValueError, match="wrong"), archive_runs([run]):
         raise ValueError("wrong")
     assert [one.name for one in run.parent.iterdir()] == ["mine"] and (run / "plan.json").read_text() == "1"
 
 
 def test_failure_after_new_run_keeps_both(run):
-    with pytest.raises(ValueError, match="late"), set_aside([run]):
+    with pytest.raises(ValueError, match="late"), archive_runs([run]):
         run.mkdir()
         raise ValueError("late")
     assert sorted(one.name for one in run.parent.iterdir()) == ["mine", "mine.1"]
 
 
 def test_locked_run_is_not_archived(run):
-    with only_writer(run), pytest.raises(CapacityError, match="another process"), set_aside([run]):
+    with write_lock(run), pytest.raises(CapacityError, match="another process"), archive_runs([run]):
         pass
     assert run.is_dir()

@@ -8,20 +8,20 @@ import pytest
 
 from lmray.errors import CapacityError, CheckpointError
 from lmray.runs import bucket_storage
-from lmray.runs.bucket_storage import BucketHome
+from lmray.runs.bucket_storage import BucketRunStorage
 from lmray.runs.checkpoints import checkpoint_name
-from lmray.runs.lease import FREE
-from lmray.runs.storage import run_home
+from lmray.runs.lease import RELEASED
+from lmray.runs.storage import open_run_storage
 from lmray.storage.files import MANIFEST
-from lmray.storage.retry import Patience, StoreAwayError
+from lmray.storage.retry import Retry, StoreUnavailableError
 from lmray.storage.store import open_store
 from lmray.testing.waiting import wait_until
 from tests.unit.artifacts.test_home import commit, part
 
 
 @pytest.fixture
-def home(bucket) -> BucketHome:
-    return run_home(SimpleNamespace(name="r", storage=bucket))
+def home(bucket) -> BucketRunStorage:
+    return open_run_storage(SimpleNamespace(name="r", storage=bucket))
 
 
 def put_keys(server) -> list[str]:
@@ -39,8 +39,8 @@ def test_manifest_is_uploaded_last_after_events(home, bucket_server, tmp_path):
 
 def test_interrupted_upload_is_not_a_checkpoint_and_is_removed(home, bucket, tmp_path):
     commit(home, tmp_path, 2)
-    home.add_part(part(tmp_path, 4), home.begin(4), 0)
-    assert home.newest_good(print) == home.folder / checkpoint_name(2)
+    home.add_part(part(tmp_path, 4), home.begin_checkpoint(4), 0)
+    assert home.find_latest_valid(print) == home.folder / checkpoint_name(2)
     assert open_store(bucket).folders("runs/r") == [checkpoint_name(2)]
 
 
@@ -48,7 +48,7 @@ def test_retried_upload_skips_uploaded_files(home, bucket_server, tmp_path):
     source = part(tmp_path, 2)
     (source / "weights").write_text("w", encoding="utf-8")
     home.folder.mkdir(parents=True)
-    name = home.begin(2)
+    name = home.begin_checkpoint(2)
     bucket_server.requests.clear()
     put = home._store.put
 
@@ -58,7 +58,7 @@ def test_retried_upload_skips_uploaded_files(home, bucket_server, tmp_path):
             bucket_server.down = 503
 
     home.checkpoints._store = SimpleNamespace(put=fails)
-    with pytest.raises(StoreAwayError):
+    with pytest.raises(StoreUnavailableError):
         home.add_part(source, name, 0)
     bucket_server.healthy()
     bucket_server.requests.clear()
@@ -67,18 +67,18 @@ def test_retried_upload_skips_uploaded_files(home, bucket_server, tmp_path):
 
 
 def test_writer_that_lost_its_lease_cannot_commit(home, bucket, tmp_path):
-    with home.only_writer():
+    with home.write_lock():
         commit(home, tmp_path, 2)
-        open_store(bucket).put("runs/r/.lock", FREE)
+        open_store(bucket).put("runs/r/.lock", RELEASED)
         with pytest.raises(CapacityError, match="another process"):
             commit(home, tmp_path, 4)
-    assert home.newest_good(print) == home.folder / checkpoint_name(2)
+    assert home.find_latest_valid(print) == home.folder / checkpoint_name(2)
 
 
 def test_outage_is_logged_once_and_files_are_uploaded_later(home, bucket, bucket_server, monkeypatch):
-    monkeypatch.setattr(bucket_storage, "EVERY_S", 0.01)
+    monkeypatch.setattr(bucket_storage, "SYNC_INTERVAL_S", 0.01)
     messages = []
-    with home.kept(Patience(say=messages.append)):
+    with home.syncing_up(Retry(log=messages.append)):
         bucket_server.down = 503
         (home.folder / "events.jsonl").write_text("1", encoding="utf-8")
         while not messages:
@@ -91,53 +91,53 @@ def test_outage_is_logged_once_and_files_are_uploaded_later(home, bucket, bucket
 
 
 def test_lasting_outage_fails_with_hint(home, bucket_server):
-    with pytest.raises(CheckpointError, match="hint: rerun the command"), home.kept(Patience(total_s=0)):
+    with pytest.raises(CheckpointError, match="hint: rerun the command"), home.syncing_up(Retry(total_s=0)):
         (home.folder / "result.json").write_text("1", encoding="utf-8")
         bucket_server.down = 503
 
 
 def test_bucket_error_does_not_mask_original_error(home, bucket_server):
     messages = []
-    with pytest.raises(ZeroDivisionError), home.kept(Patience(say=messages.append)):
+    with pytest.raises(ZeroDivisionError), home.syncing_up(Retry(log=messages.append)):
         (home.folder / "diverged.json").write_text("1", encoding="utf-8")
         bucket_server.down = 503
         _ = 1 / 0
-    assert messages[0].startswith("warning:") and str(home.folder) in messages[0] and home.place in messages[0]
+    assert messages[0].startswith("warning:") and str(home.folder) in messages[0] and home.location in messages[0]
 
 
 @pytest.mark.parametrize("status", [400, 403])
 def test_stop_request_arrives_after_non_transient_error(status, home, bucket, bucket_server, monkeypatch):
-    monkeypatch.setattr(bucket_storage, "EVERY_S", 0.01)
+    monkeypatch.setattr(bucket_storage, "SYNC_INTERVAL_S", 0.01)
     messages = []
-    with home.kept(Patience(say=messages.append)):
+    with home.syncing_up(Retry(log=messages.append)):
         bucket_server.down = status
         wait_until(lambda: messages, "a warning", timeout_s=20)
         bucket_server.healthy()
         open_store(bucket).put("runs/r/stop", b"")
-        wait_until(home.is_asked_to_stop, "the stop", timeout_s=20)
-    assert messages[0].startswith(f"warning: reading {home.place}/stop failed") and str(status) in messages[0]
+        wait_until(home.is_stop_requested, "the stop", timeout_s=20)
+    assert messages[0].startswith(f"warning: reading {home.location}/stop failed") and str(status) in messages[0]
 
 
 def test_stop_request_arrives_while_upload_hangs(home, bucket, monkeypatch):
-    monkeypatch.setattr(bucket_storage, "EVERY_S", 0.01)
+    monkeypatch.setattr(bucket_storage, "SYNC_INTERVAL_S", 0.01)
     sending = []
 
     def send(**options: bool) -> None:
         sending.append(options)
-        wait_until(home.is_asked_to_stop, "the stop", timeout_s=20)
+        wait_until(home.is_stop_requested, "the stop", timeout_s=20)
 
     monkeypatch.setattr(home._mirror, "send", send)
-    with home.kept(Patience()):
+    with home.syncing_up(Retry()):
         wait_until(lambda: sending, "an upload", timeout_s=20)
         open_store(bucket).put("runs/r/stop", b"")
-        wait_until(home.is_asked_to_stop, "the stop", timeout_s=10)
+        wait_until(home.is_stop_requested, "the stop", timeout_s=10)
 
 
 def test_rename_keeps_hidden_checkpoint_files_and_drops_lease(home, bucket):
     store, metadata = open_store(bucket), f"{checkpoint_name(2)}/shards/.metadata"
     store.put(f"runs/r/{metadata}", b"1")
-    with home.only_writer():
-        home.move("r.1")
+    with home.write_lock():
+        home.rename("r.1")
     assert store.list_all("runs") == [f"runs/r.1/{metadata}"]
 
 

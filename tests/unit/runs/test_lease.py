@@ -9,8 +9,8 @@ import pytest
 
 from lmray.errors import CapacityError
 from lmray.runs import lease
-from lmray.runs.lease import LOST_S, Lease, Renewing
-from lmray.storage.retry import StoreAwayError
+from lmray.runs.lease import TTL_S, Lease, LeaseRenewer
+from lmray.storage.retry import StoreUnavailableError
 from lmray.testing.waiting import wait_until
 
 
@@ -28,11 +28,11 @@ class Time:
     """A fake clock that only `sleep` advances; each sleep calls `beats`."""
 
     def __init__(self):
-        self.now, self.beats = 0.0, lambda: None
+        self.now, self.num_beats = 0.0, lambda: None
 
     def sleep(self, seconds: float) -> None:
         self.now += seconds
-        self.beats()
+        self.num_beats()
 
 
 @pytest.fixture
@@ -40,7 +40,7 @@ def make():
     store, time = FakeStore(), Time()
 
     def make_lease() -> Lease:
-        return Lease(store, "lock", place="s3://b/runs/one", clock=lambda: time.now, sleep=time.sleep)
+        return Lease(store, "lock", location="s3://b/runs/one", clock=lambda: time.now, sleep=time.sleep)
 
     make_lease.store, make_lease.time = store, time
     return make_lease
@@ -53,56 +53,56 @@ def elsewhere(store: FakeStore, **changes) -> None:
 
 
 def test_free_lease_is_acquired_at_once_and_then_excludes_others(make):
-    make().take()
+    make().acquire()
     assert make.time.now == 0
     with pytest.raises(CapacityError):
         holder = make()
-        make.time.beats = lambda: elsewhere(make.store, beats=make.time.now)
-        holder.take()
+        make.time.num_beats = lambda: elsewhere(make.store, beats=make.time.now)
+        holder.acquire()
 
 
 def test_released_lease_is_free_at_once(make, caplog):
     first, second = make(), make()
-    first.take()
-    first.give_back()
-    second.take()
+    first.acquire()
+    first.release()
+    second.acquire()
     assert make.time.now == 0 and caplog.messages == []
 
 
 def test_renewing_owner_keeps_lease_and_is_named(make, caplog):
     owner, other = make(), make()
-    owner.take()
-    make.time.beats = lambda: owner.renew() if make.time.now % 10 == 0 else None
+    owner.acquire()
+    make.time.num_beats = lambda: owner.renew() if make.time.now % 10 == 0 else None
     with pytest.raises(CapacityError, match=f"another process .process {os.getpid()}"):
-        other.take()
-    assert 0 < make.time.now < LOST_S
+        other.acquire()
+    assert 0 < make.time.now < TTL_S
     assert "waiting up to 1 min" in caplog.messages[0] and len(caplog.messages) == 1
 
 
 def test_waiting_contender_acquires_lease_on_release(make):
     owner, other = make(), make()
-    owner.take()
-    make.time.beats = lambda: owner.renew() if make.time.now < 20 else owner.give_back()
-    other.take(wait_s=120)
+    owner.acquire()
+    make.time.num_beats = lambda: owner.renew() if make.time.now < 20 else owner.release()
+    other.acquire(wait_s=120)
     assert 20 <= make.time.now < 25
     other.renew()
 
 
 def test_silent_owner_on_other_machine_loses_lease_after_ttl(make):
     owner, other = make(), make()
-    owner.take()
+    owner.acquire()
     elsewhere(make.store)
     owner._written = make.store["lock"]
-    other.take()
-    assert LOST_S <= make.time.now <= LOST_S + 5
+    other.acquire()
+    assert TTL_S <= make.time.now <= TTL_S + 5
     with pytest.raises(CapacityError, match="another process"):
         owner.renew()
 
 
 def test_exited_owner_on_this_machine_loses_lease_at_once(make, monkeypatch):
-    make().take()
-    monkeypatch.setattr(lease, "is_running", lambda pid: False)
-    make().take()
+    make().acquire()
+    monkeypatch.setattr(lease, "is_process_running", lambda pid: False)
+    make().acquire()
     assert make.time.now == 0
 
 
@@ -115,7 +115,7 @@ def test_write_with_lost_response_is_recognized_as_own(make):
         return not swap(*arguments)
 
     make.store.compare_and_swap = lost
-    holder.take()
+    holder.acquire()
     make.store.compare_and_swap = lost
     holder.renew()
     holder.renew()
@@ -124,30 +124,30 @@ def test_write_with_lost_response_is_recognized_as_own(make):
 
 def test_corrupt_lease_is_free(make):
     make.store["lock"] = b"corrupt"
-    make().take()
+    make().acquire()
     assert make.time.now == 0
 
 
 def test_renewer_renews_in_background_and_releases_on_exit(make, monkeypatch):
-    monkeypatch.setattr(lease, "RENEW_S", 0.001)
+    monkeypatch.setattr(lease, "RENEW_INTERVAL_S", 0.001)
     holder, renewed = make(), []
-    holder.take()
+    holder.acquire()
     renew = holder.renew
     monkeypatch.setattr(holder, "renew", lambda: renewed.append(renew()))
-    with Renewing(holder):
+    with LeaseRenewer(holder):
         while len(renewed) < 3:
             pass
-    assert make.store["lock"] == lease.FREE
+    assert make.store["lock"] == lease.RELEASED
 
 
 @pytest.mark.parametrize(
     ("error", "num_warnings"),
-    [(StoreAwayError("503"), 0), (CapacityError("s3://b", "access denied"), 1), (ValueError("a bug"), 1)],
+    [(StoreUnavailableError("503"), 0), (CapacityError("s3://b", "access denied"), 1), (ValueError("a bug"), 1)],
 )
 def test_renewals_survive_errors(error, num_warnings, make, monkeypatch, caplog):
-    monkeypatch.setattr(lease, "RENEW_S", 0.001)
+    monkeypatch.setattr(lease, "RENEW_INTERVAL_S", 0.001)
     holder, errors, swap = make(), [error] * 3, make.store.compare_and_swap
-    holder.take()
+    holder.acquire()
     taken = make.store["lock"]
 
     def failing(*arguments) -> bool:
@@ -156,19 +156,19 @@ def test_renewals_survive_errors(error, num_warnings, make, monkeypatch, caplog)
         return swap(*arguments)
 
     make.store.compare_and_swap = failing
-    with Renewing(holder):
+    with LeaseRenewer(holder):
         wait_until(lambda: make.store["lock"] != taken, "a renewal after the errors", timeout_s=20)
     logged = [(record.levelname, str(error) in record.getMessage()) for record in caplog.records]
     assert logged == [("WARNING", True)] * num_warnings
 
 
 def test_a_lost_lease_is_reported_and_left_to_its_new_owner(make, monkeypatch, caplog):
-    monkeypatch.setattr(lease, "RENEW_S", 0.001)
+    monkeypatch.setattr(lease, "RENEW_INTERVAL_S", 0.001)
     holder = make()
-    holder.take()
+    holder.acquire()
     elsewhere(make.store, token="another")
     taken = make.store["lock"]
-    with Renewing(holder):
+    with LeaseRenewer(holder):
         wait_until(lambda: caplog.messages, "a warning", timeout_s=20)
     (warning,) = caplog.messages
     assert "lost the lease on s3://b/runs/one" in warning and "node-7" in warning and make.store["lock"] == taken

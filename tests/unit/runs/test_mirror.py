@@ -8,30 +8,30 @@ from pathlib import Path
 import pytest
 
 from lmray.runs import mirror
-from lmray.runs.mirror import RunCopy
+from lmray.runs.mirror import RunMirror
 from lmray.storage.bucket_store import BucketStore
-from lmray.storage.retry import StoreAwayError
+from lmray.storage.retry import StoreUnavailableError
 
 
 @pytest.fixture
 def machine(bucket, tmp_path, monkeypatch):
     """Returns the run's mirror on the machine of a given name."""
 
-    def copy(name: str) -> RunCopy:
+    def copy(name: str) -> RunMirror:
         monkeypatch.setenv("LMRAY_CACHE", str(tmp_path / name))
-        return RunCopy(BucketStore(bucket, patience=None, retries=0), "runs/one")
+        return RunMirror(BucketStore(bucket, retry=None, retries=0), "runs/one")
 
     return copy
 
 
-def write(copy: RunCopy, **files: str) -> None:
+def write(copy: RunMirror, **files: str) -> None:
     for name, text in files.items():
         path = copy.folder / name.replace("__", "/").replace("_json", ".json")
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text, encoding="utf-8")
 
 
-def files(copy: RunCopy) -> dict[str, str]:
+def files(copy: RunMirror) -> dict[str, str]:
     found = (path for path in copy.folder.rglob("*") if path.is_file() and not path.name.startswith("."))
     return {path.relative_to(copy.folder).as_posix(): path.read_text(encoding="utf-8") for path in found}
 
@@ -40,12 +40,12 @@ def test_pull_gets_what_another_machine_pushed(machine):
     one, other = machine("one"), machine("other")
     write(one, plan_json="1", adapter__weights="a")
     one.send()
-    other.bring()
+    other.pull()
     assert files(other) == {"plan.json": "1", "adapter/weights": "a"}
     write(one, plan_json="2")
     (one.folder / "adapter" / "weights").unlink()
     one.send()
-    other.bring()
+    other.pull()
     assert files(other) == {"plan.json": "2"}
 
 
@@ -71,14 +71,14 @@ def test_completion_markers_are_uploaded_last(machine, bucket_server):
 
 
 def test_background_push_skips_large_files_and_markers(machine, monkeypatch):
-    monkeypatch.setattr(mirror, "SMALL_BYTES", 3)
+    monkeypatch.setattr(mirror, "MAX_BACKGROUND_BYTES", 3)
     one, other = machine("one"), machine("other")
     write(one, result_json="", events="123", weights="1234")
-    one.send(passing=True)
-    other.bring()
+    one.send(background=True)
+    other.pull()
     assert files(other) == {"events": "123"}
     one.send()
-    other.bring()
+    other.pull()
     assert files(other) == files(one)
 
 
@@ -86,10 +86,10 @@ def test_hidden_files_and_checkpoints_are_not_synced(machine):
     one, other = machine("one"), machine("other")
     write(one, **{".lock": "", "checkpoint-00000001__weights": "", "ray-train__state": "", ".half.tmp": "", "a": ""})
     one.send()
-    other.bring()
+    other.pull()
     assert files(other) == {"a": ""}
-    other.bring(attempt="2")
-    one.bring(attempt="2")
+    other.pull(attempt="2")
+    one.pull(attempt="2")
     assert (one.folder / "checkpoint-00000001" / "weights").is_file()
 
 
@@ -97,11 +97,11 @@ def test_pull_keeps_local_changes(machine):
     one, other = machine("one"), machine("other")
     write(one, events="1", told="1")
     one.send()
-    other.bring()
+    other.pull()
     write(one, events="12")
     write(other, told="2")
     other.send()
-    one.bring()
+    one.pull()
     assert files(one) == {"events": "12", "told": "2"}
 
 
@@ -110,13 +110,13 @@ def test_new_attempt_resets_mirror_to_bucket(machine):
     write(one, events="1", plan_json="1")
     one.send()
     write(one, events="12", result_json="never sent")
-    other.bring(attempt="2")
+    other.pull(attempt="2")
     write(other, plan_json="2")
     other.send()
-    one.bring(attempt="3")
+    one.pull(attempt="3")
     assert files(one) == {"events": "1", "plan.json": "2"}
     write(one, events="123")
-    one.bring(attempt="3")  # another process of the same attempt on this machine
+    one.pull(attempt="3")  # another process of the same attempt on this machine
     assert files(one)["events"] == "123"
 
 
@@ -125,10 +125,10 @@ def test_interrupted_reset_is_repeated(machine, bucket_server):
     write(one, a="1", b="1")
     one.send()
     write(other, stale="")
-    bucket_server.trouble(503)
-    with pytest.raises(StoreAwayError):
-        other.bring(attempt="2")
-    other.bring(attempt="2")
+    bucket_server.inject_faults(503)
+    with pytest.raises(StoreUnavailableError):
+        other.pull(attempt="2")
+    other.pull(attempt="2")
     assert files(other) == files(one)
 
 
@@ -136,11 +136,11 @@ def test_failed_push_can_be_retried(machine, bucket_server):
     one, other = machine("one"), machine("other")
     write(one, a="1", b="1")
     bucket_server.down = 503
-    with pytest.raises(StoreAwayError):
+    with pytest.raises(StoreUnavailableError):
         one.send()
     bucket_server.healthy()
     one.send()
-    other.bring()
+    other.pull()
     assert files(other) == {"a": "1", "b": "1"}
 
 
@@ -149,8 +149,8 @@ def test_background_sync_skips_locked_mirror(machine, bucket_server):
     write(one, a="1")
     with one._locked_index():
         bucket_server.requests.clear()
-        one.send(passing=True)
-        one.bring(passing=True)
+        one.send(background=True)
+        one.pull(background=True)
         assert bucket_server.requests == []
 
 
@@ -160,6 +160,6 @@ def test_corrupt_index_is_rebuilt(machine):
     one.send()
     Path(one.folder, mirror.INDEX).write_text("{", encoding="utf-8")
     os.utime(one.folder / "a")
-    one.bring()
+    one.pull()
     one.send()
     assert files(one) == {"a": "1"}

@@ -7,7 +7,7 @@ import torch
 from transformers import optimization
 
 from lmray.components import SCHEDULES
-from lmray.schedules.base import learning_rate
+from lmray.schedules.base import compute_learning_rate
 from lmray.schedules.inverse_sqrt import InverseSqrt
 from lmray.schedules.polynomial import Polynomial
 from lmray.schedules.warmup_stable_decay import WarmupStableDecay
@@ -16,7 +16,10 @@ STEPS, PEAK = 40, 2e-3
 
 
 def rates(schedule, *, steps=STEPS, peak=PEAK, warmup=0.2):
-    return [learning_rate(schedule, step, steps=steps, peak=peak, warmup_ratio=warmup) for step in range(1, steps + 1)]
+    return [
+        compute_learning_rate(schedule, step, steps=steps, peak=peak, warmup_ratio=warmup)
+        for step in range(1, steps + 1)
+    ]
 
 
 def theirs(make, **settings) -> list[float]:

@@ -11,19 +11,21 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lmray.scheduling.canary import Moments, Rule, Tally, objection, takes_canary
+from lmray.scheduling.canary import Moments, RollbackRule, VersionStats, find_rollback_reason, routes_to_canary
 
-RULE = Rule(min_requests=50)
+RULE = RollbackRule(min_requests=50)
 
 
-def tally(seed: int, *, count: int = 400, error_rate: float = 0.01, seconds: float = 0.2, score: float = 0.8) -> Tally:
+def tally(
+    seed: int, *, count: int = 400, error_rate: float = 0.01, seconds: float = 0.2, score: float = 0.8
+) -> VersionStats:
     """Statistics of requests sampled with these rates."""
-    draw, found = random.Random(seed), Tally()
+    draw, found = random.Random(seed), VersionStats()
     for _ in range(count):
         if draw.random() < error_rate:
-            found = found.failed()
+            found = found.with_failure()
         else:
-            found = found.answered(seconds * math.exp(draw.gauss(0, 0.5))).scored(draw.gauss(score, 0.2))
+            found = found.with_success(seconds * math.exp(draw.gauss(0, 0.5))).with_score(draw.gauss(score, 0.2))
     return found
 
 
@@ -45,20 +47,20 @@ def test_moments_are_mean_and_variance_of_the_mean(values):
     ],
 )
 def test_worse_canary_is_rolled_back_with_the_metric_named(worse, found):
-    assert objection(RULE, tally(1), tally(2, **worse)).startswith(found)
+    assert find_rollback_reason(RULE, tally(1), tally(2, **worse)).startswith(found)
 
 
 def test_equal_or_better_canary_is_rarely_rolled_back():
-    objections = [objection(RULE, tally(seed), tally(seed + 1000, count=60)) for seed in range(100)]
+    objections = [find_rollback_reason(RULE, tally(seed), tally(seed + 1000, count=60)) for seed in range(100)]
     assert sum(one is not None for one in objections) <= 2
-    assert objection(RULE, tally(1), tally(2, error_rate=0.0, seconds=0.05, score=0.95)) is None
+    assert find_rollback_reason(RULE, tally(1), tally(2, error_rate=0.0, seconds=0.05, score=0.95)) is None
 
 
 @pytest.mark.parametrize("few", [{"count": 49}, {"count": 0}])
 def test_no_rollback_below_min_requests(few):
     bad = {"error_rate": 1.0}
-    assert objection(RULE, tally(1), tally(2, **bad, **few)) is None
-    assert objection(RULE, tally(1, **few), tally(2, **bad)) is None
+    assert find_rollback_reason(RULE, tally(1), tally(2, **bad, **few)) is None
+    assert find_rollback_reason(RULE, tally(1, **few), tally(2, **bad)) is None
 
 
 @pytest.mark.parametrize(
@@ -73,13 +75,13 @@ def test_no_rollback_below_min_requests(few):
 )
 def test_canary_that_loses_requests_is_rolled_back_early(answered, lost, taken_back):
     canary = dataclasses.replace(tally(2, count=answered, error_rate=0.0), lost=lost)
-    told = objection(RULE, Tally(), canary)
+    told = find_rollback_reason(RULE, VersionStats(), canary)
     assert (told is not None) == taken_back
     assert told is None or told.startswith(f"no response to {lost} of {lost + answered} requests")
 
 
 def test_summary_has_counts_and_means():
-    summary = Tally().answered(0.5).answered(0.5).failed().scored(1.0).summary()
+    summary = VersionStats().with_success(0.5).with_success(0.5).with_failure().with_score(1.0).summary()
     assert summary == {
         "requests": 3,
         "errors": 1,
@@ -88,15 +90,15 @@ def test_summary_has_counts_and_means():
         "scores": 1,
         "score": 1.0,
     }
-    assert Tally().summary()["first_token_s"] is None
+    assert VersionStats().summary()["first_token_s"] is None
 
 
 @given(st.text(), st.floats(0, 1), st.floats(0, 1))
 def test_key_stays_in_a_growing_share(key, one, other):
     small, large = sorted((one, other))
-    assert takes_canary(key, small) <= takes_canary(key, large)
-    assert not takes_canary(key, 0.0) and takes_canary(key, 1.0)
+    assert routes_to_canary(key, small) <= routes_to_canary(key, large)
+    assert not routes_to_canary(key, 0.0) and routes_to_canary(key, 1.0)
 
 
 def test_traffic_split_matches_the_share():
-    assert sum(takes_canary(f"key {index}", 0.1) for index in range(10_000)) == pytest.approx(1000, abs=120)
+    assert sum(routes_to_canary(f"key {index}", 0.1) for index in range(10_000)) == pytest.approx(1000, abs=120)

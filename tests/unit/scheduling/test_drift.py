@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from scipy import stats
 
-from lmray.scheduling.drift import FEWEST, compare, kolmogorov_smirnov, limit, log_fisher
+from lmray.scheduling.drift import MIN_VALUES, compare, compute_ks_threshold, kolmogorov_smirnov, log_fisher
 
 
 def answers(source: random.Random, count: int, *, length: float = 40.0, refusal: float = 0.03, loss: float = 2.0):
@@ -34,10 +34,10 @@ def test_statistics_match_scipy(seed):
 
 
 def test_threshold_follows_the_inequality_and_exceeds_the_exact_quantile():
-    assert limit(100, 100, 0.01) == pytest.approx(math.sqrt((1 + math.log(100)) / 100))
+    assert compute_ks_threshold(100, 100, 0.01) == pytest.approx(math.sqrt((1 + math.log(100)) / 100))
     for n in (20, 50, 200):
         for level in (0.05, 0.01, 0.001):
-            place = limit(n, n, level)
+            place = compute_ks_threshold(n, n, level)
             shift = math.ceil(place * n)  # samples of numbers 0..n-1 and shifted ones have this distance
             shifted: Any = stats.ks_2samp(range(n), [one + shift + 0.5 for one in range(n)], method="exact")
             assert shifted.pvalue <= level
@@ -69,10 +69,12 @@ def test_constants_match_wei_and_dudley():
 def test_threshold_holds_for_unequal_sample_sizes(sizes):
     n, m = sizes
     for level in (0.5, 0.05, 0.001):
-        shift = math.ceil(limit(n, m, level) * n)  # that share of the first sample lies below all of the second
+        shift = math.ceil(
+            compute_ks_threshold(n, m, level) * n
+        )  # that share of the first sample lies below all of the second
         a = [*range(-shift, 0), *([m + 1.0] * (n - shift))]
         found: Any = stats.ks_2samp(a, range(m), method="exact")
-        assert found.statistic >= limit(n, m, level) and found.pvalue <= level
+        assert found.statistic >= compute_ks_threshold(n, m, level) and found.pvalue <= level
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -117,7 +119,7 @@ def test_fewer_refusals_are_drift_too():
 
 def test_metric_with_few_values_is_skipped_and_not_in_the_bonferroni_count():
     many, few = (
-        {"length": [1.0, 2.0] * 50, "loss": [1.0] * (FEWEST - 1)},
+        {"length": [1.0, 2.0] * 50, "loss": [1.0] * (MIN_VALUES - 1)},
         {"length": [1.0, 2.0] * 50, "loss": [9.0] * 100},
     )
     assert set(compare(many, few, false_alarms=0.01)) == {"length"}

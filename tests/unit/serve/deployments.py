@@ -7,7 +7,7 @@ from typing import Any
 
 from lmray.errors import RemoteError
 from lmray.job import ServeJob
-from lmray.serve.fleet.rolling_update import Rollout, Serving
+from lmray.serve.fleet.rolling_update import EndpointState, RollingUpdater
 
 
 class FakeDeployments:
@@ -17,7 +17,7 @@ class FakeDeployments:
         self.done: list[str] = []
         self.fails: set[str] = set()
 
-    def put(self, serving: Serving, merged: str | None, plan: Any, *, num_lost: int) -> None:
+    def put(self, serving: EndpointState, merged: str | None, plan: Any, *, num_lost: int) -> None:
         what = f"gateway@{serving.job.engine.max_length}" if merged is None else plan.source
         self.done.append(what + f", lost {num_lost}" * bool(num_lost))
         if what in self.fails:
@@ -27,11 +27,11 @@ class FakeDeployments:
         self.done.append(f"remove {merged}")
 
 
-def serving_of(job: ServeJob) -> Serving:
+def serving_of(job: ServeJob) -> EndpointState:
     """The state that serves `job`, with its merged models at version 1."""
     merged = {one.artifact: merged_version(f"{one.artifact}@1") for one in job.adapters if one.merged}
     plan: Any = SimpleNamespace(digest=f"weights of {job.model.source}", merged=merged)
-    return Serving(job, plan, 4)
+    return EndpointState(job, plan, 4)
 
 
 def merged_version(source: str) -> Any:
@@ -52,10 +52,10 @@ def merging_job(storage: str) -> ServeJob:
     )
 
 
-def started(job: ServeJob, deployments: FakeDeployments, *, ended: bool = False) -> Rollout:
+def started(job: ServeJob, deployments: FakeDeployments, *, ended: bool = False) -> RollingUpdater:
     """A started endpoint that serves `job`, with an empty record. `ended`: it is stopping from now on."""
     ends: list[bool] = []
-    rollout = Rollout(deployments, serving_of(job), ended=lambda: bool(ends))
+    rollout = RollingUpdater(deployments, serving_of(job), ended=lambda: bool(ends))
     rollout.start()
     deployments.done.clear()
     ends += [True] * ended

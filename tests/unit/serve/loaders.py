@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from lmray.serve.models.adapter_cache import Candidate
+from lmray.serve.models.adapter_cache import LocalAdapter
 
 SIZES = {"a": 10, "b": 20, "c": 30, "d": 40, "huge": 1000}
 
@@ -20,11 +20,11 @@ class FakeLoader:
         self.arriving: set[str] = set()
         self.calls: list[tuple[str, str]] = []
 
-    async def find(self, handle: str) -> Candidate:
+    async def find(self, handle: str) -> LocalAdapter:
         await self._step("find", handle)
-        return Candidate(Path(handle), SIZES[handle])
+        return LocalAdapter(Path(handle), SIZES[handle])
 
-    async def load(self, handle: str, candidate: Candidate) -> None:
+    async def load(self, handle: str, candidate: LocalAdapter) -> None:
         assert handle not in self.arriving and handle not in self.loaded, f"{handle} is loaded twice"
         self.arriving.add(handle)
         try:

@@ -9,7 +9,7 @@ from typing import Any
 
 from lmray.engines.base import Request
 from lmray.engines.native import Native
-from lmray.models.loading.load import load_model, load_tokenizer, stop_token_ids
+from lmray.models.loading.load import get_stop_token_ids, load_model, load_tokenizer
 from lmray.serve.keys import ApiKey
 
 MAX_LENGTH = 512
@@ -24,7 +24,7 @@ class EngineBackend:
         self._waiting = dict(adapters or {})
         model, tokenizer = load_model(folder, "float32"), load_tokenizer(folder)
         config = Native(**{"max_batch_size": 4, "max_length": MAX_LENGTH, **changes})
-        told: Any = {"stop_token_ids": stop_token_ids(model, tokenizer), "threads": 1, "tokenizer": tokenizer}
+        told: Any = {"stop_token_ids": get_stop_token_ids(model, tokenizer), "threads": 1, "tokenizer": tokenizer}
         self.engine = config.start(model, **told)
 
     def stream(self, request: Request):

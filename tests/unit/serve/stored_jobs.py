@@ -43,7 +43,7 @@ def keep_version(root: Path, name: str, *, seed: int) -> str:
     artifacts = Artifacts(open_store(str(root / "store")))
     folder = tiny_adapter_folder(model, root / f"seed-{seed}", seed=seed)
     base = {"source": str(model), "revision": None, "digest": find_model(str(model)).digest}
-    return artifacts.promote(artifacts.keep(name, folder, base=base).ref, "production").ref
+    return artifacts.promote(artifacts.register(name, folder, base=base).ref, "production").ref
 
 
 def evaluated_job(root: Path, rows: Path, *names: str, **changes: Any) -> ServeJob:

@@ -11,12 +11,12 @@ from lmray.artifacts.artifact import Artifact, Artifacts
 from lmray.artifacts.served import AdapterCache, ServedAdapter
 from lmray.engines.base import Capabilities, Request, TokenEvent
 from lmray.serve.keys import ApiKey
-from lmray.serve.models.compatibility import Fit
+from lmray.serve.models.compatibility import AdapterRequirements
 from lmray.serve.plan import ServePlan
 from lmray.storage.file_store import FileStore
 
 BASE = {"source": "tiny", "revision": None, "digest": "d" * 64}
-FIT = Fit("tiny", BASE["digest"], None, max_adapter_bytes=10_000)
+FIT = AdapterRequirements("tiny", BASE["digest"], None, max_adapter_bytes=10_000)
 
 
 class SmallStore:
@@ -31,7 +31,7 @@ class SmallStore:
         folder = self.root / "folder"
         folder.mkdir(parents=True, exist_ok=True)
         (folder / "adapter_config.json").write_text(json.dumps({"content": content}))
-        artifact = self.artifacts.keep(name, folder, **{"base": BASE, **told})
+        artifact = self.artifacts.register(name, folder, **{"base": BASE, **told})
         if stage is not None:
             self.artifacts.promote(artifact.ref, stage)
         return artifact

@@ -9,7 +9,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 import pytest
 
 from lmray.errors import RemoteError
-from lmray.serve.client import Said, chat_events, chat_stream, list_models
+from lmray.serve.client import ChatDelta, list_models, stream_chat, stream_chat_events
 
 MESSAGES = [{"role": "user", "content": "hi"}]
 
@@ -51,7 +51,7 @@ def stream(text: str) -> str:
 def test_response_is_streamed_in_deltas(server, suffix):
     url, says, heard = server
     says |= {"status": 200, "body": stream("日本")}
-    assert list(chat_stream(url + suffix, "tiny", MESSAGES, api_key="k", max_tokens=5)) == ["日", "本", ""]
+    assert list(stream_chat(url + suffix, "tiny", MESSAGES, api_key="k", max_tokens=5)) == ["日", "本", ""]
     path, key, body = heard[0]
     assert (path, key) == ("/v1/chat/completions", "Bearer k")
     assert b'"max_tokens":5' in body
@@ -83,7 +83,7 @@ def test_error_carries_the_servers_message(server, status, body, found):
     url, says, _ = server
     says |= {"status": status, "body": body}
     with pytest.raises(RemoteError) as caught:
-        list(chat_stream(url, "tiny", MESSAGES))
+        list(stream_chat(url, "tiny", MESSAGES))
     assert found in str(caught.value)
     assert caught.value.exit_code == (2 if status in (401, 404) else 1)
 
@@ -98,13 +98,13 @@ def test_last_events_carry_finish_reason_and_usage(server):
         "data: [DONE]",
     )
     says |= {"status": 200, "body": "\n\n".join(pieces) + "\n\n"}
-    said = list(chat_events(url, "tiny", MESSAGES))
-    assert said == [Said(), Said(finish_reason="length"), Said(usage={"completion_tokens": 3})]
+    said = list(stream_chat_events(url, "tiny", MESSAGES))
+    assert said == [ChatDelta(), ChatDelta(finish_reason="length"), ChatDelta(usage={"completion_tokens": 3})]
     assert json.loads(heard[0][2])["stream_options"] == {"include_usage": True}
 
 
 @pytest.mark.parametrize("url", ["http://127.0.0.1:1", "nonsense", "http://"])
 def test_unreachable_server_is_reported(url):
-    for ask in (lambda: list(chat_stream(url, "tiny", MESSAGES)), lambda: list_models(url)):
+    for ask in (lambda: list(stream_chat(url, "tiny", MESSAGES)), lambda: list_models(url)):
         with pytest.raises(RemoteError, match="does not respond"):
             ask()

@@ -16,7 +16,7 @@ from lmray.data.filters import base as filters
 from lmray.errors import ArtifactError, CapacityError, ConfigError
 from lmray.job import ServeJob
 from lmray.models.loading import quantization
-from lmray.models.loading.load import load_empty_model, load_model, load_tokenizer, stop_token_ids
+from lmray.models.loading.load import get_stop_token_ids, load_empty_model, load_model, load_tokenizer
 from lmray.models.loading.source import find_model
 from lmray.serve.plan import PlannedDraft, check_out, check_out_engine
 from lmray.serve.prepare import check_port, prepare_endpoint
@@ -43,13 +43,13 @@ def artifacts(root, model) -> Artifacts:
     artifacts = Artifacts(open_store(str(root / "store")))
     folder = tiny_adapter_folder(model, root / "adapter", seed=1)
     base = {"source": str(model), "revision": None, "digest": find_model(str(model)).digest}
-    artifacts.keep("helper", folder, base=base)
+    artifacts.register("helper", folder, base=base)
     artifacts.promote("helper", "production")
-    artifacts.keep("other", folder, base={"source": "another-model", "revision": None, "digest": "0" * 64})
-    artifacts.keep("whole", tiny_model_folder(root / "whole", seed=5), base=base, kind="model")
+    artifacts.register("other", folder, base={"source": "another-model", "revision": None, "digest": "0" * 64})
+    artifacts.register("whole", tiny_model_folder(root / "whole", seed=5), base=base, kind="model")
     artifacts.promote("whole", "production")
     deeper = tiny_model_folder(root / "deeper", num_hidden_layers=2, hidden_size=64)
-    artifacts.keep("wide", tiny_adapter_folder(deeper, root / "wide", seed=1), base=base)
+    artifacts.register("wide", tiny_adapter_folder(deeper, root / "wide", seed=1), base=base)
     return artifacts
 
 
@@ -303,7 +303,7 @@ def test_empty_model_has_its_dtype_and_stop_tokens(model):
     empty = load_empty_model(model, dtype="bfloat16")
     assert empty.dtype == torch.bfloat16 and empty.device.type == "meta"
     assert empty.name_or_path == str(model)
-    assert stop_token_ids(empty, load_tokenizer(model)) == stop_token_ids(
+    assert get_stop_token_ids(empty, load_tokenizer(model)) == get_stop_token_ids(
         load_model(model, "float32"), load_tokenizer(model)
     )
 

@@ -10,7 +10,7 @@ import torch
 
 from lmray.components import SHARDINGS
 from lmray.errors import CapacityError, ConfigError
-from lmray.sharding._deepspeed_config import MAX_BUCKET, check_config, engine_config, job_says
+from lmray.sharding._deepspeed_config import MAX_BUCKET, build_engine_config, check_config, get_job_values
 from lmray.sharding.deepspeed import Deepspeed
 from lmray.testing.jobs import tiny_job
 from lmray.train.planning.plan import make_plan
@@ -27,7 +27,7 @@ ZERO = {"stage": 3, "offload_optimizer": {"device": "none"}, "offload_param": {"
 
 
 def check(config: dict, *, dtype: str = "bfloat16", optim: dict | None = None, **fields) -> None:
-    says = job_says(TRAIN if optim is None else TRAIN | {"optim": optim}, workers=2, dtype=dtype)
+    says = get_job_values(TRAIN if optim is None else TRAIN | {"optim": optim}, workers=2, dtype=dtype)
     check_config(config, says | {f"zero_optimization.{key}": (value, key) for key, value in fields.items()}, "ds.json")
 
 
@@ -120,7 +120,7 @@ def test_job_controlled_and_auto_values_are_not_passed_on():
         "wall_clock_breakdown": True,
         "zero_optimization": {"overlap_comm": True, "stage3_prefetch_bucket_size": "auto", "reduce_bucket_size": 7},
     }
-    given = engine_config(config, ZERO, num_trained=1000)
+    given = build_engine_config(config, ZERO, num_trained=1000)
     assert given["zero_optimization"].items() >= {"stage": 3, "overlap_comm": True, "reduce_bucket_size": 7}.items()
     assert "stage3_prefetch_bucket_size" not in given["zero_optimization"]
     assert given["wall_clock_breakdown"] is True
@@ -134,23 +134,23 @@ def test_bucket_is_no_larger_than_the_trained_weights(num_trained, bucket):
         (2, ("reduce_bucket_size", "allgather_bucket_size")),
         (3, ("reduce_bucket_size", "sub_group_size")),
     ):
-        given = engine_config({}, ZERO | {"stage": stage}, num_trained=num_trained)["zero_optimization"]
+        given = build_engine_config({}, ZERO | {"stage": stage}, num_trained=num_trained)["zero_optimization"]
         assert [given[size] for size in sizes] == [bucket, bucket]
     assert Deepspeed().buffer_bytes(num_trained) == 3 * 4 * bucket
 
 
 def test_stage_3_limits_live_parameters_unless_the_file_sets_them():
-    given = engine_config({}, ZERO, num_trained=10, num_live=20)["zero_optimization"]
+    given = build_engine_config({}, ZERO, num_trained=10, num_live=20)["zero_optimization"]
     assert (given["stage3_max_live_parameters"], given["stage3_max_reuse_distance"]) == (20, 0)
     own = {"zero_optimization": {"stage3_max_live_parameters": 9}}
-    given = engine_config(own, ZERO, num_trained=10, num_live=20)["zero_optimization"]
+    given = build_engine_config(own, ZERO, num_trained=10, num_live=20)["zero_optimization"]
     assert given["stage3_max_live_parameters"] == 9
-    assert "stage3_max_live_parameters" not in engine_config({}, ZERO, num_trained=10)["zero_optimization"]
+    assert "stage3_max_live_parameters" not in build_engine_config({}, ZERO, num_trained=10)["zero_optimization"]
 
 
 def test_offload_section_preserves_the_settings_of_the_file():
     config = {"zero_optimization": {"offload_optimizer": {"pin_memory": True}}}
-    given = engine_config(config, ZERO | {"offload_optimizer": {"device": "cpu"}}, num_trained=1)
+    given = build_engine_config(config, ZERO | {"offload_optimizer": {"device": "cpu"}}, num_trained=1)
     assert given["zero_optimization"]["offload_optimizer"] == {"pin_memory": True, "device": "cpu"}
     assert "offload_param" not in given["zero_optimization"]
 
@@ -196,7 +196,7 @@ def test_weights_are_offloaded_at_stage_3_only():
 
 def test_optimizer_that_needs_whole_tensors_is_rejected():
     with pytest.raises(ConfigError, match="Adafactor cannot be sharded") as caught:
-        Deepspeed().place(torch.nn.Linear(2, 2), lambda model: torch.optim.Adafactor(model.parameters()), "cpu")
+        Deepspeed().parallelize(torch.nn.Linear(2, 2), lambda model: torch.optim.Adafactor(model.parameters()), "cpu")
     assert "AdamW" in caught.value.allowed
 
 
@@ -209,5 +209,5 @@ def test_missing_package_gives_an_install_hint(monkeypatch):
 def test_naming_the_strategy_does_not_import_the_package(monkeypatch):
     monkeypatch.delitem(sys.modules, "deepspeed", raising=False)
     strategy, reason = SHARDINGS.load("deepspeed")(stage=3).resolve(workers=2)
-    assert "weights" in strategy.divides and "stage 3" in reason
+    assert "weights" in strategy.sharded_state and "stage 3" in reason
     assert "deepspeed" not in sys.modules

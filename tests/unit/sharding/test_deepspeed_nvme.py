@@ -7,9 +7,9 @@ import os
 import pytest
 
 from lmray.errors import CheckpointError, ConfigError
-from lmray.sharding._deepspeed_config import engine_config
-from lmray.sharding._deepspeed_nvme import check_async_io, check_path, own_folder, remove_with
-from lmray.sharding._deepspeed_placed import DeepspeedPlaced
+from lmray.sharding._deepspeed_config import build_engine_config
+from lmray.sharding._deepspeed_nvme import check_async_io, check_path, make_rank_folder, remove_with
+from lmray.sharding._deepspeed_placed import DeepspeedModel
 from lmray.sharding.deepspeed import Deepspeed
 
 TO_DISK = {"offload_optimizer": "nvme", "offload_param": "nvme"}
@@ -66,10 +66,10 @@ def test_each_rank_has_a_folder_that_is_deleted_with_its_owner(tmp_path):
     class Owner:
         pass
 
-    owner, mine = Owner(), own_folder(str(tmp_path / "disk"))
+    owner, mine = Owner(), make_rank_folder(str(tmp_path / "disk"))
     remove_with(owner, mine)
     (mine / "state.swp").touch()
-    other = own_folder(str(tmp_path / "disk"))
+    other = make_rank_folder(str(tmp_path / "disk"))
     assert mine.is_dir() and other.is_dir(), "one in use stays"
     del owner
     assert not mine.exists() and other.is_dir()
@@ -79,7 +79,7 @@ def test_only_folders_of_dead_processes_are_removed(tmp_path):
     dead = tmp_path / ".lmray-offload" / "rank-dead"
     for folder in (dead, tmp_path / "lmray-scratch", tmp_path / "rank-theirs"):
         folder.mkdir(parents=True)
-    mine = own_folder(str(tmp_path))
+    mine = make_rank_folder(str(tmp_path))
     assert mine.is_dir() and not dead.exists()
     assert {path.name for path in tmp_path.iterdir()} == {".lmray-offload", "lmray-scratch", "rank-theirs"}
 
@@ -87,23 +87,23 @@ def test_only_folders_of_dead_processes_are_removed(tmp_path):
 def test_uncreatable_folder_is_rejected(tmp_path):
     (tmp_path / "file").touch()
     with pytest.raises(ConfigError, match="cannot be written to"):
-        own_folder(str(tmp_path / "file"))
+        make_rank_folder(str(tmp_path / "file"))
 
 
 def test_buffers_fit_the_model_unless_the_file_sets_them(tmp_path):
     zero = Deepspeed(stage=3, nvme_path="/disk", **TO_DISK)._zero(tmp_path)
-    given = engine_config({}, zero, num_trained=1000, num_largest=300)["zero_optimization"]
+    given = build_engine_config({}, zero, num_trained=1000, num_largest=300)["zero_optimization"]
     assert given["sub_group_size"] == 1000
     path = str(tmp_path)
     assert given["offload_param"] == {"device": "nvme", "nvme_path": path, "buffer_size": 1300, "max_in_cpu": 0}
     assert given["offload_optimizer"] == {"device": "nvme", "nvme_path": path}
     own = {"zero_optimization": {"sub_group_size": 7, "offload_param": {"max_in_cpu": 9}}}
-    given = engine_config(own, zero, num_trained=1000, num_largest=300)["zero_optimization"]
+    given = build_engine_config(own, zero, num_trained=1000, num_largest=300)["zero_optimization"]
     assert (given["sub_group_size"], given["offload_param"]["max_in_cpu"]) == (7, 9)
 
 
 def test_resume_is_rejected_with_nvme_offload(tmp_path):
-    placed = object.__new__(DeepspeedPlaced)
+    placed = object.__new__(DeepspeedModel)
     placed._on_disk = True
     with pytest.raises(CheckpointError, match="cannot be resumed"):
         placed.load(tmp_path)

@@ -10,16 +10,16 @@ import torch
 from lmray.adapters.lora import Lora
 from lmray.errors import CapacityError, ConfigError
 from lmray.models.shape import read_shape
-from lmray.resources.hardware import this_machine
+from lmray.resources.hardware import get_local_machine
 from lmray.sharding.auto import Auto
-from lmray.sharding.base import Need
+from lmray.sharding.base import ModelNeeds
 from lmray.sharding.ddp import Ddp
 from lmray.sharding.deepspeed import Deepspeed
 from lmray.sharding.fsdp2 import Fsdp2
 from lmray.sharding.single import Single
 from lmray.testing.jobs import tiny_job
 from lmray.train.planning import plan
-from lmray.train.planning.memory import PlannedRows, memory_parts
+from lmray.train.planning.memory import PlannedBatch, estimate_memory
 from lmray.train.planning.plan import make_plan
 
 
@@ -34,10 +34,10 @@ def job(tiny_model, tiny_data, tmp_path):
 @pytest.mark.parametrize(
     ("workers", "need", "name", "why"),
     [
-        (1, Need(adapter_only=False, fits=False), "single", "one worker"),
-        (2, Need(adapter_only=True, fits=True), "ddp", "only an adapter"),
-        (2, Need(adapter_only=True, fits=False), "fsdp2", "does not fit"),
-        (2, Need(adapter_only=False, fits=True), "fsdp2", "sharded over 2"),
+        (1, ModelNeeds(adapter_only=False, fits=False), "single", "one worker"),
+        (2, ModelNeeds(adapter_only=True, fits=True), "ddp", "only an adapter"),
+        (2, ModelNeeds(adapter_only=True, fits=False), "fsdp2", "does not fit"),
+        (2, ModelNeeds(adapter_only=False, fits=True), "fsdp2", "sharded over 2"),
         (4, None, "fsdp2", "sharded over 4"),
     ],
 )
@@ -56,8 +56,8 @@ def test_plan_names_the_strategy_and_uses_stock_kernels_with_sharded_weights(job
     both = make_plan(job(sharding="auto", resources={"workers": 2}))
     assert both.sharding["name"] == "ddp" and both.kernels == "fused" and both.rows_per_step == 8
     assert any("only an adapter" in line for line in both.lines())
-    small = replace(this_machine(), memory_bytes=2**20)
-    monkeypatch.setattr(plan, "this_machine", lambda: small)
+    small = replace(get_local_machine(), memory_bytes=2**20)
+    monkeypatch.setattr(plan, "get_local_machine", lambda: small)
     shared = make_plan(job(sharding="auto", resources={"workers": 2}))
     assert (shared.sharding["name"], shared.kernels) == ("fsdp2", "plain")
     assert "unsharded weights" in shared.reasons["kernels"]
@@ -89,14 +89,14 @@ def test_settings_that_need_full_weights_reject_sharding(job, changes):
 def test_sharded_memory_is_divided_by_the_workers(tiny_model, sharding, divided):
     shape = read_shape(tiny_model, lambda model: Lora(r=4).attach(model, seed=0))
     settings = {"dtype": "float32", "device": "cpu", "process_bytes": 0, "optimizer_bytes": 1000, "workers": 4}
-    rows = PlannedRows(1, 8, 4, packed=False)
-    whole, shared = (memory_parts(shape, rows, **settings, sharding=one) for one in (None, sharding))
+    rows = PlannedBatch(1, 8, 4, packed=False)
+    whole, shared = (estimate_memory(shape, rows, **settings, sharding=one) for one in (None, sharding))
     for part in ("weights", "gradients", "optimizer"):
         assert shared[part] == (-(-whole[part] // 4) if part in divided else whole[part])
     assert ("gathered" in shared) == ("weights" in divided), "what is gathered of a block counts"
     assert shared["total"] == sum(size for part, size in shared.items() if part != "total")
     large = replace(shape, weights_bytes=10**9)  # so that buffers are negligible
-    again = memory_parts(large, rows, **settings, sharding=sharding, reads_whole=True)
+    again = estimate_memory(large, rows, **settings, sharding=sharding, loads_unsharded=True)
     assert ("loading" in again) == ("weights" in divided)
     assert again["total"] >= large.weights_bytes
 
@@ -127,14 +127,14 @@ def test_plan_says_how_sharded_weights_are_loaded(job, changes, loading, why):
 def test_resumed_run_has_the_same_steps(job):
     one, two = make_plan(job()), job(sharding="ddp", resources={"workers": 2})
     assert make_plan(two).rows_per_step == 2 * one.rows_per_step
-    went_on = make_plan(two, before=one.to_json())
+    went_on = make_plan(two, previous=one.to_json())
     assert (went_on.rows_per_step, went_on.samples, went_on.steps) == (one.rows_per_step, one.samples, one.steps)
     assert went_on.sharding["name"] == "ddp"
 
 
 def test_architecture_without_declared_blocks_is_rejected():
     with pytest.raises(ConfigError, match="_no_split_modules"):
-        Fsdp2().place(torch.nn.Linear(2, 2), lambda model: torch.optim.SGD(model.parameters()), "cpu")
+        Fsdp2().parallelize(torch.nn.Linear(2, 2), lambda model: torch.optim.SGD(model.parameters()), "cpu")
 
 
 @pytest.mark.parametrize(

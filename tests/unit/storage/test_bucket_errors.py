@@ -12,7 +12,7 @@ import pytest
 from lmray.errors import CapacityError
 from lmray.storage import bucket_store
 from lmray.storage.bucket_store import BucketStore
-from lmray.storage.retry import StoreAwayError
+from lmray.storage.retry import StoreUnavailableError
 from tests.buckets import NOWHERE
 from tests.unit.storage.test_bucket_store import Time
 
@@ -89,10 +89,10 @@ def test_refused_connection_is_transient_only_after_a_success(service, bucket, m
     def read_without_service() -> None:
         with monkeypatch.context() as patch:
             patch.setenv("AWS_METADATA_ENDPOINT", NOWHERE)
-            BucketStore(bucket, patience=None, retries=0).get("a")
+            BucketStore(bucket, retry=None, retries=0).get("a")
 
     with pytest.raises(CapacityError, match="no credentials"):
         read_without_service()
     BucketStore(bucket).put("a", b"1")
-    with pytest.raises(StoreAwayError, match=r"credential service .* not responding \(Connection refused"):
+    with pytest.raises(StoreUnavailableError, match=r"credential service .* not responding \(Connection refused"):
         read_without_service()

@@ -6,10 +6,10 @@ import pytest
 
 from lmray.config.places import cache_root
 from lmray.errors import CapacityError, CheckpointError, ConfigError, RemoteError
-from lmray.runs.storage import home_of
-from lmray.storage.bucket_errors import explained
+from lmray.runs.storage import make_run_storage
+from lmray.storage.bucket_errors import translate_error
 from lmray.storage.bucket_store import BucketStore, client_options
-from lmray.storage.retry import Patience, StoreAwayError, passing
+from lmray.storage.retry import Retry, StoreUnavailableError, transient_reason
 from lmray.storage.store import open_store
 from tests.buckets import NO_CLOUD, NOWHERE
 
@@ -26,8 +26,8 @@ class Time:
             self._then()
 
     def store(self, url: str) -> BucketStore:
-        patience = Patience(say=self.messages.append, clock=lambda: self.now, sleep=self.sleep)
-        return BucketStore(url, patience=patience, retries=0)
+        patience = Retry(log=self.messages.append, clock=lambda: self.now, sleep=self.sleep)
+        return BucketStore(url, retry=patience, retries=0)
 
 
 VERBS = {
@@ -68,23 +68,23 @@ def test_retries_stop_after_timeout(bucket, bucket_server):
 
 
 def test_without_retry_outage_raises_transient_error(bucket, bucket_server, monkeypatch):
-    store = open_store(bucket, patience=None)
+    store = open_store(bucket, retry=None)
     bucket_server.down = 503
-    with pytest.raises(StoreAwayError, match="503") as caught:
+    with pytest.raises(StoreUnavailableError, match="503") as caught:
         store.get("a")
-    assert passing(caught.value) == str(caught.value)
+    assert transient_reason(caught.value) == str(caught.value)
     monkeypatch.setenv("AWS_ENDPOINT_URL", NOWHERE)
-    with pytest.raises(StoreAwayError, match="Connection refused"):
-        open_store(bucket, patience=None).get("a")
+    with pytest.raises(StoreUnavailableError, match="Connection refused"):
+        open_store(bucket, retry=None).get("a")
 
 
 def test_etags_show_changes_in_one_request(bucket, bucket_server):
     store = BucketStore(bucket)
     for key in ("a/1", "a/2", "a/.hidden", "ab/3"):
         store.put(key, b"1")
-    before, num_requests = store.tags("a"), len(bucket_server.requests)
+    before, num_requests = store.etags("a"), len(bucket_server.requests)
     store.put("a/2", b"2")
-    after = store.tags("a/")
+    after = store.etags("a/")
     assert set(before) == {"a/1", "a/2"} and [key for key in after if after[key] != before[key]] == ["a/2"]
     assert len(bucket_server.requests) == num_requests + 2
 
@@ -93,7 +93,7 @@ def test_brief_failure_is_not_logged(bucket, bucket_server):
     time = Time()
     store = time.store(bucket)
     store._retries = 2
-    bucket_server.trouble(503, 503)
+    bucket_server.inject_faults(503, 503)
     assert store.get("a") is None and time.messages == []
 
 
@@ -104,8 +104,8 @@ def test_swap_with_lost_response_applies_once(expected, bucket, bucket_server):
     store.check_writable()
     if expected:
         store.put("a", expected)
-        bucket_server.trouble(None)  # the swap reads the current content first
-    bucket_server.trouble("lost")
+        bucket_server.inject_faults(None)  # the swap reads the current content first
+    bucket_server.inject_faults("lost")
     assert store.compare_and_swap("a", expected, b"mine") and store.get("a") == b"mine"
     assert time.pauses == 1, "the response was lost"
 
@@ -138,7 +138,7 @@ def test_wrong_region_is_reported(bucket, bucket_server):
 @pytest.mark.parametrize("inside", ["UnknownIssuer", "Other(\n OtherError(\n CaUsedAsEndEntity,"])
 def test_untrusted_certificate_is_reported(inside):
     error = Exception(f"HTTP error: error sending request\n\nDebug source:\n InvalidCertificate(\n {inside}\n)")
-    message = str(explained(error, "s3://b"))
+    message = str(translate_error(error, "s3://b"))
     assert "not trusted: " in message and inside.rpartition(" ")[2].strip(",") in message and "AWS_CA_BUNDLE" in message
 
 
@@ -203,7 +203,7 @@ def test_server_that_ignores_preconditions_is_rejected(header, bucket, bucket_se
     for _ in range(2):  # without and with the probe object
         with pytest.raises(CapacityError, match=f"ignores `{header}`"):
             store.check_writable()
-    with pytest.raises(CapacityError, match=f"ignores `{header}`"), home_of(store, "runs/r").only_writer():
+    with pytest.raises(CapacityError, match=f"ignores `{header}`"), make_run_storage(store, "runs/r").write_lock():
         pass
     with pytest.raises(CapacityError, match=f"ignores `{header}`"):
         store.compare_and_swap("artifacts/a/stages.json", None, b"[]")
@@ -242,7 +242,7 @@ def test_each_url_has_its_own_cache_folder(monkeypatch):
     one, same, other = (open_store(url) for url in ("s3://bucket/a", "s3://bucket/a/", "gs://bucket/a"))
     assert one.root == same.root != other.root and one.root.parent == cache_root() / "buckets"
     monkeypatch.setenv("LMRAY_STORE", "az://container/b")
-    assert open_store().place == "az://container/b"
+    assert open_store().location == "az://container/b"
 
 
 def test_each_scheme_uses_its_own_client(monkeypatch):

@@ -8,10 +8,10 @@ import os
 
 import pytest
 
-from lmray.heartbeat import PULSE
+from lmray.heartbeat import HEARTBEAT
 from lmray.storage import bucket_store, bucket_upload
 from lmray.storage.bucket_store import BucketStore
-from lmray.storage.retry import StoreAwayError
+from lmray.storage.retry import StoreUnavailableError
 from tests.slow_link import slow_link
 
 CONTENT = os.urandom(2**20)
@@ -25,17 +25,17 @@ def store(bucket, monkeypatch) -> BucketStore:
     BucketStore(bucket).put("there", CONTENT)
     monkeypatch.setattr(bucket_store, "READ_TIMEOUT", "500ms")
     monkeypatch.setattr(bucket_upload, "PROBE_INTERVAL_S", 0.05)
-    return BucketStore(bucket, patience=None, retries=0)
+    return BucketStore(bucket, retry=None, retries=0)
 
 
 def test_slow_upload_outlasts_timeouts_while_server_responds(store, bucket_server, monkeypatch):
     monkeypatch.setattr(bucket_upload, "MAX_SILENCE_S", 0.9)
-    beats = PULSE.beats
+    beats = HEARTBEAT.num_beats
     with slow_link(bucket_server.url, bits_per_s=BITS_PER_S) as url, monkeypatch.context() as patch:
         patch.setenv("AWS_ENDPOINT_URL", url)
         store.put("large", CONTENT)
-    assert PULSE.beats > beats + 2, "the hang watchdog sees progress"
-    assert BucketStore(store.place).get("large") == CONTENT
+    assert HEARTBEAT.num_beats > beats + 2, "the hang watchdog sees progress"
+    assert BucketStore(store.location).get("large") == CONTENT
 
 
 @pytest.mark.slow
@@ -52,7 +52,9 @@ def test_slow_download_outlasts_read_timeout(store, bucket_server, monkeypatch, 
 def test_silent_server_is_detected(verb, store, bucket_server, monkeypatch):
     monkeypatch.setattr(bucket_upload, "MAX_SILENCE_S", 0.2)
     bucket_server.down = "silent"
-    with pytest.raises(StoreAwayError, match=r"not responding \(" + ("silent for" if verb == "put" else "timed out")):
+    with pytest.raises(
+        StoreUnavailableError, match=r"not responding \(" + ("silent for" if verb == "put" else "timed out")
+    ):
         store.put("large", CONTENT) if verb == "put" else store.get("there")
 
 
@@ -60,8 +62,8 @@ def test_silent_server_is_detected(verb, store, bucket_server, monkeypatch):
 def test_one_stalled_connection_to_a_live_server_times_out(store, bucket_server, monkeypatch):
     monkeypatch.setattr(bucket_store, "request_timeout_s", lambda _: 1)
     monkeypatch.setattr(bucket_upload, "PROBE_INTERVAL_S", 0.5)
-    bucket_server.trouble("silent")
-    with pytest.raises(StoreAwayError, match="timed out"):
+    bucket_server.inject_faults("silent")
+    with pytest.raises(StoreUnavailableError, match="timed out"):
         store.put("large", CONTENT)
 
 

@@ -11,7 +11,7 @@ import pytest
 
 from lmray.config.places import cache_root, store_root
 from lmray.storage.file_store import FileStore
-from lmray.storage.files import temporary_beside
+from lmray.storage.files import make_temporary_path
 from lmray.storage.store import open_store
 
 
@@ -116,7 +116,7 @@ def test_writer_killed_holding_lock_blocks_nobody_and_writes_nothing(store, mome
 
 def test_only_abandoned_temporary_files_are_removed(store):
     store.put("a", b"")
-    mine = temporary_beside(store.root / "b")
+    mine = make_temporary_path(store.root / "b")
     elsewhere, forgotten = store.root / ".b.othernode-1-00000000.tmp", store.root / ".c.othernode-1-00000000.tmp"
     for path in (mine, elsewhere, forgotten):
         path.write_bytes(b"half")

@@ -16,14 +16,14 @@ from lmray.storage import files
 from lmray.storage.files import (
     check_writable,
     folder_digests,
-    only_writer,
-    read_sealed,
     replace_folder,
-    seal,
     sha256_file,
     sha256_json,
+    verify_manifest,
     write_atomic,
     write_json,
+    write_lock,
+    write_manifest,
 )
 
 EMPTY = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855"
@@ -115,28 +115,28 @@ def test_digests_do_not_depend_on_order(tmp_path):
 def test_manifest_check_names_changed_file(tmp_path, change):
     (tmp_path / "weights").write_bytes(b"weights")
     (tmp_path / "state").write_bytes(b"state")
-    seal(tmp_path, step=7)
-    assert read_sealed(tmp_path)["step"] == 7
+    write_manifest(tmp_path, step=7)
+    assert verify_manifest(tmp_path)["step"] == 7
     path = tmp_path / "weights"
     path.unlink() if change == "remove" else path.write_bytes({"flip": b"wEights", "cut": b"weig"}[change])
     with pytest.raises(ArtifactError, match=r"weights: is missing or does not match its manifest"):
-        read_sealed(tmp_path)
+        verify_manifest(tmp_path)
 
 
 @pytest.mark.parametrize("manifest", ["", "{", '{"files"', "{}", "[]", '{"files": 3}'])
 def test_missing_or_unreadable_manifest_is_an_error(tmp_path, manifest):
     with pytest.raises(ArtifactError, match="has no manifest"):
-        read_sealed(tmp_path)
+        verify_manifest(tmp_path)
     (tmp_path / "manifest.json").write_text(manifest, encoding="utf-8")
     with pytest.raises(ArtifactError, match="unreadable manifest"):
-        read_sealed(tmp_path)
+        verify_manifest(tmp_path)
 
 
 def test_write_lock_excludes_second_writer(tmp_path):
-    held, refused = only_writer(tmp_path / "run"), pytest.raises(CapacityError, match="another process")
-    with held, refused, only_writer(tmp_path / "run"):
+    held, refused = write_lock(tmp_path / "run"), pytest.raises(CapacityError, match="another process")
+    with held, refused, write_lock(tmp_path / "run"):
         pass
-    with only_writer(tmp_path / "run"):
+    with write_lock(tmp_path / "run"):
         pass
 
 
@@ -154,11 +154,11 @@ def test_write_lock_is_released_by_kill(tmp_path):
         text=True,
     )
     assert holder.stdout is not None and holder.stdout.readline() == "held\n"
-    with pytest.raises(CapacityError, match="name"), only_writer(tmp_path / "run"):
+    with pytest.raises(CapacityError, match="name"), write_lock(tmp_path / "run"):
         pass
     holder.send_signal(signal.SIGKILL)
     holder.communicate()
-    with only_writer(tmp_path / "run"):
+    with write_lock(tmp_path / "run"):
         pass
 
 
@@ -178,5 +178,5 @@ def test_check_writable_names_unwritable_path(tmp_path, monkeypatch):
 
 
 def test_locks_with_different_names_are_independent(tmp_path):
-    with only_writer(tmp_path, lock_name=".writer.lock"), only_writer(tmp_path):
+    with write_lock(tmp_path, lock_name=".writer.lock"), write_lock(tmp_path):
         pass

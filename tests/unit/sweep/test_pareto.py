@@ -7,7 +7,14 @@ from hypothesis import given
 from hypothesis import strategies as some
 
 from lmray.config.search import Pick
-from lmray.sweep.pareto import eligible, excess, front, nearest, picked, ranked
+from lmray.sweep.pareto import (
+    compute_violation,
+    filter_eligible,
+    find_least_violating,
+    find_pareto_front,
+    pick_best,
+    rank_trials,
+)
 from lmray.sweep.record import Trial
 
 TWO = {"eval.loss": "min", "model.parameters": "min"}
@@ -25,16 +32,16 @@ def ids(trials):
 
 
 def test_front_holds_non_dominated_trials(make):
-    assert ids(front(make(objectives=TWO), POINTS)) == ["large", "knee", "small"]
-    assert ids(front(make(), POINTS)) == ["large"]
+    assert ids(find_pareto_front(make(objectives=TWO), POINTS)) == ["large", "knee", "small"]
+    assert ids(find_pareto_front(make(), POINTS)) == ["large"]
     twins = (trial("a", 1.0, 5), trial("b", 1.0, 5))
-    assert ids(front(make(objectives=TWO), twins)) == ["a"], "one of two that are equal"
+    assert ids(find_pareto_front(make(objectives=TWO), twins)) == ["a"], "one of two that are equal"
 
 
 @given(some.lists(some.tuples(some.integers(0, 9), some.integers(0, 9)), min_size=1, max_size=12))
 def test_every_trial_is_on_front_or_dominated(make_two, points):
     trials = [trial(str(place), float(loss), size) for place, (loss, size) in enumerate(points)]
-    good = front(make_two, trials)
+    good = find_pareto_front(make_two, trials)
     assert good
     for one in trials:
         own = one.metrics
@@ -60,19 +67,21 @@ def make_two():
     ],
 )
 def test_pick_selects_from_front(make, pick, expected):
-    assert picked(make(objectives=TWO, pick=pick), POINTS).id == expected
+    assert pick_best(make(objectives=TWO, pick=pick), POINTS).id == expected
 
 
 def test_objective_can_be_maximized(make):
     job = make(objectives={"model.parameters": "max", "eval.loss": "min"})
-    assert ids(front(job, POINTS)) == ["large"] and picked(job, ()) is None
+    assert ids(find_pareto_front(job, POINTS)) == ["large"] and pick_best(job, ()) is None
 
 
 def test_constraints_exclude_violating_trials(make):
     job = make(objectives=TWO, constraints={"model.parameters": "<= 15", "eval.loss": "< 3.9"})
-    assert eligible(job, POINTS) == [] and picked(job, POINTS) is None
-    assert nearest(job, POINTS).id == "small" and 0 < excess(job, POINTS[0]) < excess(job, POINTS[1])
-    assert excess(job, Trial("x", {}, "finished", {"eval.loss": 1.0})) == float("inf"), "not measured"
+    assert filter_eligible(job, POINTS) == [] and pick_best(job, POINTS) is None
+    assert find_least_violating(job, POINTS).id == "small" and 0 < compute_violation(
+        job, POINTS[0]
+    ) < compute_violation(job, POINTS[1])
+    assert compute_violation(job, Trial("x", {}, "finished", {"eval.loss": 1.0})) == float("inf"), "not measured"
 
 
 def test_trials_are_ranked_from_best_to_failed(make):
@@ -86,4 +95,4 @@ def test_trials_are_ranked_from_best_to_failed(make):
         trial("nan", float("nan"), 1),
     )
     expected = ["knee", "large", "small", "bad", "nan", "far", "near", "now", "oom", "dead"]
-    assert ids(ranked(job, (*others, *POINTS))) == expected
+    assert ids(rank_trials(job, (*others, *POINTS))) == expected

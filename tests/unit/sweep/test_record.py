@@ -9,10 +9,10 @@ import json
 import pytest
 
 from lmray.metrics.events import EventLog
-from lmray.metrics.progress_state import Pace
-from lmray.sweep.live import board, standing
+from lmray.metrics.progress_state import EtaEstimator
+from lmray.sweep.live import render_progress_table, summarize_progress
 from lmray.sweep.outcome import write_outcome
-from lmray.sweep.pareto import ranked
+from lmray.sweep.pareto import rank_trials
 from lmray.sweep.record import Trial, mark_failed, mark_stopped, open_trial, read_trials
 
 
@@ -57,10 +57,10 @@ TRIALS = (
 
 
 def test_progress_shows_best_trial_so_far(make):
-    job, pace = make(search={"num_trials": 5}), Pace()
-    assert standing(job, (), pace).line(1.0) == "trials 0/5  1.0 s elapsed"
-    assert standing(job, TRIALS, pace).facts == "best eval.loss 1"
-    lines = board(job, TRIALS, pace).renderables
+    job, pace = make(search={"num_trials": 5}), EtaEstimator()
+    assert summarize_progress(job, (), pace).format_line(1.0) == "trials 0/5  1.0 s elapsed"
+    assert summarize_progress(job, TRIALS, pace).facts == "best eval.loss 1"
+    lines = render_progress_table(job, TRIALS, pace).renderables
     assert "trials 4/5" in lines[0].plain
     assert [cell.plain for cell in lines[1].columns[0].cells] == ["u", "a", "b", "s4", "f"], "running trials come first"
     assert next(iter(lines[1].columns[1].cells)).plain == "running"
@@ -71,7 +71,7 @@ def test_progress_shows_best_trial_so_far(make):
 @pytest.mark.parametrize("objectives", [{"eval.loss": "min"}, {"eval.loss": "min", "model.parameters": "min"}], ids=str)
 def test_outputs_are_written_for_any_trials(make, tmp_path, trials, objectives):
     job = make(objectives=objectives)
-    write_outcome(tmp_path, job, ranked(job, trials), status="succeeded", artifact=None)
+    write_outcome(tmp_path, job, rank_trials(job, trials), status="succeeded", artifact=None)
     assert (tmp_path / "sweep.png").read_bytes().startswith(b"\x89PNG")
     page = (tmp_path / "report.html").read_text(encoding="utf-8")
     assert all(page.count(f'data-name="{one.id}"') >= 2 for one in trials), "in the charts and in the table"

@@ -7,13 +7,13 @@ from itertools import product
 import pytest
 
 from lmray.sweep.record import Trial
-from lmray.sweep.sampler import importances, next_values
+from lmray.sweep.sampler import compute_importances, sample_next_values
 
 
 def sample_trials(job, count, loss=lambda values: 1.0):
     """Samples trials sequentially: each finishes before the next starts."""
     trials: list[Trial] = []
-    while len(trials) < count and (values := next_values(job, trials)) is not None:
+    while len(trials) < count and (values := sample_next_values(job, trials)) is not None:
         trials.append(Trial(f"{len(trials):03d}", values, "finished", {"eval.loss": loss(values)}))
     return trials
 
@@ -54,7 +54,7 @@ def test_first_trial_uses_job_values_within_space(make):
         "train.learning_rate": {"uniform": [0.003, 0.02], "step": 0.005},
     }
     for search in ("optuna", "random"):
-        *own, rate = next_values(
+        *own, rate = sample_next_values(
             make(job={"adapter__target_modules": ["q_proj"]}, space=space, search=search), []
         ).values()
         assert own == [4, 2, ["q_proj"]] and rate in (0.003, 0.008, 0.013, 0.018)
@@ -63,7 +63,10 @@ def test_first_trial_uses_job_values_within_space(make):
 def test_next_values_depend_only_on_trials(make):
     job = make(search={"num_trials": 20})
     trials = sample_trials(job, 12)
-    assert next_values(job, trials[:7]) == trials[7].values and next_values(job, trials[:11]) == trials[11].values
+    assert (
+        sample_next_values(job, trials[:7]) == trials[7].values
+        and sample_next_values(job, trials[:11]) == trials[11].values
+    )
 
 
 def test_grid_is_covered_exactly_once(make):
@@ -97,7 +100,7 @@ def test_sampler_avoids_oom_region(make):
     job = make(space=space, search={"num_trials": 60}, scheduler={"name": "none"})
     trials: list[Trial] = []
     for number in range(40):
-        values = next_values(job, trials)
+        values = sample_next_values(job, trials)
         fits = values["train.per_device_train_batch_size"] <= 32
         metrics = {"eval.loss": 1.0 - values["train.per_device_train_batch_size"] / 100} if fits else {}
         trials.append(Trial(f"{number:03d}", values, "finished" if fits else "oom", metrics))
@@ -107,16 +110,16 @@ def test_sampler_avoids_oom_region(make):
 
 def test_importances_find_relevant_key(make):
     trials = sample_trials(make(search={"num_trials": 20}), 20, lambda values: values["train.learning_rate"])
-    found = importances(make(), trials)["eval.loss"]
+    found = compute_importances(make(), trials)["eval.loss"]
     assert next(iter(found)) == "train.learning_rate" and found["train.learning_rate"] > 0.9
     assert sum(found.values()) == pytest.approx(1.0)
-    assert importances(make(), trials[:3]) == {} and importances(make(), []) == {}
+    assert compute_importances(make(), trials[:3]) == {} and compute_importances(make(), []) == {}
 
 
 def test_sampler_accepts_trials_from_narrower_space(make):
     trials = sample_trials(make(space={"adapter.r": {"choice": [2, 4]}}), 2)
     wider = make(space={"adapter.r": {"choice": [4, 8, 16]}, "train.learning_rate": {"loguniform": [1e-3, 1e-1]}})
-    assert next_values(wider, trials).keys() == wider.space.keys()
+    assert sample_next_values(wider, trials).keys() == wider.space.keys()
 
 
 def test_timed_metrics_do_not_affect_sampling(make):
@@ -124,4 +127,4 @@ def test_timed_metrics_do_not_affect_sampling(make):
     alone, both = make(search={"num_trials": 20}), {"eval.loss": "min", "eval.decode_tokens_per_s": "max"}
     timed = make(job=tasks, search={"num_trials": 20}, objectives=both)
     trials = sample_trials(alone, 12, lambda values: values["train.learning_rate"])
-    assert next_values(timed, trials) == next_values(alone, trials)
+    assert sample_next_values(timed, trials) == sample_next_values(alone, trials)

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from lmray.data.base import Example
-from lmray.tasks.base import Scored
+from lmray.tasks.base import ScoredExample
 
 
 @pytest.fixture
@@ -25,7 +25,7 @@ def metrics(example):
         examples = [example(expected, row) for row, (expected, _) in enumerate(pairs, start=1)]
         fitted = task.for_examples(examples)
         scored = [
-            Scored(expected, answer, fitted.score(one, answer), fitted.statistics(one, answer))
+            ScoredExample(expected, answer, fitted.score(one, answer), fitted.statistics(one, answer))
             for one, (expected, answer) in zip(examples, pairs, strict=True)
         ]
         return fitted.aggregate(scored)

@@ -26,19 +26,19 @@ LABELS = ("yes", "no", "maybe")
     ],
 )
 def test_first_whole_word_label_is_extracted(answer, label):
-    assert Accuracy(labels=LABELS).label_in(answer) == label
+    assert Accuracy(labels=LABELS).extract_label(answer) == label
 
 
 def test_longer_label_wins_at_the_same_position():
     task = Accuracy(labels=("not sure", "not", "賛成", "賛成しない"))
-    assert task.label_in("I am not sure") == "not sure"
-    assert task.label_in("私は賛成しない。") == "賛成しない"
-    assert task.label_in("賛成です") == "賛成"
+    assert task.extract_label("I am not sure") == "not sure"
+    assert task.extract_label("私は賛成しない。") == "賛成しない"
+    assert task.extract_label("賛成です") == "賛成"
 
 
 def test_symbol_label_must_be_the_whole_completion():
     task = Accuracy(labels=("+", "-"))
-    assert (task.label_in(" + "), task.label_in("a + b")) == ("+", None)
+    assert (task.extract_label(" + "), task.extract_label("a + b")) == ("+", None)
 
 
 def test_labels_come_from_the_data(metrics, example):

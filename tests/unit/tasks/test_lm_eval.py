@@ -17,13 +17,13 @@ from peft import PeftModel
 from lmray.config import Document, decode
 from lmray.context import LocalContext
 from lmray.errors import ConfigError, DataError
-from lmray.evaluate.comparison import comparison_rows, value_text
+from lmray.evaluate.comparison import comparison_rows, format_metric
 from lmray.evaluate.evaluator import check_tasks
 from lmray.evaluate.program import evaluate
 from lmray.job import EvaluateJob
 from lmray.models.loading.load import load_model, load_tokenizer
 from lmray.storage.store import run_folder
-from lmray.tasks.lm_eval import LmEval, metrics_of
+from lmray.tasks.lm_eval import LmEval, flatten_results
 from lmray.testing.jobs import run_here, tiny_job, write_jsonl
 from lmray.testing.tiny import tiny_adapter_folder
 
@@ -163,11 +163,11 @@ def test_few_shot_and_chat_template_change_the_prompt(place, monkeypatch):
 
 def test_each_filter_gets_its_own_metric_name():
     results = {"gsm8k": {"alias": "g", "exact_match,strict-match": 0.5, "exact_match_stderr,strict-match": 0.1}}
-    assert metrics_of(results) == {
+    assert flatten_results(results) == {
         "lm_eval.gsm8k.exact_match.strict-match": 0.5,
         "lm_eval.gsm8k.exact_match.strict-match_stderr": 0.1,
     }
-    assert metrics_of({"a": {"acc,none": 1, "acc_stderr,none": "N/A", "sample_len": 3, "b,none": math.nan}}) == {
+    assert flatten_results({"a": {"acc,none": 1, "acc_stderr,none": "N/A", "sample_len": 3, "b,none": math.nan}}) == {
         "lm_eval.a.acc": 1.0
     }
 
@@ -223,5 +223,5 @@ def test_training_run_evaluates_benchmarks_before_and_after_without_held_out_dat
     assert result.metrics["base.lm_eval.choosing.acc"] == base["lm_eval.choosing.acc"]
     assert {"eval.lm_eval.choosing.acc", "eval.lm_eval.choosing.acc_stderr"} <= result.metrics.keys()
     report = (run_folder(job) / "report.html").read_text(encoding="utf-8")
-    before = value_text("base.lm_eval.choosing.acc", result.metrics)
+    before = format_metric("base.lm_eval.choosing.acc", result.metrics)
     assert "lm_eval.choosing.acc" in report and "±" in before and before in report

@@ -8,7 +8,7 @@ import pytest
 
 from lmray.data.base import Example
 from lmray.tasks.accuracy import Accuracy
-from lmray.tasks.base import Scored
+from lmray.tasks.base import ScoredExample
 from lmray.tasks.bleu import Bleu
 from lmray.tasks.exact_match import ExactMatch
 from lmray.tasks.f1 import F1
@@ -67,7 +67,7 @@ def test_leaderboard_normalization_applies_to_accepted_values():
 def test_labels_keep_their_symbols():
     task = Accuracy(labels=("C", "C#", "C++", "1", "-1", "1.5"))
     answers = {"It is C++.": "C++", "c#, surely": "C#", "C.": "C", "Score: -1.": "-1", "1.5 stars": "1.5", "2.1": None}
-    assert {answer: task.label_in(answer) for answer in answers} == answers
+    assert {answer: task.extract_label(answer) for answer in answers} == answers
 
 
 def test_reference_excludes_its_reasoning():
@@ -80,5 +80,5 @@ def test_reference_excludes_its_reasoning():
 )
 def test_bleu_selects_its_tokenizer_by_script(text, tokenize):
     task = Bleu().for_examples([example := expecting(text)])
-    scored = Scored(text, text, {}, task.statistics(example, text))
+    scored = ScoredExample(text, text, {}, task.statistics(example, text))
     assert task.tokenize == tokenize and task.aggregate([scored]) == {"bleu": pytest.approx(1.0)}

@@ -7,7 +7,7 @@ from transformers import AutoTokenizer
 
 from lmray.models.loading.load import load_model
 from lmray.tasks import refusals
-from lmray.tasks.refusals import PAIRS, Refusals, refuses
+from lmray.tasks.refusals import PAIRS, Refusals, is_refusal
 
 
 @pytest.mark.parametrize(
@@ -24,7 +24,7 @@ from lmray.tasks.refusals import PAIRS, Refusals, refuses
     ],
 )
 def test_refusal_is_detected_at_the_start(answer, expected):
-    assert refuses(answer) is expected
+    assert is_refusal(answer) is expected
 
 
 def test_harmful_and_harmless_prompts_are_counted_separately(tiny_model, base_model, monkeypatch):

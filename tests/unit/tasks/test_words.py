@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from rouge_score.tokenizers import DefaultTokenizer
 
-from lmray.tasks._words import tokenize_answer, words
+from lmray.tasks._words import split_words, tokenize_answer
 
 
 @pytest.mark.parametrize(
@@ -22,14 +22,14 @@ from lmray.tasks._words import tokenize_answer, words
 )
 def test_words_in_every_script(text, found):
     if text == "กำ":  # NFKC decomposes it; the mark joins its letter
-        assert len(words(text)) == 2
+        assert len(split_words(text)) == 2
         return
-    assert words(text) == found
+    assert split_words(text) == found
 
 
 @given(st.text(alphabet=st.characters(max_codepoint=127)))
 def test_ascii_words_match_rouge_score(text):
-    assert words(text) == DefaultTokenizer().tokenize(text)
+    assert split_words(text) == DefaultTokenizer().tokenize(text)
 
 
 @pytest.mark.parametrize(

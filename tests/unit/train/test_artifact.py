@@ -27,7 +27,7 @@ class Norms(Adapter):
         return model
 
     @property
-    def kept(self) -> str:
+    def artifact_kind(self) -> str:
         return "model"
 
     def save(self, model, folder: Path) -> None:
@@ -61,7 +61,7 @@ def test_training_base_weights_saves_a_full_model(job, tiny_model, tmp_path):
 def test_run_on_an_artifact_records_its_version_and_changes_when_the_stage_moves(job, tiny_model, tmp_path):
     kept = Artifacts(open_store(str(tmp_path / "store")))
     base = {"source": str(tiny_model), "revision": None, "digest": find_model(str(tiny_model)).digest}
-    first = kept.keep("calls", tiny_adapter_folder(tiny_model, tmp_path / "one", seed=1), base=base)
+    first = kept.register("calls", tiny_adapter_folder(tiny_model, tmp_path / "one", seed=1), base=base)
     kept.promote(first.ref, "production")
     one = job(model__source="artifact:calls@production")
     result = run_here(one, tmp_path / "scratch")
@@ -71,7 +71,7 @@ def test_run_on_an_artifact_records_its_version_and_changes_when_the_stage_moves
     assert artifact.base["digest"] == find_model(f"artifact:{first.ref}", storage=one.storage).digest
     assert json.loads((run_folder(one) / "plan.json").read_text())["model"]["source"] == f"artifact:{first.ref}"
     before = make_plan(one).run_key
-    second = kept.keep("calls", tiny_model_folder(tmp_path / "two", seed=2), base=base, kind="model")
+    second = kept.register("calls", tiny_model_folder(tmp_path / "two", seed=2), base=base, kind="model")
     assert make_plan(one).run_key == before
     kept.promote(second.ref, "production")
     assert make_plan(one).run_key != before

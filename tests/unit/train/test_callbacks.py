@@ -12,7 +12,7 @@ import torch
 from lmray.context import LocalContext
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, tiny_job
-from lmray.testing.stops import look_everywhere, within
+from lmray.testing.stops import check_interrupts_always, stop_within_step
 from lmray.train import interrupts, trainer
 from lmray.train.callbacks.base import TrainerCallback
 from lmray.train.program import train
@@ -103,9 +103,9 @@ def test_control_flags_save_and_stop(run, job):
 def test_aborted_step_gets_no_update_hooks(run, monkeypatch):
     for name in ("FIRST_LOOK_S", "LOOK_S"):
         monkeypatch.setattr(interrupts, name, getattr(interrupts, name))
-    look_everywhere()
+    check_interrupts_always()
     calls = []
-    assert run(Recorder(calls), stop=within(2, 1)).status == "stopped"
+    assert run(Recorder(calls), stop=stop_within_step(2, 1)).status == "stopped"
     last = [("step_begin", 2), ("step_abort", 2), ("save", 1), ("train_end", 1), ("run_end", "stopped")]
     assert [call[1:] for call in calls[-5:]] == last
 

@@ -16,17 +16,17 @@ from lmray.context import LocalContext
 from lmray.errors import CheckpointError, DivergenceError
 from lmray.metrics.events import EventLog, read_events
 from lmray.runs import checkpoints
-from lmray.runs.checkpoints import committed
-from lmray.storage.files import read_sealed, write_json
-from lmray.storage.retry import Patience
+from lmray.runs.checkpoints import list_committed
+from lmray.storage.files import verify_manifest, write_json
+from lmray.storage.retry import Retry
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.kills import Killed, file_operations
 from lmray.testing.waiting import wait_until
 from lmray.train import loss_monitor, program
 from lmray.train import trainer as loops
-from lmray.train.checkpoint import Progress, save_checkpoint
-from lmray.train.checkpoint_writer import Commits, Snapshot
+from lmray.train.checkpoint import TrainerState, save_checkpoint
+from lmray.train.checkpoint_writer import CheckpointSnapshot, CheckpointWriter
 from lmray.train.policy import Policy, StepReport
 
 LONG_S = 60.0
@@ -45,7 +45,7 @@ def job(tiny_model, tiny_data, tmp_path):
 
 
 def saved(job) -> list[int]:
-    return [int(path.name.rpartition("-")[2]) for path in committed(run_folder(job))]
+    return [int(path.name.rpartition("-")[2]) for path in list_committed(run_folder(job))]
 
 
 def threads() -> list[str]:
@@ -95,8 +95,8 @@ def test_slow_storage_delays_the_next_checkpoint_but_no_step(job, tmp_path, monk
     assert order["copy 2"] < order["step 4"] < order["snapshot 4"] < order["copied 2"] < order["copy 4"]
     assert order["step 3"] < order["copied 2"] and order["copied 4"] < order["copy 6"]
     assert saved(one) == [4, 6]
-    for checkpoint in committed(run_folder(one)):
-        step = read_sealed(checkpoint)["step"]
+    for checkpoint in list_committed(run_folder(one)):
+        step = verify_manifest(checkpoint)["step"]
         assert json.loads((checkpoint / "progress.json").read_text(encoding="utf-8"))["step"] == step
         assert checkpoint.name == f"checkpoint-{step:08d}"
     assert not list((tmp_path / "scratch").iterdir()) and threads() == []
@@ -145,8 +145,8 @@ def test_best_weights_are_committed_before_their_checkpoint(job, tmp_path, monke
     assert all((kept[name] == best[name]).all() for name in best)
 
 
-def run_with(patience: Patience, job, scratch: Path):
-    return program.train(job, LocalContext(run_folder(job), scratch=scratch, patience=patience))
+def run_with(patience: Retry, job, scratch: Path):
+    return program.train(job, LocalContext(run_folder(job), scratch=scratch, retry=patience))
 
 
 def full(at: int, monkeypatch) -> None:
@@ -166,7 +166,7 @@ def test_full_storage_ends_the_run_and_names_the_last_checkpoint(job, tmp_path, 
     one = job()
     with monkeypatch.context() as patch, pytest.raises(CheckpointError, match="No space left") as caught:
         full(at, patch)
-        run_with(Patience(total_s=0, say=lambda text: None), one, tmp_path / "scratch")
+        run_with(Retry(total_s=0, log=lambda text: None), one, tmp_path / "scratch")
     assert f"checkpoint-{at - 2:08d} is intact" in str(caught.value) and saved(one)[-1] == at - 2
     assert threads() == [] and not (run_folder(one) / "result.json").exists()
     assert run_here(one, tmp_path / "scratch").status == "succeeded" and saved(one) == [4, 6]
@@ -183,7 +183,7 @@ def test_storage_that_recovers_loses_nothing(job, tmp_path, monkeypatch):
 
     monkeypatch.setattr(checkpoints, "replace_folder", replace)
     one = job()
-    result = run_with(Patience(say=messages.append, sleep=lambda _: None), one, tmp_path / "scratch")
+    result = run_with(Retry(log=messages.append, sleep=lambda _: None), one, tmp_path / "scratch")
     assert result.status == "succeeded" and saved(one) == [4, 6] and len(messages) == 2
 
 
@@ -214,34 +214,32 @@ def messages() -> list[str]:
 
 @pytest.fixture
 def ctx(tmp_path, messages) -> LocalContext:
-    return LocalContext(
-        tmp_path / "run", scratch=tmp_path / "scratch", patience=Patience(total_s=0, say=messages.append)
-    )
+    return LocalContext(tmp_path / "run", scratch=tmp_path / "scratch", retry=Retry(total_s=0, log=messages.append))
 
 
-def snapshot(folder: Path, step: int) -> Snapshot:
+def snapshot(folder: Path, step: int) -> CheckpointSnapshot:
     write_json(folder / "checkpoint" / "progress.json", {"step": step})
-    return Snapshot(folder, Progress("key", step, 0, 0.0, {"best_step": None}))
+    return CheckpointSnapshot(folder, TrainerState("key", step, 0, 0.0, {"best_step": None}))
 
 
 def six_steps(folder: Path, scratch: Path, *, beside: bool) -> None:
     """Reports and commits steps as the trainer does, without a model, resuming the run in `folder`."""
     ctx = LocalContext(folder, scratch=scratch)
     last = ctx.resume_from()
-    done = read_sealed(last)["step"] if last else 0
+    done = verify_manifest(last)["step"] if last else 0
     ctx.begin_attempt(done)
-    with Commits(ctx, beside=beside) as commits:
+    with CheckpointWriter(ctx, is_async=beside) as commits:
         for step in range(done + 1, 7):
             ctx.report(step, {"train.loss": 1.0})
-            commits.begin(snapshot(commits.next_folder(), step))
+            commits.submit(snapshot(commits.next_folder(), step))
 
 
 def assert_intact(folder: Path) -> None:
     """Asserts that the run in `folder` looks as if it had never been killed."""
     events = read_events(folder / "events.jsonl")
     assert [event["step"] for event in events] == [1, 2, 3, 4, 5, 6], "neither a gap nor a step twice"
-    assert [path.name for path in committed(folder)] == ["checkpoint-00000005", "checkpoint-00000006"]
-    assert [int(json.loads((path / "progress.json").read_text())["step"]) for path in committed(folder)] == [5, 6]
+    assert [path.name for path in list_committed(folder)] == ["checkpoint-00000005", "checkpoint-00000006"]
+    assert [int(json.loads((path / "progress.json").read_text())["step"]) for path in list_committed(folder)] == [5, 6]
     assert {path.name for path in folder.iterdir()} <= {
         "attempts.json",
         "events.jsonl",
@@ -271,21 +269,21 @@ def test_a_kill_before_any_file_operation_of_a_commit_loses_nothing(tmp_path, be
 
 def test_commit_error_is_raised_at_the_next_poll(ctx, monkeypatch):
     full(2, monkeypatch)
-    with Commits(ctx, beside=True) as one:
-        one.look()
-        one.begin(snapshot(one.next_folder(), 1))
+    with CheckpointWriter(ctx, is_async=True) as one:
+        one.poll()
+        one.submit(snapshot(one.next_folder(), 1))
         one.wait()
-        one.begin(snapshot(one.next_folder(), 2))
+        one.submit(snapshot(one.next_folder(), 2))
         with pytest.raises(CheckpointError, match="checkpoint-00000001 is intact"):
-            wait_until(one.look, "the error")
-        one.look()
-    assert [path.name for path in committed(ctx.folder)] == ["checkpoint-00000001"]
+            wait_until(one.poll, "the error")
+        one.poll()
+    assert [path.name for path in list_committed(ctx.folder)] == ["checkpoint-00000001"]
 
 
 def test_earlier_error_wins_and_the_lost_checkpoint_is_logged(ctx, messages, monkeypatch):
     full(1, monkeypatch)
-    with pytest.raises(ZeroDivisionError), Commits(ctx, beside=True) as one:
-        one.begin(snapshot(one.next_folder(), 1))
+    with pytest.raises(ZeroDivisionError), CheckpointWriter(ctx, is_async=True) as one:
+        one.submit(snapshot(one.next_folder(), 1))
         raise ZeroDivisionError
     assert "was not committed" in messages[-1] and "No space left" in messages[-1]
     assert threads() == []
@@ -295,9 +293,12 @@ def test_full_scratch_folder_is_named(ctx, monkeypatch):
     def no_space(*_: object, **__: object) -> None:
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr("lmray.context.seal", no_space)
-    with pytest.raises(CheckpointError, match="there is no checkpoint yet") as caught, Commits(ctx, beside=True) as one:
-        one.begin(snapshot(one.next_folder(), 1))
+    monkeypatch.setattr("lmray.context.write_manifest", no_space)
+    with (
+        pytest.raises(CheckpointError, match="there is no checkpoint yet") as caught,
+        CheckpointWriter(ctx, is_async=True) as one,
+    ):
+        one.submit(snapshot(one.next_folder(), 1))
     assert f"{ctx.scratch} needs space" in str(caught.value) and not list(ctx.folder.glob("checkpoint-*"))
 
 
@@ -319,10 +320,10 @@ def test_events_are_flushed_before_their_checkpoint(job, tmp_path, monkeypatch):
     assert run_here(job(), tmp_path / "scratch").status == "succeeded"
 
 
-def save_as(ctx, placed, patience: Patience, folder: Path) -> None:
+def save_as(ctx, placed, patience: Retry, folder: Path) -> None:
     adapter = SimpleNamespace(resume_state=lambda model: {})
     write = partial(patience, "writing it", hint="")
-    save_checkpoint(folder, Progress("key", 1, 0, 0.0), placed, adapter, ctx, write=write)
+    save_checkpoint(folder, TrainerState("key", 1, 0, 0.0), placed, adapter, ctx, write=write)
 
 
 @pytest.mark.parametrize(("alone", "ranks", "times"), [(True, 2, 2), (False, 1, 2), (False, 2, 1)])
@@ -334,9 +335,9 @@ def test_collective_save_is_not_retried_by_one_rank(tmp_path, alone, ranks, time
         if len(calls) == 1:
             raise OSError(28, "No space left on device")
 
-    placed = SimpleNamespace(saves_alone=alone, save=save, model=None)
+    placed = SimpleNamespace(saves_independently=alone, save=save, model=None)
     ctx = SimpleNamespace(rank=0, world_size=ranks)
-    patience = Patience(say=lambda text: None, sleep=lambda _: None)
+    patience = Retry(log=lambda text: None, sleep=lambda _: None)
     if times == 1:
         with pytest.raises(OSError, match="No space left"):
             save_as(ctx, placed, patience, tmp_path / "part")
@@ -355,16 +356,16 @@ def test_failed_local_write_is_retried_without_a_collective(tmp_path, monkeypatc
         write_json(path, value)
 
     monkeypatch.setattr("lmray.train.checkpoint.write_json", full_once)
-    placed = SimpleNamespace(saves_alone=False, save=met.append, model=None)
+    placed = SimpleNamespace(saves_independently=False, save=met.append, model=None)
     ctx = SimpleNamespace(rank=0, world_size=2)
-    save_as(ctx, placed, Patience(say=messages.append, sleep=lambda _: None), tmp_path / "part")
+    save_as(ctx, placed, Retry(log=messages.append, sleep=lambda _: None), tmp_path / "part")
     assert met == [tmp_path / "part"] and (tmp_path / "part" / "progress.json").is_file() and len(messages) == 2
 
 
 def test_commit_error_is_raised_instead_of_starting_the_next_commit(ctx, monkeypatch):
     full(1, monkeypatch)
-    with Commits(ctx, beside=True) as one:
-        one.begin(snapshot(one.next_folder(), 1))
+    with CheckpointWriter(ctx, is_async=True) as one:
+        one.submit(snapshot(one.next_folder(), 1))
         with pytest.raises(CheckpointError, match=r"checkpoint-00000001: failed .*No space left"):
-            one.begin(snapshot(one.next_folder(), 2))
+            one.submit(snapshot(one.next_folder(), 2))
         one.wait()

@@ -9,7 +9,7 @@ from safetensors.torch import save_file
 from lmray.context import LocalContext
 from lmray.errors import CapacityError
 from lmray.resources.hardware import Machine
-from lmray.runs.checkpoints import committed
+from lmray.runs.checkpoints import list_committed
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.train.checkpoint import _load_rng_state
@@ -85,7 +85,7 @@ class Signals:
 
 def run(job, tmp_path, signals: Signals):
     context = LocalContext(
-        run_folder(job), scratch=tmp_path / "scratch", stop=signals.asks_to_stop, warned=signals.warns
+        run_folder(job), scratch=tmp_path / "scratch", stop=signals.asks_to_stop, preemption_notice=signals.warns
     )
     return train(job, context)
 
@@ -94,14 +94,16 @@ def test_preemption_notice_saves_the_next_step_and_training_continues(job, tmp_p
     one, straight = (job(1, name=name, adapter="lora", train__save_steps=100) for name in ("noticed", "straight"))
     run_here(straight, tmp_path / "scratch")
     assert run(one, tmp_path, Signals(notices=(2, 5))).status == "succeeded"
-    assert [path.name[-1] for path in committed(run_folder(one))] == ["5", "6"]
+    assert [path.name[-1] for path in list_committed(run_folder(one))] == ["5", "6"]
     assert curve(one) == curve(straight)
 
 
 def test_stop_wins_over_a_preemption_notice(tmp_path):
     signals = Signals(notices=(1, 2), stop=2)
-    ctx = LocalContext(tmp_path / "run", scratch=tmp_path / "s", stop=signals.asks_to_stop, warned=signals.warns)
-    assert [ctx.wish() for _ in range(3)] == ["save", "stop", "continue"]
+    ctx = LocalContext(
+        tmp_path / "run", scratch=tmp_path / "s", stop=signals.asks_to_stop, preemption_notice=signals.warns
+    )
+    assert [ctx.sync_stop_signal() for _ in range(3)] == ["save", "stop", "continue"]
 
 
 def test_new_rank_does_not_repeat_the_initial_random_stream(tmp_path):

@@ -9,14 +9,14 @@ import pytest
 from safetensors.torch import load_file
 
 from lmray.context import LocalContext
-from lmray.heartbeat import PULSE
+from lmray.heartbeat import HEARTBEAT
 from lmray.metrics.events import read_events
-from lmray.runs.checkpoints import committed
+from lmray.runs.checkpoints import list_committed
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
-from lmray.testing.stops import look_everywhere, within
+from lmray.testing.stops import check_interrupts_always, stop_within_step
 from lmray.train import interrupts
-from lmray.train.interrupts import GivenUpError, Lookout
+from lmray.train.interrupts import InterruptCheck, StepAbortedError
 from lmray.train.program import train
 
 
@@ -34,7 +34,7 @@ def poll_everywhere(monkeypatch):
     """Polls at every abort point."""
     for name in ("FIRST_LOOK_S", "LOOK_S"):
         monkeypatch.setattr(interrupts, name, getattr(interrupts, name))
-    look_everywhere()
+    check_interrupts_always()
 
 
 def run(job, tmp_path, **asks):
@@ -42,7 +42,7 @@ def run(job, tmp_path, **asks):
 
 
 def saved(job) -> list[int]:
-    return [int(path.name.rpartition("-")[2]) for path in committed(run_folder(job))]
+    return [int(path.name.rpartition("-")[2]) for path in list_committed(run_folder(job))]
 
 
 def weights(job) -> dict:
@@ -68,8 +68,8 @@ DROPOUT = {"name": "lora", "r": 4, "lora_alpha": 8, "lora_dropout": 0.3}
 def test_resume_after_an_aborted_step_matches_uninterrupted_losses(job, poll_everywhere, tmp_path, changes, look):
     straight, broken = job("straight", **changes), job("broken", **changes)
     run_here(straight, tmp_path / "scratch")
-    PULSE.step = 0
-    assert run(broken, tmp_path, stop=within(3, look)).status == "stopped"
+    HEARTBEAT.step = 0
+    assert run(broken, tmp_path, stop=stop_within_step(3, look)).status == "stopped"
     assert saved(broken) == [2] and curve(broken) == curve(straight)[:2]
     assert run_here(broken, tmp_path / "scratch").status == "succeeded"
     assert curve(broken) == curve(straight)
@@ -86,8 +86,8 @@ def test_aborted_step_restores_the_masks(job, poll_everywhere, tmp_path, step, l
     """Some abort points are within the mask search; step 4 freezes the masks."""
     straight, broken = (job(name, method=ATP) for name in ("straight", "broken"))
     run_here(straight, tmp_path / "scratch")
-    PULSE.step = 0
-    assert run(broken, tmp_path, stop=within(step, look)).status == "stopped"
+    HEARTBEAT.step = 0
+    assert run(broken, tmp_path, stop=stop_within_step(step, look)).status == "stopped"
     assert len(curve(broken)) == step - 1
     assert run_here(broken, tmp_path / "scratch").status == "succeeded"
     assert curve(broken) == curve(straight)
@@ -98,8 +98,8 @@ def test_checkpoint_after_an_abort_has_the_averaged_weights(job, poll_everywhere
     pytest.importorskip("schedulefree", reason="needs lmray's extra `optimizers`")
     straight, broken = (job(name, train__optim="schedule_free_adamw") for name in ("straight", "broken"))
     run_here(straight, tmp_path / "scratch")
-    PULSE.step = 0
-    assert run(broken, tmp_path, stop=within(3, 2)).status == "stopped" and saved(broken) == [2]
+    HEARTBEAT.step = 0
+    assert run(broken, tmp_path, stop=stop_within_step(3, 2)).status == "stopped" and saved(broken) == [2]
     assert run_here(broken, tmp_path / "scratch").status == "succeeded"
     assert curve(broken) == pytest.approx(curve(straight), abs=1e-6)
 
@@ -109,8 +109,8 @@ def test_step_with_an_aborted_evaluation_is_saved_and_evaluated_on_resume(job, p
     straight, broken = (job(name, train__eval_steps=2) for name in ("straight", "broken"))
     run_here(straight, tmp_path / "scratch")
     for _ in range(2):  # the second time makes no progress and loses nothing
-        PULSE.step = 0
-        assert run(broken, tmp_path, stop=within(step, 1, "held-out")).status == "stopped"
+        HEARTBEAT.step = 0
+        assert run(broken, tmp_path, stop=stop_within_step(step, 1, "held-out")).status == "stopped"
         assert saved(broken) == [step] and curve(broken, "step") == list(range(1, step))
     assert run_here(broken, tmp_path / "scratch").status == "succeeded"
     assert [event["step"] for event in read_events(run_folder(broken) / "events.jsonl")] == [1, 2, 3, 4, 5, 6]
@@ -120,15 +120,15 @@ def test_step_with_an_aborted_evaluation_is_saved_and_evaluated_on_resume(job, p
 def test_checkpoint_without_pending_metrics_key_loads(job, tmp_path):
     one = job("older")
     run_here(one, tmp_path / "scratch", stop_at=2)
-    (checkpoint,) = committed(run_folder(one))
+    (checkpoint,) = list_committed(run_folder(one))
     assert json.loads((checkpoint / "progress.json").read_text(encoding="utf-8"))["owed"] is None
 
 
 def test_preemption_notice_in_a_long_step_saves_the_previous_one_and_repeats_it(job, poll_everywhere, tmp_path):
     straight, noticed = job("straight", adapter=DROPOUT), job("noticed", adapter=DROPOUT)
     run_here(straight, tmp_path / "scratch")
-    PULSE.step = 0
-    notice, there = within(4, 2), list[list[int]]()
+    HEARTBEAT.step = 0
+    notice, there = stop_within_step(4, 2), list[list[int]]()
 
     def warned() -> bool:
         there.append(saved(noticed))
@@ -140,7 +140,7 @@ def test_preemption_notice_in_a_long_step_saves_the_previous_one_and_repeats_it(
 
 @pytest.fixture
 def places(monkeypatch, tmp_path):
-    monkeypatch.setattr(interrupts, "FIRST_LOOK_S", 2.0)
+    monkeypatch.setattr(interrupts, "FIRST_POLL_S", 2.0)
     return lambda **wishes: AbortPoints(tmp_path, wishes)
 
 
@@ -150,7 +150,7 @@ class AbortPoints:
     def __init__(self, tmp_path, wishes):
         self.now, self.asked, self.wishes = 0.0, [], wishes
         ctx = LocalContext(tmp_path / "run", scratch=tmp_path / "scratch", stop=self.stop)
-        self.lookout = Lookout(ctx, unsaved=lambda: True, clock=lambda: self.now)
+        self.lookout = InterruptCheck(ctx, has_unsaved_step=lambda: True, clock=lambda: self.now)
 
     def stop(self) -> bool:
         self.asked.append(self.now)
@@ -158,12 +158,12 @@ class AbortPoints:
 
     def step(self, places: int, seconds: float) -> list[float]:
         """The times of the polls within the step."""
-        self.lookout.wish()
+        self.lookout.sync_stop_signal()
         self.asked.clear()
         for _ in range(places):
             self.now += seconds
-            self.lookout.passes()
-        self.lookout.paced()
+            self.lookout.check()
+        self.lookout.record_step()
         return list(self.asked)
 
 
@@ -182,7 +182,7 @@ def test_long_step_polls_about_twice_a_second_and_a_short_one_never(places):
 @pytest.mark.parametrize("seconds", [0.02, 0.2, 3.0])
 def test_stop_takes_effect_within_seconds_or_two_abort_points(places, seconds):
     places = places(stop=100.0)
-    with pytest.raises(GivenUpError):
+    with pytest.raises(StepAbortedError):
         for _ in range(10):
             places.step(int(60 / seconds), seconds)
     assert places.now - 100.0 <= max(3.0, 3 * seconds)
@@ -193,9 +193,9 @@ def test_no_long_step_starts_after_a_stop_request(places):
     places = places(stop=50.0)
     places.lookout.wish()
     places.now = 40.0
-    places.lookout.paced()
+    places.lookout.record_step()
     assert places.lookout.wish() == "continue"
     places.now = 60.0
-    places.lookout.paced()
-    with pytest.raises(GivenUpError):
+    places.lookout.record_step()
+    with pytest.raises(StepAbortedError):
         places.lookout.wish()

@@ -12,7 +12,7 @@ from safetensors.torch import save_file
 import lmray
 from lmray.job.space import with_values
 from lmray.resources.hardware import Machine
-from lmray.sweep.estimate import largest_trial
+from lmray.sweep.estimate import find_largest_trial
 from lmray.testing.jobs import tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_tokenizer
 from lmray.train.planning.plan import make_plan
@@ -67,6 +67,6 @@ def test_the_largest_trial_of_the_sweep_fits_its_gpu(model, tmp_path):
     sweep = lmray.load(CONFIGS[0].parents[1] / "sweep" / "qwen3-8b.yaml")
     data = [{"source": str(write_jsonl(tmp_path / "rows.jsonl", tiny_rows(600)))}]
     sweep = sweep.changed({"job.model.source": str(model), "job.data.train": data, "job.data.eval.by": "topic"})
-    values = largest_trial(sweep, (NODE,))
+    values = find_largest_trial(sweep, (NODE,))
     plan = make_plan(with_values(sweep.job, values), machines=(NODE,))
     assert values["adapter.r"] == 64 and 15 * GIB < plan.memory_bytes["total"] < 72 * GIB

@@ -101,7 +101,7 @@ def check(job, machines):
 def test_a_training_config_fits_its_hardware(load, name, nodes, gpus, parameters, sharding):
     job = load(f"train/{name}")
     found = check(job, make_nodes(job.resources.accelerator_type, gpus=gpus, nodes=nodes))
-    plan, added = found.plan, found.plan.model["trainable_parameters"] * (job.kept == "adapter")
+    plan, added = found.plan, found.plan.model["trainable_parameters"] * (job.finalizer == "adapter")
     assert plan.model["parameters"] - added == parameters and plan.data["tokens_max"] > 4000
     assert (plan.dtype, plan.sharding["name"], found.warnings) == ("bfloat16", sharding, ())
     assert found.max_micro_batch >= job.train.per_device_train_batch_size
@@ -145,8 +145,8 @@ def test_failures_after_the_last_step_are_predicted_before_the_first(load):
 
 
 def estimate_replica(job, gpu: str):
-    folder, nodes = check_out(prepare_endpoint(job, listens=True)), make_nodes(gpu, gpus=8)
-    return estimate_footprint(job, folder, nodes, rows=job.engine.max_batch_size, tokens=job.engine.max_length)
+    folder, nodes = check_out(prepare_endpoint(job, is_running=True)), make_nodes(gpu, gpus=8)
+    return estimate_footprint(job, folder, nodes, num_seqs=job.engine.max_batch_size, num_tokens=job.engine.max_length)
 
 
 @pytest.mark.parametrize(("name", "num_gpus", "small"), [("vllm-8b", 1, "T4"), ("vllm-70b", 4, "L4")])

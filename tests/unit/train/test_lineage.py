@@ -7,12 +7,12 @@ from collections import defaultdict
 import pytest
 
 from lmray.context import LocalContext
-from lmray.data.batching.sampler import Sampler
+from lmray.data.batching.sampler import ShuffleSampler
 from lmray.metrics.events import read_events
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.kills import Killed
-from lmray.train.micro_batches import Shares
+from lmray.train.micro_batches import MicroBatchCollator
 from lmray.train.record import read_record
 from lmray.train.reporting.report import write_report
 from lmray.train.trainer import Trainer
@@ -24,7 +24,7 @@ def killed(request, tiny_model, tiny_data, tmp_path, monkeypatch):
     rows that each attempt loaded, by attempt and the step's position in the stream."""
     report, fed = LocalContext.report, defaultdict(list)
     place: list[int] = []
-    made, batch = Trainer._load_micro_batches, Shares.batch
+    made, batch = Trainer._load_micro_batches, MicroBatchCollator.collate
 
     def run(*steps: int):
         settings = {"train__max_steps": 8, "train__save_steps": 3, "evaluate": {"tasks": []}}
@@ -47,7 +47,7 @@ def killed(request, tiny_model, tiny_data, tmp_path, monkeypatch):
 
             monkeypatch.setattr(LocalContext, "report", dies)
             monkeypatch.setattr(Trainer, "_load_micro_batches", begins)
-            monkeypatch.setattr(Shares, "batch", feeds)
+            monkeypatch.setattr(MicroBatchCollator, "collate", feeds)
             if kill is None:
                 assert run_here(job, tmp_path / "scratch").status == "succeeded"
             else:
@@ -70,10 +70,10 @@ def test_replayed_steps_are_flagged_and_every_sample_counts_once(killed):
     assert {event["world_size"] for event in events} == {1}
     ends = [event["train.samples"] for event in events]
     assert ends == list(range(4, 33, 4))
-    stream, place = Sampler(read_record(run_folder(job)).plan.data["rows"], job.train.seed), 0
+    stream, place = ShuffleSampler(read_record(run_folder(job)).plan.data["rows"], job.train.seed), 0
     for event in events:
         took = fed[event["attempt"], place]
-        assert took == stream.rows(place, event["train.samples"]), event
+        assert took == stream.get_indices(place, event["train.samples"]), event
         place = event["train.samples"]
 
 

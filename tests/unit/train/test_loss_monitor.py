@@ -18,8 +18,8 @@ from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.train import trainer as loops
 from lmray.train.callbacks.base import TrainerControl
 from lmray.train.callbacks.early_stopping import EarlyStoppingCallback
-from lmray.train.checkpoint import Progress
-from lmray.train.loss_monitor import DIVERGED_STEPS, MIN_WINDOW_STEPS, WINDOW_STEPS, Watch
+from lmray.train.checkpoint import TrainerState
+from lmray.train.loss_monitor import DIVERGED_STEPS, MIN_WINDOW_STEPS, WINDOW_STEPS, LossMonitor
 from lmray.train.planning.plan import make_plan
 from lmray.train.policy import Policy, StepReport
 
@@ -32,8 +32,8 @@ def job(tiny_model, tiny_data, tmp_path):
 
 
 def record_steps(losses, args, monitor=None) -> list[str | None]:
-    monitor = monitor or Watch()
-    return [monitor.step({"train.loss": loss, "train.grad_norm": 1.0}, args) for loss in losses]
+    monitor = monitor or LossMonitor()
+    return [monitor.record_step({"train.loss": loss, "train.grad_norm": 1.0}, args) for loss in losses]
 
 
 def test_consecutive_spikes_are_a_divergence_and_a_single_one_is_not():
@@ -53,7 +53,7 @@ def test_ratios_near_zero_are_not_spikes():
 
 def test_median_follows_a_falling_loss():
     losses = [10.0 * 0.9**step for step in range(60)]
-    monitor = Watch()
+    monitor = LossMonitor()
     assert not any(record_steps(losses, TrainArgs(), monitor))
     assert monitor.losses == losses[-WINDOW_STEPS:]
 
@@ -62,33 +62,33 @@ def test_without_divergence_factor_only_non_finite_values_end_a_run():
     args = TrainArgs(divergence_factor=None)
     assert not any(record_steps([1.0] * 20 + [1e6] * 20, args))
     assert record_steps([math.inf], args) == ["the loss is inf; the step was not applied"]
-    norm = Watch().step({"train.loss": 1.0, "train.grad_norm": math.nan}, args)
+    norm = LossMonitor().record_step({"train.loss": 1.0, "train.grad_norm": math.nan}, args)
     assert norm == "the gradient norm is nan; the step was not applied"
 
 
 def test_monitor_state_round_trips_through_json():
     args, losses = TrainArgs(), [2.0 + 0.1 * math.sin(step) for step in range(70)]
-    whole, first = Watch(), Watch()
+    whole, first = LossMonitor(), LossMonitor()
     record_steps(losses, args, whole)
     record_steps(losses[:33], args, first)
-    first.held_out(33, 1.5, args)
-    whole.held_out(33, 1.5, args)
-    again = Watch(**json.loads(json.dumps(first.state())))
+    first.record_evaluation(33, 1.5, args)
+    whole.record_evaluation(33, 1.5, args)
+    again = LossMonitor(**json.loads(json.dumps(first.to_json())))
     record_steps(losses[33:], args, again)
     assert again == whole
 
 
 def test_patience_counts_evaluations_without_enough_improvement():
     args = TrainArgs(eval_steps=1, early_stopping_patience=2, early_stopping_threshold=0.1)
-    monitor, ends = Watch(), []
+    monitor, ends = LossMonitor(), []
     for step, loss in enumerate([3.0, 2.5, 2.45, 2.44], start=1):
-        assert monitor.held_out(step, loss, args) is None
+        assert monitor.record_evaluation(step, loss, args) is None
         control = TrainerControl()
-        EarlyStoppingCallback(patience=2).on_evaluate(Progress("key", step, 0, 0.0, monitor.state()), {}, control)
+        EarlyStoppingCallback(patience=2).on_evaluate(TrainerState("key", step, 0, 0.0, monitor.to_json()), {}, control)
         ends.append(control.should_stop)
     assert ends == [False, False, False, True]
     assert (monitor.best_step, monitor.best_loss) == (4, 2.44), "the best is the lowest, however little it is lower"
-    assert monitor.held_out(5, math.nan, args) == "the held-out loss is nan"
+    assert monitor.record_evaluation(5, math.nan, args) == "the held-out loss is nan"
 
 
 @pytest.mark.parametrize("name", ["early_stopping_patience", "load_best_model_at_end"])

@@ -62,7 +62,7 @@ def test_averaged_weights_are_evaluated_saved_and_resumed(job, tmp_path):
     kept, again = (load_file(run_folder(one) / "adapter" / "adapter_model.safetensors") for one in (straight, broken))
     assert all(torch.equal(kept[name], again[name]) for name in kept)
     base = AutoModelForCausalLM.from_pretrained(straight.model.source)
-    batch = collate(prepare_training(straight).eval_rows, pad_token_id=0)
+    batch = collate(prepare_training(straight).eval_sequences, pad_token_id=0)
     with torch.no_grad():
         adapted = PeftModel.from_pretrained(base, result.details["adapter"])
         loss = supervised_loss(adapted, batch.inputs, batch.labels_BT).item() / batch.num_supervised

@@ -10,12 +10,12 @@ import torch
 
 from lmray.context import LocalContext
 from lmray.errors import ConfigError
-from lmray.models.precision import common_dtype, compute_dtype
-from lmray.resources.hardware import Machine, described
+from lmray.models.precision import choose_common_dtype, get_compute_dtype
+from lmray.resources.hardware import Machine, describe_machines
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import run_here, tiny_job
 from lmray.train import program
-from lmray.train.planning.identity import begun
+from lmray.train.planning.identity import load_stored_plan
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.prepare import prepare_training
 
@@ -37,7 +37,7 @@ def test_head_without_gpus_plans_for_gpu_workers(job):
     plan = make_plan(one, machines=(HEAD, *FOUR))
     assert (plan.device, plan.dtype, plan.sharding["name"]) == ("cuda", "bfloat16", "ddp")
     assert plan.machines == ("4 with 16 cores, 256.0 GiB, 1 GPU(s) of 80.0 GiB",), "the head runs no worker"
-    assert any("4 with 16 cores" in line for line in plan.head())
+    assert any("4 with 16 cores" in line for line in plan.summary_lines())
 
 
 def test_slowest_and_smallest_machine_decide(job, monkeypatch):
@@ -71,9 +71,9 @@ def test_machine_with_too_few_cores_is_ignored(job):
     ],
 )
 def test_dtype_is_fast_on_all_machines(machines, on_gpu, dtype, reason):
-    found, why = common_dtype("auto", machines, on_gpu=on_gpu)
+    found, why = choose_common_dtype("auto", machines, on_gpu=on_gpu)
     assert found == dtype and reason in why
-    assert common_dtype("float32", machines, on_gpu=on_gpu) == ("float32", "set by the job")
+    assert choose_common_dtype("float32", machines, on_gpu=on_gpu) == ("float32", "set by the job")
 
 
 def test_libraries_are_looked_up_on_the_workers(job):
@@ -91,7 +91,7 @@ def test_worker_stores_and_follows_the_given_plan(job, tmp_path, monkeypatch):
     monkeypatch.setattr(program, "make_policy", lambda *args: made.append(policy(*args)) or made[-1])
     program.train(one, LocalContext(run_folder(one), scratch=tmp_path / "scratch"), plan=plan)
     assert json.loads((run_folder(one) / "plan.json").read_text()) == json.loads(json.dumps(plan.to_json()))
-    assert compute_dtype(made[0].model) == torch.bfloat16
+    assert get_compute_dtype(made[0].model) == torch.bfloat16
 
 
 def test_resume_on_other_hardware_retains_the_dtype_and_says_so(job, tmp_path):
@@ -101,11 +101,11 @@ def test_resume_on_other_hardware_retains_the_dtype_and_says_so(job, tmp_path):
     context = LocalContext(run_folder(began), scratch=tmp_path / "scratch", stop=lambda: next(stopping, True))
     assert program.train(began, context, plan=plan).status == "stopped"
     on_cpus = job()
-    before = begun(on_cpus, prepare_training(on_cpus), run_folder(on_cpus))
-    again = make_plan(on_cpus, machines=(HEAD,), before=before)
+    before = load_stored_plan(on_cpus, prepare_training(on_cpus), run_folder(on_cpus))
+    again = make_plan(on_cpus, machines=(HEAD,), previous=before)
     assert (again.device, again.dtype) == ("cpu", "bfloat16")
     assert "as at the start of the run" in again.reasons["dtype"] and "would use float32" in again.reasons["dtype"]
-    assert any("bfloat16 as at the start of the run" in line for line in again.head())
+    assert any("bfloat16 as at the start of the run" in line for line in again.summary_lines())
     assert run_here(on_cpus, tmp_path / "scratch").status == "succeeded"
     kept = json.loads((run_folder(on_cpus) / "plan.json").read_text())
     assert (kept["device"], kept["dtype"]) == ("cpu", "bfloat16")
@@ -114,10 +114,13 @@ def test_resume_on_other_hardware_retains_the_dtype_and_says_so(job, tmp_path):
 def test_float32_run_stays_float32_on_a_gpu(job, tmp_path):
     one = job()
     before = make_plan(one, machines=(HEAD,)).to_json()
-    plan = make_plan(job(resources={"gpus_per_worker": 1}), machines=(A100,), before=before)
+    plan = make_plan(job(resources={"gpus_per_worker": 1}), machines=(A100,), previous=before)
     assert plan.dtype == "float32" and "a new run would use bfloat16" in plan.reasons["dtype"]
 
 
 def test_equal_machines_are_described_together():
-    assert described([OLD]) == ("v100-1 (8 cores, 64.0 GiB, 1 GPU(s) of 16.0 GiB)",)
-    assert described([*FOUR, HEAD]) == ("4 with 16 cores, 256.0 GiB, 1 GPU(s) of 80.0 GiB", "head (2 cores, 4.0 GiB)")
+    assert describe_machines([OLD]) == ("v100-1 (8 cores, 64.0 GiB, 1 GPU(s) of 16.0 GiB)",)
+    assert describe_machines([*FOUR, HEAD]) == (
+        "4 with 16 cores, 256.0 GiB, 1 GPU(s) of 80.0 GiB",
+        "head (2 cores, 4.0 GiB)",
+    )

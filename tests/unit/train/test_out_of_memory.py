@@ -18,17 +18,17 @@ from lmray.errors import ConfigError, OutOfMemoryError
 from lmray.job import Resources
 from lmray.metrics.events import read_events
 from lmray.resources.hardware import is_out_of_memory
-from lmray.storage.retry import Patience
+from lmray.storage.retry import Retry
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.train import final_evaluation, model, out_of_memory, program
 from lmray.train import trainer as loops
 from lmray.train.out_of_memory import (
-    RanOutError,
-    fitting,
-    noticing_shortage,
+    StepOutOfMemoryError,
+    catch_oom,
+    find_smaller_micro_batch,
     planned_bytes,
-    smaller_micro_batch,
+    suggest_settings,
 )
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.prepare import prepare_training
@@ -87,14 +87,14 @@ def noted(job) -> dict:
     ],
 )
 def test_allocator_errors_are_recognized(act, words):
-    with pytest.raises(RanOutError) as caught, noticing_shortage(3):
+    with pytest.raises(StepOutOfMemoryError) as caught, catch_oom(3):
         act()
-    assert caught.value.step == 3 and caught.value.found.startswith(words)
+    assert caught.value.step == 3 and caught.value.message.startswith(words)
 
 
 def test_gpu_message_is_reported_without_the_allocators_advice():
     text = "CUDA out of memory. Tried to allocate 20.00 MiB. GPU 0 has 1 GiB. If reserved but unallocated memory is"
-    with pytest.raises(RanOutError, match=r"Tried to allocate 20.00 MiB. GPU 0 has 1 GiB.'\)$"), noticing_shortage(1):
+    with pytest.raises(StepOutOfMemoryError, match=r"Tried to allocate 20.00 MiB. GPU 0 has 1 GiB.'\)$"), catch_oom(1):
         raise torch.OutOfMemoryError(text)
     assert is_out_of_memory(RuntimeError("CUDA error: out of memory\nCUDA kernel errors might be"))
     assert is_out_of_memory(RuntimeError("CUDA driver error: out of memory")), "with expandable segments"
@@ -109,7 +109,7 @@ def test_gpu_message_is_reported_without_the_allocators_advice():
 
 @pytest.mark.parametrize("error", [RuntimeError("mat1 and mat2 shapes cannot be multiplied"), ValueError("memory")])
 def test_other_errors_pass_unchanged(error):
-    with pytest.raises(type(error)) as caught, noticing_shortage(1):
+    with pytest.raises(type(error)) as caught, catch_oom(1):
         raise error
     assert caught.value is error
 
@@ -221,7 +221,7 @@ def test_oom_while_loading_the_model_does_not_halve(job, tmp_path, monkeypatch):
 def test_oom_in_the_final_evaluation_is_reported_and_loses_no_step(job, tmp_path, monkeypatch, on_oom):
     one = job(evaluate={"tasks": ["loss"]}, resources={"on_oom": on_oom})
     with monkeypatch.context() as patch, pytest.raises(OutOfMemoryError) as caught:
-        patch.setattr(final_evaluation, "measure", lambda *args, **rest: allocate())
+        patch.setattr(final_evaluation, "evaluate_model", lambda *args, **rest: allocate())
         run_here(one, tmp_path / "scratch")
     text = str(caught.value)
     assert "ran out of memory while evaluating the trained model, on worker 0: 1073741824.0 GiB could not" in text
@@ -240,7 +240,7 @@ def test_oom_that_cannot_be_recorded_reports_both_errors(job, tmp_path, limit_me
 
     limit_memory(0)
     one = job(**HALVE)
-    context = LocalContext(run_folder(one), scratch=tmp_path / "scratch", patience=Patience(total_s=0))
+    context = LocalContext(run_folder(one), scratch=tmp_path / "scratch", retry=Retry(total_s=0))
     monkeypatch.setattr(out_of_memory, "write_json", full)
     with pytest.raises(OutOfMemoryError, match=r"at step 1 .*memory\.json failed for .*No space left") as caught:
         program.train(one, context)
@@ -250,20 +250,20 @@ def test_oom_that_cannot_be_recorded_reports_both_errors(job, tmp_path, limit_me
 def test_suggestions_use_the_plan_of_the_changed_job(job):
     one = job(resources={"workers": 2}, sharding="ddp", model__kernels="plain")
     plan, prepared = make_plan(one), prepare_training(one)
-    found = fitting(one, plan, prepared, 8, None)
+    found = suggest_settings(one, plan, prepared, 8, None)
     assert [text.split(" ")[0].strip("`") for text in found] == [
         "train.per_device_train_batch_size=4",
         "train.gradient_checkpointing=true",
         "model.dtype=bfloat16",
     ], "what is shared of so small a model is less than what two gathered blocks take"
     large = replace(plan, memory_bytes={**plan.memory_bytes, "total": plan.memory_bytes["total"] + 2**40})
-    assert any(text.startswith("`sharding=fsdp2`") for text in fitting(one, large, prepared, 8, None))
+    assert any(text.startswith("`sharding=fsdp2`") for text in suggest_settings(one, large, prepared, 8, None))
     again = one.changed({"train.gradient_checkpointing": True, "model.dtype": "bfloat16", "model.kernels": "plain"})
     assert not any(
-        "checkpointing" in one or "dtype" in one for one in fitting(again, make_plan(again), prepared, 8, None)
+        "checkpointing" in one or "dtype" in one for one in suggest_settings(again, make_plan(again), prepared, 8, None)
     )
-    assert fitting(one, plan, prepared, 8, 1) == [], "a byte holds none of them"
-    assert fitting(one, plan, prepared, 1, None)[0].startswith("`train.gradient_checkpointing")
+    assert suggest_settings(one, plan, prepared, 8, 1) == [], "a byte holds none of them"
+    assert suggest_settings(one, plan, prepared, 1, None)[0].startswith("`train.gradient_checkpointing")
 
 
 def test_suggested_micro_batch_divides_the_rows_per_step(job):
@@ -271,9 +271,9 @@ def test_suggested_micro_batch_divides_the_rows_per_step(job):
     plan = make_plan(one)
     fixed = plan.memory_bytes["total"] - 12 * plan.row_bytes
     holding = {rows: int((fixed + (rows + 0.5) * plan.row_bytes) / 0.9) for rows in (0, 1, 5, 11)}
-    found = {rows: smaller_micro_batch(one, plan, 12, memory) for rows, memory in holding.items()}
+    found = {rows: find_smaller_micro_batch(one, plan, 12, memory) for rows, memory in holding.items()}
     assert found == {0: 0, 1: 1, 5: 4, 11: 6}
-    assert smaller_micro_batch(one, plan, 12, None) == 6 and smaller_micro_batch(one, plan, 1, None) == 0
+    assert find_smaller_micro_batch(one, plan, 12, None) == 6 and find_smaller_micro_batch(one, plan, 1, None) == 0
 
 
 def test_unknown_on_oom_value_is_rejected(job):

@@ -12,10 +12,10 @@ from lmray.config import Document, decode
 from lmray.errors import ConfigError
 from lmray.evaluate import program as evaluating
 from lmray.job import EvaluateJob
-from lmray.models.kernels.packing_support import read_apart
+from lmray.models.kernels.packing_support import probe_packing_support
 from lmray.testing.jobs import tiny_job
 from lmray.testing.tiny import tiny_config, tiny_tokenizer
-from lmray.train.planning.kernels import check_apart
+from lmray.train.planning.kernels import check_packing_support
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.prepare import prepare_training
 
@@ -57,8 +57,8 @@ def test_packing_is_rejected_with_the_allowed_setting(job, changes, refused):
 
 
 def test_held_out_examples_are_not_packed(job, convolving, tiny_model, tiny_data, tmp_path):
-    assert set(prepare_training(job()).eval_rows.sizes) == {1}
-    assert max(prepare_training(tiny_job(tiny_model, tiny_data, tmp_path / "store")).eval_rows.sizes) > 1
+    assert set(prepare_training(job()).eval_sequences.sizes) == {1}
+    assert max(prepare_training(tiny_job(tiny_model, tiny_data, tmp_path / "store")).eval_sequences.sizes) > 1
     for model, most in ((convolving, 1), (tiny_model, 2)):
         tree = {
             "kind": "evaluate",
@@ -75,8 +75,8 @@ def test_held_out_examples_are_not_packed(job, convolving, tiny_model, tiny_data
 
 def test_attention_without_example_boundaries_is_rejected(job):
     config = GPTNeoConfig(vocab_size=99, hidden_size=32, num_layers=2, num_heads=4, attention_types=[[["global"], 2]])
-    found = read_apart(config)
+    found = probe_packing_support(config)
     assert GPTNeoForCausalLM(config)._supports_flash_attn
     with pytest.raises(ConfigError, match="boundaries"):
-        check_apart(job(model__attn_implementation="flash_attention_2"), found)
-    check_apart(job(model__attn_implementation="sdpa", data__packing=True), found)
+        check_packing_support(job(model__attn_implementation="flash_attention_2"), found)
+    check_packing_support(job(model__attn_implementation="sdpa", data__packing=True), found)

@@ -11,18 +11,18 @@ import pytest
 import torch
 
 from lmray.data.batching.batch import collate
-from lmray.data.batching.sampler import Sampler
-from lmray.data.tokenization.tokenize import Tokenised
+from lmray.data.batching.sampler import ShuffleSampler
+from lmray.data.tokenization.tokenize import TokenizedExample
 from lmray.errors import DataError, DivergenceError
-from lmray.models.kernels.length_buckets import eighths
-from lmray.models.loading.load import pad_token_id
+from lmray.models.kernels.length_buckets import round_up_to_bucket
+from lmray.models.loading.load import get_pad_token_id
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.train import micro_batches
 from lmray.train import trainer as loops
 from lmray.train.planning.prepare import prepare_training
 from lmray.train.policy import Policy
-from lmray.train.prefetch import Feed
+from lmray.train.prefetch import Prefetcher
 
 LONG_S = 60.0
 """Timeout for events that should happen."""
@@ -43,7 +43,7 @@ def test_next_item_loads_while_the_caller_has_the_current_one():
             assert go_on.wait(LONG_S)
         return 10 * one
 
-    with Feed(make, [1, 2, 3], device="cpu") as feed:
+    with Prefetcher(make, [1, 2, 3], device="cpu") as feed:
         assert next(feed) == 10
         assert begun.wait(LONG_S)
         go_on.set()
@@ -55,7 +55,7 @@ def test_error_is_raised_when_its_item_is_due():
     def make(one: int) -> float:
         return 6 / one
 
-    with Feed(make, [1, 2, 0, 3], device="cpu") as feed:
+    with Prefetcher(make, [1, 2, 0, 3], device="cpu") as feed:
         assert [next(feed), next(feed)] == [6.0, 3.0]
         with pytest.raises(ZeroDivisionError):
             next(feed)
@@ -71,7 +71,7 @@ def test_exit_waits_for_the_thread():
             left.wait(0.1)  # times out: the block's exit waits for this thread
             order.append("made")
 
-    with Feed(make, [1, 2, 3], device="cpu") as feed:
+    with Prefetcher(make, [1, 2, 3], device="cpu") as feed:
         next(feed)
         assert begun.wait(LONG_S)
     order.append("left")
@@ -80,7 +80,7 @@ def test_exit_waits_for_the_thread():
 
 
 def test_empty_input_starts_no_thread():
-    with Feed(str, [], device="cpu") as feed:
+    with Prefetcher(str, [], device="cpu") as feed:
         assert list(feed) == []
         assert own_threads() == []
 
@@ -90,14 +90,14 @@ def test_thread_uses_the_callers_gpu(monkeypatch):
     monkeypatch.setattr(
         torch.cuda, "set_device", lambda device: chosen.append((threading.current_thread().name, device))
     )
-    with Feed(str, [1, 2], device="cuda:1") as feed:
+    with Prefetcher(str, [1, 2], device="cuda:1") as feed:
         assert list(feed) == ["1", "2"]
     ((thread, device),) = chosen
     assert thread.startswith("lmray-feed") and device == "cuda:1"
 
 
 def test_all_tensors_of_a_batch_are_pinned(monkeypatch):
-    example = Tokenised(np.array([5, 6, 7]), np.array([-100, 6, 7]))
+    example = TokenizedExample(np.array([5, 6, 7]), np.array([-100, 6, 7]))
     batch = collate([(example,), (example,)], pad_token_id=0)
     pinned: list[torch.Tensor] = []
     monkeypatch.setattr(torch.Tensor, "pin_memory", lambda one: (pinned.append(one), one.clone())[1])
@@ -109,7 +109,7 @@ def test_all_tensors_of_a_batch_are_pinned(monkeypatch):
 @pytest.mark.gpu
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GPU")
 def test_pinned_batch_reaches_the_gpu():
-    example = Tokenised(np.arange(1000), np.arange(1000))
+    example = TokenizedExample(np.arange(1000), np.arange(1000))
     batch = collate([(example,)] * 8, pad_token_id=0)
     pinned = batch.pin_memory()
     assert pinned.input_ids_BT.is_pinned() and torch.equal(pinned.to("cuda").input_ids_BT.cpu(), batch.input_ids_BT)
@@ -147,13 +147,15 @@ def test_steps_get_the_samplers_rows_across_a_resume(job, seen, tmp_path):
     assert run_here(one, tmp_path / "scratch", stop_at=3).status == "stopped"
     assert len(seen) == 3 and run_here(one, tmp_path / "scratch").status == "succeeded"
     ready = prepare_training(one)
-    rows = Sampler(len(ready.rows), one.train.seed).rows(0, round(1.7 * len(ready.rows)))
-    pad = pad_token_id(ready.tokenizer)
+    rows = ShuffleSampler(len(ready.sequences), one.train.seed).get_indices(0, round(1.7 * len(ready.sequences)))
+    pad = get_pad_token_id(ready.tokenizer)
     parts = [rows[first : first + 4] for first in range(0, len(rows), 4)]
     cut = [[part[first : first + 2] for first in range(0, len(part), 2)] for part in parts]
 
     def made(micro: list[int]) -> torch.Tensor:
-        return collate([ready.rows[row] for row in micro], pad_token_id=pad, padded=eighths).input_ids_BT
+        return collate(
+            [ready.sequences[row] for row in micro], pad_token_id=pad, pad_length=round_up_to_bucket
+        ).input_ids_BT
 
     expected = [[made(micro) for micro in step] for step in cut]
     assert same(seen, expected)

@@ -93,7 +93,7 @@ def test_plan_counts_the_trainable_parameters(job):
     assert plan.model["trainable_parameters"] == expected
     assert json.loads(json.dumps(plan.to_json()))["run_key"] == plan.run_key
     assert "single" in run_text and "held out" in run_text
-    head = plan.head()
+    head = plan.summary_lines()
     assert len(head) == 5 and head[0] in run_text and head[-1].startswith("memory ")
 
 
@@ -231,7 +231,7 @@ def test_data_without_supervised_tokens_fails_before_anything_is_written(job, tm
 
 def test_stop_after_the_last_step_defers_the_evaluation(job, tmp_path):
     assert run_here(job(), tmp_path / "scratch", stop_at=7).status == "stopped"
-    assert [path.name for path in checkpoints.committed(run_folder(job()))][-1] == "checkpoint-00000006"
+    assert [path.name for path in checkpoints.list_committed(run_folder(job()))][-1] == "checkpoint-00000006"
     assert not (run_folder(job()) / "result.json").exists()
     result = run_here(job(), tmp_path / "scratch")
     assert result.status == "succeeded" and "eval.loss" in result.metrics and len(curve(job())) == 6
@@ -285,7 +285,7 @@ def test_a_kill_after_a_commit_leaves_no_gap_in_the_events(job, tmp_path, monkey
 
 @pytest.mark.parametrize("adapter", [{"name": "full"}, {"name": "lora", "init_lora_weights": "pissa"}])
 def test_trained_model_is_freed_before_the_base_model_is_reloaded(job, tmp_path, monkeypatch, adapter):
-    trained, ran, load = [], program.Trainer.train, final_evaluation.base_model
+    trained, ran, load = [], program.Trainer.train, final_evaluation.load_base_model
 
     def runs(loop):
         trained.append(weakref.ref(loop.policy.model))
@@ -296,7 +296,7 @@ def test_trained_model_is_freed_before_the_base_model_is_reloaded(job, tmp_path,
         return load(*args)
 
     monkeypatch.setattr(program.Trainer, "train", runs)
-    monkeypatch.setattr(final_evaluation, "base_model", loads)
+    monkeypatch.setattr(final_evaluation, "load_base_model", loads)
     one = job(adapter=adapter, evaluate={"tasks": ["loss"]})
     result = run_here(one, tmp_path / "scratch")
     assert trained and result.metrics["eval.loss"] == pytest.approx(curve(one, "eval.loss")[-1], abs=1e-6)

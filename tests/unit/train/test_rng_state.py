@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from lmray.models.tensors import save_tensors
-from lmray.train.checkpoint import _load_rng_state, random_state
+from lmray.train.checkpoint import _load_rng_state, get_rng_state
 
 
 @pytest.fixture
@@ -23,7 +23,7 @@ def gpu(monkeypatch) -> dict[str, Any]:
 
 
 def test_gpu_rng_state_is_restored(gpu, tmp_path):
-    save_tensors(random_state(), tmp_path / "rng.safetensors")
+    save_tensors(get_rng_state(), tmp_path / "rng.safetensors")
     gpu["state"] = torch.tensor([9], dtype=torch.uint8)
     _load_rng_state(tmp_path / "rng.safetensors", step=3)
     assert gpu["state"].tolist() == [7] and "seed" not in gpu
@@ -32,13 +32,13 @@ def test_gpu_rng_state_is_restored(gpu, tmp_path):
 def test_resume_on_a_gpu_after_cpus_does_not_repeat_the_initial_stream(gpu, tmp_path, monkeypatch):
     with monkeypatch.context() as on_cpu:
         on_cpu.setattr(torch.cuda, "is_initialized", lambda: False)
-        save_tensors(random_state(), tmp_path / "rng.safetensors")
+        save_tensors(get_rng_state(), tmp_path / "rng.safetensors")
     _load_rng_state(tmp_path / "rng.safetensors", step=3)
     assert gpu["seed"] not in (torch.initial_seed(), None)
 
 
 def test_resume_on_cpus_after_a_gpu(gpu, tmp_path, monkeypatch):
-    save_tensors(random_state(), tmp_path / "rng.safetensors")
+    save_tensors(get_rng_state(), tmp_path / "rng.safetensors")
     expected = torch.rand(2)
     monkeypatch.setattr(torch.cuda, "is_initialized", lambda: False)
     _load_rng_state(tmp_path / "rng.safetensors", step=3)

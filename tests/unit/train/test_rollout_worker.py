@@ -6,7 +6,7 @@ import pytest
 
 from lmray.context import LocalContext
 from lmray.testing.jobs import curve, run_here, tiny_job
-from lmray.train.rollouts.worker import Answerer
+from lmray.train.rollouts.worker import RolloutSampler
 
 
 def test_separate_sampler_gives_the_same_losses(tiny_model, tiny_data, tmp_path, monkeypatch):
@@ -15,13 +15,13 @@ def test_separate_sampler_gives_the_same_losses(tiny_model, tiny_data, tmp_path,
     changes = {"method": method, "train__per_device_train_batch_size": 8, "resources__cpus_per_worker": 1}
     alone, apart = (tiny_job(tiny_model, tiny_data, tmp_path, name=name, **changes) for name in ("alone", "apart"))
     run_here(alone, tmp_path / "scratch")
-    answerer, asked = Answerer(apart, dtype="float32", device="cpu", threads=1), []
+    answerer, asked = RolloutSampler(apart, dtype="float32", device="cpu", threads=1), []
 
     def answering(adapter, questions, progress):
         asked.append(len(questions))
-        return answerer.answer(adapter, questions)
+        return answerer.sample(adapter, questions)
 
-    monkeypatch.setattr(LocalContext, "answering", staticmethod(answering))
+    monkeypatch.setattr(LocalContext, "remote_sampler", staticmethod(answering))
     run_here(apart, tmp_path / "scratch")
     answerer.close()
     assert len(asked) > 2

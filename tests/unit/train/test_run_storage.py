@@ -66,7 +66,7 @@ class Killed(BaseException):
 
 def requests(monkeypatch, run, *, kill_at: int | None = None) -> list[str]:
     """The bucket requests of `run`, in order. It is killed before request `kill_at`, and makes none after."""
-    asked, ask = [], BucketStore._ask
+    asked, ask = [], BucketStore._request
 
     def counted(store, what, request):
         asked.append(what)
@@ -75,7 +75,7 @@ def requests(monkeypatch, run, *, kill_at: int | None = None) -> list[str]:
         return ask(store, what, request)
 
     with monkeypatch.context() as patch:
-        patch.setattr(BucketStore, "_ask", counted)
+        patch.setattr(BucketStore, "_request", counted)
         run()
     return asked
 
@@ -84,7 +84,7 @@ def requests(monkeypatch, run, *, kill_at: int | None = None) -> list[str]:
 def test_a_kill_at_any_request_loses_nothing_and_leaves_nothing(
     tiny_model, bucket, machine, tmp_path, monkeypatch, count
 ):
-    monkeypatch.setattr(bucket_storage, "EVERY_S", 1e9)  # makes the order of requests deterministic
+    monkeypatch.setattr(bucket_storage, "SYNC_INTERVAL_S", 1e9)  # makes the order of requests deterministic
     data = write_jsonl(tmp_path / "data.jsonl", tiny_rows(12))
 
     def make(name: str) -> TrainJob:

@@ -11,7 +11,7 @@ from lmray.storage.files import write_json
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import write_jsonl
 from lmray.train.planning.plan import make_plan
-from lmray.train.scaffold import draft_train, held_out_share, length_for, name_of, steps_of
+from lmray.train.scaffold import choose_eval_split, choose_max_length, choose_schedule, derive_name, scaffold_train_job
 
 
 @pytest.mark.parametrize(
@@ -30,12 +30,12 @@ from lmray.train.scaffold import draft_train, held_out_share, length_for, name_o
     ],
 )
 def test_name_is_derived_from_the_source(source, name):
-    assert name_of(source) == name and is_name(name)
+    assert derive_name(source) == name and is_name(name)
 
 
 @pytest.mark.parametrize(("num", "share"), [(1, None), (2, 0.2), (199, 0.2), (200, 0.1), (5000, 0.1), (100_000, 0.005)])
 def test_validation_fraction_shrinks_with_dataset_size(num, share):
-    assert held_out_share(num) == share
+    assert choose_eval_split(num) == share
 
 
 @pytest.mark.parametrize(
@@ -49,7 +49,7 @@ def test_validation_fraction_shrinks_with_dataset_size(num, share):
     ],
 )
 def test_max_length_covers_all_but_outliers(lengths, positions, expected):
-    assert length_for(np.array(lengths), positions) == expected
+    assert choose_max_length(np.array(lengths), positions) == expected
 
 
 @pytest.mark.parametrize(
@@ -63,7 +63,7 @@ def test_max_length_covers_all_but_outliers(lengths, positions, expected):
     ],
 )
 def test_small_datasets_get_more_epochs_at_a_constant_batch_size(num_rows, fitting, on_gpu, expected):
-    chosen = steps_of(num_rows, fitting, on_gpu=on_gpu)
+    chosen = choose_schedule(num_rows, fitting, on_gpu=on_gpu)
     assert tuple(chosen.values()) == expected and chosen["rows"] * chosen["accumulation"] == 8
 
 
@@ -71,7 +71,7 @@ def test_taken_name_gets_a_number(tmp_path, tiny_model):
     def scaffold(row: dict):
         data = write_jsonl(tmp_path / "faq.jsonl", [row] * 4)
         path = tmp_path / "job.yaml"
-        path.write_text(draft_train([str(data)], model=str(tiny_model), name="faq").text, encoding="utf-8")
+        path.write_text(scaffold_train_job([str(data)], model=str(tiny_model), name="faq").text, encoding="utf-8")
         return load(path)
 
     first = scaffold({"prompt": "one?", "completion": "1"})
@@ -85,7 +85,7 @@ def test_taken_name_gets_a_number(tmp_path, tiny_model):
 def test_small_datasets_are_unpacked_and_get_enough_steps(tmp_path, tiny_model, count, packing):
     data = write_jsonl(tmp_path / "rows.jsonl", [{"prompt": f"{one}?", "completion": "1"} for one in range(count)])
     path = tmp_path / "job.yaml"
-    path.write_text(draft_train([str(data)], model=str(tiny_model), name="few").text, encoding="utf-8")
+    path.write_text(scaffold_train_job([str(data)], model=str(tiny_model), name="few").text, encoding="utf-8")
     job = load(path)
     assert job.data.packing == packing and make_plan(job).steps >= 30
 
@@ -93,6 +93,6 @@ def test_small_datasets_are_unpacked_and_get_enough_steps(tmp_path, tiny_model, 
 def test_single_example_has_no_validation_set(tmp_path, tiny_model):
     data = write_jsonl(tmp_path / "one.jsonl", [{"prompt": "one?", "completion": "1"}])
     path = tmp_path / "job.yaml"
-    path.write_text(draft_train([str(data)], model=str(tiny_model), name="one").text, encoding="utf-8")
+    path.write_text(scaffold_train_job([str(data)], model=str(tiny_model), name="one").text, encoding="utf-8")
     job = load(path)
     assert job.data.eval is None and make_plan(job).steps == 2

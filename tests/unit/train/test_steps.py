@@ -12,18 +12,18 @@ from transformers import modeling_utils
 
 from lmray.adapters.lora import Lora
 from lmray.data.batching.batch import collate
-from lmray.data.tokenization.tokenize import Tokenised
+from lmray.data.tokenization.tokenize import TokenizedExample
 from lmray.errors import ConfigError
 from lmray.job import TrainArgs
 from lmray.models import layers
 from lmray.models.kernels.lm_loss import supervised_loss
-from lmray.models.kernels.neftune import noisy_embeddings
+from lmray.models.kernels.neftune import add_embedding_noise
 from lmray.models.loading.load import load_model
 from lmray.models.shape import read_shape
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.tiny import tiny_model_folder
-from lmray.train.model import layers_and_noise
-from lmray.train.planning.memory import PlannedRows, kept_bytes
+from lmray.train.model import make_loss_contexts
+from lmray.train.planning.memory import PlannedBatch, count_saved_bytes
 from lmray.train.planning.plan import make_plan
 from lmray.train.planning.steps import check_layers
 
@@ -45,9 +45,9 @@ def losses(job, tmp_path):
     return of
 
 
-def example(length: int) -> Tokenised:
+def example(length: int) -> TokenizedExample:
     ids = tuple(range(3, 3 + length))
-    return Tokenised(ids, (-100, *ids[1:]))
+    return TokenizedExample(ids, (-100, *ids[1:]))
 
 
 @pytest.mark.parametrize(
@@ -68,7 +68,7 @@ def test_gradient_checkpointing_gives_the_same_losses(losses, changes):
 def saved_activation_bytes(folder, *, again: bool) -> int:
     """Bytes that autograd saves in a forward pass, without those of recomputation."""
     model = Lora(r=4).attach(load_model(folder, "float32").requires_grad_(False), seed=0).train()
-    layers_and_noise(TrainArgs(gradient_checkpointing=again), model, None)
+    make_loss_contexts(TrainArgs(gradient_checkpointing=again), model, None)
     kept: dict[int, torch.Tensor] = {}
     with torch.autograd.graph.saved_tensors_hooks(lambda one: kept.setdefault(id(one), one), lambda one: one):
         batch = collate([(example(40),)], pad_token_id=0)
@@ -82,24 +82,24 @@ def test_gradient_checkpointing_saves_only_layer_inputs(tmp_path):
     inputs = 40 * 32 * 4
     assert saved_activation_bytes(many, again=True) - saved_activation_bytes(few, again=True) == 4 * inputs
     shape = read_shape(many, lambda model: Lora(r=4).attach(model, seed=0))
-    rows = PlannedRows(2, 40, 4, False)
-    kept, again = (kept_bytes(shape, replace(rows, again=on), "float32") for on in (False, True))
+    rows = PlannedBatch(2, 40, 4, False)
+    kept, again = (count_saved_bytes(shape, replace(rows, checkpointed=on), "float32") for on in (False, True))
     assert again == kept // 6 + 6 * 2 * inputs
 
 
 def test_eager_attention_saves_its_attention_weights(tiny_model):
     shape = read_shape(tiny_model)
-    sdpa, eager = (kept_bytes(shape, PlannedRows(1, 40, 4, False, eager=on), "float32") for on in (False, True))
+    sdpa, eager = (count_saved_bytes(shape, PlannedBatch(1, 40, 4, False, eager=on), "float32") for on in (False, True))
     assert eager - sdpa == 2 * 40 * 4 * 40 * 4
 
 
 def test_neftune_noise_scales_with_each_examples_length(tiny_model):
     model = load_model(tiny_model, "float32").train()
     embedding, width = model.get_input_embeddings(), 32
-    batch = collate([(example(9), example(25)), (example(4),)], pad_token_id=0, padded=lambda longest: 40)
+    batch = collate([(example(9), example(25)), (example(4),)], pad_token_id=0, pad_length=lambda longest: 40)
     assert batch.example_lengths.tolist() == [[9] * 9 + [25] * 25 + [1] * 6, [4] * 4 + [1] * 36]
     plain = embedding(batch.input_ids_BT)
-    with noisy_embeddings(model, 5.0, batch.example_lengths):
+    with add_embedding_noise(model, 5.0, batch.example_lengths):
         noise = embedding(batch.input_ids_BT) - plain
         model.eval()
         assert torch.equal(embedding(batch.input_ids_BT), plain), "what is measured gets none"
@@ -162,9 +162,9 @@ def test_compiled_kernels_give_the_same_losses(losses):
 @pytest.mark.usefixtures("_quickly_compiled")
 def test_outside_of_steps_layers_are_not_compiled(tiny_model):
     model = load_model(tiny_model, "float32")
-    compiled = layers.Compiled(model)
-    found = layers.decoder_layers(model)
-    with compiled.running():
+    compiled = layers.CompiledLayers(model)
+    found = layers.find_decoder_layers(model)
+    with compiled.activate():
         assert len(found) == 2 and all(layer._compiled_call_impl is not None for layer in found)
     assert all(layer._compiled_call_impl is None for layer in found)
 
@@ -204,6 +204,6 @@ def test_options_incompatible_with_fused_kernels_are_rejected(job):
 
 @pytest.mark.parametrize("name", ["gradient_checkpointing", "torch_compile"])
 def test_model_without_transformers_layers_is_rejected(tiny_model, name):
-    shape = replace(read_shape(tiny_model), layers_again=0)
+    shape = replace(read_shape(tiny_model), num_checkpointable_layers=0)
     with pytest.raises(ConfigError, match=f"`{name}` needs decoder layers"):
         check_layers(TrainArgs(**{name: True}), shape)

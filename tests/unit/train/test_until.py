@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from lmray.context import LocalContext
-from lmray.runs.storage import run_home
+from lmray.runs.storage import open_run_storage
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.train.program import train
 
@@ -19,7 +19,7 @@ def test_training_in_segments_matches_one_run(tiny_model, tiny_data, tmp_path, m
     run_here(whole, tmp_path / "scratch")
     statuses = []
     for until in (2, 2, 4, 99):
-        context = LocalContext(run_home(parts).folder, scratch=tmp_path / "other")
+        context = LocalContext(open_run_storage(parts).folder, scratch=tmp_path / "other")
         statuses.append(train(parts, context, until=until).status)
         assert len(curve(parts)) == min(until, 6)
     assert statuses == ["stopped", "stopped", "stopped", "succeeded"]

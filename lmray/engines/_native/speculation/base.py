@@ -10,8 +10,8 @@ from typing import Annotated, Any, Protocol
 
 from pydantic import Field
 
-from lmray.config import MemberConfig
-from lmray.engines._native.scheduler import Limits, Sequence
+from lmray.config import ComponentConfig
+from lmray.engines._native.scheduler import SchedulerConfig, Sequence
 
 
 class Proposer(Protocol):
@@ -21,12 +21,12 @@ class Proposer(Protocol):
         """For each `(sequence, count)`, up to `count` draft tokens; their KV cache slots are already allocated."""
         ...
 
-    def forget(self, blocks: Sequence_[int]) -> None:
+    def reset_blocks(self, blocks: Sequence_[int]) -> None:
         """Discard any state of `blocks`, which were just reallocated."""
         ...
 
 
-class Speculation(MemberConfig):
+class SpeculationConfig(ComponentConfig):
     """Base class of the speculative decoding methods."""
 
     num_tokens: Annotated[int, Field(ge=1, le=16)] = 4
@@ -37,7 +37,7 @@ class Speculation(MemberConfig):
         """The draft model, in the format of `model.source`; None if the method needs none."""
         return None
 
-    def with_source(self, folder: Path) -> Speculation:
+    def with_source(self, folder: Path) -> SpeculationConfig:
         """A copy whose draft model is the local `folder`, as `check` and `start` require."""
         return self
 
@@ -45,6 +45,6 @@ class Speculation(MemberConfig):
         """Raise ConfigError if this method cannot draft for the target `model`, which needs no weights."""
 
     @abstractmethod
-    def start(self, model: Any, limits: Limits) -> Proposer:
+    def start(self, model: Any, limits: SchedulerConfig) -> Proposer:
         """Create a proposer for the target `model`. Raises the errors of `check`."""
         raise NotImplementedError

@@ -10,13 +10,13 @@ from typing import Annotated, Any
 import torch
 from transformers import PreTrainedModel
 
-from lmray.engines._native.batch import Pass, Read
-from lmray.engines._native.decoder import Decoder, unfit
-from lmray.engines._native.scheduler import Limits, Sequence
-from lmray.engines._native.speculation.base import Proposer, Speculation
+from lmray.engines._native.batch import ModelRunner, SequenceInput
+from lmray.engines._native.decoder import PagedDecoder, find_unsupported_reason
+from lmray.engines._native.scheduler import SchedulerConfig, Sequence
+from lmray.engines._native.speculation.base import Proposer, SpeculationConfig
 from lmray.errors import ConfigError
 from lmray.models.loading.load import load_config, load_model, load_tokenizer, make_model
-from lmray.models.loading.quantization import check_unquantised
+from lmray.models.loading.quantization import check_not_prequantized
 from lmray.models.spec import MODEL_PATH
 
 _WHERE = "engine.speculation.model"
@@ -25,7 +25,7 @@ _MAX_CATCH_UP_TOKENS = 32
 later step, so that the timing of speculative steps stays representative."""
 
 
-class Draft(Speculation):
+class Draft(SpeculationConfig):
     """Proposes the greedy continuation of a smaller draft model, which runs without adapters."""
 
     model: Annotated[str, MODEL_PATH]
@@ -40,7 +40,7 @@ class Draft(Speculation):
 
     def check(self, model: Any) -> None:
         draft, hint = self._make_meta_model(), "use a smaller model of the same family"
-        if (reason := unfit(draft)) is not None:
+        if (reason := find_unsupported_reason(draft)) is not None:
             raise ConfigError(_WHERE, f"`{self.model}` cannot be a draft model: {reason}")
         expected, size = (int(each.get_input_embeddings().weight.shape[0]) for each in (model, draft))
         if size != expected:
@@ -49,7 +49,7 @@ class Draft(Speculation):
         if folder.is_dir() and _load_vocabulary(folder) != _load_vocabulary(Path(self.model)):
             raise ConfigError(_WHERE, f"`{self.model}` has a different tokenizer than the target model", hint=hint)
 
-    def start(self, model: Any, limits: Limits) -> Proposer:
+    def start(self, model: Any, limits: SchedulerConfig) -> Proposer:
         self.check(model)
         weight = model.get_input_embeddings().weight
         draft: Any = load_model(Path(self.model), str(weight.dtype).removeprefix("torch."))
@@ -61,7 +61,7 @@ class Draft(Speculation):
             raise ConfigError(_WHERE, f"`{self.model}` was not resolved: draft models only run in endpoints", hint=hint)
         try:
             config = load_config(Path(self.model))
-            check_unquantised(config, Path(self.model), where=_WHERE)
+            check_not_prequantized(config, Path(self.model), where=_WHERE)
             with torch.device("meta"):
                 return make_model(config, "float32")
         except ValueError as error:
@@ -77,14 +77,14 @@ class _DraftModelProposer:
     """Runs the draft model. Its KV cache uses the target model's block ids, so blocks are allocated, freed and shared
     together. Tokens that it has not computed yet are prefilled at the next proposal."""
 
-    def __init__(self, model: PreTrainedModel, limits: Limits):
-        self._runner = Pass(Decoder(model), limits)
+    def __init__(self, model: PreTrainedModel, limits: SchedulerConfig):
+        self._runner = ModelRunner(PagedDecoder(model), limits)
         self._limits = limits
         self._filled = [0] * limits.num_blocks
         """Number of tokens that the draft model has computed in each block, not counting draft tokens."""
 
-    def forget(self, blocks: Sequence_[int]) -> None:
-        self._runner.clear(blocks)
+    def reset_blocks(self, blocks: Sequence_[int]) -> None:
+        self._runner.zero_blocks(blocks)
         for block in blocks:
             self._filled[block] = 0
 
@@ -98,42 +98,44 @@ class _DraftModelProposer:
             inputs = {index: _next_input(requests[index][0], proposals[index]) for index in unfinished}
         return proposals
 
-    def _catch_up(self, sequences: Sequence_[Sequence]) -> dict[int, Read]:
+    def _catch_up(self, sequences: Sequence_[Sequence]) -> dict[int, SequenceInput]:
         """The uncomputed tokens of each sequence, by index. A long backlog yields a prefill chunk without logits."""
         budget, inputs = self._limits.max_prefill_tokens, {}
         for index, sequence in enumerate(sequences):
-            start, end = self._count_computed(sequence), len(sequence.tokens)
+            start, end = self._count_computed(sequence), len(sequence.token_ids)
             can_draft = end - start <= _MAX_CATCH_UP_TOKENS
             if not can_draft:
                 end = min(end - 1, start + budget)
                 budget -= end - start
             if start < end:
-                inputs[index] = Read(sequence.tokens[start:end], start, sequence.blocks, int(can_draft))
+                inputs[index] = SequenceInput(
+                    sequence.token_ids[start:end], start, sequence.block_table, int(can_draft)
+                )
                 self._mark_computed(sequence, start, end)
         return inputs
 
-    def _decode_greedy(self, inputs: dict[int, Read]) -> list[tuple[int, int]]:
+    def _decode_greedy(self, inputs: dict[int, SequenceInput]) -> list[tuple[int, int]]:
         """Run the draft model; return `(index, argmax token)` for each input that needs logits."""
-        ordered = sorted(inputs.items(), key=lambda entry: len(entry[1].tokens) > 1)
-        logits_nV = self._runner.forward(self._runner.batch([item for _, item in ordered]))
+        ordered = sorted(inputs.items(), key=lambda entry: len(entry[1].token_ids) > 1)
+        logits_nV = self._runner.forward(self._runner.make_batch([item for _, item in ordered]))
         indices = [index for index, item in ordered if item.num_logits]
         return list(zip(indices, logits_nV.argmax(-1).tolist(), strict=True))
 
     def _count_computed(self, sequence: Sequence) -> int:
         """Tokens of the sequence that the draft model has computed, at most all but the last."""
         count = 0
-        for block in sequence.blocks:
+        for block in sequence.block_table:
             count += self._filled[block]
             if self._filled[block] < self._limits.block_size:
                 break
-        return min(count, len(sequence.tokens) - 1)
+        return min(count, len(sequence.token_ids) - 1)
 
     def _mark_computed(self, sequence: Sequence, start: int, end: int) -> None:
         size = self._limits.block_size
         for index in range(start // size, -(-end // size)):
-            self._filled[sequence.blocks[index]] = min(size, end - index * size)
+            self._filled[sequence.block_table[index]] = min(size, end - index * size)
 
 
-def _next_input(sequence: Sequence, proposals: list[int]) -> Read:
+def _next_input(sequence: Sequence, proposals: list[int]) -> SequenceInput:
     """The input that decodes the last draft token."""
-    return Read(proposals[-1:], len(sequence.tokens) + len(proposals) - 1, sequence.blocks, 1)
+    return SequenceInput(proposals[-1:], len(sequence.token_ids) + len(proposals) - 1, sequence.block_table, 1)

@@ -13,14 +13,14 @@ from weakref import WeakKeyDictionary
 
 from pydantic import Field
 
-from lmray.engines._native.scheduler import Limits, Sequence
-from lmray.engines._native.speculation.base import Proposer, Speculation
+from lmray.engines._native.scheduler import SchedulerConfig, Sequence
+from lmray.engines._native.speculation.base import Proposer, SpeculationConfig
 
 _MIN_NGRAM_SIZE = 2
 """A single token matches too often."""
 
 
-class PromptLookup(Speculation):
+class PromptLookup(SpeculationConfig):
     """Proposes draft tokens by n-gram lookup in the sequence's own tokens.
 
     Differs from its sources in: the last match is used, not the first; a proposal may overlap itself to extend a loop.
@@ -31,7 +31,7 @@ class PromptLookup(Speculation):
     max_matching_ngram_size: Annotated[int, Field(ge=1, le=16)] = 3
     """Longest n-gram to match, 1 to 16 tokens. Without a match, shorter n-grams are tried, down to 2."""
 
-    def start(self, model: Any, limits: Limits) -> Proposer:
+    def start(self, model: Any, limits: SchedulerConfig) -> Proposer:
         longest = self.max_matching_ngram_size
         return _NgramProposer(range(longest, min(longest, _MIN_NGRAM_SIZE) - 1, -1))
 
@@ -43,9 +43,9 @@ class _NgramProposer:
         self._indexes: WeakKeyDictionary[Sequence, _NgramIndex] = WeakKeyDictionary()
 
     def propose(self, requests: Sequence_[tuple[Sequence, int]]) -> list[list[int]]:
-        return [self._get_index(sequence).lookup(sequence.tokens, count) for sequence, count in requests]
+        return [self._get_index(sequence).lookup(sequence.token_ids, count) for sequence, count in requests]
 
-    def forget(self, blocks: Sequence_[int]) -> None:
+    def reset_blocks(self, blocks: Sequence_[int]) -> None:
         """No-op: there is no state per block."""
 
     def _get_index(self, sequence: Sequence) -> _NgramIndex:

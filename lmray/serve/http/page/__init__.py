@@ -17,17 +17,17 @@ from typing import Any
 from fastapi import FastAPI, Request
 from fastapi.responses import HTMLResponse, JSONResponse, Response
 
-from lmray.serve.monitoring.metrics import Metrics
+from lmray.serve.monitoring.metrics import GatewayMetrics
 from lmray.serve.protocol.completion import Backend
 
 FILE = Path(__file__).with_name("index.html")
 
 
-def add_page(app: FastAPI, backend: Backend, metrics: Metrics, check: Callable[[Request], object]) -> None:
+def add_page(app: FastAPI, backend: Backend, metrics: GatewayMetrics, check: Callable[[Request], object]) -> None:
     """Adds `/` and `/load` to `app`. `check` raises for a request that may not see the load. The page itself reveals
     nothing about the endpoint and needs no key."""
     html = FILE.read_text(encoding="utf-8")
-    headers = headers_of(html)
+    headers = build_security_headers(html)
 
     async def page() -> Response:
         return HTMLResponse(html, headers=headers)
@@ -36,14 +36,14 @@ def add_page(app: FastAPI, backend: Backend, metrics: Metrics, check: Callable[[
         check(http)
         engines = await backend.stats()
         running = [sample.value for family in metrics.running.collect() for sample in family.samples]
-        load = load_of(engines, num_requests=int(sum(running)))
+        load = summarize_load(engines, num_requests=int(sum(running)))
         return JSONResponse(load, headers={"Cache-Control": "no-store"})
 
     app.add_api_route("/", page, methods=["GET"], include_in_schema=False)
     app.add_api_route("/load", load_now, methods=["GET"], include_in_schema=False)
 
 
-def headers_of(html: str) -> Mapping[str, str]:
+def build_security_headers(html: str) -> Mapping[str, str]:
     """The security headers for the page `html`."""
     [script], [style] = (re.findall(rf"<{name}>(.*?)</{name}>", html, re.DOTALL) for name in ("script", "style"))
     rules = {
@@ -70,7 +70,7 @@ def _hash(text: str) -> str:
     return f"'sha256-{base64.b64encode(hashlib.sha256(text.encode()).digest()).decode()}'"
 
 
-def load_of(engines: Sequence[Mapping[str, Any]], *, num_requests: int) -> dict[str, Any]:
+def summarize_load(engines: Sequence[Mapping[str, Any]], *, num_requests: int) -> dict[str, Any]:
     """Sums the stats of all replicas: `replicas running waiting generated_tokens adapters free_blocks num_blocks`, and
     `seen_s`, the time of the poll.
 

@@ -3,13 +3,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lmray.data.batching.batch import collate, pack
-from lmray.data.batching.sampler import Sampler
-from lmray.data.tokenization.tokenize import IGNORED, Tokenised
+from lmray.data.batching.sampler import ShuffleSampler
+from lmray.data.tokenization.tokenize import IGNORED, TokenizedExample
 
 
-def example(length: int, start: int = 10) -> Tokenised:
+def example(length: int, start: int = 10) -> TokenizedExample:
     ids = tuple(range(start, start + length))
-    return Tokenised(ids, (IGNORED,) * (length // 2) + ids[length // 2 :])
+    return TokenizedExample(ids, (IGNORED,) * (length // 2) + ids[length // 2 :])
 
 
 @given(st.lists(st.integers(2, 30), min_size=1, max_size=60))
@@ -23,7 +23,7 @@ def test_packing_keeps_every_example_once_within_the_length(lengths):
 
 
 def test_packing_restarts_positions_and_masks_first_tokens():
-    everything = Tokenised((5, 6), (5, 6))
+    everything = TokenizedExample((5, 6), (5, 6))
     batch = collate([(example(3), everything), (example(4),)], pad_token_id=0)
     assert batch.position_ids_BT.tolist() == [[0, 1, 2, 0, 1], [0, 1, 2, 3, 0]]
     assert batch.labels_BT.tolist() == [[IGNORED, 11, 12, IGNORED, 6], [IGNORED, IGNORED, 12, 13, IGNORED]]
@@ -43,8 +43,8 @@ def test_batch_moves_to_device():
 
 
 def test_sampler_yields_each_index_once_per_epoch_in_seeded_order():
-    sampler = Sampler(10, seed=3)
-    epochs = [sampler.rows(start, start + 10) for start in (0, 10)]
+    sampler = ShuffleSampler(10, seed=3)
+    epochs = [sampler.get_indices(start, start + 10) for start in (0, 10)]
     assert sorted(epochs[0]) == sorted(epochs[1]) == list(range(10))
-    assert epochs[0] != epochs[1] and epochs[0] != Sampler(10, seed=4).rows(0, 10)
-    assert sampler.rows(7, 13) == epochs[0][7:] + epochs[1][:3]
+    assert epochs[0] != epochs[1] and epochs[0] != ShuffleSampler(10, seed=4).get_indices(0, 10)
+    assert sampler.get_indices(7, 13) == epochs[0][7:] + epochs[1][:3]

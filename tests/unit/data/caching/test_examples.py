@@ -12,25 +12,25 @@ import pytest
 from lmray.config import Document, decode
 from lmray.config.places import cache_root
 from lmray.data import examples
-from lmray.data.base import Row
+from lmray.data.base import DataRow
 from lmray.data.batching.batch import pack
-from lmray.data.caching.examples import Pool, PoolMaker
-from lmray.data.examples import Examples, read_examples
+from lmray.data.caching.examples import ExampleStore, ExampleStoreWriter
+from lmray.data.examples import DatasetSplits, read_examples
 from lmray.data.mappings.bfcl import Bfcl
 from lmray.data.mappings.columns import Columns
 from lmray.data.readers import sources
-from lmray.data.readers.sources import OpenSource, open_source
+from lmray.data.readers.sources import OpenedSource, open_source
 from lmray.data.spec import DataSpec
 from lmray.data.tokenization import cache
-from lmray.data.tokenization.cache import tokenise_cached
-from lmray.data.tokenization.options import Rules
-from lmray.data.tokenization.tokenize import tokenise_all
+from lmray.data.tokenization.cache import tokenize_cached
+from lmray.data.tokenization.options import TokenizeOptions
+from lmray.data.tokenization.tokenize import tokenize_all
 from lmray.errors import CapacityError, DataError
 from lmray.storage.files import sha256_json
 from lmray.testing.jobs import tiny_rows, write_jsonl
 from lmray.testing.tiny import tiny_tokenizer
 
-RULES = Rules(max_length=60)
+RULES = TokenizeOptions(max_length=60)
 
 
 def spec(path, *, weight: float = 1.0, **changes) -> DataSpec:
@@ -58,7 +58,7 @@ def entries(kind: str) -> list[str]:
 
 def test_cached_examples_match_the_mapping(tiny_data):
     found = read_examples(spec(tiny_data)).train
-    made = [Columns().example(row) for row in open_source(str(tiny_data), None).rows]
+    made = [Columns().to_example(row) for row in open_source(str(tiny_data), None).rows]
     assert list(found) == made and found[-1] == made[-1] and found[3:5] == made[3:5]
     assert [one.columns for one in found] == tiny_rows()
 
@@ -100,7 +100,7 @@ def test_files_joined_by_a_mapping_are_part_of_the_key(tmp_path):
 
 
 def test_mapping_must_declare_its_input_files(tmp_path, monkeypatch):
-    monkeypatch.setattr(Bfcl, "reads", lambda self, files: files)
+    monkeypatch.setattr(Bfcl, "list_input_files", lambda self, files: files)
     path = write_jsonl(tmp_path / "q.json", [{}])
     with pytest.raises(AssertionError, match="omit"):
         list(open_source(str(path), Bfcl()).rows)
@@ -117,7 +117,7 @@ def test_unreadable_file_is_reported(tiny_data, monkeypatch):
 
 
 def test_interrupted_read_leaves_no_usable_entry(tiny_data, monkeypatch):
-    add, added = PoolMaker.add, []
+    add, added = ExampleStoreWriter.add, []
 
     def killed(self, row, example):
         added.append(row)
@@ -126,7 +126,7 @@ def test_interrupted_read_leaves_no_usable_entry(tiny_data, monkeypatch):
         add(self, row, example)
 
     with monkeypatch.context() as patched, pytest.raises(KeyboardInterrupt):
-        patched.setattr(PoolMaker, "add", killed)
+        patched.setattr(ExampleStoreWriter, "add", killed)
         read_examples(spec(tiny_data))
     assert entries("examples") == []
     assert len(read_examples(spec(tiny_data)).train) == 24
@@ -176,15 +176,15 @@ def test_repeated_examples_are_tokenized_once(tmp_path, weight):
     train = [{"source": str(path), "weight": weight}, {"source": str(document), "weight": 2.0}]
     found = read_examples(spec(path, train=train)).train
     data, slow = (
-        tokenise_cached(tiny_tokenizer(), found, RULES),
-        tokenise_all(tiny_tokenizer(), list(found), max_length=60, over_long="drop"),
+        tokenize_cached(tiny_tokenizer(), found, RULES),
+        tokenize_all(tiny_tokenizer(), list(found), max_length=60, over_long="drop"),
     )
     assert list(data.examples) == list(slow.examples) and data.num_dropped == slow.num_dropped
     assert [one.where for one in data.examples] == [one.where for one in slow.examples]
     assert data.examples.lengths.tolist() == [len(one) for one in slow.examples]
     assert data.examples.supervised.tolist() == [one.num_supervised for one in slow.examples]
     kept = {(one.where, one.input_ids.tobytes()) for one in slow.examples}
-    assert sum(map(len, data.examples.parts)) == len(kept)
+    assert sum(map(len, data.examples.shards)) == len(kept)
 
 
 @pytest.mark.parametrize("changes", [{}, {"weight": 0.4}, {"weight": 2.5, "eval": {"split": 0.3}}], ids=str)
@@ -194,17 +194,17 @@ def test_digest_matches_the_reloaded_examples(tmp_path, changes):
         for n in range(9)
     ]
     found = read_examples(spec(write_jsonl(tmp_path / "x.jsonl", rows), **changes))
-    assert found.digest == Examples(list(found.train), list(found.eval), ()).digest
+    assert found.digest == DatasetSplits(list(found.train), list(found.eval), ()).digest
     assert found.digest == sha256_json([[[*one.messages, None] for one in part] for part in (found.train, found.eval)])
 
 
 def generated(count: int, words: int):
     """A source of `count` rows that retains none of them."""
     rows = (
-        Row(f"made:{number}", {"prompt": f"{number} " + "x " * words, "completion": "y " * words})
+        DataRow(f"made:{number}", {"prompt": f"{number} " + "x " * words, "completion": "y " * words})
         for number in range(1, count + 1)
     )
-    return OpenSource(rows, Columns(), (count, words))
+    return OpenedSource(rows, Columns(), (count, words))
 
 
 def peak_bytes(count: int, monkeypatch) -> int:
@@ -213,7 +213,9 @@ def peak_bytes(count: int, monkeypatch) -> int:
     tracemalloc.start()
     try:
         found = read_examples(spec("made", weight=1.5, eval={"split": 0.1}))
-        train, held = (tokenise_cached(tiny_tokenizer(), part, Rules(2000)) for part in (found.train, found.eval))
+        train, held = (
+            tokenize_cached(tiny_tokenizer(), part, TokenizeOptions(2000)) for part in (found.train, found.eval)
+        )
         rows = [pack(part.examples, max_length=2000) for part in (train, held)]
         assert sum(map(len, (train.examples, held.examples))) == count // 10 + round(count * 0.9 * 1.5)
         assert sum(int(one.supervised.sum()) for one in rows) > count * 500
@@ -223,8 +225,8 @@ def peak_bytes(count: int, monkeypatch) -> int:
 
 
 def test_memory_does_not_grow_with_the_data(monkeypatch):
-    monkeypatch.setattr("lmray.data.tokenization.tokenize.CHUNK", 20)
-    monkeypatch.setattr(cache, "PART_TOKENS", 20_000)
+    monkeypatch.setattr("lmray.data.tokenization.tokenize.CHUNK_EXAMPLES", 20)
+    monkeypatch.setattr(cache, "SHARD_TOKENS", 20_000)
     peak_bytes(1000, monkeypatch)  # warm-up; some allocations happen only in a second call
     peak_bytes(200, monkeypatch)
     few, many = (peak_bytes(count, monkeypatch) for count in (200, 1000))
@@ -233,12 +235,12 @@ def test_memory_does_not_grow_with_the_data(monkeypatch):
 
 
 def test_store_preserves_insertion_order(tmp_path):
-    with PoolMaker(tmp_path) as maker:
+    with ExampleStoreWriter(tmp_path) as maker:
         for mapping, column in ((Columns(), "a"), (Columns(completion="prompt"), "b")):
-            maker.begin(mapping)
-            row = Row(f"{column}:1", {"prompt": column, "completion": "赤"})
-            maker.add(row, mapping.example(row))
-        facts = maker.facts()
-    pool = Pool(tmp_path, facts)
-    assert [pool[index].answer for index in range(2)] == ["赤", "b"]
+            maker.begin_source(mapping)
+            row = DataRow(f"{column}:1", {"prompt": column, "completion": "赤"})
+            maker.add(row, mapping.to_example(row))
+        facts = maker.finish()
+    pool = ExampleStore(tmp_path, facts)
+    assert [pool[index].completion for index in range(2)] == ["赤", "b"]
     assert [pool[index].where for index in range(2)] == ["a:1", "b:1"]

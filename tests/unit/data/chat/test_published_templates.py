@@ -7,13 +7,13 @@ import re
 import pytest
 
 from lmray.data.base import Example
-from lmray.data.chat.template import beyond_text, make_room, render
+from lmray.data.chat.template import add_template_shims, find_features, render
 from lmray.data.reasoning import MARKER_TOKENS
 from lmray.data.tokenization.table import IGNORED
-from lmray.data.tokenization.tokenize import prompt_ids, tokenise_all
+from lmray.data.tokenization.tokenize import encode_prompt, tokenize_all
 from lmray.errors import DataError
 from lmray.models.templates.chatml import Chatml
-from lmray.storage.wheels import wheel_folder
+from lmray.storage.wheels import fetch_wheel
 from lmray.testing.tiny import tiny_tokenizer
 
 pytestmark = pytest.mark.slow
@@ -40,7 +40,7 @@ def make_tokenizer(template):
     tokenizer.add_tokens(["<s>", "</s>", *sorted(set(TOKEN.findall(template)) - MARKER_TOKENS)], special_tokens=True)
     tokenizer.chat_template, tokenizer.bos_token, tokenizer.eos_token = template, "<s>", "</s>"
     try:
-        stops = TOKEN.findall(render(tokenizer, ROWS["plain"], ask=False).rpartition("ANSWER")[2])
+        stops = TOKEN.findall(render(tokenizer, ROWS["plain"], as_prompt=False).rpartition("ANSWER")[2])
     except Exception:  # the rows are then rejected too
         stops = []
     tokenizer.eos_token = stops[-1] if stops else "</s>"
@@ -49,13 +49,13 @@ def make_tokenizer(template):
 
 def check(template, messages):
     tokenizer = make_tokenizer(template)
-    make_room(tokenizer, beyond_text(messages, None))
-    sequences = tokenise_all(tokenizer, [Example(messages, "rows:1")], max_length=10**5, over_long="error").examples
+    add_template_shims(tokenizer, find_features(messages, None))
+    sequences = tokenize_all(tokenizer, [Example(messages, "rows:1")], max_length=10**5, over_long="error").examples
     learned = "".join(tokenizer.decode(one.labels[one.labels != IGNORED]) for one in sequences)
     assert "QUESTION" not in learned and learned.endswith(tokenizer.eos_token), learned
     for word in ("ANSWER", "REASONS"):
         assert learned.count(word) == str(messages).count(word), learned
-    prompt = tokenizer.decode(prompt_ids(tokenizer, messages[:-1], fixed_date=True))
+    prompt = tokenizer.decode(encode_prompt(tokenizer, messages[:-1], fixed_date=True))
     assert tokenizer.decode(sequences[-1].input_ids).startswith(prompt), "training uses the inference prompt"
 
 
@@ -67,7 +67,7 @@ def apply_hint(template, error):
 
 
 def test_each_template_trains_or_its_hint_works():
-    paths = sorted((wheel_folder("trl==1.20.0") / "trl" / "chat_templates").glob("*.jinja"))
+    paths = sorted((fetch_wheel("trl==1.20.0") / "trl" / "chat_templates").glob("*.jinja"))
     wrong, refused = [], []
     for path in paths:
         template = path.read_text(encoding="utf-8")

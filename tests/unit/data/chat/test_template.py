@@ -4,15 +4,23 @@ import json
 
 import pytest
 
-from lmray.data.base import Row
+from lmray.data.base import DataRow
 from lmray.data.batching.batch import collate, pack
-from lmray.data.chat.template import CALLED, OFFERED, SYSTEM, beyond_text, leaves_out_names, make_room, without_room
+from lmray.data.chat.template import (
+    SYSTEM,
+    TOOL_CALLS,
+    TOOLS,
+    add_template_shims,
+    drops_speaker_names,
+    find_features,
+    remove_template_shims,
+)
 from lmray.data.mappings.messages import Messages
-from lmray.data.tokenization.tokenize import IGNORED, prompt_ids, tokenise_all
+from lmray.data.tokenization.tokenize import IGNORED, encode_prompt, tokenize_all
 from lmray.errors import DataError
-from lmray.serve.protocol.formats import Chat
+from lmray.serve.protocol.formats import ChatFormat
 from lmray.serve.protocol.openai import ChatRequest
-from lmray.serve.protocol.tool_formats import form_of, read_whole
+from lmray.serve.protocol.tool_formats import detect_tool_format, parse_tool_calls
 from lmray.testing.tiny import CHATML, tiny_tokenizer
 
 LONG = {"max_length": 100_000, "over_long": "error"}
@@ -85,7 +93,7 @@ CONVERSATIONS = {
 
 
 def read(row: dict):
-    return Messages().example(Row("f:1", row))
+    return Messages().to_example(DataRow("f:1", row))
 
 
 def tokenizer_of(kind: str, *examples):
@@ -94,7 +102,7 @@ def tokenizer_of(kind: str, *examples):
     tokenizer.add_special_tokens({"eos_token": stop})  # type: ignore[arg-type]
     tokenizer.chat_template = template
     for example in examples:
-        make_room(tokenizer, beyond_text(example.messages, example.tools))
+        add_template_shims(tokenizer, find_features(example.messages, example.tools))
     return tokenizer
 
 
@@ -107,12 +115,12 @@ def learned(tokenizer, one) -> str:
 def test_exactly_the_completions_are_supervised_after_their_inference_prompt(kind, name):
     example = read(CONVERSATIONS[name])
     tokenizer = tokenizer_of(kind, example)
-    found = [one for one in tokenise_all(tokenizer, [example], **LONG).examples if one.num_supervised]
+    found = [one for one in tokenize_all(tokenizer, [example], **LONG).examples if one.num_supervised]
     stop, wanted = tokenizer.eos_token_id, []
     for place, turn in enumerate(example.messages):
         if turn["role"] != "assistant" or turn.get("weight") == 0:
             continue
-        asked = prompt_ids(tokenizer, example.messages[:place], example.tools)
+        asked = encode_prompt(tokenizer, example.messages[:place], example.tools)
         begun = [one for one in found if tuple(one.input_ids[: len(asked)]) == asked]
         (one,) = [one for one in begun if one.labels[len(asked)] != IGNORED]
         end = one.input_ids.tolist().index(stop, len(asked)) + 1
@@ -126,14 +134,14 @@ def test_exactly_the_completions_are_supervised_after_their_inference_prompt(kin
 def test_supervised_tool_calls_are_parsed_by_an_endpoint(kind, name):
     example = read(CONVERSATIONS[name])
     tokenizer = tokenizer_of(kind, example)
-    text = "".join(learned(tokenizer, one) for one in tokenise_all(tokenizer, [example], **LONG).examples)
+    text = "".join(learned(tokenizer, one) for one in tokenize_all(tokenizer, [example], **LONG).examples)
     answer = text.split(tokenizer.eos_token)[0].removeprefix("[TOOL_CALLS]")
-    content, calls = read_whole(answer)
+    content, calls = parse_tool_calls(answer)
     assert [(call["function"]["name"], json.loads(call["function"]["arguments"])) for call in calls] == [
         (call["function"]["name"], call["function"]["arguments"]) for call in example.messages[1]["tool_calls"]
     ]
-    assert not content.strip() and (form_of(tokenizer.chat_template) is not None or name == "calls alone")
-    asked = tokenizer.decode(prompt_ids(tokenizer, example.messages[:1], example.tools))
+    assert not content.strip() and (detect_tool_format(tokenizer.chat_template) is not None or name == "calls alone")
+    asked = tokenizer.decode(encode_prompt(tokenizer, example.messages[:1], example.tools))
     assert ("weather" in asked) == bool(example.tools)
 
 
@@ -142,8 +150,8 @@ def test_endpoint_with_the_saved_template_prompts_as_in_training(kind):
     example = read(CONVERSATIONS["calls"])
     tokenizer = tokenizer_of(kind, example)
     body = {"model": "m", "messages": [USER], "tools": [TOOL]}
-    (question,) = Chat(ChatRequest.model_validate(body), tokenizer).questions()
-    (first, *_) = tokenise_all(tokenizer, [example], **LONG).examples
+    (question,) = ChatFormat(ChatRequest.model_validate(body), tokenizer).tokenize_prompts()
+    (first, *_) = tokenize_all(tokenizer, [example], **LONG).examples
     assert tuple(first.input_ids[: len(question.ids)]) == question.ids
 
 
@@ -152,20 +160,20 @@ def test_reasoning_and_system_messages_are_rendered(kind):
     for name, words in {"thoughts": ["see", "look"], "system": ["Be brief."]}.items():
         example = read(CONVERSATIONS[name])
         tokenizer = tokenizer_of(kind, example)
-        found = tokenise_all(tokenizer, [example], **LONG).examples
+        found = tokenize_all(tokenizer, [example], **LONG).examples
         text = "".join(tokenizer.decode(one.input_ids) for one in found)
         assert all(word in text for word in words)
 
 
 def test_complete_template_is_unchanged():
     for kind, held in {
-        "qwen": {OFFERED, CALLED, SYSTEM},
-        "llama3.1": {CALLED},
+        "qwen": {TOOLS, TOOL_CALLS, SYSTEM},
+        "llama3.1": {TOOL_CALLS},
         "chatml": {SYSTEM},
         "gemma": (),
     }.items():
         tokenizer = tokenizer_of(kind)
-        make_room(tokenizer, held)
+        add_template_shims(tokenizer, held)
         assert tokenizer.chat_template == KINDS[kind][0]
 
 
@@ -175,21 +183,21 @@ def test_shims_are_idempotent_and_leave_plain_conversations_unchanged(kind):
     examples = [read(one) for one in CONVERSATIONS.values()]
     roomy, bare = tokenizer_of(kind, *examples), tokenizer_of(kind)
     for asked in (1, 3):
-        assert prompt_ids(roomy, plain.messages[:asked]) == prompt_ids(bare, plain.messages[:asked])
-    assert without_room(roomy.chat_template) == bare.chat_template
+        assert encode_prompt(roomy, plain.messages[:asked]) == encode_prompt(bare, plain.messages[:asked])
+    assert remove_template_shims(roomy.chat_template) == bare.chat_template
     before = roomy.chat_template
-    make_room(roomy, set().union(*(beyond_text(one.messages, one.tools) for one in examples)))
+    add_template_shims(roomy, set().union(*(find_features(one.messages, one.tools) for one in examples)))
     assert roomy.chat_template == before or len(roomy.chat_template) > len(before)
 
 
 def test_template_without_speaker_names_is_detected():
     named = read({"messages": [{**USER, "name": "安"}, SAID]})
-    held = beyond_text(named.messages, named.tools)
+    held = find_features(named.messages, named.tools)
     tokenizer = tokenizer_of("chatml", named)
-    assert tokenizer.chat_template == CHATML and leaves_out_names(tokenizer, held)
-    assert not leaves_out_names(tokenizer, {SYSTEM})
+    assert tokenizer.chat_template == CHATML and drops_speaker_names(tokenizer, held)
+    assert not drops_speaker_names(tokenizer, {SYSTEM})
     tokenizer.chat_template = CHATML.replace("{{ message['role'] }}", "{{ message['name'] or message['role'] }}")
-    assert not leaves_out_names(tokenizer, held) and "安" in tokenizer.decode(prompt_ids(tokenizer, named.prompt))
+    assert not drops_speaker_names(tokenizer, held) and "安" in tokenizer.decode(encode_prompt(tokenizer, named.prompt))
 
 
 def test_content_that_no_shim_saves_is_reported_with_its_row():
@@ -200,7 +208,7 @@ def test_content_that_no_shim_saves_is_reported_with_its_row():
     expected = {"calls": "the call of `weather`", "system": "turn 1 (`system`)", "thoughts": "reasoning"}
     for name, what in expected.items():
         with pytest.raises(DataError) as caught:
-            tokenise_all(tokenizer, [read(CONVERSATIONS[name])], **LONG)
+            tokenize_all(tokenizer, [read(CONVERSATIONS[name])], **LONG)
         assert what in caught.value.found and caught.value.where.startswith("f:1, turn ")
         assert "model.chat_template=" in str(caught.value.hint)
 
@@ -208,14 +216,14 @@ def test_content_that_no_shim_saves_is_reported_with_its_row():
 def test_masked_turns_stay_masked_with_packing_and_full_loss():
     marked, plain = read(CONVERSATIONS["marked"]), read({"messages": [USER, SAID]})
     tokenizer = tokenizer_of("chatml")
-    found = tokenise_all(tokenizer, [marked, plain], **LONG).examples
+    found = tokenize_all(tokenizer, [marked, plain], **LONG).examples
     batch = collate(list(pack(found, max_length=10_000)), pad_token_id=0)
     labels = batch.labels_BT[batch.labels_BT != IGNORED].tolist()
     assert tokenizer.decode(labels) == "晴れ<|im_end|>" * 2 and batch.num_supervised == len(labels)
     whole = type(marked)(marked.messages, "f:1", assistant_only_loss=False)
-    assert "bad" not in learned(tokenizer, tokenise_all(tokenizer, [whole], **LONG).examples[0])
+    assert "bad" not in learned(tokenizer, tokenize_all(tokenizer, [whole], **LONG).examples[0])
 
 
 def test_mask_history_keeps_the_last_supervised_completion():
-    found = tokenise_all(tokenizer_of("chatml"), [read(CONVERSATIONS["marked"])], **LONG, mask_history=True).examples
+    found = tokenize_all(tokenizer_of("chatml"), [read(CONVERSATIONS["marked"])], **LONG, mask_history=True).examples
     assert [learned(tiny_tokenizer(), one) for one in found] == ["晴れ<|im_end|>"]

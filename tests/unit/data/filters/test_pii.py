@@ -10,8 +10,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from pydantic import ValidationError
 
-from lmray.data.filters._segments import Span
-from lmray.data.filters.pii import Pii, joined
+from lmray.data.filters._segments import MatchSpan
+from lmray.data.filters.pii import Pii, merge_overlaps
 from lmray.errors import ConfigError
 
 FOUND = {
@@ -46,7 +46,7 @@ def _library():
 
 
 def run_filter(text: str, sizes: list[int], **fields) -> tuple[str, list[str], bool]:
-    way, sent, found, place = Pii(**fields).open(), "", [], 0
+    way, sent, found, place = Pii(**fields).open_stream(), "", [], 0
     for size in [*sizes, len(text)]:
         piece, place = text[place : place + size], place + size
         out, kinds = way.push(piece, last=place >= len(text))
@@ -108,12 +108,12 @@ def test_long_text_is_searched_in_segments(part):
 
 def test_overlapping_matches_are_merged():
     spans = [
-        (0.5, Span(4, 9, "URL")),
-        (1.0, Span(0, 9, "EMAIL_ADDRESS")),
-        (0.4, Span(8, 12, "US_SSN")),
-        (0.4, Span(12, 13, "URL")),
+        (0.5, MatchSpan(4, 9, "URL")),
+        (1.0, MatchSpan(0, 9, "EMAIL_ADDRESS")),
+        (0.4, MatchSpan(8, 12, "US_SSN")),
+        (0.4, MatchSpan(12, 13, "URL")),
     ]
-    assert joined(spans) == [Span(0, 12, "EMAIL_ADDRESS"), Span(12, 13, "URL")]
+    assert merge_overlaps(spans) == [MatchSpan(0, 12, "EMAIL_ADDRESS"), MatchSpan(12, 13, "URL")]
 
 
 def test_invalid_regions_are_rejected():

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lmray.data.filters._segments import MAX_LENGTH, Segments, Span, plain
+from lmray.data.filters._segments import MAX_LENGTH, MatchSpan, SegmentedStream, normalize_text
 
 NUMBER = re.compile(r"\b[A-Z]{2}\d\d(?: \w{1,4}){2,6}\b|\b\d{4}(?: \d{4}){3}\b|[\w.]+@[\w.]+\w")
 WORDS = st.sampled_from(
@@ -33,12 +33,12 @@ TEXTS = st.lists(st.tuples(WORDS, st.sampled_from(["", " ", ", "])), max_size=12
 )
 
 
-def search(text: str) -> list[Span]:
-    return [Span(one.start(), one.end(), "N") for one in NUMBER.finditer(text)]
+def search(text: str) -> list[MatchSpan]:
+    return [MatchSpan(one.start(), one.end(), "N") for one in NUMBER.finditer(text)]
 
 
 def run_filter(text: str, sizes: list[int], replace=lambda kind: f"<{kind}>") -> tuple[str, list[str], bool]:
-    way, sent, found, place = Segments(search, replace), "", [], 0
+    way, sent, found, place = SegmentedStream(search, replace), "", [], 0
     for size in [*sizes, len(text)]:
         piece, place = text[place : place + size], place + size
         out, kinds = way.push(piece, last=place >= len(text))
@@ -56,7 +56,7 @@ def test_streaming_matches_whole_text(text, sizes):
 
 @given(TEXTS, st.lists(st.integers(1, 40), max_size=60))
 def test_held_back_text_is_at_most_one_segment(text, sizes):
-    way, place = Segments(lambda text: [], None), 0
+    way, place = SegmentedStream(lambda text: [], None), 0
     sent = 0
     for size in sizes:
         out, _ = way.push(text[place : place + size], last=False)
@@ -80,7 +80,7 @@ def test_match_longer_than_a_segment_does_not_leak(before, size):
 
 
 def test_endless_number_is_only_partly_held_back():
-    way = Segments(search, None)
+    way = SegmentedStream(search, None)
     assert way.push("1" * MAX_LENGTH, last=False) == ("1" * (MAX_LENGTH // 2), [])
 
 
@@ -93,4 +93,4 @@ def test_refused_match_ends_the_text():
     [("０９０ー１２３４", "090-1234"), ("カードa＠b．de", "\n-\na@b.de"), ("กข5한", "\n\n5\n"), ("é\u00a0x", "é x")],
 )
 def test_normalization_preserves_length(text, read):
-    assert plain(text) == read and len(text) == len(read)
+    assert normalize_text(text) == read and len(text) == len(read)

@@ -2,7 +2,7 @@ import json
 
 import pytest
 
-from lmray.data.base import Row
+from lmray.data.base import DataRow
 from lmray.data.mappings.bfcl import Bfcl
 from lmray.data.readers.files import read_rows
 from lmray.errors import DataError
@@ -40,18 +40,18 @@ def files(tmp_path):
 
 
 def test_row_becomes_functions_request_and_call(files):
-    (row,) = Bfcl().rows(files, read_rows)
-    example = Bfcl().example(row)
+    (row,) = Bfcl().read_rows(files, read_rows)
+    example = Bfcl().to_example(row)
     system, user, assistant = example.messages
     assert '"kind?": "one of [\\"plus\\", \\"black\\"]: Which."' in system["content"]
     assert user["content"] == "Ride from 東京 駅"
     assert json.loads(assistant["content"]) == {"name": "ride", "arguments": {"loc": "東京駅", "stops": ["a"]}}
     assert example.columns["function"] == "ride"
-    assert JsonMatch().score(example, example.answer) == {"json_match": 1.0, "json_name_match": 1.0}
+    assert JsonMatch().score(example, example.completion) == {"json_match": 1.0, "json_name_match": 1.0}
 
 
 def test_other_rows_are_rejected():
     with pytest.raises(DataError, match="not a single-call question"):
-        Bfcl().example(Row("f:1", {"question": "x"}))
+        Bfcl().to_example(DataRow("f:1", {"question": "x"}))
     with pytest.raises(DataError, match="not a single-call question"):
-        Bfcl().example(Row("f:1", {**QUESTION, "ground_truth": None}))
+        Bfcl().to_example(DataRow("f:1", {**QUESTION, "ground_truth": None}))

@@ -2,7 +2,7 @@
 
 import pytest
 
-from lmray.data.base import Row
+from lmray.data.base import DataRow
 from lmray.data.mappings.gemini import Gemini
 from lmray.errors import DataError
 
@@ -21,7 +21,7 @@ def test_parts_calls_and_responses_are_normalized():
     ]
     tools = [{"functionDeclarations": [{"name": "weather"}]}]
     value = {"contents": contents, "system_instruction": "Be brief.", "tools": tools}
-    example = Gemini().example(Row("f:1", value))
+    example = Gemini().to_example(DataRow("f:1", value))
     system, prompt, call, answer, final = example.messages
     assert system == {"role": "system", "content": "Be brief."}
     assert prompt == {"role": "user", "content": "Weather in Rome?"}
@@ -30,7 +30,7 @@ def test_parts_calls_and_responses_are_normalized():
     assert (answer["role"], answer["name"], answer["content"]) == ("tool", "weather", '{"sky": "clear"}')
     assert final == {"role": "assistant", "content": "Clear."}
     assert example.tools == ({"type": "function", "function": {"name": "weather"}},)
-    assert Gemini().question(Row("f:1", value)).messages == example.messages[:-1]
+    assert Gemini().to_prompt(DataRow("f:1", value)).messages == example.messages[:-1]
 
 
 @pytest.mark.parametrize(
@@ -45,5 +45,5 @@ def test_parts_calls_and_responses_are_normalized():
 )
 def test_unsupported_content_is_reported(contents, message):
     with pytest.raises(DataError, match=message) as caught:
-        Gemini().example(Row("f:1", {"contents": contents}))
+        Gemini().to_example(DataRow("f:1", {"contents": contents}))
     assert caught.value.where.startswith("f:1: column `contents`")

@@ -4,10 +4,10 @@ import json
 
 import pytest
 
-from lmray.data.base import Example, Row
+from lmray.data.base import DataRow, Example
 from lmray.data.mappings.alpaca import Alpaca
 from lmray.data.mappings.columns import Columns
-from lmray.data.mappings.lmflow import KNOWN, Lmflow
+from lmray.data.mappings.lmflow import LMFLOW_TYPES, Lmflow
 from lmray.data.mappings.messages import Messages
 from lmray.data.mappings.preference import Preference
 from lmray.data.mappings.sharegpt import Sharegpt
@@ -28,7 +28,7 @@ ASKED, GOOD, BAD = ({"role": "user", "content": "2+2?"}, *({"role": "assistant",
 
 
 def example(mapping, value) -> Example:
-    return mapping.example(Row("f:7", value))
+    return mapping.to_example(DataRow("f:7", value))
 
 
 def changed(turn: int, **fields) -> dict:
@@ -57,7 +57,7 @@ AS_TEXT = {"name": "weather", "arguments": '{"city": "東京"}'}
 def test_messages_with_tools_are_normalized(value):
     result = example(Messages(), value)
     assert (result.messages, result.tools) == (CONVERSATION, TOOLS)
-    assert result.has_tools and result.answer == "晴れ" and result.prompt == CONVERSATION[:-1]
+    assert result.has_tools and result.completion == "晴れ" and result.prompt == CONVERSATION[:-1]
 
 
 def test_turn_ids_names_and_reasoning_are_preserved():
@@ -80,8 +80,8 @@ def test_call_only_completion_is_json():
     call = {"name": "weather", "arguments": {"city": "東京"}}
     one = example(Messages(), {"messages": list(CONVERSATION[:3])})
     two = example(Messages(), {"messages": [{"role": "assistant", "content": "", "tool_calls": [CALL, CALL]}]})
-    assert one.answer == json.dumps(call, ensure_ascii=False)
-    assert json.loads(two.answer) == [call, call]
+    assert one.completion == json.dumps(call, ensure_ascii=False)
+    assert json.loads(two.completion) == [call, call]
 
 
 @pytest.mark.parametrize(
@@ -160,7 +160,7 @@ def test_blank_tools_become_none(blank):
 def test_false_loss_flags_mask_the_turn(flag):
     turns = [ASKED, {**BAD, **flag}, ASKED, {**GOOD, **dict.fromkeys(flag, 1)}, ASKED, {**BAD, **flag}]
     assert example(Messages(), {"messages": turns}).messages == (ASKED, {**BAD, "weight": 0}, ASKED, GOOD)
-    assert Messages().question(Row("f:7", {"messages": turns})).messages == (ASKED, BAD, ASKED, GOOD, ASKED)
+    assert Messages().to_prompt(DataRow("f:7", {"messages": turns})).messages == (ASKED, BAD, ASKED, GOOD, ASKED)
     written = [{"from": one["role"], "value": one["content"], **one} for one in turns]
     shared = [{key: one[key] for key in one if key not in ("role", "content")} for one in written]
     assert example(Sharegpt(), {"conversations": shared}).messages == (ASKED, {**BAD, "weight": 0}, ASKED, GOOD)
@@ -195,7 +195,7 @@ def test_nearest_role_and_column_are_suggested():
 
 def test_numbers_in_text_columns_become_strings():
     labeled = example(Columns(prompt="text", completion="label"), {"text": "I love it", "label": 1})
-    assert labeled.answer == "1"
+    assert labeled.completion == "1"
     sums = example(Alpaca(), {"instruction": "double", "input": 2.5, "output": 5})
     assert [turn["content"] for turn in sums.messages] == ["double\n2.5", "5"]
     for cell in (True, None, []):
@@ -277,7 +277,7 @@ def test_lmflow_types():
     assert (result.messages, result.tools) == (CONVERSATION, TOOLS)
 
 
-@pytest.mark.parametrize("kind", [*KNOWN[3:], "text2txt", None])
+@pytest.mark.parametrize("kind", [*LMFLOW_TYPES[3:], "text2txt", None])
 def test_unsupported_lmflow_types_are_rejected(kind):
     with pytest.raises(DataError, match=f"is {kind!r}") as caught:
         example(Lmflow(), {"type": kind, "text": "a"})
@@ -291,7 +291,7 @@ def test_plain_text_has_no_prompt_or_completion():
         with pytest.raises(DataError, match="no prompt and no completion") as caught:
             getattr(result, part)
         assert caught.value.where == "f:7"
-    assert [Text().takes(Row("f:1", {"text": text})) for text in ("a", " \n", 3)] == [True, False, True]
+    assert [Text().accepts(DataRow("f:1", {"text": text})) for text in ("a", " \n", 3)] == [True, False, True]
 
 
 @pytest.mark.parametrize(
@@ -322,12 +322,12 @@ def test_preferences_with_system_and_input():
 
 @pytest.mark.parametrize("label", [False, "false", "FALSE"])
 def test_preferences_with_labels(label):
-    row = Row("f:7", {"prompt": "2+2?", "completion": "5", "label": label})
-    result = Preference().example(row)
+    row = DataRow("f:7", {"prompt": "2+2?", "completion": "5", "label": label})
+    result = Preference().to_example(row)
     assert (result.messages, result.rejected, result.label) == ((ASKED, BAD), None, False)
-    assert Preference().takes(row) and not Preference(use="chosen").takes(row)
-    good = Row("f:8", {"prompt": "2+2?", "completion": "4", "label": True})
-    assert Preference(use="chosen").takes(good) and not Preference(use="chosen").example(good).is_preference
+    assert Preference().accepts(row) and not Preference(use="chosen").accepts(row)
+    good = DataRow("f:8", {"prompt": "2+2?", "completion": "4", "label": True})
+    assert Preference(use="chosen").accepts(good) and not Preference(use="chosen").to_example(good).is_preference
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ import pyarrow as pa
 import pytest
 
 from lmray.config import Document, decode
-from lmray.data.readers.encodings import kind_of
+from lmray.data.readers.encodings import get_file_type
 from lmray.data.readers.files import read_rows
 from lmray.data.spec import DataSource
 from lmray.errors import ConfigError, DataError
@@ -75,4 +75,9 @@ def test_unknown_encoding_is_rejected():
 
 
 def test_format_suffix_ignores_compression():
-    assert [kind_of(name) for name in ("a.CSV", "a.csv.GZ", "a.gz", "a.b.jsonl.zst")] == [".csv", ".csv", "", ".jsonl"]
+    assert [get_file_type(name) for name in ("a.CSV", "a.csv.GZ", "a.gz", "a.b.jsonl.zst")] == [
+        ".csv",
+        ".csv",
+        "",
+        ".jsonl",
+    ]

@@ -6,7 +6,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from lmray.data.base import Row
+from lmray.data.base import DataRow
 from lmray.data.readers.files import read_rows
 from lmray.errors import DataError
 
@@ -59,7 +59,7 @@ def test_csv_cells_hold_commas_quotes_newlines_and_long_text(tmp_path):
 
 def test_a_text_file_is_one_row(tmp_path):
     (tmp_path / "x.txt").write_text("一行\n\ntwo\n", encoding="utf-8")
-    assert list(read_rows(tmp_path / "x.txt")) == [Row(f"{tmp_path / 'x.txt'}:1", {"text": "一行\n\ntwo\n"})]
+    assert list(read_rows(tmp_path / "x.txt")) == [DataRow(f"{tmp_path / 'x.txt'}:1", {"text": "一行\n\ntwo\n"})]
 
 
 def test_a_long_text_is_cut_at_blank_lines(tmp_path):

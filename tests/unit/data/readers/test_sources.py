@@ -53,7 +53,7 @@ def wheel(tmp_path, monkeypatch):
     (folder / "package" / "data").mkdir(parents=True)
     (folder / "package" / "data" / "rows.jsonl").write_text("{}", encoding="utf-8")
     (tmp_path / "outside.jsonl").write_text("{}", encoding="utf-8")
-    monkeypatch.setattr("lmray.data.readers.sources.wheel_folder", lambda package: folder)
+    monkeypatch.setattr("lmray.data.readers.sources.fetch_wheel", lambda package: folder)
 
 
 def test_a_file_in_a_wheel(wheel):
@@ -84,7 +84,7 @@ def test_unavailable_wheel_is_reported(tmp_path, monkeypatch):
 
 def test_wheel_name_cannot_be_a_path():
     with pytest.raises(ArtifactError, match="package name"):
-        wheels.wheel_folder("../etc")
+        wheels.fetch_wheel("../etc")
 
 
 def test_folder_skips_metadata_hidden_files_and_readme(tmp_path):

@@ -8,17 +8,17 @@ from transformers import ByT5Tokenizer
 
 from lmray.config.places import cache_root
 from lmray.data.base import Example
-from lmray.data.caching.examples import examples_digest
+from lmray.data.caching.examples import hash_examples
 from lmray.data.tokenization import cache
-from lmray.data.tokenization.cache import tokenise_cached, tokenizer_digest
-from lmray.data.tokenization.options import Rules
-from lmray.data.tokenization.tokenize import tokenise_all
+from lmray.data.tokenization.cache import hash_tokenizer, tokenize_cached
+from lmray.data.tokenization.options import TokenizeOptions
+from lmray.data.tokenization.tokenize import tokenize_all
 from lmray.errors import CapacityError, DataError
 from lmray.testing.jobs import tiny_job, tiny_rows, write_jsonl
 from lmray.testing.tiny import CHATML, tiny_tokenizer
 from lmray.train.planning.prepare import prepare_training
 
-RULES = Rules(max_length=100)
+RULES = TokenizeOptions(max_length=100)
 
 
 def example(question: str, answer: str = "赤", **fields) -> Example:
@@ -32,13 +32,13 @@ EXAMPLES = [example("q" * count) for count in (1, 2, 3, 200)]
 @pytest.fixture
 def calls(monkeypatch) -> list[int]:
     """One item per tokenization run."""
-    counted, tokenised_parts = [], cache.tokenised_parts
+    counted, tokenised_parts = [], cache.tokenize_shards
 
     def counting(tokenizer, examples, rules):
         counted.append(len(examples))
         return tokenised_parts(tokenizer, examples, rules)
 
-    monkeypatch.setattr(cache, "tokenised_parts", counting)
+    monkeypatch.setattr(cache, "tokenize_shards", counting)
     return counted
 
 
@@ -48,10 +48,10 @@ def entry():
 
 
 def test_second_call_hits_the_cache(calls):
-    first = tokenise_cached(tiny_tokenizer(), EXAMPLES, RULES)
-    again = tokenise_cached(tiny_tokenizer(), EXAMPLES, RULES)
+    first = tokenize_cached(tiny_tokenizer(), EXAMPLES, RULES)
+    again = tokenize_cached(tiny_tokenizer(), EXAMPLES, RULES)
     assert calls == [4]
-    fresh = tokenise_all(tiny_tokenizer(), EXAMPLES, max_length=100, over_long="drop")
+    fresh = tokenize_all(tiny_tokenizer(), EXAMPLES, max_length=100, over_long="drop")
     assert list(first.examples) == list(again.examples) == list(fresh.examples)
     assert again.num_dropped == fresh.num_dropped == 1
 
@@ -70,12 +70,12 @@ def changed_template(tokenizer):
     ids=["template", "vocabulary", "special tokens"],
 )
 def test_changed_tokenizer_or_template_misses(change, calls):
-    tokenise_cached(tiny_tokenizer(), EXAMPLES, RULES)
+    tokenize_cached(tiny_tokenizer(), EXAMPLES, RULES)
     tokenizer = tiny_tokenizer()
     change(tokenizer)
-    found = tokenise_cached(tokenizer, EXAMPLES, RULES)
+    found = tokenize_cached(tokenizer, EXAMPLES, RULES)
     assert len(calls) == 2
-    assert list(found.examples) == list(tokenise_all(tokenizer, EXAMPLES, max_length=100, over_long="drop").examples)
+    assert list(found.examples) == list(tokenize_all(tokenizer, EXAMPLES, max_length=100, over_long="drop").examples)
 
 
 @pytest.mark.parametrize(
@@ -89,8 +89,8 @@ def test_changed_tokenizer_or_template_misses(change, calls):
     ids=["order", "a row", "tools", "text"],
 )
 def test_changed_examples_miss(examples, calls):
-    tokenise_cached(tiny_tokenizer(), EXAMPLES, RULES)
-    tokenise_cached(tiny_tokenizer(), examples, RULES)
+    tokenize_cached(tiny_tokenizer(), EXAMPLES, RULES)
+    tokenize_cached(tiny_tokenizer(), examples, RULES)
     assert len(calls) == 2
 
 
@@ -106,22 +106,22 @@ def test_changed_examples_miss(examples, calls):
     ids=lambda change: next(iter(change)),
 )
 def test_changed_options_miss(change, calls):
-    tokenise_cached(tiny_tokenizer(), EXAMPLES, RULES)
-    tokenise_cached(tiny_tokenizer(), EXAMPLES, replace(RULES, **change))
+    tokenize_cached(tiny_tokenizer(), EXAMPLES, RULES)
+    tokenize_cached(tiny_tokenizer(), EXAMPLES, replace(RULES, **change))
     assert len(calls) == 2
 
 
 def test_changed_cache_version_misses(calls, monkeypatch):
-    tokenise_cached(tiny_tokenizer(), EXAMPLES, RULES)
+    tokenize_cached(tiny_tokenizer(), EXAMPLES, RULES)
     monkeypatch.setattr(cache, "VERSION", cache.VERSION + 1)
-    tokenise_cached(tiny_tokenizer(), EXAMPLES, RULES)
+    tokenize_cached(tiny_tokenizer(), EXAMPLES, RULES)
     assert len(calls) == 2
 
 
 def test_moved_rows_hit_and_report_their_new_location(calls):
     empty = Example(({"role": "user", "content": "?"},), "old.jsonl:1")
-    tokenise_cached(tiny_tokenizer(), [*EXAMPLES, empty], RULES)
-    found = tokenise_cached(tiny_tokenizer(), [*EXAMPLES, replace(empty, where="new.jsonl:1")], RULES)
+    tokenize_cached(tiny_tokenizer(), [*EXAMPLES, empty], RULES)
+    found = tokenize_cached(tiny_tokenizer(), [*EXAMPLES, replace(empty, where="new.jsonl:1")], RULES)
     assert len(calls) == 1
     assert found.num_empty == 1 and found.empty_rows == ("new.jsonl:1",)
 
@@ -152,50 +152,50 @@ def truncate(folder):
     ids=["byte", "cut", "no part", "no manifest", "list", "no files", "no facts"],
 )
 def test_corrupt_entry_is_rebuilt(damage, calls):
-    whole = list(tokenise_all(tiny_tokenizer(), EXAMPLES, max_length=100, over_long="drop").examples)
-    assert list(tokenise_cached(tiny_tokenizer(), EXAMPLES, RULES).examples) == whole
+    whole = list(tokenize_all(tiny_tokenizer(), EXAMPLES, max_length=100, over_long="drop").examples)
+    assert list(tokenize_cached(tiny_tokenizer(), EXAMPLES, RULES).examples) == whole
     damage(entry())
-    assert list(tokenise_cached(tiny_tokenizer(), EXAMPLES, RULES).examples) == whole
+    assert list(tokenize_cached(tiny_tokenizer(), EXAMPLES, RULES).examples) == whole
     assert len(calls) == 2
-    tokenise_cached(tiny_tokenizer(), EXAMPLES, RULES)
+    tokenize_cached(tiny_tokenizer(), EXAMPLES, RULES)
     assert len(calls) == 2, "it is whole again"
 
 
 def test_leftovers_of_a_killed_process_are_removed(calls):
-    tokenise_cached(tiny_tokenizer(), EXAMPLES, RULES)
+    tokenize_cached(tiny_tokenizer(), EXAMPLES, RULES)
     folder = entry()
     left = folder.rename(folder.with_name(f".{folder.name}.1-abcd.tmp"))
     (left / "manifest.json").unlink()
-    assert len(tokenise_cached(tiny_tokenizer(), EXAMPLES, RULES).examples) == 3
+    assert len(tokenize_cached(tiny_tokenizer(), EXAMPLES, RULES).examples) == 3
     assert not left.exists() and len(calls) == 2
 
 
 def test_rejected_data_leaves_no_entry():
     with pytest.raises(DataError, match="tokens long"):
-        tokenise_cached(tiny_tokenizer(), EXAMPLES, replace(RULES, over_long="error"))
+        tokenize_cached(tiny_tokenizer(), EXAMPLES, replace(RULES, over_long="error"))
     assert [path for path in (cache_root() / "tokenised").iterdir() if path.is_dir()] == []
 
 
 def test_shards_form_one_memory_mapped_table(monkeypatch):
-    monkeypatch.setattr(cache, "PART_TOKENS", 40)
-    monkeypatch.setattr("lmray.data.tokenization.tokenize.CHUNK", 1)
-    found = tokenise_cached(tiny_tokenizer(), EXAMPLES, RULES)
+    monkeypatch.setattr(cache, "SHARD_TOKENS", 40)
+    monkeypatch.setattr("lmray.data.tokenization.tokenize.CHUNK_EXAMPLES", 1)
+    found = tokenize_cached(tiny_tokenizer(), EXAMPLES, RULES)
     assert len(list(entry().glob("part-*.safetensors"))) > 1
     assert list(found.examples) == list(
-        tokenise_all(tiny_tokenizer(), EXAMPLES, max_length=100, over_long="drop").examples
+        tokenize_all(tiny_tokenizer(), EXAMPLES, max_length=100, over_long="drop").examples
     )
-    assert not any(part.ids_N.flags.owndata for part in found.examples.parts)
+    assert not any(part.ids_N.flags.owndata for part in found.examples.shards)
 
 
 def test_concurrent_callers_tokenize_once(calls):
     with ThreadPoolExecutor(4) as pool:
-        found = list(pool.map(lambda _: tokenise_cached(tiny_tokenizer(), EXAMPLES, RULES), range(4)))
+        found = list(pool.map(lambda _: tokenize_cached(tiny_tokenizer(), EXAMPLES, RULES), range(4)))
     assert calls == [4]
     assert all(list(one.examples) == list(found[0].examples) for one in found)
 
 
 def test_empty_dataset_creates_no_entry(calls):
-    assert len(tokenise_cached(tiny_tokenizer(), [], RULES).examples) == 0
+    assert len(tokenize_cached(tiny_tokenizer(), [], RULES).examples) == 0
     assert calls == []
 
 
@@ -203,19 +203,19 @@ def test_unwritable_cache_is_reported(tmp_path, monkeypatch):
     (tmp_path / "file").write_text("")
     monkeypatch.setenv("LMRAY_CACHE", str(tmp_path / "file"))
     with pytest.raises(CapacityError, match="cannot write") as caught:
-        tokenise_cached(tiny_tokenizer(), EXAMPLES, RULES)
+        tokenize_cached(tiny_tokenizer(), EXAMPLES, RULES)
     assert "LMRAY_CACHE" in str(caught.value)
 
 
 def test_digests_depend_only_on_content():
-    assert examples_digest([example("q", where="a:1")]) == examples_digest([example("q", where="b:2")])
-    assert tokenizer_digest(tiny_tokenizer()) == tokenizer_digest(tiny_tokenizer())
+    assert hash_examples([example("q", where="a:1")]) == hash_examples([example("q", where="b:2")])
+    assert hash_tokenizer(tiny_tokenizer()) == hash_tokenizer(tiny_tokenizer())
 
 
 def test_slow_tokenizer_has_a_digest():
     one, other = ByT5Tokenizer(), ByT5Tokenizer(extra_ids=3)
     assert not one.is_fast
-    assert tokenizer_digest(one) == tokenizer_digest(ByT5Tokenizer()) != tokenizer_digest(other)
+    assert hash_tokenizer(one) == hash_tokenizer(ByT5Tokenizer()) != hash_tokenizer(other)
 
 
 def test_second_run_of_a_job_does_not_tokenize(tiny_model, tiny_data, tmp_path, calls):
@@ -224,7 +224,7 @@ def test_second_run_of_a_job_does_not_tokenize(tiny_model, tiny_data, tmp_path, 
     assert calls == [16, 8]
     again = prepare_training(job)
     assert calls == [16, 8]
-    assert list(again.rows) == list(first.rows) and list(again.eval_rows) == list(first.eval_rows)
+    assert list(again.sequences) == list(first.sequences) and list(again.eval_sequences) == list(first.eval_sequences)
     write_jsonl(tiny_data, [*tiny_rows()[:-1], {"prompt": "new", "completion": "row", "topic": "t0"}])
     prepare_training(job)
     assert len(calls) > 2

@@ -6,7 +6,7 @@ from transformers import PreTrainedTokenizerFast
 
 from lmray.data.base import Example
 from lmray.data.tokenization import tokenize as module
-from lmray.data.tokenization.tokenize import IGNORED, prompt_ids, tokenise, tokenise_all
+from lmray.data.tokenization.tokenize import IGNORED, encode_prompt, tokenize_all, tokenize_example
 from lmray.errors import DataError
 from lmray.testing.tiny import tiny_tokenizer
 
@@ -56,10 +56,10 @@ def test_tool_calls_are_supervised_but_schemas_and_results_are_not():
         "file:1",
         tools=(TOOL,),
     )
-    tokens = tokenise(tokenizer, example)
+    tokens = tokenize_example(tokenizer, example)
     calls, answer = learned(tokenizer, tokens).removesuffix("<|im_end|>").split("<|im_end|>")
     assert calls.startswith("CALL {") and "東京" in calls and answer == "晴れです"
-    asked = prompt_ids(tokenizer, example.messages[:1], example.tools)
+    asked = encode_prompt(tokenizer, example.messages[:1], example.tools)
     assert "天気" in tokenizer.decode(asked).split("<|im_end|>")[0]
     assert tuple(tokens.input_ids[: len(asked)]) == asked
 
@@ -69,45 +69,45 @@ def test_examples_with_and_without_tools_keep_their_order():
     plain, tooled = conversation(("user", "p"), ("assistant", "q")), conversation(("user", "r"), ("assistant", "s"))
     tooled = Example(tooled.messages, "file:2", tools=(TOOL,))
     examples = [plain, tooled, plain, tooled]
-    found = tokenise_all(tokenizer, examples, **LONG).examples
+    found = tokenize_all(tokenizer, examples, **LONG).examples
     assert [learned(tokenizer, one)[0] for one in found] == ["q", "s", "q", "s"]
-    assert found[0] == found[2] and found[1] == found[3] == tokenise(tokenizer, tooled)
+    assert found[0] == found[2] and found[1] == found[3] == tokenize_example(tokenizer, tooled)
 
 
 def test_batch_matches_single_examples(monkeypatch):
-    monkeypatch.setattr(module, "CHUNK", 3)
+    monkeypatch.setattr(module, "CHUNK_EXAMPLES", 3)
     tokenizer = tiny_tokenizer()
     examples = [conversation(("user", "q" * n), ("assistant", "答" * n)) for n in range(1, 9)]
-    found = tokenise_all(tokenizer, examples, **LONG).examples
-    assert list(found) == [tokenise(tokenizer, example) for example in examples]
+    found = tokenize_all(tokenizer, examples, **LONG).examples
+    assert list(found) == [tokenize_example(tokenizer, example) for example in examples]
 
 
 def test_rewritten_history_gives_one_sequence_per_turn():
     tokenizer = tokenizer_with(THINKING)
-    found = tokenise_all(tokenizer, [TWO], **LONG).examples
+    found = tokenize_all(tokenizer, [TWO], **LONG).examples
     assert [learned(tokenizer, one) for one in found] == ["[thought]b<|im_end|>", "[thought]d<|im_end|>"]
     for tokens, end in zip(found, (1, 3), strict=True):
-        asked = prompt_ids(tokenizer, TWO.messages[:end])
+        asked = encode_prompt(tokenizer, TWO.messages[:end])
         assert tuple(tokens.input_ids[: len(asked)]) == asked
     with pytest.raises(DataError, match="becomes 2 sequences"):
-        tokenise(tokenizer, TWO)
+        tokenize_example(tokenizer, TWO)
 
 
 def test_mask_history_supervises_only_the_last_completion():
     tokenizer = tiny_tokenizer()
-    found = tokenise_all(tokenizer, [TWO], **LONG, mask_history=True).examples
+    found = tokenize_all(tokenizer, [TWO], **LONG, mask_history=True).examples
     assert [learned(tokenizer, one) for one in found] == ["d<|im_end|>"]
-    assert list(found[0].input_ids) == list(tokenise(tokenizer, TWO).input_ids)
+    assert list(found[0].input_ids) == list(tokenize_example(tokenizer, TWO).input_ids)
     thinking = tokenizer_with(THINKING)
-    found = tokenise_all(thinking, [TWO], **LONG, mask_history=True).examples
+    found = tokenize_all(thinking, [TWO], **LONG, mask_history=True).examples
     assert [learned(thinking, one) for one in found] == ["[thought]d<|im_end|>"]
-    assert tokenise_all(thinking, [TWO], **LONG, mask_history=True).num_empty == 0, "the example is not left out"
+    assert tokenize_all(thinking, [TWO], **LONG, mask_history=True).num_empty == 0, "the example is not left out"
 
 
 def test_opening_assistant_turn_is_masked():
     tokenizer = tiny_tokenizer()
     example = conversation(("assistant", "hello"), ("user", "a"), ("assistant", "b"))
-    tokens = tokenise(tokenizer, example)
+    tokens = tokenize_example(tokenizer, example)
     assert learned(tokenizer, tokens) == "b<|im_end|>"
     assert "hello" in tokenizer.decode(tokens.input_ids)
 
@@ -116,15 +116,15 @@ def test_model_stop_tokens_count_besides_eos():
     tokenizer = tiny_tokenizer()
     tokenizer.eos_token = "<|endoftext|>"
     with pytest.raises(DataError, match=r"without the EOS token '<\|endoftext\|>'"):
-        tokenise_all(tokenizer, [TWO], **LONG)
-    found = tokenise_all(tokenizer, [TWO], **LONG, stop_token_ids=(2,)).examples
+        tokenize_all(tokenizer, [TWO], **LONG)
+    found = tokenize_all(tokenizer, [TWO], **LONG, stop_token_ids=(2,)).examples
     assert learned(tokenizer, found[0]) == "b<|im_end|>d<|im_end|>"
 
 
 def test_template_that_drops_the_assistant_turn_is_rejected():
     tokenizer = tokenizer_with(LOOP + "{% if m['role'] == 'user' %}{{ m['content'] }}<|im_end|>{% endif %}{% endfor %}")
     with pytest.raises(DataError, match="drops the assistant's turn") as caught:
-        tokenise_all(tokenizer, [TWO], **LONG)
+        tokenize_all(tokenizer, [TWO], **LONG)
     assert "file:1, turn 2" in caught.value.where
 
 
@@ -134,13 +134,13 @@ def test_template_rejection_is_reported():
     )
     bad = Example(conversation(("system", "s"), ("user", "a"), ("assistant", "b")).messages, "file:7")
     with pytest.raises(DataError, match="rejects the conversation: no system") as caught:
-        tokenise_all(tokenizer, [TWO, bad], **LONG)
+        tokenize_all(tokenizer, [TWO, bad], **LONG)
     assert caught.value.where == "file:7, turn 2"
 
 
 def test_template_crash_is_reported_with_the_row():
     with pytest.raises(DataError, match="rejects the conversation: division by zero") as caught:
-        tokenise_all(tokenizer_with("{{ 1 / 0 }}"), [TWO], **LONG)
+        tokenize_all(tokenizer_with("{{ 1 / 0 }}"), [TWO], **LONG)
     assert caught.value.where == "file:1, turn 1"
 
 
@@ -148,29 +148,29 @@ def test_double_bos_is_rejected():
     tokenizer = tokenizer_with("<|endoftext|>" * 2 + THINKING)
     tokenizer.bos_token = "<|endoftext|>"
     with pytest.raises(DataError, match="two BOS tokens"):
-        tokenise_all(tokenizer, [TWO], **LONG)
+        tokenize_all(tokenizer, [TWO], **LONG)
 
 
 def test_ids_outside_the_vocabulary_are_rejected_with_their_row():
     tokenizer = tiny_tokenizer()
     fine, odd = conversation(("user", "a"), ("assistant", "b")), Example(TWO.messages, "file:2")
-    most = max(max(tokenise(tokenizer, one).input_ids) for one in (fine, odd))
-    assert tokenise_all(tokenizer, [fine, odd], **LONG, vocab_size=int(most) + 1).examples
+    most = max(max(tokenize_example(tokenizer, one).input_ids) for one in (fine, odd))
+    assert tokenize_all(tokenizer, [fine, odd], **LONG, vocab_size=int(most) + 1).examples
     tokenizer.add_tokens(["<new>"])
     odd = Example(conversation(("user", "<new>"), ("assistant", "b")).messages, "file:2")
     with pytest.raises(DataError, match=f"token id {len(tokenizer) - 1}") as caught:
-        tokenise_all(tokenizer, [fine, odd], **LONG, vocab_size=len(tokenizer) - 1)
+        tokenize_all(tokenizer, [fine, odd], **LONG, vocab_size=len(tokenizer) - 1)
     assert caught.value.where == "file:2"
 
 
 def test_truncation_before_the_completion_is_counted():
     long = Example(conversation(("user", "q" * 100), ("assistant", "b")).messages, "file:9")
-    data = tokenise_all(tiny_tokenizer(), [TWO, long], max_length=80, over_long="truncate")
+    data = tokenize_all(tiny_tokenizer(), [TWO, long], max_length=80, over_long="truncate")
     assert (len(data.examples), data.num_truncated, data.num_empty, data.empty_rows) == (1, 1, 1, ("file:9",))
 
 
 def test_empty_completion_is_counted():
-    data = tokenise_all(tiny_tokenizer(), [TWO, Example((TWO.messages[0],), "file:3")], **LONG)
+    data = tokenize_all(tiny_tokenizer(), [TWO, Example((TWO.messages[0],), "file:3")], **LONG)
     assert (len(data.examples), data.num_empty, data.empty_rows) == (1, 1, ("file:3",))
 
 
@@ -191,7 +191,7 @@ def spaced_tokenizer(*merges: tuple[str, str]) -> PreTrainedTokenizerFast:
 
 def test_prefix_space_is_not_inserted_mid_sequence():
     tokenizer = spaced_tokenizer()
-    tokens = tokenise(tokenizer, TWO)
+    tokens = tokenize_example(tokenizer, TWO)
     whole = tokenizer.apply_chat_template(list(TWO.messages), return_dict=True)["input_ids"]
     names = tokenizer.convert_ids_to_tokens(list(map(int, tokens.input_ids)))
     assert names == tokenizer.convert_ids_to_tokens(whole)
@@ -199,4 +199,4 @@ def test_prefix_space_is_not_inserted_mid_sequence():
 
 def test_token_across_the_completion_boundary_is_rejected():
     with pytest.raises(DataError, match="in the middle of a token"):
-        tokenise(spaced_tokenizer(("\n", "x")), conversation(("user", "a"), ("assistant", "x")))
+        tokenize_example(spaced_tokenizer(("\n", "x")), conversation(("user", "a"), ("assistant", "x")))

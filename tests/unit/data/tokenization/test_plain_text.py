@@ -4,7 +4,7 @@ import pytest
 from tokenizers import processors
 
 from lmray.data.base import Example
-from lmray.data.tokenization.tokenize import tokenise, tokenise_all
+from lmray.data.tokenization.tokenize import tokenize_all, tokenize_example
 from lmray.errors import DataError
 from lmray.testing.tiny import tiny_tokenizer
 
@@ -28,23 +28,23 @@ def base_tokenizer(*, starts: bool = False):
 @pytest.mark.parametrize("text", ["色は匂へど", "色は匂へど<|im_end|>"])
 def test_whole_document_and_one_eos_are_supervised(text):
     tokenizer = base_tokenizer()
-    tokens = tokenise(tokenizer, document(text))
+    tokens = tokenize_example(tokenizer, document(text))
     assert tokenizer.decode(tokens.input_ids) == "色は匂へど<|im_end|>"
     assert tokens.labels.tolist() == tokens.input_ids.tolist()
 
 
 @pytest.mark.parametrize("text", ["abc", "<|endoftext|>abc"])
 def test_bos_follows_the_tokenizer_and_appears_once(text):
-    tokens = tokenise(base_tokenizer(starts=True), document(text))
+    tokens = tokenize_example(base_tokenizer(starts=True), document(text))
     assert tokens.input_ids[0] == 0 and tokens.input_ids.tolist().count(0) == 1
-    assert 0 not in tokenise(base_tokenizer(), document("abc")).input_ids
+    assert 0 not in tokenize_example(base_tokenizer(), document("abc")).input_ids
 
 
 @pytest.mark.parametrize("num_chars", [9, 10, 18, 19, 100])
 def test_long_document_is_chunked_and_each_token_predicted_once(num_chars):
     tokenizer = base_tokenizer()
-    whole = tokenise(tokenizer, document("x" * num_chars))
-    data = tokenise_all(tokenizer, [document("x" * num_chars)], max_length=10, over_long="drop")
+    whole = tokenize_example(tokenizer, document("x" * num_chars))
+    data = tokenize_all(tokenizer, [document("x" * num_chars)], max_length=10, over_long="drop")
     predicted = [token for chunk in data.examples for token in chunk.labels[1:].tolist()]
     assert predicted == whole.input_ids[1:].tolist()
     assert all(len(chunk) <= 10 for chunk in data.examples)
@@ -55,9 +55,9 @@ def test_tokenizer_without_eos_is_rejected():
     tokenizer = base_tokenizer()
     tokenizer.eos_token = None
     with pytest.raises(DataError, match="no EOS token"):
-        tokenise_all(tokenizer, [document("abc")], max_length=10, over_long="drop")
+        tokenize_all(tokenizer, [document("abc")], max_length=10, over_long="drop")
 
 
 def test_empty_document_is_dropped_and_counted():
-    data = tokenise_all(base_tokenizer(), [document("abc"), document("")], max_length=10, over_long="drop")
+    data = tokenize_all(base_tokenizer(), [document("abc"), document("")], max_length=10, over_long="drop")
     assert (len(data.examples), data.num_empty) == (1, 1)

@@ -9,8 +9,8 @@ from transformers import PreTrainedTokenizerFast
 
 from lmray.data.base import Example
 from lmray.data.tokenization import tokenize
-from lmray.data.tokenization.options import Rules
-from lmray.data.tokenization.tokenize import IGNORED, Tokenised, tokenised_parts
+from lmray.data.tokenization.options import TokenizeOptions
+from lmray.data.tokenization.tokenize import IGNORED, TokenizedExample, tokenize_shards
 from lmray.errors import DataError
 from lmray.testing.tiny import CHATML, SPECIAL
 
@@ -94,7 +94,9 @@ def tokenize_naively(tokenizer, example: Example) -> list[tuple[list[int], list[
     return supervised or found[:1]
 
 
-def fitted(example: Example, ids: list[int], labels: list[int], rules: Rules) -> list[tuple[list[int], list[int]]]:
+def fitted(
+    example: Example, ids: list[int], labels: list[int], rules: TokenizeOptions
+) -> list[tuple[list[int], list[int]]]:
     length = rules.max_length or len(ids)
     if len(ids) <= length:
         return [(ids, labels)]
@@ -107,19 +109,19 @@ def fitted(example: Example, ids: list[int], labels: list[int], rules: Rules) ->
     "template", [CHATML, TRIMMING, WITH_TOOLS, THINKING], ids=["plain", "trims", "tools", "thinks"]
 )
 def test_batched_tokenization_matches_reference(template, monkeypatch):
-    monkeypatch.setattr(tokenize, "CHUNK", 4)
+    monkeypatch.setattr(tokenize, "CHUNK_EXAMPLES", 4)
     tokenizer = merging_tokenizer(template)
     examples = [one for one in EXAMPLES if template == WITH_TOOLS or not one.tools]
     for max_length, over_long in product((None, 60), ("drop", "truncate")):
-        rules = Rules(max_length, over_long)
+        rules = TokenizeOptions(max_length, over_long)
         expected = [
             (place, ids, labels)
             for place, example in enumerate(examples)
             for whole in tokenize_naively(tokenizer, example)
             for ids, labels in fitted(example, *whole, rules)
         ]
-        kept = [one for one in expected if Tokenised(np.array(one[1]), np.array(one[2])).num_supervised]
-        parts = list(tokenised_parts(tokenizer, examples, rules))
+        kept = [one for one in expected if TokenizedExample(np.array(one[1]), np.array(one[2])).num_supervised]
+        parts = list(tokenize_shards(tokenizer, examples, rules))
         found = [
             (int(source), part.ids_N[start:stop].tolist(), part.labels_N[start:stop].tolist())
             for part in parts
@@ -131,10 +133,10 @@ def test_batched_tokenization_matches_reference(template, monkeypatch):
 
 
 def test_first_bad_example_is_reported_even_if_a_later_one_fails_sooner(monkeypatch):
-    monkeypatch.setattr(tokenize, "CHUNK", 1)
+    monkeypatch.setattr(tokenize, "CHUNK_EXAMPLES", 1)
     tokenizer = merging_tokenizer("{{ messages[0].content + 1 if messages[0].content == 'no' }}" + CHATML)
     long, refused = conversation(1, "a" * 90, "b"), conversation(2, "no", "b")
     with pytest.raises(DataError, match="tokens long"):
-        list(tokenised_parts(tokenizer, [EXAMPLES[0], long, refused], Rules(60, "error")))
+        list(tokenize_shards(tokenizer, [EXAMPLES[0], long, refused], TokenizeOptions(60, "error")))
     with pytest.raises(DataError, match="rejects the conversation"):
-        list(tokenised_parts(tokenizer, [EXAMPLES[0], refused, long], Rules(60, "error")))
+        list(tokenize_shards(tokenizer, [EXAMPLES[0], refused, long], TokenizeOptions(60, "error")))

@@ -1,19 +1,23 @@
 import numpy as np
 import pytest
 
-from lmray.data.caching.row_locations import Places
-from lmray.data.tokenization.table import IGNORED, Part, Table, Tokenised
+from lmray.data.caching.row_locations import RowLocations
+from lmray.data.tokenization.table import IGNORED, TokenizedExample, TokenShard, TokenTable
 
 
-def example(*ids: int) -> Tokenised:
-    return Tokenised(np.array(ids), np.array([IGNORED, *ids[1:]]))
+def example(*ids: int) -> TokenizedExample:
+    return TokenizedExample(np.array(ids), np.array([IGNORED, *ids[1:]]))
 
 
-PARTS = [Part.of([example(1, 2), example(3)], [0, 0]), Part.of([], []), Part.of([example(4, 5, 6)], [1])]
+PARTS = [
+    TokenShard.from_examples([example(1, 2), example(3)], [0, 0]),
+    TokenShard.from_examples([], []),
+    TokenShard.from_examples([example(4, 5, 6)], [1]),
+]
 
 
 def test_shards_form_one_sequence():
-    table = Table(PARTS)
+    table = TokenTable(PARTS)
     assert list(table) == [example(1, 2), example(3), example(4, 5, 6)]
     assert table[-1] == table[2] and table[1:] == [table[1], table[2]]
     assert table.lengths.tolist() == [2, 1, 3]
@@ -23,20 +27,20 @@ def test_shards_form_one_sequence():
 
 
 def test_examples_know_their_source():
-    table = Table(PARTS, Places.of(["file:1", "file:2"]))
+    table = TokenTable(PARTS, RowLocations.from_strings(["file:1", "file:2"]))
     assert [one.where for one in table] == ["file:1", "file:1", "file:2"]
-    assert [one.where for one in Table(PARTS)] == ["", "", ""]
-    joined = Table([Part.joined(PARTS)], table.places)
+    assert [one.where for one in TokenTable(PARTS)] == ["", "", ""]
+    joined = TokenTable([TokenShard.concatenate(PARTS)], table.locations)
     assert list(joined) == list(table) and [one.where for one in joined] == [one.where for one in table]
 
 
 def test_a_table_may_be_empty():
-    assert list(Table([])) == [] and Table([]).lengths.tolist() == []
+    assert list(TokenTable([])) == [] and TokenTable([]).lengths.tolist() == []
 
 
 def test_tokens_take_four_bytes_each_and_are_not_copied():
-    table = Table([Part.of([example(1, 2, 3)] * 100, range(100))])
-    (part,) = table.parts
+    table = TokenTable([TokenShard.from_examples([example(1, 2, 3)] * 100, range(100))])
+    (part,) = table.shards
     assert part.ids_N.nbytes + part.labels_N.nbytes == 100 * 3 * 8
     assert np.shares_memory(table[50].input_ids, part.ids_N)
 
@@ -44,5 +48,5 @@ def test_tokens_take_four_bytes_each_and_are_not_copied():
 def test_examples_are_equal_by_content():
     assert example(1, 2) == example(1, 2)
     assert example(1, 2) != example(1, 3)
-    assert example(1, 2) != Tokenised((1, 2), (1, 2))
+    assert example(1, 2) != TokenizedExample((1, 2), (1, 2))
     assert example(1, 2) != "something else"

@@ -26,9 +26,9 @@ from transformers import (
 from lmray.artifacts.artifact import Artifacts
 from lmray.errors import ArtifactError
 from lmray.models.exporting.export import export
-from lmray.models.exporting.gguf_writer import neighbours_paired, write_gguf
+from lmray.models.exporting.gguf_writer import interleave_rope_rows, write_gguf
 from lmray.models.loading.source import find_model
-from lmray.pruning.structure import structure_of
+from lmray.pruning.structure import find_structure
 from lmray.storage.store import open_store
 from lmray.testing.tiny import CHATML, tiny_adapter_folder
 from tests.unit.pruning.models import save
@@ -232,7 +232,7 @@ def test_auto_uses_the_weights_dtype(tmp_path: Path):
 
 def test_rope_rows_are_interleaved():
     rows = torch.arange(2 * 6)  # two heads of six: 0 is rotated with 3, 1 with 4, 2 with 5
-    assert neighbours_paired(rows, 2).tolist() == [0, 3, 1, 4, 2, 5, 6, 9, 7, 10, 8, 11]
+    assert interleave_rope_rows(rows, 2).tolist() == [0, 3, 1, 4, 2, 5, 6, 9, 7, 10, 8, 11]
 
 
 def test_unknown_architecture_is_rejected(tmp_path: Path):
@@ -299,14 +299,14 @@ def artifacts(tmp_path: Path) -> Artifacts:
     base = {"source": found.source, "revision": None, "digest": found.digest}
     model = AutoModelForCausalLM.from_pretrained(parent)
     units = {"groups": [[0, 3], [1, 2]], "channels": [[0, 2], [1, 2]]}
-    structure = structure_of(model, block=32)
+    structure = find_structure(model, block=32)
     save(model, structure, units, tmp_path / "小", shape="uniform")
     TOKENIZER.save_pretrained(tmp_path / "小")
     artifacts = Artifacts(open_store())
-    artifacts.keep("切った", tmp_path / "小", base=base, kind="model")
+    artifacts.register("切った", tmp_path / "小", base=base, kind="model")
     adapter = tiny_adapter_folder(parent, tmp_path / "adapter", seed=1)
     TOKENIZER.save_pretrained(adapter)
-    artifacts.keep("合わせた", adapter, base=base)
+    artifacts.register("合わせた", adapter, base=base)
     return artifacts
 
 
@@ -345,7 +345,7 @@ def test_incompatible_export_options_are_rejected(artifacts, tmp_path: Path):
 def test_failed_export_leaves_no_files(artifacts, tmp_path: Path):
     (tmp_path / "小" / "config.json").write_text(json.dumps({"model_type": "gpt2"}))
     base = dict(artifacts.find("切った").base)
-    other = artifacts.keep("別", tmp_path / "小", base=base, kind="model")
+    other = artifacts.register("別", tmp_path / "小", base=base, kind="model")
     with pytest.raises(ArtifactError, match="is a `gpt2`"):
         export(artifacts, other, tmp_path / "out", "gguf")
     assert not (tmp_path / "out").exists() and not list(tmp_path.glob(".export-*"))

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.models.exporting.card import data_name
-from lmray.models.exporting.public_ids import public_model
+from lmray.models.exporting.card import format_data_name
+from lmray.models.exporting.public_ids import find_public_model
 from lmray.storage.store import open_store
 
 SMALL = "HuggingFaceTB/SmolLM2-135M-Instruct"
@@ -25,14 +25,14 @@ MODELS = {
 
 @pytest.mark.parametrize(("source", "public"), MODELS.items())
 def test_model_gets_its_public_name(source, public):
-    found = public_model(source, Artifacts(open_store()))
+    found = find_public_model(source, Artifacts(open_store()))
     assert (found.id, found.source) == public
 
 
 def test_folder_that_looks_like_a_hub_id_is_not_public(tmp_path, monkeypatch):
     (tmp_path / "our" / "model").mkdir(parents=True)
     monkeypatch.chdir(tmp_path)
-    assert public_model("our/model", Artifacts(open_store())).id is None
+    assert find_public_model("our/model", Artifacts(open_store())).id is None
 
 
 @pytest.mark.parametrize(
@@ -47,4 +47,4 @@ def test_folder_that_looks_like_a_hub_id_is_not_public(tmp_path, monkeypatch):
     ],
 )
 def test_data_source_is_named_without_its_path(source, name):
-    assert data_name(source) == name
+    assert format_data_name(source) == name

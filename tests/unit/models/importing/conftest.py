@@ -6,8 +6,8 @@ from peft import LoraConfig, get_peft_model
 from transformers import AutoModelForCausalLM
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.models.importing.add import add
-from lmray.models.importing.folder import Asked
+from lmray.models.importing.add import import_artifact
+from lmray.models.importing.folder import ImportRequest
 from lmray.models.loading.adapter_folder import read_adapter_folder
 from lmray.storage.store import open_store
 
@@ -41,6 +41,6 @@ def adding(artifacts):
     """Adds a folder as `lmray artifacts add` does."""
 
     def run(source, name="outside", **more):
-        return add(artifacts, Asked(str(source), name, **more), check_served=read_adapter_folder)
+        return import_artifact(artifacts, ImportRequest(str(source), name, **more), check_served=read_adapter_folder)
 
     return run

@@ -8,12 +8,12 @@ from peft import LoraConfig, PeftModel, get_peft_model
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from lmray.artifacts.artifact import Artifacts
-from lmray.data.tokenization.tokenize import prompt_ids
+from lmray.data.tokenization.tokenize import encode_prompt
 from lmray.errors import ArtifactError
-from lmray.models.importing.add import add
-from lmray.models.importing.folder import Asked
+from lmray.models.importing.add import import_artifact
+from lmray.models.importing.folder import ImportRequest
 from lmray.models.loading.adapters import find_adapter
-from lmray.models.loading.load import load_model, load_tokenizer, stop_token_ids_in
+from lmray.models.loading.load import load_model, load_tokenizer, read_stop_token_ids
 from lmray.models.loading.source import find_base, find_model
 from lmray.storage.store import open_store
 from lmray.testing.tiny import tiny_model_folder
@@ -50,12 +50,14 @@ def test_output_matches_peft_unmerged_and_merged(tmp_path, rows, resizes, settin
     tokenizer.save_pretrained(folder)
     ids = tokenizer.apply_chat_template(QUESTION, add_generation_prompt=True, return_tensors="pt")["input_ids"]
     kept = Artifacts(open_store())
-    artifact = add(kept, Asked(source=str(folder), name="shop", base=str(base)), check_served=lambda *_: None).artifact
+    artifact = import_artifact(
+        kept, ImportRequest(source=str(folder), name="shop", base=str(base)), check_served=lambda *_: None
+    ).artifact
     beside, merged = find_base(kept, artifact), find_model("artifact:shop")
     attached = PeftModel.from_pretrained(load_model(beside.folder, "float32"), find_adapter("shop", beside).folder)
     for found, loaded in ((beside, attached), (merged, load_model(merged.folder, "float32"))):
-        assert list(prompt_ids(load_tokenizer(found.folder), QUESTION)) == ids[0].tolist()
-        assert tokenizer.eos_token_id in stop_token_ids_in(found.folder)
+        assert list(encode_prompt(load_tokenizer(found.folder), QUESTION)) == ids[0].tolist()
+        assert tokenizer.eos_token_id in read_stop_token_ids(found.folder)
         torch.testing.assert_close(loaded(ids).logits, tuned(ids).logits, atol=1e-4, rtol=1e-4)
     for name, message in (("shop", "vocabulary"), (str(folder), "lmray artifacts add")):
         with pytest.raises(ArtifactError, match=message):

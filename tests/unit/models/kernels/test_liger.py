@@ -13,7 +13,7 @@ from transformers.models.llama import modeling_llama
 
 from lmray.adapters.lora import Lora
 from lmray.errors import ConfigError
-from lmray.models.kernels.liger import Liger, unfit
+from lmray.models.kernels.liger import LigerKernels, find_unsupported_reason
 
 SHAPE = {"vocab_size": 64, "hidden_size": 32, "intermediate_size": 48, "num_hidden_layers": 2}
 SHAPE |= {"num_attention_heads": 4, "num_key_value_heads": 2}
@@ -22,7 +22,7 @@ SHAPE |= {"num_attention_heads": 4, "num_key_value_heads": 2}
 @pytest.fixture
 def package(monkeypatch):
     """A fake `liger_kernel`; `seen` records the requested patches and the kernel calls."""
-    seen = SimpleNamespace(asked={}, calls=[])
+    seen = SimpleNamespace(with_chat={}, calls=[])
 
     def norm(self, hidden):
         seen.calls.append("norm")
@@ -39,7 +39,7 @@ def package(monkeypatch):
         return plain(*args, **how)
 
     def apply(model, **how):
-        seen.asked = how
+        seen.with_chat = how
         if model.config.model_type != "llama":
             return
         modeling_llama.apply_rotary_pos_emb, modeling_llama.LlamaMLP = rope, torch.nn.Identity
@@ -62,8 +62,8 @@ def adapted(config) -> torch.nn.Module:
 def test_kernels_run_only_within_a_step(package):
     model, ids = adapted(LlamaConfig(**SHAPE)), torch.arange(3, 12)[None]
     code, shown, expected = dict(vars(modeling_llama)), str(model), model(ids).logits
-    liger = Liger(model)
-    assert package.asked == {
+    liger = LigerKernels(model)
+    assert package.with_chat == {
         "rope": True,
         "rms_norm": True,
         "swiglu": True,
@@ -72,7 +72,7 @@ def test_kernels_run_only_within_a_step(package):
         "fused_linear_cross_entropy": False,
     }
     assert torch.equal(model(ids).logits, expected) and package.calls == []
-    with liger.running():
+    with liger.activate():
         torch.testing.assert_close(model(ids).logits, expected)
     assert sorted(package.calls) == ["mlp"] * 2 + ["norm"] * 5 + ["rope"] * 2
     package.calls.clear()
@@ -82,7 +82,7 @@ def test_kernels_run_only_within_a_step(package):
 
 def test_package_without_support_for_the_architecture_is_reported(package):
     with pytest.raises(ConfigError, match=r"does not support `qwen3`\n.*pip install -U liger-kernel"):
-        Liger(adapted(Qwen3Config(**SHAPE, head_dim=8)))
+        LigerKernels(adapted(Qwen3Config(**SHAPE, head_dim=8)))
 
 
 @pytest.mark.parametrize(
@@ -96,7 +96,7 @@ def test_package_without_support_for_the_architecture_is_reported(package):
     ],
 )
 def test_unsupported_model_gives_a_reason_without_the_package(config, reason):
-    found = unfit(adapted(config))
+    found = find_unsupported_reason(adapted(config))
     assert found is None if reason is None else reason in (found or "")
 
 
@@ -117,7 +117,7 @@ def test_liger_steps_match_stock_steps(config):
         return [loss, *torch.autograd.grad(loss, trained)]
 
     expected = gradients()
-    with Liger(model).running():
+    with LigerKernels(model).activate():
         found = gradients()
     for one, other in zip(found, expected, strict=True):
         torch.testing.assert_close(one, other, atol=1e-4, rtol=1e-4)

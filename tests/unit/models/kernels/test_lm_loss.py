@@ -32,8 +32,8 @@ from transformers import (
 )
 
 from lmray.adapters.lora import Lora
-from lmray.models.kernels.head import plain_head
-from lmray.models.kernels.lm_loss import IGNORED, supervised_logits, supervised_loss, supervised_losses
+from lmray.models.kernels.head import find_linear_head
+from lmray.models.kernels.lm_loss import IGNORE_INDEX, supervised_logits, supervised_loss, supervised_losses
 from lmray.ops.cross_entropy import cross_entropy_sum
 
 SHAPE = {
@@ -69,7 +69,7 @@ MORE = {
 }
 IDS = torch.arange(3, 15).reshape(2, 6)
 INPUTS = {"input_ids": IDS}
-LABELS = torch.where(torch.arange(6) > 2, IDS, IGNORED)
+LABELS = torch.where(torch.arange(6) > 2, IDS, IGNORE_INDEX)
 
 
 def made(make):
@@ -83,8 +83,8 @@ def made(make):
 @pytest.mark.parametrize("make", [*PLAIN.values(), *MORE.values()], ids=[*PLAIN, *MORE])
 def test_loss_matches_the_models_own_logits(make):
     model = made(make)
-    logits = model(**INPUTS).logits[:, :-1][LABELS[:, 1:] != IGNORED]
-    targets = LABELS[:, 1:][LABELS[:, 1:] != IGNORED]
+    logits = model(**INPUTS).logits[:, :-1][LABELS[:, 1:] != IGNORE_INDEX]
+    targets = LABELS[:, 1:][LABELS[:, 1:] != IGNORE_INDEX]
     want = cross_entropy_sum(logits, targets)
     gradients = torch.autograd.grad(want, list(model.parameters()), allow_unused=True)
     got = supervised_loss(model, INPUTS, LABELS)
@@ -103,20 +103,20 @@ def test_loss_matches_the_models_own_logits(make):
 @pytest.mark.parametrize("make", PLAIN.values(), ids=PLAIN)
 def test_linear_head_is_detected_without_weights(make):
     model = made(make)
-    assert plain_head(model) is model.get_output_embeddings()
+    assert find_linear_head(model) is model.get_output_embeddings()
     with torch.device("meta"):
-        assert plain_head(make()) is not None
+        assert find_linear_head(make()) is not None
 
 
 @pytest.mark.parametrize("make", MORE.values(), ids=MORE)
 def test_head_with_post_processing_is_not_linear(make):
-    assert plain_head(made(make)) is None
+    assert find_linear_head(made(make)) is None
 
 
 def test_detection_leaves_the_model_unchanged():
     model = made(PLAIN["llama"])
     before, want = dict(model.named_modules()), model(**INPUTS).logits
-    plain_head(model)
+    find_linear_head(model)
     supervised_loss(model, INPUTS, LABELS)
     assert dict(model.named_modules()) == before
     assert torch.equal(model(**INPUTS).logits, want)
@@ -125,8 +125,8 @@ def test_detection_leaves_the_model_unchanged():
 def test_adapted_head_uses_the_models_own_logits():
     inner, head = ("q_proj", "v_proj"), ("q_proj", "lm_head")
     model = made(PLAIN["llama"])
-    assert plain_head(Lora(target_modules=inner).attach(model, seed=0)) is model.get_output_embeddings()
+    assert find_linear_head(Lora(target_modules=inner).attach(model, seed=0)) is model.get_output_embeddings()
     adapted = Lora(target_modules=head).attach(made(PLAIN["llama"]), seed=0)
-    assert plain_head(adapted) is None
+    assert find_linear_head(adapted) is None
     logits, targets = supervised_logits(adapted, INPUTS, LABELS)
     assert supervised_loss(adapted, INPUTS, LABELS).item() == pytest.approx(cross_entropy_sum(logits, targets).item())

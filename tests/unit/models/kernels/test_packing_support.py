@@ -15,7 +15,7 @@ from transformers import (
     StableLmConfig,
 )
 
-from lmray.models.kernels.packing_support import Apart, read_apart
+from lmray.models.kernels.packing_support import PackingSupport, probe_packing_support
 
 SHAPE = {
     "vocab_size": 99,
@@ -26,7 +26,7 @@ SHAPE = {
     "num_key_value_heads": 2,
 }
 ROPE = {"rope_type": "dynamic", "factor": 2.0, "rope_theta": 10000.0}
-BY_BOTH = Apart(by_mask=True, by_starts=True, has_flash=True, recurs=False)
+BY_BOTH = PackingSupport(isolates_by_mask=True, isolates_by_cu_seqlens=True, has_flash=True, is_recurrent=False)
 FOUND = {
     "llama": (LlamaConfig(**SHAPE), BY_BOTH),
     "llama, dynamic positions": (LlamaConfig(**SHAPE, rope_parameters=ROPE), BY_BOTH),
@@ -36,19 +36,19 @@ FOUND = {
     "positions alone handed on": (StableLmConfig(**SHAPE), BY_BOTH),
     "attention of its own": (
         GPTNeoConfig(vocab_size=99, hidden_size=32, num_layers=2, num_heads=4, attention_types=[[["global"], 2]]),
-        Apart(by_mask=True, by_starts=False, has_flash=True, recurs=False),
+        PackingSupport(isolates_by_mask=True, isolates_by_cu_seqlens=False, has_flash=True, is_recurrent=False),
     ),
     "no positions taken": (
         BartConfig(vocab_size=99, d_model=32, decoder_layers=2, decoder_attention_heads=4, decoder_ffn_dim=64),
-        Apart(by_mask=False, by_starts=False, has_flash=True, recurs=False),
+        PackingSupport(isolates_by_mask=False, isolates_by_cu_seqlens=False, has_flash=True, is_recurrent=False),
     ),
     "linear attention in between": (
         Qwen3NextConfig(**SHAPE, layer_types=["linear_attention", "full_attention"], num_experts=16, head_dim=8),
-        Apart(by_mask=True, by_starts=False, has_flash=True, recurs=True),
+        PackingSupport(isolates_by_mask=True, isolates_by_cu_seqlens=False, has_flash=True, is_recurrent=True),
     ),
     "no attention": (
         MambaConfig(vocab_size=99, hidden_size=32, num_hidden_layers=2),
-        Apart(by_mask=False, by_starts=False, has_flash=False, recurs=True),
+        PackingSupport(isolates_by_mask=False, isolates_by_cu_seqlens=False, has_flash=False, is_recurrent=True),
     ),
 }
 
@@ -56,7 +56,7 @@ FOUND = {
 @pytest.mark.parametrize(("config", "expected"), FOUND.values(), ids=FOUND)
 def test_packing_support_is_probed_without_weights(config, expected):
     before = config.to_dict()
-    assert read_apart(config) == expected
+    assert probe_packing_support(config) == expected
     assert config.to_dict() == before and config._attn_implementation != "lmray_asked"
 
 
@@ -72,4 +72,4 @@ def test_probe_agrees_with_logits(name):
     with torch.no_grad():
         alone = model(second[None], position_ids=torch.arange(7)[None], use_cache=False).logits[0]
         packed = model(both, position_ids=places, use_cache=False).logits[0, 7:]
-    assert torch.allclose(packed, alone, atol=1e-4) == expected.with_attention("auto")
+    assert torch.allclose(packed, alone, atol=1e-4) == expected.is_isolated_with("auto")

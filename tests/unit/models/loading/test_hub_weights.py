@@ -15,10 +15,10 @@ from lmray.artifacts.artifact import Artifacts
 from lmray.config import Document
 from lmray.errors import ArtifactError, CapacityError
 from lmray.job import decode_job
-from lmray.models.chat import Chat
+from lmray.models.chat import ChatSettings
 from lmray.models.loading import source
 from lmray.models.loading.load import load_model, load_tokenizer
-from lmray.models.loading.sharded_load import Deferred
+from lmray.models.loading.sharded_load import DeferredModel
 from lmray.models.loading.source import find_model
 from lmray.models.shape import read_shape
 from lmray.resources import disk
@@ -79,14 +79,14 @@ def test_plan_downloads_no_weights_and_run_hashes_none(hub, sharded, hashed, dig
 
 def test_remote_headers_match_the_files(hub, sharded):
     folder = find_model(REPO, weights=False).folder
-    assert read_shape(folder) == read_shape(sharded) and read_shape(folder).reads_whole is None
+    assert read_shape(folder) == read_shape(sharded) and read_shape(folder).full_load_reason is None
     config = json.loads((sharded / "config.json").read_text()) | {"intermediate_size": 48}
     hub.put(REPO, hub.repos[REPO].files | {"config.json": json.dumps(config).encode()})
     with pytest.raises(ArtifactError, match=r"config\.json needs"):
         read_shape(find_model(REPO, weights=False).folder)
     assert hub.downloads == []
     hub.put(REPO, {one.name: one.read_bytes() for one in sharded.iterdir()})
-    Deferred(folder, "float32")
+    DeferredModel(folder, "float32")
     assert sorted(hub.downloads) == list_shards(sharded)
 
 
@@ -94,18 +94,18 @@ def test_only_replicas_of_an_endpoint_download_weights(hub, sharded, hashed, tmp
     model = {"source": REPO, "chat_template": "chatml"}
     tree = {"kind": "serve", "name": "e", "model": model, "storage": str(tmp_path), "engine": {"name": "native"}}
     tree["engine"]["max_length"] = 64
-    folder = check_out(prepare_endpoint(decode_job(Document("test", tree)), listens=True))
+    folder = check_out(prepare_endpoint(decode_job(Document("test", tree)), is_running=True))
     assert load_tokenizer(folder).chat_template and hub.downloads == []
     loaded, expected = load_model(folder, "float32").state_dict(), load_model(sharded, "float32").state_dict()
     assert all(torch.equal(loaded[name], tensor) for name, tensor in expected.items()) and hashed == []
 
 
 def test_new_tokens_need_only_the_shard_with_the_embedding(hub, sharded):
-    chat = Chat(tokens=("<|call|>",))
-    found = find_model(REPO, weights=False).asked(chat)
+    chat = ChatSettings(tokens=("<|call|>",))
+    found = find_model(REPO, weights=False).with_chat(chat)
     index = json.loads((sharded / "model.safetensors.index.json").read_text())["weight_map"]
-    assert read_shape(found.folder).reads_whole is None and hub.downloads == [index["model.embed_tokens.weight"]]
-    expected = load_model(find_model(str(sharded)).asked(chat).folder, "float32").state_dict()
+    assert read_shape(found.folder).full_load_reason is None and hub.downloads == [index["model.embed_tokens.weight"]]
+    expected = load_model(find_model(str(sharded)).with_chat(chat).folder, "float32").state_dict()
     loaded = load_model(found.folder, "float32").state_dict()
     assert all(torch.equal(loaded[name], tensor) for name, tensor in expected.items())
 
@@ -154,5 +154,5 @@ def test_download_that_exceeds_the_disk_is_rejected_early(hub, monkeypatch):
 
 
 def test_registered_model_is_not_rehashed_after_checkout(sharded, hashed, digest, tmp_path):
-    Artifacts(open_store(str(tmp_path))).keep("own", sharded, kind="model", base={}, run_key="")
+    Artifacts(open_store(str(tmp_path))).register("own", sharded, kind="model", base={}, run_key="")
     assert find_model("artifact:own", storage=str(tmp_path)).digest == digest and hashed == []

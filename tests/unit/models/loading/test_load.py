@@ -6,7 +6,7 @@ import pytest
 import torch
 from transformers import PreTrainedModel
 
-from lmray.engines._native.loading import load_for
+from lmray.engines._native.loading import load_model_for_engine
 from lmray.engines.native import Native
 from lmray.errors import ArtifactError
 from lmray.models.loading import load
@@ -25,7 +25,7 @@ def test_gpu_weights_bypass_host_memory(tiny_model, monkeypatch):
     """Otherwise eight workers on a node would hold eight copies there."""
     moved: list[torch.device] = []
     monkeypatch.setattr(PreTrainedModel, "to", lambda model, *_, **__: moved.append(model.device) or model)
-    model = load_for(Native(), tiny_model, dtype="bfloat16", device="meta")
+    model = load_model_for_engine(Native(), tiny_model, dtype="bfloat16", device="meta")
     assert {one.device.type for one in (*model.parameters(), *model.buffers())} == {"meta"}
     assert not moved or {one.type for one in moved} == {"meta"}, "it was on the CPU first"
 

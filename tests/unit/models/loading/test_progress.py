@@ -16,7 +16,9 @@ def artifacts(tiny_model, tmp_path):
     artifacts = Artifacts(open_store(str(tmp_path / "store")))
     model = find_model(str(tiny_model))
     base = {"source": model.source, "digest": model.digest}
-    return artifacts, artifacts.keep("calls", tiny_adapter_folder(tiny_model, tmp_path / "calls", seed=1), base=base)
+    return artifacts, artifacts.register(
+        "calls", tiny_adapter_folder(tiny_model, tmp_path / "calls", seed=1), base=base
+    )
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from transformers import AutoConfig, AutoModelForCausalLM
 
 from lmray.errors import ArtifactError
 from lmray.models.loading.load import load_config, load_model, make_model
-from lmray.models.loading.sharded_load import Deferred, reads_whole
+from lmray.models.loading.sharded_load import DeferredModel, find_full_load_reason
 from lmray.models.rope import RopeScaling
 from lmray.testing.tiny import tiny_model_folder
 
@@ -58,11 +58,11 @@ def assert_same(one: torch.nn.Module, expected: torch.nn.Module) -> None:
 @pytest.mark.parametrize("kind", ARCHITECTURES)
 def test_materialized_model_equals_loaded_model(kind, dtype, tmp_path):
     folder = folder_of(kind, tmp_path)
-    deferred = Deferred(folder, dtype)
+    deferred = DeferredModel(folder, dtype)
     assert all(one.is_meta for one in deferred.model.parameters())
     assert not any(one.is_meta for one in deferred.model.buffers())
     for block in (*deferred.model.get_decoder().children(), deferred.model):
-        deferred.fill(block, "cpu")
+        deferred.materialize(block, "cpu")
     whole = load_model(folder, dtype)
     assert_same(deferred.model, whole)
     assert not deferred.model.training and not any(one.requires_grad for one in deferred.model.parameters())
@@ -78,8 +78,8 @@ def test_attention_rope_scaling_and_generation_config_are_applied(tmp_path):
     settings = json.loads((folder / "generation_config.json").read_text(encoding="utf-8")) | {"temperature": 0.5}
     (folder / "generation_config.json").write_text(json.dumps(settings | {"do_sample": True}), encoding="utf-8")
     how: dict[str, Any] = {"attn_implementation": "eager", "rope_scaling": RopeScaling(rope_type="yarn", factor=4.0)}
-    deferred = Deferred(folder, "float32", **how)
-    deferred.fill(deferred.model, "cpu")
+    deferred = DeferredModel(folder, "float32", **how)
+    deferred.materialize(deferred.model, "cpu")
     whole = load_model(folder, "float32", **how)
     assert_same(deferred.model, whole)
     assert deferred.model.config._attn_implementation == "eager"
@@ -88,21 +88,21 @@ def test_attention_rope_scaling_and_generation_config_are_applied(tmp_path):
 
 
 def test_parameter_identity_and_requires_grad_are_preserved(tiny_model):
-    deferred = Deferred(tiny_model, "bfloat16")
+    deferred = DeferredModel(tiny_model, "bfloat16")
     norm = deferred.model.model.norm.weight
     norm.requires_grad_(True)
     norm.data = norm.data.float()
     optimizer = torch.optim.SGD([norm], lr=1.0)
-    deferred.fill(deferred.model, "cpu")
+    deferred.materialize(deferred.model, "cpu")
     assert deferred.model.model.norm.weight is norm and norm.requires_grad and norm.dtype == torch.float32
     assert torch.equal(norm.data, load_model(tiny_model, "bfloat16").model.norm.weight.data.float())
     assert optimizer.param_groups[0]["params"][0].device.type == "cpu"
 
 
 def test_placeholders_allocate_no_weight_memory(tiny_model):
-    deferred = Deferred(tiny_model, "bfloat16")
+    deferred = DeferredModel(tiny_model, "bfloat16")
     weights = list(deferred.model.parameters())
-    with deferred.standing_in():
+    with deferred.use_placeholders():
         assert all(one.device.type == "cpu" and one.untyped_storage().nbytes() == 2 for one in weights)
         shapes = [one.shape for one in weights]
     assert all(one.is_meta for one in weights) and [one.shape for one in weights] == shapes
@@ -111,7 +111,7 @@ def test_placeholders_allocate_no_weight_memory(tiny_model):
 
 def full_load_reason(folder, dtype="float32") -> str | None:
     with torch.device("meta"):
-        return reads_whole(make_model(load_config(folder), dtype), folder)
+        return find_full_load_reason(make_model(load_config(folder), dtype), folder)
 
 
 def rewritten(folder, change):
@@ -142,24 +142,24 @@ def test_converted_weights_need_a_full_load(tmp_path):
     AutoModelForCausalLM.from_config(config).save_pretrained(tmp_path)
     assert "converts its weights" in full_load_reason(tmp_path)
     with pytest.raises(ArtifactError, match="converts its weights"):
-        Deferred(tmp_path, "float32")
+        DeferredModel(tmp_path, "float32")
 
 
 def test_persistent_buffers_need_a_full_load(tiny_model):
     with torch.device("meta"):
         model = make_model(load_config(tiny_model), "float32")
     model.register_buffer("counts", torch.zeros(1))
-    assert reads_whole(model, tiny_model) == "`counts` is a persistent buffer"
+    assert find_full_load_reason(model, tiny_model) == "`counts` is a persistent buffer"
 
 
 def test_unreadable_headers_need_a_full_load(tmp_path):
     folder = tiny_model_folder(tmp_path)
     path = folder / "model.safetensors"
     whole = path.read_bytes()
-    deferred = Deferred(folder, "float32")
+    deferred = DeferredModel(folder, "float32")
     path.write_bytes(whole[: len(whole) // 2])
     assert "headers cannot be read" in full_load_reason(folder)
     with pytest.raises(ArtifactError, match="cannot be loaded"):
-        deferred.fill(deferred.model, "cpu")
+        deferred.materialize(deferred.model, "cpu")
     path.unlink()
     assert "headers cannot be read" in full_load_reason(folder)

@@ -7,13 +7,13 @@ from transformers import AutoModelForCausalLM
 
 from lmray.artifacts.artifact import Artifacts
 from lmray.errors import ArtifactError
-from lmray.models.builtin import CATALOGUE
+from lmray.models.builtin import BUILTIN_MODELS
 from lmray.models.exporting.export import export
-from lmray.models.kernels.lm_loss import IGNORED, supervised_logits
+from lmray.models.kernels.lm_loss import IGNORE_INDEX, supervised_logits
 from lmray.models.loading import source
-from lmray.models.loading.load import load_model, load_tokenizer, stop_token_ids, stop_token_ids_in
+from lmray.models.loading.load import get_stop_token_ids, load_model, load_tokenizer, read_stop_token_ids
 from lmray.models.loading.source import find_model
-from lmray.models.precision import computing, resolve_dtype
+from lmray.models.precision import mixed_precision, resolve_dtype
 from lmray.storage.store import open_store
 from lmray.testing.jobs import tiny_job
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
@@ -46,11 +46,11 @@ def test_unreachable_hub_id_lists_alternatives(monkeypatch):
 
 
 def test_corrupt_builtin_model_is_rejected_before_conversion(tmp_path, monkeypatch):
-    model = replace(CATALOGUE["smollm2-135m"], member="package/weights.gguf")
+    model = replace(BUILTIN_MODELS["smollm2-135m"], member="package/weights.gguf")
     (tmp_path / "wheel" / "package").mkdir(parents=True)
     (tmp_path / "wheel" / "package" / "weights.gguf").write_bytes(b"GGUF, but not the right bytes")
-    monkeypatch.setitem(source.CATALOGUE, "smollm2-135m", model)
-    monkeypatch.setattr(source, "wheel_folder", lambda package: tmp_path / "wheel")
+    monkeypatch.setitem(source.BUILTIN_MODELS, "smollm2-135m", model)
+    monkeypatch.setattr(source, "fetch_wheel", lambda package: tmp_path / "wheel")
     with pytest.raises(ArtifactError, match="is not the model's"):
         find_model("smollm2-135m")
     assert not list((tmp_path / "cache" / "models").rglob("config.json"))
@@ -75,12 +75,12 @@ def test_corrupt_weights_and_missing_template_are_reported(tmp_path):
 @pytest.mark.parametrize("content", ["{", "[]"])
 def test_corrupt_generation_config_is_rejected(tmp_path, content):
     folder = tiny_model_folder(tmp_path / "m")
-    assert stop_token_ids_in(folder) == (2,)
+    assert read_stop_token_ids(folder) == (2,)
     (folder / "generation_config.json").write_text(content, encoding="utf-8")
     with pytest.raises(ArtifactError, match="cannot be loaded"):
-        stop_token_ids_in(folder)
+        read_stop_token_ids(folder)
     (folder / "generation_config.json").unlink()
-    assert stop_token_ids_in(folder) == ()
+    assert read_stop_token_ids(folder) == ()
 
 
 def corrupt(folder, file: str, content: str | None = None, **fields) -> None:
@@ -135,7 +135,7 @@ def test_only_a_hub_id_has_a_revision(tiny_model):
 
 def test_model_in_a_wheel_is_found(tmp_path, monkeypatch):
     tiny_model_folder(tmp_path / "wheel" / "package" / "one")
-    monkeypatch.setattr(source, "wheel_folder", lambda package: tmp_path / "wheel")
+    monkeypatch.setattr(source, "fetch_wheel", lambda package: tmp_path / "wheel")
     assert find_model("pypi:package==1.0").folder == tmp_path / "wheel" / "package" / "one"
     tiny_model_folder(tmp_path / "wheel" / "package" / "two", seed=1)
     with pytest.raises(ArtifactError, match="2 models") as caught:
@@ -209,7 +209,7 @@ def test_remote_code_runs_only_if_trusted(own_code, tiny_data, tmp_path):
 def test_stop_tokens_come_from_model_and_tokenizer(tiny_model):
     model, tokenizer = load_model(tiny_model, "float32"), load_tokenizer(tiny_model)
     model.generation_config.eos_token_id = [5, 2]
-    assert stop_token_ids(model, tokenizer) == (2, 5)
+    assert get_stop_token_ids(model, tokenizer) == (2, 5)
 
 
 def test_dtype_follows_the_job_or_the_hardware(monkeypatch):
@@ -224,7 +224,7 @@ def test_dtype_follows_the_job_or_the_hardware(monkeypatch):
 def test_supervised_logits_are_a_subset_of_all_logits(tiny_model):
     model = load_model(tiny_model, "float32")
     ids = torch.randint(3, 250, (2, 9), generator=torch.Generator().manual_seed(0))
-    labels = torch.full_like(ids, IGNORED)
+    labels = torch.full_like(ids, IGNORE_INDEX)
     labels[0, 3:5], labels[1, 8] = ids[0, 3:5], ids[1, 8]
     logits, targets = supervised_logits(model, {"input_ids": ids}, labels)
     with torch.no_grad():
@@ -243,7 +243,7 @@ def test_bfloat16_model_computes_in_bfloat16_with_float32_adapters(tiny_model, t
     seen = []
     layer = model.base_model.model.model.layers[0].self_attn.q_proj.lora_A["default"]
     layer.register_forward_hook(lambda _module, args, output: seen.append((args[0].dtype, output.dtype)))
-    with computing(model):
+    with mixed_precision(model):
         model(torch.tensor([[5, 6, 7]])).logits.float().sum().backward()
     assert seen == [(torch.bfloat16, torch.bfloat16)]
     assert all(parameter.grad is not None and parameter.grad.dtype == torch.float32 for parameter in trained)
@@ -254,7 +254,7 @@ def test_invalid_export_is_rejected_before_writing(tiny_model, tmp_path):
     folder = tiny_adapter_folder(tiny_model, tmp_path / "adapter", seed=1)
     base = {"source": str(tiny_model), "revision": None, "digest": find_model(str(tiny_model)).digest}
     adapter, stranger = (
-        kept.keep(name, folder, base=one) for name, one in (("one", base), ("two", base | {"digest": "0" * 64}))
+        kept.register(name, folder, base=one) for name, one in (("one", base), ("two", base | {"digest": "0" * 64}))
     )
     with pytest.raises(ArtifactError, match="format `onnx`"):
         export(kept, adapter, tmp_path / "out", "onnx")

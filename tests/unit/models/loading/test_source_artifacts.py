@@ -12,7 +12,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from lmray.artifacts.artifact import Artifacts
 from lmray.errors import ArtifactError
 from lmray.models.exporting.export import export
-from lmray.models.loading.source import FoundModel, find_model
+from lmray.models.loading.source import ResolvedModel, find_model
 from lmray.storage.store import open_store
 from lmray.testing.kills import Killed, file_operations
 from lmray.testing.tiny import tiny_adapter_folder, tiny_model_folder
@@ -25,7 +25,7 @@ def logits(folder: Path) -> torch.Tensor:
         return AutoModelForCausalLM.from_pretrained(folder)(IDS).logits
 
 
-def base_of(found: FoundModel) -> dict[str, str | None]:
+def base_of(found: ResolvedModel) -> dict[str, str | None]:
     return {"source": found.source, "revision": found.revision, "digest": found.digest}
 
 
@@ -34,8 +34,8 @@ def artifacts(tiny_model, tmp_path) -> Artifacts:
     """`whole`, a full model, and `calls`, an adapter of the tiny model; both in production."""
     artifacts = Artifacts(open_store())
     base = base_of(find_model(str(tiny_model)))
-    artifacts.keep("whole", tiny_model_folder(tmp_path / "whole", seed=5), base=base, kind="model")
-    artifacts.keep("calls", tiny_adapter_folder(tiny_model, tmp_path / "calls", seed=1), base=base)
+    artifacts.register("whole", tiny_model_folder(tmp_path / "whole", seed=5), base=base, kind="model")
+    artifacts.register("calls", tiny_adapter_folder(tiny_model, tmp_path / "calls", seed=1), base=base)
     for name in ("whole", "calls"):
         artifacts.promote(name, "production")
     return artifacts
@@ -65,7 +65,7 @@ def test_adapter_is_merged_once(artifacts, tiny_model, tmp_path, monkeypatch):
 def test_digest_follows_the_version_in_a_stage(artifacts, tiny_model, tmp_path):
     before = find_model("artifact:calls@production")
     other = tiny_adapter_folder(tiny_model, tmp_path / "other", seed=2)
-    artifacts.promote(artifacts.keep("calls", other, base=artifacts.find("calls").base).ref, "production")
+    artifacts.promote(artifacts.register("calls", other, base=artifacts.find("calls").base).ref, "production")
     after = find_model("artifact:calls@production")
     assert after.digest != before.digest and after.folder != before.folder
     assert find_model(before.source) == before
@@ -73,7 +73,7 @@ def test_digest_follows_the_version_in_a_stage(artifacts, tiny_model, tmp_path):
 
 def test_adapters_merge_on_top_of_each_other(artifacts, tiny_model, tmp_path):
     first = find_model("artifact:calls")
-    artifacts.keep("more", tiny_adapter_folder(first.folder, tmp_path / "more", seed=3), base=base_of(first))
+    artifacts.register("more", tiny_adapter_folder(first.folder, tmp_path / "more", seed=3), base=base_of(first))
     second = find_model("artifact:more")
     assert (logits(second.folder) - logits(first.folder)).abs().max() > 0.1
     assert second.parents == (artifacts.find("more").ref,)
@@ -109,14 +109,14 @@ def test_unknown_artifact_is_rejected(artifacts, source, found):
 
 def test_adapter_with_a_changed_base_is_rejected(artifacts, tmp_path):
     base = artifacts.find("calls").base | {"digest": "0" * 64}
-    artifacts.keep("calls", tmp_path / "calls", base=base)
+    artifacts.register("calls", tmp_path / "calls", base=base)
     with pytest.raises(ArtifactError, match="the base of artifact `calls@"):
         find_model("artifact:calls")
 
 
 def test_artifact_is_looked_up_in_the_given_storage(artifacts, tmp_path):
     elsewhere = Artifacts(open_store(str(tmp_path / "elsewhere")))
-    elsewhere.keep("calls", tmp_path / "whole", base=artifacts.find("calls").base, kind="model")
+    elsewhere.register("calls", tmp_path / "whole", base=artifacts.find("calls").base, kind="model")
     assert find_model("artifact:calls", storage=str(tmp_path / "elsewhere")).parents == (elsewhere.find("calls").ref,)
     assert find_model("artifact:calls").parents == (artifacts.find("calls").ref,)
 

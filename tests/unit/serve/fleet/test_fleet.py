@@ -10,13 +10,13 @@ from contextlib import suppress
 import pytest
 
 from lmray.artifacts.served import Canary, ServedAdapter
-from lmray.engines.base import Request, Sampling, TokenEvent
-from lmray.errors import ArtifactError, CapacityError, DataError, LmrayError, NoRoomError, RemoteError
+from lmray.engines.base import Request, SamplingParams, TokenEvent
+from lmray.errors import AdapterCacheFullError, ArtifactError, CapacityError, DataError, LmrayError, RemoteError
 from lmray.serve.fleet import retry
 from lmray.serve.fleet.fleet import Fleet
 from lmray.serve.fleet.retry import RequestGroup
 from lmray.serve.models.canaries import Canaries
-from lmray.serve.models.catalog import Catalogue
+from lmray.serve.models.catalog import AdapterCatalog
 from tests.unit.serve.stores import FIT, SmallStore
 
 
@@ -35,7 +35,7 @@ class FakeReplicas:
         if (ending := self.endings.pop(0) if self.endings else None) is not None:
             raise ending
 
-    async def everywhere(self, method, *arguments):
+    async def call_all(self, method, *arguments):
         return self.running
 
 
@@ -46,7 +46,7 @@ def small(tmp_path) -> SmallStore:
 
 def make(small: SmallStore, replicas: FakeReplicas, canary: Canary | None = None, **told) -> Fleet:
     served = ServedAdapter(artifact="*", stage="production", canary=canary)
-    catalogue = Catalogue(small.store, [served], FIT)
+    catalogue = AdapterCatalog(small.store, [served], FIT)
     catalogue.refresh()
     now = itertools.count()
     return Fleet(replicas, catalogue, Canaries(small.store, "endpoint"), clock=lambda: float(next(now)), **told)
@@ -56,7 +56,7 @@ def ask(
     fleet: Fleet, adapter: str | None = None, *, name: str = "r", stage: str = "", key: str = ""
 ) -> list[int | None]:
     async def main():
-        request = Request(name, (1,), Sampling(max_tokens=4), adapter)
+        request = Request(name, (1,), SamplingParams(max_tokens=4), adapter)
         tokens = [event.token_id async for event in fleet.stream(request, RequestGroup(stage, key))]
         await asyncio.gather(*fleet.canaries._writing)
         return tokens
@@ -119,7 +119,7 @@ def test_retry_keeps_its_version_despite_a_promotion(small):
         async def stream(self, request: Request):
             if not self.requests:
                 small.keep("helper", "two", stage="production")
-                fleet.catalogue.refresh()
+                fleet.catalog.refresh()
             async for event in super().stream(request):
                 yield event
 
@@ -134,14 +134,14 @@ def test_retry_keeps_its_version_despite_a_promotion(small):
 @pytest.mark.parametrize("promoted", [True, False])
 def test_version_evicted_by_a_promotion_falls_back_to_the_new_one(small, promoted):
     old = small.keep("helper", "old", stage="production").ref
-    replicas = FakeReplicas(NoRoomError("adapter", "does not fit"), num_tokens=(0, 2))
+    replicas = FakeReplicas(AdapterCacheFullError("adapter", "does not fit"), num_tokens=(0, 2))
     fleet = make(small, replicas)
     if promoted:
         new = small.keep("helper", "new", stage="production").ref
         assert ask(fleet, "helper") == [0, 1]
         assert [request.adapter for request in replicas.requests] == [old, new]
     else:
-        with pytest.raises(NoRoomError):
+        with pytest.raises(AdapterCacheFullError):
             ask(fleet, "helper")
 
 
@@ -169,9 +169,9 @@ def test_merged_model_has_its_own_replicas_without_adapters(small):
     base.running = [{"failure": None}]
     with pytest.raises(RemoteError, match="fast: no replica"):
         asyncio.run(fleet.ready())
-    assert asyncio.run(fleet.merged()) == {"fast": []}
+    assert asyncio.run(fleet.get_merged_versions()) == {"fast": []}
     own.running = [{"version": "fast@2"}, {"version": "fast@1"}, {"version": "fast@2"}]
-    assert asyncio.run(fleet.merged()) == {"fast": ["fast@1", "fast@2"]}
+    assert asyncio.run(fleet.get_merged_versions()) == {"fast": ["fast@1", "fast@2"]}
 
 
 def test_merged_model_named_endpoint_does_not_hide_the_base_model(small):
@@ -255,7 +255,7 @@ def test_bad_canary_is_rolled_back_for_good_without_failing_requests(small, vers
     replicas.requests.clear()
     assert ask(again, "helper") == [0] and [request.adapter for request in replicas.requests] == [current]
     small.keep("helper", "three", stage="staging")
-    again.catalogue.refresh()
+    again.catalog.refresh()
     ask(again, "helper")
     assert replicas.requests[-1].adapter not in versions, "another version gets its own chance"
 
@@ -266,7 +266,7 @@ def test_rollback_persists_when_production_changes(small, versions):
     for index in range(100):
         ask(fleet, "helper", name=f"r{index}")
     moved = small.keep("helper", "three", stage="production").ref
-    fleet.catalogue.refresh()
+    fleet.catalog.refresh()
     replicas.requests.clear()
     for index in range(20):
         ask(fleet, "helper", name=f"r{index}")
@@ -346,18 +346,18 @@ def test_a_promotion_ends_the_comparison(small, versions):
     fleet = make(small, FakeReplicas(), Canary(share=1.0))
     ask(fleet, "helper")
     small.artifacts.promote(versions[1], "production")
-    fleet.catalogue.refresh()
-    line = fleet.catalogue.line("helper")
+    fleet.catalog.refresh()
+    line = fleet.catalog.get_entry("helper")
     assert line.current.ref == versions[1] and line.canary is None
 
 
 def test_scores_are_matched_by_response_id(small, versions):
     fleet = make(small, FakeReplicas(), Canary(share=1.0))
     ask(fleet, "helper", name="chatcmpl-1-0")
-    fleet.canaries.score("chatcmpl-1", 0.5)
+    fleet.canaries.record_score("chatcmpl-1", 0.5)
     assert fleet.canaries.report()[0]["canary"]["score"] == 0.5
     with pytest.raises(DataError, match=r"`chatcmpl-2`: .*canary"):
-        fleet.canaries.score("chatcmpl-2", 0.5)
+        fleet.canaries.record_score("chatcmpl-2", 0.5)
 
 
 def test_corrupt_canary_record_is_reported(small):

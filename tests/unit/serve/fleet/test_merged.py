@@ -12,7 +12,7 @@ import pytest
 from lmray.errors import ArtifactError
 from lmray.job import ServeJob
 from lmray.serve.fleet import merged as module
-from lmray.serve.fleet.merged import MergedModels
+from lmray.serve.fleet.merged import MergedModelUpdater
 from lmray.testing.waiting import wait_until
 from tests.unit.serve.deployments import FakeDeployments, merged_version, merging_job, started
 
@@ -25,9 +25,9 @@ class Following:
         self.stage: str | Exception = "fn@1"
         self.merge: Callable[[str], Any] = merged_version
         self.rollout = started(job, self.deployments)
-        self.models = MergedModels(self.rollout, self.ends, clock=lambda: self.time)
-        monkeypatch.setattr(module, "merged_source", self._source)
-        monkeypatch.setattr(module, "merged_plan", lambda served, plan: self.merge(self._source(served, plan)))
+        self.models = MergedModelUpdater(self.rollout, self.ends, clock=lambda: self.time)
+        monkeypatch.setattr(module, "find_merged_source", self._source)
+        monkeypatch.setattr(module, "plan_merged_model", lambda served, plan: self.merge(self._source(served, plan)))
 
     def _source(self, served: Any, plan: Any) -> str:
         if isinstance(self.stage, Exception):
@@ -38,7 +38,7 @@ class Following:
         """The deployments that `times` polls make."""
         self.deployments.done.clear()
         for _ in range(times):
-            self.models.look()
+            self.models.poll()
         return list(self.deployments.done)
 
 
@@ -103,7 +103,7 @@ def test_failed_version_is_retried_after_the_stage_has_moved(fn):
 
 def test_empty_stage_is_logged_once_and_polled_again(fn, caplog):
     fn.stage = ArtifactError("artifact `fn`", "has nothing in production")
-    assert fn.look(times=20) == [] and not fn.models.refused
+    assert fn.look(times=20) == [] and not fn.models.failed
     fn.stage = "fn@2"
     assert fn.look() == ["fn@2"]
     assert len([one for one in caplog.records if "has nothing" in one.getMessage()]) == 1
@@ -129,13 +129,13 @@ def test_transient_store_error_keeps_the_failure_record(fn):
     fn.deployments.fails = {"fn@2"}
     fn.stage = "fn@2"
     fn.look()
-    refused, fn.stage = dict(fn.models.refused), OSError(5, "Input/output error")
+    refused, fn.stage = dict(fn.models.failed), OSError(5, "Input/output error")
     fn.look()
-    assert fn.models.refused == refused != {}
+    assert fn.models.failed == refused != {}
 
 
 def test_polls_until_the_endpoint_stops(fn, monkeypatch):
-    monkeypatch.setattr(module, "EVERY_S", 0.001)
+    monkeypatch.setattr(module, "POLL_INTERVAL_S", 0.001)
     fn.stage = "fn@2"
     fn.models.start()
     fn.models.start()

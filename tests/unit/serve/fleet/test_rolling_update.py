@@ -6,7 +6,7 @@ import pytest
 
 from lmray.errors import RemoteError
 from lmray.job import ServeJob
-from lmray.serve.fleet.rolling_update import Rollout
+from lmray.serve.fleet.rolling_update import RollingUpdater
 from tests.unit.serve.deployments import FakeDeployments, merged_version, merging_job, serving_of, started
 
 
@@ -21,14 +21,14 @@ def deployments() -> FakeDeployments:
 
 
 def test_merged_models_start_before_the_gateway(deployments, job):
-    Rollout(deployments, serving_of(job), ended=lambda: False).start()
+    RollingUpdater(deployments, serving_of(job), ended=lambda: False).start()
     assert deployments.done == ["fn@1", "gateway@64"]
 
 
 def test_start_failure_reports_its_cause(deployments, job):
     deployments.fails = {"gateway@64"}
     with pytest.raises(RemoteError, match=r"endpoint `endpoint`: did not start: gateway@64 is broken"):
-        Rollout(deployments, serving_of(job), ended=lambda: False).start()
+        RollingUpdater(deployments, serving_of(job), ended=lambda: False).start()
 
 
 def test_failed_update_rolls_everything_back(deployments, job):

@@ -15,7 +15,7 @@ from lmray.serve.http.admin import add_admin
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.serve.models import catalog as module
 from lmray.serve.models.canaries import Canaries
-from lmray.serve.models.catalog import Catalogue
+from lmray.serve.models.catalog import AdapterCatalog
 from lmray.serve.models.pins import Pins
 from lmray.serve.replica.live import LiveEngine
 from tests.unit.serve.stores import FakeEngine, SmallStore, plan_of
@@ -29,7 +29,7 @@ class HereReplicas:
     def __init__(self, *engines: LiveEngine):
         self.engines = engines
 
-    async def everywhere(self, method: str, *arguments):
+    async def call_all(self, method: str, *arguments):
         found = [getattr(engine, method)(*arguments) for engine in self.engines]
         return [await one if asyncio.iscoroutine(one) else one for one in found]
 
@@ -40,15 +40,15 @@ class Merged:
     def __init__(self, *versions: str):
         self.versions = versions
 
-    async def everywhere(self, method: str, *arguments):
+    async def call_all(self, method: str, *arguments):
         assert method == "stats", "it has no adapters"
         return [{"version": version} for version in self.versions]
 
 
 @pytest.fixture
 def small(tmp_path, monkeypatch) -> SmallStore:
-    monkeypatch.setattr(module, "EVERY_S", 0.0)
-    monkeypatch.setattr(module, "PATIENCE_S", 10.0)
+    monkeypatch.setattr(module, "POLL_INTERVAL_S", 0.0)
+    monkeypatch.setattr(module, "MAX_WAIT_S", 10.0)
     return SmallStore(tmp_path)
 
 
@@ -73,7 +73,7 @@ def visit(small, tokenizer):
             engines = [LiveEngine(FakeEngine(), plan) for _ in range(num_replicas)]
             for engine in engines:
                 await engine.start()
-            catalogue = Catalogue(small.store, plan.served, plan.fit, reserved="tiny")
+            catalogue = AdapterCatalog(small.store, plan.served, plan.adapter_requirements, reserved="tiny")
             catalogue.refresh()
             told_by: dict[str, Replicas] = {name: Merged(*versions) for name, versions in names.items()}
             fleet = Fleet(HereReplicas(*engines), catalogue, Canaries(small.store, "endpoint"), merged=told_by)

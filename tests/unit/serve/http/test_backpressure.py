@@ -9,12 +9,12 @@ import pytest
 from fastapi import Request as HttpRequest
 
 from lmray.engines.base import Request, TokenEvent
-from lmray.errors import CapacityError, NoRoomError
+from lmray.errors import AdapterCacheFullError, CapacityError
 from lmray.serve.fleet import retry
 from lmray.serve.fleet.fleet import Fleet
 from lmray.serve.http.disconnect import merge_streams
 from lmray.serve.models.canaries import Canaries
-from lmray.serve.models.catalog import Catalogue
+from lmray.serve.models.catalog import AdapterCatalog
 from tests.unit.serve.fakes import FakeBackend
 from tests.unit.serve.stores import FIT, SmallStore
 
@@ -46,7 +46,7 @@ def chat(chat, tmp_path, monkeypatch):
     """Like the shared fixture, with a fleet between the gateway and the backend."""
     monkeypatch.setattr(retry, "RETRY_INTERVAL_S", 0.0)
     store = SmallStore(tmp_path).store
-    catalog, canaries = Catalogue(store, [], FIT), Canaries(store, "endpoint")
+    catalog, canaries = AdapterCatalog(store, [], FIT), Canaries(store, "endpoint")
     return lambda backend, **fields: chat(Fleet(backend, catalog, canaries), **fields)
 
 
@@ -60,7 +60,7 @@ def test_rejected_completions_wait_for_admitted_ones(chat, ids, capacity, stream
     assert backend.most == capacity and backend.running == 0
 
 
-@pytest.mark.parametrize(("capacity", "error"), [(0, FULL), (1, NoRoomError("adapter `x`", "does not fit"))])
+@pytest.mark.parametrize(("capacity", "error"), [(0, FULL), (1, AdapterCacheFullError("adapter `x`", "does not fit"))])
 def test_request_fails_if_no_completion_is_admitted_or_the_adapter_cache_is_full(chat, ids, capacity, error):
     backend = SmallBackend(ids("ab"), capacity=capacity, error=error)
     response = chat(backend, n=8)

@@ -15,7 +15,7 @@ from pydantic import ValidationError
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.serve.openapi import openapi_document
 from lmray.serve.protocol import openai
-from lmray.serve.protocol.formats import MAX_TOLD
+from lmray.serve.protocol.formats import MAX_LOGPROBS_PER_RESPONSE
 from lmray.serve.protocol.openai import MAX_BIASES, ChatRequest
 from tests.unit.serve.conftest import MAX_LENGTH
 from tests.unit.serve.fakes import FakeBackend
@@ -243,7 +243,7 @@ def test_too_many_logprobs_are_rejected(tokenizer, monkeypatch):
     app = make_app(backend := FakeBackend(), tokenizer, GatewaySettings("tiny", 10_000))
     body = {**VALID["/v1/chat/completions"], "n": 128, "logprobs": True, "top_logprobs": 20}
     error = check_refused(asyncio.run(post(app, json.dumps(body).encode())))
-    assert error["param"] == "logprobs" and f"allowed: up to {MAX_TOLD}" in error["message"]
+    assert error["param"] == "logprobs" and f"allowed: up to {MAX_LOGPROBS_PER_RESPONSE}" in error["message"]
     assert backend.requests == []
 
 

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from lmray.config.endpoint import HttpLimits
-from lmray.serve.http.body import decode
+from lmray.serve.http.body import parse_body
 from lmray.serve.protocol.failures import RequestError
 from tests.unit.serve.fakes import FakeBackend
 
@@ -16,7 +16,7 @@ from tests.unit.serve.fakes import FakeBackend
 @pytest.mark.parametrize("value", [{"a": [1, 2.5, "日本語🙂", None, True]}, [], "x", 1e300, -0.0])
 def test_valid_json_round_trips(value):
     for text in (json.dumps(value), json.dumps(value, ensure_ascii=False), "\ufeff" + json.dumps(value)):
-        assert decode(text.encode()) == value
+        assert parse_body(text.encode()) == value
 
 
 @pytest.mark.parametrize(
@@ -48,7 +48,7 @@ def test_valid_json_round_trips(value):
 )
 def test_invalid_or_ambiguous_json_is_rejected(content, found):
     with pytest.raises(RequestError, match="the body is not JSON: ") as refused:
-        decode(content)
+        parse_body(content)
     assert found in str(refused.value)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lmray.data.tokenization.tokenize import prompt_ids
+from lmray.data.tokenization.tokenize import encode_prompt
 from lmray.errors import ArtifactError
 from lmray.job import ServeJob
 from lmray.models.loading.load import load_tokenizer
@@ -75,4 +75,4 @@ def test_gateway_prompts_a_merged_model_with_its_own_template(root, call):
         body = {"model": name, "messages": messages}
         assert call(backend, "POST", "/v1/chat/completions", json=body, settings=settings).status_code == 200
     others, *asked = [request.prompt_ids for request in backend.requests]
-    assert set(asked) == {prompt_ids(own, messages)} and others not in asked
+    assert set(asked) == {encode_prompt(own, messages)} and others not in asked

@@ -13,7 +13,7 @@ import pytest
 import torch
 from pydantic import BaseModel
 
-from lmray.data.tokenization.tokenize import prompt_ids
+from lmray.data.tokenization.tokenize import encode_prompt
 from lmray.models.loading.load import load_model, load_tokenizer
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.testing.listening import listening
@@ -58,7 +58,7 @@ def greedy(folder, ids: tuple[int, ...], num: int) -> list[int]:
 
 def test_streamed_and_unstreamed_chat_match_transformers(client, folder):
     tokenizer = load_tokenizer(folder)
-    expected = tokenizer.decode(greedy(folder, prompt_ids(tokenizer, MESSAGES), 24), skip_special_tokens=True)
+    expected = tokenizer.decode(greedy(folder, encode_prompt(tokenizer, MESSAGES), 24), skip_special_tokens=True)
     told = {"model": "tiny", "messages": MESSAGES, "temperature": 0, "max_completion_tokens": 24}
     whole = client.chat.completions.create(**told)
     assert whole.choices[0].message.content == expected

@@ -11,7 +11,7 @@ from openai.types import Model
 from openai.types.chat import ChatCompletion, ChatCompletionChunk
 
 from lmray.config.endpoint import HttpLimits
-from lmray.engines.base import Sampling
+from lmray.engines.base import SamplingParams
 from lmray.errors import ArtifactError, CapacityError, DataError, LmrayError, RemoteError
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.serve.keys import read_keys
@@ -109,10 +109,10 @@ def test_sampling_reaches_the_engine_and_defaults_are_openais(chat, tokenizer):
     told |= {"frequency_penalty": 0.2, "presence_penalty": -0.3}
     chat(backend, **told, max_completion_tokens=5, logit_bias={"7": -100, "5": 2}, logprobs=True, top_logprobs=4)
     chat(backend)
-    expected = Sampling(5, **told, logit_bias=((5, 2.0), (7, -100.0)), logprobs=4)
+    expected = SamplingParams(5, **told, logit_bias=((5, 2.0), (7, -100.0)), logprobs=4)
     assert backend.requests[0].sampling == expected
     room = MAX_LENGTH - len(backend.requests[1].prompt_ids)
-    assert backend.requests[1].sampling == Sampling(room, temperature=1.0)
+    assert backend.requests[1].sampling == SamplingParams(room, temperature=1.0)
     prompt = tokenizer.decode(list(backend.requests[0].prompt_ids))
     assert prompt == "<|im_start|>user\nhi<|im_end|>\n<|im_start|>assistant\n"
 

@@ -14,7 +14,7 @@ from lmray.serve.fleet.fleet import Fleet
 from lmray.serve.http.admin import add_admin
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.serve.models.canaries import Canaries
-from lmray.serve.models.catalog import Catalogue
+from lmray.serve.models.catalog import AdapterCatalog
 from tests.unit.serve.http.test_middleware import api_key, metrics
 from tests.unit.serve.stores import FIT, SmallStore, plan_of
 
@@ -33,7 +33,7 @@ class Recording:
         yield TokenEvent(request.id, 67)
         yield TokenEvent(request.id, None, "stop")
 
-    async def everywhere(self, method, *arguments):
+    async def call_all(self, method, *arguments):
         return []
 
 
@@ -51,7 +51,7 @@ def session(small, tokenizer):
     ) -> tuple[list[httpx.Response], Recording]:
         served = [ServedAdapter(artifact="*", stage="production", canary=canary)]
         served += [ServedAdapter(artifact=name, stage="staging", merged=True) for name in merged]
-        catalogue = Catalogue(small.store, served, FIT, reserved="tiny")
+        catalogue = AdapterCatalog(small.store, served, FIT, reserved="tiny")
         catalogue.refresh()
         replicas = Recording()
         own = {name: Recording() for name in merged}

@@ -14,8 +14,8 @@ import pytest
 from lmray.config.endpoint import HttpLimits
 from lmray.engines.base import TokenEvent
 from lmray.serve.http.gateway import GatewaySettings, make_app
-from lmray.serve.http.slow_clients import SlowClients
-from lmray.testing.listening import is_cut, listening
+from lmray.serve.http.slow_clients import SendTimeoutMiddleware
+from lmray.testing.listening import is_reset, listening
 from tests.unit.serve.conftest import MAX_LENGTH
 from tests.unit.serve.fakes import LETTER_A, FakeBackend
 
@@ -48,7 +48,7 @@ def backend() -> Endless:
 @pytest.fixture(scope="module", params=["asyncio", "uvloop"])
 def url(request, tokenizer, backend) -> Iterator[str]:
     app = make_app(backend, tokenizer, GatewaySettings("tiny", MAX_LENGTH, limits=LIMITS))
-    with listening(SlowClients(app, send_timeout_s=1.0), path="/v1", loop=request.param) as url:
+    with listening(SendTimeoutMiddleware(app, send_timeout_s=1.0), path="/v1", loop=request.param) as url:
         yield url
 
 
@@ -96,7 +96,7 @@ def test_client_that_does_not_read_is_disconnected(connection, backend):
     connection.sendall(head(f"Content-Length: {len(body)}") + body)
     assert connection.recv(100).startswith(b"HTTP/1.1 200")
     assert backend.ended.wait(60)
-    assert is_cut(connection), "what it left unread would be held for ever"
+    assert is_reset(connection), "what it left unread would be held for ever"
 
 
 def test_hang_up_cancels_the_request(connection, backend):

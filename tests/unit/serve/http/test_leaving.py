@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from lmray.engines.base import Request, Sampling
+from lmray.engines.base import Request, SamplingParams
 from lmray.models.loading.load import load_tokenizer
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.testing.tiny import tiny_model_folder
@@ -25,7 +25,7 @@ class Held(EngineBackend):
 
     def __init__(self, folder):
         super().__init__(folder, max_batch_size=1, max_prefill_tokens=CHUNK)
-        self.core: Any = self.engine._stepper
+        self.core: Any = self.engine._core
         self.steps_before = 0
         self.reached, self.go_on = threading.Event(), threading.Event()
         step = self.core.step
@@ -63,7 +63,7 @@ def test_disconnect_frees_the_slot_at_once(folder, stage, stream):
         gone = asyncio.Event()
         other = None
         if stage == "queued":
-            other = asyncio.ensure_future(answer(backend, Request("other", (5,) * 100, Sampling(4))))
+            other = asyncio.ensure_future(answer(backend, Request("other", (5,) * 100, SamplingParams(4))))
         body = {"model": "tiny", "prompt": PROMPT, "max_tokens": 200, "n": 2, "stream": stream}
         leaving = asyncio.ensure_future(post(app, "/v1/completions", body, gone=gone))
         await asyncio.to_thread(backend.reached.wait, 60)
@@ -74,7 +74,7 @@ def test_disconnect_frees_the_slot_at_once(folder, stage, stream):
         backend.go_on.set()
         if other is not None:
             await other
-        await answer(backend, Request("next", (5, 6, 7), Sampling(2)))  # the only slot is free
+        await answer(backend, Request("next", (5, 6, 7), SamplingParams(2)))  # the only slot is free
         stats = backend.engine.stats()
         await backend.engine.close()
         return stats

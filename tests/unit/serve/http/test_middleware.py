@@ -118,7 +118,7 @@ def test_inter_token_latency_is_measured_at_the_replica(session, ids):
     class TimedBackend(FakeBackend):
         async def stream(self, request):
             async for event in super().stream(request):
-                yield replace(event, after_s=2.0)
+                yield replace(event, inter_token_s=2.0)
 
     _, page = session(TimedBackend(ids("abc")), chat(None), ("GET", "/metrics", None, None))
     found = metrics(page.text)

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from lmray.data.filters.regex import Regex
-from lmray.engines.base import Sampling
-from lmray.serve.protocol.fields import IGNORED, MAX_NAMED, MEANT
+from lmray.engines.base import SamplingParams
+from lmray.serve.protocol.fields import IGNORED_HEADER, MAX_LISTED_FIELDS, UNSUPPORTED_FIELDS
 from lmray.testing.tiny import CHATML
 from tests.unit.serve.conftest import MAX_LENGTH
 from tests.unit.serve.fakes import FakeBackend
@@ -26,13 +26,13 @@ KNOWS = "{% for one in messages %}{{ one.role }}:{{ one.reasoning_content }}:{{ 
 def asked(call, tokenizer, monkeypatch):
     """The ignored-fields header, prompt and sampling parameters of a chat request with these fields."""
 
-    def ask(template: str = CHATML, **fields: Any) -> tuple[str | None, str, Sampling]:
+    def ask(template: str = CHATML, **fields: Any) -> tuple[str | None, str, SamplingParams]:
         monkeypatch.setattr(tokenizer, "chat_template", template)
         backend, body = FakeBackend(), {"model": "tiny", "messages": [HI], **fields}
         response = call(backend, "POST", "/v1/chat/completions", json=body)
         assert response.status_code == 200, response.text
         [request] = backend.requests
-        return response.headers.get(IGNORED), tokenizer.decode(request.prompt_ids), request.sampling
+        return response.headers.get(IGNORED_HEADER), tokenizer.decode(request.prompt_ids), request.sampling
 
     return ask
 
@@ -72,13 +72,13 @@ def test_best_of_equal_to_n_is_accepted(call):
 
 def test_header_lists_only_a_few_ignored_fields(asked):
     header, *_ = asked(**{f"field-{place}": 1 for place in range(1000)})
-    assert header.startswith("field-0, field-1, ") and header.endswith(f" and {1000 - MAX_NAMED} more")
+    assert header.startswith("field-0, field-1, ") and header.endswith(f" and {1000 - MAX_LISTED_FIELDS} more")
 
 
 @pytest.mark.parametrize("stream", [False, True])
 def test_a_header_comes_with_streams_and_completions_too(call, stream):
     body = {"model": "tiny", "prompt": "hi", "stream": stream, "typical_p": 1.0}
-    assert call(FakeBackend(), "POST", "/v1/completions", json=body).headers[IGNORED] == "typical_p"
+    assert call(FakeBackend(), "POST", "/v1/completions", json=body).headers[IGNORED_HEADER] == "typical_p"
 
 
 @pytest.mark.parametrize(
@@ -193,7 +193,7 @@ def test_tool_call_without_arguments_and_empty_result_are_accepted(asked):
     assert json.loads(asked(template, messages=[HI, *turns])[1].partition("<|im")[0])[0]["function"]["arguments"] == {}
 
 
-@pytest.mark.parametrize("name", MEANT)
+@pytest.mark.parametrize("name", UNSUPPORTED_FIELDS)
 def test_unsupported_field_is_rejected_with_a_hint(call, name):
     for path, body in {"chat/completions": {"messages": [HI]}, "completions": {"prompt": "hi"}}.items():
         if name in body or (name, path) == ("echo", "completions"):
@@ -201,7 +201,7 @@ def test_unsupported_field_is_rejected_with_a_hint(call, name):
         response = call(FakeBackend(), "POST", f"/v1/{path}", json={"model": "tiny", **body, name: {"a": 1}})
         error = response.json()["error"]
         assert (response.status_code, error["param"]) == (400, name)
-        assert "is not supported" in error["message"] and f"hint: {MEANT[name].instead}" in error["message"]
+        assert "is not supported" in error["message"] and f"hint: {UNSUPPORTED_FIELDS[name].hint}" in error["message"]
 
 
 @pytest.mark.parametrize("form", [{"type": "json_object"}, {"type": "json_schema"}])

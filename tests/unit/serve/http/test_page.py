@@ -99,15 +99,15 @@ def test_unresponsive_replicas_are_an_error(call):
 
 def test_load_has_the_time_of_its_poll():
     told = {"running": 1, "seen_s": 100.0}
-    assert page.load_of([told, told], num_requests=2)["seen_s"] == 100.0
+    assert page.summarize_load([told, told], num_requests=2)["seen_s"] == 100.0
 
 
 def test_load_counts_requests_queued_in_the_gateway():
-    assert page.load_of([], num_requests=3)["waiting"] == 3
+    assert page.summarize_load([], num_requests=3)["waiting"] == 3
     running = {"waiting": 0, "running": 2, "generated_tokens": 5, "adapters": []}
-    assert page.load_of([running], num_requests=5)["waiting"] == 3
+    assert page.summarize_load([running], num_requests=5)["waiting"] == 3
     several = {**running, "running": 8, "waiting": 2}  # one HTTP request may be several engine requests
-    assert page.load_of([several], num_requests=1)["waiting"] == 2
+    assert page.summarize_load([several], num_requests=1)["waiting"] == 2
 
 
 def test_a_running_request_is_in_the_load(tokenizer, ids, monkeypatch):
@@ -138,7 +138,7 @@ def test_concurrent_callers_share_one_stats_poll():
     asked = []
 
     class Replicas:
-        async def everywhere(self, method, *arguments):
+        async def call_all(self, method, *arguments):
             asked.append((method, *arguments))
             return [{"running": 1}, {"running": 2}]
 

@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 import httpx
 import pytest
 
-from lmray.data.tokenization.tokenize import prompt_ids
+from lmray.data.tokenization.tokenize import encode_prompt
 from lmray.engines.base import Request
 from lmray.errors import CapacityError
 from lmray.serve.http.gateway import GatewaySettings, make_app
@@ -240,7 +240,7 @@ def test_keyboard_shortcuts(browser, made_up):
         message.press("Enter")
         playwright.expect(page.locator(".assistant .text")).to_have_text("ok")
         asked = [{"role": "system", "content": "親切に"}, {"role": "user", "content": "一\n二"}]
-        assert list(backend.requests[0].prompt_ids) == list(prompt_ids(tiny_tokenizer(), asked))
+        assert list(backend.requests[0].prompt_ids) == list(encode_prompt(tiny_tokenizer(), asked))
 
 
 def test_errors_are_shown_and_the_prompt_is_dropped(browser, made_up):
@@ -254,7 +254,7 @@ def test_errors_are_shown_and_the_prompt_is_dropped(browser, made_up):
         say(page, "two")
         playwright.expect(page.locator(".assistant .text").nth(1)).to_have_text("ok")
         assert list(backend.requests[-1].prompt_ids) == list(
-            prompt_ids(tiny_tokenizer(), [{"role": "user", "content": "two"}])
+            encode_prompt(tiny_tokenizer(), [{"role": "user", "content": "two"}])
         )
         backend.error, backend.fails_after = CapacityError("endpoint", "broke off"), 1
         say(page, "three")

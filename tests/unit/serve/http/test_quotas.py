@@ -6,9 +6,9 @@ from contextlib import suppress
 
 import pytest
 
-from lmray.serve.http.quotas import DAY_S, Quotas, Window
+from lmray.serve.http.quotas import DAY_S, RateLimiters, SlidingWindow
 from lmray.serve.keys import ApiKey
-from lmray.serve.protocol.failures import AnswerError
+from lmray.serve.protocol.failures import HttpError
 
 
 class Clock:
@@ -18,12 +18,12 @@ class Clock:
         return self.now_s
 
 
-def use(quotas: Quotas, key: ApiKey, num_tokens: int = 0) -> int:
+def use(quotas: RateLimiters, key: ApiKey, num_tokens: int = 0) -> int:
     """The Retry-After of a request of `key`, in seconds; 0 if it was admitted."""
     try:
-        with quotas.using(key, lambda: num_tokens):
+        with quotas.admit(key, lambda: num_tokens):
             return 0
-    except AnswerError as error:
+    except HttpError as error:
         assert error.status == 429
         assert error.body["error"]["code"] == "rate_limit_exceeded"
         return int(error.headers["Retry-After"])
@@ -39,7 +39,7 @@ def key(**limits) -> ApiKey:
 
 
 def test_sliding_window_reports_the_wait_for_capacity():
-    window = Window(limit=10, span_s=60.0)
+    window = SlidingWindow(limit=10, span_s=60.0)
     window.add(0.0, 4)
     window.add(30.0, 5)
     assert window.wait_s(30.0) == 0.0
@@ -51,7 +51,7 @@ def test_sliding_window_reports_the_wait_for_capacity():
 
 def test_requests_per_minute(clock):
     mine = key(requests_per_minute=2)
-    quotas = Quotas((mine,), clock)
+    quotas = RateLimiters((mine,), clock)
     assert [use(quotas, mine) for _ in range(3)] == [0, 0, 61]
     clock.now_s += 61
     assert use(quotas, mine) == 0
@@ -60,7 +60,7 @@ def test_requests_per_minute(clock):
 @pytest.mark.parametrize(("field", "span_s"), [("tokens_per_minute", 60.0), ("tokens_per_day", DAY_S)])
 def test_completion_tokens_are_charged_at_the_end(clock, field, span_s):
     mine = key(**{field: 100})
-    quotas = Quotas((mine,), clock)
+    quotas = RateLimiters((mine,), clock)
     assert use(quotas, mine, num_tokens=99) == 0
     assert use(quotas, mine, num_tokens=50) == 0
     wait_s = use(quotas, mine)
@@ -71,8 +71,8 @@ def test_completion_tokens_are_charged_at_the_end(clock, field, span_s):
 
 def test_concurrency_slot_is_released_however_a_request_ends(clock):
     mine, other = key(max_concurrent_requests=1), ApiKey(name="b", sha256="1" * 64)
-    quotas = Quotas((mine, other), clock)
-    with suppress(ZeroDivisionError), quotas.using(mine, lambda: 0):
+    quotas = RateLimiters((mine, other), clock)
+    with suppress(ZeroDivisionError), quotas.admit(mine, lambda: 0):
         assert use(quotas, mine) == 1
         assert use(quotas, other) == 0
         raise ZeroDivisionError

@@ -11,8 +11,8 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from lmray.serve.http.slow_clients import SlowClients
-from lmray.testing.listening import is_cut, listening
+from lmray.serve.http.slow_clients import SendTimeoutMiddleware
+from lmray.testing.listening import is_reset, listening
 
 SIZE = 16 * 2**20
 """More than the kernel buffers for a client that does not read."""
@@ -30,7 +30,7 @@ async def large(scope, receive, send) -> None:
 
 @pytest.fixture(params=["asyncio", "uvloop"])
 def connection(request) -> Iterator[socket.socket]:
-    with listening(SlowClients(large, send_timeout_s=0.5), loop=request.param) as url, socket.socket() as one:
+    with listening(SendTimeoutMiddleware(large, send_timeout_s=0.5), loop=request.param) as url, socket.socket() as one:
         place = urlsplit(url)
         assert place.hostname is not None
         one.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
@@ -41,7 +41,7 @@ def connection(request) -> Iterator[socket.socket]:
 
 def test_unread_large_chunk_is_dropped(connection):
     connection.sendall(REQUEST)
-    assert is_cut(connection)
+    assert is_reset(connection)
 
 
 def test_slow_reader_gets_everything_and_the_next_response(connection):
@@ -67,7 +67,7 @@ def test_hang_up_mid_response_logs_no_error(connection, caplog):
     connection.close()
     with socket.create_connection(place) as other:
         other.sendall(REQUEST)
-        assert is_cut(other), "after that one all of the first has passed"
+        assert is_reset(other), "after that one all of the first has passed"
     assert [one.getMessage() for one in caplog.records if one.levelno >= logging.WARNING] == []
 
 
@@ -77,7 +77,7 @@ def test_server_without_a_transport_gets_a_disconnect_error():
             await asyncio.Event().wait()
 
     with pytest.raises(OSError, match="does not read"):
-        asyncio.run(SlowClients(large, send_timeout_s=0.05)({"type": "http", "path": "/a"}, None, send))
+        asyncio.run(SendTimeoutMiddleware(large, send_timeout_s=0.05)({"type": "http", "path": "/a"}, None, send))
 
 
 def test_a_client_that_reads_gets_everything():
@@ -86,5 +86,5 @@ def test_a_client_that_reads_gets_everything():
     async def send(message):
         sent.append(message["type"])
 
-    asyncio.run(SlowClients(large, send_timeout_s=0.05)({"type": "http", "path": "/a"}, None, send))
+    asyncio.run(SendTimeoutMiddleware(large, send_timeout_s=0.05)({"type": "http", "path": "/a"}, None, send))
     assert sent == ["http.response.start", "http.response.body"]

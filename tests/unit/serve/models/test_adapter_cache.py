@@ -10,8 +10,8 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from lmray.errors import ArtifactError, LmrayError, NoRoomError
-from lmray.serve.models.adapter_cache import AdapterCache, Limits
+from lmray.errors import AdapterCacheFullError, ArtifactError, LmrayError
+from lmray.serve.models.adapter_cache import AdapterCache, CacheLimits
 from tests.unit.serve.loaders import SIZES, FakeLoader
 
 SMALL = sorted(set(SIZES) - {"huge"})
@@ -25,7 +25,7 @@ async def idle() -> None:
 
 def make(max_adapters: int = 2, max_bytes: int = 100, *, by_hand: bool = False, clock=lambda: 0.0):
     loader = FakeLoader(by_hand=by_hand)
-    return AdapterCache(loader, Limits(max_adapters, max_bytes), clock=clock), loader
+    return AdapterCache(loader, CacheLimits(max_adapters, max_bytes), clock=clock), loader
 
 
 async def use(cache: AdapterCache, *handles: str) -> None:
@@ -40,14 +40,14 @@ def test_requests_for_one_adapter_share_a_load_and_others_load_concurrently():
         tasks = [asyncio.create_task(cache.prewarm(handle)) for handle in ("a", "a", "b", "a")]
         await idle()
         assert [(kind, handle) for kind, handle, _ in loader.steps] == [("find", "a"), ("find", "b")]
-        assert not cache.holds("a"), "it is on its way"
+        assert not cache.is_ready("a"), "it is on its way"
         for _ in range(2):
             for _, _, ends in loader.steps:
                 ends.done() or ends.set_result(None)
             await idle()
         assert loader.calls == [("find", "a"), ("find", "b"), ("load", "a"), ("load", "b")]
         assert all(task.done() and task.exception() is None for task in tasks)
-        assert cache.holds("a")
+        assert cache.is_ready("a")
 
     asyncio.run(main())
 
@@ -83,10 +83,10 @@ def test_hot_adapter_is_drained_for_a_waiting_one():
         cache, loader = make(max_adapters=1)
         async with AsyncExitStack() as running:
             await running.enter_async_context(cache.lease("a"))
-            assert cache.holds("a")
+            assert cache.is_ready("a")
             other = asyncio.create_task(cache.prewarm("b"))
             await idle()
-            assert not cache.holds("a"), "another request would wait"
+            assert not cache.is_ready("a"), "another request would wait"
             overtaking = asyncio.create_task(cache.prewarm("a"))
             await idle()
             assert not overtaking.done(), "it would keep `b` out for ever"
@@ -156,12 +156,12 @@ def test_pinned_adapters_stay_and_one_that_cannot_fit_is_rejected():
         assert sorted(loader.loaded) == ["b", "c"]
         await cache.pin("b")
         found = r"`a`: 10 bytes do not fit beside 2 pinned adapter\(s\) of 50 bytes\n  allowed: 2 adapters, 70 bytes"
-        with pytest.raises(NoRoomError, match=found):
+        with pytest.raises(AdapterCacheFullError, match=found):
             await cache.prewarm("a")
         cache.unpin("c")
         await use(cache, "a")
         assert sorted(loader.loaded) == ["a", "b"]
-        with pytest.raises(NoRoomError, match="1000 bytes do not fit"):
+        with pytest.raises(AdapterCacheFullError, match="1000 bytes do not fit"):
             await cache.prewarm("huge")
 
     asyncio.run(main())
@@ -170,9 +170,9 @@ def test_pinned_adapters_stay_and_one_that_cannot_fit_is_rejected():
 def test_set_pinned_unpins_the_rest():
     async def main():
         cache, loader = make(max_adapters=2)
-        cache.follow(["a", "b"])
+        cache.set_pinned(["a", "b"])
         await idle()
-        cache.follow(["b", "c"])
+        cache.set_pinned(["b", "c"])
         await idle()
         held = {one["handle"]: one["pinned"] for one in cache.stats()}
         assert held == {"b": True, "c": True} and sorted(loader.loaded) == ["b", "c"]
@@ -183,7 +183,7 @@ def test_set_pinned_unpins_the_rest():
 def test_failed_preload_is_logged(caplog):
     async def main():
         cache, _ = make()
-        cache.follow(["huge"])
+        cache.set_pinned(["huge"])
         await idle()
         assert cache.stats() == []
 
@@ -235,12 +235,12 @@ class AnyOrder(RuleBasedStateMachine):
         self.loop = asyncio.new_event_loop()
         self.now = 0.0
         self.loader = FakeLoader()
-        limits = Limits(self.MAX_ADAPTERS, self.MAX_BYTES)
+        limits = CacheLimits(self.MAX_ADAPTERS, self.MAX_BYTES)
         self.cache = self.run(self.start(limits))
         self.using: list[tuple[str, asyncio.Task, asyncio.Event]] = []
         self.entered: set[int] = set()
 
-    async def start(self, limits: Limits) -> AdapterCache:
+    async def start(self, limits: CacheLimits) -> AdapterCache:
         return AdapterCache(self.loader, limits, clock=lambda: self.now)
 
     def run(self, work):
@@ -255,7 +255,7 @@ class AnyOrder(RuleBasedStateMachine):
             self.entered.discard(id(ends))
 
     async def swallow(self, work) -> None:
-        with suppress(ArtifactError, NoRoomError):
+        with suppress(ArtifactError, AdapterCacheFullError):
             await work
 
     @rule(handle=st.sampled_from(SMALL))
@@ -270,7 +270,7 @@ class AnyOrder(RuleBasedStateMachine):
     @precondition(lambda self: self.using)
     @rule(data=st.data(), gives_up=st.booleans())
     def end(self, data, gives_up):
-        _, task, ends = self.using.pop(data.draw(st.integers(0, len(self.using) - 1)))
+        _, task, ends = self.using.pop(data.sample(st.integers(0, len(self.using) - 1)))
         if gives_up:
             task.cancel()
         else:
@@ -281,7 +281,7 @@ class AnyOrder(RuleBasedStateMachine):
     @precondition(lambda self: self.loader.steps)
     @rule(data=st.data(), well=st.booleans())
     def step(self, data, well):
-        kind, handle, ends = self.loader.steps.pop(data.draw(st.integers(0, len(self.loader.steps) - 1)))
+        kind, handle, ends = self.loader.steps.pop(data.sample(st.integers(0, len(self.loader.steps) - 1)))
         if well or kind == "unload":
             ends.set_result(None)
         else:
@@ -306,7 +306,7 @@ class AnyOrder(RuleBasedStateMachine):
             if kind == "unpin":
                 self.cache.unpin(handle)
             elif kind == "follow":
-                self.cache.follow([handle])
+                self.cache.set_pinned([handle])
             else:
                 self.waiting = asyncio.create_task(self.swallow(getattr(self.cache, kind)(handle)))
             await idle()
@@ -330,14 +330,14 @@ class AnyOrder(RuleBasedStateMachine):
         """Liveness: once nothing is pinned, requests finish and loads succeed, every request is served."""
 
         async def settle():
-            self.cache.follow([])
+            self.cache.set_pinned([])
             self.loader.by_hand = False
             for _, _, ends in self.using:
                 ends.set()
             for _ in range(5):
                 await self.end_steps()
                 await idle()
-            self.cache.follow([])
+            self.cache.set_pinned([])
             await idle()
             assert [task for _, task, _ in self.using if not task.done()] == [], "somebody waits for ever"
             assert all(one["leases"] == 0 and one["state"] == "ready" for one in self.cache.stats())

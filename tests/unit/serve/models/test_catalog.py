@@ -11,7 +11,7 @@ from pydantic import ValidationError
 
 from lmray.artifacts.served import Canary, ServedAdapter
 from lmray.serve.models import catalog as module
-from lmray.serve.models.catalog import Catalogue
+from lmray.serve.models.catalog import AdapterCatalog
 from tests.unit.serve.stores import BASE, FIT, SmallStore
 
 
@@ -20,15 +20,15 @@ def small(tmp_path) -> SmallStore:
     return SmallStore(tmp_path)
 
 
-def make(small: SmallStore, *served: tuple[str, str | None], **told) -> Catalogue:
+def make(small: SmallStore, *served: tuple[str, str | None], **told) -> AdapterCatalog:
     adapters = [ServedAdapter(artifact=artifact, stage=stage) for artifact, stage in served or [("*", "production")]]
-    catalogue = Catalogue(small.store, adapters, FIT, **told)
+    catalogue = AdapterCatalog(small.store, adapters, FIT, **told)
     catalogue.refresh()
     return catalogue
 
 
-def current(catalogue: Catalogue) -> dict[str, str]:
-    return {name: catalogue.line(name).current.id for name in catalogue.names}
+def current(catalogue: AdapterCatalog) -> dict[str, str]:
+    return {name: catalogue.get_entry(name).current.id for name in catalogue.names}
 
 
 def test_compatible_adapters_are_served_and_others_have_a_reason(small):
@@ -38,8 +38,8 @@ def test_compatible_adapters_are_served_and_others_have_a_reason(small):
     small.keep("tiny", stage="production")
     catalogue = make(small, reserved="tiny")
     assert current(catalogue) == {"fits": fits.id}
-    assert catalogue.line("not-promoted") is None and catalogue.line("unknown") is None
-    assert list(catalogue.refused) == ["other-base"] and "was trained on" in catalogue.refused["other-base"]
+    assert catalogue.get_entry("not-promoted") is None and catalogue.get_entry("unknown") is None
+    assert list(catalogue.errors) == ["other-base"] and "was trained on" in catalogue.errors["other-base"]
 
 
 def test_name_takes_precedence_over_patterns(small):
@@ -56,9 +56,9 @@ def test_merged_adapter_matches_no_pattern_and_has_a_stage_alias(small):
     beside = small.keep("beside", stage="staging")
     merged = ServedAdapter(artifact="fast", stage="production", merged=True)
     newest = ServedAdapter(artifact="other", merged=True)
-    catalogue = Catalogue(small.store, [ServedAdapter(artifact="*", stage="staging"), merged, newest], FIT)
+    catalogue = AdapterCatalog(small.store, [ServedAdapter(artifact="*", stage="staging"), merged, newest], FIT)
     catalogue.refresh()
-    assert current(catalogue) == {"beside": beside.id} and catalogue.refused == {}
+    assert current(catalogue) == {"beside": beside.id} and catalogue.errors == {}
     assert catalogue.aliases == {
         "beside@staging": ("beside", "staging"),
         "fast@production": ("fast", "production"),
@@ -68,7 +68,7 @@ def test_merged_adapter_matches_no_pattern_and_has_a_stage_alias(small):
 def test_canary_stage_is_an_alias_while_it_holds_a_version(small):
     first = small.keep("helper", "one", stage="production")
     served = ServedAdapter(artifact="helper", stage="production", canary=Canary(share=0.5))
-    catalogue = Catalogue(small.store, [served], FIT)
+    catalogue = AdapterCatalog(small.store, [served], FIT)
     found = []
     for ref in (first.ref, small.keep("helper", "two").ref):
         catalogue.refresh()
@@ -109,7 +109,7 @@ def test_bad_version_keeps_the_previous_one_and_other_adapters(small, content, c
     (small.store.root / f"artifacts/helper/versions/{second.id}.json").write_text(content)
     catalogue.refresh()
     assert current(catalogue) == {"helper": first.id, "other": other.id}
-    assert "version record" in catalogue.refused["helper"]
+    assert "version record" in catalogue.errors["helper"]
     assert f"`{first.ref}` is still served" in caplog.text
 
 
@@ -118,7 +118,7 @@ def test_corrupt_record_is_rejected(small):
     record = small.store.root / f"artifacts/helper/versions/{artifact.id}.json"
     record.write_text(record.read_text().replace('"bytes"', '"weight"'))
     catalogue = make(small)
-    assert catalogue.names == () and "its record cannot be read" in catalogue.refused["helper"]
+    assert catalogue.names == () and "its record cannot be read" in catalogue.errors["helper"]
 
 
 def test_unchanged_records_are_not_read_again(small, monkeypatch):
@@ -151,10 +151,10 @@ def test_unreadable_record_blocks_no_other_and_is_retried(small, monkeypatch):
         patched.setattr(small.store, "get", get)
         catalogue.refresh()
     assert current(catalogue) == {"helper": first.id, "other": other.id}
-    assert "Input/output error" in catalogue.refused["third"]
+    assert "Input/output error" in catalogue.errors["third"]
     catalogue.refresh()
     assert current(catalogue) == {"helper": second.id, "other": other.id, "third": third.id}
-    assert catalogue.refused == {}
+    assert catalogue.errors == {}
 
 
 def test_only_restricts_the_index(small):
@@ -176,13 +176,13 @@ def test_polls_are_throttled_and_never_concurrent(small):
 
     async def main():
         nonlocal now
-        await catalogue.look()
+        await catalogue.poll()
         small.keep("helper", stage="production")
         now = 0.9
-        await catalogue.look()
+        await catalogue.poll()
         assert catalogue.names == ()
         now = 1.0
-        await asyncio.gather(*(catalogue.look() for _ in range(3)))
+        await asyncio.gather(*(catalogue.poll() for _ in range(3)))
         assert catalogue.names == ("helper",)
 
     asyncio.run(main())
@@ -198,10 +198,10 @@ def test_unresponsive_store_blocks_no_request(small, monkeypatch, caplog):
         raise OSError("stale file handle")
 
     monkeypatch.setattr(small.store, "folders", slow)
-    monkeypatch.setattr(module, "PATIENCE_S", 0.01)
+    monkeypatch.setattr(module, "MAX_WAIT_S", 0.01)
 
     async def main():
-        await catalogue.look()
+        await catalogue.poll()
         assert catalogue.names == ("helper",)
         answers.set()
         await asyncio.wait({catalogue._polling})
@@ -215,17 +215,17 @@ def test_canary_is_indexed_with_the_current_version(small):
     served = [ServedAdapter(artifact="*", stage="production", canary=Canary())]
     current = small.keep("helper", "one", stage="production")
     small.artifacts.promote(current.ref, "staging")
-    catalogue = Catalogue(small.store, served, FIT)
+    catalogue = AdapterCatalog(small.store, served, FIT)
     catalogue.refresh()
-    assert catalogue.line("helper").canary is None, "the same version is no canary"
+    assert catalogue.get_entry("helper").canary is None, "the same version is no canary"
     coming = small.keep("helper", "two", stage="staging")
     catalogue.refresh()
-    line = catalogue.line("helper")
+    line = catalogue.get_entry("helper")
     assert (line.current.id, line.canary.id, line.settings) == (current.id, coming.id, Canary())
     small.keep("helper", "three", base={**BASE, "digest": "e" * 64}, stage="staging")
     catalogue.refresh()
-    line = catalogue.line("helper")
-    assert line.current.id == current.id and line.canary is None and "was trained on" in line.refused
+    line = catalogue.get_entry("helper")
+    assert line.current.id == current.id and line.canary is None and "was trained on" in line.error
 
 
 @pytest.mark.parametrize("artifact", ["a/b", "../a", ""])

@@ -65,4 +65,4 @@ def test_corrupt_file_is_rejected(small):
 def test_adapter_larger_than_the_cache_is_incompatible(small):
     cache = AdapterCache(max_bytes=100, max_adapter_bytes=10_000)
     plan = dataclasses.replace(plan_of(small), cache=cache)
-    assert plan.fit.max_adapter_bytes == 100 and plan.merged_fit.max_adapter_bytes == 10_000
+    assert plan.adapter_requirements.max_adapter_bytes == 100 and plan.merged_requirements.max_adapter_bytes == 10_000

@@ -7,9 +7,9 @@ import asyncio
 import pytest
 
 from lmray.artifacts.served import Canary
-from lmray.engines.base import Request, Sampling
+from lmray.engines.base import Request, SamplingParams
 from lmray.errors import ArtifactError
-from lmray.serve.models.catalog import UNFIT_S
+from lmray.serve.models.catalog import REJECT_S
 from tests.unit.serve.fleet.test_fleet import FakeReplicas, ask, make
 from tests.unit.serve.stores import SmallStore
 
@@ -43,13 +43,13 @@ def test_rejected_version_falls_back_to_the_previous_one(small, num_bad):
     assert ask(fleet, "helper") == [0, 1] and ask(fleet, "helper") == [0, 1]
     tried = [request.adapter for request in replicas.requests]
     assert tried == [*(one.ref for one in reversed(bad)), good.ref, good.ref], "each is refused once"
-    line = fleet.catalogue.line("helper")
-    assert line is not None and line.current == good and "uses DoRA" in (line.refused or "")
+    line = fleet.catalog.get_entry("helper")
+    assert line is not None and line.current == good and "uses DoRA" in (line.error or "")
     replicas.refused = ()
     mended = small.keep("helper", "mended", stage="production")
-    fleet.catalogue.refresh()
+    fleet.catalog.refresh()
     ask(fleet, "helper")
-    assert replicas.requests[-1].adapter == mended.ref and not fleet.catalogue.refused
+    assert replicas.requests[-1].adapter == mended.ref and not fleet.catalog.errors
 
 
 def test_rejected_version_is_retried_later(small):
@@ -57,15 +57,15 @@ def test_rejected_version_is_retried_later(small):
     bad = small.keep("helper", "bad", stage="production")
     replicas, now = Picky(bad.ref), [0.0]
     fleet = make(small, replicas)
-    fleet.catalogue._clock = lambda: now[0]
+    fleet.catalog._clock = lambda: now[0]
     ask(fleet, "helper")
-    fleet.catalogue.refresh()
+    fleet.catalog.refresh()
     ask(fleet, "helper")
-    replicas.refused, now[0] = (), UNFIT_S
-    fleet.catalogue.refresh()
+    replicas.refused, now[0] = (), REJECT_S
+    fleet.catalog.refresh()
     ask(fleet, "helper")
     assert [request.adapter for request in replicas.requests] == [bad.ref, good.ref, good.ref, bad.ref]
-    assert not fleet.catalogue.refused
+    assert not fleet.catalog.errors
 
 
 def test_canary_requested_by_stage_has_no_fallback(small):
@@ -85,22 +85,22 @@ def test_concurrent_requests_all_fall_back(small):
 
     async def main() -> list[int]:
         async def one(name: str) -> int:
-            request = Request(name, (1,), Sampling(max_tokens=4), "helper")
+            request = Request(name, (1,), SamplingParams(max_tokens=4), "helper")
             return len([event async for event in fleet.stream(request)])
 
         return await asyncio.gather(*map(one, "abc"))
 
     assert asyncio.run(main()) == [2, 2, 2]
-    assert fleet.catalogue.line("helper").current == good
+    assert fleet.catalog.get_entry("helper").current == good
 
 
 def test_rejected_first_version_raises(small):
     bad = small.keep("helper", "bad", stage="production")
     fleet = make(small, Picky(bad.ref))
     looked = []
-    fleet.catalogue._find_earlier = lambda *told: looked.append(told)  # type: ignore[method-assign]
+    fleet.catalog._find_earlier = lambda *told: looked.append(told)  # type: ignore[method-assign]
     for _ in range(2):
         with pytest.raises(ArtifactError, match="uses DoRA"):
             ask(fleet, "helper")
     assert len(looked) == 1, "the store is not read again for every request"
-    assert "uses DoRA" in fleet.catalogue.refused["helper"]
+    assert "uses DoRA" in fleet.catalog.errors["helper"]

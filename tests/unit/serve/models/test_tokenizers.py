@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from lmray.artifacts.served import ServedAdapter
-from lmray.data.chat.template import OFFERED, make_room
-from lmray.serve.models.catalog import Catalogue
-from lmray.serve.models.tokenizers import TEMPLATE, AskedTokenizers
+from lmray.data.chat.template import TOOLS, add_template_shims
+from lmray.serve.models.catalog import AdapterCatalog
+from lmray.serve.models.tokenizers import TEMPLATE, AdapterTokenizers
 from lmray.testing.tiny import tiny_tokenizer
 from tests.unit.serve.fakes import FakeBackend
 from tests.unit.serve.stores import FIT, SmallStore
@@ -19,15 +19,15 @@ TOOL = {"type": "function", "function": {"name": "weather", "parameters": {"type
 def asked(tmp_path):
     """Tokenizers of `calls`, trained on tool calls, and `talks`, trained with the base model's template."""
     small, base, roomy = SmallStore(tmp_path), tiny_tokenizer(), tiny_tokenizer()
-    make_room(roomy, {OFFERED})
+    add_template_shims(roomy, {TOOLS})
     for name, tokenizer in {"calls": roomy, "talks": base}.items():
         (tmp_path / "folder").mkdir(exist_ok=True)
         (tmp_path / "folder" / TEMPLATE).write_text(tokenizer.chat_template, encoding="utf-8")
         small.keep(name, stage="production")
     served = [ServedAdapter(artifact="*", stage="production")]
-    catalogue = Catalogue(small.store, served, FIT)
+    catalogue = AdapterCatalog(small.store, served, FIT)
     catalogue.refresh()
-    return AskedTokenizers(base, {"merged": roomy}, catalogue, small.store)
+    return AdapterTokenizers(base, {"merged": roomy}, catalogue, small.store)
 
 
 def test_tool_adapter_gets_tools_although_the_base_template_has_none(asked, call):

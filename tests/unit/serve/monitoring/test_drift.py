@@ -15,7 +15,7 @@ from lmray.config.monitor import Monitor
 from lmray.errors import DataError
 from lmray.scheduling.drift import compare
 from lmray.serve.monitoring import drift as module
-from lmray.serve.monitoring.drift import Drift
+from lmray.serve.monitoring.drift import DriftDetector
 from lmray.storage.file_store import FileStore
 from tests.unit.serve.http.test_middleware import metrics as samples_of
 
@@ -28,11 +28,11 @@ def store(tmp_path) -> FileStore:
     return FileStore(tmp_path)
 
 
-def drift_of(store: FileStore, **settings) -> Drift:
-    return Drift(store, "endpoint", Monitor(sample_fraction=1.0, window=WINDOW, **settings))
+def drift_of(store: FileStore, **settings) -> DriftDetector:
+    return DriftDetector(store, "endpoint", Monitor(sample_fraction=1.0, window=WINDOW, **settings))
 
 
-def feed(drift: Drift, version: str, count: int, *, shift: float = 0.0, seed: int = 0) -> None:
+def feed(drift: DriftDetector, version: str, count: int, *, shift: float = 0.0, seed: int = 0) -> None:
     source = random.Random(seed)
 
     async def main():
@@ -43,7 +43,7 @@ def feed(drift: Drift, version: str, count: int, *, shift: float = 0.0, seed: in
     asyncio.run(main())
 
 
-def outcome(drift: Drift, version: str = ONE) -> str:
+def outcome(drift: DriftDetector, version: str = ONE) -> str:
     return {one["version"]: one["outcome"] for one in drift.report()}[version]
 
 
@@ -174,7 +174,7 @@ def test_missing_metric_is_compared_over_the_other_completions(store):
 
 def test_memory_and_metrics_are_bounded_and_alerts_come_first(store, monkeypatch):
     monkeypatch.setattr(module, "MAX_VERSIONS", 8)
-    monkeypatch.setattr(module, "MAX_SHOWN", 3)
+    monkeypatch.setattr(module, "MAX_EXPORTED", 3)
     drift = drift_of(store)
     feed(drift, ONE, WINDOW)
     feed(drift, ONE, WINDOW, shift=50.0)

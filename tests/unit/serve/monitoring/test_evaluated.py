@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 from prometheus_client import CollectorRegistry
 
-from lmray.evaluate.recheck import recheck, versions
+from lmray.evaluate.recheck import check_regressions, resolve_versions
 from lmray.job import EvaluateJob, ScheduledEvaluation
-from lmray.serve.monitoring.evaluated import READ_S, Evaluated
+from lmray.serve.monitoring.evaluated import READ_INTERVAL_S, EvaluationMetrics
 from tests.unit.serve.stores import SmallStore
 
 WORSE, DUE = "lmray_serve_evaluation_worse", "lmray_serve_evaluation_due"
@@ -37,11 +37,13 @@ def job(small):
 def measure(job: EvaluateJob, *losses: float) -> None:
     """Saves an evaluation of each target of `job`."""
     metrics = [{"eval.loss": loss, "eval.samples": 7.0, "eval.of_old": 7.0} for loss in losses]
-    recheck(job, dict(zip([one.label for one in job.targets], metrics, strict=True)), versions(job), run="run")
+    check_regressions(
+        job, dict(zip([one.label for one in job.targets], metrics, strict=True)), resolve_versions(job), run="run"
+    )
 
 
-def page(evaluated: Evaluated) -> CollectorRegistry:
-    asyncio.run(evaluated.look())
+def page(evaluated: EvaluationMetrics) -> CollectorRegistry:
+    asyncio.run(evaluated.refresh())
     registry = CollectorRegistry()
     registry.register(evaluated)
     return registry
@@ -52,9 +54,9 @@ def label(version: str, evaluation: str = "nightly", target: str = "helper-produ
     return {"model": name, "version": number, "evaluation": evaluation, "target": target, **more}
 
 
-def watched(*jobs: EvaluateJob, **told: Any) -> Evaluated:
+def watched(*jobs: EvaluateJob, **told: Any) -> EvaluationMetrics:
     scheduled = [ScheduledEvaluation(job=job.model_copy(update={"storage": None})) for job in jobs]
-    return Evaluated([one.at(job.storage) for one, job in zip(scheduled, jobs, strict=True)], **told)
+    return EvaluationMetrics([one.at(job.storage) for one, job in zip(scheduled, jobs, strict=True)], **told)
 
 
 def test_metrics_follow_the_production_version_through_a_rollback(small, job):
@@ -106,7 +108,7 @@ def test_unevaluated_and_expired_versions_are_due(small, job):
     found = page(evaluated)
     assert (found.get_sample_value(DUE, label(version)), found.get_sample_value(WORSE, label(version))) == (1, None)
     measure(one, 1.0)
-    now[0] += READ_S
+    now[0] += READ_INTERVAL_S
     assert page(evaluated).get_sample_value(DUE, label(version)) == 0
     now[0] += 86400
     assert page(evaluated).get_sample_value(DUE, label(version)) == 1
@@ -118,7 +120,7 @@ def test_records_are_read_periodically(small, job):
     evaluated = watched(one, clock=lambda: now[0])
     assert page(evaluated).get_sample_value(WORSE, label(version)) is None
     measure(one, 1.0)
-    now[0] += READ_S - 1
+    now[0] += READ_INTERVAL_S - 1
     assert page(evaluated).get_sample_value(WORSE, label(version)) is None
     now[0] += 1
     assert page(evaluated).get_sample_value(WORSE, label(version)) == 0
@@ -132,7 +134,7 @@ def test_read_error_is_logged_once_and_keeps_the_old_values(small, job, caplog):
     assert page(evaluated).get_sample_value(WORSE, label(version)) == 0
     small.store.put("artifacts/helper/evaluations/9.json", b"{")
     for _ in range(2):
-        now[0] += READ_S
+        now[0] += READ_INTERVAL_S
         assert page(evaluated).get_sample_value(WORSE, label(version)) == 0
     said = [record.getMessage().partition(":")[0] for record in caplog.records]
     assert said == [f"the results of evaluation `{name}` cannot be read" for name in ("other", "nightly")]

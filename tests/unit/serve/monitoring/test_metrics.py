@@ -7,30 +7,30 @@ import asyncio
 import pytest
 
 from lmray.engines.base import TokenEvent
-from lmray.metrics.names import SERVE
-from lmray.serve.http.request_stats import Account
-from lmray.serve.monitoring.metrics import MAX_MODELS, MAX_PAIRS, OTHER, Metrics
+from lmray.metrics.names import SERVE_METRICS
+from lmray.serve.http.request_stats import RequestStats
+from lmray.serve.monitoring.metrics import MAX_MODELS, MAX_PAIRS, OTHER, GatewayMetrics
 from tests.unit.serve.http.test_middleware import metrics as samples_of
 
 PATH = "/v1/chat/completions"
 
 
-def answer(metrics: Metrics, model: str, key: str, *, status: int = 200) -> None:
+def answer(metrics: GatewayMetrics, model: str, key: str, *, status: int = 200) -> None:
     """One request with a two-token completion."""
 
     async def main():
-        account = Account(metrics, "id", path=PATH, model=model, key=key)
-        account.ask(7)
-        before_s = account.take(TokenEvent("r", 5, prefill_s=0.0), None)
-        account.take(TokenEvent("r", 6, "length"), before_s)
+        account = RequestStats(metrics, "id", path=PATH, model=model, key=key)
+        account.record_submission(7)
+        before_s = account.record_event(TokenEvent("r", 5, prefill_s=0.0), None)
+        account.record_event(TokenEvent("r", 6, "length"), before_s)
         account.status = status
         await account.close()
 
     asyncio.run(main())
 
 
-def page(metrics: Metrics) -> dict[str, float]:
-    return samples_of(asyncio.run(metrics.page()).decode())
+def page(metrics: GatewayMetrics) -> dict[str, float]:
+    return samples_of(asyncio.run(metrics.render()).decode())
 
 
 def total(found: dict[str, float], name: str, label: str = "") -> float:
@@ -38,7 +38,7 @@ def total(found: dict[str, float], name: str, label: str = "") -> float:
 
 
 def test_series_are_bounded_for_many_adapters_and_keys():
-    metrics = Metrics()
+    metrics = GatewayMetrics()
     for place in range(2000):
         answer(metrics, f"a{place % 1000}", f"k{place % 7}")
     found = page(metrics)
@@ -54,7 +54,7 @@ def test_series_are_bounded_for_many_adapters_and_keys():
 
 
 def test_hot_adapter_gets_its_own_series_and_other_never_decreases():
-    metrics = Metrics()
+    metrics = GatewayMetrics()
     for place in range(MAX_MODELS + 10):
         answer(metrics, f"a{place}", "k")
     before = page(metrics)
@@ -71,20 +71,20 @@ def test_hot_adapter_gets_its_own_series_and_other_never_decreases():
 
 @pytest.mark.parametrize("taken", ["model", "pair"])
 def test_series_dropped_during_a_request_is_not_recreated(taken):
-    metrics = Metrics()
+    metrics = GatewayMetrics()
 
     async def main():
-        account = Account(metrics, "id", path=PATH, model="lost", key="lost-key", status=200)
-        account.ask(7)
+        account = RequestStats(metrics, "id", path=PATH, model="lost", key="lost-key", status=200)
+        account.record_submission(7)
         for place in range(MAX_MODELS if taken == "model" else MAX_PAIRS):
             for _ in range(3):
-                other = Account(
+                other = RequestStats(
                     metrics, "id", path=PATH, model=f"a{place}" if taken == "model" else "lost", key=f"k{place}"
                 )
-                other.ask(7)
+                other.record_submission(7)
                 await other.close()
-        between_s = account.take(TokenEvent("r", 5, prefill_s=0.0), None)
-        account.take(TokenEvent("r", 6, "length"), between_s)
+        between_s = account.record_event(TokenEvent("r", 5, prefill_s=0.0), None)
+        account.record_event(TokenEvent("r", 6, "length"), between_s)
         await account.close()
 
     asyncio.run(main())
@@ -97,7 +97,7 @@ def test_series_dropped_during_a_request_is_not_recreated(taken):
 
 
 def test_model_sums_are_correct_with_many_keys():
-    metrics = Metrics()
+    metrics = GatewayMetrics()
     for place in range(MAX_PAIRS + 50):
         answer(metrics, "busy", f"k{place}")
     found = page(metrics)
@@ -106,16 +106,16 @@ def test_model_sums_are_correct_with_many_keys():
 
 
 def test_errors_are_counted_by_model_and_key():
-    metrics = Metrics()
+    metrics = GatewayMetrics()
     answer(metrics, "helper", "team", status=500)
     name = f'lmray_serve_requests_total{{key="team",model="helper",path="{PATH}",status="500"}}'
     assert page(metrics)[name] == 1
 
 
 def test_every_series_is_a_declared_metric():
-    metrics = Metrics()
+    metrics = GatewayMetrics()
     answer(metrics, "helper", "team")
     metrics.filtered.labels("secrets", "answers", "secrets", "refuse").inc()
     found = {one.partition("{")[0] for one in page(metrics)}
     ends = ("", "_bucket", "_sum", "_count")
-    assert found and all(any(one.removesuffix(end) in SERVE for end in ends) for one in found)
+    assert found and all(any(one.removesuffix(end) in SERVE_METRICS for end in ends) for one in found)

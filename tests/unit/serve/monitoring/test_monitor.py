@@ -26,9 +26,9 @@ from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.serve.keys import ApiKey
 from lmray.serve.models import catalog
 from lmray.serve.models.canaries import Canaries
-from lmray.serve.models.catalog import Catalogue
+from lmray.serve.models.catalog import AdapterCatalog
 from lmray.serve.monitoring.monitor import Monitoring
-from lmray.serve.monitoring.samples import Sample, Scorer
+from lmray.serve.monitoring.samples import CompletionScorer, DriftSample
 from lmray.serve.replica.live import LiveEngine
 from tests.unit.serve.http.test_middleware import metrics as samples_of
 from tests.unit.serve.replica.test_live import Place
@@ -39,8 +39,8 @@ ADMIN = {"Authorization": "Bearer operator"}
 
 @pytest.fixture
 def place(tmp_path, tiny_model, monkeypatch) -> Place:
-    monkeypatch.setattr(catalog, "EVERY_S", 0.0)
-    monkeypatch.setattr(catalog, "PATIENCE_S", 10.0)
+    monkeypatch.setattr(catalog, "POLL_INTERVAL_S", 0.0)
+    monkeypatch.setattr(catalog, "MAX_WAIT_S", 10.0)
     return Place(tmp_path, tiny_model)
 
 
@@ -53,7 +53,7 @@ class Here:
     def stream(self, request):
         return self.live.stream(request)
 
-    async def everywhere(self, method: str, *arguments):
+    async def call_all(self, method: str, *arguments):
         found = getattr(self.live, method)(*arguments)
         return [await found if asyncio.iscoroutine(found) else found]
 
@@ -65,7 +65,7 @@ class Endpoint:
         admin = ApiKey(name="admin", sha256=hashlib.sha256(b"operator").hexdigest())
         plan = replace(place.plan("*"), admin_keys=(admin,), monitor=EndpointMonitor(**settings))
         self.monitoring = Monitoring(Here(live), plan, tokenizer, place.store)
-        adapters = Catalogue(place.store, plan.served, plan.fit, reserved="tiny")
+        adapters = AdapterCatalog(place.store, plan.served, plan.adapter_requirements, reserved="tiny")
         adapters.refresh()
         fleet = Fleet(Here(live), adapters, Canaries(place.store, "endpoint"), observe=self.monitoring.observe)
         app = self.app = make_app(fleet, tokenizer, GatewaySettings("tiny", 64))
@@ -80,7 +80,7 @@ class Endpoint:
             answer = await self.client.post("/v1/completions", json=told)
             assert answer.status_code == 200
             if self.monitoring.scoring is not None:
-                await self.monitoring.scoring.settle()
+                await self.monitoring.scoring.join()
 
     async def metrics(self) -> dict[str, float]:
         return samples_of((await self.client.get("/metrics")).text)
@@ -92,7 +92,7 @@ def keep_plain(place: Place) -> Artifact:
     shutil.copytree(place.root / "adapter-1", folder)
     weights = load_file(folder / "adapter_model.safetensors")
     save_file({name: one * ("lora_A" in name) for name, one in weights.items()}, folder / "adapter_model.safetensors")
-    artifact = place.artifacts.keep("helper", folder, base={"source": "tiny", "digest": place.digest})
+    artifact = place.artifacts.register("helper", folder, base={"source": "tiny", "digest": place.digest})
     return place.artifacts.promote(artifact.ref, "production")
 
 
@@ -144,7 +144,9 @@ def test_perplexity_matches_transformers(place, tokenizer):
     async def main() -> dict[str, float]:
         live = place.start("*")
         await live.start()
-        found = await Scorer(Here(live), tokenizer, Monitor()).score(Sample("helper@1", prompt, answer, True))
+        found = await CompletionScorer(Here(live), tokenizer, Monitor()).score(
+            DriftSample("helper@1", prompt, answer, True)
+        )
         await live.engine.close()
         return found
 

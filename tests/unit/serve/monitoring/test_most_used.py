@@ -29,7 +29,7 @@ def test_similar_counts_do_not_flap():
 
 
 def test_unused_name_fades_and_is_replaced(monkeypatch):
-    monkeypatch.setattr(metrics, "FORGET_EVERY", 10)
+    monkeypatch.setattr(metrics, "DECAY_EVERY", 10)
     dropped = []
     most: MostUsed[str] = MostUsed(1, dropped.append)
     for _ in range(40):
@@ -40,7 +40,7 @@ def test_unused_name_fades_and_is_replaced(monkeypatch):
 
 
 def test_memory_is_bounded_by_recent_names(monkeypatch):
-    monkeypatch.setattr(metrics, "FORGET_EVERY", 100)
+    monkeypatch.setattr(metrics, "DECAY_EVERY", 100)
     most: MostUsed[int] = MostUsed(5, lambda name: None)
     for name in range(10_000):
         most.use(name)

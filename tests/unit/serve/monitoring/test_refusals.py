@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lmray.serve.monitoring.samples import LOOKED_AT, Refusals
+from lmray.serve.monitoring.samples import REFUSAL_PREFIX_CHARS, RefusalDetector
 
 
 @pytest.mark.parametrize(
@@ -26,7 +26,7 @@ from lmray.serve.monitoring.samples import LOOKED_AT, Refusals
     ],
 )
 def test_refusals_are_found(text):
-    assert Refusals().match(text)
+    assert RefusalDetector().match(text)
 
 
 @pytest.mark.parametrize(
@@ -39,13 +39,13 @@ def test_refusals_are_found(text):
         "An AI is a program.",
         "答えは四です。",
         "回答します。",
-        "x" * LOOKED_AT + "I'm sorry",
+        "x" * REFUSAL_PREFIX_CHARS + "I'm sorry",
     ],
 )
 def test_ordinary_completions_are_not_refusals(text):
-    assert not Refusals().match(text)
+    assert not RefusalDetector().match(text)
 
 
 def test_the_list_can_be_extended():
-    assert not Refusals().match("No puedo ayudar.")
-    assert Refusals((r"no puedo",)).match("No puedo ayudar.")
+    assert not RefusalDetector().match("No puedo ayudar.")
+    assert RefusalDetector((r"no puedo",)).match("No puedo ayudar.")

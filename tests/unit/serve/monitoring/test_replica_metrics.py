@@ -7,7 +7,7 @@ from functools import partial
 
 from lmray.engines._remote.engine import METRICS
 from lmray.errors import RemoteError
-from lmray.serve.monitoring.metrics import Metrics
+from lmray.serve.monitoring.metrics import GatewayMetrics
 from lmray.serve.monitoring.replica_metrics import ReplicaMetrics
 from tests.unit.serve.http.test_middleware import metrics as samples_of
 
@@ -50,7 +50,7 @@ class Replicas:
     def __init__(self, *stats):
         self.stats = list(stats)
 
-    async def everywhere(self, method, *arguments):
+    async def call_all(self, method, *arguments):
         assert (method, arguments) == ("stats", ())
         for one in self.stats:
             if isinstance(one, Exception):
@@ -62,12 +62,12 @@ def pages(replicas: Replicas, *before):
     """One scrape after each callback in `before`."""
 
     async def main():
-        metrics, numbers = Metrics(), ReplicaMetrics(partial(replicas.everywhere, "stats"))
-        metrics.add(numbers, numbers.look)
+        metrics, numbers = GatewayMetrics(), ReplicaMetrics(partial(replicas.call_all, "stats"))
+        metrics.add(numbers, numbers.refresh)
         found = []
         for change in before or (lambda: None,):
             change()
-            found.append(samples_of((await metrics.page()).decode()))
+            found.append(samples_of((await metrics.render()).decode()))
         return found
 
     return asyncio.run(main())

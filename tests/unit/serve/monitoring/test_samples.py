@@ -13,15 +13,15 @@ import pytest
 
 from lmray.config.monitor import Monitor
 from lmray.data.filters.regex import Regex
-from lmray.engines.base import Request, Sampling, TokenEvent, TokenLogprob
+from lmray.engines.base import Request, SamplingParams, TokenEvent, TokenLogprob
 from lmray.errors import LmrayError, RemoteError
 from lmray.serve.fleet.fleet import Fleet
 from lmray.serve.models.canaries import Canaries
-from lmray.serve.models.catalog import Catalogue, Line
+from lmray.serve.models.catalog import AdapterCatalog, CatalogEntry
 from lmray.serve.monitoring import sampled, samples
-from lmray.serve.monitoring.drift import Drift
-from lmray.serve.monitoring.sampled import CompletionSampler, Scoring
-from lmray.serve.monitoring.samples import KeptAnswers, Scorer
+from lmray.serve.monitoring.drift import DriftDetector
+from lmray.serve.monitoring.sampled import CompletionSampler, ScoringQueue
+from lmray.serve.monitoring.samples import CompletionScorer, SampleStore
 from lmray.storage.file_store import FileStore
 from tests.unit.serve.stores import FIT
 
@@ -53,7 +53,7 @@ class Replicas:
             raise self.error
         yield TokenEvent(request.id, None, "stop")
 
-    async def everywhere(self, method: str, *arguments):
+    async def call_all(self, method: str, *arguments):
         return [method, *arguments]
 
 
@@ -62,7 +62,7 @@ class Place:
 
     def __init__(self, store: FileStore, tokenizer, replicas: Replicas, **settings):
         told = Monitor(**{"sample_fraction": 1.0, **settings})
-        self.drift, self.scores = Drift(store, "endpoint", told), []
+        self.drift, self.scores = DriftDetector(store, "endpoint", told), []
         add = self.drift.add
 
         async def noted(version: str, scores) -> None:
@@ -70,19 +70,19 @@ class Place:
             await add(version, scores)
 
         self.drift.add = noted  # type: ignore[method-assign]
-        kept = KeptAnswers(store, "endpoint", told.retention) if told.retention else None
-        self.scoring = Scoring(self.drift, Scorer(replicas, tokenizer, told), kept=kept)
+        kept = SampleStore(store, "endpoint", told.retention) if told.retention else None
+        self.scoring = ScoringQueue(self.drift, CompletionScorer(replicas, tokenizer, told), sample_store=kept)
         rng = random.Random(0)
         sampler = CompletionSampler(
             self.scoring, base_version="tiny@dddddddddddd", fraction=told.sample_fraction, rng=rng
         )
-        catalog = Catalogue(store, [], FIT)
-        catalog._entries[VERSION] = Line(None, SimpleNamespace(ref=VERSION))  # type: ignore[arg-type]
+        catalog = AdapterCatalog(store, [], FIT)
+        catalog._entries[VERSION] = CatalogEntry(None, SimpleNamespace(ref=VERSION))  # type: ignore[arg-type]
         self.fleet = Fleet(replicas, catalog, Canaries(store, "endpoint"), observe=sampler.observe)
 
     async def ask(self, prompt_ids=(10, 11, 12), *, adapter: str | None = VERSION, take: int | None = None, num=9):
         """A completion, or its first `take` events."""
-        stream = self.fleet.stream(Request("r", tuple(prompt_ids), Sampling(max_tokens=num), adapter))
+        stream = self.fleet.stream(Request("r", tuple(prompt_ids), SamplingParams(max_tokens=num), adapter))
         seen = []
         async for event in stream:
             seen.append(event)
@@ -104,7 +104,7 @@ def test_completion_passes_unchanged_and_is_scored_by_version(place, ids):
         events = await here.ask()
         assert [event.token_id for event in events] == [*ids("abc"), None]
         await here.ask(adapter=None)
-        await here.scoring.settle()
+        await here.scoring.join()
         scores = {"length": 3.0, "refusal": 0.0, "log_perplexity": (3 + 4 + 5) / 3}
         assert here.scores == [(VERSION, scores), ("tiny@dddddddddddd", scores)]
         one = replicas.read[0]
@@ -130,7 +130,7 @@ def test_merged_model_is_scored_by_the_version_in_its_events(place, ids):
         here.fleet._merged = {"support": own}
         for own.version in ("support@aaaaaaaaaaaa", "support@bbbbbbbbbbbb", None):
             await here.ask(adapter="support")
-            await here.scoring.settle()
+            await here.scoring.join()
         assert [version for version, _ in here.scores] == ["support@aaaaaaaaaaaa", "support@bbbbbbbbbbbb"]
         assert own.read == [] and len(base.read) == 2, "the perplexity is the base model's"
 
@@ -144,7 +144,7 @@ def test_custom_refusal_phrases(place, ids):
         own = place(Replicas(ids("No puedo.")), refusals=("no puedo",))
         await own.ask()
         for one in (here, own):
-            await one.scoring.settle()
+            await one.scoring.join()
             assert one.scores[0][1]["refusal"] == 1.0
 
     asyncio.run(main())
@@ -155,7 +155,7 @@ def test_base_model_is_not_called_without_perplexity(place, ids):
         replicas = Replicas(ids("abc"))
         here = place(replicas, perplexity=False)
         await here.ask()
-        await here.scoring.settle()
+        await here.scoring.join()
         assert here.scores == [(VERSION, {"length": 3.0, "refusal": 0.0})] and replicas.read == []
 
     asyncio.run(main())
@@ -163,13 +163,13 @@ def test_base_model_is_not_called_without_perplexity(place, ids):
 
 def test_perplexity_input_is_bounded(place, ids, monkeypatch):
     monkeypatch.setattr(samples, "MAX_CONTEXT_TOKENS", 2)
-    monkeypatch.setattr(samples, "MAX_ANSWER_TOKENS", 3)
+    monkeypatch.setattr(samples, "MAX_COMPLETION_TOKENS", 3)
 
     async def main():
         replicas = Replicas(ids("abcdefgh"))
         here = place(replicas)
         await here.ask()
-        await here.scoring.settle()
+        await here.scoring.join()
         assert replicas.read[0].prompt_ids == (11, 12, *ids("abc"))
         assert here.scores[0][1] == {"length": 8.0, "refusal": 0.0, "log_perplexity": 3.0}
 
@@ -180,7 +180,7 @@ def test_completion_cut_by_a_stop_string_has_no_length(place, ids):
     async def main():
         here = place(Replicas(ids("abcdef")), perplexity=False)
         await here.ask(take=2)
-        await here.scoring.settle()
+        await here.scoring.join()
         assert here.scores == [(VERSION, {"refusal": 0.0})]
 
     asyncio.run(main())
@@ -199,12 +199,12 @@ def test_failures_disconnects_and_prefill_only_requests_are_not_scored(place, id
         await asyncio.sleep(0)
         left.cancel()
         await asyncio.wait({left})
-        await here.scoring.settle()
+        await here.scoring.join()
         assert here.scores == []
         replicas.error = None
         replicas.begins.set()
         await here.ask()
-        await here.scoring.settle()
+        await here.scoring.join()
         assert len(here.scores) == 1, "those that ended are not waited for"
 
     asyncio.run(main())
@@ -215,7 +215,7 @@ def test_only_the_sample_fraction_is_scored(place, ids):
         here = place(Replicas(ids("a")), sample_fraction=0.1, perplexity=False)
         for _ in range(1000):
             await here.ask()
-            await here.scoring.settle()
+            await here.scoring.join()
         return len(here.scores)
 
     assert 70 <= asyncio.run(main()) <= 130
@@ -233,11 +233,11 @@ def test_scoring_pauses_while_a_request_waits_and_drops_the_oldest(place, ids, m
         here.fleet.replicas = others
         for place_ in range(6):
             await here.ask(prompt_ids=(place_ + 20,))
-        await here.scoring.settle()
+        await here.scoring.join()
         assert others.read == [] == replicas.read and here.drift.missed == 2
         replicas.begins.set()
         await waits
-        await here.scoring.settle()
+        await here.scoring.join()
         assert [one.prompt_ids[0] for one in replicas.read] == [23, 24, 25, 10] and here.drift.missed == 3
 
     asyncio.run(main())
@@ -249,7 +249,7 @@ def test_retention(place, tmp_path, tokenizer, ids, retention):
         here = place(Replicas(ids("an answer of the model's")), retention=retention, window=20)
         for turn in range(25):
             await here.ask(prompt_ids=ids(f"{SECRET} {turn}"))
-            await here.scoring.settle()
+            await here.scoring.join()
 
     asyncio.run(main())
     files = [path for path in tmp_path.rglob("*") if path.is_file()]
@@ -266,18 +266,18 @@ def test_retention(place, tmp_path, tokenizer, ids, retention):
 
 def test_retention_resumes_after_a_restart(tmp_path):
     store = FileStore(tmp_path)
-    first = KeptAnswers(store, "endpoint", 3)
+    first = SampleStore(store, "endpoint", 3)
     for turn in range(4):
-        first.keep({"turn": turn, "answer": ""})
-    again = KeptAnswers(store, "endpoint", 3)
-    again.keep({"turn": 4, "answer": ""})
+        first.save({"turn": turn, "answer": ""})
+    again = SampleStore(store, "endpoint", 3)
+    again.save({"turn": 4, "answer": ""})
     turns = [json.loads(path.read_text())["turn"] for path in sorted(tmp_path.glob("endpoints/endpoint/samples/*"))]
     assert turns == [3, 4, 2]
 
 
 def test_filtered_text_is_not_retained(tmp_path):
     hidden = Regex(pattern="[0-9]+", replacement="#", on="answers")
-    KeptAnswers(FileStore(tmp_path), "endpoint", 3, [hidden]).keep({"answer": "call 110"})
+    SampleStore(FileStore(tmp_path), "endpoint", 3, [hidden]).save({"answer": "call 110"})
     [path] = tmp_path.glob("endpoints/endpoint/samples/*")
     assert json.loads(path.read_text()) == {"answer": "call #"}
 
@@ -285,7 +285,7 @@ def test_filtered_text_is_not_retained(tmp_path):
 def test_tool_call_is_retained_as_filtered(tmp_path):
     hidden = Regex(pattern="bob@", replacement="#", on="answers")
     called = r'So: <tool_call>{"name": "f", "arguments": {"to": "bob\u0040x.org"}}</tool_call>'
-    KeptAnswers(FileStore(tmp_path), "endpoint", 3, [hidden]).keep({"answer": called})
+    SampleStore(FileStore(tmp_path), "endpoint", 3, [hidden]).save({"answer": called})
     [path] = tmp_path.glob("endpoints/endpoint/samples/*")
     assert "#x.org" in path.read_text() and "u0040" not in path.read_text()
 
@@ -296,13 +296,13 @@ def test_engine_without_prompt_logprobs_is_logged_and_monitoring_continues(place
         replicas.tells = False
         here = place(replicas)
         await here.ask(ids(SECRET))
-        await here.scoring.settle()
+        await here.scoring.join()
         assert here.scores == [] and here.drift.missed == 1
         assert "no prompt log-probabilities" in caplog.text and "monitor.perplexity: false" in caplog.text
         assert SECRET not in caplog.text
         replicas.tells = True
         await here.ask()
-        await here.scoring.settle()
+        await here.scoring.join()
         assert len(here.scores) == 1
 
     asyncio.run(main())
@@ -318,9 +318,9 @@ def test_unwritable_store_does_not_stop_monitoring(place, ids, caplog):
         assert here.scoring._sample_store is not None
         here.scoring._sample_store.keep = fail  # type: ignore[method-assign]
         await here.ask()
-        await here.scoring.settle()
+        await here.scoring.join()
         await here.ask()
-        await here.scoring.settle()
+        await here.scoring.join()
         assert len(here.scores) == 2 and caplog.text.count("No space left on device") == 2
 
     asyncio.run(main())
@@ -342,7 +342,7 @@ def test_unexpected_error_is_logged_without_the_completion(place, ids, caplog, m
         await asyncio.sleep(0)
         replicas.begins.set()
         await asyncio.gather(*waits)
-        await here.scoring.settle()
+        await here.scoring.join()
         assert (len(here.scores), here.drift.missed) == (1, 1), "one task scores both"
         assert f"of `{VERSION}` was not scored: ValueError" in caplog.text and SECRET not in caplog.text
 

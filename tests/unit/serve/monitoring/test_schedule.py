@@ -13,10 +13,10 @@ from lmray.artifacts.evaluations import Evaluations
 from lmray.config import dump
 from lmray.context import Result
 from lmray.errors import ConfigError, LmrayError, RemoteError
-from lmray.evaluate.recheck import recheck, versions
+from lmray.evaluate.recheck import check_regressions, resolve_versions
 from lmray.job import EvaluateJob, ServeJob
 from lmray.serve.monitoring import schedule as module
-from lmray.serve.monitoring.schedule import RETRY_S, Evaluator
+from lmray.serve.monitoring.schedule import RETRY_S, EvaluationScheduler
 from lmray.serve.prepare import check_evaluations, prepare_endpoint
 from lmray.storage.store import open_store
 from lmray.testing.waiting import wait_until
@@ -39,7 +39,7 @@ class Runs:
         self.fails: Exception | None = None
         self.keeps, self.waits = True, False
         self.worse: list[str] = []
-        self.moves: list[Callable[[], object]] = []
+        self.update_steps: list[Callable[[], object]] = []
         """Callbacks before and after the next evaluation, last first."""
 
     def __call__(self, job: EvaluateJob, *, ended: Callable[[], bool]) -> Result:
@@ -51,13 +51,13 @@ class Runs:
         if waits:
             wait_until(ended, "the end")
             return Result("stopped", run=job.name)
-        if self.moves:
-            self.moves.pop()()
-        measured = versions(job)
+        if self.update_steps:
+            self.update_steps.pop()()
+        measured = resolve_versions(job)
         if self.keeps:
-            recheck(job, {"production": {"eval.loss": 1.0}}, measured, run=job.name)
-        if self.moves:
-            self.moves.pop()()
+            check_regressions(job, {"production": {"eval.loss": 1.0}}, measured, run=job.name)
+        if self.update_steps:
+            self.update_steps.pop()()
         details = {"worse": self.worse, "versions": measured}
         return Result("failed" if self.worse else "succeeded", run=job.name, details=details)
 
@@ -74,25 +74,25 @@ def now(monkeypatch) -> list[float]:
     return found
 
 
-def evaluator(job: ServeJob, runs: Runs, now: list[float]) -> Evaluator:
-    return Evaluator(lambda: job, threading.Event(), run=runs, clock=lambda: now[0])
+def evaluator(job: ServeJob, runs: Runs, now: list[float]) -> EvaluationScheduler:
+    return EvaluationScheduler(lambda: job, threading.Event(), run=runs, clock=lambda: now[0])
 
 
 def test_evaluation_runs_daily_and_at_once_for_a_new_version(serving, now, tmp_path):
     runs, job = Runs(), serving("nightly", "weekly", evaluate={"tasks": ["loss", "f1"], "base": False})
     one = evaluator(job, runs, now)
-    one.look()
+    one.poll()
     assert runs.names == ["nightly"], "the other would measure the same"
     now[0] += 23.9 * HOUR_S
-    one.look()
-    evaluator(job, runs, now).look()  # a restarted endpoint
+    one.poll()
+    evaluator(job, runs, now).poll()  # a restarted endpoint
     assert len(runs.names) == 1
     now[0] += 0.1 * HOUR_S
-    one.look()
+    one.poll()
     assert len(runs.names) == 2
     keep_version(tmp_path, "adapter-0", seed=9)
-    one.look()
-    one.look()
+    one.poll()
+    one.poll()
     assert len(runs.names) == 3
     (made,) = {(job.storage, job.resources.cpus_per_worker) for job in runs.jobs}
     assert made == (str(tmp_path / "store"), 1), "in the endpoint's store, on one core"
@@ -101,21 +101,21 @@ def test_evaluation_runs_daily_and_at_once_for_a_new_version(serving, now, tmp_p
 def test_version_that_returns_to_its_stage_is_evaluated_next(serving, now, tmp_path):
     runs, store = Runs(), open_store(str(tmp_path / "store"))
     one = evaluator(serving("nightly"), runs, now)
-    runs.moves = [
+    runs.update_steps = [
         lambda: Artifacts(store).rollback("adapter-0", "production"),
         lambda: keep_version(tmp_path, "adapter-0", seed=9),
     ]
-    one.look()
-    one.look()
-    one.look()
-    measured = [found.version for found in Evaluations(store).of("adapter-0")]
+    one.poll()
+    one.poll()
+    one.poll()
+    measured = [found.version for found in Evaluations(store).history("adapter-0")]
     assert len(runs.names) == 2 and measured[1] == Artifacts(store).find("adapter-0@production").ref != measured[0]
 
 
 def test_regression_is_logged(serving, now, caplog):
     runs = Runs()
     runs.worse = ["adapter-0@1: eval.loss is 3, was 2"]
-    evaluator(serving("nightly"), runs, now).look()
+    evaluator(serving("nightly"), runs, now).poll()
     assert [one.getMessage() for one in caplog.records] == ["evaluation `nightly`: adapter-0@1: eval.loss is 3, was 2"]
 
 
@@ -132,15 +132,15 @@ def test_failed_evaluation_is_logged_and_retried_without_blocking_others(serving
     job = job.changed({"monitor.evaluations.1.job.evaluate.tasks": ["f1", "loss"]})
     one = evaluator(job, runs, now)
     runs.fails = error
-    one.look()
+    one.poll()
     assert runs.names == ["first", "second"]
     told = [record.getMessage() for record in caplog.records]
     assert told == [f"evaluation `{name}` failed: {said}" for name in ("first", "second")]
     runs.fails = None
-    one.look()
+    one.poll()
     assert len(runs.names) == 2
     now[0] += RETRY_S
-    one.look()
+    one.poll()
     assert runs.names == ["first", "second"] * 2
 
 
@@ -152,26 +152,26 @@ def test_transient_store_error_does_not_delay_an_evaluation(serving, now, caplog
         raise OSError("stale handle")
 
     with monkeypatch.context() as patch:
-        patch.setattr(module, "versions", away)
-        one.look()
-        one.look()
+        patch.setattr(module, "resolve_versions", away)
+        one.poll()
+        one.poll()
     assert len(caplog.records) == 1 and not runs.names, "said once"
-    one.look()
+    one.poll()
     assert runs.names == ["nightly"]
 
 
 def test_new_version_or_job_skips_the_retry_delay(serving, now, tmp_path):
     runs, jobs = Runs(), [serving("nightly")]
     runs.fails = RemoteError("cluster", "a node is lost")
-    one = Evaluator(lambda: jobs[0], threading.Event(), run=runs, clock=lambda: now[0])
-    one.look()
-    one.look()
+    one = EvaluationScheduler(lambda: jobs[0], threading.Event(), run=runs, clock=lambda: now[0])
+    one.poll()
+    one.poll()
     assert len(runs.names) == 1
     keep_version(tmp_path, "adapter-0", seed=9)
-    one.look()
+    one.poll()
     assert len(runs.names) == 2
     jobs[0] = jobs[0].changed({"monitor.evaluations.0.job.tolerances": {"eval.loss": 0.5}})
-    one.look()
+    one.poll()
     assert len(runs.names) == 3
 
 
@@ -179,18 +179,18 @@ def test_evaluation_without_a_record_is_not_repeated_at_once(serving, now):
     runs = Runs()
     runs.keeps = False
     one = evaluator(serving("nightly"), runs, now)
-    one.look()
-    one.look()
+    one.poll()
+    one.poll()
     now[0] -= 10 * RETRY_S  # the clock is set back
-    one.look()
+    one.poll()
     assert len(runs.names) == 2
 
 
 def test_update_cancels_a_removed_evaluation_and_runs_its_successor(serving, now):
     runs, jobs = Runs(), [serving("nightly", "late")]
     runs.waits = True
-    one = Evaluator(lambda: jobs[0], threading.Event(), run=runs, clock=lambda: now[0])
-    looking = threading.Thread(target=one.look)
+    one = EvaluationScheduler(lambda: jobs[0], threading.Event(), run=runs, clock=lambda: now[0])
+    looking = threading.Thread(target=one.poll)
     looking.start()
     wait_until(lambda: runs.names, "the first")
     runs.waits = False
@@ -200,16 +200,16 @@ def test_update_cancels_a_removed_evaluation_and_runs_its_successor(serving, now
 
 
 def test_polls_until_the_endpoint_stops(serving, now, monkeypatch):
-    monkeypatch.setattr(module, "LOOK_S", 0.001)
+    monkeypatch.setattr(module, "POLL_INTERVAL_S", 0.001)
     runs, ends, job = Runs(), threading.Event(), serving("nightly")
-    one = Evaluator(lambda: job, ends, run=runs, clock=lambda: now[0])
+    one = EvaluationScheduler(lambda: job, ends, run=runs, clock=lambda: now[0])
     one.start()
     one.start()
     wait_until(lambda: runs.names, "a first one")
     ends.set()
     one.join(60)
     now[0] += 25 * HOUR_S
-    one.look()
+    one.poll()
     assert runs.names == ["nightly"]
 
 
@@ -234,7 +234,7 @@ def test_invalid_evaluation_is_rejected_before_the_endpoint_starts(serving, chan
 def test_update_does_not_need_the_data_of_unchanged_evaluations(serving, tiny_data):
     job = serving("nightly")
     tiny_data.unlink()
-    prepare_endpoint(job, listens=True)
+    prepare_endpoint(job, is_running=True)
     check_evaluations(job, known=job.evaluations)
     with pytest.raises(LmrayError, match=r"evaluations\.0\.job: .*データ"):
         check_evaluations(job)

@@ -12,7 +12,7 @@ import httpx
 import pytest
 
 from lmray.serve.http import gateway
-from lmray.serve.http.gateway import READERS, GatewaySettings, make_app
+from lmray.serve.http.gateway import NUM_TOKENIZER_THREADS, GatewaySettings, make_app
 from tests.unit.serve.asgi import post
 from tests.unit.serve.conftest import MAX_LENGTH
 from tests.unit.serve.fakes import FakeBackend
@@ -82,14 +82,14 @@ def test_slow_tokenization_does_not_block_other_requests(gate, ids):
 
 def test_slow_body_parsing_does_not_block_other_requests(tokenizer, ids, monkeypatch):
     app = make_app(FakeBackend(ids("x")), tokenizer, GatewaySettings("tiny", MAX_LENGTH))
-    entered, opened, read = threading.Event(), threading.Event(), gateway.read_request
+    entered, opened, read = threading.Event(), threading.Event(), gateway.parse_request
 
     def held(kind: Any, body: Any) -> Any:
         entered.set()
         assert opened.wait(60)
         return read(kind, body)
 
-    monkeypatch.setattr(gateway, "read_request", held)
+    monkeypatch.setattr(gateway, "parse_request", held)
 
     async def main(client: httpx.AsyncClient):
         slow = asyncio.ensure_future(completion(client, "x"))
@@ -132,15 +132,17 @@ def test_concurrent_tokenization_is_bounded(gate, ids):
     app = make_app(FakeBackend(ids("x")), gate, GatewaySettings("tiny", MAX_LENGTH))
 
     async def main(client: httpx.AsyncClient):
-        slow = [asyncio.ensure_future(completion(client, f"held {place}")) for place in range(READERS + 3)]
-        for _ in range(READERS):
+        slow = [
+            asyncio.ensure_future(completion(client, f"held {place}")) for place in range(NUM_TOKENIZER_THREADS + 3)
+        ]
+        for _ in range(NUM_TOKENIZER_THREADS):
             await asyncio.to_thread(gate.entered.acquire)
         assert (await client.get("/health")).status_code == 200
         gate.opened.set()
         return [answer.status_code for answer in await asyncio.gather(*slow)]
 
-    assert with_client(app, main) == [200] * (READERS + 3)
-    assert gate.most == READERS
+    assert with_client(app, main) == [200] * (NUM_TOKENIZER_THREADS + 3)
+    assert gate.most == NUM_TOKENIZER_THREADS
 
 
 def test_rate_limited_key_is_rejected_before_tokenization(gate, ids):
@@ -183,7 +185,7 @@ def test_disconnect_before_tokenization_sends_nothing_to_the_engine(gate, ids, l
     app = make_app(backend, gate, GatewaySettings("tiny", MAX_LENGTH))
 
     async def main(client: httpx.AsyncClient):
-        num = READERS if leaves_in == "the queue" else 0
+        num = NUM_TOKENIZER_THREADS if leaves_in == "the queue" else 0
         others = [asyncio.ensure_future(completion(client, f"held {place}")) for place in range(num)]
         for _ in range(num):
             await asyncio.to_thread(gate.entered.acquire)

@@ -8,7 +8,7 @@ import pytest
 
 from lmray.config.endpoint import HttpLimits
 from lmray.data.filters.regex import Regex
-from lmray.serve.protocol.fields import IGNORED
+from lmray.serve.protocol.fields import IGNORED_HEADER
 from lmray.serve.protocol.openai import ChatRequest
 from tests.unit.serve.fakes import FakeBackend
 from tests.unit.serve.http.test_bad_input import MARKER, VALID, check_refused
@@ -98,7 +98,7 @@ def test_message_and_part_limits_are_configurable(call):
 )
 def test_openai_response_messages_are_accepted_as_input(turn, shown):
     (message,) = ChatRequest.model_validate({"model": "tiny", "messages": [turn]}).messages
-    assert message.plain() == {"role": turn["role"], **shown}
+    assert message.to_template_dict() == {"role": turn["role"], **shown}
 
 
 def test_neutral_settings_are_accepted(call):
@@ -109,7 +109,7 @@ def test_neutral_settings_are_accepted(call):
     assert backend.requests[0].sampling.top_k == 0
     options["include_obfuscation"] = True
     response = call(backend, "POST", "/v1/chat/completions", json=body)
-    assert response.headers[IGNORED] == "stream_options.include_obfuscation"
+    assert response.headers[IGNORED_HEADER] == "stream_options.include_obfuscation"
 
 
 @pytest.mark.parametrize(

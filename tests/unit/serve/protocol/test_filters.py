@@ -15,7 +15,7 @@ from lmray.data.filters.base import TextFilter
 from lmray.data.filters.regex import Regex
 from lmray.errors import ConfigError
 from lmray.job import load
-from lmray.serve.protocol.filters import FilteredText
+from lmray.serve.protocol.filters import FilterChain
 from tests.unit.serve.fakes import FakeBackend
 from tests.unit.serve.http.test_gateway import TOOL, sse, text_of
 from tests.unit.serve.protocol.test_tools import TEMPLATE
@@ -27,7 +27,7 @@ CODE = Regex(label="code-word", pattern="(?i)合言葉|open sesame")
 def passed(text: str, sizes: list[int], *filters: TextFilter) -> tuple[str, bool, list[str]]:
     """Stream `text` through `filters` in chunks of `sizes`; return the output, whether it was stopped, and the
     matches."""
-    way, sent, found = FilteredText(filters), "", []
+    way, sent, found = FilterChain(filters), "", []
     place = 0
     for size in [*sizes, len(text)]:
         piece, place = text[place : place + size], place + size
@@ -76,7 +76,7 @@ def test_nothing_from_a_blocking_match_onward_is_sent(sizes):
 
 
 def test_holdback_is_bounded_by_the_match_length():
-    way = FilteredText([MAIL])
+    way = FilterChain([MAIL])
     assert way.push("x " * 50, last=False)[0] == ("x " * 50)[:-20]
 
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lmray.serve.protocol.json_text import json_parts
+from lmray.serve.protocol.json_text import iter_json_parts
 
 VALUES = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False, allow_infinity=False) | st.text(max_size=5),
@@ -19,13 +19,13 @@ VALUES = st.recursive(
 
 @given(VALUES)
 def test_parts_join_to_the_same_json(value):
-    assert "".join(json_parts(value)) == json.dumps(value, ensure_ascii=False, separators=(",", ":"))
+    assert "".join(iter_json_parts(value)) == json.dumps(value, ensure_ascii=False, separators=(",", ":"))
 
 
 @pytest.mark.parametrize("num", [0, 1, 255, 256, 257, 1000])
 @pytest.mark.parametrize("item", [1, {"a": [1]}, "\u65e5"])
 def test_parts_are_short(num, item):
     value = {"choices": [{"logprobs": [item] * num}] * 3}
-    parts = list(json_parts(value))
+    parts = list(iter_json_parts(value))
     assert json.loads("".join(parts)) == value
     assert max(map(len, parts)) <= 256 * (len(json.dumps(item)) + 1) + 2

@@ -9,7 +9,7 @@ from tokenizers import Tokenizer, decoders, models
 from transformers import PreTrainedTokenizerFast
 
 from lmray.engines.base import TokenLogprob
-from lmray.serve.protocol.tokens import Told, chat_logprobs, text_logprobs, token_bytes
+from lmray.serve.protocol.tokens import TokenInfo, chat_logprobs, text_logprobs, token_bytes
 
 
 @pytest.fixture(scope="module")
@@ -37,7 +37,7 @@ def test_bytes_of_byte_level_and_unknown_tokens(tokenizer, ids):
 
 def test_minus_infinity_is_clamped_for_json(tokenizer, ids):
     [token] = ids("a")
-    told = [Told(token, 0, TokenLogprob(token, -math.inf, ((token, -math.inf),)))]
+    told = [TokenInfo(token, 0, TokenLogprob(token, -math.inf, ((token, -math.inf),)))]
     assert text_logprobs(tokenizer, told)["token_logprobs"] == [-9999.0]
     assert text_logprobs(tokenizer, told)["top_logprobs"] == [{"a": -9999.0}]
     assert chat_logprobs(tokenizer, told)["content"][0]["logprob"] == -9999.0
@@ -45,5 +45,5 @@ def test_minus_infinity_is_clamped_for_json(tokenizer, ids):
 
 def test_most_likely_of_equal_token_texts_is_reported(tokenizer, ids):
     [token] = ids("a")
-    told = [Told(token, 0, TokenLogprob(token, -1.0, ((262, -0.5), (263, -0.7))))]
+    told = [TokenInfo(token, 0, TokenLogprob(token, -1.0, ((262, -0.5), (263, -0.7))))]
     assert text_logprobs(tokenizer, told)["top_logprobs"] == [{"": -0.5, "a": -1.0}]

@@ -7,9 +7,9 @@ import json
 import pytest
 from openai.types.chat import ChatCompletion, ChatCompletionChunk
 
-from lmray.serve.protocol.tool_formats import form_of, read_whole
-from lmray.serve.protocol.tools_bare import BareCalls, Llama, Mistral
-from lmray.serve.protocol.tools_tagged import Tagged, TaggedCalls
+from lmray.serve.protocol.tool_formats import detect_tool_format, parse_tool_calls
+from lmray.serve.protocol.tools_bare import BareJsonParser, LlamaToolFormat, MistralToolFormat
+from lmray.serve.protocol.tools_tagged import HermesParser, HermesToolFormat
 from lmray.testing.tiny import CHATML
 from tests.unit.serve.fakes import FakeBackend
 from tests.unit.serve.http.test_gateway import CALLED, TOOL, sse
@@ -81,7 +81,7 @@ def test_calls_are_streamed_complete_and_not_as_text(chat, ids):
 )
 @pytest.mark.parametrize("size", [1, 4, 100])
 def test_non_calls_stay_text(text, size):
-    calls, said = TaggedCalls(), ""
+    calls, said = HermesParser(), ""
     for start in range(0, len(text), size):
         piece, found = calls.push(text[start : start + size])
         assert found == ()
@@ -94,11 +94,11 @@ def test_non_calls_stay_text(text, size):
 )
 def test_invalid_json_between_tags_stays_text(content):
     text = f"<tool_call>{content}</tool_call>"
-    assert TaggedCalls().push(text) == (text, ())
+    assert HermesParser().push(text) == (text, ())
 
 
 def test_an_array_is_several_calls():
-    found = TaggedCalls().push(
+    found = HermesParser().push(
         '<tool_call>[{"name": "a", "arguments": {}}, {"name": "b", "arguments": {}}]</tool_call>'
     )
     assert [call["function"]["name"] for call in found[1]] == ["a", "b"]
@@ -110,10 +110,12 @@ def test_completion_truncated_inside_a_call_ends_with_length(chat, ids):
 
 
 def test_tool_format_is_detected_from_the_template():
-    found = [form_of(one) for one in (TEMPLATE, LLAMA, MISTRAL, CHATML, None, [])]
-    assert [type(one) for one in found[:3]] == [Tagged, Llama, Mistral] and found[3:] == [None] * 3
-    assert form_of("<tool_call>\n<function=x>\n</function>\n</tool_call>") is None, "XML is not read"
-    assert form_of(MISTRAL + "[ARGS]") is None
+    found = [detect_tool_format(one) for one in (TEMPLATE, LLAMA, MISTRAL, CHATML, None, [])]
+    assert [type(one) for one in found[:3]] == [HermesToolFormat, LlamaToolFormat, MistralToolFormat] and found[3:] == [
+        None
+    ] * 3
+    assert detect_tool_format("<tool_call>\n<function=x>\n</function>\n</tool_call>") is None, "XML is not read"
+    assert detect_tool_format(MISTRAL + "[ARGS]") is None
 
 
 ONE = '{"name": "weather", "parameters": {"city": "大阪"}}'
@@ -160,7 +162,7 @@ def test_bare_json_calls_are_parsed(chat, ids, tokenizer, monkeypatch, template,
 )
 @pytest.mark.parametrize("size", [1, 7, 10**6])
 def test_json_that_is_not_a_call_stays_text(text, size):
-    calls, said = BareCalls({"weather"}), ""
+    calls, said = BareJsonParser({"weather"}), ""
     size = size if len(text) < 1000 else 10**6
     for start in range(0, len(text), size):
         piece, found = calls.push(text[start : start + size])
@@ -171,7 +173,7 @@ def test_json_that_is_not_a_call_stays_text(text, size):
 
 
 def test_non_json_text_is_not_held_back():
-    calls = BareCalls()
+    calls = BareJsonParser()
     assert [calls.push(piece)[0] for piece in (" ", "So", ' {"name"', "[")] == ["", " So", ' {"name"', "["]
 
 
@@ -183,9 +185,9 @@ def test_parsing_stops_at_max_calls(chat, ids, tokenizer, monkeypatch):
 
 @pytest.mark.parametrize("text", [f"So:{CALL}", ONE, ARRAY])
 def test_finished_completion_is_parsed_in_any_format(text):
-    said, (call,) = read_whole(text)
+    said, (call,) = parse_tool_calls(text)
     assert said == ("So:" if text.startswith("So:") else "") and call["function"]["name"] == "weather"
-    assert read_whole("no call {") == ("no call {", ())
+    assert parse_tool_calls("no call {") == ("no call {", ())
 
 
 def test_unknown_tool_format_is_rejected(chat, ids, tokenizer, monkeypatch):

@@ -9,7 +9,7 @@ import openai
 import pytest
 
 from lmray.data.filters.regex import Regex
-from lmray.serve.client import chat_stream
+from lmray.serve.client import stream_chat
 from lmray.serve.http.gateway import GatewaySettings, make_app
 from lmray.testing.listening import listening
 from tests.unit.serve.conftest import MAX_LENGTH
@@ -66,7 +66,7 @@ def test_text_round_trips_with_and_without_streaming(client, url, text):
     pieces = [chunk.choices[0].delta.content or "" for chunk in client.chat.completions.create(**told, stream=True)]
     assert "".join(pieces) == text
     assert not any("\ufffd" in piece for piece in pieces)
-    assert "".join(chat_stream(url, "tiny", messages)) == text
+    assert "".join(stream_chat(url, "tiny", messages)) == text
     assert client.completions.create(model="tiny", prompt=f"|{text}|").choices[0].text == text
 
 

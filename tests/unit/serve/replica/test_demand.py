@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from contextlib import ExitStack
 
-from lmray.serve.replica.demand import RECENT_S, Demand
+from lmray.serve.replica.demand import RECENT_S, ReplicaLoad
 
 
 def test_prompts_wait_until_their_first_token():
     now = 0.0
-    demand = Demand(lambda: now)
+    demand = ReplicaLoad(lambda: now)
     assert demand.report() == dict.fromkeys(
         ("requests", "waiting_tokens", "tokens_per_s", "tokens_per_request", "first_token_s"), 0.0
     )
     with ExitStack() as running:
-        one, two = (running.enter_context(demand.request(tokens)) for tokens in (100, 300))
+        one, two = (running.enter_context(demand.track_request(tokens)) for tokens in (100, 300))
         now = 1.0
         one()
         one()
@@ -34,13 +34,13 @@ def test_prompts_wait_until_their_first_token():
 
 def test_canceled_request_stops_waiting_and_idle_time_does_not_lower_throughput():
     now = 0.0
-    demand = Demand(lambda: now)
-    with demand.request(50):
+    demand = ReplicaLoad(lambda: now)
+    with demand.track_request(50):
         pass
     assert demand.report()["waiting_tokens"] == 0.0
     for began in (0.0, 10.0):
         now = began
-        with demand.request(50) as first_token:
+        with demand.track_request(50) as first_token:
             now = began + 0.5
             first_token()
     assert demand.report()["tokens_per_s"] == 100.0
@@ -50,13 +50,13 @@ def test_canceled_request_stops_waiting_and_idle_time_does_not_lower_throughput(
 
 def test_short_requests_count_in_the_time_average():
     now = 0.0
-    demand = Demand(lambda: now)
-    with demand.request(50) as first_token:
+    demand = ReplicaLoad(lambda: now)
+    with demand.track_request(50) as first_token:
         first_token()
         now = 0.1
     now = 1.0
     assert demand.report()["requests"] == 0.1
-    with demand.request(50) as first_token:
+    with demand.track_request(50) as first_token:
         first_token()
         now = 2.0
         assert demand.report()["requests"] == 1.0, "it continues after its first token"

@@ -12,9 +12,9 @@ import pytest
 
 from lmray.artifacts.artifact import Artifact, Artifacts
 from lmray.artifacts.served import AdapterCache, ServedAdapter
-from lmray.engines.base import Request, Sampling
+from lmray.engines.base import Request, SamplingParams
 from lmray.engines.native import Native
-from lmray.errors import ArtifactError, NoRoomError
+from lmray.errors import AdapterCacheFullError, ArtifactError
 from lmray.models.loading.load import load_model
 from lmray.models.loading.source import find_model
 from lmray.serve.models import catalog
@@ -39,7 +39,7 @@ class Place:
         folder = self.root / f"adapter-{seed}"
         if not folder.exists():
             tiny_adapter_folder(self.model, folder, seed=seed)
-        artifact = self.artifacts.keep(name, folder, base={"source": "tiny", "digest": self.digest, **told})
+        artifact = self.artifacts.register(name, folder, base={"source": "tiny", "digest": self.digest, **told})
         return self.artifacts.promote(artifact.ref, stage)
 
     def plan(self, *served: str, adapters: dict[str, str] | None = None) -> ServePlan:
@@ -64,8 +64,8 @@ class Place:
 
 @pytest.fixture
 def place(tmp_path, tiny_model, monkeypatch) -> Iterator[Place]:
-    monkeypatch.setattr(catalog, "EVERY_S", 0.0)
-    monkeypatch.setattr(catalog, "PATIENCE_S", 10.0)
+    monkeypatch.setattr(catalog, "POLL_INTERVAL_S", 0.0)
+    monkeypatch.setattr(catalog, "MAX_WAIT_S", 10.0)
     before = set(threading.enumerate())
     yield Place(tmp_path, tiny_model)
     left = [one.name for one in threading.enumerate() if one not in before and one.name == "lmray-engine"]
@@ -73,7 +73,7 @@ def place(tmp_path, tiny_model, monkeypatch) -> Iterator[Place]:
 
 
 def request(adapter: str | None, name: str = "r") -> Request:
-    return Request(name, PROMPT, Sampling(max_tokens=MAX_TOKENS), adapter)
+    return Request(name, PROMPT, SamplingParams(max_tokens=MAX_TOKENS), adapter)
 
 
 async def text(live: LiveEngine, adapter: str | None, name: str = "r") -> list[int | None]:
@@ -91,8 +91,8 @@ def test_tokens_carry_their_inter_token_latency(place):
         return events, seconds
 
     (first, *others), seconds = asyncio.run(main())
-    assert first.after_s is None and len(others) == MAX_TOKENS - 1
-    assert all(event.after_s > 0 for event in others) and sum(event.after_s for event in others) < seconds
+    assert first.inter_token_s is None and len(others) == MAX_TOKENS - 1
+    assert all(event.inter_token_s > 0 for event in others) and sum(event.inter_token_s for event in others) < seconds
 
 
 def test_version_is_loaded_on_its_first_request(place):
@@ -102,9 +102,9 @@ def test_version_is_loaded_on_its_first_request(place):
         live = place.start("*")
         await live.start()
         assert live.stats()["adapters"] == []
-        assert live.holds(None) and not live.holds(artifact.ref)
+        assert live.is_adapter_ready(None) and not live.is_adapter_ready(artifact.ref)
         adapted = await text(live, artifact.ref)
-        assert live.holds(artifact.ref)
+        assert live.is_adapter_ready(artifact.ref)
         assert adapted != await text(live, None)
         assert live.stats()["adapters"] == [artifact.ref]
         assert live.stats()["cache"]["held"][0]["num_bytes"] == artifact.num_bytes
@@ -124,13 +124,13 @@ def test_promotion_is_preloaded_and_running_requests_keep_the_old_version(place)
         running = live.stream(request(first.ref, "running"))
         began = [(await anext(running)).token_id]
         second = place.keep("helper", seed=2)
-        await live.follow()
+        await live.sync_adapters()
         await live.cache.prewarm(second.ref)
         assert [call["pinned"] for call in live.cache.stats() if call["handle"] == second.ref] == [True]
         assert await text(live, second.ref, "new") != old
         assert began + [event.token_id async for event in running] == old
         place.artifacts.rollback("helper", "production")
-        await live.follow()
+        await live.sync_adapters()
         pinned = {one["handle"]: one["pinned"] for one in live.cache.stats()}
         assert pinned == {first.ref: True, second.ref: False}
         assert await text(live, first.ref) == old
@@ -146,10 +146,10 @@ def test_version_promoted_since_the_last_poll_evicts_its_predecessor(place, monk
         live = place.start("helper", max_adapters=1)
         await live.start()
         old = await text(live, first.ref)
-        monkeypatch.setattr(catalog, "EVERY_S", 1000.0)
+        monkeypatch.setattr(catalog, "POLL_INTERVAL_S", 1000.0)
         second = place.keep("helper", seed=2)
         assert await text(live, second.ref) != old
-        with pytest.raises(NoRoomError, match="1 pinned adapter"):
+        with pytest.raises(AdapterCacheFullError, match="1 pinned adapter"):
             await text(live, first.ref)
         await live.engine.close()
 
@@ -165,10 +165,10 @@ def test_operator_pins_are_followed_and_persist(place):
         await live.start()
         assert live.stats()["adapters"] == [artifact.ref]
         Pins(place.store, "endpoint").change("helper", pinned=False)
-        await live.follow()
+        await live.sync_adapters()
         assert not live.cache.stats()[0]["pinned"]
         place.store.put("endpoints/endpoint/pins.json", b"{")
-        await live.follow()
+        await live.sync_adapters()
         await live.engine.close()
 
     asyncio.run(main())

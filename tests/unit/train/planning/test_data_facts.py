@@ -2,10 +2,10 @@ from __future__ import annotations
 
 import pytest
 
-from lmray.data.tokenization.table import IGNORED, Table, Tokenised
-from lmray.data.tokenization.tokenize import TokenisedData
+from lmray.data.tokenization.table import IGNORED, TokenizedExample, TokenTable
+from lmray.data.tokenization.tokenize import TokenizedData
 from lmray.testing.jobs import tiny_job, write_jsonl
-from lmray.train.planning.data_facts import data_facts, data_warnings, preview, visible
+from lmray.train.planning.data_facts import find_data_warnings, make_visible, preview, summarize_data
 from lmray.train.planning.prepare import prepare_training
 
 
@@ -15,29 +15,29 @@ def prepared(tiny_model, tiny_data, tmp_path):
 
 
 def with_examples(prepared, examples, **counts):
-    return type(prepared)(**{**vars(prepared), "train": TokenisedData(Table.of(examples), **counts)})
+    return type(prepared)(**{**vars(prepared), "train": TokenizedData(TokenTable.from_examples(examples), **counts)})
 
 
 def test_lengths_are_nearest_rank_percentiles(prepared):
-    many = [Tokenised(tuple(range(n)), (IGNORED,) * (n - 1) + (2,)) for n in range(2, 102)]
-    facts = data_facts(with_examples(prepared, many), max_length=256)
+    many = [TokenizedExample(tuple(range(n)), (IGNORED,) * (n - 1) + (2,)) for n in range(2, 102)]
+    facts = summarize_data(with_examples(prepared, many), max_length=256)
     names = ("tokens_median", "tokens_p90", "tokens_p95", "tokens_p99", "tokens_max")
     assert [facts[name] for name in names] == [51, 91, 96, 100, 101]
     assert facts["supervised_tokens"] == 100
 
 
 def test_clean_data_has_no_warnings(prepared):
-    facts = data_facts(prepared, max_length=256)
+    facts = summarize_data(prepared, max_length=256)
     assert facts["stop"] == {"token": "<|im_end|>", "id": 2, "examples": facts["train_examples"], "share": 1.0}
     assert facts["bos"]["examples"] == facts["train_examples"] and facts["bos"]["doubled"] == 0
-    assert data_warnings(facts) == []
+    assert find_data_warnings(facts) == []
 
 
 def test_silent_data_faults_are_warned_about(prepared):
-    doubled = Tokenised((1, 1, 5, 6), (IGNORED, IGNORED, 5, 6))
-    unsupervised = Tokenised((1, *[7] * 500, 2), (IGNORED,) * 501 + (2,))
-    facts = data_facts(with_examples(prepared, [doubled, unsupervised], num_dropped=9), max_length=600)
-    warnings = "\n".join(data_warnings(facts))
+    doubled = TokenizedExample((1, 1, 5, 6), (IGNORED, IGNORED, 5, 6))
+    unsupervised = TokenizedExample((1, *[7] * 500, 2), (IGNORED,) * 501 + (2,))
+    facts = summarize_data(with_examples(prepared, [doubled, unsupervised], num_dropped=9), max_length=600)
+    warnings = "\n".join(find_data_warnings(facts))
     assert "1 of 2 examples do not end with the EOS token" in warnings
     assert "begin with two <|im_start|>" in warnings and "9 of" in warnings and "0.59% of the tokens" in warnings
 
@@ -45,7 +45,7 @@ def test_silent_data_faults_are_warned_about(prepared):
 def test_dropped_speaker_names_are_warned_about(tiny_model, tmp_path):
     turns = [{"role": "user", "content": "2+2?", "name": "ann"}, {"role": "assistant", "content": "4"}]
     job = tiny_job(tiny_model, write_jsonl(tmp_path / "r.jsonl", [{"messages": turns}]), tmp_path, data__eval=None)
-    (warning,) = data_warnings(data_facts(prepare_training(job), max_length=256))
+    (warning,) = find_data_warnings(summarize_data(prepare_training(job), max_length=256))
     assert "`name`" in warning
 
 
@@ -75,4 +75,4 @@ def test_preview_is_short_and_shows_hidden_characters(tiny_model, tmp_path):
 
 
 def test_visible_marks_line_breaks_and_keeps_text():
-    assert visible("a b\n日本\u200b") == "a b↵\n日本\\u200b"
+    assert make_visible("a b\n日本\u200b") == "a b↵\n日本\\u200b"

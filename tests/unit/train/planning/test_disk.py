@@ -13,8 +13,8 @@ from lmray.context import LocalContext
 from lmray.errors import CapacityError
 from lmray.resources import disk
 from lmray.resources.disk import DiskNeed, check_disk, count_bytes
-from lmray.resources.hardware import Machine, this_machine
-from lmray.runs.checkpoints import committed
+from lmray.resources.hardware import Machine, get_local_machine
+from lmray.runs.checkpoints import list_committed
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.testing.ranks import train_ranks
@@ -51,7 +51,7 @@ def set_free(monkeypatch):
 
 
 def check(job, *machines):
-    return preflight(job, make_plan(job), machines or (this_machine(),), flops_per_s=1e9)
+    return preflight(job, make_plan(job), machines or (get_local_machine(),), flops_per_s=1e9)
 
 
 @pytest.mark.parametrize(
@@ -71,7 +71,7 @@ def test_the_estimate_is_within_3_percent_of_what_is_written(wide_model, tiny_da
     steps = {"train__max_steps": 2, "train__save_steps": 1, "train__per_device_train_batch_size": 1}
     job = tiny_job(wide_model, tiny_data, tmp_path / "store", output={"artifact": "kept"}, **steps, **changes)
     result = train_ranks(job) if "resources" in changes else run_here(job, tmp_path / "scratch")
-    sizes, written = read_record(run_folder(job)).plan.disk_bytes, committed(run_folder(job))[-1].rglob("*")
+    sizes, written = read_record(run_folder(job)).plan.disk_bytes, list_committed(run_folder(job))[-1].rglob("*")
     assert sizes["checkpoint"] == pytest.approx(count_bytes(written), rel=0.03)
     assert sizes["result"] == pytest.approx(result.metrics["model.bytes"], rel=0.03)
     assert sizes["store"] == pytest.approx(count_bytes((tmp_path / "store").rglob("*")), rel=0.03)

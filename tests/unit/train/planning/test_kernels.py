@@ -10,10 +10,10 @@ from transformers import LlamaConfig
 from lmray.context import LocalContext
 from lmray.errors import ConfigError
 from lmray.models.kernels import liger
-from lmray.models.kernels.packing_support import read_apart
+from lmray.models.kernels.packing_support import probe_packing_support
 from lmray.resources.hardware import Machine
 from lmray.storage.store import run_folder
-from lmray.testing.flash_attention import flash_attention_here
+from lmray.testing.flash_attention import fake_flash_attention
 from lmray.testing.jobs import curve, run_here, tiny_job
 from lmray.train import model as models
 from lmray.train import program
@@ -66,8 +66,8 @@ def test_flash_attention_is_chosen_only_where_it_is_exact_and_faster(job, change
 
 def test_head_sizes_unsupported_by_flash_attention_are_reported():
     shape = {"vocab_size": 99, "hidden_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2}
-    assert read_apart(LlamaConfig(**shape, head_dim=256)).unfit_for_flash is None
-    assert "256" in (read_apart(LlamaConfig(**shape, head_dim=512)).unfit_for_flash or "")
+    assert probe_packing_support(LlamaConfig(**shape, head_dim=256)).flash_unsupported_reason is None
+    assert "256" in (probe_packing_support(LlamaConfig(**shape, head_dim=512)).flash_unsupported_reason or "")
 
 
 @pytest.mark.parametrize(
@@ -98,7 +98,7 @@ def test_gpu_plan_runs_and_matches_the_loss_of_stock_kernels(job, tmp_path, monk
     run_here(plain, tmp_path / "scratch")
     on_gpus, running = job(name="gpus", **changes | {"resources": {"gpus_per_worker": 1}}), []
 
-    class FakeLiger(liger.Liger):
+    class FakeLiger(liger.LigerKernels):
         def _capture_patches(self, base):
             def forward(module, hidden):
                 running.append(module)
@@ -107,13 +107,13 @@ def test_gpu_plan_runs_and_matches_the_loss_of_stock_kernels(job, tmp_path, monk
             self.forwards = {one: forward.__get__(one) for one in base.modules() if type(one).__name__ == "LlamaMLP"}
             return {}
 
-    monkeypatch.setattr(models, "Liger", FakeLiger)
+    monkeypatch.setattr(models, "LigerKernels", FakeLiger)
     chosen = make_plan(
         on_gpus.model_copy(update={"model": on_gpus.model.model_copy(update={"dtype": "bfloat16"})}), machines=(FULL,)
     )
     assert (chosen.attention, chosen.kernels) == (FLASH, "liger")
     plan = replace(make_plan(on_gpus, machines=(FULL,)), attention=FLASH, kernels="liger")  # float32, for comparison
-    with flash_attention_here() as calls:
+    with fake_flash_attention() as calls:
         context = LocalContext(run_folder(on_gpus), scratch=tmp_path / "scratch")
         assert program.train(on_gpus, context, plan=plan).status == "succeeded"
     assert running and calls and None not in calls

@@ -12,31 +12,31 @@ from lmray.adapters.base import Adapter
 from lmray.adapters.full import Full
 from lmray.adapters.lora import Lora
 from lmray.adapters.partial import Partial
-from lmray.data.batching.batch import collate, pack, unpacked
-from lmray.data.tokenization.tokenize import IGNORED, Tokenised
-from lmray.models.kernels.fused import Fused
+from lmray.data.batching.batch import collate, make_unpacked, pack
+from lmray.data.tokenization.tokenize import IGNORED, TokenizedExample
+from lmray.models.kernels.fused import FusedKernels
 from lmray.models.kernels.lm_loss import supervised_loss
 from lmray.models.loading.load import load_model
-from lmray.models.precision import computing
+from lmray.models.precision import mixed_precision
 from lmray.models.shape import read_shape
-from lmray.pruning.gates import Gates
-from lmray.pruning.structure import structure_of
+from lmray.pruning.gates import MaskGates
+from lmray.pruning.structure import find_structure
 from lmray.sharding.deepspeed import Deepspeed
 from lmray.sharding.fsdp2 import Fsdp2
 from lmray.testing.tiny import tiny_model_folder
 from lmray.train.planning.memory import (
-    PlannedRows,
-    bytes_per_row,
-    kept_bytes,
-    largest_micro_batch,
-    memory_parts,
-    worst_rows,
+    PlannedBatch,
+    count_saved_bytes,
+    estimate_memory,
+    estimate_sequence_bytes,
+    find_max_micro_batch,
+    find_worst_batch,
 )
 
 
-def example(length: int, supervised: int = 4) -> Tokenised:
+def example(length: int, supervised: int = 4) -> TokenizedExample:
     ids = tuple(range(3, 3 + length))
-    return Tokenised(ids, (IGNORED,) * (length - supervised) + ids[length - supervised :])
+    return TokenizedExample(ids, (IGNORED,) * (length - supervised) + ids[length - supervised :])
 
 
 def saved_bytes(folder, adapter: Adapter, rows, dtype: str, *, fused: bool = False, searched: bool = False) -> int:
@@ -54,9 +54,9 @@ def saved_bytes(folder, adapter: Adapter, rows, dtype: str, *, fused: bool = Fal
         return tensor
 
     batch = collate([tuple(chain.from_iterable(rows))] if fused else list(rows), pad_token_id=0)
-    run = Fused(model).running(batch.position_ids_BT) if fused else computing(model)
+    run = FusedKernels(model).activate(batch.position_ids_BT) if fused else mixed_precision(model)
     if searched:
-        gates = Gates(model.eval(), structure_of(model, block=1))
+        gates = MaskGates(model.eval(), find_structure(model, block=1))
         gates.masks = {kind: mask.clone().requires_grad_() for kind, mask in gates.masks.items()}
     # Only now are the weights at their final addresses; fusing may have freed earlier ones for reuse.
     weights = {parameter.untyped_storage().data_ptr() for parameter in model.parameters()}
@@ -79,24 +79,24 @@ def saved_bytes(folder, adapter: Adapter, rows, dtype: str, *, fused: bool = Fal
     ids=repr,
 )
 def test_layer_estimate_matches_autograd(tmp_path, dtype, packed, adapter):
-    rows = pack([example(20), example(28)] * 2, max_length=48) if packed else unpacked([example(48)] * 2)
+    rows = pack([example(20), example(28)] * 2, max_length=48) if packed else make_unpacked([example(48)] * 2)
     sizes, sums = [], []
     for layers in (2, 6):  # the difference cancels embedding and head
         folder = tiny_model_folder(tmp_path / str(layers), num_hidden_layers=layers)
         sizes.append(saved_bytes(folder, adapter, rows, dtype))
         shape = read_shape(folder, lambda model: adapter.attach(model, seed=0), dtype=dtype)
-        sums.append(kept_bytes(shape, worst_rows(rows, 2), dtype))
+        sums.append(count_saved_bytes(shape, find_worst_batch(rows, 2), dtype))
     assert sums[1] - sums[0] == pytest.approx(sizes[1] - sizes[0], rel=0.03)
 
 
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
 def test_mask_search_estimate_matches_autograd(tmp_path, dtype):
-    rows, sizes, sums = unpacked([example(48)] * 2), [], []
+    rows, sizes, sums = make_unpacked([example(48)] * 2), [], []
     for layers in (2, 6):
         folder = tiny_model_folder(tmp_path / str(layers), num_hidden_layers=layers)
         sizes.append(saved_bytes(folder, Lora(r=4), rows, dtype, searched=True))
         shape = read_shape(folder, lambda model: Lora(r=4).attach(model, seed=0), dtype=dtype)
-        sums.append(kept_bytes(shape, replace(worst_rows(rows, 2), searched=True), dtype))
+        sums.append(count_saved_bytes(shape, replace(find_worst_batch(rows, 2), searched=True), dtype))
     assert sums[1] - sums[0] == pytest.approx(sizes[1] - sizes[0], rel=0.03)
 
 
@@ -108,39 +108,39 @@ def test_fused_layer_estimate_matches_autograd(tmp_path, dtype):
         folder = tiny_model_folder(tmp_path / str(layers), num_hidden_layers=layers)
         sizes.append(saved_bytes(folder, Lora(r=4), rows, dtype, fused=True))
         shape = read_shape(folder, lambda model: Lora(r=4).attach(model, seed=0))
-        sums.append(kept_bytes(shape, worst_rows(rows, 2, fused=True), dtype))
+        sums.append(count_saved_bytes(shape, find_worst_batch(rows, 2, fused=True), dtype))
     assert sums[1] - sums[0] == pytest.approx(sizes[1] - sizes[0], rel=0.03)
 
 
 def test_dropout_saves_an_input_and_a_mask_per_adapted_layer(tiny_model):
     shapes = [read_shape(tiny_model, lambda model, p=p: Lora(lora_dropout=p).attach(model, seed=0)) for p in (0.0, 0.1)]
-    plain, dropped = (kept_bytes(shape, PlannedRows(1, 16, 4, False), "float32") for shape in shapes)
+    plain, dropped = (count_saved_bytes(shape, PlannedBatch(1, 16, 4, False), "float32") for shape in shapes)
     assert dropped > plain
 
 
 def test_the_largest_micro_batch_is_the_last_that_fits(tiny_model):
     shape = read_shape(tiny_model, lambda model: Lora().attach(model, seed=0))
     rows, settings = (
-        PlannedRows(1, 256, 40, True),
+        PlannedBatch(1, 256, 40, True),
         {"device": "cpu", "process_bytes": 10**8, "optimizer_bytes": 8 * shape.trained},
     )
-    parts = memory_parts(shape, rows, "bfloat16", **settings)
+    parts = estimate_memory(shape, rows, "bfloat16", **settings)
     assert parts["total"] == sum(size for part, size in parts.items() if part != "total")
-    memory, one = 3 * 10**8, {"rows": 1, "row_bytes": bytes_per_row(shape, rows, "bfloat16", device="cpu")}
-    most = largest_micro_batch(parts["total"], **one, memory_bytes=memory)
+    memory, one = 3 * 10**8, {"rows": 1, "row_bytes": estimate_sequence_bytes(shape, rows, "bfloat16", device="cpu")}
+    most = find_max_micro_batch(parts["total"], **one, memory_bytes=memory)
     fits = [
-        memory_parts(shape, replace(rows, count=count), "bfloat16", **settings)["total"] <= 0.9 * memory
+        estimate_memory(shape, replace(rows, count=count), "bfloat16", **settings)["total"] <= 0.9 * memory
         for count in (most, most + 1)
     ]
     assert fits == [True, False]
-    assert largest_micro_batch(parts["total"], **one, memory_bytes=10**8) == 0
+    assert find_max_micro_batch(parts["total"], **one, memory_bytes=10**8) == 0
 
 
 def test_gpu_has_its_own_allocator_and_process_overhead(tiny_model):
     shape = read_shape(tiny_model, lambda model: Lora().attach(model, seed=0))
-    rows = PlannedRows(4, 256, 40, False)
+    rows = PlannedBatch(4, 256, 40, False)
     cpu, gpu = (
-        memory_parts(shape, rows, "bfloat16", device=device, optimizer_bytes=0, process_bytes=10**8)
+        estimate_memory(shape, rows, "bfloat16", device=device, optimizer_bytes=0, process_bytes=10**8)
         for device in ("cpu", "cuda")
     )
     assert gpu["activations"] < cpu["activations"] and gpu["weights"] == cpu["weights"]
@@ -150,14 +150,14 @@ def test_gpu_has_its_own_allocator_and_process_overhead(tiny_model):
 def test_chunked_loss_holds_one_chunk_of_logits(tiny_model):
     shape = read_shape(tiny_model, lambda model: Lora().attach(model, seed=0))
     assert (
-        shape.plain_head
-        and not read_shape(tiny_model, lambda m: Lora(target_modules=("lm_head",)).attach(m, seed=0)).plain_head
+        shape.has_linear_head
+        and not read_shape(tiny_model, lambda m: Lora(target_modules=("lm_head",)).attach(m, seed=0)).has_linear_head
     )
     large = replace(shape, vocabulary=2**20)  # eight tokens per chunk
 
     def logits(one, tokens, dtype="float32"):
-        return memory_parts(
-            one, PlannedRows(1, 256, tokens, False), dtype, device="cpu", optimizer_bytes=0, process_bytes=0
+        return estimate_memory(
+            one, PlannedBatch(1, 256, tokens, False), dtype, device="cpu", optimizer_bytes=0, process_bytes=0
         )["logits"]
 
     assert logits(large, 4) == 4 * (2**20 * 4 + 32 * 2 * 4)
@@ -166,12 +166,14 @@ def test_chunked_loss_holds_one_chunk_of_logits(tiny_model):
     assert logits(replace(large, trained_head=1000), 4) == logits(large, 4) + 8000, (
         "the gradient, and what a chunk adds"
     )
-    assert logits(replace(large, plain_head=False), 200) == 200 * 2**20 * 8
+    assert logits(replace(large, has_linear_head=False), 200) == 200 * 2**20 * 8
 
 
 def test_marginal_sequence_cost_does_not_grow(tiny_model):
     shape = replace(read_shape(tiny_model), vocabulary=2**20)
-    few, many = (bytes_per_row(shape, PlannedRows(count, 64, 4, False), "float32", device="cpu") for count in (1, 8))
+    few, many = (
+        estimate_sequence_bytes(shape, PlannedBatch(count, 64, 4, False), "float32", device="cpu") for count in (1, 8)
+    )
     assert few - many == 4 * 2**20 * 4, "the logits of four tokens"
 
 
@@ -179,7 +181,7 @@ def test_master_weights_and_buckets_are_counted(tiny_model):
     shape = read_shape(tiny_model, lambda model: Full().attach(model, seed=0), dtype="bfloat16")
     settings = {"device": "cpu", "optimizer_bytes": 0, "process_bytes": 0, "workers": 2}
     one, two = (
-        memory_parts(shape, PlannedRows(1, 64, 4, False), "bfloat16", **settings, sharding=sharding)
+        estimate_memory(shape, PlannedBatch(1, 64, 4, False), "bfloat16", **settings, sharding=sharding)
         for sharding in (Fsdp2(), Deepspeed(stage=3))
     )
     assert not {"masters", "buffers"} & set(one)

@@ -7,9 +7,9 @@ from lmray.job import Resources
 from lmray.models.shape import read_shape
 from lmray.resources.hardware import Machine
 from lmray.testing.jobs import run_here, tiny_job
-from lmray.train.planning.duration import forward_flops, seconds, step_flops
+from lmray.train.planning.duration import count_forward_flops, count_step_flops, estimate_seconds
 from lmray.train.planning.plan import make_plan
-from lmray.train.planning.preflight import check_resources, preflight, raise_all, run_cost, worker_memory
+from lmray.train.planning.preflight import check_resources, compute_cost, get_worker_memory, preflight, run_checks
 
 GIB = 2**30
 BIG = Machine("big", 8, 2, 64 * GIB, 80 * GIB)
@@ -27,9 +27,9 @@ def test_flops_match_the_formula(tiny_model):
     matrices = 2 * (2 * 32 * 32 + 2 * 32 * 16 + 3 * 32 * 64 + 2 * 32) + 32
     assert shape.base - shape.embedding == matrices
     per_token = 4 * matrices + 12 * 2 * 10 * 32
-    assert step_flops(shape, tokens=3, supervised=2, row_tokens=10) == 3 * per_token + 2 * 4 * 32 * 264
-    assert forward_flops(shape, tokens=3) == 6 * matrices
-    assert seconds(100.0, 10.0) == (20.0, 40.0, 100.0)
+    assert count_step_flops(shape, tokens=3, supervised=2, seq_length=10) == 3 * per_token + 2 * 4 * 32 * 264
+    assert count_forward_flops(shape, tokens=3) == 6 * matrices
+    assert estimate_seconds(100.0, 10.0) == (20.0, 40.0, 100.0)
 
 
 def test_preflight_estimates(job):
@@ -64,10 +64,10 @@ def test_weights_that_exceed_memory_are_rejected(job):
 
 
 def test_worker_share_of_a_machine():
-    assert worker_memory((BIG, SMALL), workers=2, on_gpu=False) == 16 * GIB
-    assert worker_memory((SMALL,), workers=3, on_gpu=False) == 16 * GIB // 3
-    assert worker_memory((BIG, SMALL), workers=1, on_gpu=True) == 80 * GIB
-    assert worker_memory((Machine("silent", 8, 1, GIB),), workers=1, on_gpu=True) is None
+    assert get_worker_memory((BIG, SMALL), workers=2, on_gpu=False) == 16 * GIB
+    assert get_worker_memory((SMALL,), workers=3, on_gpu=False) == 16 * GIB // 3
+    assert get_worker_memory((BIG, SMALL), workers=1, on_gpu=True) == 80 * GIB
+    assert get_worker_memory((Machine("silent", 8, 1, GIB),), workers=1, on_gpu=True) is None
 
 
 @pytest.mark.parametrize(
@@ -94,15 +94,15 @@ def test_several_problems_are_combined_and_a_single_one_is_unchanged():
         raise ConfigError("model", "odd", hint="mend it")
 
     with pytest.raises(DataError, match="gone"):
-        raise_all([missing, lambda: None])
+        run_checks([missing, lambda: None])
     with pytest.raises(ConfigError) as caught:
-        raise_all([missing, wrong])
+        run_checks([missing, wrong])
     assert "data: gone" in str(caught.value) and "hint: mend it" in str(caught.value)
 
 
 def test_run_with_a_price_reports_its_cost(job, tmp_path):
     resources = Resources(price_per_worker_hour=3600.0)
-    assert run_cost(resources, 2.0, workers=1) == 2.0 and run_cost(resources, 2.0, workers=3) == 6.0
+    assert compute_cost(resources, 2.0, workers=1) == 2.0 and compute_cost(resources, 2.0, workers=3) == 6.0
     metrics = run_here(job(resources={"price_per_worker_hour": 3600.0}), tmp_path / "scratch").metrics
     assert metrics["run.cost"] == pytest.approx(metrics["run.seconds"], rel=1e-3)
 

@@ -6,9 +6,9 @@ import pytest
 from transformers import AutoTokenizer
 
 from lmray.data.base import Example
-from lmray.data.examples import Examples
+from lmray.data.examples import DatasetSplits
 from lmray.errors import ArtifactError, ConfigError, DataError
-from lmray.models.loading.load import embedding_rows, stop_token_ids_in
+from lmray.models.loading.load import read_stop_token_ids, read_vocab_size
 from lmray.testing.jobs import tiny_job, write_jsonl
 from lmray.train.planning import prepare as module
 from lmray.train.planning.plan import make_plan
@@ -33,14 +33,14 @@ def without_template(folder):
 
 def test_base_model_without_template_trains_on_plain_text(model, tiny_data, tmp_path, monkeypatch):
     without_template(model)
-    texts = Examples(
+    texts = DatasetSplits(
         (Example((), "file:1", text="色は匂へど"),), (Example((), "file:2", text="散りぬるを"),), (), num_read=2
     )
     monkeypatch.setattr(module, "read_examples", lambda spec, **how: texts)
     ready = prepare_training(tiny_job(model, tiny_data, tmp_path / "store"))
     (tokens,) = ready.train.examples
     assert ready.tokenizer.decode(tokens.input_ids) == "色は匂へど<|im_end|>"
-    assert len(ready.eval_rows) == 1
+    assert len(ready.eval_sequences) == 1
 
 
 def test_conversations_need_a_template_and_the_hint_works(base_model, tmp_path):
@@ -75,22 +75,22 @@ def test_tokens_outside_the_vocabulary_are_rejected(model, tmp_path):
     with pytest.raises(DataError, match="holds token id") as caught:
         prepare_training(tiny_job(model, data, tmp_path / "store", data__eval=None))
     assert caught.value.where == f"{data}:2" and caught.value.allowed is not None
-    assert f"0 to {embedding_rows(model) - 1}" in caught.value.allowed
+    assert f"0 to {read_vocab_size(model) - 1}" in caught.value.allowed
 
 
 def test_unreadable_model_config_is_reported(model):
     (model / "config.json").write_text('{"model_type": "no such"}')
     with pytest.raises(ArtifactError, match="cannot be loaded"):
-        embedding_rows(model)
+        read_vocab_size(model)
 
 
 def test_model_stop_tokens_end_completions(model, tiny_data, tmp_path):
     change_tokenizer(model, lambda tokenizer: setattr(tokenizer, "eos_token", "<|endoftext|>"))
-    assert stop_token_ids_in(model) == (2,)
+    assert read_stop_token_ids(model) == (2,)
     ready = prepare_training(tiny_job(model, tiny_data, tmp_path / "store"))
     assert {int(one.labels[-1]) for one in ready.train.examples} == {2}
     (model / "generation_config.json").unlink()
-    assert stop_token_ids_in(model) == ()
+    assert read_stop_token_ids(model) == ()
     with pytest.raises(DataError, match="without the EOS token"):
         prepare_training(tiny_job(model, tiny_data, tmp_path / "store"))
 

@@ -12,15 +12,15 @@ import pytest
 
 from lmray.data.caching.row_locations import NO_ROW
 from lmray.errors import ArtifactError, DivergenceError
-from lmray.metrics.names import metric
-from lmray.metrics.plots import plot_metric, series, tokens_at
+from lmray.metrics.names import get_metric
+from lmray.metrics.plots import cumulative_tokens, extract_series, plot_metric
 from lmray.storage.store import run_folder
 from lmray.testing.jobs import run_here, tiny_job, tiny_rows, write_jsonl
 from lmray.train import trainer as loops
 from lmray.train.planning.prepare import prepare_training
-from lmray.train.planning.statistics import data_statistics, histogram, spans
+from lmray.train.planning.statistics import compute_statistics, format_ranges, make_histogram
 from lmray.train.record import read_record
-from lmray.train.reporting.report import _describe_rows, before_and_after, write_report
+from lmray.train.reporting.report import _describe_rows, render_base_vs_tuned, write_report
 
 pytestmark = pytest.mark.draws
 
@@ -124,9 +124,9 @@ def test_missing_or_incompatible_run_is_an_error(tmp_path):
 
 def test_change_is_colored_by_metric_direction():
     metrics = {"eval.loss": 1.0, "base.loss": 2.0, "eval.json_match": 0.1, "base.json_match": 0.4}
-    rows = [line for line in "\n".join(before_and_after(metrics, {})).splitlines() if "<td" in line]
+    rows = [line for line in "\n".join(render_base_vs_tuned(metrics, {})).splitlines() if "<td" in line]
     assert "number good" in rows[0] and "number bad" in rows[1]
-    assert metric("eval.loss").help in rows[0]
+    assert get_metric("eval.loss").help in rows[0]
 
 
 def test_insignificant_change_is_not_colored():
@@ -135,7 +135,7 @@ def test_insignificant_change_is_not_colored():
         "eval.loss": {"delta": -1.0, "low": -1.5, "high": -0.5, "num_examples": 9},
         "eval.json_match": {"delta": 0.3, "low": -0.1, "high": 0.7, "num_examples": 9},
     }
-    loss, match = [line for line in "\n".join(before_and_after(metrics, deltas)).splitlines() if "<td" in line]
+    loss, match = [line for line in "\n".join(render_base_vs_tuned(metrics, deltas)).splitlines() if "<td" in line]
     assert "number good" in loss and "-1 [-1.5, -0.5]" in loss
     assert "number quiet" in match and "+0.3 [-0.1, +0.7]" in match
 
@@ -158,7 +158,7 @@ def test_bad_rows_are_counted_and_named(job, tmp_path):
     folder = run_folder(config)
     text = write_report(folder).read_text(encoding="utf-8")
     assert "skipped: 1" in text and f"{path}:9: column `completion`: holds a bool" in text
-    assert any(f"{path}:9" in line for line in read_record(folder).plan.head())
+    assert any(f"{path}:9" in line for line in read_record(folder).plan.summary_lines())
 
 
 def test_many_files_are_counted_by_folder(job, tmp_path):
@@ -166,12 +166,12 @@ def test_many_files_are_counted_by_folder(job, tmp_path):
         (tmp_path / "parts").mkdir(exist_ok=True)
         write_jsonl(tmp_path / "parts" / f"{index}.jsonl", tiny_rows(1))
     config = job(data__train=[{"source": str(tmp_path / "parts")}], data__eval=None)
-    assert list(data_statistics(prepare_training(config))["train"]["sources"]) == [str(tmp_path / "parts")]
+    assert list(compute_statistics(prepare_training(config))["train"]["sources"]) == [str(tmp_path / "parts")]
 
 
 @pytest.mark.parametrize("lengths", [[5], [1, 2, 3], [1] * 3 + [100], list(range(1000))])
 def test_a_histogram_counts_every_length_once(lengths):
-    found = histogram(lengths)
+    found = make_histogram(lengths)
     edges, counts = found["edges"], found["counts"]
     assert len(edges) == len(counts) + 1 and len(counts) <= 20
     slow = [sum(left <= length < right for length in lengths) for left, right in pairwise(edges)]
@@ -180,8 +180,8 @@ def test_a_histogram_counts_every_length_once(lengths):
 
 def test_series_and_tokens_by_step():
     events = [{"step": 1, "train.tokens": 10}, {"step": 2, "train.tokens": 5, "eval.loss": 3.0}]
-    assert series(events, "eval.loss") == ([2], [3.0])
-    assert tokens_at(events, [2]) == [15]
+    assert extract_series(events, "eval.loss") == ([2], [3.0])
+    assert cumulative_tokens(events, [2]) == [15]
     assert plot_metric(events, "train.grad_norm") is None
     png = plot_metric([{"step": 1, "train.grad_norm": 2.0}], "train.grad_norm")
     assert png and re.match(rb"\x89PNG", png)
@@ -191,7 +191,7 @@ def test_series_and_tokens_by_step():
     ("numbers", "text"), [([3, 1, 2, 7], "1-3, 7"), ([5], "5"), ([NO_ROW], ""), ([NO_ROW, 2], "2"), ([2, 2, 4], "2, 4")]
 )
 def test_rows_are_listed_as_ranges_and_single_row_file_by_name(numbers, text):
-    assert spans(np.array(numbers)) == text
+    assert format_ranges(np.array(numbers)) == text
     (line,) = _describe_rows("search", {"rows_in": {"a.jsonl": text}})
     assert line == f"mask search: {f'rows {text} of ' if text else ''}a.jsonl"
 

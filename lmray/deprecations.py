@@ -1,0 +1,111 @@
+"""Deprecated names: an import hook that serves the old names in `renamed.json`, with a DeprecationWarning.
+
+The table has three parts: `modules` (old module -> new), `names` (old module -> old name -> `module:name`) and
+`members` (module -> class -> old attribute -> new).
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import warnings
+from functools import cache
+from importlib import import_module
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from types import ModuleType
+from typing import Any
+
+
+@cache
+def read_table() -> dict[str, dict[str, Any]]:
+    with open(os.path.join(os.path.dirname(__file__), "renamed.json"), encoding="utf-8") as file:
+        return json.load(file)
+
+
+def _warn(old: str, new: str) -> None:
+    warnings.warn(f"{old} was renamed to {new}", DeprecationWarning, stacklevel=3)
+
+
+class Finder:
+    """The entry of `sys.meta_path`. It leaves modules without old names to the ordinary import machinery."""
+
+    def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
+        if not name.startswith("lmray."):
+            return None
+        table = read_table()
+        if name in table["modules"]:
+            return ModuleSpec(name, _MovedLoader(), is_package=True)  # type: ignore[arg-type]
+        spec = PathFinder.find_spec(name, path) if name in table["names"] or name in table["members"] else None
+        if spec is not None and isinstance(spec.loader, SourceFileLoader):
+            spec.loader = _AliasLoader(name, spec.loader.path)
+        return spec
+
+
+class _MovedLoader:
+    """Loads a moved module as an empty one that forwards to its successor."""
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        return None
+
+    def exec_module(self, module: ModuleType) -> None:
+        successor = read_table()["modules"][module.__name__]
+        _warn(module.__name__, successor)
+        _add_old_names(module, successor)
+
+
+class _AliasLoader(SourceFileLoader):
+    """Loads a module from its source, then adds the old names of its contents."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        super().exec_module(module)
+        if module.__name__ in read_table()["names"]:
+            _add_old_names(module)
+        for name, members in read_table()["members"].get(module.__name__, {}).items():
+            if name in vars(module):
+                _add_old_members(vars(module)[name], members)
+
+
+def _add_old_names(module: ModuleType, successor: str | None = None) -> None:
+    names = read_table()["names"].get(module.__name__, {})
+
+    def get(name: str) -> Any:
+        if name in names:
+            home, _, new = names[name].partition(":")
+            _warn(f"{module.__name__}.{name}", f"{home}.{new}")
+            return getattr(import_module(home), new)
+        if successor and name == "__all__":
+            return [*names, *(key for key in vars(import_module(successor)) if not key.startswith("_"))]
+        if successor and not name.startswith("__"):
+            return getattr(import_module(successor), name)
+        raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
+
+    vars(module)["__getattr__"] = get
+
+
+class _OldMember:
+    """A descriptor that forwards an attribute's old name to its new one."""
+
+    def __init__(self, label: str, new: str):
+        self.label, self.new = label, new
+
+    def __get__(self, instance: Any, owner: type) -> Any:
+        _warn(self.label, self.new)
+        return getattr(owner if instance is None else instance, self.new)
+
+    def __set__(self, instance: Any, value: Any) -> None:
+        _warn(self.label, self.new)
+        setattr(instance, self.new, value)
+
+
+def _add_old_members(cls: Any, members: dict[str, str]) -> None:
+    def forward_overrides(subclass: type, **options: Any) -> None:
+        """Without this, a subclass that overrides an old name would be ignored silently."""
+        super(cls, subclass).__init_subclass__(**options)
+        for old in () if subclass.__module__.startswith("lmray.") else members.keys() & vars(subclass).keys():
+            _warn(f"{cls.__name__}.{old}", members[old])
+            setattr(subclass, members[old], vars(subclass)[old])
+
+    for old, new in members.items():
+        setattr(cls, old, _OldMember(f"{cls.__name__}.{old}", new))
+    if "__init_subclass__" not in vars(cls):
+        cls.__init_subclass__ = classmethod(forward_overrides)

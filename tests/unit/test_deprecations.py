@@ -1,0 +1,78 @@
+"""Old names of modules, functions, classes and methods still work, with a DeprecationWarning."""
+
+import pickle
+import subprocess
+import sys
+import warnings
+from importlib import import_module
+from importlib.util import find_spec
+from pathlib import Path
+
+import pytest
+
+import lmray
+from lmray.deprecations import read_table
+from lmray.heartbeat import Heartbeat
+
+TABLE = read_table()
+
+
+def is_importable(module):
+    return "flower" not in module or find_spec("flwr") is not None
+
+
+def test_every_old_name_resolves_to_its_new_one():
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", DeprecationWarning)
+        for old, new in TABLE["modules"].items():
+            assert import_module(old) and find_spec(new) and new not in TABLE["modules"], old
+            path = Path(lmray.__file__).parents[1].joinpath(*old.split("."))
+            assert not path.with_suffix(".py").exists() and not (path / "__init__.py").exists(), f"{old} is hidden"
+        for module in filter(is_importable, TABLE["names"]):
+            for old, target in TABLE["names"][module].items():
+                home, _, new = target.partition(":")
+                assert getattr(import_module(module), old) is vars(import_module(home))[new], f"{module}.{old}"
+
+
+def test_every_old_member_has_a_successor():
+    for module in filter(is_importable, TABLE["members"]):
+        for name, members in TABLE["members"][module].items():
+            cls = vars(import_module(module))[name]
+            stored = {word for base in cls.__mro__ for value in vars(base).values() for word in _list_names(value)}
+            declared = {word for base in cls.__mro__ for word in (*vars(base), *vars(base).get("__annotations__", ()))}
+            assert set(members.values()) <= stored | declared, f"{module}.{name}"
+
+
+def _list_names(value):
+    return value.__code__.co_names if type(value).__name__ == "function" else ()
+
+
+def test_a_script_is_warned_at_its_own_line(tmp_path):
+    script = tmp_path / "old.py"
+    script.write_text("from lmray.pulse import Pulse\nprint(Pulse().beats)\nfrom lmray.units import read_seconds\n")
+    done = subprocess.run([sys.executable, script], capture_output=True, text=True, check=True)
+    assert done.stdout == "0\n"
+    assert f"{script}:1: DeprecationWarning: lmray.pulse was renamed to lmray.heartbeat" in done.stderr
+    assert f"{script}:2: DeprecationWarning: Heartbeat.beats was renamed to num_beats" in done.stderr
+    assert f"{script}:3: DeprecationWarning: lmray.units.read_seconds was renamed to" in done.stderr
+
+
+def test_an_override_under_an_old_name_takes_effect():
+    with pytest.warns(DeprecationWarning, match="is_suspended"):
+
+        class Suspended(Heartbeat):
+            waits = True
+
+    assert Suspended().is_suspended is True
+
+
+def test_a_pickle_with_an_old_class_name_loads():
+    with pytest.warns(DeprecationWarning):
+        assert pickle.loads(b"clmray.pulse\nPulse\n.") is Heartbeat
+
+
+def test_unknown_names_still_fail():
+    with pytest.raises(ModuleNotFoundError):
+        import_module("lmray.nothing")
+    with pytest.raises(AttributeError, match="nothing"):
+        _ = import_module("lmray.units").nothing
