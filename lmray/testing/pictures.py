@@ -27,11 +27,11 @@ class BlankFigure:
 
 
 def blank_figure(size: tuple[float, float]) -> tuple[Any, Any]:
-    """Replaces `plots._figure`."""
+    """Replaces `plots._make_figure`."""
     return BlankFigure(), BlankFigure()
 
 
 def disable_plots(set_attribute: Callable[[Any, str, Any], object] = setattr) -> None:
     """Disables plotting in this process. `set_attribute` can be `monkeypatch.setattr`, to undo it later."""
-    set_attribute(plots, "_figure", blank_figure)
+    set_attribute(plots, "_make_figure", blank_figure)
     set_attribute(Figure, "savefig", BlankFigure.savefig)

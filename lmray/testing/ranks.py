@@ -134,8 +134,8 @@ def train_until_killed(job: TrainJob, *, step: int) -> list[Any]:
 
 
 def _train_and_die(rank: int, job: TrainJob, last: int) -> None:
-    home = open_run_storage(job)
-    with torchrun_context(home.folder, run_storage=home) as ctx:
+    storage = open_run_storage(job)
+    with torchrun_context(storage.folder, run_storage=storage) as ctx:
         report = ctx.report
 
         def report_or_die(step: int, metrics: Any) -> None:
@@ -148,7 +148,7 @@ def _train_and_die(rank: int, job: TrainJob, last: int) -> None:
 
 
 def _train(rank: int, job: TrainJob, stop_at: int | None) -> Result:
-    polls, home = iter(range(1, 10**9)), open_run_storage(job)
+    polls, storage = iter(range(1, 10**9)), open_run_storage(job)
     stop = lambda: stop_at is not None and next(polls) >= stop_at  # noqa: E731
-    with torchrun_context(home.folder, stop=stop, run_storage=home) as ctx:
+    with torchrun_context(storage.folder, stop=stop, run_storage=storage) as ctx:
         return train(job, ctx)
