@@ -48,6 +48,5 @@ def _load_job(args: dict[str, Any]) -> ServeJob:
         if used:
             problem = "needs the driver process of `lmray run`"
             raise ConfigError(field, problem, hint="remove it, or serve with `lmray submit`")
-    return (
-        job if "http.host" in overrides else job.changed({"http.host": ALL_INTERFACES})
-    )  # so that API keys are required
+    # Assume an open address, so that API keys are required.
+    return job if "http.host" in overrides else job.changed({"http.host": ALL_INTERFACES})

@@ -60,17 +60,17 @@ class AggregateLoad:
     """Recent TTFT on the slowest replica."""
 
 
-def compute_num_replicas(demand: AggregateLoad, preset: AutoscalingPreset, *, max_batch_size: int) -> int:
-    """The replica count that meets `demand`: zero if idle, and at most one per request, since a prompt is not split."""
-    if demand.requests <= 0:
+def compute_num_replicas(load: AggregateLoad, preset: AutoscalingPreset, *, max_batch_size: int) -> int:
+    """The replica count that meets `load`: zero if idle, and at most one per request, since a prompt is not split."""
+    if load.requests <= 0:
         return 0
-    by_slots = demand.requests / (preset.load_fraction * max_batch_size)
+    by_slots = load.requests / (preset.load_fraction * max_batch_size)
     by_tokens = 0.0
-    if demand.tokens_per_s > 0:
-        by_tokens = demand.waiting_tokens / (demand.tokens_per_s * preset.first_token_s)
+    if load.tokens_per_s > 0:
+        by_tokens = load.waiting_tokens / (load.tokens_per_s * preset.first_token_s)
     desired = max(1, math.ceil(by_slots), math.ceil(by_tokens))
-    is_late = demand.first_token_s > preset.first_token_s and demand.waiting_tokens > 0
-    return min(max(desired, demand.replicas + 1) if is_late else desired, math.ceil(demand.requests))
+    is_late = load.first_token_s > preset.first_token_s and load.waiting_tokens > 0
+    return min(max(desired, load.replicas + 1) if is_late else desired, math.ceil(load.requests))
 
 
 class TokenPolicy:
@@ -81,13 +81,13 @@ class TokenPolicy:
         self._preset, self._max_batch_size = PRESETS[preset], max_batch_size
 
     def __call__(self, context: Any) -> tuple[int, dict[str, Any]]:
-        demand = aggregate_load(
+        load = aggregate_load(
             context.aggregated_metrics or {},
             replicas=context.current_num_replicas,
             requests=context.total_num_requests,
             unassigned=context.total_queued_requests or 0.0,
         )
-        return compute_num_replicas(demand, self._preset, max_batch_size=self._max_batch_size), {}
+        return compute_num_replicas(load, self._preset, max_batch_size=self._max_batch_size), {}
 
 
 def aggregate_load(

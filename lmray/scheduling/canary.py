@@ -93,21 +93,19 @@ class VersionStats:
 
 
 def routes_to_canary(key: str, share: float) -> bool:
-    """Whether requests with `key` go to the canary. Deterministic; a key within one share is within every larger
-    one."""
+    """Whether requests with `key` go to the canary. Deterministic; raising `share` only adds keys."""
     hashed = int.from_bytes(hashlib.sha256(key.encode()).digest()[:8], "big")
     return hashed < share * 2**64
 
 
 def find_rollback_reason(rule: RollbackRule, current: VersionStats, canary: VersionStats) -> str | None:
-    """The reason to roll the canary back, if any."""
     tried = canary.requests + canary.lost
     if canary.lost >= MIN_LOST and _exceeds(*_smoothed_rate(canary.lost, tried), rule.max_error_increase):
-        return f"no response to {_format_count(canary.lost, tried)} requests that the current version served"
+        return f"no response to {canary.lost} of {tried} requests that the current version served"
     if min(current.requests, canary.requests) >= rule.min_requests:
-        counts = (current.errors, current.requests), (canary.errors, canary.requests)
-        if _has_more_errors(*counts, rule.max_error_increase):
-            return f"errors: {_format_count(*counts[1])} requests, current version {_format_count(*counts[0])}"
+        before, now = (current.errors, current.requests), (canary.errors, canary.requests)
+        if _has_more_errors(before, now, rule.max_error_increase):
+            return f"errors: {now[0]} of {now[1]} requests, current version {before[0]} of {before[1]}"
     old, new = current.log_first_token_s, canary.log_first_token_s
     if min(old.count, new.count) >= rule.min_requests:
         variance = old.variance_of_mean + new.variance_of_mean
@@ -119,10 +117,6 @@ def find_rollback_reason(rule: RollbackRule, current: VersionStats, canary: Vers
         if _exceeds(old.mean - new.mean, variance, rule.max_score_drop):
             return f"score {new.mean:.3f}, current version {old.mean:.3f}"
     return None
-
-
-def _format_count(count: int, total: int) -> str:
-    return f"{count} of {total}"
 
 
 def _has_more_errors(current: tuple[int, int], canary: tuple[int, int], allowed: float) -> bool:

@@ -18,8 +18,7 @@ PREFIX_TOKENS = 64
 
 
 def compute_routing_key(adapter: str | None, prompt_ids: Sequence[int], salt: str) -> str:
-    """The routing key: the adapter, which also scopes the prefix cache, or else the cache salt and the prompt
-    prefix."""
+    """The adapter, which also scopes the prefix cache, or else the cache salt and the prompt prefix."""
     if adapter is not None:
         return adapter
     return f"\n{salt}\n{' '.join(map(str, prompt_ids[:PREFIX_TOKENS]))}"  # adapter names have no line breaks

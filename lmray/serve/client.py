@@ -49,19 +49,17 @@ def stream_chat_events(
     """Streams the response of `model` at `url` (with or without `/v1`); the last event may carry the usage. Closing the
     generator closes the connection, which cancels the request.
 
-    Raises RemoteError with the server's message or if it is unreachable, and RequestRejectedError for an invalid
-    request.
+    Raises RemoteError if the server fails or is unreachable, and RequestRejectedError for an invalid request.
     """
     body = {"model": model, "messages": list(messages), "stream": True, "temperature": temperature}
     body |= {"stream_options": {"include_usage": True}}
     body |= {"max_tokens": max_tokens} if max_tokens is not None else {}
     timeout = httpx.Timeout(READ_TIMEOUT_S, connect=CONNECT_TIMEOUT_S)
+    route, headers = f"{_base_url(url)}/v1/chat/completions", _headers(api_key)
     with (
         _translate_errors(url),
         httpx.Client(timeout=timeout) as client,
-        client.stream(
-            "POST", f"{_base_url(url)}/v1/chat/completions", json=body, headers=_headers(api_key)
-        ) as response,
+        client.stream("POST", route, json=body, headers=headers) as response,
     ):
         _check_status(response, url)
         for line in response.iter_lines():
@@ -106,16 +104,12 @@ def _check_status(response: httpx.Response, url: str) -> None:
     except (ValueError, KeyError, TypeError):
         message = text[:200] or "empty response"
     hint = "put an API key into LMRAY_API_KEY or a file" if response.status_code == 401 else None
-    error_class = (
-        RequestRejectedError
-        if 400 <= response.status_code < 500 and response.status_code not in RETRYABLE_STATUSES
-        else RemoteError
-    )
+    is_rejected = 400 <= response.status_code < 500 and response.status_code not in RETRYABLE_STATUSES
+    error_class = RequestRejectedError if is_rejected else RemoteError
     raise error_class(url, f"HTTP {response.status_code}: {message}", hint=hint)
 
 
 def _parse_event(event: dict[str, Any], url: str) -> ChatDelta:
-    """Raises RemoteError for an error event."""
     if "error" in event:
         raise RemoteError(url, f"the response was interrupted: {event['error']['message']}")
     if not event["choices"]:

@@ -33,8 +33,7 @@ class ApiKey(Config):
     requests_per_minute: Limit = None
     max_concurrent_requests: Limit = None
     tokens_per_minute: Limit = None
-    """Rate limit on prompt plus completion tokens. A prompt that exceeds the remainder is rejected; running requests
-    finish."""
+    """Limit on prompt plus completion tokens. A prompt over the remainder is rejected; running requests finish."""
     tokens_per_day: Limit = None
     metrics: bool = False
     """Whether the key may read `/metrics`, which covers all keys."""

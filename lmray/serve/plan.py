@@ -73,7 +73,6 @@ class ServePlan:
 
     @property
     def adapter_requirements(self) -> AdapterRequirements:
-        """The requirements on an adapter."""
         max_bytes = min(self.cache.max_adapter_bytes, self.cache.max_bytes)  # a larger one would wait forever
         return AdapterRequirements(self.source, self.digest, self.rope_scaling, max_bytes, self.chat)
 

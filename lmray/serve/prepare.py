@@ -23,7 +23,7 @@ from lmray.storage.store import Store, open_store
 
 
 def prepare_endpoint(job: ServeJob, *, is_running: bool = False) -> ServePlan:
-    """Resolves and checks everything that `job` names. `is_process_running`: the endpoint already holds its port. Raises
+    """Resolves and checks everything that `job` names. `is_running`: the endpoint already holds its port. Raises
     ArtifactError, ConfigError, CapacityError."""
     keys = read_keys(job.http.api_keys_file)
     admin_keys = _read_admin_keys(job, keys)
@@ -67,11 +67,8 @@ def prepare_endpoint(job: ServeJob, *, is_running: bool = False) -> ServePlan:
         monitor=job.monitor,
     )
     artifacts = _find_named_adapters(job, store, plan)
-    named = {
-        adapter.artifact: artifacts[adapter.artifact]
-        for adapter in job.adapters
-        if not adapter.is_pattern and not adapter.merged
-    }
+    unmerged = [adapter.artifact for adapter in job.adapters if not adapter.is_pattern and not adapter.merged]
+    named = {name: artifacts[name] for name in unmerged}
     adapters = StoredAdapters(store, plan.adapter_requirements)
     folders = {name: adapters.find(artifact.ref).folder for name, artifact in named.items()}
     model = load_empty_model(base.folder, rope_scaling=job.model.rope_scaling)
@@ -88,20 +85,16 @@ def prepare_endpoint(job: ServeJob, *, is_running: bool = False) -> ServePlan:
 
 
 def _get_model_name(job: ServeJob, model: ResolvedModel) -> str:
-    """The base model's name in requests."""
     if Path(job.model.source).expanduser().exists():
         return (model.origin or model.folder).name
     return job.model.source.removeprefix(ARTIFACT_PREFIX).partition("@")[0]
 
 
 def _get_chat_adapters(job: ServeJob) -> list[str]:
-    """The adapters that determine the base model's chat settings. Merged ones have their own, and count only if there
-    are no others."""
+    """The adapters that set the base model's chat settings. Merged ones have their own, and count only if alone."""
     named = [adapter for adapter in job.adapters if not adapter.is_pattern]
-    return [
-        str(ArtifactRef(adapter.artifact, adapter.stage))
-        for adapter in [adapter for adapter in named if not adapter.merged] or named
-    ]
+    chosen = [adapter for adapter in named if not adapter.merged] or named
+    return [str(ArtifactRef(adapter.artifact, adapter.stage)) for adapter in chosen]
 
 
 def find_merged_source(served: ServedAdapter, plan: ServePlan) -> str:

@@ -45,31 +45,21 @@ def scaffold_serve_job(names: Sequence[str], *, name: str) -> Scaffold:
     registry = Artifacts(open_store())
     artifacts = _find_artifacts(registry, names)
     main = next(iter(artifacts)) if names else max(artifacts, key=lambda ref: artifacts[ref].created)
-    model = _model_section(main, artifacts[main])
-    skipped = [
-        str(ref) for ref, artifact in artifacts.items() if _identify(ref, artifact) != _identify(main, artifacts[main])
-    ]
+    model, identity = _model_section(main, artifacts[main]), _identify(main, artifacts[main])
+    skipped = [str(ref) for ref, artifact in artifacts.items() if _identify(ref, artifact) != identity]
     if names and skipped:
         hint = f"write a job for each model: lmray new serve {skipped[0]}"
         raise ArtifactError(f"artifact `{skipped[0]}`", f"belongs to another model than `{main}`", hint=hint)
-    section = (
-        {"model": model | ChatSettings.from_record(artifacts[main].base).to_record()}
-        if artifacts[main].kind == "adapter"
-        else {"model": model}
-    )
-    values = {"name": name, **section, "port": _find_free_port(), "max_length": MAX_LENGTH}
+    if artifacts[main].kind == "adapter":
+        model |= ChatSettings.from_record(artifacts[main].base).to_record()
+    values = {"name": name, "model": model, "port": _find_free_port(), "max_length": MAX_LENGTH}
     loaded = _load_empty_model(values)
     values["max_length"] = min(MAX_LENGTH, get_max_positions(loaded.config) or MAX_LENGTH)
-    unmerged = {
-        ref: artifact for ref, artifact in artifacts.items() if artifact.kind == "adapter" and str(ref) not in skipped
-    }
-    adapters = [
-        _adapter_entry(registry, ref, artifact, _decode(values, []), loaded) for ref, artifact in unmerged.items()
-    ]
-    summary = [f"model      {model['source']}", *(f"adapter    {ref}: {unmerged[ref].ref}" for ref in unmerged)]
-    return Scaffold(
-        _render(values, adapters), (*summary, *(f"skipped    {ref}: belongs to another model" for ref in skipped))
-    )
+    refs = [ref for ref, artifact in artifacts.items() if artifact.kind == "adapter" and str(ref) not in skipped]
+    adapters = [_adapter_entry(registry, ref, artifacts[ref], _decode(values), loaded) for ref in refs]
+    summary = [f"model      {model['source']}", *(f"adapter    {ref}: {artifacts[ref].ref}" for ref in refs)]
+    summary += [f"skipped    {ref}: belongs to another model" for ref in skipped]
+    return Scaffold(_render(values, adapters), tuple(summary))
 
 
 def _find_artifacts(registry: Artifacts, names: Sequence[str]) -> dict[ArtifactRef, Artifact]:
@@ -83,7 +73,6 @@ def _find_artifacts(registry: Artifacts, names: Sequence[str]) -> dict[ArtifactR
 
 
 def _model_section(ref: ArtifactRef, artifact: Artifact) -> dict[str, Any]:
-    """The `model` section that serves `artifact`."""
     if artifact.kind == "model":
         return {"source": f"{ARTIFACT_PREFIX}{ref}"}
     return {name: artifact.base[name] for name in ("source", "revision", "rope_scaling") if artifact.base.get(name)}
@@ -97,8 +86,7 @@ def _identify(ref: ArtifactRef, artifact: Artifact) -> dict[str, Any]:
 def _adapter_entry(
     registry: Artifacts, ref: ArtifactRef, artifact: Artifact, job: ServeJob, model: Any
 ) -> dict[str, Any]:
-    """The `adapters` entry of `artifact`: merged if the engine cannot serve it as an adapter, or if it was trained with
-    other chat settings."""
+    """Merged if the engine cannot serve `artifact` as an adapter, or if it was trained with other chat settings."""
     served = {"artifact": ref.name} | ({"stage": ref.at} if ref.at else {})
     if ChatSettings.from_record(artifact.base) != job.model.chat:
         return served | {"merged": True}
@@ -110,7 +98,7 @@ def _adapter_entry(
 
 
 def _load_empty_model(values: Mapping[str, Any]) -> Any:
-    job = _decode(values, [])
+    job = _decode(values)
     return load_empty_model(find_job_model(job).folder, rope_scaling=job.model.rope_scaling)
 
 
@@ -130,5 +118,5 @@ def _render(values: Mapping[str, Any], adapters: Sequence[dict[str, Any]]) -> st
     return fill_template("".join([HEAD, *listed, TAIL]), **named, **values)
 
 
-def _decode(values: Mapping[str, Any], adapters: Sequence[dict[str, Any]]) -> ServeJob:
-    return decode_job(Document("the generated job", parse_value(_render(values, adapters), "the generated job")))
+def _decode(values: Mapping[str, Any]) -> ServeJob:
+    return decode_job(Document("the generated job", parse_value(_render(values, []), "the generated job")))

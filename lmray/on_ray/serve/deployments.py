@@ -32,7 +32,6 @@ SURGE_PERCENT = 20
 
 
 def get_merged_application_name(endpoint: str, name: str) -> str:
-    """The name of a merged model's application."""
     return f"{endpoint}.{name}"
 
 
@@ -65,7 +64,7 @@ def build_engine_application(
     """The replicas of one model with the adapters of `plan`. Running replicas of the same version stay."""
     batch_size, num_gpus = job.engine.max_batch_size, job.resources.gpus_per_worker
     router: dict[str, Any] = {"request_router_class": AdapterRouter}
-    router["request_router_kwargs"] = {"light": max(batch_size // 2, 1), "rows": batch_size}
+    router["request_router_kwargs"] = {"light": max(batch_size // 2, 1), "batch_size": batch_size}
     engines = ray_serve.deployment(
         EngineReplica,
         name=ENGINE,
@@ -95,7 +94,6 @@ def compute_engine_version(job: ServeJob, plan: ServePlan, num_cpus: int, *, num
 
 
 def _lifecycle_options(job: ServeJob) -> dict[str, Any]:
-    """Options for graceful shutdown and health checks."""
     return {
         "graceful_shutdown_timeout_s": compute_shutdown_timeout_s(job.http.limits.answer_timeout_s),
         "max_constructor_retry_count": 2,
@@ -108,11 +106,8 @@ def compute_surge_percent(job: ServeJob, num_cpus: int) -> int:
     update would wait forever."""
     cluster = read_cluster()
     capacity = sum(map(to_replica_needs(job, num_cpus).count_workers, cluster.list_possible_nodes()))
-    return (
-        SURGE_PERCENT
-        if cluster.has_unknown_node_types or capacity > job.autoscaling.max_replicas * count_models(job)
-        else 0
-    )
+    fits = cluster.has_unknown_node_types or capacity > job.autoscaling.max_replicas * count_models(job)
+    return SURGE_PERCENT if fits else 0
 
 
 def to_replica_needs(job: ServeJob, num_cpus: int) -> ResourceRequest:
@@ -128,9 +123,6 @@ def count_models(job: ServeJob) -> int:
 def _autoscaling_config(job: ServeJob) -> AutoscalingConfig:
     scaling = job.autoscaling
     settings = {"preset": scaling.preset, "max_batch_size": job.engine.max_batch_size}
-    return AutoscalingConfig(
-        policy=AutoscalingPolicy(policy_function=TokenPolicy, policy_kwargs=settings),
-        **build_autoscaling_arguments(
-            scaling.preset, min_replicas=scaling.min_replicas, max_replicas=scaling.max_replicas
-        ),
-    )
+    policy = AutoscalingPolicy(policy_function=TokenPolicy, policy_kwargs=settings)
+    bounds = {"min_replicas": scaling.min_replicas, "max_replicas": scaling.max_replicas}
+    return AutoscalingConfig(policy=policy, **build_autoscaling_arguments(scaling.preset, **bounds))

@@ -24,12 +24,11 @@ logger = get_logger(__name__)
 def serve(job: ServeJob, *, again: Callable[[], Job]) -> Result:
     """Serves until SIGINT or SIGTERM, then stops the endpoint. SIGUSR1 updates it to the result of `again`."""
     started, signals, stops = time.monotonic(), SimpleQueue[int](), list[int]()  # safe to change in a handler
-    is_restart = (
-        SupervisedProcess.current is not None and SupervisedProcess.current.attempt > 0
-    )  # Ray Serve may still hold the port
+    process = SupervisedProcess.current
+    is_restart = process is not None and process.attempt > 0  # Ray Serve may still hold the port
     prepare_endpoint(job, is_running=is_restart)  # fail before Ray starts
-    if SupervisedProcess.current is not None:
-        SupervisedProcess.current.finish_imports()
+    if process is not None:
+        process.finish_imports()
 
     def on_signal(number: int, frame: Any) -> None:
         if number != signal.SIGUSR1:

@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from operator import attrgetter
 from typing import Any
 
 import httpx
@@ -80,7 +81,6 @@ class Service:
         return self._stopping.is_set() or self._stop_requested()
 
     def _start(self) -> None:
-        """Blocks until all replicas serve. Raises RemoteError if they do not start."""
         self._rollout.start()
         self._start_threads()
 
@@ -101,7 +101,7 @@ class Service:
         """
         running = self._rollout.serving
         for field in ("name", "http.host", "http.port", "http.limits.send_timeout_s"):
-            _check_unchanged(field, *(_get_field(each, field) for each in (running.job, job)))
+            _check_unchanged(field, *map(attrgetter(field), (running.job, job)))
         plan = prepare_endpoint(job, is_running=True)
         check_evaluations(job, known=running.job.evaluations)
         if plan.digest != running.plan.digest:  # prompts are tokenized for one model, whichever replica gets them
@@ -162,9 +162,8 @@ class _Applications:
                 raise RemoteError(where, "was stopped before it was ready")
             if time.monotonic() > deadline:
                 hint = "the cluster may lack capacity for its replicas: lower `resources`, or restart the endpoint"
-                raise RemoteError(
-                    where, f"did not start within {limit_s:.0f} s: {_get_failure_reason(overview)}", hint=hint
-                )
+                problem = f"did not start within {limit_s:.0f} s: {_get_failure_reason(overview)}"
+                raise RemoteError(where, problem, hint=hint)
             time.sleep(POLL_S)
 
 
@@ -175,11 +174,8 @@ def serve(job: ServeJob, *, ended: Callable[[], bool] = lambda: False) -> Servic
     Raises as `prepare_endpoint` before anything starts, CapacityError if `min_replicas` do not fit or Ray Serve is in
     use, and RemoteError if the endpoint does not start.
     """
-    if (
-        SupervisedProcess.current is not None
-        and SupervisedProcess.current.attempt
-        and job.name in ray_serve.status().applications
-    ):
+    process = SupervisedProcess.current
+    if process is not None and process.attempt and job.name in ray_serve.status().applications:
         _stop_ray_serve()  # its replicas outlive a crashed driver and hold the port and the nodes
     plan = prepare_endpoint(job)
     _check_free(job)
@@ -236,19 +232,16 @@ def _cpus_per_replica(job: ServeJob, *, running: int = 0) -> int:
     """CPUs that a replica reserves and uses; `running` is the current count. Raises CapacityError if `min_replicas` can
     never fit."""
     cluster = read_cluster()
-    replica_needs = to_replica_needs(
-        job, job.resources.cpus_per_worker or running or count_cores(make_request(job), cluster.nodes)
-    )
+    num_cpus = job.resources.cpus_per_worker or running or count_cores(make_request(job), cluster.nodes)
+    needs = to_replica_needs(job, num_cpus)
     if cluster.is_autoscaled:
-        check_fits(replica_needs, cluster)
-    elif (capacity := sum(map(replica_needs.count_workers, cluster.nodes))) < replica_needs.workers:
+        check_fits(needs, cluster)
+    elif (capacity := sum(map(needs.count_workers, cluster.nodes))) < needs.workers:
         offered = read_cluster_resources().select(job.resources)
-        problem = (
-            f"{replica_needs.describe().replace('worker', 'replica', 1)} cannot be placed; the cluster fits {capacity}"
-        )
+        problem = f"{needs.describe().replace('worker', 'replica', 1)} cannot be placed; the cluster fits {capacity}"
         allowed = f"{offered.cpus:g} CPUs and {offered.gpus:g} GPUs on {len(offered.nodes)} node(s)"
         raise CapacityError("autoscaling.min_replicas", problem, allowed=allowed, hint="lower it, or `resources`")
-    return replica_needs.cpus or 1
+    return needs.cpus or 1
 
 
 def _check_free(job: ServeJob) -> None:
@@ -288,13 +281,6 @@ def _check_unchanged(field: str, old: object, new: object) -> None:
     if old != new:
         hint = "restart the endpoint"
         raise ConfigError(field, f"cannot change from {old} to {new} while the endpoint runs", hint=hint)
-
-
-def _get_field(job: ServeJob, name: str) -> Any:
-    value: Any = job
-    for part in name.split("."):
-        value = getattr(value, part)
-    return value
 
 
 def _to_connect_host(host: str) -> str:

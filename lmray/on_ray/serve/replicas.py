@@ -110,12 +110,7 @@ class Gateway(AppBuilder):
     """The ingress. Its app is built in the replica, on the node that has the tokenizer's folder."""
 
     def __init__(
-        self,
-        plan: ServePlan,
-        max_length: int,
-        engines: DeploymentHandle,
-        merged: dict[str, str],
-        max_concurrent: int = 32,
+        self, plan: ServePlan, max_length: int, engines: DeploymentHandle, merged: dict[str, str], max_concurrent: int
     ):
         """`merged`: model name in requests -> its application. `max_concurrent`: concurrent completions per request."""
         self._plan, self._max_length, self._engines, self._merged = plan, max_length, engines, merged

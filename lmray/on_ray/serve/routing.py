@@ -20,11 +20,11 @@ from lmray.scheduling.placement import compute_routing_key, rank_replicas
 class AdapterRouter(make_router_base()):
     """Multi-LoRA and prefix-aware routing: ranks replicas by a request's adapter, or else by its prompt prefix."""
 
-    def initialize_state(self, *, rows: int, light: int = 1, **kwargs: Any) -> None:
-        """`rows`: concurrent requests per replica, below its limit for all calls. Up to as many again may wait there
-        for an adapter to load."""
+    def initialize_state(self, *, batch_size: int, light: int = 1, **kwargs: Any) -> None:
+        """`batch_size`: concurrent requests per replica, below its limit for all calls. Up to as many again may wait
+        there for an adapter to load."""
         super().initialize_state(**kwargs)
-        self._light, self._batch_size = light, rows
+        self._light, self._batch_size = light, batch_size
 
     def update_replicas(self, replicas: list[RunningReplica]) -> None:
         for replica in replicas:
@@ -47,9 +47,8 @@ class AdapterRouter(make_router_base()):
         by_name = {replica.replica_id.unique_id: replica for replica in candidate_replicas}
         lengths = self.replica_queue_len_cache
         loads = {name: lengths.get(replica.replica_id) or 0 for name, replica in by_name.items()}
-        return [
-            [by_name[name]] for name in rank_replicas(self._get_routing_key(pending_request), loads, light=self._light)
-        ]
+        ranked = rank_replicas(self._get_routing_key(pending_request), loads, light=self._light)
+        return [[by_name[name]] for name in ranked]
 
     def _get_routing_key(self, pending: PendingRequest) -> str:
         request = pending.args[0] if pending.args else None

@@ -57,8 +57,7 @@ class Fleet:
         self._stats_cache = SingleFlightCache(self._fetch_stats, clock=clock)
 
     async def ready(self) -> None:
-        """Raises RemoteError while no replica is running, unless the endpoint scales to zero: then the next request
-        starts one."""
+        """Raises RemoteError while no replica runs, unless the endpoint scales to zero: a request then starts one."""
         for name, stats in (await self._stats_cache.get()).items():
             if not stats and self._min_replicas > 0:
                 raise RemoteError(name or "endpoint", "no replica is running", hint="wait for one to start")
@@ -104,7 +103,5 @@ class Fleet:
         by_model = {None: self.replicas, **self._merged}
         stats = await asyncio.gather(*(replicas.call_all("stats") for replicas in by_model.values()))
         seen_s = self._clock()
-        return {
-            name: [{**replica, "seen_s": seen_s} for replica in results]
-            for name, results in zip(by_model, stats, strict=True)
-        }
+        stamped = [[{**replica, "seen_s": seen_s} for replica in results] for results in stats]
+        return dict(zip(by_model, stamped, strict=True))

@@ -74,10 +74,8 @@ class Attempts:
             return
         self._has_started = self._group.has_started = True
         if (comparison := self._comparison) is not None:
-            ttft_s = self._clock() - self._sent_s
-            self._canaries.record_first_token(
-                comparison, self._version or "", request_id=self._request.id, first_token_s=ttft_s
-            )
+            ttft_s, version = self._clock() - self._sent_s, self._version or ""
+            self._canaries.record_first_token(comparison, version, request_id=self._request.id, first_token_s=ttft_s)
             if self._previous_was_lost:
                 self._canaries.record_lost(comparison, now_s=self._clock())
 

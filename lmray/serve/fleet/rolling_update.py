@@ -66,8 +66,7 @@ class RollingUpdater:
                 self._deploy_all(new, replacing=old)
 
     def replace(self, serving: EndpointState, name: str, plan: ServePlan) -> None:
-        """Serves `plan` as the merged model `name`, unless the endpoint has changed since `serving`. Raises as
-        `update`."""
+        """Serves `plan` as the merged model `name` if the state is still `serving`. Raises as `update`."""
         with self.lock:
             if self.serving is serving and not self.ended():
                 before = serving.plan.merged[name]

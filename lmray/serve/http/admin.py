@@ -48,8 +48,6 @@ def add_admin(app: FastAPI, fleet: Fleet, plan: ServePlan, drift: DriftDetector 
 
 
 class _Admin:
-    """The admin route handlers."""
-
     def __init__(self, fleet: Fleet, plan: ServePlan, drift: DriftDetector | None):
         store = open_store(plan.store, retry=None)
         self._fleet, self._plan, self._drift = fleet, plan, drift
@@ -64,13 +62,13 @@ class _Admin:
         await self._fleet.catalog.poll(now=True)
         catalog, pinned = self._fleet.catalog, await asyncio.to_thread(self._pins.names)
         adapters = [
-            _entry(name, indexed.current.ref, pinned=name in pinned, refused=indexed.error)
+            _entry(name, indexed.current.ref, pinned=name in pinned, error=indexed.error)
             for name in catalog.names
             if (indexed := catalog.get_entry(name)) is not None and indexed.current is not None
         ]
         served = {entry["name"] for entry in adapters}
         adapters += [
-            _entry(name, None, pinned=name in pinned, refused=reason)
+            _entry(name, None, pinned=name in pinned, error=reason)
             for name, reason in catalog.errors.items()
             if name not in served
         ]
@@ -79,12 +77,10 @@ class _Admin:
         return JSONResponse({"adapters": adapters, "replicas": await self._manage_all("list", "")})
 
     async def act(self, http: Request, reference: str, action: str) -> Response:
-        """Runs `action` on every replica. 404 for an unknown adapter; 409 for a merged one, or if all replicas
-        failed."""
+        """Runs `action` on every replica. 404: unknown adapter; 409: a merged one, or all replicas failed."""
         if (denied := self._authenticate(http)) is not None:
             return denied
-        if action not in REPLICA_ACTIONS + PIN_ACTIONS:
-            known = REPLICA_ACTIONS + PIN_ACTIONS
+        if action not in (known := REPLICA_ACTIONS + PIN_ACTIONS):
             message = f"unknown action `{action}`; available: {', '.join(known)}"
             hint = did_you_mean(action, known)
             return _error(404, f"{message}; {hint}" if hint else message, code="unknown_action")
@@ -131,8 +127,8 @@ class _Admin:
         return JSONResponse({"versions": self._drift.report()})
 
     async def _pin(self, name: str, *, pinned: bool) -> Response:
-        await self._fleet.catalog.poll(now=True)
         catalog = self._fleet.catalog
+        await catalog.poll(now=True)
         if pinned and catalog.get_entry(name) is None:
             hint = did_you_mean(name, catalog.names)
             raise ArtifactError(f"adapter `{name}`", catalog.errors.get(name, "is not served"), hint=hint)
@@ -158,7 +154,7 @@ class _Admin:
     def _authenticate(self, http: Request) -> Response | None:
         """The 401 response for a request without a valid admin key, else None."""
         scheme, _, key = http.headers.get("authorization", "").partition(" ")
-        stats: RequestStats = http.state.account
+        stats: RequestStats = http.state.stats
         stats.path = http.scope["route"].path
         known = self._keyring.find(key.strip()) if scheme.lower() == "bearer" else None
         # The two files are reloaded separately, so a key may end up in both; it then counts as a client key.
@@ -170,9 +166,9 @@ class _Admin:
 
 
 def _entry(
-    name: str, version: str | None, *, pinned: bool = False, refused: str | None = None, merged: bool = False
+    name: str, version: str | None, *, pinned: bool = False, error: str | None = None, merged: bool = False
 ) -> dict[str, Any]:
-    return {"name": name, "version": version, "pinned": pinned, "refused": refused, "merged": merged}
+    return {"name": name, "version": version, "pinned": pinned, "refused": error, "merged": merged}
 
 
 def _error(status: int, message: str, *, code: str, headers: dict[str, str] | None = None) -> Response:

@@ -84,8 +84,7 @@ class GatewaySettings:
 
 
 def make_app(backend: Backend, tokenizer: PreTrainedTokenizerBase, settings: GatewaySettings) -> FastAPI:
-    """Builds the app with `/v1/models`, `/v1/chat/completions`, `/v1/completions`, `/health`, `/ready`, `/metrics` and
-    `/openapi.json`."""
+    """Builds the app with the `/v1` routes, `/health`, `/ready`, `/metrics` and `/openapi.json`."""
     app = FastAPI(docs_url=None, redoc_url=None, openapi_url=None)
     gateway = _Gateway(backend, tokenizer, settings)
     app.state.metrics, app.state.keyring = gateway.metrics, gateway.keyring
@@ -108,14 +107,12 @@ async def _health() -> dict[str, str]:
 
 
 class _Gateway:
-    """The route handlers."""
-
     def __init__(self, backend: Backend, tokenizer: PreTrainedTokenizerBase, settings: GatewaySettings):
         self._backend, self._tokenizer, self._settings = backend, tokenizer, settings
         self._created = int(time.time())
         self._filters = PromptFilters(settings.filters, tokenizer)
         self.keyring = Keyring(settings.keys)
-        self._quotas = RateLimiters(settings.keys, time.monotonic)
+        self._rate_limiters = RateLimiters(settings.keys, time.monotonic)
         self._executor = ThreadPoolExecutor(NUM_TOKENIZER_THREADS, thread_name_prefix="lmray-tokenize")
         for text_filter in settings.filters:
             text_filter.open_stream().push("a.b@example.com", last=True)  # warm-up
@@ -157,9 +154,8 @@ class _Gateway:
     async def chat(self, http: Request) -> Response:
         def parse(body: Any) -> ChatFormat:
             request = parse_request(ChatRequest, body, self._settings.limits)
-            return ChatFormat(
-                request, self._get_tokenizer(request.model), separate_reasoning=self._settings.separate_reasoning
-            )
+            tokenizer = self._get_tokenizer(request.model)
+            return ChatFormat(request, tokenizer, separate_reasoning=self._settings.separate_reasoning)
 
         return await self._generate(http, parse)
 
@@ -179,8 +175,10 @@ class _Gateway:
     async def _generate(self, http: Request, parse: Callable[[Any], ApiFormat]) -> Response:
         """Handles a completion request. Request rate limits apply before the body is read, token rate limits after a
         worker thread has tokenized the prompts."""
-        key, stats, limits = self._authenticate(http), _get_stats(http), self._settings.limits
-        charge_prompt = stats.exit_stack.enter_context(self._quotas.admit(key, lambda: stats.num_completion_tokens))
+        key, stats, limits = self._authenticate(http), http.state.stats, self._settings.limits
+        charge_prompt = stats.exit_stack.enter_context(
+            self._rate_limiters.admit(key, lambda: stats.num_completion_tokens)
+        )
         content = await read_body(http, limits)
         api = await self._run_in_thread(http, lambda: parse(parse_body(content)))
         adapter, stage = await self._resolve_model(api.request.model, key)
@@ -194,9 +192,8 @@ class _Gateway:
             _decode_stream(self._stream(request, group), api.make_builder(prompt, filters), stats)
             for request, prompt in requests
         ]
-        deltas = merge_streams(
-            http, streams, max_concurrent=self._settings.max_concurrent_completions, timeout_s=limits.answer_timeout_s
-        )
+        max_concurrent = self._settings.max_concurrent_completions
+        deltas = merge_streams(http, streams, max_concurrent=max_concurrent, timeout_s=limits.answer_timeout_s)
         stats.exit_stack.push_async_callback(deltas.aclose)
         head = {"id": api.id, "created": int(time.time()), "model": api.request.model}
         headers = ignored_header(api.ignored)
@@ -257,7 +254,7 @@ class _Gateway:
 
     def _authenticate(self, http: Request) -> ApiKey | None:
         """The request's key; None if none is required. Raises HttpError (401) for a missing or wrong key."""
-        stats = _get_stats(http)
+        stats: RequestStats = http.state.stats
         stats.path = http.scope["route"].path
         if not self._settings.keys:  # the keys at startup decide: a file emptied since admits nobody
             return None
@@ -273,10 +270,6 @@ class _Gateway:
 def _format_names(names: Iterable[str]) -> str:
     first, more = list(names)[:MAX_LISTED_MODELS], len(list(names)) - MAX_LISTED_MODELS
     return ", ".join(first) + (f" and {more} more" if more > 0 else "")
-
-
-def _get_stats(http: Request) -> RequestStats:
-    return http.state.account
 
 
 async def _decode_stream(

@@ -39,7 +39,6 @@ class Keyring:
             threading.Thread(target=_watch, args=(weakref.ref(self),), name="lmray-keys", daemon=True).start()
 
     def find(self, given: str) -> ApiKey | None:
-        """The current key that matches `given`, if any."""
         return find_key(given, self._keys)
 
     def poll(self) -> None:

@@ -37,7 +37,7 @@ class RequestMiddleware:
         given = next((value.decode("latin-1") for name, value in scope["headers"] if name == b"x-request-id"), "")
         request_id = given if _REQUEST_ID.fullmatch(given) else f"req-{uuid.uuid4().hex}"
         stats = RequestStats(self._metrics, request_id)
-        scope.setdefault("state", {})["account"] = stats
+        scope.setdefault("state", {})["stats"] = stats
         wrapped_send = self._wrap_send(send, stats)
         try:
             await self._app(scope, receive, wrapped_send)
@@ -65,9 +65,8 @@ class RequestMiddleware:
 
 def _is_disconnect(error: BaseException | None) -> bool:
     """Whether `error` or one of its causes is a client disconnect."""
-    return error is not None and (
-        isinstance(error, ClientDisconnectedError | ClientDisconnect) or _is_disconnect(error.__cause__)
-    )
+    is_direct = isinstance(error, ClientDisconnectedError | ClientDisconnect)
+    return is_direct or (error is not None and _is_disconnect(error.__cause__))
 
 
 def build_error_response(http: Request, error: Exception) -> Response:

@@ -1,5 +1,4 @@
-"""Prompt filters. Redaction applies to the request's texts before the chat template; rejection searches the full
-templated prompt."""
+"""Prompt filters. Redaction applies before the chat template; rejection searches the templated prompt."""
 
 from __future__ import annotations
 
@@ -21,12 +20,9 @@ class PromptFilters:
     def __init__(self, filters: Sequence[TextFilter], tokenizer: PreTrainedTokenizerBase):
         self._tokenizer = tokenizer
         self._filters_completions = bool(select_completion_filters(filters))
-        self._redacting = [
-            text_filter for text_filter in select_prompt_filters(filters) if text_filter.match_action == "redact"
-        ]
-        self._rejecting = [
-            text_filter for text_filter in select_prompt_filters(filters) if text_filter.match_action == "refuse"
-        ]
+        on_prompts = select_prompt_filters(filters)
+        self._redacting = [text_filter for text_filter in on_prompts if text_filter.match_action == "redact"]
+        self._rejecting = [text_filter for text_filter in on_prompts if text_filter.match_action == "refuse"]
 
     def redact(self, api: ApiFormat, stats: RequestStats) -> bool:
         """Redacts the request's prompts, and returns whether they changed."""

@@ -75,8 +75,7 @@ class RateLimiter:
             window.add(now_s, 1)
 
     def charge_prompt(self, now_s: float, num_tokens: int) -> None:
-        """Charges a prompt. Raises HttpError (429) if too few tokens are left, RequestError if it exceeds a limit by
-        itself."""
+        """Raises HttpError (429) if too few tokens are left, RequestError if the prompt alone exceeds a limit."""
         for name, window in self._tokens.items():
             if num_tokens > window.limit:
                 allowed = f"{window.limit}, this key's {name}"
@@ -128,10 +127,6 @@ def _update_windows(windows: dict[str, SlidingWindow], key: ApiKey, **spans_s: f
 
 
 def _rate_limit_error(name: str, limit: int, wait_s: float) -> HttpError:
-    body = error_body(
-        f"rate limit exceeded: this key's {name} ({limit})",
-        kind="rate_limit_error",
-        code="rate_limit_exceeded",
-        param=None,
-    )
+    message = f"rate limit exceeded: this key's {name} ({limit})"
+    body = error_body(message, kind="rate_limit_error", code="rate_limit_exceeded", param=None)
     return HttpError(429, body, {"Retry-After": str(max(1, math.ceil(wait_s)))})

@@ -72,7 +72,7 @@ class RequestStats:
         model, _ = self._labels
         running = self.metrics.running.labels(model)  # decrement this same series, even if it is dropped meanwhile
         running.inc()
-        self._between_tokens_s = self.metrics.inter_token_s.labels(model)  # looked up once, not for every token
+        self._inter_token_s = self.metrics.inter_token_s.labels(model)  # looked up once, not for every token
         self.exit_stack.callback(running.dec)
 
     def record_event(self, event: TokenEvent, previous_s: float | None) -> float:
@@ -80,7 +80,7 @@ class RequestStats:
         now_s = time.perf_counter()
         self.num_completion_tokens += event.token_id is not None
         if previous_s is not None:
-            self._between_tokens_s.observe(now_s - previous_s if event.inter_token_s is None else event.inter_token_s)
+            self._inter_token_s.observe(now_s - previous_s if event.inter_token_s is None else event.inter_token_s)
             return now_s
         model, _ = self._labels
         self.metrics.first_token_s.labels(model).observe(now_s - self.submitted_s)
@@ -100,8 +100,7 @@ class RequestStats:
             filters_logger.info("request=%s filter=%s on=%s action=%s %s", self.request_id, label, on, action, counts)
 
     async def close(self) -> None:
-        """Runs the cleanup, updates the metrics, and logs one line plus one per filter that matched. No line contains
-        request text."""
+        """Runs the cleanup, updates the metrics, and logs the request and its filter matches, without their text."""
         await self.exit_stack.aclose()
         self._log_matches()
         if not self.path:

@@ -119,14 +119,12 @@ class AdapterCache:
             self._entries[handle].pinned = True
 
     def unpin(self, handle: str) -> None:
-        """Makes an adapter evictable again."""
         if (entry := self._entries.get(handle)) is not None:
             entry.pinned = False
             self._on_release(entry)
 
     def set_pinned(self, handles: Iterable[str]) -> None:
-        """Pins exactly `handles`: loads missing ones in the background and unpins the rest. A failed load is retried on
-        a later call."""
+        """Pins exactly `handles`, loading missing ones in the background. A later call retries a failed load."""
         wanted = set(handles)
         for handle in [other.handle for other in self._entries.values() if other.pinned and other.handle not in wanted]:
             self.unpin(handle)
@@ -139,8 +137,7 @@ class AdapterCache:
         self._notify()
 
     async def unload(self, handle: str) -> None:
-        """Unloads an adapter once its requests finish; new ones wait and reload it. Raises ArtifactError if it is not
-        loaded or is pinned."""
+        """Unloads an adapter once idle; new requests wait and reload it. Raises ArtifactError if absent or pinned."""
         entry = self._entries.get(handle)
         if entry is None or entry.state != "ready":
             allowed = ", ".join(name for name, other in self._entries.items() if other.state == "ready") or "none"
@@ -150,13 +147,13 @@ class AdapterCache:
         entry.unload_requested = True
         self._on_release(entry)
         while self._entries.get(handle) is entry:
-            await self._wait_for_change()
+            await self._changed.wait()
 
     def stats(self) -> list[dict[str, Any]]:
         """The cache contents, most recently used first; JSON types."""
         latest = sorted(self._entries.values(), key=lambda entry: -entry.last_used)
-        shown = ("handle", "state", "num_bytes", "leases", "pinned")
-        return [{key: getattr(entry, key) for key in shown} for entry in latest]
+        keys = ("handle", "state", "num_bytes", "leases", "pinned")
+        return [{key: getattr(entry, key) for key in keys} for entry in latest]
 
     async def _acquire(self, handle: str) -> _Entry:
         """Takes a lease on the entry of `handle`, creating it if needed."""
@@ -167,7 +164,7 @@ class AdapterCache:
             if entry is None:
                 entry = self._start_load(handle)
             elif entry.state == "leaving" or entry.draining or entry.unload_requested:
-                await self._wait_for_change()
+                await self._changed.wait()
                 continue
             else:
                 self.counts["hits"] += entry.state == "ready"
@@ -183,10 +180,10 @@ class AdapterCache:
     async def _load(self, entry: _Entry) -> None:
         """Finds an adapter, reserves capacity, loads it, and resolves `entry.loaded`."""
         try:
-            candidate = await self._loader.find(entry.handle)
+            adapter = await self._loader.find(entry.handle)
             async with self._capacity_lock:
-                await self._reserve(entry, candidate.num_bytes)
-            await self._loader.load(entry.handle, candidate)
+                await self._reserve(entry, adapter.num_bytes)
+            await self._loader.load(entry.handle, adapter)
         except Exception as error:
             self.counts["failures"] += 1
             logger.warning("adapter `%s` cannot be loaded: %s", entry.handle, error)
@@ -209,7 +206,7 @@ class AdapterCache:
             while not self._fits(num_bytes, self._entries.values()):
                 self._check_fits_beside_pinned(entry.handle, num_bytes)
                 self._evict(num_bytes)
-                await self._wait_for_change()
+                await self._changed.wait()
             entry.num_bytes, entry.state = num_bytes, "loading"
         finally:
             for other in self._entries.values():
@@ -265,7 +262,6 @@ class AdapterCache:
             self._notify()
 
     def _get_failure(self, handle: str) -> LmrayError | None:
-        """The recent load error of `handle`, if any."""
         until, error = self._failures.get(handle, (0.0, None))
         return error if self._clock() < until else None
 
@@ -282,6 +278,3 @@ class AdapterCache:
     def _notify(self) -> None:
         self._changed.set()
         self._changed = asyncio.Event()
-
-    async def _wait_for_change(self) -> None:
-        await self._changed.wait()

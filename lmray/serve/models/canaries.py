@@ -41,7 +41,6 @@ class CanaryComparison:
         default_factory=lambda: {"current": VersionStats(), "canary": VersionStats()}
     )
     rollback_reason: str | None = None
-    """The reason why the canary was rolled back."""
     counted_s: dict[str, float] = field(default_factory=dict)
     """Version -> time of the last counted replica crash."""
 
@@ -70,7 +69,6 @@ class Canaries:
     def record_first_token(
         self, comparison: CanaryComparison, version: str, *, request_id: str, first_token_s: float
     ) -> None:
-        """Counts a request that got its first token."""
         self._responses[to_response_id(request_id)] = (comparison.current, version)
         if len(self._responses) > MAX_SCORABLE_RESPONSES:
             self._responses.popitem(last=False)
@@ -114,9 +112,13 @@ class Canaries:
     def _get_comparison(self, name: str, current: str, canary: str, settings: Canary) -> CanaryComparison:
         comparison = self._comparisons.get(name)
         if comparison is None or (comparison.current, comparison.canary) != (current, canary):
-            comparison = CanaryComparison(
-                current, canary, _to_rule(settings), rollback_reason=self._rollbacks.get(canary)
+            rule = RollbackRule(
+                settings.min_requests,
+                settings.max_error_increase,
+                settings.max_latency_increase,
+                settings.max_score_drop,
             )
+            comparison = CanaryComparison(current, canary, rule, rollback_reason=self._rollbacks.get(canary))
             self._comparisons[name] = comparison
         return comparison
 
@@ -127,29 +129,24 @@ class Canaries:
         return True
 
     def _count(self, comparison: CanaryComparison, version: str, change: Any) -> None:
+        stats = comparison.stats
         arm: Arm = "canary" if version == comparison.canary else "current"
-        comparison.stats[arm] = change(comparison.stats[arm])
-        if comparison.rollback_reason is None:
-            comparison.rollback_reason = find_rollback_reason(
-                comparison.rule, comparison.stats["current"], comparison.stats["canary"]
-            )
-            if comparison.rollback_reason is not None:
-                self._rollbacks[comparison.canary] = comparison.rollback_reason
-                logger.warning("canary `%s` was rolled back: %s", comparison.canary, comparison.rollback_reason)
-                writing = asyncio.ensure_future(
-                    asyncio.to_thread(self._write, comparison.canary, comparison.rollback_reason)
-                )
-                self._writing.add(writing)
-                writing.add_done_callback(self._writing.discard)
+        stats[arm] = change(stats[arm])
+        if comparison.rollback_reason is not None:
+            return
+        if (reason := find_rollback_reason(comparison.rule, stats["current"], stats["canary"])) is not None:
+            comparison.rollback_reason = self._rollbacks[comparison.canary] = reason
+            logger.warning("canary `%s` was rolled back: %s", comparison.canary, reason)
+            writing = asyncio.ensure_future(asyncio.to_thread(self._write, comparison.canary, reason))
+            self._writing.add(writing)
+            writing.add_done_callback(self._writing.discard)
 
     def _read(self) -> dict[str, str]:
         with contextlib.suppress(ValueError, TypeError, KeyError, AttributeError):
-            return {
-                version: record["why"] for version, record in json.loads(self._store.get(self._key) or b"{}").items()
-            }
-        raise ArtifactError(
-            f"{self._store.location}/{self._key}", "is corrupt: not a valid canary record", hint="remove the file"
-        )
+            records = json.loads(self._store.get(self._key) or b"{}")
+            return {version: record["why"] for version, record in records.items()}
+        where = f"{self._store.location}/{self._key}"
+        raise ArtifactError(where, "is corrupt: not a valid canary record", hint="remove the file")
 
     def _write(self, version: str, reason: str) -> None:
         while True:
@@ -158,12 +155,6 @@ class Canaries:
             content = (json.dumps(records, indent=2, ensure_ascii=False) + "\n").encode()
             if self._store.compare_and_swap(self._key, document, content):
                 return
-
-
-def _to_rule(settings: Canary) -> RollbackRule:
-    return RollbackRule(
-        settings.min_requests, settings.max_error_increase, settings.max_latency_increase, settings.max_score_drop
-    )
 
 
 def to_response_id(request_id: str) -> str:

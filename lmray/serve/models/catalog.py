@@ -62,26 +62,16 @@ class AdapterCatalog:
     ):
         """`reserved`: the base model's name, which no adapter may take. `only`: restricts the index to these names."""
         self._store, self._artifacts, self._requirements = store, Artifacts(store), fit
-        self._served = sorted(
-            served, key=lambda adapter: adapter.is_pattern
-        )  # exact names take precedence over patterns
+        self._served = sorted(served, key=lambda adapter: adapter.is_pattern)  # exact names take precedence
         self._merged = tuple(adapter.artifact for adapter in served if adapter.merged)
         self._reserved, self._only, self._clock = reserved, only, clock
         self._entries: dict[str, CatalogEntry] = {}
-        self._names: tuple[str, ...] = ()
-        self._aliases: dict[str, tuple[str, str]] = {}
+        self.names: tuple[str, ...] = ()
+        """Names that are served, sorted."""
+        self.aliases: dict[str, tuple[str, str]] = {}
+        """`NAME@STAGE` -> name and stage, for adapters (merged or not) served from a stage, and for canary stages."""
         self._polled_s = float("-inf")
         self._polling: asyncio.Future[None] | None = None
-
-    @property
-    def names(self) -> tuple[str, ...]:
-        """Names that are served, sorted."""
-        return self._names
-
-    @property
-    def aliases(self) -> dict[str, tuple[str, str]]:
-        """`NAME@STAGE` -> name and stage, for adapters (merged or not) served from a stage, and for canary stages."""
-        return self._aliases
 
     @property
     def errors(self) -> dict[str, str]:
@@ -126,20 +116,11 @@ class AdapterCatalog:
             served = self._match(name)
             versions = {version.id: version for version in reversed(self._artifacts.versions(name))}
             if served is not None and served.stage in STAGES:
-                log = [
-                    version["previous"]
-                    for version in self._artifacts.stage_history(name)
-                    if version["stage"] == served.stage
-                ]
+                history = self._artifacts.stage_history(name)
+                log = [change["previous"] for change in history if change["stage"] == served.stage]
                 versions = {version: versions[version] for version in reversed(log) if version in versions}
-            return next(
-                (
-                    version
-                    for version in versions.values()
-                    if version.id not in rejected and self._is_compatible(version)
-                ),
-                None,
-            )
+            candidates = (version for version in versions.values() if version.id not in rejected)
+            return next(filter(self._is_compatible, candidates), None)
         except (ArtifactError, OSError, LookupError, TypeError, AttributeError, ValueError) as error:
             logger.warning("the earlier versions of `%s` cannot be read: %s", name, error)
             return None
@@ -163,11 +144,11 @@ class AdapterCatalog:
             if served is not None and not served.merged and name != self._reserved:
                 entries[name] = self._load_entry(name, served, store)
         self._entries = entries
-        self._names = tuple(name for name, entry in entries.items() if entry.current is not None)
-        all_names = (*self._names, *self._merged)
+        self.names = tuple(name for name, entry in entries.items() if entry.current is not None)
+        all_names = (*self.names, *self._merged)
         stages = [(name, served.stage) for name in all_names if (served := self._match(name)) is not None]
         stages += [(name, entry.settings.stage) for name, entry in entries.items() if entry.settings is not None]
-        self._aliases = {f"{name}@{stage}": (name, stage) for name, stage in stages if stage in STAGES}
+        self.aliases = {f"{name}@{stage}": (name, stage) for name, stage in stages if stage in STAGES}
 
     async def poll(self, *, now: bool = False) -> None:
         """Refreshes on a thread, one at a time, if `now` is set or the last poll was `POLL_INTERVAL_S` ago."""
@@ -194,9 +175,8 @@ class AdapterCatalog:
             return cached if cached is not None and is_fresh else self._read(name, served, stamp, cached)
         except OSError as error:
             logger.warning("artifact `%s` cannot be read; using its cached entry: %s", name, error)
-            return cached or CatalogEntry(
-                object(), None, f"artifact `{name}`: cannot be read: {error}"
-            )  # equals no stamp
+            stamp = object()  # equals no other
+            return cached or CatalogEntry(stamp, None, f"artifact `{name}`: cannot be read: {error}")
 
     def _match(self, name: str) -> ServedAdapter | None:
         if not is_name(name):  # a folder created by hand
@@ -209,16 +189,16 @@ class AdapterCatalog:
 
     def _read(self, name: str, served: ServedAdapter, stamp: object, cached: CatalogEntry | None) -> CatalogEntry:
         """Reads the entry of `name`. An incompatible version leaves the previous one in place."""
-        current, refused = self._find_version(name, served.stage)
-        if refused is not None and cached is not None and cached.current is not None:
+        current, error = self._find_version(name, served.stage)
+        if error is not None and cached is not None and cached.current is not None:
             current = cached.current
-            logger.warning("`%s` is still served: %s", current.ref, refused)
-        entry = CatalogEntry(stamp, current, refused)
+            logger.warning("`%s` is still served: %s", current.ref, error)
+        entry = CatalogEntry(stamp, current, error)
         if served.canary is None or current is None:
             return entry
-        canary, refused = self._find_version(name, served.canary.stage)
+        canary, error = self._find_version(name, served.canary.stage)
         if canary is None:
-            return replace(entry, error=entry.error or refused)
+            return replace(entry, error=entry.error or error)
         if canary.id == current.id:  # promoted; `NAME@STAGE` stays valid
             return replace(entry, settings=served.canary)
         return replace(entry, canary=canary, settings=served.canary)

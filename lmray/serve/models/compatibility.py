@@ -50,21 +50,17 @@ class AdapterRequirements:
     def check_size(self, artifact: Artifact, num_bytes: int) -> None:
         """Raises ArtifactError if `num_bytes` exceeds the limit."""
         if num_bytes > self.max_adapter_bytes:
-            allowed = f"up to {human_bytes(self.max_adapter_bytes)}"
+            where, allowed = f"artifact `{artifact.ref}`", f"up to {human_bytes(self.max_adapter_bytes)}"
             hint = "raise `adapter_cache.max_adapter_bytes`, and `max_bytes` if that is lower"
-            raise ArtifactError(
-                f"artifact `{artifact.ref}`", f"has {human_bytes(num_bytes)}", allowed=allowed, hint=hint
-            )
+            raise ArtifactError(where, f"has {human_bytes(num_bytes)}", allowed=allowed, hint=hint)
 
 
 def _check_files(artifact: Artifact) -> None:
     """A record is untrusted input: its file names must stay inside the folder they are copied to."""
     for name, info in artifact.files.items():
         path = PurePosixPath(name)
-        is_safe = (
-            not path.is_absolute() and ".." not in path.parts and "\\" not in name and name.endswith(ALLOWED_FILES)
-        )
-        if not is_safe or not re.fullmatch(r"[0-9a-f]{64}", str(info.get("sha256"))):
+        is_inside = not path.is_absolute() and ".." not in path.parts and "\\" not in name
+        if not (is_inside and name.endswith(ALLOWED_FILES) and re.fullmatch(r"[0-9a-f]{64}", str(info.get("sha256")))):
             allowed = f"relative names that end with {' '.join(ALLOWED_FILES)}, and SHA-256 digests"
             raise ArtifactError(f"artifact `{artifact.ref}`", f"names a file `{name}`", allowed=allowed)
 

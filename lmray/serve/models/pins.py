@@ -1,9 +1,9 @@
-"""Adapters that an operator pinned on all replicas. The list is in the store, so it applies to later replicas and
-survives a restart."""
+"""Adapters pinned on all replicas. The list is in the store, so it reaches later replicas and survives a restart."""
 
 from __future__ import annotations
 
 import json
+from contextlib import suppress
 
 from lmray.errors import ArtifactError
 from lmray.storage.store import Store
@@ -34,12 +34,9 @@ class Pins:
                 return names
 
     def _decode(self, document: bytes | None) -> tuple[str, ...]:
-        try:
+        with suppress(ValueError):
             names = json.loads(document or b"[]")
             if isinstance(names, list) and all(isinstance(name, str) for name in names):
                 return tuple(names)
-        except ValueError:
-            pass
-        raise ArtifactError(
-            f"{self._store.location}/{self._key}", "is corrupt: not a list of names", hint="remove the file"
-        )
+        where = f"{self._store.location}/{self._key}"
+        raise ArtifactError(where, "is corrupt: not a list of names", hint="remove the file")

@@ -52,7 +52,6 @@ class AdapterTokenizers(Mapping[str, "PreTrainedTokenizerBase"]):
         return len(list(iter(self)))
 
     def _with_template(self, artifact: Artifact) -> PreTrainedTokenizerBase:
-        """The base model's tokenizer with the chat template of `artifact`."""
         template = (self._artifacts.checkout(artifact) / TEMPLATE).read_text(encoding="utf-8")
         if template == self._base.chat_template:
             return self._base

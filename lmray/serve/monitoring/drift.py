@@ -75,7 +75,17 @@ class DriftDetector(Collector):
     async def add(self, version: str, scores: Mapping[str, float]) -> None:
         """Adds one completion's scores, and compares a full window. Raises OSError if the store is not writable."""
         async with self._lock:
-            await self._add(version, scores)
+            state = self._versions.get(version) or VersionDrift(await self._load_baseline(version))
+            _put_lru(self._versions, version, state)
+            state.num_completions += 1
+            if state.baseline.count < self._settings.window:
+                state.baseline.add(scores)
+                if state.baseline.count == self._settings.window:
+                    await self._write(self._key(version), asdict(state.baseline))
+                return
+            state.window.add(scores)
+            if state.window.count >= self._settings.window:
+                await self._compare_window(version, state)
 
     async def reset(self, version: str) -> None:
         """Rebuilds the baseline of `version` from its next completions. Raises DataError for an unknown version."""
@@ -111,13 +121,12 @@ class DriftDetector(Collector):
         ranked = sorted(self._versions.items(), key=lambda item: (item[1].outcome != "alert", -item[1].num_completions))
         shown = [(version.partition("@")[::2], state) for version, state in ranked[:MAX_EXPORTED]]
         labels = ("model", "version")
-        yield build_family(
-            "lmray_serve_drift_answers_total", labels, [(names, state.num_completions) for names, state in shown]
-        )
-        yield build_family("lmray_serve_drift_alerts_total", labels, [(names, state.alerts) for names, state in shown])
-        yield build_family(
-            "lmray_serve_drift_alert", labels, [(names, state.outcome == "alert") for names, state in shown]
-        )
+        for name, read in (
+            ("lmray_serve_drift_answers_total", lambda state: state.num_completions),
+            ("lmray_serve_drift_alerts_total", lambda state: state.alerts),
+            ("lmray_serve_drift_alert", lambda state: state.outcome == "alert"),
+        ):
+            yield build_family(name, labels, [(names, read(state)) for names, state in shown])
         distances = [
             ((*names, measure), difference.distance)
             for names, state in shown
@@ -125,19 +134,6 @@ class DriftDetector(Collector):
         ]
         yield build_family("lmray_serve_drift_distance", (*labels, "measure"), distances)
         yield build_family("lmray_serve_drift_missed_total", (), [((), self.missed)])
-
-    async def _add(self, version: str, scores: Mapping[str, float]) -> None:
-        state = self._versions.get(version) or VersionDrift(await self._load_baseline(version))
-        _put_lru(self._versions, version, state)
-        state.num_completions += 1
-        if state.baseline.count < self._settings.window:
-            state.baseline.add(scores)
-            if state.baseline.count == self._settings.window:
-                await self._write(self._key(version), asdict(state.baseline))
-            return
-        state.window.add(scores)
-        if state.window.count >= self._settings.window:
-            await self._compare_window(version, state)
 
     async def _compare_window(self, version: str, state: VersionDrift) -> None:
         """Compares a full window with the baseline, and starts the next."""
@@ -149,9 +145,7 @@ class DriftDetector(Collector):
         state.differences = differences
         state.alerts += bool(drifted)
         if drifted and before != "alert":
-            summary = "; ".join(
-                f"{name} {difference.before:.4g} -> {difference.now:.4g}" for name, difference in drifted.items()
-            )
+            summary = "; ".join(f"{name} {change.before:.4g} -> {change.now:.4g}" for name, change in drifted.items())
             logger.warning("drift detected in the completions of `%s`: %s", version, summary)
         elif before == "alert" and not drifted:
             logger.warning("completions of `%s` match the baseline again", version)
@@ -177,9 +171,7 @@ class DriftDetector(Collector):
     def _decode(self, key: str, document: bytes | None) -> ScoreWindow:
         try:
             stored = json.loads(document or b"{}")
-            values = {
-                str(name): [float(value) for value in scores] for name, scores in stored.get("values", {}).items()
-            }
+            values = {str(name): list(map(float, scores)) for name, scores in stored.get("values", {}).items()}
             return ScoreWindow(int(stored.get("count", 0)), values)
         except (ValueError, TypeError, AttributeError):
             logger.warning("%s/%s is corrupt: not a valid baseline; rebuilding it", self._store.location, key)

@@ -6,14 +6,15 @@ import asyncio
 import time
 from collections.abc import Callable, Iterator, Sequence
 
-from prometheus_client.core import GaugeMetricFamily, Metric
+from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
 from lmray.errors import LmrayError
 from lmray.evaluate.recheck import EvaluationStatus, get_evaluation_statuses
 from lmray.job import ScheduledEvaluation
 from lmray.logs import get_logger
-from lmray.metrics.names import SERVE_METRICS, get_metric
+from lmray.metrics.names import get_metric
+from lmray.serve.monitoring.metrics import build_family
 
 READ_INTERVAL_S = 30.0
 """Interval at which the records are read again."""
@@ -39,19 +40,18 @@ class EvaluationMetrics(Collector):
 
     def collect(self) -> Iterator[Metric]:
         labels = ("model", "version", "evaluation", "target")
-        due = _family("lmray_serve_evaluation_due", *labels)
-        worse = _family("lmray_serve_evaluation_worse", *labels)
-        scores = _family("lmray_serve_evaluation_score", *labels, "measure")
+        due, worse, scores = [], [], []
         for evaluation in self._scheduled:
             for status in self._statuses.get(evaluation.job.name, ()):
                 values = (*status.version.partition("@")[::2], evaluation.job.name, status.label)
-                due.add_metric(values, status.is_due(interval_s=3600 * evaluation.every_hours, now=self._clock()))
+                due.append((values, status.is_due(interval_s=3600 * evaluation.every_hours, now=self._clock())))
                 if status.last is not None:
-                    worse.add_metric(values, len(status.last.worse))
-                    for metric_name, value in status.last.metrics.items():
-                        if _has_direction(metric_name):
-                            scores.add_metric((*values, metric_name), value)
-        yield from (due, worse, scores)
+                    worse.append((values, len(status.last.worse)))
+                    metrics = status.last.metrics
+                    scores += [((*values, name), value) for name, value in metrics.items() if _has_direction(name)]
+        yield build_family("lmray_serve_evaluation_due", labels, due)
+        yield build_family("lmray_serve_evaluation_worse", labels, worse)
+        yield build_family("lmray_serve_evaluation_score", (*labels, "measure"), scores)
 
     def _read(self) -> None:
         """A job whose records cannot be read keeps its previous values."""
@@ -72,7 +72,3 @@ def _has_direction(metric_name: str) -> bool:
         return bool(get_metric(metric_name).better)
     except KeyError:
         return False
-
-
-def _family(name: str, *labels: str) -> GaugeMetricFamily:
-    return GaugeMetricFamily(name, SERVE_METRICS[name].help, labels=labels)

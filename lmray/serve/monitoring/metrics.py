@@ -2,8 +2,7 @@
 
 Label cardinality is bounded: the `MAX_MODELS` most used models and the `MAX_PAIRS` most used model and key pairs have
 their own labels, and the rest count under `OTHER`. A sum over keys is thus correct for every named model. A name that
-leaves the top loses its series, and `OTHER` does not inherit them, so counters only grow and a total rate stays
-correct.
+leaves the top loses its series, and `OTHER` does not inherit them, so counters only grow and total rates stay right.
 """
 
 from __future__ import annotations
@@ -74,21 +73,13 @@ class GatewayMetrics:
         self.prompt_tokens = self._make(Counter, "lmray_serve_prompt_tokens_total", key_labels)
         self.completion_tokens = self._make(Counter, "lmray_serve_generated_tokens_total", key_labels)
         self.filtered = self._make(Counter, "lmray_serve_filtered_total", ("filter", "on", "kind", "action"))
-        self.first_token_s = self._make(
-            Histogram, "lmray_serve_time_to_first_token_seconds", model_labels, buckets=TTFT_BUCKETS_S
-        )
-        self.queue_s = self._make(
-            Histogram, "lmray_serve_queue_time_seconds", model_labels, buckets=(0.001, *TTFT_BUCKETS_S)
-        )
-        self.inter_token_s = self._make(
-            Histogram, "lmray_serve_inter_token_latency_seconds", model_labels, buckets=INTER_TOKEN_BUCKETS_S
-        )
+        self.first_token_s = self._make_histogram("lmray_serve_time_to_first_token_seconds", TTFT_BUCKETS_S)
+        self.queue_s = self._make_histogram("lmray_serve_queue_time_seconds", (0.001, *TTFT_BUCKETS_S))
+        self.inter_token_s = self._make_histogram("lmray_serve_inter_token_latency_seconds", INTER_TOKEN_BUCKETS_S)
         by_key = (self.requests, self.prompt_tokens, self.completion_tokens)
         by_model = (*by_key, self.running, self.first_token_s, self.queue_s, self.inter_token_s)
-        self._models: MostUsed[str] = MostUsed(MAX_MODELS, lambda model: _drop(by_model, {"model": model}))
-        self._pairs: MostUsed[tuple[str, str]] = MostUsed(
-            MAX_PAIRS, lambda pair: _drop(by_key, {"model": pair[0], "key": pair[1]})
-        )
+        self._models = MostUsed[str](MAX_MODELS, lambda model: _drop(by_model, model=model))
+        self._pairs = MostUsed[tuple[str, str]](MAX_PAIRS, lambda pair: _drop(by_key, model=pair[0], key=pair[1]))
         self._refreshes: list[RefreshHook] = []
 
     def use(self, model: str, key: str) -> None:
@@ -99,8 +90,7 @@ class GatewayMetrics:
             self._pairs.use((self._model_label(model), key))
 
     def labels(self, model: str, key: str) -> tuple[str, str]:
-        """The current labels for `model` and `key`. Call it for each count: stale labels would recreate a dropped
-        series permanently."""
+        """The current labels. Call it for each count: stale labels would recreate a dropped series for good."""
         model = self._model_label(model)
         return model, key if not key or (model, key) in self._pairs else OTHER
 
@@ -119,10 +109,11 @@ class GatewayMetrics:
         return await asyncio.to_thread(generate_latest, self._registry)
 
     def _make(self, metric_class: type[T], name: str, labels: Sequence[str], **options: Any) -> T:
-        """Creates a metric that `lmray.metrics.names` declares."""
-        return metric_class(
-            name.removesuffix("_total"), SERVE_METRICS[name].help, labels, registry=self._registry, **options
-        )
+        help_text = SERVE_METRICS[name].help
+        return metric_class(name.removesuffix("_total"), help_text, labels, registry=self._registry, **options)
+
+    def _make_histogram(self, name: str, buckets: Sequence[float]) -> Histogram:
+        return self._make(Histogram, name, ("model",), buckets=buckets)
 
 
 def build_family(name: str, labels: Sequence[str], values: Iterable[tuple[Sequence[str], float]]) -> Metric:
@@ -134,6 +125,6 @@ def build_family(name: str, labels: Sequence[str], values: Iterable[tuple[Sequen
     return family
 
 
-def _drop(metrics: Sequence[Counter | Gauge | Histogram], labels: dict[str, str]) -> None:
+def _drop(metrics: Sequence[Counter | Gauge | Histogram], **labels: str) -> None:
     for metric in metrics:
         metric.remove_by_labels(labels)

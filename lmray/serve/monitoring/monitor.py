@@ -32,9 +32,8 @@ class Monitoring:
             if settings.retention:
                 sample_store = SampleStore(store, plan.endpoint, settings.retention, plan.filters)
             self.drift = DriftDetector(store, plan.endpoint, settings)
-            self.scoring = ScoringQueue(
-                self.drift, CompletionScorer(replicas, tokenizer, settings), sample_store=sample_store
-            )
+            scorer = CompletionScorer(replicas, tokenizer, settings)
+            self.scoring = ScoringQueue(self.drift, scorer, sample_store=sample_store)
             base_version = f"{plan.model_name}@{plan.digest[:12]}"
             sampler = CompletionSampler(self.scoring, base_version=base_version, fraction=settings.sample_fraction)
             self.observe = sampler.observe

@@ -37,7 +37,6 @@ class ScoringQueue:
         self._num_waiting += 1
 
     def resume(self) -> None:
-        """Undoes one `pause`."""
         self._num_waiting -= 1
         self._start_if_idle()
 

@@ -102,9 +102,8 @@ class CompletionScorer:
     async def _log_perplexity(self, sample: DriftSample) -> float:
         context, completion = sample.prompt_ids[-MAX_CONTEXT_TOKENS:], sample.completion_ids[:MAX_COMPLETION_TOKENS]
         name = f"monitor-{uuid.uuid4().hex}"  # also the cache salt, so that it shares no prefix cache
-        request = Request(
-            name, (*context, *completion), SamplingParams(max_tokens=0, prompt_logprobs=0), cache_salt=name
-        )
+        sampling = SamplingParams(max_tokens=0, prompt_logprobs=0)
+        request = Request(name, (*context, *completion), sampling, cache_salt=name)
         async with aclosing(self._replicas.stream(request)) as events:
             logprobs = [event.prompt_logprobs async for event in events if event.prompt_logprobs is not None]
         if not logprobs:
@@ -136,14 +135,9 @@ class SampleStore:
             return completion
         filtered, (text, calls) = FilterChain(self._filters), parse_tool_calls(completion)
         text, _ = filtered.push(text, last=True)
-        passed = (
-            ()
-            if filtered.stopped
-            else [kept_call for call in calls if (kept_call := filter_tool_call(call, self._filters)[0])]
-        )
-        return text + "".join(
-            f"{OPEN}{json.dumps(kept_call['function'], ensure_ascii=False)}{CLOSE}" for kept_call in passed
-        )
+        passed = [] if filtered.stopped else [filter_tool_call(call, self._filters)[0] for call in calls]
+        functions = [json.dumps(call["function"], ensure_ascii=False) for call in passed if call]
+        return text + "".join(f"{OPEN}{function}{CLOSE}" for function in functions)
 
     def _find_oldest(self) -> int:
         """The first free slot, or else the least recently written."""

@@ -50,8 +50,7 @@ class EvaluationScheduler:
         reason: Callable[[Exception], str] = str,
         clock: Callable[[], float] = time.time,
     ):
-        """`serving` returns the endpoint's current job, `stopping` is set when it stops, and `reason` formats an error
-        of `run`."""
+        """`serving` returns the endpoint's current job; `stopping` is set when it stops; `reason` formats errors."""
         self._serving, self._stopping, self._run, self._reason, self._clock = serving, stopping, run, reason, clock
         self._thread = threading.Thread(target=self._work, name="lmray-evaluations", daemon=True)
         self._attempts: dict[str, _Attempt] = {}
@@ -98,16 +97,11 @@ class EvaluationScheduler:
 
     def _is_due(self, evaluation: ScheduledEvaluation, targets: Mapping[str, str]) -> bool:
         """False if the same job and versions were attempted recently."""
-        now, attempt, every_s = self._clock(), self._attempts.get(evaluation.job.name), 3600 * evaluation.every_hours
-        if (
-            attempt
-            and (attempt.job, attempt.versions) == (evaluation.job, targets)
-            and abs(now - attempt.time) < min(every_s, RETRY_S)
-        ):
+        job, now, every_s = evaluation.job, self._clock(), 3600 * evaluation.every_hours
+        last = self._attempts.get(job.name)
+        if last and (last.job, last.versions) == (job, targets) and abs(now - last.time) < min(every_s, RETRY_S):
             return False
-        return any(
-            status.is_due(interval_s=every_s, now=now) for status in get_evaluation_statuses(evaluation.job, now=now)
-        )
+        return any(status.is_due(interval_s=every_s, now=now) for status in get_evaluation_statuses(job, now=now))
 
     def _evaluate(self, evaluation: ScheduledEvaluation, targets: Mapping[str, str]) -> None:
         result = self._run(evaluation.job, ended=lambda: not self._is_scheduled(evaluation))

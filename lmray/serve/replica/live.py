@@ -49,15 +49,15 @@ class LiveEngine:
     """An engine with its adapter cache and artifact store."""
 
     def __init__(self, engine: Engine, plan: ServePlan, *, store: Store | None = None):
-        store = store or open_store(plan.store, retry=None)
+        store, requirements = store or open_store(plan.store, retry=None), plan.adapter_requirements
         self.engine = engine
         limits = CacheLimits(engine.capabilities.max_adapters, plan.cache.max_bytes, plan.cache.missing_s)
-        self.cache = AdapterCache(EngineLoader(engine, StoredAdapters(store, plan.adapter_requirements)), limits)
+        self.cache = AdapterCache(EngineLoader(engine, StoredAdapters(store, requirements)), limits)
         self._named = tuple(adapter.artifact for adapter in plan.served if not adapter.is_pattern)
         self._planned = {f"{name}@{version[:12]}" for name, version in plan.adapters.items()}
         self._pins = Pins(store, plan.endpoint)
         self._catalog = AdapterCatalog(
-            store, plan.served, plan.adapter_requirements, reserved=plan.model_name, only=self._pinned_names
+            store, plan.served, requirements, reserved=plan.model_name, only=self._pinned_names
         )
         self._pinned: set[str] = set()
         self.demand = ReplicaLoad()
@@ -68,8 +68,7 @@ class LiveEngine:
         await asyncio.to_thread(self._catalog.refresh)
         self._pinned = self._get_handles_to_pin()
         planned, others = sorted(self._pinned & self._planned), sorted(self._pinned - self._planned)
-        outcomes = await asyncio.gather(*(self.cache.pin(handle) for handle in planned), return_exceptions=True)
-        for outcome in outcomes:
+        for outcome in await asyncio.gather(*map(self.cache.pin, planned), return_exceptions=True):
             if outcome is not None:
                 raise outcome
         if others:  # in the remaining capacity; the cache logs failures
@@ -77,8 +76,7 @@ class LiveEngine:
             await asyncio.wait({loading}, timeout=PRELOAD_TIMEOUT_S)
 
     async def stream(self, request: Request) -> AsyncGenerator[TokenEvent, None]:
-        """Streams the tokens of `request`, holding a lease on its adapter. Closing it cancels the request. Raises the
-        errors of the cache and the engine."""
+        """Streams `request` under a lease on its adapter; closing cancels it. Raises as the cache and the engine."""
         async with AsyncExitStack() as stack:
             on_token = stack.enter_context(self.demand.track_request(len(request.prompt_ids)))
             await self.sync_adapters()

@@ -64,7 +64,7 @@ def chosen(
 
     async def main() -> str | None:
         router = AdapterRouter(ENGINE, DeploymentHandleSource.REPLICA, use_replica_queue_len_cache=True)
-        router.initialize_state(rows=ROWS, light=2)
+        router.initialize_state(batch_size=ROWS, light=2)
         router.update_replicas([Replica(name, load) for name, load in loads.items()])
         pending_loads.COUNTS.update(waits or {})
         told = RequestMetadata(request_id=internal, internal_request_id=internal)
@@ -142,7 +142,7 @@ def test_unrouted_call_raises_ray_serves_error():
 def test_concurrent_calls_of_one_http_request_each_get_a_replica():
     async def main() -> list[str]:
         router = AdapterRouter(ENGINE, DeploymentHandleSource.REPLICA, use_replica_queue_len_cache=True)
-        router.initialize_state(rows=ROWS, light=2)
+        router.initialize_state(batch_size=ROWS, light=2)
         router.update_replicas([Replica("a", 0)])
         told = RequestMetadata(request_id="http", internal_request_id="http")
         calls = [router._choose_replica_for_request(PendingRequest([ADAPTED], {}, told)) for _ in range(8)]

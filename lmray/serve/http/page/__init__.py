@@ -44,7 +44,6 @@ def add_page(app: FastAPI, backend: Backend, metrics: GatewayMetrics, check: Cal
 
 
 def build_security_headers(html: str) -> Mapping[str, str]:
-    """The security headers for the page `html`."""
     [script], [style] = (re.findall(rf"<{name}>(.*?)</{name}>", html, re.DOTALL) for name in ("script", "style"))
     rules = {
         "default-src": "'none'",
