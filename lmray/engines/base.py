@@ -60,17 +60,14 @@ class SamplingParams:
         if 0.0 < self.temperature < MIN_TEMPERATURE or self.top_p == 0.0:
             object.__setattr__(self, "temperature", 0.0)
             object.__setattr__(self, "top_p", self.top_p or 1.0)
-        lowest, highest = REPETITION_PENALTIES
+        low, high = REPETITION_PENALTIES
         ranges = {
             "max_tokens": (self.max_tokens >= 0, "0 or more"),
             "temperature": (0.0 <= self.temperature < float("inf"), "0 or more"),
             "top_p": (0.0 <= self.top_p <= 1.0, "0 to 1"),
             "top_k": (self.top_k >= 0, "0 (no limit) or more"),
             "min_p": (0.0 <= self.min_p <= 1.0, "0 to 1"),
-            "repetition_penalty": (
-                lowest <= self.repetition_penalty <= highest,
-                f"{lowest:g} to {highest:g}; 1 changes nothing",
-            ),
+            "repetition_penalty": (low <= self.repetition_penalty <= high, f"{low:g} to {high:g}; 1 changes nothing"),
             "frequency_penalty": (abs(self.frequency_penalty) < float("inf"), "a finite number"),
             "presence_penalty": (abs(self.presence_penalty) < float("inf"), "a finite number"),
             "logprobs": ((self.logprobs or 0) >= 0, "0 or more"),
@@ -147,7 +144,6 @@ class Capabilities:
     """Maximum tokens per sequence, prompt and completion together."""
     vocab_size: int
     supports_structured_output: bool = False
-    """Whether structured output (guided decoding) is supported."""
     exact_tokens: bool = True
     """Whether the tokens are those that the model sampled. Otherwise the text is exact, but token counts may differ and
     there are no log-probabilities."""

@@ -47,12 +47,9 @@ from lmray.models.spec import ModelSpec
 class Native(EngineConfig):
     """Runs the model in this process, with continuous batching and multi-LoRA."""
 
-    excluded_from_run_key: ClassVar[frozenset[str]] = EngineConfig.excluded_from_run_key | {
-        "max_prefill_tokens",
-        "cache_tokens",
-        "speculation",
-        "torch_compile",
-    }
+    excluded_from_run_key: ClassVar[frozenset[str]] = EngineConfig.excluded_from_run_key.union(
+        {"max_prefill_tokens", "cache_tokens", "speculation", "torch_compile"}
+    )
     max_prefill_tokens: Annotated[int, Field(ge=1)] = 512
     """Chunked prefill budget: prompt tokens per step, in addition to one token per decoding request. Lower values
     reduce the inter-token latency of running requests."""
@@ -209,10 +206,7 @@ def sample(
 
 
 def _run_to_completion(
-    core: EngineCore,
-    inputs: Sequence[SamplingInput],
-    adapter: str | None,
-    progress: Callable[[int], None],
+    core: EngineCore, inputs: Sequence[SamplingInput], adapter: str | None, progress: Callable[[int], None]
 ) -> list[SampledCompletion]:
     for index in sorted(range(len(inputs)), key=lambda index: -len(inputs[index][0])):  # batch similar lengths
         request = Request(str(index), *inputs[index], adapter)

@@ -16,10 +16,10 @@ from typing import Annotated, Any, ClassVar, Literal
 from pydantic import Field, field_validator
 
 from lmray.config import HoldsPath
-from lmray.engines._remote.completions import CompletionCodec, TextCodec, TokenIdCodec, supports_piecewise_tokenization
+from lmray.engines._remote.completions import TextCodec, TokenIdCodec, supports_piecewise_tokenization
 from lmray.engines._remote.engine import RemoteEngine, RemoteSettings
 from lmray.engines._remote.server import ServerAddress, ServerClient, fetch_models, read_api_key
-from lmray.engines.base import Capabilities, EngineConfig, Request, check_length
+from lmray.engines.base import Capabilities, EngineConfig, check_length
 from lmray.errors import ConfigError, did_you_mean
 from lmray.models.loading.adapter_folder import read_adapter_folder
 
@@ -29,11 +29,9 @@ class Openai(EngineConfig):
 
     needs_weights: ClassVar[bool] = False
     loads_job_model: ClassVar[bool] = False
-    excluded_from_run_key: ClassVar[frozenset[str]] = EngineConfig.excluded_from_run_key | {
-        "api_key_file",
-        "connect_timeout_s",
-        "read_timeout_s",
-    }
+    excluded_from_run_key: ClassVar[frozenset[str]] = EngineConfig.excluded_from_run_key.union(
+        {"api_key_file", "connect_timeout_s", "read_timeout_s"}
+    )
     url: str
     """Base URL of the server, with or without `/v1`."""
     model: str
@@ -56,13 +54,13 @@ class Openai(EngineConfig):
     @field_validator("adapters")
     @classmethod
     def _check_template(cls, template: str | None) -> str | None:
+        if template is None:
+            return None
         try:
-            differs = template is None or template.format(model="m", name="n", version="v") != template.format(
-                model="m", name="o", version="v"
-            )
+            names = {template.format(model="m", name=name, version="v") for name in ("n", "o")}
         except (KeyError, IndexError, ValueError) as error:
             raise ValueError(f"is not a valid template: {error}; it may use {{model}}, {{name}}, {{version}}") from None
-        if not differs:
+        if len(names) == 1:
             raise ValueError("gives every adapter the same name; it must contain {name}")
         return template
 
@@ -80,39 +78,27 @@ class Openai(EngineConfig):
     ) -> RemoteEngine:
         """Raises ConfigError if the server lacks the model or the tokenizer does not suit `tokens: text`, and
         RemoteError if the server does not respond."""
-        address = ServerAddress(
-            url=self.url.rstrip("/").removesuffix("/v1"),
-            api_key=read_api_key(self.api_key_file),
-            connect_timeout_s=self.connect_timeout_s,
-            read_timeout_s=self.read_timeout_s,
-        )
+        url = self.url.rstrip("/").removesuffix("/v1")
+        address = ServerAddress(url, read_api_key(self.api_key_file), self.connect_timeout_s, self.read_timeout_s)
         if self.model not in (served := fetch_models(address)):
             hint = did_you_mean(self.model, served)
-            raise ConfigError(
-                "engine.model", f"{address.url} has no `{self.model}`", allowed=", ".join(served), hint=hint
-            )
+            raise ConfigError("engine.model", f"{url} has no `{self.model}`", allowed=", ".join(served), hint=hint)
         if self.tokens == "text" and (tokenizer is None or not supports_piecewise_tokenization(tokenizer)):
             problem = "the model's tokenizer changes text that is tokenized piece by piece"
             raise ConfigError("engine.tokens", problem, allowed="ids")
-        codec = self._make_codec_factory(stop_token_ids, tokenizer)
+        by_id, by_text = partial(TokenIdCodec, stop_token_ids=stop_token_ids), partial(TextCodec, tokenizer=tokenizer)
+        codec = by_id if self.tokens == "ids" else by_text
         remote = RemoteSettings(self.name, model, self.model, codec, adapter_name=self.adapters)
         return RemoteEngine(ServerClient(address), remote, self.capabilities(model))
 
     def capabilities(self, model: Any) -> Capabilities:
         vocab_size = int(model.get_input_embeddings().weight.shape[0])
         sizes = self.max_batch_size, self.max_adapters, self.max_length, vocab_size
-        return Capabilities(
-            *sizes, supports_structured_output=self.supports_structured_output, exact_tokens=self.tokens == "ids"
-        )
+        exact = self.tokens == "ids"
+        return Capabilities(*sizes, supports_structured_output=self.supports_structured_output, exact_tokens=exact)
 
     def fingerprint(self) -> str:
         """Digest of the API key, if its file is also on this machine."""
         with suppress(ConfigError):
             return hashlib.sha256((read_api_key(self.api_key_file) or "").encode()).hexdigest()
         return ""
-
-    def _make_codec_factory(self, stop_token_ids: tuple[int, ...], tokenizer: Any) -> Any:
-        def exact(request: Request) -> CompletionCodec:
-            return TokenIdCodec(request, stop_token_ids)
-
-        return exact if self.tokens == "ids" else partial(TextCodec, tokenizer=tokenizer)

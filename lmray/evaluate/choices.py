@@ -41,14 +41,8 @@ def choice_log_likelihoods(
             labels = [IGNORED] * len(prompt) + ids
             rows.append(TokenizedExample(np.asarray([*prompt, *ids]), np.asarray(labels)))
     order = sorted(range(len(rows)), key=lambda index: -len(rows[index]))  # batch similar lengths
-    losses = example_losses(
-        model,
-        [(rows[index],) for index in order],
-        batch_size=batch_size,
-        pad_token_id=get_pad_token_id(tokenizer),
-        device=device,
-        progress=progress,
-    )
+    ordered, pad = [(rows[index],) for index in order], get_pad_token_id(tokenizer)
+    losses = example_losses(model, ordered, batch_size=batch_size, pad_token_id=pad, device=device, progress=progress)
     likelihoods = {index: -loss for index, (loss, _) in zip(order, losses, strict=True)}
     values = iter(likelihoods[index] for index in range(len(rows)))
     return [[next(values) for _ in choices] for _, choices in items]

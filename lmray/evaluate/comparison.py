@@ -29,9 +29,8 @@ def write_comparison(
     path: Path, *, name: str, result: Result, completions: Mapping[str, Sequence[CompletionRecord]]
 ) -> None:
     """Write the report of evaluation `name`; `result.details` holds `targets`, `reference` and `deltas`."""
-    summary = render_paragraph(
-        f"{len(result.details['targets'])} target(s) in {human_seconds(result.seconds)}", "quiet"
-    )
+    num_targets = len(result.details["targets"])
+    summary = render_paragraph(f"{num_targets} target(s) in {human_seconds(result.seconds)}", "quiet")
     body = [render_heading(name, 1), summary, *_render_metrics(result.details), *_render_completions(completions)]
     write_atomic(path, render_page(name, body))
 
@@ -40,16 +39,11 @@ def _render_metrics(details: Mapping[str, Any]) -> Iterator[str]:
     targets, reference, deltas = details["targets"], details["reference"], details["deltas"]
     labels = [reference, *(label for label in targets if label != reference)]
     yield render_heading("Metrics")
-    yield render_table(
-        (
-            (
-                Cell(name.partition(".")[2], title=get_metric(name).help),
-                *(_cell(name, targets[label], deltas.get(label, {}).get(name)) for label in labels),
-            )
-            for name in select_table_metrics(targets[reference])
-        ),
-        ("held out", *map(number_cell, labels)),
-    )
+    rows = []
+    for name in select_table_metrics(targets[reference]):
+        cells = (_cell(name, targets[label], deltas.get(label, {}).get(name)) for label in labels)
+        rows.append((Cell(name.partition(".")[2], title=get_metric(name).help), *cells))
+    yield render_table(rows, ("held out", *map(number_cell, labels)))
     if deltas:
         caption = f"Small print: difference from {reference}, with the {INTERVALS}. Colored if it excludes zero."
         yield render_paragraph(caption, "quiet")
@@ -61,9 +55,8 @@ def _cell(name: str, metrics: Mapping[str, float], delta: Mapping[str, float] | 
     text = format_metric(name, metrics)
     if delta is None:
         return number_cell(text)
-    return number_cell(
-        text, note=format_delta(delta), note_style=get_change_style(name, low=delta["low"], high=delta["high"])
-    )
+    style = get_change_style(name, low=delta["low"], high=delta["high"])
+    return number_cell(text, note=format_delta(delta), note_style=style)
 
 
 def comparison_rows(details: Mapping[str, Any]) -> tuple[list[str], list[list[str]]]:
@@ -80,14 +73,12 @@ def comparison_rows(details: Mapping[str, Any]) -> tuple[list[str], list[list[st
     return header, rows
 
 
-def _render_completions(answers: Mapping[str, Sequence[CompletionRecord]]) -> Iterator[str]:
-    by_label = {label: completions for label, completions in answers.items() if completions}
+def _render_completions(completions: Mapping[str, Sequence[CompletionRecord]]) -> Iterator[str]:
+    by_label = {label: records for label, records in completions.items() if records}
     if not by_label:
         return
     by_prompt = [*zip(*by_label.values(), strict=True)]
-    order = sorted(range(len(by_prompt)), key=lambda index: (-_score_range(by_prompt[index]), index))[
-        :MAX_PROMPTS_SHOWN
-    ]
+    order = sorted(range(len(by_prompt)), key=lambda row: (-_score_range(by_prompt[row]), row))[:MAX_PROMPTS_SHOWN]
     yield render_heading("Completions")
     yield render_paragraph(f"{len(order)} of {len(by_prompt)}, largest score differences first.", "quiet")
     for index in order:

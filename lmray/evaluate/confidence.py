@@ -47,9 +47,9 @@ def compute_deltas(
     others = [label for label in targets if label != reference]
     by_label: dict[str, dict[str, MetricDelta]] = {label: {} for label in others}
     for index, (task, scored) in enumerate(targets[reference]):
-        evidence = {label: (target[index][1]) for label, target in targets.items()}
-        resampled = _resample(task, evidence, np.random.default_rng(seed), num_resamples)
-        observed = {label: task.aggregate(values) for label, values in evidence.items()}
+        scores = {label: target[index][1] for label, target in targets.items()}
+        resampled = _resample(task, scores, np.random.default_rng(seed), num_resamples)
+        observed = {label: task.aggregate(values) for label, values in scores.items()}
         for label in others:
             for name in observed[label].keys() & observed[reference].keys():
                 differences = resampled[label][name] - resampled[reference][name]
@@ -61,22 +61,19 @@ def compute_deltas(
 
 def deltas_json(targets: Mapping[str, TaskScores]) -> dict[str, dict[str, dict[str, Any]]]:
     """`compute_deltas` in the format of a result's `details`."""
-    if not targets:
-        return {}
-    return {
-        label: {name: asdict(delta) for name, delta in row.items()} for label, row in compute_deltas(targets).items()
-    }
+    deltas = compute_deltas(targets)
+    return {label: {name: asdict(delta) for name, delta in row.items()} for label, row in deltas.items()}
 
 
 def _resample(
-    task: Task, evidence: Mapping[str, Sequence[ScoredExample]], generator: np.random.Generator, num_resamples: int
+    task: Task, scores: Mapping[str, Sequence[ScoredExample]], generator: np.random.Generator, num_resamples: int
 ) -> dict[str, dict[str, np.ndarray]]:
     """Each target's metrics on every resample, in float64."""
-    values: dict[str, dict[str, list[float]]] = {label: {} for label in evidence}
-    (count,) = {len(scored) for scored in evidence.values()}
+    values: dict[str, dict[str, list[float]]] = {label: {} for label in scores}
+    (count,) = {len(scored) for scored in scores.values()}
     for _ in range(num_resamples):
         indices = generator.integers(0, count, count).tolist()
-        for label, scored in evidence.items():
+        for label, scored in scores.items():
             for name, value in task.aggregate([scored[index] for index in indices]).items():
                 values[label].setdefault(name, []).append(value)
     return {label: {name: np.array(samples) for name, samples in row.items()} for label, row in values.items()}

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from functools import partial
+from typing import TYPE_CHECKING, Any
 
 from lmray.data.base import Example
 from lmray.data.batching.batch import PackedSequence
@@ -64,55 +65,25 @@ class ModelEvaluator:
     cache: ResultCache
 
     def compute_losses(self, rows: Sequence[PackedSequence]) -> list[tuple[float, int]]:
-        """`example_losses` of `rows`."""
+        pad_token_id = get_pad_token_id(self.tokenizer)
+        compute = partial(example_losses, self.model, rows, batch_size=8, pad_token_id=pad_token_id, device=self.device)
         with _with_adapter(self.model, self.adapter):
-            losses = self.cache.get_or_compute(
-                LOSSES,
-                lambda: example_losses(
-                    self.model,
-                    rows,
-                    batch_size=8,
-                    pad_token_id=get_pad_token_id(self.tokenizer),
-                    device=self.device,
-                    progress=self._start_progress("loss", len(rows)),
-                ),
-            )
-        return [(loss, count) for loss, count in losses]
+            return [(loss, count) for loss, count in self._run_cached(LOSSES, compute, phase="loss", total=len(rows))]
 
     def generate(self, examples: Sequence[Example], args: EvaluateArgs) -> list[str]:
         """Greedy completions for `examples`."""
-        return self.cache.get_or_compute(
-            "answers",
-            lambda: generate_completions(
-                self.model,
-                self.tokenizer,
-                examples,
-                args,
-                adapter=self.adapter,
-                shots=self.shots,
-                threads=self.threads,
-                progress=self._start_progress("completions", len(examples)),
-            ),
-        )
+        inputs = self.model, self.tokenizer, examples, args
+        compute = partial(generate_completions, *inputs, adapter=self.adapter, shots=self.shots, threads=self.threads)
+        return self._run_cached("answers", compute, phase="completions", total=len(examples))
 
     def score_choices(self, task: Task, examples: Sequence[Example], *, batch_size: int) -> list[dict[str, float]]:
         """Log-likelihood of each choice of each example."""
         items = [(example, task.choices(example)) for example in examples]
         options = [choices for _, choices in items]
-        total, choices_digest = sum(map(len, options)), sha256_json(options)[:16]
+        key, inputs = f"choices {task.name} {sha256_json(options)[:16]}", (self.model, self.tokenizer, items)
+        compute = partial(choice_log_likelihoods, *inputs, shots=self.shots, batch_size=batch_size, device=self.device)
         with _with_adapter(self.model, self.adapter):
-            likelihoods = self.cache.get_or_compute(
-                f"choices {task.name} {choices_digest}",
-                lambda: choice_log_likelihoods(
-                    self.model,
-                    self.tokenizer,
-                    items,
-                    shots=self.shots,
-                    batch_size=batch_size,
-                    device=self.device,
-                    progress=self._start_progress("choices", total),
-                ),
-            )
+            likelihoods = self._run_cached(key, compute, phase="choices", total=sum(map(len, options)))
         return [dict(zip(choices, values, strict=True)) for choices, values in zip(options, likelihoods, strict=True)]
 
     def run_benchmarks(self, task: Task, *, batch_size: int) -> dict[str, float]:
@@ -123,10 +94,14 @@ class ModelEvaluator:
         self.progress("benchmarks", 1, 1)
         return metrics
 
-    def _start_progress(self, phase: str, total: int) -> Callable[[int], None]:
-        """Report the start of `phase` and return its progress callback."""
-        self.progress(phase, 0, total)
-        return lambda done: self.progress(phase, done, total)
+    def _run_cached(self, key: str, compute: Callable[..., Any], *, phase: str, total: int) -> Any:
+        """The output cached under `key`, or else that of `compute`, whose progress is reported as `phase`."""
+
+        def run() -> Any:
+            self.progress(phase, 0, total)
+            return compute(progress=lambda done: self.progress(phase, done, total))
+
+        return self.cache.get_or_compute(key, run)
 
 
 def check_tasks(tasks: Sequence[Task], examples: Sequence[Example]) -> None:
@@ -164,22 +139,19 @@ def evaluate_model(
     """
     evaluator = ModelEvaluator(model, tokenizer, adapter, shots, device, threads, progress, cache or ResultCache())
     tasks = [task.for_examples(held_out.examples) for task in args.tasks]
-    evidence: list[tuple[Task, tuple[ScoredExample, ...]]] = []
+    scores: list[tuple[Task, tuple[ScoredExample, ...]]] = []
     for task in tasks:
         if task.needs == "loss" and held_out.rows:
             sums = evaluator.compute_losses(held_out.rows) if loss is None else [(loss, 1)]
-            evidence.append((task, tuple(ScoredExample("", "", {}, statistics=statistics) for statistics in sums)))
-    answers, scored = _score_examples(evaluator, tasks, sample_evenly(held_out.examples, args.max_examples), args)
-    metrics = {
-        f"{prefix}.{name}": value
-        for task, results in evidence + scored
-        for name, value in task.aggregate(results).items()
-    }
+            scores.append((task, tuple(ScoredExample("", "", {}, statistics=statistics) for statistics in sums)))
+    records, scored = _score_examples(evaluator, tasks, sample_evenly(held_out.examples, args.max_examples), args)
+    scores += scored
+    metrics = {f"{prefix}.{name}": value for task, items in scores for name, value in task.aggregate(items).items()}
     for task in tasks:
         if task.needs == "model":
             results = evaluator.run_benchmarks(task, batch_size=args.batch_size)
             metrics |= {f"{prefix}.{name}": value for name, value in results.items()}
-    return TargetResult(metrics, answers, tuple(evidence + scored))
+    return TargetResult(metrics, records, tuple(scores))
 
 
 def _score_examples(
@@ -189,21 +161,19 @@ def _score_examples(
     tasks = [task for task in tasks if task.needs in ("answers", "choices")]
     if not tasks or not examples:
         return (), []
-    texts: list[str] = []
-    if any(task.needs == "answers" for task in tasks):
-        texts = evaluator.generate(examples, args)
+    texts = evaluator.generate(examples, args) if any(task.needs == "answers" for task in tasks) else []
     final_answers = [split_reasoning(text)[1] for text in texts]
-    evidence: list[tuple[Task, tuple[ScoredExample, ...]]] = []
+    scores: list[tuple[Task, tuple[ScoredExample, ...]]] = []
     likelihoods: list[dict[str, float]] = [{} for _ in examples]
     for task in tasks:
         if task.needs == "choices":
             likelihoods = evaluator.score_choices(task, examples, batch_size=args.batch_size)
-            evidence.append((task, tuple(map(_choice_scorer(task), examples, likelihoods))))
+            scores.append((task, tuple(map(partial(_score_choices, task), examples, likelihoods))))
         else:
-            evidence.append((task, tuple(map(_completion_scorer(task), examples, final_answers))))
+            scores.append((task, tuple(map(partial(_score_completion, task), examples, final_answers))))
     texts = texts or [max(item, key=lambda choice: item[choice]) for item in likelihoods]
-    per_example = zip(examples, texts, likelihoods, *(results for _, results in evidence), strict=True)
-    answers = tuple(
+    per_example = zip(examples, texts, likelihoods, *(results for _, results in scores), strict=True)
+    records = tuple(
         CompletionRecord(
             example.prompt[-1]["content"] if example.prompt else "",
             example.answer,
@@ -213,21 +183,16 @@ def _score_examples(
         )
         for example, text, values, *scored in per_example
     )
-    return answers, evidence
+    return records, scores
 
 
-def _completion_scorer(task: Task) -> Callable[[Example, str], ScoredExample]:
-    return lambda example, text: ScoredExample(
-        example.completion, text, task.score(example, text), task.statistics(example, text)
-    )
+def _score_completion(task: Task, example: Example, text: str) -> ScoredExample:
+    return ScoredExample(example.completion, text, task.score(example, text), task.statistics(example, text))
 
 
-def _choice_scorer(task: Task) -> Callable[[Example, dict[str, float]], ScoredExample]:
-    return lambda example, values: ScoredExample(
-        example.completion,
-        max(values, key=lambda choice: values[choice]),
-        task.score_choices(example, [*values.values()]),
-    )
+def _score_choices(task: Task, example: Example, likelihoods: dict[str, float]) -> ScoredExample:
+    best = max(likelihoods, key=lambda choice: likelihoods[choice])
+    return ScoredExample(example.completion, best, task.score_choices(example, [*likelihoods.values()]))
 
 
 def _with_adapter(model: torch.nn.Module, adapter: str | None) -> AbstractContextManager[object]:

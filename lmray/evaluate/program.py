@@ -72,9 +72,8 @@ def prepare_evaluation(job: EvaluateJob) -> PreparedEvaluation:
         check_not_prequantized(config, resolved.folder)
         if job.data:
             check_positions(config, job.data.max_length, scaling)
-            packs = packs and probe_packing_support(
-                config, trust_remote_code=job.model.trust_remote_code
-            ).is_isolated_with("auto")
+            remote_code = job.model.trust_remote_code
+            packs = packs and probe_packing_support(config, trust_remote_code=remote_code).is_isolated_with("auto")
     resolve_versions(job)
     for target in job.targets:
         _adapter_folder(job, target.adapter, models[target.label])
@@ -87,9 +86,8 @@ def prepare_evaluation(job: EvaluateJob) -> PreparedEvaluation:
     for resolved in models.values():
         _check_tokenizer(resolved, tokenizer, base, trust_remote_code=job.model.trust_remote_code)
     add_template_shims(tokenizer, examples.features)
-    return PreparedEvaluation(
-        base, models, tokenizer, _tokenize_held_out(job, examples.eval, tokenizer, base, packs=packs), examples.train
-    )
+    held_out = _tokenize_held_out(job, examples.eval, tokenizer, base, packs=packs)
+    return PreparedEvaluation(base, models, tokenizer, held_out, examples.train)
 
 
 def _tokenize_held_out(
@@ -98,8 +96,8 @@ def _tokenize_held_out(
     """`packs` says whether every model supports packing without cross-example attention."""
     if job.data is None:
         return EvalData((), ())
-    rules = TokenizeOptions.from_spec(job.data, model.folder, trust_remote_code=job.model.trust_remote_code)
-    tokens = tokenize_cached(tokenizer, examples, rules)
+    options = TokenizeOptions.from_spec(job.data, model.folder, trust_remote_code=job.model.trust_remote_code)
+    tokens = tokenize_cached(tokenizer, examples, options)
     rows = pack(tokens.examples, max_length=job.data.max_length) if packs else make_unpacked(tokens.examples)
     return EvalData(examples, rows)
 
@@ -138,8 +136,8 @@ def evaluate(job: EvaluateJob, ctx: RunContext, *, prepared: PreparedEvaluation 
     metrics = results[job.targets[-1].label].metrics | {"run.seconds": round(seconds, 3)}
     status = "failed" if details.get("worse") else "succeeded"
     result = Result(status, str(ctx.folder), metrics=metrics, seconds=seconds, details=details)
-    answers = {label: target.completions for label, target in results.items()}
-    write_comparison(ctx.folder / "comparison.html", name=job.name, result=result, completions=answers)
+    completions = {label: target.completions for label, target in results.items()}
+    write_comparison(ctx.folder / "comparison.html", name=job.name, result=result, completions=completions)
     write_json(ctx.folder / RESULT, result.to_json() | {"job": dump(job)})
     clear_result_cache(ctx.folder)
     return result
@@ -182,6 +180,7 @@ def _evaluate_on_model(
     for target, handle, folder in zip(targets, handles, folders, strict=True):
         if handle is not None:
             model.set_adapter(handle)
+        cache_key = [shared, dump(target), folder and folder_digests(folder)]
         results[target.label] = evaluate_model(
             model,
             prepared.tokenizer,
@@ -192,9 +191,7 @@ def _evaluate_on_model(
             device=ctx.device,
             threads=ctx.threads,
             progress=with_label(target.label, ctx.report_progress),
-            cache=ResultCache(
-                result_cache_path(ctx.folder, target.label), [shared, dump(target), folder and folder_digests(folder)]
-            ),
+            cache=ResultCache(result_cache_path(ctx.folder, target.label), cache_key),
         )
     return results
 
@@ -202,9 +199,7 @@ def _evaluate_on_model(
 def select_shortest(examples: Any, count: int) -> list[Any]:
     """The `count` shortest examples, which are the most likely to fit as few-shot examples."""
     return nsmallest(
-        count,
-        examples,
-        key=lambda example: (sum(len(message["content"]) for message in example.messages), example.where),
+        count, examples, key=lambda item: (sum(len(turn["content"]) for turn in item.messages), item.where)
     )
 
 
@@ -222,9 +217,8 @@ def _check_tokenizer(other: ResolvedModel, tokenizer: Any, model: ResolvedModel,
     other_tokenizer.chat_template = remove_template_shims(other_tokenizer.chat_template)
     if hash_tokenizer(other_tokenizer) != hash_tokenizer(tokenizer):
         problem, hint = f"has a different tokenizer than `{model.source}`", "evaluate it separately, as `model.source`"
-        raise ArtifactError(
-            f"model `{other.source}`", problem, allowed="models that share tokenizer and template", hint=hint
-        )
+        allowed = "models that share tokenizer and template"
+        raise ArtifactError(f"model `{other.source}`", problem, allowed=allowed, hint=hint)
 
 
 def _adapter_folder(job: EvaluateJob, adapter: str | None, base: ResolvedModel) -> Path | None:

@@ -125,12 +125,8 @@ def _check_tolerances(tolerances: Mapping[str, float], metrics: Mapping[str, flo
     for name in tolerances:
         if name not in metrics:
             allowed = ", ".join(other for other in metrics if get_metric(other).better)
-            raise ConfigError(
-                f"tolerances.{name}",
-                "is not a metric of this evaluation",
-                allowed=allowed,
-                hint=did_you_mean(name, metrics),
-            )
+            hint = did_you_mean(name, metrics)
+            raise ConfigError(f"tolerances.{name}", "is not a metric of this evaluation", allowed=allowed, hint=hint)
 
 
 def _find_baseline(evaluations: list[Evaluation], version: str, settings: str) -> Evaluation | None:

@@ -18,7 +18,6 @@ def result_cache_path(folder: Path, label: str) -> Path:
 
 
 def clear_result_cache(folder: Path) -> None:
-    """Delete the cache files in `folder`."""
     for path in folder.glob(FILES):
         path.unlink()
 

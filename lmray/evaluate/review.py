@@ -75,13 +75,10 @@ def write_sheet(run: Path, out: Path, *, seed: int = 0, max_examples: int | None
     pairs = sample_evenly([*zip(by_label[reference], by_label[other], strict=True)], max_examples)
     rng = random.Random(seed)
     left = tuple(rng.choice((reference, other)) for _ in pairs)
-    digests = {label: _digest(answers) for label, answers in by_label.items()}
+    digests = {label: _digest(records) for label, records in by_label.items()}
     sheet = sha256_json([digests, left, seed])[:16]
     write_json(run / KEY, asdict(ReviewKey(sheet, (reference, other), digests, left)))
-    blocks = [
-        _render_pair(index, pair, swapped=label == other)
-        for index, (pair, label) in enumerate(zip(pairs, left, strict=True))
-    ]
+    blocks = [_render_pair(index, pair, swapped=left[index] == other) for index, pair in enumerate(pairs)]
     write_atomic(out, _render_page(sheet, blocks))
     return len(pairs)
 
@@ -93,7 +90,7 @@ def count_votes(run: Path, votes: Path) -> ReviewResult:
     result_path = run / RESULT
     if not result_path.is_file():
         raise ArtifactError(str(result_path), "does not exist: the run has not finished")
-    changed = [label for label, answers in _read_completions(run).items() if key.answers.get(label) != _digest(answers)]
+    changed = [label for label, records in _read_completions(run).items() if key.answers.get(label) != _digest(records)]
     if changed:
         hint = f"`lmray evaluate --review {run}` creates a new sheet"
         raise ArtifactError(str(run), f"the completions of `{changed[0]}` changed since the sheet", hint=hint)
@@ -164,7 +161,7 @@ def _read_key(run: Path) -> ReviewKey:
 
 def _read_completions(run: Path) -> dict[str, list[CompletionRecord]]:
     """Each target's completions by label, omitting targets without any."""
-    return {label: answers for label, answers in read_completions(run).items() if answers}
+    return {label: records for label, records in read_completions(run).items() if records}
 
 
 def _select_pair(run: Path, by_label: Mapping[str, Sequence[CompletionRecord]]) -> tuple[str, str]:
@@ -175,14 +172,14 @@ def _select_pair(run: Path, by_label: Mapping[str, Sequence[CompletionRecord]]) 
         raise ArtifactError(str(run), problem, allowed="two targets", hint=hint)
     reference = reference_label([*by_label])
     (other,) = by_label.keys() - {reference}
-    prompts = {label: [(answer.prompt, answer.expected) for answer in answers] for label, answers in by_label.items()}
+    prompts = {label: [(record.prompt, record.expected) for record in records] for label, records in by_label.items()}
     if prompts[reference] != prompts[other]:
         raise ArtifactError(str(run), f"`{reference}` and `{other}` were evaluated on different prompts")
     return reference, other
 
 
-def _digest(answers: Sequence[CompletionRecord]) -> str:
-    return hashlib.sha256(json.dumps([[item.prompt, item.answer] for item in answers]).encode()).hexdigest()
+def _digest(records: Sequence[CompletionRecord]) -> str:
+    return hashlib.sha256(json.dumps([[item.prompt, item.answer] for item in records]).encode()).hexdigest()
 
 
 def _render_pair(index: int, pair: tuple[CompletionRecord, CompletionRecord], *, swapped: bool) -> str:

@@ -78,7 +78,6 @@ class GeneratePlan:
 
 
 def output_folder(job: GenerateJob) -> Path:
-    """The folder that holds the job's completions."""
     return Path(job.output.folder).expanduser() if job.output.folder else run_folder(job) / "answers"
 
 
@@ -99,9 +98,8 @@ def prepare_generation(job: GenerateJob, plan: GeneratePlan | None = None) -> Pr
     add_template_shims(tokenizer, prompts.features)
     pinned = {text: adapter["name"] for text, adapter in plan.adapters.items()} if plan else {}
     adapters = _resolve_adapters(job, model, prompts, pinned)
-    meta_model = load_empty_model(
-        model.folder, trust_remote_code=job.model.trust_remote_code, rope_scaling=job.model.rope_scaling
-    )
+    remote_code, scaling = job.model.trust_remote_code, job.model.rope_scaling
+    meta_model = load_empty_model(model.folder, trust_remote_code=remote_code, rope_scaling=scaling)
     if job.engine.needs_weights:
         check_not_prequantized(meta_model.config, model.folder)
     if job.model.quantization:
@@ -118,15 +116,9 @@ def make_plan(job: GenerateJob, prepared: PreparedGeneration) -> GeneratePlan:
     adapters = {text: {"name": item.name, "digest": item.digest} for text, item in sorted(prepared.adapters.items())}
     digests, prompts = {text: adapter["digest"] for text, adapter in adapters.items()}, prepared.prompts
     data = {"digest": prompts.digest, "rows": len(prompts), "formats": list(prompts.formats)}
-    return GeneratePlan(
-        name=job.name,
-        run_key=sha256_json([fields, model["digest"], data["digest"], digests]),
-        fields=fields,
-        model=model,
-        adapters=adapters,
-        data=data,
-        num_shards=-(-len(prepared.prompts) // job.output.shard_size),
-    )
+    run_key = sha256_json([fields, model["digest"], data["digest"], digests])
+    num_shards = -(-len(prompts) // job.output.shard_size)
+    return GeneratePlan(job.name, run_key, fields, model, adapters, data, num_shards)
 
 
 def _identity_fields(job: GenerateJob) -> dict[str, Any]:

@@ -66,11 +66,8 @@ def generate_in_process(
 def load_finished_result(job: GenerateJob, plan: GeneratePlan) -> Result | None:
     """The stored result, as `already-done`, if the run has finished and all its files are intact."""
     path, manifest = run_folder(job) / RESULT, output_folder(job) / MANIFEST
-    if (
-        not path.is_file()
-        or not manifest.is_file()
-        or len(open_shard_store(job, plan).find_finished()) < plan.num_shards
-    ):
+    has_result = path.is_file() and manifest.is_file()
+    if not has_result or len(open_shard_store(job, plan).find_finished()) < plan.num_shards:
         return None
     hint = "remove it, and the same command rebuilds it from the shards"
     if read_json(manifest, hint=hint).get("run_key") != plan.run_key:

@@ -20,15 +20,13 @@ import pyarrow.parquet as pq
 from lmray.errors import LmrayError
 from lmray.storage.files import remove_abandoned, sha256_file, write_atomic, write_json
 
+_CHOICE = pa.struct([("index", pa.int64()), ("text", pa.string()), ("finish_reason", pa.string())])
 SCHEMA = pa.schema(
     [
         ("index", pa.int64()),
         ("id", pa.string()),
         ("adapter", pa.string()),
-        (
-            "choices",
-            pa.list_(pa.struct([("index", pa.int64()), ("text", pa.string()), ("finish_reason", pa.string())])),
-        ),
+        ("choices", pa.list_(_CHOICE)),
         ("usage", pa.struct([("prompt_tokens", pa.int64()), ("completion_tokens", pa.int64())])),
         ("error", pa.string()),
     ]

@@ -85,15 +85,13 @@ class GenerateWorker:
     async def _run_rows(self, rows: Mapping[int, PromptRow], salt: str) -> list[OutputRow]:
         """Tokenizes all prompts first, so that the engine receives them together. The prefix cache is salted per shard,
         so that completions do not depend on earlier shards."""
-        encoded = {row: _tokenize_prompt(self._prepared.tokenizer, question.prompt) for row, question in rows.items()}
-        return await gather_or_cancel(
-            self._run_row(row, question, encoded[row], salt) for row, question in rows.items()
-        )
+        encoded = {row: _tokenize_prompt(self._prepared.tokenizer, item.prompt) for row, item in rows.items()}
+        return await gather_or_cancel(self._run_row(row, item, encoded[row], salt) for row, item in rows.items())
 
-    async def _run_row(self, row: int, question: PromptRow, ids: tuple[int, ...] | DataError, salt: str) -> OutputRow:
-        named = question.adapter or self._job.adapter
+    async def _run_row(self, row: int, item: PromptRow, ids: tuple[int, ...] | DataError, salt: str) -> OutputRow:
+        named = item.adapter or self._job.adapter
         adapter = self._prepared.adapters[named].name if named else None
-        output: OutputRow = {"index": row, "id": question.id, "adapter": adapter, "choices": []}
+        output: OutputRow = {"index": row, "id": item.id, "adapter": adapter, "choices": []}
         usage = {"prompt_tokens": 0, "completion_tokens": 0}
         try:
             if isinstance(ids, DataError):
@@ -135,7 +133,6 @@ class GenerateWorker:
 
 
 def open_shard_store(job: GenerateJob, plan: GeneratePlan) -> ShardStore:
-    """The shards of `job` on disk."""
     sizes = {"num_rows": plan.data["rows"], "size": job.output.shard_size}
     return ShardStore(run_folder(job), output_folder(job), **sizes, suffixes=job.output.suffixes)
 

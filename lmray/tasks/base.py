@@ -66,7 +66,6 @@ class Task(ComponentConfig):
         raise NotImplementedError(f"{self.name} does not run the model itself")
 
     def aggregate(self, scored: Sequence[ScoredExample]) -> dict[str, float]:
-        """Metrics over one or more examples, as `eval.NAME`. By default each score's mean, counting missing ones as
-        0."""
+        """Metrics over one or more examples, as `eval.NAME`. Default: each score's mean; a missing score is 0."""
         names = {name for item in scored for name in item.scores}
         return {name: sum(item.scores.get(name, 0.0) for item in scored) / len(scored) for name in sorted(names)}

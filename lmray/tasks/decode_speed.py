@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
 PROMPT_TOKENS = 32
-"""Prompt length in tokens."""
 REPEATS = 3
 
 

@@ -16,7 +16,6 @@ class ExactMatch(Task):
 
     def score(self, example: Example, completion: str) -> dict[str, float]:
         strict = completion.strip() == example.completion.strip()
-        matches = (
-            strict or tokenize_answer(completion) == tokenize_answer(example.completion) != []
-        )  # "?!" is not "..."
+        # Answers without tokens do not match: "?!" is not "...".
+        matches = strict or tokenize_answer(completion) == tokenize_answer(example.completion) != []
         return {"exact_match": float(matches), "exact_match_strict": float(strict)}

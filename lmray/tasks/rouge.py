@@ -30,8 +30,4 @@ class Rouge(Task):
 
     def score(self, example: Example, completion: str) -> dict[str, float]:
         scores = _SCORER.score(example.completion, completion)
-        return {
-            "rouge1": scores["rouge1"].fmeasure,
-            "rouge2": scores["rouge2"].fmeasure,
-            "rougeL": scores["rougeL"].fmeasure,
-        }
+        return {name: scores[name].fmeasure for name in self.metrics}

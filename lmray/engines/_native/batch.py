@@ -46,11 +46,11 @@ class ModelRunner:
     def make_batch(self, inputs: Sequence[SequenceInput]) -> ForwardBatch:
         """Build a batch without adapters. Decodes (one token) must come before longer inputs."""
         size, device = self._block_size, self.decoder.device
-        ids, positions, slot_mapping, logit_indices, runs = [], [], [], [], []
+        ids, positions, slot_mapping, logit_indices, chunks = [], [], [], [], []
         for tokens, start, blocks, num_logits in inputs:
             span = range(start, start + len(tokens))
             if len(span) > 1:
-                runs.append(make_prefill_chunk(slice(len(ids), len(ids) + len(span)), start, blocks, size, device))
+                chunks.append(make_prefill_chunk(slice(len(ids), len(ids) + len(span)), start, blocks, size, device))
             ids += tokens
             positions += span
             slot_mapping += [blocks[position // size] * size + position % size for position in span]
@@ -62,6 +62,6 @@ class ModelRunner:
             positions_N=torch.tensor(positions, device=device),
             slot_mapping_N=torch.tensor(slot_mapping, device=device),
             decode_groups=make_decode_groups(lengths, tables, size, self._attention.blocks_2KBE),
-            prefill_chunks=runs,
+            prefill_chunks=chunks,
             logit_indices_n=torch.tensor(logit_indices, dtype=torch.long, device=device),
         )

@@ -48,9 +48,7 @@ class EngineCore(Protocol):
     def adapters(self) -> AdapterBank: ...
 
     @property
-    def has_unfinished_requests(self) -> bool:
-        """Whether any request is running or waiting."""
-        ...
+    def has_unfinished_requests(self) -> bool: ...
 
     def add(self, request: Request) -> None:
         """Queue a request that passed `check_request`."""

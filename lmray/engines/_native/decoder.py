@@ -82,7 +82,7 @@ class FusedLinear:
 
     def __call__(self, x_NI: torch.Tensor, segments: Sequence[LoraSegment], adapters: frozenset[str]) -> torch.Tensor:
         """The concatenated outputs of the layers."""
-        outputs = [product(x_NI) for product in self.matmuls]
+        outputs = [matmul(x_NI) for matmul in self.matmuls]
         y_NO = outputs[0] if len(outputs) == 1 else torch.cat(outputs, dim=-1)
         if self.stack is not None and not adapters.isdisjoint(self.adapters):
             self.stack.add(y_NO, x_NI, segments)
@@ -90,9 +90,9 @@ class FusedLinear:
 
     def pack(self) -> None:
         """Repack the weights if that is faster, and move the model's own copies to the `meta` device."""
-        plain = [product for product in self.matmuls if isinstance(product, FrozenLinear) and can_pack(product)]
+        plain = [matmul for matmul in self.matmuls if isinstance(matmul, FrozenLinear) and can_pack(matmul)]
         if len(plain) == len(self.matmuls):
-            self.matmuls = [PackedLinear(product) for product in plain]
+            self.matmuls = [PackedLinear(matmul) for matmul in plain]
             for layer in self._layers:
                 layer.weight = nn.Parameter(layer.weight.to("meta"), requires_grad=False)
 
@@ -183,8 +183,8 @@ class _DecoderLayer:
         for group in batch.decode_groups:
             output = attention.decode(qkv_NED[:num_decodes, : self.num_heads], self.kv, group, self.scale)
             attended_NI.index_copy_(0, group.rows_n, output)
-        for run in batch.prefill_chunks:
-            attended_NI[run.rows] = attention.prefill(qkv_NED[run.rows], self.kv, run, self.scale)
+        for chunk in batch.prefill_chunks:
+            attended_NI[chunk.rows] = attention.prefill(qkv_NED[chunk.rows], self.kv, chunk, self.scale)
         return attended_NI
 
 
@@ -283,9 +283,8 @@ def _check_modules(base: Any, prefix: str) -> str | None:
         attention, mlp = layer.self_attn, layer.mlp
         if type(attention).__name__ != f"{prefix}Attention" or type(mlp).__name__ != f"{prefix}MLP":
             return f"its layers have {type(attention).__name__} and {type(mlp).__name__}"
-        parts = [getattr(attention, name) for name in (*QKV_PROJECTIONS, "o_proj")] + [
-            getattr(mlp, name) for name in GATE_UP_PROJECTIONS
-        ]
+        parts = [getattr(attention, name) for name in (*QKV_PROJECTIONS, "o_proj")]
+        parts += [getattr(mlp, name) for name in GATE_UP_PROJECTIONS]
         for part in map(unwrap_linear, [*parts, mlp.down_proj, base.lm_head]):
             if type(part) is not nn.Linear:
                 return f"its linear layers are {type(part).__name__}"

@@ -36,7 +36,7 @@ class GrammarBackend:
     """The tokenizer as `llguidance` sees it; creates one matcher per request."""
 
     def __init__(self, tokenizer: PreTrainedTokenizerFast, vocab_size: int, stop_token_ids: Sequence[int]):
-        """Takes about a second for a vocabulary of 50,000. A completion may end with any of `get_stop_token_ids`."""
+        """Takes about a second for a vocabulary of 50,000. A completion may end with any of `stop_token_ids`."""
         from llguidance.hf import from_tokenizer  # type: ignore[import-not-found]
 
         self._vocab_size = vocab_size
@@ -62,10 +62,8 @@ class GrammarMatcher:
         self._matcher, self._vocab_size = matcher, vocab_size
 
     def compute_mask(self) -> torch.Tensor:
-        """Mask [V] of the tokens that may come next; at the end of the grammar, the stop tokens.
-
-        Raises DataError if the grammar is invalid or too large.
-        """
+        """Mask [V] of the tokens that may come next; at the end of the grammar, the stop tokens. Raises DataError if
+        the grammar is invalid or too large."""
         bits = np.frombuffer(self._matcher.compute_bitmask(), np.uint8)
         if self._matcher.is_error():
             first = (self._matcher.get_error().splitlines() or ["unknown"])[0]

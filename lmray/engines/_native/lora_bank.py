@@ -106,8 +106,8 @@ class LoraBank:
     def remove(self, handle: str) -> None:
         slots = self._allocator.free(handle)
         del self._cache_salts[handle]
-        for linears in {id(linear): linear for linear, _ in self._modules.values()}.values():
-            linears.remove_adapter(handle, slots)
+        for linear in {id(linear): linear for linear, _ in self._modules.values()}.values():
+            linear.remove_adapter(handle, slots)
 
     def restore(self) -> None:
         """No-op: the model's modules are never modified."""
@@ -118,8 +118,8 @@ class LoraBank:
         self._cache_salts[handle] = str(self._num_loaded).encode()
         try:
             for name, (a_RI, b_OR, scale) in factors.items():
-                linears, part = self._modules[name]
-                linears.add_adapter(handle, part, slots, (a_RI, b_OR.float() * scale))
+                linear, part = self._modules[name]
+                linear.add_adapter(handle, part, slots, (a_RI, b_OR.float() * scale))
         except BaseException:
             self.remove(handle)
             raise
@@ -142,9 +142,9 @@ def _read_factors(
         raise ArtifactError(str(adapter.path), f"cannot be attached: Target modules {requested} are not in the model")
     expected = {}
     for name, (rank, _) in targets.items():
-        linears, part = modules[name]
-        expected[f"{PREFIX}{name}.lora_A.weight"] = (rank, linears.num_inputs)
-        expected[f"{PREFIX}{name}.lora_B.weight"] = (linears.sizes[part], rank)
+        linear, part = modules[name]
+        expected[f"{PREFIX}{name}.lora_A.weight"] = (rank, linear.num_inputs)
+        expected[f"{PREFIX}{name}.lora_B.weight"] = (linear.sizes[part], rank)
     actual = {key: tuple(tensor.shape) for key, tensor in adapter.tensors.items()}
     if actual != expected:
         key, shape = min(set(expected.items()) ^ set(actual.items()))

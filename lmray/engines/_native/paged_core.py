@@ -61,9 +61,8 @@ class PagedCore:
         return bool(self.scheduler.running or self.scheduler.waiting)
 
     def add(self, request: Request) -> None:
-        self.scheduler.add(
-            request, cache_salt=self.adapters.cache_salt(request.adapter) + b"/" + request.cache_salt.encode()
-        )
+        salt = self.adapters.cache_salt(request.adapter) + b"/" + request.cache_salt.encode()
+        self.scheduler.add(request, cache_salt=salt)
 
     def cancel(self, request_id: str) -> None:
         self.scheduler.cancel(request_id)
@@ -81,9 +80,7 @@ class PagedCore:
             "running": len(scheduler.running),
             "forward": "paged",
             "weights": self._runner.decoder.weight_layout,
-            "waiting_tokens": sum(
-                sequence.num_uncomputed_tokens for sequence in (*scheduler.waiting, *scheduler.running)
-            ),
+            "waiting_tokens": sum(seq.num_uncomputed_tokens for seq in (*scheduler.waiting, *scheduler.running)),
             "free_blocks": scheduler.pool.num_free,
             "num_blocks": scheduler.pool.num_blocks,
             "preemptions": scheduler.num_preempted,

@@ -52,16 +52,12 @@ class TokenSampler:
         DataError if the grammar cannot be enforced."""
         sampling, token = self._sampling, greedy
         if sampling.temperature > 0 or not self._skips_processing:
-            processed_V = logits_V.float().cpu()
+            scores_V = logits_V.float().cpu()
             if not self._skips_processing:
                 allowed_V = self.matcher.compute_mask() if self.matcher is not None else None
-                processed_V = process_logits(
-                    processed_V, sampling, self._counts, prompt=self._prompt, allowed_V=allowed_V
-                )
+                scores_V = process_logits(scores_V, sampling, self._counts, prompt=self._prompt, allowed_V=allowed_V)
             is_random = sampling.temperature > 0
-            token = (
-                sample_token(processed_V, sampling, self.random.random()) if is_random else int(processed_V.argmax())
-            )
+            token = sample_token(scores_V, sampling, self.random.random()) if is_random else int(scores_V.argmax())
         self._counts[token] += 1
         if self.matcher is not None:
             self.matcher.accept_token(token)
@@ -104,10 +100,7 @@ def process_logits(
 
 
 def sample_token(logits_V: torch.Tensor, sampling: SamplingParams, uniform: float) -> int:
-    """Sample a token by inverse CDF at `uniform` (0 to 1). `temperature` must be above 0.
-
-    Applies temperature, `top_k`, `top_p` and `min_p` in this order, as `transformers` does.
-    """
+    """Sample a token by inverse CDF at `uniform` (0 to 1). `temperature` must be above 0."""
     logits_V = logits_V.double().clamp(max=torch.finfo(torch.float32).max)  # inf - inf is NaN
     probabilities, ids = _candidates((logits_V - logits_V.max()) / sampling.temperature, sampling)
     cumulative = probabilities.cumsum(0)

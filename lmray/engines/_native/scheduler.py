@@ -124,9 +124,8 @@ class Scheduler:
         """Tokens whose prefill was skipped thanks to the prefix cache."""
 
     def add(self, request: Request, cache_salt: bytes = b"") -> None:
-        self.waiting.append(
-            Sequence(request, self.config.max_model_len, cache_salt=cache_salt, token_ids=list(request.prompt_ids))
-        )
+        token_ids = list(request.prompt_ids)
+        self.waiting.append(Sequence(request, self.config.max_model_len, cache_salt=cache_salt, token_ids=token_ids))
 
     def schedule(self) -> SchedulerOutput:
         """Schedule running sequences, then admit waiting ones. Report each computed chunk with `mark_computed`."""
@@ -140,13 +139,12 @@ class Scheduler:
             if index == len(self.running):  # the sequence itself was preempted
                 break
             index += 1
+            start = sequence.num_computed_tokens
             if sequence.num_uncomputed_tokens == 1:  # decode
-                chunks.append(ScheduledChunk(sequence, sequence.num_computed_tokens, sequence.num_computed_tokens + 1))
+                chunks.append(ScheduledChunk(sequence, start, start + 1))
             elif count := min(sequence.num_uncomputed_tokens, budget):  # chunked prefill
                 budget -= count
-                chunks.append(
-                    ScheduledChunk(sequence, sequence.num_computed_tokens, sequence.num_computed_tokens + count)
-                )
+                chunks.append(ScheduledChunk(sequence, start, start + count))
         while budget > 0 and (admitted := self._admit(new_blocks)) is not None:
             count = min(admitted.num_uncomputed_tokens, budget)
             budget -= count

@@ -79,10 +79,8 @@ class SlotCore:
 
     @torch.no_grad()
     def step(self) -> list[tuple[str, StepOutput]]:
-        """Decode one token for each running request, then prefill waiting ones.
-
-        Prompts are prefilled whole and one at a time, until `max_prefill_tokens` is reached; at least one per step.
-        """
+        """Decode one token for each running request, then prefill waiting ones: whole and one at a time, until
+        `max_prefill_tokens` is reached, and at least one per step."""
         outputs = self._decode()
         num_prefilled = 0
         while num_prefilled < self._max_prefill_tokens and (row := self.slots.admit()) is not None:

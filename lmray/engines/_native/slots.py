@@ -78,7 +78,6 @@ class SlotScheduler:
         return bool(self.running or self.waiting)
 
     def adapters_in_use(self) -> set[str | None]:
-        """Adapter handles of all running and waiting requests."""
         return {row.request.adapter for row in self.running} | {request.adapter for request in self.waiting}
 
     def add(self, request: Request) -> None:

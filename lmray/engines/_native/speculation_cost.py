@@ -79,9 +79,7 @@ class SpeculationCostModel:
         cost_s = max(0.0, median(self._cost_s[batch_size])) if self._cost_s[batch_size] else 0.0
         saved_s = median(self._plain_s[batch_size]) / batch_size
         prior = self.overall.estimate(INITIAL_ACCEPTANCE_RATE)
-        counts = [
-            count_profitable_tokens(acceptance.estimate(prior), cost_s, saved_s, limit) for acceptance in acceptances
-        ]
+        counts = [count_profitable_tokens(rate.estimate(prior), cost_s, saved_s, limit) for rate in acceptances]
         self.active = any(counts)
         for index, acceptance in enumerate(acceptances):
             acceptance.idle_steps += 1
@@ -90,7 +88,6 @@ class SpeculationCostModel:
         return counts
 
     def record_verification(self, acceptance: AcceptanceRate, num_proposed: int, num_accepted: int) -> None:
-        """Record the verification of one sequence's draft tokens."""
         self.num_proposed += num_proposed
         self.num_accepted += num_accepted
         acceptance.update(num_proposed, num_accepted)

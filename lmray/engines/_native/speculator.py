@@ -26,9 +26,8 @@ class Speculator:
         """Return `scheduled` with draft tokens added to its decodes."""
         self._started_s = perf_counter()
         chunks = [chunk for chunk in scheduled.chunks if chunk.is_decode]
-        counts = self.cost_model.choose_num_draft_tokens(
-            len(chunks), [chunk.sequence.acceptance for chunk in chunks], self._num_tokens
-        )
+        acceptances = [chunk.sequence.acceptance for chunk in chunks]
+        counts = self.cost_model.choose_num_draft_tokens(len(chunks), acceptances, self._num_tokens)
         new_blocks, requests = list(scheduled.new_blocks), []
         for chunk, count in zip(chunks, counts, strict=True):
             num_slots, allocated = self._scheduler.allocate_lookahead(chunk, count)
@@ -46,10 +45,8 @@ class Speculator:
         """Account for a verified chunk; its sequence's `num_computed_tokens` includes the accepted draft tokens."""
         self._scheduler.free_lookahead(chunk)
         if chunk.draft_token_ids:
-            sequence = chunk.sequence
-            self.cost_model.record_verification(
-                sequence.acceptance, len(chunk.draft_token_ids), sequence.num_computed_tokens - chunk.end
-            )
+            num_accepted = chunk.sequence.num_computed_tokens - chunk.end
+            self.cost_model.record_verification(chunk.sequence.acceptance, len(chunk.draft_token_ids), num_accepted)
 
     def record_step(self, chunks: Sequence_[ScheduledChunk], num_generated: int) -> None:
         """Time the step, unless it included a prefill (of the target or the draft model), which would skew the time."""

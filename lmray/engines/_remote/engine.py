@@ -61,8 +61,6 @@ class RemoteSettings:
 
 @dataclass
 class _ServerAdapter:
-    """An adapter on the server."""
-
     name: str
     folder: Path | None
     """The folder that it is loaded from; None if the server already has it."""
@@ -112,7 +110,7 @@ class RemoteEngine:
             try:
                 if finished:  # drain the response, so that the connection can be reused
                     await asyncio.wait({task}, timeout=DRAIN_TIMEOUT_S)
-            finally:  # clean up now, even if the caller is cancelled meanwhile
+            finally:  # clean up now, even if the caller is canceled meanwhile
                 del self._streams[request.id]
                 task.cancel()  # disconnecting aborts the request on the server
                 if adapter is not None:

@@ -48,8 +48,7 @@ class ServerProcess:
         )
 
     def wait_until_healthy(self, url: str, timeout_s: float) -> None:
-        """Wait until `url` returns 200. On exit or timeout, close the process and raise RemoteError with its log
-        tail."""
+        """Wait until `url` returns 200. On exit or timeout, close and raise RemoteError with the log tail."""
         deadline = time.monotonic() + timeout_s
         try:
             with httpx.Client(trust_env=False, timeout=5.0) as client:

@@ -60,7 +60,6 @@ class Delta:
     prompt_logprobs: tuple[TokenLogprob | None, ...] = ()
     """Prompt log-probabilities, in the first delta."""
     filter_matches: tuple[FilterMatch, ...] = ()
-    """Content filter matches."""
     reasoning: str = ""
 
 
@@ -103,10 +102,10 @@ class CompletionBuilder:
                 rest, last = self._calls.finish()
                 text, calls = text + rest, calls + last
                 reason = "tool_calls" if self._calls.num_calls and reason == "stop" else reason
-        text, calls, reason, hits = self._apply_filters(text, calls, reason)
+        text, calls, reason, matches = self._apply_filters(text, calls, reason)
         if self._echo is not None:
             text, self._echo = self._echo.text + text, None
-        return Delta(text, reason, calls, logprobs, event.prompt_logprobs or (), (*in_reasoning, *hits), reasoning)
+        return Delta(text, reason, calls, logprobs, event.prompt_logprobs or (), (*in_reasoning, *matches), reasoning)
 
     def _split_reasoning(self, text: str, *, last: bool) -> tuple[str, str, tuple[FilterMatch, ...]]:
         """Split `text` into filtered reasoning content, the remaining text, and the filter matches in the reasoning."""
@@ -118,8 +117,8 @@ class CompletionBuilder:
             self._reasoning = None
         if not self._filter_configs:
             return reasoning, text, ()
-        reasoning, hits = self._reasoning_filters.push(reasoning, last=is_over)
-        return reasoning, text, tuple(hits)
+        reasoning, matches = self._reasoning_filters.push(reasoning, last=is_over)
+        return reasoning, text, tuple(matches)
 
     def _apply_filters(
         self, text: str, calls: tuple[dict[str, Any], ...], reason: str | None
@@ -129,10 +128,10 @@ class CompletionBuilder:
         if not self._filter_configs:
             return text, calls, reason, ()
         passed: list[dict[str, Any]] = []
-        hits: list[FilterMatch] = []
+        in_calls: list[FilterMatch] = []
         for call in calls:
             filtered, matches = filter_tool_call(call, self._filter_configs)
-            hits += matches
+            in_calls += matches
             if filtered is None:
                 reason = "content_filter"
                 break
@@ -140,7 +139,7 @@ class CompletionBuilder:
         text, matches = self._filters.push(text, last=reason is not None)
         if self._filters.stopped:  # the completion ended before these calls
             passed, reason = [], "content_filter"
-        return text, tuple(passed), reason, (*hits, *matches)
+        return text, tuple(passed), reason, (*in_calls, *matches)
 
     def _token_logprobs(self, event: TokenEvent) -> tuple[TokenInfo, ...]:
         """Log-probability of the event's token, preceded by those of an echoed prompt."""

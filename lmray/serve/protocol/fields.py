@@ -32,16 +32,12 @@ class UnsupportedField:
     """A field that would change the completion, and is therefore rejected."""
 
     hint: str
-    """The hint that names an alternative."""
     neutral: tuple[Any, ...] = ()
     """Values that have no effect and are accepted, besides null."""
 
 
-_FORMAT, _TEXT, _TOOLS = (
-    UnsupportedField("use `response_format`", ("",)),
-    "this model only supports text",
-    "use `tools`",
-)
+_FORMAT = UnsupportedField("use `response_format`", ("",))
+_TEXT, _TOOLS = "this model only supports text", "use `tools`"
 _ADAPTER = UnsupportedField("pass the adapter as `model`", ("", []))
 UNSUPPORTED_FIELDS: Mapping[str, UnsupportedField] = {
     "adapter_id": _ADAPTER,

@@ -69,7 +69,7 @@ class ApiFormat(Protocol):
         """Apply `change` to every text in the prompts; return whether any changed."""
         ...
 
-    def make_builder(self, question: TokenizedPrompt, filters: Sequence[TextFilter]) -> CompletionBuilder:
+    def make_builder(self, prompt: TokenizedPrompt, filters: Sequence[TextFilter]) -> CompletionBuilder:
         """A builder for one completion, whose output passes through `filters`."""
         ...
 
@@ -95,9 +95,8 @@ class ChatFormat:
         self.id, self._separate_reasoning = f"chatcmpl-{uuid.uuid4().hex}", separate_reasoning
         self.request, self._tokenizer = body, tokenizer
         self._kwargs = _resolve_template_kwargs(tokenizer, body)
-        self._messages = order_results(
-            [item.to_template_dict(developer=self._kwargs.developer_role) for item in body.messages]
-        )
+        developer = self._kwargs.developer_role
+        self._messages = order_results([item.to_template_dict(developer=developer) for item in body.messages])
         self._tool_format = detect_tool_format(tokenizer.chat_template)
         body.set_tool_format(self._tool_format or TAGGED)
         self._num_calls: dict[int, int] = {}
@@ -132,26 +131,24 @@ class ChatFormat:
             raise RequestError("tools", "the model's chat template does not support them", hint=hint)
         if tools and self._tool_format is None and self.request.grammar is None and self.request.tool_choice != "none":
             hint = 'send `tool_choice: "required"` or name a function, which constrains the output to a known format'
-            raise RequestError(
-                "tools", "the model's chat template uses a tool call format that lmray cannot parse", hint=hint
-            )
+            problem = "the model's chat template uses a tool call format that lmray cannot parse"
+            raise RequestError("tools", problem, hint=hint)
         without_calls: Messages = [{key: turn[key] for key in turn if key != "tool_calls"} for turn in messages]
         if without_calls != messages and tokenize(without_calls, tools) == ids:
             raise RequestError("messages", "the model's chat template does not support `tool_calls`")
         return ids
 
-    def make_builder(self, question: TokenizedPrompt, filters: Sequence[TextFilter]) -> CompletionBuilder:
+    def make_builder(self, prompt: TokenizedPrompt, filters: Sequence[TextFilter]) -> CompletionBuilder:
         """Tool calls are parsed if the template uses a known format, or a grammar enforces one."""
         request, calls = self.request, None
         tool_format = self._tool_format or (None if request.grammar is None else TAGGED)
         if request.offered_tools and tool_format is not None:
             calls = tool_format.parser({tool.function.name for tool in request.tools}, request.max_calls)
-        opened = find_prompt_block(self._tokenizer, question.ids) if self._separate_reasoning else None
+        opened = find_prompt_block(self._tokenizer, prompt.ids) if self._separate_reasoning else None
         # A grammar applies from the first token, which leaves no reasoning content.
         reasoning = ReasoningStream(opened) if self._separate_reasoning and request.grammar is None else None
-        return CompletionBuilder(
-            self._tokenizer, request.stop_strings, calls=calls, filters=filters, reasoning=reasoning
-        )
+        stops = request.stop_strings
+        return CompletionBuilder(self._tokenizer, stops, calls=calls, filters=filters, reasoning=reasoning)
 
     def make_opening_chunks(self, index: int) -> list[Choice]:
         return [_chat_chunk(index, {"role": "assistant", "content": ""})]
@@ -224,8 +221,8 @@ class CompletionFormat:
         options = {"skip_special_tokens": False, "clean_up_tokenization_spaces": False}
         return str(self._tokenizer.decode(list(prompt), **options))
 
-    def make_builder(self, question: TokenizedPrompt, filters: Sequence[TextFilter]) -> CompletionBuilder:
-        echo = question if self.request.echo else None
+    def make_builder(self, prompt: TokenizedPrompt, filters: Sequence[TextFilter]) -> CompletionBuilder:
+        echo = prompt if self.request.echo else None
         return CompletionBuilder(self._tokenizer, self.request.stop_strings, echo=echo, filters=filters)
 
     def make_opening_chunks(self, index: int) -> list[Choice]:
@@ -293,9 +290,8 @@ def _check_logprob_count(requests: Sequence[Request]) -> None:
         total += 0 if sampling.prompt_logprobs is None else len(request.prompt_ids) * (1 + sampling.prompt_logprobs)
     if total > MAX_LOGPROBS_PER_RESPONSE:
         hint = "lower `n`, `max_tokens` or the number of top log-probabilities, or send fewer prompts"
-        raise RequestError(
-            "logprobs", f"would total {total}", allowed=f"up to {MAX_LOGPROBS_PER_RESPONSE} per response", hint=hint
-        )
+        allowed = f"up to {MAX_LOGPROBS_PER_RESPONSE} per response"
+        raise RequestError("logprobs", f"would total {total}", allowed=allowed, hint=hint)
 
 
 def _too_long_error(param: str, num_tokens: int, max_length: int) -> RequestError:

@@ -185,9 +185,8 @@ class ChatMessage(NestedRequestModel):
 
     def to_template_dict(self, *, developer: str = "system") -> dict[str, Any]:
         """The message for chat templates, with string content. `developer` replaces the role of that name."""
-        text = (
-            self.content if isinstance(self.content, str) else "".join(part.content_text or "" for part in self._parts)
-        )
+        joined = "".join(part.content_text or "" for part in self._parts)
+        text = self.content if isinstance(self.content, str) else joined
         role = {"developer": developer, "function": "tool"}.get(self.role, self.role)
         calls = [call.function.to_template_dict(call.id) for call in self.tool_calls or ()]
         if self.function_call is not None and not calls:

@@ -290,10 +290,8 @@ def parse_request(kind: type[R], body: Any, limits: HttpLimits = DEFAULT_LIMITS)
         if name in UNSUPPORTED_FIELDS and name not in kind.model_fields:
             if (name, value) != ("best_of", body.get("n")):  # same as plain `n`
                 check_unsupported_field(name, value)
-        else:
-            fields[name] = (
-                int(value) if isinstance(value, float) and value.is_integer() else value
-            )  # in JSON, 8.0 equals 8
+        else:  # in JSON, 8.0 equals 8
+            fields[name] = int(value) if isinstance(value, float) and value.is_integer() else value
     try:  # in JSON mode, strict validation accepts objects as models and lists as tuples
         request = kind.model_validate_json(json.dumps(fields))
     except ValidationError as error:
@@ -327,7 +325,6 @@ def _request_error(error: ValidationError) -> RequestError:
 
     deepest = max(error.errors(include_url=False), key=depth)
     branches = ("str", "constrained-str", "[key]", NamedTool.__name__)  # union branch labels, not field names
-    path = [
-        str(part) for part in deepest["loc"] if part not in branches and not str(part).startswith(("list[", "literal["))
-    ]
+    parts = map(str, deepest["loc"])
+    path = [part for part in parts if part not in branches and not part.startswith(("list[", "literal["))]
     return RequestError(".".join(path) or None, deepest["msg"])

@@ -12,11 +12,9 @@ TOOL_FORMATS: tuple[ToolCallFormat, ...] = (TAGGED, LlamaToolFormat(), MistralTo
 
 def detect_tool_format(template: object) -> ToolCallFormat | None:
     """The tool call format of a chat template; None if it has none or an unknown one."""
-    return (
-        next((form for form in TOOL_FORMATS if form.matches_template(template)), None)
-        if isinstance(template, str)
-        else None
-    )
+    if not isinstance(template, str):
+        return None
+    return next((form for form in TOOL_FORMATS if form.matches_template(template)), None)
 
 
 def parse_tool_calls(completion: str) -> tuple[str, ToolCalls]:

@@ -43,9 +43,8 @@ class BareJsonParser(ToolCallParser):
         if not values or not all(map(self._is_call, values)):
             return buffered, ()
         # Mistral's template requires ids of nine alphanumeric characters
-        return "", self._accept(
-            make_tool_call(call["name"], _get_arguments(call), uuid.uuid4().hex[:9]) for call in values
-        )
+        calls = (make_tool_call(call["name"], _get_arguments(call), uuid.uuid4().hex[:9]) for call in values)
+        return "", self._accept(calls)
 
     def _is_call(self, value: Any) -> bool:
         if not isinstance(value, dict) or not isinstance(value.get("name"), str):

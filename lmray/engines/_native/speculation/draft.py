@@ -108,9 +108,8 @@ class _DraftModelProposer:
                 end = min(end - 1, start + budget)
                 budget -= end - start
             if start < end:
-                inputs[index] = SequenceInput(
-                    sequence.token_ids[start:end], start, sequence.block_table, int(can_draft)
-                )
+                token_ids = sequence.token_ids[start:end]
+                inputs[index] = SequenceInput(token_ids, start, sequence.block_table, int(can_draft))
                 self._mark_computed(sequence, start, end)
         return inputs
 
