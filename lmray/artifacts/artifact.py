@@ -121,38 +121,25 @@ class Artifacts:
             raise ArtifactError(f"kind `{kind}`", "unknown", allowed=", ".join(KINDS), hint=did_you_mean(kind, KINDS))
         for pattern in KINDS[kind]:
             if not fnmatch.filter(files, pattern):
-                raise ArtifactError(
-                    str(folder), f"is not a valid {kind}: it has no {pattern}", allowed=", ".join(KINDS[kind])
-                )
+                problem = f"is not a valid {kind}: it has no {pattern}"
+                raise ArtifactError(str(folder), problem, allowed=", ".join(KINDS[kind]))
         for path in files:
             if not path.endswith(ALLOWED_FILES):
-                raise ArtifactError(
-                    str(folder / path), "this file type cannot be registered", allowed=" ".join(ALLOWED_FILES)
-                )
+                allowed = " ".join(ALLOWED_FILES)
+                raise ArtifactError(str(folder / path), "this file type cannot be registered", allowed=allowed)
         content = {"kind": kind, "base": dict(base), "files": files, "parents": list(parents), "run_key": run_key}
-        artifact = Artifact(
-            name,
-            sha256_json(content),
-            kind,
-            dict(base),
-            files,
-            parents,
-            run_key,
-            dict(metrics or {}),
-            round(time.time(), 3),
-            dict(origin or {}),
-        )
+        version, created = sha256_json(content), round(time.time(), 3)
+        metrics, origin = dict(metrics or {}), dict(origin or {})
+        artifact = Artifact(name, version, kind, dict(base), files, parents, run_key, metrics, created, origin)
 
         def write() -> None:
             for path, entry in files.items():
                 if not self._is_intact(entry["sha256"]):
                     self.store.put(_object_key(entry["sha256"]), folder / path)
-            self.store.compare_and_swap(
-                record_key(artifact.name, artifact.id), None, encode_document(artifact.to_record())
-            )
+            self.store.compare_and_swap(record_key(name, version), None, encode_document(artifact.to_record()))
 
         write_guarded(self.store, write)
-        return self.find(ArtifactRef(name, artifact.id))
+        return self.find(ArtifactRef(name, version))
 
     def names(self) -> list[str]:
         """Names of all artifacts, sorted."""
@@ -170,25 +157,21 @@ class Artifacts:
     def find(self, ref: ArtifactRef | str) -> Artifact:
         """The version that `ref` names; for a bare name, the latest. Raises ArtifactError, listing the choices."""
         ref = ArtifactRef.parse(ref) if isinstance(ref, str) else ref
-        versions = self.versions(ref.name)
+        where, versions = f"artifact `{ref}`", self.versions(ref.name)
         if not versions:
             names = self.names()
             allowed = ", ".join(names) or "nothing is registered yet"
             hint = did_you_mean(ref.name, names) or "`lmray run` of a job with `output.artifact` registers one"
-            raise ArtifactError(
-                f"artifact `{ref}`", f"unknown name in {self.store.location}", allowed=allowed, hint=hint
-            )
+            raise ArtifactError(where, f"unknown name in {self.store.location}", allowed=allowed, hint=hint)
         if ref.at is None:
             return versions[-1]
         wanted = self.stages(ref.name).get(ref.at, ref.at)
         matches = [artifact for artifact in versions if len(wanted) >= 8 and artifact.id.startswith(wanted)]
         if len(matches) != 1:
             allowed = ", ".join([*self.stages(ref.name), *(artifact.id[:12] for artifact in versions)])
-            problem = (
-                f"no version or stage `{ref.at}`" if not matches else f"`{ref.at}` matches {len(matches)} versions"
-            )
+            problem = f"`{ref.at}` matches {len(matches)} versions" if matches else f"no version or stage `{ref.at}`"
             hint = f"lmray artifacts promote {ref.name} {ref.at}" if ref.at in STAGES else did_you_mean(ref.at, STAGES)
-            raise ArtifactError(f"artifact `{ref}`", problem, allowed=allowed, hint=hint)
+            raise ArtifactError(where, problem, allowed=allowed, hint=hint)
         return matches[0]
 
     def verify(self, artifact: Artifact) -> None:
@@ -216,9 +199,8 @@ class Artifacts:
         stages.change("promote", stage, lambda log: artifact.id)
         if self.store.stamp(record_key(artifact.name, artifact.id)) is None:
             stages.withdraw(stage, artifact.id)
-            raise ArtifactError(
-                f"artifact `{artifact.ref}`", "was removed during the promotion", hint="promote another version"
-            )
+            hint = "promote another version"
+            raise ArtifactError(f"artifact `{artifact.ref}`", "was removed during the promotion", hint=hint)
         return artifact
 
     def rollback(self, name: str, stage: str) -> Artifact:
@@ -256,10 +238,8 @@ class Artifacts:
 
     def _read(self, key: str) -> Artifact:
         try:
-            fields = json.loads(self.store.get(key) or b"{}")
-            artifact = Artifact(
-                **{"kind": "adapter", **fields, "parents": tuple(fields["parents"])}
-            )  # old records: no kind
+            fields = {"kind": "adapter", **json.loads(self.store.get(key) or b"{}")}  # old records have no kind
+            artifact = Artifact(**{**fields, "parents": tuple(fields["parents"])})
         except (ValueError, TypeError, KeyError):
             raise make_corrupt_error(self.store, key, "not a version record") from None
         # Both name and id become parts of paths.
@@ -269,7 +249,6 @@ class Artifacts:
 
 
 def record_key(name: str, version: str) -> str:
-    """The store key of a version's record."""
     return f"artifacts/{name}/versions/{version}.json"
 
 

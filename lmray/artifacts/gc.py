@@ -96,12 +96,11 @@ def _find_referenced(
 ) -> dict[str, RetentionReason]:
     """The `requested` versions that are referenced by something that is not being removed."""
     retained = _find_staged(registry, requested, explicit)
-    keys = [key for key in registry.store.list("runs") if key.rpartition("/")[2] in REFERENCING_FILES or STEPS in key]
-    texts = {key: content.decode(errors="replace") for key, content in read_all(registry.store, keys).items()}
+    paths = [key for key in registry.store.list("runs") if key.rpartition("/")[2] in REFERENCING_FILES or STEPS in key]
+    texts = {key: content.decode(errors="replace") for key, content in read_all(registry.store, paths).items()}
     for ref, artifact in requested.items():
-        if ref not in retained and (
-            key := next((key for key, text in texts.items() if _references(text, artifact)), None)
-        ):
+        keys = (key for key, text in texts.items() if _references(text, artifact))
+        if ref not in retained and (key := next(keys, None)):
             run = key.split("/")[1]
             retained[ref] = f"run `{run}` references it", f"lmray runs remove {run}"
     others = [other for versions in all_versions.values() for other in versions]
@@ -132,9 +131,8 @@ def _find_staged(
                 if requested[ref].id == version:
                     retained[ref] = f"it is {name}@{stage}", f"lmray artifacts withdraw {name} {stage}"
                 elif requested[ref].id == previous[stage] and ref not in explicit:
-                    retained.setdefault(
-                        ref, (f"a rollback of {name}@{stage} would restore it", f"name it explicitly: {ref}")
-                    )
+                    reason = f"a rollback of {name}@{stage} would restore it"
+                    retained.setdefault(ref, (reason, f"name it explicitly: {ref}"))
     return retained
 
 
@@ -167,14 +165,10 @@ def _is_old(store: Store, key: str) -> bool:
 
 def _restore_promoted(registry: Artifacts, removed: Sequence[Artifact]) -> None:
     """Restores the record of a version that was promoted while being removed, then raises ArtifactError."""
-    staged = {
-        (name, version)
-        for name in {artifact.name for artifact in removed}
-        for version in registry.stages(name).values()
-    }
+    names = {artifact.name for artifact in removed}
+    staged = {(name, version) for name in names for version in registry.stages(name).values()}
     if promoted := [artifact for artifact in removed if (artifact.name, artifact.id) in staged]:
         for artifact in promoted:
-            registry.store.compare_and_swap(
-                record_key(artifact.name, artifact.id), None, encode_document(artifact.to_record())
-            )
+            key = record_key(artifact.name, artifact.id)
+            registry.store.compare_and_swap(key, None, encode_document(artifact.to_record()))
         raise ArtifactError(f"artifact `{promoted[0].ref}`", "was promoted during the removal and is retained")

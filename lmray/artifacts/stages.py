@@ -86,7 +86,6 @@ class StageLog:
 
 
 def make_corrupt_error(store: Store, key: str, problem: str) -> ArtifactError:
-    """The error for a corrupt file in the store."""
     hint = "restore it from a backup of the store, or remove it and lose its content"
     return ArtifactError(f"{store.location}/{key}", f"is corrupt: {problem}", hint=hint)
 

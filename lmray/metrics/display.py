@@ -6,14 +6,13 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager
-from typing import Protocol, TextIO
+from typing import Any, Protocol, TextIO
 
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TaskID, TextColumn, TimeElapsedColumn
 
 from lmray.metrics.polling import polling
-from lmray.metrics.progress_state import EtaEstimator, ProgressState
-from lmray.metrics.progress_state import ProgressCallback as Reporter
+from lmray.metrics.progress_state import EtaEstimator, ProgressCallback, ProgressState
 
 POLL_S = 0.5
 DELAY_S = 3.0
@@ -33,9 +32,7 @@ class ProgressDisplay(Protocol):
         """Shows `state`; the display does its own rate limiting."""
         ...
 
-    def close(self) -> None:
-        """Ends the display."""
-        ...
+    def close(self) -> None: ...
 
 
 class LineDisplay:
@@ -81,12 +78,10 @@ class BarDisplay:
 
     def show(self, state: ProgressState) -> None:
         self._progress.start()
+        texts: dict[str, Any] = {"left": state.left, "facts": state.facts}
         if state.what not in self._tasks:
-            self._tasks[state.what] = self._progress.add_task(
-                state.what, total=state.total, left=state.left, facts=state.facts
-            )
-        task = self._tasks[state.what]
-        self._progress.update(task, completed=state.done, total=state.total, left=state.left, facts=state.facts)
+            self._tasks[state.what] = self._progress.add_task(state.what, total=state.total, **texts)
+        self._progress.update(self._tasks[state.what], completed=state.done, total=state.total, **texts)
 
     def close(self) -> None:
         self._progress.stop()
@@ -117,13 +112,13 @@ def display_polled(
 @contextmanager
 def display_progress(
     *, stream: TextIO | None = None, clock: Callable[[], float] = time.monotonic
-) -> Iterator[Reporter]:
+) -> Iterator[ProgressCallback]:
     """Yields a `ProgressCallback` for work in this process, which is displayed once it has taken DELAY_S."""
-    started, pace = clock(), EtaEstimator(clock)
+    started, estimate = clock(), EtaEstimator(clock)
     with closing(make_display(stream, clock=clock)) as display:
 
         def report(task: str, done: int, total: int) -> None:
-            state = pace(task, done, total)
+            state = estimate(task, done, total)
             if clock() - started >= DELAY_S:
                 display.show(state)
 

@@ -53,13 +53,8 @@ class EventLog:
 
     def add(self, step: int, metrics: Mapping[str, float]) -> None:
         """Buffers a report until the next `flush`."""
-        attempt = self.attempt
-        header = {
-            "step": step,
-            "time": round(time.time(), 3),
-            "attempt": attempt.attempt,
-            "world_size": attempt.world_size,
-        }
+        attempt, now = self.attempt, round(time.time(), 3)
+        header = {"step": step, "time": now, "attempt": attempt.attempt, "world_size": attempt.world_size}
         header |= {"replayed": True} if step <= attempt.reported else {}
         line = json.dumps({**header, **metrics}, ensure_ascii=False)
         with self._lock:
@@ -91,14 +86,11 @@ class EventLog:
         if self._attempts is None:
             earlier = read_attempts(self.path.parent)
             numbers = [*(attempt.attempt for attempt in earlier), *(event.get("attempt", 1) for event in events)]
-            reported = max(
-                [*(attempt.reported for attempt in earlier), *(event["step"] for event in events)], default=0
-            )
-            self.attempt = Attempt(max(numbers, default=0) + 1, after_step, world_size, reported)
+            steps = [*(attempt.reported for attempt in earlier), *(event["step"] for event in events)]
+            self.attempt = Attempt(max(numbers, default=0) + 1, after_step, world_size, max(steps, default=0))
             self._attempts = [*earlier, self.attempt]
-        write_json(
-            self.path.parent / ATTEMPTS, [asdict(attempt) for attempt in self._attempts]
-        )  # before anything is dropped
+        attempts = [asdict(attempt) for attempt in self._attempts]
+        write_json(self.path.parent / ATTEMPTS, attempts)  # before anything is dropped
         lines = [json.dumps(event, ensure_ascii=False) + "\n" for event in events if event["step"] <= after_step]
         write_atomic(self.path, "".join(lines))
 

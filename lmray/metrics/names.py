@@ -188,7 +188,6 @@ def get_metric(name: str) -> Metric:
 
 
 def is_metric(name: str) -> bool:
-    """True if `name` is a known metric."""
     try:
         return bool(get_metric(name))
     except KeyError:

@@ -15,6 +15,13 @@ from lmray.metrics.display import display_polled
 from lmray.metrics.events import extract_metrics
 from lmray.metrics.progress_state import ProgressState, ProgressTail
 
+_FORMATS = {
+    "train.loss": "loss {:.4f}",
+    "eval.loss": "val loss {:.4f}",
+    "train.learning_rate": "lr {:.2e}",
+    "train.tokens_per_s": "{:,.0f} tokens/s",
+}
+
 
 class EventTail:
     """Tails an event log, also across rewrites of the file."""
@@ -69,9 +76,8 @@ class StepProgress:
 
     def state(self) -> ProgressState | None:
         """None before the first step."""
-        return (
-            ProgressState("step", self.step, self.total, self._format_metrics(), self._left_s()) if self.step else None
-        )
+        state = ProgressState("step", self.step, self.total, self._format_metrics(), self._left_s())
+        return state if self.step else None
 
     def _left_s(self) -> float | None:
         """Estimated remaining seconds, or None without enough data."""
@@ -81,15 +87,7 @@ class StepProgress:
         return (self.total - last) * (now - started) / (last - first)
 
     def _format_metrics(self) -> str:
-        """Losses, learning rate and throughput as text."""
-        formats = (
-            ("train.loss", "loss {:.4f}"),
-            ("eval.loss", "val loss {:.4f}"),
-            ("train.learning_rate", "lr {:.2e}"),
-        )
-        parts = [text.format(self.latest[name]) for name, text in formats if name in self.latest]
-        if "train.tokens_per_s" in self.latest:
-            parts.append(f"{self.latest['train.tokens_per_s']:,.0f} tokens/s")
+        parts = (text.format(self.latest[name]) for name, text in _FORMATS.items() if name in self.latest)
         return "  ".join(parts)
 
 
@@ -97,12 +95,8 @@ class RunProgress:
     """Reads a run's progress from its folder: its steps and other long tasks."""
 
     def __init__(self, folder: Path):
-        self._folder = folder
-        self._events, self._progress, self._steps = (
-            EventTail(folder / "events.jsonl"),
-            ProgressTail(folder),
-            StepProgress(),
-        )
+        self._folder, self._steps = folder, StepProgress()
+        self._events, self._progress = EventTail(folder / "events.jsonl"), ProgressTail(folder)
         self._latest: list[ProgressState] = []
 
     def poll(self) -> list[ProgressState]:

@@ -25,7 +25,7 @@ ProgressCallback = Callable[[str, int, int], None]
 
 
 def ignore_progress(task: str, done: int, total: int) -> None:
-    """A `ProgressCallback` that does nothing."""
+    """The `ProgressCallback` of work that shows no progress."""
 
 
 def with_label(label: str, progress: ProgressCallback) -> ProgressCallback:
@@ -54,8 +54,9 @@ class ProgressState:
 
     def format_line(self, elapsed_s: float) -> str:
         """The state as one line, which `parse_progress_line` can read back."""
+        total = "?" if self.total is None else f"{self.total:,}"
         times = ", ".join(filter(None, (f"{human_seconds(elapsed_s)} elapsed", self.left)))
-        return "  ".join(filter(None, (f"{self.what} {self.done:,}/{_format_total(self.total)}", self.facts, times)))
+        return "  ".join(filter(None, (f"{self.what} {self.done:,}/{total}", self.facts, times)))
 
 
 # Logs of jobs that an earlier release runs have "gone" for "elapsed".
@@ -69,13 +70,8 @@ def parse_progress_line(text: str) -> ProgressState | None:
         return None
     task, done, total, details, _, left = match.groups()
     count = None if total == "?" else int(total.replace(",", ""))
-    return ProgressState(
-        task, int(done.replace(",", "")), count, details or "", None if left is None else parse_seconds(left)
-    )
-
-
-def _format_total(total: int | None) -> str:
-    return "?" if total is None else f"{total:,}"
+    left_s = None if left is None else parse_seconds(left)
+    return ProgressState(task, int(done.replace(",", "")), count, details or "", left_s)
 
 
 class EtaEstimator:
@@ -100,12 +96,12 @@ class ProgressFile:
 
     def __init__(self, folder: Path, *, clock: Callable[[], float] = time.monotonic):
         self.path, self._clock, self._due = folder / PROGRESS_FILE, clock, float("-inf")
-        self._pace, self._states = EtaEstimator(clock), dict[str, ProgressState]()
+        self._estimate, self._states = EtaEstimator(clock), dict[str, ProgressState]()
 
     def report(self, task: str, done: int, total: int) -> None:
         """A rate-limited `ProgressCallback`; a task's completion is always written."""
         self._states.pop(task, None)
-        self._states[task] = self._pace(task, done, total)
+        self._states[task] = self._estimate(task, done, total)
         now = self._clock()
         if now < self._due and done != total:
             return

@@ -1,8 +1,6 @@
-"""Pruning plots: retained units per layer during the mask search, the distance to the budget, and quality against size
-and latency.
+"""Pruning plots: retained units per layer during the search, distance to the budget, quality against size and latency.
 
-R and G are those of arXiv 2412.14426: the log ratio between the retained and the target size, and the norms of the LoRA
-slices of pruned units.
+R and G are those of arXiv 2412.14426: the log ratio of retained to target size, and the LoRA norms of pruned units.
 """
 
 from __future__ import annotations
@@ -44,10 +42,8 @@ def plot_retained(masks: Sequence[Mapping[str, Any]], *, title: str) -> bytes:
         by_layer = list(zip(*(entry[kind] for entry in masks), strict=True))
         mesh = axis.pcolormesh(_cell_edges(steps), range(len(by_layer) + 1), by_layer, cmap="viridis", vmin=0)
         axis.set(title=label, xlabel="optimizer step")
-        axis.set_yticks(
-            [layer + 0.5 for layer in _labeled_layers(len(by_layer))],
-            [str(entry) for entry in _labeled_layers(len(by_layer))],
-        )
+        labeled = range(0, len(by_layer), max(1, -(-len(by_layer) // 10)))  # at most about ten
+        axis.set_yticks([layer + 0.5 for layer in labeled], [str(layer) for layer in labeled])
         axis.xaxis.set_major_locator(MaxNLocator(integer=True, nbins=6))
         if frozen is not None:
             axis.axvline(frozen, color="white", linestyle="--", linewidth=1.5)
@@ -86,8 +82,7 @@ def plot_search(events: Sequence[Mapping[str, Any]], frozen: int | None) -> byte
 
 def plot_pareto(rows: Sequence[Mapping[str, Any]], *, title: str) -> bytes:
     """A PNG of validation loss against size, and against latency where it was measured. A row has `method`,
-    `remaining`, `loss`, and optionally other keys of AXES. The Pareto front is drawn as filled points joined by a line.
-    """
+    `remaining`, `loss`, and optionally other keys of AXES. The Pareto front is filled and joined by a line."""
     set_fonts()
     shown = [name for name in AXES if any(name in row for row in rows)]
     across, down = min(MAX_COLUMNS, len(shown)), -(-len(shown) // MAX_COLUMNS)
@@ -135,8 +130,3 @@ def _cell_edges(steps: Sequence[int]) -> list[float]:
     """Cell edges: each cell spans from its step to the next, and the last is as wide as its predecessor."""
     last = steps[-1] - steps[-2] if len(steps) > 1 else 1
     return [*steps, steps[-1] + last]
-
-
-def _labeled_layers(layers: int) -> range:
-    """The layers that get a tick label, at most about ten."""
-    return range(0, layers, max(1, -(-layers // 10)))

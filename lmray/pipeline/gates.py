@@ -24,10 +24,9 @@ def evaluate_gates(
 ) -> tuple[GateResult, ...]:
     """Checks `gates` against the `metrics` that `job` produced for a version of `artifact`. A comparison with
     production passes if no version is in production."""
-    production = (
-        find_production(job, artifact) if artifact and any(Gate.parse(gate).production for gate in gates) else None
-    )
-    return tuple(_check_gate(Gate.parse(gate), metrics, production) for gate in gates)
+    parsed = [Gate.parse(gate) for gate in gates]
+    production = find_production(job, artifact) if artifact and any(gate.production for gate in parsed) else None
+    return tuple(_check_gate(gate, metrics, production) for gate in parsed)
 
 
 def _check_gate(
@@ -64,9 +63,8 @@ def record_evaluation(job: EvaluateJob, metrics: Mapping[str, float], *, run: st
     last = job.targets[-1]
     last_only = job.model_copy(update={"targets": (last,), "tolerances": {"eval.loss": 0.0}})
     with suppress(ConfigError):  # the target is a folder with an artifact's name
-        check_regressions(
-            job.model_copy(update={"tolerances": {}}), {last.label: metrics}, resolve_versions(last_only), run=run
-        )
+        versions = resolve_versions(last_only)
+        check_regressions(job.model_copy(update={"tolerances": {}}), {last.label: metrics}, versions, run=run)
 
 
 def _job_for_version(job: EvaluateJob, version: Artifact) -> EvaluateJob:

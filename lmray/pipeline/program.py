@@ -73,10 +73,8 @@ class _Pipeline:
         self._started, self._has_run_step = time.time(), False
 
     def run(self) -> Result:
-        incomplete = [
-            name for name in self._order if (record := self._earlier.get(name)) is None or record.state != SUCCEEDED
-        ]
-        check_gates(self._job, self._tree, incomplete)
+        complete = {name for name, record in self._earlier.items() if record.state == SUCCEEDED}
+        check_gates(self._job, self._tree, [name for name in self._order if name not in complete])
         text = yaml.safe_dump(dump(self._job), sort_keys=False, allow_unicode=True)
         write_atomic(self._ctx.folder / JOB, text)
         with ThreadPoolExecutor(self._job.max_concurrent_steps, thread_name_prefix="lmray-step") as threads:
@@ -164,11 +162,9 @@ class _Pipeline:
         status = next((state for state in (FAILED, STOPPED) if state in states), SUCCEEDED)
         if status == SUCCEEDED and states != {SUCCEEDED}:
             status = STOPPED
-        succeeded = [record for record in steps.values() if record.state == SUCCEEDED]
-        artifact = next(
-            (record.gives["artifact"] for record in reversed(succeeded) if "artifact" in record.gives), None
-        )
-        metrics: Mapping[str, float] = next((record.metrics for record in reversed(succeeded) if record.metrics), {})
+        succeeded = [record for record in reversed(steps.values()) if record.state == SUCCEEDED]
+        artifact = next((record.gives["artifact"] for record in succeeded if "artifact" in record.gives), None)
+        metrics: Mapping[str, float] = next((record.metrics for record in succeeded if record.metrics), {})
         seconds = time.time() - self._started
         details: dict[str, Any] = {"steps": {name: record.to_json() for name, record in steps.items()}}
         if failures := [f"{name}: {text}" for name, record in steps.items() for text in record.failures]:

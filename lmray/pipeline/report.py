@@ -72,11 +72,10 @@ def _step_section(name: str, record: StepRecord, link: str | None) -> Iterator[s
         yield render_table(rows)
     if link:
         yield f'<p><a href="{escape(link, quote=True)}">run report</a></p>'
-    shown = {metric: value for metric, value in record.metrics.items() if metric.startswith(SHOWN_PREFIXES)}
-    if shown:
-        yield render_table(
-            [
-                (metric, number_cell(f"{value:.4g}"), METRICS[metric].unit if metric in METRICS else "")
-                for metric, value in shown.items()
-            ]
-        )
+    metrics = [
+        (metric, number_cell(f"{value:.4g}"), METRICS[metric].unit if metric in METRICS else "")
+        for metric, value in record.metrics.items()
+        if metric.startswith(SHOWN_PREFIXES)
+    ]
+    if metrics:
+        yield render_table(metrics)

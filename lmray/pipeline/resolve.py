@@ -76,7 +76,6 @@ def _file_stamps(config: Config) -> list[tuple[str, int, int]]:
 
 
 def export_folder(job: PipelineJob, name: str) -> Path:
-    """The destination folder of the export step `name`."""
     export = job.steps[name].export
     assert export is not None
     return Path(export.folder).expanduser() if export.folder else run_folder(job) / name

@@ -109,7 +109,6 @@ def write_artifact(storage: str | None, artifact: str, folder: Path, format: str
 
 
 def describe_outcome(record: StepRecord, *, is_cached: bool) -> str:
-    """The outcome of a step as text."""
     if record.state == FAILED:
         return f"failed: {record.error}"
     if record.state == STOPPED:

@@ -73,9 +73,9 @@ class MaskGates:
             self._enabled = True
 
     @contextmanager
-    def with_token_mask(self, real_BT: torch.Tensor) -> Iterator[None]:
+    def with_token_mask(self, mask_BT: torch.Tensor) -> Iterator[None]:
         """Sets the mask of non-padding tokens for the forward passes within the block."""
-        self.token_mask_BT = real_BT
+        self.token_mask_BT = mask_BT
         try:
             yield
         finally:

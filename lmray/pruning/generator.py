@@ -39,11 +39,8 @@ class MaskGenerator(nn.Module):
             layer = nn.TransformerEncoderLayer(WIDTH, HEADS, FEEDFORWARD_WIDTH, dropout=0.0, batch_first=True)
             self.encoder = nn.TransformerEncoder(layer, DEPTH, enable_nested_tensor=False)
             self.norm = nn.LayerNorm(WIDTH)
-            self.heads = nn.ParameterDict(
-                {
-                    kind: _make_head(sizes.layers, sizes.units(kind)) for kind in UNIT_KINDS
-                }  # per layer and kind, no bias
-            )
+            heads = {kind: _make_head(sizes.layers, sizes.units(kind)) for kind in UNIT_KINDS}
+            self.heads = nn.ParameterDict(heads)  # per layer and kind, no bias
         self.register_buffer("embeddings_LE", embeddings_LE)
 
     def encode(self) -> torch.Tensor:
@@ -78,8 +75,7 @@ def _make_head(layers: int, units: int) -> nn.Parameter:
 def add_gumbel_noise(
     scores: dict[UnitKind, torch.Tensor], noise: torch.Generator | None
 ) -> dict[UnitKind, torch.Tensor]:
-    """z + g, with Gumbel noise g centered on its median so that it prunes as often as it restores; z without
-    `noise`."""
+    """z + g, with Gumbel noise g centered on its median so that it prunes as often as it restores; z if no `noise`."""
     if noise is None:
         return scores
     noisy = {}

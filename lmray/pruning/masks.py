@@ -50,8 +50,7 @@ def project(
     importance: Callable[[torch.Tensor], torch.Tensor] = torch.sigmoid,
 ) -> dict[UnitKind, torch.Tensor]:
     """Masks that retain the highest-scoring units, as close to the fraction `target` of all prunable weights as `shape`
-    allows without exceeding it. A layer whose scores are all -inf is dropped; every other layer retains units of each
-    kind.
+    allows without exceeding it. A layer whose scores are all -inf is dropped; all others retain units of each kind.
 
     `multiple_of`: granularity of the MLP width, except for `padded`. `group_counts`: for `uniform`, the allowed numbers
     of key-value heads, ascending; None allows any. `importance`: maps a unit's score to the importance per weight; the
@@ -61,18 +60,15 @@ def project(
     candidates: Masks = {kind: scores[kind][kept_L] for kind in UNIT_KINDS}
     if shape == "uniform":
         importances: Masks = {kind: importance(candidates[kind].float()) for kind in UNIT_KINDS}
-        groups, channels = _uniform_counts(
-            importances, sizes, target, multiple_of, group_counts or range(1, sizes.groups + 1)
-        )
+        allowed = group_counts or range(1, sizes.groups + 1)
+        groups, channels = _uniform_counts(importances, sizes, target, multiple_of, allowed)
         counts = {"groups": [groups] * len(candidates["groups"]), "channels": [channels] * len(candidates["groups"])}
     else:
-        counts = _per_layer_counts(
-            candidates, sizes, target, _block_step(sizes, multiple_of) if shape == "hetero" else 1
-        )
-    masks: dict[UnitKind, torch.Tensor] = {
-        kind: torch.zeros_like(scores[kind], dtype=torch.float32) for kind in UNIT_KINDS
-    }
+        step = _block_step(sizes, multiple_of) if shape == "hetero" else 1
+        counts = _per_layer_counts(candidates, sizes, target, step)
+    masks: dict[UnitKind, torch.Tensor] = {}
     for kind in UNIT_KINDS:
+        masks[kind] = torch.zeros_like(scores[kind], dtype=torch.float32)
         masks[kind][kept_L] = _top_k_masks(candidates[kind], counts[kind])
     return masks
 
@@ -116,13 +112,9 @@ class PruningBudget:
 
     def project(self, scores: Masks, fraction: float | None = None) -> dict[UnitKind, torch.Tensor]:
         """Exportable masks of the highest `scores` within the budget, or within a larger `fraction`."""
+        target = self.remaining if fraction is None else fraction
         return project(
-            scores,
-            self.sizes,
-            self.remaining if fraction is None else fraction,
-            shape=self.shape,
-            multiple_of=self.multiple_of,
-            group_counts=self.group_counts,
+            scores, self.sizes, target, shape=self.shape, multiple_of=self.multiple_of, group_counts=self.group_counts
         )
 
 
@@ -148,11 +140,9 @@ def _uniform_counts(
     if best is None:
         fewest = group_counts[0]
         heads = "one key-value group" if fewest == 1 else f"{fewest} key-value groups"
-        raise ConfigError(
-            "method.remaining",
-            f"{target:g} is less than {heads} and an MLP of {step * sizes.block} channels in every layer",
-            allowed=f"{min_fraction(sizes, multiple_of, fewest, layers=layers):.3f} to 1",
-        )
+        problem = f"{target:g} is less than {heads} and an MLP of {step * sizes.block} channels in every layer"
+        allowed = f"{min_fraction(sizes, multiple_of, fewest, layers=layers):.3f} to 1"
+        raise ConfigError("method.remaining", problem, allowed=allowed)
     return best[1]
 
 
@@ -171,9 +161,8 @@ def _per_layer_counts(scores: Masks, sizes: LayerSizes, target: float, step: int
     available = _max_weights(target, sizes) - sum(_cost(sizes, kind, steps[kind]) for kind in UNIT_KINDS) * layers
     if available < 0:
         problem = f"{target:g} is less than one unit of each kind in every layer"
-        raise ConfigError(
-            "method.remaining", problem, allowed=f"{min_fraction(sizes, step * sizes.block, layers=layers):.3f} to 1"
-        )
+        allowed = f"{min_fraction(sizes, step * sizes.block, layers=layers):.3f} to 1"
+        raise ConfigError("method.remaining", problem, allowed=allowed)
     ranked = []
     for kind, size in steps.items():
         for layer, row in enumerate(scores[kind].sort(dim=1, descending=True).values.tolist()):

@@ -78,10 +78,8 @@ class PruningRecord(Config):
         try:
             return cls.model_validate_json(path.read_bytes())
         except ValidationError as error:
-            hint = "copy the model again, or prune it again"
-            raise ArtifactError(
-                str(path), f"is not a valid pruning record: {_first_problem(error)}", hint=hint
-            ) from None
+            problem = f"is not a valid pruning record: {_first_problem(error)}"
+            raise ArtifactError(str(path), problem, hint="copy the model again, or prune it again") from None
 
 
 def make_pruning_record(
@@ -114,11 +112,10 @@ def count_kept_weights(kept: KeptUnits, sizes: LayerSizes) -> int:
 def _check_layers(kind: UnitKind, layers: list[list[int]], sizes: LayerSizes) -> None:
     if len(layers) != sizes.layers:
         raise ValueError(f"`kept.{kind}` has {len(layers)} layers of {sizes.layers}")
+    count = sizes.units(kind)
     for index, units in enumerate(layers):
-        if units != sorted(set(units)) or not set(units) <= set(range(sizes.units(kind))):
-            raise ValueError(
-                f"`kept.{kind}` of layer {index} is not sorted, or has an index beyond {sizes.units(kind)}"
-            )
+        if units != sorted(set(units)) or not set(units) <= set(range(count)):
+            raise ValueError(f"`kept.{kind}` of layer {index} is not sorted, or has an index beyond {count}")
     if not any(layers):
         raise ValueError(f"`kept.{kind}` is empty in every layer")
 

@@ -118,10 +118,8 @@ class MaskSearch(MaskScheduler):
         """Steps that update the generator; 0 for a one-step search."""
         self.learning_rate = args.learning_rate or default_learning_rate(max(1, self.update_steps))
         rest = [tensor for name, tensor in self.generator.named_parameters() if not name.startswith("heads.")]
-        groups = [
-            {"params": self.generator.heads.parameters(), "share": 1.0},
-            {"params": rest, "share": ENCODER_LR_SCALE},
-        ]
+        heads = self.generator.heads.parameters()
+        groups = [{"params": heads, "share": 1.0}, {"params": rest, "share": ENCODER_LR_SCALE}]
         self.optimizer = torch.optim.AdamW(groups, lr=self.learning_rate)
         self.inputs: SquaredInputs = {}
         """Wanda-sp activation statistics of the search data so far; emptied once the generator is initialized."""
@@ -167,9 +165,7 @@ class MaskSearch(MaskScheduler):
         self, step: int, masks: Masks, gates: MaskGates, gradients_of: GradientFn
     ) -> tuple[float, dict[UnitKind, torch.Tensor]]:
         """The search loss under `masks`, and its gradients with respect to them."""
-        leaves: dict[UnitKind, torch.Tensor] = {
-            kind: masks[kind].detach().clone().requires_grad_() for kind in UNIT_KINDS
-        }
+        leaves: Masks = {kind: masks[kind].detach().clone().requires_grad_() for kind in UNIT_KINDS}
         with gates.with_masks(leaves):
             loss, grads = gradients_of([leaves[kind] for kind in UNIT_KINDS])
         if not math.isfinite(loss) or not all(bool(grad.isfinite().all()) for grad in grads):  # on all ranks

@@ -130,7 +130,6 @@ class _Slicer:
 
 
 def make_pruned_config(config: Any, structure: PrunableStructure, sizes: PrunedSizes) -> Any:
-    """The config of the pruned model."""
     heads = sizes.groups * structure.sizes.heads_per_group
     changes = {
         "num_key_value_heads": sizes.groups,
@@ -148,11 +147,8 @@ def make_pruned_config(config: Any, structure: PrunableStructure, sizes: PrunedS
         return type(config)(**fields)
     if config.attention_bias or config.mlp_bias:
         problem = f"leaves {heads} heads, which do not divide the hidden size {structure.sizes.hidden}"
-        raise ConfigError(
-            "method.remaining",
-            f"{problem}: no transformers class supports that with biases",
-            hint="retain a number of heads that divides it: change `method.remaining`, or set `method.shape: uniform`",
-        )
+        hint = "retain a number of heads that divides it: change `method.remaining`, or set `method.shape: uniform`"
+        raise ConfigError("method.remaining", f"{problem}: no transformers class supports that with biases", hint=hint)
     return MistralConfig(**common, sliding_window=None, architectures=["MistralForCausalLM"])
 
 
@@ -179,9 +175,8 @@ def check_exportable(model: Any, structure: PrunableStructure, groups: int) -> N
     base = _base_model(model)
     sizes = _uniform_sizes(structure, groups, structure.sizes.widths("channels")[0])
     with torch.device("meta"):
-        pruned = AutoModelForCausalLM.from_config(
-            make_pruned_config(base.config, structure, sizes), dtype=torch.float32
-        )
+        config = make_pruned_config(base.config, structure, sizes)
+        pruned = AutoModelForCausalLM.from_config(config, dtype=torch.float32)
     shapes = {name.replace(".base_layer.", "."): list(parameter.shape) for name, parameter in base.named_parameters()}
     names = {id(module): name for name, module in base.named_modules()}
     for index, layer in enumerate(structure.layers(base)):

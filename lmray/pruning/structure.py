@@ -1,5 +1,4 @@
-"""The prunable units of a decoder layer: key-value groups with their query heads, and MLP channels, singly or in
-blocks.
+"""The prunable units of a decoder layer: key-value groups with their query heads, and blocks of MLP channels.
 
 A unit is the smallest structure that is retained or pruned. Pruning a key-value group removes its rows of `k_proj` and
 `v_proj`, the rows of `q_proj` of its query heads, and their columns of `o_proj`. Pruning a block of MLP channels
@@ -153,15 +152,10 @@ def find_structure(model: Any, *, block: int) -> PrunableStructure:
     layout = LAYOUTS.get(config.model_type, LLAMA_LAYOUT)
     widths = [_widths(layer, layout) for layer in layers]
     if not widths or None in widths:
-        missing = next(
-            (_missing_linears(layer, layout) for layer in layers if _missing_linears(layer, layout)), "decoder layers"
-        )
-        raise ConfigError(
-            "method.name",
-            f"`{config.model_type}` is not supported for pruning: it has no {missing}",
-            allowed=", ".join(LAYOUTS),
-            hint="add its linear layers to LAYOUTS in lmray/pruning/structure.py; fused and MoE layers are unsupported",
-        )
+        missing = next(filter(None, (_missing_linears(layer, layout) for layer in layers)), "decoder layers")
+        problem = f"`{config.model_type}` is not supported for pruning: it has no {missing}"
+        hint = "add its linear layers to LAYOUTS in lmray/pruning/structure.py; fused and MoE layers are unsupported"
+        raise ConfigError("method.name", problem, allowed=", ".join(LAYOUTS), hint=hint)
     if len(set(widths)) > 1:
         raise ConfigError("method.name", "the layers of this model have different widths; it may already be pruned")
     heads = config.num_attention_heads

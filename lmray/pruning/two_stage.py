@@ -57,8 +57,7 @@ def write_pruned(
     folder: Path, target: Path, criterion: str, rows: CalibrationRows, *, remaining: float, multiple_of: int = 64
 ) -> None:
     """Prunes the model in `folder` and saves it with its tokenizer to `target`, for plain `from_pretrained`. Scores in
-    float32 and saves in the original dtype. Raises the errors of `prune_model`, and ArtifactError for an unreadable
-    model."""
+    float32 and saves in the original dtype. Raises as `prune_model` does, and ArtifactError for an unreadable model."""
     model: Any = load_model(folder, "float32")
     pruned = prune_model(model, criterion, rows, remaining=remaining, multiple_of=multiple_of)
     cast_weights(pruned, get_stored_dtype(load_config(folder))).save_pretrained(target)

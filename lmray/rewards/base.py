@@ -36,6 +36,11 @@ RewardFn = Callable[[Sequence[RewardInput]], Sequence[float]]
 """Maps completions to their rewards, in order. Raises LmrayError if they cannot be scored."""
 
 
+def score_in_batches(score: RewardFn, size: int) -> RewardFn:
+    """Wraps `score` so that it receives at most `size` completions per call."""
+    return lambda items: [value for start in range(0, len(items), size) for value in score(items[start : start + size])]
+
+
 class Reward(ComponentConfig):
     """Base of `lmray/rewards/*.py`. Stateless rewards implement `score`; others override `make_scorer`."""
 

@@ -1,7 +1,6 @@
 """Reward from an HTTP service.
 
-The request is `{"answers": [{"prompt": TEXT, "answer": TEXT, "expected": TEXT}, ...]}`, and the response `{"rewards":
-[NUMBER, ...]}`.
+It maps `{"answers": [{"prompt": TEXT, "answer": TEXT, "expected": TEXT}, ...]}` to `{"rewards": [NUMBER, ...]}`.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from pydantic import Field, field_validator
 from lmray.config import HoldsPath
 from lmray.engines._remote.server import read_api_key
 from lmray.errors import RemoteError
-from lmray.rewards.base import Reward, RewardFn, RewardInput
+from lmray.rewards.base import Reward, RewardFn, RewardInput, score_in_batches
 
 MAX_ATTEMPTS = 5
 INITIAL_BACKOFF_S = 0.5
@@ -55,14 +54,7 @@ class Endpoint(Reward):
         key = read_api_key(self.api_key_file, "api_key_file")
         headers = {"Authorization": f"Bearer {key}"} if key else {}
         client = httpx.Client(headers=headers, timeout=self.timeout_s)
-
-        def score(completions: Sequence[RewardInput]) -> list[float]:
-            batches = (
-                completions[start : start + self.batch_size] for start in range(0, len(completions), self.batch_size)
-            )
-            return [reward for batch in batches for reward in self._score_batch(client, batch)]
-
-        return score
+        return score_in_batches(lambda batch: self._score_batch(client, batch), self.batch_size)
 
     def _score_batch(self, client: httpx.Client, completions: Sequence[RewardInput]) -> list[float]:
         payload = [

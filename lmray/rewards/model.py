@@ -14,7 +14,7 @@ from lmray.data.tokenization.tokenize import tokenize_example
 from lmray.models.loading.classifier import get_classifier_pad_id, load_classifier
 from lmray.models.loading.load import load_tokenizer
 from lmray.models.loading.source import find_model
-from lmray.rewards.base import Reward, RewardFn, RewardInput
+from lmray.rewards.base import Reward, RewardFn, RewardInput, score_in_batches
 
 
 class Model(Reward):
@@ -42,13 +42,7 @@ class Model(Reward):
             with torch.no_grad():
                 return model(input_ids=ids_BT, attention_mask=mask_BT, use_cache=False).logits[:, 0].float().tolist()
 
-        def score(completions: Sequence[RewardInput]) -> list[float]:
-            batches = (
-                completions[start : start + self.batch_size] for start in range(0, len(completions), self.batch_size)
-            )
-            return [reward for batch in batches for reward in score_batch(batch)]
-
-        return score
+        return score_in_batches(score_batch, self.batch_size)
 
 
 def _as_conversation(completion: RewardInput):

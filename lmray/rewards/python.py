@@ -45,9 +45,8 @@ class Python(Reward):
         return "expected" in inspect.signature(self._import_function()).parameters
 
     def dry_run(self, example: Example) -> None:
-        self.make_scorer(storage=None, device="cpu")(
-            [RewardInput(example, example.completion or "An answer.", 1, (0,))]
-        )
+        completion = RewardInput(example, example.completion or "An answer.", 1, (0,))
+        self.make_scorer(storage=None, device="cpu")([completion])
 
     def make_scorer(self, *, storage: str | None, device: str) -> RewardFn:
         return _FunctionScorer(self.function, self._import_function(), self.conversational)
@@ -93,11 +92,9 @@ class _FunctionScorer:
 
     def _call(self, completions: Sequence[RewardInput], messages: type[list] | None) -> list[float]:
         arguments = _make_arguments(completions, messages)
-        parameters = inspect.signature(self._function).parameters.values()
-        if not any(parameter.kind is inspect.Parameter.VAR_KEYWORD for parameter in parameters):
-            arguments = {
-                parameter.name: arguments[parameter.name] for parameter in parameters if parameter.name in arguments
-            }
+        parameters = inspect.signature(self._function).parameters
+        if not any(parameter.kind is inspect.Parameter.VAR_KEYWORD for parameter in parameters.values()):
+            arguments = {name: arguments[name] for name in parameters if name in arguments}
         try:
             result = self._function(**arguments)
             result = self._runner.run(_await(result)) if inspect.isawaitable(result) else result
@@ -115,9 +112,7 @@ class _FunctionScorer:
 def _make_arguments(completions: Sequence[RewardInput], messages: type[list] | None) -> dict[str, list[Any]]:
     """All arguments of a reward function. `messages`: the list type of a conversation; None for strings."""
     columns = {name for item in completions for name in item.example.columns}
-    arguments: dict[str, list[Any]] = {
-        name: [item.example.columns.get(name) for item in completions] for name in columns
-    }
+    arguments: dict[str, Any] = {name: [item.example.columns.get(name) for item in completions] for name in columns}
     if messages is None:
         arguments["prompts"] = [item.example.prompt[-1]["content"] for item in completions]
         arguments["completions"] = [item.text for item in completions]

@@ -11,6 +11,7 @@ import os
 import shutil
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from filelock import FileLock
@@ -81,9 +82,7 @@ class BucketCheckpoints:
     def cache_part(self, part: Path, name: str, *, is_complete: bool = False) -> None:
         """Moves the files of `part` into the local mirror, which saves a later download. Files on another file system
         are left, and fetched if needed. `is_complete`: there are no other parts."""
-        files = sorted(
-            (entry for entry in part.rglob("*") if entry.is_file()), key=lambda entry: entry.name == MANIFEST
-        )
+        files = sorted(filter(Path.is_file, part.rglob("*")), key=lambda path: path.name == MANIFEST)
         with suppress(OSError):
             for path in files if is_complete else files[:-1]:
                 target = self._folder / name / path.relative_to(part)
@@ -160,10 +159,8 @@ class BucketCheckpoints:
 
     def find_latest_valid(self, log: Callable[[str], None]) -> str | None:
         """Cleans up and fetches the latest valid checkpoint; see `checkpoints`. Requires the write lock."""
-        where = f"{self._store.location}/{self._prefix}"
-        latest = select_latest_valid(
-            self.clean_up(), lambda name: self.fetch_all(name, reverify=True), self.reject, log, run=where
-        )
+        where, verify = f"{self._store.location}/{self._prefix}", partial(self.fetch_all, reverify=True)
+        latest = select_latest_valid(self.clean_up(), verify, self.reject, log, run=where)
         self.remove_old()
         return latest
 

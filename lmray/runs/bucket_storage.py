@@ -83,11 +83,10 @@ class BucketRunStorage:
     def syncing_up(self, retry: Retry, *, attempt: str | None = None) -> Iterator[None]:
         attempt = attempt or secrets.token_hex(8)
         self._with_retry("reading", lambda: self._mirror.pull(attempt=attempt), retry)
+        stop_action = f"reading {self.location}/{STOP_FILE}"
         with (  # two threads: a slow or failing upload must not delay a stop request
             _PeriodicSync(lambda: self._mirror.push(background=True), log=retry.log, action=f"writing {self.location}"),
-            _PeriodicSync(
-                self._poll_stop, log=retry.log, action=f"reading {self.location}/{STOP_FILE}", log_outages=False
-            ),
+            _PeriodicSync(self._poll_stop, log=retry.log, action=stop_action, log_outages=False),
         ):
             try:
                 yield
@@ -105,9 +104,8 @@ class BucketRunStorage:
         try:
             self._mirror.push()
         except Exception as error:
-            retry.log(
-                f"warning: could not upload the failed run's files from {self.folder} to {self.location}: {error}"
-            )
+            places = f"from {self.folder} to {self.location}"
+            retry.log(f"warning: could not upload the failed run's files {places}: {error}")
 
     def _poll_stop(self) -> None:
         if self._store.get(f"{self._prefix}/{STOP_FILE}") is not None:
@@ -218,9 +216,8 @@ class _PeriodicSync:
                 if reported:
                     self._log(f"{self._action}: recovered, all files are in sync")
                 reported.clear()
-                pause_s = min(
-                    max(SYNC_INTERVAL_S, (time.monotonic() - started) / MAX_SYNC_FRACTION), MAX_SYNC_INTERVAL_S
-                )
+                elapsed_s = time.monotonic() - started
+                pause_s = min(max(SYNC_INTERVAL_S, elapsed_s / MAX_SYNC_FRACTION), MAX_SYNC_INTERVAL_S)
 
     def _report(self, error: Exception, reported: set[str]) -> None:
         reason = transient_reason(error)

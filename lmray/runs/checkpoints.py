@@ -93,7 +93,6 @@ def commit_parts(staging: Path, folder: Path, step: int, *, num_parts: int) -> N
 
 
 def part_manifest_name(rank: int) -> str:
-    """File name of the manifest of a rank's part."""
     return f"part-{rank:05d}.json"
 
 
@@ -102,7 +101,6 @@ def is_part_manifest(file: str) -> bool:
 
 
 def merge_manifests(parts: Sequence[bytes]) -> bytes:
-    """Merges the manifests of all parts into the checkpoint's manifest."""
     if len(parts) == 1:
         return parts[0]
     manifests = [json.loads(manifest) for manifest in parts]

@@ -61,12 +61,8 @@ class Lease:
     ):
         self._store, self._key, self._location = store, key, location
         self._clock, self._sleep = clock, sleep
-        self._owner = {
-            "host": platform.node(),
-            "pid": os.getpid(),
-            "machine": _machine_id(),
-            "token": secrets.token_hex(8),
-        }
+        token = secrets.token_hex(8)
+        self._owner = {"host": platform.node(), "pid": os.getpid(), "machine": _machine_id(), "token": token}
         self._beats, self._written, self._lock = 0, b"", threading.Lock()
 
     def acquire(self, *, wait_s: float = 0) -> None:
@@ -76,10 +72,8 @@ class Lease:
         while True:
             stored, now = self._store.get(self._key), self._clock()
             owner = _owner(stored)
-            if (
-                owner is not None and owner["token"] == self._owner["token"]
-            ):  # our write succeeded, but its response was lost
-                self._written = stored or b""
+            if owner is not None and owner["token"] == self._owner["token"]:
+                self._written = stored or b""  # our write succeeded, but its response was lost
                 return
             if owner is None or _has_exited(owner) or (stored == seen and now - since >= TTL_S):
                 if self._write(stored):

@@ -94,9 +94,8 @@ class RunMirror:
             local = self._local_files()
             changed = [name for name, stamp in local.items() if index.files.get(name, [None, None])[1] != stamp]
             if background:
-                changed = [
-                    name for name in changed if local[name][0] <= MAX_BACKGROUND_BYTES and _upload_order(name) == 0
-                ]
+                changed = [name for name in changed if local[name][0] <= MAX_BACKGROUND_BYTES]
+                changed = [name for name in changed if _upload_order(name) == 0]
             changed.sort(key=lambda name: (_upload_order(name), name))
             uploaded = {name: local[name] for name in changed if self._upload(name)}
             tags = self._remote_files() if uploaded else {}
@@ -109,9 +108,8 @@ class RunMirror:
         """Returns False if the file has been removed."""
         path = self.folder / name
         try:
-            self.store.put(
-                f"{self.prefix}/{name}", path if path.stat().st_size > MAX_BACKGROUND_BYTES else path.read_bytes()
-            )
+            content = path if path.stat().st_size > MAX_BACKGROUND_BYTES else path.read_bytes()
+            self.store.put(f"{self.prefix}/{name}", content)
         except FileNotFoundError:
             return False
         return True
@@ -176,7 +174,7 @@ def is_synced(parts: Iterable[str]) -> bool:
 
 
 def _upload_order(name: str) -> int:
-    """Upload order: 0 for ordinary files, higher for completion markers."""
+    """0 for ordinary files, higher for completion markers."""
     return COMPLETION_MARKERS.index(file) + 1 if (file := name.rpartition("/")[2]) in COMPLETION_MARKERS else 0
 
 
@@ -192,7 +190,7 @@ def _stamp(path: Path) -> list[int] | None:
 def _read_index(path: Path) -> MirrorIndex:
     try:
         return MirrorIndex(**json.loads(path.read_text(encoding="utf-8")))
-    except (OSError, ValueError, TypeError):  # there is none yet, or the machine went off in the midst
+    except (OSError, ValueError, TypeError):  # there is none yet, or a power loss truncated it
         return MirrorIndex()
 
 

@@ -32,35 +32,28 @@ def check_same_plan(
     `run_key`, `fields` (those that affect the result), `model` and `data` with a `digest`, and `extra_keys`."""
     if is_same_plan(stored, current, extra_keys=extra_keys):
         return
-    stored_fields, fields = stored["fields"], current["fields"]
-    keys = sorted({*stored_fields, *fields})
-    changed = [
-        f"{key}: {stored_fields.get(key)} -> {fields.get(key)}"
-        for key in keys
-        if stored_fields.get(key) != fields.get(key)
-    ]
+    old, new = stored["fields"], current["fields"]
+    keys = sorted({*old, *new})
+    changed = [f"{key}: {old.get(key)} -> {new.get(key)}" for key in keys if old.get(key) != new.get(key)]
     changed += [f"{part} digest" for part in DIGESTED_PARTS if stored[part]["digest"] != current[part]["digest"]]
-    changed += [other for other in extra_keys if stored[other] != current[other]]
+    changed += [key for key in extra_keys if stored[key] != current[key]]
     only_longer = all(change.startswith(DURATION_FIELDS) for change in changed)
     hint = (only_longer and _further_training_hint(current["name"], folder)) or RESTART_HINT
-    raise ConfigError(
-        f"run `{current['name']}`", "already exists with different settings: " + "; ".join(changed), hint=hint
-    )
+    problem = "already exists with different settings: " + "; ".join(changed)
+    raise ConfigError(f"run `{current['name']}`", problem, hint=hint)
 
 
 def _further_training_hint(name: str, folder: Path) -> str | None:
     """A hint on training further from the run's artifact, or None if it registered none."""
     path = folder / "result.json"
     artifact = read_json(path, hint=RESTART_HINT).get("artifact") if path.is_file() else None
-    return (
-        artifact
-        and f"`name={name}-2 model.source=artifact:{artifact}` continues training from its result; {RESTART_HINT}"
-    )
+    overrides = f"name={name}-2 model.source=artifact:{artifact}"
+    return artifact and f"`{overrides}` continues training from its result; {RESTART_HINT}"
 
 
-def _content(plan: Mapping[str, Any], others: Sequence[str]) -> list[Any]:
+def _content(plan: Mapping[str, Any], extra_keys: Sequence[str]) -> list[Any]:
     digests = [plan[part]["digest"] for part in DIGESTED_PARTS]
-    return [_without_sources(plan["fields"]), digests, [plan[other] for other in others]]
+    return [_without_sources(plan["fields"]), digests, [plan[key] for key in extra_keys]]
 
 
 def _without_sources(value: Any) -> Any:

@@ -35,28 +35,25 @@ def translate_error(
     status, code = re.search(r"status code: (\d+)([\w ]*)", text), re.search(r"<Code>(\w+)</Code>", text)
     status_code = int(status.group(1)) if status else None
     response = f"{status_code}{status.group(2).rstrip()}" + (f" ({code.group(1)})" if code else "") if status else ""
-    scheme = location.partition("://")[0]
+    set_credentials = f"set {CREDENTIALS[location.partition('://')[0]]}"
     is_transient = status_code in _TRANSIENT_STATUSES or bool(code and _TRANSIENT_CODES.match(code.group(1)))
     if _CREDENTIAL_SERVICE.search(text):
         if is_transient:
             return StoreUnavailableError(f"the credential service for {location} returned {response}")
         if has_no_response(error) and (had_credentials or not re.search(r"\bConnect\b", debug_info)):
-            return StoreUnavailableError(
-                f"the credential service for {location} is not responding{_os_reason(debug_info)}"
-            )
-        return CapacityError(location, "no credentials were found", hint=f"set {CREDENTIALS[scheme]}")
+            reason = _os_reason(debug_info)
+            return StoreUnavailableError(f"the credential service for {location} is not responding{reason}")
+        return CapacityError(location, "no credentials were found", hint=set_credentials)
     if is_transient:
         return StoreUnavailableError(f"{location} returned {response or (code and code.group(1))}")
     if status is None and "HTTP error" not in text and "LOCATION" not in text:  # no request was sent
         problem = re.sub(r"^Generic \w+ error: | \(os error \d+\)", "", text.strip())
-        return CapacityError(
-            location, f"invalid configuration in the environment: {problem}", hint=f"set {CREDENTIALS[scheme]}"
-        )
+        return CapacityError(location, f"invalid configuration in the environment: {problem}", hint=set_credentials)
     if is_missing_bucket(error):
         return CapacityError(location, "no such bucket", hint="create it first, or correct the name")
     if status_code in (401, 403) or (code and re.search(r"Token|Credential|AccessKey", code.group(1))):
         allowed = "credentials with read, write, list and delete permissions"
-        return CapacityError(location, f"access denied: {response}", allowed=allowed, hint=f"set {CREDENTIALS[scheme]}")
+        return CapacityError(location, f"access denied: {response}", allowed=allowed, hint=set_credentials)
     if "incorrectly configured region" in text:
         return CapacityError(location, "the bucket is in another region", hint="set AWS_REGION to the bucket's region")
     if status_code == 501:

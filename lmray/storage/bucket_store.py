@@ -128,9 +128,8 @@ class BucketStore:
 
     def etags(self, prefix: str) -> dict[str, str]:
         """The ETag of each key of `list`."""
-        return {
-            meta["path"]: meta["e_tag"] or "" for meta in self._list_objects(prefix) if not _is_hidden(meta["path"])
-        }
+        objects = self._list_objects(prefix)
+        return {meta["path"]: meta["e_tag"] or "" for meta in objects if not _is_hidden(meta["path"])}
 
     def list_all(self, prefix: str) -> Sequence[str]:
         """Like `list`, including hidden keys."""
@@ -143,9 +142,8 @@ class BucketStore:
         """Metadata of all objects below folder `prefix`, including hidden ones."""
 
         def request() -> Sequence[ObjectMeta]:
-            return [
-                meta for page in obstore.list(self._client, prefix.strip("/") or None, chunk_size=1000) for meta in page
-            ]
+            pages = obstore.list(self._client, prefix.strip("/") or None, chunk_size=1000)
+            return [meta for page in pages for meta in page]
 
         return self._request(f"listing {self.location}/{prefix}", request)
 
@@ -179,16 +177,7 @@ class BucketStore:
                 return True
             if (None if stored is None else stored[0]) != expected:
                 return False
-            try:
-                obstore.put(
-                    self._client_without_retries,
-                    key,
-                    content,
-                    mode="create" if stored is None else _precondition(stored[1]),
-                )
-            except (AlreadyExistsError, PreconditionError):
-                return False
-            return True
+            return self._put_if(key, content, "create" if stored is None else _precondition(stored[1]))
 
         return self._request(f"writing {self.location}/{key}", swap)
 
@@ -240,9 +229,12 @@ class BucketStore:
         )
 
     def _write_probe(self, condition: Any) -> bool:
-        """Writes the probe object; returns whether the server accepted the write."""
+        return self._put_if(PROBE_KEY, b"a store of lmray\n", condition)
+
+    def _put_if(self, key: str, content: bytes, condition: Any) -> bool:
+        """A conditional write; returns whether the server accepted it."""
         try:
-            obstore.put(self._client_without_retries, PROBE_KEY, b"a store of lmray\n", mode=condition)
+            obstore.put(self._client_without_retries, key, content, mode=condition)
         except (AlreadyExistsError, PreconditionError):
             return False
         return True

@@ -217,7 +217,6 @@ def verify_manifest(folder: Path) -> dict[str, Any]:
     actual = folder_digests(folder)
     for name, expected in files.items():
         if actual.get(name) != expected:
-            raise ArtifactError(
-                str(folder / name), "is missing or does not match its manifest", hint="restore it or remove the folder"
-            )
+            problem = "is missing or does not match its manifest"
+            raise ArtifactError(str(folder / name), problem, hint="restore it or remove the folder")
     return manifest

@@ -108,9 +108,8 @@ def read_all(store: Store, keys: Iterable[str]) -> dict[str, bytes]:
     """Reads `keys` concurrently, omitting missing ones."""
     keys = list(keys)
     with ThreadPoolExecutor(MAX_CONCURRENT_READS) as pool:
-        return {
-            key: content for key, content in zip(keys, pool.map(store.get, keys), strict=True) if content is not None
-        }
+        contents = zip(keys, pool.map(store.get, keys), strict=True)
+        return {key: content for key, content in contents if content is not None}
 
 
 def run_folder(job: NamedJob) -> Path:

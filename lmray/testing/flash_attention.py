@@ -48,13 +48,10 @@ def fake_flash_attention() -> Iterator[list[torch.Tensor | None]]:
         q: torch.Tensor, k: torch.Tensor, v: torch.Tensor, softmax_scale: float | None = None, **options: Any
     ) -> Any:
         calls.append(None)
-        settings = {
-            "scale": softmax_scale,
-            "causal": options.get("causal", False),
-            "softcap": options.get("softcap", 0.0),
-        }
+        causal, softcap = options.get("causal", False), options.get("softcap", 0.0)
         window = options.get("window_size", (-1, -1))
-        return torch.stack([_attend(*row, **settings, window=window) for row in zip(q, k, v, strict=True)])
+        settings: dict[str, Any] = {"scale": softmax_scale, "causal": causal, "window": window, "softcap": softcap}
+        return torch.stack([_attend(*row, **settings) for row in zip(q, k, v, strict=True)])
 
     patches: Any = {
         "_loaded_implementation": "flash_attention_2",

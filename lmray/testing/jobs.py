@@ -39,43 +39,38 @@ def write_jsonl(path: Path, rows: list[dict[str, Any]]) -> Path:
 
 def tiny_job(model: Path, data: Path, storage: Path | str, **changes: Any) -> TrainJob:
     """A LoRA job for the folder `model` and the file `data`; `changes` are dotted keys with `__` for the dot."""
-    document = Document(
-        "tiny job",
-        {
-            "kind": "train",
-            "name": "tiny",
-            "storage": str(storage),
-            "model": {"source": str(model), "dtype": "float32"},
-            "data": {"train": [{"source": str(data)}], "eval": {"split": 0.25, "by": "topic"}, "max_length": 256},
-            "method": "sft",
-            "adapter": {"name": "lora", "r": 4, "lora_alpha": 8},
-            "sharding": "single",
-            "train": {"per_device_train_batch_size": 4, "learning_rate": 0.01, "max_steps": 6, "save_steps": 2},
-        },
-    )
-    return _decode_with_changes(TrainJob, document, changes)
+    tree = {
+        "kind": "train",
+        "name": "tiny",
+        "storage": str(storage),
+        "model": {"source": str(model), "dtype": "float32"},
+        "data": {"train": [{"source": str(data)}], "eval": {"split": 0.25, "by": "topic"}, "max_length": 256},
+        "method": "sft",
+        "adapter": {"name": "lora", "r": 4, "lora_alpha": 8},
+        "sharding": "single",
+        "train": {"per_device_train_batch_size": 4, "learning_rate": 0.01, "max_steps": 6, "save_steps": 2},
+    }
+    return _decode_with_changes(TrainJob, tree, changes)
 
 
 def tiny_generate_job(model: Path, data: Path, storage: Path, **changes: Any) -> GenerateJob:
     """A greedy batch inference job for `model` and `data`, four rows per shard; `changes` as in `tiny_job`."""
-    document = Document(
-        "tiny job",
-        {
-            "kind": "generate",
-            "name": "batch",
-            "storage": str(storage),
-            "model": {"source": str(model), "dtype": "float32"},
-            "data": {"sources": [{"source": str(data)}]},
-            "engine": {"name": "native", "max_batch_size": 3, "max_adapters": 2, "max_length": 128},
-            "sampling": {"max_tokens": 8},
-            "output": {"shard_size": 4},
-            "resources": {"cpus_per_worker": 1},
-        },
-    )
-    return _decode_with_changes(GenerateJob, document, changes)
+    tree = {
+        "kind": "generate",
+        "name": "batch",
+        "storage": str(storage),
+        "model": {"source": str(model), "dtype": "float32"},
+        "data": {"sources": [{"source": str(data)}]},
+        "engine": {"name": "native", "max_batch_size": 3, "max_adapters": 2, "max_length": 128},
+        "sampling": {"max_tokens": 8},
+        "output": {"shard_size": 4},
+        "resources": {"cpus_per_worker": 1},
+    }
+    return _decode_with_changes(GenerateJob, tree, changes)
 
 
-def _decode_with_changes(kind: type[J], document: Document, changes: dict[str, Any]) -> J:
+def _decode_with_changes(kind: type[J], tree: dict[str, Any], changes: dict[str, Any]) -> J:
+    document = Document("tiny job", tree)
     for key, value in changes.items():
         document = set_value(document, key.split("__"), value, f"change {key}")
     return decode(kind, document)
@@ -84,12 +79,8 @@ def _decode_with_changes(kind: type[J], document: Document, changes: dict[str, A
 def run_here(job: TrainJob, scratch: Path, *, stop_at: int | None = None) -> Result:
     """Trains `job` in this process; `stop_at` requests a stop after that many steps of this attempt."""
     polls, storage = iter(range(1, 10**9)), open_run_storage(job)
-    context = LocalContext(
-        storage.folder,
-        scratch=scratch,
-        stop=lambda: stop_at is not None and next(polls) >= stop_at,
-        run_storage=storage,
-    )
+    stop = lambda: stop_at is not None and next(polls) >= stop_at  # noqa: E731
+    context = LocalContext(storage.folder, scratch=scratch, stop=stop, run_storage=storage)
     with storage.syncing_up(context.retry):
         return train(job, context)
 

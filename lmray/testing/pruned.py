@@ -25,15 +25,10 @@ def make_mask_log(*, layers: int, steps: int, every: int, frozen: int) -> list[d
         lost = [progress * (0.2 + 0.5 * math.sin(math.pi * (layer + 0.5) / layers)) for layer in range(layers)]
         noise = 0.0 if step >= frozen else 0.05
         kept = [max(0.1, 1 - fraction + noise * (rng.random() - 0.5)) for fraction in lost]
-        lines.append(
-            {
-                "step": step,
-                "remaining": sum(kept) / layers,
-                "groups": [max(1, round(4 * fraction)) for fraction in kept],
-                "channels": [64 * max(1, round(24 * fraction)) for fraction in kept],
-                "phase": "frozen" if step >= frozen else "search",
-            }
-        )
+        groups = [max(1, round(4 * fraction)) for fraction in kept]
+        channels = [64 * max(1, round(24 * fraction)) for fraction in kept]
+        remaining, phase = sum(kept) / layers, "frozen" if step >= frozen else "search"
+        lines.append({"step": step, "remaining": remaining, "groups": groups, "channels": channels, "phase": phase})
     return lines
 
 

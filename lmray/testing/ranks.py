@@ -68,8 +68,7 @@ _IDLE: dict[str, list[_Rank]] = defaultdict(list)
 def collect_outcomes(
     count: int, function: Callable[..., Any], *args: Any, timeout_s: float = 400.0, pool: str = ""
 ) -> list[Any]:
-    """The result or exception of `function(rank, *args)` in each of `count` processes with a process group's
-    environment.
+    """The result or exception of `function(rank, *args)` in each of `count` processes, set up for a process group.
 
     `function` must be importable. If a rank hangs, kills all of them and raises TimeoutError. Calls with the same
     non-empty `pool` reuse the processes, so they must leave them in a compatible state.

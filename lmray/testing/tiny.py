@@ -74,9 +74,8 @@ def tiny_adapter_folder(model_folder: Path, folder: Path, *, seed: int, r: int =
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
         base = LlamaForCausalLM.from_pretrained(model_folder)
-        model = get_peft_model(
-            base, LoraConfig(r=r, lora_alpha=2 * r, target_modules="all-linear", task_type="CAUSAL_LM")
-        )
+        config = LoraConfig(r=r, lora_alpha=2 * r, target_modules="all-linear", task_type="CAUSAL_LM")
+        model = get_peft_model(base, config)
         for name, parameter in model.named_parameters():
             if "lora_" in name:
                 torch.nn.init.normal_(parameter, std=0.3)

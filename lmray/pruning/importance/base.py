@@ -22,7 +22,6 @@ Scores = dict[UnitKind, torch.Tensor]
 
 
 def run_calibration(model: Any, rows: CalibrationRows) -> None:
-    """Runs `model` over calibration `rows`."""
     for ids_BT, _ in rows:
         model(input_ids=ids_BT.to(model.device), use_cache=False)
 

@@ -14,6 +14,5 @@ from lmray.pruning.structure import PrunableStructure
 
 def magnitude(model: Any, structure: PrunableStructure, rows: CalibrationRows = ()) -> Scores:
     """Scores of all units of `model`, normalized per layer and kind."""
-    return normalize_per_layer(
-        unit_scores(model, structure, lambda linear, part: linear.weight.detach().double() ** 2), structure
-    )
+    scores = unit_scores(model, structure, lambda linear, part: linear.weight.detach().double() ** 2)
+    return normalize_per_layer(scores, structure)

@@ -73,11 +73,8 @@ class RunComparison:
             for label, run in zip(self.labels, self.runs, strict=True)
         ]
         best = {name: [self.labels[index] for index in sorted(self.best(name))] for name in self.metrics}
-        return {
-            "runs": runs,
-            "differences": self.differences,
-            "best": {name: labels for name, labels in best.items() if labels},
-        }
+        best = {name: labels for name, labels in best.items() if labels}
+        return {"runs": runs, "differences": self.differences, "best": best}
 
     def rows(self) -> list[tuple[str, ...]]:
         """The metrics as text, the best marked with `*`."""
@@ -105,22 +102,15 @@ def write_comparison(comparison: RunComparison, path: Path) -> None:
     """Writes the page that shows `comparison`: one self-contained HTML file."""
     labels = comparison.labels
     title = " | ".join(labels)
-    marked = [
-        (
-            Cell(name, title=get_metric(name).help),
-            *(
-                number_cell(_format_cell(name, value), "good" if mark else "")
-                for value, mark in comparison.mark_best(name)
-            ),
-        )
-        for name in comparison.metrics
-    ]
-    differing = [(key, *cells) for key, *cells in comparison.difference_rows()]
+    marked = []
+    for name in comparison.metrics:
+        cells = (number_cell(_format_cell(name, x), "good" if mark else "") for x, mark in comparison.mark_best(name))
+        marked.append((Cell(name, title=get_metric(name).help), *cells))
+    differing = comparison.difference_rows()
+    statuses = "; ".join(f"{label}: {run.status}" for label, run in zip(labels, comparison.runs, strict=True))
     body = [
         render_heading(title, 1),
-        render_paragraph(
-            "; ".join(f"{label}: {run.status}" for label, run in zip(labels, comparison.runs, strict=True)), "quiet"
-        ),
+        render_paragraph(statuses, "quiet"),
         render_heading("Config differences"),
         render_table(differing, ("", *labels)) if differing else render_paragraph("None: the jobs are the same."),
         render_heading("Metrics"),
@@ -137,13 +127,9 @@ def _curves_section(comparison: RunComparison) -> Iterator[str]:
     curves = [Curve(label, run.events) for label, run in zip(comparison.labels, comparison.runs, strict=True)]
     for name, caption in (("train.loss", "training loss, smoothed"), ("eval.loss", "validation loss")):
         present = [curve for curve in curves if extract_series(curve.events, name)[0]]
-        if present:
-            yield render_image(
-                plot_comparison(present, name, by="step", title=f"{caption}, by step"), f"{caption} by step"
-            )
-            yield render_image(
-                plot_comparison(present, name, by="tokens", title=f"{caption}, by token"), f"{caption} by token"
-            )
+        for by, unit in (("step", "step"), ("tokens", "token")) if present else ():
+            png = plot_comparison(present, name, by=by, title=f"{caption}, by {unit}")
+            yield render_image(png, f"{caption} by {unit}")
 
 
 def _completions_section(comparison: RunComparison) -> Iterator[str]:

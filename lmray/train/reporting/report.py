@@ -46,11 +46,7 @@ MAX_ROW_LIST_CHARS = 400
 SPLIT_LABELS = {"train": "training", "search": "mask search", "eval": "validation"}
 MASKS = "masks.jsonl"
 """The mask log of a pruning run: the retained units, one line per evaluation."""
-TIMES = {
-    "run.prepare_seconds": "preparing",
-    "run.train_seconds": "training",
-    "run.evaluate_seconds": "evaluating",
-}
+TIMES = {"run.prepare_seconds": "preparing", "run.train_seconds": "training", "run.evaluate_seconds": "evaluating"}
 
 
 def write_report(folder: Path, result: Result | None = None) -> Path:
@@ -71,11 +67,7 @@ def write_report(folder: Path, result: Result | None = None) -> Path:
         render_heading("Training curves"),
         render_image(losses.read_bytes(), "Loss over steps"),
         '<div class="grid">',
-        *(
-            render_image(png, SECONDARY_METRICS[name])
-            for name in SECONDARY_METRICS
-            if (png := plot_metric(run.events, name))
-        ),
+        *(render_image(png, alt) for name, alt in SECONDARY_METRICS.items() if (png := plot_metric(run.events, name))),
         "</div>",
         *_pruning_section(run),
         *_resources_section(run),
@@ -106,10 +98,10 @@ def _attempts_section(run: RunRecord) -> Iterator[str]:
     """The run's restarts and the number of steps they repeated."""
     if len(run.attempts) < 2:
         return
-    starts = (
-        f"after step {attempt.after_step}" if attempt.after_step else "from the start" for attempt in run.attempts
-    )
-    entries = (f"{start} (workers: {attempt.world_size})" for start, attempt in zip(starts, run.attempts, strict=True))
+    entries = []
+    for attempt in run.attempts:
+        start = f"after step {attempt.after_step}" if attempt.after_step else "from the start"
+        entries.append(f"{start} (workers: {attempt.world_size})")
     num_replayed = sum(event.get("replayed", False) for event in run.events)
     text = f"{len(run.attempts)} attempts: {', '.join(entries)}. Repeated steps: {num_replayed}"
     yield render_paragraph(text, "quiet")
@@ -129,14 +121,11 @@ def _oom_section(run: RunRecord) -> Iterator[str]:
     for entry in run.memory["history"] if run.memory else ():
         yield render_paragraph(f"Out of memory {describe_oom(entry)}: {entry['found']}", "bad")
     if run.memory and run.result:
-        rows = run.result.details["micro_batch"]
-        yield render_paragraph(
-            f"Finished with micro-batch size {rows}; the batch size stayed {run.plan.rows_per_step}."
-        )
+        size, batch_size = run.result.details["micro_batch"], run.plan.rows_per_step
+        yield render_paragraph(f"Finished with micro-batch size {size}; the batch size stayed {batch_size}.")
 
 
 def _headline_section(run: RunRecord) -> Iterator[str]:
-    """The headline figures."""
     metrics = run.metrics
     figures = [("steps", f"{run.step} of {run.plan.steps}")]
     for name, label in (("eval.loss", "validation loss"), ("train.loss", "last training loss")):
@@ -151,16 +140,13 @@ def _headline_section(run: RunRecord) -> Iterator[str]:
 
 def render_base_vs_tuned(metrics: Mapping[str, float], deltas: Mapping[str, Mapping[str, float]]) -> Iterator[str]:
     """Base model against tuned model; `deltas` holds the differences with confidence intervals, where known."""
-    pairs = [
-        name for name in select_table_metrics(metrics) if name.startswith("eval.") and f"base.{name[5:]}" in metrics
-    ]
+    names = select_table_metrics(metrics)
+    pairs = [name for name in names if name.startswith("eval.") and f"base.{name[5:]}" in metrics]
     if not pairs:
         return
     yield render_heading("Before and after")
-    yield render_table(
-        (_change_row(name, metrics, deltas.get(name)) for name in pairs),
-        ("validation", number_cell("base"), number_cell("tuned"), number_cell("change")),
-    )
+    head = ("validation", *map(number_cell, ("base", "tuned", "change")))
+    yield render_table((_change_row(name, metrics, deltas.get(name)) for name in pairs), head)
     if deltas:
         yield render_paragraph(f"In brackets: {INTERVALS}. Colored if the interval excludes zero.", "quiet")
 
@@ -183,7 +169,6 @@ def render_metrics_table(metrics: Mapping[str, float]) -> str:
 
 
 def format_with_unit(name: str, value: float) -> str:
-    """A metric's value formatted with its unit."""
     unit = get_metric(name).unit
     if unit == "bytes":
         return human_bytes(value)
@@ -206,9 +191,8 @@ def _pruning_section(run: RunRecord) -> Iterator[str]:
     yield render_heading("Pruning")
     if masks:
         last = masks[-1]
-        retained = [
-            number for number, pair in enumerate(zip(last["groups"], last["channels"], strict=True)) if any(pair)
-        ]
+        units = zip(last["groups"], last["channels"], strict=True)
+        retained = [layer for layer, pair in enumerate(units) if any(pair)]
         figures = [
             ("layers retained", f"{len(retained)} of {len(last['groups'])}"),
             ("of prunable weights retained", f"{last['remaining']:.1%}"),
@@ -258,13 +242,11 @@ def _data_section(data: Mapping[str, Any]) -> Iterator[str]:
         several = len(stats["sources"]) > 1
         rows.append(_counts_row(label if several else f"{label}: {next(iter(stats['sources']))}", stats))
         rows += [_counts_row(f"\u2003{name}", counts) for name, counts in stats["sources"].items() if several]
-    yield render_table(
-        rows,
-        ("", number_cell("examples"), number_cell("tokens"), number_cell("mean length"), number_cell("supervised")),
-    )
+    yield render_table(rows, ("", *map(number_cell, ("examples", "tokens", "mean length", "supervised"))))
     yield from (render_paragraph(line, "quiet") for part, stats in data.items() for line in _describe_rows(part, stats))
     lengths = data["train"]["lengths"]
-    yield f'<div class="grid">{render_image(plot_lengths(lengths["edges"], lengths["counts"]), "Lengths in tokens")}</div>'
+    image = render_image(plot_lengths(lengths["edges"], lengths["counts"]), "Lengths in tokens")
+    yield f'<div class="grid">{image}</div>'
 
 
 def _bad_rows_section(bad_rows: Mapping[str, Any] | None) -> Iterator[str]:
@@ -279,12 +261,9 @@ def _describe_rows(part: str, stats: Mapping[str, Any]) -> Iterator[str]:
     """The rows that a split took from each of the first files, if the files were divided among splits."""
     rows_in = stats.get("rows_in", {})
     for name, rows in islice(rows_in.items(), MAX_FILES):
-        text = (
-            rows
-            if len(rows) <= MAX_ROW_LIST_CHARS
-            else f"{rows[:MAX_ROW_LIST_CHARS].rpartition(', ')[0]}, … (all: `{DATA}`)"
-        )
-        yield f"{SPLIT_LABELS[part]}: " + (f"rows {text} of {name}" if rows else name)
+        if len(rows) > MAX_ROW_LIST_CHARS:
+            rows = f"{rows[:MAX_ROW_LIST_CHARS].rpartition(', ')[0]}, … (all: `{DATA}`)"
+        yield f"{SPLIT_LABELS[part]}: " + (f"rows {rows} of {name}" if rows else name)
     if len(rows_in) > MAX_FILES:
         yield f"{SPLIT_LABELS[part]}: {len(rows_in) - MAX_FILES} more files (`{DATA}`)"
 
