@@ -85,7 +85,6 @@ class BadRowCollector:
         return "\n".join([*lines, f"  and {more} more"] if more else lines)
 
     def to_dict(self) -> dict[str, Any]:
-        """The input of `SkippedRows.from_dict`."""
         return {"count": self.count, "named": [str(error).splitlines()[0] for error in self._sort_errors()]}
 
     def _sort_errors(self) -> list[DataError]:

@@ -108,6 +108,9 @@ class DataRow:
     where: str
     value: dict[str, Any]
 
+    def locate(self, column: str) -> str:
+        return f"{self.where}: column `{column}`"
+
 
 class Mapping(ComponentConfig):
     """Base class of `lmray/data/mappings/*.py`: converts rows to examples."""

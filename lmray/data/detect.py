@@ -50,9 +50,8 @@ def find_format(head: Sequence[DataRow], *, require_completion: bool = True) -> 
     fitting = [(row, mappings) for row in head if (mappings := _find_mappings(row, require_completion))]
     if not fitting:
         raise _make_unknown_format_error(head[0], require_completion)
-    first = next(
-        (mappings for row, mappings in fitting if _can_read(mappings[0], row, require_completion)), fitting[0][1]
-    )
+    readable = (mappings for row, mappings in fitting if _can_read(mappings[0], row, require_completion))
+    first = next(readable, fitting[0][1])
     alternatives = dict.fromkeys(other.name for other in first[1:] if all(other in mappings for _, mappings in fitting))
     return DetectedFormat(first[0], tuple(alternatives) if len(fitting) == len(head) else ())
 
@@ -68,7 +67,7 @@ def _can_read(mapping: Mapping, row: DataRow, require_completion: bool) -> bool:
 def _make_unknown_format_error(row: DataRow, require_completion: bool) -> DataError:
     allowed = ALLOWED if require_completion else ALLOWED_FOR_PROMPTS
     if TOKEN_IDS_COLUMN in row.value:
-        found = f"holds token ids (`{TOKEN_IDS_COLUMN}`), which are specific to one tokenizer; lmray tokenizes the text itself"
+        found = f"holds token ids (`{TOKEN_IDS_COLUMN}`), which fit only one tokenizer; lmray tokenizes the text itself"
         hint = f'provide the original text: `tokenizer.decode(row["{TOKEN_IDS_COLUMN}"])`'
         return DataError(row.where, found, allowed=allowed, hint=hint)
     found = f"columns {', '.join(row.value) or 'none'}"

@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 
 from lmray.config import dump
-from lmray.data.bad_rows import BadRowCollector, BadRows, SkippedRows
+from lmray.data.bad_rows import BadRowCollector, SkippedRows
 from lmray.data.base import DataRow, Example, check_pair_differs
 from lmray.data.base import Mapping as RowMapping
 from lmray.data.caching.digests import hash_splits
@@ -28,7 +28,7 @@ from lmray.data.chat.turn_weights import find_label_columns, has_false_label
 from lmray.data.detect import HEAD_ROWS, DetectedFormat, check_format, find_format
 from lmray.data.readers.folder_splits import Split
 from lmray.data.readers.sources import OpenedSource, open_source
-from lmray.data.spec import DataSource, DataSpec, EvalData
+from lmray.data.spec import DataSource, DataSpec
 from lmray.data.split import apply_weight, get_group_id, select_validation
 from lmray.data.unused_columns import UnusedColumns
 from lmray.errors import DataError
@@ -98,16 +98,7 @@ def read_examples(spec: DataSpec, *, preferences: bool = False, require_completi
     The validation split is taken first, then each source's weight is applied to the rest. Raises DataError for missing,
     malformed or empty data, with the file, row and column; CapacityError if the cache cannot be written.
     """
-    split = spec.eval if spec.eval is not None and spec.eval.split is not None else None
-    eval_sources = spec.eval.sources if spec.eval is not None else ()
-    reader = _DatasetReader(
-        spec.train,
-        eval_sources,
-        split,
-        preferences=preferences,
-        require_completion=require_completion,
-        bad_rows=spec.bad_rows,
-    )
+    reader = _DatasetReader(spec, preferences=preferences, require_completion=require_completion)
     return load_or_build("examples", reader.key(), make=reader.make, read=_load_splits)
 
 
@@ -116,9 +107,9 @@ def _load_splits(folder: Path, metadata: Mapping[str, Any]) -> DatasetSplits:
     train, validation = (StoredExamples(store, splits[name]) for name in ("train", "eval"))
     mixture = tuple((name, count) for name, count in metadata["mixture"])
     summary = DatasetSummary(metadata["digest"], metadata["has_chats"], frozenset(metadata["held"]))
-    left_out = SkippedRows.from_dict(metadata["bad_rows"]) if metadata["bad_rows"]["count"] else None
+    skipped_rows = SkippedRows.from_dict(metadata["bad_rows"]) if metadata["bad_rows"]["count"] else None
     accounting = metadata["read"], metadata["dropped"], metadata["findings"]
-    return DatasetSplits(train, validation, tuple(metadata["formats"]), mixture, summary, left_out, *accounting)
+    return DatasetSplits(train, validation, tuple(metadata["formats"]), mixture, summary, skipped_rows, *accounting)
 
 
 @dataclass
@@ -150,27 +141,19 @@ class _SourceStats:
 class _DatasetReader:
     """Reads the sources of one `data` section: first the training sources, then the validation sources."""
 
-    def __init__(
-        self,
-        train: Sequence[DataSource],
-        eval_sources: Sequence[DataSource],
-        split: EvalData | None,
-        *,
-        preferences: bool,
-        require_completion: bool = True,
-        bad_rows: BadRows = "error",
-    ):
-        self.train, self.eval_sources, self.split = train, eval_sources, split
+    def __init__(self, spec: DataSpec, *, preferences: bool, require_completion: bool):
+        self.train, self.eval_sources = spec.train, spec.eval.sources if spec.eval is not None else ()
+        self.split = spec.eval if spec.eval is not None and spec.eval.split is not None else None
         self.preferences, self.require_completion = preferences, require_completion
-        self.bad_rows = BadRowCollector(bad_rows)
-        parts: tuple[tuple[Sequence[DataSource], Split], ...] = ((train, "train"), (eval_sources, "validation"))
+        self.bad_rows = BadRowCollector(spec.bad_rows)
+        parts: dict[Split, Sequence[DataSource]] = {"train": self.train, "validation": self.eval_sources}
         open_rows = partial(open_source, bad_row=self.bad_rows.add)
         self.opened = [
             open_rows(source.source, source.mapping, encoding=source.encoding, sheet=source.sheet, split=part)
-            for sources, part in parts
+            for part, sources in parts.items()
             for source in sources
         ]
-        self.groups, self.has_chats, self.held = array("Q"), False, set[str]()
+        self.groups, self.has_chats, self.features = array("Q"), False, set[str]()
         self.prompts, self.empty, self.empty_rows = array("q"), array("q"), list[str]()
 
     def key(self) -> str:
@@ -184,17 +167,15 @@ class _DatasetReader:
     def make(self, folder: Path) -> dict[str, Any]:
         """Fills `folder` and returns the metadata that `_load_splits` needs."""
         with ProgressCounter("read", None, unit="rows") as self.counter, ExampleStoreWriter(folder) as writer:
-            counts = [
-                self._read_source(opened, source, writer)
-                for opened, source in zip(self.opened, (*self.train, *self.eval_sources), strict=True)
-            ]
+            sources = zip(self.opened, (*self.train, *self.eval_sources), strict=True)
+            counts = [self._read_source(opened, source, writer) for opened, source in sources]
             self.counter.update(len(writer))
             self.bad_rows.check(num_good=len(writer))
             parts, summary = self._split(counts)
             summary |= self._account_for_rows(counts, parts)
             metadata, digest = writer.finish(), writer.digest(parts.values())
         save_arrays(parts, folder / SPLITS_FILE)
-        content = {"digest": digest, "has_chats": self.has_chats, "held": sorted(self.held)}
+        content = {"digest": digest, "has_chats": self.has_chats, "held": sorted(self.features)}
         return metadata | summary | content | {"bad_rows": self.bad_rows.to_dict()}
 
     def _read_source(self, opened: OpenedSource, source: DataSource, writer: ExampleStoreWriter) -> _SourceStats:
@@ -203,12 +184,8 @@ class _DatasetReader:
         if not head:
             self.bad_rows.check(num_good=0)
             raise DataError(f"data source `{source.source}`", "is empty: it has no rows")
-        detected = (
-            DetectedFormat(opened.mapping)
-            if opened.mapping
-            else find_format(head, require_completion=self.require_completion)
-        )
-        stats = _SourceStats(detected)
+        detected = opened.mapping and DetectedFormat(opened.mapping)
+        stats = _SourceStats(detected or find_format(head, require_completion=self.require_completion))
         mapping = stats.detected.mapping
         stats.unread = next(filter(None, map(mapping.describe_unused, head)), None)
         writer.begin_source(
@@ -225,7 +202,7 @@ class _DatasetReader:
             features = find_features(example.messages, example.tools)
             stats.has_tools = stats.has_tools or not features.isdisjoint((TOOLS, TOOL_CALLS, TOOL_RESULT))
             self.has_chats = self.has_chats or example.text is None
-            self.held |= features
+            self.features |= features
             writer.add(row, example)
             self.counter.update(len(writer))
         stats.unreadable, stats.unused_columns = self.bad_rows.count - num_bad_before, columns.names
@@ -253,10 +230,9 @@ class _DatasetReader:
         dropped["empty completion"] = len(self.empty)
         dropped["by a weight below 1"] = num_accepted - len(self.empty) - num_used
         prompts, names = np.array(self.prompts), [item.source for item in (*self.train, *self.eval_sources)]
+        unused = {name: item.unused_columns for name, item in zip(names, counts, strict=True) if item.unused_columns}
         findings = {
-            "unused_columns": {
-                name: item.unused_columns for name, item in zip(names, counts, strict=True) if item.unused_columns
-            },
+            "unused_columns": unused,
             "empty_rows": self.empty_rows,
             "notes": list(dict.fromkeys(note for item in self.opened for note in item.notes)),
             "commits": {name: item.commit for name, item in zip(names, self.opened, strict=True) if item.commit},
@@ -355,15 +331,13 @@ def _make_no_examples_error(source: DataSource, stats: _SourceStats) -> DataErro
 
 
 def _describe_source(stats: _SourceStats, source: DataSource, *, num_held_out: int, num_seen: int) -> str:
-    parts = [f"{stats.accepted} rows"]
-    if stats.empty:
-        parts.append(f"{stats.empty} of them dropped for an empty completion")
-    if stats.skipped:
-        parts.append(f"{stats.skipped} more skipped by the mapping")
-    if stats.undesirable:
-        parts.append(f"{stats.undesirable} more dropped as labeled undesirable")
-    if stats.unreadable:
-        parts.append(f"{stats.unreadable} unreadable skipped")
+    notes = (
+        (stats.empty, "of them dropped for an empty completion"),
+        (stats.skipped, "more skipped by the mapping"),
+        (stats.undesirable, "more dropped as labeled undesirable"),
+        (stats.unreadable, "unreadable skipped"),
+    )
+    parts = [f"{stats.accepted} rows", *(f"{count} {note}" for count, note in notes if count)]
     if stats.unread:
         parts.append(stats.unread)
     if num_held_out:

@@ -80,11 +80,9 @@ def guess_mapping(head: Sequence[DataRow]) -> Mapping | None:
         only = prompt or completion
         return Text(column=only) if only else None
     context = _find_by_name(texts.keys() - {completion, prompt}, CONTEXT_WORDS)
-    return (
-        Alpaca(instruction=prompt, input=context, output=completion)
-        if context
-        else Columns(prompt=prompt, completion=completion)
-    )
+    if context:
+        return Alpaca(instruction=prompt, input=context, output=completion)
+    return Columns(prompt=prompt, completion=completion)
 
 
 def _guess_conversation(value: Any, column: str) -> Mapping | None:
@@ -92,12 +90,8 @@ def _guess_conversation(value: Any, column: str) -> Mapping | None:
         turns = parse_list(value, column)
     except DataError:
         return None
-    if (
-        not isinstance(turns, list)
-        or not turns
-        or not isinstance(turns[0], dict)
-        or not turns[0].keys() & {"role", "from"}
-    ):
+    first = turns[0] if isinstance(turns, list) and turns else None
+    if not isinstance(first, dict) or not first.keys() & {"role", "from"}:
         return None
     return Sharegpt(conversations=column) if detect_dialect(turns) is SHAREGPT else Messages(column=column)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import replace
 from itertools import chain
 
@@ -23,22 +22,14 @@ def apply_plain_template(
     Raises ArtifactError if the tokenizer cannot be read."""
     if not examples.has_chats or has_template(model.folder, trust_remote_code=trust_remote_code):
         return model
-    if not _are_prompt_completion(deduplicate(examples.train)[0], examples.eval):
+    if not all(map(_is_prompt_completion, chain(deduplicate(examples.train)[0], examples.eval))):
         return model
     return model.with_chat(replace(model.chat, template=PLAIN), trust_remote_code=trust_remote_code)
-
-
-def _are_prompt_completion(*parts: Sequence[Example]) -> bool:
-    return all(map(_is_prompt_completion, chain(*parts)))
 
 
 def _is_prompt_completion(example: Example) -> bool:
     """True for plain text, and for a row with the prompt and completion in columns rather than in a list of turns."""
     if example.text is not None:
         return True
-    roles = [turn["role"] for turn in example.messages]
-    return (
-        roles == ["user", "assistant"]
-        and not example.has_tools
-        and example.messages[-1]["content"] in example.columns.values()
-    )
+    is_single_turn = [turn["role"] for turn in example.messages] == ["user", "assistant"] and not example.has_tools
+    return is_single_turn and example.messages[-1]["content"] in example.columns.values()

@@ -9,7 +9,7 @@ import hashlib
 import json
 import os
 from array import array
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from itertools import chain, islice
 from pathlib import Path
@@ -78,35 +78,25 @@ class PromptDataset(LazySequence[PromptRow]):
 def read_prompts(spec: PromptSpec) -> PromptDataset:
     """Reads the prompts of `spec`. Raises DataError for missing, malformed or empty data, with the file, row and
     column; CapacityError if the cache cannot be written."""
-    opened = [
-        open_source(source.source, source.mapping, encoding=source.encoding, sheet=source.sheet)
-        for source in spec.sources
-    ]
-    key = sha256_json([code_digest(), dump(spec), [open_rows.inputs for open_rows in opened]])
-    return load_or_build(
-        "prompts", key, make=lambda folder: _PromptReader(spec, folder).make(opened), read=PromptDataset
-    )
+    opened = [open_source(item.source, item.mapping, encoding=item.encoding, sheet=item.sheet) for item in spec.sources]
+    key = sha256_json([code_digest(), dump(spec), [source.inputs for source in opened]])
+    return load_or_build("prompts", key, make=_PromptReader(spec, opened).make, read=PromptDataset)
 
 
 class _PromptReader:
-    """Reads the sources of one job into `folder`."""
+    """Reads the sources of one job."""
 
-    def __init__(self, spec: PromptSpec, folder: Path):
-        self.spec, self.folder = spec, folder
+    def __init__(self, spec: PromptSpec, opened: list[OpenedSource]):
+        self.spec, self.opened = spec, opened
         self.starts, self.digest = array("q", [0]), hashlib.sha256()
-        self.has_chats, self.held, self.adapters = False, set[str](), dict[str, str]()
+        self.has_chats, self.features, self.adapters = False, set[str](), dict[str, str]()
 
-    def make(self, opened: list[OpenedSource]) -> dict[str, Any]:
-        """Fills the folder and returns the metadata that `PromptDataset` needs."""
-        formats = []
-        with (
-            ProgressCounter("read", None, unit="rows") as self.counter,
-            open(self.folder / ROWS_FILE, "wb") as self.file,
-        ):
-            for source, open_rows in zip(self.spec.sources, opened, strict=True):
-                formats.append(self._read_source(source, open_rows))
-        save_arrays({"starts": np.array(self.starts, dtype=np.int64)}, self.folder / OFFSETS_FILE)
-        metadata = {"digest": self.digest.hexdigest(), "has_chats": self.has_chats, "held": sorted(self.held)}
+    def make(self, folder: Path) -> dict[str, Any]:
+        """Fills `folder` and returns the metadata that `PromptDataset` needs."""
+        with ProgressCounter("read", None, unit="rows") as self.counter, open(folder / ROWS_FILE, "wb") as self.file:
+            formats = [self._read_source(*source) for source in zip(self.spec.sources, self.opened, strict=True)]
+        save_arrays({"starts": np.array(self.starts, dtype=np.int64)}, folder / OFFSETS_FILE)
+        metadata = {"digest": self.digest.hexdigest(), "has_chats": self.has_chats, "held": sorted(self.features)}
         return metadata | {"formats": formats, "adapters": self.adapters}
 
     def _read_source(self, source: PromptSource, opened: OpenedSource) -> str:
@@ -115,27 +105,26 @@ class _PromptReader:
         if not head:
             raise DataError(where, "is empty: it has no rows")
         mapping = opened.mapping or detect(head, require_completion=False).mapping
-        for row in self._limit_rows(chain(head, opened.rows)):
+        for row in chain(head, opened.rows):
+            if self._is_full():
+                break
             if mapping.accepts(row):
                 self._write(row, _map_row(row, mapping, is_detected=opened.mapping is None))
-        count, full = len(self.starts) - before, self.spec.max_rows and len(self.starts) > self.spec.max_rows
-        if not count and not full:
+        count = len(self.starts) - before
+        if not count and not self._is_full():
             found = f"has no row that the mapping `{mapping.name}` accepts"
             raise DataError(where, found, hint="check whether the rows are blank")
         return f"{source.source}: {mapping.name}; {count} rows"
 
-    def _limit_rows(self, rows: Iterator[DataRow]) -> Iterator[DataRow]:
-        for row in rows:
-            if self.spec.max_rows is not None and len(self.starts) > self.spec.max_rows:
-                return
-            yield row
+    def _is_full(self) -> bool:
+        return self.spec.max_rows is not None and len(self.starts) > self.spec.max_rows
 
     def _write(self, row: DataRow, prompt: Prompt) -> None:
         adapter = _read_name(row, self.spec.adapter)
         if adapter is not None:
             self.adapters.setdefault(adapter, row.where)
         self.has_chats = self.has_chats or prompt.text is None
-        self.held |= find_features(prompt.messages, prompt.tools)
+        self.features |= find_features(prompt.messages, prompt.tools)
         fields = {"messages": prompt.messages, "tools": prompt.tools, "text": prompt.text}
         fields |= {"id": _read_name(row, self.spec.id), "adapter": adapter}
         self.digest.update(_encode_line(fields))
@@ -158,9 +147,7 @@ def _read_name(row: DataRow, column: str | None) -> str | None:
     """The value of `column` as a string; None if it is empty or `column` is None."""
     value = None if column is None else read_column(row, column)
     if isinstance(value, (dict, list, bool)):
-        raise DataError(
-            f"{row.where}: column `{column}`", f"holds {describe_type(value)}", allowed="a string or a number"
-        )
+        raise DataError(row.locate(str(column)), f"holds {describe_type(value)}", allowed="a string or a number")
     return None if value in (None, "") else str(value).encode("utf-8", "replace").decode()  # no lone surrogates
 
 

@@ -22,9 +22,8 @@ def get_group_id(example: Example, spec: EvalData) -> int:
     if spec.by is None:
         return hash_prompt(example, None) if spec.by_prompt else _hash64(example.where)
     if spec.by not in example.columns:
-        raise ConfigError(
-            "data.eval.by", f"no column `{spec.by}` in {example.where}", allowed=", ".join(example.columns)
-        )
+        found = f"no column `{spec.by}` in {example.where}"
+        raise ConfigError("data.eval.by", found, allowed=", ".join(example.columns))
     return _hash64(f"{spec.seed} {example.columns[spec.by]}")
 
 

@@ -145,9 +145,8 @@ def choose_schedule(num_sequences: int, max_micro_batch: int | None, *, on_gpu: 
     is as fast as a larger one."""
     limit = min(BATCH_SIZE if on_gpu else 2, max_micro_batch or 1)
     micro_batch = 2 ** int(math.log2(limit))
-    epochs = min(
-        10, max(3 if num_sequences < 1000 * BATCH_SIZE else 1, math.ceil(MIN_STEPS * BATCH_SIZE / num_sequences))
-    )
+    min_epochs = 3 if num_sequences < 1000 * BATCH_SIZE else 1
+    epochs = min(10, max(min_epochs, math.ceil(MIN_STEPS * BATCH_SIZE / num_sequences)))
     return {"epochs": epochs, "rows": micro_batch, "accumulation": BATCH_SIZE // micro_batch}
 
 
@@ -173,8 +172,7 @@ def _choose_max_length(examples: DatasetSplits, model: ResolvedModel) -> int:
 
 def _render_job(specs: Sequence[DataSource], values: Mapping[str, Any]) -> str:
     sources = {f"source{number}": _format_source(source) for number, source in enumerate(specs)}
-    held_out = values["split"] is not None
-    eval_section = EVAL_SOURCES if values["held_out"] else EVAL_SPLIT * held_out
+    eval_section = EVAL_SOURCES if values["held_out"] else EVAL_SPLIT * (values["split"] is not None)
     parts = [HEAD, *(f"    - ${name}\n" for name in sources), eval_section, TRAIN, EVALUATE * bool(eval_section), TAIL]
     return fill_template("".join(parts), **sources, **values)
 

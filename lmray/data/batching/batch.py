@@ -62,10 +62,10 @@ class Batch:
     @property
     def token_mask(self) -> torch.Tensor:
         """(B, T) bool; False for padding."""
-        real_BT = torch.zeros_like(self.input_ids_BT, dtype=torch.bool)
+        mask_BT = torch.zeros_like(self.input_ids_BT, dtype=torch.bool)
         for row, lengths in enumerate(self.lengths):
-            real_BT[row, : sum(lengths)] = True
-        return real_BT
+            mask_BT[row, : sum(lengths)] = True
+        return mask_BT
 
     @property
     def inputs(self) -> dict[str, Any]:
@@ -84,12 +84,9 @@ class Batch:
         return self._map_tensors(lambda tensor: tensor.to(device, non_blocking=tensor.is_pinned()))
 
     def _map_tensors(self, transform: Callable[[torch.Tensor], torch.Tensor]) -> Batch:
-        ids, positions, labels = map(transform, (self.input_ids_BT, self.position_ids_BT, self.labels_BT))
-        ends_E = None if self.cu_seqlens_E is None else transform(self.cu_seqlens_E)
-        extras = {name: transform(tensor) for name, tensor in self.extras.items()}
-        return replace(
-            self, input_ids_BT=ids, position_ids_BT=positions, labels_BT=labels, cu_seqlens_E=ends_E, extras=extras
-        )
+        names = ("input_ids_BT", "position_ids_BT", "labels_BT", "cu_seqlens_E")
+        tensors = {name: transform(tensor) for name in names if (tensor := getattr(self, name)) is not None}
+        return replace(self, **tensors, extras={name: transform(tensor) for name, tensor in self.extras.items()})
 
     def sum_by_example(self, values_N: torch.Tensor) -> torch.Tensor:
         """(E,) per-example sums of `values_N`."""

@@ -10,22 +10,20 @@ Shapes: T tokens of a sequence (`max_length`), N tokens of all examples.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import overload
 
 import numpy as np
 
+from lmray.data.caching.lazy import LazySequence
 from lmray.data.tokenization.table import TokenizedExample, TokenTable
 
 
-class ChunkedDataset(Sequence[tuple[TokenizedExample, ...]]):
+class ChunkedDataset(LazySequence[tuple[TokenizedExample, ...]]):
     """Fixed-length sequences over `examples`, built lazily; those without a supervised token are dropped. With
     `isolate_examples` positions restart at every example; otherwise attention crosses their boundaries."""
 
     def __init__(self, examples: Sequence[TokenizedExample], *, max_length: int, isolate_examples: bool):
         self.examples, self.max_length, self.isolate_examples = examples, max_length, isolate_examples
-        lengths = (
-            examples.lengths if isinstance(examples, TokenTable) else np.array([len(example) for example in examples])
-        )
+        lengths = examples.lengths if isinstance(examples, TokenTable) else np.array(list(map(len, examples)))
         self._ends = np.cumsum(lengths)
         count = -(-int(self._ends[-1] - 1) // (max_length - 1))
         stats = np.array([_count_tokens(self._build_sequence(index)) for index in range(count)], dtype=np.int64)
@@ -36,13 +34,7 @@ class ChunkedDataset(Sequence[tuple[TokenizedExample, ...]]):
     def __len__(self) -> int:
         return len(self._chunk_indices)
 
-    @overload
-    def __getitem__(self, index: int) -> tuple[TokenizedExample, ...]: ...
-    @overload
-    def __getitem__(self, index: slice) -> list[tuple[TokenizedExample, ...]]: ...
-    def __getitem__(self, index: int | slice) -> tuple[TokenizedExample, ...] | list[tuple[TokenizedExample, ...]]:
-        if isinstance(index, slice):
-            return [self._build_sequence(chunk_index) for chunk_index in self._chunk_indices[index]]
+    def item(self, index: int) -> tuple[TokenizedExample, ...]:
         return self._build_sequence(self._chunk_indices[index])
 
     def _build_sequence(self, chunk_index: int) -> tuple[TokenizedExample, ...]:

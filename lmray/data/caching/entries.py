@@ -26,11 +26,7 @@ _T = TypeVar("_T")
 
 
 def load_or_build(
-    kind: str,
-    key: str,
-    *,
-    make: Callable[[Path], Mapping[str, Any]],
-    read: Callable[[Path, Mapping[str, Any]], _T],
+    kind: str, key: str, *, make: Callable[[Path], Mapping[str, Any]], read: Callable[[Path, Mapping[str, Any]], _T]
 ) -> _T:
     """Reads the cache entry `kind/key` with `read`, building it first if needed. `key` must cover all of its inputs.
 
@@ -75,7 +71,6 @@ def _read(folder: Path, read: Callable[[Path, Mapping[str, Any]], _T]) -> _T | N
 
 
 def save_arrays(arrays: Mapping[str, np.ndarray], path: Path) -> None:
-    """Writes `arrays` to `path` atomically."""
     save_tensors({name: torch.from_numpy(array) for name, array in arrays.items()}, path)
 
 

@@ -44,11 +44,8 @@ class ExampleStore:
         start, stop = map(int, self._starts[index : index + 2])
         value = json.loads(os.pread(self._file.fileno(), stop - start, start))
         source = bisect_right(self._source_starts, index) - 1
-        make = (
-            self._mappings[source].to_example
-            if self._require_completion[source]
-            else self._mappings[source].to_prompt_example
-        )
+        mapping = self._mappings[source]
+        make = mapping.to_example if self._require_completion[source] else mapping.to_prompt_example
         example = make(DataRow(self.locations[index], value))
         return set_loss_mask(example, assistant_only_loss=self._assistant_only_loss[source])
 
@@ -94,8 +91,7 @@ def find_duplicates(others: Sequence[Example], examples: Sequence[Example]) -> n
     if not others:
         return np.zeros(len(examples), bool)  # avoids loading the examples
     known = {hash_conversation(example) for example in others}
-    is_known = (hash_conversation(example) in known for example in examples)
-    return np.fromiter(is_known, bool, len(examples))
+    return np.fromiter((hash_conversation(example) in known for example in examples), bool, len(examples))
 
 
 def hash_examples(examples: Sequence[Example]) -> str:
@@ -133,8 +129,7 @@ class ExampleStoreWriter:
     ) -> None:
         """Starts a source whose rows `mapping` converts. Without `require_completion`, rows may be prompts only."""
         source = {"mapping": mapping.model_dump(mode="json"), "assistant_only_loss": assistant_only_loss}
-        source |= {"answered": require_completion}
-        self.sources.append({"first": len(self), **source})
+        self.sources.append({"first": len(self), **source, "answered": require_completion})
 
     def add(self, row: DataRow, example: Example) -> None:
         line = _dump_json(row.value).encode("utf-8", "surrogatepass") + b"\n"

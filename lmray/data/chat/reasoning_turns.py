@@ -48,10 +48,8 @@ def _find_turn(prompt: str, rendered: str, markers: ReasoningMarkers) -> str | N
     tail = max(0, len(prompt) - _OPENING_CHARS)
     start = prompt.rfind(markers.open, tail)
     start = start if start >= 0 else prompt.rfind(markers.close, tail)
-    if start < 0 or prompt[start:].removeprefix(markers.open).removeprefix(markers.lead).strip() not in (
-        "",
-        markers.close,
-    ):
+    opening = prompt[start:].removeprefix(markers.open).removeprefix(markers.lead)
+    if start < 0 or opening.strip() not in ("", markers.close):
         return None
     shared = next((prefix for prefix in (prompt[:start], prompt[:start].rstrip()) if rendered.startswith(prefix)), None)
     return None if shared is None else rendered[len(shared) :]

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Sequence
 from datetime import datetime
 from itertools import combinations
 from typing import TYPE_CHECKING, Any
@@ -27,21 +27,13 @@ if TYPE_CHECKING:
 Messages = Sequence[Turn]
 Tools = Sequence[dict[str, Any]] | None
 
-SYSTEM, TOOLS, TOOL_CALLS, PARALLEL_CALLS, TOOL_RESULT, REASONING = (
-    "system",
-    "tools",
-    "tool_calls",
-    "several",
-    "tool",
-    REASONING_KEYS[0],
-)
+SYSTEM, TOOLS, TOOL_CALLS, PARALLEL_CALLS, TOOL_RESULT = "system", "tools", "tool_calls", "several", "tool"
 """Template features: what a conversation may contain besides user and assistant text."""
+REASONING = REASONING_KEYS[0]
 NAME = "name"
 """The speaker's name on a user turn. It has no shim, because there is no common format for it."""
-_WORDS = {
-    key: f"word{key.replace('_', '')}"
-    for key in (SYSTEM, TOOLS, TOOL_CALLS, PARALLEL_CALLS, TOOL_RESULT, REASONING, NAME)
-}
+_FEATURES = (SYSTEM, TOOLS, TOOL_CALLS, PARALLEL_CALLS, TOOL_RESULT, REASONING, NAME)
+_WORDS = {feature: f"word{feature.replace('_', '')}" for feature in _FEATURES}
 FIXED_DATE = datetime(2025, 1, 1)
 _CLOCK = re.compile(r"""strftime_now\(\s*(['"])([^'"]*)\1\s*\)""")
 _PLAIN_KEYS = {"role", "content"}
@@ -128,10 +120,11 @@ def add_template_shims(tokenizer: PreTrainedTokenizerBase, features: Collection[
         return
     if any(markers.close in template for markers in MARKERS[1:]):  # not `<think>`: see `restore_reasoning`
         features.discard(REASONING)
-    for preamble in _iter_preambles():
-        if _renders_all(tokenizer, preamble + template, features):
-            tokenizer.chat_template = preamble + template
-            return
+    for count in range(len(PREAMBLES) + 1):
+        for preamble in map("".join, combinations(PREAMBLES, count)):
+            if _renders_all(tokenizer, preamble + template, features):
+                tokenizer.chat_template = preamble + template
+                return
 
 
 def drops_speaker_names(tokenizer: PreTrainedTokenizerBase, features: Collection[str]) -> bool:
@@ -144,11 +137,6 @@ def remove_template_shims(template: Any) -> Any:
     for preamble in PREAMBLES if isinstance(template, str) else ():
         template = template.removeprefix(preamble)
     return template
-
-
-def _iter_preambles() -> Iterator[str]:
-    for count in range(len(PREAMBLES) + 1):
-        yield from map("".join, combinations(PREAMBLES, count))
 
 
 def _renders_all(tokenizer: PreTrainedTokenizerBase, template: str, features: Collection[str]) -> bool:

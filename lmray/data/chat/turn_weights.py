@@ -51,12 +51,8 @@ def has_false_label(example: Example, mapping: Mapping) -> bool:
     only in a column that `mapping` does not read."""
     if example.text is not None or mapping.name == "preference":
         return False
-    bad = [
-        column
-        for column in _LABEL_COLUMNS
-        if column in example.columns and parse_bool(example.columns[column]) is False
-    ]
-    return any(column not in mapping.model_dump().values() for column in bad)
+    false_columns = [column for column in _LABEL_COLUMNS if parse_bool(example.columns.get(column)) is False]
+    return any(column not in mapping.model_dump().values() for column in false_columns)
 
 
 def strip_weights(messages: Sequence[Turn]) -> tuple[Turn, ...]:

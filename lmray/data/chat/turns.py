@@ -13,12 +13,11 @@ from typing import Any
 from lmray.data.base import DataRow
 from lmray.data.chat.contents import MEDIA_PLACEHOLDERS, read_content
 from lmray.data.chat.tool_calls import order_results, read_calls, read_tools
-from lmray.data.chat.turn_weights import read_weight
+from lmray.data.chat.turn_weights import Turn, read_weight
 from lmray.data.values import describe_type, drop_nulls, parse_list
 from lmray.errors import DataError, did_you_mean
 
 ROLES = ("system", "user", "assistant", "tool")
-Turn = dict[str, Any]
 
 
 @dataclass(frozen=True)
@@ -65,7 +64,7 @@ def read_column(row: DataRow, column: str) -> Any:
     if column not in row.value:
         hint = did_you_mean(column, row.value)
         allowed = ", ".join(row.value) or "no columns here"
-        raise DataError(f"{row.where}: column `{column}`", "is missing", allowed=allowed, hint=hint)
+        raise DataError(row.locate(column), "is missing", allowed=allowed, hint=hint)
     return row.value[column]
 
 
@@ -73,7 +72,7 @@ def read_text(row: DataRow, column: str) -> str:
     """The text in `column`. Raises DataError with the file, row and column."""
     value = read_column(row, column)
     if not isinstance(value, str):
-        raise DataError(f"{row.where}: column `{column}`", f"holds {describe_type(value)}", allowed="text")
+        raise DataError(row.locate(column), f"holds {describe_type(value)}", allowed="text")
     return value
 
 
@@ -88,7 +87,7 @@ def get_tools(row: DataRow, column: str | None) -> tuple[dict[str, Any], ...] | 
         return None
     if column == "tools" and not row.value.get(column) and _are_functions(row.value.get("functions")):
         column = "functions"
-    return read_tools(row.value.get(column), f"{row.where}: column `{column}`") or None
+    return read_tools(row.value.get(column), row.locate(column)) or None
 
 
 def _are_functions(value: Any) -> bool:
@@ -117,9 +116,10 @@ def read_turns(value: Any, where: str, dialect: Dialect = CHAT) -> tuple[Turn, .
 
 def read_history(row: DataRow, column: str | None) -> list[Turn]:
     """Earlier turns from an optional column: `[[instruction, output], ...]` or a list of turns."""
-    value = row.value.get(column) if column else None
-    where = f"{row.where}: column `{column}`"
-    pairs = parse_list(value, where) if value else []
+    if not column or not (value := row.value.get(column)):
+        return []
+    where = row.locate(column)
+    pairs = parse_list(value, where)
     if not isinstance(pairs, list):
         raise DataError(where, f"holds {describe_type(pairs)}", allowed="a list of [instruction, output]")
     if pairs and isinstance(pairs[0], dict) and pairs[0].keys() & {"role", "from"}:
@@ -163,9 +163,8 @@ def _read_plain(turn: Any, dialect: Dialect) -> tuple[Turn] | None:
 
 
 def _read_blocks(turn: Any, where: str, dialect: Dialect) -> list[Turn]:
-    return [
-        _read_turn(message, where, dialect) for message in expand_content_blocks(turn, dialect.role, dialect.content)
-    ]
+    messages = expand_content_blocks(turn, dialect.role, dialect.content)
+    return [_read_turn(message, where, dialect) for message in messages]
 
 
 def expand_content_blocks(turn: Any, role: str, content: str) -> list[Any]:

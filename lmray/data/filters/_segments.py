@@ -102,9 +102,8 @@ class SegmentedStream:
         return cut, [span for span in spans if span.end <= cut]
 
     def _find_matches(self, normalized: str, start: int, end: int) -> list[MatchSpan]:
-        return [
-            MatchSpan(start + span.start, start + span.end, span.kind) for span in self._search(normalized[start:end])
-        ]
+        spans = self._search(normalized[start:end])
+        return [MatchSpan(start + span.start, start + span.end, span.kind) for span in spans]
 
 
 def _find_segment_end(normalized: str, start: int, *, last: bool) -> int | None:

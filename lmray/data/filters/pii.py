@@ -49,8 +49,7 @@ class Pii(TextFilter):
     @field_validator("regions")
     @classmethod
     def _check_regions(cls, regions: tuple[str, ...]) -> tuple[str, ...]:
-        invalid = [region for region in regions if not re.fullmatch("[A-Z]{2}", region)]
-        if invalid:
+        if invalid := [region for region in regions if not re.fullmatch("[A-Z]{2}", region)]:
             raise ValueError(f"`{invalid[0]}` is not a country code of two capital letters")
         return regions
 
@@ -58,8 +57,7 @@ class Pii(TextFilter):
         super().check()
         from phonenumbers import SUPPORTED_REGIONS
 
-        unknown = [region for region in self.regions if region not in SUPPORTED_REGIONS]
-        if unknown:
+        if unknown := [region for region in self.regions if region not in SUPPORTED_REGIONS]:
             hint = "ISO 3166, such as `GB` for the United Kingdom"
             raise ConfigError("filters", f"`{unknown[0]}` is not a country with known phone numbers", hint=hint)
 

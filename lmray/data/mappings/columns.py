@@ -5,7 +5,6 @@ from __future__ import annotations
 from lmray.data.base import DataRow, Example, Mapping, Prompt
 from lmray.data.cells import read_cell
 from lmray.data.chat.turns import (
-    Turn,
     check_has_completion,
     detect_dialect,
     get_tools,
@@ -44,19 +43,17 @@ class Columns(Mapping):
             if not isinstance(value, list):
                 turns.append({"role": "assistant", "content": read_cell(row, column)})
                 continue
-            turns += read_turns(value, f"{row.where}: column `{column}`", detect_dialect(value))
-        check_has_completion(tuple(turns), f"{row.where}: column `{self.completion}`")
-        if self.system:
-            turns = [{"role": "system", "content": read_cell(row, self.system)}, *turns]
-        return Example(tuple(turns), row.where, columns=row.value, tools=get_tools(row, "tools"))
+            turns += read_turns(value, row.locate(column), detect_dialect(value))
+        check_has_completion(tuple(turns), row.locate(self.completion))
+        return Example((*self._read_system(row), *turns), row.where, columns=row.value, tools=get_tools(row, "tools"))
 
     def to_prompt(self, row: DataRow) -> Prompt:
-        value, where = read_column(row, self.prompt), f"{row.where}: column `{self.prompt}`"
+        value, where = read_column(row, self.prompt), row.locate(self.prompt)
         if isinstance(value, list):
             prompt = strip_completion(read_turns(value, where, detect_dialect(value)), where)
         else:
             prompt = ({"role": "user", "content": read_cell(row, self.prompt)},)
-        system: tuple[Turn, ...] = ()
-        if self.system:
-            system = ({"role": "system", "content": read_cell(row, self.system)},)
-        return Prompt((*system, *prompt), row.where, tools=get_tools(row, "tools"))
+        return Prompt((*self._read_system(row), *prompt), row.where, tools=get_tools(row, "tools"))
+
+    def _read_system(self, row: DataRow) -> tuple[dict[str, str], ...]:
+        return ({"role": "system", "content": read_cell(row, self.system)},) if self.system else ()

@@ -6,15 +6,8 @@ import json
 from typing import Any
 
 from lmray.data.base import DataRow, Example, Mapping, Prompt
-from lmray.data.chat.turns import (
-    Turn,
-    check_has_completion,
-    describe_type,
-    get_tools,
-    read_column,
-    read_turns,
-    strip_completion,
-)
+from lmray.data.chat.turns import Turn, check_has_completion, get_tools, read_column, read_turns, strip_completion
+from lmray.data.values import describe_type
 from lmray.errors import DataError
 
 ROLES = {"user": "user", "model": "assistant", "system": "system", "function": "tool"}
@@ -28,16 +21,16 @@ class Gemini(Mapping):
 
     def to_example(self, row: DataRow) -> Example:
         messages = self.turns(row)
-        check_has_completion(messages, f"{row.where}: column `{self.column}`")
+        check_has_completion(messages, row.locate(self.column))
         return Example(messages, row.where, columns=row.value, tools=_read_tools(row))
 
     def to_prompt(self, row: DataRow) -> Prompt:
-        messages = strip_completion(self.turns(row), f"{row.where}: column `{self.column}`")
+        messages = strip_completion(self.turns(row), row.locate(self.column))
         return Prompt(messages, row.where, tools=_read_tools(row))
 
     def turns(self, row: DataRow) -> tuple[Turn, ...]:
         """The conversation, including its system message. Raises DataError with the number of the invalid turn."""
-        where, contents = f"{row.where}: column `{self.column}`", read_column(row, self.column)
+        where, contents = row.locate(self.column), read_column(row, self.column)
         if not isinstance(contents, list) or not contents:
             raise DataError(where, f"holds {describe_type(contents)}", allowed="a list of {role, parts}")
         system = row.value.get("systemInstruction") or row.value.get("system_instruction")

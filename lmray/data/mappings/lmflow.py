@@ -38,9 +38,7 @@ class Lmflow(Mapping):
             hint = did_you_mean(str(row_type), MAPPING_BY_TYPE)
             if row_type in ("paired_conversation", "paired_text_to_text"):
                 hint = "write pairs as rows with `prompt`, `chosen`, `rejected`"
-            raise DataError(
-                f"{row.where}: column `type`", f"is {row_type!r}", allowed=", ".join(MAPPING_BY_TYPE), hint=hint
-            )
+            raise DataError(row.locate("type"), f"is {row_type!r}", allowed=", ".join(MAPPING_BY_TYPE), hint=hint)
         example = MAPPING_BY_TYPE[row_type].to_example(row)
         if row_type != "conversation":
             return example

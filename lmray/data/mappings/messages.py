@@ -28,18 +28,17 @@ class Messages(Mapping):
     """Optional column with the function schemas that the conversation may call."""
 
     def to_example(self, row: DataRow) -> Example:
-        where = f"{row.where}: column `{self.column}`"
+        where = row.locate(self.column)
         messages = self._read_turns(row, where)
         check_has_completion(messages, where)
         return Example(trim_masked_tail(messages), row.where, columns=row.value, tools=get_tools(row, self.tools))
 
     def to_prompt(self, row: DataRow) -> Prompt:
-        where = f"{row.where}: column `{self.column}`"
+        where = row.locate(self.column)
         messages = strip_completion(self._read_turns(row, where), where)
         return Prompt(strip_weights(messages), row.where, tools=get_tools(row, self.tools))
 
     def _read_turns(self, row: DataRow, where: str) -> tuple[Turn, ...]:
         system = row.value.get("system")
-        return prepend_system(
-            read_turns(read_column(row, self.column), where), system if isinstance(system, str) else ""
-        )
+        turns = read_turns(read_column(row, self.column), where)
+        return prepend_system(turns, system if isinstance(system, str) else "")

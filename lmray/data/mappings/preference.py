@@ -15,7 +15,6 @@ from lmray.data.base import DataRow, Example, Mapping
 from lmray.data.chat.turns import (
     Turn,
     check_has_completion,
-    describe_type,
     detect_dialect,
     get_text,
     get_tools,
@@ -24,7 +23,7 @@ from lmray.data.chat.turns import (
     read_history,
     read_turns,
 )
-from lmray.data.values import parse_bool
+from lmray.data.values import describe_type, parse_bool
 from lmray.errors import DataError
 
 _TRANSCRIPT = re.compile(r"\s*Human:.*\n\nAssistant:", re.DOTALL)
@@ -60,8 +59,8 @@ class Preference(Mapping):
         if not self._is_pair(row):
             label = parse_bool(read_column(row, self.label))
             if label is None:
-                where = f"{row.where}: column `{self.label}`"
-                raise DataError(where, f"holds {describe_type(row.value[self.label])}", allowed="true or false")
+                found = f"holds {describe_type(row.value[self.label])}"
+                raise DataError(row.locate(self.label), found, allowed="true or false")
             label = label if self.use == "both" else None
             messages = self._read_conversation(row, self.completion)
             return Example(messages, row.where, row.value, tools=tools, label=label)
@@ -76,15 +75,13 @@ class Preference(Mapping):
         return self.label not in row.value or self.chosen in row.value
 
     def _read_conversation(self, row: DataRow, column: str) -> tuple[Turn, ...]:
-        where = f"{row.where}: column `{column}`"
+        where = row.locate(column)
         completion = _parse_turns(read_column(row, column), where, "assistant")
         check_has_completion(completion, where)
         if completion[0]["role"] in ("system", "user"):  # a full conversation
             return prepend_system(completion, get_text(row, self.system))
         value = read_column(row, self.prompt)
-        prompt = _parse_turns(
-            value["messages"] if _is_request(value) else value, f"{row.where}: column `{self.prompt}`", "user"
-        )
+        prompt = _parse_turns(value["messages"] if _is_request(value) else value, row.locate(self.prompt), "user")
         extra_input = get_text(row, self.input)
         if extra_input and isinstance(value, str):
             prompt = (*prompt[:-1], {"role": "user", "content": "\n".join(filter(None, (value, extra_input)))})

@@ -40,16 +40,16 @@ class Sharegpt(Mapping):
 
     def to_example(self, row: DataRow) -> Example:
         messages = self.turns(row)
-        check_has_completion(messages, f"{row.where}: column `{self.conversations}`")
+        check_has_completion(messages, row.locate(self.conversations))
         return Example(trim_masked_tail(messages), row.where, columns=row.value, tools=get_tools(row, self.tools))
 
     def to_prompt(self, row: DataRow) -> Prompt:
-        prompt = strip_completion(self.turns(row), f"{row.where}: column `{self.conversations}`")
+        prompt = strip_completion(self.turns(row), row.locate(self.conversations))
         return Prompt(strip_weights(prompt), row.where, tools=get_tools(row, self.tools))
 
     def turns(self, row: DataRow) -> tuple[Turn, ...]:
         """The conversation, including its system message. Raises DataError with the number of the invalid turn."""
-        where = f"{row.where}: column `{self.conversations}`"
+        where = row.locate(self.conversations)
         turns = read_turns(read_column(row, self.conversations), where, self.dialect)
         return prepend_system(turns, get_text(row, self.system))
 

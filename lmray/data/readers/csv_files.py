@@ -159,8 +159,7 @@ def _literal_to_json(cell: str) -> str:
 def _read_column_names(header: Record, file: DataFile) -> list[str]:
     where, cells = header
     names = [name if name in file.columns else name.strip() for name in cells]
-    duplicates = sorted({name for name in names if name and names.count(name) > 1})
-    if duplicates:
+    if duplicates := sorted({name for name in names if name and names.count(name) > 1}):
         raise DataError(where, f"the header names a column twice: {', '.join(duplicates)}")
     return names
 

@@ -6,7 +6,7 @@ An entry names a file, its columns and its role tags. The columns that lmray's m
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -47,11 +47,8 @@ def is_entry(source: str) -> bool:
 
 
 def read_entry(source: str, job_mapping: Mapping | None) -> DatasetInfoEntry:
-    """Reads the entry that `source` names. The job's own mapping, `job_mapping`, may only be `preference`, to set
-    `use`.
-
-    Raises DataError for an invalid file, an unknown name or an unsupported feature.
-    """
+    """Reads the entry that `source` names; the job's own `job_mapping` may only be `preference`, to set `use`. Raises
+    DataError for an invalid file, an unknown name or an unsupported feature."""
     match = ENTRY.fullmatch(source)
     assert match is not None
     path, name = Path(match["path"]).expanduser(), match["name"]
@@ -78,9 +75,7 @@ def _load_entry(path: Path, name: str | None) -> dict[str, Any]:
     except (OSError, ValueError) as error:
         raise DataError(str(path), f"is not a readable dataset_info.json: {error}") from None
     if not isinstance(entries, dict):
-        raise DataError(
-            str(path), f"holds {describe_type(entries)}", allowed="an object with an entry for each dataset"
-        )
+        raise DataError(str(path), f"holds {describe_type(entries)}", allowed="an object with an entry per dataset")
     if name is None or not isinstance(entries.get(name), dict):
         found = f"defines no dataset `{name}`" if name else "holds several datasets, and none is named"
         hint = did_you_mean(name or "", entries) or "write dataset_info.json:NAME"
@@ -126,18 +121,17 @@ def _resolve_columns(entry: dict[str, Any], default: dict[str, str], where: str)
     if named is None:
         return default
     if not isinstance(named, dict):
-        raise DataError(
-            f"{where}: columns", f"holds {describe_type(named)}", allowed="an object: role of a column -> its name"
-        )
-    for key in named:
-        if key not in _COLUMNS:
-            raise DataError(
-                f"{where}: columns",
-                f"`{key}` is not supported",
-                allowed=", ".join(_COLUMNS),
-                hint="lmray reads text only" if key in _MEDIA else did_you_mean(key, _COLUMNS),
-            )
+        allowed = "an object: role of a column -> its name"
+        raise DataError(f"{where}: columns", f"holds {describe_type(named)}", allowed=allowed)
+    _check_keys(named, _COLUMNS, f"{where}: columns", media=_MEDIA)
     return {key: column for key, column in named.items() if column}
+
+
+def _check_keys(keys: Iterable[str], known: tuple[str, ...], where: str, *, media: tuple[str, ...] = ()) -> None:
+    for key in keys:
+        if key not in known:
+            hint = "lmray reads text only" if key in media else did_you_mean(key, known)
+            raise DataError(where, f"`{key}` is not supported", allowed=", ".join(known), hint=hint)
 
 
 def _make_alpaca(columns: dict[str, str], where: str) -> Alpaca:
@@ -154,11 +148,7 @@ def _make_alpaca(columns: dict[str, str], where: str) -> Alpaca:
 
 
 def _make_sharegpt(columns: dict[str, str], tags: dict[str, str], where: str) -> Sharegpt:
-    for key in tags:
-        if key not in _TAGS:
-            raise DataError(
-                f"{where}: tags", f"`{key}` is not supported", allowed=", ".join(_TAGS), hint=did_you_mean(key, _TAGS)
-            )
+    _check_keys(tags, _TAGS, f"{where}: tags")
     return Sharegpt(
         conversations=columns.get("messages", "conversations"),
         system=columns.get("system"),
@@ -175,7 +165,7 @@ def _adapt_pair(row: DataRow, mapping: Alpaca | Sharegpt, columns: dict[str, str
         column = columns.get(key, key)
         value = read_column(row, column)
         if isinstance(mapping, Sharegpt):
-            value = read_turns([value], f"{row.where}: column `{column}`", mapping.dialect)
+            value = read_turns([value], row.locate(column), mapping.dialect)
         completions[key] = value if isinstance(value, str) else list(value)
     return _add_columns(row, columns, prompt=list(prompt), **completions)
 

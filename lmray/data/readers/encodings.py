@@ -119,7 +119,6 @@ def _is_utf8(path: Path) -> bool:
 
 
 def iter_lines(file: BinaryIO, name: str) -> Iterator[str]:
-    """Yields the decoded lines of `file`; `name` is used in errors."""
     return (decode_line(line, f"{name}:{number}") for number, line in read_lines(file, name))
 
 

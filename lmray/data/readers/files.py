@@ -97,8 +97,8 @@ def _try_read_table(file: DataFile) -> Iterator[DataRow] | None:
 def _sniff_table(file: DataFile) -> CsvDialect | None:
     """The dialect of a table saved as text: its header has known columns, or it is Excel's tab-separated UTF-16."""
     dialect = sniff_dialect(file)
-    is_even = dialect.is_rectangular and dialect.delimiter == "\t"
-    is_sheet = is_even and (dialect.num_known_columns or detect_encoding(file.path).startswith("utf-16"))
+    is_tab_separated = dialect.is_rectangular and dialect.delimiter == "\t"
+    is_sheet = is_tab_separated and (dialect.num_known_columns or detect_encoding(file.path).startswith("utf-16"))
     return dialect if dialect.num_known_columns > 1 or is_sheet else None
 
 
@@ -145,11 +145,8 @@ def drop_nested_nulls(value: dict[str, Any]) -> dict[str, Any]:
 
 
 _READERS = {
-    ".jsonl": read_json_rows,
-    ".ndjson": read_json_rows,
-    ".json": read_json_rows,
-    ".csv": read_csv,
-    ".tsv": read_csv,
+    **dict.fromkeys((".jsonl", ".ndjson", ".json"), read_json_rows),
+    **dict.fromkeys((".csv", ".tsv"), read_csv),
     ".parquet": _read_parquet,
     ".arrow": _read_arrow,
     ".xlsx": read_excel,

@@ -40,10 +40,8 @@ def _is_multiline(file: DataFile, first: bytes) -> bool:
         return first == b"{"
     try:
         json.loads(first)
-    except ValueError:
-        return True
-    except RecursionError:
-        return False
+    except (ValueError, RecursionError) as error:
+        return isinstance(error, ValueError)
     return False
 
 
@@ -56,11 +54,8 @@ def _read_json_lines(file: DataFile, *, is_single_line: bool) -> Iterator[DataRo
                 continue
             where = f"{name}:{number}"
             try:
-                row = _make_row(
-                    where,
-                    _parse(decode_line(line, where), where),
-                    may_be_deep=line.count(b"[") + line.count(b"{") > MAX_DEPTH,
-                )
+                may_be_deep = line.count(b"[") + line.count(b"{") > MAX_DEPTH
+                row = _make_row(where, _parse(decode_line(line, where), where), may_be_deep=may_be_deep)
                 is_table = is_single_line or (len(row.value) == 2 and is_lmflow(row.value))
                 rows = extract_rows(row.value, file, name if is_single_line else where) if is_table else None
             except DataError as error:

@@ -41,10 +41,8 @@ def read_module_texts(source: str, path: Path) -> Iterator[DataRow]:
     if not texts:
         where = f"data source `{source}`"
         raise DataError(where, "assigns no mapping of names to texts", hint="only dict literals are read")
-    yield from (
-        DataRow(f"{source}:{number}", {"name": key, "text": text})
-        for number, (key, text) in enumerate(texts.items(), 1)
-    )
+    for number, (name, text) in enumerate(texts.items(), 1):
+        yield DataRow(f"{source}:{number}", {"name": name, "text": text})
 
 
 def _find_texts(tree: ast.Module) -> dict[str, str]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -46,9 +46,7 @@ def tokenize_cached(
     def make(folder: Path) -> dict[str, int]:
         return {"parts": _write_shards(folder, tokenize_shards(tokenizer, distinct, options))}
 
-    shards = load_or_build(
-        "tokenised", key, make=make, read=lambda folder, metadata: _load_shards(folder, metadata["parts"])
-    )
+    shards = load_or_build("tokenised", key, make=make, read=_load_shards)
     return TokenizedData.from_shards(shards, get_locations(distinct), max_length=options.max_length, order=order)
 
 
@@ -77,8 +75,8 @@ def _write_shards(folder: Path, shards: Iterator[TokenShard]) -> int:
     return count + bool(pending)
 
 
-def _load_shards(folder: Path, count: int) -> list[TokenShard]:
-    return [TokenShard(**map_arrays(_get_shard_path(folder, number))) for number in range(count)]
+def _load_shards(folder: Path, metadata: Mapping[str, int]) -> list[TokenShard]:
+    return [TokenShard(**map_arrays(_get_shard_path(folder, number))) for number in range(metadata["parts"])]
 
 
 def _get_shard_path(folder: Path, number: int) -> Path:

@@ -48,20 +48,19 @@ def encode_documents(tokenizer: PreTrainedTokenizerBase, documents: Sequence[Doc
     ids, is_escaped_P = encode_all(tokenizer, texts), np.fromiter(map(is_escaped, texts), bool, len(texts))
     for index in np.flatnonzero(is_escaped_P):
         ids[index] = encode(tokenizer, texts[index])
-    is_torn = np.zeros(len(spans), dtype=bool)
+    straddles_P = np.zeros(len(spans), dtype=bool)
     for index, span in enumerate(spans):
         if context := contexts[span.context]:
-            is_torn[index] = ids[index][: len(context)] != context
+            straddles_P[index] = ids[index][: len(context)] != context
             ids[index] = ids[index][len(context) :]
     lengths = np.fromiter(map(len, ids), np.int64, len(ids))
     joined = np.fromiter(chain.from_iterable(ids), np.int32, int(lengths.sum()))
     supervised = np.repeat(np.fromiter((span.supervised for span in spans), bool, len(spans)), lengths)
     ends = np.cumsum([0, *map(len, documents)])
-    offsets = np.concatenate([np.zeros(1, np.int64), np.cumsum(lengths)])
-    torn = np.concatenate([np.zeros(1, np.int64), np.cumsum(is_torn)])
-    escaped = np.concatenate([np.zeros(1, np.int64), np.cumsum(is_escaped_P)])
+    per_span = (lengths, straddles_P, is_escaped_P)
+    offsets, straddling, escaped = (np.concatenate([np.zeros(1, np.int64), np.cumsum(row)])[ends] for row in per_span)
     labels = np.where(supervised, joined, np.int32(IGNORED))
-    return EncodedDocuments(joined, labels, offsets[ends], np.diff(torn[ends]) > 0, np.diff(escaped[ends]) > 0)
+    return EncodedDocuments(joined, labels, offsets, np.diff(straddling) > 0, np.diff(escaped) > 0)
 
 
 def encode_all(tokenizer: PreTrainedTokenizerBase, texts: list[str]) -> list[list[int]]:

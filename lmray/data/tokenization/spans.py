@@ -64,7 +64,7 @@ class TokenConventions:
 
     @classmethod
     def probe(cls, tokenizer: PreTrainedTokenizerBase, stop_token_ids: Sequence[int] = ()) -> TokenConventions:
-        """Probes `tokenizer`. `get_stop_token_ids` end a completion in addition to its EOS."""
+        """Probes `tokenizer`. `stop_token_ids` end a completion in addition to its EOS."""
         ids = dict.fromkeys((tokenizer.eos_token_id, *stop_token_ids))
         ids_of = {tokenizer.convert_ids_to_tokens(id): id for id in ids if isinstance(id, int)}
         stops = {text: id for text, id in ids_of.items() if isinstance(text, str) and encode(tokenizer, text) == [id]}
@@ -137,8 +137,9 @@ def render_turns(
         for index, message in enumerate(example.messages)
         if message["role"] == "assistant" and index > 0
     ]
-    prompts = _render_all(tokenizer, [(examples[number], index) for number, index in positions], ask=True)
-    completed = _render_all(tokenizer, [(examples[number], index + 1) for number, index in positions], ask=False)
+    before_turns = [(examples[number], index) for number, index in positions]
+    prompts = _render_all(tokenizer, before_turns, as_prompt=True)
+    completed = _render_all(tokenizer, [(example, index + 1) for example, index in before_turns], as_prompt=False)
     turns: list[list[RenderedTurn]] = [[] for _ in examples]
     final, template, control = dict(positions), str(tokenizer.chat_template), get_control_tokens(tokenizer)
     has_reasoning = any(token in template for token in MARKER_TOKENS)
@@ -154,31 +155,32 @@ def render_turns(
     return turns
 
 
-def _render_all(tokenizer: PreTrainedTokenizerBase, parts: Sequence[tuple[Example, int]], *, ask: bool) -> list[str]:
+def _render_all(
+    tokenizer: PreTrainedTokenizerBase, parts: Sequence[tuple[Example, int]], *, as_prompt: bool
+) -> list[str]:
     """Renders a prefix of each example's messages. Examples without tools are rendered in one batch, for speed."""
     escape = get_control_tokens(tokenizer).escape_messages
     plain = [escape(strip_weights(example.messages[:end])) for example, end in parts if example.tools is None]
     try:
-        options: Any = {"add_generation_prompt": ask, **fix_date(tokenizer)}
+        options: Any = {"add_generation_prompt": as_prompt, **fix_date(tokenizer)}
         batched: Any = tokenizer.apply_chat_template(plain, tokenize=False, **options) if plain else ()
     except Exception:
         batched = (None for _ in plain)  # retry one by one, to report the example
     rendered = iter(batched)
     texts = (next(rendered) if example.tools is None else None for example, _ in parts)
     return [
-        _render_one(tokenizer, *part, ask=ask) if text is None else text
+        _render_one(tokenizer, *part, as_prompt=as_prompt) if text is None else text
         for part, text in zip(parts, texts, strict=True)
     ]
 
 
-def _render_one(tokenizer: PreTrainedTokenizerBase, example: Example, end: int, *, ask: bool) -> str:
+def _render_one(tokenizer: PreTrainedTokenizerBase, example: Example, end: int, *, as_prompt: bool) -> str:
     try:
-        return render(tokenizer, example.messages[:end], as_prompt=ask, tools=example.tools, fixed_date=True)
+        return render(tokenizer, example.messages[:end], as_prompt=as_prompt, tools=example.tools, fixed_date=True)
     except Exception as error:  # a template can raise anything
         hint = "change the conversation (order of roles, system message, content), or set `model.chat_template=chatml`"
-        raise DataError(
-            f"{example.where}, turn {end}", f"the chat template rejects the conversation: {error}", hint=hint
-        ) from None
+        found = f"the chat template rejects the conversation: {error}"
+        raise DataError(f"{example.where}, turn {end}", found, hint=hint) from None
 
 
 def _cut_after_eos(stops: Mapping[str, int], turn: RenderedTurn) -> tuple[str, str]:

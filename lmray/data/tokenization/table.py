@@ -80,7 +80,6 @@ class TokenShard:
 
     @classmethod
     def from_examples(cls, examples: Sequence[TokenizedExample], sources: Sequence[int]) -> TokenShard:
-        """Copies `examples` into one shard."""
         none = np.zeros(0, dtype=np.int32)
         ids = np.concatenate([none, *(example.input_ids for example in examples)])
         labels = np.concatenate([none, *(example.labels for example in examples)])
@@ -141,17 +140,13 @@ class TokenTable(LazySequence[TokenizedExample]):
     def from_examples(cls, examples: Sequence[TokenizedExample]) -> TokenTable:
         if isinstance(examples, cls):
             return examples
-        return cls(
-            [TokenShard.from_examples(examples, range(len(examples)))],
-            RowLocations.from_strings(example.where for example in examples),
-        )
+        locations = RowLocations.from_strings(example.where for example in examples)
+        return cls([TokenShard.from_examples(examples, range(len(examples)))], locations)
 
     def filter(self, mask: np.ndarray) -> TokenTable:
         """The examples where `mask` is true, in order."""
-        indices = np.flatnonzero(mask)
-        return TokenTable(
-            self.shards, self.locations, indices if self.indices is None else self.indices[indices], self.is_desirable
-        )
+        indices = np.flatnonzero(mask) if self.indices is None else self.indices[np.flatnonzero(mask)]
+        return TokenTable(self.shards, self.locations, indices, self.is_desirable)
 
     def __len__(self) -> int:
         return self._starts[-1] if self.indices is None else len(self.indices)

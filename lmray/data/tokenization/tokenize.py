@@ -44,6 +44,8 @@ CHUNK_EXAMPLES = 1000
 CHUNK_CHARS = 4_000_000
 """Maximum characters of a chunk; encoding briefly takes a hundred bytes per character."""
 MIN_CUT_CHARS, MAX_TOKEN_CHARS = 1_000_000, 256
+MAX_LISTED = 3
+"""Number of rows listed in a message."""
 _Item = TypeVar("_Item")
 _Result = TypeVar("_Result")
 
@@ -89,10 +91,6 @@ class TokenizedData:
         return cls(table, counts[0], counts[1], counts[2], empty_rows)
 
 
-MAX_LISTED = 3
-"""Number of rows listed in a message."""
-
-
 def _expand_order(sources: np.ndarray, order: np.ndarray, num: int) -> np.ndarray:
     """For each source in `order`, the indices of all its examples; `sources` is ascending and below `num`."""
     starts = np.searchsorted(sources, np.arange(num + 1))
@@ -126,9 +124,8 @@ def tokenize_all(
     """Tokenizes `examples` in memory. Long ones are dropped, truncated or rejected; long plain text is chunked.
     `options` are further fields of `TokenizeOptions`. Raises DataError if no supervised token is left."""
     shards = list(tokenize_shards(tokenizer, examples, TokenizeOptions(max_length, over_long, **options)))
-    return TokenizedData.from_shards(
-        shards, RowLocations.from_strings(example.where for example in examples), max_length=max_length
-    )
+    locations = RowLocations.from_strings(example.where for example in examples)
+    return TokenizedData.from_shards(shards, locations, max_length=max_length)
 
 
 def tokenize_shards(

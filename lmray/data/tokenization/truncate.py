@@ -111,6 +111,5 @@ def _make_error(
 
 
 def make_boundary_error(example: Example) -> DataError:
-    """The error for a token that straddles the start of a completion."""
     hint = "start the completion with a letter or a digit, or remove the example"
     return DataError(example.where, "a completion starts in the middle of a token", hint=hint)

@@ -97,8 +97,7 @@ def find_data_warnings(facts: dict[str, Any]) -> list[str]:
     if "bad_rows" in facts:
         warnings.append(str(SkippedRows.from_dict(facts["bad_rows"])))
     warnings += _describe_findings(facts["findings"], facts["row_counts"])
-    num_without_eos = count - facts["stop"]["examples"]
-    if num_without_eos:
+    if num_without_eos := count - facts["stop"]["examples"]:
         warnings.append(f"{num_without_eos} of {count} examples do not end with the EOS token: raise `data.max_length`")
     if facts["bos"]["doubled"]:
         warnings.append(f"{facts['bos']['doubled']} of {count} examples begin with two {facts['bos']['token']} tokens")
@@ -127,10 +126,8 @@ def _describe_findings(findings: dict[str, Any], counts: dict[str, Any]) -> Iter
 
 def describe_unread(findings: dict[str, Any]) -> list[str]:
     """Plan lines for the columns, files and sheets that are not read."""
-    columns = (
-        f"{source}: column {', '.join(map(make_visible, names))}"
-        for source, names in findings["unused_columns"].items()
-    )
+    unused = findings["unused_columns"]
+    columns = (f"{source}: column {', '.join(map(make_visible, names))}" for source, names in unused.items())
     return [f"unused     {line}" for line in (*columns, *findings["notes"])]
 
 

@@ -43,7 +43,8 @@ def choose_attention(
 
 
 def _why_not_flash(job: TrainJob, support: PackingSupport, machines: Sequence[Machine], dtype: str) -> str | None:
-    if job.method.concat_mode == "through" or not (job.method.concat_mode or job.data.packing or _needs_padding(job)):
+    needs_padding = job.train.per_device_train_batch_size > 1
+    if job.method.concat_mode == "through" or not (job.method.concat_mode or job.data.packing or needs_padding):
         return "sequences need neither a mask nor padding, so `flash_attention_2` gains nothing"
     if support.flash_unsupported_reason:
         return f"`flash_attention_2` is not supported: {support.flash_unsupported_reason}"
@@ -57,10 +58,6 @@ def _why_not_flash(job: TrainJob, support: PackingSupport, machines: Sequence[Ma
         return "`flash_attention_2` does not support virtual tokens"
     missing = _describe_missing("flash_attn", machines)
     return f"{missing}: run `{INSTALL_FLASH}` there for faster steps" if missing else None
-
-
-def _needs_padding(job: TrainJob) -> bool:
-    return job.train.per_device_train_batch_size > 1
 
 
 def _describe_missing(package: str, machines: Sequence[Machine]) -> str | None:
@@ -103,9 +100,8 @@ def choose_kernels(
 ) -> tuple[str, str]:
     """The kernels to use on `machines`, and the reason. Raises ConfigError if the requested ones are unsupported."""
     requested = job.model.kernels
-    fused = find_fused_conflict(job) or (
-        shape.fused_unsupported_reason if device == "cpu" else "the fused kernels run on CPUs"
-    )
+    unsupported = shape.fused_unsupported_reason if device == "cpu" else "the fused kernels run on CPUs"
+    fused = find_fused_conflict(job) or unsupported
     if "weights" in sharding.sharded_state:
         fused = "the fused kernels need unsharded weights"
     liger = _why_not_liger(job, shape, machines) if device == "cuda" else "Liger's kernels run on GPUs"
@@ -121,8 +117,7 @@ def choose_kernels(
 
 
 def _why_not_liger(job: TrainJob, shape: ModelShape, machines: Sequence[Machine]) -> str | None:
-    why_not = _find_layer_conflict(job) or (
-        f"for Liger's kernels, {shape.liger_unsupported_reason}" if shape.liger_unsupported_reason else None
-    )
+    unsupported = shape.liger_unsupported_reason
+    why_not = _find_layer_conflict(job) or (f"for Liger's kernels, {unsupported}" if unsupported else None)
     missing = _describe_missing("liger_kernel", machines)
     return why_not or (f"{missing}: run `{INSTALL_LIGER}` there for faster steps" if missing else None)

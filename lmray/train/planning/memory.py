@@ -82,10 +82,8 @@ def count_saved_bytes(shape: ModelShape, micro_batch: PlannedBatch, dtype: str, 
     """Bytes that autograd saves in all layers for one micro-batch; the module docstring lists the tensors."""
     if micro_batch.checkpointed:
         inputs = micro_batch.count * micro_batch.tokens * shape.hidden * DTYPE_BYTES[dtype]
-        one_layer = (
-            count_saved_bytes(shape, replace(micro_batch, checkpointed=False), dtype, device=device) // shape.layers
-        )
-        return shape.layers * inputs + one_layer
+        all_layers = count_saved_bytes(shape, replace(micro_batch, checkpointed=False), dtype, device=device)
+        return shape.layers * inputs + all_layers // shape.layers
     if micro_batch.fused:
         return micro_batch.count * micro_batch.tokens * shape.layers * _count_fused_bytes(shape, DTYPE_BYTES[dtype])
     width, repeated = DTYPE_BYTES[dtype], micro_batch.packed and device == "cpu"
@@ -146,14 +144,14 @@ def estimate_memory(
     weights), `buffers` and `gathered` (all-gathered weights). With `loads_unsharded`, `loading` is the extra peak from
     loading all weights before sharding. Mixed precision also holds bf16 copies of the fp32 trainable weights.
     """
-    divides = sharding.sharded_state if sharding else frozenset()
+    sharded = sharding.sharded_state if sharding else frozenset()
     copies = shape.trained * DTYPE_BYTES[dtype] if shape.trained_bytes > shape.trained * DTYPE_BYTES[dtype] else 0
     sizes = {"weights": shape.weights_bytes, "gradients": shape.trained_bytes, "optimizer": optimizer_bytes}
-    parts = {part: -(-size // (workers if part in divides else 1)) for part, size in sizes.items()}
+    parts = {part: -(-size // (workers if part in sharded else 1)) for part, size in sizes.items()}
     if sharding and sharding.has_master_weights:
         parts["masters"] = -(-4 * shape.trained // workers)
         parts["buffers"] = sharding.buffer_bytes(shape.trained)
-    shards_weights = workers > 1 and "weights" in divides
+    shards_weights = workers > 1 and "weights" in sharded
     if sharding and shards_weights:
         casts = bool(copies) and sharding.gathers_master_weights
         parts["gathered"] = _count_gathered_bytes(shape, "float32" if casts else dtype)

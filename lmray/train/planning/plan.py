@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
@@ -202,10 +202,8 @@ def make_plan(
     ConfigError or CapacityError for a job that cannot run."""
     for tracker in job.report_to:
         tracker.check()
-    prepared, workers = (
-        prepared or prepare_training(job),
-        find_eligible_nodes(machines or (get_local_machine(),), job.resources),
-    )
+    prepared = prepared or prepare_training(job)
+    workers = find_eligible_nodes(machines or (get_local_machine(),), job.resources)
     with assume_installed(set.intersection(*(set(machine.libraries) for machine in workers))):
         return _build_plan(job, prepared, workers, previous)
 
@@ -260,7 +258,7 @@ def _build_plan(
         samples=samples,
         steps=steps,
         memory_bytes=_estimate_memory(
-            job, shape, micro_batch, **settings, sharding=sharding, reads_whole=loading == "whole"
+            job, shape, micro_batch, **settings, sharding=sharding, loads_unsharded=loading == "whole"
         ),
         row_bytes=estimate_sequence_bytes(shape, micro_batch, dtype, device=device),
         flops=_estimate_flops(job, shape, data, rows_per_step=rows_per_step, steps=steps),
@@ -304,7 +302,6 @@ def count_epoch_samples(job: TrainJob, num_rows: int, rows_per_step: int) -> flo
 
 
 def _find_largest_batch(job: TrainJob, prepared: PreparedTraining, shape: ModelShape) -> PlannedBatch:
-
     def find_worst(sequences: batch.PackedDataset | ChunkedDataset, count: int) -> PlannedBatch:
         largest = find_worst_batch(sequences, count)
         return replace(
@@ -358,28 +355,16 @@ def _describe_model(job: TrainJob, prepared: PreparedTraining, shape: ModelShape
     return model | {"parameters": shape.total, "trainable_parameters": shape.trained}
 
 
-def _job_warnings(job: TrainJob, sharding: Sharding) -> list[str]:
-    return [*_trust_warnings(job), *job.method.warnings(), *_schedule_warnings(job), *_disk_warnings(sharding)]
-
-
-def _trust_warnings(job: TrainJob) -> list[str]:
-    if not job.model.trust_remote_code:
-        return []
-    return [f"Python code shipped with `{job.model.source}` runs on every worker: `model.trust_remote_code` is true"]
-
-
-def _disk_warnings(sharding: Sharding) -> list[str]:
-    if sharding.can_resume:
-        return []
-    return ["sharding: with `nvme` a failure ends the run; with `cpu` it resumes from its checkpoint"]
-
-
-def _schedule_warnings(job: TrainJob) -> list[str]:
-    name = job.train.lr_scheduler_type.name
-    if not job.train.optim.is_schedule_free or name == "constant":
-        return []
-    found = f"`{job.train.optim.name}` averages weights in place of a schedule, and `{name}` lowers its learning rate"
-    return [f"{found}: set `train.lr_scheduler_type: constant`"]
+def _job_warnings(job: TrainJob, sharding: Sharding) -> Iterator[str]:
+    if job.model.trust_remote_code:
+        yield f"Python code shipped with `{job.model.source}` runs on every worker: `model.trust_remote_code` is true"
+    yield from job.method.warnings()
+    optimizer, schedule = job.train.optim, job.train.lr_scheduler_type.name
+    if optimizer.is_schedule_free and schedule != "constant":
+        found = f"`{optimizer.name}` averages weights in place of a schedule, and `{schedule}` lowers its learning rate"
+        yield f"{found}: set `train.lr_scheduler_type: constant`"
+    if not sharding.can_resume:
+        yield "sharding: with `nvme` a failure ends the run; with `cpu` it resumes from its checkpoint"
 
 
 def _estimate_flops(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
+from functools import partial
 from typing import Any
 
 from lmray.errors import CapacityError, ConfigError, LmrayError, Problem
@@ -55,10 +56,7 @@ class Preflight:
         """Text lines in addition to those of the plan."""
         low, likely, high = self.total_seconds
         available = human_bytes(self.worker_memory_bytes) if self.worker_memory_bytes else "an unknown amount"
-        lines = [
-            f"resources  {self.resources}",
-            f"machines   {', '.join(map(str, self.machines))}",
-        ]
+        lines = [f"resources  {self.resources}", f"machines   {', '.join(map(str, self.machines))}"]
         if self.max_micro_batch is not None:
             fits = f"at most {self.max_micro_batch} sequences per micro-batch"
             lines.append(f"fits       {fits} in {USABLE_FRACTION:.0%} of {available} per worker")
@@ -71,9 +69,8 @@ class Preflight:
             f"{EFFICIENCY[0]:.0%} to {EFFICIENCY[2]:.0%} of the {self.flops_per_s / 1e9:.0f} GFLOP/s measured here"
         )
         if self.cost:
-            lines.append(
-                f"cost       about {self.cost[1]:.2f}, likely between {self.cost[0]:.2f} and {self.cost[2]:.2f}"
-            )
+            low, likely, high = self.cost
+            lines.append(f"cost       about {likely:.2f}, likely between {low:.2f} and {high:.2f}")
         return lines + [f"warning    {line}" for line in self.warnings]
 
 
@@ -87,24 +84,21 @@ def preflight(
     check_resources(resources, machines)
     machines = find_eligible_nodes(machines, resources)
     workers = count_workers(resources, machines)
-    memory = get_worker_memory(machines, workers=workers, on_gpu=on_gpu, share=resources.gpu_fraction)
+    memory_at = partial(get_worker_memory, machines, on_gpu=on_gpu, share=resources.gpu_fraction)
+    memory = memory_at(workers=workers)
     warnings, max_batch = [], None
     if memory is not None:
-        count = job.train.per_device_train_batch_size
-        max_batch = find_max_micro_batch(
-            plan.memory_bytes["total"], rows=count, row_bytes=plan.row_bytes, memory_bytes=memory
-        )
-        at_min_workers = get_worker_memory(
-            machines, workers=resources.workers.min, on_gpu=on_gpu, share=resources.gpu_fraction
-        )
-        check_weights(plan.memory_bytes["weights"], at_min_workers or memory)
-        _check_state(job, plan, at_min_workers or memory)
-        if plan.memory_bytes["total"] > USABLE_FRACTION * memory:
+        count, total_bytes = job.train.per_device_train_batch_size, plan.memory_bytes["total"]
+        max_batch = find_max_micro_batch(total_bytes, rows=count, row_bytes=plan.row_bytes, memory_bytes=memory)
+        at_min_workers = memory_at(workers=resources.workers.min) or memory
+        check_weights(plan.memory_bytes["weights"], at_min_workers)
+        _check_state(job, plan, at_min_workers)
+        if total_bytes > USABLE_FRACTION * memory:
             warnings.append(_describe_oom_risk(plan, memory, max_batch, count))
     warnings += _host_warnings(job, plan, machines) if on_gpu else []
     if disk:
         check_planned_disk(job, plan, machines)
-    speed = workers * flops_per_s * (1.0 if on_gpu else _get_core_fraction(resources, machines))
+    speed = workers * flops_per_s * (1.0 if on_gpu else _get_core_fraction(resources, machines, workers))
     total = estimate_seconds(plan.flops["total"], speed)
     price = resources.price_per_worker_hour
     return Preflight(
@@ -121,18 +115,15 @@ def preflight(
     )
 
 
-def _get_core_fraction(resources: Resources, machines: Sequence[Machine]) -> float:
+def _get_core_fraction(resources: Resources, machines: Sequence[Machine], workers: int) -> float:
     """The fraction of a machine's cores that one worker uses; throughput was measured on all of them."""
-    cores = resources.cpus_per_worker or choose_cpus_per_worker(
-        machines, workers=count_workers(resources, machines), gpus=0
-    )
+    cores = resources.cpus_per_worker or choose_cpus_per_worker(machines, workers=workers, gpus=0)
     return min(1.0, cores / min(machine.cpus for machine in machines if machine.cpus))
 
 
 def _describe_resources(resources: Resources, *, now: int) -> str:
-    cores = (
-        "an even share of the cores" if resources.cpus_per_worker is None else f"{resources.cpus_per_worker} core(s)"
-    )
+    cpus = resources.cpus_per_worker
+    cores = "an even share of the cores" if cpus is None else f"{cpus} core(s)"
     capacity = f"; capacity for {now} now, which the estimates assume" if resources.workers.elastic else ""
     return f"{resources.workers} worker(s) with {cores} and {resources.gpus_per_worker} GPU(s) each{capacity}"
 
@@ -145,16 +136,13 @@ def compute_cost(resources: Resources, num_seconds: float, *, workers: int) -> f
 
 def check_resources(resources: Resources, machines: Sequence[Machine]) -> None:
     """Raises CapacityError if `machines` can never hold the minimum number of workers."""
-    cpus, gpus = resources.cpus_per_worker, resources.gpus_per_worker
-    check_worker_capacity(
-        machines, workers=resources.workers, cpus=cpus, gpus=gpus, memory_bytes=resources.memory_bytes
-    )
+    cpus, gpus, memory = resources.cpus_per_worker, resources.gpus_per_worker, resources.memory_bytes
+    check_worker_capacity(machines, workers=resources.workers, cpus=cpus, gpus=gpus, memory_bytes=memory)
 
 
 def count_workers(resources: Resources, machines: Sequence[Machine]) -> int:
-    return resources.workers.clamp(
-        count_fitting_workers(machines, cpus=resources.cpus_per_worker or 1, gpus=resources.gpus_per_worker)
-    )
+    fitting = count_fitting_workers(machines, cpus=resources.cpus_per_worker or 1, gpus=resources.gpus_per_worker)
+    return resources.workers.clamp(fitting)
 
 
 def check_weights(weights_bytes: int, memory_bytes: int) -> None:
@@ -189,15 +177,11 @@ def _host_warnings(job: TrainJob, plan: TrainPlan, machines: Sequence[Machine]) 
 
 
 def _describe_oom_risk(plan: TrainPlan, memory: int, max_batch: int, count: int) -> str:
-    advice = (
-        f"set `train.per_device_train_batch_size={max_batch}` and raise `gradient_accumulation_steps` instead"
-        if 0 < max_batch < count
-        else "lower `data.max_length`, or use a machine with more memory"
-    )
-    return (
-        f"the job takes about {human_bytes(plan.memory_bytes['total'])} per worker of {human_bytes(memory)}, and may "
-        f"run out of memory (OOM): {advice}"
-    )
+    advice = "lower `data.max_length`, or use a machine with more memory"
+    if 0 < max_batch < count:
+        advice = f"set `train.per_device_train_batch_size={max_batch}` and raise `gradient_accumulation_steps` instead"
+    found = f"the job takes about {human_bytes(plan.memory_bytes['total'])} per worker of {human_bytes(memory)}"
+    return f"{found}, and may run out of memory (OOM): {advice}"
 
 
 def check_sections(job: TrainJob, machines: Sequence[Machine] | None) -> None:

@@ -108,33 +108,29 @@ def prepare_training(job: TrainJob) -> PreparedTraining:
     if data_kind in ("pairs", "marked"):
         splits = examples.train, examples.eval
         train, validation = (_encode_pairs(tokenizer, part, options, data_kind) for part in splits)
-        rows, eval_rows = pack_pairs(train.examples), pack_pairs(validation.examples)
+        sequences, eval_sequences = pack_pairs(train.examples), pack_pairs(validation.examples)
         counts = count_rows(examples, {"trained": train.examples, "held_out": validation.examples}, paired=True)
-        parts = model, tokenizer, examples, train, validation, rows, eval_rows, TokenizedData(TokenTable([])), None
-        return PreparedTraining(
-            *parts, chosen_sequences=select_chosen(validation.examples), packing_support=support, row_counts=counts
-        )
-    train, validation = (
-        tokenize_cached(tokenizer, examples.train, train_options),
-        tokenize_cached(tokenizer, examples.eval, options),
-    )
+        no_search, chosen = (TokenizedData(TokenTable([])), None), select_chosen(validation.examples)
+        parts = model, tokenizer, examples, train, validation, sequences, eval_sequences, *no_search
+        return PreparedTraining(*parts, chosen_sequences=chosen, packing_support=support, row_counts=counts)
+    train = tokenize_cached(tokenizer, examples.train, train_options)
+    validation = tokenize_cached(tokenizer, examples.eval, options)
     train, search, duplicates = _reserve_search_data(job, train, examples)
-    rows, search_rows = _make_sequences(job, train), _make_sequences(job, search) if len(search.examples) else None
-    eval_rows = pack(validation.examples, max_length=job.data.max_length)
+    sequences = _make_sequences(job, train)
+    search_sequences = _make_sequences(job, search) if len(search.examples) else None
+    eval_sequences = pack(validation.examples, max_length=job.data.max_length)
     if job.adapter.virtual_tokens or not support.is_isolated_with(job.model.attn_implementation):
-        eval_rows = make_unpacked(validation.examples)
+        eval_sequences = make_unpacked(validation.examples)
     tables = {"trained": train.examples, "searched": search.examples, "held_out": validation.examples}
     counts = count_rows(examples, tables, paired=False, duplicates=duplicates)
-    parts = model, tokenizer, examples, train, validation, rows, eval_rows, search, search_rows
+    parts = model, tokenizer, examples, train, validation, sequences, eval_sequences, search, search_sequences
     return PreparedTraining(*parts, num_duplicates=len(duplicates), packing_support=support, row_counts=counts)
 
 
 def read_job_examples(job: TrainJob) -> DatasetSplits:
     """Reads the job's data in the form that its method needs."""
-    data_kind = job.method.data_kind
-    return read_examples(
-        job.data, preferences=data_kind in ("pairs", "marked"), require_completion=data_kind != "questions"
-    )
+    kind = job.method.data_kind
+    return read_examples(job.data, preferences=kind in ("pairs", "marked"), require_completion=kind != "questions")
 
 
 def _encode_pairs(
@@ -168,9 +164,9 @@ def _reserve_search_data(
 
 
 def _make_sequences(job: TrainJob, train: TokenizedData) -> PackedDataset | ChunkedDataset:
-    length, joins = job.data.max_length, job.method.concat_mode
+    length, concat_mode = job.data.max_length, job.method.concat_mode
     if job.method.data_kind == "questions":
         return make_unpacked(train.examples)
-    if joins is not None:
-        return ChunkedDataset(train.examples, max_length=length, isolate_examples=joins == "apart")
+    if concat_mode is not None:
+        return ChunkedDataset(train.examples, max_length=length, isolate_examples=concat_mode == "apart")
     return pack(train.examples, max_length=length) if job.data.packing else make_unpacked(train.examples)

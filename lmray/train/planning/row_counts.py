@@ -17,7 +17,7 @@ from lmray.data.tokenization.table import NO_INDICES, TokenTable
 def count_rows(
     examples: DatasetSplits, tables: Mapping[str, TokenTable], *, paired: bool, duplicates: np.ndarray = NO_INDICES
 ) -> dict[str, Any]:
-    """Row counts: `read`, `trained`, `select_validation`, `searched`, `dropped` by reason, and `escaped` (rows with the text of
+    """Row counts: `read`, `trained`, `held_out`, `searched`, `dropped` by reason, and `escaped` (rows with the text of
     a control token). Each row counts once, whatever its weight. `tables` has the three splits by name, with two entries
     per example if `paired`. `duplicates` are training sources dropped for being in the validation set."""
     dropped = Counter(examples.dropped)

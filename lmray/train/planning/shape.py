@@ -22,15 +22,9 @@ def compute_shape(
     """Raises the errors of `read_shape` and of the method's `check`."""
     options = {"dtype": dtype, "quantization": job.model.quantization}
     options["attn_implementation"] = None if attention == FLASH else attention  # its kernels may be missing here
-    inputs = [
-        prepared.model.digest,
-        (prepared.model.folder / "config.json").read_text(encoding="utf-8"),
-        str(prepared.model.folder),
-        steps,
-        options,
-        *map(dump, (job.model, job.adapter, job.method)),
-    ]
-    key = sha256_json(inputs)
+    config = (prepared.model.folder / "config.json").read_text(encoding="utf-8")
+    sections = map(dump, (job.model, job.adapter, job.method))
+    key = sha256_json([prepared.model.digest, config, str(prepared.model.folder), steps, options, *sections])
     if key not in _SHAPES:
         _SHAPES[key] = read_shape(
             prepared.model.folder,

@@ -21,7 +21,6 @@ QUANTIZATION_LABELS = {
     "nf4": "nf4 with double quantization in the linear layers, frozen",
     "int8": "int8 in the linear layers, frozen",
 }
-"""Plan descriptions of the quantization formats."""
 
 
 def describe_chat_template(job: TrainJob, chat: ChatSettings) -> dict[str, str]:
