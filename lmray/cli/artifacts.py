@@ -51,11 +51,8 @@ def show(artifact: ArtifactArgument, store: StoreOption = None, as_json: AsJson 
     registry = _open_registry(store)
     version = registry.find(artifact)
     value = version.to_record() | {"stages": registry.stages(version.name), "log": registry.stage_history(version.name)}
-    if evaluations := [
-        asdict(evaluation)
-        for evaluation in Evaluations(registry.store).history(version.name)
-        if evaluation.version == version.ref
-    ]:
+    history = Evaluations(registry.store).history(version.name)
+    if evaluations := [asdict(evaluation) for evaluation in history if evaluation.version == version.ref]:
         value["evaluations"] = evaluations
     emit(value, format_yaml({**value, "parents": list(version.parents)}), as_json=as_json)
 
@@ -68,8 +65,7 @@ def add(
     ],
     name: Annotated[str, typer.Option(help="Name to register it under.")],
     base: Annotated[
-        str | None,
-        typer.Option(help="Base model of an adapter: a folder, Hub id or name. Default: from its config."),
+        str | None, typer.Option(help="Base model of an adapter: a folder, Hub id or name. Default: from its config.")
     ] = None,
     stage: Annotated[str | None, typer.Option(help="Promote it to candidate, staging or production.")] = None,
     store: StoreOption = None,
@@ -77,18 +73,16 @@ def add(
 ) -> None:
     """Import an external model or adapter. An adapter is first checked against its base model."""
     from lmray.artifacts.artifact import check_stage
-    from lmray.models.importing.add import import_artifact as import_artifact
+    from lmray.models.importing.add import import_artifact
     from lmray.models.importing.folder import ImportRequest
     from lmray.models.loading.adapter_folder import read_adapter_folder
 
     if stage is not None:
         check_stage(stage)
     options = [word for flag, value in (("--stage", stage), ("--store", store)) if value for word in (flag, value)]
-    registry = _open_registry(store)
+    registry, request = _open_registry(store), ImportRequest(source, name, base, tuple(options))
     with clean_stdout(as_json):
-        added = import_artifact(
-            registry, ImportRequest(source, name, base, tuple(options)), check_served=read_adapter_folder
-        )
+        added = import_artifact(registry, request, check_served=read_adapter_folder)
     if stage is not None:
         registry.promote(added.artifact.ref, stage)
     for note in added.notes:
@@ -162,12 +156,8 @@ def remove(
         confirm_removal(f"Remove {listed}? It frees {human_bytes(removal.num_bytes)}.", yes=yes)
         removal = apply_removal(registry, removal)
     refs = [version.ref for version in removal.versions]
-    value = {
-        "removed": refs,
-        "staying": dict(removal.retained),
-        "files": len(removal.files),
-        "bytes": removal.num_bytes,
-    }
+    value = {"removed": refs, "staying": dict(removal.retained)}
+    value |= {"files": len(removal.files), "bytes": removal.num_bytes}
     listed = ", ".join(refs) or f"{len(removal.files)} files that no version listed"
     emit(value, f"removed {listed}, freed {human_bytes(removal.num_bytes)}", as_json=as_json)
 

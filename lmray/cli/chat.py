@@ -59,14 +59,12 @@ def chat(
     if prompt is None and as_json:
         raise ConfigError("--json", "needs a single prompt", hint="pass MESSAGE, or pipe it to stdin")
     sampling = {"max_tokens": max_tokens, "temperature": temperature}
-    with clean_stdout(as_json):
-        opened = _open_backend(target, model, api_key_file, sampling)
-        with opened as backend:
-            conversation = Conversation(backend, backend.default_model, system)
-            if prompt is None:
-                conversation.run_interactive()
-                return
-            response = conversation.send(prompt, _discard if as_json else _print)
+    with clean_stdout(as_json), _open_backend(target, model, api_key_file, sampling) as backend:
+        conversation = Conversation(backend, backend.default_model, system)
+        if prompt is None:
+            conversation.run_interactive()
+            return
+        response = conversation.send(prompt, (lambda text: None) if as_json else _print)
     _print_result(conversation, response, as_json=as_json)
 
 
@@ -184,10 +182,6 @@ def _read_lines() -> Iterator[str]:
 
 def _print(text: str) -> None:
     print(text, end="", flush=True)
-
-
-def _discard(text: str) -> None:
-    pass
 
 
 def _print_result(conversation: Conversation, response: ChatResponse, *, as_json: bool) -> None:

@@ -7,11 +7,12 @@ import os
 from collections.abc import AsyncGenerator, Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import aclosing, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from lmray.cli.output import print_stderr
-from lmray.errors import ArtifactError, CapacityError, ConfigError
+from lmray.errors import ArtifactError, CapacityError, ConfigError, RemoteError
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -34,7 +35,6 @@ class ChatBackend:
     default_model: str
     """The initially selected model."""
     list_models: Callable[[], list[str]]
-    """Lists the available models."""
     stream: StreamChat
     """Streams a model's response to a conversation. Closing the generator cancels the request."""
 
@@ -42,25 +42,18 @@ class ChatBackend:
 def connect_endpoint(url: str, model: str | None, key_file: Path | None, **sampling: Any) -> ChatBackend:
     """Backend for an OpenAI-compatible endpoint. `sampling`: `max_tokens`, `temperature`. Raises ConfigError for an
     unreadable API key, RemoteError if no model is given and the endpoint lists none."""
-    from lmray.errors import RemoteError
     from lmray.serve.client import list_models, stream_chat_events
 
     key = _read_key(key_file)
-
-    def names() -> list[str]:
-        return list_models(url, api_key=key)
-
+    names = partial(list_models, url, api_key=key)
     first = model or next(iter(names()), None)
     if first is None:
         raise RemoteError(url, "serves no model")
     print_stderr(f"{url}: {first}")
-    return ChatBackend(
-        first, names, lambda name, messages: stream_chat_events(url, name, messages, api_key=key, **sampling)
-    )
+    return ChatBackend(first, names, partial(stream_chat_events, url, api_key=key, **sampling))
 
 
 def _read_key(path: Path | None) -> str | None:
-    """The API key from `path`, or else from the environment."""
     where = f"API key file {path}" if path is not None else KEY_VARIABLE
     try:
         words = (path.read_text(encoding="utf-8") if path is not None else os.environ.get(KEY_VARIABLE, "")).split()

@@ -70,7 +70,6 @@ def show(
     overrides: Overrides = None,
     as_json: AsJson = False,
 ) -> None:
-    """See `SHOW_HELP`."""
     if what == "models":
         _show_models(as_json)
         return

@@ -120,10 +120,8 @@ def _promote_and_export(trained: Result) -> Path:
 
 
 def _query(url: str, model: str) -> str:
-    messages = [
-        {"role": "system", "content": SYSTEM + UNSEEN_EXAMPLE[0]},
-        {"role": "user", "content": UNSEEN_EXAMPLE[1]},
-    ]
+    function, request = UNSEEN_EXAMPLE
+    messages = [{"role": "system", "content": SYSTEM + function}, {"role": "user", "content": request}]
     return _shorten("".join(stream_chat(url, model, messages, max_tokens=96)))
 
 

@@ -31,7 +31,6 @@ def doctor(as_json: AsJson = False) -> None:
 
 
 def run_checks() -> Iterator[CheckOutcome]:
-    """Runs all checks, in display order."""
     from lmray.config.places import cache_root, store_place, store_root
 
     yield "python", sys.version_info >= (3, 11), platform.python_version()

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from lmray.cli.output import AsJson, clean_stdout, emit, format_yaml, print_stderr
+from lmray.errors import ArtifactError, ConfigError, did_you_mean
 
 if TYPE_CHECKING:
     from lmray.runs.storage import RunStorage
@@ -95,9 +97,6 @@ def _write_review(run: str, out: Path | None, *, seed: int, max_examples: int | 
 
 
 def _add_votes(votes: Path, runs: list[str], *, as_json: bool) -> None:
-    from dataclasses import asdict
-
-    from lmray.errors import ConfigError
     from lmray.evaluate.review import count_votes
 
     if len(runs) != 1:
@@ -110,7 +109,6 @@ def _add_votes(votes: Path, runs: list[str], *, as_json: bool) -> None:
 
 def _find_run(run: str) -> RunStorage:
     """Storage of a run, given as a folder or by name."""
-    from lmray.errors import ArtifactError, did_you_mean
     from lmray.runs.storage import FolderRunStorage, pull_named_run
     from lmray.storage.store import open_store
 

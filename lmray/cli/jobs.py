@@ -42,8 +42,7 @@ def status(id: Id, address: Address = None, as_json: AsJson = False) -> None:
     info = find(id, address).info()
     tail = read_statuses([info], address).get(str(info.submission_id))
     row = summarize_job(info) | {"message": info.message or ""} | get_progress(info, tail)
-    known = {key: value for key, value in row.items() if value is not None}
-    emit(row, "\n".join(f"{key:<8} {value}" for key, value in known.items()), as_json=as_json)
+    emit(row, "\n".join(f"{key:<8} {value}" for key, value in row.items() if value is not None), as_json=as_json)
 
 
 @app.command()
@@ -99,7 +98,6 @@ def get_progress(info: Any, tail: SubmissionStatus | None) -> dict[str, Any]:
 
 
 def _format_row(row: dict[str, Any]) -> list[object]:
-    """A job's table cells, in the order of `COLUMNS`."""
     left = "-" if row["left_s"] is None else human_seconds(row["left_s"])
     phase = f"{row['doing']} {row['step']}/{row['steps'] or '?'}" if row["doing"] else "-"
     cells = row | {"status": row["state"], "left": left, "doing": row["waits"] or phase}

@@ -9,7 +9,7 @@ import sys
 import traceback
 import warnings
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager, redirect_stdout
+from contextlib import AbstractContextManager, contextmanager, nullcontext, redirect_stdout
 from typing import Annotated, Any
 
 import typer
@@ -28,7 +28,6 @@ Overrides = Annotated[
     list[str] | None,
     typer.Argument(metavar="a.b=c", help="Overrides a value of the job file, like train.max_steps=20."),
 ]
-
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
 
 
@@ -42,7 +41,6 @@ def configure_streams() -> None:
 
 
 def print_stderr(text: str) -> None:
-    """Prints a message to stderr."""
     print(text, file=sys.stderr, flush=True)
 
 
@@ -62,14 +60,9 @@ def emit(value: dict[str, Any], text: str, *, as_json: bool) -> None:
     print(json.dumps(value, ensure_ascii=False, default=str) if as_json else text, flush=True)
 
 
-@contextmanager
-def clean_stdout(enabled: bool) -> Iterator[None]:
+def clean_stdout(enabled: bool) -> AbstractContextManager[object]:
     """If `enabled`, redirects stdout to stderr within the block, so that libraries cannot corrupt the result."""
-    if not enabled:
-        yield
-        return
-    with redirect_stdout(sys.stderr):
-        yield
+    return redirect_stdout(sys.stderr) if enabled else nullcontext()
 
 
 def format_table(head: Sequence[str], rows: Iterable[Sequence[object]]) -> str:

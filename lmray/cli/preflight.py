@@ -7,6 +7,12 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from lmray.cli.output import print_stderr
+from lmray.errors import LmrayError
+from lmray.runs.storage import pull_run_folder
+from lmray.storage.store import check_run_writable
+from lmray.units import human_bytes, human_seconds
+
 if TYPE_CHECKING:
     from lmray.job import EvaluateJob, FederateJob, GenerateJob, PipelineJob, Resources, ServeJob, SweepJob, TrainJob
     from lmray.resources.hardware import Machine
@@ -49,20 +55,15 @@ def find_machines(
     if on_gpu:
         check_cuda()
     if resources is not None and resources.selects_nodes:
-        from lmray.cli.output import print_stderr
-
         print_stderr("note: planned for this machine; `--cluster` plans for the nodes that `resources` selects")
     return (with_measured_flops(get_local_machine(), speed_in, on_gpu=on_gpu) if speed_in else get_local_machine(),)
 
 
 def check_train(job: TrainJob, *, cluster: bool, examples: int, trial: bool = False) -> CheckReport:
     """The plan, the preflight report and examples with their loss mask. A sweep's `trial` has no run folder yet."""
-    from lmray.errors import LmrayError
     from lmray.resources.capacity import find_eligible_nodes
     from lmray.resources.cuda import check_cuda
     from lmray.resources.hardware import get_local_machine
-    from lmray.runs.storage import pull_run_folder
-    from lmray.storage.store import check_run_writable
     from lmray.train.planning.data_facts import preview
     from lmray.train.planning.identity import load_stored_plan
     from lmray.train.planning.plan import make_plan
@@ -88,12 +89,10 @@ def check_train(job: TrainJob, *, cluster: bool, examples: int, trial: bool = Fa
         raise
     if not trial:
         check_run_writable(job)
-    report = preflight(
-        job, plan, machines, flops_per_s=_get_min_flops(plan.dtype, find_eligible_nodes(machines, job.resources))
-    )
+    eligible = find_eligible_nodes(machines, job.resources)
+    report = preflight(job, plan, machines, flops_per_s=_get_min_flops(plan.dtype, eligible))
     previews = preview(prepared, examples)
-    value = report.to_json()
-    value["examples"] = [[asdict(span) for span in spans] for spans in previews]
+    value = report.to_json() | {"examples": [[asdict(span) for span in spans] for spans in previews]}
     return CheckReport(value, plan.lines() + report.lines(), previews)
 
 
@@ -106,13 +105,10 @@ def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> CheckReport:
     """The number of trials, their estimated cost, and the plan of the largest one."""
     from lmray.config.search import BUILT_IN
     from lmray.job.space import with_values
-    from lmray.runs.storage import pull_run_folder
-    from lmray.storage.store import check_run_writable
     from lmray.sweep.estimate import estimate_total_steps, find_largest_trial
     from lmray.sweep.formatting import format_value
     from lmray.sweep.jobs import check_sweep as check_folder
     from lmray.sweep.jobs import get_train_job
-    from lmray.units import human_bytes, human_seconds
 
     check_folder(job, pull_run_folder(job))
     if job.search.name not in BUILT_IN:
@@ -127,9 +123,8 @@ def check_sweep(job: SweepJob, *, cluster: bool, examples: int) -> CheckReport:
     on_gpu = job.job.resources.gpus_per_worker > 0  # trials on CPUs share the cores of a machine
     sharing = 1.0 if on_gpu else max(1.0, concurrent / len(preflight["machines"]))
     longest = -(-trials // concurrent) * sharing * preflight["total_seconds"][1]
-    expected = (
-        longest * estimate_total_steps(trials, steps, job.scheduler if job.stops_early else None) / (trials * steps)
-    )
+    expected_steps = estimate_total_steps(trials, steps, job.scheduler if job.stops_early else None)
+    expected = longest * expected_steps / (trials * steps)
     hours = expected * concurrent * job.job.resources.workers.max / 3600
     early = f", {human_seconds(longest)} without early stopping" if job.stops_early else ""
     lines = [
@@ -155,9 +150,6 @@ def check_federate(job: FederateJob, *, cluster: bool, examples: int) -> CheckRe
     from lmray.federate.jobs import check_federation
     from lmray.federate.plan import format_plans, plan_sites
     from lmray.federate.prepare import check_aggregator, prepare_federation
-    from lmray.runs.storage import pull_run_folder
-    from lmray.storage.store import check_run_writable
-    from lmray.units import human_bytes, human_seconds
 
     check_federation(job, pull_run_folder(job))
     check_run_writable(job)
@@ -196,11 +188,10 @@ def check_evaluate(job: EvaluateJob, *, cluster: bool, examples: int) -> CheckRe
     """The targets, the held-out data and the memory for generation."""
     from lmray.data.examples import read_examples
     from lmray.evaluate.program import prepare_evaluation
-    from lmray.storage.store import check_run_writable
 
     prepared = prepare_evaluation(job)
     dataset = read_examples(job.data) if job.data else None  # from the cache
-    left_out, empty = dataset and dataset.skipped_rows, dataset and dataset.findings["empty_rows"]
+    skipped, empty = dataset and dataset.skipped_rows, dataset and dataset.findings["empty_rows"]
     check_run_writable(job)
     args = job.evaluate
     held_out = len(prepared.held_out.examples)
@@ -214,7 +205,7 @@ def check_evaluate(job: EvaluateJob, *, cluster: bool, examples: int) -> CheckRe
         f"data       {held_out} held out, {num_generated} completions for {tasks}"
         if job.data
         else f"data       from {tasks}",
-        *([f"warning    {left_out}"] if left_out else []),
+        *([f"warning    {skipped}"] if skipped else []),
         *([f"warning    rows with an empty completion are skipped, such as {empty[0]}"] if empty else []),
     ]
     value = {
@@ -301,18 +292,14 @@ def _estimate_generation(
     from lmray.engines._footprint import estimate_footprint
     from lmray.train.planning.memory import CUDA_PROCESS_BYTES, get_process_bytes
     from lmray.train.planning.preflight import check_resources, check_weights, get_worker_memory
-    from lmray.units import human_bytes
 
     on_gpu = job.resources.gpus_per_worker > 0
     machines = find_machines(on_gpu=on_gpu, cluster=cluster, resources=job.resources)
     footprint = estimate_footprint(job, folder, machines, num_seqs=rows, num_tokens=tokens)
     dtype, reason = footprint.dtype, footprint.reason
     check_resources(job.resources, machines)
-    parts = {
-        "weights": footprint.weights_bytes,
-        "cache": footprint.cache_bytes,
-        "process": CUDA_PROCESS_BYTES if on_gpu else get_process_bytes(),
-    }
+    process = CUDA_PROCESS_BYTES if on_gpu else get_process_bytes()
+    parts = {"weights": footprint.weights_bytes, "cache": footprint.cache_bytes, "process": process}
     workers = replicas or job.resources.workers.max
     total, available = sum(parts.values()), get_worker_memory(machines, workers=workers, on_gpu=on_gpu)
     overall = f", {human_bytes(workers * total)} for {workers} of them" if workers > 1 else ""
@@ -347,4 +334,3 @@ CHECKS = {
     "generate": check_generate,
     "pipeline": check_pipeline,
 }
-"""The check for each job kind."""

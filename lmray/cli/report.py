@@ -9,6 +9,7 @@ import typer
 
 from lmray.cli.artifacts import StoreOption
 from lmray.cli.output import AsJson, clean_stdout, emit, format_table, print_stderr
+from lmray.errors import ConfigError
 
 if TYPE_CHECKING:
     from lmray.train.reporting.compare import RunComparison
@@ -19,8 +20,6 @@ Out = Annotated[Path | None, typer.Option(help="HTML file for the comparison of 
 
 def report(runs: Runs, out: Out = None, store: StoreOption = None, as_json: AsJson = False) -> None:
     """Write the report of a run, or compare several runs. Runs may be in progress or stopped."""
-    from lmray.errors import ConfigError
-
     if len(runs) == 1 and out is not None:
         raise ConfigError("--out", "needs two or more runs", hint="a single run's report is written to its folder")
     with clean_stdout(as_json):
@@ -58,7 +57,6 @@ def _format_comparison(comparison: RunComparison) -> str:
     text = format_table(head, rows)
     if len(comparison.runs) > 1:
         different = comparison.difference_rows()
-        text += "\n\n* best\n\n" + (
-            format_table(("differences", *comparison.labels), different) if different else "same job"
-        )
+        table = format_table(("differences", *comparison.labels), different) if different else "same job"
+        text += f"\n\n* best\n\n{table}"
     return text

@@ -27,9 +27,8 @@ def list_(store: StoreOption = None, as_json: AsJson = False) -> None:
     from lmray.storage.store import open_store
 
     runs = list_runs(open_store(store))
-    text = (
-        format_table(COLUMNS, [[_format_cells(run)[key] for key in COLUMNS] for run in runs]) if runs else "no runs yet"
-    )
+    rows = [[_format_cells(run)[key] for key in COLUMNS] for run in runs]
+    text = format_table(COLUMNS, rows) if runs else "no runs yet"
     emit({"runs": [_to_json(run) for run in runs]}, text, as_json=as_json)
 
 

@@ -22,8 +22,7 @@ def submit(
     follow: Annotated[bool, typer.Option("--follow", help="Stream its logs, then print the result.")] = False,
     restart: RestartOption = False,
     retries: Annotated[
-        int | None,
-        typer.Option(min=0, help="Maximum restarts after the job's driver dies unexpectedly. Default: 3."),
+        int | None, typer.Option(min=0, help="Maximum restarts after the job's driver dies unexpectedly. Default: 3.")
     ] = None,
     as_json: AsJson = False,
 ) -> None:
@@ -36,19 +35,16 @@ def submit(
     options: dict[str, Any] = {"restart": True} if restart else {}
     options |= {} if retries is None else {"retries": retries}
     if "://" in (job.storage or ""):
-        print_stderr(
-            f"note: the cluster needs credentials for {job.storage} in its own environment; none are sent from here"
-        )
-    started = submit_job(job, address=address, **options)
-    print_stderr(
-        f"run {started.id}: `lmray jobs logs {started.id} --follow` shows it, `lmray jobs stop {started.id}` stops it"
-    )
+        needs = f"the cluster needs credentials for {job.storage} in its own environment"
+        print_stderr(f"note: {needs}; none are sent from here")
+    run = submit_job(job, address=address, **options)
+    print_stderr(f"run {run.id}: `lmray jobs logs {run.id} --follow` shows it, `lmray jobs stop {run.id}` stops it")
     if follow:
-        print_logs(started)
+        print_logs(run)
     if wait or follow:
-        print_result_and_exit(started.result(), as_json=as_json)
+        print_result_and_exit(run.result(), as_json=as_json)
     else:
-        emit({"id": started.id, "status": started.status()}, started.id, as_json=as_json)
+        emit({"id": run.id, "status": run.status()}, run.id, as_json=as_json)
 
 
 def print_logs(run: Run) -> None:

@@ -118,9 +118,8 @@ class ProductAggregation(AggregationMode):
 
     def aggregate(self, global_adapter: bytes, updates: Sequence[SiteUpdate], *, fraction: float = 1.0) -> bytes:
         scaled_updates = [SiteUpdate(update.site, update.weight, _scale(update.layers, fraction)) for update in updates]
-        return serialize_deltas(
-            self.aggregator.aggregate(scaled_updates, onto=deserialize_deltas(global_adapter)), self.dtype
-        )
+        layers = self.aggregator.aggregate(scaled_updates, onto=deserialize_deltas(global_adapter))
+        return serialize_deltas(layers, self.dtype)
 
     def write(self, folder: Path, global_adapter: bytes, config: Mapping[str, Any]) -> None:
         write_deltas(folder, deserialize_deltas(global_adapter), config)
@@ -163,12 +162,9 @@ class FactorAggregation(AggregationMode):
         else:
             before = parse_factors(load(global_adapter), "the last round") if global_adapter else {}
             layers = compute_noisy_mean(updates, before, self.privacy, num_sites=self.num_sites)
-        sides = {"A": 1, "B": 0}
-        tensors = {
-            f"{PREFIX}{layer}.lora_{side}.weight": factors[index]
-            for layer, factors in layers.items()
-            for side, index in sides.items()
-        }
+        tensors = {}
+        for layer, pair in layers.items():
+            tensors |= {f"{PREFIX}{layer}.lora_A.weight": pair.a_rI, f"{PREFIX}{layer}.lora_B.weight": pair.b_Or}
         return save({name: tensor.contiguous() for name, tensor in tensors.items()})
 
     def write(self, folder: Path, global_adapter: bytes, config: Mapping[str, Any]) -> None:
@@ -177,7 +173,6 @@ class FactorAggregation(AggregationMode):
 
 
 def make_aggregation_mode(job: FederateJob) -> AggregationMode:
-    """The aggregation mode of `job`."""
     rule = get_aggregator(job)
     if rule.averages == "factors":
         return FactorAggregation(rule, job.protect.privacy, len(job.sites))
@@ -200,9 +195,9 @@ def _subtract(minuend: LowRank | None, subtrahend: LowRank | None) -> LowRank:
     if subtrahend is None:
         assert minuend is not None
         return minuend
-    return (
-        stack_low_rank([subtrahend], [-1.0]) if minuend is None else stack_low_rank([minuend, subtrahend], [1.0, -1.0])
-    )
+    if minuend is None:
+        return stack_low_rank([subtrahend], [-1.0])
+    return stack_low_rank([minuend, subtrahend], [1.0, -1.0])
 
 
 def _hash_tensor(tensor: torch.Tensor) -> bytes:

@@ -43,7 +43,6 @@ def get_site_place(job: FederateJob, site: str) -> str:
 
 
 def get_partition_file(job: FederateJob, site: str) -> Path:
-    """The file with the partition of the shared dataset that belongs to `site`."""
     return open_run_storage(job).folder / "data" / f"{site}.jsonl"
 
 
@@ -92,7 +91,6 @@ def evaluate_at_sites(
 
 
 def _evaluate_at_first(sites: Sequence[Site], evaluate: Callable[[Site], Mapping[str, float]]) -> Mapping[str, float]:
-    """The metrics of the first site that succeeds."""
     for site in sites[:-1]:
         try:
             return evaluate(site)

@@ -57,34 +57,23 @@ def finalize_federation(
         reason = rounds[-1].words or "none improved on the base model"
         hint = f"see {folder}/report.html; lower `job.train.learning_rate` or `local_steps`"
         raise LmrayError(f"federation `{job.name}`", f"no round was accepted: {reason}", hint=hint)
-    replace_folder(get_round_folder(folder, best_round) / ADAPTER_FOLDER, folder / ADAPTER_FOLDER)
-    setup.tokenizer.save_pretrained(folder / ADAPTER_FOLDER)
+    best_adapter, adapter = get_round_folder(folder, best_round) / ADAPTER_FOLDER, folder / ADAPTER_FOLDER
+    replace_folder(best_adapter, adapter)
+    setup.tokenizer.save_pretrained(adapter)
     if job.job.model.rope_scaling is not None:
-        job.job.model.rope_scaling.save(folder / ADAPTER_FOLDER)
+        job.job.model.rope_scaling.save(adapter)
     metrics = _summarize_rounds(rounds)
     if job.job.evaluate.tasks:
-        request = make_eval_request(
-            get_round_folder(folder, best_round) / ADAPTER_FOLDER, get_plans(rounds[-1].standing), is_last=True
-        )
-        by_site = sites.evaluate(request, ())
-        metrics |= _average_metrics([*by_site.values()])
+        request = make_eval_request(best_adapter, get_plans(rounds[-1].standing), is_last=True)
+        metrics |= _average_metrics([*sites.evaluate(request, ()).values()])
     metrics["run.seconds"] = round(seconds, 3)
-    lineage = {
-        "kind": "adapter",
-        "base": dict(setup.base),
-        "parents": (),
-        "run_key": sha256_json(dump_for_run_key(job)),
-    }
-    details: dict[str, Any] = {
-        "adapter": str(folder / ADAPTER_FOLDER),
-        "round": best_round,
-        "rounds": len(rounds),
-        **lineage,
-    }
+    run_key = sha256_json(dump_for_run_key(job))
+    lineage = {"kind": "adapter", "base": dict(setup.base), "parents": (), "run_key": run_key}
+    details: dict[str, Any] = {"adapter": str(adapter), "round": best_round, "rounds": len(rounds), **lineage}
     artifact = None
     if job.job.output is not None:
         artifacts = Artifacts(open_store(get_storage(job)))
-        artifact = artifacts.register(job.job.output.artifact, folder / ADAPTER_FOLDER, metrics=metrics, **lineage).ref
+        artifact = artifacts.register(job.job.output.artifact, adapter, metrics=metrics, **lineage).ref
     result = Result("succeeded", str(folder), artifact, metrics, seconds, details)
     write_report(folder, job, rounds, result)
     write_json(folder / RESULT_FILE, result.to_json())

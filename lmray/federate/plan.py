@@ -108,8 +108,7 @@ class SitePlan:
         """The plan as job overrides, by dotted key."""
         accumulation = -(-self.rows // self.micro_batch)
         overrides: dict[str, Any] = {"train.per_device_train_batch_size": self.micro_batch}
-        overrides |= {"train.gradient_accumulation_steps": accumulation}
-        overrides |= {"adapter.r": self.rank, **self.weights}
+        overrides |= {"train.gradient_accumulation_steps": accumulation, "adapter.r": self.rank, **self.weights}
         if not self.ranks:
             return overrides
         trained = {name: rank for name, rank in self.ranks.items() if rank}
@@ -119,7 +118,6 @@ class SitePlan:
 
 
 def get_plans(states: Mapping[str, SiteState]) -> dict[str, SitePlan]:
-    """The plans in the sites' states, by site."""
     return {name: SitePlan(**state.plan) for name, state in states.items() if state.plan}
 
 
@@ -166,12 +164,11 @@ class RoundTiming:
 def rebalance_plans(
     plans: Mapping[str, SitePlan], timings: Mapping[str, RoundTiming], *, threshold: float, local_steps: int
 ) -> dict[str, SitePlan]:
-    """New plans for the sites whose round time differs by more than the fraction `off_by` from that of the fastest site
-    that does the full job."""
+    """New plans for the sites whose round time differs by more than the fraction `threshold` from that of the fastest
+    site that does the full job."""
     most = max(plan.rows * plan.steps for plan in plans.values())
-    full_s = [
-        timings[name].seconds for name, plan in plans.items() if name in timings and plan.rows * plan.steps == most
-    ]
+    full = [name for name, plan in plans.items() if plan.rows * plan.steps == most]
+    full_s = [timings[name].seconds for name in full if name in timings]
     changed = {}
     for name, plan in plans.items():
         if not full_s or name not in timings or abs(timings[name].seconds / min(full_s) - 1) <= threshold:
@@ -275,15 +272,11 @@ def _compute_gain(importance: float, size: int, levels: Sequence[int], level: in
     """Yields the utility per parameter of the next rank level, if there is one."""
     if level + 1 < len(levels):
         low, high = levels[level], levels[level + 1]
-        yield (
-            importance
-            * (math.log1p(high / RANK_UTILITY_SCALE) - math.log1p(low / RANK_UTILITY_SCALE))
-            / ((high - low) * size)
-        )
+        utility = math.log1p(high / RANK_UTILITY_SCALE) - math.log1p(low / RANK_UTILITY_SCALE)
+        yield importance * utility / ((high - low) * size)
 
 
 def format_plans(plans: Mapping[str, SitePlan], capacities: Sequence[SiteCapacity]) -> list[str]:
-    """The plans as a text table."""
     head = ["site", "examples", "steps", "batch", "rank", "bits", "memory", "of", "per round", "traffic", "limited by"]
     body = [head]
     for capacity in capacities:

@@ -158,18 +158,13 @@ def _check_secure(job: FederateJob) -> None:
 
 def _check_privacy(job: FederateJob, privacy: Privacy) -> None:
     """Raises ConfigError for settings that break the privacy accounting or exceed the privacy budget."""
+    limits_norm = job.protect.max_norm_ratio is not None
+    uses_site_data = has_per_site_eval(job) and job.protect.tolerance is not None
+    leak = "accepting rounds by the sites' own held-out data leaks that data"
     conflicts = {
         "aggregator": (get_aggregator(job).name != "ffa", "ffa", "clipped updates add up only with a frozen, shared A"),
-        "protect.max_norm_ratio": (
-            job.protect.max_norm_ratio is not None,
-            "null",
-            "a rejection leaks an update's norm",
-        ),
-        "protect.tolerance": (
-            has_per_site_eval(job) and job.protect.tolerance is not None,
-            "null, or `data.eval.sources`",
-            "accepting rounds by the sites' own held-out data leaks that data",
-        ),
+        "protect.max_norm_ratio": (limits_norm, "null", "a rejection leaks an update's norm"),
+        "protect.tolerance": (uses_site_data, "null, or `data.eval.sources`", leak),
     }
     _reject_conflicts("protect.privacy", conflicts)
     spent = compute_epsilon(privacy, job.rounds)

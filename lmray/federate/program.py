@@ -101,15 +101,15 @@ def run_federation(job: FederateJob, sites: Sites, setup: FederationSetup) -> Re
     stored = check_federation(job, folder)
     (folder / RESULT_FILE).unlink(missing_ok=True)
     write_atomic(folder / JOB_FILE, yaml.safe_dump(dump(job), sort_keys=False, allow_unicode=True))
-    rounds = Coordinator(job, sites, setup, folder)
-    write_json(folder / PLAN_FILE, {"sites": [asdict(plan) for plan in rounds.plans.values()]})
-    setup.log("\n".join(format_plans(rounds.plans, setup.capacities)))
-    for name in sorted({site.name for site in job.sites} - rounds.plans.keys()):
+    coordinator = Coordinator(job, sites, setup, folder)
+    write_json(folder / PLAN_FILE, {"sites": [asdict(plan) for plan in coordinator.plans.values()]})
+    setup.log("\n".join(format_plans(coordinator.plans, setup.capacities)))
+    for name in sorted({site.name for site in job.sites} - coordinator.plans.keys()):
         setup.log(f"site `{name}` has not connected; it joins if it is connected when the same command is run again")
     if stored is not None and stored.rounds != job.rounds:
-        rounds.restart_site_runs()
-    is_whole = rounds.run()
-    return finalize_federation(job, folder, sites, setup, is_complete=is_whole, seconds=time.monotonic() - started)
+        coordinator.restart_site_runs()
+    is_complete = coordinator.run()
+    return finalize_federation(job, folder, sites, setup, is_complete=is_complete, seconds=time.monotonic() - started)
 
 
 def _load_or_make_plans(job: FederateJob, setup: FederationSetup, folder: Path) -> dict[str, SitePlan]:
@@ -117,11 +117,9 @@ def _load_or_make_plans(job: FederateJob, setup: FederationSetup, folder: Path) 
     path = folder / PLAN_FILE
     content = read_json(path, hint="remove it to replan the sites") if path.is_file() else {"sites": ()}
     stored = {entry["site"]: SitePlan(**entry) for entry in content["sites"]}
-    return (
-        stored
-        if all(entry.site.name in stored for entry in setup.capacities)
-        else plan_sites(job, setup.capacities) | stored
-    )
+    if all(capacity.site.name in stored for capacity in setup.capacities):
+        return stored
+    return plan_sites(job, setup.capacities) | stored
 
 
 class Coordinator:
@@ -137,9 +135,7 @@ class Coordinator:
         self.norms = [outcome.numbers["norm"] for outcome in self.last.sites.values() if outcome.state == "counted"]
         self.in_flight: dict[str, tuple[TrainRequest, Future[TrainResult]]] = {}
         self.num_empty_rounds = 0
-        reported = {
-            capacity.site.name: capacity.site for capacity in setup.capacities
-        }  # the job only names remote sites
+        reported = {entry.site.name: entry.site for entry in setup.capacities}  # the job only names remote sites
         self.sites_by_name = {site.name: reported.get(site.name, site) for site in job.sites if site.name in plans}
 
     @property
@@ -148,7 +144,6 @@ class Coordinator:
 
     @property
     def global_adapter(self) -> bytes:
-        """The serialized global adapter."""
         number = self.last.next_start
         return (get_round_folder(self.folder, number) / GLOBAL_ADAPTER_FILE).read_bytes() if number else b""
 
@@ -252,13 +247,9 @@ class Coordinator:
         self, number: int, replies: Mapping[str, RequestAndReply]
     ) -> tuple[dict[str, SiteOutcome], list[CheckedUpdate]]:
         """Each site's outcome of the round, and the checked updates."""
-        outcomes: dict[str, SiteOutcome] = {
-            name: SiteOutcome("late", "straggler: has not responded yet") for name in self.in_flight
-        }
+        outcomes = {name: SiteOutcome("late", "straggler: has not responded yet") for name in self.in_flight}
         checked: list[CheckedUpdate] = []
-        for name in [
-            site for site in self.sites_by_name if site in replies
-        ]:  # a fixed order, whichever site replied first
+        for name in [site for site in self.sites_by_name if site in replies]:  # a fixed order, whoever replied first
             request, result = replies[name]
             if isinstance(result, Exception):
                 outcomes[name] = SiteOutcome("failed", str(result))
@@ -272,13 +263,9 @@ class Coordinator:
             checked.append(update)
             metrics = {} if update.rejection else self._compute_site_metrics(name, request, result, update)
             outcomes[name] = SiteOutcome("counted", numbers=metrics)
-        for rejections in (
-            reject_incompatible(self.mode, self.global_adapter, checked),
-            reject_outsized(checked, self.norms, self.job.protect.max_norm_ratio),
-        ):
-            checked = [
-                replace(update, rejection=update.rejection or rejections.get(update.site, "")) for update in checked
-            ]
+        outsized = reject_outsized(checked, self.norms, self.job.protect.max_norm_ratio)
+        rejections = outsized | reject_incompatible(self.mode, self.global_adapter, checked)
+        checked = [replace(update, rejection=update.rejection or rejections.get(update.site, "")) for update in checked]
         for update in checked:
             if update.rejection:
                 outcomes[update.site] = replace(outcomes[update.site], state="refused", words=update.rejection)
@@ -299,10 +286,8 @@ class Coordinator:
         metrics = dict(result.numbers)
         up, down = len(result.adapter), len(request.together)
         work_s = metrics["seconds"] if site.gpus else metrics["cpu_seconds"] / site.cpus
-        step_s, overhead_s = (
-            work_s * metrics["step_seconds"] / max(1e-9, metrics["seconds"]),
-            site.estimate_transfer_s(up + down),
-        )
+        step_s = work_s * metrics["step_seconds"] / max(1e-9, metrics["seconds"])
+        overhead_s = site.estimate_transfer_s(up + down)
         metrics |= {"norm": update.norm, "bytes_up": up, "bytes_down": down, "virtual_seconds": work_s + overhead_s}
         if request.begins:
             overhead_s += work_s - step_s
@@ -317,9 +302,7 @@ class Coordinator:
         sites do not hold the others back (Wang et al., "FedNova", arXiv 2007.07481)."""
         steps = {update.site: outcomes[update.site].numbers["steps"] for update in accepted}
         max_steps = max(steps.values(), default=0)
-        scaled = {
-            update.site: self.mode.extrapolate(update.layers, max_steps / steps[update.site]) for update in accepted
-        }
+        scaled = {entry.site: self.mode.extrapolate(entry.layers, max_steps / steps[entry.site]) for entry in accepted}
         return [SiteUpdate(site, outcomes[site].numbers["samples"], layers) for site, layers in scaled.items()]
 
     def _aggregate_securely(
@@ -361,9 +344,8 @@ class Coordinator:
             if not common or protect.tolerance is None or loss <= bound + protect.tolerance:
                 write_atomic(folder / GLOBAL_ADAPTER_FILE, merged)
                 note = "" if share == 1.0 else "applied half of the update: the full update was worse"
-                return RoundRecord(
-                    number, True, mean_loss(losses, losses), number, 0, {**previous.losses, **losses}, note
-                )
+                best_losses = {**previous.losses, **losses}
+                return RoundRecord(number, True, mean_loss(losses, losses), number, 0, best_losses, note)
             if loss <= bound * (1 + protect.detour):
                 write_atomic(folder / GLOBAL_ADAPTER_FILE, merged)
                 return replace(rejected, loss=loss, ahead=number, words="slightly worse: the next round starts from it")

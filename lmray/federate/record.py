@@ -101,7 +101,6 @@ def get_round_folder(folder: Path, number: int) -> Path:
 
 
 def get_upload_file(folder: Path, number: int, site: str) -> Path:
-    """The file with the upload of `site` in round `number`."""
     return get_round_folder(folder, number) / f"{site}.safetensors"
 
 

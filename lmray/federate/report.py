@@ -13,16 +13,8 @@ from lmray.federate.plan import get_plans
 from lmray.federate.privacy import compute_epsilon
 from lmray.federate.record import RoundRecord, SiteOutcome
 from lmray.job import FederateJob
-from lmray.metrics.page import (
-    Cell,
-    number_cell,
-    render_cards,
-    render_heading,
-    render_image,
-    render_page,
-    render_paragraph,
-    render_table,
-)
+from lmray.metrics import page
+from lmray.metrics.page import Cell, number_cell
 from lmray.metrics.plots import render_png, set_fonts
 from lmray.storage.files import write_atomic
 from lmray.units import human_bytes, human_seconds
@@ -34,7 +26,7 @@ def write_report(folder: Path, job: FederateJob, rounds: Sequence[RoundRecord], 
     """Writes both files into the run folder."""
     png = plot_rounds(job, rounds)
     write_atomic(folder / "federate.png", png)
-    write_atomic(folder / "report.html", render_page(job.name, _render_body(job, rounds, result, png)))
+    write_atomic(folder / "report.html", page.render_page(job.name, _render_body(job, rounds, result, png)))
 
 
 def plot_rounds(job: FederateJob, rounds: Sequence[RoundRecord]) -> bytes:
@@ -73,25 +65,25 @@ def _has_loss(record: RoundRecord, site: str) -> bool:
 
 
 def _render_body(job: FederateJob, rounds: Sequence[RoundRecord], result: Result | None, png: bytes) -> Iterator[str]:
-    yield render_heading(job.name, 1)
+    yield page.render_heading(job.name, 1)
     counted, last = sum(record.counts for record in rounds), rounds[-1] if rounds else None
     summary = f"{len(job.sites)} sites, {counted} of {len(rounds)} rounds accepted, {job.aggregator.name}"
-    yield render_paragraph(summary, "quiet")
+    yield page.render_paragraph(summary, "quiet")
     if last is not None and last.best_loss is not None:
         facts = [(f"{last.best_loss:.4f}", "held-out loss, nats/token")]
         facts += [(human_seconds(sum(record.virtual_seconds for record in rounds)), "with one machine per site")]
         facts += [(human_bytes(sum(record.num_bytes for record in rounds)), "transferred")]
-        yield render_cards(facts)
-    yield render_image(png, "loss by round, and each site's work per round")
+        yield page.render_cards(facts)
+    yield page.render_image(png, "loss by round, and each site's work per round")
     if result is not None and (metrics := {name: value for name, value in result.metrics.items() if "." in name}):
-        yield render_heading("Metrics")
-        yield render_table([[name, number_cell(f"{value:,.4g}")] for name, value in sorted(metrics.items())])
-    yield render_heading("Rounds")
+        yield page.render_heading("Metrics")
+        yield page.render_table([[name, number_cell(f"{value:,.4g}")] for name, value in sorted(metrics.items())])
+    yield page.render_heading("Rounds")
     names = [site.name for site in job.sites]
     head = ["round", number_cell("held-out loss"), number_cell("time"), number_cell("transferred"), *names, ""]
-    yield render_table([_make_row(record, names) for record in rounds], head)
-    yield render_heading("Security and privacy")
-    yield from (render_paragraph(line) for line in describe_protection(job, len(rounds)))
+    yield page.render_table([_make_row(record, names) for record in rounds], head)
+    yield page.render_heading("Security and privacy")
+    yield from (page.render_paragraph(line) for line in describe_protection(job, len(rounds)))
 
 
 def _make_row(record: RoundRecord, names: Sequence[str]) -> list[str | Cell]:

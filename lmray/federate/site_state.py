@@ -46,7 +46,6 @@ def _get_adapter_overrides(changes: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def get_next_state(state: SiteState, number: int, reply: RequestAndReply | None, outcome: SiteOutcome) -> SiteState:
-    """The site's state after round `number`."""
     if reply is None:  # a straggler
         return state
     request, result = reply

@@ -33,7 +33,6 @@ from lmray.train.planning.plan import TrainPlan, make_plan
 from lmray.train.planning.prepare import PreparedTraining, prepare_training
 
 NUM_RETAINED_ADAPTERS = 2
-"""Number of its most recent adapters that a site retains."""
 
 
 @dataclass(frozen=True)
@@ -86,11 +85,9 @@ class SiteWorker:
         cached = self._prepare(job, place)
         with open_local_context(job, place, has_report=False, as_worker=True) as context:
             inputs = self._mode.make_round_inputs(request, own_adapter, context.scratch / "given")
-            initial = own_adapter if request.begins == 0 else None
-            limit = self._memory_bytes
-            local_round = LocalRound(
-                request.begins, request.ends, output, previous_output=initial, max_memory_bytes=limit, **inputs
-            )
+            previous = own_adapter if request.begins == 0 else None
+            inputs |= {"previous_output": previous, "max_memory_bytes": self._memory_bytes}
+            local_round = LocalRound(request.begins, request.ends, output, **inputs)
             result = run_program(job, context, plan=cached.plan, prepared=cached.prepared, part=local_round)
         free_memory()  # a paused run has reference cycles
         if not output.is_dir():
@@ -110,10 +107,9 @@ class SiteWorker:
     def evaluate(self, job: EvaluateJob, request: EvalRequest, tasks: Any = ()) -> dict[str, float]:
         """Held-out metrics of the request's adapter, and the number of examples as `rows`. `tasks` run only in the
         final evaluation, on the base model too."""
-        folder = Path(tempfile.mkdtemp(prefix="lmray-look-"))
         job = job.changed(dict(overrides)) if (overrides := request.weights.get(job.name)) else job
-        try:
-            tuned = Target(label="together", adapter=_write_adapter(folder, request) if request.adapter else None)
+        with tempfile.TemporaryDirectory(prefix="lmray-eval-", ignore_cleanup_errors=True) as folder:
+            tuned = Target(label="together", adapter=_write_adapter(Path(folder), request) if request.adapter else None)
             if request.is_last:
                 both = (Target(label="base"), tuned)
                 settings = job.evaluate.model_copy(update={"tasks": tasks})
@@ -123,8 +119,6 @@ class SiteWorker:
             prepared = prepare_evaluation(job)
             with open_local_context(job, f"{self._place}/held-out", has_report=False, as_worker=True) as context:
                 result = run_program(job, context, prepared=prepared)
-        finally:
-            shutil.rmtree(folder, ignore_errors=True)
         free_memory()  # or the next round would hold two models
         base = result.details["targets"].get("base", {})
         metrics = {name.replace("eval.", "base.", 1): value for name, value in base.items()} | dict(result.metrics)
@@ -148,13 +142,12 @@ def _write_adapter(folder: Path, request: EvalRequest) -> str:
 
 
 def _read_round_metrics(folder: Path, request: TrainRequest) -> dict[str, float]:
-    """The round's metrics, from the run's event log."""
-    events = [event for event in read_events(folder / "events.jsonl") if request.begins < event["step"] <= request.ends]
+    history = read_events(folder / "events.jsonl")
+    events = [event for event in history if request.begins < event["step"] <= request.ends]
     losses = [event["train.loss"] for event in events]
     step_s = sum(event["train.tokens"] / event["train.tokens_per_s"] for event in events)
     metrics = {"steps": len(events), "step_seconds": step_s, "train.loss": sum(losses) / max(1, len(losses))}
     metrics |= {name: events[-1][name] for name in ("eval.loss",) if name in events[-1]}
-    history = read_events(folder / "events.jsonl")
     samples_before = next((event["train.samples"] for event in history if event["step"] == request.begins), 0)
     peak = "train.peak_gpu_memory_bytes" if "train.peak_gpu_memory_bytes" in events[-1] else "train.peak_memory_bytes"
     return metrics | {"samples": events[-1]["train.samples"] - samples_before, "peak_bytes": events[-1][peak]}

@@ -15,7 +15,6 @@ from lmray.federate.messages import TrainResult
 from lmray.models.lora_delta import LoraDeltas, compute_delta_norm
 
 REQUIRED_METRICS = ("samples", "steps", "seconds", "step_seconds", "cpu_seconds")
-"""Metrics that a `TrainResult` must include."""
 MIN_METRIC, MAX_METRIC = 1e-9, 1e15
 """Exclusive bounds on those metrics, which are used for planning."""
 PLAN_MISMATCH = "does not match the site's plan"
@@ -53,9 +52,8 @@ def check_update(
         return CheckedUpdate(upload.site, {}, rejection=f"cannot be read: {getattr(error, 'found', error)}")
     except RuntimeError:  # its shape differs from the site's previous upload
         return CheckedUpdate(upload.site, {}, rejection=PLAN_MISMATCH)
-    if not layers or any(
-        shapes.get(name) != (len(product.b_Or), product.a_rI.shape[1]) for name, product in layers.items()
-    ):
+    actual = {name: (len(product.b_Or), product.a_rI.shape[1]) for name, product in layers.items()}
+    if not layers or any(shapes.get(name) != shape for name, shape in actual.items()):
         return CheckedUpdate(upload.site, {}, rejection=PLAN_MISMATCH)
     if not all(torch.isfinite(side).all() for product in layers.values() for side in product):
         return CheckedUpdate(upload.site, layers, rejection="contains NaN or infinity")

@@ -19,8 +19,7 @@ from lmray.federate.jobs import check_federation, evaluate_at_sites, get_site_pl
 from lmray.federate.messages import EvalRequest, TrainRequest, TrainResult
 from lmray.federate.partition import partition_dataset
 from lmray.federate.prepare import prepare_federation
-from lmray.federate.program import read_finished_result
-from lmray.federate.program import run_federation as federation
+from lmray.federate.program import read_finished_result, run_federation
 from lmray.job import FederateJob, Site
 from lmray.launcher.failures import describe_failure, find_lmray_error
 from lmray.models.precision import with_measured_flops
@@ -64,15 +63,13 @@ def federate(job: FederateJob, *, progress: bool = True) -> Result:
                 setup = prepare_federation(job, probe_machines(on_gpu=on_gpu, speed_in=job.job.model.dtype))
         if not progress:
             setup.log = lambda text: None
-        placed = job.model_copy(
-            update={"storage": open_store(job.storage).location}
-        )  # a site's default store may differ
+        resolved = job.model_copy(update={"storage": open_store(job.storage).location})  # a site's default may differ
         with storage.write_lock(), storage.syncing_up(Retry()):
             if job.dealt:
-                partition_dataset(placed)
-            sites = SiteActors(placed)
+                partition_dataset(resolved)
+            sites = SiteActors(resolved)
             try:
-                return federation(placed, sites, setup)
+                return run_federation(resolved, sites, setup)
             finally:
                 sites.close()
 
@@ -84,9 +81,8 @@ def _check_capacity(job: FederateJob) -> None:
         candidates = [node for node in nodes if node[0] >= site.cpus and node[1] >= site.gpus]
         memory = _get_reserved_bytes(site)
         if not candidates:
-            total = (
-                f"{sum(peer.cpus for peer in job.sites):g} cores and {sum(peer.gpus for peer in job.sites):g} GPU(s)"
-            )
+            cpus, gpus = sum(peer.cpus for peer in job.sites), sum(peer.gpus for peer in job.sites)
+            total = f"{cpus:g} cores and {gpus:g} GPU(s)"
             problem = f"its {site.cpus:g} core(s) and {site.gpus:g} GPU(s) do not fit; all sites need {total}"
             cluster = read_cluster_resources()
             allowed = f"{cluster.cpus:g} cores and {cluster.gpus:g} GPU(s)"
@@ -128,7 +124,6 @@ class SiteActors:
             storage.request_stop()
 
     def _list_run_storages(self) -> Iterator[RunStorage]:
-        """The storage of every training run of every site."""
         store = open_store(self._job.storage, retry=None)
         for site in self._job.sites:
             place = get_site_place(self._job, site.name)

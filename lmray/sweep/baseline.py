@@ -29,10 +29,9 @@ def describe_gain(job: SweepJob, trials: Sequence[Trial]) -> str | None:
     if baseline is None:
         varied = [key for key, space in job.space.items() if is_varied(job.job, space, {})]
         defaults = {key: value_of(job.job, key, {}) for key in varied}
-        outside = [
-            f"{key}={format_value(value)}" for key, value in defaults.items() if not job.space[key].contains(value)
-        ]
-        return f"No baseline: the job's own {', '.join(outside)} is outside the search space." if outside else None
+        outside = {key: value for key, value in defaults.items() if not job.space[key].contains(value)}
+        listed = ", ".join(f"{key}={format_value(value)}" for key, value in outside.items())
+        return f"No baseline: the job's own {listed} is outside the search space." if outside else None
     if baseline.id == best.id:
         return f"No trial beat the job's own values (trial {baseline.id})."
     changes = [_describe_change(name, baseline.metrics.get(name), best.metrics[name]) for name in job.objectives]

@@ -27,7 +27,6 @@ class TrialMark:
     trial: str
     state: str
     tooltip: str
-    """Text shown on hover."""
     is_on_front: bool = False
     """Whether the trial is on the Pareto front."""
     is_best: bool = False
@@ -92,15 +91,13 @@ class Axis:
 def draw_scatter(x: Axis, y: Axis, points: Sequence[tuple[TrialMark, Any, Any]], *, front: bool = False) -> str:
     """A scatter plot with one point per trial. `front`: connect the Pareto front with a step line."""
     height, parts = 380, []
-    on_front = sorted(
-        place for mark, across, up in points if mark.is_on_front and (place := _to_pixels(x, y, across, up, height))
-    )
+    marked = [(across, up) for mark, across, up in points if mark.is_on_front]
+    on_front = sorted(place for across, up in marked if (place := _to_pixels(x, y, across, up, height)))
     if front and len(on_front) > 1:
         steps = " ".join(f"H{right:.1f} V{down:.1f}" for right, down in on_front[1:])
         line = f"M{on_front[0][0]:.1f} {on_front[0][1]:.1f} {steps}"
-        parts.append(
-            f'<path d="{line}" fill="none" stroke="{BEST_COLOR}" stroke-opacity=".45" stroke-dasharray="5 4"/>'
-        )
+        stroke = f'stroke="{BEST_COLOR}" stroke-opacity=".45" stroke-dasharray="5 4"'
+        parts.append(f'<path d="{line}" fill="none" {stroke}/>')
     for mark, across, up in points:
         if place := _to_pixels(x, y, across, up, height):
             center = f'cx="{place[0]:.1f}" cy="{place[1]:.1f}"'
@@ -141,11 +138,9 @@ def draw_parallel_coordinates(axes: Sequence[Axis], lines: Sequence[tuple[TrialM
     for mark, values in lines:
         path, is_on = "", False
         for place, (axis, value) in enumerate(zip(axes, values, strict=True)):
-            if (at := axis.locate(value)) is None:
-                is_on = False
-                continue
-            path += f"{'L' if is_on else 'M'}{LEFT + place * gap:.1f} {bottom - at * (bottom - top):.1f} "
-            is_on = True
+            if (at := axis.locate(value)) is not None:
+                path += f"{'L' if is_on else 'M'}{LEFT + place * gap:.1f} {bottom - at * (bottom - top):.1f} "
+            is_on = at is not None
         width = 3 if mark.is_best else 1.8
         stroke = f'stroke="{mark.color}" stroke-width="{width}" stroke-opacity=".7"'
         shapes = f'<path d="{path.strip()}" fill="none" {stroke}/>'
@@ -157,7 +152,7 @@ def draw_bars(shares: Mapping[str, float]) -> str:
     """A bar chart of `shares`, largest first."""
     widest = CHAR_WIDTH * max(map(len, shares)) + 16
     max_width, parts = WIDTH - widest - 60, []
-    for place, (name, share) in enumerate(sorted(shares.items(), key=lambda one: -one[1])):
+    for place, (name, share) in enumerate(sorted(shares.items(), key=lambda item: -item[1])):
         top = 6 + place * 26
         size = f'x="{widest:.0f}" y="{top}" width="{max(1.0, max_width * share):.1f}" height="18"'
         parts.append(f'<rect {size} rx="3" fill="{COLORS["finished"]}"/>')

@@ -46,9 +46,8 @@ def get_train_job(sweep: SweepJob) -> TrainJob:
 def make_trial_job(sweep: SweepJob, values: Mapping[str, Any], trial_id: str) -> TrainJob:
     """The job of one trial: it evaluates only the sweep's metrics and registers no artifact."""
     wanted = {*sweep.objectives, *sweep.constraints}
-    tasks = [
-        dump(task) for task in sweep.job.evaluate.tasks if not task.needs_idle_machine and _produces_any(task, wanted)
-    ]
+    relevant = [task for task in sweep.job.evaluate.tasks if _produces_any(task, wanted)]
+    tasks = [dump(task) for task in relevant if not task.needs_idle_machine]
     changes = {"name": f"trial-{trial_id}", "output": None, "evaluate.tasks": tasks, "evaluate.base": False}
     job = with_values(get_train_job(sweep), values).changed(changes)
     return job.model_copy(update={"report_to": tuple(tracker.with_group(sweep.name) for tracker in job.report_to)})

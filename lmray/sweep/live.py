@@ -24,20 +24,17 @@ MAX_ROWS = 12
 
 
 def show_live_progress(folder: Path, job: SweepJob) -> AbstractContextManager[object]:
-    """Shows the progress of the sweep in `folder` during a block."""
     pace = EtaEstimator()
 
     def poll() -> ProgressState:
         return summarize_progress(job, read_trials(folder), pace)
 
+    def render() -> RenderableType:
+        return render_progress_table(job, read_trials(folder), pace)
+
     if not sys.stderr.isatty():
         return display_polled(poll)
-    console = Console(file=sys.stderr)
-    return Live(
-        console=console,
-        refresh_per_second=1,
-        get_renderable=lambda: render_progress_table(job, read_trials(folder), pace),
-    )
+    return Live(console=Console(file=sys.stderr), refresh_per_second=1, get_renderable=render)
 
 
 def summarize_progress(

@@ -77,7 +77,6 @@ def _to_cell(value: Any) -> Any:
 
 
 def log_table(job: SweepJob, trials: Sequence[Trial]) -> None:
-    """Logs the table of `trials`."""
     head, body = tabulate_trials(job, trials)
     widths = [max(len(line[column]) for line in (head, *body)) for column in range(len(head))]
     for line in (head, *body):

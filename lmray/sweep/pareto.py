@@ -37,7 +37,6 @@ def filter_eligible(job: SweepJob, trials: Sequence[Trial]) -> list[Trial]:
 
 
 def find_least_violating(job: SweepJob, trials: Sequence[Trial]) -> Trial | None:
-    """The finished trial with the smallest constraint violation."""
     finished = [trial for trial in trials if trial.state == "finished"]
     return min(finished, key=lambda trial: compute_violation(job, trial), default=None)
 

@@ -47,8 +47,7 @@ def _plot_key(axis: Axes, key: str, space: Space, trials: Sequence[Trial], metri
     choices = [] if is_range else [*dict.fromkeys(format_value(value) for value in (*(space.choice or ()), *tried))]
     axis.set_xlabel(key)
     axis.grid(alpha=0.25)
-    for side in ("top", "right"):
-        axis.spines[side].set_visible(False)
+    axis.spines[["top", "right"]].set_visible(False)
     if choices:
         axis.set_xticks(range(len(choices)), choices)
         axis.set_xlim(-0.5, len(choices) - 0.5)

@@ -84,7 +84,6 @@ def read_trials(folder: Path) -> tuple[Trial, ...]:
 
 
 def read_trial(folder: Path) -> Trial:
-    """The current state of the trial in `folder`."""
     events, stored = read_events(folder / "events.jsonl"), _read_optional_json(folder / TRIAL_FILE) or {}
     result, error = _read_optional_json(folder / RESULT_FILE), _read_optional_json(folder / ERROR_FILE) or {}
     last = {name: value for event in events for name, value in event.items() if "." in name}

@@ -6,17 +6,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from lmray.job import SweepJob
+from lmray.metrics import page
 from lmray.metrics.events import read_events
 from lmray.metrics.names import get_metric
-from lmray.metrics.page import (
-    Cell,
-    number_cell,
-    render_cards,
-    render_heading,
-    render_page,
-    render_paragraph,
-    render_table,
-)
+from lmray.metrics.page import Cell, number_cell
 from lmray.metrics.plots import extract_series, smooth
 from lmray.storage.files import write_atomic
 from lmray.sweep.baseline import describe_gain
@@ -49,40 +42,40 @@ STATE_LABELS = {"finished": "finished", "stopped": "stopped early", "failed": "f
 
 def write_report(path: Path, job: SweepJob, trials: Sequence[Trial]) -> None:
     """Writes the report of `trials`, which must be ranked."""
-    write_atomic(path, render_page(job.name, _render_body(path.parent, job, trials), style=STYLE))
+    write_atomic(path, page.render_page(job.name, _render_body(path.parent, job, trials), style=STYLE))
 
 
 def _render_body(folder: Path, job: SweepJob, trials: Sequence[Trial]) -> Iterator[str]:
     best, marks = pick_best(job, trials), _make_marks(job, trials)
-    yield render_heading(job.name, 1)
+    yield page.render_heading(job.name, 1)
     seconds = sum(trial.seconds for trial in trials) * job.job.resources.workers.max
-    yield render_paragraph(f"{len(trials)} trials, {human_seconds(seconds)} of worker time", "quiet")
+    yield page.render_paragraph(f"{len(trials)} trials, {human_seconds(seconds)} of worker time", "quiet")
     if best is not None:
-        yield render_cards((format_value(best.metrics.get(name)), name) for name in (*job.objectives, *job.constraints))
+        wanted = (*job.objectives, *job.constraints)
+        yield page.render_cards((format_value(best.metrics.get(name)), name) for name in wanted)
         settings = ", ".join(f"{key} {format_value(value)}" for key, value in best.values.items())
-        yield render_paragraph(f"Best: trial {best.id} with {settings}. To repeat it, run best.yaml from this folder.")
+        repeat = "To repeat it, run best.yaml from this folder."
+        yield page.render_paragraph(f"Best: trial {best.id} with {settings}. {repeat}")
     if (gain := describe_gain(job, trials)) is not None:
-        yield render_paragraph(gain)
+        yield page.render_paragraph(gain)
     yield _render_legend(trials)
     yield from _render_objectives(job, trials, marks)
-    yield render_heading("Parallel coordinates")
+    yield page.render_heading("Parallel coordinates")
     axes = [
         Axis.from_space(key, space, [trial.values[key] for trial in trials if key in trial.values])
         for key, space in job.space.items()
     ]
-    done = [trial for trial in trials if trial.state == "finished"]
-    for name in job.objectives:
-        axes.append(Axis.from_values(name, [trial.metrics[name] for trial in done if name in trial.metrics]))
+    axes += [_make_metric_axis(name, trials, name) for name in job.objectives]
     values = [[*(trial.values.get(key) for key in job.space), *_get_objectives(job, trial)] for trial in trials]
     yield draw_parallel_coordinates(axes, list(zip(marks, values, strict=True)))
     for name, shares in compute_importances(job, trials).items():
-        yield render_heading(f"Hyperparameter importance for {name}")
+        yield page.render_heading(f"Hyperparameter importance for {name}")
         yield draw_bars(shares)
     name, lines = _read_loss_curves(folder, trials)
     if any(lines):
-        yield render_heading("Loss curves")
+        yield page.render_heading("Loss curves")
         yield draw_curves(list(zip(marks, lines, strict=True)), label=f"{name}, nats/token")
-    yield render_heading("Trials")
+    yield page.render_heading("Trials")
     yield _render_table(job, trials)
     yield SCRIPT
 
@@ -104,20 +97,21 @@ def _render_objectives(job: SweepJob, trials: Sequence[Trial], marks: Sequence[T
     done = [(mark, trial) for mark, trial in zip(marks, trials, strict=True) if trial.state == "finished"]
     if not done:
         return
-    up = Axis.from_values(
-        _label_with_unit(first), [trial.metrics[first] for _, trial in done if first in trial.metrics]
-    )
-    yield render_heading(f"{first} and {' and '.join(others)}" if others else first)
+    up = _make_metric_axis(first, trials, _label_with_unit(first))
+    yield page.render_heading(f"{first} and {' and '.join(others)}" if others else first)
     for name in others:
-        across = Axis.from_values(
-            _label_with_unit(name), [trial.metrics[name] for _, trial in done if name in trial.metrics]
-        )
+        across = _make_metric_axis(name, trials, _label_with_unit(name))
         points = [(mark, trial.metrics.get(name), trial.metrics.get(first)) for mark, trial in done]
         yield draw_scatter(across, up, points, front=len(others) == 1)
     if not others:
         order = sorted(trial.id for trial in trials)
         points = [(mark, order.index(trial.id) + 1, trial.metrics.get(first)) for mark, trial in done]
         yield draw_scatter(Axis.from_values("trial", range(1, len(order) + 1)), up, points)
+
+
+def _make_metric_axis(name: str, trials: Sequence[Trial], label: str) -> Axis:
+    done = [trial.metrics for trial in trials if trial.state == "finished"]
+    return Axis.from_values(label, [metrics[name] for metrics in done if name in metrics])
 
 
 def _label_with_unit(name: str) -> str:
@@ -150,4 +144,5 @@ def _render_legend(trials: Sequence[Trial]) -> str:
 def _render_table(job: SweepJob, trials: Sequence[Trial]) -> str:
     head, body = tabulate_trials(job, trials)
     cells: list[list[str | Cell]] = [[*line[:3], *(number_cell(cell) for cell in line[3:])] for line in body]
-    return render_table(cells, [*head[:3], *(number_cell(cell) for cell in head[3:])], [trial.id for trial in trials])
+    header = [*head[:3], *(number_cell(cell) for cell in head[3:])]
+    return page.render_table(cells, header, [trial.id for trial in trials])

@@ -6,7 +6,6 @@ from lmray.config.search import SchedulerConfig
 
 
 def get_next_rung(scheduler: SchedulerConfig, step: int) -> int:
-    """The first rung after `step`."""
     rung = scheduler.grace_steps
     while rung <= step:
         rung *= scheduler.reduction_factor

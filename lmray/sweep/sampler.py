@@ -28,7 +28,6 @@ MAX_SAMPLES = 32
 """Number of samples drawn before the sampler gives up on finding an untried point."""
 METRIC_FIELDS = ("objectives", "constraints")
 MIN_FOR_IMPORTANCE = 4
-"""Minimum number of finished trials for computing importances."""
 
 
 def sample_next_values(job: SweepJob, trials: Sequence[Trial]) -> dict[str, Any] | None:
@@ -121,7 +120,6 @@ def _sample_halton(job: SweepJob, fixed: Mapping[str, Any], index: int) -> dict[
 
 
 def _get_quantile(space: Space, point: float) -> Any:
-    """The value of `space` at quantile `point`."""
     if space.values is not None and space.loginteger is None:
         return space.values[int(point * len(space.values))]
     low, high = space.bounds or (0.0, 0.0)
@@ -168,13 +166,10 @@ def _to_optuna_trials(job: SweepJob, trials: Sequence[Trial]) -> list[FrozenTria
     worst = [max(values) for values in zip(*finished, strict=True)]
     history = []
     for trial in trials:
+        cost = get_costs(job, trial) if trial.state == "finished" else None
         if job.stops_early and trial.state == "stopped":
             history.append(_to_optuna_trial(job, trial, [*job.space], None))
-        elif (
-            trial.state == "finished"
-            and (cost := get_costs(job, trial)) is not None
-            and not compute_violation(job, trial)
-        ):
+        elif cost is not None and not compute_violation(job, trial):
             history.append(_to_optuna_trial(job, trial, [*job.space], cost))
         elif worst:
             history.append(_to_optuna_trial(job, trial, [*job.space], worst))

@@ -87,7 +87,7 @@ class SearchState:
         self._end(trial_id, is_new=not report["replayed"])
 
     def record_failure(self, trial_id: str, *, is_oom: bool, is_last: bool) -> None:
-        """Records that the trial's worker raised or died. `is_final_output`: Tune does not retry it."""
+        """Records that the trial's worker raised or died. `is_last`: Tune does not retry it."""
         started, self._running[trial_id] = self._running[trial_id], time.monotonic()
         storage = self._trials.get_storage(trial_id)
         with storage.syncing_up(Retry()):

@@ -15,11 +15,9 @@ class TrialStore:
         self._is_shared = open_run_storage(sweep).is_shared
 
     def get_place(self, trial_id: str) -> str:
-        """The trial's location in the sweep's store."""
         return f"{self._prefix}/{trial_id}"
 
     def get_storage(self, trial_id: str) -> RunStorage:
-        """The trial's run storage."""
         return make_run_storage(open_store(self._place, retry=None), self.get_place(trial_id))
 
     def pull(self) -> None:

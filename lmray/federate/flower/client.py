@@ -50,10 +50,8 @@ def _here(head: Mapping[str, Any]) -> Any:
 
 @app.query()
 def name(message: Any, context: Any) -> Any:
-    """Replies with the site's name."""
-    return import_flower("app").Message(
-        to_record({"name": read_policy(os.environ[POLICY_VARIABLE]).site.name}), reply_to=message
-    )
+    policy = read_policy(os.environ[POLICY_VARIABLE])
+    return import_flower("app").Message(to_record({"name": policy.site.name}), reply_to=message)
 
 
 @app.query("means")

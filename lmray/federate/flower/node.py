@@ -35,7 +35,6 @@ def run_supernode(path: Path) -> NoReturn:
 
 
 def make_supernode_arguments(policy: SitePolicy) -> list[str]:
-    """Command-line arguments of `flower-supernode`."""
     link = policy.superlink
     arguments = ["--superlink", link.address, "--port", str(_find_free_port())]
     arguments += ["--insecure"] if link.is_local else []

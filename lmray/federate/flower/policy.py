@@ -57,9 +57,8 @@ class SitePolicy(Job):
         request = request or {}
         rounds = max(job.rounds, request.get("round", 1))
         steps = max(job.local_steps, request.get("ends", 0) - request.get("begins", 0))
-        unplanned = sorted(
-            {*request.get("changes", ()), *request.get("weights", {}).get(self.site.name, ())} - PLANNED_KEYS
-        )
+        overridden = {*request.get("changes", ()), *request.get("weights", {}).get(self.site.name, ())}
+        unplanned = sorted(overridden - PLANNED_KEYS)
         is_exposed = self.agrees.only_in_sums and not job.protect.secure_aggregation
         refusals = {
             f"trains model `{trained.model.source}`": trained.model.source not in self.agrees.models,

@@ -166,7 +166,7 @@ class Nodes:
 def setting_of(job: FederateJob, known: Iterable[Mapping[str, Any]]) -> FederationSetup:
     """The setup, from the sites' descriptions. Raises ConfigError for a site with a different model or tokenizer."""
     check_aggregator(job)
-    model, adapter = find_job_model(job.job), job.job.adapter
+    model = find_job_model(job.job)
     digest, capacities, base = compute_base_digest(job.job, model), list[SiteCapacity](), dict[str, Any]()
     for info in known:
         fields = info["means"] | {"site": Site(**info["means"]["site"])}
@@ -174,14 +174,13 @@ def setting_of(job: FederateJob, known: Iterable[Mapping[str, Any]]) -> Federati
             hint = f"`{job.job.model.source}` must have identical files at every site"
             raise ConfigError(f"site `{fields['site'].name}`", "has a different base model or tokenizer", hint=hint)
         capacities, base = [*capacities, SiteCapacity(**fields)], info["base"]
-    config: Any = adapter
+    adapter: Any = job.job.adapter
     tokenizer, layers = load_plain_tokenizer(job.job, model), read_adapted_shapes(job.job, model, steps=job.steps)
-    return FederationSetup(tuple(capacities), base, config.config_json(), tokenizer, layers, digest)
+    return FederationSetup(tuple(capacities), base, adapter.config_json(), tokenizer, layers, digest)
 
 
 @app.main()
 def main(grid: Any, context: Any) -> None:
-    """Runs the federation."""
     job = decode(FederateJob, Document("the federation", json.loads(context.run_config[JOB])))
     storage = open_run_storage(job)
     storage.pull()

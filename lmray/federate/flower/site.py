@@ -28,12 +28,10 @@ class SiteHandler:
     """Serves one federation with this site's data and hardware."""
 
     def __init__(self, policy: SitePolicy, job: FederateJob):
-        self.site, place = policy.site, open_store(policy.storage).location  # never the store that the job names
-        mode = make_aggregation_mode(job)
-        self.job = job.model_copy(update={"sites": (policy.site,), "superlink": None, "storage": place})
-        self.worker = SiteWorker(
-            get_site_place(self.job, policy.site.name), mode, memory_bytes=policy.site.memory_bytes
-        )
+        self.site, location = policy.site, open_store(policy.storage).location  # never the store that the job names
+        self.job = job.model_copy(update={"sites": (self.site,), "superlink": None, "storage": location})
+        place = get_site_place(self.job, self.site.name)
+        self.worker = SiteWorker(place, make_aggregation_mode(job), memory_bytes=self.site.memory_bytes)
 
     def describe(self, request: dict[str, Any], body: bytes) -> SiteReply:
         """The site's capacity and model digest, from which the coordinator plans."""
@@ -59,7 +57,5 @@ class SiteHandler:
         if not has_per_site_eval(self.job):
             problem = "was asked to evaluate on data that the federation specifies"
             raise ConfigError(f"site `{self.site.name}`", problem, allowed="`job.data.eval.split` of its own data")
-        tasks = self.job.job.evaluate.tasks
-        return self.worker.evaluate(
-            make_eval_job(self.job, self.site), EvalRequest(adapter=adapter, **request), tasks
-        ), b""
+        job, tasks = make_eval_job(self.job, self.site), self.job.job.evaluate.tasks
+        return self.worker.evaluate(job, EvalRequest(adapter=adapter, **request), tasks), b""

@@ -57,14 +57,14 @@ def submit(job: FederateJob, *, progress: bool = True) -> Result:
     storage = open_run_storage(job)
     storage.pull()
     check_federation(job, storage.folder)
-    placed = job.model_copy(update={"storage": open_store(job.storage).location})
+    resolved = job.model_copy(update={"storage": open_store(job.storage).location})
     assert job.superlink is not None
     for _ in range(MAX_SUBMISSIONS):
         if (done := read_finished_result(job, storage.folder)) is not None:
             return done
         _wait_for_server(job.superlink)
         with tempfile.TemporaryDirectory(prefix="lmray-flower-") as folder:
-            code = _run_app(placed, job.superlink, Path(folder), progress=progress)
+            code = _run_app(resolved, job.superlink, Path(folder), progress=progress)
         storage.refresh()
         if (done := read_finished_result(job, storage.folder)) is not None:
             return replace(done, status="succeeded")

@@ -33,8 +33,7 @@ from lmray.storage.retry import Retry
 from lmray.storage.store import open_store
 from lmray.sweep.jobs import check_sweep, get_train_job
 from lmray.sweep.pareto import pick_best
-from lmray.sweep.program import read_finished_result
-from lmray.sweep.program import run_sweep as sweep_program
+from lmray.sweep.program import read_finished_result, run_sweep
 from lmray.sweep.record import Trial, read_trials
 from lmray.sweep.search import Propose, SearchState
 from lmray.sweep.trials import TrialStore
@@ -68,9 +67,9 @@ def sweep(job: SweepJob, *, progress: bool = True, train: Program | None = None)
     storage = open_run_storage(job)
     storage.pull()
     check_sweep(job, storage.folder)
-    placed = job.model_copy(update={"storage": open_store(job.storage).location})  # a worker's default store may differ
+    resolved = job.model_copy(update={"storage": open_store(job.storage).location})  # a worker's default may differ
     if (done := read_finished_result(job, storage.folder)) is not None:
-        return SweepResult(*_get_fields(done), load_grid=lambda: _replay(placed))
+        return SweepResult(*_get_fields(done), load_grid=lambda: _replay(resolved))
     check_searcher(job)
     machines = () if joins_existing_cluster() else (get_local_machine(),)
     if machines:
@@ -82,16 +81,16 @@ def sweep(job: SweepJob, *, progress: bool = True, train: Program | None = None)
             if not machines:
                 machines = probe_machines(on_gpu=resources.gpus_per_worker > 0, resources=resources)
                 make_plan(get_train_job(job), machines=machines)
-            engine, gauges = TuneEngine(placed, machines, train), SweepGauges(job.name)
+            engine, gauges = TuneEngine(resolved, machines, train), SweepGauges(job.name)
 
         def report(trials: Sequence[Trial]) -> None:
             best = pick_best(job, trials)
             gauges.report([trial.state for trial in trials], best.metrics[next(iter(job.objectives))] if best else None)
 
         with storage.write_lock(), storage.syncing_up(Retry()), relay_worker_logs(storage.location):
-            result = sweep_program(placed, engine, progress=progress, on_change=report)
+            result = run_sweep(resolved, engine, progress=progress, on_change=report)
     grid = engine.grid if engine.grid is not None and len(engine.grid) == result.details["trials"] else None
-    return SweepResult(*_get_fields(result), load_grid=lambda: _replay(placed) if grid is None else grid)
+    return SweepResult(*_get_fields(result), load_grid=lambda: _replay(resolved) if grid is None else grid)
 
 
 class TuneEngine:
@@ -106,7 +105,7 @@ class TuneEngine:
         self.grid: tune.ResultGrid | None = None
         """Tune's result, as long as it agrees with the trial folders."""
 
-    def _to_needs(self, resources: Resources) -> ResourceRequest:
+    def _to_request(self, resources: Resources) -> ResourceRequest:
         return replace(to_request(resources), cpus=self._cpus)
 
     def make_proposer(self, log: Callable[[str], None]) -> Propose:
@@ -116,14 +115,13 @@ class TuneEngine:
         attributes = {"sweep": self._job, "machines": self._machines, "program": self._program}
         attributes |= {"default_cpus": self._cpus, "cwd": os.getcwd()}
         resources = self._job.job.resources  # trials of several workers report their own waiting
-        with nullcontext() if needs_ray_train(resources) else report_waiting(self._to_needs(resources)):
+        with nullcontext() if needs_ray_train(resources) else report_waiting(self._to_request(resources)):
             self.grid = tuner.fit(search, type("SweepTrial", (SweepTrial,), attributes))
 
     def evaluate(self, job: EvaluateJob, place: str) -> Result:
         self.grid, resources = None, job.resources
-        task: Any = ray.remote(**to_options(self._to_needs(resources)), max_retries=resources.max_failures)(
-            call_in_workdir
-        )
+        options = to_options(self._to_request(resources))
+        task: Any = ray.remote(**options, max_retries=resources.max_failures)(call_in_workdir)
         return ray.get(task.remote(os.getcwd(), _evaluate_here, job, place, self._cpus))
 
 
@@ -139,4 +137,4 @@ def _replay(job: SweepJob) -> tune.ResultGrid:
 
 
 def _get_fields(result: Result) -> tuple[Any, ...]:
-    return tuple(getattr(result, one.name) for one in fields(Result))
+    return tuple(getattr(result, entry.name) for entry in fields(Result))

@@ -74,7 +74,7 @@ class _TuneSearcher:
     def __init__(self, job: SweepJob, log: Callable[[str], None]):
         self._job, self._log, self._ids = job, log, map(str, count())
         self._searcher: Searcher | None = None
-        self._untold: dict[str, Values] = {}
+        self._pending: dict[str, Values] = {}
         """Values of the trials whose results the Searcher awaits, by suggestion id."""
         self._spare: list[tuple[str, Values]] = []
 
@@ -96,7 +96,7 @@ class _TuneSearcher:
             self._tell(trials)
             if (suggestion := self._spare.pop(0) if self._spare else self._ask()) is None:
                 return None
-            self._untold[suggestion[0]] = values = _decode(job, suggestion[1], fixed)
+            self._pending[suggestion[0]] = values = _decode(job, suggestion[1], fixed)
             if values not in tried:
                 return values
         return sample_next_values(job, trials)  # the Searcher only repeats itself
@@ -105,9 +105,7 @@ class _TuneSearcher:
         stored = [(point, trial) for trial in trials if (point := _encode(self._job, trial.values)) is not None]
         self._searcher = _make_searcher(self._job, [point for point, _ in stored], seed_offset=len(trials) - 1)
         if POINTS_ARGUMENT not in inspect.signature(type(self._searcher)).parameters:
-            self._log(
-                f"warning: the searcher takes no `{POINTS_ARGUMENT}`, so it does not learn from the trials so far"
-            )
+            self._log(f"warning: the searcher takes no `{POINTS_ARGUMENT}`, so it does not learn from earlier trials")
             return
         while stored and (suggestion := self._ask()) is not None:
             decoded = _decode(self._job, suggestion[1], {})
@@ -116,7 +114,7 @@ class _TuneSearcher:
                 self._spare.append(suggestion)
                 break
             stored.remove(match)
-            self._untold[suggestion[0]] = dict(match[1].values)
+            self._pending[suggestion[0]] = dict(match[1].values)
             self._tell(trials)
 
     def _ask(self) -> tuple[str, Values] | None:
@@ -129,18 +127,17 @@ class _TuneSearcher:
         Searcher avoids similar ones."""
         assert self._searcher is not None
         job = self._job
-        scored = [
-            trial for trial in trials if trial.state in ("finished", "stopped") and get_costs(job, trial) is not None
-        ]
+        ended = [trial for trial in trials if trial.state in ("finished", "stopped")]
+        scored = [trial for trial in ended if get_costs(job, trial) is not None]
         worst = {
             name: (max if mode == "min" else min)((trial.metrics[name] for trial in scored), default=0.0)
             for name, mode in job.objectives.items()
         }
-        for suggestion_id, values in list(self._untold.items()):
+        for suggestion_id, values in list(self._pending.items()):
             trial = next((trial for trial in trials if trial.values == values and trial.state != "unfinished"), None)
             if trial is None:
                 continue
-            del self._untold[suggestion_id]
+            del self._pending[suggestion_id]
             is_good = trial in scored and (trial.state == "stopped" or not compute_violation(job, trial))
             result = {**(trial.metrics if is_good else worst), "training_iteration": 1, "step": trial.step}
             self._searcher.on_trial_complete(suggestion_id, result if scored else None, error=not scored)
@@ -200,9 +197,9 @@ def _make_arguments(job: SweepJob, cls: type[Searcher], points: Sequence[Values]
         if point is None:
             raise ConfigError(f"search.args.{POINTS_ARGUMENT}", f"{values} is not in `space`", hint="widen `space`")
         points += [point] if point not in points else []
-    return arguments | (
-        {POINTS_ARGUMENT: [dict(entry) for entry in points]} if POINTS_ARGUMENT in parameters and points else {}
-    )
+    if POINTS_ARGUMENT in parameters and points:
+        arguments[POINTS_ARGUMENT] = [dict(entry) for entry in points]
+    return arguments
 
 
 def _import_searcher(name: str) -> type[Searcher]:

@@ -172,8 +172,8 @@ def trainable(job: TrainJob, *, report_steps: int | None = None) -> type[tune.Tr
         raise ConfigError("lmray.trainable", problem, allowed="a job of kind `train`", hint=hint)
     if report_steps is not None and report_steps < 1:
         raise ConfigError("lmray.trainable", f"`report_steps` is {report_steps}", allowed="1 or more")
-    placed = job.model_copy(update={"storage": open_store(job.storage).location})  # a worker's default store may differ
-    fields = {"job": placed, "report_steps": report_steps or job.train.eval_steps, "cwd": os.getcwd()}
+    resolved = job.model_copy(update={"storage": open_store(job.storage).location})  # a worker's default may differ
+    fields = {"job": resolved, "report_steps": report_steps or job.train.eval_steps, "cwd": os.getcwd()}
     return type("LmrayTrial", (JobTrial,), fields)
 
 
