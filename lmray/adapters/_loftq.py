@@ -24,8 +24,7 @@ from lmray.models.loading.sharded_load import open_weights
 @torch.no_grad()
 def init_loftq(adapted: Any) -> None:
     """Sets A and B of every 4-bit weight W so that (alpha / r) B A is the best rank-r approximation of W - NF4(W). W is
-    read from the model folder, one weight at a time. Unquantized layers are left unchanged. Raises ConfigError if no
-    layer is quantized."""
+    read from the model folder, one weight at a time. Raises ConfigError if no layer is quantized."""
     base = adapted.get_base_model()
     files = open_weights(Path(base.name_or_path))
     layers = {name: module for name, module in base.named_modules() if isinstance(module, LoraLayer)}

@@ -30,7 +30,6 @@ class PeftAdapter(Adapter):
 
     @abstractmethod
     def config(self) -> PeftConfig:
-        """The PEFT config."""
         raise NotImplementedError
 
     def config_for(self, model: Any) -> PeftConfig:
@@ -83,7 +82,6 @@ class PeftAdapter(Adapter):
 
 
 def get_attached_config(model: Any) -> PeftConfig:
-    """The PEFT config attached to `model`."""
     return model.peft_config[ADAPTER_NAME]
 
 

@@ -30,8 +30,5 @@ class Ia3(PeftAdapter):
     def config(self) -> IA3Config:
         if not self.target_modules:
             return IA3Config(task_type="CAUSAL_LM")
-        return IA3Config(
-            target_modules=list(self.target_modules),
-            feedforward_modules=list(self.feedforward_modules),
-            task_type="CAUSAL_LM",
-        )
+        targets, feedforward = list(self.target_modules), list(self.feedforward_modules)
+        return IA3Config(target_modules=targets, feedforward_modules=feedforward, task_type="CAUSAL_LM")

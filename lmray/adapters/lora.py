@@ -179,8 +179,8 @@ class Lora(PeftAdapter):
         return {name.replace(infix, ""): parameter for name, parameter in model.named_parameters() if ".lora_" in name}
 
     def _apply_freeze_a(self, adapted: torch.nn.Module) -> torch.nn.Module:
-        for name, parameter in adapted.named_parameters() if self.freeze_a else ():
-            if ".lora_A." in name:
+        for name, parameter in adapted.named_parameters():
+            if self.freeze_a and ".lora_A." in name:
                 parameter.requires_grad_(False)
         return adapted
 
@@ -234,7 +234,6 @@ class Lora(PeftAdapter):
 
 
 def _get_rank_dim(name: str) -> int:
-    """The rank dimension of a factor."""
     return 0 if "lora_A" in name else 1
 
 

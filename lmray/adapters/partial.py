@@ -35,11 +35,10 @@ class Partial(FullModelAdapter):
 
     def attach(self, model: torch.nn.Module, *, seed: int) -> torch.nn.Module:
         selected = self._select_by_name(model) if self.train_layers else self._select_last_layers(model)
-        chosen = {id(parameter): parameter for parameter in selected}
         if self._has_new_head:
             pretrained: Any = model
-            chosen |= {id(parameter): parameter for parameter in pretrained.get_output_embeddings().parameters()}
-        return self._unfreeze(model, list(chosen.values()))
+            selected += pretrained.get_output_embeddings().parameters()
+        return self._unfreeze(model, selected)
 
     def _select_last_layers(self, model: torch.nn.Module) -> list[torch.nn.Parameter]:
         layers = find_decoder_layer_list(model)
@@ -49,15 +48,15 @@ class Partial(FullModelAdapter):
 
     def _select_by_name(self, model: torch.nn.Module) -> list[torch.nn.Parameter]:
         parameters = dict(model.named_parameters(remove_duplicate=False))
-        chosen = {}
+        selected = []
         for pattern in self.train_layers:
-            matched = {id(parameter): parameter for name, parameter in parameters.items() if _matches(name, pattern)}
+            matched = [parameter for name, parameter in parameters.items() if _matches(name, pattern)]
             if not matched:
                 modules = [name for name, _ in model.named_modules()]
                 hint = did_you_mean(pattern, [*modules, *parameters]) or "`*` is a wildcard: `*.mlp`"
                 raise ConfigError("adapter.train_layers", f"`{pattern}` matches no weight of the model", hint=hint)
-            chosen |= matched
-        return list(chosen.values())
+            selected += matched
+        return selected
 
 
 def _matches(name: str, pattern: str) -> bool:

@@ -18,7 +18,7 @@ class Architecture:
 
     model_type: str
     class_prefix: str | None = None
-    """Prefix of its `transformers` class names (`LlamaToolFormat` in `LlamaAttention`), where a feature matches on them."""
+    """Prefix of its `transformers` class names (`Llama` in `LlamaAttention`), where a feature matches on them."""
     fused_kernels: bool = False
     """LoRA training can use lmray's fused CPU kernels."""
     liger_kernels: bool = False
@@ -79,7 +79,6 @@ def list_model_types(feature: Feature) -> tuple[str, ...]:
 
 
 def list_class_prefixes(feature: Feature) -> tuple[str, ...]:
-    """The `transformers` class name prefixes of the architectures that support `feature`."""
     return tuple(row.class_prefix for row in _ROWS if row.class_prefix and getattr(row, feature))
 
 

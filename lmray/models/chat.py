@@ -47,11 +47,8 @@ class ChatSettings:
         """The settings in job file syntax."""
         shown = None if self.template is None else self.template if is_template_name(self.template) else "FILE.jinja"
         fields = {"chat_template": shown, "add_tokens": f"[{', '.join(map(repr, self.tokens))}]" if self.tokens else ""}
-        fields |= {
-            name: json.dumps(value, ensure_ascii=False)
-            for name, value in self.to_record().items()
-            if name not in fields
-        }
+        others = {name: value for name, value in self.to_record().items() if name not in fields}
+        fields |= {name: json.dumps(value, ensure_ascii=False) for name, value in others.items()}
         return ", ".join(f"{name}: {value}" for name, value in fields.items() if value)
 
     @property
@@ -81,8 +78,7 @@ def is_template_name(template: str) -> bool:
 
 
 def read_template(value: str) -> str:
-    """Returns a template name as it is, and a file's text, so that workers need no file. Raises ValueError
-    otherwise."""
+    """A template name as it is, or a file's text, so that workers need no file. Raises ValueError otherwise."""
     if is_template_name(value) or "{{" in value or "{%" in value:
         return value
     names = ", ".join(TEMPLATES.names())

@@ -39,7 +39,6 @@ class HeteroConfig(MistralConfig):
 
     @property
     def mlp_widths(self) -> list[int]:
-        """The intermediate size of each layer."""
         return [block["ffn"]["intermediate_size"] for block in self.block_configs or ()]
 
 
@@ -80,7 +79,6 @@ def make_block_configs(widths: Sequence[int], heads_per_group: int) -> list[dict
 
 
 def _check_block_configs(config: Any) -> None:
-    """Raises ValueError for unsupported DeciLM variants."""
     blocks = config.block_configs
     if len(blocks) != config.num_hidden_layers:
         raise ValueError(f"`block_configs` has {len(blocks)} layers instead of {config.num_hidden_layers}")
@@ -91,6 +89,5 @@ def _check_block_configs(config: Any) -> None:
         if attention.get("n_heads_in_group") != heads or not isinstance(width, int) or width < 1:
             raise ValueError(f"`block_configs` of layer {number} is not supported; allowed: {SUPPORTED_VARIANT}")
         if any(part.get(name) for part in (attention, ffn) for name in ("no_op", "replace_with_linear")):
-            raise ValueError(
-                f"`block_configs` of layer {number} has no attention or no MLP; allowed: {SUPPORTED_VARIANT}"
-            )
+            found = f"`block_configs` of layer {number} has no attention or no MLP"
+            raise ValueError(f"{found}; allowed: {SUPPORTED_VARIANT}")

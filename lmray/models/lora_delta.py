@@ -55,7 +55,6 @@ def _get_scale(layer: str, rank: int, config: Mapping[str, Any]) -> float:
 
 
 def read_deltas(folder: Path) -> dict[str, LowRank]:
-    """The deltas of the adapter in `folder`."""
     config = json.loads((folder / CONFIG).read_text(encoding="utf-8"))
     return scale_factors(parse_factors(load_file(folder / WEIGHTS), str(folder / WEIGHTS)), config)
 
@@ -77,18 +76,15 @@ def write_deltas(folder: Path, deltas: LoraDeltas, config: Mapping[str, Any]) ->
 
 def serialize_deltas(deltas: LoraDeltas, dtype: torch.dtype = torch.float32) -> bytes:
     """The deltas as safetensors bytes in `dtype`, for sending."""
-    sides = {
-        f"{layer}.{side}": tensor for layer, delta in deltas.items() for side, tensor in zip("BA", delta, strict=True)
-    }
+    sides = {f"{layer}.{side}": delta[index] for layer, delta in deltas.items() for index, side in enumerate("BA")}
     return save({name: tensor.detach().to("cpu", dtype).contiguous() for name, tensor in sides.items()})
 
 
 def deserialize_deltas(content: bytes) -> dict[str, LowRank]:
     """The inverse of `serialize_deltas`; empty for empty `content`."""
     tensors = {name: tensor.float() for name, tensor in load(content).items()} if content else {}
-    return {
-        name[:-2]: LowRank(tensor, tensors[f"{name[:-2]}.A"]) for name, tensor in tensors.items() if name[-1] == "B"
-    }
+    layers = [name.removesuffix(".B") for name in tensors if name.endswith(".B")]
+    return {layer: LowRank(tensors[f"{layer}.B"], tensors[f"{layer}.A"]) for layer in layers}
 
 
 def compute_delta_norm(deltas: LoraDeltas) -> float:
@@ -108,9 +104,8 @@ def apply_deltas(model: torch.nn.Module, deltas: LoraDeltas) -> None:
         try:
             module: Any = model.get_submodule(layer)
         except AttributeError:
-            raise ArtifactError(
-                f"layer `{layer}`", "is not in the model", hint="was it trained on another model?"
-            ) from None
+            hint = "was it trained on another model?"
+            raise ArtifactError(f"layer `{layer}`", "is not in the model", hint=hint) from None
         if not module.weight.is_floating_point():
             module.register_forward_hook(_make_delta_hook(delta, module.weight.device))
             continue

@@ -14,9 +14,7 @@ from peft.utils.other import AuxiliaryTrainingWrapper
 from torch import nn
 
 PEFT_WRAPPERS = (BaseTunerLayer, AuxiliaryTrainingWrapper)
-"""PEFT's wrapper classes."""
 NUM_PROBE_TOKENS = 24
-"""Number of tokens on which the two models are compared."""
 TOLERANCE = 1e-3
 """Maximum logit difference, relative to the largest logit: both models are float32, but sum in a different order."""
 
@@ -72,7 +70,6 @@ def _untie(model: Any) -> None:
 
 
 def _unwrap(module: Any) -> Any:
-    """The module inside PEFT's wrappers."""
     while isinstance(module, PEFT_WRAPPERS):
         module = module.get_base_layer() if isinstance(module, BaseTunerLayer) else module.original_module
     return module

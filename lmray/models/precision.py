@@ -73,7 +73,6 @@ def get_compute_dtype(model: Any) -> torch.dtype:
 
 
 def get_stored_dtype(config: Any) -> torch.dtype:
-    """The dtype of the saved weights, according to `config`."""
     return config.get_text_config().dtype or torch.float32
 
 

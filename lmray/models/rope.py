@@ -88,10 +88,8 @@ class RopeScaling(Config):
 
     def parameters(self) -> dict[str, Any]:
         """The fields of this type, with defaults filled in; None if the value comes from the model's config."""
-        values = {name: getattr(self, name) for name in FIELDS_BY_TYPE[self.rope_type]}
-        filled = {
-            name: FIELDS_BY_TYPE[self.rope_type][name] if value is None else value for name, value in values.items()
-        }
+        defaults = FIELDS_BY_TYPE[self.rope_type]
+        filled = defaults | {name: value for name in defaults if (value := getattr(self, name)) is not None}
         return {"rope_type": self.rope_type, "factor": self.factor, **filled}
 
     def apply(self, config: Any) -> None:

@@ -22,7 +22,6 @@ from lmray.models.quiet import quiet
 from lmray.models.rope import RopeScaling
 
 DTYPE_BYTES = {"float32": 4, "bfloat16": 2}
-"""Bytes per element."""
 
 
 @dataclass(frozen=True)
@@ -70,7 +69,6 @@ class ModelShape:
     has_linear_head: bool
     """Whether the logits come straight from a linear head, which allows the chunked loss."""
     trained_shapes: tuple[tuple[int, ...], ...] = ()
-    """Shapes of the trainable parameters."""
     trained_head: int = 0
     """Trainable parameters of that linear head."""
     adapted: tuple[AdaptedLinear, ...] = ()
@@ -94,7 +92,6 @@ class ModelShape:
         return (self.trained - self.added) / self.base
 
     def kv_cache_bytes(self, dtype: str, *, rows: int, tokens: int) -> int:
-        """KV cache size for `rows` sequences of `tokens` tokens."""
         return 2 * self.layers * self.key_value_width * DTYPE_BYTES[dtype] * rows * tokens
 
 
@@ -148,7 +145,7 @@ def read_shape(
         attention=model.config._attn_implementation or "eager",
         num_checkpointable_layers=len(find_decoder_layers(model)),
         has_linear_head=head is not None,
-        trained_shapes=tuple(tuple(parameter.shape) for parameter in model.parameters() if parameter.requires_grad),
+        trained_shapes=tuple(tuple(parameter.shape) for parameter in trained),
         trained_head=0 if head is None else sum(p.numel() for p in head.parameters() if p.requires_grad),
         adapted=_list_adapted_layers(model, embeddings),
         trained_norms=sum(p.numel() for name, p in model.named_parameters() if _is_trained_norm(name, p)),
@@ -179,7 +176,6 @@ def _check_weights(folder: Path, model: Any) -> None:
 
 
 def _list_embeddings(model: Any) -> list[Any]:
-    """The input and output embeddings."""
     return [module for module in (model.get_input_embeddings(), model.get_output_embeddings()) if module is not None]
 
 
@@ -192,17 +188,13 @@ def _list_adapted_layers(model: torch.nn.Module, embeddings: Container[int]) -> 
     embedding weights, which save no per-token activations."""
     layers = []
     for name, module in model.named_modules():
-        if (
-            isinstance(module, torch.nn.Linear)
-            and module.weight.requires_grad
-            and id(module.weight) not in embeddings
-            and "lora_" not in name
-        ):
+        is_trained_linear = isinstance(module, torch.nn.Linear) and module.weight.requires_grad
+        linear: Any = module
+        if is_trained_linear and id(linear.weight) not in embeddings and "lora_" not in name:
             layers.append(AdaptedLinear(name, module.in_features, module.out_features, r=0, dropout=False))
         for side in getattr(module, "lora_A", {}).values():
             dropouts = getattr(module, "lora_dropout", {}).values()
             dropout = any(not isinstance(layer, torch.nn.Identity) for layer in dropouts)
-            linear: Any = module
             rank = getattr(side, "out_features", len(side) if isinstance(side, torch.nn.Parameter) else 0)
             layers.append(AdaptedLinear(name, linear.in_features, linear.out_features, r=rank, dropout=dropout))
     return tuple(layers)

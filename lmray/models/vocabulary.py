@@ -47,7 +47,7 @@ class Vocabulary(Config):
 
 
 def compare_vocabularies(tokenizer: Any, base: Any, *, stop_token_ids: tuple[int, ...], rows: int) -> Vocabulary:
-    """The additions of `tokenizer` over `base`, among ids below `rows`. `get_stop_token_ids`: the base model's."""
+    """The additions of `tokenizer` over `base`, among ids below `rows`. `stop_token_ids`: the base model's."""
     known = base.get_vocab()
     added = tuple(
         Token(id=id, content=token.content, **{name: getattr(token, name) for name in FLAGS})

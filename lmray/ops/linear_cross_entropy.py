@@ -15,6 +15,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 import torch
+from torch import Tensor
 from torch.autograd.function import once_differentiable
 
 IGNORE_INDEX = -100
@@ -24,18 +25,17 @@ CHUNK_BYTES = {"cpu": 32 * 2**20, "cuda": 512 * 2**20}
 
 
 def get_chunk_rows(num_vocabulary: int, device: str) -> int:
-    """Rows per chunk on `device` (`cpu`, `cuda`)."""
     return max(1, CHUNK_BYTES.get(device, CHUNK_BYTES["cuda"]) // (4 * num_vocabulary))
 
 
 def linear_cross_entropy_sum(
-    hidden_ND: torch.Tensor,
-    weight_VD: torch.Tensor,
-    targets_N: torch.Tensor,
-    bias_V: torch.Tensor | None = None,
+    hidden_ND: Tensor,
+    weight_VD: Tensor,
+    targets_N: Tensor,
+    bias_V: Tensor | None = None,
     *,
     num_chunk_rows: int | None = None,
-) -> torch.Tensor:
+) -> Tensor:
     """Summed negative log-likelihood in nats of `targets_N` under the logits `hidden @ weight.T + bias`, a float32
     scalar. Rows with target IGNORE_INDEX are skipped. Matmuls run in the weight's dtype, sums in float32."""
     rows = num_chunk_rows or get_chunk_rows(len(weight_VD), weight_VD.device.type)
@@ -43,13 +43,13 @@ def linear_cross_entropy_sum(
 
 
 def linear_cross_entropy_unreduced(
-    hidden_ND: torch.Tensor,
-    weight_VD: torch.Tensor,
-    targets_N: torch.Tensor,
-    bias_V: torch.Tensor | None = None,
+    hidden_ND: Tensor,
+    weight_VD: Tensor,
+    targets_N: Tensor,
+    bias_V: Tensor | None = None,
     *,
     num_chunk_rows: int | None = None,
-) -> torch.Tensor:
+) -> Tensor:
     """Per-row losses, (N,), differentiable in `hidden_ND` only. The backward pass recomputes the logits, because each
     row's upstream gradient is not known earlier."""
     rows = num_chunk_rows or get_chunk_rows(len(weight_VD), weight_VD.device.type)
@@ -58,20 +58,20 @@ def linear_cross_entropy_unreduced(
 
 @torch.no_grad()
 def linear_cross_entropy_per_token(
-    hidden_ND: torch.Tensor,
-    weight_VD: torch.Tensor,
-    targets_N: torch.Tensor,
-    bias_V: torch.Tensor | None = None,
+    hidden_ND: Tensor,
+    weight_VD: Tensor,
+    targets_N: Tensor,
+    bias_V: Tensor | None = None,
     *,
     num_chunk_rows: int | None = None,
-) -> torch.Tensor:
+) -> Tensor:
     """Per-row losses, (N,), without gradient."""
     return linear_cross_entropy_unreduced(hidden_ND, weight_VD, targets_N, bias_V, num_chunk_rows=num_chunk_rows)
 
 
 def _iterate_chunks(
-    hidden_ND: torch.Tensor, weight_VD: torch.Tensor, bias_V: torch.Tensor | None, targets: Sequence[torch.Tensor]
-) -> Iterator[tuple[slice, torch.Tensor, torch.Tensor, torch.Tensor]]:
+    hidden_ND: Tensor, weight_VD: Tensor, bias_V: Tensor | None, targets: Sequence[Tensor]
+) -> Iterator[tuple[slice, Tensor, Tensor, Tensor]]:
     """Per chunk: its slice, its losses (M,), e - s [i = t] (M, V), and 1 / s (M, 1), which is 0 for ignored rows."""
     with torch.autocast(hidden_ND.device.type, enabled=False):
         stop = 0
@@ -87,7 +87,7 @@ def _iterate_chunks(
             yield rows, losses_M, exp_MV, valid_M1 / sum_M1
 
 
-def _shift_logits(hidden_MD: torch.Tensor, weight_VD: torch.Tensor, bias_V: torch.Tensor | None) -> torch.Tensor:
+def _shift_logits(hidden_MD: Tensor, weight_VD: Tensor, bias_V: Tensor | None) -> Tensor:
     """l - m in float32."""
     logits_MV = torch.mm(hidden_MD, weight_VD.T) if bias_V is None else torch.addmm(bias_V, hidden_MD, weight_VD.T)
     max_M1 = logits_MV.amax(-1, keepdim=True)
@@ -97,12 +97,8 @@ def _shift_logits(hidden_MD: torch.Tensor, weight_VD: torch.Tensor, bias_V: torc
 class _LinearCrossEntropy(torch.autograd.Function):
     @staticmethod
     def forward(
-        ctx: Any,
-        hidden_ND: torch.Tensor,
-        weight_VD: torch.Tensor,
-        bias_V: torch.Tensor | None,
-        targets: Sequence[torch.Tensor],
-    ) -> torch.Tensor:
+        ctx: Any, hidden_ND: Tensor, weight_VD: Tensor, bias_V: Tensor | None, targets: Sequence[Tensor]
+    ) -> Tensor:
         needs_dhidden, needs_dweight, needs_dbias, *_ = ctx.needs_input_grad
         loss = hidden_ND.new_zeros((), dtype=torch.float32)
         dhidden_ND = torch.empty_like(hidden_ND) if needs_dhidden else None
@@ -123,7 +119,7 @@ class _LinearCrossEntropy(torch.autograd.Function):
 
     @staticmethod
     @once_differentiable
-    def backward(ctx: Any, *grads: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
+    def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
         dhidden_ND, dweight_VD, dbias_V = ctx.saved_tensors
         weight_type, bias_type = ctx.types
         return (
@@ -137,19 +133,15 @@ class _LinearCrossEntropy(torch.autograd.Function):
 class _UnreducedCrossEntropy(torch.autograd.Function):
     @staticmethod
     def forward(
-        ctx: Any,
-        hidden_ND: torch.Tensor,
-        weight_VD: torch.Tensor,
-        bias_V: torch.Tensor | None,
-        targets: Sequence[torch.Tensor],
-    ) -> torch.Tensor:
+        ctx: Any, hidden_ND: Tensor, weight_VD: Tensor, bias_V: Tensor | None, targets: Sequence[Tensor]
+    ) -> Tensor:
         ctx.save_for_backward(hidden_ND, weight_VD, bias_V)
         ctx.targets = targets
         return torch.cat([losses_M for _, losses_M, _, _ in _iterate_chunks(hidden_ND, weight_VD, bias_V, targets)])
 
     @staticmethod
     @once_differentiable
-    def backward(ctx: Any, *grads: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
+    def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
         (hidden_ND, weight_VD, bias_V), (grad_N,) = ctx.saved_tensors, grads
         dhidden_ND = torch.empty_like(hidden_ND)
         for rows, _, dlogits_MV, inv_sum_M1 in _iterate_chunks(hidden_ND, weight_VD, bias_V, ctx.targets):

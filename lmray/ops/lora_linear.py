@@ -89,17 +89,16 @@ class _LoraLinear(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, *grads: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
-        (dy_NO,) = grads
-        (x_NI, u_NR), group = ctx.saved_tensors, ctx.group
+        (x_NI, u_NR), (dy_NO,), group = ctx.saved_tensors, grads, ctx.group
         du_NR = torch.mm(dy_NO, group.block_diag_OR)
         dx_NI = None
         if ctx.needs_input_grad[0]:
             dx_NI = torch.mm(dy_NO, group.stacked_MI[: group.num_outputs])
             dx_NI.addmm_(du_NR, group.stacked_MI[group.num_outputs :])
-        da_RI, dspread_OR = torch.mm(du_NR.T, x_NI), torch.mm(dy_NO.T, u_NR)
+        da_RI, dblock_diag_OR = torch.mm(du_NR.T, x_NI), torch.mm(dy_NO.T, u_NR)
         factors: list[torch.Tensor] = []
         row = rank = 0
         for size, width, scale in zip(group.sizes, group.ranks, group.scales, strict=True):
-            factors += [da_RI[rank : rank + width], dspread_OR[row : row + size, rank : rank + width] * scale]
+            factors += [da_RI[rank : rank + width], dblock_diag_OR[row : row + size, rank : rank + width] * scale]
             row, rank = row + size, rank + width
         return dx_NI, None, *(grad.to(dtype) for grad, dtype in zip(factors, ctx.types, strict=True))

@@ -29,7 +29,6 @@ _SUM = 0
 
 
 def count_slots(rank: int) -> int:
-    """Number of slots that an adapter of this rank occupies."""
     return -(-rank // SLOT_RANK)
 
 
@@ -215,5 +214,4 @@ def _sum_bags(rows: torch.Tensor, indices: torch.Tensor, offsets: torch.Tensor, 
 
 
 def _append_slots(stacked: torch.Tensor, count: int) -> torch.Tensor:
-    """Appends `count` zeroed slots."""
     return torch.cat([stacked, stacked.new_zeros(count, *stacked.shape[1:])])

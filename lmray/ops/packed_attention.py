@@ -11,13 +11,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import accumulate
 from typing import Any
 
 import torch
 
 MIN_LENGTH_RATIO = 0.7
 """An example shorter than this fraction of its group's longest starts a new group."""
-
 LENGTH_MULTIPLE = 16
 """Group lengths are rounded up to a multiple of this, so that the kernel sees few shapes."""
 MAX_FLOAT32_BACKWARD_TOKENS = 384
@@ -41,9 +41,7 @@ class LengthGroup:
 
 def make_length_groups(lengths: Sequence[int], device: torch.device | str = "cpu") -> tuple[LengthGroup, ...]:
     """Groups packed examples by length; `lengths` is in packing order."""
-    starts = [0]
-    for length in lengths:
-        starts.append(starts[-1] + length)
+    starts = [0, *accumulate(lengths)]
     groups: list[list[int]] = []
     for index in sorted(range(len(lengths)), key=lambda index: -lengths[index]):
         if not groups or lengths[index] < MIN_LENGTH_RATIO * lengths[groups[-1][0]]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from math import prod
 from typing import ClassVar
 
-import torch
+from torch.optim import Optimizer
 
 from lmray.optim.base import OptimizerConfig, ParamGroups, Shapes, split_weight_decay
 
@@ -27,9 +27,7 @@ class BitsandbytesOptimizer(OptimizerConfig):
     library_class: ClassVar[str]
     """Its class name in `bitsandbytes.optim`."""
 
-    def make_optimizer(
-        self, groups: ParamGroups, *, learning_rate: float, weight_decay: float
-    ) -> torch.optim.Optimizer:
+    def make_optimizer(self, groups: ParamGroups, *, learning_rate: float, weight_decay: float) -> Optimizer:
         from bitsandbytes import optim  # type: ignore[import-not-found]
 
         return getattr(optim, self.library_class)(split_weight_decay(groups, weight_decay), lr=learning_rate)

@@ -56,12 +56,9 @@ class ProjectedOptimizer(OptimizerConfig):
 
 
 def register_projector_hooks(
-    optimizer: torch.optim.Optimizer,
-    make: Callable[..., Any],
-    names: Sequence[str],
+    optimizer: torch.optim.Optimizer, make: Callable[..., Any], names: Sequence[str]
 ) -> torch.optim.Optimizer:
-    """Makes the optimizer's `state_dict` hold the projectors' attributes `names` instead of the objects; `make`
-    rebuilds them on load.
+    """Makes the `state_dict` hold the projectors' attributes `names`, not the objects; `make` rebuilds them on load.
 
     A projection is a slice of a column-major LAPACK result. After each step it is copied to a contiguous tensor, the
     layout it has in a checkpoint: matmuls on another layout may round differently, so a resumed run would diverge from
@@ -87,9 +84,7 @@ def register_projector_hooks(
                     vars(param_state["projector"]).update(values)
 
     def compact_projectors(stepped: torch.optim.Optimizer, *_: Any) -> None:
-        for projector in (
-            param_state["projector"] for param_state in stepped.state.values() if "projector" in param_state
-        ):
+        for projector in (state["projector"] for state in stepped.state.values() if "projector" in state):
             for name in names:
                 setattr(projector, name, _compact(getattr(projector, name)))
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from math import prod
 
-import torch
+from torch.optim import Optimizer
 from transformers.optimization import Adafactor as _Adafactor
 
 from lmray.optim.base import OptimizerConfig, ParamGroups, Shapes, split_weight_decay
@@ -18,9 +18,7 @@ from lmray.optim.base import OptimizerConfig, ParamGroups, Shapes, split_weight_
 class Adafactor(OptimizerConfig):
     """Adafactor: adaptive learning rates with almost no optimizer state."""
 
-    def make_optimizer(
-        self, groups: ParamGroups, *, learning_rate: float, weight_decay: float
-    ) -> torch.optim.Optimizer:
+    def make_optimizer(self, groups: ParamGroups, *, learning_rate: float, weight_decay: float) -> Optimizer:
         split = split_weight_decay(groups, weight_decay)
         return _Adafactor(split, lr=learning_rate, scale_parameter=False, relative_step=False)
 

@@ -6,7 +6,7 @@ Differs from the paper in: nothing; weight decay is multiplied by the learning r
 
 from __future__ import annotations
 
-import torch
+from torch.optim import AdamW, Optimizer
 
 from lmray.optim.base import OptimizerConfig, ParamGroups, Shapes, count_elements, split_weight_decay
 
@@ -16,10 +16,8 @@ class AdamwTorch(OptimizerConfig):
 
     elementwise = True
 
-    def make_optimizer(
-        self, groups: ParamGroups, *, learning_rate: float, weight_decay: float
-    ) -> torch.optim.Optimizer:
-        return torch.optim.AdamW(split_weight_decay(groups, weight_decay), lr=learning_rate, fused=True)
+    def make_optimizer(self, groups: ParamGroups, *, learning_rate: float, weight_decay: float) -> Optimizer:
+        return AdamW(split_weight_decay(groups, weight_decay), lr=learning_rate, fused=True)
 
     def state_bytes(self, shapes: Shapes) -> int:
         return 8 * count_elements(shapes)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any, ClassVar
 
-import torch
+from torch.optim import Optimizer
 
 from lmray.optim._projected import ProjectedOptimizer, register_projector_hooks
 from lmray.optim.base import ParamGroups
@@ -20,9 +20,7 @@ class ApolloAdamw(ProjectedOptimizer):
     packages = ("apollo_torch", "bitsandbytes")
     options: ClassVar[dict[str, Any]] = {"proj": "random", "proj_type": "std", "scale_type": "channel"}
 
-    def make_optimizer(
-        self, groups: ParamGroups, *, learning_rate: float, weight_decay: float
-    ) -> torch.optim.Optimizer:
+    def make_optimizer(self, groups: ParamGroups, *, learning_rate: float, weight_decay: float) -> Optimizer:
         from apollo_torch.apollo import AdamW  # type: ignore[import-not-found]
         from apollo_torch.random_projector import GradientProjector  # type: ignore[import-not-found]
 

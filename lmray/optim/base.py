@@ -16,7 +16,7 @@ from lmray.errors import ConfigError
 from lmray.libraries import is_installed
 
 if TYPE_CHECKING:
-    import torch
+    from torch.optim import Optimizer
 
 Shapes = Sequence[tuple[int, ...]]
 """Shapes of the trainable parameters."""
@@ -47,9 +47,7 @@ class OptimizerConfig(ComponentConfig):
                 raise ConfigError("train.optim", f"`{self.name}` needs the package `{package}`", hint=hint)
 
     @abstractmethod
-    def make_optimizer(
-        self, groups: ParamGroups, *, learning_rate: float, weight_decay: float
-    ) -> torch.optim.Optimizer:
+    def make_optimizer(self, groups: ParamGroups, *, learning_rate: float, weight_decay: float) -> Optimizer:
         """Builds the optimizer. Weight decay applies to matrices only; see `split_weight_decay`."""
         raise NotImplementedError
 
@@ -73,8 +71,7 @@ def count_elements(shapes: Shapes) -> int:
     return sum(map(prod, shapes))
 
 
-def use_averaged_weights(optimizer: torch.optim.Optimizer, average: bool) -> None:
+def use_averaged_weights(optimizer: Optimizer, average: bool) -> None:
     """Switches a schedule-free optimizer's weights to the average or back; a no-op for other optimizers."""
-    switch = getattr(optimizer, "eval" if average else "train", None)
-    if switch is not None:
+    if (switch := getattr(optimizer, "eval" if average else "train", None)) is not None:
         switch()

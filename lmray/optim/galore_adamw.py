@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from typing import Annotated, Any, ClassVar
 
-import torch
 from pydantic import Field
+from torch.optim import Optimizer
 
 from lmray.optim._projected import ProjectedOptimizer, register_projector_hooks
 from lmray.optim.base import ParamGroups
@@ -24,9 +24,7 @@ class GaloreAdamw(ProjectedOptimizer):
     scale: Annotated[float, Field(gt=0.0)] = 0.25
     """Scale factor of the projected update: the paper's alpha."""
 
-    def make_optimizer(
-        self, groups: ParamGroups, *, learning_rate: float, weight_decay: float
-    ) -> torch.optim.Optimizer:
+    def make_optimizer(self, groups: ParamGroups, *, learning_rate: float, weight_decay: float) -> Optimizer:
         from galore_torch.adamw import AdamW  # type: ignore[import-not-found]
         from galore_torch.galore_projector import GaLoreProjector  # type: ignore[import-not-found]
 

@@ -11,6 +11,7 @@ from typing import Annotated, Any
 
 import torch
 from pydantic import Field
+from torch.optim import Optimizer
 
 from lmray.optim.base import OptimizerConfig, ParamGroups, Shapes, count_elements, split_weight_decay
 
@@ -21,9 +22,7 @@ class Muon(OptimizerConfig):
     momentum: Annotated[float, Field(ge=0.0, lt=1.0)] = 0.95
     """Momentum coefficient of the matrix updates."""
 
-    def make_optimizer(
-        self, groups: ParamGroups, *, learning_rate: float, weight_decay: float
-    ) -> torch.optim.Optimizer:
+    def make_optimizer(self, groups: ParamGroups, *, learning_rate: float, weight_decay: float) -> Optimizer:
         return _MuonAdamw(split_weight_decay(groups, weight_decay), learning_rate, self.momentum)
 
     def state_bytes(self, shapes: Shapes) -> int:
@@ -31,7 +30,7 @@ class Muon(OptimizerConfig):
         return 8 * count_elements(shapes) - 4 * matrices
 
 
-class _MuonAdamw(torch.optim.Optimizer):
+class _MuonAdamw(Optimizer):
     """Muon and AdamW as one optimizer; they share its parameter groups and state."""
 
     def __init__(self, groups: list[dict[str, Any]], learning_rate: float, momentum: float):

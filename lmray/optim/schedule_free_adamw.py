@@ -7,7 +7,7 @@ Differs from the paper in: nothing.
 
 from __future__ import annotations
 
-import torch
+from torch.optim import Optimizer
 
 from lmray.optim.base import OptimizerConfig, ParamGroups, Shapes, count_elements, split_weight_decay
 
@@ -18,9 +18,7 @@ class ScheduleFreeAdamw(OptimizerConfig):
     packages = ("schedulefree",)
     is_schedule_free = True
 
-    def make_optimizer(
-        self, groups: ParamGroups, *, learning_rate: float, weight_decay: float
-    ) -> torch.optim.Optimizer:
+    def make_optimizer(self, groups: ParamGroups, *, learning_rate: float, weight_decay: float) -> Optimizer:
         from schedulefree import AdamWScheduleFree
 
         return AdamWScheduleFree(split_weight_decay(groups, weight_decay), lr=learning_rate)

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import Annotated
 
-import torch
 from pydantic import Field
+from torch.optim import SGD, Optimizer
 
 from lmray.optim.base import OptimizerConfig, ParamGroups, Shapes, count_elements, split_weight_decay
 
@@ -22,10 +22,8 @@ class Sgd(OptimizerConfig):
     momentum: Annotated[float, Field(ge=0.0, lt=1.0)] = 0.0
     """Momentum coefficient. 0: no momentum, and no optimizer state."""
 
-    def make_optimizer(
-        self, groups: ParamGroups, *, learning_rate: float, weight_decay: float
-    ) -> torch.optim.Optimizer:
-        return torch.optim.SGD(split_weight_decay(groups, weight_decay), lr=learning_rate, momentum=self.momentum)
+    def make_optimizer(self, groups: ParamGroups, *, learning_rate: float, weight_decay: float) -> Optimizer:
+        return SGD(split_weight_decay(groups, weight_decay), lr=learning_rate, momentum=self.momentum)
 
     def state_bytes(self, shapes: Shapes) -> int:
         return 4 * count_elements(shapes) if self.momentum else 0

@@ -37,9 +37,8 @@ def distribute_workers(nodes: Sequence[P], *, workers: int, gpus: float) -> list
 def find_eligible_nodes(nodes: Sequence[P], resources: Resources) -> list[P]:
     """The nodes that can run a worker of `resources`; all nodes if none can."""
     large = [node for node in nodes if node.cpus >= (resources.cpus_per_worker or 1)] or nodes
-    return [
-        node for node, _ in distribute_workers(large, workers=resources.workers.max, gpus=resources.gpus_per_worker)
-    ]
+    placements = distribute_workers(large, workers=resources.workers.max, gpus=resources.gpus_per_worker)
+    return [node for node, _ in placements]
 
 
 def choose_cpus_per_worker(nodes: Sequence[NodeCapacity], *, workers: int, gpus: float) -> int:
@@ -71,9 +70,7 @@ def check_worker_capacity(
         hint = f"lower `{field}` to {capacity}" if capacity else smaller
         found = f"{wanted} do not fit; there is capacity for {capacity}"
         raise CapacityError("resources", found, allowed=available, hint=hint)
-    capacity = (
-        count_fitting_workers(nodes, cpus=cpus or 1, gpus=gpus, memory_bytes=memory_bytes) if memory_bytes else capacity
-    )
+    capacity = count_fitting_workers(nodes, cpus=cpus or 1, gpus=gpus, memory_bytes=memory_bytes)
     if capacity < workers.min:
         wanted = f"{workers.min} worker(s) with {memory_bytes / 2**30:g} GiB each"
         found = f"{wanted} do not fit; there is capacity for {capacity}"

@@ -27,15 +27,13 @@ def check_cuda() -> None:
         return
     where, version = f"{num_gpus} NVIDIA GPU(s)", torch.__version__
     if torch.version.cuda is None and torch.version.hip is None:
-        raise CapacityError(
-            where, f"PyTorch {version} was built without CUDA and cannot use them", hint=format_cuda_install_command()
-        )
+        found = f"PyTorch {version} was built without CUDA and cannot use them"
+        raise CapacityError(where, found, hint=format_cuda_install_command())
     hint = "check the driver with `nvidia-smi`, and check CUDA_VISIBLE_DEVICES"
     raise CapacityError(where, f"PyTorch {version} cannot use them: {_read_init_error()}", hint=hint)
 
 
 def format_cuda_install_command() -> str:
-    """The command that installs a CUDA build of this PyTorch version."""
     return f"pip uninstall --yes torch && pip install torch=={torch.__version__.partition('+')[0]}"
 
 

@@ -21,7 +21,6 @@ from lmray.units import human_bytes
 
 CGROUP_MEMORY_LIMITS = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
 """Files with the container's memory limit, for cgroups v2 and v1."""
-
 OOM_MESSAGES = re.compile(
     r"DefaultCPUAllocator: can't allocate memory|^std::bad_alloc$|CUDA (driver )?error: out of memory"
     r"|unable to mmap .*Cannot allocate memory|CU(BLAS|DNN)_STATUS_ALLOC_FAILED|Cuda failure (\d+ )?'out of memory'"
@@ -114,7 +113,6 @@ def _read_limit(path: str) -> int | None:
 
 
 def is_out_of_memory(error: BaseException) -> bool:
-    """Whether `error` is a host or GPU out-of-memory error."""
     if isinstance(error, (MemoryError, torch.OutOfMemoryError)):
         return True
     return isinstance(error, RuntimeError) and OOM_MESSAGES.search(str(error)) is not None
@@ -153,8 +151,7 @@ def release_heap() -> None:
 
 def measure_flops(dtype: str, device: str = "cpu", *, seconds: float = 0.5, size: int = 1024) -> float:
     """FLOP/s of square matmuls in `dtype`, measured for about `seconds`."""
-    left = torch.randn(size, size, device=device).to(getattr(torch, dtype))
-    right = torch.randn(size, size, device=device).to(getattr(torch, dtype))
+    left, right = (torch.randn(size, size, device=device).to(getattr(torch, dtype)) for _ in range(2))
     float((left @ right)[0, 0])  # warmup: the first matmul loads kernels
     count, start = 0, time.perf_counter()
     while (spent := time.perf_counter() - start) < seconds:

@@ -63,17 +63,12 @@ class ModelCard:
         kind = str(self._adapter.get("peft_type", "")).lower() or None
         tags = [tag for tag in ("lmray", method, kind) if tag]
         license = {"license": self.base.license} if self.base.license else {}
-        return {
-            "library_name": LIBRARIES[self.format],
-            **base,
-            **license,
-            "pipeline_tag": "text-generation",
-            "tags": tags,
-        }
+        library = LIBRARIES[self.format]
+        return {"library_name": library, **base, **license, "pipeline_tag": "text-generation", "tags": tags}
 
     def _render_summary(self) -> str:
-        what = "An adapter" if self.format == "peft" else "A model"
-        return f"{what} {'of' if self.format == 'peft' else 'derived from'} {self._render_base()}."
+        what = "An adapter of" if self.format == "peft" else "A model derived from"
+        return f"{what} {self._render_base()}."
 
     def _render_base(self) -> str:
         if not self.base.id:
@@ -92,9 +87,8 @@ class ModelCard:
             yield "base model weights", f"SHA-256 `{digest}`"
         if fields:
             yield "method", f"`{fields.get('method.name')}`"
-            names = ", ".join(
-                f"`{format_data_name(str(item.get('source')))}`" for item in fields.get("data.train") or ()
-            )
+            sources = (format_data_name(str(item.get("source"))) for item in fields.get("data.train") or ())
+            names = ", ".join(f"`{source}`" for source in sources)
             data = plan["data"]
             yield "data", f"{names}: {data['train_examples']:,} examples, SHA-256 `{data['digest']}`"
             settings = ", ".join(f"{key.partition('.')[2]} {fields[key]}" for key in HYPERPARAMETERS if key in fields)
@@ -104,10 +98,7 @@ class ModelCard:
             yield "adapter", "; ".join(f"{key} {_format_value(value)}" for key, value in adapter_fields.items())
         if parameters := self.artifact.metrics.get("model.parameters"):
             trained = self.artifact.metrics.get("model.trainable_parameters")
-            yield (
-                "parameters",
-                human_count(parameters) + (f", {human_count(trained)} trainable" if trained else ""),
-            )
+            yield "parameters", human_count(parameters) + (f", {human_count(trained)} trainable" if trained else "")
         yield "artifact", f"`{self.artifact.ref}`"
 
     def _list_metrics(self) -> Iterator[tuple[str, str, str, str]]:

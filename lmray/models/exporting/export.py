@@ -59,11 +59,8 @@ def export(
 
 def check_export_options(artifact: Artifact, format: str, dtype: str, gguf_type: str) -> None:
     """Raises ArtifactError if `artifact` cannot be exported with these options."""
-    for option, value, allowed in (
-        ("format", format, FORMATS),
-        ("dtype", dtype, DTYPES),
-        ("type", gguf_type, GGUF_TYPES),
-    ):
+    options = (("format", format, FORMATS), ("dtype", dtype, DTYPES), ("type", gguf_type, GGUF_TYPES))
+    for option, value, allowed in options:
         if value not in allowed:
             raise ArtifactError(f"{option} `{value}`", "unknown", allowed=", ".join(allowed))
     if format == "gguf" and dtype != "auto":

@@ -31,8 +31,7 @@ def add_vocabulary(writer: GGUFWriter, folder: Path, *, rows: int) -> None:
     writer.add_token_list(tokens)
     writer.add_token_types(types)
     special = SpecialVocab(folder, load_merges=bool(model["merges"]), n_vocab=rows)
-    for kind, is_added in _detect_added_tokens(tokenizer).items():
-        special.add_special_token[kind] = is_added
+    special.add_special_token.update(_detect_added_tokens(tokenizer))
     special.add_to_gguf(writer, quiet=True)
     writer.add_add_space_prefix(False)
 
@@ -62,7 +61,6 @@ def _detect_added_tokens(tokenizer: Any) -> dict[str, bool]:
 
 
 def _name_pre_tokenizer(spec: dict[str, Any], folder: Path) -> str:
-    """GGUF's name of the pre-tokenizer."""
     if not spec["model"]["merges"]:
         return "gpt-2"  # without merges, the pre-tokenizer makes no difference
     if spec.get("normalizer") not in (None, {"type": "NFC"}):

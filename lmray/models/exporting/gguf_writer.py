@@ -34,6 +34,7 @@ from lmray.models.quiet import quiet
 
 ROPE_TYPES = ("default", "linear", "llama3", "yarn")
 """Values of `rope_type` that GGUF can express."""
+_HF_HINT = "`--format hf` exports it"
 
 
 @dataclass(frozen=True)
@@ -81,7 +82,7 @@ def check_architecture(folder: Path) -> str:
     except (OSError, ValueError, KeyError, TypeError):
         raise ArtifactError(f"model folder {folder}", "has no readable config.json") from None
     if not get_architecture(model_type).gguf:
-        hint = "`--format hf` exports it"
+        hint = _HF_HINT
         if model_type == "nemotron-nas":
             hint = "prune it to `shape: uniform` or `padded`: GGUF readers do not support layers of different widths"
         problem = f"is a `{model_type}`, which cannot be written as GGUF"
@@ -111,8 +112,7 @@ def _add_hyperparameters(writer: GGUFWriter, config: Any, folder: Path) -> None:
     writer.add_layer_norm_rms_eps(config.rms_norm_eps)
     writer.add_vocab_size(config.vocab_size)
     writer.add_rope_dimension_count(head_dim)
-    rope = config.rope_parameters
-    writer.add_rope_freq_base(rope["rope_theta"])
+    writer.add_rope_freq_base(config.rope_parameters["rope_theta"])
     _add_rope_scaling(writer, config, folder)
 
 
@@ -124,8 +124,7 @@ def _add_rope_scaling(writer: GGUFWriter, config: Any, folder: Path) -> None:
     if kind not in allowed or custom:
         with_custom = f" with `{custom[0]}`" if custom else ""
         found = f"has RoPE scaling `{kind}`{with_custom}, which cannot be written as GGUF"
-        hint = "`--format hf` exports it"
-        raise ArtifactError(f"model folder {folder}", found, allowed=", ".join(allowed), hint=hint)
+        raise ArtifactError(f"model folder {folder}", found, allowed=", ".join(allowed), hint=_HF_HINT)
     if kind in ("linear", "yarn"):
         writer.add_rope_scaling_type(gguf.RopeScalingType(kind))
         writer.add_rope_scaling_factor(rope["factor"])
@@ -191,7 +190,6 @@ def interleave_rope_rows(tensor: torch.Tensor, heads: int) -> torch.Tensor:
 
 
 def _compute_rope_divisors(model: Any) -> torch.Tensor:
-    """The divisor of each RoPE frequency."""
     config = model.config
     head_dim = getattr(config, "head_dim", None) or config.hidden_size // config.num_attention_heads
     powers = torch.arange(0, head_dim, 2, dtype=torch.float32) / head_dim

@@ -41,8 +41,8 @@ def find_public_model(source: str | None, artifacts: Artifacts) -> PublicModel:
     name = path.name if path.parent.name == CONVERTED else source
     if name in BUILTIN_MODELS:
         model = BUILTIN_MODELS[name]
-        origin, _, changed = model.origin.partition(", ")
-        return PublicModel(origin, name, changed or None, model.license.lower())
+        origin, _, modification = model.origin.partition(", ")
+        return PublicModel(origin, name, modification or None, model.license.lower())
     if repo := parse_cached_repo_id(path):
         return PublicModel(repo, repo)
     if _ID.fullmatch(source) and not Path(source).exists():

@@ -87,9 +87,8 @@ class ExternalAdapter:
                     return inspect(get_peft_model(self.load_empty_base(), self._load_config()))
             except RuntimeError:
                 scaling = RopeScaling.from_folder(self.folder)
-                return inspect(
-                    get_peft_model(load_model(self.base.folder, "float32", rope_scaling=scaling), self._load_config())
-                )
+                base = load_model(self.base.folder, "float32", rope_scaling=scaling)
+                return inspect(get_peft_model(base, self._load_config()))
 
     def _load_config(self) -> PeftConfig:
         config = PeftConfig.from_pretrained(str(self.folder))
@@ -145,18 +144,16 @@ class ExternalAdapter:
         program = (
             "from transformers import AutoModelForCausalLM as M, AutoTokenizer as T; from peft import PeftModel as P; "
             f"m = M.from_pretrained({quote_path(self.base.folder)}); m.resize_token_embeddings({saved_rows}); "
-            f"P.from_pretrained(m, {quote_path(self.folder)}).merge_and_unload().save_pretrained({quote_path(merged)}); "
+            f"P.from_pretrained(m, {quote_path(self.folder)}).merge_and_unload()"
+            f".save_pretrained({quote_path(merged)}); "
             f"T.from_pretrained({quote_path(tokenizer)}).save_pretrained({quote_path(merged)})"
         )
-        command = (
-            f"{shlex.join(['python', '-c', program])} && {replace(request, base=None).format_command(source=merged)}"
-        )
+        add = replace(request, base=None).format_command(source=merged)
         problem = f"was trained with {saved_rows} tokens, and `{self.base.source}` has {rows}"
-        hint = f"merge it, and add the full model: {command}"
+        hint = f"merge it, and add the full model: {shlex.join(['python', '-c', program])} && {add}"
         return ArtifactError(f"adapter in {self.folder}", problem, allowed=f"{rows} tokens", hint=hint)
 
 
 def _get_saved_shapes(model: Any) -> dict[str, tuple[int, ...]]:
-    """Shapes of the tensors that PEFT saves for `model`."""
     state = get_peft_model_state_dict(model, save_embedding_layers=False)
     return {name: tuple(tensor.shape) for name, tensor in state.items()}

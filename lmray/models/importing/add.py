@@ -65,9 +65,8 @@ def import_artifact(artifacts: Artifacts, request: ImportRequest, *, check_serve
         notes += _describe_uses(ExternalAdapter(folder, base), request.name, check_served)
         record = _make_base_record(base) | _read_base_changes(folder, base) | base.chat.to_record()
         if base.chat.vocabulary is not None:
-            notes.append(
-                "its vocabulary is not the base model's and is saved with it; `lmray new serve` puts it in the job"
-            )
+            hint = "`lmray new serve` puts it in the job"
+            notes.append(f"its vocabulary is not the base model's and is saved with it; {hint}")
         if "chat_template" in record:
             notes.append("its chat template differs from the base model's and is saved with it")
     if content.folder:
@@ -110,14 +109,14 @@ def _link_files(folder: Path, content: FolderContent) -> Iterator[Path]:
 
 def _find_base(artifacts: Artifacts, folder: Path, request: ImportRequest) -> tuple[ResolvedModel, list[str]]:
     """Finds and validates the base model of the adapter in `folder`; also returns notes for the user."""
-    others = partial(_suggest_base, artifacts, folder, request)
+    suggest_base = partial(_suggest_base, artifacts, folder, request)
     config, storage = read_adapter_config(folder), artifacts.store.location
-    base, notes = find_adapter_base(folder, config, request, storage=storage, suggest_base=others)
+    base, notes = find_adapter_base(folder, config, request, storage=storage, suggest_base=suggest_base)
     try:
         base = base.with_chat(ChatSettings(vocabulary=read_vocabulary(folder, base.folder)))
     except ConfigError:
         notes = [*notes, f"its tokenizer renames base model tokens, so use it only merged: `artifact:{request.name}`"]
-    ExternalAdapter(folder, base).check(request, suggest_base=others)
+    ExternalAdapter(folder, base).check(request, suggest_base=suggest_base)
     return base, [*notes]
 
 

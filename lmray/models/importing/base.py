@@ -77,10 +77,9 @@ def _parse_base_name(named: str, revision: Any, folder: Path) -> BaseReference:
         return BaseReference(str(relative.resolve()))
     if repo := parse_cached_repo_id(path):
         return BaseReference(repo, path.name)
-    if original := _BNB_4BIT_SUFFIX.sub("", named) if _BNB_4BIT_SUFFIX.search(named) else "":
-        return BaseReference(
-            original, note=f"it was trained on `{named}`, a 4-bit copy; its base model is `{original}`"
-        )
+    if _BNB_4BIT_SUFFIX.search(named) and (original := _BNB_4BIT_SUFFIX.sub("", named)):
+        note = f"it was trained on `{named}`, a 4-bit copy; its base model is `{original}`"
+        return BaseReference(original, note=note)
     return BaseReference(named, revision if isinstance(revision, str) and named not in BUILTIN_MODELS else None)
 
 

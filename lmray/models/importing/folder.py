@@ -65,9 +65,8 @@ class ImportRequest:
         """The command line with `changes` applied, ready to paste."""
         request = replace(self, **changes)
         base = ("--base", request.base) if request.base else ()
-        return shlex.join(
-            ["lmray", "artifacts", "add", request.source, "--name", request.name, *base, *request.extra_args]
-        )
+        arguments = [request.source, "--name", request.name, *base, *request.extra_args]
+        return shlex.join(["lmray", "artifacts", "add", *arguments])
 
     def subfolder(self, folder: str) -> str:
         """A subfolder of the source, as a source."""
@@ -134,7 +133,8 @@ def quote_path(*path: str | Path) -> str:
 
 def _make_pickle_error(kind: FolderLayout, request: ImportRequest, folder: str, file: str) -> ArtifactError:
     """The error for pickled weights, which are never loaded here. Its hint converts them without running their code."""
-    source, fetch = request.subfolder(folder) if folder else request.source, ""
+    where = request.subfolder(folder) if folder else request.source
+    source, fetch = where, ""
     if source.startswith(HUB_PREFIX):
         hub = HubLocation.parse(source)
         source = str(Path(hub.repo.rpartition("/")[2], hub.folder))
@@ -156,6 +156,4 @@ def _make_pickle_error(kind: FolderLayout, request: ImportRequest, folder: str, 
     import_command = request.format_command(source=source if kind.name == "adapter" else f"{source}-safe")
     hint = f"if you trust it, convert it: {fetch}{shlex.join(['python', '-c', program])} && {import_command}"
     found = f"contains pickled weights, {file}, which may run code when loaded"
-    return ArtifactError(
-        request.subfolder(folder) if folder else request.source, found, allowed=kind.file_patterns[0], hint=hint
-    )
+    return ArtifactError(where, found, allowed=kind.file_patterns[0], hint=hint)

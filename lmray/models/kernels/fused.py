@@ -24,7 +24,6 @@ from lmray.ops.rms_norm import rms_norm
 from lmray.ops.swiglu import swiglu
 
 CLASS_PREFIXES = list_class_prefixes("fused_kernels")
-"""Class name prefixes of the supported architectures."""
 MASKLESS = "lmray_packed"
 """An attention implementation unknown to `transformers`, which therefore builds no mask. It is never called."""
 
@@ -60,7 +59,7 @@ def find_unsupported_reason(model: torch.nn.Module) -> str | None:
 
 
 def _get_module_kind(module: torch.nn.Module) -> str | None:
-    """The class name without its architecture prefix, such as `Attention`, `GATE_UP_PROJECTIONS` or `RMSNorm`; None if unsupported."""
+    """The class name without its architecture prefix, such as `Attention`, `MLP` or `RMSNorm`; None if unsupported."""
     name = type(module).__name__
     return next((name.removeprefix(prefix) for prefix in CLASS_PREFIXES if name.startswith(prefix)), None)
 

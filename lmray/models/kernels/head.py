@@ -28,8 +28,6 @@ def find_linear_head(model: Any) -> torch.nn.Linear | None:
 
 
 class _Stub(torch.nn.Module):
-    """A stub module that always returns `value`."""
-
     def __init__(self, value: Any):
         super().__init__()
         self.value = value

@@ -12,7 +12,7 @@ from lmray.models.rope import get_max_positions
 def make_length_bucketer(model: torch.nn.Module, device: str) -> Callable[[int], int]:
     """A function from a batch's longest sequence to its padded length, never beyond the model's context length."""
     if device != "cpu":
-        return _identity
+        return lambda longest: longest
     positions = get_max_positions(model.config)
     virtual = getattr(getattr(model, "active_peft_config", None), "num_virtual_tokens", 0)
     max_length = None if positions is None else positions - virtual
@@ -28,7 +28,3 @@ def round_up_to_bucket(length: int) -> int:
     """Rounds `length` up to one of four to eight buckets per power of two."""
     step = max(1, 1 << (length - 1).bit_length() >> 3)
     return -(-length // step) * step
-
-
-def _identity(longest: int) -> int:
-    return longest

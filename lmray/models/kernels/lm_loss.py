@@ -9,8 +9,7 @@ Shapes: B batch, T positions, D hidden size, N supervised tokens, V vocabulary.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Mapping
 
 import torch
 
@@ -22,34 +21,26 @@ from lmray.ops.linear_cross_entropy import (
     linear_cross_entropy_unreduced,
 )
 
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
 IGNORE_INDEX = -100
 """Label of a token that is excluded from the loss, as in PyTorch."""
+Inputs = Mapping[str, torch.Tensor]
 
 
-def supervised_loss(
-    model: torch.nn.Module, inputs: Mapping[str, torch.Tensor], labels_BT: torch.Tensor
-) -> torch.Tensor:
+def supervised_loss(model: torch.nn.Module, inputs: Inputs, labels_BT: torch.Tensor) -> torch.Tensor:
     """Summed cross-entropy in nats over the supervised tokens: a float32 scalar, with gradient."""
     if (head := find_linear_head(model)) is None:
         return cross_entropy_sum(*supervised_logits(model, inputs, labels_BT))
     return _compute_in_head(model, head, inputs, labels_BT, linear_cross_entropy_sum)
 
 
-def supervised_losses(
-    model: torch.nn.Module, inputs: Mapping[str, torch.Tensor], labels_BT: torch.Tensor
-) -> torch.Tensor:
+def supervised_losses(model: torch.nn.Module, inputs: Inputs, labels_BT: torch.Tensor) -> torch.Tensor:
     """Cross-entropy in nats of every supervised token, (N,), in row-major order; without gradient."""
     if (head := find_linear_head(model)) is None:
         return cross_entropy_per_token(*supervised_logits(model, inputs, labels_BT)).detach()
     return _compute_in_head(model, head, inputs, labels_BT, linear_cross_entropy_per_token)
 
 
-def supervised_logprobs(
-    model: torch.nn.Module, inputs: Mapping[str, torch.Tensor], labels_BT: torch.Tensor
-) -> torch.Tensor:
+def supervised_logprobs(model: torch.nn.Module, inputs: Inputs, labels_BT: torch.Tensor) -> torch.Tensor:
     """Log-probabilities (N,) of the supervised tokens, with gradient. A trainable head materializes all logits."""
     head = find_linear_head(model)
     if head is None or any(parameter.requires_grad for parameter in head.parameters()):
@@ -60,7 +51,7 @@ def supervised_logprobs(
 def _compute_in_head(
     model: torch.nn.Module,
     head: torch.nn.Linear,
-    inputs: Mapping[str, torch.Tensor],
+    inputs: Inputs,
     labels_BT: torch.Tensor,
     loss: Callable[..., torch.Tensor],
 ) -> torch.Tensor:
@@ -80,7 +71,7 @@ def _compute_in_head(
 
 
 def supervised_logits(
-    model: torch.nn.Module, inputs: Mapping[str, torch.Tensor], labels_BT: torch.Tensor
+    model: torch.nn.Module, inputs: Inputs, labels_BT: torch.Tensor
 ) -> tuple[torch.Tensor, torch.Tensor]:
     """Runs `model` on `inputs` (`input_ids`, `position_ids`); returns (logits_NV, targets_N).
 
@@ -103,5 +94,4 @@ def supervised_logits(
 
 def _select_hidden(hidden_BTD: torch.Tensor, supervised_BT: torch.Tensor) -> torch.Tensor:
     """Hidden states (N, D) that predict the supervised tokens; skips an adapter's leading virtual tokens."""
-    shifted_BTD = hidden_BTD[:, -supervised_BT.shape[1] - 1 : -1]
-    return shifted_BTD[supervised_BT]
+    return hidden_BTD[:, -supervised_BT.shape[1] - 1 : -1][supervised_BT]

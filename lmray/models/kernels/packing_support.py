@@ -1,5 +1,4 @@
-"""Detects whether an architecture can pack examples without cross-example attention, by probing its code without
-weights.
+"""Detects whether an architecture isolates packed examples from each other, by probing its code without weights.
 
 `transformers` masks other examples where position ids restart, if the model's code passes them on. FlashAttention takes
 no mask: it needs `cu_seqlens` and a batch of one sequence; in a larger batch it treats each sequence as one example.
@@ -24,7 +23,6 @@ FLASH = "flash_attention_2"
 INSTALL_FLASH = "pip install flash-attn --no-build-isolation"
 """It must be built against the installed PyTorch."""
 MAX_FLASH_HEAD_DIM = 256
-"""Largest head dimension that FlashAttention 2 supports."""
 _PROBE = "lmray_asked"
 """Name of the probing attention implementation, which computes nothing."""
 _ATTENTION_LAYER_TYPES = {"full_attention", "sliding_attention", "chunked_attention"}
@@ -56,11 +54,9 @@ class PackingSupport:
             return "the model has recurrent or convolutional layers, which leak across packed examples"
         if not self.has_flash:
             return "the model's code does not support it"
-        return (
-            self.flash_limitation
-            if self.isolates_by_cu_seqlens
-            else "the model's code does not pass it the example boundaries"
-        )
+        if not self.isolates_by_cu_seqlens:
+            return "the model's code does not pass it the example boundaries"
+        return self.flash_limitation
 
 
 class _ProbeDoneError(Exception):
@@ -94,21 +90,17 @@ def probe_packing_support(config: Any, *, trust_remote_code: bool = False) -> Pa
         probe = _run_probe(model)
     by_mask, by_starts = probe.received or (bool(probe.masks) and all(probe.masks), False)
     has_flash = bool(getattr(model, "_supports_flash_attn", False))
-    limitation = _find_flash_limitation(model, probe.head_dim)
-    return PackingSupport(
-        by_mask, by_mask and by_starts and has_flash, has_flash, has_recurrent_layers(model), limitation
-    )
+    is_recurrent, limitation = has_recurrent_layers(model), _find_flash_limitation(model, probe.head_dim)
+    return PackingSupport(by_mask, by_mask and by_starts and has_flash, has_flash, is_recurrent, limitation)
 
 
 def _find_flash_limitation(model: Any, head_dim: int) -> str | None:
     if FLASH not in (getattr(model, "_compatible_flash_implementations", None) or [FLASH]):
         return "the model's attention needs another version of it"
     widest = max(head_dim, getattr(model.config.get_text_config(), "global_head_dim", None) or 0)
-    return (
-        f"it supports head dimensions up to {MAX_FLASH_HEAD_DIM}, and the model has {widest}"
-        if widest > MAX_FLASH_HEAD_DIM
-        else None
-    )
+    if widest > MAX_FLASH_HEAD_DIM:
+        return f"it supports head dimensions up to {MAX_FLASH_HEAD_DIM}, and the model has {widest}"
+    return None
 
 
 def _run_probe(model: Any) -> _AttentionProbe:
@@ -121,9 +113,8 @@ def _run_probe(model: Any) -> _AttentionProbe:
     model.config._attn_implementation = _PROBE
     with FakeTensorMode(allow_non_fake_inputs=True), suppress(Exception):  # some code cannot run on fake tensors
         zeros_1T = torch.zeros(1, 8, dtype=torch.int64, device="meta")
-        model(
-            input_ids=zeros_1T, position_ids=zeros_1T, **make_varlen_kwargs(zeros_1T[0, :3].int(), 4), use_cache=False
-        )
+        varlen_kwargs = make_varlen_kwargs(zeros_1T[0, :3].int(), 4)
+        model(input_ids=zeros_1T, position_ids=zeros_1T, **varlen_kwargs, use_cache=False)
     return probe
 
 

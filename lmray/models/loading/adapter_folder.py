@@ -134,11 +134,9 @@ def _check_shapes(path: Path, shapes: dict[str, tuple[int, ...]], base: nn.Modul
     if not shapes:
         raise ArtifactError(str(path), "contains no weights")
     for name, shape in shapes.items():
-        match = _KEY.fullmatch(name)
-        if match is None:
+        if (match := _KEY.fullmatch(name)) is None:
             raise ArtifactError(str(path), f"`{name}` is not a LoRA weight of a linear layer", hint=MERGE_HINT)
-        sizes = _get_linear_sizes(base, match["module"])
-        if sizes is None:
+        if (sizes := _get_linear_sizes(base, match["module"])) is None:
             hint = "was it trained on another model?"
             raise ArtifactError(str(path), f"the model has no linear layer `{match['module']}`", hint=hint)
         side, width = (1, sizes[0]) if match["side"] == "A" else (0, sizes[1])

@@ -94,9 +94,8 @@ def _write(source: Path, target: Path, chat: ChatSettings, *, trust_remote_code:
     if new or rows:
         write_resized_embeddings(source, target, new, known=known, rows=rows, trust_remote_code=trust_remote_code)
     _write_generation_config(source, target, tokenizer.eos_token_id)
-    write_json(
-        target / CHAT_METADATA_FILE, {"tokens": tokens, "ids": ids, "split_special_tokens": chat.split_special_tokens}
-    )
+    metadata = {"tokens": tokens, "ids": ids, "split_special_tokens": chat.split_special_tokens}
+    write_json(target / CHAT_METADATA_FILE, metadata)
     for path in source.iterdir():
         if path.suffix in (".safetensors", *METADATA_SUFFIXES) and path.exists() and not (target / path.name).exists():
             (target / path.name).symlink_to(path.resolve())
@@ -116,7 +115,6 @@ def _with_defaults(template: Any, kwargs: Mapping[str, Any]) -> Any:
 
 
 def _find_missing_tokens(tokenizer: Any, chat: ChatSettings) -> Sequence[str]:
-    """The template's special tokens that the tokenizer lacks."""
     template, vocabulary = chat.named_template, tokenizer.get_vocab()
     if template is None:
         return ()

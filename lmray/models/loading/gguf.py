@@ -22,11 +22,10 @@ from lmray.storage.files import replace_folder
 
 
 def convert_gguf(gguf: Path, folder: Path) -> None:
-    """Writes the model in the file `gguf` as a folder for `transformers`, atomically: weights dequantized to bfloat16,
-    tokenizer and chat template.
+    """Writes the file `gguf` as a model folder, atomically: weights in bfloat16, tokenizer and chat template.
 
     `transformers` refuses to save a model loaded from GGUF, whose config marks it as quantized, so the weights move
-    into a new model without `make_quantization_config`.
+    into a new model without `quantization_config`.
     """
     with tempfile.TemporaryDirectory(dir=folder.parent, prefix=".gguf-") as scratch, quiet():
         loaded = AutoModelForCausalLM.from_pretrained(gguf.parent, gguf_file=gguf.name, dtype=torch.bfloat16)

@@ -49,17 +49,13 @@ class HubLocation:
         """Raises ArtifactError if `text` is not a Hub location."""
         match = _LOCATION.fullmatch(text.removeprefix(HUB_PREFIX))
         if match is None or ".." in match["folder"].split("/"):
-            raise ArtifactError(
-                f"`{text}`", "is not a Hub location", allowed=f"{HUB_PREFIX}OWNER/NAME[/FOLDER][@REVISION]"
-            )
+            allowed = f"{HUB_PREFIX}OWNER/NAME[/FOLDER][@REVISION]"
+            raise ArtifactError(f"`{text}`", "is not a Hub location", allowed=allowed)
         return cls(match["repo"], match["folder"].strip("/"), match["revision"])
 
     def __str__(self) -> str:
-        return (
-            HUB_PREFIX
-            + "/".join(filter(None, (self.repo, self.folder)))
-            + (f"@{self.revision}" if self.revision else "")
-        )
+        path = "/".join(filter(None, (self.repo, self.folder)))
+        return HUB_PREFIX + path + (f"@{self.revision}" if self.revision else "")
 
     def subfolder(self, folder: str) -> HubLocation:
         return replace(self, folder="/".join(filter(None, (self.folder, folder))))
@@ -107,11 +103,8 @@ def _translate_error(location: HubLocation, error: Exception) -> LmrayError:
     if isinstance(error, RevisionNotFoundError):
         return ArtifactError(str(location), f"has no revision `{location.revision}`", allowed="a commit, tag or branch")
     if status == 401:
-        return ArtifactError(
-            str(location),
-            f"{constants.ENDPOINT} has no such repository, or you are not logged in (401)",
-            hint=LOGIN_HINT,
-        )
+        found = f"{constants.ENDPOINT} has no such repository, or you are not logged in (401)"
+        return ArtifactError(str(location), found, hint=LOGIN_HINT)
     if status == 403:
         hint = f"the token needs write access to `{location.repo.partition('/')[0]}`; {LOGIN_HINT}"
         return ArtifactError(str(location), f"{constants.ENDPOINT} denies access with this token (403)", hint=hint)

@@ -59,12 +59,9 @@ class HubModel:
 
 
 def download_model(repo: str, revision: str | None, *, code: bool, weights: bool = True) -> HubModel:
-    """Downloads config and tokenizer. Without `weights`, the shards are left to `fetch_weights`, unless the Hub does
-    not list their digests.
-
-    Raises ArtifactError for a gated repository, RemoteError if the Hub keeps rate limiting, and otherwise the library's
-    own errors.
-    """
+    """Downloads config and tokenizer. Without `weights`, the shards are left to `fetch_weights` if the Hub lists their
+    digests. Raises ArtifactError for a gated repository, RemoteError if the Hub keeps rate limiting, and otherwise the
+    library's own errors."""
     patterns = [*METADATA_PATTERNS, *(["*.py"] if code else [])]
     with _hide_progress(True):
         folder = Path(_retry(repo, lambda: snapshot_download(repo, revision=revision, allow_patterns=patterns)))
@@ -153,7 +150,6 @@ def count_shards(repo: str, commit: str, names: Iterable[str] | None = None) -> 
 
 
 def make_download_need(num_bytes: int) -> DiskNeed:
-    """The disk need of `num_bytes` in this machine's Hub cache."""
     return DiskNeed("the model's download", Path(constants.HF_HUB_CACHE), num_bytes, "set HF_HOME to a larger volume")
 
 

@@ -147,12 +147,8 @@ def make_model(
 ) -> Any:
     """Builds a model without loading weights. Raises ConfigError for unsupported attention or RoPE scaling."""
     try:
-        model = AutoModelForCausalLM.from_config(
-            config,
-            dtype=getattr(torch, dtype),
-            attn_implementation=attn_implementation,
-            trust_remote_code=trust_remote_code,
-        )
+        kwargs: Any = {"attn_implementation": attn_implementation, "trust_remote_code": trust_remote_code}
+        model = AutoModelForCausalLM.from_config(config, dtype=getattr(torch, dtype), **kwargs)
     except (ValueError, ImportError) as error:
         if attn_implementation is None:
             raise
@@ -176,9 +172,8 @@ def load_tokenizer(folder: Path, *, chat: bool = True, trust_remote_code: bool =
             )
         except Exception as error:  # a corrupt file can raise anything
             raise make_load_error(folder, error) from None
-    if (folder / CHAT_METADATA_FILE).is_file() and not read_json(
-        folder / CHAT_METADATA_FILE, hint=f"remove {folder}"
-    ).get("split_special_tokens", True):
+    metadata = folder / CHAT_METADATA_FILE
+    if metadata.is_file() and not read_json(metadata, hint=f"remove {folder}").get("split_special_tokens", True):
         setattr(tokenizer, PARSES_SPECIAL_TOKENS, True)
     if chat and not tokenizer.chat_template:
         hint = "set `model.chat_template: chatml`, or another that `lmray show templates` lists, or a `.jinja` file"
@@ -231,11 +226,8 @@ def get_pad_token_id(tokenizer: PreTrainedTokenizerBase) -> int:
 
 
 def make_load_error(folder: Path, error: Exception) -> ArtifactError:
-    """The error for a model folder that failed to load."""
     if "trust_remote_code" in str(error):
         hint = "`model.trust_remote_code: true` runs it on every worker; set it only if you trust its authors"
         return ArtifactError(f"model folder {folder}", "needs its own Python code (remote code)", hint=hint)
-    lines = str(error).strip().splitlines() or [type(error).__name__]
-    return ArtifactError(
-        f"model folder {folder}", f"cannot be loaded: {lines[0][:200]}", hint="download or convert it again"
-    )
+    found = f"cannot be loaded: {(str(error).strip().splitlines() or [type(error).__name__])[0][:200]}"
+    return ArtifactError(f"model folder {folder}", found, hint="download or convert it again")

@@ -22,7 +22,6 @@ from lmray.resources.hardware import is_out_of_memory
 
 WEIGHTS = "adapter_model.safetensors"
 LAYER_INDEX = re.compile(r"\.\d+\.")
-"""Matches the decoder layer index in a weight's name."""
 PRUNING_FILE = "pruning.json"
 """The pruning record, stored with a pruned model's weights and copied to models merged from it."""
 
@@ -63,8 +62,7 @@ def write_merged(
         model.to((config.dtype or torch.float32) if dtype == "auto" else getattr(torch, dtype))
         with track_writing(target, sum(parameter.nbytes for parameter in model.parameters()), progress):
             model.save_pretrained(target)
-        has_tokenizer = adapter is not None and (adapter / "tokenizer_config.json").is_file()
-        tokenizer_from = adapter if has_tokenizer and adapter is not None else base
+        tokenizer_from = adapter if adapter is not None and (adapter / "tokenizer_config.json").is_file() else base
         load_tokenizer(tokenizer_from, chat=False, trust_remote_code=trust_remote_code).save_pretrained(target)
     if (base / PRUNING_FILE).is_file():
         shutil.copy(base / PRUNING_FILE, target)

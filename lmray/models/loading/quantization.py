@@ -50,11 +50,9 @@ def disable_cpu_repacking(model: torch.nn.Module) -> None:
 
 
 def check_bitsandbytes() -> None:
-    """Raises ConfigError if `bitsandbytes` is not installed."""
     if not is_installed("bitsandbytes"):
-        hint = "pip install 'lmray[quant]'"
         found = "needs the library `bitsandbytes`, which is not installed where the job runs"
-        raise ConfigError("model.quantization", found, hint=hint)
+        raise ConfigError("model.quantization", found, hint="pip install 'lmray[quant]'")
 
 
 def check_not_prequantized(config: Any, folder: Path, *, where: str = "model.source") -> None:

@@ -53,16 +53,14 @@ def _resize(weight: torch.Tensor, count: int, new: list[int], known: list[int]) 
     """Resizes `weight` [V, ...] to `count` rows."""
     resized = weight.new_zeros((count, *weight.shape[1:]))
     resized[: len(weight)] = weight[:count]
-    resized[[*new, *range(len(weight), count)]] = (
-        weight[[token_id for token_id in known if token_id < len(weight)]].float().mean(dim=0).to(weight.dtype)
-    )
+    known_rows = weight[[token_id for token_id in known if token_id < len(weight)]]
+    resized[[*new, *range(len(weight), count)]] = known_rows.float().mean(dim=0).to(weight.dtype)
     return resized
 
 
 def _write_config(source: Path, target: Path, count: int) -> None:
     config = json.loads((source / "config.json").read_text(encoding="utf-8"))
-    sections = [config, *(section for section in config.values() if isinstance(section, dict))]
-    for section in sections:
-        if "vocab_size" in section:
+    for section in (config, *config.values()):
+        if isinstance(section, dict) and "vocab_size" in section:
             section["vocab_size"] = count
     write_json(target / "config.json", config)

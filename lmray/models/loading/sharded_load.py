@@ -24,7 +24,7 @@ from lmray.models.loading.load import load_config, make_load_error, make_model
 from lmray.models.quiet import quiet
 from lmray.models.rope import RopeScaling
 
-WEIGHTS, INDEX = "model.safetensors", "model.safetensors.index.json"
+WEIGHTS = "model.safetensors"
 FLOATS = ("F32", "F16", "BF16")
 """Dtypes that are cast to the model's; any other means a quantized model."""
 

@@ -8,10 +8,7 @@ from lmray.config import ComponentConfig
 
 
 class ChatTemplate(ComponentConfig):
-    """Base class of `lmray/models/templates/*.py`.
-
-    A template does not write BOS; it is prepended if the tokenizer adds one.
-    """
+    """Base class of `lmray/models/templates/*.py`. They omit BOS, which is prepended if the tokenizer adds it."""
 
     text: ClassVar[str]
     """Jinja source, given `messages`, `tools`, `add_generation_prompt` and `eos_token`."""
