@@ -26,7 +26,7 @@ PROGRAMS := .venv/cluster
 CONDA_PACKAGES := kubernetes-server kubernetes-client etcd seaweedfs
 NEWEST_RAY := 2.61.0
 
-# Three processes of tests, for those with Ray wait much: one begins with `on_ray`, another with `e2e`
+# Three test processes, because those with Ray mostly wait: one begins with `on_ray`, another with `e2e`
 # (tests/conftest.py).
 PYTEST := $(BIN)/python -m pytest --numprocesses 3 --dist loadscope --no-loadscope-reorder
 
@@ -39,27 +39,69 @@ define STYLE
 @$(BIN)/lint-imports --no-logo --no-cache
 endef
 
-.PHONY: help venv demo test test-cluster test-full test-gpu dashboards lint
+# The slow tests, in groups of tests/groups.py.
+IN_TWO := --numprocesses 2 --dist loadscope --no-loadscope-reorder
+GROUP := $(BIN)/python -m pytest -m "not gpu" --group
+TEST_GROUPS := test-unit test-distributed test-train test-jobs test-tune test-serve test-load test-e2e test-chaos \
+  test-federated test-cluster
+
+.PHONY: help venv demo test $(TEST_GROUPS) test-full test-gpu dashboards lint
 
 help:  ## this list
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-13s %s\n", $$1, $$2}' Makefile
+	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / {printf "make %-17s %s\n", $$1, $$2}' Makefile
 
 venv: $(READY)  ## sets up .venv with lmray and everything it needs
 
-demo: $(or $(wildcard $(READY)),$(LEAN))  ## fine-tunes, keeps, serves and asks a small model, on this machine
+demo: $(or $(wildcard $(READY)),$(LEAN))  ## fine-tunes, registers, serves and queries a small model, on this machine
 	@$(BIN)/lmray demo
 
 test: $(READY)  ## lint and every test but the slow ones and those that need a GPU
 	$(STYLE)
 	@$(PYTEST) -m "not slow and not gpu"
-	@echo "make test: the deselected tests above are marked slow (make test-full runs them) or gpu (they need a GPU)"
+	@echo "make test: the deselected tests above are marked slow (make help lists their groups) or gpu (they need a GPU)"
+
+test-unit: $(READY)  ## slow tests without Ray or ranks, and the optimizers of the extra `optimizers`
+	@$(INSTALL) --editable ".[dev,optimizers]"
+	@$(GROUP) unit $(IN_TWO)
+	@$(BIN)/python -m pytest -m "not gpu" tests/contracts/test_optimizers.py
+
+test-distributed: $(READY)  ## DDP, FSDP2 and DeepSpeed on two to four ranks
+	@$(GROUP) distributed
+
+test-train: $(READY)  ## Ray Train: several workers, kills, hangs, OOM
+	@$(GROUP) train
+
+test-jobs: $(READY)  ## the Jobs API: the queue, killed drivers, pipelines
+	@$(GROUP) jobs
+
+test-tune: $(READY)  ## sweeps on Ray Tune
+	@$(GROUP) tune
+
+test-serve: $(READY)  ## Ray Serve: failing replicas, scale to zero, merged models
+	@$(GROUP) serve
+
+test-load: $(READY)  ## an endpoint under load, and client libraries
+	@$(GROUP) load
+
+test-e2e: $(READY)  ## commands with signals, a real model, evaluation and batch inference on Ray
+	@$(GROUP) e2e
+
+test-chaos: $(READY)  ## training under killed workers and lost, drained and returning nodes
+	@$(GROUP) chaos
+
+test-federated: $(READY)  ## federated learning on Ray, and through Flower in its own environment
+	@$(GROUP) federated
+	@[ -x $(FLOWER)/python ] || $(BIN)/python -m venv .venv/flower
+	@$(FLOWER)/python -m pip --disable-pip-version-check install --quiet --progress-bar off --editable ".[federated]" \
+	  pytest hypothesis
+	@$(FLOWER)/python -m pytest --noconftest tests/federated
 
 test-cluster: $(READY) $(PROGRAMS)/bin/promtool .venv/ray-$(NEWEST_RAY)  ## against Kubernetes, an autoscaler, two hosts, S3
-	@$(BIN)/python -m pytest --numprocesses 2 --dist loadscope --no-loadscope-reorder tests/cluster \
-	  tests/distributed/test_bucket_resume.py tests/unit/train/test_large_configs.py
+	@$(GROUP) cluster $(IN_TWO)
 	@echo "test-cluster: Ray $(NEWEST_RAY)"
-	@PYTHONPATH=$(CURDIR)/.venv/ray-$(NEWEST_RAY) $(BIN)/python -m pytest -m "not slow" \
-	  $(patsubst %,tests/on_ray/test_%.py,private amendment autoscaler context controller routing train serve)
+	@PYTHONPATH=$(CURDIR)/.venv/ray-$(NEWEST_RAY) $(BIN)/python -m pytest -m "not gpu and not slow" \
+	  $(addprefix tests/on_ray/,test_private.py test_autoscaler.py jobs/test_enqueue.py jobs/test_submission.py train \
+	  serve/test_routing.py serve/test_endpoint.py)
 
 $(PROGRAMS)/bin/weed:
 	@command -v micromamba > /dev/null || { echo "test-cluster: needs micromamba; or, with conda:" \
@@ -76,26 +118,17 @@ $(PROGRAMS)/bin/promtool: | $(PROGRAMS)/bin/weed
 .venv/ray-$(NEWEST_RAY): | $(READY)
 	@$(BIN)/python -m pip --disable-pip-version-check install --quiet --no-deps --target $@ ray==$(NEWEST_RAY)
 
-test-full: $(READY)  ## lint and every test but those that need a GPU, with the packages only some of them need
-	$(STYLE)
-	@$(INSTALL) --editable ".[dev,optimizers]"
-	@$(PYTEST) -m "not gpu and not solo"
-	@$(BIN)/python -m pytest -m solo
-	@[ -x $(FLOWER)/python ] || $(BIN)/python -m venv .venv/flower
-	@$(FLOWER)/python -m pip --disable-pip-version-check install --quiet --progress-bar off --editable ".[federated]" \
-	  pytest hypothesis
-	@$(FLOWER)/python -m pytest --noconftest tests/federated
-	@echo "make test-full: the deselected tests above are marked gpu (they need a GPU)"
+test-full: test $(TEST_GROUPS)  ## every test but those that need a GPU; with -k, it continues after a failed group
 
 # 77: there is no GPU, which it has said.
-test-gpu: $(READY)  ## whether lmray works on this machine's GPU, in ten minutes at most, a line a check
+test-gpu: $(READY)  ## whether lmray works on this machine's GPU, one line per check
 	@[ ! -e /dev/nvidiactl ] || $(INSTALL) --editable ".[dev,gpu]"
 	@$(BIN)/python tests/gpu || [ $$? = 77 ]
 
 dashboards:  ## Prometheus and Grafana over what runs on this machine, until Ctrl-C
 	@python3 dashboards/start.py
 
-lint: $(READY)  ## style, floors and types, without running anything
+lint: $(READY)  ## style, import layers and types, without running anything
 	$(STYLE)
 	@echo "lint: pyright"
 	@$(BIN)/pyright

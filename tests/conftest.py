@@ -27,6 +27,7 @@ from lmray.testing.pictures import disable_plots
 from lmray.testing.tiny import tiny_model_folder
 from lmray.train import interrupts, scaffold
 from tests.buckets import NO_CLOUD, bucket, bucket_server  # noqa: F401  fixtures
+from tests.groups import GROUPS, find_group
 
 RAY_FOLDERS = ("on_ray", "e2e")
 """Tests of the first share a cluster; each of the second starts its own. Under xdist, one process begins with each, and
@@ -53,7 +54,13 @@ def pytest_collection_finish(session):
     gc.freeze()
 
 
+def pytest_addoption(parser):
+    parser.addoption("--group", choices=GROUPS, help="run only the slow tests of this group (tests/groups.py)")
+
+
 def pytest_collection_modifyitems(config, items):
+    if group := config.getoption("--group"):
+        items[:] = [item for item in items if item.get_closest_marker("slow") and find_group(item.nodeid) == group]
     if hasattr(
         config, "workerinput"
     ):  # an xdist worker: long folders first, so that no process is left with one at the end

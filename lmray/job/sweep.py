@@ -89,7 +89,7 @@ class SweepJob(Job):
 
     def _check_space(self) -> Iterator[str]:
         if (size := math.prod(len(one.values or ()) for one in self.space.values() if one.grid)) > MAX_ENUMERATED:
-            yield f"`space` has a grid of {size:,} combinations; allowed: {MAX_ENUMERATED:,}; hint: remove `grid` from a key"
+            yield f"`space` has a grid of {size:,} combinations; allowed: {MAX_ENUMERATED:,}; hint: remove a `grid`"
         keys = [*self.space]
         for place, (key, space) in enumerate(self.space.items()):
             if later := [one for one in space.when if one in keys[place:]]:

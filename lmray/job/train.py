@@ -1,4 +1,4 @@
-"""The training job."""
+"""The training job and its hyperparameters."""
 
 from __future__ import annotations
 

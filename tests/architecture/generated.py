@@ -17,8 +17,8 @@ from tests.architecture.source import ROOT
 
 INTRO = """# Reference
 
-Every job field and metric. `python -m tests.architecture.generated` writes this page from the code; these commands print
-the same:
+Every job field and metric. `python -m tests.architecture.generated` writes this page from the code; these commands
+print the same:
 
 ```sh
 lmray schema train     # the JSON schema of a kind of job

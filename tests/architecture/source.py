@@ -89,7 +89,7 @@ def project() -> dict:
     return tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
 
 
-def floors() -> list[list[str]]:
+def read_layers() -> list[list[str]]:
     """The import layers of pyproject.toml, highest first, each with its modules' names below `lmray`."""
     (contract,) = (one for one in project()["tool"]["importlinter"]["contracts"] if one["type"] == "layers")
     return [[name.strip(" ()") for name in layer.split("|")] for layer in contract["layers"]]

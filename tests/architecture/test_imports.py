@@ -16,13 +16,13 @@ from packaging.requirements import Requirement
 import lmray
 from tests.architecture.source import (
     assert_none,
-    floors,
     imported,
     name_of,
     nodes_of,
     project,
     python,
     python_files,
+    read_layers,
     tree_of,
 )
 
@@ -39,12 +39,12 @@ def modules_after(statement: str) -> set[str]:
 def test_import_lmray_costs_next_to_nothing():
     found = modules_after("import lmray")
     assert sorted(found & {*HEAVY, "pydantic", "yaml", "typer"}) == []
-    assert {name for name in found if name.startswith("lmray.")} == set()
+    assert {name for name in found if name.startswith("lmray.")} == {"lmray.deprecations"}
     assert len(found) < 50, sorted(found)
 
 
-@pytest.mark.parametrize("module", [name for layer in floors()[-3:] for name in layer])
-def test_floor_0_imports_nothing_heavy(module):
+@pytest.mark.parametrize("module", [name for layer in read_layers()[-3:] for name in layer])
+def test_the_lowest_layers_import_nothing_heavy(module):
     found = modules_after(f"import lmray.{module}")
     assert sorted(found & HEAVY) == []
     assert len(found) < (400 if module == "config" else 120), f"{len(found)} modules for lmray.{module}"
@@ -94,7 +94,7 @@ def modules(name):
 EXTRAS = {"deepspeed", "bitsandbytes", "flwr"}
 there = {module.name for module in pkgutil.iter_modules(lmray.__path__)}
 brings_ray = []
-for name in (one for floor in sys.argv[1:] if floor in there for one in modules(f"lmray.{floor}")):
+for name in (one for layer in sys.argv[1:] if layer in there for one in modules(f"lmray.{layer}")):
     try:
         importlib.import_module(name)
     except ModuleNotFoundError as error:
@@ -110,8 +110,8 @@ print(json.dumps({"trains": trains, "brings_ray": brings_ray, "asked": asked, "p
 
 @pytest.fixture(scope="module")
 def everything() -> dict[str, list[str]]:
-    """What one process saw that imported the training program, all floors below Ray's, and then Ray's."""
-    below = [name for layer in floors() for name in layer if name not in ("__main__", "cli", "on_ray", "testing")]
+    """What one process saw that imported the training program, all layers below Ray's, and then Ray's."""
+    below = [name for layer in read_layers() for name in layer if name not in ("__main__", "cli", "on_ray", "testing")]
     done = python(IMPORT_ALL, *below)
     assert done.returncode == 0, done.stderr
     return json.loads(done.stdout.splitlines()[-1])
@@ -125,8 +125,8 @@ def test_training_brings_in_no_library_that_only_some_jobs_need(everything):
     assert set(everything["trains"]) & {"datasets", "deepspeed", "lm_eval", "wandb"} == set()
 
 
-def test_no_floor_below_on_ray_brings_ray_in_while_it_is_imported(everything):
-    """What a static graph cannot see: a library on a low floor that imports Ray itself."""
+def test_no_layer_below_on_ray_brings_ray_in_while_it_is_imported(everything):
+    """What a static graph cannot see: a library on a low layer that imports Ray itself."""
     assert everything["brings_ray"] == [], "the first module that does"
 
 
@@ -168,10 +168,10 @@ def test_imports_inside_functions_are_for_the_command_line_and_optional_extras()
     lazy = {f"{name_of(path)}:{line}": name for path in files for line, name in lazy_imports(tree_of(path))}
     assert any(is_optional(name) for name in lazy.values())
     odd = (f"{where}: {name}" for where, name in lazy.items() if not is_optional(name))
-    assert_none(odd, "hint: import at the top, or move what both need down a floor")
+    assert_none(odd, "hint: import at the top, or move what both need down a layer")
 
 
-def test_policies_are_standard_library_only():
+def test_scheduling_is_standard_library_only():
     """Ray pickles a policy by value, so whatever it imports must be on every node's Python."""
     lines = {(name, name_of(path)) for path in python_files("lmray/scheduling") for name in imports_of(tree_of(path))}
     assert lines

@@ -6,6 +6,7 @@ import ast
 import os
 import re
 import shlex
+import subprocess
 from collections.abc import Callable, Iterator
 from fnmatch import fnmatch
 from pathlib import Path
@@ -21,11 +22,13 @@ from lmray.errors import LmrayError
 from lmray.job import KINDS
 from lmray.train.planning.identity import PLACEMENT_FIELDS
 from tests.architecture.source import ROOT, files, name_of
+from tests.groups import GROUPS
 
 PAGES = [path for path in files() if path.suffix == ".md"]
 BENCHES = ROOT / "tests" / "bench"
 FOLDERS = ("cluster", "lmray", "jobs", "configs", "docs", "tests", "dashboards")
-TARGETS = {"help", "venv", "demo", "test", "test-cluster", "test-full", "test-gpu", "lint", "bench", "dashboards"}
+TARGETS = {"help", "venv", "demo", "test", "test-full", "test-gpu", "lint", "bench", "dashboards"}
+TARGETS |= {f"test-{group}" for group in GROUPS}
 SHELL = ("", "sh", "bash", "shell", "console")
 FENCE = re.compile(r"^```(\w*)\n(.*?)^```", re.DOTALL | re.MULTILINE)
 OPERATORS = ("&&", "||", "|", ";", "&", "(", ")", ">", ">>", "<", "2>", "then", "do")
@@ -102,7 +105,7 @@ def check_make(words: list[str]) -> None:
 
 
 def make_targets() -> set[str]:
-    return set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(encoding="utf-8"), re.MULTILINE))
+    return set(re.findall(r"^([a-z0-9-]+):", (ROOT / "Makefile").read_text(encoding="utf-8"), re.MULTILINE))
 
 
 def broken(rule: Callable[[Path, str], Iterator[str]]) -> str:
@@ -229,9 +232,15 @@ def test_a_page_of_docs_is_in_the_readmes_table_and_begins_with_a_command():
 def test_every_make_target_has_help_and_is_known():
     text = (ROOT / "Makefile").read_text(encoding="utf-8")
     assert make_targets() <= TARGETS
-    explained = set(re.findall(r"^([a-z-]+):.*## \S", text, re.MULTILINE))
+    explained = set(re.findall(r"^([a-z0-9-]+):.*## \S", text, re.MULTILINE))
     assert explained == make_targets()
     assert {"venv", "demo", "test", "test-full", "lint"} <= make_targets()
+
+
+def test_test_full_runs_every_group():
+    planned = subprocess.run(["make", "--dry-run", "test-full"], cwd=ROOT, capture_output=True, text=True, check=True)
+    assert sorted(re.findall(r"--group (\w+)", planned.stdout)) == sorted(GROUPS)
+    assert all((ROOT / "tests" / prefix).exists() for prefixes in GROUPS.values() for prefix in prefixes)
 
 
 def test_ci_calls_the_test_command_of_the_readme():

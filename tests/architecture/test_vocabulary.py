@@ -20,7 +20,8 @@ federated learning, differential privacy, straggler"""
 
 RETIRED = re.compile(
     r"\b(guess(es|ed)? ahead|(shares?|shared|cached) beginnings|prompts in parts|JSON by schema|too much to do"
-    r"|tokens a second|data sets?|untouched model|whole models?|(goes|go|going) on (from|where|with)|(?<!-)(?<!`)anew(?![`=])"
+    r"|tokens a second|data sets?|untouched model|whole models?|(goes|go|going) on (from|where|with)"
+    r"|(?<!-)(?<!`)anew(?![`=])"
     r"|sets? aside|taken away with notice|unlike machines|memory (runs|ran) out|number formats?|(fused|plain) steps"
     r"|model as it was|(better|worse) answers?|its own answers|lessons?|dealt out|spoilt|(no|has) room"
     r"|(tokeni|quanti|normali|recogni|organi|initiali|optimi)s(e[ds]?|ing|ations?)(?!/)|licence|catalogue)\b",

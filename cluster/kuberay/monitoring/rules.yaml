@@ -15,7 +15,7 @@ spec:
           for: 2m
           labels: {severity: critical}
           annotations:
-            summary: "Endpoint {{ $labels.instance }} does not answer, or refuses Prometheus' key"
+            summary: "Endpoint {{ $labels.instance }} is unreachable, or rejects Prometheus' key"
         - alert: LmrayNoReplicas
           # Without requests, no replica is normal: the endpoint may have scaled to zero.
           expr: >-
@@ -57,7 +57,7 @@ spec:
           for: 10m
           labels: {severity: warning}
           annotations:
-            summary: "Replica {{ $labels.replica }} puts requests back to wait: its key-value cache is too small"
+            summary: "Replica {{ $labels.replica }} preempts requests: its KV cache is too small"
         - alert: LmrayAdapterCannotBeLoaded
           expr: sum(increase(lmray_serve_adapter_cache_failures_total[15m])) > 0
           labels: {severity: warning}
@@ -67,7 +67,7 @@ spec:
           expr: lmray_serve_drift_alert > 0
           labels: {severity: warning}
           annotations:
-            summary: "Answers of {{ $labels.model }}@{{ $labels.version }} are not what they were"
+            summary: "Completions of {{ $labels.model }}@{{ $labels.version }} have drifted"
         - alert: LmrayGotWorse
           expr: lmray_serve_evaluation_worse > 0
           labels: {severity: warning}
@@ -78,7 +78,7 @@ spec:
           for: 6h
           labels: {severity: warning}
           annotations:
-            summary: "Evaluation {{ $labels.evaluation }} of {{ $labels.model }}@{{ $labels.version }} is not made"
+            summary: "Evaluation {{ $labels.evaluation }} of {{ $labels.model }}@{{ $labels.version }} is overdue"
     - name: lmray-cluster
       rules:
         - alert: LmrayRayDown
@@ -86,13 +86,13 @@ spec:
           for: 5m
           labels: {severity: critical}
           annotations:
-            summary: "No Ray node answers"
+            summary: "No Ray node is reachable"
         - alert: LmrayRayNodeDown
           expr: up{job="ray"} == 0
           for: 5m
           labels: {severity: warning}
           annotations:
-            summary: "Ray node {{ $labels.instance }} does not answer"
+            summary: "Ray node {{ $labels.instance }} is unreachable"
         - alert: LmrayWaitingForNodes
           # Ray's head exports this, so it needs no running driver, as LmrayJobWaits does.
           expr: sum by (instance) (ray_placement_groups{State=~"PENDING|RESCHEDULING"}) > 0
@@ -114,14 +114,14 @@ spec:
             or max by (run) (ray_lmray_train_loss) == Inf
           labels: {severity: critical}
           annotations:
-            summary: "The loss of run {{ $labels.run }} is no number any more"
+            summary: "The loss of run {{ $labels.run }} is NaN or infinite"
         - alert: LmrayLossRises
           expr: >-
             max by (run) (ray_lmray_eval_loss) > 1.1 * min by (run) (min_over_time(ray_lmray_eval_loss[1d]))
           for: 30m
           labels: {severity: warning}
           annotations:
-            summary: "The held-out loss of run {{ $labels.run }} is a tenth above its best: it learns nothing more"
+            summary: "The validation loss of run {{ $labels.run }} is 10 % above its best"
         - alert: LmrayJobWaits
           expr: >-
             max by (run) (ray_lmray_jobs{state="waiting"}) > 0
@@ -130,7 +130,7 @@ spec:
           for: 1h
           labels: {severity: warning}
           annotations:
-            summary: "Job {{ $labels.run }} has waited for room on the cluster for an hour"
+            summary: "Job {{ $labels.run }} has waited for cluster capacity for an hour"
         - alert: LmrayJobFailed
           expr: >-
             sum by (kind) (ray_lmray_jobs_ended_total{state="failed"})

@@ -10,7 +10,7 @@ from lmray.config.annotations import find_annotated
 
 class Inner(Config):
     old: int = 0
-    read_new: Annotated[int, OmitDefaultFromRunKey()] = 1
+    new: Annotated[int, OmitDefaultFromRunKey()] = 1
     file: Annotated[str | None, HoldsPath()] = None
 
 

@@ -176,12 +176,12 @@ def test_true_is_accepted_where_a_bool_is_allowed():
     class One(Config):
         plain: bool
         either: bool | int
-        label: Literal["auto", True] | float
+        word: Literal["auto", True] | float
         any: tuple[Any, ...]
         bounds: tuple[float, float] = (0, 1)
 
     found = One.model_validate({"plain": True, "either": True, "word": True, "any": [True, 1]})
-    assert (found.plain, found.either, found.label, found.any) == (True, True, True, (True, 1))
+    assert (found.plain, found.either, found.word, found.any) == (True, True, True, (True, 1))
     with pytest.raises(ValidationError, match="valid number"):
         One.model_validate({**found.model_dump(), "bounds": [False, True]})
 
@@ -324,8 +324,8 @@ def test_the_json_schema_of_a_member_with_parts_resolves(tmp_path, monkeypatch):
     folder = tmp_path / "family_with_parts"
     folder.mkdir()
     (folder / "__init__.py").write_text("", encoding="utf-8")
-    part, whole = "class Part(Config):\n    size: int\n", "class Whole(MemberConfig):\n    part: Part\n"
-    (folder / "whole.py").write_text("from lmray.config import Config, MemberConfig\n" + part + whole, encoding="utf-8")
+    part, whole = "class Part(Config):\n    size: int\n", "class Whole(ComponentConfig):\n    part: Part\n"
+    (folder / "whole.py").write_text("from lmray.config import Config, ComponentConfig\n" + part + whole, encoding="utf-8")
     monkeypatch.syspath_prepend(str(tmp_path))
 
     class Owner(Config):

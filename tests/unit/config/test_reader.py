@@ -157,7 +157,7 @@ def test_parents_have_parents(tmp_path):
 
 def test_a_missing_parent_names_the_line(tmp_path):
     path = write(tmp_path, "kind: train\nextends: nowhere.yaml\n")
-    expected = f"{path}:2: `extends` names a file that is not there: {tmp_path / 'nowhere.yaml'}"
+    expected = f"{path}:2: `extends` names a file that does not exist: {tmp_path / 'nowhere.yaml'}"
     assert refused(path) == expected
 
 

@@ -102,7 +102,7 @@ def test_all_problems_are_reported_at_once(written):
   judged: {promote: {artifact: x}, gate: [eval.loss < 1]}
 """)
     )
-    assert "did you mean `compute_learning_rate`" in found["steps.train.job.train.learning_rat"]
+    assert "did you mean `learning_rate`" in found["steps.train.job.train.learning_rat"]
     assert "does not report `eval.rougeL`" in found["steps.evaluate.gate.1"]
     assert "not a comparison" in found["steps.evaluate.gate.2"]
     assert "there is no step `trian`" in found["steps.evaluate.after.0"]

@@ -1,4 +1,4 @@
-"""Imports go down only, and Ray lives on one floor."""
+"""Imports go down only, and Ray lives in one layer."""
 
 from __future__ import annotations
 
@@ -10,26 +10,26 @@ from graphlib import TopologicalSorter
 from tests.architecture.source import (
     ROOT,
     assert_none,
-    floors,
     imported,
     name_of,
     nodes_of,
     python,
     python_files,
+    read_layers,
     tree_of,
 )
 
 RAY_MAY_BE_IMPORTED_IN = ("lmray/on_ray/", "jobs/", "tests/on_ray/", "tests/e2e/", "tests/cluster/", "tests/bench/")
 
 
-def test_the_contracts_of_pyproject_are_kept():
+def test_the_contracts_of_pyproject_hold():
     code = "from importlinter.cli import lint_imports_command as run; run()"
     done = python(code, "--no-logo", "--no-cache", "--config", str(ROOT / "pyproject.toml"))
     assert done.returncode == 0, f"import-linter:\n{done.stdout}{done.stderr}"
 
 
-def test_the_floors_stand_in_the_order_of_the_design():
-    heights = {name: -height for height, layer in enumerate(floors()) for name in layer}
+def test_the_layers_are_in_the_order_of_the_design():
+    heights = {name: -height for height, layer in enumerate(read_layers()) for name in layer}
     order = "units errors components config ops models data methods job evaluate train sweep on_ray cli __main__"
     found = [heights[name] for name in order.split()]
     assert found == sorted(found)
@@ -64,7 +64,7 @@ def imports_ray(tree: ast.Module) -> Iterator[str]:
             yield f"line {node.lineno}: {found[0]}"
 
 
-def test_ray_is_imported_on_its_floor_only():
+def test_ray_is_imported_in_its_layer_only():
     below = [
         one for one in python_files("lmray", "jobs", "tests") if not name_of(one).startswith(RAY_MAY_BE_IMPORTED_IN)
     ]

@@ -1,0 +1,22 @@
+"""The groups of slow tests. `make test-GROUP` runs one; `make test-full` runs `make test` and all of them."""
+
+from __future__ import annotations
+
+GROUPS = {
+    "cluster": ("cluster/", "distributed/test_bucket_resume.py", "unit/train/test_large_configs.py"),
+    "federated": ("federated/", "on_ray/test_federate.py", "unit/federate/"),
+    "chaos": ("e2e/test_chaos.py", "e2e/test_cluster_chaos.py"),
+    "load": ("e2e/test_load.py", "e2e/test_client_libraries.py"),
+    "serve": ("on_ray/serve/",),
+    "tune": ("on_ray/tune/", "e2e/test_sweep.py"),
+    "jobs": ("on_ray/jobs/",),
+    "train": ("on_ray/train/",),
+    "e2e": ("e2e/", "on_ray/"),
+    "distributed": ("distributed/",),
+    "unit": ("",),
+}
+"""Group -> prefixes of paths below `tests/`. The first match counts, so every slow test is in exactly one group."""
+
+
+def find_group(node_id: str) -> str:
+    return next(group for group, prefixes in GROUPS.items() if node_id.removeprefix("tests/").startswith(prefixes))
