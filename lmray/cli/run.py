@@ -76,9 +76,8 @@ def _supervise_local(content: Mapping[str, Any], *, as_json: bool) -> Iterator[i
     from lmray.launcher.select import can_run_in_fork
 
     if can_fork() and can_run_in_fork(content):
-        with fork_supervised(
-            partial(exit_like_child, error=lambda exit_info: exit_info.make_error(), as_json=as_json)
-        ) as child:
+        on_exit = partial(exit_like_child, error=lambda exit_info: exit_info.make_error(), as_json=as_json)
+        with fork_supervised(on_exit) as child:
             yield child.attempt
     else:
         yield 0
@@ -125,7 +124,6 @@ def make_stopped_result(job: Any) -> Result:
 
 
 def print_result_and_exit(result: Result, *, as_json: bool) -> NoReturn:
-    """Prints a run's result and exits with its exit code."""
     emit(result.to_json(), "\n".join(_format_result(result)), as_json=as_json)
     raise typer.Exit(EXIT_CODES[result.status])
 
@@ -146,11 +144,10 @@ def _format_result(result: Result) -> list[str]:
         from lmray.evaluate.comparison import comparison_rows
 
         return [*lines, format_table(*comparison_rows(result.details))]
-    width = max((len(name) for name in result.metrics), default=0)
+    width = max(map(len, result.metrics), default=0)
     changes = {name: _format_delta(delta) for name, delta in deltas.get("tuned", {}).items()}
-    return lines + [
-        f"{name:<{width}}  {_format_number(value)}{changes.get(name, '')}" for name, value in result.metrics.items()
-    ]
+    values = {name: _format_number(value) + changes.get(name, "") for name, value in result.metrics.items()}
+    return lines + [f"{name:<{width}}  {value}" for name, value in values.items()]
 
 
 def _format_steps(steps: Mapping[str, Any]) -> str:

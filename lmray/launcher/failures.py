@@ -47,17 +47,13 @@ def find_lmray_error(error: BaseException) -> LmrayError | None:
             continue
         seen.add(id(current))
         # Skip Ray's dynamic subclass of the cause's class: its message is a traceback.
-        is_wrapper = hasattr(current, "traceback_str") or getattr(current, "find_root_cause", None) is not None
+        is_wrapper = hasattr(current, "traceback_str") or getattr(current, "cause", None) is not None
         if isinstance(current, LmrayError) and not is_wrapper:
             return current
-        pending += [inner for inner in _list_causes(current) if isinstance(inner, BaseException)]
+        wrapped = [getattr(current, name, None) for name in ("cause", "controller_failure", "__cause__", "__context__")]
+        workers = getattr(current, "worker_failures", None) or {}
+        pending += [inner for inner in (*workers.values(), *wrapped) if isinstance(inner, BaseException)]
     return None
-
-
-def _list_causes(error: BaseException) -> list:
-    workers = getattr(error, "worker_failures", None) or {}
-    causes = [getattr(error, name, None) for name in ("cause", "controller_failure", "__cause__", "__context__")]
-    return [*workers.values(), *causes]
 
 
 def describe_failure(error: BaseException | None) -> str:

@@ -27,15 +27,16 @@ def resolve_resources(job: Any, machines: Sequence[NodeCapacity] = ()) -> Any:
         workers = resources.workers.max + resources.answer_workers
         cores = choose_cpus_per_worker(machines, workers=workers, gpus=resources.gpus_per_worker)
         resources = resources.model_copy(update={"cpus_per_worker": cores})
-    cpus, gpus = resources.cpus_per_worker, resources.gpus_per_worker
-    check_worker_capacity(
-        machines, workers=resources.workers, cpus=cpus, gpus=gpus, memory_bytes=resources.memory_bytes
-    )
+    check_workers_fit(resources, machines)
     return job.model_copy(update={"storage": open_store(job.storage).location, "resources": resources})
 
 
+def check_workers_fit(resources: Resources, machines: Sequence[NodeCapacity]) -> None:
+    cpus, gpus, memory_bytes = resources.cpus_per_worker, resources.gpus_per_worker, resources.memory_bytes
+    check_worker_capacity(machines, workers=resources.workers, cpus=cpus, gpus=gpus, memory_bytes=memory_bytes)
+
+
 def count_local_cores() -> float:
-    """Cores that this process may use."""
     return min(len(os.sched_getaffinity(0)), _read_cpu_quota(CPU_QUOTA_FILE))
 
 

@@ -6,7 +6,7 @@ from __future__ import annotations
 import signal
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
 from lmray.context import Result
@@ -50,11 +50,9 @@ def run(
             return launch(job, progress=progress)
 
 
-@contextmanager
-def treat_sigterm_as_interrupt() -> Iterator[None]:
+def treat_sigterm_as_interrupt() -> AbstractContextManager[None]:
     """Passes SIGTERM to the current SIGINT handler within the block."""
-    with handle_signals({signal.SIGTERM: _interrupt}):
-        yield
+    return handle_signals({signal.SIGTERM: _interrupt})
 
 
 def _interrupt(number: int, frame: Any) -> None:
@@ -67,7 +65,6 @@ def _interrupt(number: int, frame: Any) -> None:
 
 @contextmanager
 def handle_signals(handlers: dict[int, Callable[..., Any]]) -> Iterator[None]:
-    """Installs signal handlers within the block."""
     if threading.current_thread() is not threading.main_thread():  # only the main thread may set handlers
         yield
         return

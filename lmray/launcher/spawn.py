@@ -40,7 +40,7 @@ def call_in_named_subprocess(name: str, function: Callable[..., Any], *arguments
     def log(line: LogLine) -> None:
         replace(line, text="\n".join(f"{name}: {text}" for text in line.text.splitlines() or [""])).log()
 
-    return _call_capturing_output(log, function, arguments, environment)
+    return _call_capturing_output(log, (function, arguments), environment)
 
 
 def call_in_logged_subprocess(
@@ -51,12 +51,10 @@ def call_in_logged_subprocess(
     def log(line: LogLine) -> None:
         log_text("warning: " * (line.level == logging.WARNING) + line.text)
 
-    return _call_capturing_output(log, function, arguments, environment)
+    return _call_capturing_output(log, (function, arguments), environment)
 
 
-def _call_capturing_output(
-    log: Callable[[LogLine], None], function: Callable[..., Any], arguments: tuple, environment: Mapping[str, str]
-) -> Any:
+def _call_capturing_output(log: Callable[[LogLine], None], call: tuple, environment: Mapping[str, str]) -> Any:
     read, write = os.pipe()
 
     def listen() -> None:
@@ -67,7 +65,7 @@ def _call_capturing_output(
     listener = threading.Thread(target=listen, name="lmray-output", daemon=True)
     listener.start()
     try:
-        return _unpack_outcome(supervise(_make_starter(environment, write), sys.path, (function, arguments), log=log))
+        return _unpack_outcome(supervise(_make_starter(environment, write), sys.path, call, log=log))
     finally:
         os.close(write)
         listener.join(DRAIN_TIMEOUT_S)

@@ -21,8 +21,7 @@ from lmray.launcher.supervisor import EXIT_RETRY, ChildOutcome, LogLine, Started
 from lmray.logs import ROOT, get_logger
 
 logger = get_logger(__name__)
-_PR_SET_PDEATHSIG = 1
-"""From Linux's prctl.h."""
+_PR_SET_PDEATHSIG = 1  # from Linux's prctl.h
 
 
 class SupervisedProcess:

@@ -94,9 +94,8 @@ class ExitInfo:
         """The error to raise for a child that died."""
         started, hint = self.started, f"{OOM_KILL_HINT}; " if self.code == -signal.SIGKILL else ""
         if started is None:
-            return RemoteError(
-                "the job's process", f"ended by {self.cause} before the work began", hint=hint[:-2] or None
-            )
+            found = f"ended by {self.cause} before the work began"
+            return RemoteError("the job's process", found, hint=hint[:-2] or None)
         if self.code > 0 and (hang := make_hang_error(started.name, Path(started.folder))) is not None:
             return hang
         hint += "the same command resumes from the last checkpoint; `resources.max_failures` allows more restarts"

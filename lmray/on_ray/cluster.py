@@ -25,13 +25,14 @@ from ray.exceptions import AuthenticationError
 
 from lmray.errors import CapacityError, ConfigError, RemoteError
 from lmray.job import Resources
+from lmray.launcher.resources import check_workers_fit
 from lmray.on_ray import private
 from lmray.on_ray.autoscaler import read_autoscaler
-from lmray.on_ray.environment import make_package_environment, read_user_token
+from lmray.on_ray.environment import make_package_environment, read_user_token, restore_variables
 from lmray.on_ray.gpus import HIDE_GPUS_VARIABLE
 from lmray.on_ray.metrics import export_job_metrics
 from lmray.on_ray.placement import list_live_nodes
-from lmray.resources.capacity import check_worker_capacity, count_fitting_workers
+from lmray.resources.capacity import count_fitting_workers
 from lmray.scheduling.queue import Cluster, to_request
 
 PROBE_TIMEOUT_S = 5.0
@@ -107,8 +108,7 @@ def connect_ray(
     """Connects to Ray within the block, or reuses an existing connection. On a cluster, exports metrics for `job`.
 
     `num_cpus`, `num_gpus`: logical resources of a local Ray. `runtime_env`: for a joined cluster; by default it uploads
-    this package. Raises RemoteError for an unreachable cluster, ConfigError for an unsupported address.
-    """
+    this package. Raises RemoteError for an unreachable cluster, ConfigError for an unsupported address."""
     if ray.is_initialized():
         yield read_cluster_resources()
         return
@@ -130,16 +130,13 @@ def connect_ray(
 @contextmanager
 def _mark_local() -> Iterator[None]:
     """A local Ray has no autoscaler and needs no preemption watcher."""
-    name = private.PREEMPTION_WATCHER_VARIABLE
-    is_set = name in os.environ
-    os.environ.setdefault(name, "0")
-    _IS_LOCAL.set()
-    try:
-        yield
-    finally:
-        _IS_LOCAL.clear()
-        if not is_set:
-            os.environ.pop(name, None)
+    with restore_variables(private.PREEMPTION_WATCHER_VARIABLE):
+        os.environ.setdefault(private.PREEMPTION_WATCHER_VARIABLE, "0")
+        _IS_LOCAL.set()
+        try:
+            yield
+        finally:
+            _IS_LOCAL.clear()
 
 
 def read_cluster_resources() -> ClusterResources:
@@ -159,13 +156,7 @@ def read_cluster() -> Cluster:
 
 def check_resources(resources: Resources) -> None:
     """Raises CapacityError if the connected cluster can never place the minimum number of workers."""
-    check_worker_capacity(
-        read_cluster_resources().select(resources).nodes,
-        workers=resources.workers,
-        cpus=resources.cpus_per_worker,
-        gpus=resources.gpus_per_worker,
-        memory_bytes=resources.memory_bytes,
-    )
+    check_workers_fit(resources, read_cluster_resources().select(resources).nodes)
 
 
 @contextmanager
@@ -244,16 +235,10 @@ def _end_ray_processes(others: Collection[psutil.Process], *, suffix: str = "") 
 @contextmanager
 def _temporary_token() -> Iterator[None]:
     """Sets a token so that Ray does not write `~/.ray/auth_token`. Its processes inherit it: needed at start only."""
-    names = ("RAY_AUTH_MODE", "RAY_AUTH_TOKEN")
-    previous = {name: os.environ[name] for name in names if name in os.environ}
-    if os.environ.get("RAY_AUTH_MODE", "token") == "token" and not read_user_token():
-        os.environ["RAY_AUTH_TOKEN"] = _TOKEN
-    try:
+    with restore_variables("RAY_AUTH_MODE", "RAY_AUTH_TOKEN"):
+        if os.environ.get("RAY_AUTH_MODE", "token") == "token" and not read_user_token():
+            os.environ["RAY_AUTH_TOKEN"] = _TOKEN
         yield
-    finally:
-        for name in names:
-            os.environ.pop(name, None)
-        os.environ.update(previous)
 
 
 def make_join_variables() -> dict[str, str]:

@@ -20,7 +20,6 @@ PUBLISH_TIMEOUT_MS = 60_000
 
 
 def parse_nodes(response: Mapping[str, Any]) -> tuple[NodeSpec, ...]:
-    """The live nodes in a response to NODES."""
     alive = [node for node in response["data"]["result"]["result"] if node["state"] == "ALIVE"]
     return tuple(to_node_spec(node["resources_total"], node.get("labels")) for node in alive)
 
@@ -43,8 +42,8 @@ def is_autoscaled(report: Mapping[str, Any] | None) -> bool:
 def list_requests_ahead(
     submission_id: str, records: Iterable[Mapping[str, Any]], *, now_ms: float
 ) -> list[ResourceRequest | None]:
-    """Requests of the unfinished submissions ahead of `submission_id`, oldest first, from a response to JOBS. None for
-    an lmray job that has yet to publish its request; other programs' jobs request nothing."""
+    """Requests of the unfinished submissions ahead of `submission_id`, oldest first, from a response to JOBS_PATH.
+    None for an lmray job that has yet to publish its request; other programs' jobs request nothing."""
     jobs = {record["submission_id"]: record for record in records if record["submission_id"]}
     since = {id: (record["start_time"] or 0, id) for id, record in jobs.items()}
     submitted = since.get(submission_id, (now_ms, submission_id))
@@ -53,10 +52,6 @@ def list_requests_ahead(
 
 
 def _read_request(record: Mapping[str, Any], now_ms: float) -> ResourceRequest | None:
-    request = parse_request(record["metadata"])
     is_new = now_ms - (record["start_time"] or 0) < PUBLISH_TIMEOUT_MS
-    return (
-        None
-        if request is None and is_new and LMRAY_ENTRYPOINT.search(record["entrypoint"] or "")
-        else request or ResourceRequest()
-    )
+    will_publish = is_new and LMRAY_ENTRYPOINT.search(record["entrypoint"] or "")
+    return parse_request(record["metadata"]) or (None if will_publish else ResourceRequest())

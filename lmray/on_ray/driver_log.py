@@ -22,13 +22,11 @@ def _prefix(run: str) -> str:
 def log_to_driver(run: str, text: str) -> None:
     """Logs `text` in this worker and in the driver of `run`."""
     log_line(text)
-    key = f"{_prefix(run)}{time.time():017.6f}-{secrets.token_hex(4)}"
-    put_message(NAMESPACE, key, text)
+    put_message(NAMESPACE, f"{_prefix(run)}{time.time():017.6f}-{secrets.token_hex(4)}", text)
 
 
 @contextmanager
 def relay_worker_logs(run: str) -> Iterator[None]:
-    """Logs the messages of `run`'s workers within the block."""
 
     def listen() -> None:
         with suppress(Exception):  # the cluster is gone, which the job itself reports

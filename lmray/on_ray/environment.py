@@ -1,8 +1,10 @@
-"""The two things that every connection to a cluster brings: the user's token and this package."""
+"""The environment of a connection to a cluster: the user's token, this package, and Ray's variables."""
 
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -26,3 +28,14 @@ def read_user_token() -> str | None:
 def make_package_environment() -> dict[str, Any]:
     """The runtime environment that uploads this package, from the folder it was imported from."""
     return {"py_modules": [str(Path(__file__).parents[1])], "excludes": ["__pycache__"]}
+
+
+@contextmanager
+def restore_variables(*names: str) -> Iterator[None]:
+    previous = {name: os.environ[name] for name in names if name in os.environ}
+    try:
+        yield
+    finally:
+        for name in names:
+            os.environ.pop(name, None)
+        os.environ.update(previous)

@@ -32,22 +32,22 @@ def evaluate(
     """Evaluates `job` on the cluster. An interrupted job resumes with the examples that are left. `reserves`: False
     runs it without a reserved core. `should_stop`: for threads, which get no signals; gives a `stopped` result."""
     storage = EvaluatePreamble(job).storage
-    folder = storage.folder
+    stopped = Result("stopped", run=str(storage.folder))
     if should_stop():
-        return Result("stopped", run=str(folder))
+        return stopped
     with connect_ray(job):
         try:
             job = _await_nodes(job, reserves=reserves, should_stop=should_stop)
         except RemoteError:
             if not should_stop():
                 raise
-            return Result("stopped", run=str(folder))
+            return stopped
         request = to_request(job.resources)
         options = to_options(request) if reserves else _place_unreserved(request)
         task: Any = ray.remote(**options, max_retries=job.resources.max_failures)(call_in_workdir)
         with lock_run(storage, progress=progress, remote=True):
             result = _await_result(task.remote(os.getcwd(), run_in_process, job), should_stop)
-        return result.seen_in(folder) if result else Result("stopped", run=str(folder))
+        return result.seen_in(storage.folder) if result else stopped
 
 
 def _await_nodes(job: EvaluateJob, *, reserves: bool, should_stop: Callable[[], bool]) -> EvaluateJob:

@@ -75,12 +75,12 @@ class RunGauges:
     def report(self, step: int, metrics: Mapping[str, float]) -> None:
         self._steps.total = self._steps.total or read_total_steps(self._folder)
         self._steps.add([{"step": step, "time": time.time(), **metrics}])
-        standing = self._steps.state()
+        state = self._steps.state()
         self._gauges.set("lmray_train_step", step, self._labels)
         if self._steps.total is not None:
             self._gauges.set("lmray_train_steps", self._steps.total, self._labels)
-        if standing is not None and standing.left_s is not None:
-            self._gauges.set("lmray_train_left_seconds", standing.left_s, self._labels)
+        if state is not None and state.left_s is not None:
+            self._gauges.set("lmray_train_left_seconds", state.left_s, self._labels)
         for name in self._names.keys() & metrics.keys():
             self._gauges.set(self._names[name], metrics[name], self._labels)
 

@@ -65,7 +65,6 @@ class _LocalCapacity:
 
     @contextmanager
     def assign_gpus(self, job: Any) -> Iterator[dict[str, str]]:
-        """Assigns GPUs to a step within the block, as CUDA_VISIBLE_DEVICES."""
         if not self._capacity.gpus:
             yield {}
             return

@@ -44,7 +44,7 @@ def get_own_groups() -> dict[str, dict[str, Any]]:
 
 
 def remove_leaked_groups(existing: set[str]) -> None:
-    """Removes this Ray job's placement groups except `taken`: those of a killed controller would leak."""
+    """Removes this Ray job's placement groups except `existing`: those of a killed controller would leak."""
     for id in get_own_groups().keys() - existing:
         remove_placement_group(PlacementGroup(ray.PlacementGroupID(bytes.fromhex(id))))
 

@@ -32,9 +32,7 @@ OUT_OF_MEMORY_TEXTS = ("NODE_OUT_OF_MEMORY", "node running low on memory", "node
 
 HEAD_NODE_RESOURCE = "node:__internal_head__"
 PACKAGING_LOGGER = "ray._private.runtime_env.packaging"
-UNUSED_TRAIN_CALLBACKS = frozenset(
-    {"DatasetsCallback", "PlacementGroupCleanerCallback", "WorkingDirectorySetupCallback"}
-)
+UNUSED_TRAIN_CALLBACKS = {"DatasetsCallback", "PlacementGroupCleanerCallback", "WorkingDirectorySetupCallback"}
 """The first two start an actor each, at three seconds of CPU time; the third changes the workers' working directory."""
 
 
@@ -65,7 +63,6 @@ def enable_token_auth() -> None:
 
 
 def get_auth_headers() -> dict[str, str]:
-    """HTTP headers with the cluster's token, if it requires one."""
     from ray._private.authentication.http_token_authentication import get_auth_headers_if_auth_enabled
 
     return get_auth_headers_if_auth_enabled({})
@@ -218,7 +215,8 @@ def stop_serve_controller(*, timeout_s: float) -> None:
 
 def get_replica_log_handlers() -> list[logging.Handler]:
     """The handlers that write to this replica's log file rather than the driver's terminal."""
-    return [one for one in logging.getLogger("ray.serve").handlers if isinstance(one, logging.handlers.MemoryHandler)]
+    handlers = logging.getLogger("ray.serve").handlers
+    return [handler for handler in handlers if isinstance(handler, logging.handlers.MemoryHandler)]
 
 
 class AppBuilder:

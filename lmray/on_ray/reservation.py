@@ -9,12 +9,13 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any
 
 from ray.util.placement_group import placement_group, remove_placement_group
 
 from lmray.errors import CapacityError, RemoteError
-from lmray.launcher.resources import resolve_resources as resolve_on
+from lmray.launcher.resources import resolve_resources
 from lmray.launcher.supervised import SupervisedProcess
 from lmray.logs import get_logger
 from lmray.metrics.polling import polling
@@ -33,7 +34,7 @@ QUIET_S = 3.0
 def resolve_on_cluster(job: Any) -> Any:
     """`job` with its resources resolved for the current nodes. Raises CapacityError if its workers do not fit."""
     selected = read_cluster_resources().select(job.resources)
-    job = resolve_on(job, selected.nodes)
+    job = resolve_resources(job, selected.nodes)
     request, resources = to_request(job.resources), job.resources
     fit = selected.count_workers(cpus=request.cpus or 1, gpus=request.gpus, memory_bytes=request.memory_bytes)
     if fit < request.workers:
@@ -45,14 +46,11 @@ def resolve_on_cluster(job: Any) -> Any:
 @contextmanager
 def reserve_workers(job: Any, storage: RunStorage, *, should_stop: Callable[[], bool] = lambda: False) -> Iterator[Any]:
     """Reserves the job's minimum number of workers, and yields the job with its resources resolved."""
+    hold = partial(reserve, check=lambda: resolve_on_cluster(job), storage=storage, should_stop=should_stop)
     if job.resources.cpus_per_worker is None:  # the default depends on nodes that may have to be added first
-        with reserve(
-            to_request(job.resources), check=lambda: resolve_on_cluster(job), storage=storage, should_stop=should_stop
-        ):
+        with hold(to_request(job.resources)):
             job = resolve_on_cluster(job)
-    with reserve(
-        to_request(job.resources), check=lambda: resolve_on_cluster(job), storage=storage, should_stop=should_stop
-    ):
+    with hold(to_request(job.resources)):
         yield resolve_on_cluster(job)
 
 
@@ -69,8 +67,7 @@ def reserve(
 
     `check` raises if the current nodes are too small; it is called if no others can be added. Also raises CapacityError
     if the autoscaler's node types are too small, no node arrives in time, or the run in `storage` is already active;
-    RemoteError on `should_stop`.
-    """
+    RemoteError on `should_stop`."""
     _check_capacity(request, read_cluster(), check)
     requested = [{name: amount for name, amount in bundle.items() if amount} for bundle in bundles]
     requested = requested or [to_bundle(request)] * request.workers
@@ -87,7 +84,9 @@ def reserve(
                 continue
             if not reported:
                 _check_capacity(request, cluster, check)  # a new cluster reports late that it is static
-                _check_not_running(storage)
+                if storage is not None:
+                    with storage.write_lock():  # the same job started twice would wait for itself
+                        pass
             had_nodes = now if has_nodes(request, cluster) else had_nodes
             check_node_timeout(request, cluster, waited_s=now - had_nodes)
             reason = f"{WAIT_PREFIX}capacity for {len(bundles)} sites" if bundles else describe_wait(request, cluster)
@@ -134,10 +133,3 @@ def _check_capacity(request: ResourceRequest, cluster: Cluster, check: Callable[
     if SupervisedProcess.is_restarted():  # the previous driver may have died with nodes that will return
         return
     check_fits(request, cluster) if cluster.is_autoscaled else check()
-
-
-def _check_not_running(storage: RunStorage | None) -> None:
-    """The same job started twice would wait for itself."""
-    if storage is not None:
-        with storage.write_lock():
-            pass

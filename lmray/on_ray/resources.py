@@ -43,10 +43,8 @@ def survey_machines(resources: Resources, *, speed_in: str | None = None) -> tup
         machines = list(probe_machines(**options))
     size: dict[str, Any] = {"cpus": request.cpus or 1, "gpus": request.gpus, "memory_bytes": request.memory_bytes}
     largest = max(machines, key=lambda machine: count_fitting_workers([machine], **size))
-    each, missing = (
-        max(1, count_fitting_workers([largest], **size)),
-        request.workers - count_fitting_workers(machines, **size),
-    )
+    each = max(1, count_fitting_workers([largest], **size))
+    missing = request.workers - count_fitting_workers(machines, **size)
     return (*machines, *[replace(largest, name="to be added")] * -(-missing // each))
 
 
@@ -79,7 +77,9 @@ def _probe_nodes(nodes: Sequence[dict], speed_in: str | None, on_gpu: bool) -> l
     # No GPU is requested, since all may be taken; a cluster may hide the GPUs from such tasks.
     runtime_env = {"env_vars": {KEEP_GPUS_VISIBLE_VARIABLE: "1"}}
     options: Any = {"num_cpus": 0} | ({"runtime_env": runtime_env} if on_gpu else {})
-    probes = [_probe.options(**options, scheduling_strategy=_pin_to(node)).remote(speed_in, on_gpu) for node in nodes]
+    pins = [NodeAffinitySchedulingStrategy(node["NodeID"], soft=False) for node in nodes]
+    task = ray.remote(max_retries=1, **options)(_inspect_machine)
+    probes = [task.options(scheduling_strategy=pin).remote(speed_in, on_gpu) for pin in pins]
     _, pending = ray.wait(probes, num_returns=len(probes), timeout=PROBE_TIMEOUT_S)
     for node, probe in zip(nodes, probes, strict=True):
         if probe in pending:
@@ -100,10 +100,6 @@ def _is_this_node(node: dict) -> bool:
     return node["NodeID"] == ray.get_runtime_context().get_node_id()
 
 
-def _pin_to(node: dict) -> NodeAffinitySchedulingStrategy:
-    return NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)
-
-
 def _apply_logical_resources(node: dict, machine: Machine) -> Machine:
     """`machine` with the node's logical cores and GPUs, which may be fewer than the physical ones."""
     logical = node["Resources"]
@@ -114,11 +110,6 @@ def _check_gpus(machine: Machine, *, on_gpu: bool) -> None:
     if on_gpu and machine.gpus and not machine.torch_gpus:
         found = f"offers {machine.gpus:g} GPU(s), and its PyTorch was built without CUDA"
         raise CapacityError(f"node {machine.name}", found, hint=f"there: {format_cuda_install_command()}")
-
-
-@ray.remote(max_retries=1)
-def _probe(speed_in: str | None, on_gpu: bool) -> Machine:
-    return _inspect_machine(speed_in, on_gpu)
 
 
 def _inspect_machine(speed_in: str | None, on_gpu: bool) -> Machine:

@@ -38,7 +38,6 @@ class ResourceRequest:
     label_selector: Mapping[str, str] = field(default_factory=dict, hash=False)
 
     def to_metadata(self) -> dict[str, str]:
-        """The request as a submission's metadata."""
         counts = {name: getattr(self, name) for name in _COUNTS}
         metadata = {PREFIX + name: SHARED if value is None else str(value) for name, value in counts.items()}
         hardware = [self.memory_bytes, self.accelerator_type, dict(self.label_selector)]
@@ -60,9 +59,8 @@ class ResourceRequest:
         size = _describe_size(self.cpus or cpus or 1, self.gpus, self.accelerator_type)
         size += f" and {self.memory_bytes / 2**30:g} GiB" if self.memory_bytes else ""
         labels = ", ".join(f"{key}={condition}" for key, condition in self.label_selector.items())
-        return f"{_format_count(self.workers, 'worker')} with {size} each" + (
-            f" on nodes with {labels}" if labels else ""
-        )
+        where = f" on nodes with {labels}" if labels else ""
+        return f"{_format_count(self.workers, 'worker')} with {size} each{where}"
 
 
 def _matches_selector(value: str | None, condition: str) -> bool:
@@ -114,7 +112,6 @@ def make_request(job: Any) -> ResourceRequest:
 
 
 def to_request(resources: Any) -> ResourceRequest:
-    """The request of a `resources` section."""
     workers, num_rollout = resources.workers, resources.answer_workers
     return ResourceRequest(
         workers.min + num_rollout,
@@ -160,16 +157,13 @@ class Cluster:
     """Whether an autoscaler may add nodes, of known types or not."""
 
     def list_possible_nodes(self) -> tuple[NodeSpec, ...]:
-        """The current nodes and those that may still be added."""
-        missing = [
-            (kind, min(most, MAX_ADDED_NODES) - sum(one.is_of_type(kind) for one in self.nodes))
-            for kind, most in self.node_types
-        ]
-        return (*self.nodes, *(kind for kind, count in missing for _ in range(count)))
+        nodes = list(self.nodes)
+        for node_type, max_count in self.node_types:
+            nodes += [node_type] * (min(max_count, MAX_ADDED_NODES) - sum(n.is_of_type(node_type) for n in self.nodes))
+        return tuple(nodes)
 
     @property
     def has_unknown_node_types(self) -> bool:
-        """Whether nodes of unknown types may be added."""
         return self.is_autoscaled and not self.node_types
 
 
@@ -181,7 +175,8 @@ class WaitReason:
     num_ahead: int
 
     def __str__(self) -> str:
-        return f"{WAIT_PREFIX}{self.lacking}; {f'{self.num_ahead} ahead in the queue' if self.num_ahead else 'next in line'}"
+        position = f"{self.num_ahead} ahead in the queue" if self.num_ahead else "next in line"
+        return f"{WAIT_PREFIX}{self.lacking}; {position}"
 
 
 def is_wait_message(line: str) -> bool:
@@ -191,13 +186,11 @@ def is_wait_message(line: str) -> bool:
 def find_wait_reason(
     request: ResourceRequest, ahead: Sequence[ResourceRequest | None], cluster: Cluster
 ) -> WaitReason | None:
-    """None if the job may start. `ahead`: the requests of earlier unfinished jobs, oldest first, or None if
-    unpublished. With unknown node types the first job that does not fit starts anyway: only its request makes the
-    autoscaler act."""
+    """None if the job may start. `ahead`: the requests of earlier unfinished jobs, oldest first; None if unpublished.
+    With unknown node types the first job that does not fit starts anyway: only its request makes the autoscaler act."""
     free, waiting = _FreeResources(cluster.list_possible_nodes()), 0
     for other in ahead:
-        if other is None or not free.take(other):
-            waiting += 1
+        waiting += other is None or not free.take(other)
     if not waiting and (free.take(request) or cluster.has_unknown_node_types):
         return None
     return WaitReason(_describe_shortage(request, free), waiting)
@@ -232,26 +225,22 @@ class _FreeResources:
 
     def take(self, request: ResourceRequest) -> bool:
         """Places as many workers as fit, up to the maximum, provided that the minimum fits."""
-        cpus, left, placed = count_cores(request, self.machines), list(self._left), 0
+        cpus, left, count = count_cores(request, self.machines), list(self._left), 0
         selected = [index for index, machine in enumerate(left) if request.selects(machine)]
 
-        def fits(machine: NodeSpec) -> bool:
-            return (
-                machine.gpus >= request.gpus and machine.cpus >= cpus and machine.memory_bytes >= request.memory_bytes
-            )
+        def fits(node: NodeSpec) -> bool:
+            return node.gpus >= request.gpus and node.cpus >= cpus and node.memory_bytes >= request.memory_bytes
 
-        while placed < max(request.workers, request.most) and (
-            able := [index for index in selected if fits(left[index])]
-        ):
+        while count < max(request.workers, request.most) and (able := [i for i in selected if fits(left[i])]):
             # Best fit: keeps GPUs for jobs that need them, and large nodes for large workers.
             index = min(able, key=lambda index: (left[index].gpus, left[index].cpus))
             node = left[index]
             memory_bytes = node.memory_bytes - request.memory_bytes
             left[index] = replace(node, cpus=node.cpus - cpus, gpus=node.gpus - request.gpus, memory_bytes=memory_bytes)
-            placed += 1
-        if placed >= request.workers:
+            count += 1
+        if count >= request.workers:
             self._left = left
-        return placed >= request.workers
+        return count >= request.workers
 
 
 def count_cores(request: ResourceRequest, machines: Sequence[NodeSpec]) -> int:
@@ -268,7 +257,6 @@ def count_cores(request: ResourceRequest, machines: Sequence[NodeSpec]) -> int:
 
 
 def _describe_shortage(request: ResourceRequest, free: _FreeResources) -> str:
-    """The resource that is lacking: GPUs, memory or cores."""
     cpus, fewest = count_cores(request, free.machines), replace(request, cpus=0, most=request.workers)
     if request.gpus and not copy(free).take(replace(fewest, memory_bytes=0)):
         return _format_count(request.workers * request.gpus, f"{request.accelerator_type or ''} GPU".lstrip())
@@ -278,9 +266,8 @@ def _describe_shortage(request: ResourceRequest, free: _FreeResources) -> str:
 
 
 def _describe_size(cpus: float, gpus: float, accelerator_type: str | None) -> str:
-    return _format_count(cpus, "CPU") + (
-        f" and {_format_count(gpus, f'{accelerator_type} GPU' if accelerator_type else 'GPU')}" if gpus else ""
-    )
+    gpu = f"{accelerator_type} GPU" if accelerator_type else "GPU"
+    return _format_count(cpus, "CPU") + (f" and {_format_count(gpus, gpu)}" if gpus else "")
 
 
 def _format_count(number: float, word: str) -> str:

@@ -30,9 +30,8 @@ def generate(job: GenerateJob, *, progress: bool = True) -> Result:
     with lock_run(preamble.storage):
         if SupervisedProcess.current is not None:
             return _generate_supervised(job, preamble.plan, progress)
-        return call_in_subprocess(
-            _generate_supervised, job, preamble.plan, progress, **make_gpu_variables(job.resources)
-        )
+        variables = make_gpu_variables(job.resources)
+        return call_in_subprocess(_generate_supervised, job, preamble.plan, progress, **variables)
 
 
 def _generate_supervised(job: GenerateJob, plan: GeneratePlan, progress: bool) -> Result:

@@ -19,8 +19,7 @@ logger = get_logger(__name__)
 VERSIONS_PATH, STATUS_PATH = "/api/v0/cluster_metadata", "/api/cluster_status"
 MIN_VERSIONS = {"Python": ("pythonVersion", "3.11"), "Ray": ("rayVersion", "2.60")}
 """Minimum versions on the cluster, where the job runs; they need not match this machine's."""
-NEWEST_RAY = "2.61"
-"""The newest tested minor version."""
+NEWEST_RAY = "2.61"  # the newest that is tested
 
 
 def check_cluster(client: JobSubmissionClient, needs: ResourceRequest) -> None:

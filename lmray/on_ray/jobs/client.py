@@ -20,7 +20,7 @@ from ray.job_submission import JobSubmissionClient
 
 from lmray.errors import ConfigError, RemoteError
 from lmray.on_ray import private
-from lmray.on_ray.environment import read_user_token
+from lmray.on_ray.environment import read_user_token, restore_variables
 
 DEFAULT_URL = "http://127.0.0.1:8265"
 CONNECT_TIMEOUT_S, RESPONSE_TIMEOUT_S = 4.0, 30.0
@@ -53,8 +53,7 @@ def connect(address: str | None = None) -> JobSubmissionClient:
         try:
             return _make_client(url)
         except AuthenticationError:
-            token = read_user_token()
-            if token is None:
+            if (token := read_user_token()) is None:
                 raise
             return _make_client(url, {"Authorization": f"Bearer {token}"})
 
@@ -87,20 +86,13 @@ def _check_reachable(url: str) -> None:
 
 
 def _make_client(url: str, headers: dict[str, str] | None = None) -> JobSubmissionClient:
-    previous = os.environ.get("RAY_API_SERVER_ADDRESS")
-    os.environ["RAY_API_SERVER_ADDRESS"] = url  # in Ray, the environment overrides the argument
-    try:
+    with restore_variables("RAY_API_SERVER_ADDRESS"):
+        os.environ["RAY_API_SERVER_ADDRESS"] = url  # in Ray, the environment overrides the argument
         return JobSubmissionClient(url, headers=headers)
-    finally:
-        if previous is None:
-            del os.environ["RAY_API_SERVER_ADDRESS"]
-        else:
-            os.environ["RAY_API_SERVER_ADDRESS"] = previous
 
 
 @contextmanager
 def convert_api_errors(where: str) -> Iterator[None]:
-    """Converts failures of the Jobs API to a RemoteError with a hint."""
     try:
         yield
     except AuthenticationError as error:
@@ -111,7 +103,8 @@ def convert_api_errors(where: str) -> Iterator[None]:
         hint = "start one with `ray start --head`, or name another with --address or RAY_API_SERVER_ADDRESS"
         raise RemoteError(where, "no Jobs API responds at this address", hint=hint) from None
     except (RuntimeError, ValueError, requests.exceptions.RequestException) as error:
-        raise RemoteError(where, f"the Jobs API failed: {_first_line(error)}") from error
+        first_line = next((line for line in str(error).splitlines() if line.strip()), type(error).__name__)
+        raise RemoteError(where, f"the Jobs API failed: {first_line[:300]}") from error
 
 
 def start_job(client: JobSubmissionClient, **options: Any) -> None:
@@ -125,7 +118,3 @@ def start_job(client: JobSubmissionClient, **options: Any) -> None:
             if private.NO_JOB_AGENT_TEXT not in str(error) or time.monotonic() > deadline:
                 raise
             time.sleep(RETRY_INTERVAL_S)
-
-
-def _first_line(error: Exception) -> str:
-    return next((line for line in str(error).splitlines() if line.strip()), type(error).__name__)[:300]

@@ -46,7 +46,6 @@ def publish_request(gcs: Any, id: str, config: str, overrides: tuple[str, ...]) 
         job = load(config, *overrides)
     except ConfigError:
         return ResourceRequest()
-    private.update_job_metadata(
-        gcs, id, {"lmray.kind": job.kind, "lmray.name": job.name, **make_request(job).to_metadata()}
-    )
-    return make_request(job)
+    request = make_request(job)
+    private.update_job_metadata(gcs, id, {"lmray.kind": job.kind, "lmray.name": job.name, **request.to_metadata()})
+    return request

@@ -39,9 +39,9 @@ def parse_log(text: str) -> SubmissionStatus:
             return SubmissionStatus(wait_reason=line)
         if line in (DEQUEUED_MESSAGE, PLACED_MESSAGE):
             break
-        if (standing := parse_progress_line(line)) is not None:
-            loss = _LOSS.search(standing.facts)
-            status = SubmissionStatus(progress=status.progress or standing, loss=float(loss[1]) if loss else None)
+        if (progress := parse_progress_line(line)) is not None:
+            loss = _LOSS.search(progress.facts)
+            status = SubmissionStatus(progress=status.progress or progress, loss=float(loss[1]) if loss else None)
             if loss:
                 break
     return status

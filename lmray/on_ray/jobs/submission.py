@@ -12,6 +12,7 @@ import re
 import tempfile
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -92,16 +93,15 @@ class Run:
 
     def result(self) -> Result:
         """Waits for the job's result. Raises RemoteError if it failed."""
-        status = self.wait()
-        printed = last_result(self.logs())
-        if printed is None or printed["status"] == "failed":
-            if status == "stopped":
-                return Result("stopped", run="")
-            why = (printed or {}).get("details", {})
-            why = "; ".join(why.get("worse") or why.get("failed") or ())  # from an evaluation or a pipeline
-            found = (printed or {}).get("error") or why or f"{status} without a result: {_tail(self.info().message)}"
-            raise RemoteError(f"run `{self.id}`", str(found), hint=f"`lmray jobs logs {self.id}` shows its output")
-        return Result(**printed)
+        status, printed = self.wait(), last_result(self.logs()) or {}
+        if printed and printed["status"] != "failed":
+            return Result(**printed)
+        if status == "stopped":
+            return Result("stopped", run="")
+        details = printed.get("details", {})  # of an evaluation or a pipeline
+        found = printed.get("error") or "; ".join(details.get("worse") or details.get("failed") or ())
+        found = found or f"{status} without a result: {(self.info().message or 'no message').strip()[-2000:]}"
+        raise RemoteError(f"run `{self.id}`", str(found), hint=f"`lmray jobs logs {self.id}` shows its output")
 
     def stop(self) -> bool:
         """Asks it to save and exit (SIGTERM; killed after `STOP_WAIT_S`). Returns at once whether it was running."""
@@ -116,31 +116,27 @@ def submit(
     earlier run of this name and start from scratch. `retries`: restarts of a driver that dies, as when killed.
 
     Uploads the resolved job and this package, never data or environment variables. Raises RemoteError for an
-    unreachable or outdated cluster, CapacityError if the job can never fit, ConfigError for a missing relative path.
-    """
+    unreachable or outdated cluster, CapacityError if the job can never fit, ConfigError for a missing relative path."""
     job = make_paths_absolute(job, folder=Path.cwd())
     client = connect(address)
     stem = submission_stem(job)
-    earlier = _number_submissions(client, stem)
+    earlier = _index_by_number(client, stem)
     last = max(earlier, default=0)
     if last and not earlier[last].status.is_terminal():
         return Run(str(earlier[last].submission_id), client)
     run_id = f"{stem}-{last + 1}" if last else stem
     check_cluster(client, make_request(job))
+    command, metadata = ENTRYPOINT + " --restart" * (restart or anew), _make_metadata(job, retries)
     with tempfile.TemporaryDirectory() as folder:
         text = yaml.safe_dump(dump(job), allow_unicode=True, sort_keys=False)
         (Path(folder) / "job.yaml").write_text(text, encoding="utf-8")
+        variables = {"RAY_JOB_STOP_WAIT_TIME_S": str(STOP_WAIT_S), "PYTHONUTF8": "1"}
+        environment = {"working_dir": folder, **make_package_environment(), "env_vars": variables}
         try:
             with convert_api_errors(client.get_address()):
-                start_job(
-                    client,
-                    entrypoint=ENTRYPOINT + " --restart" * (restart or anew),
-                    submission_id=run_id,
-                    runtime_env=_runtime_env(folder),
-                    metadata=_metadata(job, retries),
-                )
+                start_job(client, entrypoint=command, submission_id=run_id, runtime_env=environment, metadata=metadata)
         except RemoteError:
-            if last + 1 not in _number_submissions(client, stem):
+            if last + 1 not in _index_by_number(client, stem):
                 raise  # else the same job was submitted concurrently, and that run is this one
     return Run(run_id, client)
 
@@ -171,30 +167,16 @@ def submission_stem(job: Job) -> str:
 def last_result(logs: str) -> dict[str, Any] | None:
     """The last JSON object with a `status` and a `run` in a job's output."""
     for line in reversed(logs.splitlines()):
-        if line.startswith("{"):
-            try:
-                printed = json.loads(line)
-            except ValueError:
-                continue
-            if isinstance(printed, dict) and {"status", "run"} <= printed.keys():
+        with suppress(ValueError):
+            if line.startswith("{") and {"status", "run"} <= (printed := json.loads(line)).keys():
                 return printed
     return None
 
 
-def _metadata(job: Job, retries: int) -> dict[str, str]:
+def _make_metadata(job: Job, retries: int) -> dict[str, str]:
     """Ray shows metadata in plain text, like `env_vars`: no secrets here."""
-    common = {
-        "lmray.kind": job.kind,
-        "lmray.name": job.name,
-        "lmray.version": lmray.__version__,
-        RETRIES_KEY: str(retries),
-    }
-    return {**common, **make_request(job).to_metadata()}
-
-
-def _runtime_env(folder: str) -> dict[str, Any]:
-    variables = {"RAY_JOB_STOP_WAIT_TIME_S": str(STOP_WAIT_S), "PYTHONUTF8": "1"}
-    return {"working_dir": folder, **make_package_environment(), "env_vars": variables}
+    tags = {"lmray.kind": job.kind, "lmray.name": job.name, "lmray.version": lmray.__version__}
+    return {**tags, RETRIES_KEY: str(retries), **make_request(job).to_metadata()}
 
 
 def _list_submissions(client: JobSubmissionClient) -> list[JobDetails]:
@@ -203,15 +185,7 @@ def _list_submissions(client: JobSubmissionClient) -> list[JobDetails]:
     return sorted(submissions, key=lambda info: (info.start_time or 0, str(info.submission_id)))
 
 
-def _number_submissions(client: JobSubmissionClient, stem: str) -> dict[int, JobDetails]:
-    """Submissions of one job, by number."""
-    submissions = {}
-    for info in _list_submissions(client):
-        match = re.fullmatch(re.escape(stem) + r"(?:-(\d+))?", str(info.submission_id))
-        if match:
-            submissions[int(match[1] or 1)] = info
-    return submissions
-
-
-def _tail(message: str | None) -> str:
-    return (message or "no message").strip()[-2000:]
+def _index_by_number(client: JobSubmissionClient, stem: str) -> dict[int, JobDetails]:
+    pattern = re.compile(re.escape(stem) + r"(?:-(\d+))?")
+    matches = ((pattern.fullmatch(str(info.submission_id)), info) for info in _list_submissions(client))
+    return {int(match[1] or 1): info for match, info in matches if match}

@@ -129,15 +129,13 @@ def await_turn(position: QueuePosition, *, sleep: Callable[[float], None] = time
     reason = ""
     while (wait := position.check()) is not None:
         if wait[0] != reason:
-            reason = wait[0]
-            logger.info(reason)
+            logger.info(reason := wait[0])
         sleep(wait[1])
     if reason:
         logger.info(DEQUEUED_MESSAGE)
 
 
 def check_fits(request: ResourceRequest, cluster: Cluster) -> None:
-    """Raises CapacityError if `request` can never fit on `cluster`."""
     if (found := explain_misfit(request, cluster)) is not None:
         hint = "lower `resources`, or add nodes to the cluster"
         if request.accelerator_type or request.label_selector:
@@ -154,7 +152,6 @@ def check_node_timeout(request: ResourceRequest, cluster: Cluster, *, waited_s: 
 
 
 def make_driver_error(current: Submission, exit_info: ExitInfo) -> RemoteError:
-    """The error for a driver that exceeded its retries."""
     hint = f"{OOM_KILL_HINT}; " if exit_info.code == -signal.SIGKILL else ""
     hint += "submit it again to resume from the last checkpoint; `lmray submit --retries` allows more restarts"
     found = f"its driver ended by {exit_info.cause}, {current.retries + 1} time(s)"

@@ -71,17 +71,16 @@ def train(job: TrainJob, *, progress: bool = True, place: str | None = None, unt
         with lock_run(storage, progress=progress, remote=True), relay_worker_logs(storage.location):
             if place is None:  # else the stop request belongs to the sweep
                 storage.clear_stop()
-            with start_rollout_workers(job, plan) as names, report_waiting(_to_train_needs(job.resources)):
+            with start_rollout_workers(job, plan) as names, report_waiting(_to_train_request(job.resources)):
                 return _fit(job, _work(job, plan, place, until=until, names=names), storage).seen_in(storage.folder)
 
 
-def _to_train_needs(resources: Resources) -> ResourceRequest:
+def _to_train_request(resources: Resources) -> ResourceRequest:
     """The request of the worker group alone, without rollout workers."""
     return replace(to_request(resources), workers=resources.workers.min, most=resources.workers.max)
 
 
 def _log_elastic_capacity(resources: Resources) -> None:
-    """Logs if an elastic run starts below its maximum number of workers."""
     capacity = count_workers(to_request(resources)) - resources.answer_workers
     if resources.workers.elastic and capacity < resources.workers.max:
         text = f"note: {resources.workers} workers, capacity for {resources.workers.clamp(capacity)} now"
@@ -93,7 +92,7 @@ def _trainer(job: TrainJob, work: WorkerFunction, folder: Path) -> Any:
     resources = job.resources
     return make_trainer(
         work,
-        count_workers=partial(count_workers, _to_train_needs(resources)),
+        count_workers=partial(count_workers, _to_train_request(resources)),
         backend_config=RendezvousConfig(),
         scaling_config=_scaling(resources),
         run_config=ray.train.RunConfig(
@@ -133,8 +132,8 @@ def _worker(
     except LmrayError as error:
         return error  # a retry would fail the same way
     join_process_group(device, job.resources.step_timeout_s)  # destroyed when the process exits
-    home, failure = open_run_storage(job, place), None
-    context = RayContext(home.folder, device=device, threads=job.resources.cpus_per_worker or 1, storage=home)
+    storage, failure = open_run_storage(job, place), None
+    context = RayContext(storage.folder, device=device, threads=job.resources.cpus_per_worker or 1, storage=storage)
     context.remote_sampler = RolloutClient(names) if names else None
     try:
         context.open()
@@ -154,12 +153,11 @@ def _fit(job: TrainJob, work: WorkerFunction, storage: RunStorage) -> Result:
     first step there is nothing to save, and the workers are abandoned."""
     future, abandoned, folder = Future[ray.train.Result](), threading.Event(), storage.folder
     num_attempts = len(read_attempts(folder))
+    fit_once = partial(_fit_with_controller_restarts, job, work, folder, abandoned=abandoned)
 
     def fit() -> None:
         try:
-            future.set_result(
-                restart_on_oom(lambda: _fit_with_controller_restarts(job, work, folder, abandoned=abandoned))
-            )
+            future.set_result(restart_on_oom(fit_once))
         except BaseException as error:
             future.set_exception(error)
 
@@ -220,10 +218,7 @@ def _fit_with_controller_restarts(
             remove_leaked_groups(existing)
             if attempt == job.resources.max_failures:
                 hint = "the same command resumes from the last checkpoint; `resources.max_failures` allows more"
-                raise RemoteError(f"run {job.name}", f"lost its controller: {_first_line(error)}", hint=hint) from None
+                first_line = str(error).strip().partition("\n")[0][:200]
+                raise RemoteError(f"run {job.name}", f"lost its controller: {first_line}", hint=hint) from None
             logger.warning("the run's controller died; restarting from the last checkpoint")
     raise AssertionError("unreachable")
-
-
-def _first_line(error: Exception) -> str:
-    return str(error).strip().partition("\n")[0][:200]

@@ -19,8 +19,7 @@ class AbortOnOom(UserCallback):
 
     def after_exception(self, run_context: Any, worker_exceptions: Mapping[int, BaseException]) -> None:
         for error in worker_exceptions.values():
-            inner = find_lmray_error(error)
-            if isinstance(inner, OutOfMemoryError):
+            if isinstance(inner := find_lmray_error(error), OutOfMemoryError):
                 raise inner
 
 
@@ -30,8 +29,7 @@ def restart_on_oom(fit: Callable[[], T]) -> T:
         try:
             return fit()
         except Exception as error:
-            inner = find_lmray_error(error)
-            if not isinstance(inner, OutOfMemoryError):
+            if not isinstance(inner := find_lmray_error(error), OutOfMemoryError):
                 raise
             if inner.micro_batch is None:
                 raise inner from None

@@ -25,6 +25,7 @@ from lmray.train.rollouts.worker import RolloutSampler
 
 POLL_S = 1.0
 MAX_RETRIES = 3
+_Samples = list[SampledCompletion]
 
 
 @ray.remote(max_restarts=-1, max_task_retries=MAX_RETRIES)
@@ -35,16 +36,14 @@ class RolloutActor:
         self._folder, self._job, self._dtype = folder, job, dtype
         self._sampler: RolloutSampler | None = None
 
-    def sample(
-        self, files: dict[str, bytes], requests: Sequence[SamplingInput]
-    ) -> list[SampledCompletion] | LmrayError:
+    def sample(self, files: dict[str, bytes], requests: Sequence[SamplingInput]) -> _Samples | LmrayError:
         """Samples with the adapter made of `files`. Returns an LmrayError instead of raising it, to avoid a retry."""
         try:
             return call_in_workdir(self._folder, self._sample, files, requests)
         except LmrayError as error:
             return error
 
-    def _sample(self, files: dict[str, bytes], requests: Sequence[SamplingInput]) -> list[SampledCompletion]:
+    def _sample(self, files: dict[str, bytes], requests: Sequence[SamplingInput]) -> _Samples:
         if self._sampler is None:
             resources = self._job.resources
             options = {"device": select_device(resources.gpus_per_worker), "threads": resources.cpus_per_worker or 1}
@@ -60,10 +59,8 @@ def start_rollout_workers(job: TrainJob, plan: TrainPlan) -> Iterator[Sequence[s
     """Starts the rollout workers for the block, and yields their names."""
     request, count = to_request(job.resources), job.resources.answer_workers
     names = [f"lmray-rollouts-{secrets.token_hex(8)}" for _ in range(count)]
-    workers: list[Any] = [
-        RolloutActor.options(name=name, **to_options(request)).remote(os.getcwd(), job, plan.dtype)  # type: ignore[attr-defined]
-        for name in names
-    ]
+    actor: Any = RolloutActor
+    workers = [actor.options(name=name, **to_options(request)).remote(os.getcwd(), job, plan.dtype) for name in names]
     try:
         yield names
     finally:
@@ -77,9 +74,7 @@ class RolloutClient:
     def __init__(self, names: Sequence[str]):
         self._workers: list[Any] = [ray.get_actor(name) for name in names]
 
-    def __call__(
-        self, adapter: Path, requests: Sequence[SamplingInput], progress: Callable[[int], None]
-    ) -> list[SampledCompletion]:
+    def __call__(self, adapter: Path, requests: Sequence[SamplingInput], progress: Callable[[int], None]) -> _Samples:
         """Raises an engine's error, and RemoteError if a worker keeps dying."""
         files = ray.put({path.name: path.read_bytes() for path in adapter.iterdir()})
         size = -(-len(requests) // len(self._workers))  # contiguous, so that a prompt's completions share its prefix
