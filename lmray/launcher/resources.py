@@ -22,7 +22,9 @@ def resolve_resources(job: Any, machines: Sequence[NodeCapacity] = ()) -> Any:
     """`job` with an explicit `storage` and `cpus_per_worker`, since workers may not see this process's environment.
     Raises CapacityError if the workers do not fit on `machines`, by default this one."""
     resources: Resources = job.resources
-    machines = machines or [_describe_this_machine()]
+    if not machines:
+        local = get_local_machine()
+        machines = [replace(local, cpus=min(local.cpus, _read_cpu_quota(CPU_QUOTA_FILE)))]
     if resources.cpus_per_worker is None:
         workers = resources.workers.max + resources.answer_workers
         cores = choose_cpus_per_worker(machines, workers=workers, gpus=resources.gpus_per_worker)
@@ -38,11 +40,6 @@ def check_workers_fit(resources: Resources, machines: Sequence[NodeCapacity]) ->
 
 def count_local_cores() -> float:
     return min(len(os.sched_getaffinity(0)), _read_cpu_quota(CPU_QUOTA_FILE))
-
-
-def _describe_this_machine() -> NodeCapacity:
-    machine = get_local_machine()
-    return replace(machine, cpus=min(machine.cpus, _read_cpu_quota(CPU_QUOTA_FILE)))
 
 
 def _read_cpu_quota(path: Path) -> float:

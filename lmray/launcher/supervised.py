@@ -54,7 +54,6 @@ class SupervisedProcess:
 
     @classmethod
     def is_restarted(cls) -> bool:
-        """Whether this process replaces one that failed."""
         return cls.current is not None and cls.current.attempt > 0
 
     def finish_imports(self) -> None:

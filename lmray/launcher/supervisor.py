@@ -178,7 +178,6 @@ def _receive(connection: Connection, exit_info: ExitInfo, wait_s: float, log: Ca
 
 
 _signals: list[int] = []
-"""The signals collected by the main thread, shared with other threads."""
 
 
 @contextmanager

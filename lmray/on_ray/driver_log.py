@@ -13,16 +13,13 @@ from lmray.storage.retry import log_line
 
 POLL_S = 1.0
 NAMESPACE = b"lmray"
-
-
-def _prefix(run: str) -> str:
-    return f"notice:{run}:"
+_PREFIX = "notice:{}:"
 
 
 def log_to_driver(run: str, text: str) -> None:
     """Logs `text` in this worker and in the driver of `run`."""
     log_line(text)
-    put_message(NAMESPACE, f"{_prefix(run)}{time.time():017.6f}-{secrets.token_hex(4)}", text)
+    put_message(NAMESPACE, f"{_PREFIX.format(run)}{time.time():017.6f}-{secrets.token_hex(4)}", text)
 
 
 @contextmanager
@@ -30,7 +27,7 @@ def relay_worker_logs(run: str) -> Iterator[None]:
 
     def listen() -> None:
         with suppress(Exception):  # the cluster is gone, which the job itself reports
-            for text in pop_messages(NAMESPACE, _prefix(run)):
+            for text in pop_messages(NAMESPACE, _PREFIX.format(run)):
                 log_line(text)
 
     # The last poll may block if the cluster is gone.

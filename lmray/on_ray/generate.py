@@ -74,8 +74,10 @@ def _run_shards(job: GenerateJob, plan: GeneratePlan, shards: Sequence[int], *, 
             fn_constructor_kwargs={"job": job, "plan": plan, "folder": os.getcwd(), "attempt": attempt},
         )
         for batch in records.iter_batches(batch_size=None, prefetch_batches=0):
-            for reply in batch["reply"]:
-                yield _parse_reply(json.loads(str(reply)))
+            for reply in (json.loads(str(text)) for text in batch["reply"]):
+                if "error" in reply:
+                    raise getattr(errors, reply["error"], LmrayError)(**reply["fields"])
+                yield ShardRecord(**reply["record"])
 
 
 def _make_data_context() -> DataContext:
@@ -114,9 +116,3 @@ class _GenerateActor:
         device = select_device(resources.gpus_per_worker)
         options = {"device": device, "threads": resources.cpus_per_worker or 1, "flush": self._storage.push}
         return call_in_workdir(self._folder, GenerateWorker, self._job, self._plan, **options)
-
-
-def _parse_reply(reply: dict[str, Any]) -> ShardRecord:
-    if "error" in reply:
-        raise getattr(errors, reply["error"], LmrayError)(**reply["fields"])
-    return ShardRecord(**reply["record"])

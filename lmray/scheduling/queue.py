@@ -112,16 +112,9 @@ def make_request(job: Any) -> ResourceRequest:
 
 
 def to_request(resources: Any) -> ResourceRequest:
-    workers, num_rollout = resources.workers, resources.answer_workers
-    return ResourceRequest(
-        workers.min + num_rollout,
-        workers.max + num_rollout,
-        resources.cpus_per_worker,
-        resources.gpus_per_worker,
-        memory_bytes=resources.memory_bytes,
-        accelerator_type=resources.accelerator_type,
-        label_selector=resources.label_selector,
-    )
+    counts = (resources.workers.min + resources.answer_workers, resources.workers.max + resources.answer_workers)
+    hardware = {name: getattr(resources, name) for name in ("memory_bytes", "accelerator_type", "label_selector")}
+    return ResourceRequest(*counts, resources.cpus_per_worker, resources.gpus_per_worker, **hardware)
 
 
 def _size_of(request: ResourceRequest) -> tuple[float, float]:
@@ -205,7 +198,6 @@ def explain_misfit(request: ResourceRequest, cluster: Cluster) -> str | None:
 
 
 def describe_capacity(cluster: Cluster) -> str:
-    """The largest nodes, in words."""
     nodes = cluster.list_possible_nodes()
     if not any(node.cpus for node in nodes):
         return "no node with a core"

@@ -32,7 +32,6 @@ class SubmissionStatus:
 
 
 def parse_log(text: str) -> SubmissionStatus:
-    """Parses the tail of a log, latest line first."""
     status = SubmissionStatus()
     for line in reversed(text.splitlines()):
         if status.progress is None and is_wait_message(line):

@@ -77,7 +77,12 @@ def supervise_driver(
 ) -> Iterator[int]:
     """Waits in the queue, then runs the block as the driver, with the attempt number: see `fork_supervised`. Raises
     CapacityError if the job in the file `config` can never fit."""
-    _wait_in_queue(current, config, overrides)
+    try:
+        entry = call_in_subprocess(join_queue, current.id, current.metadata, config, tuple(overrides))
+    except Exception as error:  # whatever Ray raises, maybe in another version, is no reason not to run
+        logger.warning(f"starting without waiting in the queue: {error}")
+    else:
+        await_turn(QueuePosition(entry.request, lambda: _poll(current.id, entry)))
     if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:  # as in a shell's background job
         signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.signal(signal.SIGUSR1, _forward_signal)
@@ -85,15 +90,6 @@ def supervise_driver(
         signal.signal(signal.SIGUSR1, signal.SIG_DFL)
         child.send(Started(current.id, "", current.retries, saves_on_stop=False, is_signaled_directly=True))
         yield child.attempt
-
-
-def _wait_in_queue(current: Submission, config: str, overrides: Sequence[str]) -> None:
-    try:
-        entry = call_in_subprocess(join_queue, current.id, current.metadata, config, tuple(overrides))
-    except Exception as error:  # whatever Ray raises, maybe in another version, is no reason not to run
-        logger.warning(f"starting without waiting in the queue: {error}")
-        return
-    await_turn(QueuePosition(entry.request, lambda: _poll(current.id, entry)))
 
 
 class QueuePosition:
