@@ -74,7 +74,7 @@ def unknown_model(path, _tmp):
 
 CASES = {
     malformed_yaml: ("train.yaml:", "malformed YAML"),
-    unknown_key: ("train.learning_rat: unknown key", "did you mean `compute_learning_rate`?"),
+    unknown_key: ("train.learning_rat: unknown key", "did you mean `learning_rate`?"),
     missing_data_file: ("data source `nope.jsonl`", "no such file"),
     empty_data: ("empty.jsonl", "is empty"),
     malformed_row: ("rows.jsonl:2: column `completion`", "holds a bool"),

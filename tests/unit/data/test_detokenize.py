@@ -36,7 +36,7 @@ def test_deltas_are_complete_characters_and_cover_the_text(text):
 @given(st.text(max_size=40), st.data())
 def test_streaming_matches_full_decode(text, data):
     ids = TOKENIZER(text, add_special_tokens=False)["input_ids"]
-    end = data.sample(st.integers(0, len(ids)))
+    end = data.draw(st.integers(0, len(ids)))
     assert "".join(pieces(ids[:end])) == decode(ids[:end])
 
 
@@ -98,7 +98,7 @@ def test_stop_strings_are_independent_of_chunking(stops, parts, expected):
 
 @given(st.text("ab", max_size=30), st.lists(st.text("ab", min_size=1, max_size=4), max_size=3), st.data())
 def test_text_ends_before_the_first_stop_string_to_complete(text, stops, data):
-    places = sorted(data.sample(st.lists(st.integers(0, len(text)), max_size=8)))
+    places = sorted(data.draw(st.lists(st.integers(0, len(text)), max_size=8)))
     parts = [text[start:end] for start, end in zip([0, *places], [*places, len(text)], strict=True)]
     ends = [(end, end - len(stop)) for end in range(len(text) + 1) for stop in stops if text[:end].endswith(stop)]
     found, stopped = cut(stops, parts)

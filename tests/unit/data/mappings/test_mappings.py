@@ -287,7 +287,7 @@ def test_unsupported_lmflow_types_are_rejected(kind):
 def test_plain_text_has_no_prompt_or_completion():
     result = example(Text(), {"text": "読む", "topic": 1})
     assert (result.text, result.messages, result.columns["topic"]) == ("読む", (), 1)
-    for part in ("prompt", "answer"):
+    for part in ("prompt", "completion"):
         with pytest.raises(DataError, match="no prompt and no completion") as caught:
             getattr(result, part)
         assert caught.value.where == "f:7"

@@ -54,10 +54,10 @@ def test_the_rows_add_up_for_any_mix(model, tmp_path, method, kinds, weight):
     data = {"data__train": [{"source": str(folder / "rows.jsonl"), "weight": weight}], "data__eval": {"split": 0.5}}
     job = tiny_job(model, folder, folder, method={"name": method, **SETTINGS.get(method, {})}, **data)
     job = job.changed({"data.eval.by": None, "data.bad_rows": "skip"})
-    write_jsonl(folder / "rows.jsonl", [make_row(kind, at, job.method.takes) for at, kind in enumerate(kinds)])
+    write_jsonl(folder / "rows.jsonl", [make_row(kind, at, job.method.data_kind) for at, kind in enumerate(kinds)])
     counts = prepare_training(job).row_counts
     expected = Counter(REASONS[one] for one in kinds if one in REASONS)
-    if job.method.takes == "questions":  # prompts need no completion
+    if job.method.data_kind == "questions":  # prompts need no completion
         del expected[REASONS["empty"]]
     assert counts["read"] == len(kinds) and counts["dropped"] == expected
     assert counts["trained"] + counts["searched"] + counts["held_out"] == len(kinds) - expected.total()
