@@ -1,4 +1,4 @@
-"""Exact-match reward."""
+"""Reward for a final answer that matches the expected one."""
 
 from __future__ import annotations
 

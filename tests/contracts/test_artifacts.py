@@ -34,7 +34,7 @@ def test_concurrent_promotions_are_all_in_the_history(artifacts, tmp_path):
     registered = [register(artifacts, tmp_path / "one", bytes([content])) for content in range(20)]
     with ThreadPoolExecutor(20) as pool:
         list(pool.map(lambda artifact: artifacts.promote(artifact.ref, "production"), registered))
-    log = artifacts.log("calls")
+    log = artifacts.stage_history("calls")
     assert sorted(entry["version"] for entry in log) == sorted(artifact.id for artifact in registered)
     versions = [None, *(entry["version"] for entry in log)]
     assert [(entry["previous"], entry["version"]) for entry in log] == [*pairwise(versions)], (

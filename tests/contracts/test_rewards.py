@@ -25,7 +25,7 @@ ODD = ["", "red", '{"red": 1}', "\ud83d" + "\ude00", "[" * 5000, "\x00", "赤" *
 def test_every_completion_gets_a_finite_reward_in_order(name):
     reward = REWARDS.load(name)(**SETTINGS.get(name, {}))
     reward.check(storage=None)
-    score = reward.start(storage=None, device="cpu")
+    score = reward.make_scorer(storage=None, device="cpu")
     turns = ({"role": "user", "content": "which?"}, {"role": "assistant", "content": ODD[2]})
     completions = [RewardInput(Example(turns, "data:1"), text, len(text)) for text in ODD]
     rewards = list(score(completions))

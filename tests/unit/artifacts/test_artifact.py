@@ -209,13 +209,13 @@ def test_promotion_logs_previous_version(artifacts, folder):
     artifacts.promote("calls", "production")
     artifacts.promote("calls@production", "staging")
     assert artifacts.stages("calls") == {"production": second.id, "staging": second.id}
-    log = [(entry["action"], entry["stage"], entry["version"], entry["previous"]) for entry in artifacts.log("calls")]
-    assert log == [
+    log = artifacts.stage_history("calls")
+    assert [(entry["action"], entry["stage"], entry["version"], entry["previous"]) for entry in log] == [
         ("promote", "production", first.id, None),
         ("promote", "production", second.id, first.id),
         ("promote", "staging", second.id, None),
     ]
-    assert all(entry["by"] and entry["time"] for entry in artifacts.log("calls"))
+    assert all(entry["by"] and entry["time"] for entry in artifacts.stage_history("calls"))
 
 
 def test_unknown_stage_is_rejected(artifacts, folder):
@@ -233,7 +233,7 @@ def test_rollback_restores_previous_version(artifacts, folder):
     assert artifacts.rollback("calls", "production") == first
     assert artifacts.find("calls@production") == first
     assert artifacts.find("calls@staging") == second
-    assert [entry["action"] for entry in artifacts.log("calls")][-1] == "rollback"
+    assert [entry["action"] for entry in artifacts.stage_history("calls")][-1] == "rollback"
 
 
 def test_rollback_without_previous_version_fails(artifacts, folder):
@@ -250,9 +250,8 @@ def test_concurrent_promotions_are_all_logged(artifacts, folder):
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(lambda artifact: artifacts.promote(artifact.ref, "production"), registered))
     assert artifacts.stages("calls")["production"] in [artifact.id for artifact in registered]
-    assert sorted(entry["version"] for entry in artifacts.log("calls")) == sorted(
-        artifact.id for artifact in registered
-    )
+    log = artifacts.stage_history("calls")
+    assert sorted(entry["version"] for entry in log) == sorted(artifact.id for artifact in registered)
 
 
 def promote_two_versions(store: FileStore, folder: Path) -> None:
@@ -290,7 +289,7 @@ def test_promoting_current_version_is_a_no_op(artifacts, folder):
     first, second = register(artifacts, folder), register(artifacts, folder, b"others")
     for artifact in (first, second, second):
         artifacts.promote(artifact.ref, "production")
-    assert len(artifacts.log("calls")) == 2
+    assert len(artifacts.stage_history("calls")) == 2
     assert artifacts.rollback("calls", "production") == first
 
 
@@ -309,7 +308,8 @@ def test_rollback_sees_concurrent_promotion(artifacts, folder, monkeypatch):
     assert artifacts.rollback("calls", "production") == registered[1], (
         "the rollback must use the concurrently updated log"
     )
-    assert [entry["version"] for entry in artifacts.log("calls")] == [registered[place].id for place in (0, 1, 2, 1)]
+    log = artifacts.stage_history("calls")
+    assert [entry["version"] for entry in log] == [registered[index].id for index in (0, 1, 2, 1)]
 
 
 PROMOTE = """
@@ -342,7 +342,7 @@ def test_promotions_from_two_processes_are_all_logged(artifacts, folder):
         promoter.communicate("go\n")
         assert promoter.returncode == 0
     for stage in ("staging", "production"):
-        entries = [entry for entry in artifacts.log("calls") if entry["stage"] == stage]
+        entries = [entry for entry in artifacts.stage_history("calls") if entry["stage"] == stage]
         versions = [first.id, second.id] * 5
         assert [(entry["previous"], entry["version"]) for entry in entries] == [*pairwise([None, *versions])]
     assert artifacts.stages("calls") == {"staging": second.id, "production": second.id}
@@ -360,9 +360,9 @@ def old_layout(artifacts: Artifacts, stages: dict[str, str], log: list[tuple[str
 def test_legacy_layout_is_read_and_migrated(artifacts, folder):
     first, second = register(artifacts, folder), register(artifacts, folder, b"others")
     old_layout(artifacts, {"production": first.id}, [("production", first.id, None)])
-    assert artifacts.find("calls@production") == first and len(artifacts.log("calls")) == 1
+    assert artifacts.find("calls@production") == first and len(artifacts.stage_history("calls")) == 1
     artifacts.promote(second.ref, "production")
-    assert [entry["version"] for entry in artifacts.log("calls")] == [first.id, second.id]
+    assert [entry["version"] for entry in artifacts.stage_history("calls")] == [first.id, second.id]
     assert artifacts.rollback("calls", "production") == first
     assert artifacts.stages("calls") == {"production": first.id}
 
@@ -371,7 +371,7 @@ def test_entry_lost_by_legacy_layout_is_reconstructed_for_rollback(artifacts, fo
     registered = [register(artifacts, folder, bytes([content])) for content in range(3)]
     one, two, three = (artifact.id for artifact in registered)
     old_layout(artifacts, {"production": three}, [("production", one, None), ("production", two, one)])
-    last = artifacts.log("calls")[-1]
+    last = artifacts.stage_history("calls")[-1]
     assert (last["action"], last["version"], last["previous"]) == ("not logged", three, two)
     assert artifacts.rollback("calls", "production") == registered[1]
 

@@ -86,7 +86,7 @@ def test_tail_returns_changes_and_ignores_earlier_run(tmp_path):
     ],
 )
 def test_line_round_trips(state):
-    assert parse_progress_line(state.line(elapsed_s=65.0) + "\n") == state
+    assert parse_progress_line(state.format_line(elapsed_s=65.0) + "\n") == state
 
 
 def test_line_of_earlier_release_is_parsed():

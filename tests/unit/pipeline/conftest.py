@@ -46,7 +46,7 @@ class Fake:
         self.before: dict[str, Callable[[], Any]] = {}
         self.messages: list[str] = []
 
-    def run(self, job: Any, *, anew: bool = False) -> Result:
+    def run(self, job: Any, *, restart: bool = False) -> Result:
         step = job.name.rpartition(".")[2]
         with self.lock:
             self.ran.append(step)

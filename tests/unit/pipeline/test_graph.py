@@ -58,7 +58,7 @@ def test_capacity_counts_cpus_and_gpus(make):
     ],
 )
 def test_gate_result_text_has_the_numbers(verdict, text):
-    assert verdict.text() == text
+    assert verdict.describe() == text
 
 
 def test_export_never_overwrites_a_folder(fake, make, tmp_path):

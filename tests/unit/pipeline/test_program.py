@@ -54,7 +54,7 @@ def test_independent_steps_run_concurrently_within_limits(fake, make):
         running.discard(name)
 
     fake.meets, fake.before = {}, {name: lambda name=name: counted(name) for name in both}
-    for fields, more in (({"max_concurrent_steps": 1}, {}), ({}, {"fits": lambda job, others: False})):
+    for fields, more in (({"max_concurrent_steps": 1}, {}), ({}, {"has_capacity": lambda job, others: False})):
         fake(make(both, name=f"one-{len(more)}", **fields), **more)
         assert fake.ran == ["a", "b"] and set(most) == {1}
 
@@ -154,9 +154,9 @@ def test_stop_request_starts_no_further_step(fake, make):
 def test_conflicting_run_of_a_step_is_restarted(fake, make):
     run, restarts = fake.run, []
 
-    def strict(job, *, anew=False):
-        restarts.append(anew)
-        if not anew:
+    def strict(job, *, restart=False):
+        restarts.append(restart)
+        if not restart:
             raise ConfigError(f"run `{job.name}`", "already exists with different settings", hint=RESTART_HINT)
         return run(job)
 

@@ -126,7 +126,7 @@ def test_stop_request_arrives_while_upload_hangs(home, bucket, monkeypatch):
         sending.append(options)
         wait_until(home.is_stop_requested, "the stop", timeout_s=20)
 
-    monkeypatch.setattr(home._mirror, "send", send)
+    monkeypatch.setattr(home._mirror, "push", send)
     with home.syncing_up(Retry()):
         wait_until(lambda: sending, "an upload", timeout_s=20)
         open_store(bucket).put("runs/r/stop", b"")

@@ -39,12 +39,12 @@ def files(copy: RunMirror) -> dict[str, str]:
 def test_pull_gets_what_another_machine_pushed(machine):
     one, other = machine("one"), machine("other")
     write(one, plan_json="1", adapter__weights="a")
-    one.send()
+    one.push()
     other.pull()
     assert files(other) == {"plan.json": "1", "adapter/weights": "a"}
     write(one, plan_json="2")
     (one.folder / "adapter" / "weights").unlink()
-    one.send()
+    one.push()
     other.pull()
     assert files(other) == {"plan.json": "2"}
 
@@ -52,12 +52,12 @@ def test_pull_gets_what_another_machine_pushed(machine):
 def test_push_uploads_only_changes(machine, bucket_server):
     one = machine("one")
     write(one, plan_json="1", events="1")
-    one.send()
+    one.push()
     bucket_server.requests.clear()
-    one.send()
+    one.push()
     assert bucket_server.requests == []
     write(one, events="12")
-    one.send()
+    one.push()
     assert [one.split("/")[-1] for one in bucket_server.requests if one.startswith("PUT")] == ["events"]
 
 
@@ -65,7 +65,7 @@ def test_completion_markers_are_uploaded_last(machine, bucket_server):
     one = machine("one")
     write(one, result_json="", answers__manifest_json="", answers__part="", zebra="")
     bucket_server.requests.clear()
-    one.send()
+    one.push()
     sent = [one.split("runs/one/")[1] for one in bucket_server.requests if one.startswith("PUT")]
     assert sent == ["answers/part", "zebra", "answers/manifest.json", "result.json"]
 
@@ -74,10 +74,10 @@ def test_background_push_skips_large_files_and_markers(machine, monkeypatch):
     monkeypatch.setattr(mirror, "MAX_BACKGROUND_BYTES", 3)
     one, other = machine("one"), machine("other")
     write(one, result_json="", events="123", weights="1234")
-    one.send(background=True)
+    one.push(background=True)
     other.pull()
     assert files(other) == {"events": "123"}
-    one.send()
+    one.push()
     other.pull()
     assert files(other) == files(one)
 
@@ -85,7 +85,7 @@ def test_background_push_skips_large_files_and_markers(machine, monkeypatch):
 def test_hidden_files_and_checkpoints_are_not_synced(machine):
     one, other = machine("one"), machine("other")
     write(one, **{".lock": "", "checkpoint-00000001__weights": "", "ray-train__state": "", ".half.tmp": "", "a": ""})
-    one.send()
+    one.push()
     other.pull()
     assert files(other) == {"a": ""}
     other.pull(attempt="2")
@@ -96,11 +96,11 @@ def test_hidden_files_and_checkpoints_are_not_synced(machine):
 def test_pull_keeps_local_changes(machine):
     one, other = machine("one"), machine("other")
     write(one, events="1", told="1")
-    one.send()
+    one.push()
     other.pull()
     write(one, events="12")
     write(other, told="2")
-    other.send()
+    other.push()
     one.pull()
     assert files(one) == {"events": "12", "told": "2"}
 
@@ -108,11 +108,11 @@ def test_pull_keeps_local_changes(machine):
 def test_new_attempt_resets_mirror_to_bucket(machine):
     one, other = machine("one"), machine("other")
     write(one, events="1", plan_json="1")
-    one.send()
+    one.push()
     write(one, events="12", result_json="never sent")
     other.pull(attempt="2")
     write(other, plan_json="2")
-    other.send()
+    other.push()
     one.pull(attempt="3")
     assert files(one) == {"events": "1", "plan.json": "2"}
     write(one, events="123")
@@ -123,7 +123,7 @@ def test_new_attempt_resets_mirror_to_bucket(machine):
 def test_interrupted_reset_is_repeated(machine, bucket_server):
     one, other = machine("one"), machine("other")
     write(one, a="1", b="1")
-    one.send()
+    one.push()
     write(other, stale="")
     bucket_server.inject_faults(503)
     with pytest.raises(StoreUnavailableError):
@@ -137,9 +137,9 @@ def test_failed_push_can_be_retried(machine, bucket_server):
     write(one, a="1", b="1")
     bucket_server.down = 503
     with pytest.raises(StoreUnavailableError):
-        one.send()
+        one.push()
     bucket_server.healthy()
-    one.send()
+    one.push()
     other.pull()
     assert files(other) == {"a": "1", "b": "1"}
 
@@ -149,7 +149,7 @@ def test_background_sync_skips_locked_mirror(machine, bucket_server):
     write(one, a="1")
     with one._locked_index():
         bucket_server.requests.clear()
-        one.send(background=True)
+        one.push(background=True)
         one.pull(background=True)
         assert bucket_server.requests == []
 
@@ -157,9 +157,9 @@ def test_background_sync_skips_locked_mirror(machine, bucket_server):
 def test_corrupt_index_is_rebuilt(machine):
     one = machine("one")
     write(one, a="1")
-    one.send()
+    one.push()
     Path(one.folder, mirror.INDEX).write_text("{", encoding="utf-8")
     os.utime(one.folder / "a")
     one.pull()
-    one.send()
+    one.push()
     assert files(one) == {"a": "1"}

@@ -46,7 +46,7 @@ VERBS = {
 
 
 @pytest.mark.parametrize("verb", VERBS)
-@pytest.mark.parametrize(("trouble", "words"), [(503, "503"), (429, "429"), ("drop", "not responding")])
+@pytest.mark.parametrize(("fault", "words"), [(503, "503"), (429, "429"), ("drop", "not responding")])
 def test_operation_retries_through_outage_and_logs_it(verb, fault, words, bucket, bucket_server, tmp_path):
     time = Time(then=bucket_server.healthy)
     store = time.store(bucket)

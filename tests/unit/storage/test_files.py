@@ -145,8 +145,8 @@ def test_write_lock_is_released_by_kill(tmp_path):
         [
             sys.executable,
             "-c",
-            "import sys, pathlib; from lmray.storage.files import only_writer\n"
-            "with only_writer(pathlib.Path(sys.argv[1])): print('held', flush=True); sys.stdin.read()",
+            "import sys, pathlib; from lmray.storage.files import write_lock\n"
+            "with write_lock(pathlib.Path(sys.argv[1])): print('held', flush=True); sys.stdin.read()",
             str(tmp_path / "run"),
         ],
         stdin=subprocess.PIPE,
