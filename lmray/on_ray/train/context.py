@@ -41,7 +41,7 @@ class RayContext(GroupContext):
             stop=storage.is_stop_requested,
             preemption_notice=self._has_new_preemption_notice,
             retry=retry,
-            storage=storage,
+            run_storage=storage,
         )
         self._stack, self._gauges = ExitStack(), RunGauges(folder)
         self._last_notice: ray.train.PreemptionInfo | None = None
